@@ -1,4 +1,5 @@
 import { createPublicKey, generateKeyPairSync, type KeyObject } from "node:crypto";
+import type { CertificatePair } from "../api/http/side-doors.ts";
 import { derive } from "../platform/identity-key.ts";
 import { ALWAYS, derivePrivateKey } from "../security/tls/authority.ts";
 import { type CertificateName, keyIdOf, pemOf, signCertificate } from "../security/tls/sign-certificate.ts";
@@ -36,7 +37,7 @@ export class KubernetesAuthority {
   }
 
   /** A new key, and its certificate. */
-  issue({ user, group = "trivet", names, untilMs = ALWAYS.untilMs }: Subject): KeyPair {
+  issue({ user, group = "trivet", names, untilMs = ALWAYS.untilMs }: Subject): CertificatePair {
     const { privateKey, publicKey } = generateKeyPairSync("ec", { namedCurve: "prime256v1" });
     const subject = { organization: group, commonName: user };
     const use = names === undefined ? ({ use: "client" } as const) : ({ use: "node", names } as const);
@@ -53,12 +54,6 @@ export interface Subject {
   readonly names?: readonly string[];
   /** Wall clock, milliseconds. Left out: it never expires. */
   readonly untilMs?: number;
-}
-
-/** Both PEM. */
-export interface KeyPair {
-  readonly cert: string;
-  readonly key: string;
 }
 
 /** The roles of `trivet kubeconfig`, and the ClusterRole of each. */
@@ -79,7 +74,11 @@ export function serviceAccountKeyOf(secret: string): string {
 }
 
 /** A kubeconfig with a context for each of `servers` (URLs by name). The first one is current. */
-export function kubeconfigOf(servers: ReadonlyMap<string, string>, root: string, user: KeyPair): object {
+export function kubeconfigOf(
+  servers: ReadonlyMap<string, string>,
+  root: string,
+  user: CertificatePair,
+): object {
   const data = (pem: string): string => Buffer.from(pem).toString("base64");
   const names = [...servers.keys()];
   return {

@@ -4,7 +4,7 @@ import { readFile, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import { setForwarding } from "../../kubernetes/host/pod-network.ts";
+import { replaceTable, runIp, setForwarding, setMasquerading } from "../../kubernetes/host/pod-network.ts";
 import { runTool } from "../../kubernetes/host/run-tool.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { bootCommand, cleanUpCommand, missingForBoxes } from "./dev-box.ts";
@@ -96,19 +96,17 @@ export class DevBoxes {
   }
 
   async #setUp(): Promise<void> {
-    await runIp([], [`link add ${NAME} up type bridge`, `address add ${ROUTER}/24 dev ${NAME}`]);
+    await runIp([`link add ${NAME} up type bridge`, `address add ${ROUTER}/24 dev ${NAME}`]);
     this.#forwarding = (await readFile(FORWARDING, "latin1")).trim();
     await writeFile(FORWARDING, "1");
-    const rule = `ip saddr ${SUBNET}.0/24 oifname != "${NAME}" ip daddr != 224.0.0.0/4 masquerade`;
-    const table = `table ip ${NAME} { chain out { type nat hook postrouting priority srcnat; ${rule}; }; }\n`;
-    await runTool("nft", ["-f", "-"], { input: table });
+    await setMasquerading(NAME, `ip saddr ${SUBNET}.0/24 oifname != "${NAME}"`);
     await setForwarding(NAME, true);
     for (const plan of this.#plans) {
       const namespace = this.#namespaceOf(plan);
       const cable = `link add ${namespace} master ${NAME} up type veth peer name eth0 netns ${namespace}`;
-      await runIp([], [`netns add ${namespace}`, cable]);
+      await runIp([`netns add ${namespace}`, cable]);
       const up = ["link set lo up", "link set eth0 up", `address add ${this.#addressOf(plan)}/24 dev eth0`];
-      await runIp(["-netns", namespace], [...up, `route add default via ${ROUTER}`]);
+      await runIp([...up, `route add default via ${ROUTER}`], ["-netns", namespace]);
       await this.#relay(namespace, plan.http);
     }
   }
@@ -134,17 +132,10 @@ async function tearDown(namespaces: readonly string[]): Promise<void> {
     const [program = "", ...args] = cleanUpCommand(namespace);
     await promisify(execFile)(program, args);
   }
-  await runIp(
-    [],
-    [
-      ...[...namespaces, NAME].filter((name) => has(links, name)).map((name) => `link delete ${name}`),
-      ...namespaces.filter((name) => has(present, name)).map((name) => `netns delete ${name}`),
-    ],
-  );
-  await runTool("nft", ["-f", "-"], { input: `table ip ${NAME}\ndelete table ip ${NAME}\n` });
+  await runIp([
+    ...[...namespaces, NAME].filter((name) => has(links, name)).map((name) => `link delete ${name}`),
+    ...namespaces.filter((name) => has(present, name)).map((name) => `netns delete ${name}`),
+  ]);
+  await replaceTable(NAME, null);
   await setForwarding(NAME, false);
-}
-
-async function runIp(flags: readonly string[], commands: readonly string[]): Promise<void> {
-  await runTool("ip", [...flags, "-batch", "-"], { input: `${commands.join("\n")}\n` });
 }

@@ -11,7 +11,7 @@ import { runTool } from "./run-tool.ts";
 
 /** It marks our routes (rtnetlink(7)). No routing daemon uses this number. */
 const PROTOCOL = "84";
-const TABLE = "table ip trivet";
+const TABLE = "trivet";
 const BRIDGE_FILTER = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /** Changes nothing that is right already, so pods lose no packet. */
@@ -42,12 +42,7 @@ export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void
     `link set ${POD_BRIDGE} up`,
     ...[...routes].map(([network, way]) => `route replace ${network} ${way} proto ${PROTOCOL}`),
   ]);
-  await replaceTable(`${TABLE} {
-    chain postrouting {
-      type nat hook postrouting priority srcnat
-      ip saddr ${podNetworkOf(subnet)} ip daddr != { ${POD_NETWORK}, 224.0.0.0/4 } masquerade
-    }
-  }`);
+  await setMasquerading(TABLE, `ip saddr ${podNetworkOf(subnet)} ip daddr != ${POD_NETWORK}`);
   await setForwarding(POD_BRIDGE, true);
 }
 
@@ -67,9 +62,8 @@ export async function setForwarding(link: string, isAllowed: boolean): Promise<v
 export async function tearDownPodNetwork(): Promise<void> {
   const bridge = await findBridge();
   await runIp([`route flush proto ${PROTOCOL}`, ...(bridge ? [`link delete ${POD_BRIDGE}`] : [])]);
-  await replaceTable("");
+  for (const table of [TABLE, "kube-proxy"]) await replaceTable(table, null);
   await setForwarding(POD_BRIDGE, false);
-  await runTool("nft", ["-f", "-"], { input: "table ip kube-proxy\ndelete table ip kube-proxy\n" });
 }
 
 interface Link {
@@ -88,11 +82,19 @@ function macOf(subnet: number): string {
 }
 
 /** Tries all commands, also behind one that fails. */
-async function runIp(commands: readonly string[]): Promise<void> {
-  await runTool("ip", ["-force", "-batch", "-"], { input: `${commands.join("\n")}\n` });
+export async function runIp(commands: readonly string[], flags: readonly string[] = []): Promise<void> {
+  await runTool("ip", [...flags, "-force", "-batch", "-"], { input: `${commands.join("\n")}\n` });
 }
 
-/** In one transaction. The first line makes the table, so that the second finds one. */
-async function replaceTable(table: string): Promise<void> {
-  await runTool("nft", ["-f", "-"], { input: `${TABLE}\ndelete ${TABLE}\n${table}\n` });
+/** Packets that `match` (in nft's words) get the address of the interface that they leave by. Multicasts do not. */
+export function setMasquerading(table: string, match: string): Promise<void> {
+  const rule = `${match} ip daddr != 224.0.0.0/4 masquerade`;
+  return replaceTable(table, `chain postrouting { type nat hook postrouting priority srcnat; ${rule}; };`);
+}
+
+/** In one transaction. `chains` null deletes the table. The first line makes it, so that the second finds one. */
+export async function replaceTable(name: string, chains: string | null): Promise<void> {
+  const table = `table ip ${name}`;
+  const lines = [table, `delete ${table}`, ...(chains === null ? [] : [`${table} { ${chains} }`])];
+  await runTool("nft", ["-f", "-"], { input: `${lines.join("\n")}\n` });
 }

@@ -12,8 +12,8 @@ export const PATIENCE_MS = 30_000;
 interface Chore {
   /** Of the last try, as JSON. */
   input: string | null;
-  /** The input that it has last succeeded with; null after a failure. */
-  doneWith: string | null;
+  /** The last try with this input has succeeded. */
+  isDone: boolean;
   isRunning: boolean;
   endedMs: number;
   failure: { readonly sinceMs: number; readonly message: string; readonly isTold: boolean } | null;
@@ -56,7 +56,7 @@ export class Chores {
   ensure(name: string, input: unknown, work: () => Promise<unknown>, repeatMs = REPEAT_MS): ChoreState {
     const chore = this.#chores.get(name) ?? {
       input: null,
-      doneWith: null,
+      isDone: false,
       isRunning: false,
       endedMs: 0,
       failure: null,
@@ -71,7 +71,7 @@ export class Chores {
       : repeatMs;
     if (!chore.isRunning && (chore.input !== text || this.#clock.nowMs() >= endedMs + waitMs))
       void this.#run(name, chore, text, work);
-    if (chore.doneWith === text && chore.input === text) return "done";
+    if (chore.isDone && chore.input === text) return "done";
     return chore.failure !== null && !chore.isRunning ? "failed" : "running";
   }
 
@@ -83,17 +83,17 @@ export class Chores {
   }
 
   async #run(name: string, chore: Chore, input: string, work: () => Promise<unknown>): Promise<void> {
-    Object.assign(chore, { input, isRunning: true, doneWith: chore.doneWith === input ? input : null });
+    Object.assign(chore, { input, isRunning: true, isDone: chore.isDone && chore.input === input });
     try {
       await work();
-      Object.assign(chore, { doneWith: input, failure: null });
+      Object.assign(chore, { isDone: true, failure: null });
     } catch (error) {
       const nowMs = this.#clock.nowMs();
       const sinceMs = chore.failure?.sinceMs ?? nowMs;
       const failure = { sinceMs, message: messageOf(error), isTold: nowMs - sinceMs >= PATIENCE_MS };
       const isNews = failure.isTold && !(chore.failure?.isTold && chore.failure.message === failure.message);
       this.#logger.log(isNews ? "warn" : "debug", `Cannot ${name}.`, { reason: error });
-      Object.assign(chore, { doneWith: null, failure });
+      Object.assign(chore, { isDone: false, failure });
     }
     Object.assign(chore, { isRunning: false, endedMs: this.#clock.nowMs() });
     this.#onEnded();

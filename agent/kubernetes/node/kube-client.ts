@@ -3,10 +3,10 @@ import type { IncomingMessage } from "node:http";
 import { Agent, request } from "node:https";
 import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
+import type { CertificatePair } from "../../api/http/side-doors.ts";
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { KeyPair } from "../authority.ts";
 import { PORTS } from "../box-spec.ts";
 
 /**
@@ -48,7 +48,7 @@ export class KubeClient {
   readonly #agent: Agent;
   readonly #closing = new AbortController();
 
-  constructor(root: string, user: KeyPair) {
+  constructor(root: string, user: CertificatePair) {
     this.#agent = new Agent({ ca: root, ...user, keepAlive: true, maxFreeSockets: 1 });
   }
 
