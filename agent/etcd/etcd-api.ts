@@ -30,19 +30,23 @@ const HEALTH_TIMEOUT_MS = 2_000;
 const [SERVING, NOT_SERVING] = [1, 2];
 /** Ids that are given out are numbers without loss; clients may choose larger ones. */
 const LEASE_ID_BYTES = 6;
+/** As kubeadm and k3s set it. */
+const PROGRESS_MS = 5_000;
 
 export interface EtcdApiOptions extends SnapshotParts {
   readonly kv: KvService;
   readonly status: () => AgentStatus;
   /** As it was last announced: cheap enough for the header of every answer. */
   readonly recentStatus: () => AgentStatus;
+  /** A quiet watch with `progress_notify` is told this often how far it is. */
+  readonly progressMs?: number;
   readonly clock: Clock;
   readonly random: Random;
 }
 
 /** The gRPC services of etcd 3, as far as the cluster has what they are about, by their paths. */
 export function etcdMethods(options: EtcdApiOptions): GrpcMethods {
-  const { kv, status, recentStatus, clock, random } = options;
+  const { kv, status, recentStatus, progressMs = PROGRESS_MS, clock, random } = options;
   const header = (revision: number): Header => headerOf(recentStatus(), revision);
   const withHeader = (revision: number, answer: Uint8Array): Uint8Array =>
     Buffer.concat([HEADER_ONLY.encode({ header: header(revision) }), answer]);
@@ -102,7 +106,7 @@ export function etcdMethods(options: EtcdApiOptions): GrpcMethods {
         status: (await checkHealth(kv, "linearizable")) === null ? SERVING : NOT_SERVING,
       }),
   };
-  const watch = watchMethod({ kv, header, clock });
+  const watch = watchMethod({ kv, header, progressMs, clock });
   const keepAlive = async ({ requests, send }: MessageStream): Promise<void> => {
     for await (const request of requests) {
       const kept = LEASE_REQUEST.encode(LEASE_REQUEST.decode(request, REQUEST_FIELDS_MAX));

@@ -28,6 +28,7 @@ const [, COMPACTED] = KV_ERRORS["kv-compacted"];
 interface WatchOptions {
   readonly kv: KvService;
   readonly header: (revision: number) => Header;
+  readonly progressMs: number;
   readonly clock: Clock;
 }
 
@@ -122,7 +123,8 @@ class WatchStream {
   }
 
   async #follow(watch: Watch): Promise<void> {
-    while (!watch.isEnded) await watch.wait().then((found) => this.#takeTurn(watch, found));
+    while (!watch.isEnded)
+      await watch.wait(this.#shared.progressMs).then((found) => this.#takeTurn(watch, found));
   }
 
   /** Not async: a suspended function would keep `found` in memory. */

@@ -4,9 +4,7 @@ import type { KvChange } from "../store/data/kv.ts";
 import { type KeyRange, KV_EVENT } from "../store/data/kv-messages.ts";
 import type { WatchCreateRequest } from "./messages.ts";
 
-/** A quiet watch with `progress_notify` is told this often how far it is. */
-const PROGRESS_MS = 5_000;
-/** Other watches wait this long at a time. */
+/** A watch without `progress_notify` waits this long at a time. */
 const WAIT_MS = 60_000;
 /** An estimate of what a watch holds besides its keys. */
 const WATCH_BYTES = 8 * 1024;
@@ -59,10 +57,10 @@ export class Watch {
     return WATCH_BYTES + 2 * (this.range.key.byteLength + this.range.rangeEnd.byteLength);
   }
 
-  /** Resolves with the next changes, or with the reason why there are none. */
-  async wait(): Promise<KvChanges | "quiet" | "woken"> {
+  /** Resolves with the next changes, or with the reason why there are none. With `progress_notify`, it is quiet after `progressMs`. */
+  async wait(progressMs: number): Promise<KvChanges | "quiet" | "woken"> {
     const { signal } = this.#wake;
-    const waiting = this.read(this.wantsProgress ? PROGRESS_MS : WAIT_MS);
+    const waiting = this.read(this.wantsProgress ? progressMs : WAIT_MS);
     this.#waiting = waiting;
     const page = await waiting;
     this.#waiting = null;

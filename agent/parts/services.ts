@@ -33,6 +33,12 @@ export const SERVICES: readonly ((node: RunningNode) => Promise<Service | null>)
   makeBackups,
 ];
 
+/**
+ * Every 5 s, the progress of an API server's 57 watches costs its idle box a quarter of its CPU. It needs that only once between two
+ * compactions, which are five minutes apart. For a consistent list, it asks.
+ */
+const KUBERNETES_PROGRESS_MS = 60_000;
+
 interface Service {
   /** As in "The API could not be closed cleanly." */
   readonly name: string;
@@ -94,6 +100,7 @@ async function serveEtcd(node: RunningNode): Promise<Service | null> {
   const server = await startEtcdServer({
     ...{ listen, socketPath, tls, kv: membership.kv, status, clock, random, logger },
     ...{ database: membership.database, scratch: node.scratch },
+    ...(isDatastore && { progressMs: KUBERNETES_PROGRESS_MS }),
   });
   node.etcd = server;
   logger.log("info", "Serving the etcd API.", { url: server.url, socket: socketPath });
