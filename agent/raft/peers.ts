@@ -8,6 +8,7 @@ import type { MemberId } from "./types.ts";
 
 /** Longer than a busy box is late. */
 const SILENT_TIMEOUTS = 8;
+const LATE_TIMEOUTS = 0.25;
 
 /** What a leader knows of a peer, for status and for those who choose voters. */
 export interface PeerStatus {
@@ -18,6 +19,8 @@ export interface PeerStatus {
   readonly state: ProgressState;
   /** It has answered within the last election timeout, not counting an agreed pause. */
   readonly isActive: boolean;
+  /** It has missed a heartbeat or two. */
+  readonly isLate?: true;
   /** It has not answered for `SILENT_TIMEOUTS` election timeouts. */
   readonly isSilent?: true;
   /** It has agreed to a pause that has not ended yet. */
@@ -160,7 +163,9 @@ export class Peers {
       .map(([member, { match, next, state, rttMs, rest }]) => {
         const isResting = this.#core.nowMs < rest.endMs;
         const silence = !this.isActive(member, SILENT_TIMEOUTS) && { isSilent: true as const };
-        return { member, match, next, state, rttMs, isActive: this.isActive(member), isResting, ...silence };
+        const delay = !this.isActive(member, LATE_TIMEOUTS) && { isLate: true as const };
+        const isActive = this.isActive(member);
+        return { member, match, next, state, rttMs, isActive, isResting, ...delay, ...silence };
       });
   }
 

@@ -131,6 +131,8 @@ interface ReplicationStatus {
   readonly state: "probe" | "replicate" | "snapshot" | "forked";
   /** It has answered within the last election timeout. */
   readonly isActive: boolean;
+  /** It has missed a heartbeat or two. */
+  readonly isLate?: true;
   /** It has not answered for several election timeouts, so it counts as unreachable. */
   readonly isSilent?: true;
   /** The cluster is idle, and this member gets fewer heartbeats (`idle-heartbeat-ms`). */

@@ -304,11 +304,12 @@ function membersStatus(input: StatusInput): readonly MemberStatus[] {
 function replicationStatus({ peers }: ReplicaStatus, memberId: string): MemberStatus["replication"] {
   const peer = peers?.find(({ member }) => member === memberId);
   if (peer === undefined) return null;
-  const { match: matchIndex, state, isActive, isSilent, isResting, rttMs } = peer;
+  const { match: matchIndex, state, isActive, isLate, isSilent, isResting, rttMs } = peer;
   return {
     matchIndex,
     state,
     isActive,
+    ...(isLate && { isLate }),
     ...(isSilent && { isSilent }),
     isResting,
     rttMs: rttMs === null ? null : Math.round(rttMs * 10) / 10,
