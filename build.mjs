@@ -1,4 +1,4 @@
-// Builds dist/: the program, the store's worker thread, the dashboard, SQLite's wasm, and the licences of what is in
+// Builds dist/: the program, the store's worker thread, the dashboard, SQLite's wasm, the fence, and the licences of what is in
 // them. Fails if something outgrows its budget.
 import { createHash } from "node:crypto";
 import { chmod, copyFile, mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
@@ -9,12 +9,14 @@ import { build } from "esbuild";
 const OUT_DIR = "dist";
 /** What every agent loads. */
 const LOADED_BYTES_MAX = 1_000_000;
-/** Loaded by agents that look for others by multicast DNS, go to their fleet by WebSocket, or serve etcd or Kubernetes; and by whoever types another command than `trivet agent`. */
+/** Loaded by agents that look for others by multicast DNS, go to their fleet by WebSocket, serve etcd or Kubernetes, make backups, or have a site address; and by whoever types another command than `trivet agent`. */
 const ON_DEMAND = [
   "agent/discovery/mdns.ts",
   "agent/cli/commands.ts",
   "agent/fleet/web-socket.ts",
   "agent/etcd/start-etcd-server.ts",
+  "agent/membership/lifecycle/scheduled-backups.ts",
+  "agent/failover/failover.ts",
   "agent/kubernetes/node/kubernetes-box.ts",
   "agent/kubernetes/node/retire-box.ts",
 ];
@@ -97,6 +99,7 @@ const { metafile } = await build({
 
 const page = await writePage();
 await copyFile(WASM, join(OUT_DIR, basename(WASM)));
+await copyFile("agent/failover/fence.sh", join(OUT_DIR, "fence.sh"));
 await chmod(join(OUT_DIR, "trivet.mjs"), 0o755);
 await writeFile(
   join(OUT_DIR, "LICENSES.txt"),

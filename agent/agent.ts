@@ -10,6 +10,7 @@ import { isLoopbackHost, plainName } from "./config/setting-kind.ts";
 import type { Settings } from "./config/settings.ts";
 import { brokerLinks } from "./discovery/broker-links.ts";
 import { Discovery } from "./discovery/discovery.ts";
+import { findKubernetesMode } from "./kubernetes/installation.ts";
 import { isOtherThan } from "./membership/cluster-merge.ts";
 import { ClusterNodes, watchClusterNodes } from "./membership/controller/cluster-nodes.ts";
 import { maybeFollowToken } from "./membership/controller/end-cluster.ts";
@@ -209,11 +210,12 @@ async function joinCluster(
   const { meter, scoreCard } = startMeter({
     ...{ settings, dataPath, syncTimes, bus, diskWatch, clock, random, logger, onFailed },
   });
-  const services: Pick<RunningNode, "api" | "etcd" | "backups" | "fleet" | "kubernetes"> = {
+  const services: Pick<RunningNode, "api" | "etcd" | "backups" | "fleet" | "failover" | "kubernetes"> = {
     api: null,
     etcd: null,
     backups: null,
     fleet: null,
+    failover: null,
     kubernetes: null,
   };
   const backups = () => services.backups?.report ?? null;
@@ -246,10 +248,12 @@ async function joinCluster(
     brokers: () => (settings.mqtt === null ? [] : reachableUrls(settings.mqtt.host, bus.brokerUrl)),
     onLeft: () => left.abort("the node has left its cluster"),
     fleet: () => services.fleet?.word ?? null,
+    failover: () => services.failover?.word ?? null,
     kubernetes: () => services.kubernetes,
     onStatus: (status) => {
       services.fleet?.look(siteHealthOf(status, bus.peers(), services.fleet.word));
       services.etcd?.look(status);
+      services.failover?.look(status);
       journal.look(status);
       report?.look(status);
     },
@@ -269,6 +273,7 @@ async function joinCluster(
     ...{ membership, scoreCard, journal, dataPath: data.path, bus, diskWatch, backups, clock },
     recorded: () => recorded,
     fleet: () => services.fleet?.report ?? null,
+    failover: () => services.failover?.report ?? null,
     kubernetes: () => services.kubernetes,
   });
   const access = new AccessTokens({
@@ -285,6 +290,7 @@ async function joinCluster(
     membership,
     observer,
     access,
+    kubernetesMode: await findKubernetesMode({ settings, manager, directory: own.directory }),
     scratch: await ScratchDirectory.open(join(data.path, "scratch"), settings.diskWatermarkBytes),
   });
 }

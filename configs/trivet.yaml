@@ -71,9 +71,14 @@
 # It must be a path, or the word off. (TRIVET_ETCD_SOCKET)
 #etcd-socket:
 
-# Auto: the service runs Kubernetes if the package trivet-kubernetes is installed; vote, off: this
-# box runs none, but holds data and votes like any other. It must be one of auto, on, vote, off.
-# (TRIVET_KUBERNETES)
+# A free address on the boxes' network that always leads to a living box: for --https, kubectl and
+# node ports. The same on every box. It must be a host's IPv4 address with its network, such as
+# 192.168.1.50/24, or the word off. (TRIVET_SITE_ADDRESS)
+#site-address:
+
+# Auto: the service runs Kubernetes if the package trivet-kubernetes is installed and 1 GiB of
+# memory is available; vote: this box runs none, but votes, and helps to move the pods of others;
+# off: it only holds data and votes. It must be one of auto, on, vote, off. (TRIVET_KUBERNETES)
 #kubernetes: auto
 
 # An etcd of your own, which the API server uses instead of Trivet; repeatable (comma-separated in

@@ -8,6 +8,6 @@ mkdir -p /etc/trivet /usr/local/bin
 ln -sf /opt/trivet/program/trivet.mjs /usr/local/bin/trivet
 cp /opt/trivet/systemd/* /etc/systemd/system/
 systemctl daemon-reload
-systemctl enable trivet.service trivet-firmware.socket trivet-firmware.path
+systemctl enable trivet.service trivet-fence.path trivet-firmware.socket trivet-firmware.path
 systemctl restart trivet.service
-systemctl start trivet-firmware.socket trivet-firmware.path
+systemctl start trivet-fence.path trivet-firmware.socket trivet-firmware.path

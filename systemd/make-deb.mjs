@@ -28,11 +28,15 @@ process.stdout.write(`${file}: ${statSync(file).size} bytes\n`);
 function addProgram() {
   const library = make("usr/lib/trivet");
   for (const name of readdirSync(join(PROJECT, "dist")).filter((each) => !isPackage(each)))
-    add(join("dist", name), join(library, name), name === "trivet.mjs" ? 0o755 : 0o644);
+    add(join("dist", name), join(library, name), ["trivet.mjs", "fence.sh"].includes(name) ? 0o755 : 0o644);
   make("usr/bin");
   symlinkSync("../lib/trivet/trivet.mjs", join(root, "usr/bin/trivet"));
   const units = make("usr/lib/systemd/system");
   for (const name of UNITS) add(join("systemd", name), join(units, name));
+  add(
+    "systemd/kubelet-fence.conf",
+    join(make("usr/lib/systemd/system/trivet-kube@kubelet.service.d"), "fence.conf"),
+  );
   const hooks = join(library, "firmware-hooks");
   cpSync(join(PROJECT, "firmware-hooks"), hooks, { recursive: true, verbatimSymlinks: true });
   run("chmod", "--recursive", "u=rwX,go=rX", hooks);

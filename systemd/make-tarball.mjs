@@ -120,7 +120,7 @@ function addAgent(home) {
   const units = join(home, "systemd");
   for (const name of UNITS) cpSync(join(PROJECT, "systemd", name), join(units, name));
   for (const name of UNITS.filter((each) => each.endsWith(".service"))) {
-    rewrite(join(units, name), "/usr/bin/node", `${HOME}/bin/node`);
+    if (name !== "trivet-fence.service") rewrite(join(units, name), "/usr/bin/node", `${HOME}/bin/node`);
     rewrite(join(units, name), "/usr/lib/trivet", `${HOME}/program`);
     rewrite(join(units, name), "man:trivet(1)", `file:${HOME}/README.md`);
   }

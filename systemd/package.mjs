@@ -11,6 +11,8 @@ export const VERSION = JSON.parse(readFileSync(join(PROJECT, "package.json"), "u
 export const RELEASE = "trixie";
 export const UNITS = [
   "trivet.service",
+  "trivet-fence.service",
+  "trivet-fence.path",
   "trivet-firmware.service",
   "trivet-firmware.socket",
   "trivet-firmware.path",

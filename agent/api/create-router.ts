@@ -30,6 +30,7 @@ export function createRouter(parts: {
   readonly keySpaceRank: Rank;
   readonly status: () => AgentStatus;
   readonly kubernetes: () => object | null;
+  readonly failover: () => object | null;
   readonly score: () => AgentScore;
   readonly settings: () => readonly object[];
 }): Router {
@@ -109,6 +110,7 @@ export function createRouter(parts: {
       ...rqliteStatusOf(now),
       fleet: fleet?.report ?? null,
       kubernetes: parts.kubernetes(),
+      failover: parts.failover(),
     });
   });
   router.route("/nodes", read, (request) => told(request, nodesOf(status(), request)));

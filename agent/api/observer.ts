@@ -1,5 +1,6 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { gunzipSync } from "node:zlib";
+import type { FailoverReport } from "../failover/report.ts";
 import type { FleetReport } from "../fleet/site/fleet-report.ts";
 import type { KubernetesReport } from "../kubernetes/report.ts";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
@@ -31,6 +32,7 @@ export interface ObserverSources {
   readonly fleet?: () => FleetReport | null;
   /** Null where it is off. `metrics` is Prometheus' text. */
   readonly kubernetes?: () => { readonly report: KubernetesReport; readonly metrics: string } | null;
+  readonly failover?: () => FailoverReport | null;
   /** The dashboard, packed by gzip. */
   readonly page: () => Promise<Uint8Array>;
   readonly clock: Clock;
@@ -82,13 +84,14 @@ export class Observer {
   }
 
   async #overview(): Promise<Overview> {
-    const { status, score, journal, fleet, kubernetes } = this.#sources;
+    const { status, score, journal, fleet, kubernetes, failover } = this.#sources;
     const nodes = await this.#sources.nodes();
     const history = this.#history.samples;
     return {
       ...{ status: status(), score: score(), nodes, events: journal.events, history },
       fleet: fleet?.() ?? null,
       kubernetes: kubernetes?.()?.report ?? null,
+      failover: failover?.() ?? null,
     };
   }
 
@@ -186,4 +189,5 @@ export interface Overview {
   readonly fleet: FleetReport | null;
   /** Null where it is off. */
   readonly kubernetes: KubernetesReport | null;
+  readonly failover: FailoverReport | null;
 }

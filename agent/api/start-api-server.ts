@@ -87,6 +87,7 @@ export async function startApiServer(options: {
   readonly fleet?: FleetControl | null;
   /** Null where it is off. */
   readonly kubernetes?: () => object | null;
+  readonly failover?: () => object | null;
   /** True: who is on this machine needs an access token, too. */
   readonly asksLoopback?: boolean;
   /** True: everybody on this machine can use the etcd API, so a backup need not keep its keys from them. */
@@ -138,6 +139,7 @@ export async function startApiServer(options: {
     sql: new SqlHandler({ sql: options.sql, queue, limits, budget, unsent, clock }),
     status,
     kubernetes: options.kubernetes ?? (() => null),
+    failover: options.failover ?? (() => null),
     score,
     settings: options.settings ?? (() => []),
   });

@@ -1,4 +1,5 @@
 import { apiAlong } from "../api/routes/redirect-to-leader.ts";
+import type { FailoverReport } from "../failover/report.ts";
 import type { FleetReport } from "../fleet/site/fleet-report.ts";
 import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
 import type { AgentStatus, MemberStatus } from "../membership/view/agent-status.ts";
@@ -8,16 +9,18 @@ import { drawTable, printable, type TextColumn } from "./text-table.ts";
 
 const left = (title: string): TextColumn => ({ title, align: "left" });
 
-/** An older agent tells of no fleet, and of no Kubernetes. */
+/** An older agent tells of none of these. */
 export type ToldStatus = AgentStatus & {
   readonly fleet?: FleetReport | null;
   readonly kubernetes?: KubernetesReport | null;
+  readonly failover?: FailoverReport | null;
 };
 
 /** What `trivet status` shows: first what matters most. */
 export function formatStatus(status: ToldStatus): string[] {
   const { node, cluster, raft, members, links } = status;
   const leader = raft.leader ? raft.leader.name || raft.leader.nodeId : "none";
+  const failover = [...(status.failover?.notes ?? []), ...(status.failover?.troubles ?? [])];
   return [
     cluster.health,
     "",
@@ -44,6 +47,7 @@ export function formatStatus(status: ToldStatus): string[] {
       ]),
     ),
     "",
+    ...(failover.length > 0 ? [...failover.map(printable), ""] : []),
     ...kubernetesLines(status.kubernetes ?? null),
     ...drawTable(
       [left("LINK"), left("STATE")],

@@ -113,6 +113,26 @@ export const optionalListenAddress: SettingKind<HostPort | null> = {
   parse: (found) => (isOff(found) ? null : listenAddress.parse(found)),
 };
 
+/** An IPv4 address, and the length of its network's prefix. */
+export interface NetworkAddress {
+  readonly address: string;
+  readonly prefix: number;
+}
+
+/** Such as `192.168.1.50/24`, or `off`: null. */
+export const optionalNetworkAddress: SettingKind<NetworkAddress | null> = {
+  placeholder: "ADDRESS/BITS|off",
+  allowed: "it must be a host's IPv4 address with its network, such as 192.168.1.50/24, or the word off",
+  isList: false,
+  parse(found) {
+    if (isOff(found)) return null;
+    const [, address = "", bits] = /^(.+)\/([89]|[12]\d|30)$/.exec(String(found)) ?? [];
+    const size = 2 ** (32 - Number(bits));
+    const host = address.split(".").reduce((sum, part) => 256 * sum + Number(part), 0) % size;
+    return isIPv4(address) && host > 0 && host < size - 1 ? { address, prefix: Number(bits) } : undefined;
+  },
+};
+
 /** A broker to meet others on. */
 export interface BrokerPeer {
   /** `mqtt://HOST:PORT`: may be shown to everybody. */

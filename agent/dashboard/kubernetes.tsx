@@ -45,7 +45,9 @@ export function Kubernetes({
       </div>
       <ul>
         {report.troubles.map((sentence) => (
-          <li key={sentence}>{sentence}</li>
+          <li key={sentence} class="bad">
+            {sentence}
+          </li>
         ))}
       </ul>
     </section>

@@ -17,11 +17,14 @@ const STATES = {
 } as const;
 type State = keyof typeof STATES;
 
-function stateOf({ status, nodes, kubernetes }: Overview): State {
+function stateOf({ status, nodes, kubernetes, failover }: Overview): State {
   const { cluster, raft, node } = status;
   if (cluster.failuresTolerated < 0 || raft.leader === null) return "bad";
   const isWhole =
-    nodes.every(({ isUp }) => isUp) && node.troubles.length === 0 && kubernetes?.isWell !== false;
+    nodes.every(({ isUp }) => isUp) &&
+    node.troubles.length === 0 &&
+    !failover?.troubles.length &&
+    kubernetes?.isWell !== false;
   return isWhole && cluster.health.startsWith("HA: ") ? "good" : "fair";
 }
 
@@ -41,7 +44,8 @@ function Dashboard(): preact.JSX.Element {
     return <p role="status">{fault === null ? "One moment…" : `No answer: ${fault}. Trying again.`}</p>;
   const { cluster, node } = overview.status;
   // The first sentence is the answer; what follows is told one by one.
-  const [answer = "", ...rest] = cluster.health.split("; ");
+  const [answer = "", ...more] = cluster.health.split("; ");
+  const rest = [...more, ...(overview.failover?.troubles ?? []), ...(overview.failover?.notes ?? [])];
   return (
     <div class={fault === null ? "" : "stale"}>
       <header class={state}>

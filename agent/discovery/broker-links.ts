@@ -29,7 +29,9 @@ export function brokerLinks(
 ): readonly BrokerLink[] {
   const links: BrokerLink[] = [];
   for (const [name, addresses] of Object.entries(interfaces)) {
-    const own = addresses?.find(({ family }) => family === "IPv4");
+    const all = addresses?.filter(({ family }) => family === "IPv4");
+    // The site address is a /32, and moves from box to box.
+    const own = all?.find(({ cidr }) => !cidr?.endsWith("/32")) ?? all?.[0];
     if (addresses === undefined || own === undefined || name === POD_BRIDGE) continue;
     const has = rangeOf(addresses.map(({ cidr }) => cidr));
     // All of 127.0.0.0/8 is this machine, whatever of it the interface is given.

@@ -1,5 +1,6 @@
 import { isIP, isIPv4 } from "node:net";
 import { TrivetError } from "../platform/trivet-error.ts";
+import { STATE_DIRECTORY } from "./installation.ts";
 
 /**
  * Kubernetes on a box has two halves. The agent (`node/`) decides what should run, and has no privileges. A program that runs as root
@@ -10,8 +11,6 @@ import { TrivetError } from "../platform/trivet-error.ts";
 
 /** In memory, so it is empty after a reboot. It has a folder for each program, with its keys and settings. Only root can enter it. */
 export const RUN_DIRECTORY = "/run/trivet-kubernetes";
-/** Images, containers and volumes. */
-export const STATE_DIRECTORY = "/var/lib/trivet-kubernetes";
 export const VOLUMES_DIRECTORY = `${STATE_DIRECTORY}/volumes`;
 export const IMAGES_DIRECTORY = "/var/lib/trivet/images";
 
@@ -85,6 +84,8 @@ export interface BoxSpec extends BoxPlace {
   /** Until then, no client of the API server is started: it would wait longer and longer between its tries. Those that run go on. */
   readonly hasApiServed: boolean;
   readonly runsControllers: boolean;
+  /** IPv4; null if there is none. */
+  readonly siteAddress: string | null;
   /** The other boxes on this box's network. Each gets a route. */
   readonly others: readonly BoxPlace[];
 }
@@ -125,6 +126,9 @@ export function parseBoxSpec(value: unknown): BoxSpec {
     ),
     hasApiServed: fields["hasApiServed"] === true,
     runsControllers: fields["runsControllers"] === true,
+    siteAddress: fields["siteAddress"]
+      ? parseText("siteAddress", fields["siteAddress"], { test: isIPv4 })
+      : null,
     others: listOf("others", fields["others"]).map(parsePlace),
   };
 }

@@ -1,5 +1,6 @@
 import { once } from "node:events";
 import { request } from "node:http";
+import { pipeline, Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { BoxSpec } from "./box-spec.ts";
@@ -15,8 +16,24 @@ export interface HostVerbs {
   readonly "import-images": null;
   /** Imports the hidden file `.NAME` there, which is about to become the archive `NAME`. */
   readonly "try-image": string;
+  /** Keeps the kubelet from deleting these images and those of the archives, and no others. Answers with all images of the box. */
+  readonly "keep-images": readonly string[];
+  /** Answers with an archive of the image of this name. */
+  readonly "export-image": string;
+  /** Imports such an archive. */
+  readonly "receive-image": Readable;
   readonly "create-volume": string;
   readonly "delete-volume": string;
+}
+
+/** An image on a box. */
+export interface Image {
+  readonly name: string;
+  readonly digest: string;
+  /** Roughly, and packed. */
+  readonly bytes: number;
+  /** It comes from an archive of that box. */
+  readonly isArchived: boolean;
 }
 
 const DEADLINE_MS = 120_000;
@@ -24,17 +41,29 @@ const DEADLINE_MS = 120_000;
 export const IMPORT_MS = 3_600_000;
 
 /** Rejects with `kubernetes-host`, and with the root program's reason. */
-export async function askHost<Verb extends keyof HostVerbs>(
+export async function askHost<Verb extends Exclude<keyof HostVerbs, "export-image">>(
   verb: Verb,
   argument: HostVerbs[Verb],
-): Promise<void> {
+): Promise<Verb extends "keep-images" ? readonly Image[] : null> {
+  return JSON.parse((await text(await openHost(verb, argument))) || "null");
+}
+
+/** As `askHost`, but resolves with the answer as a stream. It rejects as a stream does that it is given. */
+export async function openHost<Verb extends keyof HostVerbs>(
+  verb: Verb,
+  argument: HostVerbs[Verb],
+): Promise<Readable> {
   const signal = AbortSignal.timeout(verb.includes("image") ? IMPORT_MS : DEADLINE_MS);
   // A connection that stayed open would keep the root program alive.
   const asked = request({ socketPath: HOST_SOCKET, method: "POST", path: `/${verb}`, agent: false, signal });
-  const [answer] = await once(asked.end(JSON.stringify(argument)), "response").catch((cause: unknown) => {
+  // Either the request or its answer fails with them.
+  if (argument instanceof Readable) pipeline(argument, asked, () => undefined);
+  else asked.on("error", () => undefined).end(JSON.stringify(argument));
+  const [answer] = await once(asked, "response").catch((cause: unknown) => {
+    if (argument instanceof Readable && argument.errored instanceof TrivetError) throw argument.errored;
     const message = `The root program of Kubernetes does not answer (${messageOf(cause)}). Install the package trivet-kubernetes, or see: systemctl status trivet-kubernetes.socket`;
     throw new TrivetError("kubernetes-host", message, { cause });
   });
-  const reason = await text(answer);
-  if (answer.statusCode !== 200) throw new TrivetError("kubernetes-host", reason);
+  if (answer.statusCode !== 200) throw new TrivetError("kubernetes-host", await text(answer));
+  return answer;
 }

@@ -1,5 +1,8 @@
 import { existsSync } from "node:fs";
+import { freemem } from "node:os";
 import type { Settings } from "../config/settings.ts";
+import { readWholeFile, replaceWholeFile } from "../platform/atomic-file.ts";
+import type { Directory } from "../platform/directory.ts";
 
 /** An agent without Kubernetes loads only this file of it, and `retireBox` if somebody has turned it off. */
 
@@ -8,17 +11,37 @@ export const HOST_SOCKET = "/run/trivet-kubernetes.sock";
 /** Where the box's API server reaches the agent, unless the setting `etcd-socket` names another path. */
 export const ETCD_SOCKET = "/run/trivet/etcd.sock";
 
+/** Images, containers and volumes. It exists once Kubernetes has run on this box. */
+export const STATE_DIRECTORY = "/var/lib/trivet-kubernetes";
+
+const MEMORY_BYTES_MIN = 2 ** 30;
+/** In the data directory of a box that was found too small. */
+const SMALL_FILE = "too-small-for-kubernetes";
+
 /**
- * `off`: somebody has turned it off, so something may be left to stop. Only the service (`manager` is not null) acts by itself: an agent
- * that somebody starts by hand must not touch the box's Kubernetes.
+ * `vote`, `off`: as the setting says, so something may be left to stop. `small`: it was meant to run Kubernetes, and only votes for want of
+ * memory. `absent`: nobody has asked for it.
  */
-export function kubernetesModeOf(agent: {
-  readonly settings: Pick<Settings, "kubernetes">;
-  readonly manager: object | null;
-}): "on" | "off" | "absent" {
-  const { kubernetes } = agent.settings;
-  if (kubernetes === "on") return "on";
-  if (agent.manager === null) return "absent";
-  if (kubernetes !== "auto") return "off";
-  return existsSync(HOST_SOCKET) ? "on" : "absent";
+export type KubernetesMode = "on" | "vote" | "small" | "off" | "absent";
+
+/**
+ * Only the service (`manager` is not null) acts by itself: an agent that somebody starts by hand must not touch the box's Kubernetes. The
+ * memory is looked at once, before Kubernetes first starts, so the answer does not change with what else runs.
+ */
+export async function findKubernetesMode(
+  agent: {
+    readonly settings: Pick<Settings, "kubernetes">;
+    readonly manager: object | null;
+    readonly directory: Directory;
+  },
+  box = { has: existsSync as (path: string) => boolean, availableBytes: freemem },
+): Promise<KubernetesMode> {
+  const { settings, manager, directory } = agent;
+  if (settings.kubernetes !== "auto") return settings.kubernetes;
+  if (manager === null || !box.has(HOST_SOCKET)) return "absent";
+  if (box.has(STATE_DIRECTORY)) return "on";
+  if ((await readWholeFile(directory, SMALL_FILE)) !== null) return "small";
+  if (box.availableBytes() >= MEMORY_BYTES_MIN) return "on";
+  await replaceWholeFile(directory, SMALL_FILE, new Uint8Array());
+  return "small";
 }

@@ -20,6 +20,8 @@ export interface BoxReport extends BoxState {
   readonly address: string;
   /** Its agent is in reach. If not, it is reported as running nothing. */
   readonly isUp: boolean;
+  /** Why its pods are moved, and what has become of them, for people; null if they are not. */
+  readonly out: string | null;
   /** The claims whose volumes are directories of this box, as `namespace/name`. Their pods can run nowhere else. */
   readonly volumes: readonly string[];
 }
@@ -35,7 +37,8 @@ export interface KubernetesReport {
   readonly troubles: readonly string[];
 }
 
-export function stateOf({ isUp, isReady }: BoxReport): string {
+export function stateOf({ isUp, isReady, out }: BoxReport): string {
+  if (out) return "out";
   if (!isUp) return "away";
   return isReady ? "ready" : "not ready";
 }

@@ -6,8 +6,11 @@ type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 /** They hold what lets others in, if only as hashes, and as keys that are wrapped for one node each; and who the site is for its fleet. */
 const SECRET_KINDS = ["access", "cluster", "fleet", "token"] as const;
 
+/** The cluster makes these again if they are lost. */
+const ROUTINE_KINDS: readonly string[] = ["node", "fleet-app", "kubernetes", "kubernetes-images", "failover"];
+
 /** Objects of these kinds are the cluster's own: it writes them itself, and clients only read them. */
-const OWN_KINDS = [...SECRET_KINDS, "node", "fleet-app", "kubernetes"] as const;
+const OWN_KINDS = [...SECRET_KINDS, ...ROUTINE_KINDS] as const;
 
 export function isOwnKind(kind: string): boolean {
   return OWN_KINDS.some((own) => own === kind);
@@ -30,10 +33,10 @@ export function isToOwnKind(write: ObjectWrite): boolean {
  */
 export function isOwnWork(write: ObjectWrite): boolean {
   if (write.kind === "compact") return false;
-  if (write.key.kind === "fleet-app" || write.key.kind === "kubernetes") return true;
+  if (ROUTINE_KINDS.includes(write.key.kind)) return true;
   if (write.key.kind === "fleet")
     return write.key.name !== "enrolment" || (write.kind === "put" && isFromFile(write.body));
-  if (write.key.kind !== "cluster") return write.key.kind === "node";
+  if (write.key.kind !== "cluster") return false;
   return write.kind !== "put" || decodeKeyRecord(write.body)?.isDue !== true;
 }
 

@@ -11,7 +11,12 @@ import type { NodeCertificate } from "../security/tls/node-certificate.ts";
  * addresses of this machine, signed by the cluster's authority.
  */
 export function apiCertificate(
-  { httpsCert, httpsKey, name }: Pick<Settings, "httpsCert" | "httpsKey" | "name">,
+  {
+    httpsCert,
+    httpsKey,
+    name,
+    siteAddress,
+  }: Pick<Settings, "httpsCert" | "httpsKey" | "name" | "siteAddress">,
   node: NodeCertificate | null,
 ): () => Promise<CertificatePair> {
   if (httpsCert !== null && httpsKey !== null)
@@ -26,7 +31,10 @@ export function apiCertificate(
   let [cert, certified] = ["", ""];
   return async () => {
     const host = hostname();
-    const addresses = Object.values(networkInterfaces()).flatMap((each) => each ?? []);
+    const addresses = [
+      siteAddress ?? [],
+      Object.values(networkInterfaces()).flatMap((each) => each ?? []),
+    ].flat();
     const names = [name, host, `${host}.local`, "localhost", ...addresses.map(({ address }) => address)];
     // With that of the node its authority may have changed.
     const wanted = [node.credentials.cert, ...names].join();

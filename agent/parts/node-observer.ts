@@ -24,13 +24,14 @@ interface NodeObserverOptions {
   readonly backups: NonNullable<ObserverSources["backups"]>;
   readonly fleet: NonNullable<ObserverSources["fleet"]>;
   readonly kubernetes: NonNullable<ObserverSources["kubernetes"]>;
+  readonly failover: NonNullable<ObserverSources["failover"]>;
   readonly clock: Clock;
 }
 
 /** Brings together what there is to be seen of a node. */
 export function observeNode(options: NodeObserverOptions): Observer {
   const { membership, scoreCard, journal, dataPath, bus, diskWatch, recorded, clock } = options;
-  const { backups, fleet, kubernetes } = options;
+  const { backups, fleet, kubernetes, failover } = options;
   answerLags(bus, () => membership.status());
   return new Observer({
     status: () => membership.status(),
@@ -46,7 +47,7 @@ export function observeNode(options: NodeObserverOptions): Observer {
       // A disk that hangs answers this in time, and nothing else.
       return { freeBytes, files: freeBytes === null ? {} : await sizesIn(dataPath) };
     },
-    ...{ backups, fleet, kubernetes },
+    ...{ backups, fleet, kubernetes, failover },
     // Each time: most agents are never looked at.
     page: () => readFile(new URL("./dashboard.html.gz", import.meta.url)),
     clock,

@@ -5,12 +5,13 @@ import { isLoopbackHost } from "../config/setting-kind.ts";
 import type { Settings } from "../config/settings.ts";
 import type { Discovery } from "../discovery/discovery.ts";
 import type { EtcdServer } from "../etcd/start-etcd-server.ts";
+import type { Failover } from "../failover/failover.ts";
 import { FleetSite } from "../fleet/site/fleet-site.ts";
-import { ETCD_SOCKET, kubernetesModeOf } from "../kubernetes/installation.ts";
+import { ETCD_SOCKET, type KubernetesMode } from "../kubernetes/installation.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import type { DataDirectory } from "../membership/data/data-directory.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
-import { ScheduledBackups } from "../membership/lifecycle/scheduled-backups.ts";
+import type { ScheduledBackups } from "../membership/lifecycle/scheduled-backups.ts";
 import { systemClock as clock } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { NodeDirectory } from "../platform/node-directory.ts";
@@ -28,6 +29,7 @@ export const SERVICES: readonly ((node: RunningNode) => Promise<Service | null>)
   followFleet,
   serveApi,
   serveEtcd,
+  runFailover,
   runKubernetes,
   retireKubernetes,
   makeBackups,
@@ -63,11 +65,13 @@ export interface RunningNode {
   readonly observer: Observer;
   readonly access: AccessTokens;
   readonly scratch: ScratchDirectory;
+  readonly kubernetesMode: KubernetesMode;
   /** Null until they run. */
   api: ApiServer | null;
   etcd: EtcdServer | null;
   backups: ScheduledBackups | null;
   fleet: FleetSite | null;
+  failover: Failover | null;
   kubernetes: KubernetesBox | null;
 }
 
@@ -87,14 +91,14 @@ async function followFleet(node: RunningNode): Promise<Service> {
 
 async function serveEtcd(node: RunningNode): Promise<Service | null> {
   const { settings, certificate, membership, logger } = node;
-  const { etcd: listen, name } = settings;
-  const isDatastore = kubernetesModeOf(node) === "on" && settings.kubernetesDatastore.length === 0;
+  const { etcd: listen } = settings;
+  const isDatastore = node.kubernetesMode === "on" && settings.kubernetesDatastore.length === 0;
   const socketPath = settings.etcdSocket ?? (isDatastore ? ETCD_SOCKET : null);
   if (listen === null && socketPath === null) return null;
   const { startEtcdServer } = await import("../etcd/start-etcd-server.ts");
   const tls = certificate && {
     node: certificate,
-    certificate: apiCertificate({ name, httpsCert: null, httpsKey: null }, certificate),
+    certificate: apiCertificate({ ...settings, httpsCert: null, httpsKey: null }, certificate),
   };
   const status = () => membership.status();
   const server = await startEtcdServer({
@@ -107,12 +111,33 @@ async function serveEtcd(node: RunningNode): Promise<Service | null> {
   return { name: "etcd API", close: () => server.close() };
 }
 
+async function runFailover(node: RunningNode): Promise<Service | null> {
+  const { settings, data, membership, kubernetesMode: mode } = node;
+  if (settings.siteAddress === null && (mode === "off" || mode === "absent")) return null;
+  const { Failover } = await import("../failover/failover.ts");
+  const failover = new Failover({
+    ...{ ...node, nodeId: data.identity.nodeId, objects: membership.objects, clock },
+    clusterId: () => data.clusterId,
+    status: () => membership.status(),
+    kubernetes: () => node.kubernetes,
+  });
+  node.failover = failover;
+  return { name: "failover", close: () => failover.close() };
+}
+
 async function runKubernetes(node: RunningNode): Promise<Service | null> {
-  const { data, membership, discovery, api } = node;
-  if (kubernetesModeOf(node) !== "on" || api === null) return null;
+  const { data, membership, discovery, api, failover } = node;
+  if (node.kubernetesMode !== "on" || api === null || failover === null) return null;
   const { KubernetesBox } = await import("../kubernetes/node/kubernetes-box.ts");
   const box = new KubernetesBox({
-    ...{ ...node, identity: data.identity, objects: membership.objects, serveSql: api.openNetwork, clock },
+    ...{
+      ...node,
+      identity: data.identity,
+      objects: membership.objects,
+      serveSql: api.openNetwork,
+      failover,
+      clock,
+    },
     clusterId: () => data.clusterId,
     status: () => membership.status(),
     announceName: (name) => discovery.announceName(name),
@@ -122,7 +147,7 @@ async function runKubernetes(node: RunningNode): Promise<Service | null> {
 }
 
 async function retireKubernetes(node: RunningNode): Promise<Service | null> {
-  if (kubernetesModeOf(node) !== "off") return null;
+  if (node.manager === null || (node.kubernetesMode !== "off" && node.kubernetesMode !== "vote")) return null;
   const { retireBox } = await import("../kubernetes/node/retire-box.ts");
   const { data, membership, logger } = node;
   const stopping = new AbortController();
@@ -149,6 +174,7 @@ async function serveApi(node: RunningNode): Promise<Service> {
     control: membership,
     status: () => membership.status(),
     kubernetes: () => node.kubernetes?.report ?? null,
+    failover: () => node.failover?.report ?? null,
     score: () => membership.score(),
     limits: settings,
     settings: () => live.describe(),
@@ -161,6 +187,7 @@ async function makeBackups(node: RunningNode): Promise<Service | null> {
   const { settings, membership, logger } = node;
   const { backupDirectory: directory, cluster, name } = settings;
   if (directory === null) return null;
+  const { ScheduledBackups } = await import("../membership/lifecycle/scheduled-backups.ts");
   const backups = new ScheduledBackups({
     ...{ database: membership.database, directory, schedule: settings, clock, logger },
     prefix: `${cluster}-${name}`,

@@ -14,7 +14,7 @@ const { values } = parseArgs({
 const DAY_SECONDS = 86_400;
 /** USER_HZ. */
 const TICKS_A_SECOND = 100;
-const PROGRAM = /^(?:\S*\/)?(kube[\w-]+|containerd|coredns) | (agent) --kubernetes/;
+const PROGRAM = /^(?:\S*\/)?(kube[\w-]+|containerd|coredns) | (agent) --kubernetes|^bash \S*\/(fence)\.sh $/;
 
 interface Usage {
   readonly anonymousMb: number;
@@ -83,18 +83,20 @@ function usageOf(box: Box): ReadonlyMap<string, Usage> {
   for (const pid of processesOf(box)) {
     const read = (file: string): string => readFileSync(`/proc/${pid}/${file}`, "latin1");
     const command = read("cmdline").replaceAll("\0", " ");
-    const [, program, agent] = PROGRAM.exec(command) ?? [];
-    const name = program ?? (command.startsWith(process.execPath) ? agent : undefined);
+    const [, program, agent, fence] = PROGRAM.exec(command) ?? [];
+    const name = program ?? fence ?? (command.startsWith(process.execPath) ? agent : undefined);
     if (name === undefined) continue;
     const figure = (file: string, key: string): number =>
       Number(new RegExp(`^${key}:\\s*(\\d+)`, "m").exec(read(file))?.[1]);
     // utime, stime, cutime and cstime of proc(5).
     const ticks = read("stat").split(") ")[1]?.split(" ").slice(11, 15) ?? [];
+    // The fence is three processes of one program.
+    const { anonymousMb = 0, fileMb = 0, cpuSeconds = 0, writtenMb = 0 } = usage.get(name) ?? {};
     usage.set(name, {
-      anonymousMb: (figure("status", "RssAnon") * 1_024) / 1e6,
-      fileMb: (figure("status", "RssFile") * 1_024) / 1e6,
-      cpuSeconds: ticks.reduce((sum, each) => sum + Number(each), 0) / TICKS_A_SECOND,
-      writtenMb: figure("io", "write_bytes") / 1e6,
+      anonymousMb: anonymousMb + (figure("status", "RssAnon") * 1_024) / 1e6,
+      fileMb: Math.max(fileMb, (figure("status", "RssFile") * 1_024) / 1e6),
+      cpuSeconds: cpuSeconds + ticks.reduce((sum, each) => sum + Number(each), 0) / TICKS_A_SECOND,
+      writtenMb: writtenMb + figure("io", "write_bytes") / 1e6,
     });
   }
   return usage;

@@ -44,6 +44,7 @@ t.test("loadSettings() has a default for everything", async (t) => {
     https: null,
     etcd: null,
     etcdSocket: null,
+    siteAddress: null,
     kubernetes: "auto",
     kubernetesDatastore: [],
     httpsCert: null,

@@ -7,7 +7,7 @@ import { promisify } from "node:util";
 const PACKAGES = ["systemd", "systemd-sysv", "dbus", "iproute2"];
 /** Bookworm's Node is too old for the agent: a tarball brings another. */
 const MORE_PACKAGES = {
-  trixie: ["nodejs", "dpkg-repack"],
+  trixie: ["nodejs", "dpkg-repack", "iputils-arping"],
   bookworm: ["xz-utils"],
   // What trivet-kubernetes depends on: the hosts reach no mirror.
   "trixie+kubernetes": [
@@ -17,6 +17,7 @@ const MORE_PACKAGES = {
     "containernetworking-plugins",
     "catatonit",
     "iptables",
+    "iputils-arping",
     "kmod",
     "nftables",
     "procps",

@@ -57,9 +57,9 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
   });
   await shops.phase(t, "go on when the leader's cable is pulled", async () => {
     const nth = await shops.leader();
-    await network.setCable(nth, "down");
+    network.setCable(nth, "down");
     await delay(OUTAGE_MS);
-    await network.setCable(nth, "up");
+    network.setCable(nth, "up");
   });
   await shops.phase(t, "find each other when all addresses change", () => network.renumber("10.78.0"));
   await shops.phase(t, "go on with a box whose clock stands in 1970", async () => {

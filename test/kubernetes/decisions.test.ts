@@ -168,15 +168,18 @@ t.test("reportOf() says which pods wait for which box", async (t) => {
   const running = ["kube-controller-manager", "kube-scheduler"];
   const states = new Map([[A, parseBoxState({ running, isReady: true, pods: 1, troubles: ["It is hot."] })]]);
   const volumes = [B, C].map((nodeId) => ({ name: "", nodeId, claim: `default/${nodeId[0]}`, isDue: false }));
-  t.match(reportOf(rosterOf("one", "two"), states, volumes, { nodeId: A, troubles: [] }), {
-    health: /^1 of 2 nodes ready, 1 pod$/,
-    isWell: false,
-    troubles: [
-      "one: It is hot.",
-      /^two is away. The pods of default\/b wait .* trivet remove two$/,
-      /default\/c is on a box that has left/,
-    ],
-  });
+  t.match(
+    reportOf(rosterOf("one", "two"), states, volumes, { nodeId: A, troubles: [] }, { outageOf: () => null }),
+    {
+      health: /^1 of 2 nodes ready, 1 pod$/,
+      isWell: false,
+      troubles: [
+        "one: It is hot.",
+        /^two is away. The pods of default\/b wait .* trivet remove two$/,
+        /default\/c is on a box that has left/,
+      ],
+    },
+  );
   for (const told of [null, 7, { running: 1, pods: "x", troubles: {} }])
     t.strictSame(parseBoxState(told), NOTHING_RUNS);
 });
@@ -213,13 +216,13 @@ t.test("the root program takes no flag, path or setting in the guise of a fact",
       certificates: { root, frontProxy, crossSigned: [root] },
     },
     ...{ datastore: ["unix:///run/trivet/etcd.sock", "https://[::1]:2379"], nameservers: ["::1"] },
-    ...{ hasApiServed: true, runsControllers: true, others: [place] },
+    ...{ hasApiServed: true, runsControllers: true, siteAddress: "192.168.1.50", others: [place] },
   };
   t.strictSame(parseBoxSpec({ ...spec, flags: ["--anything"] }), spec);
   const text = JSON.stringify(spec);
   // The end of each text that is a value.
   const ends = [...text.matchAll(/"(?=[,\]}])/g)].map(({ index }) => index);
-  t.equal(ends.length, 12);
+  t.equal(ends.length, 13);
   for (const addition of [" --flag", "\\nLINE", '\\"', "$HOME", "%eth0 x"])
     t.strictSame(
       ends.filter((at) => isTaken(JSON.parse(text.slice(0, at) + addition + text.slice(at)))),

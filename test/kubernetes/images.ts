@@ -3,14 +3,16 @@ import { createHash } from "node:crypto";
 import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { gzipSync } from "node:zlib";
 
 /** Images for tests, made of this machine's programs: there is no registry here. Each is an archive as `docker save` writes it. */
 
 export const BUSYBOX = "trivet.local/busybox:1";
 
-/** Needs Debian's busybox-static. */
-export function writeBusyboxImage(file: string, tag = BUSYBOX): void {
+/** Needs Debian's busybox-static. `version` is in its file `/version`. */
+export function writeBusyboxImage(file: string, tag = BUSYBOX, version = ""): void {
   writeImage(file, tag, (root) => {
+    writeFileSync(join(root, "version"), version);
     cpSync("/bin/busybox", join(root, "bin/busybox"));
     const applets = execFileSync("/bin/busybox", ["--list"], { encoding: "utf8" }).trim().split("\n");
     for (const name of applets) if (name !== "busybox") symlinkSync("busybox", join(root, "bin", name));
@@ -26,12 +28,61 @@ export function writeNodeImage(file: string, tag: string): void {
   });
 }
 
+/** Of the OCI distribution specification, what a pull needs. It serves the files of a folder, by their digests. */
+const REGISTRY = `http.createServer(({ url }, response) => {
+  const name = url.split("/").at(-1);
+  const body = fs.readFileSync(path.join(process.argv[1], name));
+  response.writeHead(200, { "content-type": "application/vnd.oci.image.manifest.v1+json", "content-length": body.length }).end(body);
+}).listen(5000, "127.0.0.1");`;
+
+/** Runs a registry with one image on a box's loopback, until `stop`. */
+export async function serveImage(
+  box: { readonly directory: string; run(command: readonly string[]): Promise<string> },
+  name: string,
+): Promise<{ readonly image: string; stop(): Promise<unknown> }> {
+  const directory = join(box.directory, "registry");
+  mkdirSync(directory);
+  writeBusyboxImage(join(directory, "image.tar"), BUSYBOX, name);
+  execFileSync("tar", ["-C", directory, "-xf", join(directory, "image.tar")]);
+  const store = (type: string, body: Buffer) => {
+    const digest = `sha256:${createHash("sha256").update(body).digest("hex")}`;
+    writeFileSync(join(directory, digest), body);
+    return { mediaType: `application/vnd.oci.image.${type}`, digest, size: body.length };
+  };
+  const config = store("config.v1+json", readFileSync(join(directory, "config.json")));
+  const layers = [store("layer.v1.tar+gzip", gzipSync(readFileSync(join(directory, "layer.tar"))))];
+  const manifest = Buffer.from(JSON.stringify({ schemaVersion: 2, config, layers }));
+  store("manifest.v1+json", manifest);
+  writeFileSync(join(directory, "1"), manifest);
+  await box.run([
+    "sh",
+    "-c",
+    '"$@" > /dev/null 2>&1 &',
+    "start",
+    process.execPath,
+    "-e",
+    REGISTRY,
+    directory,
+  ]);
+  return { image: `localhost:5000/${name}:1`, stop: () => box.run(["pkill", "-f", `${directory}$`]) };
+}
+
 function writeImage(file: string, tag: string, fill: (root: string) => void): void {
   const directory = mkdtempSync(join(tmpdir(), "trivet-image-"));
   const root = join(directory, "root");
   for (const name of ["bin", "tmp"]) mkdirSync(join(root, name), { recursive: true });
   fill(root);
-  execFileSync("tar", ["-C", root, "--mode=a+rX", "-cf", join(directory, "layer.tar"), "."]);
+  // Each box of a shop writes it anew, and all must have the same.
+  execFileSync("tar", [
+    "-C",
+    root,
+    "--mode=a+rX",
+    "--mtime=@0",
+    "--sort=name",
+    "-cf",
+    join(directory, "layer.tar"),
+    ".",
+  ]);
   const digest = createHash("sha256")
     .update(readFileSync(join(directory, "layer.tar")))
     .digest("hex");

@@ -11,7 +11,7 @@ t.test(
     t.teardown(() => shop.close());
     const [one, , three] = shop.boxes as [Box, Box, Box];
     for (const [nth, box] of shop.boxes.entries()) {
-      await shop.network.setCable(nth, "down");
+      shop.network.setCable(nth, "down");
       box.boot();
     }
     for (const box of shop.boxes) await box.untilWell(1);
@@ -19,7 +19,7 @@ t.test(
     await three.kubectl("rollout status deployment/web");
     t.pass("each is a cluster of its own, and runs pods without a network");
 
-    for (const nth of shop.boxes.keys()) await shop.network.setCable(nth, "up");
+    for (const nth of shop.boxes.keys()) shop.network.setCable(nth, "up");
     for (const box of shop.boxes) await box.untilWell(3);
     const nodes = await one.kubectl("get nodes --no-headers");
     t.match(nodes, /^raspberrypi +Ready.*(?:\nraspberrypi-[0-9a-f]{6} +Ready.*){2}$/, "they are one cluster");

@@ -1,7 +1,7 @@
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { closeSync, mkdirSync, openSync, readFileSync, writeFileSync } from "node:fs";
+import { closeSync, existsSync, mkdirSync, openSync, readFileSync, writeFileSync } from "node:fs";
 import { mkdtemp, rm } from "node:fs/promises";
 import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
@@ -10,10 +10,12 @@ import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import { bootCommand, cleanUpCommand, missingForBoxes } from "../../agent/cli/dev/dev-box.ts";
 import type { ToldStatus } from "../../agent/cli/format-status.ts";
+import { CONTAINERD_SOCKET } from "../../agent/kubernetes/host/images.ts";
 import { messageOf } from "../../agent/platform/trivet-error.ts";
 import { BUNDLE } from "../cluster/agent-process.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
+import { Customer } from "./customer.ts";
 import { writeBusyboxImage } from "./images.ts";
 
 const run = promisify(execFile);
@@ -36,6 +38,7 @@ export async function kubernetesObstacle(): Promise<string | null> {
         catatonit: "catatonit",
         iptables: "iptables",
         curl: "curl",
+        arping: "iputils-arping",
       },
       ...{ busybox: "busybox-static", "/usr/lib/cni/bridge": "containernetworking-plugins" },
     }));
@@ -55,9 +58,10 @@ export async function eventually<T>(
   what: string,
   look: () => Promise<T | null | false>,
   waitMs = WAIT_MS,
+  lookMs = LOOK_MS,
 ): Promise<T> {
   const endMs = performance.now() + waitMs;
-  for (let failure = ""; ; await delay(LOOK_MS)) {
+  for (let failure = ""; ; await delay(lookMs)) {
     const found = await look().catch((error: unknown) => {
       failure = messageOf(error);
       return null;
@@ -72,27 +76,36 @@ export class Shop {
   readonly network: VirtualNetwork;
   readonly boxes: readonly Box[];
   readonly directory: string;
+  readonly customer: Customer;
 
   /** `names`: of the boxes, which are all off at first. */
   static async open(names: readonly string[]): Promise<Shop> {
     const directory = await mkdtemp(join(tmpdir(), "trivet-shop-"));
-    return new Shop(directory, await VirtualNetwork.create(names.length, "10.77.0"), names);
+    const network = await VirtualNetwork.create(names.length + 1, "10.77.0");
+    const customer = await Customer.open(network.hosts.at(-1) as VirtualHost, join(directory, "customer"));
+    return new Shop(directory, network, customer, names);
   }
 
-  private constructor(directory: string, network: VirtualNetwork, names: readonly string[]) {
+  private constructor(
+    directory: string,
+    network: VirtualNetwork,
+    customer: Customer,
+    names: readonly string[],
+  ) {
     this.directory = directory;
     this.network = network;
+    this.customer = customer;
     const key = join(directory, "key");
     writeFileSync(key, randomBytes(32).toString("hex"), { mode: 0o600 });
     this.boxes = names.map(
-      (name, nth) =>
-        new Box(name, join(directory, `box-${nth + 1}`), key, () => network.hosts[nth] as VirtualHost),
+      (name, nth) => new Box(name, join(directory, `box-${nth + 1}`), key, network, nth),
     );
   }
 
   /** `TRIVET_KEEP=1` keeps the disks, with the logs of all programs. */
   async close(): Promise<void> {
     await Promise.all(this.boxes.map((box) => box.cutPower()));
+    this.customer.close();
     await this.network.remove();
     if (!process.env["TRIVET_KEEP"]) await rm(this.directory, { recursive: true });
   }
@@ -102,20 +115,23 @@ export class Box {
   readonly name: string;
   readonly directory: string;
   readonly #key: string;
-  readonly #host: () => VirtualHost;
+  readonly #network: VirtualNetwork;
+  readonly #nth: number;
+  #isCutOff = false;
   #machine: ChildProcess | null = null;
 
-  constructor(name: string, directory: string, key: string, host: () => VirtualHost) {
+  constructor(name: string, directory: string, key: string, network: VirtualNetwork, nth: number) {
     this.name = name;
     this.directory = directory;
     this.#key = key;
-    this.#host = host;
+    this.#network = network;
+    this.#nth = nth;
     mkdirSync(this.images, { recursive: true });
     writeBusyboxImage(join(this.images, "busybox.tar"));
   }
 
   get address(): string {
-    return this.#host().address;
+    return this.#host.address;
   }
 
   /** Its `/var/lib/trivet/images`, from outside. */
@@ -125,40 +141,54 @@ export class Box {
 
   /** The name of its cgroups. */
   get namespace(): string {
-    return basename(this.#host().namespace);
+    return basename(this.#host.namespace);
   }
 
-  /** An agent that fails starts again, as under systemd. */
+  /** An agent that fails starts again, as under systemd. `flags` win over the usual ones. */
   boot(...flags: readonly string[]): void {
+    if (!this.#isCutOff) this.#network.setCable(this.#nth, "up");
     const agent = [
       ...[
         process.execPath,
         "--max-semi-space-size=4",
         BUNDLE,
         "agent",
-        "--kubernetes",
-        "on",
+        ...(flags.includes("--kubernetes") ? [] : ["--kubernetes", "on"]),
         ...(flags.includes("--token-file") ? [] : ["--key", this.#key]),
       ],
       ...["--mqtt", "0.0.0.0:8883", "--discovery", "mdns", "--socket", "/run/trivet/api.sock", ...flags],
     ];
-    const loop = 'until MALLOC_ARENA_MAX=1 "$@" 2>> /var/log/trivet.log; do sleep 2; done; sleep infinity';
+    const loop =
+      'while :; do until MALLOC_ARENA_MAX=1 "$@" 2>> /var/log/trivet.log; do sleep 2; done; rm /run/again || sleep infinity; done';
     const [program = "", ...args] = [...bootCommand(this, BUNDLE), "sh", "-c", loop, "agent", ...agent];
     const log = openSync(join(this.directory, "boot.log"), "a");
     this.#machine = spawn(program, args, { stdio: ["ignore", log, log] });
     closeSync(log);
   }
 
-  /** Ends all its processes at once. Unlike a real one, it loses nothing that is in the page cache. */
-  async cutPower(): Promise<void> {
+  /**
+   * It answers no packet any more, and all its processes end. Unlike a real one, it loses nothing that is in the page cache. Resolves with
+   * the time of the cut, by `performance.now`.
+   */
+  async cutPower(): Promise<number> {
     const machine = this.#machine;
-    if (machine?.exitCode !== null) return;
+    const cutMs = performance.now();
+    if (machine?.exitCode !== null) return cutMs;
     const closed = once(machine, "close");
+    this.#network.setCable(this.#nth, "down");
     process.kill(this.#init, "SIGKILL");
     await closed;
     this.#machine = null;
     const [program = "", ...args] = cleanUpCommand(this.namespace);
     await run(program, args);
+    await run("ip", ["netns", "exec", this.namespace, "sh", "-c", FORGET]);
+    return cutMs;
+  }
+
+  /** A cable that is out stays so when the box boots. */
+  setCable(state: "up" | "down"): void {
+    this.#isCutOff = state === "down";
+    this.#network.setCable(this.#nth, state);
   }
 
   /** Runs a command on the box, as root. Resolves with what it prints. */
@@ -213,8 +243,30 @@ export class Box {
     return this.run(["timeout", "10", process.execPath, "-e", script, name, this.address]);
   }
 
-  async killAgent(): Promise<void> {
-    await this.run(["pkill", "-KILL", "-f", `^${process.execPath} .* agent --kubernetes`]);
+  async signalAgent(signal: "KILL" | "STOP" | "CONT" | "TERM"): Promise<void> {
+    await this.run(["pkill", `-${signal}`, "-f", `^${process.execPath} .*\\.mjs agent `]);
+  }
+
+  /** As an upgrade does: it stops cleanly, and starts again. */
+  async restartAgent(): Promise<void> {
+    await this.run(["touch", "/run/again"]);
+    await this.signalAgent("TERM");
+    await eventually("it has stopped", async () => !existsSync(join(this.directory, "run/again")));
+  }
+
+  /** What containerd lists: a line for each image. */
+  listImages(): Promise<string> {
+    return this.run(["ctr", "-a", CONTAINERD_SOCKET, "-n", "k8s.io", "images", "list"]);
+  }
+
+  async untilImage(name: string): Promise<void> {
+    await eventually(`${this.name} keeps ${name}`, async () =>
+      (await this.listImages()).split("\n").some((line) => line.includes(name) && line.includes("=pinned")),
+    );
+  }
+
+  get #host(): VirtualHost {
+    return this.#network.hosts[this.#nth] as VirtualHost;
   }
 
   /** Its first process. */
@@ -226,4 +278,6 @@ export class Box {
   }
 }
 
+/** What a kernel forgets with its power. A dead pod's namespace may linger, and would answer for the next pod with its address. */
+const FORGET = `ip link delete trivet0; ip route flush proto 84; nft delete table kube-proxy; ip -4 address flush dynamic`;
 const KUBECTL = ["kubectl", "--kubeconfig=/run/trivet-kubernetes/kubeconfig", "--cache-dir=/run/kubectl"];

@@ -74,7 +74,7 @@ t.test(
       sh(host, `echo '${line}' > /etc/trivet/trivet.yaml; systemctl restart trivet`);
     const untilWell = (host: DebianHost) => sh(host, "trivet status --wait kubernetes --timeout 4m");
     const pidsOf = (host: DebianHost) =>
-      sh(host, "pgrep -x 'kube-apiserver|kubelet|kube-proxy|coredns|containerd|httpd'");
+      sh(host, "pgrep -x 'kube-apiserver|kubelet|kube-proxy|coredns|containerd|httpd|sleep'");
 
     await step("a lone box without a key is a node after apt install", async (t) => {
       await install(one);
@@ -117,12 +117,35 @@ t.test(
       );
     });
 
-    await step("a restart of the agent leaves programs and pods alone", async (t) => {
+    await step("an upgrade of the agent leaves programs and pods alone", async (t) => {
       const before = await pidsOf(one);
-      await sh(one, "systemctl restart trivet");
+      await sh(one, "dpkg --install /root/0.deb");
       await untilWell(one);
       t.equal(await pidsOf(one), before);
     });
+
+    await step(
+      "without the agent, the fence ends the address, the kubelet and the StatefulSet",
+      async (t) => {
+        const site = (await sh(one, "hostname -I")).replace(/\d+(?: .*)?$/, "50");
+        await configure(one, `site-address: ${site}/24`);
+        await shows(
+          one,
+          `trivet kubeconfig > /root/shop.yaml; trivet kubectl --kubeconfig /root/shop.yaml cluster-info`,
+          /\.50:6443/,
+        );
+        await untilWell(one);
+        const running =
+          "pgrep -lx 'kubelet|httpd|sleep' | cut -d' ' -f2 | sort -u; ip -o address | grep -o /32 | tail -n +2";
+        t.equal(await sh(one, running), "httpd\nkubelet\nsleep\n/32");
+        await t.rejects(sh(one, "systemctl stop trivet-fence"), /refused/);
+        await sh(one, "systemctl stop trivet; systemctl kill --signal=KILL trivet-fence");
+        await shows(one, running, /^httpd$/);
+        await configure(one, "");
+        t.ok(await shows(one, running, /^httpd\nkubelet\nsleep$/));
+        await untilWell(one);
+      },
+    );
 
     await step("status tells of a program that does not run", async (t) => {
       await sh(one, "echo MORE_FLAGS=--no-such-flag > /etc/default/trivet-kube-proxy; pkill kube-proxy");

@@ -178,7 +178,8 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     );
     t.strictSame(readdirSync(two.images), ["busybox.tar"]);
     const ctr = ["ctr", "-a", CONTAINERD_SOCKET, "-n", "k8s.io", "images"];
-    await one.run([...ctr, "delete", "trivet.local/late:1"]);
+    for (const box of boxes) await box.untilImage("trivet.local/late:1");
+    for (const box of boxes) await box.run([...ctr, "delete", "trivet.local/late:1"]);
     await one.run(["rm", "/var/lib/trivet/images/a-bad.tar"]);
     await eventually("an image that was lost is imported again", async () =>
       (await one.run([...ctr, "list"])).includes("/late:1"),
@@ -189,8 +190,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
   await step("the till of examples/ sells into Trivet's SQL; a pod asks the API", async (t) => {
     const image = join(shop.directory, "node.tar");
     writeNodeImage(image, "node:24-alpine");
-    for (const box of boxes)
-      t.equal(await box.trivet("image", "import", image), "node.tar is imported on this box.");
+    t.equal(await one.trivet("image", "import", image), "node.tar is imported on this box.");
     const token = await one.trivet("access", "create", "till", "--role", "writer");
     await one.kubectl(`create secret generic till --from-literal=token=${token}`);
     await one.apply(TILL);
@@ -268,7 +268,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     for (let kills = 0; kills < LEADER_KILLS; kills++) {
       const victim = await leader();
       const { term } = (await victim.status()).raft;
-      await victim.killAgent();
+      await victim.signalAgent("KILL");
       await eventually("it follows another leader", async () => (await victim.status()).raft.term > term);
       const count = answered.length;
       await eventually("more are applied", async () => answered.length >= count + 10);
@@ -304,13 +304,21 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
   });
 
   await step("all boxes off, and on again", async (t) => {
-    const imagesOf = (box: Box) =>
-      box.run(["ctr", "-a", CONTAINERD_SOCKET, "-n", "k8s.io", "images", "list"]);
     const state = join(three.directory, "lib/trivet-kubernetes");
     const snapshots = join(state, "containerd/io.containerd.snapshotter.v1.overlayfs/snapshots");
-    const [digests, known] = [(await imagesOf(three)).match(/sha256:\w+/g), readdirSync(snapshots)];
-    writeBusyboxImage(join(shop.directory, "cut.tar"), "trivet.local/cut:1");
+    const [digests, known] = [(await three.listImages()).match(/sha256:\w+/g), readdirSync(snapshots)];
+    writeBusyboxImage(join(shop.directory, "cut.tar"), "trivet.local/cut:1", "a layer of its own");
     await three.trivet("image", "import", join(shop.directory, "cut.tar"));
+    const ctr = `ctr -a ${CONTAINERD_SOCKET} -n k8s.io`;
+    writeNodeImage(join(shop.directory, "half.tar"), "trivet.local/half:1");
+    await two.run([
+      "sh",
+      "-c",
+      `(head -c 9M ${shop.directory}/half.tar; sleep 1000) 2>&- | ${ctr} images import - >&- 2>&- &`,
+    ]);
+    await eventually("another import is half done", () =>
+      two.run(["sh", "-c", `${ctr} content active | grep layer.tar.*MB`]),
+    );
     await Promise.all(boxes.map((box) => box.cutPower()));
     // What a real power cut in the middle of that import would have left.
     const [unsynced = ""] = readdirSync(snapshots).filter((name) => !known.includes(name));
@@ -343,14 +351,14 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     const modem =
       "link add modem up type veth peer name far\nlink set far up\naddress add 100.64.0.2/24 dev modem\n";
     await three.run(["ip", "-batch", "-"], modem);
-    const programs = () => three.run(["pgrep", "-x", "kubelet|kube-proxy|coredns"]);
+    const programs = () => three.run(["pgrep", "-x", "kube-apiserver|kube-proxy|coredns"]);
     const before = await programs();
-    await shop.network.setCable(2, "down");
+    shop.network.setCable(2, "down");
     await eventually("its API server is not ready", async () => {
       const own = (await three.status()).kubernetes?.boxes.find(({ name }) => name === "shop-3");
       return own?.running.includes("kube-apiserver") === false;
     });
-    await shop.network.setCable(2, "up");
+    shop.network.setCable(2, "up");
     await three.untilWell(3);
     await one.untilWell(3);
     t.equal(await programs(), before);
@@ -384,7 +392,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     t.match(await withStolen(), "shop-2");
     await two.cutPower();
     await eventually("status says what waits", async () =>
-      /shop-2 is away. The pods of default\/data-lost-0 wait for it/.test(await one.trivet("status")),
+      /shop-2 is out: .* The pods of default\/data-lost-0 wait for it/.test(await one.trivet("status")),
     );
     await eventually("it is removed", () => one.trivet("remove", "shop-2"));
     await eventually("its certificates are refused", () =>
@@ -434,7 +442,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     const cordon = () => one.kubectl("get node shop-3 -o jsonpath={.spec.unschedulable}");
     const interrupted = t.rejects(three.trivet("leave"));
     await eventually("it is cordoned", async () => (await cordon()) === "true");
-    await three.killAgent();
+    await three.signalAgent("KILL");
     await interrupted;
     await eventually("a leave that was cut short leaves no cordon", async () => (await cordon()) === "");
     await three.untilWell(3);

@@ -46,7 +46,7 @@ const FOLDERS = {
     rooms: ["http", "routes", "."],
     folders: [
       ...["security/access-tokens.ts", "security/credentials.ts", "fleet/site/fleet-report.ts"],
-      ...["kubernetes/report.ts", "replica", "membership", "platform"],
+      ...["kubernetes/report.ts", "failover/report.ts", "replica", "membership", "platform"],
     ],
     packages: ["node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
   },
@@ -57,11 +57,19 @@ const FOLDERS = {
     ],
     packages: ["node:crypto", "node:http", "node:http2", "node:net", "node:tls"],
   },
+  failover: {
+    folders: [
+      ...["kubernetes/installation.ts", "store/data/objects.ts"],
+      ...["config", "membership", "replica", "bus", "platform"],
+    ],
+    packages: ["node:*"],
+  },
   kubernetes: {
     rooms: [".", "host", "node"],
     folders: [
       ...["api/http/side-doors.ts", "api/http/metrics-text.ts", "discovery/broker-links.ts", "config"],
-      ...["security/tls", "security/keys", "membership", "replica", "bus", "platform"],
+      ...["security/tls", "security/keys", "failover", "placement/measure/machine-watch.ts"],
+      ...["membership", "replica", "bus", "platform"],
     ],
     packages: ["node:*", "modern-tar"],
   },

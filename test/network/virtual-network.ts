@@ -1,4 +1,4 @@
-import { execFile, spawn, spawnSync } from "node:child_process";
+import { execFile, execFileSync, spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { promisify } from "node:util";
 import { LEASH } from "../cluster/agent-place.ts";
@@ -133,8 +133,8 @@ export class VirtualNetwork {
   }
 
   /** Pulls the cable of a host, or puts it back. */
-  async setCable(host: number, state: "up" | "down"): Promise<void> {
-    await ip("-n", this.#bridge, "link", "set", `port${host + 1}`, state);
+  setCable(host: number, state: "up" | "down"): void {
+    execFileSync("ip", ["-n", this.#bridge, "link", "set", `port${host + 1}`, state]);
   }
 
   /** From now on the network has these faults and no others. Each host takes them at its own moment, some milliseconds apart. */

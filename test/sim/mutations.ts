@@ -1,3 +1,4 @@
+import { FENCE_MUTATIONS } from "./fence-mutations.ts";
 import { KV_MUTATIONS } from "./kv-mutations.ts";
 import { LOG_MUTATIONS } from "./log-mutations.ts";
 import type { Mutation } from "./mutation.ts";
@@ -10,6 +11,7 @@ export const MUTATIONS: readonly Mutation[] = [
   ...LOG_MUTATIONS,
   ...REPLICA_MUTATIONS,
   ...KV_MUTATIONS,
+  ...FENCE_MUTATIONS,
 ];
 
 export function findMutation(name: string): Mutation {

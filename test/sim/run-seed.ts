@@ -5,6 +5,7 @@ import { ClusterWatch, isMajorityLeft } from "./cluster-watch.ts";
 import { CopyWatch } from "./copy-watch.ts";
 import { DamageChaos } from "./damage-chaos.ts";
 import { drawFaultMix } from "./fault-mix.ts";
+import { runFence } from "./fence-run.ts";
 import { runFounding } from "./founding-run.ts";
 import { HangChaos } from "./hang-chaos.ts";
 import { historyFault } from "./history-fault.ts";
@@ -48,9 +49,9 @@ export type RunLog = (line: string) => void;
 const BAD_TIME_MS_MIN = 8_000;
 const BAD_TIME_MS_MAX = 60_000;
 
-/** One run: the founding of a cluster; then another one, a bad time, a good end. A function of the seed, and of the code under test. */
+/** One run: the founding of a cluster; the fence; then another cluster, a bad time, a good end. A function of the seed, and of the code under test. */
 export async function runSeed(seed: number, log: RunLog | null): Promise<SeedResult> {
-  const foundingError = await runFounding(seed, log);
+  const earlyError = (await runFounding(seed, log)) ?? (await runFence(seed, log));
   const random = new SimRandom(seed);
   const streams = new Map<string, SimRandom>();
   const streamOf = (purpose: string): SimRandom => {
@@ -240,7 +241,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
   const error =
     end.kind === "violation"
       ? end.error
-      : (foundingError ?? historyFault([history, objectHistory]) ?? kvClients.historyFault());
+      : (earlyError ?? historyFault([history, objectHistory]) ?? kvClients.historyFault());
   return {
     seed,
     violation: error === null ? null : describe(error),

@@ -7,7 +7,13 @@ import { promisify } from "node:util";
 import { dump } from "js-yaml";
 import { isArchiveName } from "../../kubernetes/archives.ts";
 import { groupOf, KubernetesAuthority, kubeconfigOf, ROLES } from "../../kubernetes/authority.ts";
-import { apiServersOf, type BoxSpec, IMAGES_DIRECTORY, parseBoxSpec } from "../../kubernetes/box-spec.ts";
+import {
+  apiServersOf,
+  type BoxSpec,
+  IMAGES_DIRECTORY,
+  PORTS,
+  parseBoxSpec,
+} from "../../kubernetes/box-spec.ts";
 import { ADMIN_KUBECONFIG, Host, SPEC_FILE } from "../../kubernetes/host/host.ts";
 import { createHostServer } from "../../kubernetes/host/host-server.ts";
 import { pathOfTool } from "../../kubernetes/host/run-tool.ts";
@@ -78,7 +84,13 @@ export const kubeconfigCommand: Command = {
     const untilMs = endOf(given);
     const spec = await readSpec();
     const pair = new KubernetesAuthority(spec.secret).issue({ user, group: groupOf(role), untilMs });
-    stdout.write(dump(kubeconfigOf(apiServersOf(spec), spec.certificates.root, pair), { lineWidth: -1 }));
+    // No box can have that name.
+    const site =
+      spec.siteAddress === null
+        ? []
+        : [["site.address", `https://${spec.siteAddress}:${PORTS.api}`] as const];
+    const servers = new Map([...site, ...apiServersOf(spec)]);
+    stdout.write(dump(kubeconfigOf(servers, spec.certificates.root, pair), { lineWidth: -1 }));
     return EXIT_CODE.done;
   },
 };

@@ -113,10 +113,13 @@ function isThere(goal: Goal, { raft, cluster, kubernetes }: ToldStatus): boolean
 }
 
 /** As planned is also a lone box, which tolerates nothing. */
-function checkCode({ raft, cluster, members, node, kubernetes }: ToldStatus): number {
+function checkCode({ raft, cluster, members, node, kubernetes, failover }: ToldStatus): number {
   if (raft.leader === null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;
   const isWhole =
-    members.every(({ reachable }) => reachable) && node.troubles.length === 0 && kubernetes?.isWell !== false;
+    members.every(({ reachable }) => reachable) &&
+    node.troubles.length === 0 &&
+    !failover?.troubles.length &&
+    kubernetes?.isWell !== false;
   return isWhole && cluster.health.startsWith("HA: ") ? EXIT_CODE.done : EXIT_CODE.degraded;
 }
 

@@ -88,6 +88,7 @@ mount --bind "$directory/lib" /var/lib
 mount --bind /run/resolv.conf "$resolver"
 mount --make-rshared /
 env -u NODE_CHANNEL_FD "$node" "$trivet" kubernetes-host --standalone >> /var/log/kubernetes-host.log 2>&1 &
+bash "$(dirname "$(realpath "$trivet")")/fence.sh" >> /var/log/fence.log 2>&1 &
 exec catatonit -- "$@"
 `;
 

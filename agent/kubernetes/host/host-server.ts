@@ -1,49 +1,65 @@
-import { createServer, type IncomingMessage, type Server } from "node:http";
+import { createServer, type IncomingMessage, type Server, type ServerResponse } from "node:http";
 import { json } from "node:stream/consumers";
+import { pipeline } from "node:stream/promises";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { Turnstile } from "../../replica/waiters.ts";
 import { parseBoxSpec, parseVolumeName } from "../box-spec.ts";
-import type { HostVerbs } from "../host-client.ts";
+import { type HostVerbs, IMPORT_MS } from "../host-client.ts";
 import type { Host } from "./host.ts";
-import { importImages, tryImage } from "./images.ts";
+import { exportImage, importImages, keepImages, receiveImage, tryImage } from "./images.ts";
 
 const BODY_BYTES_MAX = 256 * 1024;
 /** A box runs 110 pods at most, and each may wait for its volume. */
 const CONNECTIONS_MAX = 128;
 
-/** Serves `HostVerbs` by HTTP: `POST /VERB` with JSON. The answer to a failure is its reason, as text. */
+/** Serves `HostVerbs` by HTTP: `POST /VERB`, with JSON or an archive each way. The answer to a failure is its reason, as text. */
 export function createHostServer(host: Host, logger: Logger): { server: Server; isBusy: () => boolean } {
   // A long import or deletion holds up no change of a route.
   const [box, images, volumes] = [new Turnstile(1), new Turnstile(1), new Turnstile(1)];
-  const verbs: Readonly<Record<keyof HostVerbs, (argument: unknown) => Promise<void>>> = {
-    apply: (spec) => box.run(() => host.apply(parseBoxSpec(spec))),
-    stop: () => box.run(() => host.stop()),
-    "import-images": () => images.run(importImages),
-    "try-image": (name) => images.run(() => tryImage(name)),
-    "create-volume": (name) => volumes.run(() => host.createVolume(parseVolumeName(name))),
-    "delete-volume": (name) => volumes.run(() => host.deleteVolume(parseVolumeName(name))),
+  type Handler = (request: IncomingMessage, response: ServerResponse) => Promise<unknown>;
+  const inTurn =
+    (turns: Turnstile, work: (argument: unknown) => Promise<unknown>): Handler =>
+    async (request) => {
+      const argument = await argumentOf(request);
+      return turns.run(() => work(argument));
+    };
+  const verbs: Readonly<Record<keyof HostVerbs, Handler>> = {
+    apply: inTurn(box, (spec) => host.apply(parseBoxSpec(spec))),
+    stop: inTurn(box, () => host.stop()),
+    "import-images": inTurn(images, importImages),
+    "try-image": inTurn(images, tryImage),
+    "keep-images": inTurn(images, keepImages),
+    // It takes no turn: two boxes may be fetching from one another.
+    "export-image": async (request, response) =>
+      pipeline(exportImage(await argumentOf(request)), response, { end: false }),
+    "receive-image": (request) => images.run(() => receiveImage(request)),
+    "create-volume": inTurn(volumes, (name) => host.createVolume(parseVolumeName(name))),
+    "delete-volume": inTurn(volumes, (name) => host.deleteVolume(parseVolumeName(name))),
   };
   let running = 0;
-  const serve = async (request: IncomingMessage): Promise<void> => {
+  const server = createServer({ requestTimeout: IMPORT_MS }, async (request, response) => {
     const [, verb] = Object.entries(verbs).find(([name]) => request.url === `/${name}`) ?? [];
-    const isBounded = Number(request.headers["content-length"]) <= BODY_BYTES_MAX;
-    if (verb === undefined || request.method !== "POST" || !isBounded || running > CONNECTIONS_MAX)
-      throw new TrivetError("bad-request", "The root program of Kubernetes does not take this request.");
-    await verb(await json(request));
-  };
-  const server = createServer(async (request, response) => {
     running++;
     try {
-      await serve(request);
+      if (verb === undefined || request.method !== "POST" || running > CONNECTIONS_MAX) throw refusal();
+      response.end(JSON.stringify(await verb(request, response)));
     } catch (reason) {
       logger.log("warn", "A request has failed.", { request: request.url, reason });
-      response.statusCode = isTrivetError(reason, "bad-request") ? 400 : 500;
-      response.write(messageOf(reason));
+      if (response.headersSent) response.destroy();
+      else response.writeHead(isTrivetError(reason, "bad-request") ? 400 : 500).end(messageOf(reason));
     }
     running--;
-    response.end();
   });
   server.maxConnections = CONNECTIONS_MAX;
   return { server, isBusy: () => running > 0 };
+}
+
+async function argumentOf(request: IncomingMessage): Promise<unknown> {
+  if (!(Number(request.headers["content-length"]) <= BODY_BYTES_MAX)) throw refusal();
+  return json(request);
+}
+
+function refusal(): TrivetError {
+  return new TrivetError("bad-request", "The root program of Kubernetes does not take this request.");
 }

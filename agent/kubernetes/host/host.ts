@@ -17,9 +17,9 @@ import {
   PROGRAMS,
   type ProgramName,
   RUN_DIRECTORY,
-  STATE_DIRECTORY,
   VOLUMES_DIRECTORY,
 } from "../box-spec.ts";
+import { STATE_DIRECTORY } from "../installation.ts";
 import { CONTAINERD_SOCKET, ctr } from "./images.ts";
 import { setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
 import {

@@ -1,17 +1,21 @@
+import { spawn } from "node:child_process";
 import { createHash } from "node:crypto";
+import { once } from "node:events";
 import { createReadStream } from "node:fs";
 import { readFile, rm } from "node:fs/promises";
 import { uptime } from "node:os";
 import { join } from "node:path";
 import { pipeline, Readable } from "node:stream";
+import { text } from "node:stream/consumers";
 import { createGunzip } from "node:zlib";
 import { packTar } from "modern-tar";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
 import { syncDirectory, unlessMissing } from "../../platform/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { isArchiveName, listArchives } from "../archives.ts";
-import { IMAGES_DIRECTORY, RUN_DIRECTORY, STATE_DIRECTORY } from "../box-spec.ts";
-import { IMPORT_MS } from "../host-client.ts";
+import { IMAGES_DIRECTORY, RUN_DIRECTORY } from "../box-spec.ts";
+import { IMPORT_MS, type Image } from "../host-client.ts";
+import { STATE_DIRECTORY } from "../installation.ts";
 import { pathOfTool, runTool } from "./run-tool.ts";
 
 export const CONTAINERD_SOCKET = `${RUN_DIRECTORY}/containerd/containerd.sock`;
@@ -26,6 +30,8 @@ const UNSYNCED_FILE = `${STATE_DIRECTORY}/unsynced-import.json`;
 const RETRY_S = 3_600;
 /** The kubelet deletes unused images when the disk fills, unless they have this label. An imported one could not be pulled again. */
 const PINNED = "io.cri-containerd.pinned";
+const CTR_FLAGS = ["--address", CONTAINERD_SOCKET, "--namespace", "k8s.io"];
+const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 const ARCHITECTURES: Readonly<Record<string, string>> = { x64: "amd64" };
 
 /** The names of an archive's images; or why it has failed, and when by the box's uptime. */
@@ -38,9 +44,7 @@ type Outcome = { readonly names: readonly string[] } | { readonly fault: string;
 export async function importImages(): Promise<void> {
   await undoUnsyncedImport();
   const present = await ctr(["images", "list", "--quiet"]);
-  const before: Record<string, Outcome> = JSON.parse(
-    (await unlessMissing(readFile(OUTCOMES_FILE, "utf8"))) ?? "{}",
-  );
+  const before = await readOutcomes();
   const sources = [
     { stamp: PAUSE_IMAGE, path: PAUSE_IMAGE, open: () => Readable.from(pauseImage()) },
     ...(await listArchives()).map(({ name, stamp }) => {
@@ -64,10 +68,54 @@ export async function importImages(): Promise<void> {
     else if (outcome !== known) for (const name of outcome.names) renewed.add(name);
   }
   await replaceFileAt(OUTCOMES_FILE, JSON.stringify(outcomes));
-  await pinOnly(
-    new Set(Object.values(outcomes).flatMap((outcome) => ("names" in outcome ? outcome.names : []))),
-  );
+  await pin(namesIn(outcomes));
   if (faults.length > 0) throw new TrivetError("bad-image", faults.join(" "));
+}
+
+async function readOutcomes(): Promise<Readonly<Record<string, Outcome>>> {
+  return JSON.parse((await unlessMissing(readFile(OUTCOMES_FILE, "utf8"))) ?? "{}");
+}
+
+function namesIn(outcomes: Readonly<Record<string, Outcome>>): readonly string[] {
+  return Object.values(outcomes).flatMap((outcome) => ("names" in outcome ? outcome.names : []));
+}
+
+/** See `HostVerbs`. The pause image is left out: each box makes its own. */
+export async function keepImages(names: unknown): Promise<readonly Image[]> {
+  const archived = namesIn(await readOutcomes());
+  const images = await listImages();
+  const kept = images.flatMap(({ name }) =>
+    archived.includes(name) || [names].flat().includes(name) ? [name] : [],
+  );
+  for (const name of await pin(kept))
+    if (!kept.includes(name) && !isId(name)) await ctr(["images", "label", name, `${PINNED}=`]);
+  return images
+    .filter(({ name }) => name !== PAUSE_IMAGE && !isId(name))
+    .map((image) => ({ ...image, isArchived: archived.includes(image.name) }));
+}
+
+/** See `HostVerbs`. It throws `bad-request` or `tool-failed`. The export ends when nobody reads on. */
+export async function* exportImage(name: unknown): AsyncIterable<Buffer> {
+  if (typeof name !== "string" || !/^\w[\w.:/@-]*$/.test(name))
+    throw new TrivetError("bad-request", "That is no image's name.");
+  const child = spawn(pathOfTool("ctr"), [...CTR_FLAGS, "images", "export", "-", name], {
+    timeout: IMPORT_MS,
+  });
+  const ended = Promise.all([once(child, "close"), text(child.stderr)]);
+  try {
+    yield* child.stdout;
+  } finally {
+    // It fails by itself if it has more to write.
+    child.stdout.destroy();
+    await ended;
+  }
+  const [[code], complaint] = await ended;
+  if (code !== 0) throw new TrivetError("tool-failed", `ctr failed: ${complaint.trim()}`);
+}
+
+/** See `HostVerbs`. */
+export async function receiveImage(archive: Readable): Promise<void> {
+  await importArchive(() => archive);
 }
 
 async function outcomeOf(importing: Promise<readonly string[]>): Promise<Outcome> {
@@ -90,11 +138,7 @@ export async function tryImage(name: unknown): Promise<void> {
 /** Runs containerd's client on Kubernetes' containers and images. Resolves with the lines that it prints. */
 export async function ctr(args: readonly string[], input?: Readable): Promise<readonly string[]> {
   const options = input && { input, timeoutMs: IMPORT_MS };
-  const printed = await runTool(
-    "ctr",
-    ["--address", CONTAINERD_SOCKET, "--namespace", "k8s.io", ...args],
-    options,
-  );
+  const printed = await runTool("ctr", [...CTR_FLAGS, ...args], options);
   return printed.split("\n").filter((line) => line !== "");
 }
 
@@ -109,25 +153,47 @@ function openArchive(path: string): Readable {
  * mend that. So the images of an import that was cut short are deleted.
  */
 async function undoUnsyncedImport(): Promise<void> {
-  const text = await unlessMissing(readFile(UNSYNCED_FILE, "utf8"));
-  if (text === null) return;
-  const sound = new Set(JSON.parse(text));
-  const doubtful = [...(await digestsByName())].flatMap(([name, digest]) =>
-    sound.has(digest) ? [] : [name],
-  );
+  const digests = await unlessMissing(readFile(UNSYNCED_FILE, "utf8"));
+  if (digests === null) return;
+  const sound = new Set(JSON.parse(digests));
+  const doubtful = (await listImages()).flatMap(({ name, digest }) => (sound.has(digest) ? [] : [name]));
   if (doubtful.length > 0) await ctr(["images", "delete", "--sync", ...doubtful]);
   await rm(UNSYNCED_FILE);
 }
 
-async function digestsByName(): Promise<ReadonlyMap<string, string>> {
+/**
+ * containerd keeps what an import has half written for a day, by the file's name in its archive. It would append the next archive's file of
+ * that name. Such a piece goes with its lease, at the next collection. A pull that loses its lease by this is tried again by the kubelet.
+ */
+async function dropHalfImports(): Promise<void> {
+  if (!(await ctr(["content", "active"])).some((row) => row.startsWith("tar-"))) return;
+  await ctr(["leases", "create", "--expires", "1h"]);
+  await ctr([
+    "leases",
+    "delete",
+    "--sync",
+    ...(await ctr(["leases", "list", "--quiet", 'labels."containerd.io/gc.expire"'])),
+  ]);
+}
+
+async function listImages(): Promise<readonly Omit<Image, "isArchived">[]> {
   const [, ...rows] = await ctr(["images", "list"]);
-  return new Map(rows.map((row) => row.split(/\s+/)).map(([name = "", , digest = ""]) => [name, digest]));
+  return rows.map((row) => {
+    const [name = "", , digest = "", size, unit = ""] = row.split(/\s+/);
+    return { name, digest, bytes: Math.ceil(Number(size) * 1_024 ** UNITS.indexOf(unit)) || 0 };
+  });
+}
+
+/** containerd also lists each image under its id. */
+function isId(name: string): boolean {
+  return name.startsWith("sha256:");
 }
 
 /** Resolves with the names of its images, once they are on the disk. */
 async function importArchive(open: () => Readable): Promise<readonly string[]> {
   await undoUnsyncedImport();
-  await replaceFileAt(UNSYNCED_FILE, JSON.stringify([...(await digestsByName()).values()]));
+  await dropHalfImports();
+  await replaceFileAt(UNSYNCED_FILE, JSON.stringify((await listImages()).map(({ digest }) => digest)));
   await syncDirectory(STATE_DIRECTORY);
   const lines = await ctr(["images", "import", "-"], open()).finally(async () => {
     await runTool("sync", ["--file-system", STATE_DIRECTORY], { timeoutMs: IMPORT_MS });
@@ -138,13 +204,12 @@ async function importArchive(open: () => Readable): Promise<readonly string[]> {
   return names;
 }
 
-async function pinOnly(wanted: ReadonlySet<string>): Promise<void> {
+/** Resolves with the names of those that were pinned before. */
+async function pin(wanted: readonly string[]): Promise<readonly string[]> {
   const pinned = await ctr(["images", "list", "--quiet", `labels."${PINNED}"==pinned`]);
   for (const name of wanted)
     if (!pinned.includes(name)) await ctr(["images", "label", name, `${PINNED}=pinned`]);
-  // containerd also lists each image under its digest.
-  for (const name of pinned)
-    if (!wanted.has(name) && !name.startsWith("sha256:")) await ctr(["images", "label", name, `${PINNED}=`]);
+  return pinned;
 }
 
 /** In the format of `docker save`. The same program gives the same bytes, so nothing is written again after a reboot. */

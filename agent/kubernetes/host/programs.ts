@@ -10,8 +10,8 @@ import {
   podNetworkOf,
   RUN_DIRECTORY,
   SERVICE_NETWORK,
-  STATE_DIRECTORY,
 } from "../box-spec.ts";
+import { STATE_DIRECTORY } from "../installation.ts";
 import { CONTAINERD_SOCKET, PAUSE_IMAGE } from "./images.ts";
 
 /** A file of a program. Keys are only described here, so that the same box always has the same description. */
@@ -62,11 +62,20 @@ export function programsOf(spec: BoxSpec, host: HostFacts): Readonly<Record<Prog
   };
 }
 
-function apiServer({ name, address, subnet, certificates, datastore }: BoxSpec, host: HostFacts): Program {
+function apiServer(spec: BoxSpec, host: HostFacts): Program {
+  const { name, address, siteAddress, subnet, certificates, datastore } = spec;
   const at = (file: string): string => `${directoryOf("kube-apiserver")}/${file}`;
   const inCluster = ["", ".default", ".default.svc", ".default.svc.cluster.local"];
   const names = [
-    ...[name, `${name}.local`, "localhost", address, "127.0.0.1", bridgeAddressOf(subnet)],
+    ...[
+      name,
+      `${name}.local`,
+      "localhost",
+      address,
+      siteAddress ?? address,
+      "127.0.0.1",
+      bridgeAddressOf(subnet),
+    ],
     ...[API_SERVICE_ADDRESS, ...inCluster.map((end) => `kubernetes${end}`)],
   ];
   const datastoreFlags = Object.entries(DATASTORE_FLAGS)
@@ -193,6 +202,8 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
     resolvConf: at("resolv.conf"),
     volumePluginDir: `${STATE_DIRECTORY}/volume-plugins`,
     nodeLeaseDurationSeconds: 160,
+    // Every box gets every image, so the scheduler need not know.
+    nodeStatusMaxImages: 0,
     // The defaults of 10 and 15 % are gigabytes of a small card.
     evictionHard: {
       "memory.available": "100Mi",
@@ -220,7 +231,7 @@ function kubelet({ name, address, subnet, certificates }: BoxSpec, host: HostFac
   };
 }
 
-function proxy({ name, address }: BoxSpec): Program {
+function proxy({ name, address, siteAddress }: BoxSpec): Program {
   return {
     files: { kubeconfig: { kubeconfig: { user: "system:kube-proxy" } } },
     flags: {
@@ -228,6 +239,8 @@ function proxy({ name, address }: BoxSpec): Program {
       "hostname-override": name,
       "bind-address": address,
       "proxy-mode": "nftables",
+      // kube-proxy would not notice when the site address comes. With this range, it asks the kernel at each connection.
+      "nodeport-addresses": siteAddress === null ? "primary" : "0.0.0.0/0",
       "cluster-cidr": POD_NETWORK,
       "healthz-bind-address": `127.0.0.1:${PORTS.proxyHealth}`,
       "metrics-bind-address": "127.0.0.1:10249",

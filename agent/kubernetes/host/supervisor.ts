@@ -1,6 +1,7 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, openSync } from "node:fs";
+import { fileURLToPath } from "node:url";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { ProgramName } from "../box-spec.ts";
@@ -34,6 +35,7 @@ function unitOf(name: ProgramName): string {
 /** As in the units. */
 const RESTART_MS = 2_000;
 const STOP_MS = 10_000;
+const FENCE = fileURLToPath(new URL("./fence.sh", import.meta.url));
 const ENVIRONMENT = { GOGC: "50" };
 
 /** For a box without systemd, such as those of `trivet dev`: the programs are children of this process, and log to `/var/log/NAME.log`. */
@@ -47,7 +49,9 @@ export class Children implements Supervisor {
   }
 
   async start(name: ProgramName, args: readonly string[]): Promise<void> {
-    if (!this.#wanted.has(name)) this.#spawn(name, pathOfTool(name), args);
+    if (this.#wanted.has(name)) return;
+    if (name === "kubelet") this.#spawn(name, "bash", [FENCE, pathOfTool(name), ...args]);
+    else this.#spawn(name, pathOfTool(name), args);
   }
 
   async stop(names: readonly ProgramName[]): Promise<void> {

@@ -75,6 +75,11 @@ export class Chores {
     return chore.failure !== null && !chore.isRunning ? "failed" : "running";
   }
 
+  /** For a chore that is still wanted, and must not start in this round. Its failures are remembered. */
+  keep(name: string): void {
+    this.#wanted.add(name);
+  }
+
   /** To be called after each round. It forgets the chores that the round has not asked for, so they run again when they come back. */
   sweep(): void {
     for (const [name, { isRunning }] of this.#chores)

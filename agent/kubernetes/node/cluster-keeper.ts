@@ -1,4 +1,7 @@
+import type { Takeovers } from "../../failover/lease.ts";
+import { writeRecords } from "../../failover/records.ts";
 import { ClusterNodes } from "../../membership/controller/cluster-nodes.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { CONTROLLERS } from "../box-spec.ts";
@@ -10,8 +13,10 @@ import {
   storageClass,
   trustedAuthorities,
 } from "./cluster-objects.ts";
+import { withdrawOffers } from "./image-share.ts";
 import type { KubeClient } from "./kube-client.ts";
 import type { LocalNode } from "./local-node.ts";
+import { PodMove } from "./move-pods.ts";
 import { changeRoster, type Roster, withoutBox } from "./roster.ts";
 
 /** What the box with the controllers does for the whole cluster. Two boxes may do it at once for a moment: each step can be repeated. */
@@ -24,12 +29,15 @@ interface Cluster {
   /** False for a box that this node knows to be out of Trivet's cluster. */
   readonly isMember: (nodeId: string) => boolean;
   readonly objects: ObjectsService;
+  readonly takeovers: Takeovers;
   readonly chores: Chores;
+  readonly clock: Clock;
   readonly logger: Logger;
 }
 
 /** Somebody may delete these objects, or restore older ones. Applying what is right already writes nothing. */
 const REPAIR_MS = 60_000;
+const ONCE = Number.POSITIVE_INFINITY;
 
 export function keepCluster(cluster: Cluster): void {
   const { local, roster, serving, isMember, chores } = cluster;
@@ -51,7 +59,18 @@ export function keepCluster(cluster: Cluster): void {
   for (const [nodeId, { name, isRetired = false }] of Object.entries(roster.boxes)) {
     if (isRetired || !isMember(nodeId))
       chores.ensure(`take ${name} out`, nodeId, () => takeOut(cluster, nodeId, name, isRetired));
+    else moveIfOut(cluster, nodeId, name);
   }
+}
+
+function moveIfOut(cluster: Cluster, nodeId: string, name: string): void {
+  const { local, takeovers, chores } = cluster;
+  const outage = takeovers.outageOf(nodeId);
+  if (outage === null) return;
+  const { mark, waitMs } = outage;
+  const move = new PodMove({ ...cluster, nodeId, name, mark, client: local.client });
+  if (chores.ensure(`move the pods of ${name}`, mark.id, () => move.begin(), ONCE) === "done" && waitMs === 0)
+    chores.ensure(`move the exclusive pods of ${name}`, mark.id, () => move.finish(), ONCE);
 }
 
 /** New controllers would wait a minute for the leases of the former ones. To be called only when those have stopped, or lost their API server. */
@@ -70,6 +89,8 @@ async function takeOut(
   // This node may have heard of a new box's entry before it has heard of the box.
   if (!isRetired && (await new ClusterNodes(objects).get(nodeId)) !== null) return;
   await local.client.delete(`/api/v1/nodes/${name}`);
+  await writeRecords(objects, [{ nodeId, revision: null, record: null }]);
+  await withdrawOffers(objects, nodeId);
   await changeRoster(objects, (roster) => withoutBox(roster, nodeId));
   logger.log("info", "A box was taken out of Kubernetes.", { name });
 }

@@ -1,7 +1,10 @@
 import { MetricsText, type Sample } from "../../api/http/metrics-text.ts";
+import type { Outage, Takeovers } from "../../failover/lease.ts";
+import type { PodId } from "../../failover/records.ts";
 import { CONTROLLERS, PROGRAMS } from "../box-spec.ts";
 import type { BoxReport, BoxState, KubernetesReport } from "../report.ts";
 import type { LocalVolume } from "./local-path.ts";
+import { podNameOf } from "./move-pods.ts";
 import type { Roster } from "./roster.ts";
 
 /** What follows from the roster and from what the boxes say. All of it is pure. */
@@ -17,6 +20,7 @@ export const NOTHING_RUNS: BoxState = {
   troubles: [],
 };
 
+const PODS_SHOWN = 5;
 const NO_KUBERNETES =
   "Its agent runs no Kubernetes. Install the package trivet-kubernetes there, or set kubernetes: off.";
 
@@ -58,6 +62,7 @@ export function reportOf(
   states: BoxStates,
   volumes: readonly LocalVolume[],
   self: { readonly nodeId: string; readonly troubles: readonly string[] },
+  takeovers: Pick<Takeovers, "outageOf">,
 ): KubernetesReport {
   const claimsOn = (isThere: (nodeId: string) => boolean): readonly string[] =>
     volumes.flatMap(({ nodeId, claim }) => (claim !== null && isThere(nodeId) ? [claim] : [])).sort();
@@ -65,7 +70,9 @@ export function reportOf(
     .map(([nodeId, { name, address }]): BoxReport => {
       const state = states.get(nodeId);
       const ties = claimsOn((each) => each === nodeId);
-      return { name, address, isUp: state !== undefined, ...(state ?? NOTHING_RUNS), volumes: ties };
+      const outage = takeovers.outageOf(nodeId);
+      const out = outage && `${outage.mark.reason}.${movesOf(outage)}`;
+      return { name, address, isUp: state !== undefined, ...(state ?? NOTHING_RUNS), out, volumes: ties };
     })
     .sort((a, b) => a.name.localeCompare(b.name));
   const troubles = [
@@ -88,11 +95,27 @@ export function reportOf(
   };
 }
 
-function troublesOf({ name, isUp, troubles, volumes }: BoxReport): readonly string[] {
-  if (isUp) return troubles.map((sentence) => `${name}: ${sentence}`);
+function movesOf({ mark, waitMs }: Outage): string {
+  const moved = [...(mark.pods?.moved ?? []), ...(mark.taken ?? [])];
+  const waiting = mark.taken ? [] : (mark.pods?.waiting ?? []);
+  const listOf = (pods: readonly PodId[]): string =>
+    pods.slice(0, PODS_SHOWN).map(podNameOf).join(", ") +
+    (pods.length > PODS_SHOWN ? ` and ${pods.length - PODS_SHOWN} more` : "");
+  return [
+    moved.length > 0 ? ` Moved: ${listOf(moved)}.` : "",
+    waiting.length > 0
+      ? ` Waiting ${Math.ceil(waitMs / 1_000)} s more for its fence: ${listOf(waiting)}.`
+      : "",
+  ].join("");
+}
+
+function troublesOf({ name, isUp, out, troubles, volumes }: BoxReport): readonly string[] {
+  const own = troubles.map((sentence) => `${name}: ${sentence}`);
+  if (isUp && out === null) return own;
   const waiting =
     volumes.length > 0 ? ` The pods of ${volumes.join(", ")} wait for it: their volumes are there.` : "";
-  return [`${name} is away.${waiting} If it is gone for good: trivet remove ${name}`];
+  const advice = isUp ? "" : ` If it is gone for good: trivet remove ${name}`;
+  return [`${name} is ${out === null ? "away." : `out: ${out}`}${waiting}${advice}`, ...own];
 }
 
 /** Prometheus' text, about this box. `report` has the counts of the whole cluster. */

@@ -23,7 +23,7 @@ export interface KubeObject {
     readonly deletionTimestamp?: string;
     readonly annotations?: Readonly<Record<string, string>>;
     readonly labels?: Readonly<Record<string, string>>;
-    readonly ownerReferences?: readonly { readonly kind: string }[];
+    readonly ownerReferences?: readonly { readonly kind: string; readonly controller?: boolean }[];
   };
 }
 
@@ -107,13 +107,16 @@ export class KubeClient {
     timeoutMs = REQUEST_MS,
   ): Promise<IncomingMessage> {
     this.signal.throwIfAborted();
-    const options = { host: "127.0.0.1", port: PORTS.api, ...target, headers: { ...target.headers } };
+    const json = body === undefined ? "" : JSON.stringify(body);
+    // Node sends the body of a DELETE without saying that there is one.
+    const headers = { ...target.headers, "content-length": Buffer.byteLength(json) };
+    const options = { host: "127.0.0.1", port: PORTS.api, ...target, headers };
     const asked = request({ ...options, agent: this.#agent });
     const timer = setTimeout(() => asked.destroy(new Error(`no answer in ${timeoutMs} ms`)), timeoutMs);
     // After the head, the stream of the answer tells of a failure.
     asked.on("error", () => undefined).once("close", () => clearTimeout(timer));
     const what = `${target.method ?? "GET"} ${target.path.split("?")[0]}`;
-    const [answer] = await once(asked.end(JSON.stringify(body)), "response").catch((cause: unknown) => {
+    const [answer] = await once(asked.end(json), "response").catch((cause: unknown) => {
       throw new TrivetError("kubernetes-api", `${what} failed: ${messageOf(cause)}`, { cause });
     });
     if (answer.statusCode < 300) return answer;
@@ -123,10 +126,10 @@ export class KubeClient {
   }
 }
 
-/** For `catch`: lets the error with this code pass, and throws any other. */
-export function ignore(code: string): (error: unknown) => undefined {
+/** For `catch`: lets errors with these codes pass, and throws any other. */
+export function ignore(...codes: readonly string[]): (error: unknown) => undefined {
   return (error) => {
-    if (!isTrivetError(error, code)) throw error;
+    if (!codes.some((code) => isTrivetError(error, code))) throw error;
   };
 }
 
@@ -147,6 +150,7 @@ export class KubeMirror<Found extends KubeObject, Kept> {
   readonly #options: MirrorOptions<Found, Kept>;
   /** By UID. */
   #kept = new Map<string, Kept>();
+  #isKnown = false;
 
   constructor(options: MirrorOptions<Found, Kept>) {
     this.#options = options;
@@ -156,6 +160,11 @@ export class KubeMirror<Found extends KubeObject, Kept> {
   /** Empty at first. While the API server is away, it is what was last known. */
   get all(): readonly Kept[] {
     return [...this.#kept.values()];
+  }
+
+  /** False until the first list is there. */
+  get isKnown(): boolean {
+    return this.#isKnown;
   }
 
   async #run(): Promise<void> {
@@ -181,6 +190,7 @@ export class KubeMirror<Found extends KubeObject, Kept> {
       from = page.metadata.continue;
       if (from) continue;
       this.#kept = kept;
+      this.#isKnown = true;
       this.#options.onChange();
       return page.metadata.resourceVersion;
     }

@@ -3,6 +3,8 @@ import { isDeepStrictEqual } from "node:util";
 import type { CertificatePair, ListenAddress } from "../../api/http/side-doors.ts";
 import type { Bus } from "../../bus/bus.ts";
 import type { Settings } from "../../config/settings.ts";
+import type { Failover } from "../../failover/failover.ts";
+import type { LocalPods } from "../../failover/lease.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -28,7 +30,9 @@ import {
   shouldRunControllers,
 } from "./cluster-view.ts";
 import { drain } from "./drain.ts";
+import { ImageShare } from "./image-share.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
+import { deletePods } from "./move-pods.ts";
 import {
   addressOr,
   changeRoster,
@@ -43,14 +47,15 @@ import {
 import { AddressChoice, Surroundings } from "./surroundings.ts";
 
 export interface KubernetesBoxOptions {
-  readonly settings: Pick<Settings, "name" | "labels" | "etcdSocket" | "kubernetesDatastore">;
+  readonly settings: Pick<Settings, "name" | "labels" | "etcdSocket" | "kubernetesDatastore" | "siteAddress">;
   readonly identity: { readonly nodeId: string; readonly privateKey: KeyObject };
   /** Null without a cluster key. */
   readonly keys: Pick<ClusterKeys, "ring"> | null;
   readonly clusterId: () => string | null;
   readonly status: () => AgentStatus;
   readonly objects: ObjectsService;
-  readonly bus: Pick<Bus, "peers" | "onPeer">;
+  readonly bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">;
+  readonly failover: Pick<Failover, "lease" | "takeovers">;
   /** Serves SQL there as well, over TLS and for access tokens only. */
   readonly serveSql: (listen: ListenAddress, certificate: () => Promise<CertificatePair>) => Promise<unknown>;
   /** Has multicast DNS answer for `NAME.local`. */
@@ -79,7 +84,8 @@ const TROUBLE_LENGTH_MAX = 400;
  *     the box's own API server              ->  its Node and its volumes (`LocalNode`)
  *     Trivet's leader, what the boxes say   ->  whether it runs the controllers, and looks after the cluster (`keepCluster`)
  *
- * The programs and the pods go on when the agent stops.
+ * The programs and the pods go on when the agent stops, for as long as its lease lasts (`failover/lease.ts`). Then the kubelet and the
+ * exclusive pods end.
  */
 export class KubernetesBox {
   readonly #options: KubernetesBoxOptions;
@@ -89,11 +95,14 @@ export class KubernetesBox {
   readonly #surroundings = new Surroundings();
   readonly #rosters: ObjectMirror<Roster>;
   readonly #members: ObjectMirror<true>;
+  readonly #images: ImageShare;
   readonly #stopListening: () => void;
   /** An address is served until the agent ends. A box gets another one only if it was out of the cluster. */
   readonly #sqlAddresses = new Set<string>();
   #sqlCertificate: CertificatePair = { cert: "", key: "" };
   #local: LocalNode | null = null;
+  /** Counts the imports of archives that have ended. */
+  #imports = 0;
   #wantsControllers = false;
   #state = NOTHING_RUNS;
   /** `leaving`: the others may take it out at any moment, and it must not put itself back. */
@@ -105,13 +114,19 @@ export class KubernetesBox {
   constructor(options: KubernetesBoxOptions) {
     this.#options = options;
     const { identity, keys, bus, clock, logger } = options;
-    const lookSoon = (): void => this.#lookSoon();
+    const lookSoon = (): void => this.lookSoon();
     this.#chores = new Chores(clock, logger, lookSoon);
     this.#secrets = new KnownSecrets(identity.privateKey, keys);
     const { kind } = ROSTER_KEY;
     this.#rosters = new ObjectMirror({ ...options, kind, limit: 1, read: ({ body }) => parseRoster(body) });
     this.#members = new ObjectMirror({ ...options, kind: "node", limit: MEMBERS_MAX, read: () => true });
     for (const mirror of [this.#rosters, this.#members]) mirror.onChanged(lookSoon);
+    this.#images = new ImageShare({
+      ...options,
+      nodeId: identity.nodeId,
+      chores: this.#chores,
+      onChange: lookSoon,
+    });
     this.#stopListening = bus.onPeer(lookSoon);
     lookSoon();
   }
@@ -123,7 +138,30 @@ export class KubernetesBox {
 
   get report(): KubernetesReport {
     const self = { nodeId: this.#options.identity.nodeId, troubles: this.#state.troubles };
-    return reportOf(this.#roster ?? EMPTY_ROSTER, this.#states, this.#local?.storage.volumes ?? [], self);
+    const volumes = this.#local?.storage.volumes ?? [];
+    return reportOf(
+      this.#roster ?? EMPTY_ROSTER,
+      this.#states,
+      volumes,
+      self,
+      this.#options.failover.takeovers,
+    );
+  }
+
+  /** For this box's lease. Null until its programs are set up. */
+  get pods(): LocalPods | null {
+    const local = this.#local;
+    const { nodeId } = this.#options.identity;
+    const hasRefuge = [...this.#states].some(([each, { isReady }]) => each !== nodeId && isReady);
+    return (
+      local && {
+        kubelet: local.installation.address,
+        ailment: hasRefuge ? local.ailment : null,
+        spared: local.pods?.flatMap(({ uid, isExclusive }) => (isExclusive ? [] : [uid])) ?? null,
+        catchUp: () => local.catchUp(),
+        delete: (pods) => deletePods(local.client, pods),
+      }
+    );
   }
 
   /** Prometheus' text. */
@@ -140,7 +178,7 @@ export class KubernetesBox {
     const local = this.#local;
     try {
       this.#leave = "draining";
-      this.#lookSoon();
+      this.lookSoon();
       const hasOthers = this.#roster === null || this.#others(this.#roster).length > 0;
       if (hasOthers && !local?.isServing) notDrained("its API server is not ready");
       if (hasOthers && local) await drain(local.client, local.installation.name, clock).catch(notDrained);
@@ -155,12 +193,23 @@ export class KubernetesBox {
     );
   }
 
+  /** One round serves all events of a turn. */
+  lookSoon(): void {
+    if (this.#isLookDue) return;
+    this.#isLookDue = true;
+    this.#options.clock.defer(() => {
+      this.#isLookDue = false;
+      if (!this.#isClosed) this.#look();
+    });
+  }
+
   async close(): Promise<void> {
     this.#isClosed = true;
     this.#timer?.cancel();
     this.#stopListening();
     this.#rosters.close();
     this.#members.close();
+    this.#images.close();
     this.#local?.client.close();
   }
 
@@ -171,24 +220,16 @@ export class KubernetesBox {
   }
 
   get #states(): BoxStates {
-    const { identity, bus, clusterId } = this.#options;
+    const { identity, bus, failover, clusterId } = this.#options;
     const states = new Map([[identity.nodeId, this.#state]]);
     for (const nodeId of Object.keys(this.#roster?.boxes ?? {})) {
       const { up = false, presence = null } = bus.peers().get(nodeId) ?? {};
-      if (up && presence?.clusterId === clusterId() && !states.has(nodeId))
+      // The mark comes seconds before the connections end.
+      const isThere = up && !failover.takeovers.outageOf(nodeId)?.mark.isSilent;
+      if (isThere && presence?.clusterId === clusterId() && !states.has(nodeId))
         states.set(nodeId, parseBoxState(presence.extra?.["kubernetes"]));
     }
     return states;
-  }
-
-  /** One round serves all events of a turn. */
-  #lookSoon(): void {
-    if (this.#isLookDue) return;
-    this.#isLookDue = true;
-    this.#options.clock.defer(() => {
-      this.#isLookDue = false;
-      if (!this.#isClosed) this.#look();
-    });
   }
 
   #look(): void {
@@ -205,11 +246,17 @@ export class KubernetesBox {
     }
     chores.sweep();
     const state = this.#local?.stateWith(hasControllers) ?? NOTHING_RUNS;
-    const troubles = [...this.#networkTroubles(roster), ...chores.troubles, ...state.troubles];
+    const troubles = [
+      ...this.#networkTroubles(roster),
+      ...chores.troubles,
+      ...state.troubles,
+      ...this.#images.troubles,
+    ];
     const shown = troubles.slice(0, TROUBLES_MAX).map((sentence) => sentence.slice(0, TROUBLE_LENGTH_MAX));
     this.#state = { ...state, troubles: shown };
     this.#timer?.cancel();
-    const isCalm = this.#local?.isCalm === true && !chores.hasFailures;
+    const isCalm =
+      this.#local?.isCalm === true && !chores.hasFailures && !this.#options.failover.takeovers.isWaiting;
     this.#timer = atTick(this.#options.clock, isCalm ? CALM_MS : BUSY_MS, () => this.#look());
   }
 
@@ -253,7 +300,7 @@ export class KubernetesBox {
 
   /** Returns true if the controllers may be running here. */
   #run(installation: Installation, roster: Roster, status: AgentStatus): boolean {
-    const { identity, settings, objects, logger } = this.#options;
+    const { identity, settings, failover } = this.#options;
     const chores = this.#chores;
     const surroundings = this.#surroundings;
     if (!isDeepStrictEqual(installation, this.#local?.installation)) {
@@ -266,6 +313,7 @@ export class KubernetesBox {
     const spec: BoxSpec = {
       ...{ ...installation, datastore, nameservers: surroundings.nameservers },
       hasApiServed: this.#local?.hasServed ?? false,
+      siteAddress: settings.siteAddress?.address ?? null,
       runsControllers: this.#wantsControllers,
       others: this.#others(roster).filter(({ address }) => surroundings.isOnLink(address)),
     };
@@ -276,10 +324,11 @@ export class KubernetesBox {
     if (applied !== "running") this.#local ??= this.#install(installation);
     const local = this.#local;
     if (local === null) return hasControllers;
-    local.look(this.#wantsControllers);
+    const own = failover.takeovers.outageOf(identity.nodeId)?.mark;
+    const lease = own?.isSilent === false ? "withheld" : !own && failover.lease.isHeld ? "held" : "lapsed";
+    local.look(this.#wantsControllers, lease);
     if (this.#leave !== "leaving") local.keepNode(settings.labels, this.#leave === "draining");
-    if (surroundings.archives !== null)
-      chores.ensure("import the images", surroundings.archives, () => askHost("import-images", null));
+    this.#keepImages(local, roster);
     const host = bridgeAddressOf(installation.subnet);
     if (!this.#sqlAddresses.has(host))
       chores.ensure("serve SQL to the pods", host, async () => {
@@ -291,9 +340,24 @@ export class KubernetesBox {
         nodeId === identity.nodeId ||
         (this.#members.all?.has(nodeId) ?? true) ||
         status.members.some((member) => member.nodeId === nodeId);
-      keepCluster({ local, roster, serving: servingBoxes(this.#states), isMember, objects, chores, logger });
+      const [serving, { takeovers }] = [servingBoxes(this.#states), failover];
+      keepCluster({ ...this.#options, local, roster, serving, isMember, takeovers, chores });
     }
     return hasControllers;
+  }
+
+  #keepImages({ pods }: LocalNode, roster: Roster): void {
+    const { archives } = this.#surroundings;
+    const importAll = (): Promise<unknown> => askHost("import-images", null).finally(() => this.#imports++);
+    if (archives !== null) this.#chores.ensure("import the images", archives, importAll);
+    if (this.#imports === 0 || pods === null) return;
+    const present = [...this.#states.keys()].filter((nodeId) => nodeId !== this.#options.identity.nodeId);
+    this.#images.look(
+      this.#imports,
+      pods.flatMap(({ images }) => images),
+      Object.keys(roster.boxes),
+      present,
+    );
   }
 
   #decideOnControllers({ raft }: AgentStatus): boolean {
@@ -316,7 +380,7 @@ export class KubernetesBox {
     this.#sqlCertificate = { cert: [cert, ...certificates.crossSigned].join(""), key };
     announceName(name);
     logger.log("info", "Kubernetes runs on this box.", { name, address });
-    const onChange = (): void => this.#lookSoon();
+    const onChange = (): void => this.lookSoon();
     return new LocalNode({
       ...this.#options,
       installation,

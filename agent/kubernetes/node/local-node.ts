@@ -1,12 +1,18 @@
+import { readFile, realpath } from "node:fs/promises";
+import { mountOf } from "../../placement/measure/machine-watch.ts";
 import type { Clock } from "../../platform/clock.ts";
+import { unlessMissing } from "../../platform/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { KubernetesAuthority } from "../authority.ts";
 import { type BoxSpec, CONTROLLERS, PROGRAMS } from "../box-spec.ts";
+import { STATE_DIRECTORY } from "../installation.ts";
 import type { BoxState } from "../report.ts";
 import type { Chores } from "./chores.ts";
 import { podsOf } from "./drain.ts";
-import { KubeClient, KubeMirror, type KubeObject } from "./kube-client.ts";
+import { KubeClient, KubeMirror } from "./kube-client.ts";
 import { BOX_LABEL, LocalPath } from "./local-path.ts";
+import { isExclusive, isMovable, isTaintedOut, type Pod, type TaintedNode, untaint } from "./move-pods.ts";
 import { type CheckedProgram, ProgramHealth } from "./program-health.ts";
 
 /** A change of any of these restarts the box's programs. */
@@ -24,8 +30,8 @@ interface LocalNodeOptions {
   readonly logger: Logger;
 }
 
-interface Node extends KubeObject {
-  readonly status: {
+interface Node extends TaintedNode {
+  readonly status: TaintedNode["status"] & {
     readonly addresses?: readonly { readonly address: string }[];
     readonly conditions?: readonly {
       readonly type: string;
@@ -41,11 +47,24 @@ const CHECK_MS = 15_000;
 const RECHECK_MS = 500;
 /** A small board may need this long to start all programs. */
 const START_MS = 90_000;
+/** A kubelet that has been ready, and is not for this long, has its pods moved. */
+const HUNG_MS = 30_000;
+/** Where the kubelet and containerd write. */
+const DIRECTORIES = [STATE_DIRECTORY, "/var/lib/kubelet"];
 /** A kubelet that starts makes its Node itself. It would refuse its pods on one of ours, which has no capacity at first. */
 const REGISTER_MS = 20_000;
 /** In all else, Kubernetes takes the labels that Trivet does. */
 const LABEL_END = /[A-Za-z0-9]$/;
 const PRESSURES = ["MemoryPressure", "DiskPressure", "PIDPressure"];
+
+/** What is kept of a pod of this box. */
+interface LocalPod {
+  readonly uid: string;
+  readonly isExclusive: boolean;
+  readonly isMovable: boolean;
+  /** The names of its containers' images, by tag and by digest. */
+  readonly images: readonly string[];
+}
 
 /** Kubernetes on this box, as its own programs tell it, from one start of theirs to the next. */
 export class LocalNode {
@@ -55,10 +74,13 @@ export class LocalNode {
   readonly #options: LocalNodeOptions;
   readonly #health: ProgramHealth;
   readonly #nodes: KubeMirror<Node, Node>;
-  readonly #pods: KubeMirror<KubeObject, true>;
+  readonly #pods: KubeMirror<Pod, LocalPod>;
   #lastReadyMs: number;
   /** Since when the kubelet has been running without a Node. */
   #missingMs = 0;
+  /** When the kubelet counts as hung, unless it is ready before. */
+  #dueMs: number;
+  #isDiskShut = false;
   #hasServed = false;
   #refusedLabels: readonly string[] = [];
 
@@ -79,9 +101,15 @@ export class LocalNode {
       ...parts,
       path: "/api/v1/pods",
       fieldSelector: podsOf(name),
-      read: () => true,
+      read: (pod: Pod) => ({
+        ...{ uid: pod.metadata.uid, isExclusive: isExclusive(pod), isMovable: isMovable(pod) },
+        images:
+          pod.status.containerStatuses?.flatMap(({ image, imageID }) => (imageID ? [image, imageID] : [])) ??
+          [],
+      }),
     });
     this.#lastReadyMs = options.clock.nowMs();
+    this.#dueMs = this.#lastReadyMs + START_MS;
   }
 
   get isServing(): boolean {
@@ -99,6 +127,29 @@ export class LocalNode {
     return this.#health.isCalm;
   }
 
+  /** Those that have not ended; null until they are known. */
+  get pods(): readonly LocalPod[] | null {
+    return this.#pods.isKnown ? this.#pods.all : null;
+  }
+
+  /** See `LocalPods`. Once its pods have moved, a hung kubelet is given another try. */
+  get ailment(): string | null {
+    if (this.#isDiskShut) return "its disk cannot be written";
+    const isHung = this.#options.clock.nowMs() > this.#dueMs && this.#pods.all.some((pod) => pod.isMovable);
+    return isHung ? "its kubelet does not work" : null;
+  }
+
+  /** See `LocalPods`. A kubelet's first list comes from the API server's cache, however old that is (kubernetes/kubernetes#59848). */
+  async catchUp(): Promise<void> {
+    if (!this.hasServed) throw new TrivetError("kubernetes-api", "The API server is not ready yet.");
+    const path = `/api/v1/pods?fieldSelector=spec.nodeName%3D${this.installation.name}`;
+    const { resourceVersion } = JSON.parse(await this.client.ask("GET", path)).metadata;
+    await this.client.ask(
+      "GET",
+      `${path}&resourceVersion=${resourceVersion}&resourceVersionMatch=NotOlderThan`,
+    );
+  }
+
   stateWith(hasControllers: boolean): BoxState {
     const isNodeReady = this.#obstacle === null;
     const running = PROGRAMS.filter((name) =>
@@ -106,17 +157,30 @@ export class LocalNode {
         ? isNodeReady && this.#health.isRunning("kubelet")
         : expected(hasControllers).includes(name) && this.#health.isRunning(name),
     );
-    const isReady = isNodeReady && WORKERS.every((name) => running.includes(name));
+    const isReady =
+      isNodeReady && !this.#nodes.all.some(isTaintedOut) && WORKERS.every((name) => running.includes(name));
     return { running, hasControllers, isReady, pods: this.#pods.all.length, troubles: this.#troubles() };
   }
 
-  /** Checks the programs, and looks after this box's volumes. */
-  look(hasControllers: boolean): void {
+  /**
+   * Checks the programs and the disk, and looks after this box's volumes and taints. `lease`: `lapsed` excuses a kubelet that does not run.
+   * `withheld`: this box has marked itself as out.
+   */
+  look(hasControllers: boolean, lease: "held" | "lapsed" | "withheld"): void {
     const { chores, clock } = this.#options;
     const names = expected(hasControllers);
     const check = (): Promise<void> => this.#health.check(names, clock.nowMs());
     chores.ensure("check the programs", names, check, this.isCalm ? CHECK_MS : RECHECK_MS);
+    chores.ensure("check the disk", null, () => this.#checkDisk(), CHECK_MS);
+    const isWell = this.#obstacle === null && this.#health.isRunning("kubelet");
     if (this.#obstacle === null) this.#lastReadyMs = clock.nowMs();
+    if (lease === "lapsed" || !this.isServing) this.#dueMs = clock.nowMs() + START_MS;
+    else if (isWell) this.#dueMs = clock.nowMs() + HUNG_MS;
+    const [node] = this.#nodes.all;
+    if (node && isTaintedOut(node) && isWell && lease === "held")
+      chores.ensure("take the Node's taints off", node.metadata.resourceVersion, () =>
+        untaint(this.client, node),
+      );
     if (this.isServing) this.storage.look(chores);
   }
 
@@ -140,6 +204,12 @@ export class LocalNode {
       );
   }
 
+  async #checkDisk(): Promise<void> {
+    const mounts = await readFile("/proc/self/mountinfo", "utf8");
+    const paths = await Promise.all(DIRECTORIES.map((path) => unlessMissing(realpath(path))));
+    this.#isDiskShut = paths.some((path) => path !== null && mountOf(path, mounts)?.isShut);
+  }
+
   /** Why the Node is not ready; null if it is. */
   get #obstacle(): string | null {
     const { addresses = [], conditions = [] } = this.#nodes.all[0]?.status ?? {};
@@ -159,6 +229,7 @@ export class LocalNode {
       ({ type, status }) => PRESSURES.includes(type) && status === "True",
     );
     return [
+      ...(this.#isDiskShut ? ["Its disk has become read-only. Check or replace it, and reboot."] : []),
       ...programs,
       ...(obstacle === null
         ? []

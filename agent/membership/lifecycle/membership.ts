@@ -63,6 +63,8 @@ interface MembershipOptions extends Omit<NodeLifecycleOptions, "nodeName" | "sco
   readonly onLeft: () => void;
   /** What this node tells the others of its fleet; null if there is none. */
   readonly fleet?: () => object | null;
+  /** The same of failover. */
+  readonly failover?: () => object | null;
   /** Null where Kubernetes is off. `state` is told to the others; `leaveWith` moves the box's pods away before it leaves. */
   readonly kubernetes?: () => {
     readonly state: object;
@@ -360,6 +362,7 @@ export class Membership {
       keys: keys?.report ?? null,
       founding: this.#lifecycle.foundingWish,
       fleet: this.#options.fleet?.() ?? null,
+      failover: this.#options.failover?.() ?? null,
       kubernetes: this.#options.kubernetes?.()?.state ?? null,
     };
     const status = this.status();

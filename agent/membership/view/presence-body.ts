@@ -19,6 +19,8 @@ interface PresenceExtras {
   readonly fleet?: object | null;
   /** `KubernetesBox.state` */
   readonly kubernetes?: object | null;
+  /** `Failover.word` */
+  readonly failover?: object | null;
 }
 
 /** The newest version of commands that the node has said it can apply. The oldest releases say nothing, which is 0. */
@@ -33,7 +35,7 @@ export function presenceOf(
   told: PresenceExtras = { placement: null, cluster: null, keys: null },
 ): PresenceBody {
   const codes = troubles.map(({ code }) => code);
-  const { placement, cluster, isAbsent = false, keys, founding, fleet, kubernetes } = told;
+  const { placement, cluster, isAbsent = false, keys, founding, fleet, kubernetes, failover } = told;
   const silent = members.filter(({ replication }) => replication?.isSilent).map(({ memberId }) => memberId);
   const extra = {
     commands: COMMANDS,
@@ -47,6 +49,7 @@ export function presenceOf(
     ...(founding && { founding }),
     ...(fleet && { fleet }),
     ...(kubernetes && { kubernetes }),
+    ...(failover && { failover }),
     // Who holds no data knows the members by this alone: see `heardMembers`.
     ...(raft.role === "leader" && { members: memberIdsOf(members) }),
   };

@@ -217,10 +217,12 @@ interface Mount {
   /** `179:2`. */
   readonly device: string;
   readonly isReadOnly: boolean;
+  /** The file system itself is read-only, whatever a sandbox has made of the mount. */
+  readonly isShut: boolean;
 }
 
 /** The one that `path` is on: the last of those with the longest path (proc(5), mountinfo). */
-function mountOf(path: string, mountinfo: string): Mount | null {
+export function mountOf(path: string, mountinfo: string): Mount | null {
   let found: (Mount & { readonly length: number }) | null = null;
   for (const line of mountinfo.split("\n")) {
     const [before = "", after = ""] = line.split(" - ");
@@ -230,8 +232,8 @@ function mountOf(path: string, mountinfo: string): Mount | null {
     const isAbove = path === point || path.startsWith(point.endsWith("/") ? point : `${point}/`);
     if (!isAbove || point.length < (found?.length ?? 0)) continue;
     // An error makes the file system read-only, not the mount: that shows behind the dash.
-    const all = [options, after.split(" ")[2] ?? ""].join(",").split(",");
-    found = { device, isReadOnly: all.includes("ro"), length: point.length };
+    const isShut = /(?:^|,)(?:emergency_)?ro(?:,|$)/.test(after.split(" ")[2] ?? "");
+    found = { device, isShut, isReadOnly: isShut || options.split(",").includes("ro"), length: point.length };
   }
   return found;
 }

@@ -1,0 +1,303 @@
+import { setTimeout as delay } from "node:timers/promises";
+import type { Bus } from "../bus/bus.ts";
+import type { Settings } from "../config/settings.ts";
+import type { KubernetesMode } from "../kubernetes/installation.ts";
+import type { AgentStatus } from "../membership/view/agent-status.ts";
+import { type Clock, pauseAtMost, type Timer } from "../platform/clock.ts";
+import type { Logger } from "../platform/logger.ts";
+import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
+import { ObjectMirror } from "../replica/object-mirror.ts";
+import type { ObjectsService } from "../replica/objects-service.ts";
+import { type Fence, systemFence } from "./fence.ts";
+import { type FailoverWord, Judge, knockAtKubelet, type Sighting } from "./judge.ts";
+import { FENCE_MS, LAST_LEASE, LEASE_MS, Lease, type LocalPods, RENEWAL, Takeovers } from "./lease.ts";
+import {
+  parseRecord,
+  RECORD_KIND,
+  type RecordChange,
+  type Records,
+  type StoredRecord,
+  writeRecords,
+} from "./records.ts";
+import type { FailoverReport } from "./report.ts";
+
+export interface FailoverOptions {
+  readonly nodeId: string;
+  readonly settings: Pick<Settings, "name" | "siteAddress" | "electionTimeoutMs">;
+  readonly kubernetesMode: KubernetesMode;
+  /** Null where it does not run. */
+  readonly kubernetes: () => {
+    readonly pods: LocalPods | null;
+    readonly state: { readonly isReady: boolean };
+    /** A mark has come or gone. */
+    lookSoon(): void;
+  } | null;
+  readonly clusterId: () => string | null;
+  readonly status: () => AgentStatus;
+  readonly objects: ObjectsService;
+  readonly bus: Pick<Bus, "peers">;
+  readonly clock: Clock;
+  readonly logger: Logger;
+}
+
+const BOXES_MAX = 1_000;
+const RETRY_MS = 300;
+const FENCE_LOOK_MS = 50;
+/** A judge looks this often in an election timeout. */
+const ROUNDS = 4;
+/** The fence starts when the agent first writes to it. A person is told of an obstacle only after this long. */
+const PATIENCE_MS = 10_000;
+const VOTES: Partial<Record<KubernetesMode, string>> = {
+  vote: "its setting says so.",
+  small: "it had less than 1 GiB of memory available. To overrule that, set kubernetes: on.",
+};
+
+/**
+ * Moves work away from a box that has died or is cut off. It runs on boxes with Kubernetes or a site address, and on those that vote for
+ * boxes with Kubernetes.
+ *
+ *     every box     renews its `Lease`, which its fence enforces
+ *     the leader    is the `Judge`: it marks boxes as out, and names the holder of the site address
+ *     Kubernetes    is told of the marks by the box with the controllers, through `Takeovers`
+ *
+ * The site address moves at once, without a takeover's wait. Two boxes may have it until the former one's lease ends. That costs requests
+ * and no data, since each write goes through consensus.
+ */
+export class Failover {
+  readonly takeovers: Takeovers;
+  readonly lease: Lease;
+  readonly #options: FailoverOptions;
+  readonly #fence: Fence;
+  readonly #records: ObjectMirror<StoredRecord>;
+  readonly #stopping = new AbortController();
+  readonly #renewing: Promise<void>;
+  readonly #startMs: number;
+  #wake = new AbortController();
+  #ownRevision = 0;
+  #obstacle: string | null = null;
+  #fault: string | null = null;
+  /** Null unless this box judges. */
+  #round: Timer | null = null;
+  #isWriting = false;
+
+  constructor(options: FailoverOptions) {
+    this.#options = options;
+    const { settings, objects: store, kubernetes, clock } = options;
+    const leaseMs = Math.max(LEASE_MS, 3 * settings.electionTimeoutMs);
+    const hasKubernetes = options.kubernetesMode === "on";
+    this.#startMs = clock.nowMs();
+    this.#fence = systemFence(settings.siteAddress);
+    this.takeovers = new Takeovers(store, clock);
+    this.lease = new Lease({
+      ...{ ...options, hasKubernetes, store, fence: this.#fence, siteAddress: this.#address },
+      pods: () => kubernetes()?.pods ?? null,
+    });
+    this.#records = new ObjectMirror({ ...options, kind: RECORD_KIND, limit: BOXES_MAX, read: parseRecord });
+    this.#records.onChanged(() => this.#follow());
+    const hasLease = hasKubernetes || this.#address !== null;
+    this.#renewing = hasLease ? this.#keepLease(leaseMs) : Promise.resolve();
+  }
+
+  /** What the other boxes are told. */
+  get word(): FailoverWord {
+    const { kubernetesMode, clock } = this.#options;
+    const obstacle = clock.nowMs() >= this.#startMs + PATIENCE_MS ? this.#obstacle : null;
+    const troubles = [
+      this.#fault,
+      this.lease.isIgnored
+        ? "Its fence does not work, so no other box would take its exclusive pods over. See: systemctl status trivet-fence.path trivet-fence"
+        : null,
+      obstacle && `It cannot hold the site address ${this.#address}. ${obstacle}`,
+    ];
+    const address = this.#obstacle === null && this.#fault === null ? this.#address : null;
+    return {
+      address,
+      hasLease: this.lease.isHeld,
+      vote: VOTES[kubernetesMode] ?? null,
+      troubles: troubles.flatMap((sentence) => sentence ?? []),
+    };
+  }
+
+  get report(): FailoverReport {
+    const { nodeId: self, bus, status } = this.#options;
+    const now = status();
+    const boxes = [self, ...bus.peers().keys()].flatMap((nodeId) => {
+      const { agent, word } = this.#sightingOf(nodeId, now);
+      return agent !== "silent" && word ? [{ nodeId, name: this.#nameOf(nodeId), ...word }] : [];
+    });
+    const holder = boxes.find(({ nodeId }) => this.#all.get(nodeId)?.record.holdsAddress);
+    const addresses = new Set(
+      [this.#address, ...boxes.map(({ address }) => address)].flatMap((each) => each ?? []),
+    );
+    const isHeld = holder?.address && now.raft.leader !== null;
+    return {
+      holder: isHeld ? holder.name : null,
+      notes: [
+        ...(isHeld ? [`The site address ${holder.address} is at ${holder.name}.`] : []),
+        ...boxes.flatMap(({ name, vote }) =>
+          vote ? [`${name} votes, and runs no Kubernetes: ${vote}`] : [],
+        ),
+      ],
+      troubles: [
+        ...(addresses.size > 0 && !isHeld ? ["No box holds the site address now."] : []),
+        ...(addresses.size > 1
+          ? [`The boxes have different site addresses: ${[...addresses].join(", ")}. Set the same on all.`]
+          : []),
+        ...boxes.flatMap(({ name, troubles }) => troubles.map((sentence) => `${name}: ${sentence}`)),
+      ],
+    };
+  }
+
+  /** To be called whenever the leader may have changed. */
+  look(status: AgentStatus): void {
+    if (this.#round === null && this.#isJudge(status)) this.#judge(new Judge(knockAtKubelet));
+  }
+
+  /** Gives the site address up. The pods get a longer lease, in which the next agent can start. */
+  async close(): Promise<void> {
+    this.#stopping.abort();
+    this.#wake.abort();
+    this.#round?.cancel();
+    this.#records.close();
+    await this.#renewing;
+  }
+
+  get #address(): string | null {
+    return this.#options.settings.siteAddress?.address ?? null;
+  }
+
+  get #all(): Records {
+    return this.#records.all ?? new Map();
+  }
+
+  async #keepLease(leaseMs: number): Promise<void> {
+    const { clock, logger } = this.#options;
+    while (!this.#stopping.signal.aborted) {
+      this.#wake = new AbortController();
+      const dueMs = clock.nowMs() + RENEWAL * leaseMs;
+      const isRenewed = await this.#renew(leaseMs);
+      await pauseAtMost(clock, isRenewed ? dueMs - clock.nowMs() : RETRY_MS, this.#wake.signal);
+    }
+    if (this.lease.isHeld && (await this.#renew(LAST_LEASE * leaseMs))) {
+      // systemd deletes the file with the agent's end.
+      const endMs = clock.nowMs() + FENCE_MS;
+      while (!(await this.lease.isInForce()) && clock.nowMs() < endMs) await delay(FENCE_LOOK_MS);
+    }
+    if (this.#address !== null)
+      await this.#fence
+        .allowAddress(0)
+        .catch((reason: unknown) =>
+          logger.log("warn", "The site address is not given up at once.", { reason }),
+        );
+  }
+
+  async #renew(leaseMs: number): Promise<boolean> {
+    try {
+      if (this.#address !== null)
+        this.#obstacle = this.#fence.addressObstacle(
+          this.#options.status().members.flatMap(({ host }) => host ?? []),
+        );
+      const isRenewed = await this.lease.renew(leaseMs);
+      this.#fault = null;
+      return isRenewed;
+    } catch (reason) {
+      // Status tells of a missing leader or API server already.
+      const fault = isTrivetError(reason, "no-fence") ? messageOf(reason) : null;
+      this.#options.logger.log(
+        fault && fault !== this.#fault ? "warn" : "debug",
+        "The lease cannot be renewed.",
+        { reason },
+      );
+      this.#fault = fault ?? this.#fault;
+      return false;
+    }
+  }
+
+  #follow(): void {
+    const { nodeId, kubernetes } = this.#options;
+    this.takeovers.see(this.#all);
+    kubernetes()?.lookSoon();
+    const revision = this.#all.get(nodeId)?.revision ?? 0;
+    if (revision !== this.#ownRevision) this.#wake.abort();
+    this.#ownRevision = revision;
+  }
+
+  /** The leader judges. If it takes no part in failover, the lowest node id does, which learns of a silence some seconds later. */
+  #isJudge(status: AgentStatus): boolean {
+    const { nodeId: self, bus } = this.#options;
+    const leader = status.raft.leader?.nodeId;
+    if (leader === undefined || this.#stopping.signal.aborted) return false;
+    if (this.#wordOf(leader) !== null) return leader === self;
+    return [...bus.peers().values()].every(({ nodeId, up }) => nodeId > self || !up || !this.#wordOf(nodeId));
+  }
+
+  #judge(judge: Judge): void {
+    const { clock } = this.#options;
+    const status = this.#options.status();
+    this.#round = null;
+    if (!this.#isJudge(status)) return;
+    const intervalMs = status.raft.electionTimeoutMs / ROUNDS;
+    const changes = judge.round(this.#all, (nodeId) => this.#sightingOf(nodeId, status), intervalMs);
+    if (changes.length > 0 && !this.#isWriting) void this.#write(changes);
+    this.#round = clock.setTimer(intervalMs, () => this.#judge(judge));
+  }
+
+  async #write(changes: readonly RecordChange[]): Promise<void> {
+    const { objects, logger } = this.#options;
+    const before = new Map(this.#all);
+    this.#isWriting = true;
+    try {
+      await writeRecords(objects, changes);
+      for (const { nodeId, record } of changes) {
+        const [box, was] = [this.#nameOf(nodeId), before.get(nodeId)?.record];
+        if (record?.out && !was?.out) logger.log("warn", "A box is out.", { box, reason: record.out.reason });
+        if (record?.holdsAddress && !was?.holdsAddress)
+          logger.log("info", "The site address moves.", { to: box });
+      }
+    } catch (reason) {
+      logger.log("debug", "A verdict cannot be written. The next round tries again.", { reason });
+    }
+    this.#isWriting = false;
+  }
+
+  #sightingOf(nodeId: string, { members }: AgentStatus): Sighting {
+    const { nodeId: self, bus, kubernetes } = this.#options;
+    // Only a leader has these, and only of boxes with data. They tell of a silence long before the connections do.
+    const fed = members.flatMap((member) => (member.nodeId === nodeId && member.replication) || []);
+    const isUp = nodeId === self || bus.peers().get(nodeId)?.up === true;
+    const isSilent = !isUp || (fed.length > 0 && !fed.some(({ isActive }) => isActive));
+    const isLate = fed.length > 0 && fed.every(({ isLate }) => isLate);
+    return {
+      nodeId,
+      agent: isSilent ? "silent" : isLate ? "late" : "heard",
+      word: this.#wordOf(nodeId),
+      isReady:
+        (nodeId === self ? kubernetes()?.state : this.#extraOf(nodeId, "kubernetes"))?.["isReady"] === true,
+    };
+  }
+
+  /** An agent of another release may have told something else. */
+  #wordOf(nodeId: string): FailoverWord | null {
+    if (nodeId === this.#options.nodeId) return this.word;
+    const told = this.#extraOf(nodeId, "failover");
+    if (told === null) return null;
+    const { address, hasLease, vote, troubles } = told;
+    return {
+      address: typeof address === "string" ? address : null,
+      hasLease: hasLease === true,
+      vote: typeof vote === "string" ? vote : null,
+      troubles: Array.isArray(troubles) ? troubles.map(String) : [],
+    };
+  }
+
+  #extraOf(nodeId: string, name: string): Readonly<Record<string, unknown>> | null {
+    const { presence } = this.#options.bus.peers().get(nodeId) ?? {};
+    const told = presence?.clusterId === this.#options.clusterId() ? presence.extra?.[name] : null;
+    return typeof told === "object" && told !== null ? { ...told } : null;
+  }
+
+  #nameOf(nodeId: string): string {
+    const { nodeId: self, settings, bus } = this.#options;
+    return nodeId === self ? settings.name : (bus.peers().get(nodeId)?.presence?.name ?? nodeId);
+  }
+}

@@ -1,0 +1,87 @@
+#!/bin/bash
+# The fence. It runs as root, and ends what this box may do only while it has a lease, whatever becomes of the agent.
+# The argument why two never run at once is at the head of agent/failover/lease.ts.
+#
+#   fence.sh                 enforces the leases
+#   fence.sh KUBELET FLAG... waits for a lease, and then becomes the kubelet
+#
+# The agent renews two files. END is in hundredths of a second of /proc/uptime.
+#
+#   pods.lease      END UID...           after END, the kubelet and all pods but these are killed
+#   address.lease   END ADDRESS DEVICE   until END, the box has this address
+shopt -s globstar nullglob
+AGENT=/run/trivet
+# The lease in force outlasts the agent's directory there, and a restart of this script.
+OWN=/run/trivet-fence
+
+read_clock() { read -r now _ < /proc/uptime; now=$((10#${now/./})); }
+# Without a new process: killing must work when the disk has failed, or memory has run out.
+exec 3<> <(:)
+nap() { read -rt 0.2 -u 3 || true; }
+# Reads the file $1 into BASH_REMATCH, if it has the form $2.
+read_lease() { [[ -f $1 ]] && read -rn 8192 line < "$1" && [[ $line =~ ^(0|[1-9][0-9]{0,14})$2$ ]]; }
+PODS='(( [0-9a-f-]+)*)'
+
+# Kills the kubelet, which would start them again, and then the pods. Succeeds only if it has found nothing to kill.
+stop_pods() {
+  local found=0 pid name procs uid
+  # Trivet's Kubernetes has been stopped. Any pods are somebody else's.
+  [[ -e /run/trivet-kubernetes/box.json ]] || return 0
+  read -r pid < $OWN/kubelet.pid && read -r name < "/proc/$pid/comm" && [[ $name == kubelet ]] && kill -KILL "$pid" && found=1
+  for procs in /sys/fs/cgroup/{,memory/}kubepods*/**/cgroup.procs; do
+    [[ ${procs//_/-} =~ pod([0-9a-f-]{32,36}) ]] && uid=${BASH_REMATCH[1]} && [[ $spared != *$uid* ]] || continue
+    while read -r pid; do ((pid > 0)) && kill -KILL "$pid"; found=1; done < "$procs"
+  done
+  return $found
+} 2> /dev/null # A process may end while it is looked at.
+
+keep_pods() {
+  local end='' spared offered told=''
+  read_lease $OWN/pods.lease "$PODS" && end=${BASH_REMATCH[1]} spared=${BASH_REMATCH[2]}
+  while nap; do
+    offered=()
+    read_lease $AGENT/pods.lease "$PODS" && offered=("${BASH_REMATCH[@]}")
+    # The clock is read last. So a lease that has run out is always enforced before the next one counts.
+    read_clock
+    if [[ $end ]] && ((now >= end)) && ! stop_pods; then
+      [[ $told == "$end" ]] || echo "The lease has run out: the kubelet and the exclusive pods are killed."
+      told=$end
+    elif ((${offered[1]:-0} > now && offered[1] != ${end:-0})); then
+      end=${offered[1]} spared=${offered[2]}
+      # In place, so that nobody finds it empty. Only the first line counts.
+      echo "${offered[0]}" 1<> $OWN/pods.lease
+    fi
+  done
+}
+
+# The kernel takes the address away when its lifetime is over. As a /32, it is never the source of the box's own connections.
+keep_address() {
+  local known='' held='' wanted left end address device
+  while nap; do
+    # The file goes when the agent ends, and so does the address.
+    read_lease $AGENT/address.lease ' ([0-9.]{7,15}) ([[:alnum:]_.-]{1,15})' || line=''
+    [[ $line != "$known" ]] || continue
+    known=$line
+    read_clock
+    end=0
+    [[ $line ]] && end=${BASH_REMATCH[1]} address=${BASH_REMATCH[2]} device=${BASH_REMATCH[3]}
+    left=$(((end - now) / 100)) wanted=''
+    ((left > 0)) && wanted="$address/32 dev $device"
+    [[ $held && $held != "$wanted" ]] && ip address flush to $held
+    held=$wanted
+    # Each time: a former holder may have answered for the address since the last announcement.
+    [[ $held ]] && ip address replace $held valid_lft $left preferred_lft $left &&
+      (arping -q -U -c 1 -I "$device" "$address" &)
+  done
+}
+
+if (($# > 0)); then
+  until read_lease $OWN/pods.lease "$PODS" && read_clock && ((now < BASH_REMATCH[1])); do nap; done
+  echo $$ > $OWN/kubelet.pid && exec "$@" 3<&-
+  exit 1
+fi
+mkdir -p $OWN
+keep_pods & pods=$!
+keep_address &
+wait -n $pods $!
+exit 1

@@ -1,0 +1,89 @@
+import { existsSync, readFileSync } from "node:fs";
+import { readFile } from "node:fs/promises";
+import { BlockList } from "node:net";
+import { networkInterfaces } from "node:os";
+import type { NetworkAddress } from "../config/setting-kind.ts";
+import { replaceFileAt } from "../platform/atomic-file.ts";
+import { unlessMissing } from "../platform/directory.ts";
+import { messageOf, TrivetError } from "../platform/trivet-error.ts";
+
+/** The agent's side of `fence.sh`, which runs as root. All times are those of `uptimeMs`. What allows something rejects with `no-fence`. */
+export interface Fence {
+  /** The box's clock. It never goes back, outlasts the agent, and goes on while the box sleeps. */
+  uptimeMs(): number;
+  /** The lease that the fence holds the pods to. It has ended at 0 if there was none since the box booted. */
+  podsLease(): Promise<PodsLease>;
+  allowPods(lease: PodsLease): Promise<void>;
+  /** The box has the site address until `endMs`. 0 gives it up. */
+  allowAddress(endMs: number): Promise<void>;
+  /** Why this box cannot hold the site address, and what to do; null if it can. `others`: the addresses of the other boxes. */
+  addressObstacle(others: readonly string[]): string | null;
+}
+
+export interface PodsLease {
+  readonly endMs: number;
+  /** The UIDs of the pods that run on after that. The fence kills all others, also those that the agent has not heard of. */
+  readonly spared: readonly string[];
+}
+
+const AGENT_DIRECTORY = "/run/trivet";
+const FENCE_DIRECTORY = "/run/trivet-fence";
+/** The unit of `/proc/uptime`, and of the files. */
+export const TICK_MS = 10;
+
+/** The fence of this machine. `site` null: there is no site address. */
+export function systemFence(site: NetworkAddress | null): Fence {
+  const write = (name: string, endMs: number, words: readonly string[]): Promise<void> =>
+    replaceFileAt(
+      `${AGENT_DIRECTORY}/${name}`,
+      `${[Math.floor(endMs / TICK_MS), ...words].join(" ")}\n`,
+    ).catch((cause: unknown) => {
+      const message = `Its fence cannot be reached (${messageOf(cause)}). Run the agent as trivet.service.`;
+      throw new TrivetError("no-fence", message, { cause });
+    });
+  let device: string | undefined;
+  return {
+    uptimeMs: () => 1_000 * Number.parseFloat(readFileSync("/proc/uptime", "latin1")),
+    async podsLease() {
+      const text = await unlessMissing(readFile(`${FENCE_DIRECTORY}/pods.lease`, "latin1"));
+      const [end, ...spared] = text?.split("\n")[0]?.split(" ") ?? [];
+      return { endMs: TICK_MS * (Number(end) || 0), spared };
+    },
+    allowPods: ({ endMs, spared }) => write("pods.lease", endMs, spared),
+    allowAddress: (endMs) =>
+      site && device && endMs > 0
+        ? write("address.lease", endMs, [site.address, device])
+        : write("address.lease", 0, []),
+    addressObstacle(others) {
+      if (site === null) return "None is set.";
+      const network = new BlockList();
+      network.addSubnet(site.address, site.prefix);
+      // The fence adds the site address as a /32.
+      const own = Object.entries(networkInterfaces())
+        .flatMap(([name, addresses = []]) => addresses.map((each) => ({ name, ...each })))
+        .filter(
+          ({ family, address, cidr }) =>
+            family === "IPv4" && network.check(address) && !cidr?.endsWith("/32"),
+        );
+      device = own[0]?.name;
+      if (device === undefined) return "It has no address of its own on that network, or no cable.";
+      if ([...own.map(({ address }) => address), ...others, ...readGateways()].includes(site.address))
+        return "A box or a router has that address. Choose one that no machine has.";
+      if (!["/usr/bin/arping", "/usr/sbin/arping"].some((path) => existsSync(path)))
+        return "Run: apt install iproute2 iputils-arping";
+      return existsSync(FENCE_DIRECTORY)
+        ? null
+        : "Its fence does not run. See: systemctl status trivet-fence";
+    },
+  };
+}
+
+/** `/proc/net/route` has them in hexadecimal, in the byte order of the machine: little-endian on all of ours. */
+function readGateways(): readonly string[] {
+  const [, ...routes] = readFileSync("/proc/net/route", "latin1").split("\n");
+  return routes.map((route) =>
+    Buffer.from(route.split("\t")[2] ?? "", "hex")
+      .reverse()
+      .join("."),
+  );
+}

@@ -1,0 +1,255 @@
+import { isDeepStrictEqual } from "node:util";
+import type { Clock } from "../platform/clock.ts";
+import { retryConflict } from "../replica/objects-service.ts";
+import { type Fence, type PodsLease, TICK_MS } from "./fence.ts";
+import {
+  type Mark,
+  type PodId,
+  type RecordStore,
+  type Records,
+  readRecord,
+  type StoredRecord,
+  writeRecords,
+} from "./records.ts";
+
+/**
+ * Why an exclusive pod never runs on two boxes at once, although a box that is cut off looks just like a dead one.
+ *
+ * The clocks. U is `/proc/uptime` of the box that has the pod. M is the monotonic clock of the agent that takes the pod over. No wall
+ * clock is used, and no reading of one clock is compared with another's.
+ *
+ * The rules. L is the box's lease, as its record states it: 10 s by default. The box raises L before it takes a longer lease, and lowers
+ * it only when the fence has a shorter one.
+ *
+ * 1. The box reads U, and then asks by a linearizable read whether it is marked `out`. A "no" gives it a lease until U + L.
+ * 2. When U passes that, the fence (`fence.sh`) kills the kubelet and the exclusive pods. It takes no new lease before they have ended.
+ *    A kubelet starts only under a lease, and a reboot leaves none.
+ * 3. Another agent sees the committed mark, and waits 1.5 L by M. If that agent ends, the next one counts from when it saw the mark itself.
+ * 4. It lists the box's pods, and writes them into that same mark as `taken`, by compare-and-swap. Only then are they deleted.
+ * 5. The box takes its mark away itself, by compare-and-swap. Before that, it deletes the pods that are `taken`. If its lease has run out by
+ *    the time of a "no", it lets its API server catch up before it passes the lease on.
+ *
+ * The argument. A "no" was linearized before the mark was committed, so it was asked before that. So each lease ends within L, by U, after
+ * the commit. The wait begins after the commit, and no lease is given while the mark stands. So when the write of rule 4 succeeds, the pods
+ * have been killed. By rule 5 they are deleted before the box gets another lease, and its next kubelet sees that. So they never run again.
+ * Deletes name a pod's UID, so one that comes late hits no other pod. If the box is back before that write, the write fails, and the box
+ * keeps its pods.
+ *
+ * The delays. These cost only time, however long they are: the read and its answer, the mark's commit, the news of it, any request to
+ * Kubernetes, a pause or crash of either agent, a change of leader. One delay must be bounded: D, from the end of a lease until the fence
+ * has killed. That is a nap of 0.2 s and a SIGKILL. It must hold that L by U, plus D, is shorter than 1.5 L by M. With exact clocks D may be
+ * 5 s. With D of 1 s, U may be 16 % slow while M is 16 % fast.
+ *
+ * What no lease can cover: if the whole box is suspended, its pods wake up together with the fence, and run for D. And a hypervisor that
+ * stops U with the box lets them run for the rest of the lease.
+ */
+
+/** The default. A lease also lasts at least three election timeouts. */
+export const LEASE_MS = 10_000;
+/** Between two questions, as a share of the lease. */
+export const RENEWAL = 0.3;
+/** The last lease before a clean stop, in leases. A small board may need more than one to start the next agent. */
+export const LAST_LEASE = 3;
+/** How long a takeover waits, in leases. */
+const WAIT = 1.5;
+/** A fence that works has taken a lease after this long. */
+export const FENCE_MS = 2_000;
+/** What a box states as its lease while its fence does not work. So nobody takes its exclusive pods, for a day and a half. */
+const UNFENCED_MS = 86_400_000;
+
+/** The box's Kubernetes, as its lease needs it. */
+export interface LocalPods {
+  readonly kubelet: string;
+  /** Why its pods should move although the agent lives; null if they should not. See `Mark.reason`. */
+  readonly ailment: string | null;
+  /** See `PodsLease`. Null while they are not known. */
+  readonly spared: readonly string[] | null;
+  /** Resolves once the box's API server shows a new kubelet all that was committed before this call. */
+  catchUp(): Promise<void>;
+  /** By force. Those that are gone already are left so. */
+  delete(pods: readonly PodId[]): Promise<void>;
+}
+
+interface LeaseOptions {
+  readonly nodeId: string;
+  readonly hasKubernetes: boolean;
+  /** Null until the agent knows its Kubernetes. */
+  readonly pods: () => LocalPods | null;
+  /** Null: there is no site address. */
+  readonly siteAddress: string | null;
+  readonly store: RecordStore;
+  readonly fence: Fence;
+}
+
+/** The side of the box that has the pods, or the site address: rules 1 and 5. */
+export class Lease {
+  readonly #options: LeaseOptions;
+  /** The last one that this agent has passed on for the pods. */
+  #offer: { readonly atMs: number; readonly endMs: number } | null = null;
+  #isIgnored = false;
+
+  constructor(options: LeaseOptions) {
+    this.#options = options;
+  }
+
+  /** True while the pods have a lease from this agent. */
+  get isHeld(): boolean {
+    return this.#options.fence.uptimeMs() < (this.#offer?.endMs ?? 0);
+  }
+
+  /** True if the fence does not take its leases: it does not run, or cannot kill a pod. */
+  get isIgnored(): boolean {
+    return this.#isIgnored;
+  }
+
+  /**
+   * Asks once, and passes the answer on to the fence. Resolves with false if it should be called again soon. Rejects as `ObjectsService`,
+   * the fence and `LocalPods` do. Calls must not overlap, and only the last one may have a longer `leaseMs`.
+   */
+  async renew(leaseMs: number): Promise<boolean> {
+    const { nodeId, hasKubernetes, siteAddress, store, fence } = this.#options;
+    const endMs = fence.uptimeMs() + leaseMs;
+    const stored = await readRecord(store, nodeId);
+    const inForce = await fence.podsLease();
+    const hasLapsed = fence.uptimeMs() >= inForce.endMs;
+    const pods = this.#options.pods();
+    const record = {
+      leaseMs: this.#lengthToState(leaseMs, stored, inForce),
+      kubelet: hasKubernetes ? (pods?.kubelet ?? stored?.record.kubelet ?? null) : null,
+      holdsAddress: stored?.record.holdsAddress ?? false,
+      out: await this.#markToKeep(stored, pods, hasLapsed),
+    };
+    if (!isDeepStrictEqual(record, stored?.record)) {
+      await writeRecords(store, [{ nodeId, revision: stored?.revision ?? 0, record }]);
+      return this.renew(leaseMs);
+    }
+    if (siteAddress !== null) await fence.allowAddress(record.holdsAddress && !record.out ? endMs : 0);
+    if (!hasKubernetes || record.out) return true;
+    if (hasLapsed) {
+      if (pods === null) return false;
+      await pods.catchUp();
+    }
+    await fence.allowPods({ endMs, spared: pods?.spared ?? inForce.spared });
+    this.#offer = { atMs: fence.uptimeMs(), endMs };
+    return true;
+  }
+
+  /** True once the fence has the last lease that it was passed. Rejects as the fence does. */
+  async isInForce(): Promise<boolean> {
+    return this.#isOffer(await this.#options.fence.podsLease());
+  }
+
+  #isOffer({ endMs }: PodsLease): boolean {
+    return this.#offer !== null && Math.abs(endMs - this.#offer.endMs) <= TICK_MS;
+  }
+
+  /** L of the rules. */
+  #lengthToState(leaseMs: number, stored: StoredRecord | null, inForce: PodsLease): number {
+    const nowMs = this.#options.fence.uptimeMs();
+    const { atMs = nowMs, endMs = 0 } = this.#offer ?? {};
+    const isFollowed = this.#isOffer(inForce);
+    this.#isIgnored = !isFollowed && (this.#isIgnored || (atMs + FENCE_MS < nowMs && nowMs < endMs));
+    if (this.#isIgnored) return UNFENCED_MS;
+    if (isFollowed || !this.#options.hasKubernetes) return leaseMs;
+    return Math.max(leaseMs, stored?.record.leaseMs ?? Math.ceil(inForce.endMs - nowMs));
+  }
+
+  async #markToKeep(
+    stored: StoredRecord | null,
+    pods: LocalPods | null,
+    hasLapsed: boolean,
+  ): Promise<Mark | null> {
+    const mark = stored?.record.out ?? null;
+    const reason = pods?.ailment ?? null;
+    if (reason !== null) return mark ?? { id: stored?.revision ?? 0, reason, isSilent: false };
+    if (mark === null || !this.#options.hasKubernetes) return null;
+    // The end of the lease is what restarts a kubelet that hangs.
+    if (!mark.isSilent && !hasLapsed) return mark;
+    if (!hasLapsed && !mark.taken) return null;
+    // A box that could not start its kubelet stays out.
+    if (pods === null) return mark;
+    await pods.delete(mark.taken ?? []);
+    await pods.catchUp();
+    return null;
+  }
+}
+
+/** A box that is marked `out`. */
+export interface Outage {
+  readonly mark: Mark;
+  /** Until its exclusive pods have surely been killed; 0 after that. */
+  readonly waitMs: number;
+}
+
+/** The side of the box that takes over: rules 3 and 4. */
+export class Takeovers {
+  readonly #store: RecordStore;
+  readonly #clock: Clock;
+  /** By node id. */
+  #marks: ReadonlyMap<string, { readonly mark: Mark; readonly endMs: number }> = new Map();
+
+  constructor(store: RecordStore, clock: Clock) {
+    this.#store = store;
+    this.#clock = clock;
+  }
+
+  /** Takes the committed records. They may be old. */
+  see(records: Records): void {
+    const marks = [...records].flatMap(([nodeId, { record }]) => {
+      if (record.out === null) return [];
+      const known = this.#marks.get(nodeId);
+      const endMs =
+        known?.mark.id === record.out.id ? known.endMs : this.#clock.nowMs() + WAIT * record.leaseMs;
+      return [[nodeId, { mark: record.out, endMs }] as const];
+    });
+    this.#marks = new Map(marks);
+  }
+
+  /** True while the wait for some box's fence is not over. */
+  get isWaiting(): boolean {
+    return [...this.#marks.values()].some(({ endMs }) => this.#clock.nowMs() < endMs);
+  }
+
+  /** Null if the box is not marked. */
+  outageOf(nodeId: string): Outage | null {
+    const known = this.#marks.get(nodeId);
+    return known ? { mark: known.mark, waitMs: Math.max(0, known.endMs - this.#clock.nowMs()) } : null;
+  }
+
+  /**
+   * Resolves with the pods that may be deleted now. Null before the wait is over, and if the box has come back. `list` gives the box's pods.
+   * Rejects as that does, and as `ObjectsService` does.
+   */
+  async take(nodeId: string, list: () => Promise<readonly PodId[]>): Promise<readonly PodId[] | null> {
+    const outage = this.outageOf(nodeId);
+    if (outage?.waitMs !== 0) return null;
+    const pods = await list();
+    const mark = await this.#amend(nodeId, outage.mark.id, ({ taken = pods }) => ({ taken }));
+    return mark?.taken ?? null;
+  }
+
+  /** False if the box has taken this mark away. Rejects as `ObjectsService` does. */
+  async isOut(nodeId: string, markId: number): Promise<boolean> {
+    return (await this.#amend(nodeId, markId, () => ({}))) !== null;
+  }
+
+  /** Notes in the mark what was done at once, so that every box can tell. Rejects as `ObjectsService` does. */
+  async note(nodeId: string, markId: number, pods: NonNullable<Mark["pods"]>): Promise<void> {
+    await this.#amend(nodeId, markId, (mark) => ({ pods: mark.pods ?? pods }));
+  }
+
+  /** Resolves with the mark as it is then; with null if it is gone. */
+  #amend(nodeId: string, markId: number, change: (mark: Mark) => Partial<Mark>): Promise<Mark | null> {
+    return retryConflict(async () => {
+      const stored = await readRecord(this.#store, nodeId);
+      const mark = stored?.record.out;
+      if (!stored || !mark || mark.id !== markId) return null;
+      const out = { ...mark, ...change(mark) };
+      if (!isDeepStrictEqual(out, mark))
+        await writeRecords(this.#store, [
+          { nodeId, revision: stored.revision, record: { ...stored.record, out } },
+        ]);
+      return out;
+    });
+  }
+}

@@ -1,0 +1,257 @@
+import type { Takeovers } from "../../failover/lease.ts";
+import type { Mark, PodId } from "../../failover/records.ts";
+import type { Clock } from "../../platform/clock.ts";
+import type { Logger } from "../../platform/logger.ts";
+import { retryConflict } from "../../replica/objects-service.ts";
+import { podsOf } from "./drain.ts";
+import { ignore, type KubeClient, type KubeObject } from "./kube-client.ts";
+
+/**
+ * Tells Kubernetes of a box that is out, which it would find out by itself only after minutes.
+ *
+ *     at once           a taint keeps new pods away; the Node is not ready; pods that may run twice are deleted, and so replaced;
+ *                       the others leave their Services
+ *     after the fence   the exclusive pods are deleted, and attached volumes are set free
+ *
+ * Each step can be repeated. The box takes the taints off itself, once its kubelet is ready again.
+ */
+
+export interface Pod extends KubeObject {
+  readonly spec: {
+    readonly tolerations?: readonly (Partial<Taint> & { readonly tolerationSeconds?: number })[];
+  };
+  readonly status: {
+    readonly containerStatuses?: readonly { readonly image: string; readonly imageID: string }[];
+  };
+}
+
+export interface TaintedNode extends KubeObject {
+  readonly spec: { readonly taints?: readonly Taint[] };
+  readonly status: { readonly volumesAttached?: readonly unknown[] };
+}
+
+interface Taint {
+  readonly key: string;
+  readonly value: string;
+  readonly effect: string;
+}
+
+const OUT: Taint = { key: "trivet/out", value: "true", effect: "NoSchedule" };
+const OUT_OF_SERVICE: Taint = {
+  key: "node.kubernetes.io/out-of-service",
+  value: "nodeshutdown",
+  effect: "NoExecute",
+};
+const EXCLUSIVE = "trivet/exclusive";
+/** These start a pod's replacement without waiting for its end. Any other controller, such as a database's operator, may count on that. */
+const CAREFREE = ["ReplicaSet", "ReplicationController", "Job"];
+/** Their pods belong to one box. A static pod is owned by its Node. */
+const ROOTED = ["DaemonSet", "Node"];
+const STRATEGIC = "application/strategic-merge-patch+json";
+
+function controllerOf({ metadata }: Pod): string | undefined {
+  return metadata.ownerReferences?.find(({ controller }) => controller)?.kind;
+}
+
+/** True if it must never run twice. The fence kills such a pod when its box has no lease. */
+export function isExclusive(pod: Pod): boolean {
+  const wish = pod.metadata.annotations?.[EXCLUSIVE];
+  const controller = controllerOf(pod);
+  if (wish !== undefined) return wish !== "false";
+  return controller !== undefined && ![...CAREFREE, ...ROOTED].includes(controller);
+}
+
+/** False if deleting it would gain nothing, or it asks to stay by tolerating the taint out-of-service. */
+export function isMovable(pod: Pod): boolean {
+  const controller = controllerOf(pod);
+  // A toleration without a key or an effect stands for all.
+  const stays = pod.spec.tolerations?.some(
+    ({ key = OUT_OF_SERVICE.key, effect = OUT_OF_SERVICE.effect, tolerationSeconds }) =>
+      key === OUT_OF_SERVICE.key && effect === OUT_OF_SERVICE.effect && tolerationSeconds === undefined,
+  );
+  return controller !== undefined && !ROOTED.includes(controller) && !stays;
+}
+
+/** True if it has the taint that only this file gives. */
+export function isTaintedOut({ spec }: TaintedNode): boolean {
+  return spec.taints?.some(({ key }) => key === OUT.key) === true;
+}
+
+/** Rejects with `conflict` if the Node has changed since it was read. */
+export function untaint(client: KubeClient, node: TaintedNode): Promise<void> {
+  return setTaints(client, node, []);
+}
+
+function setTaints(
+  client: KubeClient,
+  { metadata, spec }: TaintedNode,
+  ours: readonly Taint[],
+): Promise<void> {
+  const others = (spec.taints ?? []).filter(({ key }) => key !== OUT.key && key !== OUT_OF_SERVICE.key);
+  return client.patch(`/api/v1/nodes/${metadata.name}`, {
+    metadata: { resourceVersion: metadata.resourceVersion },
+    spec: { taints: [...others, ...ours] },
+  });
+}
+
+interface MoveOptions {
+  readonly nodeId: string;
+  /** Of its Node. */
+  readonly name: string;
+  readonly mark: Mark;
+  readonly takeovers: Takeovers;
+  readonly client: KubeClient;
+  readonly clock: Clock;
+  readonly logger: Logger;
+}
+
+/** The move of one box's pods. Its methods reject as `KubeClient` and `Takeovers` do. */
+export class PodMove {
+  readonly #options: MoveOptions;
+  readonly #why: string;
+
+  constructor(options: MoveOptions) {
+    this.#options = options;
+    this.#why = `${options.name} is out: ${options.mark.reason}.`;
+  }
+
+  /** What is done at once. */
+  async begin(): Promise<void> {
+    const { nodeId, name, mark, takeovers, client } = this.#options;
+    // This agent may be the one that is cut off. With an etcd of their own, the API servers would not notice.
+    if (!(await takeovers.isOut(nodeId, mark.id))) return;
+    const node = await retryConflict(async () => {
+      const found = await this.#node();
+      if (found && !isTaintedOut(found)) await setTaints(client, found, [OUT]);
+      return found;
+    });
+    if (node === null) return;
+    await this.#setReady(`/api/v1/nodes/${name}`, "Unknown");
+    const pods = await this.#pods();
+    const goesNow = (pod: Pod): boolean => isMovable(pod) && !isExclusive(pod);
+    const [moved, staying] = [pods.filter(goesNow).map(idOf), pods.filter((pod) => !goesNow(pod))];
+    await Promise.all([
+      deletePods(client, moved),
+      ...staying.map((pod) => this.#setReady(pathOf(idOf(pod)), "False")),
+    ]);
+    const waiting = staying.filter(isMovable).map(idOf);
+    await takeovers.note(nodeId, mark.id, { moved, waiting });
+    await this.#event("Node", node.metadata, "BoxOut", this.#why);
+    await this.#tell(moved, waiting);
+  }
+
+  /** What is done after the fence. */
+  async finish(): Promise<void> {
+    const { nodeId, takeovers, client } = this.#options;
+    // Before the takeover: a box that returns after it changes its Node, and then a late taint fails.
+    const node = await this.#node();
+    const taken = await takeovers.take(nodeId, async () => (await this.#pods()).filter(isMovable).map(idOf));
+    if (taken === null) return;
+    await deletePods(client, taken);
+    await this.#tell(taken, []);
+    // Only where it is needed. It evicts each new pod at once, so one that names this Node would be made again without end.
+    if (node?.status.volumesAttached?.length) await setTaints(client, node, [OUT, OUT_OF_SERVICE]);
+  }
+
+  #node(): Promise<TaintedNode | null> {
+    return this.#options.client.get(`/api/v1/nodes/${this.#options.name}`);
+  }
+
+  async #pods(): Promise<readonly Pod[]> {
+    const { client, name } = this.#options;
+    return JSON.parse(
+      await client.ask("GET", `/api/v1/pods?fieldSelector=${encodeURIComponent(podsOf(name))}`),
+    ).items;
+  }
+
+  /** A kubelet that lives sets it right again. */
+  async #setReady(path: string, status: string): Promise<void> {
+    const ready = {
+      type: "Ready",
+      status,
+      reason: "BoxOut",
+      message: this.#why,
+      lastTransitionTime: this.#time,
+    };
+    await this.#options.client
+      .ask("PATCH", `${path}/status`, { status: { conditions: [ready] } }, STRATEGIC)
+      .catch(ignore("not-found"));
+  }
+
+  /** In the log, and in Kubernetes' events. */
+  async #tell(moved: readonly PodId[], waiting: readonly PodId[]): Promise<void> {
+    const { name: from, mark, logger } = this.#options;
+    const namesOf = (pods: readonly PodId[]): string => pods.map(podNameOf).join(" ");
+    if (moved.length + waiting.length > 0)
+      logger.log("info", "Pods are moved.", {
+        from,
+        reason: mark.reason,
+        moved: namesOf(moved),
+        waitingForFence: namesOf(waiting),
+      });
+    for (const pod of moved)
+      await this.#event(
+        "Pod",
+        pod,
+        "Moved",
+        `${this.#why} This pod is deleted, so that another one takes its place.`,
+      );
+    for (const pod of waiting)
+      await this.#event(
+        "Pod",
+        pod,
+        "WaitingForFence",
+        `${this.#why} This pod is replaced once that box has surely stopped it.`,
+      );
+  }
+
+  #event(
+    kind: string,
+    { name, namespace, uid }: Pick<KubeObject["metadata"], keyof PodId>,
+    reason: string,
+    message: string,
+  ): Promise<void> {
+    const { client, mark } = this.#options;
+    return client
+      .create({
+        ...{ at: `/api/v1/namespaces/${namespace ?? "default"}/events`, apiVersion: "v1", kind: "Event" },
+        metadata: { name: `${uid}.${mark.id}.${reason.toLowerCase()}` },
+        involvedObject: { apiVersion: "v1", kind, namespace, name, uid },
+        ...{ type: "Warning", reason, message, source: { component: "trivet" } },
+        ...{ count: 1, firstTimestamp: this.#time, lastTimestamp: this.#time },
+      })
+      .catch((error: unknown) =>
+        // A namespace that is being deleted takes none. That must not hold up the move.
+        this.#options.logger.log("warn", "An event cannot be written to Kubernetes.", {
+          message,
+          reason: error,
+        }),
+      );
+  }
+
+  get #time(): string {
+    return new Date(this.#options.clock.wallMs()).toISOString();
+  }
+}
+
+/** By force. A conflict means that another pod has its name by now. */
+export async function deletePods(client: KubeClient, pods: readonly PodId[]): Promise<void> {
+  const deleting = pods.map((pod) =>
+    client
+      .ask("DELETE", pathOf(pod), { gracePeriodSeconds: 0, preconditions: { uid: pod.uid } })
+      .catch(ignore("not-found", "conflict")),
+  );
+  await Promise.all(deleting);
+}
+
+export function podNameOf({ namespace, name }: PodId): string {
+  return `${namespace}/${name}`;
+}
+
+function idOf({ metadata: { namespace = "default", name, uid } }: Pod): PodId {
+  return { namespace, name, uid };
+}
+
+function pathOf({ namespace, name }: PodId): string {
+  return `/api/v1/namespaces/${namespace}/pods/${name}`;
+}

@@ -1,0 +1,168 @@
+import { t } from "tap";
+import { optionalNetworkAddress } from "../../agent/config/setting-kind.ts";
+import { Judge, type KnockResult, type Sighting } from "../../agent/failover/judge.ts";
+import type { BoxRecord } from "../../agent/failover/records.ts";
+import { findKubernetesMode, HOST_SOCKET, STATE_DIRECTORY } from "../../agent/kubernetes/installation.ts";
+import { missingImages } from "../../agent/kubernetes/node/image-share.ts";
+import { isExclusive, isMovable, type Pod } from "../../agent/kubernetes/node/move-pods.ts";
+import { MemoryDirectory } from "../platform/memory-directory.ts";
+
+const ROUND_MS = 250;
+const RECORD: BoxRecord = { leaseMs: 10_000, kubelet: "10.0.0.1", holdsAddress: false, out: null };
+const WORD = { address: "10.0.0.50", hasLease: true, vote: null, troubles: [] };
+const WELL: Omit<Sighting, "nodeId"> = { agent: "heard", word: WORD, isReady: true };
+
+t.test("Judge marks a silent box by what its kubelet's port does", async (t) => {
+  const verdictOn = (agent: Sighting["agent"], results: readonly KnockResult[]) => {
+    const judge = new Judge((_, onResult) => results.forEach(onResult));
+    const records = new Map([["a", { revision: 7, record: RECORD }]]);
+    for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
+      const sighting = { ...WELL, nodeId: "a", agent, word: { ...WORD, address: null } };
+      const [change] = judge.round(records, () => sighting, ROUND_MS);
+      if (change) return [ms, change.record?.out?.reason];
+    }
+    return null;
+  };
+  t.strictSame(verdictOn("silent", []), [750, "it does not answer"]);
+  t.strictSame(verdictOn("silent", ["accepted"]), [5_000, "its agent is silent, and its kubelet hangs"]);
+  t.strictSame(verdictOn("silent", ["accepted", "answered"]), [
+    30_000,
+    "its agent has been silent for too long",
+  ]);
+  for (const agent of ["heard", "late"] as const) t.equal(verdictOn(agent, []), null, agent);
+});
+
+t.test("Judge marks a box whose agent comes and goes without a lease, if another one is ready", async (t) => {
+  const markedAfterMs = (isOtherReady: boolean): number | null => {
+    const judge = new Judge((_, onResult) => onResult("answered"));
+    const records = new Map(["a", "b"].map((nodeId) => [nodeId, { revision: 7, record: RECORD }]));
+    for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
+      const crashing = {
+        agent: ms % 5_000 < 3_000 ? "silent" : "heard",
+        isReady: false,
+        word: { ...WORD, hasLease: false },
+      } as const;
+      const changes = judge.round(
+        records,
+        (nodeId) => ({ ...WELL, nodeId, isReady: isOtherReady, ...(nodeId === "a" && crashing) }),
+        ROUND_MS,
+      );
+      if (changes.some(({ record }) => record?.out)) return ms;
+    }
+    return null;
+  };
+  t.strictSame([markedAfterMs(true), markedAfterMs(false)], [30_000, null]);
+});
+
+t.test("Judge names one holder of the site address, and forgets boxes that take no part", async (t) => {
+  const changesOf = (...boxes: readonly Partial<Sighting & BoxRecord>[]) => {
+    const records = new Map(
+      boxes.map((box, nth) => [`${nth}`, { revision: 1, record: { ...RECORD, kubelet: null, ...box } }]),
+    );
+    const changes = new Judge(() => undefined).round(
+      records,
+      (nodeId) => ({ ...WELL, nodeId, ...boxes[Number(nodeId)] }),
+      ROUND_MS,
+    );
+    return changes.map(({ nodeId, record }) => `${nodeId} ${record?.holdsAddress ?? "forgotten"}`);
+  };
+  const holder = { holdsAddress: true };
+  t.strictSame(changesOf({}, {}), ["0 true"]);
+  t.strictSame(changesOf({}, { ...holder, agent: "late" }), []);
+  t.strictSame(changesOf(holder, holder), ["1 false"]);
+  const out = { id: 1, reason: "", isSilent: false };
+  for (const fault of [
+    { agent: "silent" },
+    { isReady: false },
+    { out },
+    { word: { ...WORD, address: null } },
+  ] as const)
+    t.strictSame(changesOf({ ...holder, ...fault }, {}), ["0 false", "1 true"], JSON.stringify(fault));
+  t.strictSame(changesOf({ isReady: false }, { ...holder, isReady: false }), [], "no box is fitter");
+  t.strictSame(
+    changesOf({ isReady: false, ...holder }, { agent: "late" }),
+    [],
+    "nor is one that may be dead",
+  );
+  t.strictSame(
+    changesOf(
+      holder,
+      { word: null },
+      { agent: "silent", word: null },
+      { agent: "silent", word: null, kubelet: "10.0.0.4" },
+    ),
+    ["1 forgotten", "2 forgotten"],
+  );
+});
+
+t.test("which pods move, and which wait for the fence", async (t) => {
+  const fateOf = (kind: string | null, wish?: string, tolerations: Pod["spec"]["tolerations"] = []) => {
+    const annotations = wish === undefined ? {} : { "trivet/exclusive": wish };
+    const ownerReferences = kind === null ? [] : [{ kind, controller: true }];
+    const pod = {
+      metadata: { name: "", uid: "", resourceVersion: "", annotations, ownerReferences },
+      spec: { tolerations },
+      status: {},
+    };
+    return `${isMovable(pod) ? "moves" : "stays"}${isExclusive(pod) ? ", fenced" : ""}`;
+  };
+  t.strictSame([fateOf("ReplicaSet"), fateOf("Job"), fateOf("StatefulSet", "false")], Array(3).fill("moves"));
+  t.strictSame(
+    [fateOf("StatefulSet"), fateOf("Cluster"), fateOf("ReplicaSet", "true"), fateOf("Job", "yes")],
+    Array(4).fill("moves, fenced"),
+  );
+  t.strictSame([fateOf(null), fateOf("DaemonSet"), fateOf("Node")], Array(3).fill("stays"));
+  t.equal(fateOf("StatefulSet", undefined, [{ key: "node.kubernetes.io/out-of-service" }]), "stays, fenced");
+  const others = [
+    { effect: "NoSchedule" },
+    { tolerationSeconds: 60 },
+    { key: "node.kubernetes.io/unreachable" },
+  ];
+  t.strictSame([fateOf("Job", undefined, [{}]), fateOf("Job", undefined, others)], ["stays", "moves"]);
+});
+
+t.test("missingImages() prefers archives, and never replaces one", async (t) => {
+  const image = (digest: string, isArchived: boolean) => ({ name: "till:1", digest, bytes: 1, isArchived });
+  const [pulled, archived] = [image("a", false), image("b", true)];
+  t.strictSame(missingImages([], [pulled]), [pulled]);
+  t.strictSame(missingImages([], [pulled, archived]), [archived]);
+  t.strictSame(missingImages([pulled], [pulled, archived]), [archived]);
+  t.strictSame(missingImages([pulled], [image("c", false)]), []);
+  t.strictSame(missingImages([archived], [image("c", true)]), []);
+  t.strictSame(missingImages([image("b", false)], [image("c", true), archived]), []);
+});
+
+t.test("findKubernetesMode() looks at the memory once", async (t) => {
+  const modeOf = (
+    directory: MemoryDirectory,
+    mib: number,
+    paths = [HOST_SOCKET],
+    kubernetes: "auto" | "on" = "auto",
+  ) =>
+    findKubernetesMode(
+      { settings: { kubernetes }, manager: {}, directory },
+      { has: (path) => paths.includes(path), availableBytes: () => mib * 2 ** 20 },
+    );
+  const [large, small] = [new MemoryDirectory(), new MemoryDirectory()];
+  t.equal(await modeOf(large, 100, []), "absent");
+  t.equal(await modeOf(large, 1_024), "on");
+  t.equal(await modeOf(large, 100, [HOST_SOCKET, STATE_DIRECTORY]), "on", "Kubernetes has taken the memory");
+  t.equal(await modeOf(small, 1_023), "small");
+  t.equal(await modeOf(small, 2_000), "small");
+  t.equal(await modeOf(small, 100, [HOST_SOCKET], "on"), "on");
+});
+
+t.test("site-address takes a host's address with its network", async (t) => {
+  t.strictSame(optionalNetworkAddress.parse("192.168.0.255/23"), { address: "192.168.0.255", prefix: 23 });
+  t.equal(optionalNetworkAddress.parse("off"), null);
+  for (const wrong of [
+    "192.168.1.50",
+    "192.168.1.0/24",
+    "192.168.1.255/24",
+    "192.168.1.5/32",
+    "shop/24",
+    "fe80::1/24",
+    24,
+  ])
+    t.equal(optionalNetworkAddress.parse(wrong), undefined, `${wrong}`);
+});

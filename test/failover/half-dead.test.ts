@@ -1,0 +1,149 @@
+import { execFileSync } from "node:child_process";
+import { writeFileSync } from "node:fs";
+import { basename, join } from "node:path";
+import { t } from "tap";
+import { type Box, eventually, Shop, unlessAsked } from "../kubernetes/shop.ts";
+import { reaches } from "../platform/long-form.ts";
+import { Scene } from "./scene.ts";
+
+/** Kubernetes by itself evicts a pod 300 s after its Node is not ready, and never replaces one of a StatefulSet. */
+const ALONE_MS = 300_000;
+
+/** The `/var/lib` of a box as a file system of its own, which turns read-only at an error as an SD card's does. */
+class Card {
+  readonly #image: string;
+  readonly #path: string;
+
+  constructor({ directory }: Box) {
+    [this.#image, this.#path] = [join(directory, "card"), join(directory, "lib")];
+    execFileSync("mkfs.ext4", ["-q", "-e", "remount-ro", "-d", this.#path, this.#image, "2G"]);
+    this.#mount();
+  }
+
+  fail(): void {
+    const device = execFileSync("findmnt", ["-no", "SOURCE", this.#path], { encoding: "utf8" }).trim();
+    writeFileSync(`/sys/fs/ext4/${basename(device)}/trigger_fs_error`, "worn out");
+  }
+
+  /** Its box must be off. The other boxes have the old file system among their mounts, so it takes a copy. */
+  mend(): void {
+    this.remove();
+    execFileSync(
+      "sh",
+      ["-c", 'cp "$0" "$0.new" && mv "$0.new" "$0" && e2fsck -y "$0" || [ $? = 1 ]', this.#image],
+      { stdio: "ignore" },
+    );
+    this.#mount();
+  }
+
+  remove(): void {
+    execFileSync("umount", [this.#path]);
+  }
+
+  #mount(): void {
+    execFileSync("mount", ["-o", "loop", this.#image, this.#path]);
+  }
+}
+
+t.test("a box is half dead", { skip: await unlessAsked(), timeout: 3_000_000 }, async (t) => {
+  const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
+  const [witness, other, victim] = shop.boxes as [Box, Box, Box];
+  const card = new Card(victim);
+  t.teardown(async () => {
+    await victim.cutPower();
+    card.remove();
+    await shop.close();
+  });
+  // Its agent has another disk, and so outlives the card.
+  const flags = ["--data", "/var/log/agent"];
+  witness.boot();
+  other.boot();
+  victim.boot(...flags);
+  const scene = await Scene.open(shop, 3);
+  const freezeKubelet = () => victim.run(["pkill", "-STOP", "-x", "kubelet"]);
+  const cases = [
+    {
+      name: "its kubelet is frozen",
+      fail: freezeKubelet,
+      isFrozen: false,
+      reason: "its kubelet does not work",
+    },
+    {
+      name: "its kubelet and its agent are frozen",
+      fail: freezeKubelet,
+      isFrozen: true,
+      reason: "its agent is silent, and its kubelet hangs",
+    },
+    {
+      name: "its disk is read-only",
+      fail: () => card.fail(),
+      isFrozen: false,
+      reason: "its disk cannot be written",
+    },
+    {
+      name: "its disk is read-only, and its agent is frozen",
+      fail: () => card.fail(),
+      isFrozen: true,
+      reason: "its agent has been silent for too long",
+    },
+  ];
+  await t.test(
+    "a frozen kubelet is restarted, also where no pod waits for the fence",
+    { timeout: 900_000 },
+    async (t) => {
+      await scene.place(other, ["ticker"]);
+      await scene.place(victim, ["web"]);
+      const kubelet = () => victim.run(["pgrep", "-x", "kubelet"]);
+      const frozen = await kubelet();
+      await freezeKubelet();
+      await scene.untilMoved(witness, victim, "web", 2);
+      await witness.untilWell(3);
+      t.not(await kubelet(), frozen);
+    },
+  );
+  await t.test("its agent comes back, and its API server does not", { timeout: 900_000 }, async (t) => {
+    await scene.place(victim, ["web", "ticker"]);
+    const signalApi = (signal: string) => victim.run(["pkill", signal, "-x", "kube-apiserver"]);
+    await signalApi("-STOP");
+    await victim.signalAgent("STOP");
+    await eventually(
+      "the fence has acted",
+      async () => !(await victim.run(["ps", "-eo", "args"])).includes("/ticks/"),
+    );
+    await victim.signalAgent("KILL");
+    await scene.untilMoved(witness, victim, "ticker", 1);
+    t.match(await witness.trivet("status"), "shop-3 is out: it has had no lease for too long.");
+    await signalApi("-CONT");
+    await witness.untilWell(3);
+  });
+  for (const { name, fail, isFrozen, reason } of cases) {
+    if (!t.passing()) break;
+    await t.test(name, { timeout: 900_000 }, async (t) => {
+      await scene.place(victim, ["web", "ticker"]);
+      const startMs = performance.now();
+      if (isFrozen) await victim.signalAgent("STOP");
+      await fail();
+      reaches(
+        t,
+        ALONE_MS,
+        (await scene.untilMoved(witness, victim, "web", 2)) - startMs,
+        "the Deployment is whole",
+      );
+      t.match(await witness.trivet("status"), `shop-3 is out: ${reason}.`);
+      reaches(
+        t,
+        ALONE_MS,
+        (await scene.untilMoved(witness, victim, "ticker", 1)) - startMs,
+        "the StatefulSet is whole",
+      );
+      t.notMatch(await victim.run(["ps", "-eo", "args"]), "/ticks/");
+      if (fail !== freezeKubelet) {
+        await victim.cutPower();
+        card.mend();
+        victim.boot(...flags);
+      } else if (isFrozen) await victim.signalAgent("CONT");
+      await eventually("it is back", async () => !(await witness.status()).kubernetes?.boxes[2]?.out);
+      await witness.untilWell(3);
+    });
+  }
+});

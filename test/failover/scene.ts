@@ -1,0 +1,194 @@
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { setTimeout as delay } from "node:timers/promises";
+import type { ConnectionOptions } from "node:tls";
+import { load } from "js-yaml";
+import { writeNodeImage } from "../kubernetes/images.ts";
+import { type Box, eventually, type Shop } from "../kubernetes/shop.ts";
+import { listOf, podSpecOf, serviceOf, WEB_SCRIPT, workloadOf } from "../kubernetes/workloads.ts";
+
+export const SITE = "10.77.0.50";
+export const SITE_FLAGS = ["--site-address", `${SITE}/24`, "--https", "0.0.0.0:4443"];
+export const WEB_PORT = 30_081;
+const TILL = readFileSync(new URL("../../../examples/till.yaml", import.meta.url), "utf8");
+const LOOK_MS = 100;
+
+/** Every 10 ms, it writes the kernel's monotonic time to a file of its box: a new one at each start. */
+const TICK_SCRIPT = [
+  "read start _ < /proc/uptime",
+  "while read now _ < /proc/uptime; do echo $now; usleep 10000; done > /ticks/$HOSTNAME@$start",
+].join("\n");
+
+/** A StatefulSet of one pod without a volume of its own. */
+export function tickerOf(name: string): object {
+  const volumes = [{ name: "ticks", hostPath: { path: "/var/log/ticks", type: "DirectoryOrCreate" } }];
+  const mounts = { volumeMounts: [{ name: "ticks", mountPath: "/ticks" }] };
+  return workloadOf("StatefulSet", name, podSpecOf(TICK_SCRIPT, mounts, { volumes }));
+}
+
+const WORK = listOf(
+  workloadOf(
+    "Deployment",
+    "web",
+    podSpecOf(WEB_SCRIPT, { readinessProbe: { httpGet: { port: 8080 }, periodSeconds: 1 } }),
+    { replicas: 2 },
+  ),
+  serviceOf("web", "web", { type: "NodePort", ports: [{ port: 80, targetPort: 8080, nodePort: WEB_PORT }] }),
+  tickerOf("ticker"),
+);
+
+export interface Pod {
+  readonly name: string;
+  readonly uid: string;
+  readonly app: string;
+  readonly node: string | undefined;
+  readonly isReady: boolean;
+  /** It changes when the container starts again. */
+  readonly container: string | undefined;
+}
+
+/** A shop at work: two web servers behind a node port, and the StatefulSet `ticker`. */
+export class Scene {
+  readonly shop: Shop;
+  readonly #admin: ConnectionOptions;
+
+  /** The boxes must have been booted. `count` of them run Kubernetes, the first one among them. */
+  static async open(shop: Shop, count: number): Promise<Scene> {
+    const [first] = shop.boxes as [Box];
+    await first.untilWell(count);
+    await first.apply(WORK);
+    type Part = Record<string, string>;
+    const { clusters, users } = load(await first.trivet("kubeconfig")) as {
+      clusters: [{ cluster: Part }];
+      users: [{ user: Part }];
+    };
+    const data = (name: string) =>
+      Buffer.from({ ...clusters[0].cluster, ...users[0].user }[`${name}-data`] ?? "", "base64");
+    return new Scene(shop, {
+      ca: data("certificate-authority"),
+      cert: data("client-certificate"),
+      key: data("client-key"),
+    });
+  }
+
+  private constructor(shop: Shop, admin: ConnectionOptions) {
+    this.shop = shop;
+    this.#admin = admin;
+  }
+
+  /** Asks the API server at this address, as the customer. */
+  api(address: string, path: string, write: { method?: string; body?: string } = {}): Promise<string> {
+    return this.shop.customer.ask(`https://${address}:6443${path}`, {
+      ...write,
+      headers: { "content-type": "application/json" },
+      tls: this.#admin,
+      timeoutMs: 3_000,
+    });
+  }
+
+  async pods({ address }: Pick<Box, "address">): Promise<readonly Pod[]> {
+    const pods: Pod[] = [];
+    const { items } = JSON.parse(await this.api(address, "/api/v1/namespaces/default/pods"));
+    for (const { metadata, spec, status } of items) {
+      const ready = status.conditions?.find(({ type }: { type: string }) => type === "Ready");
+      pods.push({
+        ...{ name: metadata.name, uid: metadata.uid, app: metadata.labels?.app, node: spec.nodeName },
+        isReady: ready?.status === "True" && !metadata.deletionTimestamp,
+        container: status.containerStatuses?.[0]?.containerID,
+      });
+    }
+    return pods;
+  }
+
+  /** Resolves with the time, by `performance.now`, at which `count` pods of `app` are ready on other boxes than `victim`. */
+  async untilMoved(witness: Box, victim: Box, app: string, count: number, waitMs?: number): Promise<number> {
+    const isMoved = async (): Promise<boolean> =>
+      (await this.pods(witness)).filter((pod) => pod.app === app && pod.isReady && pod.node !== victim.name)
+        .length === count;
+    await eventually(`${app} runs away from ${victim.name}`, isMoved, waitMs, LOOK_MS);
+    return performance.now();
+  }
+
+  /** Brings one pod of each of these apps to `victim`, and their others elsewhere. Resolves once all pods are ready. */
+  async place(victim: Box, apps: readonly string[]): Promise<void> {
+    const settled = () =>
+      eventually("all pods are ready", async () => {
+        const pods = await this.pods(victim);
+        return (
+          apps.every((app) => pods.some((pod) => pod.app === app)) &&
+          pods.every(({ isReady }) => isReady) &&
+          pods
+        );
+      });
+    for (const isHere of [false, true]) {
+      const pods = await settled();
+      const moving = apps.flatMap((app) => {
+        const [all, here] = [
+          pods.filter((pod) => pod.app === app),
+          pods.filter((pod) => pod.app === app && pod.node === victim.name),
+        ];
+        return isHere ? all.slice(0, Number(here.length === 0)) : here.slice(1);
+      });
+      if (moving.length === 0) continue;
+      const closed = `-l kubernetes.io/hostname${isHere ? "!=" : "="}${victim.name}`;
+      await victim.kubectl(`cordon ${closed}`);
+      await victim.kubectl("delete pods", ...moving.map(({ name }) => name));
+      await eventually("they are there again", async () => (await settled()).length === pods.length);
+      await victim.kubectl(`uncordon ${closed}`);
+    }
+  }
+
+  /** The box of which `witness` says that it leads, or holds the site address. */
+  find(what: "leader" | "holder", witness: Box): Promise<Box> {
+    return eventually(`there is a ${what}`, async () => {
+      const { raft, failover } = await witness.status();
+      return (
+        this.shop.boxes.find(
+          ({ name }) => name === (what === "leader" ? raft.leader?.name : failover?.holder),
+        ) ?? null
+      );
+    });
+  }
+
+  /** Installs `examples/till.yaml`. Only `box` is given its image. */
+  async openTill(box: Box): Promise<void> {
+    const image = join(this.shop.directory, "node.tar");
+    writeNodeImage(image, "node:24-alpine");
+    await box.trivet("image", "import", image);
+    for (const each of this.shop.boxes) await each.untilImage("node:24-alpine");
+    await box.kubectl(
+      `create secret generic till --from-literal=token=${await box.trivet("access", "create", "till", "--role", "writer")}`,
+    );
+    await box.apply(TILL);
+  }
+}
+
+/** Asks again and again, one request at a time, and notes how each has ended. */
+export class Load {
+  /** `startMs` and `endMs` by `performance.now`. */
+  readonly tries: { readonly startMs: number; readonly endMs: number; readonly failure: unknown }[] = [];
+  readonly #running: Promise<void>;
+  #isStopped = false;
+
+  constructor(ask: () => Promise<unknown>, pauseMs = LOOK_MS) {
+    this.#running = (async () => {
+      for (; !this.#isStopped; await delay(pauseMs)) {
+        const startMs = performance.now();
+        const failure = await ask().then(
+          () => null,
+          (error: unknown) => error,
+        );
+        this.tries.push({ startMs, endMs: performance.now(), failure });
+      }
+    })();
+  }
+
+  get failures(): Load["tries"] {
+    return this.tries.filter(({ failure }) => failure !== null);
+  }
+
+  async stop(): Promise<void> {
+    this.#isStopped = true;
+    await this.#running;
+  }
+}

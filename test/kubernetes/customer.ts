@@ -1,0 +1,64 @@
+import { type ChildProcess, spawn } from "node:child_process";
+import { once } from "node:events";
+import { request } from "node:http";
+import { connect } from "node:net";
+import { text } from "node:stream/consumers";
+import { type ConnectionOptions, connect as connectTls } from "node:tls";
+import type { VirtualHost } from "../network/virtual-network.ts";
+
+/** It passes each connection on to where its first 24 bytes say, as `HOST:PORT`. */
+const RELAY = `net.createServer((near) => near.on("error", () => {}).once("readable", () => {
+  const [host, port] = String(near.read(24)).trim().split(":");
+  const far = net.connect({ host, port: Number(port) || 1, noDelay: true });
+  stream.pipeline(near, far, near, () => near.destroy());
+})).listen(process.argv[1], () => console.log());`;
+
+interface Asking {
+  readonly method?: string;
+  readonly body?: string;
+  readonly headers?: Readonly<Record<string, string>>;
+  readonly tls?: ConnectionOptions;
+  readonly timeoutMs?: number;
+}
+
+/** A machine on the shop's network that is none of its boxes. Each request has a connection of its own. */
+export class Customer {
+  readonly #relay: ChildProcess;
+  readonly #socketPath: string;
+
+  static async open({ enter }: VirtualHost, socketPath: string): Promise<Customer> {
+    const [program = "", ...args] = [...enter, process.execPath, "-e", RELAY, socketPath];
+    const relay = spawn(program, args, { stdio: ["ignore", "pipe", "inherit"] });
+    await once(relay.stdout, "data");
+    return new Customer(relay, socketPath);
+  }
+
+  private constructor(relay: ChildProcess, socketPath: string) {
+    this.#relay = relay;
+    this.#socketPath = socketPath;
+  }
+
+  /** Resolves with the body of a good answer. A certificate must be that of the URL's host. */
+  async ask(url: string, { body, tls, timeoutMs = 1_000, ...more }: Asking = {}): Promise<string> {
+    const { host, hostname, pathname, search, protocol } = new URL(url);
+    const socket = connect(this.#socketPath);
+    const timer = setTimeout(() => socket.destroy(new Error(`${url}: no answer in time`)), timeoutMs);
+    try {
+      await new Promise((resolve, reject) => socket.on("error", reject).write(host.padEnd(24), resolve));
+      const createConnection = () =>
+        protocol === "https:" ? connectTls({ ...tls, socket, host: hostname }) : socket;
+      const asked = request({ ...more, path: pathname + search, createConnection });
+      const [answer] = await once(asked.on("error", () => undefined).end(body), "response");
+      const said = await text(answer);
+      if (answer.statusCode >= 300) throw new Error(`${url}: ${answer.statusCode} ${said}`);
+      return said;
+    } finally {
+      clearTimeout(timer);
+      socket.destroy();
+    }
+  }
+
+  close(): void {
+    this.#relay.kill();
+  }
+}
