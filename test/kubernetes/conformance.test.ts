@@ -86,7 +86,10 @@ t.test(
         await until("get pods -l app=owner -o name", /pod.*\npod/);
         await one.kubectl("delete replicaset owner");
         t.ok(await until("get pods -l app=owner -o name", /^$/));
-        t.match(await one.kubectl("get endpoints kubernetes"), `${one.address}:6443,${two.address}:6443`);
+        t.strictSame((await one.kubectl("get endpoints kubernetes")).match(/[\d.]+:6443/g)?.sort(), [
+          `${one.address}:6443`,
+          `${two.address}:6443`,
+        ]);
       },
     );
 

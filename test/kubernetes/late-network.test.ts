@@ -10,8 +10,8 @@ t.test(
     const shop = await Shop.open(["raspberrypi", "raspberrypi", "raspberrypi"]);
     t.teardown(() => shop.close());
     const [one, , three] = shop.boxes as [Box, Box, Box];
-    for (const [nth, box] of shop.boxes.entries()) {
-      shop.network.setCable(nth, "down");
+    for (const box of shop.boxes) {
+      box.setCable("down");
       box.boot();
     }
     for (const box of shop.boxes) await box.untilWell(1);
@@ -19,7 +19,7 @@ t.test(
     await three.kubectl("rollout status deployment/web");
     t.pass("each is a cluster of its own, and runs pods without a network");
 
-    for (const nth of shop.boxes.keys()) shop.network.setCable(nth, "up");
+    for (const box of shop.boxes) box.setCable("up");
     for (const box of shop.boxes) await box.untilWell(3);
     const nodes = await one.kubectl("get nodes --no-headers");
     t.match(nodes, /^raspberrypi +Ready.*(?:\nraspberrypi-[0-9a-f]{6} +Ready.*){2}$/, "they are one cluster");
