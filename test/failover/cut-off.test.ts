@@ -1,7 +1,7 @@
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { type Box, eventually, Shop, unlessAsked } from "../kubernetes/shop.ts";
+import { type Box, eventually, Shop, stepsOf, unlessAsked } from "../kubernetes/shop.ts";
 import { listOf, podSpecOf, workloadOf } from "../kubernetes/workloads.ts";
 import { Scene, SITE, SITE_FLAGS } from "./scene.ts";
 
@@ -38,9 +38,7 @@ t.test(
     const { boxes } = shop;
     for (const box of boxes) box.boot(...SITE_FLAGS);
     const scene = await Scene.open(shop, 3);
-    const step = async (name: string, body: (t: Test) => Promise<unknown>): Promise<void> => {
-      if (t.passing()) await t.test(name, { timeout: 900_000 }, body);
-    };
+    const step = stepsOf(t);
     const processesOn = (box: Box): Promise<string> => box.run(["ps", "-eo", "args"]);
     const hasAddress = async (box: Box): Promise<boolean> =>
       (await box.run(["ip", "address"])).includes(SITE);

@@ -3,7 +3,7 @@ import { join } from "node:path";
 import { type Test, t } from "tap";
 import { LEASE_MS } from "../../agent/failover/lease.ts";
 import { serveImage, writeBusyboxImage } from "../kubernetes/images.ts";
-import { type Box, eventually, Shop, unlessAsked } from "../kubernetes/shop.ts";
+import { type Box, eventually, Shop, stepsOf, unlessAsked } from "../kubernetes/shop.ts";
 import { listOf, podSpecOf, statefulSetOf, workloadOf } from "../kubernetes/workloads.ts";
 import { reaches } from "../platform/long-form.ts";
 import { Load, Scene, SITE, SITE_FLAGS, WEB_PORT } from "./scene.ts";
@@ -15,9 +15,7 @@ async function openShop(t: Test, flags: readonly (readonly string[])[]) {
   t.teardown(() => shop.close());
   const boot = (box: Box): void => box.boot(...SITE_FLAGS, ...(flags[shop.boxes.indexOf(box)] ?? []));
   for (const box of shop.boxes) boot(box);
-  const step = async (name: string, body: (t: Test) => Promise<unknown>): Promise<void> => {
-    if (t.passing()) await t.test(name, { timeout: 900_000 }, body);
-  };
+  const step = stepsOf(t);
   return { shop, boot, step, boxes: shop.boxes as [Box, Box, Box] };
 }
 

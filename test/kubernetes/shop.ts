@@ -1,13 +1,14 @@
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { closeSync, existsSync, mkdirSync, openSync, readFileSync, writeFileSync } from "node:fs";
+import { closeSync, mkdirSync, openSync, readFileSync, writeFileSync } from "node:fs";
 import { mkdtemp, rm } from "node:fs/promises";
 import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
+import type { Test } from "tap";
 import { bootCommand, cleanUpCommand, missingForBoxes } from "../../agent/cli/dev/dev-box.ts";
 import type { ToldStatus } from "../../agent/cli/format-status.ts";
 import { CONTAINERD_SOCKET } from "../../agent/kubernetes/host/images.ts";
@@ -251,7 +252,10 @@ export class Box {
   async restartAgent(): Promise<void> {
     await this.run(["touch", "/run/again"]);
     await this.signalAgent("TERM");
-    await eventually("it has stopped", async () => !existsSync(join(this.directory, "run/again")));
+    await eventually(
+      "it has stopped",
+      async () => (await this.run(["find", "/run", "-maxdepth", "1", "-name", "again"])) === "",
+    );
   }
 
   /** What containerd lists: a line for each image. */
@@ -281,3 +285,10 @@ export class Box {
 /** What a kernel forgets with its power. A dead pod's namespace may linger, and would answer for the next pod with its address. */
 const FORGET = `ip link delete trivet0; ip route flush proto 84; nft delete table kube-proxy; ip -4 address flush dynamic`;
 const KUBECTL = ["kubectl", "--kubeconfig=/run/trivet-kubernetes/kubeconfig", "--cache-dir=/run/kubectl"];
+
+/** Subtests that build on those before them: after one has failed, the rest is left out. */
+export function stepsOf(t: Test): (name: string, body: (t: Test) => Promise<unknown>) => Promise<void> {
+  return async (name, body) => {
+    if (t.passing()) await t.test(name, { timeout: 900_000 }, body);
+  };
+}

@@ -3,7 +3,7 @@ import { randomBytes } from "node:crypto";
 import { mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
-import { type Test, t } from "tap";
+import { t } from "tap";
 import { KubernetesAuthority, secretOf } from "../../agent/kubernetes/authority.ts";
 import { pathOfTool } from "../../agent/kubernetes/host/run-tool.ts";
 import { BUNDLE } from "../cluster/agent-process.ts";
@@ -12,7 +12,7 @@ import { needPrograms } from "../network/need-programs.ts";
 import { reaches } from "../platform/long-form.ts";
 import { MAKE_DEB, writeArchives } from "./archives.ts";
 import { writeBusyboxImage } from "./images.ts";
-import { eventually, unlessAsked } from "./shop.ts";
+import { eventually, stepsOf, unlessAsked } from "./shop.ts";
 import { statefulSetOf, WEB } from "./workloads.ts";
 
 const RELEASE = "trixie+kubernetes";
@@ -54,9 +54,7 @@ t.test(
       rmSync(directory, { recursive: true });
     });
     const [one, two] = machines.hosts as [DebianHost, DebianHost];
-    const step = async (name: string, body: (t: Test) => Promise<unknown>): Promise<void> => {
-      if (t.passing()) await t.test(name, { timeout: 900_000 }, body);
-    };
+    const step = stepsOf(t);
     const sh = async (host: DebianHost, script: string): Promise<string> =>
       (await host.run("sh", "-ec", script)).trim();
     const shows = (host: DebianHost, script: string, wanted: RegExp): Promise<true> =>

@@ -4,7 +4,7 @@ import { type Test, t } from "tap";
 import { CONTAINERD_SOCKET } from "../../agent/kubernetes/host/images.ts";
 import { reaches } from "../platform/long-form.ts";
 import { writeBusyboxImage, writeNodeImage } from "./images.ts";
-import { type Box, eventually, Shop, unlessAsked } from "./shop.ts";
+import { type Box, eventually, Shop, stepsOf, unlessAsked } from "./shop.ts";
 import { listOf, podOf, podSpecOf, statefulSetOf, WEB } from "./workloads.ts";
 
 const TILL = readFileSync(new URL("../../../examples/till.yaml", import.meta.url), "utf8");
@@ -80,10 +80,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
   t.teardown(() => shop.close());
   const [one, two, three, spare] = shop.boxes as [Box, Box, Box, Box];
   const boxes = [one, two, three];
-  const step = async (name: string, body: (t: Test) => Promise<unknown>): Promise<void> => {
-    // Each builds on those before it.
-    if (t.passing()) await t.test(name, { timeout: 900_000 }, body);
-  };
+  const step = stepsOf(t);
   const leader = (): Promise<Box> =>
     eventually("a box leads", async () => {
       for (const box of boxes) if ((await box.status()).raft.role === "leader") return box;
