@@ -5,6 +5,7 @@ import { networkInterfaces } from "node:os";
 import type { NetworkAddress } from "../config/setting-kind.ts";
 import { replaceFileAt } from "../platform/atomic-file.ts";
 import { unlessMissing } from "../platform/directory.ts";
+import { addressInProc } from "../platform/system-files.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 /** The agent's side of `fence.sh`, which runs as root. All times are those of `uptimeMs`. What allows something rejects with `no-fence`. */
@@ -78,12 +79,7 @@ export function systemFence(site: NetworkAddress | null): Fence {
   };
 }
 
-/** `/proc/net/route` has them in hexadecimal, in the byte order of the machine: little-endian on all of ours. */
 function readGateways(): readonly string[] {
   const [, ...routes] = readFileSync("/proc/net/route", "latin1").split("\n");
-  return routes.map((route) =>
-    Buffer.from(route.split("\t")[2] ?? "", "hex")
-      .reverse()
-      .join("."),
-  );
+  return routes.map((route) => addressInProc(route.split("\t")[2] ?? ""));
 }

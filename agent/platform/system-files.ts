@@ -68,3 +68,8 @@ export async function readProcessUsage(): Promise<ProcessUsage> {
     diskReadBytes: figure("read_bytes"),
   };
 }
+
+/** `/proc/net/route` has IPv4 addresses in hexadecimal, in the byte order of the machine: little-endian on all of ours. */
+export function addressInProc(digits: string): string {
+  return Buffer.from(digits, "hex").reverse().join(".");
+}

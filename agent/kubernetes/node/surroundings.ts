@@ -1,7 +1,7 @@
 import { isIPv4 } from "node:net";
 import { networkInterfaces } from "node:os";
 import { type BrokerLink, brokerLinks } from "../../discovery/broker-links.ts";
-import { systemFilesAt } from "../../platform/system-files.ts";
+import { addressInProc, systemFilesAt } from "../../platform/system-files.ts";
 import { listArchives } from "../archives.ts";
 import { type BoxPlace, isNameserver, POD_NETWORK, podNetworkOf, SERVICE_NETWORK } from "../box-spec.ts";
 
@@ -31,7 +31,7 @@ export class Surroundings {
       word === "nameserver" && isNameserver(address) ? [address] : [],
     );
     if (nameservers.length > 0) this.nameservers = nameservers.slice(0, NAMESERVERS_MAX);
-    this.#destinations = routes.map(([, destination = ""]) => addressIn(destination));
+    this.#destinations = routes.map(([, destination = ""]) => addressInProc(destination));
   }
 
   async readArchives(): Promise<void> {
@@ -102,11 +102,6 @@ export class AddressChoice {
     const hasStrayed = this.#strayedMs !== null && nowMs >= this.#strayedMs + STRAY_MS;
     return isClear || hasStrayed ? best : present;
   }
-}
-
-/** `/proc/net/route` has addresses in hexadecimal, in the byte order of the machine: little-endian on all of ours. */
-function addressIn(digits: string): string {
-  return Buffer.from(digits, "hex").reverse().join(".");
 }
 
 async function rowsOf(path: string): Promise<readonly (readonly string[])[]> {
