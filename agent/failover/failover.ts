@@ -153,6 +153,11 @@ export class Failover {
     if (this.#round === null && this.#isJudge(status)) this.#judge(new Judge(knockAtKubelet));
   }
 
+  /** To be called when `LocalPods.spared` has changed. The fence learns of it only with a lease. */
+  renewSoon(): void {
+    this.#wake.abort();
+  }
+
   /** Gives the site address up. The pods get a longer lease, in which the next agent can start. */
   async close(): Promise<void> {
     this.#stopping.abort();

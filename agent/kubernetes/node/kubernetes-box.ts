@@ -55,7 +55,7 @@ export interface KubernetesBoxOptions {
   readonly status: () => AgentStatus;
   readonly objects: ObjectsService;
   readonly bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">;
-  readonly failover: Pick<Failover, "lease" | "takeovers">;
+  readonly failover: Pick<Failover, "lease" | "takeovers" | "renewSoon">;
   /** Serves SQL there as well, over TLS and for access tokens only. */
   readonly serveSql: (listen: ListenAddress, certificate: () => Promise<CertificatePair>) => Promise<unknown>;
   /** Has multicast DNS answer for `NAME.local`. */
@@ -103,6 +103,7 @@ export class KubernetesBox {
   #local: LocalNode | null = null;
   /** Counts the imports of archives that have ended. */
   #imports = 0;
+  #spared: LocalPods["spared"] = null;
   #wantsControllers = false;
   #state = NOTHING_RUNS;
   /** `leaving`: the others may take it out at any moment, and it must not put itself back. */
@@ -245,6 +246,9 @@ export class KubernetesBox {
       if (installation !== null) hasControllers = this.#run(installation, roster, status);
     }
     chores.sweep();
+    const spared = this.pods?.spared ?? null;
+    if (!isDeepStrictEqual(spared, this.#spared)) this.#options.failover.renewSoon();
+    this.#spared = spared;
     const state = this.#local?.stateWith(hasControllers) ?? NOTHING_RUNS;
     const troubles = [
       ...this.#networkTroubles(roster),
