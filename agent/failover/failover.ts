@@ -86,7 +86,9 @@ export class Failover {
     const leaseMs = Math.max(LEASE_MS, 3 * settings.electionTimeoutMs);
     const hasKubernetes = options.kubernetesMode === "on";
     this.#startMs = clock.nowMs();
-    this.#fence = systemFence(settings.siteAddress);
+    this.#fence = systemFence(settings.siteAddress, () =>
+      options.status().members.flatMap(({ host }) => host ?? []),
+    );
     this.takeovers = new Takeovers(store, clock);
     this.lease = new Lease({
       ...{ ...options, hasKubernetes, store, fence: this.#fence, siteAddress: this.#address },
@@ -198,10 +200,7 @@ export class Failover {
 
   async #renew(leaseMs: number): Promise<boolean> {
     try {
-      if (this.#address !== null)
-        this.#obstacle = this.#fence.addressObstacle(
-          this.#options.status().members.flatMap(({ host }) => host ?? []),
-        );
+      if (this.#address !== null) this.#obstacle = this.#fence.addressObstacle();
       const isRenewed = await this.lease.renew(leaseMs);
       this.#fault = null;
       return isRenewed;

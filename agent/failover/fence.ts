@@ -15,10 +15,10 @@ export interface Fence {
   /** The lease that the fence holds the pods to. It has ended at 0 if there was none since the box booted. */
   podsLease(): Promise<PodsLease>;
   allowPods(lease: PodsLease): Promise<void>;
-  /** The box has the site address until `endMs`. 0 gives it up. */
+  /** The box has the site address until `endMs`. 0 gives it up, and so does an obstacle. */
   allowAddress(endMs: number): Promise<void>;
-  /** Why this box cannot hold the site address, and what to do; null if it can. `others`: the addresses of the other boxes. */
-  addressObstacle(others: readonly string[]): string | null;
+  /** Why this box cannot hold the site address, and what to do; null if it can. */
+  addressObstacle(): string | null;
 }
 
 export interface PodsLease {
@@ -32,8 +32,8 @@ const FENCE_DIRECTORY = "/run/trivet-fence";
 /** The unit of `/proc/uptime`, and of the files. */
 export const TICK_MS = 10;
 
-/** The fence of this machine. `site` null: there is no site address. */
-export function systemFence(site: NetworkAddress | null): Fence {
+/** The fence of this machine. `site` null: there is no site address. `others`: the addresses of the other boxes. */
+export function systemFence(site: NetworkAddress | null, others: () => readonly string[]): Fence {
   const write = (name: string, endMs: number, words: readonly string[]): Promise<void> =>
     replaceFileAt(
       `${AGENT_DIRECTORY}/${name}`,
@@ -42,7 +42,6 @@ export function systemFence(site: NetworkAddress | null): Fence {
       const message = `Its fence cannot be reached (${messageOf(cause)}). Run the agent as trivet.service.`;
       throw new TrivetError("no-fence", message, { cause });
     });
-  let device: string | undefined;
   return {
     uptimeMs: () => 1_000 * Number.parseFloat(readFileSync("/proc/uptime", "latin1")),
     async podsLease() {
@@ -51,32 +50,38 @@ export function systemFence(site: NetworkAddress | null): Fence {
       return { endMs: TICK_MS * (Number(end) || 0), spared };
     },
     allowPods: ({ endMs, spared }) => write("pods.lease", endMs, spared),
-    allowAddress: (endMs) =>
-      site && device && endMs > 0
-        ? write("address.lease", endMs, [site.address, device])
-        : write("address.lease", 0, []),
-    addressObstacle(others) {
-      if (site === null) return "None is set.";
-      const network = new BlockList();
-      network.addSubnet(site.address, site.prefix);
-      // The fence adds the site address as a /32.
-      const own = Object.entries(networkInterfaces())
-        .flatMap(([name, addresses = []]) => addresses.map((each) => ({ name, ...each })))
-        .filter(
-          ({ family, address, cidr }) =>
-            family === "IPv4" && network.check(address) && !cidr?.endsWith("/32"),
-        );
-      device = own[0]?.name;
-      if (device === undefined) return "It has no address of its own on that network, or no cable.";
-      if ([...own.map(({ address }) => address), ...others, ...readGateways()].includes(site.address))
-        return "A box or a router has that address. Choose one that no machine has.";
-      if (!["/usr/bin/arping", "/usr/sbin/arping"].some((path) => existsSync(path)))
-        return "Run: apt install iproute2 iputils-arping";
-      return existsSync(FENCE_DIRECTORY)
-        ? null
-        : "Its fence does not run. See: systemctl status trivet-fence";
+    allowAddress(endMs) {
+      const place = site && endMs > 0 ? placeOf(site, others()) : null;
+      return site && place?.obstacle === null
+        ? write("address.lease", endMs, [site.address, place.device])
+        : write("address.lease", 0, []);
     },
+    addressObstacle: () => (site === null ? "None is set." : placeOf(site, others()).obstacle),
   };
+}
+
+/** The device that would get the site address, or else why there is none. */
+function placeOf(
+  site: NetworkAddress,
+  others: readonly string[],
+): { readonly device: string; readonly obstacle: null } | { readonly obstacle: string } {
+  const network = new BlockList();
+  network.addSubnet(site.address, site.prefix);
+  // The fence adds the site address as a /32.
+  const own = Object.entries(networkInterfaces())
+    .flatMap(([name, addresses = []]) => addresses.map((each) => ({ name, ...each })))
+    .filter(
+      ({ family, address, cidr }) => family === "IPv4" && network.check(address) && !cidr?.endsWith("/32"),
+    );
+  const device = own[0]?.name;
+  if (device === undefined) return { obstacle: "It has no address of its own on that network, or no cable." };
+  if ([...own.map(({ address }) => address), ...others, ...readGateways()].includes(site.address))
+    return { obstacle: "A box or a router has that address. Choose one that no machine has." };
+  if (!["/usr/bin/arping", "/usr/sbin/arping"].some((path) => existsSync(path)))
+    return { obstacle: "Run: apt install iproute2 iputils-arping" };
+  if (!existsSync(FENCE_DIRECTORY))
+    return { obstacle: "Its fence does not run. See: systemctl status trivet-fence" };
+  return { device, obstacle: null };
 }
 
 function readGateways(): readonly string[] {
