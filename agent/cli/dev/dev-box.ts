@@ -77,12 +77,12 @@ const BOOT = `
 cgroup=$1 directory=$2 name=$3 node=$4 trivet=$5; shift 5
 hostname "$name"
 for root in $(findmnt -nl -t cgroup,cgroup2 -o TARGET); do mount --bind "$root/$cgroup" "$root"; done
-mkdir -p "$directory/lib/trivet/images" "$directory/log"
+rm -rf "$directory/run"
+mkdir -p "$directory/run" "$directory/lib/trivet/images" "$directory/log"
 resolver=$(realpath -m /etc/resolv.conf)
-resolving=$(grep -v '^nameserver *\\(127\\.\\|::1\\)' /run/systemd/resolve/resolv.conf /etc/resolv.conf -hs || true)
-mount -t tmpfs -o mode=755 run /run
-mkdir /run/trivet
-echo "$resolving" > /run/resolv.conf
+grep -v '^nameserver *\\(127\\.\\|::1\\)' /run/systemd/resolve/resolv.conf /etc/resolv.conf -hs > "$directory/run/resolv.conf" || true
+mount --bind "$directory/run" /run
+for leases in /run/trivet /run/trivet-fence; do mkdir $leases; mount -t tmpfs -o mode=755 leases $leases; done
 mount --bind "$directory/log" /var/log
 mount --bind "$directory/lib" /var/lib
 [ -e "$resolver" ] || install -D /dev/null "$resolver"
@@ -95,7 +95,7 @@ exec catatonit -- "$@"
 
 export interface DevBox {
   readonly name: string;
-  /** Its disk. `lib/` is its `/var/lib`, and `log/` its `/var/log`. */
+  /** Its disk. `lib/` is its `/var/lib`, `log/` its `/var/log`, and `run/` its `/run`, but for the leases: they are in memory. */
   readonly directory: string;
   /** The name of its network namespace, which must exist. Its cgroups have the same name. */
   readonly namespace: string;
