@@ -195,7 +195,13 @@ t.test("three boxes with Kubernetes", options, async (t) => {
     boot(three);
     await one.untilWell(3);
     t.equal(await eventually("the volume", () => one.kubectl("exec ledger-0 -- cat /data/note")), "kept");
-    t.equal(await one.kubectl("get node shop-3 -o jsonpath={.spec.taints}"), "");
+    const taints = (): Promise<string> => one.kubectl("get node shop-3 -o jsonpath={.spec.taints[*].key}");
+    t.match(
+      await taints(),
+      /^(node.kubernetes.io\/unreachable ?)*$/,
+      "Kubernetes takes its own off, in its next round",
+    );
+    await eventually("it has no taint", async () => (await taints()) === "");
   });
 
   await step("the agent is upgraded box by box under load", async (t) => {
