@@ -40,9 +40,7 @@ const NODE_HAS = {
 const NOTHING = "module.exports = {};";
 const STUBS = {
   "worker-timers": NOTHING,
-  socks: NOTHING,
   "abort-controller": NOTHING,
-  ws: NOTHING,
   // Only the topic aliases of MQTT 5 need it, and agents speak 3.1.1.
   "lru-cache": NOTHING,
   // Prints what mqtt does when DEBUG says so. The agent has a log of its own.
@@ -69,6 +67,13 @@ const stubs = {
       importer.includes("node_modules") ? { path, namespace: "stubs" } : undefined,
     );
     setup.onLoad({ filter: /.*/, namespace: "stubs" }, ({ path }) => ({ contents: STUBS[path] }));
+    // `mqtt.connect` and its transports: the agent makes its own sockets.
+    setup.onLoad({ filter: /mqtt\/build\/lib\/connect\/index\.js$/ }, () => ({ contents: NOTHING }));
+    // Packages read nothing but their version there.
+    setup.onLoad({ filter: /node_modules\/(?:mqtt|aedes)\/package\.json$/ }, async ({ path }) => ({
+      contents: await readFile(path, "utf8").then((text) => JSON.stringify(JSON.parse(text), ["version"])),
+      loader: "json",
+    }));
   },
 };
 
