@@ -3,7 +3,8 @@ import { connect } from "node:net";
 import { MqttClient } from "mqtt";
 import type { Clock } from "../platform/clock.ts";
 import type { TlsClient } from "../security/tls/tls-client.ts";
-import { credentialsOf, type HubLogin, leaveOutLargePackets, parseHubUrl } from "./open-hub-client.ts";
+import { leaveOutLargePackets } from "./mqtt-frames.ts";
+import { credentialsOf, type HubLogin, parseHubUrl } from "./open-hub-client.ts";
 import { HUB_TOPIC, inboxTopic, isNodeId, parseNodeTopic, presenceFilter } from "./topics.ts";
 
 /**

@@ -2,7 +2,7 @@ import { request } from "node:http";
 import { connect, isIP, type Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { connect as connectTls } from "node:tls";
-import { leaveOutLargePackets } from "../bus/open-hub-client.ts";
+import { leaveOutLargePackets } from "../bus/mqtt-frames.ts";
 import { TrivetError } from "../platform/trivet-error.ts";
 import { BROKER_PORTS } from "./broker-url.ts";
 import { DOCUMENT_BYTES_MAX } from "./document/fleet-document.ts";

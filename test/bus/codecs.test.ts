@@ -5,7 +5,8 @@ import { matchesFilter } from "../../agent/bus/broker/topic-fanout.ts";
 import { CborReader, CborWriter } from "../../agent/bus/cbor-fields.ts";
 import { ReplayGuard, ReplayWindow } from "../../agent/bus/datagrams/replay-window.ts";
 import { type Envelope, EnvelopeCodec } from "../../agent/bus/envelope.ts";
-import { FrameFilter, parseHubUrl } from "../../agent/bus/open-hub-client.ts";
+import { FrameFilter } from "../../agent/bus/mqtt-frames.ts";
+import { parseHubUrl } from "../../agent/bus/open-hub-client.ts";
 import { decodePresence, encodePresence, SESSIONS, withSeenAddress } from "../../agent/bus/presence.ts";
 import {
   decodeReply,
