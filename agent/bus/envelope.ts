@@ -99,7 +99,8 @@ export class EnvelopeCodec {
     const path = reader.uint();
     const heardCount = reader.array();
     if (heardCount > HEARD_MAX) return null;
-    const heard = Array.from({ length: heardCount }, () => reader.uint());
+    const heard: number[] = [];
+    while (heard.length < heardCount) heard.push(reader.uint());
     const kind = reader.text(KIND_BYTES_MAX);
     const body = reader.bytes();
     const fragment = fields === PLAIN_FIELDS ? null : readFragment(reader);

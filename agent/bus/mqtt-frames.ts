@@ -1,5 +1,40 @@
 import type { Readable } from "node:stream";
 
+/** What the agent does with MQTT's bytes by itself, beside `mqtt` and `aedes`. */
+
+/** The first byte of a PUBLISH with QoS 0 that is not retained (MQTT 3.1.1, 3.3.1): every datagram is one. */
+const PLAIN_PUBLISH = 0x30;
+const TOPIC_LENGTH_BYTES = 2;
+
+/** Such a packet in one piece. `topic` is ASCII. */
+export function encodePublish(topic: string, payload: Uint8Array): Buffer {
+  const remainingLength = TOPIC_LENGTH_BYTES + topic.length + payload.length;
+  const packet = Buffer.allocUnsafe(1 + LENGTH_BYTES_MAX + remainingLength);
+  let at = packet.writeUInt8(PLAIN_PUBLISH);
+  for (let rest = remainingLength; rest > 0; rest >>>= 7) packet[at++] = rest > 0x7f ? rest | 0x80 : rest;
+  at = packet.writeUInt16BE(topic.length, at);
+  at += packet.write(topic, at, "latin1");
+  packet.set(payload, at);
+  return packet.subarray(0, at + payload.length);
+}
+
+/** Such a packet at the beginning of `bytes`. Null if there is another one, a part of one, or one above the limit. */
+export function decodePublish(
+  bytes: Buffer,
+  remainingLengthMax: number,
+): { readonly topic: string; readonly payload: Buffer; readonly packetBytes: number } | null {
+  const frame = bytes[0] === PLAIN_PUBLISH ? frameAt(bytes, 0) : null;
+  if (frame === null) return null;
+  const { headBytes, remainingLength } = frame;
+  const [topicAt, packetBytes] = [headBytes + TOPIC_LENGTH_BYTES, headBytes + remainingLength];
+  if (remainingLength > remainingLengthMax || packetBytes > bytes.length || topicAt > packetBytes)
+    return null;
+  const payloadAt = topicAt + bytes.readUInt16BE(headBytes);
+  if (payloadAt > packetBytes) return null;
+  const topic = bytes.toString("latin1", topicAt, payloadAt);
+  return { topic, payload: bytes.subarray(payloadAt, packetBytes), packetBytes };
+}
+
 const EMPTY = Buffer.alloc(0);
 /** Of a fixed header: its first byte, and four of remaining length (MQTT 3.1.1, 2.2.3). */
 const LENGTH_BYTES_MAX = 4;

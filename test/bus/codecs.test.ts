@@ -1,11 +1,12 @@
 import fc from "fast-check";
+import { generate } from "mqtt-packet";
 import t from "tap";
 import { FrameGuard } from "../../agent/bus/broker/client-gate.ts";
 import { matchesFilter } from "../../agent/bus/broker/topic-fanout.ts";
 import { CborReader, CborWriter } from "../../agent/bus/cbor-fields.ts";
 import { ReplayGuard, ReplayWindow } from "../../agent/bus/datagrams/replay-window.ts";
 import { type Envelope, EnvelopeCodec } from "../../agent/bus/envelope.ts";
-import { FrameFilter } from "../../agent/bus/mqtt-frames.ts";
+import { decodePublish, encodePublish, FrameFilter } from "../../agent/bus/mqtt-frames.ts";
 import { parseHubUrl } from "../../agent/bus/open-hub-client.ts";
 import { decodePresence, encodePresence, SESSIONS, withSeenAddress } from "../../agent/bus/presence.ts";
 import {
@@ -324,3 +325,26 @@ t.test("parseNodeTopic() and parseHubUrl() take their own only", async (t) => {
     t.equal(parseHubUrl(wrong), null, wrong);
   }
 });
+
+t.test(
+  "encodePublish() writes what mqtt-packet does, and decodePublish() takes only such a packet as a whole",
+  async (t) => {
+    const [topic, limit] = ["a/b", 3_000_000];
+    const packetOf = (payload: Buffer, flags = {}): Buffer =>
+      generate({ cmd: "publish", topic, payload, qos: 0, retain: false, dup: false, messageId: 1, ...flags });
+    // On both sides of each length at which the remaining length takes one more byte.
+    for (const bytes of [0, 122, 123, 16_378, 16_379, 2_097_146, 2_097_147]) {
+      const payload = Buffer.alloc(bytes, 7);
+      const packet = encodePublish(topic, payload);
+      t.ok(packet.equals(packetOf(payload)), `${bytes} bytes`);
+      const found = decodePublish(Buffer.concat([packet, packet]), limit);
+      t.ok(found?.topic === topic && found.payload.equals(payload) && found.packetBytes === packet.length);
+      t.equal(decodePublish(packet.subarray(0, -1), limit), null, "cut off");
+      t.equal(decodePublish(packet, bytes), null, "above the limit");
+    }
+    for (const flags of [{ qos: 1 }, { retain: true }, { dup: true }])
+      t.equal(decodePublish(packetOf(Buffer.alloc(1), flags), limit), null);
+    for (const hex of ["30", "3000", "300100", "3003000561", "30ffffffff7f"])
+      t.equal(decodePublish(Buffer.from(hex, "hex"), limit), null, hex);
+  },
+);

@@ -7,7 +7,7 @@ import t from "tap";
 import { EmbeddedBroker } from "../../agent/bus/broker/embedded-broker.ts";
 import { type BusLimits, DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
 import { HUB_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
-import { systemClock } from "../../agent/platform/clock.ts";
+import { nextTurn, systemClock } from "../../agent/platform/clock.ts";
 import { MqttPackets } from "../network/mqtt-packets.ts";
 import { CLUSTER, eventually, nodeIdOf, quietLogger, rawClient } from "./bus-fixture.ts";
 
@@ -284,4 +284,83 @@ t.test("close() leaves no handle open: a process that has done its work exits by
   });
   const [code, signal] = await once(child, "exit");
   t.strictSame({ code, signal }, { code: 0, signal: null });
+});
+
+t.test("datagrams for the broker's own node, which go past aedes", async (t) => {
+  const inbox = inboxTopic(CLUSTER, nodeIdOf("a"));
+  const publish = (payload: string, fields = {}): Buffer =>
+    generate({ cmd: "publish", topic: inbox, payload, qos: 0, retain: false, dup: false, ...fields });
+  /** One datagram has come the long way by then. */
+  const begin = async (t: Teardown, limits: Partial<BusLimits> = {}, keepaliveS = 30) => {
+    const broker = await openBroker(t, limits);
+    const heard: string[] = [];
+    broker.subscribe(inbox, (_, payload) => heard.push(payload.toString()) > 0);
+    const socket = (await rawSocket(broker)).setNoDelay();
+    socket.write(connectPacket(keepaliveS));
+    await once(socket, "data");
+    socket.write(publish("first"));
+    await eventually("the first has come", () => heard.pop() === "first");
+    return { broker, socket, heard };
+  };
+
+  await t.test("come once and in order, however the stream is cut", async (t) => {
+    const { socket, heard } = await begin(t);
+    // A part of a payload that looks like a packet is none.
+    const sent = Array.from(
+      { length: 600 },
+      (_, nth) =>
+        `${nth} ${publish("forged")
+          .toString()
+          .repeat(nth % 3)}`,
+    );
+    const ping = generate({ cmd: "pingreq" });
+    const bytes = Buffer.concat(
+      sent.flatMap((text, nth) => (nth % 200 === 0 ? [ping, publish(text)] : publish(text))),
+    );
+    for (let [at, nth] = [0, 1]; at < bytes.length; nth++) {
+      const end = nth % 2 === 0 ? bytes.indexOf(publish("forged"), at + 1) : at + nth ** 2;
+      socket.write(bytes.subarray(at, end < 0 ? undefined : end));
+      at = end < 0 ? bytes.length : end;
+      await nextTurn(systemClock);
+    }
+    await eventually("all have come", () => heard.length >= sent.length);
+    t.strictSame(heard, sent);
+  });
+
+  for (const [name, packet] of Object.entries({
+    "a retained one": publish("x", { retain: true }),
+    "one with QoS 1": publish("x", { qos: 1, messageId: 1 }),
+    "another topic": publish("x", { topic: HUB_TOPIC }),
+    "one above the limit": publish("x".repeat(KIB)),
+  }))
+    await t.test(`open no way for ${name}`, async (t) => {
+      const { socket, heard } = await begin(t, { packetBytesMax: KIB });
+      socket.write(Buffer.concat([publish("good"), packet]));
+      await new Promise((resolve) => socket.once("close", resolve));
+      t.strictSame(heard, ["good"]);
+    });
+
+  await t.test("reach another subscriber, too", async (t) => {
+    const { broker, socket } = await begin(t);
+    const { client } = await rawClient(broker.url, { clientId: `${nodeIdOf("a")}-twin` });
+    t.teardown(() => client.end(true));
+    await client.subscribeAsync(inbox);
+    const seen: string[] = [];
+    client.on("message", (_, payload) => seen.push(payload.toString()));
+    for (const text of ["1", "2", "3"]) {
+      socket.write(publish(text));
+      await eventually(`${text} has come`, () => seen.includes(text));
+    }
+    t.strictSame(seen, ["1", "2", "3"]);
+  });
+
+  await t.test("keep a client alive that sends no ping", async (t) => {
+    const { socket, heard } = await begin(t, {}, 2);
+    // The broker waits for one and a half times the keep-alive.
+    for (const endMs = performance.now() + 3_500; performance.now() < endMs; ) {
+      socket.write(publish("more"));
+      await eventually("it has come", () => heard.pop() === "more");
+    }
+    t.notOk(socket.closed);
+  });
 });

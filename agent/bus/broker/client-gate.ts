@@ -67,11 +67,10 @@ export class ClientGate {
   }
 
   /** From now on it is read in turns, and no larger packets. It may be TLS on top of the connection that was admitted. */
-  watch(socket: Socket, packetBytesMax: number): void {
+  watch(socket: Socket, packetBytesMax: number, shortcut: Shortcut = () => 0): void {
     const address = addressOf(socket);
-    const turns = new Turns(socket, new FrameGuard(packetBytesMax), this.#clock, (packets) =>
-      this.#pace.spend(address, packets),
-    );
+    const spend = (packets: number): number => this.#pace.spend(address, packets);
+    const turns = new Turns(socket, new FrameGuard(packetBytesMax), this.#clock, spend, shortcut);
     socket.once("close", () => turns.end());
   }
 
@@ -91,19 +90,30 @@ export function addressOf(connection: unknown): string {
   return connection instanceof Socket ? (connection.remoteAddress ?? "") : "";
 }
 
+/** May handle the packet with which `bytes` begin, in the place of aedes. Returns its length then, else 0. */
+type Shortcut = (bytes: Buffer) => number;
+
 /** Hands out what a socket has read in portions of whole packets. */
 class Turns {
   readonly #socket: Socket;
   readonly #guard: FrameGuard;
   readonly #clock: Clock;
   readonly #spend: (packets: number) => number;
+  readonly #shortcut: Shortcut;
   readonly #readAll: () => Buffer | null;
   #rest: Buffer | null = null;
   #isPaused = false;
   #timer: Timer | null = null;
 
   /** `spend` tells for how long nothing more should be read, milliseconds. */
-  constructor(socket: Socket, guard: FrameGuard, clock: Clock, spend: (packets: number) => number) {
+  constructor(
+    socket: Socket,
+    guard: FrameGuard,
+    clock: Clock,
+    spend: (packets: number) => number,
+    shortcut: Shortcut,
+  ) {
+    this.#shortcut = shortcut;
     this.#socket = socket;
     this.#guard = guard;
     this.#clock = clock;
@@ -121,19 +131,25 @@ class Turns {
 
   #read(): Buffer | null {
     if (this.#isPaused) return null;
-    const bytes = this.#rest ?? this.#readAll();
+    let bytes = this.#rest ?? this.#readAll();
     if (bytes === null) return null;
+    let handled = 0;
+    for (; handled < PACKETS_AT_ONCE && this.#guard.isBetweenPackets; handled++) {
+      const length = this.#shortcut(bytes);
+      if (length === 0) break;
+      bytes = bytes.subarray(length);
+    }
     const known = this.#guard.packets;
-    const taken = this.#guard.take(bytes, PACKETS_AT_ONCE);
+    const taken = this.#guard.take(bytes, PACKETS_AT_ONCE - handled);
     if (taken === null) {
       this.#socket.destroy(new Error("MQTT packet above the limit"));
       return null;
     }
     this.#rest = taken < bytes.length ? bytes.subarray(taken) : null;
-    const waitMs = this.#spend(this.#guard.packets - known);
+    const waitMs = this.#spend(handled + this.#guard.packets - known);
     // aedes asks for more while it goes through what it got: there must be none before the next turn.
     if (this.#rest !== null || this.#socket.readableLength > 0 || waitMs > 0) this.#pause(waitMs);
-    return bytes.subarray(0, taken);
+    return taken === 0 ? null : bytes.subarray(0, taken);
   }
 
   #pause(waitMs: number): void {
@@ -271,6 +287,10 @@ export class FrameGuard {
   /** Packets that have begun so far. */
   get packets(): number {
     return this.#packets;
+  }
+
+  get isBetweenPackets(): boolean {
+    return this.#state === "type";
   }
 
   /**

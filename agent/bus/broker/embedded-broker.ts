@@ -7,9 +7,10 @@ import { createMemberServer, type ShownCertificate } from "../../security/tls/me
 import type { NodeCertificate } from "../../security/tls/node-certificate.ts";
 import { type BusLimits, tcpKeepaliveMs } from "../bus-limits.ts";
 import { OWN_BROKER_PATH, type Route } from "../datagrams/choose-routes.ts";
+import { decodePublish } from "../mqtt-frames.ts";
 import { endOf } from "../open-hub-client.ts";
 import { isAskerId } from "../open-question.ts";
-import { HUB_TOPIC } from "../topics.ts";
+import { HUB_TOPIC, parseNodeTopic } from "../topics.ts";
 import { maySubscribe, RetainedPresence, refuseConnect, refusePublish } from "./broker-access.ts";
 import { BrokerGuests } from "./broker-guests.ts";
 import { addressOf, ClientGate } from "./client-gate.ts";
@@ -22,6 +23,12 @@ type Message = Pick<ForwardedPacket, "topic" | "payload"> & Partial<Pick<Forward
 
 /** Below this much in its socket a client is forwarded to without looking at the others. */
 const FORWARD_FREELY_BYTES = 64 * 1024;
+
+/**
+ * Datagrams for this node go past aedes, on a connection on which aedes has just let one through. After this time the next one takes the
+ * long way again: so the access rules are asked, and the client is seen to be alive [MQTT-3.1.2-24].
+ */
+const SHORTCUT_MS = 250;
 
 /**
  * aedes has other brokers of a cluster in mind: it looks at the wall clock every four intervals for brokers that
@@ -61,6 +68,10 @@ export class EmbeddedBroker implements Route {
   #publisher: string | null = null;
   /** Bytes that aedes will write to a client's socket at the end of this turn of the event loop. */
   readonly #promisedBytes = new Map<AedesClient, number>();
+  /** What is read in process, by topic: only inboxes. */
+  readonly #ownInboxes = new Map<string, Deliver>();
+  /** By connection: see `SHORTCUT_MS`. */
+  readonly #shortcuts = new WeakMap<object, { readonly topic: string; readonly untilMs: number }>();
   #droppedSlow = 0;
   #url = "";
 
@@ -163,6 +174,7 @@ export class EmbeddedBroker implements Route {
       done();
     };
     this.#fanout.on(filter, deliver);
+    if (parseNodeTopic(filter)?.kind === "inbox") this.#ownInboxes.set(filter, deliver);
   }
 
   /** True if a connection to here comes from this address and port. */
@@ -262,10 +274,24 @@ export class EmbeddedBroker implements Route {
     // Closed by `admit`, with no room for it.
     if (socket.destroyed) return;
     const { packetBytesMax, brokerGuestPacketBytesMax } = this.#limits;
-    this.#gate.watch(socket, this.#guests.has(socket) ? brokerGuestPacketBytesMax : packetBytesMax);
+    if (this.#guests.has(socket)) this.#gate.watch(socket, brokerGuestPacketBytesMax);
+    else this.#gate.watch(socket, packetBytesMax, (bytes) => this.#takeDatagram(socket, bytes));
     this.#sockets.add(socket);
     socket.on("close", () => this.#sockets.delete(socket));
     this.#aedes.handle(socket);
+  }
+
+  /** A `Shortcut` of the gate. */
+  #takeDatagram(socket: Socket, bytes: Buffer): number {
+    const shortcut = this.#shortcuts.get(socket);
+    if (shortcut === undefined || this.#clock.nowMs() >= shortcut.untilMs || socket.destroyed) return 0;
+    const packet = decodePublish(bytes, this.#limits.packetBytesMax);
+    // Other subscribers need aedes.
+    if (packet?.topic !== shortcut.topic || this.#fanout.countOf(shortcut.topic) > 1) return 0;
+    this.#publisher = addressOf(socket);
+    this.#ownInboxes.get(shortcut.topic)?.(packet, () => undefined);
+    this.#publisher = null;
+    return packet.packetBytes;
   }
 
   #accessHooks(): AedesOptions {
@@ -280,6 +306,8 @@ export class EmbeddedBroker implements Route {
         if (refusal === null) {
           const { topic, retain, payload } = packet;
           if (retain) this.#retained.note(topic, address, payload.length);
+          if (client !== null && this.#ownInboxes.has(topic))
+            this.#shortcuts.set(client.conn, { topic, untilMs: this.#clock.nowMs() + SHORTCUT_MS });
           // Every client may have asked for it.
           if (topic.includes("/presence/")) this.#gate.copied(address, this.#sockets.size);
         }

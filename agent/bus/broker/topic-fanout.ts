@@ -59,6 +59,11 @@ export class TopicFanout {
     return this;
   }
 
+  /** How many have subscribed to exactly this topic. */
+  countOf(topic: string): number {
+    return this.#exact.get(topic)?.delivers.size ?? 0;
+  }
+
   close(done?: () => void): this {
     this.#exact.clear();
     this.#children.clear();

@@ -6,6 +6,7 @@ import { ForeignNodeError, type TlsClient } from "../../security/tls/tls-client.
 import { Backoff } from "../backoff.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import type { Route } from "../datagrams/choose-routes.ts";
+import { encodePublish } from "../mqtt-frames.ts";
 import { endOf, type HubAddress, type HubLogin, openHubClient, parseHubUrl } from "../open-hub-client.ts";
 import type { Session } from "../presence.ts";
 import { HUB_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "../topics.ts";
@@ -136,9 +137,11 @@ export class HubLink implements Route {
 
   /** Sends a datagram. False if the link is not up or its socket is full; it is dropped then. */
   send(topic: string, payload: Buffer): boolean {
-    if (this.#client === null || this.#state !== "up") return false;
+    if (this.#state !== "up" || this.#client?.disconnecting !== false || !this.#socket?.writable)
+      return false;
     if (this.backlogBytes() > this.#options.limits.linkQueueBytesMax) return false;
-    this.#client.publish(topic, payload);
+    // Past `mqtt`, which writes each of its packets as a whole, too.
+    this.#socket.write(encodePublish(topic, payload));
     return true;
   }
 
