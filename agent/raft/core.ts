@@ -284,12 +284,15 @@ export class Core {
   }
 
   sendAfterEverything(message: Message): void {
-    this.outbox.sendAfterEverything(message, this.#isDirty);
+    this.outbox.sendAfterEverything(message, this.#isDirty(this.log.lastIndex));
   }
 
-  /** What the disk must hold next; null if it is up to date but for the commit index, which is worth no sync. */
-  takeWrite(): LogWrite | null {
-    if (!this.#isDirty) return null;
+  /**
+   * What the disk must hold next; null if it is up to date but for the commit index, which is worth no sync. Nor are the entries behind
+   * `releasedIndex`, for now: see `Leader.releasedIndex`.
+   */
+  takeWrite(releasedIndex = this.log.lastIndex): LogWrite | null {
+    if (!this.#isDirty(releasedIndex)) return null;
     const { lastIndex } = this.log;
     const entries = this.log.slice(this.#durability.unstable, lastIndex);
     // Not of what this very write makes durable: if it is torn, the commit index must not be ahead of the log.
@@ -307,11 +310,7 @@ export class Core {
     this.outbox.writesDurable(sequence);
   }
 
-  get #isDirty(): boolean {
-    return (
-      this.#restored !== null ||
-      this.#durability.unstable <= this.log.lastIndex ||
-      this.outbox.isHardStateDirty
-    );
+  #isDirty(lastIndex: number): boolean {
+    return this.#restored !== null || this.#durability.unstable <= lastIndex || this.outbox.isHardStateDirty;
   }
 }

@@ -196,7 +196,7 @@ function handleAppend(core: Core, request: AppendRequest): void {
   // Only up to what this request vouches for: behind it may stand entries that another leader left.
   const agreedIndex = previousIndex + entries.length;
   core.commitTo(Math.min(request.commit, agreedIndex));
-  core.sendAfterEverything({ ...answer, index: agreedIndex, hint: null, committed: null });
+  core.sendAfterEverything({ index: agreedIndex, hint: null, committed: null, ...answer });
 }
 
 /** Those behind the last one that the log has already. An overtaken request adds, and cuts, nothing. */

@@ -43,6 +43,9 @@ export class Leader implements Role {
   readonly #firstIndex: number;
   /** Weight of the entries of this term that are not committed. */
   #uncommittedBytes = 0;
+  #releasedIndex = 0;
+  /** Weight of the entries behind `releasedIndex`. */
+  #gatheredBytes = 0;
   #heartbeatMs: number;
   #checkQuorumMs: number;
   /** Since when a commit waits for a learner; null if none does. */
@@ -84,6 +87,15 @@ export class Leader implements Role {
 
   get uncommittedBytes(): number {
     return this.#uncommittedBytes;
+  }
+
+  /**
+   * The commands behind this one are neither written nor sent yet. A batch costs each member far more than a command in it, so the next batch
+   * gathers until the last one is committed (like Nagle's algorithm, RFC 896). A lone command never waits, and none longer than until the
+   * next heartbeat.
+   */
+  get releasedIndex(): number {
+    return this.#releasedIndex;
   }
 
   get peers(): readonly PeerStatus[] {
@@ -163,7 +175,9 @@ export class Leader implements Role {
       this.#sendHeartbeats();
       this.#confirmReads();
     }
-    this.#replicator.sendEntries();
+    const { commit, limits } = this.#core;
+    if (commit >= this.#releasedIndex || this.#gatheredBytes >= limits.gatheredBytesMax) this.#release();
+    this.#replicator.sendEntries(this.#releasedIndex);
   }
 
   step(message: Message): void {
@@ -229,7 +243,14 @@ export class Leader implements Role {
     this.#core.append([entry]);
     this.#appendedMs = this.#core.nowMs;
     this.#uncommittedBytes += entryBytes(entry);
+    this.#gatheredBytes += entryBytes(entry);
+    if (entry.kind !== "command") this.#release();
     return { kind: "proposed", index: entry.index, term: entry.term };
+  }
+
+  #release(): void {
+    this.#releasedIndex = this.#core.log.lastIndex;
+    this.#gatheredBytes = 0;
   }
 
   /** It is in force at once, and decides over its own commit (Raft 6). */
@@ -256,6 +277,7 @@ export class Leader implements Role {
   }
 
   #sendHeartbeats(): void {
+    this.#release();
     this.#peers.forgetDeparted();
     this.#pause = this.#possiblePause;
     if (this.#pause === null) this.#peers.endRest();

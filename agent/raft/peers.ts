@@ -189,10 +189,10 @@ export class Replicator {
     this.#peers = peers;
   }
 
-  /** To everyone what it lacks, as far as its window allows. */
-  sendEntries(): void {
+  /** To everyone who lacks something up to `index` what it lacks, as far as its window allows. */
+  sendEntries(index: number): void {
     for (const [to, progress] of this.#peers.others()) {
-      while (progress.next <= this.#core.log.lastIndex && progress.canSend) this.#send(to, progress);
+      while (progress.next <= index && progress.canSend) this.#send(to, progress);
     }
   }
 
@@ -205,7 +205,7 @@ export class Replicator {
     for (const [to, { match, state, rest }] of this.#peers.others()) {
       if (nowMs < rest.endMs) continue;
       const isForked = state === "forked";
-      const heartbeat = { ...header, to, commit: Math.min(commit, match), sentMs, electionMs, isForked };
+      const heartbeat = { to, commit: Math.min(commit, match), sentMs, electionMs, isForked, ...header };
       const offered = rest.sent(sentMs, match === log.lastIndex ? pause : null);
       outbox.send(offered === null ? heartbeat : { ...heartbeat, restMs: offered.restMs });
     }

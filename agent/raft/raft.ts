@@ -304,6 +304,7 @@ export class Raft {
     }
     const { snapshotFrom } = this.#core;
     this.#core.snapshotFrom = null;
-    return { write: this.#core.takeWrite(), messages, reads: this.#reads.takeResults(), snapshotFrom };
+    const write = this.#core.takeWrite(this.#roles.leader?.releasedIndex);
+    return { write, messages, reads: this.#reads.takeResults(), snapshotFrom };
   }
 }

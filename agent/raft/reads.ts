@@ -8,13 +8,13 @@ export interface ReadResult {
 /**
  * Reads that wait for proof that this leader still led when they were asked.
  *
- * All reads that come between two flushes share one round. A round is named by a context that only grows within a
+ * All reads that come while one round is under way share the next. A round is named by a context that only grows within a
  * term; a read waits for the first round that began after it.
  */
 export class Reads {
   readonly #results: ReadResult[] = [];
   #gathering: number[] = [];
-  #waiting: { readonly context: number; readonly index: number; readonly ids: readonly number[] }[] = [];
+  #waiting: { readonly index: number; readonly ids: readonly number[] } | null = null;
   #context = 0;
 
   /** The newest round. */
@@ -26,29 +26,28 @@ export class Reads {
     this.#gathering.push(id);
   }
 
-  /** Starts a round for what has gathered. False if there is nothing to confirm. */
+  /** Starts a round for what has gathered. False if there is nothing to confirm, or a round is under way. */
   beginRound(commit: number): boolean {
-    if (this.#gathering.length === 0) return false;
+    if (this.#gathering.length === 0 || this.#waiting !== null) return false;
     this.#context++;
-    this.#waiting.push({ context: this.#context, index: commit, ids: this.#gathering });
+    this.#waiting = { index: commit, ids: this.#gathering };
     this.#gathering = [];
     return true;
   }
 
   /** A quorum has confirmed every round up to `context`. */
   confirmed(context: number): void {
-    while (this.#waiting[0] !== undefined && this.#waiting[0].context <= context) {
-      const { ids, index } = this.#waiting[0];
-      this.#waiting.shift();
-      for (const id of ids) this.#results.push({ id, index });
-    }
+    if (this.#waiting === null || context < this.#context) return;
+    const { ids, index } = this.#waiting;
+    this.#waiting = null;
+    for (const id of ids) this.#results.push({ id, index });
   }
 
   /** Leadership is over: none of them can be confirmed any more. */
   abort(): void {
-    for (const round of this.#waiting) for (const id of round.ids) this.#results.push({ id, index: null });
+    for (const id of this.#waiting?.ids ?? []) this.#results.push({ id, index: null });
     for (const id of this.#gathering) this.#results.push({ id, index: null });
-    this.#waiting = [];
+    this.#waiting = null;
     this.#gathering = [];
   }
 

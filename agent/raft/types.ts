@@ -77,6 +77,8 @@ export interface RaftLimits {
   /** How far appends may run ahead of their answers, for each peer. */
   readonly inFlightMessagesMax: number;
   readonly inFlightBytesMax: number;
+  /** While one batch waits for its commit, so much gathers for the next. 0: each command leaves at once. */
+  readonly gatheredBytesMax: number;
   /** Proposed but not committed: beyond it, proposals are refused rather than gathered without end. */
   readonly uncommittedBytesMax: number;
 }
@@ -86,5 +88,6 @@ export const DEFAULT_RAFT_LIMITS: RaftLimits = {
   appendBytesMax: 48 * 1024,
   inFlightMessagesMax: 128,
   inFlightBytesMax: 1024 * 1024,
+  gatheredBytesMax: 32 * 1024,
   uncommittedBytesMax: 16 * 1024 * 1024,
 };

@@ -1,7 +1,7 @@
 import type { Message } from "../../agent/raft/messages.ts";
 import type { RestTiming } from "../../agent/raft/pace.ts";
 import type { Raft } from "../../agent/raft/raft.ts";
-import type { MemberId } from "../../agent/raft/types.ts";
+import type { MemberId, RaftLimits } from "../../agent/raft/types.ts";
 import { describeConfiguration, describeMessage, describeWrite } from "./describe.ts";
 import { bootstrapDisk, type Disk, type Store, votersOnly } from "./disk.ts";
 import { Member } from "./member.ts";
@@ -16,6 +16,7 @@ export interface ConversationOptions {
   readonly chance?: Readonly<Record<MemberId, number>>;
   /** See `RaftOptions`. Without it terms count up by one. */
   readonly termLeapMax?: number;
+  readonly limits?: RaftLimits;
   /** Without it no leader offers a pause. */
   readonly rest?: RestTiming;
 }
@@ -54,12 +55,12 @@ export class Conversation {
   #held: Message[] = [];
   #lines: { readonly from: string; readonly to: string[]; readonly arrow: string; readonly text: string }[] =
     [];
-  readonly #termLeapMax: number | undefined;
+  readonly #ofMembers: Pick<ConversationOptions, "termLeapMax" | "limits">;
   readonly #rest: RestTiming | undefined;
   #nowMs = 0;
 
   constructor(options: ConversationOptions) {
-    this.#termLeapMax = options.termLeapMax;
+    this.#ofMembers = options;
     this.#rest = options.rest;
     const disks = disksOf(options.members);
     for (const [at, [id, disk]] of disks.entries()) {
@@ -284,7 +285,7 @@ export class Conversation {
       electionMaxMs: ELECTION_MAX_MS,
       ...(this.#rest && { rest: this.#rest }),
     };
-    const member = new Member({ id, disk, timing, random: () => chance, termLeapMax: this.#termLeapMax });
+    const member = new Member({ ...this.#ofMembers, id, disk, timing, random: () => chance });
     this.#members.set(id, member);
     member.start(this.#nowMs);
     this.#observe(member);

@@ -229,9 +229,12 @@ t.test("confirms a read in a joint configuration only with both majorities", asy
   t.notMatch(conversation.takeTranscript(), /is good/);
   conversation.fate = only("a", "d", "e");
   conversation.read("a", 2);
-  t.match(conversation.takeTranscript(), /a: read 1 is good at 2/, "each set has confirmed the first round");
+  conversation.run(100);
+  const said = conversation.takeTranscript();
+  t.match(said, /a: read 1 is good at 2/, "each set has confirmed the first round");
+  t.notMatch(said, /read 2 is good/);
   conversation.fate = only("a", "b", "c");
-  conversation.read("a", 3);
+  conversation.run(100);
   t.match(conversation.takeTranscript(), /a: read 2 is good at 2/);
 });
 

@@ -3,7 +3,12 @@ import type { LogWrite } from "../../agent/raft/outbox.ts";
 import type { Timing } from "../../agent/raft/pace.ts";
 import { Raft } from "../../agent/raft/raft.ts";
 import type { ReadResult } from "../../agent/raft/reads.ts";
-import { DEFAULT_RAFT_LIMITS, type MemberId, NO_CONFIGURATION } from "../../agent/raft/types.ts";
+import {
+  DEFAULT_RAFT_LIMITS,
+  type MemberId,
+  NO_CONFIGURATION,
+  type RaftLimits,
+} from "../../agent/raft/types.ts";
 import {
   baseOf,
   compactDisk,
@@ -21,6 +26,7 @@ export interface MemberOptions {
   readonly timing: Timing;
   /** A float in [0, 1). */
   readonly random: () => number;
+  readonly limits?: RaftLimits | undefined;
   readonly termLeapMax?: number | undefined;
 }
 
@@ -86,7 +92,7 @@ export class Member {
     this.#raft = new Raft({
       ...{ id: this.id, timing: this.#options.timing, random: this.#options.random },
       termLeapMax: this.#options.termLeapMax ?? 0,
-      limits: DEFAULT_RAFT_LIMITS,
+      limits: this.#options.limits ?? DEFAULT_RAFT_LIMITS,
       ...{ base: baseOf(this.disk), entries: [...entries], configuration },
       hardState: { ...hardState, commit: Math.max(hardState.commit, index) },
     });

@@ -103,8 +103,14 @@ t.test("a read that comes while a round is under way waits for the next one", as
   says(`
     b late a  heartbeat-response 2, round 1
     a: read 1 is good at 2
+    a -> b, c  heartbeat-request 2, commit 2, round 2
+    b -| a  heartbeat-response 2, round 2
+    c -| a  heartbeat-response 2, round 2
     b late a  heartbeat-response 2, round 1
     c late a  heartbeat-response 2, round 1
+  `);
+  conversation.release();
+  says(`
     b late a  heartbeat-response 2, round 2
     a: read 2 is good at 2
     c late a  heartbeat-response 2, round 2

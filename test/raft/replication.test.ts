@@ -5,6 +5,57 @@ import { Conversation, ledByFirst } from "./conversation.ts";
 import { diskOfTerms, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";
 
+/** Each command leaves at once, as large ones do. `a` leads `b`. */
+function withoutGathering(): Conversation {
+  const conversation = new Conversation({
+    members: ["a", "b"],
+    limits: { ...DEFAULT_RAFT_LIMITS, gatheredBytesMax: 0 },
+  });
+  conversation.elect("a");
+  return conversation;
+}
+
+t.test("commands gather while a batch waits for its commit, and go as one", async (t) => {
+  const conversation = ledByFirst("a", "b");
+  const says = listen(t, conversation);
+  conversation.hold({ kind: "append-response" });
+  for (const command of ["x", "y", "z"]) conversation.propose("a", command);
+  conversation.heal();
+  conversation.release();
+  says(`
+    a: proposes "x"
+    a -> b  append-request 2, behind 2/2: 3/2"x", commit 2
+    a disk  term 2, vote a, 3/2"x"
+    b disk  term 2, vote a, 3/2"x"
+    b -| a  append-response 2, holds 3
+    a: proposes "y"
+    a: proposes "z"
+    b late a  append-response 2, holds 3
+    a: commit 3
+    a -> b  append-request 2, behind 3/2: 4/2"y" 5/2"z", commit 3
+    b: commit 3
+    a disk  term 2, vote a, 4/2"y" 5/2"z"
+    b disk  term 2, vote a, 4/2"y" 5/2"z"
+    b -> a  append-response 2, holds 5
+    a: commit 5
+  `);
+});
+
+t.test("commands gather no longer than until the next heartbeat, and only up to their bound", async (t) => {
+  const conversation = ledByFirst("a", "b");
+  const written = (): number | undefined => conversation.disk("b").entries.at(-1)?.index;
+  conversation.lose({ kind: "append-response" });
+  for (const command of ["x", "y"]) conversation.propose("a", command);
+  t.equal(written(), 3);
+  conversation.propose("a", "z".repeat(DEFAULT_RAFT_LIMITS.gatheredBytesMax));
+  t.equal(written(), 5);
+  conversation.lose({ from: "b" });
+  conversation.propose("a", "w");
+  t.equal(written(), 5);
+  conversation.run(100);
+  t.equal(written(), 6);
+});
+
 t.test("replicates, commits at a majority, and tells of the commit within 20 ms", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
@@ -104,7 +155,7 @@ t.test("a doubled append is acknowledged no sooner than the first", async (t) =>
 });
 
 t.test("a lost append is noticed by the next one", async (t) => {
-  const conversation = ledByFirst("a", "b");
+  const conversation = withoutGathering();
   const says = listen(t, conversation);
   conversation.lose({ kind: "append-request" });
   conversation.propose("a", "x");
@@ -171,7 +222,7 @@ t.test("a lost answer is repaired by the heartbeat, without sending the entry ag
 });
 
 t.test("reordered and doubled appends leave the same log as those in order", async (t) => {
-  const conversation = ledByFirst("a", "b");
+  const conversation = withoutGathering();
   const says = listen(t, conversation);
   conversation.hold({ kind: "append-request" });
   for (const command of ["x", "y", "z"]) conversation.propose("a", command);
@@ -215,7 +266,7 @@ t.test("a late append of the same term cuts nothing", async (t) => {
 
 t.test("the window bounds what is under way, in messages and in bytes", async (t) => {
   const { inFlightMessagesMax, inFlightBytesMax } = DEFAULT_RAFT_LIMITS;
-  const conversation = ledByFirst("a", "b");
+  const conversation = withoutGathering();
   conversation.lose({ kind: "append-response" });
   const sent = watchAppends(conversation);
   for (let nth = 0; nth < 2 * inFlightMessagesMax; nth++)

@@ -195,6 +195,7 @@ t.test("the leader changes while a snapshot is on its way: the new one goes on f
     c -> b  heartbeat-response 3, round 0
     b -> c  snapshot-request 3, log begins behind 5/2
     c: needs a snapshot from b
+    b disk  term 3, vote b, 7/3"w"
   `);
   // The one of the old leader arrives; then one that reaches the new leader's log.
   t.ok(conversation.restore("c", snapshot));

@@ -13,11 +13,12 @@ export function drawRest(random: SimRandom): RestTiming {
 /** Scaled down: a log is caught up with append by append, windows fill, and a leader has too much that is not committed. */
 export function drawRaftLimits(random: SimRandom): RaftLimits {
   if (random.isTrue(USUAL_RATE)) return DEFAULT_RAFT_LIMITS;
-  const { appendBytesMax, inFlightMessagesMax, inFlightBytesMax } = DEFAULT_RAFT_LIMITS;
+  const { appendBytesMax, inFlightMessagesMax, inFlightBytesMax, gatheredBytesMax } = DEFAULT_RAFT_LIMITS;
   return {
     appendBytesMax: Math.round(random.magnitude(50, appendBytesMax)),
     inFlightMessagesMax: Math.round(random.magnitude(1, inFlightMessagesMax)),
     inFlightBytesMax: Math.round(random.magnitude(100, inFlightBytesMax)),
+    gatheredBytesMax: Math.round(random.magnitude(1, gatheredBytesMax)),
     uncommittedBytesMax: Math.round(random.magnitude(300, 300_000)),
   };
 }
