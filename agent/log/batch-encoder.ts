@@ -28,12 +28,17 @@ export class BatchEncoder {
   /** The bytes of the batch. Valid until the next call. */
   encode(
     records: readonly EncodedRecord[],
-    place: { readonly segment: number; readonly sequence: number },
+    { segment, sequence }: { readonly segment: number; readonly sequence: number },
   ): Buffer {
     const buffer = this.#bufferOf(records.reduce((sum, record) => sum + record.bytes, 0));
     let end = 0;
     for (const [position, { frame }] of records.entries()) {
-      end = writeFrame(buffer, end, frame, { ...place, position, isLast: position === records.length - 1 });
+      end = writeFrame(buffer, end, frame, {
+        segment,
+        sequence,
+        position,
+        isLast: position === records.length - 1,
+      });
     }
     return buffer.subarray(0, end);
   }

@@ -1,3 +1,4 @@
+import { writeDurably } from "../platform/directory.ts";
 import { InvariantError } from "../platform/invariant.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 import type { HardState, LogPosition } from "../raft/types.ts";
@@ -75,8 +76,7 @@ export class LogWriter {
       const records = this.#recordsOf(items, segment);
       if (records.length === 0) return;
       const batch = this.#encoder.encode(records, { segment: segment.number, sequence: this.#sequence + 1 });
-      await segment.file.write(this.#offset, batch);
-      await segment.file.sync();
+      await writeDurably(segment.file, this.#offset, batch);
       this.#sequence += 1;
       this.#offset += batch.length;
       if (this.#offset > segment.bytes / 2) this.#pool.prepare();

@@ -41,8 +41,17 @@ export interface DiskFile {
    * is, and trying again proves nothing: the kernel may have dropped the dirty pages.
    */
   sync(): Promise<void>;
+  /** See the function of this name. Left out where it would be no faster than the two calls. */
+  writeDurably?(offset: number, bytes: Uint8Array): Promise<void>;
   /** Makes nothing durable. */
   close(): Promise<void>;
+}
+
+/** `write`, then `sync`, but it vouches for no earlier write. The file must have the name that it was opened by. */
+export async function writeDurably(file: DiskFile, offset: number, bytes: Uint8Array): Promise<void> {
+  if (file.writeDurably !== undefined) return file.writeDurably(offset, bytes);
+  await file.write(offset, bytes);
+  await file.sync();
 }
 
 /** Errors of a read that say that what was written is gone: of the medium, or of the file system's own checksums. */

@@ -32,7 +32,8 @@ export class NodeDirectory implements Directory {
   }
 
   async open(name: string): Promise<DiskFile> {
-    return new NodeFile(await open(this.#pathOf(name), constants.O_RDWR | constants.O_CREAT, FILE_MODE));
+    const path = this.#pathOf(name);
+    return new NodeFile(path, await open(path, constants.O_RDWR | constants.O_CREAT, FILE_MODE));
   }
 
   async rename(from: string, to: string): Promise<void> {
@@ -80,9 +81,13 @@ async function isDirectory(path: string): Promise<boolean> {
 
 /** The calls of the hot path go past the handle, whose promises cost a tenth of the time of an append. */
 class NodeFile implements DiskFile {
+  readonly #path: string;
   readonly #handle: FileHandle;
+  /** Opened with O_DSYNC, when it is first needed. */
+  #syncing: Promise<FileHandle> | null = null;
 
-  constructor(handle: FileHandle) {
+  constructor(path: string, handle: FileHandle) {
+    this.#path = path;
     this.#handle = handle;
   }
 
@@ -101,13 +106,15 @@ class NodeFile implements DiskFile {
     return buffer.subarray(0, done);
   }
 
-  async write(offset: number, bytes: Uint8Array): Promise<void> {
-    let done = 0;
-    while (done < bytes.length) {
-      const written = await this.#writeSome(offset + done, bytes, done);
-      invariant(written > 0, "write(2) took no bytes and gave no error");
-      done += written;
-    }
+  write(offset: number, bytes: Uint8Array): Promise<void> {
+    return writeAll(this.#handle, offset, bytes);
+  }
+
+  /** One trip to the thread pool instead of two. Only on Linux does O_DSYNC promise all that `sync` does (open(2)): macOS spares the disk's cache. */
+  async writeDurably(offset: number, bytes: Uint8Array): Promise<void> {
+    this.#syncing ??= open(this.#path, constants.O_WRONLY | constants.O_DSYNC);
+    await writeAll(await this.#syncing, offset, bytes);
+    if (process.platform !== "linux") await this.sync();
   }
 
   sync(): Promise<void> {
@@ -117,14 +124,20 @@ class NodeFile implements DiskFile {
   }
 
   async close(): Promise<void> {
-    await this.#handle.close();
+    // If it could not be opened, the write has said so.
+    const syncing = await this.#syncing?.catch(() => null);
+    await Promise.all([this.#handle.close(), syncing?.close()]);
   }
+}
 
-  #writeSome(offset: number, bytes: Uint8Array, from: number): Promise<number> {
-    return new Promise((resolve, reject) => {
-      write(this.#handle.fd, bytes, from, bytes.length - from, offset, (error, written) =>
+async function writeAll({ fd }: FileHandle, offset: number, bytes: Uint8Array): Promise<void> {
+  for (let done = 0; done < bytes.length; ) {
+    const written = await new Promise<number>((resolve, reject) => {
+      write(fd, bytes, done, bytes.length - done, offset + done, (error, written) =>
         error === null ? resolve(written) : reject(error),
       );
     });
+    invariant(written > 0, "write(2) took no bytes and gave no error");
+    done += written;
   }
 }

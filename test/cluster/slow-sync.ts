@@ -8,14 +8,19 @@ import { syncBuiltinESMExports } from "node:module";
 const SYNC_MS = 250;
 
 const marker = `${process.argv[process.argv.indexOf("--data") + 1]}-slow`;
-const { fdatasync } = fs;
-const slowly = Object.assign(
-  (fd: number, callback: fs.NoParamCallback): void => {
-    const sync = (): void => fdatasync(fd, callback);
-    if (fs.existsSync(marker)) setTimeout(sync, SYNC_MS);
-    else sync();
-  },
-  { __promisify__: fdatasync.__promisify__ },
-);
-fs.fdatasync = slowly;
+
+/** See proc(5). */
+function syncsItself(fd: number): boolean {
+  const [, flags = ""] = /^flags:\s+(\d+)/m.exec(fs.readFileSync(`/proc/self/fdinfo/${fd}`, "latin1")) ?? [];
+  return (Number.parseInt(flags, 8) & fs.constants.O_DSYNC) !== 0;
+}
+
+for (const name of ["fdatasync", "write"] as const) {
+  const apply = (original: object, _: unknown, args: [fd: number]): void => {
+    const call = (): void => Reflect.apply(original as () => void, fs, args);
+    if (fs.existsSync(marker) && (name === "fdatasync" || syncsItself(args[0]))) setTimeout(call, SYNC_MS);
+    else call();
+  };
+  Object.assign(fs, { [name]: new Proxy(fs[name], { apply }) });
+}
 syncBuiltinESMExports();

@@ -1,8 +1,9 @@
-import { mkdtemp, readdir, rm } from "node:fs/promises";
+import { constants } from "node:fs";
+import { mkdtemp, readdir, readFile, readlink, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t from "tap";
-import { type Directory, systemErrorCode } from "../../agent/platform/directory.ts";
+import { type Directory, systemErrorCode, writeDurably } from "../../agent/platform/directory.ts";
 import { NodeDirectory } from "../../agent/platform/node-directory.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { seededRandom } from "./log-fixture.ts";
@@ -72,6 +73,30 @@ t.test("NodeDirectory: holds no descriptor open that was not asked for", async (
   }
   t.equal((await readdir("/proc/self/fd")).length, before);
 });
+
+t.test(
+  "NodeDirectory: writeDurably() writes through a descriptor with O_DSYNC, which ends with the file",
+  async (t) => {
+    const directory = await NodeDirectory.open(join(scratch, "synced"));
+    const syncing = async (): Promise<number> => {
+      let count = 0;
+      for (const fd of await readdir("/proc/self/fd")) {
+        if ((await readlink(`/proc/self/fd/${fd}`).catch(() => "")) !== join(directory.path, "a")) continue;
+        const [, flags = ""] =
+          /^flags:\s+(\d+)/m.exec(await readFile(`/proc/self/fdinfo/${fd}`, "latin1")) ?? [];
+        if (Number.parseInt(flags, 8) & constants.O_DSYNC) count += 1;
+      }
+      return count;
+    };
+    const file = await directory.open("a");
+    await file.write(0, Buffer.from("......"));
+    for (const offset of [1, 4]) await writeDurably(file, offset, Buffer.from("ab"));
+    t.equal(await syncing(), 1);
+    await file.close();
+    t.equal(await syncing(), 0);
+    t.equal(await read(directory, "a"), ".ab.ab");
+  },
+);
 
 t.test("NodeDirectory: refuses a path for a name", async (t) => {
   const directory = await NodeDirectory.open(join(scratch, "paths"));

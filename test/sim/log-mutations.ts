@@ -12,8 +12,8 @@ export const LOG_MUTATIONS: readonly Mutation[] = [
   {
     name: "acknowledge before the sync",
     file: "log/log-writer.ts",
-    find: "await segment.file.sync();",
-    replace: ";",
+    find: "await writeDurably(segment.file, this.#offset, batch);",
+    replace: "await segment.file.write(this.#offset, batch);",
     seeds: 30,
   },
   {

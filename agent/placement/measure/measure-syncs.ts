@@ -1,5 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
-import type { Directory, DiskFile } from "../../platform/directory.ts";
+import { type Directory, type DiskFile, writeDurably } from "../../platform/directory.ts";
 
 /** What is larger takes its time for the bytes, and says little of how long any sync takes. */
 const BYTES_MAX = 64 * 1024;
@@ -112,6 +112,16 @@ class TimedFile implements DiskFile {
         () => end(null),
       );
     return synced;
+  }
+
+  writeDurably(offset: number, bytes: Uint8Array): Promise<void> {
+    const end = this.#times.begin();
+    const written = writeDurably(this.#file, offset, bytes);
+    written.then(
+      () => end(bytes.length),
+      () => end(null),
+    );
+    return written;
   }
 
   close(): Promise<void> {
