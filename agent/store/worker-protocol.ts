@@ -44,7 +44,8 @@ export interface StoreState {
   readonly tables: DataTraits["tables"] | null;
   readonly lastTimeMs: number;
   readonly digest: ResultDigest;
-  readonly configuration: StoredConfiguration | null;
+  /** Undefined: as in the report before. */
+  readonly configuration: StoredConfiguration | null | undefined;
   /** See `TermRecord`; null: as in the report before. */
   readonly terms: readonly LogPosition[] | null;
 }

@@ -248,3 +248,22 @@ t.test("apply() commits what has spilled much, and keeps the write-ahead log sho
   }
   t.ok(longest < 48 * MIB, `${longest} bytes`);
 });
+
+t.test("a CREATE or DROP that does nothing does not have the schema read again", async (t) => {
+  const node = await StoreNode.create();
+  t.teardown(() => node.remove());
+  let index = 0;
+  const isReadAfter = async (...statements: readonly string[]): Promise<boolean> => {
+    const { tables } = node.store.data;
+    await node.store.apply([entry(++index, statements)]);
+    return node.store.data.tables !== tables;
+  };
+  for (const sql of [
+    "CREATE TABLE IF NOT EXISTS t (a)",
+    "CREATE INDEX IF NOT EXISTS i ON t (a)",
+    "DROP TABLE IF EXISTS t",
+  ])
+    t.strictSame([await isReadAfter(sql), await isReadAfter(sql)], [true, false], sql);
+  t.ok(await isReadAfter("DROP TABLE IF EXISTS t", "CREATE TABLE t (a)"));
+  t.ok(await isReadAfter("ANALYZE"));
+});

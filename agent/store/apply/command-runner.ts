@@ -56,7 +56,7 @@ const NONE_FOREGONE: ForegoneResults = new Map();
 
 /** What SQLite draws from its generator for one random rowid. */
 const RANDOM_ROWID_BYTES = 8;
-const COUNT_NOTHING = "DELETE FROM temp._trivet_rowid WHERE FALSE";
+const SCHEMA_VERSION = "PRAGMA schema_version";
 
 /**
  * Carries out commands so that every node gets the same results and the same data, whatever it did before: with the
@@ -67,12 +67,14 @@ export class CommandRunner {
   readonly #internals: EngineInternals;
   #entropy: Entropy = systemEntropy;
   #hasChangedSchema = false;
+  /** When the schema was last read. Null: every CREATE and DROP counts as a change. */
+  #schemaVersion: number | null;
 
   constructor(file: DatabaseFile, internals: EngineInternals) {
     this.#file = file;
     this.#internals = internals;
     registerRandomFunctions(file.connection, () => this.#entropy);
-    file.connection.run("CREATE TEMP TABLE _trivet_rowid (id INTEGER PRIMARY KEY)");
+    this.#schemaVersion = file.readNumber(SCHEMA_VERSION);
   }
 
   /**
@@ -131,6 +133,7 @@ export class CommandRunner {
     this.#file.connection.run("PRAGMA writable_schema = RESET");
     this.#file.statements.clear();
     this.#hasChangedSchema = false;
+    this.#schemaVersion = this.#file.readNumber(SCHEMA_VERSION);
   }
 
   #runEach(
@@ -155,6 +158,8 @@ export class CommandRunner {
     foregone: ForegoneResults,
     budget: ResultBudget,
   ): CommandResult {
+    // What `held.end` answers depends on it, and must be the same in all releases.
+    this.#schemaVersion = null;
     const held = new HeldSwitches(this.#file, this.#internals);
     try {
       return this.#runTransaction(statements, foregone, (statement, at, isLast) => {
@@ -202,7 +207,7 @@ export class CommandRunner {
     try {
       const ran = runStatement(this.#file, statement, budget);
       result = ran.result;
-      this.#hasChangedSchema ||= changesSchema(ran.verb);
+      this.#hasChangedSchema ||= changesSchema(ran.verb) && !this.#hasLeftSchema(ran.verb);
       this.#requireSameRowids(drawnBefore, rowidBefore);
       if (isEnd) this.#requireForeignKeys();
     } catch (error) {
@@ -213,10 +218,17 @@ export class CommandRunner {
     throw new TransactionLostError(at, result);
   }
 
+  /** True if IF NOT EXISTS or IF EXISTS has made it do nothing. Programs send such at each start, and a large schema takes long to read. */
+  #hasLeftSchema(verb: string): boolean {
+    return (
+      (verb === "CREATE" || verb === "DROP") && this.#file.readNumber(SCHEMA_VERSION) === this.#schemaVersion
+    );
+  }
+
   #requireSameRowids(drawnBefore: number, rowidBefore: bigint): void {
     if (this.#internals.drawnBytes() - drawnBefore < RANDOM_ROWID_BYTES) return;
     // The statement will be undone, but not what last_insert_rowid() has seen of it.
-    this.#setLastInsertRowid(rowidBefore);
+    this.#internals.resetCounters(this.#file.connection, rowidBefore);
     throw new StatementError(
       "rowid-exhausted",
       "The table holds the largest rowid, 9223372036854775807, so that SQLite would choose new ones at random. Give the rowid, or delete that row.",
@@ -231,14 +243,6 @@ export class CommandRunner {
 
   /** last_insert_rowid() and changes() are 0 for each command, as on a node that was started just now. */
   #resetConnection(): void {
-    this.#file.run("INSERT OR REPLACE INTO temp._trivet_rowid VALUES (0)");
-    this.#file.run(COUNT_NOTHING);
-  }
-
-  /** And changes() to 0. */
-  #setLastInsertRowid(rowid: bigint): void {
-    this.#file.run("INSERT OR REPLACE INTO temp._trivet_rowid VALUES (?)", [rowid]);
-    this.#file.run("DELETE FROM temp._trivet_rowid");
-    this.#file.run(COUNT_NOTHING);
+    this.#internals.resetCounters(this.#file.connection, 0n);
   }
 }

@@ -2,7 +2,7 @@ import { SLICE_BYTES_MAX, SLICE_ENTRIES_MAX } from "./limits.ts";
 import type { StoreEntry } from "./types.ts";
 
 /**
- * Entries in two buffers that move to the worker instead of being copied there. (A copied `Uint8Array` takes the
+ * Entries in one buffer that moves to the worker instead of being copied there. (A copied `Uint8Array` takes the
  * whole buffer under it along, and that of an entry may be a segment of the log.)
  */
 export interface PackedEntries {
@@ -16,17 +16,22 @@ const FIELDS = 4;
 const NONE = -1;
 
 export function packEntries(entries: readonly StoreEntry[]): PackedEntries {
-  const positions = new Float64Array(entries.length * FIELDS);
-  const contents = new Uint8Array(entryBytes(entries));
-  let end = 0;
-  for (const [nth, { index, term, command, configuration }] of entries.entries()) {
-    const lengths = [command?.byteLength ?? NONE, configuration?.byteLength ?? NONE];
-    positions.set([index, term, ...lengths], nth * FIELDS);
-    for (const part of [command, configuration]) {
-      if (part === null || part === undefined) continue;
-      contents.set(part, end);
-      end += part.byteLength;
-    }
+  const positionBytes = entries.length * FIELDS * Float64Array.BYTES_PER_ELEMENT;
+  const buffer = new ArrayBuffer(positionBytes + entryBytes(entries));
+  const positions = new Float64Array(buffer, 0, entries.length * FIELDS);
+  const contents = new Uint8Array(buffer, positionBytes);
+  let [at, end] = [0, 0];
+  const put = (part: Uint8Array | null | undefined): number => {
+    if (!part) return NONE;
+    contents.set(part, end);
+    end += part.byteLength;
+    return part.byteLength;
+  };
+  for (const { index, term, command, configuration } of entries) {
+    positions[at++] = index;
+    positions[at++] = term;
+    positions[at++] = put(command);
+    positions[at++] = put(configuration);
   }
   return { positions, contents };
 }
@@ -36,19 +41,19 @@ export function* unpackEntries({
   contents,
 }: PackedEntries): Generator<StoreEntry, void, undefined> {
   let start = 0;
-  const take = (length: number) => {
+  const take = (length: number): Uint8Array | null => {
+    if (length === NONE) return null;
     const end = start + length;
     const part = contents.subarray(start, end);
     start = end;
     return part;
   };
-  for (let at = 0; at < positions.length; at += FIELDS) {
-    const [index = 0, term = 0, ofCommand = NONE, ofConfiguration = NONE] = positions.subarray(
-      at,
-      at + FIELDS,
-    );
-    const command = ofCommand === NONE ? null : take(ofCommand);
-    yield { index, term, command, ...(ofConfiguration !== NONE && { configuration: take(ofConfiguration) }) };
+  let at = 0;
+  const next = (): number => positions[at++] ?? NONE;
+  while (at < positions.length) {
+    const entry = { index: next(), term: next(), command: take(next()) };
+    const configuration = take(next());
+    yield configuration === null ? entry : { configuration, ...entry };
   }
 }
 

@@ -1,4 +1,4 @@
-import { createHash } from "node:crypto";
+import { hash } from "node:crypto";
 import { existsSync, rmdirSync, statSync } from "node:fs";
 import { invariant } from "../../platform/invariant.ts";
 import { PAGE_BYTES, PINNED_WAL_FRAMES_MIN, WAL_FRAMES_MAX } from "../data/limits.ts";
@@ -98,9 +98,9 @@ export class DatabaseFile {
       term: Number(this.readMeta("applied_term")),
     };
     this.#committedTimeMs = Number(this.readMeta("last_time_ms"));
-    const hash = this.readMeta("digest");
-    invariant(hash instanceof Uint8Array, "the running hash is missing");
-    this.digest = new DigestChain(hash);
+    const digest = this.readMeta("digest");
+    invariant(digest instanceof Uint8Array, "the running hash is missing");
+    this.digest = new DigestChain(digest);
   }
 
   /** With what is not checkpointed, or not even committed yet. */
@@ -256,21 +256,22 @@ export class DatabaseFile {
  * the position, so what is hashed, and how, never changes its meaning.
  */
 class DigestChain {
-  #hash: Uint8Array;
+  /** One character a byte: a buffer of its own would cost more than the hashing. */
+  #hash: string;
 
   constructor(hash: Uint8Array) {
-    this.#hash = hash;
+    this.#hash = Buffer.from(hash).toString("latin1");
   }
 
   get hash(): Uint8Array {
-    return this.#hash;
+    return Buffer.from(this.#hash, "latin1");
   }
 
   fold(index: number, kind: keyof typeof KINDS, content: Uint8Array): void {
-    const head = Buffer.allocUnsafe(9);
-    head.writeBigUInt64BE(BigInt(index));
-    head.writeUInt8(KINDS[kind], 8);
-    this.#hash = createHash("sha256").update(this.#hash).update(head).update(content).digest();
+    const input = Buffer.allocUnsafe(this.#hash.length + 9 + content.byteLength);
+    const kindAt = input.writeBigUInt64BE(BigInt(index), input.write(this.#hash, "latin1"));
+    input.set(content, input.writeUInt8(KINDS[kind], kindAt));
+    this.#hash = hash("sha256", input, "binary");
   }
 }
 
@@ -281,5 +282,5 @@ export const EMPTY_CHAIN: Uint8Array = new Uint8Array(32);
 
 /** One hash for both files. */
 export function combineChains(app: Uint8Array, state: Uint8Array): Uint8Array {
-  return createHash("sha256").update(app).update(state).digest();
+  return hash("sha256", Buffer.concat([app, state]), "buffer");
 }

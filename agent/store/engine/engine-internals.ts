@@ -6,7 +6,7 @@ import { SqliteConnection } from "./sqlite-connection.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
 
 /**
- * Five things that determinism needs and that the build does not export, read and written where they stand in
+ * Six things that determinism needs and that the build does not export, read and written where they stand in
  * SQLite's memory. Each is found by known values, and each is proved by an experiment before it is used, at every
  * start: with a build that differs the store refuses to open instead of guessing.
  *
@@ -15,6 +15,7 @@ import type { SqliteWasm } from "./sqlite-wasm.ts";
  *   SQLite chose a rowid at random, which it does once a table holds the largest one.
  * - Violations of deferred foreign keys that wait for COMMIT (`sqlite3.nDeferredCons`). One SQLite transaction
  *   holds many entries, so each entry must answer for its own.
+ * - What last_insert_rowid() and changes() answer (`sqlite3.lastRowid`, `sqlite3.nChange`). They must not depend on what a node did before.
  * - Run-time limits (`sqlite3.aLimit`): the longest value, and no ATTACH.
  * - SQLITE_DBCONFIG_DEFENSIVE (`sqlite3.flags`): the user's SQL cannot write the tables that a full-text index is made of.
  *   What it keeps of them in memory would no longer be what they hold, and a node that was started again would differ.
@@ -26,6 +27,8 @@ export interface EngineInternals {
   drawnBytes(): number;
   /** Deferred foreign key violations in the open transaction, also those that only PRAGMA defer_foreign_keys defers. */
   deferredViolations(connection: SqliteConnection): number;
+  /** From now on last_insert_rowid() answers `rowid`, and changes() 0. */
+  resetCounters(connection: SqliteConnection, rowid: bigint): void;
   /** Lowers the limits of a connection to ours, and makes it defensive. */
   setLimits(connection: SqliteConnection): void;
   /**
@@ -100,8 +103,10 @@ export function findEngineInternals(wasm: SqliteWasm): EngineInternals {
     const deferredOffset = findDeferredViolations(connection);
     const flagsOffset = findFlags(connection);
     const journal = findJournal(connection);
+    const resetCounters = findCounters(connection);
     const internals: EngineInternals = {
       drawnBytes,
+      resetCounters,
       deferredViolations({ pointer }) {
         const at = pointer + deferredOffset;
         return Number(wasm.memory().readBigInt64LE(at) + wasm.memory().readBigInt64LE(at + IMMEDIATE_OFFSET));
@@ -210,6 +215,36 @@ function findDeferredViolations(connection: SqliteConnection): number {
     "SQLite's count of deferred violations is not where this build of it should have it",
   );
   return found;
+}
+
+/** The two numbers that follow the last rowid and the rows of three INSERTs. */
+function findCounters(connection: SqliteConnection): EngineInternals["resetCounters"] {
+  const { wasm, pointer } = connection;
+  connection.run("CREATE TABLE counted (id INTEGER PRIMARY KEY)");
+  const slots = Array.from({ length: CONNECTION_BYTES_MAX / 8 }, (_, slot) => slot * 8);
+  const holding = (value: number) => (offset: number) =>
+    wasm.memory().readBigInt64LE(pointer + offset) === BigInt(value);
+  let [ofRowid, ofChanges] = [slots, slots];
+  for (const rowids of [
+    [101, 102, 103],
+    [201, 202, 203, 204, 205],
+    [301, 302],
+  ]) {
+    connection.run(`INSERT INTO counted VALUES (${rowids.join("), (")})`);
+    ofRowid = ofRowid.filter(holding(Math.max(...rowids)));
+    ofChanges = ofChanges.filter(holding(rowids.length));
+  }
+  const [[rowidOffset = 0], [changesOffset = 0]] = [ofRowid, ofChanges];
+  const reset: EngineInternals["resetCounters"] = ({ pointer }, rowid) => {
+    wasm.memory().writeBigInt64LE(rowid, pointer + rowidOffset);
+    wasm.memory().writeBigInt64LE(0n, pointer + changesOffset);
+  };
+  if (ofRowid.length === 1 && ofChanges.length === 1) reset(connection, -7n);
+  invariant(
+    connection.readValue("SELECT last_insert_rowid() || ' ' || changes()") === "-7 0",
+    "SQLite's last rowid and count of changes are not where this build of it should have them",
+  );
+  return reset;
 }
 
 /** The one word whose bits follow all of the PRAGMAs, on and off. */

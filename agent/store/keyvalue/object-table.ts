@@ -1,4 +1,4 @@
-import { createHash } from "node:crypto";
+import { hash } from "node:crypto";
 import type { KvPage, PageLimits } from "../data/kv.ts";
 import type { KeyRange, KeyValue } from "../data/kv-messages.ts";
 import {
@@ -178,7 +178,7 @@ function wantedBy(revision: Exclude<ObjectPrecondition, null>): string {
  * object in this log, and because of the time hardly of one in another. A UUID of version 8 (RFC 9562 5.8) over SHA-256.
  */
 function createObjectUid(index: number, nth: number, timeMs: number): string {
-  const bytes = createHash("sha256").update(`object ${index} ${nth} ${timeMs}`).digest().subarray(0, 16);
+  const bytes = Buffer.from(hash("sha256", `object ${index} ${nth} ${timeMs}`).slice(0, 32), "hex");
   bytes[6] = ((bytes[6] ?? 0) & 0x0f) | 0x80;
   bytes[8] = ((bytes[8] ?? 0) & 0x3f) | 0x80;
   const hex = bytes.toString("hex");

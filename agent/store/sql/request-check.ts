@@ -59,14 +59,16 @@ export const NO_TRAITS: EntryTraits = {
 /** `checks` are those of `statements`, which are all that it has. */
 export function traitsOf(checks: readonly SqlCheck[], statements: readonly SqlStatement[]): EntryTraits {
   const passes = checks.reduce((sum, check) => sum + (check.ok ? check.passes : Number.POSITIVE_INFINITY), 0);
+  const writes: Write[] = [];
+  for (const [nth, { parameters }] of statements.entries()) {
+    const check = checks[nth];
+    if (check?.ok) writes.push({ shape: check.writes, parameterBytes: parameterBytes(parameters) });
+  }
   return {
     isBounded: passes <= PASSES_MAX && !writesBehindChange(checks),
     mayRemove: checks.some((check) => check.ok && check.mayRemove),
     mayChangeSchema: checks.some((check) => check.ok && check.mayChangeSchema),
-    writes: statements.flatMap(({ parameters }, nth) => {
-      const check = checks[nth];
-      return check?.ok ? [{ shape: check.writes, parameterBytes: parameterBytes(parameters) }] : [];
-    }),
+    writes,
   };
 }
 
@@ -92,16 +94,18 @@ export interface QueryPlan {
 export function planQuery(statements: readonly SqlStatement[]): QueryPlan {
   const checks = checkRequest(statements);
   const known = checks.map(knownAnswer);
+  const asked: SqlStatement[] = [];
+  for (const [at, { parameters }] of statements.entries()) {
+    const check = checks[at];
+    // So SQLite only compiles it, should it make sense to it after all.
+    if (known[at] === null && check?.ok)
+      asked.push({ sql: check.isNonsense ? `EXPLAIN ${check.sql}` : check.sql, parameters });
+  }
   return {
-    asked: statements.flatMap((statement, at) => {
-      const check = checks[at];
-      if (known[at] !== null || !check?.ok) return [];
-      // So SQLite only compiles it, should it make sense to it after all.
-      return { ...statement, sql: check.isNonsense ? `EXPLAIN ${check.sql}` : check.sql };
-    }),
+    asked,
     complete(answers) {
-      const next = answers[Symbol.iterator]();
-      return known.flatMap((answer) => answer ?? next.next().value ?? []);
+      let next = 0;
+      return known.map((answer) => answer ?? answers[next++]).filter((answer) => answer !== undefined);
     },
   };
 }

@@ -71,11 +71,15 @@ export class QueryDeadlines {
     settling: Pick<QuestionJob, "resolve" | "reject">,
     { othersWait, unwanted }: QuestionEnds = {},
   ): QuestionJob {
-    const deadline = this.#clock.setTimer(timeoutMs, () => this.#onDeadline(job, timeoutMs));
+    const timer = this.#clock.setTimer(timeoutMs, () => this.#onDeadline(job, timeoutMs));
+    const cancel = (): void => {
+      timer.cancel();
+      unwanted?.removeEventListener("abort", onUnwanted);
+    };
     const job: QuestionJob = {
       kind: "question",
       question,
-      deadline,
+      deadline: { cancel },
       sentAs: 0,
       isSettled: false,
       ...settling,
@@ -85,7 +89,8 @@ export class QueryDeadlines {
       // What is nearly done costs less than another thread.
       if (!job.isSettled) this.#clock.setTimer(SLOW_QUESTION_MS, () => this.#onDeadline(job, timeoutMs));
     };
-    unwanted?.addEventListener("abort", onUnwanted, { once: true });
+    if (unwanted?.aborted === true) onUnwanted();
+    unwanted?.addEventListener("abort", onUnwanted);
     return job;
   }
 

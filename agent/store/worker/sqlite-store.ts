@@ -232,7 +232,7 @@ class SqliteStore implements Store {
     this.#waitingBytes += bytes;
     try {
       const slices = sliceEntries(entries).map((slice) => this.#worker.apply(slice));
-      return (await Promise.all(slices)).flat();
+      return slices.length === 1 && slices[0] ? await slices[0] : (await Promise.all(slices)).flat();
     } finally {
       this.#waitingEntries -= entries.length;
       this.#waitingBytes -= bytes;

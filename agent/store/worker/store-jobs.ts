@@ -74,12 +74,12 @@ export function sendJob(worker: WorkerKeeper, id: number, job: StoreJob): void {
   switch (job.kind) {
     case "apply": {
       const entries = packEntries(job.entries.slice(job.results.length));
-      worker.send({ kind: "apply", job: id, entries }, [entries.positions.buffer, entries.contents.buffer]);
+      worker.send({ kind: "apply", job: id, entries }, [entries.contents.buffer]);
       break;
     }
     case "question":
       job.sentAs = id;
-      worker.send({ ...job.question, job: id });
+      worker.send({ job: id, ...job.question });
       break;
     case "scrub":
       worker.send({ kind: job.kind, job: id, name: job.name, page: job.page });

@@ -12,6 +12,7 @@ export class StoreView {
   #applied: LogPosition;
   #state: StoreState;
   #tables: DataTraits["tables"];
+  #configuration: StoredConfiguration | null;
   #terms: readonly LogPosition[];
   readonly #listeners = new Set<ChangeListener>();
 
@@ -20,6 +21,7 @@ export class StoreView {
     this.#state = state;
     this.#tables = state.tables ?? new Map();
     this.#terms = state.terms ?? [];
+    this.#configuration = state.configuration ?? null;
   }
 
   get applied(): LogPosition {
@@ -62,7 +64,7 @@ export class StoreView {
   }
 
   get configuration(): StoredConfiguration | null {
-    return this.#state.configuration;
+    return this.#configuration;
   }
 
   get terms(): readonly LogPosition[] {
@@ -81,6 +83,7 @@ export class StoreView {
     this.#state = state;
     if (state.tables !== null) this.#tables = state.tables;
     if (state.terms !== null) this.#terms = state.terms;
+    if (state.configuration !== undefined) this.#configuration = state.configuration;
     for (const listener of this.#listeners) listener(changes);
   }
 }

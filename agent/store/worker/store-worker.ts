@@ -6,6 +6,7 @@ import { messageOf } from "../../platform/trivet-error.ts";
 import { TransactionLostError } from "../apply/command-runner.ts";
 import { WroteTooMuchError } from "../apply/questions.ts";
 import { StateMachine } from "../apply/state-machine.ts";
+import { NO_CHANGES } from "../data/kv.ts";
 import {
   COMMIT_BYTES,
   COMMIT_DELAY_MS,
@@ -33,6 +34,11 @@ import {
 } from "../worker-protocol.ts";
 import { WorkerControl } from "./worker-control.ts";
 
+/** Answers wait for no other kinds of jobs, and only while these are quick and small. */
+const GATHERED: readonly WorkerRequest["kind"][] = ["query", "kv-range", "get-object"];
+const GATHERED_MS_MAX = 1;
+const GATHERED_BYTES_MAX = 64 * 1024;
+
 /**
  * The thread that SQLite blocks instead of the main one. Takes jobs in order, one at a time, and decides when to
  * commit. It keeps nothing that the proxy could not give to another worker, so it may be ended at any moment.
@@ -51,7 +57,11 @@ class StoreWorker {
   #hasReportedPin = false;
   #hasReportedMemory = false;
   #reportedTables: StoreState["tables"] = null;
+  #reportedConfiguration: StoreState["configuration"];
   #reportedTerms: StoreState["terms"] = null;
+  /** Answers to questions that came together go back together. One that waits here for a slow question might as well have come behind it. */
+  #unsent: WorkerReport[] = [];
+  #unsentBytes = 0;
   /** Set by the first failure; from then on nothing is done. */
   #hasStopped = false;
 
@@ -75,11 +85,15 @@ class StoreWorker {
       applied: this.#machine.applied,
       state: this.#stateOfMachine(),
     });
-    this.#port.on("message", (request: WorkerRequest) => this.#handle(request));
+    this.#port.on("message", (requests: readonly WorkerRequest[]) => {
+      for (const request of requests) this.#handle(request);
+      this.#post();
+    });
   }
 
   #handle(request: WorkerRequest): void {
     if (this.#hasStopped) return;
+    if (!GATHERED.includes(request.kind)) this.#post();
     // Before it runs: what waits for this is the main thread, and no question that could be ended for it.
     if (mayAnswerMuch(request)) this.#control.waitUntilTaken(UNTAKEN_BYTES_MAX);
     this.#control.setRunningJob(request.job);
@@ -182,25 +196,28 @@ class StoreWorker {
   }
 
   #reportApplied(job: number, ran: readonly RanCommand[]): void {
+    const changing = ran.filter(({ changes }) => changes !== NO_CHANGES);
     this.#report({
       kind: "applied",
       job,
       results: ran.map(({ results }) => results),
       changes: {
-        objects: ran.flatMap(({ changes }) => changes.objects),
-        kv: ran.flatMap(({ changes }) => changes.kv),
+        objects: changing.flatMap(({ changes }) => changes.objects),
+        kv: changing.flatMap(({ changes }) => changes.kv),
       },
       state: this.#stateOfMachine(),
     });
   }
 
   #stateOfMachine(): StoreState {
-    const { newest, clusterVersion, objects, kv, triggerCost, dataBytes, lastTimeMs, digest, configuration } =
-      this.#machine;
+    const { newest, clusterVersion, objects, kv, triggerCost, dataBytes, lastTimeMs, digest } = this.#machine;
     const tables = this.#machine.tables === this.#reportedTables ? null : this.#machine.tables;
     this.#reportedTables = this.#machine.tables;
     const terms = this.#machine.terms === this.#reportedTerms ? null : this.#machine.terms;
     this.#reportedTerms = this.#machine.terms;
+    const configuration =
+      this.#machine.configuration === this.#reportedConfiguration ? undefined : this.#machine.configuration;
+    this.#reportedConfiguration = this.#machine.configuration;
     return {
       newest,
       clusterVersion,
@@ -230,8 +247,10 @@ class StoreWorker {
     try {
       const answer = ask();
       const bytes = answerBytes(answer);
-      this.#control.send(bytes);
-      this.#report({ kind: "answered", job, answer, bytes, ranMs: this.#control.runningMs });
+      const ranMs = this.#control.runningMs;
+      this.#unsent.push({ kind: "answered", job, answer, bytes, ranMs });
+      this.#unsentBytes += bytes;
+      if (ranMs > GATHERED_MS_MAX || this.#unsentBytes > GATHERED_BYTES_MAX) this.#post();
     } catch (error) {
       if (isDamage(error)) {
         // mark: store: a query met a damaged page
@@ -311,7 +330,16 @@ class StoreWorker {
 
   /** Buffers in `transfer` move. */
   #report(report: WorkerReport, transfer: readonly ArrayBuffer[] = []): void {
-    this.#port.postMessage(report, transfer);
+    this.#unsent.push(report);
+    this.#post(transfer);
+  }
+
+  #post(transfer: readonly ArrayBuffer[] = []): void {
+    if (this.#unsent.length === 0) return;
+    this.#control.send(this.#unsentBytes);
+    this.#port.postMessage(this.#unsent, transfer);
+    this.#unsent = [];
+    this.#unsentBytes = 0;
   }
 }
 
@@ -362,7 +390,7 @@ async function main(port: MessagePort, options: WorkerOptions | FileJob): Promis
       message: `the databases cannot be opened: ${messageOf(error)}`,
       cause: causeOf(error, options.directory),
     };
-    port.postMessage(report);
+    port.postMessage([report]);
   }
 }
 

@@ -26,15 +26,18 @@ const RESOURCE_LIMITS = {
 export class WorkerLink {
   readonly #worker: Worker;
   readonly #control = new WorkerControl();
+  #unsent: { readonly requests: WorkerRequest[]; readonly transfer: ArrayBuffer[] } | null = null;
   #hasEnded = false;
   #reason = "it ended by itself";
 
   constructor(url: URL, options: Omit<WorkerOptions, "kind" | "control">, listener: WorkerListener) {
     const workerData: WorkerOptions = { kind: "serve", ...options, control: this.#control.buffer };
     this.#worker = new Worker(url, { workerData, execArgv: [], resourceLimits: RESOURCE_LIMITS });
-    this.#worker.on("message", (report: WorkerReport) => {
-      if (report.kind === "answered") this.#control.take(report.bytes);
-      listener.onReport(report);
+    this.#worker.on("message", (reports: readonly WorkerReport[]) => {
+      for (const report of reports) {
+        if (report.kind === "answered") this.#control.take(report.bytes);
+        listener.onReport(report);
+      }
     });
     this.#worker.on("error", (error) => {
       this.#reason = messageOf(error);
@@ -55,9 +58,12 @@ export class WorkerLink {
     return this.#control.runningMs;
   }
 
-  /** Buffers in `transfer` move. */
+  /** What is sent in one turn goes as one message. Buffers in `transfer` move. */
   send(request: WorkerRequest, transfer: readonly ArrayBuffer[] = []): void {
-    if (!this.#hasEnded) this.#worker.postMessage(request, [...transfer]);
+    if (this.#unsent === null) process.nextTick(() => this.#post());
+    this.#unsent ??= { requests: [], transfer: [] };
+    this.#unsent.requests.push(request);
+    this.#unsent.transfer.push(...transfer);
   }
 
   /** The worker will decline this query, unless it has begun it. */
@@ -69,6 +75,12 @@ export class WorkerLink {
   end(): void {
     this.#reason = "";
     void this.#worker.terminate();
+  }
+
+  #post(): void {
+    const unsent = this.#unsent;
+    this.#unsent = null;
+    if (unsent !== null && !this.#hasEnded) this.#worker.postMessage(unsent.requests, unsent.transfer);
   }
 }
 
