@@ -37,7 +37,7 @@ export function isBarrier(draft: CommandDraft): boolean {
 const NO_SEED = new Uint8Array(16);
 
 export function completeDraft(draft: SentDraft, timeMs: number, seed: Uint8Array): Command {
-  if (draft.kind !== "sql") return { ...draft, timeMs };
+  if (draft.kind !== "sql") return { timeMs, ...draft };
   const { kind, session, transaction, statements } = draft;
   return { kind, timeMs, session, seed, transaction, statements };
 }

@@ -79,12 +79,16 @@ export interface Servers {
   readonly reader: Datastore;
 }
 
-/** `whenServed` resolves once this node belongs to a cluster, and rejects at the deadline. */
-export function routedDatastore(whenServed: (deadline: Deadline) => Promise<Servers>): Datastore {
+/** `whenServed` waits until this node belongs to a cluster, if it does not yet. It rejects at the deadline, and never throws. */
+export function routedDatastore(whenServed: (deadline: Deadline) => Servers | Promise<Servers>): Datastore {
+  const route = <T>(deadline: Deadline, ask: (servers: Servers) => Promise<T>): Promise<T> => {
+    const servers = whenServed(deadline);
+    return servers instanceof Promise ? servers.then(ask) : ask(servers);
+  };
   return {
-    write: async (command, deadline) => (await whenServed(deadline)).writer.write(command, deadline),
-    read: async (question, options) => (await whenServed(options.deadline)).reader.read(question, options),
-    watch: async (filter, from, options) =>
-      (await whenServed(options.deadline)).reader.watch(filter, from, options),
+    write: (command, deadline) => route(deadline, ({ writer }) => writer.write(command, deadline)),
+    read: (question, options) => route(options.deadline, ({ reader }) => reader.read(question, options)),
+    watch: (filter, from, options) =>
+      route(options.deadline, ({ reader }) => reader.watch(filter, from, options)),
   };
 }

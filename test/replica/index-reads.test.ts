@@ -16,6 +16,7 @@ function startedMember() {
     },
     copy: { fault: null, assertServing: () => undefined },
     appliedIndex: () => member.applied,
+    hurry: () => undefined,
     replay: { committed: 7, last: { index: 9, term: 2 } },
     ...{ clock, waiters },
   });

@@ -22,7 +22,7 @@ import { isOwnWork, isToOwnKind } from "../own-kinds.ts";
  * Members do not look for what an operator has made (`isOwnWork`), which the leader does: releases that did not know of that end their
  * clusters with it, and a member that stayed behind would be alone.
  */
-const KEY = { kind: "cluster", namespace: "", name: "farewell" } as const;
+export const END_KEY = { kind: "cluster", namespace: "", name: "farewell" } as const;
 const TIMEOUT_MS = 5_000;
 /** At a start: a small box may have much to do then. */
 const START_TIMEOUT_MS = 60_000;
@@ -47,7 +47,7 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
   const { lastIndex, term } = replica.raft;
   if (!isOutranked(bus.peers(), { id: clusterId, size }) || writes.areThere(lastIndex)) return;
   const body = bodyAt(lastIndex + 1);
-  const write = { kind: "put", key: KEY, body, revision: null } as const;
+  const write = { kind: "put", key: END_KEY, body, revision: null } as const;
   const draft = { kind: "objects", session: null, writes: [write] } as const;
   // Here and in this term only: in the log of another leader, the place may have come behind a write that this one does not know.
   const deadline = new Deadline(clock, TIMEOUT_MS);
@@ -56,7 +56,7 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
 
 /** True if the cluster has ended with this object, which `log` holds. */
 export function isClusterEnd({ kind, namespace, name, revision, body }: Stored, log: ReadLog): boolean {
-  if (kind !== KEY.kind || namespace !== KEY.namespace || name !== KEY.name) return false;
+  if (kind !== END_KEY.kind || namespace !== END_KEY.namespace || name !== END_KEY.name) return false;
   return (
     Buffer.from(body).equals(bodyAt(revision)) && !new ClientWrites(() => log, isToOwnKind).areThere(revision)
   );
@@ -67,7 +67,7 @@ export async function hasEnded({
   store,
   recovered,
 }: Pick<ReplicaOptions, "store" | "recovered">): Promise<boolean> {
-  const { object } = await store.ask({ kind: "get-object", key: KEY }, { timeoutMs: START_TIMEOUT_MS });
+  const { object } = await store.ask({ kind: "get-object", key: END_KEY }, { timeoutMs: START_TIMEOUT_MS });
   return object !== null && isClusterEnd(object, logOf(recovered));
 }
 

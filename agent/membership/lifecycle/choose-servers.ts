@@ -17,7 +17,7 @@ import type { OtherNodes } from "./other-nodes.ts";
 export function chooseServers(member: Pick<Member, "replica" | "datastore">, others: OtherNodes): Servers {
   const { raft, copy } = member.replica;
   const { id: memberId, leader, configuration } = raft;
-  const hasPart = isMember({ ...configuration, memberId, leader }, () => others.members);
+  const hasPart = isMember({ memberId, leader, ...configuration }, () => others.members);
   const isSound = hasPart && copy.fault === null;
   // Few requests have to look at the others for that.
   const othersHaveCopy = !isSound && others.haveCopy;

@@ -22,7 +22,7 @@ import { KeyRotation } from "../../security/keys/key-rotation.ts";
 import type { OpenCluster } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
 import { ClusterPlanner, type ClusterPlannerOptions } from "../controller/cluster-planner.ts";
-import { isClusterEnd } from "../controller/end-cluster.ts";
+import { END_KEY, isClusterEnd } from "../controller/end-cluster.ts";
 import { MembershipController } from "../controller/membership-controller.ts";
 import { answerDamaged, confirmQuorum } from "../data/expendable.ts";
 import { everyoneOf, incarnationsOf, isAmong } from "../member-sets.ts";
@@ -163,7 +163,8 @@ export class Member {
     this.#stopListening = [
       () => controller.stop(),
       store.onApplied((changes) => {
-        const events = objectChangesOf(changes?.objects ?? [], {}).flatMap(({ events }) => events);
+        if (!changes?.objects.length) return;
+        const events = objectChangesOf(changes.objects, END_KEY).flatMap(({ events }) => events);
         if (!events.some((event) => event.type === "put" && isClusterEnd(event.object, replica.raft))) return;
         // At once: whatever comes behind it must not be acknowledged.
         replica.leaveStore();

@@ -98,7 +98,7 @@ export class Membership {
     this.#options = options;
     const { clock, diskWatch } = options;
     this.#waiters = new Waiters(clock);
-    const datastore = routedDatastore((deadline) => this.#whenServed(deadline));
+    const datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
     ({ sql: this.sql, objects: this.objects, kv: this.kv } = servicesOf(datastore, clock));
     this.database = clusterDatabase({ datastore, clock, leaveBytes: diskWatch.watermarkBytes });
     this.#strangers = new OtherClusters(options.logger);
@@ -306,6 +306,11 @@ export class Membership {
     } finally {
       this.#isAskingSuccessor = false;
     }
+  }
+
+  /** Null unless the node serves right now. */
+  get #servers(): Servers | null {
+    return this.#lifecycle.damage === null && !this.#stopping.signal.aborted ? this.#lifecycle.servers : null;
   }
 
   /** Resolves once the node belongs to a cluster. */

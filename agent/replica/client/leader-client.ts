@@ -133,7 +133,8 @@ export class LeaderClient {
     let silenceMs = SILENCE_MS_MIN;
     try {
       for (;;) {
-        const leader = await this.#nextLeader(refused, deadline);
+        const leader: Leader =
+          (refused === null && leaders.present) || (await this.#nextLeader(refused, deadline));
         refused = leader;
         const timeoutMs = deadline.remainingMs;
         try {
@@ -216,7 +217,7 @@ export class LeaderClient {
   request({ member }: Leader, method: string, body: Uint8Array, patience: Patience): Promise<Uint8Array> {
     const toNode = nodeIdOf(member);
     return this.#forwards.follow(toNode, (signal) =>
-      this.#options.transport.request(toNode, method, body, { ...patience, signal }),
+      this.#options.transport.request(toNode, method, body, { signal, ...patience }),
     );
   }
 }

@@ -1,4 +1,4 @@
-import type { Clock } from "../../platform/clock.ts";
+import type { Clock, Timer } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Entry } from "../../raft/types.ts";
 import type { CommandResult, LogPosition, StoreEntry } from "../../store/data/types.ts";
@@ -14,6 +14,8 @@ const BATCH_MS = 500;
 const FIRST_BATCH_ENTRIES = 16;
 /** A batch may be so many times as long as the one before. */
 const BATCH_GROWTH_MAX = 8;
+/** What nobody waits for is applied at most this often: each batch wakes up the store's thread. */
+const GATHER_MS = 10;
 
 interface ApplierOptions {
   readonly clock: Clock;
@@ -41,7 +43,12 @@ export class Applier {
   readonly #options: ApplierOptions;
   #applied: LogPosition;
   #membership: AppliedMembership | null;
+  /** Up to here entries may be applied, somebody waits for them, and they are to be applied now. */
+  #applicable = 0;
+  #awaited = 0;
   #target = 0;
+  #targetSetMs = Number.NEGATIVE_INFINITY;
+  #gathering: Timer | null = null;
   #running: Promise<void> | null = null;
   /** What is with the store; null if nothing is. */
   #batch: { readonly sinceMs: number; readonly lastIndex: number } | null = null;
@@ -77,8 +84,18 @@ export class Applier {
 
   /** Entries up to `index` may be applied. */
   advance(index: number): void {
-    this.#target = Math.max(this.#target, index);
-    this.#maybeRun();
+    this.#applicable = Math.max(this.#applicable, index);
+    if (this.#applicable === this.#target) return;
+    const { clock } = this.#options;
+    const leftMs = this.#targetSetMs + GATHER_MS - clock.nowMs();
+    if (leftMs <= 0 || this.#awaited > this.#target) this.#aim();
+    else this.#gathering ??= clock.setTimer(leftMs, () => this.#aim());
+  }
+
+  /** Somebody waits for the entry at `index`: up to there, nothing is held back to make larger batches. */
+  hurry(index: number): void {
+    this.#awaited = Math.max(this.#awaited, index);
+    if (index > this.#target) this.advance(this.#applicable);
   }
 
   /** Applies nothing until `release` by the same holder. Resolves once the store has nothing of it any more. Idempotent. */
@@ -101,6 +118,15 @@ export class Applier {
   /** Applies nothing more; a batch that is with the store still ends. */
   stop(): void {
     this.#isStopped = true;
+    this.#gathering?.cancel();
+  }
+
+  #aim(): void {
+    this.#gathering?.cancel();
+    this.#gathering = null;
+    this.#target = this.#applicable;
+    this.#targetSetMs = this.#options.clock.nowMs();
+    this.#maybeRun();
   }
 
   get #mayRun(): boolean {

@@ -34,7 +34,7 @@ export class WriteQueue {
   }
 
   add(write: LogWrite): PendingWrite {
-    const pending: PendingWrite = { ...write, state: "waiting" };
+    const pending: PendingWrite = { state: "waiting", ...write };
     this.#writes.push(pending);
     return pending;
   }

@@ -37,10 +37,13 @@ export class Backpressure {
    * Calls `act`, which puts a write into the log before it returns, once a write may go on; also if it need not wait any more because
    * `isOver`. Rejects with `store-busy` at the deadline, and then has not called it.
    */
-  async pass<T>(act: () => Promise<T>, deadline: Deadline, isOver: () => boolean): Promise<T> {
+  pass<T>(act: () => Promise<T>, deadline: Deadline, isOver: () => boolean): Promise<T> {
+    const mayGo = (): boolean => this.#options.brake() === null || isOver();
+    return this.#queue.size === 0 && mayGo() ? act() : this.#wait(act, deadline, mayGo);
+  }
+
+  async #wait<T>(act: () => Promise<T>, deadline: Deadline, mayGo: () => boolean): Promise<T> {
     const { waiters, brake } = this.#options;
-    const mayGo = (): boolean => brake() === null || isOver();
-    if (this.#queue.size === 0 && mayGo()) return act();
     const onTimeout = (): TrivetError => tooLong(brake());
     let beFirst = (): void => undefined;
     const isFirst = new Promise<void>((resolve) => {

@@ -16,6 +16,8 @@ interface IndexReadsOptions {
   readonly consensus: Pick<Consensus, "raft" | "read" | "learnCommitted">;
   readonly copy: Pick<CopyKeeper, "fault" | "assertServing">;
   readonly appliedIndex: () => number;
+  /** See `Applier.hurry`. */
+  readonly hurry: (index: number) => void;
   readonly waiters: Waiters;
   /** Of the log at the start: up to where it was known to be committed, and its end. */
   readonly replay: { readonly committed: number; readonly last: LogPosition };
@@ -82,6 +84,8 @@ export class IndexReads {
         "This node has another history than the leader's. Nothing was done; ask another node.",
       );
     }
+    if (appliedIndex() >= index) return;
+    this.#options.hurry(index);
     // Or else this member would wait for the next message of the leader to tell it so.
     if (consensus.raft.commitIndex < index) consensus.learnCommitted(position);
     await waiters.until(
@@ -135,7 +139,7 @@ export class IndexReads {
     else read?.resolve(index);
   }
 
-  async #ask(): Promise<number> {
+  #ask(): Promise<number> {
     const { consensus, waiters } = this.#options;
     waiters.throwIfFailed();
     if (this.#waiting.size >= WAITING_MAX) throw overloaded();

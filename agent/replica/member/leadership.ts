@@ -56,7 +56,7 @@ export class Leadership {
   readonly #listeners = new Set<(leader: MemberId) => void>();
   readonly #stopping = new AbortController();
   #isUnfit: (member: MemberId) => boolean = () => false;
-  #reported = "";
+  #reported: Pick<Consensus["raft"], "role" | "term" | "leader"> | null = null;
 
   constructor(options: LeadershipOptions) {
     this.#options = options;
@@ -219,9 +219,9 @@ export class Leadership {
   #report(): void {
     const { consensus, logger } = this.#options;
     const { role, term, leader } = consensus.raft;
-    const report = `${role} ${term} ${leader}`;
-    if (report === this.#reported) return;
-    this.#reported = report;
+    const last = this.#reported;
+    if (role === last?.role && term === last.term && leader === last.leader) return;
+    this.#reported = { role, term, leader };
     logger.log("info", "Raft state changed.", { role, term, leader });
     if (leader !== null) for (const listener of this.#listeners) listener(leader);
   }

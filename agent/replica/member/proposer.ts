@@ -5,7 +5,7 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { moveSessions } from "../../store/apply/session-table.ts";
 import { commandVersion, encodeCommand } from "../../store/command.ts";
 import { APPLY_PATIENCE_MS } from "../../store/data/limits.ts";
-import type { CommandResult, LogPosition } from "../../store/data/types.ts";
+import type { CommandResult, LogPosition, SessionGuard } from "../../store/data/types.ts";
 import { NO_TRAITS } from "../../store/sql/request-check.ts";
 import { isStoreEnded, type Store } from "../../store/store.ts";
 import { BARRIER, type CommandDraft, completeDraft, isBarrier } from "../command-draft.ts";
@@ -129,7 +129,10 @@ export class Proposer {
     const version = commandVersion(draft);
     const older = version > 0 ? this.#olderNodes(version) : [];
     if (older.length > 0) throw olderRelease(older);
-    const enter = (): Promise<Proposed> => this.#enterOnce({ draft, deadline, term });
+    const request = { draft, deadline, term };
+    const session = "session" in draft ? draft.session : null;
+    const enter = (): Promise<Proposed> =>
+      session === null ? this.#enter(request) : this.#enterOnce(request, session);
     const isOver = (): boolean => !this.#leads(term);
     const { answer } = await (isBarrier(draft) ? enter() : this.#brake.pass(enter, deadline, isOver));
     return answer;
@@ -156,10 +159,8 @@ export class Proposer {
     this.#proposals.fail(outcomeUnknown());
   }
 
-  async #enterOnce(request: Request): Promise<Proposed> {
+  async #enterOnce(request: Request, { id, sequence }: SessionGuard): Promise<Proposed> {
     const { draft, deadline } = request;
-    if (!("session" in draft) || draft.session === null) return this.#enter(request);
-    const { id, sequence } = draft.session;
     const key = `${draft.kind} ${id} ${sequence}`;
     for (let earlier = this.#entering.get(key); earlier !== undefined; earlier = this.#entering.get(key)) {
       try {

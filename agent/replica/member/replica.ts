@@ -150,6 +150,7 @@ export class Replica {
     this.proposer = new Proposer({ ...parts, brake, logTime: this.logTime });
     this.reads = new IndexReads({
       ...parts,
+      hurry: (index) => applier.hurry(index),
       replay: { committed: commit, last: recovered.entries.at(-1) ?? recovered.base },
     });
     this.leadership = new Leadership({ ...parts, isAnswering: () => this.proposer.isAnswering });
@@ -261,7 +262,9 @@ export class Replica {
     this.copy.setForked(this.#consensus.raft.isForked);
     this.leadership.progressed();
     this.proposer.progressed();
-    this.#applier.advance(this.#consensus.raft.applicableIndex);
+    const { role, lastIndex, applicableIndex } = this.#consensus.raft;
+    if (role === "leader") this.#applier.hurry(lastIndex);
+    this.#applier.advance(applicableIndex);
     this.#noteLag();
     this.copy.progressed();
     this.#retention.maybeRun();

@@ -1,7 +1,7 @@
 import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { KvChange } from "../../store/data/kv.ts";
+import { isWithin, type KvChange } from "../../store/data/kv.ts";
 import { decodeObjectEvent, rangeOfObjects } from "../../store/data/object-codec.ts";
 import type { ObjectEvent } from "../../store/data/objects.ts";
 import { acceptDraft } from "../command-draft.ts";
@@ -50,7 +50,8 @@ export function clusterObjects(datastore: Datastore, clock: Clock): ObjectsServi
 /** The events that the filter lets pass, by their log entries. */
 export function objectChangesOf(changes: readonly KvChange[], filter: ObjectFilter): readonly ObjectChange[] {
   const entries: { readonly revision: number; readonly events: ObjectEvent[] }[] = [];
-  for (const event of changes.map(decodeObjectEvent)) {
+  const range = rangeOfObjects(filter);
+  for (const event of changes.filter(({ key }) => isWithin(key, range)).map(decodeObjectEvent)) {
     if (!passes(event, filter)) continue;
     const last = entries.at(-1);
     if (last?.revision === event.revision) last.events.push(event);

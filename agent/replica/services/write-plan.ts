@@ -57,6 +57,13 @@ export function planWrite(
   givenChecks: readonly SqlCheck[],
   { isAsked, actsOnDelete, hasSequences }: WriteContext,
 ): WritePlan {
+  if (!isAsked && !standsAlone(given) && givenChecks.every((check, nth) => goesAsItIs(check, given[nth])))
+    return {
+      transaction: false,
+      accepted: given,
+      checks: givenChecks,
+      complete: (results) => results.slice(0, given.length).map(widenTypes),
+    };
   const isWhole = isAsked || hasWholeFrames(givenChecks);
   const { statements, checks, added, hint } = relaxKeys(given, givenChecks, isWhole, actsOnDelete);
   const isFramed = hasWholeFrames(checks);
@@ -103,6 +110,11 @@ export function planWrite(
       return isAsked || !(transaction || end >= 0) ? all : tellUndone(all, given.length);
     },
   };
+}
+
+/** As nearly every statement does. */
+function goesAsItIs(check: SqlCheck, statement: SqlStatement | undefined): boolean {
+  return check.ok && check.answer === null && !check.isOfOneNode && check.sql === statement?.sql;
 }
 
 /** As each dump of a database does that has had a table with AUTOINCREMENT, though it may have none any more. */

@@ -1,0 +1,35 @@
+import { setImmediate as settle } from "node:timers/promises";
+import t from "tap";
+import { Applier } from "../../agent/replica/consensus/applier.ts";
+import { ManualClock } from "../platform/manual-clock.ts";
+import { StoreNode } from "../store/store-node.ts";
+
+t.test("Applier gathers entries for 10 ms after a batch, unless somebody waits for them", async (t) => {
+  const node = await StoreNode.create();
+  t.teardown(() => node.remove());
+  const clock = new ManualClock();
+  let onBatch = (): void => undefined;
+  const applier = new Applier({
+    ...{ clock, store: node.store, onApplied: () => undefined, onBatch: () => onBatch(), onFailed: t.threw },
+    entries: (from, to) =>
+      Array.from({ length: to - from + 1 }, (_, nth) => ({ kind: "noop", index: from + nth, term: 1 })),
+  });
+  /** Resolves with the last entry that is applied after `act`, without more time passing. */
+  const after = async (act: () => void): Promise<number> => {
+    act();
+    if (applier.batchEndIndex > applier.appliedIndex)
+      await new Promise<void>((resolve) => {
+        onBatch = resolve;
+      });
+    await settle();
+    return applier.appliedIndex;
+  };
+  t.equal(await after(() => applier.advance(1)), 1, "a lone one does not wait");
+  t.equal(await after(() => applier.advance(2)), 1);
+  t.equal(await after(() => applier.advance(3)), 1);
+  t.equal(await after(() => clock.advance(10)), 3);
+  t.equal(await after(() => applier.advance(4)), 3);
+  t.equal(await after(() => applier.hurry(6)), 4, "only what may be applied");
+  t.equal(await after(() => applier.advance(6)), 6);
+  t.equal(await after(() => applier.advance(7)), 6);
+});
