@@ -16,6 +16,13 @@ import type { SqlHandler } from "./routes/sql-handler.ts";
 
 const TEXT_HEADERS = { ...JSON_HEADERS, "content-type": "text/plain; charset=utf-8" } as const;
 
+const HOT = /^\/(?:db\/(?:execute|query|request)(?:\?|$)|objects(?:\/[^/?]+){3}(?:\?(?!.*(?:watch|%))|$))/;
+
+/** True for the request targets that take the `PlainDoor`: SQL, and one object unless it is watched. */
+export function isHotRoute(url: string): boolean {
+  return HOT.test(url);
+}
+
 /** The paths of the API, who may use them, and what answers them. `Observer` adds `/metrics`, `/overview` and the dashboard. */
 export function createRouter(parts: {
   readonly sql: SqlHandler;

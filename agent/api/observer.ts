@@ -1,4 +1,3 @@
-import type { IncomingMessage, ServerResponse } from "node:http";
 import { gunzipSync } from "node:zlib";
 import type { FailoverReport } from "../failover/report.ts";
 import type { FleetReport } from "../fleet/site/fleet-report.ts";
@@ -9,7 +8,7 @@ import type { NodeInSight } from "../membership/view/nodes-in-sight.ts";
 import type { Clock } from "../platform/clock.ts";
 import { readProcessUsage } from "../platform/system-files.ts";
 import type { SqlService } from "../replica/sql-service.ts";
-import type { ApiRequest } from "./http/api-request.ts";
+import type { ApiRequest, Incoming, Outgoing } from "./http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "./http/error-response.ts";
 import type { Sample } from "./http/metrics-text.ts";
 import type { RequestBudget } from "./http/request-budget.ts";
@@ -66,7 +65,7 @@ export class Observer {
   observe(
     router: Router,
     held: { readonly budget: RequestBudget; readonly unsent: UnsentAnswers },
-  ): (incoming: IncomingMessage, outgoing: ServerResponse) => void {
+  ): (incoming: Incoming, outgoing: Outgoing) => void {
     const counts = new RequestCounts(router.paths);
     router.route("/metrics", { GET: "reader" }, async () => {
       const { requests: requestsRunning, bytes: bodyBytes } = held.budget;
@@ -131,8 +130,8 @@ class RequestCounts {
   }
 
   /** Counts the request once its answer was sent, or its client has gone. */
-  track({ url = "" }: IncomingMessage, outgoing: ServerResponse): void {
-    outgoing.once("close", () => {
+  track({ url = "" }: Incoming, outgoing: Outgoing): void {
+    outgoing.on("close", () => {
       // 499, as nginx has it: the client did not wait for an answer.
       this.#add(this.#routeOf(url), outgoing.headersSent ? outgoing.statusCode : 499);
     });
@@ -150,8 +149,8 @@ class RequestCounts {
   }
 
   #routeOf(url: string): string {
-    const [path = ""] = url.split("?", 1);
-    let known = path;
+    const mark = url.indexOf("?");
+    let known = mark < 0 ? url : url.slice(0, mark);
     for (let parts = 0; parts < PARTS_MAX && known !== ""; parts++) {
       if (this.#routes.has(known)) return known;
       known = known.slice(0, known.lastIndexOf("/"));

@@ -1,4 +1,4 @@
-import { createServer, type IncomingMessage, type Server, type ServerResponse } from "node:http";
+import { createServer, type Server, ServerResponse } from "node:http";
 import { isIPv6 } from "node:net";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
 import type { Clock } from "../platform/clock.ts";
@@ -7,11 +7,13 @@ import type { Scratch } from "../platform/scratch-directory.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import type { DatabaseService, SqlService } from "../replica/sql-service.ts";
 import type { AccessTokens } from "../security/access-tokens.ts";
-import { createRouter } from "./create-router.ts";
+import { createRouter, isHotRoute } from "./create-router.ts";
 import { READING_PACE, type ReadingPace } from "./http/answer-deadline.ts";
 import { answerRequest } from "./http/answer-request.ts";
+import type { Incoming, Outgoing } from "./http/api-request.ts";
 import { ConnectionRoom, HEADER_BYTES_MAX, refuseGarbage, refuseTunnel } from "./http/connection-room.ts";
 import { createRequestGuard, Gate, type GateOptions } from "./http/gate.ts";
+import { PlainDoor } from "./http/plain-door.ts";
 import { type ApiLimits, RequestBudget, RequestTurns } from "./http/request-budget.ts";
 import { type Router, refuseExpectation } from "./http/router.ts";
 import { type CertificatePair, type ListenAddress, listenOn, SideDoors } from "./http/side-doors.ts";
@@ -108,9 +110,11 @@ export async function startApiServer(options: {
   readonly clock: Clock;
   readonly timeouts?: ApiTimeouts;
   readonly pace?: ReadingPace;
+  /** Which request targets may take the `PlainDoor`. */
+  readonly isHot?: ((url: string) => boolean) | undefined;
 }): Promise<ApiServer> {
   const { listen, status, score, limits, logger, clock, timeouts = TIMEOUTS, pace = READING_PACE } = options;
-  const { access = null, asksLoopback = false } = options;
+  const { access = null, asksLoopback = false, isHot = isHotRoute } = options;
   const { keys } = options.control;
   const budget = new RequestBudget({ requestsMax: REQUESTS_MAX, bytesMax: BODY_BYTES_TOTAL_MAX });
   const unsent = new UnsentAnswers();
@@ -122,6 +126,7 @@ export async function startApiServer(options: {
   const newRoom = (): ConnectionRoom =>
     new ConnectionRoom(CONNECTIONS_MAX, () => Array.from(unsent.running, ({ socket }) => socket));
   const rooms = { loopback: newRoom(), socket: newRoom(), network: newRoom() };
+  const plain = new PlainDoor({ server, isHot, onRequest: (...request) => handle(...request), clock });
   server.on("connection", (socket) => rooms[doors.doorOf(socket)].letIn(socket));
   const port = await listenOn(server, listen, "--http");
   const watches = new WatchHandler({ objects: options.objects, limits, clock, logger });
@@ -148,14 +153,14 @@ export async function startApiServer(options: {
   const isOperator: GateOptions["isOperator"] = (word, order) => keys?.isOperator(word, order) === true;
   const gate = new Gate({ asksLoopback, access, isOperator, clock, logger });
   const handle = (
-    incoming: IncomingMessage,
-    outgoing: ServerResponse,
+    incoming: Incoming,
+    outgoing: Outgoing,
     to: Pick<Router, "answer"> = router,
     onAdmitted?: () => void,
   ): void => {
     unsent.track(outgoing);
     const { socket } = incoming;
-    outgoing.once("close", () => rooms[doors.doorOf(socket)].wasAnswered(socket));
+    outgoing.on("close", () => rooms[doors.doorOf(socket)].wasAnswered(socket));
     count?.(incoming, outgoing);
     if (!server.listening) outgoing.setHeader("connection", "close");
     const parts = { router: to, doors, guard, gate, logger, onAdmitted, unsent, clock, pace };
@@ -178,7 +183,8 @@ export async function startApiServer(options: {
   });
   server.on("clientError", (error: NodeJS.ErrnoException, socket) => {
     const running = unsent.answerOn(socket);
-    if (error.code === "ERR_HTTP_REQUEST_TIMEOUT" && running && takesLongBody(running.req)) return;
+    const isLong = running instanceof ServerResponse && takesLongBody(running.req);
+    if (error.code === "ERR_HTTP_REQUEST_TIMEOUT" && isLong) return;
     refuseGarbage(error, socket, running);
   });
   server.on("connect", (_incoming, socket) => refuseTunnel(socket, unsent.answerOn(socket)));
@@ -186,7 +192,9 @@ export async function startApiServer(options: {
   let closed: Promise<void> | undefined;
   const stop = (): Promise<void> => {
     watches.stop();
-    closed ??= close({ server, doors }, unsent.running, clock).then(() => queue.close(CLOSE_DEADLINE_MS));
+    closed ??= close({ server, doors, plain }, unsent.running, clock).then(() =>
+      queue.close(CLOSE_DEADLINE_MS),
+    );
     return closed;
   };
   try {
@@ -210,16 +218,18 @@ function authorityOf(host: string, port: number): string {
 }
 
 async function close(
-  { server, doors }: { readonly server: Server; readonly doors: SideDoors },
-  running: Iterable<ServerResponse>,
+  { server, doors, plain }: { readonly server: Server; readonly doors: SideDoors; readonly plain: PlainDoor },
+  running: Iterable<Outgoing>,
   clock: Clock,
 ): Promise<void> {
   // Connections that are idle now are closed at once (Node 19); these must not stay open after their answer.
   for (const outgoing of running) if (!outgoing.headersSent) outgoing.setHeader("connection", "close");
   const timer = clock.setTimer(CLOSE_DEADLINE_MS, () => {
     server.closeAllConnections();
+    plain.close("all");
     doors.cut();
   });
+  plain.close("idle");
   await Promise.all([new Promise((resolve) => server.close(resolve)), doors.close()]);
   timer.cancel();
 }

@@ -36,6 +36,13 @@ export interface Started {
   close(): Promise<void>;
 }
 
+let isHot: (() => false) | undefined;
+
+/** From now on, the APIs that `start` makes read every request by `node:http`. */
+export function closePlainDoor(): void {
+  isHot = () => false;
+}
+
 /** An API on a port of its own, with a real database behind it unless the test brings its own services. */
 export async function start(
   t: Test,
@@ -76,6 +83,7 @@ export async function start(
     status: options.status ?? sampleStatus,
     score: sampleScore,
     limits: LIMITS,
+    isHot,
     logger: createLineLogger({ level: () => "info", journal: false, write: (line) => log.push(line) }),
     clock: options.clock ?? systemClock,
     ...(observer ? { observer } : {}),

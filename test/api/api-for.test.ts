@@ -23,7 +23,7 @@ const member = (nodeId: string, https: string | null): MemberStatus => ({
 /** What a client is told that has asked `a1`, which it knows as `host`. */
 function tell(from: Door, host: string, asked: MemberStatus, status: AgentStatus): string | null {
   const incoming = new IncomingMessage(new Socket());
-  Object.assign(incoming, { httpVersion: "1.1", headersDistinct: { host: [host] } });
+  Object.assign(incoming, { httpVersion: "1.1", headers: { host }, headersDistinct: { host: [host] } });
   const outgoing = new ServerResponse(incoming);
   return apiFor(asked, { incoming, outgoing, target: parseRequestTarget("/nodes"), door: from }, status);
 }

@@ -1,6 +1,6 @@
-import type { ServerResponse } from "node:http";
 import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import type { Outgoing } from "./api-request.ts";
 
 /** How much later than its deadline a request is given up here, if the service below did not answer. */
 const GRACE_MS = 1_000;
@@ -13,7 +13,9 @@ export function withDeadline<T>(clock: Clock, timeoutMs: number, answer: Promise
         new TrivetError("timeout", `No answer within ${timeoutMs} ms: it may or may not have happened.`),
       ),
     );
-    answer.then(resolve, reject).finally(() => timer.cancel());
+    answer.then(resolve, reject);
+    const end = (): void => timer.cancel();
+    answer.then(end, end);
   });
 }
 
@@ -32,11 +34,11 @@ export const READING_PACE: ReadingPace = { graceMs: 30_000, bytesPerSecondMin: 1
  * is never silent, and would keep its share of what all unsent answers may take for as long as it likes.
  */
 export function limitReading(
-  outgoing: ServerResponse,
+  outgoing: Outgoing,
   bytes: number,
   { clock, pace }: { readonly clock: Clock; readonly pace: ReadingPace },
 ): void {
   const timeMs = pace.graceMs + (bytes * 1_000) / pace.bytesPerSecondMin;
   const timer = clock.setTimer(timeMs, () => outgoing.destroy());
-  outgoing.once("close", () => timer.cancel());
+  outgoing.on("close", () => timer.cancel());
 }

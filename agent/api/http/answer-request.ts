@@ -1,8 +1,8 @@
-import type { IncomingMessage, ServerResponse } from "node:http";
+import type { IncomingMessage } from "node:http";
 import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { limitReading, type ReadingPace } from "./answer-deadline.ts";
-import { hostOf, parseRequestTarget } from "./api-request.ts";
+import { hostOf, type Incoming, type Outgoing, parseRequestTarget } from "./api-request.ts";
 import { type Answer, errorResponse } from "./error-response.ts";
 import type { createRequestGuard, Gate } from "./gate.ts";
 import type { Router } from "./router.ts";
@@ -21,18 +21,14 @@ interface Parts extends SendingParts {
 }
 
 /** One request from its head to the end of its answer. Never rejects: what fails is the answer. */
-export async function answerRequest(
-  incoming: IncomingMessage,
-  outgoing: ServerResponse,
-  parts: Parts,
-): Promise<void> {
-  outgoing.once("finish", () => discardRest(incoming, parts.clock));
+export async function answerRequest(incoming: Incoming, outgoing: Outgoing, parts: Parts): Promise<void> {
+  if (!("body" in incoming)) outgoing.on("finish", () => discardRest(incoming, parts.clock));
   await sendAnswer(outgoing, await findAnswer(incoming, outgoing, parts), parts);
 }
 
 async function findAnswer(
-  incoming: IncomingMessage,
-  outgoing: ServerResponse,
+  incoming: Incoming,
+  outgoing: Outgoing,
   { router, doors, guard, gate, logger, onAdmitted }: Parts,
 ): Promise<Answer> {
   try {
@@ -67,7 +63,7 @@ interface SendingParts {
 
 /** Writes an answer, in pieces no faster than the client reads. Resolves when all is handed over, or the client has gone. */
 async function sendAnswer(
-  outgoing: ServerResponse,
+  outgoing: Outgoing,
   { status, headers, body, madeBytes }: Answer,
   parts: SendingParts,
 ): Promise<void> {
@@ -76,20 +72,23 @@ async function sendAnswer(
   const whole = body instanceof TextPieces ? (body.text ?? body) : body;
   if (typeof whole === "string" || whole instanceof Uint8Array) {
     const bytes = Buffer.byteLength(whole);
-    outgoing.writeHead(status, { ...headers, "content-length": bytes });
+    outgoing.writeHead(status, { "content-length": bytes, ...headers });
     outgoing.end(whole);
-    if (outgoing.writableLength > 0) limitReading(outgoing, bytes, parts);
+    if (outgoing.writableLength === 0) return;
+    parts.unsent.hold(outgoing, null);
+    limitReading(outgoing, bytes, parts);
     return;
   }
   if (whole instanceof TextPieces) {
     const { bytes } = whole;
     parts.unsent.hold(outgoing, whole);
     limitReading(outgoing, bytes, parts);
-    outgoing.writeHead(status, { ...headers, "content-length": bytes });
+    outgoing.writeHead(status, { "content-length": bytes, ...headers });
     for (let piece = whole.take(); piece !== undefined; piece = whole.take()) {
       await write(outgoing, piece);
     }
   } else {
+    parts.unsent.hold(outgoing, null);
     // Else a watch: its client may read as slowly as it likes.
     if (madeBytes !== undefined) limitReading(outgoing, madeBytes, parts);
     outgoing.writeHead(status, headers);
@@ -99,7 +98,7 @@ async function sendAnswer(
 }
 
 /** Resolves when there is room for more, or the client has gone. */
-async function write(outgoing: ServerResponse, piece: Uint8Array): Promise<void> {
+async function write(outgoing: Outgoing, piece: Uint8Array): Promise<void> {
   if (outgoing.destroyed || outgoing.write(piece)) return;
   await new Promise<void>((resolve) => {
     const finish = (): void => {

@@ -1,12 +1,41 @@
-import type { IncomingMessage, ServerResponse } from "node:http";
+import type { IncomingHttpHeaders, IncomingMessage, OutgoingHttpHeaders } from "node:http";
+import type { Socket } from "node:net";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 /** One request, and where its answer goes. */
 export interface ApiRequest {
-  readonly incoming: IncomingMessage;
-  readonly outgoing: ServerResponse;
+  readonly incoming: Incoming;
+  readonly outgoing: Outgoing;
   readonly target: RequestTarget;
   readonly door: Door;
+}
+
+export type Incoming = IncomingMessage | PlainRequest;
+
+/** A request that has come as a whole through the `PlainDoor`. It has one Host header. */
+export interface PlainRequest {
+  readonly method: string;
+  readonly url: string;
+  readonly headers: IncomingHttpHeaders;
+  readonly socket: Socket;
+  readonly body: Uint8Array;
+}
+
+/** What the API uses of a `ServerResponse`. The `PlainDoor` has a lighter one. */
+export interface Outgoing {
+  readonly socket: Socket | null;
+  readonly statusCode: number;
+  readonly headersSent: boolean;
+  readonly destroyed: boolean;
+  readonly writableLength: number;
+  setHeader(name: "connection", value: "close"): void;
+  writeHead(status: number, headers: OutgoingHttpHeaders): void;
+  write(piece: Uint8Array): boolean;
+  end(piece?: string | Uint8Array): void;
+  destroy(): void;
+  /** "close" comes once: the answer is sent, or its client has gone. */
+  on(event: "close" | "drain" | "finish", listener: () => void): this;
+  off(event: "close" | "drain", listener: () => void): this;
 }
 
 /** How a request came in: from this machine over TCP, over the unix socket, or over the network, which takes TLS. */
@@ -17,12 +46,13 @@ const HOST = /^(?:\[[\da-f:.]+\]|[^\s[\]:/?#@\\]*)(?::\d*)?$/i;
 
 /** The host that the client means (RFC 9112 3.2); undefined if it names none, as HTTP/1.0 may. Throws `bad-request` if it names several, or nothing that could be one. */
 export function hostOf({ incoming, target }: ApiRequest): string | undefined {
-  const { host = [] } = incoming.headersDistinct;
-  if (host.length > 1) throw new TrivetError("bad-request", "There is more than one Host header.");
-  if (host.length === 0 && incoming.httpVersion !== "1.0") {
-    throw new TrivetError("bad-request", "There is no Host header, which HTTP/1.1 needs.");
+  if (!("body" in incoming)) {
+    const { host = [] } = incoming.headersDistinct;
+    if (host.length > 1) throw new TrivetError("bad-request", "There is more than one Host header.");
+    if (host.length === 0 && incoming.httpVersion !== "1.0")
+      throw new TrivetError("bad-request", "There is no Host header, which HTTP/1.1 needs.");
   }
-  const named = target.authority ?? host[0];
+  const named = target.authority ?? incoming.headers.host;
   if (named !== undefined && !HOST.test(named)) {
     throw new TrivetError("bad-request", `${JSON.stringify(named)} is not the name of a host.`);
   }
@@ -46,8 +76,14 @@ export interface RequestTarget {
 
 const SHAPE = /^(?:https?:\/\/(?<authority>[^/?#@]+))?(?<path>\/[^?#]*)?(?:\?(?<query>[^#]*))?$/i;
 
+/** Nothing in it is to be decoded, encoded or refused. */
+const PLAIN_TARGET = /^((?:\/[\w-][\w.-]*)+)(?:\?([!"$-~]*))?$/;
+
 /** `text` is what stood in the request line. Throws `bad-request`, or `bad-parameter` for a path that names nothing. */
 export function parseRequestTarget(text: string): RequestTarget {
+  const [, plain, plainQuery = ""] = PLAIN_TARGET.exec(text) ?? [];
+  if (plain !== undefined)
+    return { authority: null, segments: plain.slice(1).split("/"), path: plain, query: plainQuery };
   if (!/^[!-~]*$/.test(text)) throw badTarget("it has characters that must be percent-encoded");
   const { authority, path, query = "" } = SHAPE.exec(text)?.groups ?? {};
   // In the absolute form a path may be missing, and stands for the root (RFC 9110 4.2.3).
@@ -91,17 +127,21 @@ function badTarget(reason: string): TrivetError {
  * Rejects with `body-too-large` (at once where Content-Length says so), `unsupported-encoding`, `client-gone`, or
  * what `claim` threw. The rest of a refused body is left in the socket, for `discardRest`.
  */
-export function readBody(
-  incoming: IncomingMessage,
+export async function readBody(
+  incoming: Incoming,
   bytesMax: number,
   claim: (bytes: number) => void,
 ): Promise<Uint8Array> {
   const encoding = incoming.headers["content-encoding"] ?? "identity";
   if (encoding.toLowerCase() !== "identity") {
     const message = `The body is encoded as ${JSON.stringify(encoding)}; send it without Content-Encoding.`;
-    return Promise.reject(new TrivetError("unsupported-encoding", message));
+    throw new TrivetError("unsupported-encoding", message);
   }
-  if (Number(incoming.headers["content-length"] ?? 0) > bytesMax) return Promise.reject(tooLarge(bytesMax));
+  if (Number(incoming.headers["content-length"] ?? 0) > bytesMax) throw tooLarge(bytesMax);
+  if ("body" in incoming) {
+    claim(incoming.body.length);
+    return incoming.body;
+  }
 
   return new Promise((resolve, reject) => {
     const chunks: Uint8Array[] = [];

@@ -1,6 +1,7 @@
-import { type ServerResponse, STATUS_CODES } from "node:http";
+import { ServerResponse, STATUS_CODES } from "node:http";
 import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
+import type { Outgoing } from "./api-request.ts";
 import { describeError, type ErrorResponse } from "./error-response.ts";
 
 /**
@@ -44,12 +45,12 @@ export const HEADER_BYTES_MAX = 16 * 1024;
  * What is not HTTP, came too slowly or has too large headers: the parser gave up, so the connection ends. `running` is the answer
  * that has the connection: what is said here must not be taken for that, or for a part of it.
  */
-export function refuseGarbage(error: NodeJS.ErrnoException, socket: Duplex, running?: ServerResponse): void {
+export function refuseGarbage(error: NodeJS.ErrnoException, socket: Duplex, running?: Outgoing): void {
   if (error.code === "ECONNRESET" || !socket.writable || running?.headersSent) {
     socket.destroy();
     return;
   }
-  if (running?.req.complete) {
+  if (running instanceof ServerResponse && running.req.complete) {
     // It came behind that request, whose answer is the last one then.
     running.setHeader("connection", "close");
     return;
@@ -61,7 +62,7 @@ export function refuseGarbage(error: NodeJS.ErrnoException, socket: Duplex, runn
  * CONNECT: with it Node has let go of the connection, and does nothing any more for the answer that may be `running` there, nor for
  * its deadlines.
  */
-export function refuseTunnel(socket: Duplex, running?: ServerResponse): void {
+export function refuseTunnel(socket: Duplex, running?: Outgoing): void {
   socket.on("error", () => socket.destroy());
   if (running !== undefined) {
     socket.destroy();

@@ -1,10 +1,10 @@
-import type { IncomingHttpHeaders, IncomingMessage, ServerResponse } from "node:http";
+import type { IncomingHttpHeaders } from "node:http";
 import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type AccessTokens, isEnough, type Rank } from "../../security/access-tokens.ts";
 import { FailureLimit, tokenIn } from "../../security/credentials.ts";
-import type { ApiRequest, Door } from "./api-request.ts";
+import type { ApiRequest, Door, Incoming, Outgoing } from "./api-request.ts";
 
 export interface GateOptions {
   /** True: who is on this machine needs a token, too. */
@@ -27,7 +27,7 @@ export class Gate {
   readonly #failures: FailureLimit;
   #toldMs = Number.NEGATIVE_INFINITY;
   /** What runs now because of a token, and with what. */
-  readonly #admitted = new Map<ServerResponse, { readonly token: string; readonly needed: Rank }>();
+  readonly #admitted = new Map<Outgoing, { readonly token: string; readonly needed: Rank }>();
 
   constructor(options: GateOptions) {
     this.#options = options;
@@ -54,7 +54,7 @@ export class Gate {
     if (token !== null && shown !== null) {
       if (!isEnough(shown, needed)) throw roleTooLow(shown, needed);
       this.#admitted.set(outgoing, { token, needed });
-      outgoing.once("close", () => this.#admitted.delete(outgoing));
+      outgoing.on("close", () => this.#admitted.delete(outgoing));
       return;
     }
     if (token !== null) this.#countFailure(incoming.socket.remoteAddress ?? "");
@@ -62,7 +62,7 @@ export class Gate {
     throw token === null ? noToken() : wrongToken();
   }
 
-  #isOperator(word: string, { socket, method = "", url = "" }: IncomingMessage): boolean {
+  #isOperator(word: string, { socket, method = "", url = "" }: Incoming): boolean {
     return this.#options.isOperator(word, { port: socket.localPort ?? 0, method, path: url });
   }
 

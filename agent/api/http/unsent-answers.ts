@@ -1,6 +1,6 @@
-import type { ServerResponse } from "node:http";
 import type { Duplex } from "node:stream";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import type { Outgoing } from "./api-request.ts";
 import type { TextPieces } from "./write-json.ts";
 
 /** From here on nothing large is answered. */
@@ -12,34 +12,38 @@ const SMALL_BYTES = 64 * 1024;
 
 /** The answers on their way, and what of them waits in memory until its client reads. */
 export class UnsentAnswers {
-  /** With what is made of them and not yet given to their connections. */
-  readonly #running = new Map<ServerResponse, TextPieces | null>();
+  readonly #running = new Set<Outgoing>();
+  /** Those that did not leave at once, with what is made of them and not yet given to their connections. */
+  readonly #held = new Map<Outgoing, TextPieces | null>();
 
   /** From its turn on, until "close". */
-  track(outgoing: ServerResponse): void {
-    this.#running.set(outgoing, null);
-    outgoing.once("close", () => this.#running.delete(outgoing));
+  track(outgoing: Outgoing): void {
+    this.#running.add(outgoing);
+    outgoing.on("close", () => {
+      this.#running.delete(outgoing);
+      this.#held.delete(outgoing);
+    });
   }
 
-  /** `pieces` is to be sent as the answer; what is taken of them is not counted any more. */
-  hold(outgoing: ServerResponse, pieces: TextPieces): void {
-    if (this.#running.has(outgoing)) this.#running.set(outgoing, pieces);
+  /** The answer may wait for its client. `pieces` is to be sent as it; what is taken of them is not counted any more. */
+  hold(outgoing: Outgoing, pieces: TextPieces | null): void {
+    if (this.#running.has(outgoing)) this.#held.set(outgoing, pieces);
   }
 
   /** Those whose connections are still needed. */
-  get running(): Iterable<ServerResponse> {
-    return this.#running.keys();
+  get running(): Iterable<Outgoing> {
+    return this.#running;
   }
 
   /** The one that has this connection. */
-  answerOn(socket: Duplex): ServerResponse | undefined {
-    for (const outgoing of this.#running.keys()) if (outgoing.socket === socket) return outgoing;
+  answerOn(socket: Duplex): Outgoing | undefined {
+    for (const outgoing of this.#running) if (outgoing.socket === socket) return outgoing;
     return undefined;
   }
 
   get bytes(): number {
     let sum = 0;
-    for (const [{ writableLength }, pieces] of this.#running) sum += writableLength + (pieces?.bytes ?? 0);
+    for (const [{ writableLength }, pieces] of this.#held) sum += writableLength + (pieces?.bytes ?? 0);
     return sum;
   }
 

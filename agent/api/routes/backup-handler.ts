@@ -1,11 +1,10 @@
-import type { ServerResponse } from "node:http";
 import { pipeline, type Readable } from "node:stream";
 import { createGzip } from "node:zlib";
 import type { Logger } from "../../platform/logger.ts";
 import type { Scratch } from "../../platform/scratch-directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { DatabaseService } from "../../replica/sql-service.ts";
-import type { ApiRequest } from "../http/api-request.ts";
+import type { ApiRequest, Outgoing } from "../http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
 import type { ApiLimits } from "../http/request-budget.ts";
@@ -91,13 +90,13 @@ export class BackupHandler {
   }
 
   /** The file is closed with the connection, whether anything was read of it or not. */
-  #send(content: Readable, outgoing: ServerResponse): AsyncIterable<Uint8Array> {
+  #send(content: Readable, outgoing: Outgoing): AsyncIterable<Uint8Array> {
     if (outgoing.destroyed) content.destroy();
-    outgoing.once("close", () => content.destroy());
+    outgoing.on("close", () => content.destroy());
     return this.#read(content, outgoing);
   }
 
-  async *#read(content: Readable, outgoing: ServerResponse): AsyncGenerator<Uint8Array, void, undefined> {
+  async *#read(content: Readable, outgoing: Outgoing): AsyncGenerator<Uint8Array, void, undefined> {
     try {
       yield* content;
     } catch (error) {

@@ -18,6 +18,9 @@ interface ResultFormat {
 const ROWS_DEPTH = 4;
 /** Of BLOBs that are written byte by byte: each byte becomes up to 4 characters, and with `pretty` a line. */
 const BLOB_ARRAY_BYTES_MAX = 256 * 1024;
+/** An answer of about this length is made in one piece. A value counts for `CELL_CHARACTERS` more than it has. */
+const PLAIN_CHARACTERS_MAX = 16 * 1024;
+const CELL_CHARACTERS = 8;
 
 /**
  * rqlite's answer: `{"results": [...]}`, one object per statement. Like rqlite's it leaves out what is zero or
@@ -29,13 +32,31 @@ export async function encodeResults(
   clock: Pick<Clock, "nowMs" | "defer">,
 ): Promise<TextPieces> {
   if (format.blobArray) assertFewBytes(results);
-  const body = {
-    results: mapEach(results, (result) => encodeResult(result, format)),
-    time: format.seconds,
-  };
-  const text = new TextPieces();
-  await writeJsonInTurns(text, body, { indent: format.pretty ? 4 : 0, depth: ROWS_DEPTH, clock });
+  const map: MapList = isPlain(results) ? mapAll : mapEach;
+  const body = { results: map(results, (result) => encodeResult(result, format, map)), time: format.seconds };
+  const [text, indent] = [new TextPieces(), format.pretty ? 4 : 0];
+  if (map === mapAll) text.add(JSON.stringify(body, null, indent));
+  else await writeJsonInTurns(text, body, { indent, depth: ROWS_DEPTH, clock });
   return text;
+}
+
+type MapList = typeof mapEach;
+
+const mapAll: MapList = (items, map) => items.map(map);
+
+/** True if `JSON.stringify` writes the same text, and in no time: the results are small, and JavaScript's JSON has all their numbers. */
+function isPlain(results: CommandResult): boolean {
+  let room = PLAIN_CHARACTERS_MAX;
+  const fits = (value: SqlValue): boolean => {
+    room -= CELL_CHARACTERS + (typeof value === "string" || value instanceof Uint8Array ? value.length : 0);
+    return room > 0 && typeof value !== "bigint" && (typeof value !== "number" || Number.isFinite(value));
+  };
+  return results.every((result) => {
+    if (result.kind === "changed") return fits(result.lastInsertId);
+    return (
+      result.kind === "rows" && result.values.every((row) => result.columns.every(fits) && row.every(fits))
+    );
+  });
 }
 
 function assertFewBytes(results: CommandResult): void {
@@ -50,7 +71,7 @@ function assertFewBytes(results: CommandResult): void {
   );
 }
 
-function encodeResult(result: StatementResult, format: ResultFormat): JsonValue {
+function encodeResult(result: StatementResult, format: ResultFormat, map: MapList): JsonValue {
   switch (result.kind) {
     case "error":
       return { error: result.message, code: result.code };
@@ -68,14 +89,14 @@ function encodeResult(result: StatementResult, format: ResultFormat): JsonValue 
         return {
           columns: result.columns,
           types: result.types,
-          values: result.values.length > 0 ? mapEach(result.values, cellsOf) : undefined,
+          values: result.values.length > 0 ? map(result.values, cellsOf) : undefined,
         };
       }
       const byColumn = (cells: readonly JsonValue[]): JsonValue =>
         Object.fromEntries(result.columns.map((column, index) => [column, cells[index] ?? null]));
       return {
         types: byColumn(result.types),
-        rows: mapEach(result.values, (row) => byColumn(cellsOf(row))),
+        rows: map(result.values, (row) => byColumn(cellsOf(row))),
       };
     }
     case "session":

@@ -2,6 +2,7 @@ import type { IncomingMessage } from "node:http";
 import { pipeline, Readable } from "node:stream";
 import { createGunzip } from "node:zlib";
 import type { Clock } from "../../platform/clock.ts";
+import { invariant } from "../../platform/invariant.ts";
 import type { Scratch } from "../../platform/scratch-directory.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { decodeScript, LOAD_AS_DATABASE, splitScript } from "../../replica/split-script.ts";
@@ -75,6 +76,7 @@ export class LoadHandler {
     let path: string | null = null;
     try {
       path = await this.#scratch.nextPath();
+      invariant(!("body" in incoming), "a load is no hot route");
       const size = await this.#scratch.write(path, this.#bodyOf(incoming));
       // While the nodes write a database nothing is said: each step of that has a deadline of its own.
       incoming.socket.setTimeout(0);

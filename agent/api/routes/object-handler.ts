@@ -11,7 +11,6 @@ import { QueryString } from "../http/query-string.ts";
 import type { ApiLimits, RequestBudget } from "../http/request-budget.ts";
 import type { ObjectPrecondition, ObjectWrite } from "../http/service-types.ts";
 import type { UnsentAnswers } from "../http/unsent-answers.ts";
-import { writeJson } from "../http/write-json.ts";
 import { encodeObjectList, parseAfter, parseObjectKey, parseObjectPath } from "./object-path.ts";
 import type { WatchHandler } from "./watch-handler.ts";
 
@@ -86,10 +85,10 @@ export class ObjectHandler {
     }
     const { body, revision, createdRevision, uid } = object;
     const headers = {
-      ...BYTES_HEADERS,
       etag: etagOf(revision),
       "trivet-uid": uid,
       "trivet-created-revision": String(createdRevision),
+      ...BYTES_HEADERS,
     };
     return { status: 200, headers, body };
   }
@@ -124,9 +123,9 @@ export class ObjectHandler {
       const written = this.#objects.write([write], { session, timeoutMs });
       const answer = await withDeadline(this.#clock, timeoutMs, written);
       const [uid] = answer.uids;
-      const etag = write.kind === "put" ? { etag: etagOf(answer.revision) } : {};
-      const text = `${writeJson({ revision: answer.revision, uid })}\n`;
-      return { status: 200, headers: { ...JSON_HEADERS, ...etag }, body: text };
+      const headers =
+        write.kind === "put" ? { etag: etagOf(answer.revision), ...JSON_HEADERS } : JSON_HEADERS;
+      return { status: 200, headers, body: `${JSON.stringify({ revision: answer.revision, uid })}\n` };
     });
   }
 

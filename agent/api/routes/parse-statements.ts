@@ -10,6 +10,7 @@ const PARAMETERS_MAX = 32_766;
 const NAMES_MAX = 50_000;
 /** The last of the characters that JSON takes between its parts. */
 const SPACE = 0x20;
+const UTF8 = new TextDecoder("utf-8", { fatal: true });
 
 /**
  * The statements of a request body in rqlite's form: an array whose items are a statement's text, or an array of
@@ -114,7 +115,7 @@ function isNamed(value: unknown): value is Readonly<Record<string, unknown>> {
 
 function decodeUtf8(body: Uint8Array): string {
   try {
-    return new TextDecoder("utf-8", { fatal: true }).decode(body);
+    return UTF8.decode(body);
   } catch (cause) {
     throw new TrivetError("malformed-json", "The body is not UTF-8, as JSON must be.", { cause });
   }

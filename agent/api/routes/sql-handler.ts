@@ -1,4 +1,4 @@
-import type { ServerResponse } from "node:http";
+import type { Socket } from "node:net";
 import type { Clock } from "../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { areReads } from "../../replica/split-script.ts";
@@ -22,6 +22,7 @@ export class SqlHandler {
   readonly #unsent: UnsentAnswers;
   readonly #clock: Clock;
   readonly #queue: QueuedWrites;
+  readonly #gone = new WeakMap<Socket, AbortSignal>();
 
   constructor(parts: {
     readonly sql: SqlService;
@@ -40,7 +41,7 @@ export class SqlHandler {
   }
 
   /** `POST /db/execute`; `POST /db/request`, which `mayRead`: then a query answers what writes nothing. */
-  async execute({ incoming, outgoing, target }: ApiRequest, mayRead = false): Promise<TextPieces | string> {
+  async execute({ incoming, target }: ApiRequest, mayRead = false): Promise<TextPieces | string> {
     const parameters = new QueryString(target.query);
     if (parameters.flag("queue") && !mayRead) return this.#enqueue(incoming, parameters);
     const transaction = isTransaction(parameters);
@@ -49,7 +50,7 @@ export class SqlHandler {
     const text = await this.#answer(parameters, this.#limits.requestTimeoutMs, async (timeoutMs, claim) => {
       const body = await readBody(incoming, this.#limits.bodyBytesMax, claim);
       const statements = parseStatements(body);
-      if (mayRead && areReads(statements)) return this.#read(statements, level, timeoutMs, outgoing);
+      if (mayRead && areReads(statements)) return this.#read(statements, level, timeoutMs, incoming.socket);
       const answer = this.#sql.execute(statements, { transaction, session, timeoutMs });
       return withDeadline(this.#clock, timeoutMs, answer);
     });
@@ -69,14 +70,14 @@ export class SqlHandler {
   }
 
   /** `POST /db/query`, `GET /db/query?q=` */
-  query({ incoming, outgoing, target }: ApiRequest): Promise<TextPieces> {
+  query({ incoming, target }: ApiRequest): Promise<TextPieces> {
     const parameters = new QueryString(target.query);
     const level = levelOf(parameters);
     return this.#answer(parameters, this.#limits.queryTimeoutMs, async (timeoutMs, claim) => {
       // Before the body is read, too: it would take memory in vain.
       this.#unsent.assertRoomForRead();
       const statements = await this.#queryStatements(incoming, parameters, claim);
-      return this.#read(statements, level, timeoutMs, outgoing);
+      return this.#read(statements, level, timeoutMs, incoming.socket);
     });
   }
 
@@ -96,15 +97,27 @@ export class SqlHandler {
     statements: readonly SqlStatement[],
     level: ReadLevel,
     timeoutMs: number,
-    outgoing?: ServerResponse,
+    client?: Socket,
   ): Promise<CommandResult> {
     this.#unsent.assertRoomForRead();
-    const left = new AbortController();
-    outgoing?.once("close", () => left.abort());
-    const answer = this.#sql.query(statements, { level, timeoutMs, unwanted: left.signal });
+    const answer = this.#sql.query(statements, {
+      level,
+      timeoutMs,
+      unwanted: client && this.#whenGone(client),
+    });
     const results = await withDeadline(this.#clock, timeoutMs, answer);
     this.#unsent.assertRoomForRead();
     return results;
+  }
+
+  /** One signal serves all queries of a connection: it costs more than a small query. */
+  #whenGone(client: Socket): AbortSignal {
+    const known = this.#gone.get(client);
+    if (known !== undefined) return known;
+    const gone = new AbortController();
+    client.once("close", () => gone.abort());
+    this.#gone.set(client, gone.signal);
+    return gone.signal;
   }
 
   /** With `wait`, answers once they were carried out, or given up; no statement at all then waits for those before it. */
@@ -155,7 +168,7 @@ export class SqlHandler {
     return this.#budget.run(async (claim) => {
       const results = await run(timeoutMs, claim);
       const seconds = timings ? (this.#clock.nowMs() - startMs) / 1000 : undefined;
-      return encodeResults(results, { ...format, seconds }, this.#clock);
+      return encodeResults(results, { seconds, ...format }, this.#clock);
     });
   }
 }

@@ -60,7 +60,7 @@ export class WatchHandler {
       if (this.#watches.size === 0) this.#pages.clear();
     };
     // However it ends: its answer was sent to its end, or the client has gone.
-    outgoing.once("close", end);
+    outgoing.on("close", end);
     const begin = async (): Promise<readonly [ObjectWatch, Uint8Array]> => {
       const place = await this.#objects.watchFrom({ timeoutMs, ...(from === undefined ? {} : { from }) });
       const { signal } = abort;

@@ -1,0 +1,259 @@
+import { EventEmitter } from "node:events";
+import { type IncomingHttpHeaders, type OutgoingHttpHeaders, type Server, STATUS_CODES } from "node:http";
+import type { Socket } from "node:net";
+import type { Clock, Timer } from "../../platform/clock.ts";
+import { invariant } from "../../platform/invariant.ts";
+import type { Outgoing, PlainRequest } from "./api-request.ts";
+import { refuseGarbage } from "./connection-room.ts";
+
+/**
+ * A short way past `node:http`, whose streams cost more than all the rest of a write. Every connection begins here, and stays as long as
+ * its requests are entirely plain: small, one at a time, for a hot route, and written as every client writes them. At the first one that is
+ * not, `node:http` gets the connection for good, with that request unread. So this parser refuses nothing, and it cannot disagree with the
+ * other one about where a request ends. Both hand their requests to the same function.
+ */
+
+const HEAD_BYTES_MAX = 4 * 1024;
+const BODY_BYTES_MAX = 64 * 1024;
+/** Some clients send head and body apart. A slower one is a case for `node:http`, which has the deadlines. */
+const PATIENCE_MS = 100;
+
+const REQUEST_LINE = /(GET|POST|PUT|DELETE) (\/[!-~]*) HTTP\/1\.1\r\n/y;
+const FIELD = /([A-Za-z0-9-]+): ([!-~](?:[ -~]*[!-~])?)\r\n/y;
+/** These change how a message is framed, or what becomes of the connection (RFC 9112, 6 and 9). */
+const FRAMING = new Set(["transfer-encoding", "expect", "upgrade", "proxy-connection"]);
+const END_OF_HEAD = Buffer.from("\r\n\r\n");
+const NOTHING = Buffer.alloc(0);
+
+interface PlainDoorOptions {
+  readonly server: Server;
+  /** True for a request target whose answer has a known length. */
+  readonly isHot: (url: string) => boolean;
+  readonly onRequest: (request: PlainRequest, response: Outgoing) => void;
+  readonly clock: Clock;
+}
+
+export class PlainDoor {
+  readonly options: PlainDoorOptions;
+  readonly #connections = new Set<PlainConnection>();
+  #usualFields = { second: Number.NaN, text: "" };
+
+  /** Takes all connections of the server. To be called before anybody else listens for them. */
+  constructor(options: PlainDoorOptions) {
+    this.options = options;
+    const { server } = options;
+    const [parse] = server.listeners("connection");
+    invariant(parse !== undefined, "node:http listens for its connections");
+    server.removeAllListeners("connection").on("connection", (socket: Socket) => {
+      const connection = new PlainConnection(this, socket, (isOpen) => {
+        this.#connections.delete(connection);
+        if (isOpen) parse.call(server, socket);
+      });
+      this.#connections.add(connection);
+    });
+  }
+
+  /** What `node:http` adds to each answer that keeps its connection. */
+  get usualFields(): string {
+    const { clock, server } = this.options;
+    const second = Math.floor(clock.wallMs() / 1_000);
+    if (second !== this.#usualFields.second) {
+      const [date, seconds] = [new Date(1_000 * second), Math.floor(server.keepAliveTimeout / 1_000)];
+      const text = `Date: ${date.toUTCString()}\r\nConnection: keep-alive\r\nKeep-Alive: timeout=${seconds}\r\n`;
+      this.#usualFields = { second, text };
+    }
+    return this.#usualFields.text;
+  }
+
+  /** As `closeIdleConnections` and `closeAllConnections` of the server. */
+  close(which: "idle" | "all"): void {
+    for (const { socket, isIdle } of this.#connections) if (isIdle || which === "all") socket.destroy();
+  }
+}
+
+class PlainConnection {
+  readonly socket: Socket;
+  readonly #door: PlainDoor;
+  readonly #onLeft: (isOpen: boolean) => void;
+  #unread: Buffer = NOTHING;
+  #running: PlainResponse | null = null;
+  /** Runs while the first request, or the rest of one, is awaited. */
+  #patience: Timer | null = null;
+
+  /** `onLeft`: it is closed, or `node:http` is to go on with it. */
+  constructor(door: PlainDoor, socket: Socket, onLeft: (isOpen: boolean) => void) {
+    this.socket = socket;
+    this.#door = door;
+    this.#onLeft = onLeft;
+    for (const [event, listener] of this.#listeners) socket.on(event, listener);
+    // "close" follows.
+    socket.on("error", () => undefined).setTimeout(door.options.server.keepAliveTimeout);
+    this.#awaitMore();
+  }
+
+  get isIdle(): boolean {
+    return this.#running === null && this.#unread.length === 0;
+  }
+
+  readonly #listeners = Object.entries({
+    data: (chunk: Buffer): void => {
+      this.#unread = this.#unread.length === 0 ? chunk : Buffer.concat([this.#unread, chunk]);
+      if (this.#running === null) this.#read();
+      else this.socket.pause();
+    },
+    drain: (): void => void this.#running?.emit("drain"),
+    timeout: (): void => {
+      if (this.isIdle) this.socket.destroy();
+    },
+    // As `node:http` does: no answer follows the end of the client's side.
+    end: (): void => {
+      this.#endPatience();
+      if (this.#running !== null || this.isIdle) this.socket.end();
+      else refuseGarbage(new Error("The request was cut off."), this.socket);
+    },
+    close: (): void => {
+      this.#endPatience();
+      this.#onLeft(false);
+      this.#running?.close();
+    },
+  });
+
+  #read(): void {
+    const { isHot, onRequest } = this.#door.options;
+    const request = parseRequest(this.#unread, this.socket, isHot);
+    if (request === "incomplete") this.#awaitMore();
+    else if (request === null) this.#handOver();
+    else {
+      this.#endPatience();
+      this.#unread = NOTHING;
+      this.#running = new PlainResponse(this.socket, this.#door, (isLast) => this.#answered(isLast));
+      onRequest(request, this.#running);
+    }
+  }
+
+  #answered(isLast: boolean): void {
+    const response = this.#running;
+    // Nothing more is read from one that ends.
+    if (isLast) this.socket.destroySoon();
+    else this.#running = null;
+    response?.close();
+    if (isLast || this.#unread.length === 0) return;
+    this.socket.resume();
+    this.#read();
+  }
+
+  #awaitMore(): void {
+    const { clock } = this.#door.options;
+    this.#patience ??= clock.setTimer(PATIENCE_MS, () => {
+      // After a stall of this process, what has come meanwhile is read first.
+      const patience = this.#patience;
+      clock.defer(() => patience === this.#patience && this.#handOver());
+    });
+  }
+
+  #endPatience(): void {
+    this.#patience?.cancel();
+    this.#patience = null;
+  }
+
+  #handOver(): void {
+    const { socket } = this;
+    this.#endPatience();
+    if (!socket.writable) return void socket.destroy();
+    socket.pause().setTimeout(0);
+    for (const [event, listener] of this.#listeners) socket.off(event, listener);
+    if (this.#unread.length > 0) socket.unshift(this.#unread);
+    this.#onLeft(true);
+    socket.resume();
+  }
+}
+
+/** Null unless `bytes` are one plain request, or may become one. */
+function parseRequest(
+  bytes: Buffer,
+  socket: Socket,
+  isHot: (url: string) => boolean,
+): PlainRequest | "incomplete" | null {
+  const headBytes = bytes.indexOf(END_OF_HEAD) + END_OF_HEAD.length;
+  if (headBytes < END_OF_HEAD.length || headBytes > HEAD_BYTES_MAX) return null;
+  const head = bytes.toString("latin1", 0, headBytes - 2);
+  REQUEST_LINE.lastIndex = 0;
+  const [, method, url] = REQUEST_LINE.exec(head) ?? [];
+  if (method === undefined || url === undefined || !isHot(url)) return null;
+  const headers: IncomingHttpHeaders = {};
+  for (FIELD.lastIndex = REQUEST_LINE.lastIndex; FIELD.lastIndex < head.length; ) {
+    const field = FIELD.exec(head);
+    const name = field?.[1]?.toLowerCase();
+    if (name === undefined || name in headers || FRAMING.has(name)) return null;
+    headers[name] = field?.[2];
+  }
+  const { host, connection = "keep-alive", "content-length": length = "0" } = headers;
+  if (host === undefined || connection.toLowerCase() !== "keep-alive" || !/^\d{1,5}$/.test(length))
+    return null;
+  const missingBytes = headBytes + Number(length) - bytes.length;
+  if (missingBytes < 0 || Number(length) > BODY_BYTES_MAX) return null;
+  return missingBytes > 0 ? "incomplete" : { method, url, headers, socket, body: bytes.subarray(headBytes) };
+}
+
+/** The head leaves with the first piece of the body, in one write. */
+class PlainResponse extends EventEmitter implements Outgoing {
+  readonly socket: Socket;
+  statusCode = 200;
+  headersSent = false;
+  readonly #door: PlainDoor;
+  readonly #onSent: (isLast: boolean) => void;
+  #head = "";
+  #isLast = false;
+  #isClosed = false;
+
+  constructor(socket: Socket, door: PlainDoor, onSent: (isLast: boolean) => void) {
+    super();
+    this.socket = socket;
+    this.#door = door;
+    this.#onSent = onSent;
+  }
+
+  get destroyed(): boolean {
+    return this.#isClosed || this.socket.destroyed;
+  }
+
+  get writableLength(): number {
+    return this.socket.writableLength;
+  }
+
+  setHeader(_name: "connection", _value: "close"): void {
+    this.#isLast = true;
+  }
+
+  writeHead(status: number, headers: OutgoingHttpHeaders): void {
+    invariant("content-length" in headers, "a hot route answers with a known length");
+    let head = `HTTP/1.1 ${status} ${STATUS_CODES[status]}\r\n`;
+    for (const name in headers) head += `${name}: ${headers[name]}\r\n`;
+    this.#head = `${head}${this.#isLast ? "connection: close\r\n" : this.#door.usualFields}\r\n`;
+    this.statusCode = status;
+    this.headersSent = true;
+  }
+
+  write(piece: string | Uint8Array, onWritten?: (error?: Error | null) => void): boolean {
+    const head = this.#head;
+    this.#head = "";
+    if (!this.socket.writable) return false;
+    if (typeof piece === "string") return this.socket.write(head + piece, onWritten);
+    return this.socket.write(head === "" ? piece : Buffer.concat([Buffer.from(head), piece]), onWritten);
+  }
+
+  end(piece: string | Uint8Array = ""): void {
+    this.write(piece, (error) => error || this.#onSent(this.#isLast));
+  }
+
+  destroy(): void {
+    if (!this.#isClosed) this.socket.destroy();
+  }
+
+  /** It is sent, or its client has gone. */
+  close(): void {
+    if (this.#isClosed) return;
+    this.#isClosed = true;
+    this.emit("close");
+  }
+}

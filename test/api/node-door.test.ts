@@ -1,0 +1,14 @@
+import { closePlainDoor } from "./api-fixture.ts";
+
+/** The API's tests once more, with every request read by `node:http`. By themselves, their plain requests take the `PlainDoor`. */
+closePlainDoor();
+await import("./api-values.test.ts");
+await import("./connections.test.ts");
+await import("./metrics.test.ts");
+await import("./network-door.test.ts");
+await import("./objects.test.ts");
+await import("./queued-writes.test.ts");
+await import("./roles.test.ts");
+await import("./rqlite-routes.test.ts");
+await import("./start-api-server.test.ts");
+await import("./unix-socket.test.ts");

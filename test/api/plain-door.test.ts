@@ -1,0 +1,158 @@
+import { subscribe } from "node:diagnostics_channel";
+import { once } from "node:events";
+import { connect, type Socket } from "node:net";
+import t from "tap";
+import type { SqlService } from "../../agent/replica/sql-service.ts";
+import { ManualClock } from "../platform/manual-clock.ts";
+import { SimRandom } from "../sim/sim-random.ts";
+import { readUntil, start, statusOf } from "./api-fixture.ts";
+
+const BODY = '["SELECT 1"]';
+const HEAD = `POST /db/execute HTTP/1.1\r\nHost: localhost\r\nContent-Length: ${BODY.length}\r\n\r\n`;
+const LIVE = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
+
+/** Answers at once, with what it was asked. */
+const echo: SqlService["query"] = async (statements) => [
+  { kind: "rows", columns: ["asked"], types: ["text"], values: [[JSON.stringify(statements)]] },
+];
+const sql: SqlService = { execute: echo as never, query: echo, openSession: async () => 1 };
+
+let readByNode = 0;
+subscribe("http.server.request.start", () => readByNode++);
+
+async function open(port: number): Promise<Socket> {
+  const socket = connect({ port, host: "127.0.0.1", noDelay: true }).setEncoding("latin1");
+  await once(socket, "connect");
+  return socket;
+}
+
+async function ask(socket: Socket, text: string): Promise<string> {
+  socket.write(text, "latin1");
+  return (await once(socket, "data"))[0];
+}
+
+t.test("a connection takes the plain door until its first other request", async (t) => {
+  const { port } = await start(t, { sql, clock: new ManualClock() });
+  const socket = await open(port);
+  t.teardown(() => socket.destroy());
+  readByNode = 0;
+  for (const [request, count] of [
+    [HEAD + BODY, 0],
+    [HEAD + BODY, 0],
+    [LIVE, 1],
+    [HEAD + BODY, 2],
+  ] as const)
+    t.strictSame([statusOf(await ask(socket, request)), readByNode], [200, count]);
+});
+
+t.test("a body may follow its head; if it is late, node:http gets all that has come", async (t) => {
+  const clock = new ManualClock();
+  const { port } = await start(t, { sql, clock });
+  const [socket, other] = [await open(port), await open(port)];
+  t.teardown(() => [socket, other].map((each) => each.destroy()));
+  for (const isLate of [false, true]) {
+    socket.write(HEAD + BODY.slice(0, 3));
+    // By this answer, the server has read that.
+    await ask(other, LIVE);
+    if (isLate) await clock.advance(1_000);
+    await ask(other, LIVE);
+    t.match(await ask(socket, BODY.slice(3)), /^HTTP\/1.1 200 .*SELECT 1/s);
+    readByNode = 0;
+    await ask(socket, HEAD + BODY);
+    t.equal(readByNode, Number(isLate));
+  }
+});
+
+t.test("a request that is sent ahead waits for the answer to the one before it", async (t) => {
+  const begun: (() => void)[] = [];
+  const execute: SqlService["execute"] = (...request) =>
+    new Promise((resolve) => begun.push(() => resolve(sql.execute(...request))));
+  const { port } = await start(t, { sql: { ...sql, execute }, clock: new ManualClock() });
+  const [socket, other] = [await open(port), await open(port)];
+  t.teardown(() => other.destroy());
+  for (const request of [HEAD + BODY, HEAD.replace("execute", "query") + BODY.replace("1", "2"), LIVE]) {
+    socket.write(request);
+    await ask(other, LIVE);
+    await ask(other, LIVE);
+  }
+  t.equal(socket.readableLength, 0);
+  begun[0]?.();
+  t.match(await readUntil(socket, (text) => text.includes("node ok")), /SELECT 1.*SELECT 2.*node ok/s);
+});
+
+const FIELDS = [
+  ...[
+    "Host: localhost",
+    "Host: evil.example",
+    "Content-Length: 0",
+    "Content-Length: 012",
+    "Content-Length: +12",
+  ],
+  ...["Transfer-Encoding: chunked", "Transfer-Encoding : chunked", "Expect: 100-continue", "Expect: more"],
+  ...[
+    "Connection: close",
+    "Connection: Keep-Alive",
+    "Connection: upgrade",
+    "Upgrade: h2c",
+    "Proxy-Connection: close",
+  ],
+  ...[
+    "Origin: http://evil.example",
+    "Sec-Fetch-Site: cross-site",
+    "Content-Encoding: gzip",
+    "Authorization: Bearer x",
+  ],
+  ...["Constructor: 1", "__proto__: 1", "Empty:", "Folded: a\r\n b", `Long: ${"x".repeat(17_000)}`],
+];
+const TARGETS = [
+  ...[
+    "/db/query",
+    "/db/query?q=SELECT+2",
+    "/db/request?pretty",
+    "/db/execute?timeout=0",
+    "/db/execute#",
+    "/db/execute/",
+  ],
+  ...["/objects/a/b/..", "/objects/a/b/%ff", "/objects/node/b/c", "http://localhost/db/execute"],
+];
+const BYTES = ["", " ", "\t", "\r", "\n", "\r\n", "\0", ":", ",", "0", "9", "%", "\x7f", "\xff"];
+
+function mutate(text: string, random: SimRandom): string {
+  const at = Math.floor(random.float() * text.length);
+  return random.pick([
+    () => text.replace("\r\n", `\r\n${random.pick(FIELDS)}\r\n`),
+    () => text.replace("\r\n\r\n", `\r\n${random.pick(FIELDS)}\r\n\r\n`),
+    () => text.replace("/db/execute", random.pick(TARGETS)),
+    () => text.replace("POST", random.pick(["GET", "PUT", "DELETE", "HEAD", "post"])),
+    () => text.slice(0, at) + random.pick(BYTES) + text.slice(at + random.pick([0, 1])),
+    () => text + random.pick([HEAD + BODY, "\r\n"]),
+  ])();
+}
+
+t.test("both doors give the same answers to 1,500 altered requests", async (t) => {
+  const { port } = await start(t, { sql, clock: new ManualClock() });
+  const answerTo = async (request: string, door: "plain" | "node"): Promise<string> => {
+    const socket = await open(port);
+    if (door === "node") await ask(socket, LIVE);
+    socket.end(request, "latin1");
+    return (await readUntil(socket, () => false)).replaceAll(/^Date: .*$/gm, "Date");
+  };
+  const random = new SimRandom(22);
+  const plainStatuses = new Set<number>();
+  for (let nth = 0; nth < 1_500; nth++) {
+    let request = HEAD + BODY;
+    for (let changes = 0; changes <= nth % 3; changes++) request = mutate(request, random);
+    readByNode = 0;
+    const answer = await answerTo(request, "plain");
+    const isPlain = readByNode === 0 && answer.includes("keep-alive");
+    if (isPlain) plainStatuses.add(statusOf(answer));
+    const other = await answerTo(request, "node");
+    // Of two faults, `node:http` itself may find either first. Garbage may end a connection before a request that waits there.
+    const outcomeOf = (text: string) =>
+      JSON.stringify([statusOf(text) >= 400, text.match(/^\{"results".*?\]\]\}\]\}/m)]);
+    if (isPlain ? answer !== other : outcomeOf(answer) !== outcomeOf(other))
+      t.equal(answer, other, JSON.stringify(request.slice(0, 300)));
+  }
+  for (const status of [200, 400, 403, 405, 415])
+    t.ok(plainStatuses.has(status), `the plain door has said ${status}`);
+});
