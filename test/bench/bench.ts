@@ -1,26 +1,31 @@
+import { execFileSync, spawn } from "node:child_process";
 import { readdir, stat } from "node:fs/promises";
+import { availableParallelism } from "node:os";
 import { dirname, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
+import { parseArgs } from "node:util";
+import { LEASH } from "../cluster/agent-place.ts";
 import { BUNDLE } from "../cluster/agent-process.ts";
 import { missingPrograms } from "../network/need-programs.ts";
-import { CLIENTS, compare, compareLoad, KIB, median, print } from "./compare.ts";
-import type { Contender } from "./contender.ts";
+import { CLIENTS, compare, compareLoad, KIB, median, print, warmUp } from "./compare.ts";
+import type { Contender, LightRequest } from "./contender.ts";
 import { EtcdContender } from "./etcd-contender.ts";
 import { measureCleanStop, measureFailover } from "./failover.ts";
-import { measureLoad, usageOf } from "./load.ts";
+import { measureLoad, usageOf, wireBytesOf } from "./load.ts";
 import { memoryOf } from "./process-memory.ts";
 import { measureStartUp } from "./start-up.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
 /**
- * `npm run bench`: three agents and three members of etcd, if that is installed, on loopback and one disk, with this
- * process as the client of either in turn. Every figure is the median of its rounds. The ratios of one run can be trusted further
+ * `npm run bench`: three agents and three members of etcd, if that is installed, on loopback and one disk, with one
+ * light client for either in turn. Every figure is the median of its rounds. The ratios of one run can be trusted further
  * than the figures of two.
  */
 const LOAD = { rounds: 3, seconds: 2 };
-/** Before anything is measured under load: Node compiles what is used much, and these programs run for years. */
-const WARM_UP = { clients: 16, seconds: 8 };
-const KILLS = 5;
+const WARM_UP_SECONDS = 8;
+const COLD_WRITES = 800;
+const CORES = availableParallelism();
+const KILLS = Number(parseArgs({ options: { kills: { type: "string", default: "5" } } }).values.kills);
 const IDLE_SECONDS = 20;
 /** What was written last reaches SQLite's files a second later. */
 const IDLE_SETTLE_MS = 5_000;
@@ -38,17 +43,15 @@ try {
     contenders.length > 1 ? "ratio" : "",
   );
   await compareIdle("memory of a member at first, MiB RSS");
-  await warmUp();
-  for (const clients of CLIENTS)
-    await compareLoad(contenders, { what: "writes", isWrite: true, clients, ...LOAD }, (leader) =>
-      leader.write(),
-    );
-  for (const clients of CLIENTS)
-    await compareLoad(
-      contenders,
-      { what: "linearizable reads", isWrite: false, clients, ...LOAD },
-      (leader) => leader.read(),
-    );
+  await compareCold();
+  for (const operation of ["write", "read"] as const) {
+    await warmUp(contenders, operation, WARM_UP_SECONDS);
+    for (const clients of CLIENTS) await compareLoad(contenders, { operation, clients, ...LOAD });
+  }
+  await compareCrowded();
+  await compareOnOwnCore();
+  await warmUp(contenders, "put an object", WARM_UP_SECONDS);
+  await compareLoad(contenders, { operation: "put an object", clients: 64, ...LOAD });
   await compareFailover();
   await compareCleanStop();
   await compareIdle("memory of a member after all that, MiB RSS");
@@ -57,13 +60,59 @@ try {
   await Promise.all(contenders.map((contender) => contender.end()));
 }
 
-async function warmUp(): Promise<void> {
-  const { clients, seconds } = WARM_UP;
-  for (const contender of contenders) {
-    const leader = await contender.untilLed();
-    await measureLoad(contender, clients, seconds, () => leader.write());
-    await measureLoad(contender, clients, seconds, () => leader.read());
+function compareCold(): Promise<void> {
+  const prepare = async ({ members }: Contender): Promise<void> => {
+    await Promise.all(members.map((member) => member.stop()));
+    for (const member of members) member.start();
+  };
+  const remark = `the first ${COLD_WRITES} after a start`;
+  return compareLoad(contenders, {
+    operation: "write",
+    clients: 1,
+    ...LOAD,
+    seconds: 60,
+    count: COLD_WRITES,
+    remark,
+    prepare,
+  });
+}
+
+async function compareCrowded(): Promise<void> {
+  const [program = "", ...args] = [...LEASH, "sh", "-c", "while :; do :; done"];
+  const others = Array.from({ length: CORES }, () => spawn(program, args));
+  try {
+    await compareLoad(contenders, {
+      operation: "write",
+      clients: 64,
+      ...LOAD,
+      remark: "all cores busy with something else",
+    });
+  } finally {
+    for (const other of others) other.kill();
   }
+}
+
+/** As on a box of its own. The client inherits the cores of this process. */
+async function compareOnOwnCore(): Promise<void> {
+  if (CORES === 1) return;
+  const pin = (pid: number, cores: string): unknown =>
+    execFileSync("taskset", ["-a", "-c", "-p", cores, String(pid)]);
+  const pinAll = (cores: string): void => {
+    for (const { pid } of [process, ...contenders.flatMap(({ members }) => members)]) pin(pid, cores);
+  };
+  const prepare = async (contender: Contender): Promise<void> => {
+    pinAll(`1-${CORES - 1}`);
+    pin((await contender.untilLed()).pid, "0");
+  };
+  for (const clients of CLIENTS)
+    await compareLoad(contenders, {
+      operation: "write",
+      clients,
+      ...LOAD,
+      remark: "the leader alone on one core",
+      prepare,
+    });
+  pinAll(`0-${CORES - 1}`);
 }
 
 async function compareFailover(): Promise<void> {
@@ -88,7 +137,9 @@ async function compareCleanStop(): Promise<void> {
 async function compareIdle(memoryTitle: string): Promise<void> {
   await delay(IDLE_SETTLE_MS);
   const before = contenders.map((contender) => usageOf(contender));
+  const wireBefore = await Promise.all(contenders.map(wireBytesOf));
   await delay(IDLE_SECONDS * 1_000);
+  const wireAfter = await Promise.all(contenders.map(wireBytesOf));
   const used = contenders
     .map((contender, nth) => usageOf(contender, before[nth]))
     .map(({ cpuMs, diskBytes }) => ({
@@ -107,6 +158,11 @@ async function compareIdle(memoryTitle: string): Promise<void> {
     used.map(({ diskKib }) => diskKib),
   );
   compare(
+    "idle: KiB between members an hour",
+    0,
+    wireAfter.map((bytes, nth) => bytes && ((bytes - (wireBefore[nth] ?? 0)) * 3_600) / IDLE_SECONDS / KIB),
+  );
+  compare(
     memoryTitle,
     0,
     contenders.map(({ members }) => median(members.map(({ pid }) => memoryOf(pid).rss))),
@@ -117,13 +173,13 @@ async function compareIdle(memoryTitle: string): Promise<void> {
 async function printOwn(): Promise<void> {
   const leader = await trivet.untilLed();
   const follower = trivet.members.find((member) => member !== leader) ?? leader;
-  const at = async (what: string, operation: () => Promise<void>): Promise<void> => {
-    const { perSecond } = await measureLoad(trivet, 64, LOAD.seconds, operation);
+  const at = async (what: string, request: LightRequest): Promise<void> => {
+    const { perSecond } = await measureLoad(trivet, follower, request, { clients: 64, ...LOAD });
     print(`${what}, 64 clients, a second`, [perSecond.toFixed(0)], "");
   };
-  await at("writes through a follower", () => follower.write());
-  await at("linearizable reads through a follower", () => follower.read());
-  await at("reads with level=none", () => follower.readOwn());
+  await at("writes through a follower", follower.requestOf("write"));
+  await at("linearizable reads through a follower", follower.requestOf("read"));
+  await at("reads with level=none", follower.requestOf("read here"));
 
   const startMs = performance.now();
   for (let request = 0; request < BULK_REQUESTS; request++) await leader.writeMany(BULK_ROWS);

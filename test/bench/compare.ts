@@ -1,42 +1,61 @@
-import type { Contender, Member } from "./contender.ts";
-import { type LoadFigures, measureLoad } from "./load.ts";
+import type { Contender, Operation } from "./contender.ts";
+import { type Load, type LoadFigures, measureLoad } from "./load.ts";
 
-export const CLIENTS = [1, 16, 64];
+export const CLIENTS = [1, 64];
 export const KIB = 1_024;
 
-interface Load {
-  readonly what: string;
-  readonly isWrite: boolean;
-  readonly clients: number;
+interface Comparison extends Load {
+  readonly operation: Operation;
+  /** What else the title says. */
+  readonly remark?: string;
   readonly rounds: number;
-  readonly seconds: number;
+  /** Runs before each round of each contender. */
+  readonly prepare?: (contender: Contender) => Promise<unknown>;
 }
 
-/** The contenders take turns. Every figure is the median of its rounds. */
-export async function compareLoad(
+/** Node compiles what is used much, and these programs run for years. */
+export async function warmUp(
   contenders: readonly Contender[],
-  { what, isWrite, clients, rounds, seconds }: Load,
-  operation: (leader: Member) => Promise<void>,
+  operation: Operation,
+  seconds: number,
 ): Promise<void> {
+  for (const contender of contenders) {
+    const leader = await contender.untilLed();
+    for (const clients of CLIENTS)
+      await measureLoad(contender, leader, leader.requestOf(operation), {
+        clients,
+        seconds: seconds / CLIENTS.length,
+      });
+  }
+}
+
+/** The contenders take turns, and their leaders are asked. Every figure is the median of its rounds. */
+export async function compareLoad(contenders: readonly Contender[], comparison: Comparison): Promise<void> {
+  const { operation, remark = "", clients, rounds, prepare } = comparison;
   const measured = contenders.map((): LoadFigures[] => []);
   for (let round = 0; round < rounds; round++) {
     for (const [nth, contender] of contenders.entries()) {
+      await prepare?.(contender);
       const leader = await contender.untilLed();
-      measured[nth]?.push(await measureLoad(contender, clients, seconds, () => operation(leader)));
+      measured[nth]?.push(await measureLoad(contender, leader, leader.requestOf(operation), comparison));
     }
   }
-  const row = (unit: string, digits: number, figure: (figures: LoadFigures) => number | null): void => {
+  const row = (unit: string, digits: number, figure: (figures: LoadFigures) => number | null): void =>
     compare(
-      `${what}, ${clients} clients, ${unit}`,
+      `  ${unit}`,
       digits,
       measured.map((own) => median(own.map(figure))),
     );
-  };
+  console.log(
+    [operation, clients === 1 ? "1 client" : `${clients} clients`, remark].filter(Boolean).join(", "),
+  );
   row("a second", 0, ({ perSecond }) => perSecond);
   row("median ms", 2, ({ p50Ms }) => p50Ms);
   row("99th percentile ms", 2, ({ p99Ms }) => p99Ms);
-  row("CPU ms each, all members", 3, ({ cpuMsEach }) => cpuMsEach);
-  if (isWrite) row("KiB to disk each", 2, ({ diskBytesEach }) => diskBytesEach / KIB);
+  row("CPU us each, the leader", 0, ({ cpuUsEach }) => cpuUsEach[0]);
+  row("CPU us each, a follower", 0, ({ cpuUsEach }) => cpuUsEach[1]);
+  if (operation !== "read" && operation !== "range")
+    row("KiB to disk each", 2, ({ diskBytesEach }) => diskBytesEach / KIB);
   row("KiB between members each", 2, ({ wireBytesEach }) => wireBytesEach && wireBytesEach / KIB);
 }
 

@@ -1,19 +1,14 @@
 import { randomBytes } from "node:crypto";
-import { mkdtemp, rm } from "node:fs/promises";
-import { tmpdir } from "node:os";
-import { join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { PUT_REQUEST, RANGE_REQUEST } from "../../agent/store/data/kv-messages.ts";
-import { freePorts } from "../cluster/free-ports.ts";
-import { newKeyFile } from "../cluster/key-cluster.ts";
+import { PUT_REQUEST } from "../../agent/store/data/kv-messages.ts";
 import { below, EtcdClient, repeat, untilEvents } from "../etcd/etcd-client.ts";
 import { missingPrograms } from "../network/need-programs.ts";
-import { CLIENTS, compare, compareLoad, KIB, print } from "./compare.ts";
+import { CLIENTS, compare, compareLoad, KIB, print, warmUp } from "./compare.ts";
 import { type Contender, type Member, VALUE_BYTES } from "./contender.ts";
 import { EtcdContender } from "./etcd-contender.ts";
 import { GrpcClient } from "./grpc-client.ts";
-import { measureLoad, usageOf } from "./load.ts";
+import { usageOf } from "./load.ts";
 import { memoryOf } from "./process-memory.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
@@ -38,20 +33,10 @@ const RENEWALS = { perSecond: 1.5, keys: 8, bytes: 500 };
 const connections = new Map<Member, GrpcClient>();
 const value = randomBytes(VALUE_BYTES);
 const keyOf = (nth: number): Buffer => Buffer.from(`/registry/${nth % WATCHES}/${nth}`);
-let [written, read] = [KEYS, 0];
 
-const directory = await mkdtemp(join(tmpdir(), "trivet-bench-"));
 const contenders: Contender[] = [];
 try {
-  const [keyFile, ports] = [await newKeyFile(directory), await freePorts(3)];
-  contenders.push(
-    await TrivetContender.start((name) => [
-      "--key",
-      keyFile,
-      "--etcd",
-      `127.0.0.1:${ports[Number(name.slice(1)) - 1]}`,
-    ]),
-  );
+  contenders.push(await TrivetContender.start());
   if ((await missingPrograms(["etcd"])).length === 0) contenders.push(await EtcdContender.start());
   else console.log("Without etcd, which is not installed; Debian has it as etcd-server.");
   print(
@@ -65,14 +50,13 @@ try {
     await Promise.all(contenders.map(measureMemory)),
   );
   if (IDLE_SECONDS > 0) await compareIdleKubernetes();
-  await compareCalls("put", (leader) => put(leader, keyOf(written++), value));
-  await compareCalls("range", (leader) =>
-    call(leader, "Range", RANGE_REQUEST.encode({ key: keyOf(read++ % KEYS) })),
-  );
+  for (const operation of ["put", "range"] as const) {
+    await warmUp(contenders, operation, 4 * LOAD.seconds);
+    for (const clients of CLIENTS) await compareLoad(contenders, { operation, clients, ...LOAD });
+  }
   await compareBesideWatches();
 } finally {
   await Promise.all(contenders.map((contender) => contender.end()));
-  await rm(directory, { recursive: true });
 }
 
 /** Each watch has a connection of its own, as in kube-apiserver, and sees its share of the keys. */
@@ -122,19 +106,6 @@ async function renewLeases(leader: Member, seconds: number): Promise<void> {
   }
 }
 
-async function compareCalls(
-  what: "put" | "range",
-  operation: (leader: Member) => Promise<void>,
-): Promise<void> {
-  // A warm-up: Node compiles what is used much.
-  for (const contender of contenders) {
-    const leader = await contender.untilLed();
-    await measureLoad(contender, Math.max(...CLIENTS), 4 * LOAD.seconds, () => operation(leader));
-  }
-  for (const clients of CLIENTS)
-    await compareLoad(contenders, { what, isWrite: what === "put", clients, ...LOAD }, operation);
-}
-
 /** Watches of other keys are to cost a put nothing: compare this with the same load above. */
 async function compareBesideWatches(): Promise<void> {
   const clients = await Promise.all(
@@ -142,17 +113,17 @@ async function compareBesideWatches(): Promise<void> {
   );
   for (const client of clients)
     await repeat(OTHER_WATCHES, 16, (nth) => client.watch(below(`/other/${nth}`)));
-  const load = { what: `put beside ${OTHER_WATCHES} watches`, isWrite: true, clients: 16, ...LOAD };
-  await compareLoad(contenders, load, (leader) => put(leader, keyOf(written++), value));
+  await compareLoad(contenders, {
+    operation: "put",
+    clients: 64,
+    ...LOAD,
+    remark: `beside ${OTHER_WATCHES} watches`,
+  });
   for (const client of clients) client.close();
 }
 
-function put(member: Member, key: Buffer, value: Buffer): Promise<void> {
-  return call(member, "Put", PUT_REQUEST.encode({ key, value }));
-}
-
-async function call(member: Member, method: string, request: Uint8Array): Promise<void> {
+async function put(member: Member, key: Buffer, value: Buffer): Promise<void> {
   const client = connections.get(member) ?? new GrpcClient(member.etcdUrl);
   connections.set(member, client);
-  await client.call(`/etcdserverpb.KV/${method}`, request);
+  await client.call("/etcdserverpb.KV/Put", PUT_REQUEST.encode({ key, value }));
 }

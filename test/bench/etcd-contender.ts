@@ -6,14 +6,21 @@ import { join } from "node:path";
 import { LEASH } from "../cluster/agent-place.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
-import { type Contender, type Member, VALUE_BYTES } from "./contender.ts";
+import {
+  type Contender,
+  etcdRequestOf,
+  type LightRequest,
+  type Member,
+  type Operation,
+  VALUE_BYTES,
+} from "./contender.ts";
 import { GrpcClient } from "./grpc-client.ts";
 
 const SIZE = 3;
 const DEADLINE_MS = 30_000;
 const VALUE = Buffer.alloc(VALUE_BYTES, "x");
 
-/** Tags of bytes in protocol buffers: `key` and `value` of etcd's PutRequest, `key` of its RangeRequest. */
+/** Tags of bytes in protocol buffers: `key` and `value` of etcd's PutRequest. */
 const [KEY_TAG, VALUE_TAG] = [0x0a, 0x12];
 
 interface MemberStatus {
@@ -111,8 +118,8 @@ class EtcdMember implements Member {
     );
   }
 
-  async read(): Promise<void> {
-    await this.#client.call("/etcdserverpb.KV/Range", field(KEY_TAG, Buffer.from("row/0")));
+  requestOf(operation: Operation): LightRequest {
+    return etcdRequestOf(this.etcdUrl, operation);
   }
 
   kill(): Promise<void> {

@@ -1,55 +1,56 @@
 import { execFile } from "node:child_process";
-import { readFileSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
+import { join } from "node:path";
 import { promisify } from "node:util";
-import type { Contender } from "./contender.ts";
+import type { Contender, LightRequest, Member } from "./contender.ts";
 import { cpuMsOf } from "./process-memory.ts";
 
 const run = promisify(execFile);
+
+const LIGHT_CLIENT = join(import.meta.dirname, "light-client");
+const LIGHT_SOURCE = join(import.meta.dirname, "../../../test/bench/light-client.c");
+const COUNT_MAX = 5_000_000;
+
+/** Each client sends its next request when the last one is answered, until `seconds` or `count` is reached. */
+export interface Load {
+  readonly clients: number;
+  readonly seconds: number;
+  readonly count?: number;
+}
 
 export interface LoadFigures {
   readonly perSecond: number;
   readonly p50Ms: number;
   readonly p99Ms: number;
-  /** Used by all members, for each operation. */
-  readonly cpuMsEach: number;
-  /** Given to the disk by all members, for each operation. */
+  /** For each request: used by the member that was asked, and by each of the others. */
+  readonly cpuUsEach: readonly [asked: number, other: number];
+  /** Given to the disk by all members, for each request. */
   readonly diskBytesEach: number;
-  /** Sent between members, for each operation; headers of TCP and IP not counted. Null without `ss` (iproute2). */
+  /** Sent between members, for each request; headers of TCP and IP not counted. Null without `ss` (iproute2). */
   readonly wireBytesEach: number | null;
 }
 
-/** So many clients, each of which sends the next operation when the last one is answered. Rejects with the first failure. */
+/** By a client in C, since one in Node would take more of the machine than the servers do. Rejects with the first failure. */
 export async function measureLoad(
   contender: Contender,
-  clients: number,
-  seconds: number,
-  operation: () => Promise<void>,
+  asked: Member,
+  [port, ...request]: LightRequest,
+  { clients, seconds, count: countMax = COUNT_MAX }: Load,
 ): Promise<LoadFigures> {
-  const latenciesMs: number[] = [];
+  if (!existsSync(LIGHT_CLIENT))
+    await run("cc", ["-O2", "-o", LIGHT_CLIENT, LIGHT_SOURCE]).catch((cause: unknown) => {
+      throw new Error("The benchmark needs a C compiler: apt-get install gcc libc6-dev", { cause });
+    });
   const wireBefore = await wireBytesOf(contender);
-  const before = usageOf(contender);
-  const startMs = performance.now();
-  const endMs = startMs + seconds * 1_000;
-  const client = async (): Promise<void> => {
-    for (;;) {
-      const sentMs = performance.now();
-      if (sentMs >= endMs) return;
-      await operation();
-      latenciesMs.push(performance.now() - sentMs);
-    }
-  };
-  await Promise.all(Array.from({ length: clients }, client));
-  const tookSeconds = (performance.now() - startMs) / 1_000;
-  const { cpuMs, diskBytes } = usageOf(contender, before);
+  const [before, askedBeforeMs] = [usageOf(contender), cpuMsOf(asked.pid)];
+  const { stdout } = await run(LIGHT_CLIENT, [port, clients, seconds, countMax, ...request].map(String));
+  const [{ cpuMs, diskBytes }, askedMs] = [usageOf(contender, before), cpuMsOf(asked.pid) - askedBeforeMs];
   const wireAfter = await wireBytesOf(contender);
-  latenciesMs.sort((a, b) => a - b);
-  const count = latenciesMs.length;
-  const at = (share: number): number => latenciesMs[Math.floor(count * share)] ?? Number.NaN;
+  const { count, perSecond, p50Ms, p99Ms } = JSON.parse(stdout);
+  const otherMs = (cpuMs - askedMs) / (contender.members.length - 1);
   return {
-    perSecond: count / tookSeconds,
-    p50Ms: at(0.5),
-    p99Ms: at(0.99),
-    cpuMsEach: cpuMs / count,
+    ...{ perSecond, p50Ms, p99Ms },
+    cpuUsEach: [(1_000 * askedMs) / count, (1_000 * otherMs) / count],
     diskBytesEach: diskBytes / count,
     wireBytesEach: wireBefore === null || wireAfter === null ? null : (wireAfter - wireBefore) / count,
   };
@@ -75,7 +76,7 @@ function diskBytesOf({ members }: Contender): number {
 }
 
 /** What the open connections between members have carried since they were made; null if `ss` is not there. */
-async function wireBytesOf({ peerPorts }: Contender): Promise<number | null> {
+export async function wireBytesOf({ peerPorts }: Contender): Promise<number | null> {
   const filter = peerPorts
     .flatMap((port) => ["or", "sport", "=", `:${port}`, "or", "dport", "=", `:${port}`])
     .slice(1);

@@ -1,13 +1,26 @@
 import { Agent, request } from "node:http";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import { PUT_REQUEST } from "../../agent/store/data/kv-messages.ts";
 import type { AgentProcess } from "../cluster/agent-process.ts";
+import { freePorts } from "../cluster/free-ports.ts";
+import { newKeyFile } from "../cluster/key-cluster.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
-import { type Contender, type Member, VALUE_BYTES } from "./contender.ts";
+import {
+  type Contender,
+  etcdRequestOf,
+  type LightRequest,
+  type Member,
+  type Operation,
+  VALUE_BYTES,
+} from "./contender.ts";
+import { GrpcClient } from "./grpc-client.ts";
 
-const WRITE = JSON.stringify([["INSERT INTO row (content) VALUES (?)", "x".repeat(VALUE_BYTES)]]);
+const VALUE = "x".repeat(VALUE_BYTES);
+const INSERT = ["INSERT INTO row (content) VALUES (?)", VALUE];
+const WRITE = JSON.stringify([INSERT]);
 const READ = JSON.stringify([["SELECT content FROM row WHERE id = ?", 1]]);
 
-/** Three agents with no settings but those given. */
+/** Three agents with a cluster key, as every real cluster has it, and the etcd API. */
 export class TrivetContender implements Contender {
   readonly name = "Trivet";
   readonly members: readonly TrivetMember[];
@@ -15,12 +28,25 @@ export class TrivetContender implements Contender {
   readonly #cluster: TestCluster;
   readonly #connections: Agent;
 
-  static async start(argsOf: (name: string) => readonly string[] = () => []): Promise<TrivetContender> {
-    const cluster = await TestCluster.start(3, argsOf);
+  static async start(): Promise<TrivetContender> {
+    const ports = await freePorts(3);
+    let key = "";
+    const cluster = await TestCluster.start(
+      3,
+      (name) => ["--key", key, "--etcd", `127.0.0.1:${ports[Number(name.slice(1)) - 1]}`],
+      async (directory) => {
+        key = await newKeyFile(directory);
+      },
+    );
     const [first] = cluster.agents;
     await first?.execute(["CREATE TABLE row (id INTEGER PRIMARY KEY, content TEXT)"]);
     const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
-    return new TrivetContender(cluster, statuses);
+    const contender = new TrivetContender(cluster, statuses);
+    const leader = await contender.untilLed();
+    await leader.write();
+    const put = PUT_REQUEST.encode({ key: Buffer.from("row/0"), value: Buffer.from(VALUE) });
+    await new GrpcClient(leader.etcdUrl).call("/etcdserverpb.KV/Put", put);
+    return contender;
   }
 
   private constructor(cluster: TestCluster, statuses: readonly AgentStatus[]) {
@@ -65,19 +91,26 @@ class TrivetMember implements Member {
     return this.#post("/db/execute", WRITE);
   }
 
-  read(): Promise<void> {
-    return this.#post("/db/query?level=linearizable", READ);
-  }
-
-  /** From this member's own copy. */
-  readOwn(): Promise<void> {
-    return this.#post("/db/query?level=none", READ);
+  /** `read here`: from this member's own copy. */
+  requestOf(operation: Operation | "read here"): LightRequest {
+    const http = [new URL(this.agent.url).port, "http"] as const;
+    switch (operation) {
+      case "write":
+        return [...http, "POST", "/db/execute", WRITE];
+      case "read":
+        return [...http, "POST", "/db/query?level=linearizable", READ];
+      case "read here":
+        return [...http, "POST", "/db/query?level=none", READ];
+      case "put an object":
+        return [...http, "PUT", "/objects/row/bench/#", VALUE];
+      default:
+        return etcdRequestOf(this.etcdUrl, operation);
+    }
   }
 
   /** So many rows in one request and one transaction. */
   writeMany(rows: number): Promise<void> {
-    const statement = ["INSERT INTO row (content) VALUES (?)", "x".repeat(VALUE_BYTES)];
-    const statements = Array.from({ length: rows }, () => statement);
+    const statements = Array.from({ length: rows }, () => INSERT);
     return this.#post("/db/execute?transaction&timeout=60s", JSON.stringify(statements));
   }
 

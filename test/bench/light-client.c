@@ -1,0 +1,203 @@
+/*
+ * A client that costs next to nothing, so that a benchmark measures the server. Each connection has one request under way.
+ *
+ *     light-client PORT CONNECTIONS SECONDS COUNT http METHOD PATH BODY    HTTP/1.1; a "#" in PATH becomes a new number each time
+ *     light-client PORT CONNECTIONS SECONDS COUNT grpc Put|Range BYTES     etcd's KV service; Put takes a new key each time
+ *
+ * It ends after SECONDS or COUNT requests, and prints one line of JSON. It fails at the first answer that is no success.
+ */
+#define _GNU_SOURCE
+#include <arpa/inet.h>
+#include <errno.h>
+#include <netinet/tcp.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/epoll.h>
+#include <time.h>
+#include <unistd.h>
+
+enum { DATA = 0, HEADERS = 1, RST_STREAM = 3, SETTINGS = 4, PING = 6, GOAWAY = 7, WINDOW_UPDATE = 8 }; /* RFC 9113, 6 */
+enum { END_STREAM = 1, ACK = 1, END_HEADERS = 4, FRAME_HEAD = 9, GRPC_PREFIX = 5, REQUEST_MAX = 8192 };
+
+typedef struct {
+  int fd, has_message;
+  uint32_t stream;
+  size_t received, unacknowledged;
+  double sent_ms;
+  unsigned char in[1 << 16];
+} Connection;
+
+static int is_grpc, port;
+static const char *method, *path, *body;
+static unsigned long long next_number;
+
+static double now_ms(void) {
+  struct timespec now;
+  clock_gettime(CLOCK_MONOTONIC, &now);
+  return now.tv_sec * 1e3 + now.tv_nsec / 1e6;
+}
+
+static void fail(const char *what, const char *why) {
+  fprintf(stderr, "%s: %s\n", what, why);
+  exit(1);
+}
+
+static void send_all(Connection *to, const void *bytes, size_t length) {
+  if (write(to->fd, bytes, length) != (ssize_t)length) fail("write", strerror(errno));
+}
+
+static unsigned char *put_number(unsigned char *at, uint32_t number, int bytes) {
+  while (bytes-- > 0) *at++ = number >> 8 * bytes;
+  return at;
+}
+
+/* Its length in one byte, then the text: as HPACK and protocol buffers have short ones. */
+static unsigned char *put_text(unsigned char *at, const char *text) {
+  *at = strlen(text);
+  return mempcpy(at + 1, text, *at);
+}
+
+static unsigned char *put_frame(unsigned char *at, int type, int flags, uint32_t stream, const void *payload, size_t length) {
+  at = put_number(put_number(put_number(put_number(at, length, 3), type, 1), flags, 1), stream, 4);
+  return mempcpy(at, payload, length);
+}
+
+static void send_frame(Connection *to, int type, int flags, const void *payload, size_t length) {
+  unsigned char frame[64];
+  send_all(to, frame, put_frame(frame, type, flags, 0, payload, length) - frame);
+}
+
+static void send_http(Connection *to) {
+  char request[REQUEST_MAX], number[24] = "";
+  const char *mark = strchrnul(path, '#');
+  if (*mark) sprintf(number, "%llu", next_number++);
+  int length = snprintf(request, sizeof request, "%s %.*s%s%s HTTP/1.1\r\nHost: 127.0.0.1:%d\r\nContent-Length: %zu\r\n\r\n%s", method,
+                        (int)(mark - path), path, number, *mark ? mark + 1 : "", port, strlen(body), body);
+  if (length >= REQUEST_MAX) fail("request", "too long");
+  send_all(to, request, length);
+}
+
+/* Header fields are literals that are never indexed (RFC 7541, 6.2.2), but for ":method POST" and ":scheme http". */
+static void send_grpc(Connection *to) {
+  unsigned char fields[256], message[REQUEST_MAX], request[2 * REQUEST_MAX], *at = mempcpy(fields, "\x83\x86\x04", 3);
+  char text[64];
+  int is_put = strcmp(method, "Put") == 0, value_bytes = atoi(path);
+  snprintf(text, sizeof text, "/etcdserverpb.KV/%s", method);
+  at = put_text(mempcpy(put_text(at, text), "\x01", 1), "127.0.0.1");
+  at = put_text(mempcpy(at, "\x0f\x10", 2), "application/grpc");
+  at = put_text(put_text(mempcpy(at, "", 1), "te"), "trailers");
+  unsigned char *end = put_frame(request, HEADERS, END_HEADERS, to->stream, fields, at - fields);
+
+  sprintf(text, "row/%llu", is_put ? next_number++ : 0);
+  at = put_text(mempcpy(message + GRPC_PREFIX, "\x0a", 1), text);
+  if (is_put) {
+    if (value_bytes < 128 || value_bytes > REQUEST_MAX / 2) fail("BYTES", "must be from 128 to 4096");
+    at = put_number(put_number(put_number(at, 0x12, 1), value_bytes | 0x80, 1), value_bytes >> 7, 1);
+    at = (unsigned char *)memset(at, 'x', value_bytes) + value_bytes;
+  }
+  put_number(put_number(message, 0, 1), at - message - GRPC_PREFIX, 4);
+  send_all(to, request, put_frame(end, DATA, END_STREAM, to->stream, message, at - message) - request);
+}
+
+static void send_request(Connection *to) {
+  to->sent_ms = now_ms();
+  to->has_message = 0;
+  if (is_grpc) send_grpc(to);
+  else send_http(to);
+}
+
+static int is_answered_by_http(Connection *from) {
+  char *answer = (char *)from->in;
+  answer[from->received] = 0;
+  char *head_end = strstr(answer, "\r\n\r\n"), *length = strcasestr(answer, "content-length:");
+  if (head_end == NULL) return 0;
+  if (length == NULL || length > head_end) fail("no length", answer);
+  if (from->received < head_end + 4 - answer + strtoul(length + 15, NULL, 10)) return 0;
+  if (strncmp(answer + 9, "200", 3) != 0 || strstr(head_end, "\"error\"")) fail("refused", answer);
+  from->received = 0;
+  return 1;
+}
+
+/* A call that fails has no message, so the trailers need not be decoded. */
+static int is_answered_by_grpc(Connection *from) {
+  int is_answered = 0;
+  unsigned char *frame = from->in, *end = from->in + from->received, increment[4];
+  for (size_t length; end - frame >= FRAME_HEAD; frame += FRAME_HEAD + length) {
+    length = frame[0] << 16 | frame[1] << 8 | frame[2];
+    int type = frame[3], flags = frame[4];
+    if ((size_t)(end - frame) < FRAME_HEAD + length) break;
+    if (type == GOAWAY || type == RST_STREAM) fail("gRPC", "the server has ended a call or the connection");
+    if (type == SETTINGS && !(flags & ACK)) send_frame(from, SETTINGS, ACK, "", 0);
+    if (type == PING && !(flags & ACK)) send_frame(from, PING, ACK, frame + FRAME_HEAD, 8);
+    if (type == DATA) {
+      from->has_message |= length > 0;
+      from->unacknowledged += length;
+    }
+    if ((type == DATA || type == HEADERS) && (flags & END_STREAM)) {
+      if (!from->has_message) fail("gRPC", "a call has failed");
+      is_answered = 1;
+      from->stream += 2;
+    }
+  }
+  if (from->unacknowledged > 16000) {
+    put_number(increment, from->unacknowledged, 4);
+    send_frame(from, WINDOW_UPDATE, 0, increment, 4);
+    from->unacknowledged = 0;
+  }
+  from->received = end - frame;
+  memmove(from->in, frame, from->received);
+  return is_answered;
+}
+
+static void open_connection(Connection *to, int poll) {
+  struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(port), .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+  to->fd = socket(AF_INET, SOCK_STREAM, 0);
+  to->stream = 1;
+  setsockopt(to->fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
+  if (connect(to->fd, (struct sockaddr *)&address, sizeof address) != 0) fail("connect", strerror(errno));
+  if (is_grpc) {
+    send_all(to, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 24);
+    send_frame(to, SETTINGS, 0, "", 0);
+  }
+  epoll_ctl(poll, EPOLL_CTL_ADD, to->fd, &(struct epoll_event){.events = EPOLLIN, .data.ptr = to});
+}
+
+static int by_size(const void *a, const void *b) { return (*(float *)a > *(float *)b) - (*(float *)a < *(float *)b); }
+
+int main(int count_of_words, char **words) {
+  if (count_of_words < 8) fail("usage", "see the head of light-client.c");
+  port = atoi(words[1]);
+  size_t clients = atoi(words[2]), count_max = atoi(words[4]), sent = 0, answered = 0;
+  is_grpc = strcmp(words[5], "grpc") == 0;
+  method = words[6], path = words[7], body = count_of_words > 8 ? words[8] : "";
+  /* Each run has numbers of its own. */
+  next_number = now_ms() * 1e3;
+
+  int poll = epoll_create1(0);
+  Connection *all = calloc(clients, sizeof *all);
+  float *took_ms = malloc(count_max * sizeof *took_ms);
+  for (size_t nth = 0; nth < clients; nth++) open_connection(&all[nth], poll);
+  double start_ms = now_ms(), end_ms = start_ms + atof(words[3]) * 1e3;
+  while (sent < clients && sent < count_max) send_request(&all[sent++]);
+  while (answered < sent) {
+    struct epoll_event events[256];
+    int ready = epoll_wait(poll, events, 256, 30000);
+    if (ready <= 0) fail("wait", "nothing came for 30 s");
+    for (int nth = 0; nth < ready; nth++) {
+      Connection *from = events[nth].data.ptr;
+      ssize_t length = read(from->fd, from->in + from->received, sizeof from->in - 1 - from->received);
+      if (length <= 0) fail("read", "the connection has ended");
+      from->received += length;
+      if (!(is_grpc ? is_answered_by_grpc(from) : is_answered_by_http(from))) continue;
+      double at_ms = now_ms();
+      took_ms[answered++] = at_ms - from->sent_ms;
+      if (at_ms < end_ms && sent < count_max) send_request(from), sent++;
+    }
+  }
+  double seconds = (now_ms() - start_ms) / 1e3;
+  qsort(took_ms, answered, sizeof *took_ms, by_size);
+  printf("{\"count\":%zu,\"perSecond\":%.1f,\"p50Ms\":%.3f,\"p99Ms\":%.3f}\n", answered, answered / seconds, took_ms[answered / 2],
+         took_ms[answered * 99 / 100]);
+}
