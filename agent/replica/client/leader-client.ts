@@ -133,8 +133,7 @@ export class LeaderClient {
     let silenceMs = SILENCE_MS_MIN;
     try {
       for (;;) {
-        const leader: Leader =
-          (refused === null && leaders.present) || (await this.#nextLeader(refused, deadline));
+        const leader = await this.#nextLeader(refused, deadline);
         refused = leader;
         const timeoutMs = deadline.remainingMs;
         try {

@@ -43,9 +43,11 @@ export class Applier {
   readonly #options: ApplierOptions;
   #applied: LogPosition;
   #membership: AppliedMembership | null;
-  /** Up to here entries may be applied, somebody waits for them, and they are to be applied now. */
+  /** Up to here entries may be applied. */
   #applicable = 0;
+  /** See `hurry`. */
   #awaited = 0;
+  /** Up to here they are applied now; the rest gathers. */
   #target = 0;
   #targetSetMs = Number.NEGATIVE_INFINITY;
   #gathering: Timer | null = null;
