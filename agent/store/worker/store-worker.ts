@@ -34,7 +34,7 @@ import {
 } from "../worker-protocol.ts";
 import { WorkerControl } from "./worker-control.ts";
 
-/** Answers wait for no other kinds of jobs, and only while these are quick and small. */
+/** Only the answers to these wait for each other, and only while they are quick and small. */
 const GATHERED: readonly WorkerRequest["kind"][] = ["query", "kv-range", "get-object"];
 const GATHERED_MS_MAX = 1;
 const GATHERED_BYTES_MAX = 64 * 1024;
@@ -93,7 +93,8 @@ class StoreWorker {
 
   #handle(request: WorkerRequest): void {
     if (this.#hasStopped) return;
-    if (!GATHERED.includes(request.kind)) this.#post();
+    const isGathered = GATHERED.includes(request.kind);
+    if (!isGathered) this.#post();
     // Before it runs: what waits for this is the main thread, and no question that could be ended for it.
     if (mayAnswerMuch(request)) this.#control.waitUntilTaken(UNTAKEN_BYTES_MAX);
     this.#control.setRunningJob(request.job);
@@ -104,6 +105,7 @@ class StoreWorker {
     } finally {
       this.#control.setRunningJob(0);
     }
+    if (!isGathered) this.#post();
     this.#reportFindings();
     this.#maybeReportMemory();
   }
