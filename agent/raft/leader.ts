@@ -157,7 +157,9 @@ export class Leader implements Role {
       this.#handover.beginFinal();
     }
     if (nowMs >= this.#heartbeatMs) {
+      // Another configuration may need fewer answers than have come.
       this.#maybeCommit();
+      this.#confirmReads();
       this.#sendHeartbeats();
     }
   }

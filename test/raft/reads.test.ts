@@ -168,3 +168,16 @@ t.test("read() of a follower is refused", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   t.notOk(conversation.raft("b").read(1));
 });
+
+t.test(
+  "a round that nobody answers ends once the leader is the only voter, and the next one begins",
+  async (t) => {
+    const conversation = ledByFirst("a", "b", "c");
+    conversation.lose({ kind: "heartbeat-response" });
+    conversation.read("a", 1);
+    conversation.change("a", ["a"]);
+    conversation.read("a", 2);
+    conversation.run(100);
+    t.match(conversation.takeTranscript(), /read 1 is good.*read 2 is good/s);
+  },
+);
