@@ -128,7 +128,8 @@ static int is_answered_by_grpc(Connection *from) {
     length = frame[0] << 16 | frame[1] << 8 | frame[2];
     int type = frame[3], flags = frame[4];
     if ((size_t)(end - frame) < FRAME_HEAD + length) break;
-    if (type == GOAWAY || type == RST_STREAM) fail("gRPC", "the server has ended a call or the connection");
+    /* etcd may reset a stream that it has answered, with the code NO_ERROR (RFC 9113, 8.1). */
+    if (type == GOAWAY || (type == RST_STREAM && frame[FRAME_HEAD + 3] != 0)) fail("gRPC", "the server has ended a call or the connection");
     if (type == SETTINGS && !(flags & ACK)) send_frame(from, SETTINGS, ACK, "", 0);
     if (type == PING && !(flags & ACK)) send_frame(from, PING, ACK, frame + FRAME_HEAD, 8);
     if (type == DATA) {
