@@ -74,6 +74,8 @@ export class CommandRunner {
     this.#file = file;
     this.#internals = internals;
     registerRandomFunctions(file.connection, () => this.#entropy);
+    // Earlier releases need it, and a write can see it in `sqlite_temp_master`: it must be there on all nodes.
+    file.connection.run("CREATE TEMP TABLE _trivet_rowid (id INTEGER PRIMARY KEY)");
     this.#schemaVersion = file.readNumber(SCHEMA_VERSION);
   }
 
