@@ -6,6 +6,7 @@ import type { SqlService } from "../../agent/replica/sql-service.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { SimRandom } from "../sim/sim-random.ts";
 import { readUntil, start, statusOf } from "./api-fixture.ts";
+import { noObjects } from "./no-objects.ts";
 
 const BODY = '["SELECT 1"]';
 const HEAD = `POST /db/execute HTTP/1.1\r\nHost: localhost\r\nContent-Length: ${BODY.length}\r\n\r\n`;
@@ -78,6 +79,35 @@ t.test("a request that is sent ahead waits for the answer to the one before it",
   t.equal(socket.readableLength, 0);
   begun[0]?.();
   t.match(await readUntil(socket, (text) => text.includes("node ok")), /SELECT 1.*SELECT 2.*node ok/s);
+});
+
+t.test("a request that is sent ahead is not carried out once its connection is cut", async (t) => {
+  let writes = 0;
+  const execute: SqlService["execute"] = async () => [
+    { kind: "changed", lastInsertId: ++writes, rowsAffected: 1 },
+  ];
+  const object = {
+    kind: "a",
+    namespace: "b",
+    name: "c",
+    uid: "u",
+    revision: 1,
+    createdRevision: 1,
+    body: Buffer.alloc(20_000_000),
+  };
+  const objects = { ...noObjects, get: async () => ({ revision: 1, object }) };
+  const clock = new ManualClock();
+  const { port } = await start(t, { sql: { ...sql, execute }, objects, clock });
+  const [socket, other] = [await open(port), await open(port)];
+  t.teardown(() => [socket, other].map((each) => each.destroy()));
+  socket.on("error", () => undefined).write(LIVE.replace("/livez", "/objects/a/b/c"));
+  await once(socket, "readable");
+  socket.write(HEAD + BODY);
+  for (let round = 0; round < 2; round++) await ask(other, LIVE);
+  // The client has not read its answer in time.
+  clock.advance(3_600_000);
+  for (let round = 0; round < 2; round++) await ask(other, LIVE);
+  t.equal(writes, 0);
 });
 
 const FIELDS = [

@@ -17,6 +17,8 @@ const HEAD_BYTES_MAX = 4 * 1024;
 const BODY_BYTES_MAX = 64 * 1024;
 /** Some clients send head and body apart. A slower one is a case for `node:http`, which has the deadlines. */
 const PATIENCE_MS = 100;
+/** An idle connection stays this much longer than its client was told, as in `node:http`: a request may be on its way. */
+const MARGIN_MS = 1_000;
 
 const REQUEST_LINE = /(GET|POST|PUT|DELETE) (\/[!-~]*) HTTP\/1\.1\r\n/y;
 const FIELD = /([A-Za-z0-9-]+): ([!-~](?:[ -~]*[!-~])?)\r\n/y;
@@ -87,7 +89,7 @@ class PlainConnection {
     this.#onLeft = onLeft;
     for (const [event, listener] of this.#listeners) socket.on(event, listener);
     // "close" follows.
-    socket.on("error", () => undefined).setTimeout(door.options.server.keepAliveTimeout);
+    socket.on("error", () => undefined).setTimeout(door.options.server.keepAliveTimeout + MARGIN_MS);
     this.#awaitMore();
   }
 
@@ -137,7 +139,7 @@ class PlainConnection {
     if (isLast) this.socket.destroySoon();
     else this.#running = null;
     response?.close();
-    if (isLast || this.#unread.length === 0) return;
+    if (!this.socket.writable || this.#unread.length === 0) return;
     this.socket.resume();
     this.#read();
   }
