@@ -48,7 +48,7 @@ const FOLDERS = {
       ...["security/access-tokens.ts", "security/credentials.ts", "fleet/site/fleet-report.ts"],
       ...["kubernetes/report.ts", "failover/report.ts", "replica", "membership", "platform"],
     ],
-    packages: ["node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
+    packages: ["node:events", "node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
   },
   etcd: {
     folders: [
@@ -76,7 +76,7 @@ const FOLDERS = {
   fleet: {
     rooms: [".", "artifact", "firmware", "document", "broker-stream.ts", "sealed-value.ts", "site"],
     folders: [
-      ...["config", "replica", "bus/open-hub-client.ts", "security/tls", "security/keys/wrapped-key.ts"],
+      ...["config", "replica", "bus/mqtt-frames.ts", "security/tls", "security/keys/wrapped-key.ts"],
       "platform",
     ],
     packages: ["node:*", "modern-tar", "mqtt", "ws"],
