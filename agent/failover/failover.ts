@@ -9,7 +9,7 @@ import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import { type Fence, systemFence } from "./fence.ts";
-import { type FailoverWord, Judge, knockAtKubelet, type Sighting } from "./judge.ts";
+import { type FailoverWord, Judge, knockAtKubelet, Reunion, type Sighting } from "./judge.ts";
 import { FENCE_MS, LAST_LEASE, LEASE_MS, Lease, type LocalPods, RENEWAL, Takeovers } from "./lease.ts";
 import {
   parseRecord,
@@ -72,6 +72,7 @@ export class Failover {
   readonly #stopping = new AbortController();
   readonly #renewing: Promise<void>;
   readonly #startMs: number;
+  readonly #reunion = new Reunion();
   #wake = new AbortController();
   #ownRevision = 0;
   #obstacle: string | null = null;
@@ -152,6 +153,8 @@ export class Failover {
 
   /** To be called whenever the leader may have changed. */
   look(status: AgentStatus): void {
+    const { leader, electionTimeoutMs } = status.raft;
+    this.#reunion.note(leader !== null, electionTimeoutMs, this.#options.clock.nowMs());
     if (this.#round === null && this.#isJudge(status)) this.#judge(new Judge(knockAtKubelet));
   }
 
@@ -241,7 +244,8 @@ export class Failover {
     this.#round = null;
     if (!this.#isJudge(status)) return;
     const intervalMs = status.raft.electionTimeoutMs / ROUNDS;
-    const changes = judge.round(this.#all, (nodeId) => this.#sightingOf(nodeId, status), intervalMs);
+    const sightingOf = (nodeId: string): Sighting => this.#sightingOf(nodeId, status);
+    const changes = judge.round(this.#all, sightingOf, intervalMs, this.#reunion.isOn(clock.nowMs()));
     if (changes.length > 0 && !this.#isWriting) void this.#write(changes);
     this.#round = clock.setTimer(intervalMs, () => this.#judge(judge));
   }

@@ -50,6 +50,30 @@ interface Suspect {
   unacceptedKnocks: number;
 }
 
+/** In election timeouts: without a leader for longer, the cluster had no quorum. */
+const ELECTION_MAX = 3;
+const REUNION_MS = 10_000;
+
+/**
+ * When a switch restarts or all boxes get other addresses, the boxes find each other again one by one. The first two are a quorum, and must
+ * not take the third for dead.
+ */
+export class Reunion {
+  #leaderlessSinceMs: number | null = null;
+  #endMs = 0;
+
+  /** To be called whenever the leader may have changed. */
+  note(hasLeader: boolean, electionMs: number, nowMs: number): void {
+    const sinceMs = this.#leaderlessSinceMs ?? nowMs;
+    if (hasLeader && nowMs - sinceMs > ELECTION_MAX * electionMs) this.#endMs = nowMs + REUNION_MS;
+    this.#leaderlessSinceMs = hasLeader ? null : sinceMs;
+  }
+
+  isOn(nowMs: number): boolean {
+    return nowMs < this.#endMs;
+  }
+}
+
 export class Judge {
   readonly #knock: Knock;
   /** By node id. */
@@ -59,11 +83,12 @@ export class Judge {
     this.#knock = knock;
   }
 
-  /** One round; the last one was `intervalMs` ago. Returns the changes that are due. */
+  /** One round; the last one was `intervalMs` ago. Returns the changes that are due. During a `Reunion`, no box is marked as out. */
   round(
     records: Records,
     sightingOf: (nodeId: string) => Sighting,
     intervalMs: number,
+    isReunion = false,
   ): readonly RecordChange[] {
     const boxes = [...records].map(([nodeId, stored]) => ({ ...stored, ...sightingOf(nodeId) }));
     const suspects = new Map<string, Suspect>();
@@ -74,7 +99,7 @@ export class Judge {
       if (isWell || record.out !== null || record.kubelet === null) return record;
       const suspect = this.#suspects.get(nodeId) ?? { absentMs: 0, unansweredMs: 0, unacceptedKnocks: 0 };
       suspects.set(nodeId, suspect);
-      const reason = verdictOn(suspect, agent, record.leaseMs);
+      const reason = isReunion ? null : verdictOn(suspect, agent, record.leaseMs);
       if (agent === "silent" || !word?.hasLease) suspect.absentMs += intervalMs;
       if (agent === "heard") Object.assign(suspect, { unansweredMs: 0, unacceptedKnocks: 0 });
       else this.#probe(suspect, record.kubelet, intervalMs);

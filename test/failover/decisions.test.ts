@@ -1,6 +1,6 @@
 import { t } from "tap";
 import { optionalNetworkAddress } from "../../agent/config/setting-kind.ts";
-import { Judge, type KnockResult, type Sighting } from "../../agent/failover/judge.ts";
+import { Judge, type KnockResult, Reunion, type Sighting } from "../../agent/failover/judge.ts";
 import type { BoxRecord } from "../../agent/failover/records.ts";
 import { findKubernetesMode, HOST_SOCKET, STATE_DIRECTORY } from "../../agent/kubernetes/installation.ts";
 import { missingImages } from "../../agent/kubernetes/node/image-share.ts";
@@ -52,6 +52,22 @@ t.test("Judge marks a box whose agent comes and goes without a lease, if another
     return null;
   };
   t.strictSame([markedAfterMs(true), markedAfterMs(false)], [30_000, null]);
+});
+
+t.test("Judge waits for a silent box after a time without a quorum, and not after an election", async (t) => {
+  const markedAfterMs = (leaderlessMs: number): number | null => {
+    const [judge, reunion] = [new Judge(() => undefined), new Reunion()];
+    for (const ms of [0, leaderlessMs / 2]) reunion.note(false, 900, ms);
+    const records = new Map([["a", { revision: 7, record: RECORD }]]);
+    for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
+      reunion.note(true, 900, leaderlessMs + ms);
+      const silent = { ...WELL, nodeId: "a", agent: "silent" } as const;
+      const [change] = judge.round(records, () => silent, ROUND_MS, reunion.isOn(leaderlessMs + ms));
+      if (change?.record?.out) return ms;
+    }
+    return null;
+  };
+  t.strictSame([markedAfterMs(2_000), markedAfterMs(4_000)], [750, 10_000]);
 });
 
 t.test("Judge names one holder of the site address, and forgets boxes that take no part", async (t) => {
