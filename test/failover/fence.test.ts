@@ -27,7 +27,9 @@ async function boot(t: Test) {
   await once(box.stdout, "data");
   const enter = [`--target=${box.pid}`, "--mount", "--net", `--pid=/proc/${box.pid}/ns/pid_for_children`];
   const sh = async (script: string): Promise<string> =>
-    (await promisify(execFile)("nsenter", [...enter, "bash", "-c", script])).stdout.trim();
+    (
+      await promisify(execFile)("nsenter", [...enter, "bash", "-c", script], { timeout: 60_000 })
+    ).stdout.trim();
   const until = (script: string) => eventually(script, () => sh(script), 60_000, 50);
   return {
     sh,
@@ -39,8 +41,8 @@ async function boot(t: Test) {
       ),
     /** Resolves with its pid. The file is emptied when it ends, as the kernel would do. */
     startPod: (cgroup: string) =>
-      sh(`d=/sys/fs/cgroup/${cgroup}; mkdir -p $d; (sleep 1000 & echo $! > $d/cgroup.procs; wait; : > $d/cgroup.procs) &> /dev/null &
-          until [ -s $d/cgroup.procs ]; do sleep 0.01; done; cat $d/cgroup.procs`),
+      sh(`d=/sys/fs/cgroup/${cgroup}; mkdir -p $d; (sleep 1000 & echo $! > $d/cgroup.procs; echo $! > $d/pid; wait; : > $d/cgroup.procs) &> /dev/null &
+          until [ -s $d/pid ]; do sleep 0.01; done; cat $d/pid`),
     startKubelet: () => sh(`bash ${FENCE} /run/kubelet 1000 &> /dev/null & echo $!`),
   };
 }
