@@ -60,7 +60,8 @@ function tighten(spare: readonly SimNode[], options: AilmentOptions): Ailment | 
     node,
     answers: true,
     wanted: "who has no room leads no more",
-    isMet: (leader) => leader !== undefined && leader !== node,
+    // The planner may have made it the only voter meanwhile: unlike a real one, its `BoxScore` does not tell of the disk.
+    isMet: (leader) => leader !== undefined && (leader !== node || !node.isSpare),
     cure: () => node.space.become("roomy"),
   };
 }
