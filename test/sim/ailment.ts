@@ -60,8 +60,7 @@ function tighten(spare: readonly SimNode[], options: AilmentOptions): Ailment | 
     node,
     answers: true,
     wanted: "who has no room leads no more",
-    // The planner may have made it the only voter meanwhile: unlike a real one, its `BoxScore` does not tell of the disk.
-    isMet: (leader) => leader !== undefined && (leader !== node || !node.isSpare),
+    isMet: (leader) => leader !== undefined && leader !== node,
     cure: () => node.space.become("roomy"),
   };
 }

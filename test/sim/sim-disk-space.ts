@@ -59,6 +59,10 @@ export class SimDiskSpace implements DiskSpace {
     return this.#leftBytes;
   }
 
+  get isLow(): boolean {
+    return this.#leftBytes < WATERMARK_BYTES;
+  }
+
   get #leftBytes(): number {
     return Math.max(0, this.#freeBytes - this.#stagedBytes);
   }

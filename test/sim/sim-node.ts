@@ -45,7 +45,7 @@ export class SimNode implements Machine {
       // Two at once that differ leave nobody who could tell.
       mayErr: () => isBad() && around.copies.areAlike,
     });
-    this.score = new BoxScore(world, streamOf(`score ${number}`), mix.placement, isBad);
+    this.score = new BoxScore(world, streamOf(`score ${number}`), mix.placement, isBad, this.space);
     this.clock = new SimClock(world, {
       rate: 1 + random.between(-1, 1) * mix.clock.driftMax,
       offsetMs: random.between(0, 1e6),
