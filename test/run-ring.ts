@@ -5,7 +5,7 @@ import { join, relative } from "node:path";
 
 /**
  * Runs the tests of one of two rings. `first`, for `npm test`: whatever is quick, and the life of one real cluster. `second`, for CI: the
- * rest, most of which starts agents. A file that fails there runs once more alone, since a busy machine can make it fail.
+ * rest, most of which starts agents. A file that fails is named, and runs once more alone, since a busy machine can make it fail.
  */
 
 const TESTS = import.meta.dirname;
@@ -44,9 +44,8 @@ const SLOW = [
 /** They leave nothing behind in their process, so each of these folders has one: a process costs as much as many tests. */
 const SHARED = ["bus", "config", "linearizability", "log", "placement", "raft", "security"];
 
-/** For a file of the second ring, in seconds. Most of them wait more than they work. */
-const TIMEOUT = "--timeout=600";
-const JOBS = "--jobs=4";
+/** For the second ring, in seconds for each file. Most of them wait more than they work. */
+const SECOND_OPTIONS = ["--timeout=600", "--jobs=4"];
 
 const isSecond = process.argv[2] === "second";
 const files = readdirSync(TESTS, { recursive: true, encoding: "utf8" })
@@ -57,25 +56,22 @@ const isOfSecond = (file: string): boolean => SECOND.includes(folderOf(file)) ||
 for (const file of [LIFE, ...SLOW]) if (!files.includes(file)) throw new Error(`There is no ${file}`);
 const wanted = files.filter((file) => file !== LIFE && isOfSecond(file) === isSecond);
 
-if (isSecond) {
-  const reportPath = join(TESTS, "..", "second.tap");
-  const code = await runTap(wanted.map(pathOf), [`--output-file=${reportPath}`, TIMEOUT, JOBS]);
+const alone = wanted.filter((file) => !SHARED.includes(folderOf(file)));
+process.exitCode = isSecond
+  ? await runRing("second", wanted.map(pathOf), SECOND_OPTIONS)
+  : await runRing("first", [pathOf(LIFE), ...SHARED.map(shareProcess), ...alone.map(pathOf)], []);
+
+/** Returns the exit code. The report in `.build/NAME.tap` also tells how long each file took. */
+async function runRing(name: string, paths: readonly string[], options: readonly string[]): Promise<number> {
+  const reportPath = join(TESTS, "..", `${name}.tap`);
+  const code = await runTap(paths, [`--output-file=${reportPath}`, ...options]);
   const report = readFileSync(reportPath, "utf8");
   const failed = [...report.matchAll(/^not ok \d+ - (\S+\.test\.js)/gm)].map(([, path = ""]) => path);
   // A runner that dies has not told of all.
   const isWhole = /^# time=/m.test(report);
-  if (code !== 0 && isWhole && failed.length > 0) {
-    console.log(`\nFAILED, and run once more, alone:\n${failed.join("\n")}\n`);
-    process.exitCode = await runTap(failed, ["--jobs=1", TIMEOUT]);
-  } else process.exitCode = code;
-} else {
-  const alone = wanted.filter((file) => !SHARED.includes(folderOf(file)));
-  // How long each file took stands there, too.
-  const report = `--output-file=${join(TESTS, "..", "first.tap")}`;
-  process.exitCode = await runTap(
-    [pathOf(LIFE), ...SHARED.map(shareProcess), ...alone.map(pathOf)],
-    [report],
-  );
+  if (code === 0 || !isWhole || failed.length === 0) return code;
+  console.log(`\nFAILED, and run once more, alone:\n${failed.join("\n")}\n`);
+  return runTap(failed, [...options, "--jobs=1"]);
 }
 
 function pathOf(file: string): string {
@@ -95,7 +91,9 @@ function shareProcess(folder: string): string {
 }
 
 async function runTap(paths: readonly string[], options: readonly string[]): Promise<number> {
-  const child = spawn("tap", [...options, ...paths], { cwd: ROOT, stdio: "inherit" });
+  // Where CI is set, tap's reporter prints nothing at all, not even what has failed.
+  const env = { ...process.env, CI: "false" };
+  const child = spawn("tap", [...options, ...paths], { cwd: ROOT, env, stdio: "inherit" });
   const [code] = await once(child, "exit");
   return code ?? 1;
 }
