@@ -24,7 +24,7 @@ import { MessageBatches, messagesIn } from "./requests/message-batches.ts";
 import { REPLY_KIND, REQUEST_KIND, RequestClient, type RequestOptions } from "./requests/request-client.ts";
 import { type RequestHandler, RequestServer } from "./requests/request-server.ts";
 import { ClusterSeal, type ClusterSealOptions } from "./seal/cluster-seal.ts";
-import { type KeyRing, NoSeal, type Seal, type SealFault, SealFaults } from "./seal/seal.ts";
+import { type KeyRing, NoSeal, type Seal, type SealFault, SealFaults, type TlsPeer } from "./seal/seal.ts";
 import { isClusterName, isNodeId } from "./topics.ts";
 
 /** So many numbers there are for the processes that ask. */
@@ -145,7 +145,7 @@ export class Bus {
       peers: this.#peers,
       pathLost: (path) => this.#health.forgetPath(path),
       onClaims: () => this.#probes.begin(),
-      receive: (payload) => this.#receive(payload),
+      receive: (payload, tlsPeer) => this.#receive(payload, tlsPeer),
       seal,
       met: () => this.#met(),
       notOpened,
@@ -344,8 +344,8 @@ export class Bus {
   }
 
   /** As `Datagrams.receive`. What a stranger asks costs as much as what cannot be opened, and is worth as little to the others. */
-  #receive(payload: Buffer): boolean {
-    if (payload[0] !== OPEN_QUESTION) return this.#datagrams.receive(payload);
+  #receive(payload: Buffer, tlsPeer: TlsPeer): boolean {
+    if (payload[0] !== OPEN_QUESTION) return this.#datagrams.receive(payload, tlsPeer);
     this.#onOpenQuestion?.(payload.subarray(1));
     return false;
   }

@@ -46,6 +46,8 @@ export interface PresenceMessage {
   readonly connection: number;
   /** Null in a will that was made before the node announced anything. */
   readonly body: PresenceBody | null;
+  /** The process takes direct datagrams, which earlier releases do not. Only `ClusterSeal` says and reads it. */
+  readonly takesDirect?: boolean;
 }
 
 /** What a node says on its own broker needs no connection. */
@@ -83,7 +85,8 @@ function parsePresence(value: unknown): PresenceMessage | null {
     return null;
   const body = value["body"] === null ? null : parsePresenceBody(value["body"]);
   if (body === undefined || (up && body === null)) return null;
-  return { nodeId, session, revision, connection, up, body };
+  const message = { nodeId, session, revision, connection, up, body };
+  return value["takesDirect"] === true ? { takesDirect: true, ...message } : message;
 }
 
 function parsePresenceBody(value: unknown): PresenceBody | undefined {

@@ -118,6 +118,30 @@ t.test("ClusterSeal", async (t) => {
     t.equal(textOf(b.openDatagram(datagram)), "text");
   });
 
+  await t.test("leaves the encryption to a TLS connection between sender and receiver", async (t) => {
+    const text = Buffer.from("a text");
+    const direct = a.sealDatagram(B, text, B) ?? Buffer.alloc(0);
+    t.ok(direct.includes(text));
+    t.notOk(a.sealDatagram(B, text, C)?.includes(text), "not to another node's broker");
+    t.equal(textOf(b.openDatagram(direct, A)), "a text");
+    t.equal(textOf(b.openDatagram(direct, C)), "fault: unopened", "from another member");
+    t.equal(textOf(b.openDatagram(direct, null)), "fault: unopened", "from a broker");
+    t.equal(textOf(sealOf("b").openDatagram(direct, A)), "fault: misdirected", "for another process");
+    const rotated = sealOf("b");
+    const c = sealOf("c");
+    introduce(rotated, c, C);
+    introduce(c, rotated, B);
+    rotated.setRing({ ...ringOf(KEY), shutOut: [C] });
+    t.equal(
+      textOf(rotated.openDatagram(c.sealDatagram(B, text, B) ?? direct, C)),
+      "fault: misdirected",
+      "shut out",
+    );
+    const older = sealOf("c");
+    a.openPresence(C, older.sealPresence(said(C, { takesDirect: false })));
+    t.notOk(a.sealDatagram(C, text, C)?.includes(text) ?? true, "not to a release that cannot take it");
+  });
+
   await t.test("opens nothing that is for another node, process, cluster or key", async (t) => {
     const datagram = sealed(a, B, "text");
     const presence = a.sealPresence(said(A));

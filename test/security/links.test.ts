@@ -5,11 +5,12 @@ import { type ConnectionOptions, connect, createServer, type TLSSocket } from "n
 import { MqttClient } from "mqtt";
 import { t } from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
-import { ringOf } from "../../agent/bus/seal/seal.ts";
+import { DIRECT_DATAGRAM, ringOf } from "../../agent/bus/seal/seal.ts";
+import { inboxTopic } from "../../agent/bus/topics.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { NodeCertificate } from "../../agent/security/tls/node-certificate.ts";
 import { signCertificate } from "../../agent/security/tls/sign-certificate.ts";
-import { eventually, meshed, openBus, rawClient, urlOf } from "../bus/bus-fixture.ts";
+import { CLUSTER, eventually, meshed, openBus, rawClient, urlOf } from "../bus/bus-fixture.ts";
 import { nodeWithCertificate } from "./node-with-certificate.ts";
 
 const KEY = Buffer.alloc(32, 7);
@@ -31,6 +32,17 @@ async function answerTo(bus: Bus, clientId: string, certificate: NodeCertificate
       client.end(true);
     });
   });
+}
+
+async function clientOf(bus: Bus, { nodeId, certificate }: Member): Promise<MqttClient> {
+  const socket = connectTo(urlOf(bus), certificate.credentials);
+  const client = new MqttClient(() => socket, {
+    protocolVersion: 4,
+    clientId: `${nodeId}-x`,
+    reconnectPeriod: 0,
+  });
+  await new Promise((resolve) => client.once("connect", resolve));
+  return client;
 }
 
 function connectTo(url: string, options: ConnectionOptions): TLSSocket {
@@ -98,6 +110,44 @@ t.test("nodes with certificates of one cluster", async (t) => {
     await closed;
     t.ok(performance.now() - sinceMs < 2_000);
   });
+});
+
+t.test("a datagram without a seal counts only on its sender's own connection", async (t) => {
+  const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
+  const a = await openBus("a", one);
+  const b = await openBus("b", { ...two, seeds: [urlOf(a)] });
+  t.teardown(() => Promise.all([a.close(), b.close()]));
+  await meshed(a, b);
+  const heard: string[] = [];
+  a.onDatagram("text", (_from, body) => heard.push(Buffer.from(body).toString()));
+  const inbox = inboxTopic(CLUSTER, one.nodeId);
+
+  // Only the receiver's own certificate may read its inbox.
+  const reader = await clientOf(a, one);
+  await reader.subscribeAsync(inbox);
+  let packet: Buffer = Buffer.alloc(0);
+  reader.on("message", (_topic, payload) => {
+    if (payload.includes("hello")) packet = payload;
+  });
+  b.send(one.nodeId, "text", Buffer.from("hello"));
+  await eventually("it is read", () => packet.length > 0);
+  await reader.endAsync();
+  t.same([packet[0], heard], [DIRECT_DATAGRAM, ["hello"]]);
+
+  // aedes takes the first of each connection, and the shortcut the others.
+  for (const [member, counter] of [
+    [nodeWithCertificate(KEY), "droppedUnopened"],
+    [two, "droppedReplayed"],
+  ] as const) {
+    const client = await clientOf(a, member);
+    const before = a.counters()[counter];
+    for (const count of [1, 2, 3]) {
+      client.publish(inbox, packet);
+      await eventually(counter, () => a.counters()[counter] === before + count);
+    }
+    await client.endAsync();
+  }
+  t.same(heard, ["hello"]);
 });
 
 t.test("a site broker that says to be a node's own takes no link away", async (t) => {

@@ -10,16 +10,19 @@ import { OWN_BROKER_PATH, type Route } from "../datagrams/choose-routes.ts";
 import { decodePublish } from "../mqtt-frames.ts";
 import { endOf } from "../open-hub-client.ts";
 import { isAskerId } from "../open-question.ts";
+import type { TlsPeer } from "../seal/seal.ts";
 import { HUB_TOPIC, parseNodeTopic } from "../topics.ts";
 import { maySubscribe, RetainedPresence, refuseConnect, refusePublish } from "./broker-access.ts";
 import { BrokerGuests } from "./broker-guests.ts";
 import { addressOf, ClientGate } from "./client-gate.ts";
-import { type Deliver, InboxClients, TopicFanout } from "./topic-fanout.ts";
+import { InboxClients, TopicFanout } from "./topic-fanout.ts";
 
 type AedesClient = ReturnType<Aedes["handle"]>;
 type ForwardedPacket = Parameters<NonNullable<AedesOptions["authorizeForward"]>>[1];
 type ConnectPacket = Parameters<NonNullable<AedesOptions["preConnect"]>>[1];
 type Message = Pick<ForwardedPacket, "topic" | "payload"> & Partial<Pick<ForwardedPacket, "qos" | "retain">>;
+/** `payload` may be a view: copy it to keep it. Returns false for what cost work and was worth nothing: its publisher pays for that. */
+type Receiver = (topic: string, payload: Buffer, tlsPeer: TlsPeer) => boolean;
 
 /** Below this much in its socket a client is forwarded to without looking at the others. */
 const FORWARD_FREELY_BYTES = 64 * 1024;
@@ -69,7 +72,9 @@ export class EmbeddedBroker implements Route {
   /** Bytes that aedes will write to a client's socket at the end of this turn of the event loop. */
   readonly #promisedBytes = new Map<AedesClient, number>();
   /** What is read in process, by topic: only inboxes. */
-  readonly #ownInboxes = new Map<string, Deliver>();
+  readonly #ownInboxes = new Map<string, Receiver>();
+  /** The member that has published a payload, on its way through aedes. */
+  readonly #authors = new WeakMap<Buffer, string>();
   /** By connection: see `SHORTCUT_MS`. */
   readonly #shortcuts = new WeakMap<object, { readonly topic: string; readonly untilMs: number }>();
   #droppedSlow = 0;
@@ -162,19 +167,15 @@ export class EmbeddedBroker implements Route {
     return this.#droppedSlow;
   }
 
-  /**
-   * Calls `receive` in process for each message on `filter`, from now on. `payload` may be a view: copy to keep. `receive` returns false
-   * for what cost work and was worth nothing: its publisher pays for that.
-   */
-  subscribe(filter: string, receive: (topic: string, payload: Buffer) => boolean): void {
-    const deliver: Deliver = (packet, done) => {
-      const { payload } = packet;
-      const isUseful = receive(packet.topic, typeof payload === "string" ? Buffer.from(payload) : payload);
+  /** Calls `receive` in process for each message on `filter`, from now on. */
+  subscribe(filter: string, receive: Receiver): void {
+    this.#fanout.on(filter, ({ topic, payload }, done) => {
+      const bytes = typeof payload === "string" ? Buffer.from(payload) : payload;
+      const isUseful = receive(topic, bytes, this.#authors.get(bytes) ?? null);
       if (!isUseful && this.#publisher !== null) this.#gate.wasted(this.#publisher);
       done();
-    };
-    this.#fanout.on(filter, deliver);
-    if (parseNodeTopic(filter)?.kind === "inbox") this.#ownInboxes.set(filter, deliver);
+    });
+    if (parseNodeTopic(filter)?.kind === "inbox") this.#ownInboxes.set(filter, receive);
   }
 
   /** True if a connection to here comes from this address and port. */
@@ -288,10 +289,17 @@ export class EmbeddedBroker implements Route {
     const packet = decodePublish(bytes, this.#limits.packetBytesMax);
     // Other subscribers need aedes.
     if (packet?.topic !== shortcut.topic || this.#fanout.countOf(shortcut.topic) > 1) return 0;
-    this.#publisher = addressOf(socket);
-    this.#ownInboxes.get(shortcut.topic)?.(packet, () => undefined);
-    this.#publisher = null;
+    const tlsPeer = this.#members.get(socket)?.nodeId ?? null;
+    const isUseful = this.#ownInboxes.get(packet.topic)?.(packet.topic, packet.payload, tlsPeer);
+    if (!isUseful) this.#gate.wasted(addressOf(socket));
     return packet.packetBytes;
+  }
+
+  /** aedes is about to let a datagram for this node through. */
+  #noteDatagram(connection: object, { topic, payload }: Message): void {
+    this.#shortcuts.set(connection, { topic, untilMs: this.#clock.nowMs() + SHORTCUT_MS });
+    const member = this.#members.get(connection);
+    if (member !== undefined && typeof payload !== "string") this.#authors.set(payload, member.nodeId);
   }
 
   #accessHooks(): AedesOptions {
@@ -306,8 +314,7 @@ export class EmbeddedBroker implements Route {
         if (refusal === null) {
           const { topic, retain, payload } = packet;
           if (retain) this.#retained.note(topic, address, payload.length);
-          if (client !== null && this.#ownInboxes.has(topic))
-            this.#shortcuts.set(client.conn, { topic, untilMs: this.#clock.nowMs() + SHORTCUT_MS });
+          if (client !== null && this.#ownInboxes.has(topic)) this.#noteDatagram(client.conn, packet);
           // Every client may have asked for it.
           if (topic.includes("/presence/")) this.#gate.copied(address, this.#sockets.size);
         }

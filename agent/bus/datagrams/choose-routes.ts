@@ -1,3 +1,4 @@
+import type { TlsPeer } from "../seal/seal.ts";
 import type { PathState } from "./path-health.ts";
 
 export interface Choice {
@@ -46,6 +47,8 @@ export const OWN_BROKER_PATH = 0;
 export interface Route {
   /** Number of the hub among those that this node knows. */
   readonly path: number;
+  /** The node whose broker takes what is sent here. */
+  readonly tlsPeer?: TlsPeer;
   /** Hands a datagram to the network. False if the way is closed or full; the datagram is dropped then. */
   send(inbox: string, payload: Buffer): boolean;
   /** Bytes that wait on this way before anything sent now. */

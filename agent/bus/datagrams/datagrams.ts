@@ -5,7 +5,7 @@ import type { BusCounters } from "../bus-counters.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { type Envelope, EnvelopeCodec, type Fragment } from "../envelope.ts";
 import type { Session } from "../presence.ts";
-import type { OpenedDatagram, Seal, SealFault } from "../seal/seal.ts";
+import type { OpenedDatagram, Seal, SealFault, TlsPeer } from "../seal/seal.ts";
 import { inboxTopic } from "../topics.ts";
 import { type Choice, chooseRoutes, type Route } from "./choose-routes.ts";
 import { FragmentAssembler, FragmentSender } from "./fragment-assembler.ts";
@@ -116,10 +116,10 @@ export class Datagrams {
   }
 
   /** Takes what arrived in the inbox. Never throws because of what the bytes are. False: it was work to find that they cannot be opened. */
-  receive(payload: Buffer): boolean {
-    const opened = this.#options.seal.openDatagram(payload);
+  receive(payload: Buffer, tlsPeer: TlsPeer = null): boolean {
+    const opened = this.#options.seal.openDatagram(payload, tlsPeer);
     if (typeof opened === "string") {
-      if (opened === "misdirected") this.#early.keep(payload);
+      if (opened === "misdirected") this.#early.keep(payload, tlsPeer);
       this.#options.notOpened(opened);
       return opened !== "unopened";
     }
@@ -129,8 +129,8 @@ export class Datagrams {
 
   /** The presence of a process was heard: what has come from it before can be opened now. */
   met(): void {
-    for (const packet of this.#early.take()) {
-      const opened = this.#options.seal.openDatagram(packet);
+    for (const { packet, tlsPeer } of this.#early.take()) {
+      const opened = this.#options.seal.openDatagram(packet, tlsPeer);
       if (typeof opened !== "string") this.#take(opened);
     }
   }
@@ -192,10 +192,8 @@ export class Datagrams {
     for (const route of routes) {
       const path = isUnconfirmed ? UNCONFIRMED_PATH : route.path;
       // Each copy says by which path it goes, so each is sealed by itself.
-      const packet = seal.sealDatagram(
-        to,
-        this.#codec.encode({ to, seq, path, heard, kind, body, fragment }),
-      );
+      const plain = this.#codec.encode({ to, seq, path, heard, kind, body, fragment });
+      const packet = seal.sealDatagram(to, plain, route.tlsPeer);
       if (packet === null) {
         // Its presence is on its way.
         counters.droppedNoRoute += 1;
@@ -269,34 +267,40 @@ const BYTES_MAX = 256 * 1024;
 /** Longer than one hub is behind another. */
 const KEPT_MS = 1_000;
 
+interface EarlyDatagram {
+  readonly packet: Buffer;
+  readonly tlsPeer: TlsPeer;
+  readonly sinceMs: number;
+}
+
 /**
  * Datagrams that nobody can open yet: they may have overtaken the presence of the process that sent them, on another hub. Whoever sends
  * others only takes the place of what came before.
  */
 class EarlyDatagrams {
   readonly #clock: Clock;
-  #kept: { readonly packet: Buffer; readonly sinceMs: number }[] = [];
+  #kept: EarlyDatagram[] = [];
   #bytes = 0;
 
   constructor(clock: Clock) {
     this.#clock = clock;
   }
 
-  keep(packet: Buffer): void {
+  keep(packet: Buffer, tlsPeer: TlsPeer): void {
     if (packet.length > BYTES_MAX) return;
     // What arrived is a view of all that came with it.
-    this.#kept.push({ packet: Buffer.from(packet), sinceMs: this.#clock.nowMs() });
+    this.#kept.push({ packet: Buffer.from(packet), tlsPeer, sinceMs: this.#clock.nowMs() });
     this.#bytes += packet.length;
     while (this.#kept.length > COUNT_MAX || this.#bytes > BYTES_MAX)
       this.#bytes -= this.#kept.shift()?.packet.length ?? 0;
   }
 
   /** All that is not too old, in the order in which it came; none of it is kept any more. */
-  take(): readonly Buffer[] {
+  take(): readonly EarlyDatagram[] {
     const sinceMs = this.#clock.nowMs() - KEPT_MS;
     const kept = this.#kept.filter((each) => each.sinceMs >= sinceMs);
     this.#kept = [];
     this.#bytes = 0;
-    return kept.map(({ packet }) => packet);
+    return kept;
   }
 }

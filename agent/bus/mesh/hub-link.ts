@@ -9,6 +9,7 @@ import type { Route } from "../datagrams/choose-routes.ts";
 import { encodePublish } from "../mqtt-frames.ts";
 import { endOf, type HubAddress, type HubLogin, openHubClient, parseHubUrl } from "../open-hub-client.ts";
 import type { Session } from "../presence.ts";
+import type { TlsPeer } from "../seal/seal.ts";
 import { HUB_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "../topics.ts";
 import { HubProbe, isEcho } from "./presence-probes.ts";
 
@@ -106,6 +107,10 @@ export class HubLink implements Route {
    */
   get nodeId(): string | null {
     return this.#nodeId;
+  }
+
+  get tlsPeer(): TlsPeer {
+    return this.#socket && this.#options.tls.nodeBehind(this.#socket);
   }
 
   /** The node whose embedded broker this is, if that has another cluster key than we. */
@@ -261,8 +266,8 @@ export class HubLink implements Route {
    */
   #begin(client: MqttClient): void {
     if (this.#client !== client || this.#state !== "connecting") return;
-    const { clock, limits, tls } = this.#options;
-    this.#nodeId = this.#socket && tls.nodeBehind(this.#socket);
+    const { clock, limits } = this.#options;
+    this.#nodeId = this.tlsPeer;
     this.#timer = clock.setTimer(limits.connectTimeoutMs, () => this.#giveUp(client));
     this.#subscribe(client, { [HUB_TOPIC]: { qos: 1 }, [this.#inbox]: { qos: 0 } }, () => {
       this.#probe = new HubProbe((payload) => client.publish(this.#inbox, payload));

@@ -6,6 +6,7 @@ import { type LinkStatus, OWN_BROKER_PATH, type Route } from "../datagrams/choos
 import { type HubLogin, parseHubUrl } from "../open-hub-client.ts";
 import { askOpenly, type OpenQuestion } from "../open-question.ts";
 import { OWN_CONNECTION, type PresenceMessage } from "../presence.ts";
+import type { TlsPeer } from "../seal/seal.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../topics.ts";
 import type { Announcer } from "./announcer.ts";
 import { HeardPresence, type HeardPresenceOptions } from "./heard-presence.ts";
@@ -32,7 +33,7 @@ interface HubsOptions extends HeardPresenceOptions {
   /** A hub is not connected any more. */
   readonly pathLost: (path: number) => void;
   /** Takes what arrived in our inbox on any hub. */
-  readonly receive: (payload: Buffer) => boolean;
+  readonly receive: (payload: Buffer, tlsPeer: TlsPeer) => boolean;
 }
 
 /**
@@ -64,7 +65,10 @@ export class Hubs implements HubLinkOwner {
   start(): void {
     const { broker, cluster, nodeId, receive } = this.#options;
     // An echo is one of ours, over a link that leads back to here.
-    broker?.subscribe(inboxTopic(cluster, nodeId), (_topic, payload) => isEcho(payload) || receive(payload));
+    broker?.subscribe(
+      inboxTopic(cluster, nodeId),
+      (_topic, payload, tlsPeer) => isEcho(payload) || receive(payload, tlsPeer),
+    );
     broker?.subscribe(presenceFilter(cluster), (topic, payload) => {
       this.#heard.hear(OWN_HUB, topic, payload, true);
       return true;
@@ -264,7 +268,8 @@ export class Hubs implements HubLinkOwner {
   }
 
   linkDatagram(payload: Buffer): void {
-    this.#options.receive(payload);
+    // A broker hands on what anybody has given it.
+    this.#options.receive(payload, null);
   }
 
   #findUp(isWanted: (link: HubLink) => boolean): HubLink | undefined {

@@ -19,6 +19,7 @@ import {
 import {
   agree,
   type ClusterKey,
+  DIRECT_DATAGRAM,
   type KeyRing,
   keyIdOf,
   newAgreementKey,
@@ -28,6 +29,7 @@ import {
   type Seal,
   type SealFault,
   SIGNED_WILL,
+  type TlsPeer,
 } from "./seal.ts";
 import { CHANNEL_ID_BYTES, type Channel, channelBetween, deriveKey, openSealed, Sealer } from "./sealer.ts";
 
@@ -50,11 +52,17 @@ interface Peer {
   readonly publicKey: Buffer;
   readonly process: Buffer;
   readonly shared: Buffer;
+  readonly takesDirect: boolean;
   session: number;
   /** By the number of the cluster key. */
   channels: ReadonlyMap<
     number,
-    { readonly sending: Channel; readonly header: Buffer; readonly receiving: Channel }
+    {
+      readonly sending: Channel;
+      readonly header: Buffer;
+      readonly directHeader: Buffer;
+      readonly receiving: Channel;
+    }
   >;
 }
 
@@ -74,6 +82,12 @@ export interface ClusterSealOptions {
  *     farewell  [3, node's public key (32), signature (64), message]
  *
  * where every part is bound: the header by the key that it leads to, the number as the nonce, the rest by the tag.
+ *
+ * On a TLS connection between sender and receiver, a datagram needs no second encryption. It is
+ *
+ *     direct    [6, channel (8), envelope]
+ *
+ * and counts only if the certificate is that of the channel's sender. The channel still binds it to both processes and to a cluster key.
  *
  * With its presence a node signs for its process, so that no member can speak as another. A farewell is a will, which brokers have kept
  * since the connection was made: it is signed only, since the cluster key of then may be gone, and says nothing but which connection ends.
@@ -102,17 +116,24 @@ export class ClusterSeal implements Seal {
     this.#inUse = this.#take(ring);
   }
 
-  sealDatagram(to: string, plain: Buffer): Buffer | null {
-    const channel = this.#peers.get(to)?.channels.get(this.#inUse.number);
-    return channel === undefined ? null : this.#sealer.seal(channel.sending.key, channel.header, plain);
+  sealDatagram(to: string, plain: Buffer, tlsPeer: TlsPeer = null): Buffer | null {
+    const peer = this.#peers.get(to);
+    const channel = peer?.channels.get(this.#inUse.number);
+    if (channel === undefined) return null;
+    if (tlsPeer === to && peer?.takesDirect) return Buffer.concat([channel.directHeader, plain]);
+    return this.#sealer.seal(channel.sending.key, channel.header, plain);
   }
 
-  openDatagram(packet: Buffer): OpenedDatagram | SealFault {
-    if (packet[0] !== SEALED_DATAGRAM) return isPlainEnvelope(packet) ? "unsealed" : "malformed";
+  openDatagram(packet: Buffer, tlsPeer: TlsPeer = null): OpenedDatagram | SealFault {
+    const isDirect = packet[0] === DIRECT_DATAGRAM;
+    if (packet[0] !== SEALED_DATAGRAM && !isDirect) return isPlainEnvelope(packet) ? "unsealed" : "malformed";
     if (packet.length < DATAGRAM_HEADER_BYTES) return "malformed";
     const channel = this.#receiving.get(nameOf(packet.subarray(1, DATAGRAM_HEADER_BYTES)));
     if (channel === undefined) return "misdirected";
-    const plain = openSealed(channel.key, DATAGRAM_HEADER_BYTES, packet);
+    if (isDirect && tlsPeer !== channel.from) return "unopened";
+    const plain = isDirect
+      ? packet.subarray(DATAGRAM_HEADER_BYTES)
+      : openSealed(channel.key, DATAGRAM_HEADER_BYTES, packet);
     return plain === null ? "unopened" : { plain, from: channel.from };
   }
 
@@ -122,7 +143,7 @@ export class ClusterSeal implements Seal {
       return Buffer.concat([Buffer.from([SIGNED_WILL]), this.#sign("farewell", [brief]), brief]);
     }
     const process = this.#agreement.publicKey;
-    const plain = encodePresence(message);
+    const plain = encodePresence({ takesDirect: true, ...message });
     const header = Buffer.concat([Buffer.from([SEALED_PRESENCE]), this.#inUse.shortId, process]);
     const proof = this.#sign("presence", [process, plain]);
     const key = this.#presenceKey(this.#inUse, this.#nodeId, process);
@@ -143,8 +164,10 @@ export class ClusterSeal implements Seal {
     // The others have made the step that this node was about to make when it was stopped: they may hear nothing else any more.
     if (ringKey.number > this.#inUse.number) this.#inUse = ringKey;
     const publicKey = plain.subarray(0, PUBLIC_KEY_BYTES);
-    if (nodeId !== this.#nodeId) this.#meet({ nodeId, publicKey, process, session: message.session });
-    return message;
+    const { takesDirect = false, ...told } = message;
+    if (nodeId !== this.#nodeId)
+      this.#meet({ nodeId, publicKey, process, takesDirect, session: told.session });
+    return told;
   }
 
   get inUse(): number {
@@ -207,9 +230,10 @@ export class ClusterSeal implements Seal {
     readonly nodeId: string;
     readonly publicKey: Buffer;
     readonly process: Buffer;
+    readonly takesDirect: boolean;
     readonly session: number;
   }): void {
-    const { nodeId, session } = said;
+    const { nodeId, takesDirect, session } = said;
     const known = this.#peers.get(nodeId);
     if (known !== undefined) {
       if (isNewerSession(known.session, session)) return;
@@ -226,7 +250,7 @@ export class ClusterSeal implements Seal {
     }
     // What was said are views of a packet.
     const [publicKey, process] = [Buffer.from(said.publicKey), Buffer.from(said.process)];
-    const peer = { nodeId, publicKey, process, shared, session, channels: new Map() };
+    const peer = { nodeId, publicKey, process, shared, takesDirect, session, channels: new Map() };
     this.#peers.set(nodeId, peer);
     this.#openChannels(peer);
   }
@@ -240,7 +264,8 @@ export class ClusterSeal implements Seal {
       const receiving = channelBetween(peer, own, secrets);
       this.#receiving.set(nameOf(receiving.id), { from, key: receiving.key });
       const header = Buffer.concat([Buffer.from([SEALED_DATAGRAM]), sending.id]);
-      return [number, { sending, header, receiving }] as const;
+      const directHeader = Buffer.concat([Buffer.from([DIRECT_DATAGRAM]), sending.id]);
+      return [number, { sending, header, directHeader, receiving }] as const;
     };
     peer.channels = new Map(this.#ring.map(open));
   }

@@ -29,11 +29,17 @@ export interface OpenedDatagram {
   readonly from: string | null;
 }
 
+/**
+ * The node at the other end of the connection that carries a packet, as its certificate proves. Null without TLS, and if a broker stands
+ * between the connection and this process.
+ */
+export type TlsPeer = string | null;
+
 /** How what goes over the brokers is kept from them: `ClusterSeal` with a cluster key, `NoSeal` without one. */
 export interface Seal {
-  /** For the present process of the node `to`; null while its presence was not heard. */
-  sealDatagram(to: string, plain: Buffer): Buffer | null;
-  openDatagram(packet: Buffer): OpenedDatagram | SealFault;
+  /** For the present process of the node `to`; null while its presence was not heard. `tlsPeer`: see `TlsPeer`. */
+  sealDatagram(to: string, plain: Buffer, tlsPeer?: TlsPeer): Buffer | null;
+  openDatagram(packet: Buffer, tlsPeer?: TlsPeer): OpenedDatagram | SealFault;
   /** For everybody, also for those who come later. */
   sealPresence(message: PresenceMessage): Buffer;
   /** What is said of the node `nodeId`, and by it. */
@@ -50,6 +56,8 @@ export interface Seal {
 export const SEALED_DATAGRAM = 1;
 export const SEALED_PRESENCE = 2;
 export const SIGNED_WILL = 3;
+/** 4 and 5 are those of `OpenQuestion`. */
+export const DIRECT_DATAGRAM = 6;
 
 /** The last word of a node, also where it cannot be opened, or needs not to be. */
 export function isWill(payload: Buffer): boolean {
