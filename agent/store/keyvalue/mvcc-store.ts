@@ -234,7 +234,7 @@ export class MvccStore {
   compact(revision: number): void {
     this.#file.writeMeta(`${this.#name}_compacted`, revision);
     // The log may soon hold nothing that tells the revision.
-    this.#file.writeMeta(`${this.#name}_revision`, this.#revision);
+    if (revision >= this.#revision) this.#file.writeMeta(`${this.#name}_revision`, this.#revision);
     this.#compacted = revision;
     this.#lingeringBytes = undefined;
     this.#hasGarbage = true;

@@ -57,7 +57,8 @@ export class ObjectTable {
     const [uids, changes] = this.#store.write(index, () =>
       writes.flatMap((write, nth) => this.#writeOne(write, { index, nth, timeMs }) ?? []),
     );
-    this.#count(index, index, 1);
+    this.#changes += changes.length;
+    for (const write of writes) if (write.kind === "put") this.#bytes += UID_BYTES + write.body.byteLength;
     this.#keepBounds(index);
     this.#store.sweep();
     return { result: { kind: "objects", revision: index, uids }, changes };
