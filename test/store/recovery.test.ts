@@ -30,9 +30,9 @@ t.test("query deadlines", async (t) => {
     const applied = [1, 2, 3].map((a) =>
       node.store.apply([entry(node.store.applied.index + a, [`INSERT INTO t VALUES (${a})`])]),
     );
-    const cut = t.rejects(node.store.query(planQuery([ENDLESS]), { timeoutMs: 50 }), {
+    const cut = t.rejects(node.store.query(planQuery([ENDLESS]), { timeoutMs: 500 }), {
       code: "query-timeout",
-      message: /ran for longer than its 50 ms/,
+      message: /ran for longer than its 500 ms/,
     });
     const after = [5, 6, 7].map((index) =>
       node.store.apply([entry(index, [`INSERT INTO t VALUES (${index})`])]),
