@@ -38,6 +38,14 @@ const TERM_LEAP_MAX = 1_000_000;
 /** The share of an election timeout by which the timer may fire before the deadline. */
 const EARLY_SHARE_MAX = 0.75;
 
+/** What a step of consensus has changed. */
+export interface Progress {
+  /** More entries may be applied. */
+  readonly committed: boolean;
+  /** This member's role, its term or its leader has changed, or a transfer of leadership has begun or ended. */
+  readonly role: boolean;
+}
+
 export interface ConsensusOptions {
   readonly clusterId: string;
   readonly memberId: MemberId;
@@ -60,8 +68,8 @@ export interface ConsensusOptions {
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
-  /** Called after every batch of inputs: role, leader, term or the indexes may have changed. */
-  readonly onProgress: () => void;
+  /** Called after every step, which takes a batch of inputs. The first one counts as a change of everything. */
+  readonly onProgress: (progress: Progress) => void;
   /** The leader says that this member needs a snapshot. Comes again until it has one. */
   readonly onSnapshotNeeded: (leader: MemberId) => void;
   /** The log stands on a snapshot that `restore` told of, durably. */
@@ -85,6 +93,8 @@ export class Consensus {
   readonly #nodeId: string;
   readonly #datagramKind: string;
   readonly #stopListening: () => void;
+  /** As of the last step. */
+  #reported: Pick<Raft, "role" | "term" | "leader" | "isTransferring" | "applicableIndex"> | null = null;
   #isPumpDue = false;
   #isStopped = false;
   #timer: { readonly dueMs: number; readonly timer: Timer } | null = null;
@@ -255,12 +265,26 @@ export class Consensus {
       if (write !== null) this.#writes.write(write);
       for (const { id, index } of reads) this.#options.onRead(id, index);
       if (snapshotFrom !== null) this.#options.onSnapshotNeeded(snapshotFrom);
-      this.#options.onProgress();
+      this.#options.onProgress(this.#takeProgress());
       // What it led to may have stopped this member.
       if (!this.#isStopped) this.#setTimer(nowMs);
     } catch (error) {
       this.#fail(error);
     }
+  }
+
+  #takeProgress(): Progress {
+    const { role, term, leader, isTransferring, applicableIndex } = this.#raft;
+    const last = this.#reported;
+    this.#reported = { role, term, leader, isTransferring, applicableIndex };
+    return {
+      committed: applicableIndex !== last?.applicableIndex,
+      role:
+        role !== last?.role ||
+        term !== last.term ||
+        leader !== last.leader ||
+        isTransferring !== last.isTransferring,
+    };
   }
 
   #send(message: Message): void {

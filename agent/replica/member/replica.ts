@@ -12,7 +12,7 @@ import type { Store } from "../../store/store.ts";
 import { isOneHistory } from "../consensus/align-log.ts";
 import { Applier } from "../consensus/applier.ts";
 import { ApplyLag } from "../consensus/apply-lag.ts";
-import { Consensus, type ConsensusOptions } from "../consensus/consensus.ts";
+import { Consensus, type ConsensusOptions, type Progress } from "../consensus/consensus.ts";
 import { boundOf, LogRetention } from "../consensus/log-retention.ts";
 import { LogTime } from "../consensus/log-time.ts";
 import { placedConfiguration } from "../consensus/membership-record.ts";
@@ -98,7 +98,7 @@ export class Replica {
       entryRefusal: () => options.entryRefusal() ?? this.#entryRefusal(),
       recovered: { ...recovered, hardState: { ...recovered.hardState, commit } },
       configuration: placedConfiguration(store.configuration),
-      onProgress: () => this.#onProgress(),
+      onProgress: (progress) => this.#onProgress(progress),
       onSnapshotNeeded: (leader) => this.copy.needed(leader),
       onRestored: (position) => this.copy.logRestored(position),
       onRead: (id, index) => this.reads.answered(id, index),
@@ -258,13 +258,18 @@ export class Replica {
     this.#options.onFailed(error);
   }
 
-  #onProgress(): void {
-    this.copy.setForked(this.#consensus.raft.isForked);
-    this.leadership.progressed();
-    this.proposer.progressed();
-    const { role, lastIndex, applicableIndex } = this.#consensus.raft;
-    if (role === "leader") this.#applier.hurry(lastIndex);
-    this.#applier.advance(applicableIndex);
+  #onProgress({ committed, role }: Progress): void {
+    const { raft } = this.#consensus;
+    this.copy.setForked(raft.isForked);
+    // A leader without a copy looks for a successor at each step: any answer may bring one.
+    if (role || this.copy.fault !== null) {
+      this.leadership.progressed();
+      this.proposer.progressed();
+    }
+    if (committed) {
+      if (raft.role === "leader") this.#applier.hurry(raft.lastIndex);
+      this.#applier.advance(raft.applicableIndex);
+    }
     this.#noteLag();
     this.copy.progressed();
     this.#retention.maybeRun();
