@@ -38,8 +38,9 @@ const NO_SEED = new Uint8Array(16);
 
 export function completeDraft(draft: SentDraft, timeMs: number, seed: Uint8Array): Command {
   if (draft.kind !== "sql") return { timeMs, ...draft };
-  const { kind, session, transaction, statements } = draft;
-  return { kind, timeMs, session, seed, transaction, statements };
+  const { kind, session, transaction, statements, probes } = draft;
+  const command = { kind, timeMs, session, seed, transaction, statements };
+  return probes === undefined ? command : { probes, ...command };
 }
 
 /**

@@ -8,7 +8,7 @@ import {
   malformedCommand,
   requireField,
 } from "./data/sql-statement-codec.ts";
-import type { Command, LoadCommand, SessionGuard } from "./data/types.ts";
+import type { Command, LoadCommand, SessionGuard, SqlCommand } from "./data/types.ts";
 import { hasSwitch } from "./sql/sql-switches.ts";
 
 /**
@@ -26,6 +26,8 @@ import { hasSwitch } from "./sql/sql-switches.ts";
  *     [format = 1, kind = 10 (the same of a session), session id, sequence, ...fields of kind 9 from timeMs]
  *     [format = 1, kind = 11 (a piece of a backup with a key space), session id, sequence, timeMs, piece, keysPiece]
  *     [format = 1, kind = 12 (the end of such a backup), session id, sequence, timeMs]
+ *     [format = 1, kind = 13 (sql with probes), [...probes], ...fields of kind 1 from timeMs]
+ *     [format = 1, kind = 14 (the same of a session), session id, sequence, ...fields of kind 13 from the probes]
  *     [format = 1, kind = 16 (upgrade), timeMs, version]
  *
  * `transaction` is 2 where PRAGMAs change what the statements behind them do: releases that would pass over that refuse the whole.
@@ -45,6 +47,8 @@ const KIND_KV = 9;
 const KIND_GUARDED_KV = 10;
 const KIND_RESTORE_PIECE = 11;
 const KIND_RESTORE_END = 12;
+const KIND_PROBED_SQL = 13;
+const KIND_GUARDED_PROBED_SQL = 14;
 const KIND_UPGRADE = 16;
 
 const SEED_BYTES = 16;
@@ -59,7 +63,9 @@ export function encodeCommand(command: Command): Uint8Array {
       requireField(seed.byteLength === SEED_BYTES, `its seed is not ${SEED_BYTES} bytes`);
       const statements = command.statements.map(encodeSqlStatement);
       const fields = [timeMs, seed, hasSwitch(command) ? 2 : transaction ? 1 : 0, ...statements];
-      return encodeFields(KIND_SQL, KIND_GUARDED_SQL, session, fields);
+      const probes = command.probes?.map(encodeSqlStatement);
+      if (probes === undefined) return encodeFields(KIND_SQL, KIND_GUARDED_SQL, session, fields);
+      return encodeFields(KIND_PROBED_SQL, KIND_GUARDED_PROBED_SQL, session, [probes, ...fields]);
     }
     case "open-session":
       return encodeCbor([FORMAT, KIND_OPEN_SESSION, command.timeMs]);
@@ -89,10 +95,13 @@ export function encodeCommand(command: Command): Uint8Array {
  *     2   databases that are added
  *     3   requests to the key space of etcd's clients
  *     4   `upgrade`, after which objects are in their MVCC store only; a key space that is restored, or whose revision is raised
+ *     5   SQL with probes
  */
-export const COMMAND_VERSION = 4;
+export const COMMAND_VERSION = 5;
 /** The first one that can restore a key space, and raise its revision. */
 export const RESTORE_VERSION = 4;
+/** The first one that knows `SqlCommand.probes`. */
+export const PROBES_VERSION = 5;
 
 /** A command before the leader has given it its time and seed. */
 export type UnstampedCommand<Each = Command> = Each extends Command ? Omit<Each, "timeMs" | "seed"> : never;
@@ -101,7 +110,7 @@ export type UnstampedCommand<Each = Command> = Each extends Command ? Omit<Each,
 export function commandVersion(command: UnstampedCommand): number {
   switch (command.kind) {
     case "sql":
-      return hasSwitch(command) ? 1 : 0;
+      return command.probes !== undefined ? PROBES_VERSION : hasSwitch(command) ? 1 : 0;
     case "load":
       return command.keysPiece !== undefined ? RESTORE_VERSION : command.adds ? 2 : 0;
     case "kv":
@@ -148,6 +157,10 @@ export function decodeCommand(bytes: Uint8Array): Command {
       return decodeObjects(null, rest);
     case KIND_GUARDED_SQL:
       return decodeSql(decodeGuard(rest), rest.slice(2));
+    case KIND_PROBED_SQL:
+      return decodeProbedSql(null, rest);
+    case KIND_GUARDED_PROBED_SQL:
+      return decodeProbedSql(decodeGuard(rest), rest.slice(2));
     case KIND_GUARDED_OBJECTS:
       return decodeObjects(decodeGuard(rest), rest.slice(2));
     case KIND_KV:
@@ -196,7 +209,12 @@ function encodeFields(
   return encodeCbor([FORMAT, guardedKind, session.id, session.sequence, ...fields]);
 }
 
-function decodeSql(session: SessionGuard | null, fields: readonly unknown[]): Command {
+function decodeProbedSql(session: SessionGuard | null, [probes, ...fields]: readonly unknown[]): SqlCommand {
+  requireField(Array.isArray(probes), "its probes are not an array");
+  return { probes: probes.map(decodeSqlStatement), ...decodeSql(session, fields) };
+}
+
+function decodeSql(session: SessionGuard | null, fields: readonly unknown[]): SqlCommand {
   const [timeMs, seed, transaction, ...statements] = fields;
   requireField(isWholeNumber(timeMs), "its time is wrong");
   requireField(seed instanceof Uint8Array && seed.byteLength === SEED_BYTES, "its seed is wrong");

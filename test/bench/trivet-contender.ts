@@ -72,7 +72,7 @@ export class TrivetContender implements Contender {
   }
 }
 
-class TrivetMember implements Member {
+export class TrivetMember implements Member {
   readonly agent: AgentProcess;
   readonly etcdUrl: string;
   readonly #connections: Agent;

@@ -145,7 +145,7 @@ t.test("statusOf() counts both sets while the voters are being changed", async (
   const { extra } = presenceOf(joint, []);
   t.strictSame(
     extra,
-    { commands: 4, members: { voters: [a, b], learners: [] } },
+    { commands: 5, members: { voters: [a, b], learners: [] } },
     "the leader tells who votes after it",
   );
   t.match(joint.cluster, {
@@ -339,7 +339,7 @@ t.test("presenceOf() does not speak for a member that is damaged", async (t) => 
   const { extra } = presenceOf(status, []);
   t.strictSame(
     extra,
-    { commands: 4, members: { voters, learners: [] } },
+    { commands: 5, members: { voters, learners: [] } },
     "a leader tells who the members are",
   );
   const absent = { placement: null, cluster: null, keys: null, isAbsent: true };

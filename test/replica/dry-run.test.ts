@@ -4,6 +4,7 @@ import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { acceptDraft } from "../../agent/replica/command-draft.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
 import { DryRunRules } from "../../agent/replica/member/dry-run-rules.ts";
+import { decodeCommand, PROBES_VERSION } from "../../agent/store/command.ts";
 import { TOKENS_MAX } from "../../agent/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
 import { NO_TRAITS } from "../../agent/store/sql/request-check.ts";
@@ -162,6 +163,42 @@ t.test("in a large database, what is found by its key passes, and the rest is tr
   await execute("DROP TRIGGER log");
   await t.rejects(execute("UPDATE files SET body = body || 'x'"), { code: "too-expensive" });
   t.match(await execute("DELETE FROM files WHERE id > 1"), [changed(4)]);
+});
+
+t.test("in a large database, a write by an index has probes in place of a dry run", async (t) => {
+  const trio = await ServiceTrio.start(t);
+  const { replica, sql: service } = trio.get(0);
+  const execute = (...texts: readonly string[]) => service.execute(sql(...texts), OPTIONS);
+  await execute("CREATE TABLE line (sale, n, body)", "CREATE INDEX by_sale ON line (sale)");
+  for (let row = 0; row < 5; row++) await execute("INSERT INTO line VALUES (0, 0, zeroblob(15000000))");
+  await execute(`INSERT INTO line (sale, n) VALUES (1, 0), (1, 0), ${Array(300).fill("(2, 0)").join()}`);
+  const count = (sale: number): string => `UPDATE line SET n = n + 1 WHERE sale = ${sale}`;
+  /** For each entry that it takes, whether that has probes. */
+  const probed = async (write: () => Promise<unknown>): Promise<readonly boolean[]> => {
+    const from = replica.raft.lastIndex + 1;
+    await write();
+    const entries = replica.raft.entries(from, replica.raft.lastIndex, Number.POSITIVE_INFINITY);
+    return entries.map((entry) => entry.kind === "command" && "probes" in decodeCommand(entry.command));
+  };
+  t.same(await probed(() => execute(count(1))), [false], "not while a box may go back to the release before");
+  await replica.proposer.propose(
+    { kind: "upgrade", version: PROBES_VERSION },
+    new Deadline(systemClock, 20_000),
+  );
+  t.same(await probed(() => execute(count(1))), [true]);
+
+  const { sql: follower } = trio.get(1);
+  const session = { id: await follower.openSession(OPTIONS), sequence: 1 };
+  const many = async (): Promise<unknown> =>
+    t.match(await follower.execute(sql(count(2)), { ...OPTIONS, session }), [changed(300)]);
+  t.same(await probed(many), [true, false], "if they fail, the write is tried out and proposed again");
+  await many();
+  await t.rejects(execute("UPDATE line SET body = body || 'x' WHERE sale = 0"), { code: "too-expensive" });
+  for (const nth of [0, 1, 2]) {
+    const sums = sql("SELECT sum(n), max(length(body)) FROM line");
+    const found = await trio.get(nth).sql.query(sums, { level: "linearizable", timeoutMs: 20_000 });
+    t.match(found, [{ values: [[304, 15_000_000]] }]);
+  }
 });
 
 t.test("a write of a session that was done is answered, whatever it would cost now", async (t) => {

@@ -89,10 +89,11 @@ t.test("decodeCommand() gives back what encodeCommand() took, of every kind", as
     fc.record({ kind: fc.constant("compact" as const), revision: number }, plain),
   );
   const sql = session.map(
-    (guard): Command => ({ ...commandWith([1]), seed: Buffer.from(seed), session: guard }),
+    (guard): SqlCommand => ({ ...commandWith([1]), seed: Buffer.from(seed), session: guard }),
   );
   const command = fc.oneof(
     sql,
+    sql.map((each): Command => ({ probes: commandWith(["a"]).statements, ...each })),
     fc.record({ kind: fc.constant("open-session" as const), timeMs: number }, plain),
     fc.record(
       { kind: fc.constant("objects" as const), timeMs: number, session, writes: fc.array(write) },

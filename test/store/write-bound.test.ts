@@ -1,11 +1,11 @@
 import { stat } from "node:fs/promises";
 import { join } from "node:path";
 import t from "tap";
-import { VALUE_BYTES_MAX, WRITTEN_BYTES_MAX } from "../../agent/store/data/limits.ts";
-import type { SqlStatement } from "../../agent/store/data/types.ts";
+import { PROBE_LIMITS, VALUE_BYTES_MAX, WRITTEN_BYTES_MAX } from "../../agent/store/data/limits.ts";
+import { type CommandResult, PROBES_FAILED, type SqlStatement } from "../../agent/store/data/types.ts";
 import { checkRequest, traitsOf } from "../../agent/store/sql/request-check.ts";
-import { type DataTraits, mayWriteMuch } from "../../agent/store/sql/write-bound.ts";
-import { entry, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
+import { type DataTraits, mayWriteMuch, probesOf } from "../../agent/store/sql/write-bound.ts";
+import { commandEntry, entry, PATIENT_MS, StoreNode, sessionEntry, statement, timeOf } from "./store-node.ts";
 
 const MIB = 1024 * 1024;
 const PATIENT = { transaction: false, timeoutMs: PATIENT_MS, timeMs: 0 } as const;
@@ -32,6 +32,10 @@ const SCHEMA = [
   `CREATE TABLE filled (id INTEGER PRIMARY KEY, b DEFAULT '${"x".repeat(100_000)}')`,
   "CREATE VIRTUAL TABLE words USING fts5 (a)",
   "CREATE TABLE taking (a UNIQUE ON CONFLICT REPLACE, b)",
+  "CREATE TABLE line (id INTEGER PRIMARY KEY, sale, item, till, note)",
+  "CREATE INDEX by_sale ON line (sale, item)",
+  "CREATE INDEX by_till ON line (till)",
+  "CREATE INDEX by_b ON parent (b)",
 ];
 
 const node = await StoreNode.create();
@@ -125,6 +129,116 @@ t.test("mayWriteMuch() of what may change any number of rows, in a large file", 
     t.ok(mayBeMuch(100 * MIB, sql), sql);
     t.notOk(mayBeMuch(MIB, sql), `${sql}, in a small file`);
   }
+});
+
+/** In a large file. */
+function probesFor(...statements: readonly (string | SqlStatement)[]): readonly SqlStatement[] | null {
+  const all = statements.map((each) => (typeof each === "string" ? statement(each) : each));
+  return probesOf(traitsOf(checkRequest(all), all).writes, { bytes: 1000 * MIB, tables });
+}
+
+t.test("probesOf() asks for the rows that the best indexes find", async (t) => {
+  const lines = (where: string, ...values: readonly (string | number)[]) =>
+    statement(`SELECT * FROM "line" WHERE ${where}`, values);
+  t.same(probesFor("UPDATE line SET note = 1 WHERE note > 3 AND sale = 'it''s'"), [
+    lines(`"sale" = 'it''s'`),
+  ]);
+  t.same(probesFor(statement("DELETE FROM line WHERE till = 1 AND item = ? AND sale = ?", ["a", 7])), [
+    lines('"sale" = ? AND "item" = ?', 7, "a"),
+  ]);
+  t.same(
+    probesFor("DELETE FROM line WHERE till = 1 AND sale = 2"),
+    [lines('"till" = 1'), lines('"sale" = 2')],
+    "both, if either may be chosen",
+  );
+  t.same(
+    probesFor(
+      "UPDATE t SET n = 1 WHERE id = 1",
+      "INSERT INTO t DEFAULT VALUES",
+      "DELETE FROM line WHERE till = 1",
+    ),
+    [lines('"till" = 1')],
+  );
+  t.equal(probesFor("DELETE FROM pair WHERE a = 'x'")?.length, 1, "the beginning of a key");
+});
+
+t.test("probesOf() numbers parameters as SQLite does", async (t) => {
+  const values = [1, 2, 3, 4, 5];
+  const cases = [
+    ["? + ? + ? + ?", "?", values],
+    ["?4", "?", values],
+    ["?5 + ?1", "?02", values],
+    [":a + ?3 + :a + @a", "?", values],
+    ["? + $x + ?5", "$x", values],
+    ["?2 + ?1 + :n + ?5", ":n", values],
+    [":a + :b", "@b", { a: 1, b: 2 }],
+  ] as const;
+  for (const [set, operand, parameters] of cases) {
+    const [[, bound] = []] = await node.rows(`SELECT ${set}, ${operand}`, parameters);
+    const probes = probesFor(statement(`UPDATE line SET note = ${set} WHERE till = ${operand}`, parameters));
+    t.strictSame(probes?.[0]?.parameters, [bound], `${set}, ${operand}`);
+  }
+});
+
+t.test("probesOf() has none for what few rows do not bound", async (t) => {
+  const long = new Uint8Array(MIB);
+  const many = `INSERT INTO line (till) VALUES ${Array(2_000).fill("(1)").join()}`;
+  const set = statement("UPDATE line SET note = ? WHERE till = 1", [new Uint8Array(20_000)]);
+  t.ok(probesFor(set));
+  t.equal(probesFor(many, set), null, "rows that the request itself adds");
+  const unbounded = [
+    "UPDATE line SET note = 1",
+    "UPDATE line SET note = 1 WHERE item = 1",
+    "UPDATE line SET note = 1 WHERE sale > 1",
+    "UPDATE line SET note = 1 WHERE sale = 1 OR note = 2",
+    "UPDATE OR REPLACE line SET id = 1 WHERE sale = 1",
+    "UPDATE part SET kind = 2 WHERE a = 1",
+    "UPDATE keyed SET a = 1 WHERE b = 'x'",
+    "DELETE FROM parent WHERE b = 1",
+    "DELETE FROM taking WHERE a = 1",
+    "DELETE FROM unknown WHERE sale = 1",
+    statement("UPDATE line SET note = ? WHERE sale = 1", [long]),
+    statement("DELETE FROM line WHERE sale = ?", [long]),
+  ];
+  for (const each of unbounded) {
+    const text = typeof each === "string" ? each : each.sql;
+    t.equal(probesFor("DELETE FROM line WHERE till = 1", each), null, text);
+  }
+});
+
+t.test("apply() of a command with probes does nothing unless they find little", async (t) => {
+  await node.applyNext(sessionEntry);
+  const session = { id: node.store.applied.index, sequence: 0 };
+  const count = statement("UPDATE line SET item = item + 1 WHERE sale = 1");
+  const apply = (probes: readonly SqlStatement[] | null): Promise<CommandResult> =>
+    node.applyNext((index) =>
+      commandEntry(index, {
+        ...{ kind: "sql", timeMs: timeOf(index), seed: new Uint8Array(16), transaction: false },
+        ...{ session, statements: [count], ...(probes && { probes }) },
+      }),
+    );
+  const next = (probes = probesFor(count)): Promise<CommandResult> => {
+    session.sequence += 1;
+    return apply(probes);
+  };
+  const add = (rows: number) => `INSERT INTO line (sale, item) VALUES ${Array(rows).fill("(1, 0)").join()}`;
+  await node.execute([add(PROBE_LIMITS.rows)]);
+  t.match(await next(), [{ rowsAffected: PROBE_LIMITS.rows }]);
+  await node.execute([add(1)]);
+  t.match(
+    await apply(probesFor(count)),
+    [{ rowsAffected: PROBE_LIMITS.rows }],
+    "a repetition has its answer",
+  );
+  t.same(await next(), [PROBES_FAILED], "too many rows");
+  t.same(await node.rows("SELECT max(item) FROM line"), [[1]]);
+  t.match(await apply(null), [{ rowsAffected: PROBE_LIMITS.rows + 1 }], "its sequence is not used up");
+  await node.execute([
+    "DELETE FROM line",
+    `INSERT INTO line (sale, note) VALUES (1, zeroblob(${PROBE_LIMITS.bytes}))`,
+  ]);
+  t.same(await next(), [PROBES_FAILED], "too many bytes");
+  t.same(await next([statement("SELECT * FROM unknown")]), [PROBES_FAILED], "an error");
 });
 
 t.test("mayWriteMuch() of what makes much of a short request", async (t) => {

@@ -44,7 +44,8 @@ export class ClusterVersion {
     });
     const stopFollowing = options.store.onApplied((changes) => {
       // A key space that begins under this release gets this release's bounds from the start.
-      if (changes?.kv[0]?.revision === 2 && this.#doAllAgree) this.#maybeUpgrade();
+      const isFirstKey = changes?.kv[0]?.revision === 2;
+      if (isFirstKey && options.store.clusterVersion === 0 && this.#doAllAgree) this.#maybeUpgrade();
     });
     this.#stopListening = [stopHearing, stopFollowing];
     this.#look();

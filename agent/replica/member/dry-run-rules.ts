@@ -1,7 +1,8 @@
+import { PROBES_VERSION } from "../../store/command.ts";
 import { APPLY_PATIENCE_MS, WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
-import type { LogPosition } from "../../store/data/types.ts";
+import type { LogPosition, SqlStatement } from "../../store/data/types.ts";
 import { hasSwitch } from "../../store/sql/sql-switches.ts";
-import { mayWriteMuch } from "../../store/sql/write-bound.ts";
+import { mayWriteMuch, probesOf } from "../../store/sql/write-bound.ts";
 import type { Store } from "../../store/store.ts";
 import type { CommandDraft } from "../command-draft.ts";
 import type { Consensus } from "../consensus/consensus.ts";
@@ -27,7 +28,7 @@ interface DryRunLimits {
 
 interface DryRunRulesOptions {
   readonly consensus: { readonly raft: Pick<Consensus["raft"], "term" | "lastIndex"> };
-  readonly store: Pick<Store, "data" | "triggerCost">;
+  readonly store: Pick<Store, "data" | "triggerCost" | "clusterVersion">;
   readonly appliedIndex: () => number;
 }
 
@@ -45,6 +46,15 @@ export class DryRunRules {
   mustBeTried(draft: SqlDraft): boolean {
     const { isBounded, writes } = draft.traits;
     return !isBounded || mayWriteMuch(writes, this.#options.store.data) || this.#mayHaveTriggerCost(draft);
+  }
+
+  /** What spares a write the dry run that `mustBeTried` asks for: see `SqlCommand.probes`. Null if nothing does. */
+  probesOf(draft: SqlDraft): readonly SqlStatement[] | null {
+    const { data, clusterVersion } = this.#options.store;
+    // Nobody has asked for probes, so they must not close the way back to the release before.
+    if (clusterVersion < PROBES_VERSION || !draft.traits.isBounded || this.#mayHaveTriggerCost(draft))
+      return null;
+    return probesOf(draft.traits.writes, data);
   }
 
   limitsOf(draft: SqlDraft): DryRunLimits {

@@ -5,7 +5,12 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { moveSessions } from "../../store/apply/session-table.ts";
 import { commandVersion, encodeCommand } from "../../store/command.ts";
 import { APPLY_PATIENCE_MS } from "../../store/data/limits.ts";
-import type { CommandResult, LogPosition, SessionGuard } from "../../store/data/types.ts";
+import {
+  type CommandResult,
+  haveProbesFailed,
+  type LogPosition,
+  type SessionGuard,
+} from "../../store/data/types.ts";
 import { NO_TRAITS } from "../../store/sql/request-check.ts";
 import { isStoreEnded, type Store } from "../../store/store.ts";
 import { BARRIER, type CommandDraft, completeDraft, isBarrier } from "../command-draft.ts";
@@ -28,7 +33,7 @@ const WAITING_MAX = 4096;
 interface ProposerOptions {
   readonly consensus: Pick<Consensus, "raft" | "propose">;
   readonly copy: Pick<CopyKeeper, "fault">;
-  readonly store: Pick<Store, "data" | "triggerCost" | "lastTimeMs" | "dryRun">;
+  readonly store: Pick<Store, "data" | "triggerCost" | "clusterVersion" | "lastTimeMs" | "dryRun">;
   readonly appliedIndex: () => number;
   /** See `Backpressure`. */
   readonly brake: () => Brake | null;
@@ -67,7 +72,8 @@ interface Entering {
  * Takes commands, if this member leads, from the request to the applied result.
  *
  * What may take for ever is tried out before, since an entry that never ends would stop every node, for good: on exactly the data, and
- * with the time and chance, that it will be applied with (see `DryRunLock`).
+ * with the time and chance, that it will be applied with (see `DryRunLock`). A write that finds its rows by an index gets probes
+ * instead, and is tried out only if those fail (see `SqlCommand.probes`).
  */
 export class Proposer {
   readonly #options: ProposerOptions;
@@ -138,7 +144,7 @@ export class Proposer {
     return answer;
   }
 
-  /** To be called when consensus has moved. */
+  /** To be called when this member may have ceased to lead. */
   progressed(): void {
     if (this.#gate.isShut && !this.#leads()) this.#gate.turnAway(notLeader());
   }
@@ -175,20 +181,32 @@ export class Proposer {
     return proposed;
   }
 
-  #enter(request: Request): Promise<Proposed> {
+  #enter(request: Request, mayProbe = true): Promise<Proposed> {
     const { draft, deadline } = request;
+    let probed: SqlDraft | null = null;
     return this.#gate.enter(
       {
         patienceMs: draft.kind === "sql" ? this.#dryRun.limitsOf(draft).patienceMs : APPLY_PATIENCE_MS,
-        mustBeAlone: () => draft.kind === "sql" && this.#mustBeTried(draft),
+        mustBeAlone: () => {
+          if (draft.kind !== "sql" || !this.#mustBeTried(draft)) return false;
+          const probes = mayProbe && this.#refusal(draft) === null ? this.#dryRun.probesOf(draft) : null;
+          probed = probes && { probes, ...draft };
+          return probed === null;
+        },
         pass: () => {
           this.#followClock();
-          return this.#put(request, this.#stamp());
+          return probed === null ? this.#put(request, this.#stamp()) : this.#putProbed(request, probed);
         },
         passAlone: (othersWait) => this.#tryAndPut(request, othersWait),
       },
       deadline.remainingMs,
     );
+  }
+
+  #putProbed(request: Request, draft: SqlDraft): Proposed {
+    const { answer } = this.#put({ ...request, draft }, this.#stamp());
+    const again = async (): Promise<Applied> => (await this.#enter(request, false)).answer;
+    return { answer: answer.then((applied) => (haveProbesFailed(applied.result) ? again() : applied)) };
   }
 
   /** While it is tried out, nothing is put into the log but what consensus puts there itself, which is not for the user's data. */

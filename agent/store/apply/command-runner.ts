@@ -1,10 +1,11 @@
 import { invariant } from "../../platform/invariant.ts";
-import { COMMAND_RESULT_LIMITS } from "../data/limits.ts";
+import { COMMAND_RESULT_LIMITS, PROBE_LIMITS } from "../data/limits.ts";
 import { ResultBudget } from "../data/result-budget.ts";
 import { StatementError, toErrorResult } from "../data/statement-error.ts";
 import {
   type CommandResult,
   NOTHING_CHANGED,
+  PROBES_FAILED,
   type SqlCommand,
   type SqlStatement,
   type StatementResult,
@@ -88,6 +89,7 @@ export class CommandRunner {
     Date.now = () => command.timeMs;
     this.#entropy = createSeededEntropy(command.seed);
     try {
+      if (command.probes !== undefined && !this.#findFew(command.probes)) return [PROBES_FAILED];
       this.#resetConnection();
       const budget = new ResultBudget(COMMAND_RESULT_LIMITS);
       if (hasSwitch(command)) return this.#runSwitched(command.statements, foregone, budget);
@@ -136,6 +138,15 @@ export class CommandRunner {
     this.#file.statements.clear();
     this.#hasChangedSchema = false;
     this.#schemaVersion = this.#file.readNumber(SCHEMA_VERSION);
+  }
+
+  /** Also false if a probe has an error: the dry run will tell what is wrong. */
+  #findFew(probes: readonly SqlStatement[]): boolean {
+    const budget = new ResultBudget(PROBE_LIMITS);
+    const run = (): void => {
+      for (const probe of probes) runStatement(this.#file, probe, budget);
+    };
+    return orError(NOTHING_CHANGED, run).kind !== "error";
   }
 
   #runEach(

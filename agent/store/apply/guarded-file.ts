@@ -1,6 +1,6 @@
 import { type Changes, changeBytes, NO_CHANGES } from "../data/kv.ts";
 import { encodeResults } from "../data/result-codec.ts";
-import type { CommandResult, RanCommand, SessionGuard } from "../data/types.ts";
+import { type CommandResult, haveProbesFailed, type RanCommand, type SessionGuard } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { SessionTable } from "./session-table.ts";
 
@@ -59,7 +59,8 @@ export class GuardedFile {
     const before = session === null ? null : this.#sessions.answerOf(session, index, timeMs);
     if (before !== null) return this.#fold(index, { results: before }).ran;
     const { ran, encoded } = this.#fold(index, run());
-    if (session !== null) this.#sessions.keepAnswer(session, index, timeMs, encoded);
+    if (session !== null && !haveProbesFailed(ran.results))
+      this.#sessions.keepAnswer(session, index, timeMs, encoded);
     return ran;
   }
 

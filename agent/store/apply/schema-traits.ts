@@ -82,6 +82,7 @@ interface Draft {
   copies: number;
   defaultLength: number;
   readonly keys: string[][];
+  readonly indexes: string[][];
   actsOnDelete: boolean;
   actsOnUpdate: boolean;
   readonly isOpaque: boolean;
@@ -98,7 +99,7 @@ const COLUMNS = `SELECT lower(t.name), lower(c.name), c.pk, length(c.dflt_value)
   FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c
   WHERE t.type = 'table' AND t.sql IS NOT NULL`;
 /** A row for each column of a key; those of one index follow one another. */
-const INDEXES = `SELECT lower(t.name), lower(c.name), c.seqno, l."unique" AND NOT l.partial, c.coll = 'BINARY'
+const INDEXES = `SELECT lower(t.name), lower(c.name), c.seqno, l."unique", c.coll = 'BINARY', l.partial
   FROM sqlite_schema AS t, pragma_index_list(t.name) AS l, pragma_index_xinfo(l.name) AS c
   WHERE t.type = 'table' AND t.sql IS NOT NULL AND c.key
   ORDER BY t.name, l.seq, c.seqno`;
@@ -139,6 +140,7 @@ function readTables(file: DatabaseFile): Map<string, Draft> {
       copies: 1,
       defaultLength: 0,
       keys: hasRowid ? [["rowid"]] : [],
+      indexes: [],
       actsOnDelete: false,
       actsOnUpdate: false,
       isOpaque: VIRTUAL.test(sql) || replacesOnConflict(tokenizeSql(sql)),
@@ -166,20 +168,21 @@ function readColumns(file: DatabaseFile, tables: Drafts): void {
 }
 
 function readIndexes(file: DatabaseFile, tables: Drafts): void {
-  let key: string[] | null = null;
+  let columns: string[] = [];
   file.read(INDEXES, [], (row) => {
     const table = tables.get(tableOf(row));
     if (table === undefined) return true;
     const [column, isFirst] = [row.readColumn(1), row.readColumn(2) === 0];
     if (isFirst) {
       table.copies += 1;
-      const isKey = row.readColumn(3) === 1 && !table.isCollated;
-      key = isKey ? [] : null;
-      if (key !== null) table.keys.push(key);
+      columns = [];
+      const findsAll = row.readColumn(5) === 0 && !table.isCollated;
+      if (findsAll) table.indexes.push(columns);
+      if (findsAll && row.readColumn(3) === 1) table.keys.push(columns);
     }
     // An expression has no name.
     const isPlain = typeof column === "string" && row.readColumn(4) === 1;
-    key?.push(isPlain ? column : NEVER_EQUATED);
+    columns.push(isPlain ? column : NEVER_EQUATED);
     return true;
   });
 }

@@ -55,6 +55,8 @@ export interface ResultLimits {
 export const QUERY_RESULT_LIMITS: ResultLimits = { rows: 100_000, bytes: 8 * 1024 * 1024 };
 /** Of a command: many are answered at once. The same on all nodes for ever: it decides results. */
 export const COMMAND_RESULT_LIMITS: ResultLimits = { rows: 10_000, bytes: 1024 * 1024 };
+/** Of all `SqlCommand.probes` of a command. The same on all nodes for ever: it decides results. */
+export const PROBE_LIMITS: ResultLimits = { rows: 256, bytes: 256 * 1024 };
 /** Results of commands that gather in the worker before they are sent. */
 export const RESULT_MESSAGE_BYTES_MAX = 1024 * 1024;
 

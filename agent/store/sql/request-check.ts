@@ -62,7 +62,8 @@ export function traitsOf(checks: readonly SqlCheck[], statements: readonly SqlSt
   const writes: Write[] = [];
   for (const [nth, { parameters }] of statements.entries()) {
     const check = checks[nth];
-    if (check?.ok) writes.push({ shape: check.writes, parameterBytes: parameterBytes(parameters) });
+    if (check?.ok)
+      writes.push({ shape: check.writes, parameters, parameterBytes: parameterBytes(parameters) });
   }
   return {
     isBounded: passes <= PASSES_MAX && !writesBehindChange(checks),

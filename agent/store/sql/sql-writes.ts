@@ -14,6 +14,9 @@ import type { SqlTokens } from "./sql-tokens.ts";
  */
 type WriteReach = "none" | "replaced" | "upserted" | "updated" | "deleted" | "all";
 
+/** A value in a statement: a literal as it is written, or a parameter with its position (from 1) and its name without the prefix. */
+export type Operand = string | { readonly position: number; readonly name: string };
+
 /** What a statement may write, as far as its tokens tell; `mayWriteMuch` puts it together with what is in the file. */
 export interface WriteShape {
   readonly reach: WriteReach;
@@ -22,7 +25,7 @@ export interface WriteShape {
   /** That it adds. */
   readonly rows: number;
   /** Columns, in small letters, whose value its WHERE tells: the rows that it finds have these values. */
-  readonly equated: readonly string[];
+  readonly equated: ReadonlyMap<string, Operand>;
   /** Of the text. */
   readonly sqlLength: number;
   /** How often one and the same parameter is used. */
@@ -35,11 +38,13 @@ export interface WriteShape {
   readonly setNames: number;
 }
 
+const NOTHING_EQUATED: WriteShape["equated"] = new Map();
+
 const WRITES_NOTHING: WriteShape = {
   reach: "none",
   table: "",
   rows: 0,
-  equated: [],
+  equated: NOTHING_EQUATED,
   sqlLength: 0,
   parameterUses: 1,
   setLength: 0,
@@ -109,7 +114,7 @@ function readChange(tokens: SqlTokens, sqlLength: number): WriteShape {
     ...(!isDelete && readSet(tokens, 0, where < 0 ? tokens.length : where)),
     reach: isDelete ? "deleted" : "updated",
     table: isDelete ? nameBehind(tokens, "FROM") : nameOfUpdate(tokens),
-    equated: where < 0 || replaces ? [] : readEquated(tokens.slice(where + 1)),
+    equated: where < 0 || replaces ? NOTHING_EQUATED : readEquated(tokens, where + 1),
     sqlLength,
     parameterUses: countParameterUses(tokens),
   };
@@ -163,26 +168,45 @@ function findOutside(tokens: SqlTokens, keyword: "WHERE"): number {
 }
 
 /**
- * The columns of `column = value` in a condition that is nothing but conditions joined by AND. On the safe side: none if anything in it
+ * Each `column = value` in a condition that begins at `first`, and is nothing but conditions joined by AND. On the safe side: none if anything in it
  * might bind otherwise.
  */
-function readEquated(condition: SqlTokens): readonly string[] {
-  const equated: string[] = [];
-  let [start, depth] = [0, 0];
-  for (let at = 0; at <= condition.length; at++) {
-    if (condition.isOperator(at, "(")) depth += 1;
-    if (condition.isOperator(at, ")")) depth -= 1;
+function readEquated(tokens: SqlTokens, first: number): WriteShape["equated"] {
+  const equated = new Map<string, Operand>();
+  const positions = positionsOfParameters(tokens);
+  let [start, depth] = [first, 0];
+  for (let at = first; at <= tokens.length; at++) {
+    if (tokens.isOperator(at, "(")) depth += 1;
+    if (tokens.isOperator(at, ")")) depth -= 1;
     if (depth > 0) continue;
-    const keyword = condition.keyword(at);
-    if (keyword === "OR" || keyword === "BETWEEN" || keyword === "CASE") return [];
-    const isEnd = at === condition.length || END_OF_CONDITION.has(keyword);
+    const keyword = tokens.keyword(at);
+    if (keyword === "OR" || keyword === "BETWEEN" || keyword === "CASE") return NOTHING_EQUATED;
+    const isEnd = at === tokens.length || END_OF_CONDITION.has(keyword);
     if (!isEnd && keyword !== "AND") continue;
-    const column = equatedColumn(condition.slice(start, at));
-    if (column !== "") equated.push(column);
+    const column = equatedColumn(tokens.slice(start, at));
+    if (column !== "") {
+      const [value, position] = [tokens.slice(at - 1).written(1), positions.get(at - 1)];
+      equated.set(column, position === undefined ? value : { position, name: value.slice(1) });
+    }
     if (isEnd) break;
     start = at + 1;
   }
   return equated;
+}
+
+/** By the place of their tokens. `?7` has position 7, a name keeps its first position, and any other follows the highest so far (sqlite.org/lang_expr.html). */
+function positionsOfParameters(tokens: SqlTokens): ReadonlyMap<number, number> {
+  const [byPlace, byName] = [new Map<number, number>(), new Map<string, number>()];
+  let highest = 0;
+  for (let at = 0; at < tokens.length; at++) {
+    if (!tokens.isParameter(at)) continue;
+    const text = tokens.text(at);
+    const position = (text.startsWith("?") ? Number(text.slice(1)) : byName.get(text)) || highest + 1;
+    highest = Math.max(highest, position);
+    byName.set(text, position);
+    byPlace.set(at, position);
+  }
+  return byPlace;
 }
 
 const END_OF_CONDITION: ReadonlySet<string> = new Set(["ORDER", "LIMIT", "RETURNING"]);

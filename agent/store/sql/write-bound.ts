@@ -1,11 +1,20 @@
-import { PAGE_BYTES, REWRITTEN_BYTES_MAX, VALUE_BYTES_MAX, WRITTEN_BYTES_MAX } from "../data/limits.ts";
+import {
+  PAGE_BYTES,
+  PROBE_LIMITS,
+  REWRITTEN_BYTES_MAX,
+  VALUE_BYTES_MAX,
+  WRITTEN_BYTES_MAX,
+} from "../data/limits.ts";
+import { requestBytes } from "../data/result-budget.ts";
+import type { SqlParameter, SqlParameters, SqlStatement } from "../data/types.ts";
 import { PASSES_MAX } from "./sql-costs.ts";
+import { quoteName } from "./sql-tokens.ts";
 import type { WriteShape } from "./sql-writes.ts";
 
 /** One statement of a request. */
 export interface Write {
   readonly shape: WriteShape;
-  /** Of its parameters. */
+  readonly parameters: SqlParameters;
   readonly parameterBytes: number;
 }
 
@@ -24,6 +33,8 @@ export interface TableTraits {
   readonly defaultLength: number;
   /** Columns, in small letters, that no two rows have the same values of. */
   readonly keys: readonly (readonly string[])[];
+  /** The columns of each index that has all rows, unique or not. */
+  readonly indexes: readonly (readonly string[])[];
   /** True if a foreign key changes or deletes rows elsewhere when a row leaves. */
   readonly actsOnDelete: boolean;
   /** The same when a row changes. */
@@ -36,6 +47,8 @@ export interface TableTraits {
 const PAGES_PER_ROW = 2;
 /** Less than what any row takes, with its key and its place in the page: so many may be in a file. */
 const ROW_BYTES_MIN = 8;
+/** Probes repeat values of the request, and must not make its entry much larger. */
+const PROBES_BYTES_MAX = 4096;
 
 /**
  * True if a request may write more than `WRITTEN_BYTES_MAX`, so that it has to be tried out. On the safe side, but for what a few rows hold
@@ -43,19 +56,29 @@ const ROW_BYTES_MIN = 8;
  *
  * Pages of the file are counted once, however often they are written: SQLite overwrites them in its write-ahead log. What entries that
  * are not applied yet add to the file is not counted; each of them is bounded as well.
+ *
+ * `probed`: those of `writes` whose rows have been found to be within `PROBE_LIMITS`.
  */
-export function mayWriteMuch(writes: readonly Write[], { bytes, tables }: DataTraits): boolean {
+export function mayWriteMuch(
+  writes: readonly Write[],
+  { bytes, tables }: DataTraits,
+  probed: readonly Write[] = [],
+): boolean {
   const isKnown = writes.every(({ shape }) => tables.has(shape.table));
   const unknown = isKnown ? NO_TRAITS : worstOf(tables);
-  let [pages, grown, keyed] = [0, 0, 0];
-  for (const { shape, parameterBytes } of writes) {
+  let [pages, grown, keyed, added] = [0, 0, 0, 0];
+  for (const write of writes) {
+    const { shape, parameterBytes } = write;
     if (shape.reach === "none" && shape.rows === 0) continue;
     const table = tables.get(shape.table) ?? unknown;
     const { copies, defaultLength } = table;
     const given = shape.sqlLength + parameterBytes * shape.parameterUses;
     grown += copies * (given + shape.rows * (defaultLength + ROW_BYTES_MIN));
     pages += shape.rows * copies * PAGES_PER_ROW;
-    const changed = rowsChanged(shape, table);
+    added += shape.rows;
+    const isProbed = probed.includes(write);
+    // Probes run first. The statements before this one may bring more rows within its reach.
+    const changed = isProbed ? PROBE_LIMITS.rows + keyed + added : rowsChanged(shape, table);
     if (changed === 0) continue;
     const set = shape.setLength + (shape.setsParameters ? parameterBytes * shape.parameterUses : 0);
     grown += copies * set * Math.min(changed, bytes / ROW_BYTES_MIN);
@@ -64,7 +87,8 @@ export function mayWriteMuch(writes: readonly Write[], { bytes, tables }: DataTr
       grown += bytes * shape.setNames;
     } else {
       pages += changed * copies * PAGES_PER_ROW;
-      keyed += changed;
+      if (isProbed) grown += copies * PROBE_LIMITS.bytes * (1 + shape.setNames);
+      else keyed += changed;
     }
   }
   if (keyed > PASSES_MAX && bytes > WRITTEN_BYTES_MAX) return true;
@@ -72,16 +96,67 @@ export function mayWriteMuch(writes: readonly Write[], { bytes, tables }: DataTr
   return Math.min(bytes, pages * PAGE_BYTES) + grown > WRITTEN_BYTES_MAX;
 }
 
+/**
+ * The `SqlCommand.probes` of a request that changes rows by indexes that are not unique. If they find few rows, the request cannot write
+ * much. Null if no probes can show that.
+ */
+export function probesOf(writes: readonly Write[], data: DataTraits): readonly SqlStatement[] | null {
+  const probes: SqlStatement[] = [];
+  const probed = writes.filter((write) => {
+    const indexes = indexesUsed(write.shape, data.tables.get(write.shape.table));
+    probes.push(...indexes.map((columns) => probeOf(write, columns)));
+    return indexes.length > 0;
+  });
+  return requestBytes(probes) > PROBES_BYTES_MAX || mayWriteMuch(writes, data, probed) ? null : probes;
+}
+
+/**
+ * The first columns of the indexes that find the rows of an UPDATE or DELETE best: SQLite may choose any of those. None if a key finds its
+ * row, or if other rows change along with it.
+ */
+function indexesUsed(shape: WriteShape, table: TableTraits | undefined): readonly (readonly string[])[] {
+  if (table === undefined || changesOthers(shape, table) || Number.isFinite(rowsChanged(shape, table)))
+    return [];
+  const known = table.indexes.map((columns) => {
+    const end = columns.findIndex((column) => !shape.equated.has(column));
+    return end < 0 ? columns : columns.slice(0, end);
+  });
+  const most = known.reduce((most, { length }) => Math.max(most, length), 1);
+  return known.filter(({ length }) => length === most);
+}
+
+function probeOf({ shape, parameters }: Write, columns: readonly string[]): SqlStatement {
+  const given = new Map(Object.entries<SqlParameter>(parameters));
+  const values: SqlParameter[] = [];
+  const conditions = columns.map((column) => {
+    const operand = shape.equated.get(column) ?? "NULL";
+    if (typeof operand === "string") return `${quoteName(column)} = ${operand}`;
+    // A statement that lacks a parameter fails, and changes nothing.
+    values.push(given.get(Array.isArray(parameters) ? String(operand.position - 1) : operand.name) ?? null);
+    return `${quoteName(column)} = ?`;
+  });
+  return {
+    sql: `SELECT * FROM ${quoteName(shape.table)} WHERE ${conditions.join(" AND ")}`,
+    parameters: values,
+  };
+}
+
+/** True if it may change any number of rows besides those that it names. */
+function changesOthers({ reach }: WriteShape, table: TableTraits): boolean {
+  if (reach === "all" || table.isOpaque) return true;
+  if (reach === "none") return false;
+  return reach === "deleted" || reach === "replaced" ? table.actsOnDelete : table.actsOnUpdate;
+}
+
 /** How many rows that are there it changes, at most; infinite if any number. */
-function rowsChanged({ reach, rows, equated }: WriteShape, table: TableTraits): number {
-  if (reach === "none" && !table.isOpaque) return 0;
-  if (reach === "all" || table.isOpaque) return Number.POSITIVE_INFINITY;
-  const leaves = reach === "deleted" || reach === "replaced";
-  if (leaves ? table.actsOnDelete : table.actsOnUpdate) return Number.POSITIVE_INFINITY;
+function rowsChanged(shape: WriteShape, table: TableTraits): number {
+  const { reach, rows, equated } = shape;
+  if (changesOthers(shape, table)) return Number.POSITIVE_INFINITY;
+  if (reach === "none") return 0;
   // A new row meets at most one old one in each key, and changes the first that it meets.
   if (reach === "replaced") return rows * Math.max(1, table.keys.length);
   if (reach === "upserted") return rows;
-  const isOne = table.keys.some((key) => key.every((column) => equated.includes(column)));
+  const isOne = table.keys.some((key) => key.every((column) => equated.has(column)));
   return isOne ? 1 : Number.POSITIVE_INFINITY;
 }
 
@@ -89,6 +164,7 @@ const NO_TRAITS: TableTraits = {
   copies: 1,
   defaultLength: 0,
   keys: [],
+  indexes: [],
   actsOnDelete: true,
   actsOnUpdate: true,
   isOpaque: false,
