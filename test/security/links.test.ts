@@ -4,13 +4,15 @@ import { connect as connectPlain } from "node:net";
 import { type ConnectionOptions, connect, createServer, type TLSSocket } from "node:tls";
 import { MqttClient } from "mqtt";
 import { t } from "tap";
+import { EmbeddedBroker } from "../../agent/bus/broker/embedded-broker.ts";
 import type { Bus } from "../../agent/bus/bus.ts";
-import { DIRECT_DATAGRAM, ringOf } from "../../agent/bus/seal/seal.ts";
+import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
+import { ringOf, type TlsPeer } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic } from "../../agent/bus/topics.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { NodeCertificate } from "../../agent/security/tls/node-certificate.ts";
 import { signCertificate } from "../../agent/security/tls/sign-certificate.ts";
-import { CLUSTER, eventually, meshed, openBus, rawClient, urlOf } from "../bus/bus-fixture.ts";
+import { CLUSTER, eventually, meshed, openBus, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
 import { nodeWithCertificate } from "./node-with-certificate.ts";
 
 const KEY = Buffer.alloc(32, 7);
@@ -34,8 +36,8 @@ async function answerTo(bus: Bus, clientId: string, certificate: NodeCertificate
   });
 }
 
-async function clientOf(bus: Bus, { nodeId, certificate }: Member): Promise<MqttClient> {
-  const socket = connectTo(urlOf(bus), certificate.credentials);
+async function clientOf(url: string, { nodeId, certificate }: Member): Promise<MqttClient> {
+  const socket = connectTo(url, certificate.credentials);
   const client = new MqttClient(() => socket, {
     protocolVersion: 4,
     clientId: `${nodeId}-x`,
@@ -112,42 +114,52 @@ t.test("nodes with certificates of one cluster", async (t) => {
   });
 });
 
-t.test("a datagram without a seal counts only on its sender's own connection", async (t) => {
+t.test("a datagram on its receiver's own TLS link has no seal, and goes to no client", async (t) => {
   const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
   const a = await openBus("a", one);
   const b = await openBus("b", { ...two, seeds: [urlOf(a)] });
   t.teardown(() => Promise.all([a.close(), b.close()]));
   await meshed(a, b);
-  const heard: string[] = [];
-  a.onDatagram("text", (_from, body) => heard.push(Buffer.from(body).toString()));
   const inbox = inboxTopic(CLUSTER, one.nodeId);
+  // A copy of the receiver's identity may subscribe to its inbox, and would get a sealed datagram.
+  const copy = await clientOf(urlOf(a), one);
+  t.teardown(() => copy.endAsync());
+  await copy.subscribeAsync(inbox);
+  const [heard, read]: [number[], number[]] = [[], []];
+  a.onDatagram("text", (_from, body) => heard.push(body.length));
+  copy.on("message", (_topic, payload) => read.push(payload.length));
+  b.send(one.nodeId, "text", Buffer.alloc(5_000));
+  await eventually("it is heard", () => heard.length > 0);
+  copy.publish(inbox, Buffer.alloc(4_000));
+  await eventually("what came later is read", () => read.includes(4_000));
+  t.same([heard, Math.max(...read)], [[5_000], 4_000]);
+});
 
-  // Only the receiver's own certificate may read its inbox.
-  const reader = await clientOf(a, one);
-  await reader.subscribeAsync(inbox);
-  let packet: Buffer = Buffer.alloc(0);
-  reader.on("message", (_topic, payload) => {
-    if (payload.includes("hello")) packet = payload;
+t.test("the broker tells which member has published a datagram", async (t) => {
+  const { nodeId, certificate } = nodeWithCertificate(KEY);
+  const broker = await EmbeddedBroker.open({
+    ...{ nodeId, certificate, listen: { host: "127.0.0.1", port: 0 } },
+    ...{ limits: DEFAULT_BUS_LIMITS, clock: systemClock, logger: quietLogger },
   });
-  b.send(one.nodeId, "text", Buffer.from("hello"));
-  await eventually("it is read", () => packet.length > 0);
-  await reader.endAsync();
-  t.same([packet[0], heard], [DIRECT_DATAGRAM, ["hello"]]);
-
+  t.teardown(() => broker.close());
+  const inbox = inboxTopic(CLUSTER, nodeId);
+  const heard: (readonly [string, TlsPeer])[] = [];
+  broker.subscribe(inbox, (_topic, payload, tlsPeer) => heard.push([payload.toString(), tlsPeer]) > 0);
+  const members = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)];
+  const clients = await Promise.all(members.map((member) => clientOf(broker.url, member)));
+  t.teardown(() => Promise.all(clients.map((client) => client.endAsync(true))));
   // aedes takes the first of each connection, and the shortcut the others.
-  for (const [member, counter] of [
-    [nodeWithCertificate(KEY), "droppedUnopened"],
-    [two, "droppedReplayed"],
-  ] as const) {
-    const client = await clientOf(a, member);
-    const before = a.counters()[counter];
-    for (const count of [1, 2, 3]) {
-      client.publish(inbox, packet);
-      await eventually(counter, () => a.counters()[counter] === before + count);
-    }
-    await client.endAsync();
+  for (const round of [1, 2, 3]) {
+    for (const [nth, client] of clients.entries()) client.publish(inbox, members[nth]?.nodeId ?? "");
+    await eventually("both are heard", () => heard.length === 2 * round);
   }
-  t.same(heard, ["hello"]);
+  t.same(
+    heard.filter(([author, tlsPeer]) => author !== tlsPeer),
+    [],
+  );
+  broker.publish(inbox, Buffer.from("nobody's"));
+  await eventually("it is heard", () => heard.length === 7);
+  t.same(heard.at(-1), ["nobody's", null]);
 });
 
 t.test("a site broker that says to be a node's own takes no link away", async (t) => {

@@ -10,7 +10,7 @@ import { OWN_BROKER_PATH, type Route } from "../datagrams/choose-routes.ts";
 import { decodePublish } from "../mqtt-frames.ts";
 import { endOf } from "../open-hub-client.ts";
 import { isAskerId } from "../open-question.ts";
-import type { TlsPeer } from "../seal/seal.ts";
+import { DIRECT_DATAGRAM, type TlsPeer } from "../seal/seal.ts";
 import { HUB_TOPIC, parseNodeTopic } from "../topics.ts";
 import { maySubscribe, RetainedPresence, refuseConnect, refusePublish } from "./broker-access.ts";
 import { BrokerGuests } from "./broker-guests.ts";
@@ -354,6 +354,8 @@ export class EmbeddedBroker implements Route {
 
   /** Presence may not be left out for a slow client: it is cut off and gets all of it when it comes back. */
   #mayForward(client: AedesClient, packet: ForwardedPacket): boolean {
+    // It is not encrypted, and is for this process alone.
+    if (packet.payload[0] === DIRECT_DATAGRAM) return false;
     const isForGuests = (): boolean => this.#guests.mayHear(packet.topic, Buffer.from(packet.payload));
     if (this.#guests.has(client.conn) && !isForGuests()) return false;
     if (!this.#hasRoom(client)) {

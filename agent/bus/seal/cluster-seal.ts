@@ -87,7 +87,8 @@ export interface ClusterSealOptions {
  *
  *     direct    [6, channel (8), envelope]
  *
- * and counts only if the certificate is that of the channel's sender. The channel still binds it to both processes and to a cluster key.
+ * and counts only if the certificate is that of the channel's sender.
+ * The channel is no secret: it only keeps out what is of another process, of a node that is shut out, or of a cluster key that is gone.
  *
  * With its presence a node signs for its process, so that no member can speak as another. A farewell is a will, which brokers have kept
  * since the connection was made: it is signed only, since the cluster key of then may be gone, and says nothing but which connection ends.
