@@ -1,6 +1,7 @@
-import { readFile, writeFile } from "node:fs/promises";
+import { readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t from "tap";
+import { COMMAND_VERSION } from "../../agent/store/command.ts";
 import {
   EVENT_BYTES,
   HISTORY_BYTES_MAX,
@@ -17,6 +18,8 @@ import type {
   ObjectWrite,
 } from "../../agent/store/data/objects.ts";
 import type { CommandResult } from "../../agent/store/data/types.ts";
+import { SqliteConnection } from "../../agent/store/engine/sqlite-connection.ts";
+import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
 import { transfer } from "./copy-snapshot.ts";
 import { killWorker } from "./incidents.ts";
 import { getObject, listObjects, objectHistory, onObjectEvents } from "./read-objects.ts";
@@ -360,4 +363,24 @@ t.test("the upgrade entry changes no object and no history, whenever the worker 
   t.teardown(() => other.remove());
   await transfer(node.store, other.store);
   t.same([other.store.clusterVersion, await read(other, keyOf("a"))], [4, "2"], "a snapshot brings both");
+});
+
+t.test("a release refuses data that was upgraded beyond it", async (t) => {
+  const node = await StoreNode.create();
+  t.teardown(() => node.remove());
+  for (const version of [4, COMMAND_VERSION]) {
+    await node.applyNext((index) => commandEntry(index, { kind: "upgrade", timeMs: timeOf(index), version }));
+    await node.reopen();
+    t.equal(node.store.clusterVersion, version);
+  }
+  const beyond = async (): Promise<void> => {
+    const connection = new SqliteConnection(await loadSqliteWasm(), join(node.directory, "state.db"));
+    connection.run("PRAGMA locking_mode = EXCLUSIVE");
+    const seen = connection.readValue("SELECT value FROM _trivet_meta WHERE key = 'version'");
+    t.equal(seen, 0, "which makes a release of version 4 read the view that stops it");
+    connection.run("UPDATE _trivet_meta SET value = value + 1 WHERE key = 'cluster_version'");
+    connection.close();
+    await rm(join(node.directory, "state.db-sums"));
+  };
+  await t.rejects(node.reopenAfter(beyond), /needs a newer release/);
 });

@@ -44,8 +44,7 @@ export class ClusterVersion {
     });
     const stopFollowing = options.store.onApplied((changes) => {
       // A key space that begins under this release gets this release's bounds from the start.
-      const isFirstKey = changes?.kv[0]?.revision === 2;
-      if (isFirstKey && options.store.clusterVersion === 0 && this.#doAllAgree) this.#maybeUpgrade();
+      if (changes?.kv[0]?.revision === 2 && this.#doAllAgree) this.#maybeUpgrade();
     });
     this.#stopListening = [stopHearing, stopFollowing];
     this.#look();

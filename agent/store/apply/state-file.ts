@@ -1,4 +1,6 @@
 import { invariant } from "../../platform/invariant.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { COMMAND_VERSION } from "../command.ts";
 import type { KvView, SpaceView } from "../data/kv.ts";
 import { decodeObjectEvent } from "../data/object-codec.ts";
 import {
@@ -24,6 +26,12 @@ import { SESSION_SCHEMA } from "./session-table.ts";
 /** Reserved tables of `state.db`. */
 export const STATE_SCHEMA = [...SESSION_SCHEMA, ...OBJECT_SCHEMA, ...KV_SCHEMA, ...LOAD_SCHEMA] as const;
 
+/**
+ * Keys of `_trivet_meta` for the cluster's version. Releases of version 4 read only the first, and open the file whatever it says, unless it
+ * is 0: then they stop at the view that `dropOlderTables` has left. So later versions set it to 0, and use the second.
+ */
+const [VERSION_UP_TO_4, VERSION] = ["version", "cluster_version"];
+
 /** `state.db`: the cluster's objects with their history, the key space of etcd's clients, and the membership. */
 export class StateFile extends GuardedFile {
   readonly #objects: ObjectTable;
@@ -36,7 +44,9 @@ export class StateFile extends GuardedFile {
   /** `loadPath`: see `DatabaseLoader`. */
   constructor(file: DatabaseFile, loadPath: string) {
     super(file);
-    this.#version = Number(file.readMeta("version") ?? 0);
+    this.#version = Number(file.readMeta(VERSION) ?? file.readMeta(VERSION_UP_TO_4) ?? 0);
+    if (this.#version > COMMAND_VERSION)
+      throw new TrivetError("older-release", "This data needs a newer release of Trivet: install that again");
     if (this.#version === 0) openOlderTables(file);
     this.#objects = new ObjectTable(file);
     this.#configuration = new ConfigurationRecord(file);
@@ -56,7 +66,8 @@ export class StateFile extends GuardedFile {
     if (this.has(index) || version <= this.#version) return;
     this.file.begin();
     if (this.#version === 0) dropOlderTables(this.file);
-    this.file.writeMeta("version", version);
+    this.file.writeMeta(VERSION_UP_TO_4, version > 4 ? 0 : version);
+    if (version > 4) this.file.writeMeta(VERSION, version);
     this.#version = version;
   }
 
