@@ -36,6 +36,10 @@ const SCHEMA = [
   "CREATE INDEX by_sale ON line (sale, item)",
   "CREATE INDEX by_till ON line (till)",
   "CREATE INDEX by_b ON parent (b)",
+  'CREATE TABLE "Ärger" ("ü" UNIQUE, "Ü", k)',
+  'CREATE INDEX by_k ON "Ärger" (k)',
+  'CREATE TABLE "" (id INTEGER PRIMARY KEY, sale)',
+  'CREATE INDEX nameless ON "" (sale)',
 ];
 
 const node = await StoreNode.create();
@@ -105,6 +109,7 @@ t.test("mayWriteMuch() of what may change any number of rows, in a large file", 
     "DELETE FROM t WHERE id > 7",
     "DELETE FROM pair WHERE a = 'x'",
     "DELETE FROM main.t WHERE id = 7",
+    'DELETE FROM "Ärger" WHERE "Ü" = 1',
     "DELETE FROM named WHERE name = 'x'",
     "UPDATE keyed SET a = 1 WHERE b = 'x'",
     "UPDATE keyed SET a = 1 WHERE rowid = 1",
@@ -160,6 +165,7 @@ t.test("probesOf() asks for the rows that the best indexes find", async (t) => {
     [lines('"till" = 1')],
   );
   t.equal(probesFor("DELETE FROM pair WHERE a = 'x'")?.length, 1, "the beginning of a key");
+  t.same(probesFor("DELETE FROM ÄRGER WHERE K = 1"), [statement('SELECT * FROM "Ärger" WHERE "k" = 1')]);
 });
 
 t.test("probesOf() numbers parameters as SQLite does", async (t) => {
@@ -197,6 +203,9 @@ t.test("probesOf() has none for what few rows do not bound", async (t) => {
     "DELETE FROM parent WHERE b = 1",
     "DELETE FROM taking WHERE a = 1",
     "DELETE FROM unknown WHERE sale = 1",
+    "DELETE FROM main.line WHERE sale = 1",
+    statement("DELETE FROM line WHERE sale = :k", { "k\0": 1 }),
+    statement("DELETE FROM line WHERE sale = :\ufffd", { "\ud800": 1 }),
     statement("UPDATE line SET note = ? WHERE sale = 1", [long]),
     statement("DELETE FROM line WHERE sale = ?", [long]),
   ];
@@ -204,6 +213,20 @@ t.test("probesOf() has none for what few rows do not bound", async (t) => {
     const text = typeof each === "string" ? each : each.sql;
     t.equal(probesFor("DELETE FROM line WHERE till = 1", each), null, text);
   }
+});
+
+t.test("what one statement of a request enlarges, the next ones may copy", async (t) => {
+  const times = (count: number, sql: string): readonly string[] => Array(count).fill(sql);
+  const eightfold = "UPDATE line SET note = hex(note) || hex(note) || hex(note) || hex(note) WHERE till = 1";
+  t.ok(probesFor(eightfold));
+  t.equal(probesFor(...times(4, eightfold)), null);
+  t.notOk(mayBeMuch(64 * 1024, eightfold));
+  t.ok(mayBeMuch(64 * 1024, ...times(4, eightfold)), "also in a small file");
+  const give = statement("UPDATE line SET note = ? WHERE till = 1", [new Uint8Array(60_000)]);
+  const copy = "UPDATE line SET sale = note, item = note WHERE till = 1";
+  t.ok(probesFor(give) && probesFor(copy));
+  t.equal(probesFor(give, copy), null);
+  t.ok(probesFor(...times(6, "UPDATE line SET item = item + 1 WHERE till = 1")), "numbers do not grow");
 });
 
 t.test("apply() of a command with probes does nothing unless they find little", async (t) => {

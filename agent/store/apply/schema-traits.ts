@@ -126,9 +126,8 @@ function readTableTraits(file: DatabaseFile): ReadonlyMap<string, TableTraits> {
   return tables;
 }
 
-/** SQLite's lower() knows no Ü, which the names in statements are compared by. */
 function tableOf(row: PreparedStatement): string {
-  return String(row.readColumn(0)).toLowerCase();
+  return String(row.readColumn(0));
 }
 
 function readTables(file: DatabaseFile): Map<string, Draft> {

@@ -20,8 +20,8 @@ export type Operand = string | { readonly position: number; readonly name: strin
 /** What a statement may write, as far as its tokens tell; `mayWriteMuch` puts it together with what is in the file. */
 export interface WriteShape {
   readonly reach: WriteReach;
-  /** That is written to, in small letters; "" if there is none, or it cannot be told. */
-  readonly table: string;
+  /** That is written to, in small letters; null if there is none, or it cannot be told. */
+  readonly table: string | null;
   /** That it adds. */
   readonly rows: number;
   /** Columns, in small letters, whose value its WHERE tells: the rows that it finds have these values. */
@@ -36,13 +36,15 @@ export interface WriteShape {
   readonly setsParameters: boolean;
   /** Of columns in what changed rows get, which may be copied from one into another. */
   readonly setNames: number;
+  /** True if changed rows may get longer values than it reads: by `||`, or by a function. */
+  readonly setsLonger: boolean;
 }
 
 const NOTHING_EQUATED: WriteShape["equated"] = new Map();
 
 const WRITES_NOTHING: WriteShape = {
   reach: "none",
-  table: "",
+  table: null,
   rows: 0,
   equated: NOTHING_EQUATED,
   sqlLength: 0,
@@ -50,6 +52,7 @@ const WRITES_NOTHING: WriteShape = {
   setLength: 0,
   setsParameters: false,
   setNames: 0,
+  setsLonger: false,
 };
 
 /** Says nothing of rows that come from a SELECT: such a write is tried out anyway. */
@@ -128,8 +131,8 @@ function readSet(
   tokens: SqlTokens,
   start: number,
   end: number,
-): Pick<WriteShape, "setLength" | "setsParameters" | "setNames"> {
-  let [setLength, setNames, setsParameters] = [0, 0, false];
+): Pick<WriteShape, "setLength" | "setsParameters" | "setNames" | "setsLonger"> {
+  let [setLength, setNames, setsParameters, setsLonger] = [0, 0, false, false];
   const set = tokens.slice(start).findIndex((at) => tokens.keyword(start + at) === "SET");
   for (let at = start + set + 1; at < end; at++) {
     const kind = tokens.kind(at);
@@ -137,23 +140,28 @@ function readSet(
     if (kind === "string" || length > NUMBER_LENGTH_MAX) setLength += length;
     if (tokens.isParameter(at)) setsParameters = true;
     if (tokens.isName(at)) setNames += 1;
+    if (tokens.isOperator(at, "|") || tokens.isOperator(at, "(")) setsLonger = true;
   }
-  return { setLength, setsParameters, setNames };
+  return { setLength, setsParameters, setNames, setsLonger };
 }
 
-function nameBehind(tokens: SqlTokens, keyword: "INTO" | "FROM"): string {
+function nameBehind(tokens: SqlTokens, keyword: "INTO" | "FROM"): string | null {
   return nameAt(tokens, tokens.findIndex((at) => tokens.keyword(at) === keyword) + 1);
 }
 
 /** UPDATE OR IGNORE t: the word behind OR is its own. */
-function nameOfUpdate(tokens: SqlTokens): string {
+function nameOfUpdate(tokens: SqlTokens): string | null {
   return nameAt(tokens, tokens.keyword(1) === "OR" ? 3 : 1);
 }
 
-/** "" with a schema before it: there is but one. */
-function nameAt(tokens: SqlTokens, at: number): string {
-  if (tokens.isOperator(at + 1, ".")) return "";
-  return tokens.text(at).toLowerCase();
+/** Null with a schema before it: there is but one. */
+function nameAt(tokens: SqlTokens, at: number): string | null {
+  return tokens.isOperator(at + 1, ".") ? null : inSmallLetters(tokens.text(at));
+}
+
+/** As SQLite's lower() does it, and as it compares names: Ü and ü are two. */
+function inSmallLetters(name: string): string {
+  return name.replace(/[A-Z]+/g, (capitals) => capitals.toLowerCase());
 }
 
 /** The keyword outside of any parentheses; -1 if it is not there. */
@@ -218,5 +226,5 @@ function equatedColumn(tokens: SqlTokens): string {
   const value = tokens.isOperator(at + 2, "=") ? at + 3 : at + 2;
   const kind = tokens.kind(value);
   const isValue = kind === "literal" || kind === "string" || kind === "parameter";
-  return isValue && tokens.length === value + 1 ? tokens.text(at).toLowerCase() : "";
+  return isValue && tokens.length === value + 1 ? inSmallLetters(tokens.text(at)) : "";
 }

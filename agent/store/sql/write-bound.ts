@@ -64,32 +64,36 @@ export function mayWriteMuch(
   { bytes, tables }: DataTraits,
   probed: readonly Write[] = [],
 ): boolean {
-  const isKnown = writes.every(({ shape }) => tables.has(shape.table));
-  const unknown = isKnown ? NO_TRAITS : worstOf(tables);
+  let unknown: TableTraits | undefined;
   let [pages, grown, keyed, added] = [0, 0, 0, 0];
+  // Of the values that the request has brought or made so far. Later statements may copy them like any others.
+  let newBytes = 0;
   for (const write of writes) {
     const { shape, parameterBytes } = write;
     if (shape.reach === "none" && shape.rows === 0) continue;
-    const table = tables.get(shape.table) ?? unknown;
+    let table = tableOf(shape, tables);
+    table ??= unknown ??= worstOf(tables);
     const { copies, defaultLength } = table;
-    const given = shape.sqlLength + parameterBytes * shape.parameterUses;
-    grown += copies * (given + shape.rows * (defaultLength + ROW_BYTES_MIN));
-    pages += shape.rows * copies * PAGES_PER_ROW;
-    added += shape.rows;
+    const given = parameterBytes * shape.parameterUses;
+    const inserted = shape.sqlLength + given + shape.rows * (defaultLength + ROW_BYTES_MIN);
     const isProbed = probed.includes(write);
+    added += shape.rows;
     // Probes run first. The statements before this one may bring more rows within its reach.
     const changed = isProbed ? PROBE_LIMITS.rows + keyed + added : rowsChanged(shape, table);
-    if (changed === 0) continue;
-    const set = shape.setLength + (shape.setsParameters ? parameterBytes * shape.parameterUses : 0);
-    grown += copies * set * Math.min(changed, bytes / ROW_BYTES_MIN);
-    if (changed === Number.POSITIVE_INFINITY) {
-      pages = changed;
-      grown += bytes * shape.setNames;
-    } else {
-      pages += changed * copies * PAGES_PER_ROW;
-      if (isProbed) grown += copies * PROBE_LIMITS.bytes * (1 + shape.setNames);
-      else keyed += changed;
-    }
+    const setEach = shape.setLength + (shape.setsParameters ? given : 0);
+    const set = setEach * Math.min(changed, bytes / ROW_BYTES_MIN + added);
+    grown += copies * (inserted + set);
+    pages += (shape.rows + changed) * copies * PAGES_PER_ROW;
+    let copied = 0;
+    if (isProbed) {
+      const met = PROBE_LIMITS.bytes + newBytes;
+      copied = met * shape.setNames;
+      grown += copies * (met + copied);
+    } else if (changed === Number.POSITIVE_INFINITY) {
+      copied = (bytes + newBytes) * shape.setNames;
+      grown += copied;
+    } else keyed += changed;
+    newBytes += (shape.rows > 0 ? inserted : 0) + set + (shape.setsLonger ? copied : 0);
   }
   if (keyed > PASSES_MAX && bytes > WRITTEN_BYTES_MAX) return true;
   if (keyed * Math.min(bytes, VALUE_BYTES_MAX) > REWRITTEN_BYTES_MAX) return true;
@@ -103,11 +107,22 @@ export function mayWriteMuch(
 export function probesOf(writes: readonly Write[], data: DataTraits): readonly SqlStatement[] | null {
   const probes: SqlStatement[] = [];
   const probed = writes.filter((write) => {
-    const indexes = indexesUsed(write.shape, data.tables.get(write.shape.table));
+    const indexes = hasPlainNames(write.parameters)
+      ? indexesUsed(write.shape, tableOf(write.shape, data.tables))
+      : [];
     probes.push(...indexes.map((columns) => probeOf(write, columns)));
     return indexes.length > 0;
   });
   return requestBytes(probes) > PROBES_BYTES_MAX || mayWriteMuch(writes, data, probed) ? null : probes;
+}
+
+/** SQLite cuts a name at a NUL, and takes half a surrogate pair for U+FFFD. So it may bind another value than a probe would get. */
+function hasPlainNames(parameters: SqlParameters): boolean {
+  return Object.keys(parameters).every((name) => name.isWellFormed() && !name.includes("\0"));
+}
+
+function tableOf({ table }: WriteShape, tables: DataTraits["tables"]): TableTraits | undefined {
+  return table === null ? undefined : tables.get(table);
 }
 
 /**
@@ -136,7 +151,7 @@ function probeOf({ shape, parameters }: Write, columns: readonly string[]): SqlS
     return `${quoteName(column)} = ?`;
   });
   return {
-    sql: `SELECT * FROM ${quoteName(shape.table)} WHERE ${conditions.join(" AND ")}`,
+    sql: `SELECT * FROM ${quoteName(shape.table ?? "")} WHERE ${conditions.join(" AND ")}`,
     parameters: values,
   };
 }
