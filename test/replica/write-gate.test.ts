@@ -18,7 +18,7 @@ class Scene {
   });
 
   plain(name: string, timeoutMs = DEADLINE_MS): Promise<string> {
-    return this.#enter(name, timeoutMs, { mustBeAlone: () => false });
+    return this.#enter(name, timeoutMs, {});
   }
 
   /** Stays until `leave`, or until others have waited too long. */
@@ -31,7 +31,7 @@ class Scene {
     const left = new Promise<void>((resolve) => (leave = resolve));
     const done = this.#enter(name, DEADLINE_MS, {
       patienceMs,
-      mustBeAlone,
+      pass: () => (mustBeAlone() ? null : this.#pass(name)),
       passAlone: async (othersWait) => {
         this.happened.push(`${name} begins`);
         const hurried = new Promise<never>((_, reject) =>
@@ -46,13 +46,15 @@ class Scene {
   }
 
   #enter(name: string, timeoutMs: number, visit: Partial<Visit<string>>): Promise<string> {
-    const pass = (): string => {
-      this.happened.push(name);
-      return name;
-    };
+    const pass = (): string => this.#pass(name);
     const passAlone = async (): Promise<string> => pass();
-    const plain = { patienceMs: PATIENCE_MS, mustBeAlone: () => false, pass, passAlone };
+    const plain = { patienceMs: PATIENCE_MS, pass, passAlone };
     return this.gate.enter({ ...plain, ...visit }, timeoutMs);
+  }
+
+  #pass(name: string): string {
+    this.happened.push(name);
+    return name;
   }
 }
 
@@ -171,12 +173,11 @@ t.test(
     });
     const visit = {
       patienceMs: PATIENCE_MS,
-      mustBeAlone: () => true,
-      pass: () => "passed",
+      pass: () => null,
       passAlone: async () => "alone",
     };
     const alone = t.rejects(gate.enter(visit, DEADLINE_MS), { code: "not-leader" });
-    const passed = gate.enter({ ...visit, mustBeAlone: () => false }, DEADLINE_MS);
+    const passed = gate.enter({ ...visit, pass: () => "passed" }, DEADLINE_MS);
     await alone;
     t.equal(await passed, "passed");
   },

@@ -39,10 +39,10 @@ const TERM_LEAP_MAX = 1_000_000;
 const EARLY_SHARE_MAX = 0.75;
 
 /** What a step of consensus has changed. */
-export interface Progress {
+export interface StepChanges {
   /** More entries may be applied. */
   readonly committed: boolean;
-  /** This member's role, its term or its leader has changed, or a transfer of leadership has begun or ended. */
+  /** This member's role, its term or its leader has changed. */
   readonly role: boolean;
 }
 
@@ -69,7 +69,7 @@ export interface ConsensusOptions {
   readonly random: Random;
   readonly logger: Logger;
   /** Called after every step, which takes a batch of inputs. The first one counts as a change of everything. */
-  readonly onProgress: (progress: Progress) => void;
+  readonly onProgress: (changes: StepChanges) => void;
   /** The leader says that this member needs a snapshot. Comes again until it has one. */
   readonly onSnapshotNeeded: (leader: MemberId) => void;
   /** The log stands on a snapshot that `restore` told of, durably. */
@@ -94,7 +94,7 @@ export class Consensus {
   readonly #datagramKind: string;
   readonly #stopListening: () => void;
   /** As of the last step. */
-  #reported: Pick<Raft, "role" | "term" | "leader" | "isTransferring" | "applicableIndex"> | null = null;
+  #reported: Pick<Raft, "role" | "term" | "leader" | "applicableIndex"> | null = null;
   #isPumpDue = false;
   #isStopped = false;
   #timer: { readonly dueMs: number; readonly timer: Timer } | null = null;
@@ -265,7 +265,7 @@ export class Consensus {
       if (write !== null) this.#writes.write(write);
       for (const { id, index } of reads) this.#options.onRead(id, index);
       if (snapshotFrom !== null) this.#options.onSnapshotNeeded(snapshotFrom);
-      this.#options.onProgress(this.#takeProgress());
+      this.#options.onProgress(this.#takeChanges());
       // What it led to may have stopped this member.
       if (!this.#isStopped) this.#setTimer(nowMs);
     } catch (error) {
@@ -273,17 +273,13 @@ export class Consensus {
     }
   }
 
-  #takeProgress(): Progress {
-    const { role, term, leader, isTransferring, applicableIndex } = this.#raft;
+  #takeChanges(): StepChanges {
+    const { role, term, leader, applicableIndex } = this.#raft;
     const last = this.#reported;
-    this.#reported = { role, term, leader, isTransferring, applicableIndex };
+    this.#reported = { role, term, leader, applicableIndex };
     return {
       committed: applicableIndex !== last?.applicableIndex,
-      role:
-        role !== last?.role ||
-        term !== last.term ||
-        leader !== last.leader ||
-        isTransferring !== last.isTransferring,
+      role: role !== last?.role || term !== last.term || leader !== last.leader,
     };
   }
 

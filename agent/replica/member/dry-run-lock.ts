@@ -5,9 +5,8 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 export interface Visit<T> {
   /** How long others wait for it while it is alone. */
   readonly patienceMs: number;
-  /** Asked when it is its turn, when all that came before is in the log: that may decide it. */
-  mustBeAlone(): boolean;
-  pass(): T;
+  /** Called when it is its turn, and all that came before is in the log. Null: it has done nothing, and must be alone. */
+  pass(): T | null;
   /** Everything that came through before is applied, and nothing else comes through. `othersWait` is aborted once that lasts too long. */
   passAlone(othersWait: AbortSignal): Promise<T>;
 }
@@ -64,7 +63,7 @@ export class DryRunLock {
     return new Promise((resolve, reject) => {
       const enter = (): void => {
         try {
-          resolve(visit.mustBeAlone() ? this.#holdFor(visit) : visit.pass());
+          resolve(visit.pass() ?? this.#holdFor(visit));
         } catch (error) {
           reject(error);
         }

@@ -171,7 +171,7 @@ export class Leadership {
     this.#stopping.abort(stopping());
   }
 
-  /** To be called when the role has changed (see `Progress`), and after each step while the copy is out of use. */
+  /** To be called when the role has changed (see `StepChanges`), and after each step while the copy is out of use. */
   progressed(): void {
     this.#report();
     const { consensus, copy } = this.#options;

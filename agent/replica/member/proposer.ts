@@ -183,19 +183,14 @@ export class Proposer {
 
   #enter(request: Request, mayProbe = true): Promise<Proposed> {
     const { draft, deadline } = request;
-    let probed: SqlDraft | null = null;
     return this.#gate.enter(
       {
         patienceMs: draft.kind === "sql" ? this.#dryRun.limitsOf(draft).patienceMs : APPLY_PATIENCE_MS,
-        mustBeAlone: () => {
-          if (draft.kind !== "sql" || !this.#mustBeTried(draft)) return false;
-          const probes = mayProbe && this.#refusal(draft) === null ? this.#dryRun.probesOf(draft) : null;
-          probed = probes && { probes, ...draft };
-          return probed === null;
-        },
         pass: () => {
+          if (draft.kind === "sql" && this.#mustBeTried(draft))
+            return mayProbe ? this.#putProbed(request, draft) : null;
           this.#followClock();
-          return probed === null ? this.#put(request, this.#stamp()) : this.#putProbed(request, probed);
+          return this.#put(request, this.#stamp());
         },
         passAlone: (othersWait) => this.#tryAndPut(request, othersWait),
       },
@@ -203,8 +198,12 @@ export class Proposer {
     );
   }
 
-  #putProbed(request: Request, draft: SqlDraft): Proposed {
-    const { answer } = this.#put({ ...request, draft }, this.#stamp());
+  /** Null if probes cannot take the place of its dry run. */
+  #putProbed(request: Request, draft: SqlDraft): Proposed | null {
+    const probes = this.#refusal(draft) === null ? this.#dryRun.probesOf(draft) : null;
+    if (probes === null) return null;
+    this.#followClock();
+    const { answer } = this.#put({ ...request, draft: { probes, ...draft } }, this.#stamp());
     const again = async (): Promise<Applied> => (await this.#enter(request, false)).answer;
     return { answer: answer.then((applied) => (haveProbesFailed(applied.result) ? again() : applied)) };
   }

@@ -12,7 +12,7 @@ import type { Store } from "../../store/store.ts";
 import { isOneHistory } from "../consensus/align-log.ts";
 import { Applier } from "../consensus/applier.ts";
 import { ApplyLag } from "../consensus/apply-lag.ts";
-import { Consensus, type ConsensusOptions, type Progress } from "../consensus/consensus.ts";
+import { Consensus, type ConsensusOptions, type StepChanges } from "../consensus/consensus.ts";
 import { boundOf, LogRetention } from "../consensus/log-retention.ts";
 import { LogTime } from "../consensus/log-time.ts";
 import { placedConfiguration } from "../consensus/membership-record.ts";
@@ -98,7 +98,7 @@ export class Replica {
       entryRefusal: () => options.entryRefusal() ?? this.#entryRefusal(),
       recovered: { ...recovered, hardState: { ...recovered.hardState, commit } },
       configuration: placedConfiguration(store.configuration),
-      onProgress: (progress) => this.#onProgress(progress),
+      onProgress: (changes) => this.#onProgress(changes),
       onSnapshotNeeded: (leader) => this.copy.needed(leader),
       onRestored: (position) => this.copy.logRestored(position),
       onRead: (id, index) => this.reads.answered(id, index),
@@ -258,7 +258,7 @@ export class Replica {
     this.#options.onFailed(error);
   }
 
-  #onProgress({ committed, role }: Progress): void {
+  #onProgress({ committed, role }: StepChanges): void {
     const { raft } = this.#consensus;
     this.copy.setForked(raft.isForked);
     // A leader without a copy looks for a successor at each step: any answer may bring one.
