@@ -1,4 +1,4 @@
-import { membersOf } from "../../agent/raft/quorum.ts";
+import { hasQuorum, membersOf } from "../../agent/raft/quorum.ts";
 import type { Raft } from "../../agent/raft/raft.ts";
 import { type Configuration, EMPTY_CONFIGURATION, type PlacedConfiguration } from "../../agent/raft/types.ts";
 import type { CopyFault } from "../../agent/replica/snapshot-want.ts";
@@ -44,6 +44,8 @@ export class ClusterWatch {
   readonly #wanted = new Set<readonly string[]>();
   /** As the last process of each has it. */
   readonly #members = new Map<string, Standing>();
+  /** How many answers to heartbeats and appends were sent to each member. */
+  readonly #answers = new Map<string, number>();
   readonly #writtenAt = new Map<string, number>();
   /** There is more than one truth from now on: see `drillLostWrites`. What was committed before proves nothing any more. */
   hasForked = false;
@@ -87,6 +89,26 @@ export class ClusterWatch {
     const known = votes.get(voter) ?? candidate;
     check(known === candidate, () => `${voter} voted for ${known} and ${candidate} in term ${term}`);
     votes.set(voter, candidate);
+  }
+
+  /** An answer to a heartbeat or an append has left for this member. */
+  answered(leader: string): void {
+    this.#answers.set(leader, (this.#answers.get(leader) ?? 0) + 1);
+  }
+
+  /**
+   * A leader is asked for a read index. Returns what to call when it gives one: only answers that were sent after the question show that
+   * it still led then (Raft thesis 6.4). A stale read that follows from an older answer is far rarer than the mistake itself.
+   */
+  readAsked(leader: Pick<Standing, "id" | "configuration">): () => void {
+    const { id } = leader;
+    const isAlone = (): boolean => hasQuorum(leader.configuration, (voter) => voter === id);
+    const [before, wasAlone] = [this.#answers.get(id), isAlone()];
+    return () =>
+      check(
+        wasAlone || isAlone() || this.#answers.get(id) !== before,
+        () => `${id} confirmed a read, and nobody has answered it since the read was asked`,
+      );
   }
 
   /** After every step of a member. */

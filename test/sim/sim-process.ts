@@ -36,8 +36,8 @@ const LOOK_MS = 500;
 /** How often a node hears the presence of the others. */
 const PRESENCE_MS = 400;
 
-/** A vote is small: what is larger need not be decoded to know that it is none. */
-const VOTE_BYTES_MAX = 128;
+/** Votes and answers are small: what is larger need not be decoded to know that it is neither. */
+const WATCHED_BYTES_MAX = 128;
 
 /** Whoever waited for a process that is gone. */
 export class ProcessDied extends Error {
@@ -235,6 +235,7 @@ export class SimProcess {
       random: around.random,
     });
     if (policy !== null) this.#watchPlanner(this.#member.replica);
+    this.#watchReads(this.#member.replica);
     this.#checkpointAgain();
     this.#scrubAgain();
   }
@@ -255,6 +256,18 @@ export class SimProcess {
       } finally {
         isOver();
       }
+    };
+  }
+
+  #watchReads({ reads, raft }: Replica): void {
+    const { watch, world } = this.#machine.around;
+    const readIndex = reads.readIndex.bind(reads);
+    reads.readIndex = () => {
+      const confirmed = watch.readAsked(raft);
+      const position = readIndex();
+      // Whoever has asked hears of a refusal.
+      position.then(confirmed, () => undefined).catch((error) => world.end({ kind: "violation", error }));
+      return position;
     };
   }
 
@@ -291,7 +304,7 @@ export class SimProcess {
       session: start,
       nodeIds: around.nodeIds,
       send: (to, packet) => {
-        this.#watchVote(to, packet.message);
+        this.#watchSent(to, packet.message);
         around.network.send(number, to, packet);
       },
       sessionOf: around.sessionOf,
@@ -324,14 +337,15 @@ export class SimProcess {
     });
   }
 
-  #watchVote(to: number, sent: BusMessage): void {
-    if (sent.kind !== "datagram" || sent.body.length > VOTE_BYTES_MAX) return;
+  #watchSent(to: number, sent: BusMessage): void {
+    if (sent.kind !== "datagram" || sent.body.length > WATCHED_BYTES_MAX) return;
     const { nodeIds, watch } = this.#machine.around;
     const message = decodeMessage(sent.body, nodeIds[this.#machine.number] ?? "", nodeIds[to] ?? "");
     const { kind, from, term } = message;
     if (kind === "vote-response" && message.granted) watch.voted(from, term, message.to);
     // Who asks has voted for itself, and may forget it no more than a vote for another.
     if (kind === "vote-request") watch.voted(from, term, from);
+    if (kind === "heartbeat-response" || kind === "append-response") watch.answered(message.to);
   }
 
   #checkpointAgain(): void {
