@@ -116,7 +116,8 @@ export const RAFT_MUTATIONS: readonly Mutation[] = [
     file: "raft/configuration-change.ts",
     find: "this.#later = this.#later.filter(({ index }) => index < from);",
     replace: ";",
-    seeds: 150,
+    // About one seed in 100 shows it.
+    seeds: 700,
   },
   {
     name: "judge a log by its length alone",

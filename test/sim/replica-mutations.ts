@@ -147,7 +147,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     file: "replica/services/cluster-objects.ts",
     find: "session, writes }",
     replace: "session: null, writes }",
-    seeds: 60,
+    // About one seed in 13 shows it.
+    seeds: 100,
   },
   {
     name: "what is kept for watchers seems to reach back to what was dropped",
