@@ -206,7 +206,10 @@ async function printCliffs(leader: TrivetMember): Promise<void> {
   const time = async (what: string, sql: string): Promise<void> => {
     const request = [new URL(agent.url).port, "http", "POST", "/db/execute", JSON.stringify([sql])] as const;
     const { p50Ms } = await measureLoad(trivet, leader, request, { clients: 1, ...LOAD });
-    print(`${what}, one client, median ms`, [p50Ms.toFixed(1)], "");
+    const { perSecond } = await measureLoad(trivet, leader, request, { clients: 64, ...LOAD });
+    console.log(what);
+    print("  one client, median ms", [p50Ms.toFixed(1)], "");
+    print("  64 clients, a second", [perSecond.toFixed(0)], "");
   };
   await agent.execute([
     "CREATE TABLE line (id INTEGER PRIMARY KEY, sale, n, body)",
