@@ -4,6 +4,9 @@ import { blocksQuorum, hasQuorum, votersOf } from "./quorum.ts";
 import type { Role, Transitions } from "./role.ts";
 import type { MemberId } from "./types.ts";
 
+/** After a vote that may be split, as a share of the election timeout: at least a round trip and a sync (see `Pace`). */
+const SPLIT_VOTE_SHARE = 0.1;
+
 /**
  * Asking for votes, first without and then with a new term: pre-candidate (Raft thesis 9.6) and candidate (Raft 5.2).
  *
@@ -18,7 +21,7 @@ export class Campaign implements Role {
   readonly #transitions: Transitions;
   readonly #isTransfer: boolean;
   readonly #answers = new Map<MemberId, boolean>();
-  readonly #endMs: number;
+  #endMs: number;
   #repeatMs: number;
 
   constructor(
@@ -67,6 +70,13 @@ export class Campaign implements Role {
         return;
       case "vote-response":
         if (this.kind === "candidate") this.#count(message.from, message.granted);
+        return;
+      case "vote-request":
+        // Two candidates of one term may split the vote. The one with the lower id tries again soon, and the other waits as usual.
+        if (this.kind === "candidate" && this.#core.id < message.from) {
+          const { nowMs, timing } = this.#core;
+          this.#endMs = Math.min(this.#endMs, nowMs + timing.electionMs * SPLIT_VOTE_SHARE);
+        }
         return;
       default:
       // Answers to an earlier role of this member: of no use any more.

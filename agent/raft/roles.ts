@@ -65,6 +65,7 @@ export class Roles {
         if (answerVoteRequest(this.#core, message, this.#current.leader !== null)) {
           this.follower?.voteGranted();
         }
+        if (this.isCampaigning) this.#current.step(message);
         return;
       default:
         if (isFromLeader(message) && this.isCampaigning) {

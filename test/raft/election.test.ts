@@ -274,25 +274,27 @@ t.test("gives one vote a term, also after a crash", async (t) => {
   `);
 });
 
-t.test("settles a split vote in the next term", async (t) => {
-  const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0.2, b: 0.25, c: 0 } });
-  const says = listen(t, conversation);
-  conversation.crash("c");
-  // Both get their pre-vote, then each votes for itself before it hears of the other.
-  conversation.hold({ kind: "pre-vote-response" });
-  conversation.run(1250);
-  conversation.lose({ kind: "vote-request" });
-  conversation.release();
-  t.same([conversation.raft("a").role, conversation.raft("b").role], ["candidate", "candidate"]);
-  conversation.heal();
-  conversation.run(1199);
-  conversation.takeTranscript();
-  conversation.run(1);
-  says.first(`
+t.test(
+  "settles a split vote in the next term, also if the candidates do not hear of each other",
+  async (t) => {
+    const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0.2, b: 0.25, c: 0 } });
+    const says = listen(t, conversation);
+    conversation.crash("c");
+    // Both get their pre-vote, then each votes for itself before it hears of the other.
+    conversation.hold({ kind: "pre-vote-response" });
+    conversation.run(1250);
+    conversation.lose({ kind: "vote-request" });
+    conversation.release();
+    t.same([conversation.raft("a").role, conversation.raft("b").role], ["candidate", "candidate"]);
+    conversation.run(1199);
+    conversation.heal();
+    conversation.takeTranscript();
+    conversation.run(1);
+    says.first(`
     a: pre-candidate, term 2
     a -> b, c  pre-vote-request 3, log ends 1/1
     b -> a  pre-vote-response 3, granted
-    b -> c  vote-request 2, log ends 1/1
+    b -> a, c  vote-request 2, log ends 1/1
     a: candidate, term 3
     a disk  term 3, vote a, no entries
     a -> b, c  vote-request 3, log ends 1/1
@@ -301,7 +303,24 @@ t.test("settles a split vote in the next term", async (t) => {
     b -> a  vote-response 3, granted
     a: leader, term 3
   `);
-  t.equal(conversation.raft("a").commitIndex, 2);
+    t.equal(conversation.raft("a").commitIndex, 2);
+  },
+);
+
+t.test("candidates that hear of each other settle a split vote without an election timeout", async (t) => {
+  const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0.25, b: 0.2, c: 0 } });
+  const roles = (): readonly string[] => ["a", "b"].map((id) => conversation.raft(id).role);
+  conversation.crash("c");
+  conversation.hold({ kind: "pre-vote-response" });
+  conversation.run(1250);
+  conversation.hold({ kind: "vote-request" });
+  conversation.release();
+  conversation.heal();
+  conversation.release();
+  conversation.run(99);
+  t.same(roles(), ["candidate", "candidate"], "the other voters have time to decide it");
+  conversation.run(1);
+  t.same(roles(), ["leader", "follower"]);
 });
 
 t.test("a candidate follows the one that has won its term", async (t) => {

@@ -5,7 +5,7 @@ import type { World } from "./world.ts";
 
 /**
  * Who is next campaigns some 30 ms after the one before at least (`Leadership.nodeLost`). Where a round trip and a sync take longer, the
- * vote is split now and then, and an election timeout decides after all.
+ * vote is split now and then, and it takes a second election.
  */
 const DELAY_MS_MAX = 4;
 const SYNC_MS_MAX = 5;
