@@ -4,7 +4,7 @@ import { blocksQuorum, hasQuorum, votersOf } from "./quorum.ts";
 import type { Role, Transitions } from "./role.ts";
 import type { MemberId } from "./types.ts";
 
-/** After a vote that may be split, as a share of the election timeout: at least a round trip and a sync (see `Pace`). */
+/** After a vote that may be split, as a share of the election timeout. That is no less than a round trip or a sync: see `Pace`. */
 const SPLIT_VOTE_SHARE = 0.1;
 
 /**

@@ -62,7 +62,10 @@ export class LocalDatastore implements Datastore {
         return { kind, revision: store[question.space].revision };
       case "tables": {
         const { tables } = store.data;
-        const actingOnDelete = [...tables].flatMap(([name, { actsOnDelete }]) => (actsOnDelete ? name : []));
+        // All releases compare these in small letters, Ü too.
+        const actingOnDelete = [...tables].flatMap(([name, { actsOnDelete }]) =>
+          actsOnDelete ? name.toLowerCase() : [],
+        );
         return { kind, actingOnDelete, hasSequences: tables.has("sqlite_sequence") };
       }
       case "backup":
