@@ -83,6 +83,8 @@ testMembers(
     const before = written;
     // Half a second for 2 MB: the log would grow far beyond what is kept meanwhile.
     members.network.answerMs = (method) => (method === "snapshot/read" ? 60 : 1);
+    // Each of the first rows is larger than the log that is kept, so they may have taken snapshots of their own.
+    members.network.delivered.delete("snapshot/open");
     members.network.heal();
     const { replica, memberId } = members.get("c");
     const { lastIndex: had } = replica.status();
