@@ -7,7 +7,8 @@ import { isNodeId } from "./topics.ts";
  *
  *     [version, cluster, from, to, session, seq, path, heard, kind, body, ?messageId, ?index, ?count, ?totalBytes]
  *
- * with the last four present together or not at all. With a cluster key it is sealed as a whole: see `ClusterSeal`.
+ * with the last four present together or not at all. With a cluster key it is sealed as a whole, unless it goes straight to its
+ * receiver over TLS: see `ClusterSeal`.
  */
 const ENVELOPE_VERSION = 1;
 const PLAIN_FIELDS = 10;
