@@ -165,6 +165,22 @@ t.test("in a large database, what is found by its key passes, and the rest is tr
   t.match(await execute("DELETE FROM files WHERE id > 1"), [changed(4)]);
 });
 
+t.test("a new leader holds plain writes back for what it has inherited, and for nothing else", async (t) => {
+  const trio = await ServiceTrio.start(t);
+  const { replica, store, sql: service } = trio.get(1);
+  await service.execute(sql("CREATE TABLE line (n)"), OPTIONS);
+  const inherited = trio.get(0).replica.raft.lastIndex;
+  await trio.get(0).replica.leadership.handOver(OPTIONS.timeoutMs, replica.raft.id);
+  const statements = sql("INSERT INTO line VALUES (1)");
+  await service.execute(statements, OPTIONS);
+  const draft = acceptDraft({ kind: "sql", session: null, transaction: false, statements });
+  const waitsAt = (applied: number): boolean =>
+    draft.kind === "sql" &&
+    new DryRunRules({ consensus: replica, store, appliedIndex: () => applied }).mustBeTried(draft);
+  t.equal(waitsAt(inherited - 1), true, "an entry of the leader before may bring a trigger");
+  t.equal(waitsAt(inherited), false, "its own first entry brings none");
+});
+
 t.test("in a large database, a write by an index has probes in place of a dry run", async (t) => {
   const trio = await ServiceTrio.start(t);
   const { replica, sql: service } = trio.get(0);

@@ -2,6 +2,7 @@ import { t } from "tap";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { encodeDraft } from "../../agent/replica/command-draft.ts";
 import { encodePosition } from "../../agent/replica/member/proposals.ts";
+import { decodeCommand } from "../../agent/store/command.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { until } from "../cluster/until.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
@@ -111,4 +112,21 @@ t.test("a leader that refuses at once, again and again, is asked until it answer
   });
   t.strictSame(await follower.sql.query([], { level: "linearizable", timeoutMs: DEADLINE_MS }), []);
   t.equal(refusals, 60);
+});
+
+t.test("a write that waits for an election needs a session only if another node wins", async (t) => {
+  const trio = await ServiceTrio.start(t);
+  const [gone, ...others] = [trio.get(0), trio.get(1), trio.get(2)];
+  await gone.sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
+  for (const { sql } of others) await sql.query([], { level: "linearizable", timeoutMs: DEADLINE_MS });
+  const from = gone.replica.raft.lastIndex + 1;
+  gone.replica.stop();
+  for (const { replica } of others) replica.leadership.nodeLost(gone.nodeId);
+  await Promise.all(others.map(({ sql }, id) => sql.execute(insert(id), OPTIONS)));
+  const { raft } = trio.get(1).replica;
+  const unguarded = raft
+    .entries(from, raft.lastIndex, Number.POSITIVE_INFINITY)
+    .flatMap((entry) => (entry.kind === "command" ? [decodeCommand(entry.command)] : []))
+    .filter((command) => command.kind === "sql" && command.session === null);
+  t.equal(unguarded.length, 1);
 });

@@ -101,6 +101,8 @@ export class LeaderClient {
   async propose(draft: CommandDraft, deadline: Deadline): Promise<Applied> {
     if (!("session" in draft) || isBarrier(draft)) return this.#propose(draft, deadline, "harmless");
     if (draft.session !== null) return this.#propose(draft, deadline, "guarded");
+    // This node may win the election. The write then needs no session, which takes a round of the log to open.
+    if (this.#options.leaders.present === null) await this.#nextLeader(null, deadline);
     const done = await this.#proposeHere(draft, deadline);
     if (done !== null) return done;
     return this.#sessions.guard(deadline, (session) => this.#propose({ ...draft, session }, deadline, "own"));

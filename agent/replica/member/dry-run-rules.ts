@@ -27,7 +27,7 @@ interface DryRunLimits {
 }
 
 interface DryRunRulesOptions {
-  readonly consensus: { readonly raft: Pick<Consensus["raft"], "term" | "lastIndex"> };
+  readonly consensus: { readonly raft: Pick<Consensus["raft"], "term" | "lastIndex" | "termAt"> };
   readonly store: Pick<Store, "data" | "triggerCost" | "clusterVersion">;
   readonly appliedIndex: () => number;
 }
@@ -79,11 +79,12 @@ export class DryRunRules {
   }
 
   #mayHaveTriggerCost(draft: SqlDraft): boolean {
-    const { consensus, appliedIndex } = this.#options;
-    const { term, lastIndex } = consensus.raft;
+    const { raft } = this.#options.consensus;
+    const next = this.#options.appliedIndex() + 1;
     // What the leaders before this one have put into the log may change the schema, too.
-    if (this.#lastOfSchema.term !== term) this.#lastOfSchema = { index: lastIndex, term };
-    return appliedIndex() < this.#lastOfSchema.index || this.#hasTriggerCost(draft);
+    const hasInherited = next <= raft.lastIndex && raft.termAt(next) !== raft.term;
+    const hasOwn = this.#lastOfSchema.term === raft.term && next <= this.#lastOfSchema.index;
+    return hasInherited || hasOwn || this.#hasTriggerCost(draft);
   }
 
   #hasTriggerCost({ traits }: SqlDraft): boolean {
