@@ -1,6 +1,8 @@
 import t from "tap";
 import { decodePresence, encodePresence } from "../../agent/bus/presence.ts";
 import { presenceTopic } from "../../agent/bus/topics.ts";
+import { isTrivetError } from "../../agent/platform/trivet-error.ts";
+import { until } from "../cluster/until.ts";
 import { reaches } from "../platform/long-form.ts";
 import {
   Cable,
@@ -120,15 +122,23 @@ t.test("a node that met a broker by two names is down there when it has gone", a
   b.announce(presenceOf("b", cables[0].url));
   b.handle("echo", (_from, body) => body);
   const a = await openBus("a", { listen: null, seeds: cables.map(({ url }) => url) });
-  t.teardown(() => Promise.all([a.close(), b.close()]));
+  t.teardown(async () => {
+    for (const cable of cables) cable.cut();
+    await Promise.all([a.close(), b.close()]);
+  });
   await eventually("one link is given up", () =>
     a.links().some(({ reason }) => reason.startsWith("it is the same broker")),
   );
   await eventually("they hear each other", () =>
     [a, b].every((bus) => [...bus.peers().values()].some(({ up }) => up)),
   );
-  // What it says over the link that is left, it has said before this.
-  await a.request(nodeIdOf("b"), "echo", Buffer.alloc(0), { timeoutMs: 5_000 });
+  // What it says over the link that is left, it has said before this. An answer that takes the link that is closing gets lost.
+  await until("an answer", 10_000, () =>
+    a.request(nodeIdOf("b"), "echo", Buffer.alloc(0), { timeoutMs: 500 }).catch((error: unknown) => {
+      if (isTrivetError(error, "request-timeout")) return null;
+      throw error;
+    }),
+  );
   const down = nextPeerEvent(b, (event) => event.kind === "down" && event.nodeId === nodeIdOf("a"));
   for (const cable of cables) cable.cut();
   t.ok(await down);
