@@ -43,7 +43,7 @@ async function headerOf(agent: AgentProcess): Promise<Buffer> {
   return header;
 }
 
-t.test("an agent whose broker is attacked", { timeout: 240_000 }, async (t) => {
+t.test("an agent whose broker is attacked", { timeout: IS_LONG ? 900_000 : 240_000 }, async (t) => {
   const key = join(t.testdir(), "key");
   await writeFile(key, randomBytes(32).toString("hex"), { mode: 0o600 });
   const cluster = await TestCluster.start(3, [
