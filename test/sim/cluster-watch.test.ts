@@ -75,6 +75,19 @@ t.test(
   },
 );
 
+t.test("observe() wants of a new leader what was committed before its term, and no more (seed 831)", (t) => {
+  const watch = foundedCluster();
+  holds(watch, "ab", { kind: "noop", index: 3, term: 2 }, { kind: "noop", index: 4, term: 4 });
+  const wins = (id: string, term: number, terms: readonly number[], commitIndex: number): void => {
+    watch.voted("b", term, id);
+    watch.observe({ ...standing(id, "leader", 1, OLD, commitIndex), term, termAt: (index) => terms[index] });
+  };
+  wins("a", 4, [0, 1, 2, 2, 4], 4);
+  t.doesNotThrow(() => wins("c", 3, [0, 1, 2, 3], 2), "its votes came late");
+  t.throws(() => wins("c", 5, [0, 1, 2, 5], 2), /c leads term 5 with 3\/5 in place of 3\/2/);
+  t.end();
+});
+
 t.test("givenUp() goes by the configuration that the last commit was counted with", (t) => {
   const watch = foundedCluster();
   holds(watch, "abcde", NOOP, JOINING);

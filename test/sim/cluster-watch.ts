@@ -28,6 +28,8 @@ export class ClusterWatch {
   readonly #votes = new Map<number, Map<string, string>>();
   /** The terms of what was ever committed, from index 0. It only grows. */
   readonly #committed: number[] = [0];
+  /** In which term each of them was committed: a leader commits what it has inherited, too. */
+  readonly #committedIn: number[] = [0];
   /**
    * So far some leader has committed by counting copies, and what it counted by: what any member knows to be committed stands before it.
    */
@@ -233,7 +235,8 @@ export class ClusterWatch {
     this.#checkConfiguration(leader);
     this.#checkElected(leader);
     for (const [index, committedTerm] of this.#committed.entries()) {
-      if (index < base.index || committedTerm >= term) continue;
+      // Votes may come so late that a later term has committed more by then (Raft 5.4.3 speaks of earlier terms only).
+      if (index < base.index || (this.#committedIn[index] ?? 0) >= term) continue;
       const found = leader.termAt(index);
       check(
         found === committedTerm,
@@ -322,6 +325,7 @@ export class ClusterWatch {
     if (known !== undefined) return;
     check(term !== undefined, () => `${id} committed ${index}, which it does not hold`);
     this.#committed[index] = term;
+    this.#committedIn[index] = member.term;
     const holder = [...this.#logs.values()].find((log) => log.durableTerm(index) === term);
     const configuration = holder?.configurationAt(index);
     if (configuration === undefined) return;
