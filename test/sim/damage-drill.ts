@@ -7,7 +7,7 @@ export interface DamageDrillOptions {
   readonly random: SimRandom;
   /** Of the nodes that are well and belong to the cluster. */
   readonly members: () => readonly SimNode[];
-  /** These are all that belong to it. */
+  /** These are all that belong to it, and no other can build a copy from its log. */
   readonly hasAll: () => boolean;
   /** Resolves when it holds, in the time that there is. */
   readonly until: (what: string, isMet: () => boolean) => Promise<void>;

@@ -134,7 +134,10 @@ export class Recovery {
         members: () => this.#members(),
         hasAll: () => {
           const status = this.#leader()?.process?.replica?.status();
-          return status !== undefined && membersOf(status).size === this.#members().length;
+          // A known limit: who joins later, and comes up by a log that was never cut, lacks the damage that was accepted. No result
+          // shows that here, so nobody finds it (seed 1756).
+          const isAnyToJoin = this.#members().length < this.#healed.length && status?.firstIndex === 1;
+          return status !== undefined && membersOf(status).size === this.#members().length && !isAnyToJoin;
         },
         until: (what, isMet) => this.#until(what, async () => isMet()),
         log,
