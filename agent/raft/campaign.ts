@@ -4,7 +4,7 @@ import { blocksQuorum, hasQuorum, votersOf } from "./quorum.ts";
 import type { Role, Transitions } from "./role.ts";
 import type { MemberId } from "./types.ts";
 
-/** After a vote that may be split, as a share of the election timeout. That is no less than a round trip or a sync: see `Pace`. */
+/** The least wait after a vote that may be split, as a share of the election timeout. */
 const SPLIT_VOTE_SHARE = 0.1;
 
 /**
@@ -21,6 +21,9 @@ export class Campaign implements Role {
   readonly #transitions: Transitions;
   readonly #isTransfer: boolean;
   readonly #answers = new Map<MemberId, boolean>();
+  /** Other candidates of this term that have a higher id. */
+  readonly #rivals = new Set<MemberId>();
+  readonly #startMs: number;
   #endMs: number;
   #repeatMs: number;
 
@@ -34,6 +37,7 @@ export class Campaign implements Role {
     this.#core = core;
     this.#transitions = transitions;
     this.#isTransfer = options.isTransfer;
+    this.#startMs = core.nowMs;
     this.#endMs = core.nowMs + core.drawElectionMs();
     this.#repeatMs = core.nowMs + core.timing.heartbeatMs;
     this.#askVoters();
@@ -69,18 +73,26 @@ export class Campaign implements Role {
         this.#count(message.from, message.granted);
         return;
       case "vote-response":
-        if (this.kind === "candidate") this.#count(message.from, message.granted);
+        if (this.kind !== "candidate") return;
+        if (this.#rivals.has(message.from)) this.#endSoon();
+        this.#count(message.from, message.granted);
         return;
       case "vote-request":
-        // Two candidates of one term may split the vote. The one with the lower id tries again soon, and the other waits as usual.
-        if (this.kind === "candidate" && this.#core.id < message.from) {
-          const { nowMs, timing } = this.#core;
-          this.#endMs = Math.min(this.#endMs, nowMs + timing.electionMs * SPLIT_VOTE_SHARE);
-        }
+        if (this.kind === "candidate" && this.#core.id < message.from) this.#rivals.add(message.from);
         return;
       default:
       // Answers to an earlier role of this member: of no use any more.
     }
+  }
+
+  /**
+   * Two candidates of one term may split the vote. The one with the lower id tries again soon, and the other waits as usual. The rival's
+   * refusal has shown how long a vote takes here. The other voters get twice as long, or the next try would unseat the one they elect.
+   */
+  #endSoon(): void {
+    const { nowMs, timing } = this.#core;
+    const waitMs = Math.max(timing.electionMs * SPLIT_VOTE_SHARE, 2 * (nowMs - this.#startMs));
+    this.#endMs = Math.min(this.#endMs, nowMs + waitMs);
   }
 
   #count(member: MemberId, granted: boolean): void {

@@ -323,6 +323,22 @@ t.test("candidates that hear of each other settle a split vote without an electi
   t.same(roles(), ["leader", "follower"]);
 });
 
+t.test("where votes are slow, a candidate leaves its rival the time to win", async (t) => {
+  const conversation = new Conversation({ members: ["a", "b", "c"] });
+  const roles = (): readonly string[] => ["a", "b"].map((id) => conversation.raft(id).role);
+  for (const id of ["a", "b", "c"]) conversation.holdDisk(id);
+  conversation.campaign("a");
+  conversation.campaign("b");
+  conversation.run(150);
+  conversation.releaseDisk("b");
+  conversation.releaseDisk("a");
+  // c has voted for b, and takes twice as long to write that down.
+  conversation.run(299);
+  t.same(roles(), ["candidate", "candidate"]);
+  conversation.releaseDisk("c");
+  t.same(roles(), ["follower", "leader"]);
+});
+
 t.test("a candidate follows the one that has won its term", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"] });
   const says = listen(t, conversation);
