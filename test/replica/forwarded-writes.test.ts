@@ -1,6 +1,8 @@
 import { t } from "tap";
+import { systemClock } from "../../agent/platform/clock.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { encodeDraft } from "../../agent/replica/command-draft.ts";
+import { acceptDraft, encodeDraft } from "../../agent/replica/command-draft.ts";
+import { Deadline } from "../../agent/replica/deadline.ts";
 import { encodePosition } from "../../agent/replica/member/proposals.ts";
 import { decodeCommand } from "../../agent/store/command.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
@@ -129,4 +131,20 @@ t.test("a write that waits for an election needs a session only if another node 
     .flatMap((entry) => (entry.kind === "command" ? [decodeCommand(entry.command)] : []))
     .filter((command) => command.kind === "sql" && command.session === null);
   t.equal(unguarded.length, 1);
+});
+
+t.test("only so many writes wait for an election, and a stop tells them that nobody led", async (t) => {
+  const trio = await ServiceTrio.start(t);
+  const { replica, datastore } = trio.get(1);
+  await trio.get(0).sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
+  for (const index of [0, 2]) trio.get(index).replica.stop();
+  await until("nobody leads", DEADLINE_MS, async () => (replica.leadership.present === null ? true : null));
+  const draft = acceptDraft({ kind: "sql", session: null, transaction: false, statements: insert(1) });
+  const deadline = new Deadline(systemClock, DEADLINE_MS);
+  const write = (): Promise<unknown> =>
+    datastore.write(draft, deadline).catch(({ code }: TrivetError) => code);
+  const waiting = Array.from({ length: 4096 }, write);
+  t.equal(await write(), "overloaded");
+  replica.stop();
+  t.strictSame([...new Set(await Promise.all(waiting))], ["no-leader"]);
 });

@@ -16,6 +16,7 @@ import {
   isNothingDone,
   ofOlderLeader,
   ofThisTry,
+  overloaded,
   readTimeout,
   throwIfForgotten,
   throwIfRefused,
@@ -39,6 +40,9 @@ const RETRY_MS = 25;
  * lost. Twice as long each time, so that a link that needs longer gets it.
  */
 const SILENCE_MS_MIN = 1_000;
+
+/** Writes without a session that wait here: for an election, or with a session of this node. A leader bounds its own proposals. */
+const WAITING_MAX = 4096;
 
 /** What may be done when an answer got lost, so that nobody knows whether the request had its effect. */
 type Repetition =
@@ -89,6 +93,7 @@ export class LeaderClient {
   readonly #forwards: Forwards;
   readonly #sessions = new OwnSessions((deadline) => openSession(this, deadline));
   readonly #stopListening: () => void;
+  #waiting = 0;
 
   constructor(options: LeaderClientOptions) {
     const { leaders, clock } = options;
@@ -102,10 +107,12 @@ export class LeaderClient {
     if (!("session" in draft) || isBarrier(draft)) return this.#propose(draft, deadline, "harmless");
     if (draft.session !== null) return this.#propose(draft, deadline, "guarded");
     // This node may win the election. The write then needs no session, which takes a round of the log to open.
-    if (this.#options.leaders.present === null) await this.#nextLeader(null, deadline);
+    if (this.#options.leaders.present === null) await this.#admit(() => this.#waitElection(deadline));
     const done = await this.#proposeHere(draft, deadline);
     if (done !== null) return done;
-    return this.#sessions.guard(deadline, (session) => this.#propose({ ...draft, session }, deadline, "own"));
+    return this.#admit(() =>
+      this.#sessions.guard(deadline, (session) => this.#propose({ ...draft, session }, deadline, "own")),
+    );
   }
 
   /** See `Datastore.write`. */
@@ -163,6 +170,17 @@ export class LeaderClient {
     }
   }
 
+  /** See `WAITING_MAX`. */
+  async #admit<T>(wait: () => Promise<T>): Promise<T> {
+    if (this.#waiting >= WAITING_MAX) throw overloaded();
+    this.#waiting += 1;
+    try {
+      return await wait();
+    } finally {
+      this.#waiting -= 1;
+    }
+  }
+
   #propose(draft: CommandDraft, deadline: Deadline, repetition: Repetition): Promise<Applied> {
     const { proposer } = this.#options;
     return this.ask(deadline, {
@@ -188,6 +206,12 @@ export class LeaderClient {
       if (isNothingDone(error) && !deadline.hasPassed) return null;
       throw toSqlError(error);
     }
+  }
+
+  async #waitElection(deadline: Deadline): Promise<void> {
+    await this.#nextLeader(null, deadline).catch((error: unknown) => {
+      throw toSqlError(error);
+    });
   }
 
   /** Who leads. One that has just refused is given a moment in which another may take over; the refusal may have been a passing one. */

@@ -6,7 +6,6 @@ import { Turnstile } from "../waiters.ts";
 
 /** A session does one write at a time. All nodes together have `SESSIONS_MAX`, those of their clients included. */
 const AT_ONCE = 64;
-const WAITING_MAX = 4096;
 
 interface OwnSession {
   readonly id: number;
@@ -24,16 +23,13 @@ export class OwnSessions {
   readonly #turnstile = new Turnstile(AT_ONCE);
   /** The last used one is last, and next: as few as possible stay in use. */
   #free: OwnSession[] = [];
-  #waiting = 0;
 
   constructor(open: (deadline: Deadline) => Promise<number>) {
     this.#open = open;
   }
 
   /** Settles as `write` does. Rejects with `timeout` after the deadline, with `overloaded` or `no-leader` if it was not begun by then. */
-  async guard<T>(deadline: Deadline, write: (session: SessionGuard) => Promise<T>): Promise<T> {
-    if (this.#waiting >= WAITING_MAX) throw overloaded();
-    this.#waiting += 1;
+  guard<T>(deadline: Deadline, write: (session: SessionGuard) => Promise<T>): Promise<T> {
     let late: () => TrivetError = overloaded;
     const guarded = this.#turnstile.run(async () => {
       if (deadline.hasPassed) throw overloaded();
@@ -52,11 +48,7 @@ export class OwnSessions {
         this.#free = [];
       }
     });
-    try {
-      return await deadline.race(guarded, () => late());
-    } finally {
-      this.#waiting -= 1;
-    }
+    return deadline.race(guarded, () => late());
   }
 
   /** If the session has expired, nothing was done. */
