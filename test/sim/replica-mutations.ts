@@ -187,6 +187,14 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     seeds: 40,
   },
   {
+    name: "a member whose results differ from the leader's keeps its copy",
+    stops: true,
+    file: "replica/health/member-reports.ts",
+    find: 'replica.copy.quarantine("diverged", leader);',
+    replace: ";",
+    seeds: 100,
+  },
+  {
     name: "a copy that is put out of use goes on serving",
     file: "replica/snapshot/copy-keeper.ts",
     find: 'if (fault === null) return; throw new TrivetError("not-serving",',
