@@ -154,7 +154,7 @@ export class Failover {
   /** To be called whenever the leader may have changed. */
   look(status: AgentStatus): void {
     const { leader, electionTimeoutMs } = status.raft;
-    this.#reunion.note(leader !== null, electionTimeoutMs, this.#options.clock.nowMs());
+    this.#reunion.note(leader?.nodeId ?? null, electionTimeoutMs, this.#options.clock.nowMs());
     if (this.#round === null && this.#isJudge(status)) this.#judge(new Judge(knockAtKubelet));
   }
 
@@ -245,7 +245,8 @@ export class Failover {
     if (!this.#isJudge(status)) return;
     const intervalMs = status.raft.electionTimeoutMs / ROUNDS;
     const sightingOf = (nodeId: string): Sighting => this.#sightingOf(nodeId, status);
-    const changes = judge.round(this.#all, sightingOf, intervalMs, this.#reunion.isOn(clock.nowMs()));
+    const isAwaited = (nodeId: string): boolean => this.#reunion.awaits(nodeId, clock.nowMs());
+    const changes = judge.round(this.#all, sightingOf, intervalMs, isAwaited);
     if (changes.length > 0 && !this.#isWriting) void this.#write(changes);
     this.#round = clock.setTimer(intervalMs, () => this.#judge(judge));
   }

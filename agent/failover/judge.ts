@@ -56,21 +56,30 @@ const REUNION_MS = 10_000;
 
 /**
  * When a switch restarts or all boxes get other addresses, the boxes find each other again one by one. The first two are a quorum, and must
- * not take the third for dead.
+ * not take the third for dead. A box that was cut off alone cannot tell the difference. But it has found its leader, so it does not wait
+ * for that one if it dies next.
  */
 export class Reunion {
   #leaderlessSinceMs: number | null = null;
   #endMs = 0;
+  /** The node ids of the leaders since the last time without a quorum. */
+  readonly #found = new Set<string>();
 
-  /** To be called whenever the leader may have changed. */
-  note(hasLeader: boolean, electionMs: number, nowMs: number): void {
+  /** To be called whenever the leader may have changed. `leader` is its node id, or null without one. */
+  note(leader: string | null, electionMs: number, nowMs: number): void {
     const sinceMs = this.#leaderlessSinceMs ?? nowMs;
-    if (hasLeader && nowMs - sinceMs > ELECTION_MAX * electionMs) this.#endMs = nowMs + REUNION_MS;
-    this.#leaderlessSinceMs = hasLeader ? null : sinceMs;
+    this.#leaderlessSinceMs = leader === null ? sinceMs : null;
+    if (leader === null) return;
+    if (nowMs - sinceMs > ELECTION_MAX * electionMs) {
+      this.#endMs = nowMs + REUNION_MS;
+      this.#found.clear();
+    }
+    this.#found.add(leader);
   }
 
-  isOn(nowMs: number): boolean {
-    return nowMs < this.#endMs;
+  /** True while this box may still be looking for the others. */
+  awaits(nodeId: string, nowMs: number): boolean {
+    return nowMs < this.#endMs && !this.#found.has(nodeId);
   }
 }
 
@@ -83,12 +92,12 @@ export class Judge {
     this.#knock = knock;
   }
 
-  /** One round; the last one was `intervalMs` ago. Returns the changes that are due. During a `Reunion`, no box is marked as out. */
+  /** One round; the last one was `intervalMs` ago. Returns the changes that are due. A box that a `Reunion` awaits is not marked as out. */
   round(
     records: Records,
     sightingOf: (nodeId: string) => Sighting,
     intervalMs: number,
-    isReunion = false,
+    isAwaited: (nodeId: string) => boolean = () => false,
   ): readonly RecordChange[] {
     const boxes = [...records].map(([nodeId, stored]) => ({ ...stored, ...sightingOf(nodeId) }));
     const suspects = new Map<string, Suspect>();
@@ -99,7 +108,7 @@ export class Judge {
       if (isWell || record.out !== null || record.kubelet === null) return record;
       const suspect = this.#suspects.get(nodeId) ?? { absentMs: 0, unansweredMs: 0, unacceptedKnocks: 0 };
       suspects.set(nodeId, suspect);
-      const reason = isReunion ? null : verdictOn(suspect, agent, record.leaseMs);
+      const reason = isAwaited(nodeId) ? null : verdictOn(suspect, agent, record.leaseMs);
       if (agent === "silent" || !word?.hasLease) suspect.absentMs += intervalMs;
       if (agent === "heard") Object.assign(suspect, { unansweredMs: 0, unacceptedKnocks: 0 });
       else this.#probe(suspect, record.kubelet, intervalMs);

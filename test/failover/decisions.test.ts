@@ -54,20 +54,30 @@ t.test("Judge marks a box whose agent comes and goes without a lease, if another
   t.strictSame([markedAfterMs(true), markedAfterMs(false)], [30_000, null]);
 });
 
-t.test("Judge waits for a silent box after a time without a quorum, and not after an election", async (t) => {
-  const markedAfterMs = (leaderlessMs: number): number | null => {
+t.test("Judge waits for a silent box after a time without a quorum, unless it has led since", async (t) => {
+  // "a" led before that time, and `firstLeader` right after it. Then "b" leads, and judges.
+  const markedAfterMs = (leaderlessMs: number, firstLeader: string): number | null => {
     const [judge, reunion] = [new Judge(() => undefined), new Reunion()];
-    for (const ms of [0, leaderlessMs / 2]) reunion.note(false, 900, ms);
+    reunion.note("a", 900, 0);
+    for (const ms of [0, leaderlessMs / 2]) reunion.note(null, 900, ms);
+    reunion.note(firstLeader, 900, leaderlessMs);
     const records = new Map([["a", { revision: 7, record: RECORD }]]);
     for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
-      reunion.note(true, 900, leaderlessMs + ms);
+      reunion.note("b", 900, leaderlessMs + ms);
       const silent = { ...WELL, nodeId: "a", agent: "silent" } as const;
-      const [change] = judge.round(records, () => silent, ROUND_MS, reunion.isOn(leaderlessMs + ms));
+      const [change] = judge.round(
+        records,
+        () => silent,
+        ROUND_MS,
+        (nodeId) => reunion.awaits(nodeId, leaderlessMs + ms),
+      );
       if (change?.record?.out) return ms;
     }
     return null;
   };
-  t.strictSame([markedAfterMs(2_000), markedAfterMs(4_000)], [750, 10_000]);
+  t.equal(markedAfterMs(2_000, "b"), 750, "that was only an election");
+  t.equal(markedAfterMs(4_000, "b"), 10_000);
+  t.equal(markedAfterMs(4_000, "a"), 750, "the judge was cut off alone, and its leader dies when it is back");
 });
 
 t.test("Judge names one holder of the site address, and forgets boxes that take no part", async (t) => {
