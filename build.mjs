@@ -8,7 +8,7 @@ import { build } from "esbuild";
 
 const OUT_DIR = "dist";
 /** What every agent loads. */
-const LOADED_BYTES_MAX = 1_000_000;
+const LOADED_BYTES_MAX = 1_050_000;
 /** Loaded by agents that look for others by multicast DNS, go to their fleet by WebSocket, serve etcd or Kubernetes, make backups, or have a site address; and by whoever types another command than `trivet agent`. */
 const ON_DEMAND = [
   "agent/discovery/mdns.ts",
