@@ -1,5 +1,7 @@
+import { isUtf8 } from "node:buffer";
 import { createPrivateKey, createPublicKey, type KeyObject } from "node:crypto";
 import { isSignedBy, nodeIdOfKey, publicKeyOf, SIGNATURE_BYTES, signAs } from "../platform/identity-key.ts";
+import { parseJsonObject } from "../platform/json-object.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 /** What is signed, with Ed25519 (RFC 8032): artifacts and documents by an operator, reports by a site. A signature for one holds for none of the others. */
@@ -52,7 +54,14 @@ export function parseSignature(text: string): Signature | null {
 }
 
 /** Up to the comma that ends the first member. What is behind it is signed, with a brace before it. */
-const HEAD = /^\{\s*"signatures"\s*:\s*\[([^\]]*)\]\s*,/;
+const HEAD = /^\{\s*"signatures"\s*:\s*\[[^\]]*\]\s*,/;
+
+export interface SignedJson {
+  readonly signatures: readonly Signature[];
+  /** The bytes that the signatures cover. Only these identify the message: anybody can change the rest on the way. */
+  readonly signed: Buffer;
+  readonly content: Readonly<Record<string, unknown>>;
+}
 
 /** JSON whose first member is `signatures`, in UTF-8: every tool reads it, and nothing has to be made canonical. */
 export function signJson(what: Signed, content: object, keys: readonly KeyObject[]): Buffer {
@@ -61,43 +70,38 @@ export function signJson(what: Signed, content: object, keys: readonly KeyObject
   return Buffer.from(`{"signatures":${JSON.stringify(signatures)},${body.slice(1)}`);
 }
 
-/** The content, and who has signed it. Throws as `verifySigned`, and with `unusable` for what `signJson` does not make. */
+/**
+ * The only parser of signed JSON, for what arrives and for what was stored. It verifies no signature. Throws `unusable(fault)` for what
+ * `signJson` does not make.
+ */
+export function parseSignedJson(bytes: Uint8Array, unusable: (fault: string) => TrivetError): SignedJson {
+  if (!isUtf8(bytes)) throw unusable("it is not in UTF-8");
+  const text = Buffer.from(bytes).toString();
+  const [head] = HEAD.exec(text) ?? [];
+  if (head === undefined) throw unusable("its first member is not `signatures`");
+  // Nobody has signed the head, so it may hold nothing but well-formed signatures.
+  const list = parseJsonObject(`${head.slice(0, -1)}}`)?.["signatures"];
+  const signatures = Array.isArray(list)
+    ? list.map((item) => (typeof item === "string" ? parseSignature(item) : null))
+    : null;
+  if (!signatures?.every((signature) => signature !== null)) throw unusable("its `signatures` are malformed");
+  if (signatures.length > SIGNATURES_MAX) throw unusable(`it has more than ${SIGNATURES_MAX} signatures`);
+  const body = `{${text.slice(head.length)}`;
+  const content = parseJsonObject(body);
+  if (content === null) throw unusable("it is no JSON");
+  if (Object.hasOwn(content, "signatures")) throw unusable("it has a second member `signatures`");
+  return { signatures, signed: Buffer.from(body), content };
+}
+
+/** The parsed message, and the trusted key that has signed it. Throws as `parseSignedJson` and `verifySigned` do. */
 export function openJson(
   what: Signed,
   bytes: Uint8Array,
   trusted: readonly KeyObject[],
   unusable: (fault: string) => TrivetError,
-): { readonly content: Readonly<Record<string, unknown>>; readonly keyId: string } {
-  const text = textOf(bytes);
-  if (text === null) throw unusable("it is not in UTF-8");
-  const [head, list = ""] = HEAD.exec(text) ?? [];
-  if (head === undefined) throw unusable("its first member is not `signatures`");
-  const signatures = list.split(",").map((item) => parseSignature(item.trim().replace(/^"|"$/g, "")));
-  if (signatures.length > SIGNATURES_MAX) throw unusable(`it has more than ${SIGNATURES_MAX} signatures`);
-  const body = `{${text.slice(head.length)}`;
-  const known = signatures.filter((signature) => signature !== null);
-  const keyId = verifySigned(what, Buffer.from(body), known, trusted);
-  const content = parseObject(body);
-  if (content === null) throw unusable("it is no JSON");
-  if (Object.hasOwn(content, "signatures")) throw unusable("it has a second member `signatures`");
-  return { content, keyId };
-}
-
-function textOf(bytes: Uint8Array): string | null {
-  try {
-    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
-  } catch {
-    return null;
-  }
-}
-
-/** It begins with a brace, so it is an object if it is anything. */
-function parseObject(text: string): Readonly<Record<string, unknown>> | null {
-  try {
-    return JSON.parse(text);
-  } catch {
-    return null;
-  }
+): SignedJson & { readonly keyId: string } {
+  const found = parseSignedJson(bytes, unusable);
+  return { ...found, keyId: verifySigned(what, found.signed, found.signatures, trusted) };
 }
 
 /** As `trivet artifact keygen` and `openssl genpkey -algorithm ed25519` make them; `path` is for the message only. */

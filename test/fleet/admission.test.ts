@@ -85,6 +85,37 @@ t.test("what is in the store never stops a site", async (t) => {
   t.match(admit({ fleet: signed({ version: 6 }, old.privateKey) }, known).faults.get("fleet"), /not above 7/);
 });
 
+t.test("a broker cannot cut a site off by changing what the signatures do not cover", async (t) => {
+  const genuine = signed({ version: 5 }, old.privateKey);
+  const changed = (from: string, to: string): Buffer => Buffer.from(genuine.toString().replace(from, to));
+  const broken = [
+    ...['",x],', '",],', '","x"],', '",{}],', "],", '"]\u00a0,', '"\ufeff],'].map((to) => changed('"],', to)),
+    changed('["', "["),
+    changed("{", "{\v"),
+  ];
+  for (const fleet of broken)
+    t.match(admit({ fleet }, knownAfter()).faults.get("fleet"), /refused/, fleet.toString().slice(-50));
+
+  const known = knownAfter({ fleet: changed('"],', '" ] ,') });
+  t.equal(known.etag, knownAfter({ fleet: genuine }).etag, "white space makes no other document of it");
+  t.equal(admit({ fleet: genuine }, known).faults.get("fleet"), null);
+});
+
+t.test("a stored document that cannot be read does not block the next one", async (t) => {
+  const unreadable = [
+    Buffer.from(signed({ version: 5 }, old.privateKey).toString().replace('"],', '",x],')),
+    Buffer.from("null"),
+    Buffer.from([0xff]),
+    signJson("document", { fleet: "shop", version: 1e300 }, [old.privateKey]),
+  ];
+  for (const body of unreadable) {
+    const known = knownFrom(ENROLMENT, { fleet: body });
+    t.match(known.fault, /stored fleet document .* Publish it again/);
+    const fleet = signed({}, old.privateKey);
+    t.strictSame(admit({ fleet }, known).documents, { fleet });
+  }
+});
+
 t.test("only its site opens a sealed value", async (t) => {
   const own = { fleet: "shop", site: "0421", identity };
   const value = { till: [{ pin: sealValue("0000 é", own), sealed: "no" }] };

@@ -136,6 +136,34 @@ t.test("a site in its fleet", async (t) => {
     },
   );
 
+  await t.test("what is stored and cannot be read is reported, and replaced", async (t) => {
+    const { client, objects, site, look } = await start(t, async () => []);
+    const untilState = (state: string): Promise<true> =>
+      until(`the site is ${state}`, WAIT_MS, async () => {
+        look("n1");
+        return site.report?.state === state || null;
+      });
+    const damage = (name: string): Promise<unknown> => {
+      const key = { kind: "fleet", namespace: "", name };
+      return objects.write([{ kind: "put", key, body: Buffer.from("{x"), revision: null }]);
+    };
+    await damage("fleet");
+    await untilState("failed");
+    await publish(client, { version: 1 });
+    await untilState("applied");
+
+    const enrolment = objects.bodyOf("enrolment") ?? "";
+    await damage("enrolment");
+    await untilState("failed");
+    await site.join(enrolment);
+    await untilState("applied");
+
+    const certificate = { chain: "none", key: "none" };
+    await t.rejects(site.join(JSON.stringify({ ...JSON.parse(enrolment), certificate })), {
+      code: "enrolment-unusable",
+    });
+  });
+
   await t.test("a site without a leader is not said to be online", async (t) => {
     const { client, look } = await start(t, async () => []);
     const told: string[] = [];

@@ -53,6 +53,8 @@ export interface CheckedDocument {
 export interface OpenDocument extends CheckedDocument {
   /** Which of the operator's keys has signed it. */
   readonly keyId: string;
+  /** See `SignedJson`. */
+  readonly signed: Buffer;
 }
 
 export const DOCUMENT_BYTES_MAX = 64 * 1024;
@@ -84,8 +86,8 @@ export function signDocument(content: FleetDocument, keys: readonly KeyObject[])
 /** Throws `document-untrusted`, or `document-refused` with all that is wrong with it. */
 export function openDocument(bytes: Uint8Array, trusted: readonly KeyObject[]): OpenDocument {
   if (bytes.length > DOCUMENT_BYTES_MAX) throw tooLarge(bytes);
-  const { content, keyId } = openJson("document", bytes, trusted, (fault) => refused([fault]));
-  return { ...checkDocument(content), keyId };
+  const { content, keyId, signed } = openJson("document", bytes, trusted, (fault) => refused([fault]));
+  return { ...checkDocument(content), keyId, signed };
 }
 
 /** Throws `document-refused` for what no release takes. */

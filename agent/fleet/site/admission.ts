@@ -1,13 +1,14 @@
 import { createHash, type KeyObject } from "node:crypto";
-import { messageOf } from "../../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import {
   type CheckedDocument,
   checkDocument,
   type FleetDocument,
+  type JsonObject,
   openDocument,
   refused,
 } from "../document/fleet-document.ts";
-import { parseTrustedKey } from "../signature.ts";
+import { parseSignedJson, parseTrustedKey, type SignedJson } from "../signature.ts";
 import { appTexts } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 
@@ -23,6 +24,8 @@ export interface Known {
   /** As it was written, which has more than this release may know. */
   readonly enrolmentText: string;
   readonly bodies: Documents;
+  /** The same documents, parsed. One that cannot be parsed is missing from both. */
+  readonly parsed: { readonly [Name in DocumentName]?: SignedJson };
   readonly documents: Readonly<Record<DocumentName, CheckedDocument | null>>;
   /** Why this release cannot go by what another one has stored; null if it can. */
   readonly fault: string | null;
@@ -30,29 +33,38 @@ export interface Known {
   readonly etag: string;
 }
 
-/** From the store, where only the cluster itself writes these. What is left of another fleet or site does not count. */
+/**
+ * Reads what the store has. A document of another fleet or site does not count. A document that cannot be used gives a `fault` and never
+ * throws, so the next one can replace it. Throws `enrolment-unusable`.
+ */
 export function knownFrom(enrolmentText: string, stored: Documents): Known {
   const enrolment = parseEnrolment(enrolmentText);
   const hash = createHash("sha256");
   const bodies: { [Name in DocumentName]?: Uint8Array } = {};
+  const parsed: { [Name in DocumentName]?: SignedJson } = {};
+  const documents: Record<DocumentName, CheckedDocument | null> = { fleet: null, site: null };
   let fault: string | null = null;
-  const read = (name: DocumentName): CheckedDocument | null => {
+  for (const name of NAMES) {
     const body = stored[name];
-    if (body === undefined) return null;
-    // Who has signed it was asked before it was stored, and that key may be replaced since.
-    const { signatures: _, ...content } = JSON.parse(Buffer.from(body).toString());
-    if (!isFor(content, name, enrolment)) return null;
-    bodies[name] = body;
-    hash.update(`${name} ${body.length} `).update(body);
+    if (body === undefined) continue;
     try {
-      return checkDocument(content);
+      // Its signature was verified before it was stored, and that key may have been replaced since.
+      const found = parseSignedJson(body, (why) => new TrivetError("document-refused", `${why}.`));
+      if (!isFor(found.content, name, enrolment)) continue;
+      bodies[name] = body;
+      parsed[name] = found;
+      hash.update(`${name} ${found.signed.length} `).update(found.signed);
+      // Its version still keeps older documents out if the rest fails the check.
+      const { version } = found.content;
+      if (Number.isSafeInteger(version))
+        documents[name] = { content: { fleet: enrolment.fleet, version: Number(version) }, notes: [] };
+      documents[name] = checkDocument(found.content);
     } catch (error) {
-      fault = messageOf(error);
-      return { content: { fleet: content.fleet, version: content.version }, notes: [] };
+      fault = `The stored ${name} document is unusable: ${messageOf(error)} Publish it again.`;
     }
-  };
-  const documents = { fleet: read("fleet"), site: read("site") };
-  return { enrolment, enrolmentText, bodies, documents, fault, etag: hash.digest("hex").slice(0, 16) };
+  }
+  const etag = hash.digest("hex").slice(0, 16);
+  return { enrolment, enrolmentText, bodies, parsed, documents, fault, etag };
 }
 
 export interface Admission {
@@ -78,7 +90,8 @@ export function admit(offered: Documents, known: Known): Admission {
     const present = known.bodies[name];
     if (present !== undefined && Buffer.compare(present, body) === 0) continue;
     try {
-      const { content } = openDocument(body, operators);
+      const { content, signed } = openDocument(body, operators);
+      if (known.parsed[name]?.signed.equals(signed)) continue;
       assertNext(content, name, known);
       // A value that is sealed for another site would leave the programs of this one without any, after the next start.
       appTexts(name === "fleet" ? { fleet: content, site: null } : { fleet, site: content }, known.enrolment);
@@ -101,7 +114,7 @@ export function admit(offered: Documents, known: Known): Admission {
 }
 
 function isFor(
-  { fleet, site }: FleetDocument,
+  { fleet, site }: FleetDocument | JsonObject,
   name: DocumentName,
   own: Pick<Enrolment, "fleet" | "site">,
 ): boolean {

@@ -1,4 +1,4 @@
-import type { KeyObject } from "node:crypto";
+import { createPrivateKey, type KeyObject, X509Certificate } from "node:crypto";
 import { plainName } from "../../config/setting-kind.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { BrokerAccess } from "../broker-stream.ts";
@@ -51,5 +51,7 @@ function pairIn(found: unknown): BrokerAccess["certificate"] {
   const { chain, key } = isJsonObject(found) ? found : {};
   if (typeof chain !== "string" || typeof key !== "string")
     throw new Error("its `certificate` has no chain and key");
+  if (!new X509Certificate(chain).checkPrivateKey(createPrivateKey(key)))
+    throw new Error("its client key does not belong to its client certificate");
   return { chain, key };
 }

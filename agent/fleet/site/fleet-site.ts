@@ -172,11 +172,11 @@ export class FleetSite {
       this.#known = known;
       if (before?.enrolmentText !== known?.enrolmentText) await this.#dropUplinks(true);
       if (known === null) return;
+      if (known.fault !== null) throw new Error(known.fault);
       if (known.etag === this.#applied) {
         this.#fault = null;
         return;
       }
-      if (known.fault !== null) throw new Error(known.fault);
       const documents = contentsOf(known);
       this.#waiting = await apply(desiredState(documents, { ...known.enrolment, node: nodeName }).settings);
       if (appDirectory !== null) await writeAppFiles(appDirectory, appTexts(documents, known.enrolment));
@@ -204,7 +204,8 @@ export class FleetSite {
   /** Leaves the configuration of programs in the store, once for each leader and document. */
   async #storeApps(): Promise<void> {
     const [known, { objects, logger }] = [this.#known, this.#options];
-    if (known === null || known.etag === this.#shared) return;
+    // Programs keep their configuration while a stored document is unusable.
+    if (known === null || known.fault !== null || known.etag === this.#shared) return;
     try {
       await storeApps(objects, appTexts(contentsOf(known), known.enrolment));
       this.#shared = known.etag;
