@@ -1,3 +1,4 @@
+import { parseJsonObject } from "../platform/json-object.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import { decodeKeyRecord } from "../security/keys/key-record.ts";
 
@@ -41,5 +42,5 @@ export function isOwnWork(write: ObjectWrite): boolean {
 }
 
 function isFromFile(enrolment: Uint8Array): boolean {
-  return JSON.parse(Buffer.from(enrolment).toString()).isFromFile === true;
+  return parseJsonObject(enrolment)?.["isFromFile"] === true;
 }

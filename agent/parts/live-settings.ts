@@ -4,17 +4,15 @@ import type { RemoteSettings, SettingsFound } from "../config/load-settings.ts";
 import { SETTINGS, type Setting, type Settings } from "../config/settings.ts";
 import { replaceWholeFile } from "../platform/atomic-file.ts";
 import type { Directory } from "../platform/directory.ts";
+import { parseJsonObject } from "../platform/json-object.ts";
 
 /** In the data directory: what the operator of the fleet wanted last, since the next start needs it before the store is open. */
 const FILE = "fleet-settings.json";
 
 /** Empty if there are none, or the file is damaged: the store has them, too. */
 export async function readRemoteSettings(dataPath: string): Promise<RemoteSettings> {
-  try {
-    return JSON.parse(await readFile(join(dataPath, FILE), "utf8"));
-  } catch {
-    return {};
-  }
+  const text = await readFile(join(dataPath, FILE), "utf8").catch(() => "");
+  return (parseJsonObject(text) ?? {}) as RemoteSettings;
 }
 
 export interface SettingShown {

@@ -1,5 +1,6 @@
 import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
 import type { Clock } from "../platform/clock.ts";
+import { parseJsonObject } from "../platform/json-object.ts";
 import type { Logger } from "../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
@@ -107,9 +108,9 @@ function keyOf(name: string): Parameters<ObjectsService["get"]>[0] {
   return { kind: KIND, namespace: NAMESPACE, name };
 }
 
-/** Only the cluster itself writes these objects. */
+/** A record that cannot be read matches no token. It is still listed, so that it can be revoked. */
 function accessOf({ name, body }: StoredObject): RecordedAccess {
-  return { ...JSON.parse(Buffer.from(body).toString("utf8")), name };
+  return { role: "reader", hash: "", ...parseJsonObject(body), name };
 }
 
 /**

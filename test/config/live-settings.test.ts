@@ -1,6 +1,6 @@
 import t from "tap";
 import { loadSettings, type RemoteSettings } from "../../agent/config/load-settings.ts";
-import { LiveSettings } from "../../agent/parts/live-settings.ts";
+import { LiveSettings, readRemoteSettings } from "../../agent/parts/live-settings.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 
 t.test("follow() changes what may change now, and tells what waits for the next start", async (t) => {
@@ -21,4 +21,9 @@ t.test("follow() changes what may change now, and tells what waits for the next 
   t.match(live.settings, { logLevel: "warn", backupKeep: 3, backupDirectory: null });
   t.strictSame(await live.follow({}, new MemoryDirectory()), []);
   t.equal(live.settings.backupKeep, 7);
+});
+
+t.test("readRemoteSettings() gives none for a damaged file, so that the agent starts", async (t) => {
+  for (const text of ["{x", "null"])
+    t.strictSame(await readRemoteSettings(t.testdir({ "fleet-settings.json": text })), {});
 });

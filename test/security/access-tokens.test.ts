@@ -40,6 +40,13 @@ t.test("AccessTokens knows on every node which tokens are good", async (t) => {
   await untilRole(till, null);
   await t.rejects(second.revoke("till"), { code: "unknown-token" });
 
+  const key = { kind: "access", namespace: "", name: "damaged" };
+  const damage = { kind: "put", key, body: Buffer.from("{x"), revision: null } as const;
+  await trio.get(0).objects.write([damage], { timeoutMs: DEADLINE_MS });
+  await untilRole(await first.create("later", "admin"), "admin");
+  t.equal(first.roleOf(wall.replace("wall", "damaged")), null, "an unreadable record lets nobody in");
+  await first.revoke("damaged");
+
   trio.cutAll();
   t.equal(second.roleOf(wall), "reader", "without a leader");
   clusterId = "another";

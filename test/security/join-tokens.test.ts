@@ -34,6 +34,12 @@ t.test("JoinTokens", async (t) => {
     t.strictSame(await look(), [], "also if the clock stands still");
   });
 
+  t.test("end at once if their record cannot be read", async (t) => {
+    const key = { kind: "token", namespace: "", name: "damaged" };
+    await objects.write([{ kind: "put", key, body: Buffer.from("{x"), revision: 0 }], { timeoutMs: HOUR_MS });
+    t.strictSame(await leaderAt(objects, 50 * YEAR_MS).look(), []);
+  });
+
   t.test("go by their date with another leader, and never last longer than they were to", async (t) => {
     const first = leaderAt(objects, 50 * YEAR_MS);
     await first.tokens.add(newTokenKey(), { uses: 1, ttlMs: HOUR_MS });

@@ -11,6 +11,7 @@ import { createGunzip } from "node:zlib";
 import { packTar } from "modern-tar";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
 import { syncDirectory, unlessMissing } from "../../platform/directory.ts";
+import { parseJsonObject } from "../../platform/json-object.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { isArchiveName, listArchives } from "../archives.ts";
 import { IMAGES_DIRECTORY, RUN_DIRECTORY } from "../box-spec.ts";
@@ -72,8 +73,10 @@ export async function importImages(): Promise<void> {
   if (faults.length > 0) throw new TrivetError("bad-image", faults.join(" "));
 }
 
+/** Empty if the file is damaged: the next import writes it again. */
 async function readOutcomes(): Promise<Readonly<Record<string, Outcome>>> {
-  return JSON.parse((await unlessMissing(readFile(OUTCOMES_FILE, "utf8"))) ?? "{}");
+  const text = (await unlessMissing(readFile(OUTCOMES_FILE, "utf8"))) ?? "";
+  return (parseJsonObject(text) ?? {}) as Readonly<Record<string, Outcome>>;
 }
 
 function namesIn(outcomes: Readonly<Record<string, Outcome>>): readonly string[] {

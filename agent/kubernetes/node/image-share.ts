@@ -4,6 +4,7 @@ import { Readable } from "node:stream";
 import { isDeepStrictEqual } from "node:util";
 import type { Bus } from "../../bus/bus.ts";
 import type { Clock, Timer } from "../../platform/clock.ts";
+import { parseJsonObject } from "../../platform/json-object.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
@@ -97,8 +98,8 @@ export class ImageShare {
     this.#offers = new ObjectMirror({
       ...{ ...options, kind: KIND, limit: BOXES_MAX },
       read: ({ body }) => {
-        const { architecture, images } = JSON.parse(Buffer.from(body).toString());
-        return architecture === process.arch ? images : [];
+        const { architecture, images } = parseJsonObject(body) ?? {};
+        return architecture === process.arch && Array.isArray(images) ? images : [];
       },
     });
     this.#offers.onChanged(options.onChange);

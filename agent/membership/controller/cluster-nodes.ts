@@ -1,4 +1,5 @@
 import type { Clock, Timer } from "../../platform/clock.ts";
+import { parseJsonObject } from "../../platform/json-object.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectListOptions, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
@@ -112,7 +113,7 @@ function putOf({ nodeId, revision, name, seenDay, isLeaving }: ClusterNode): Obj
 
 /** Anyone who may write objects could have written this one: what is not as it should be counts as not said. */
 function nodeOf({ name: nodeId, revision, body }: StoredObject): ClusterNode {
-  const { name, seenDay, isLeaving } = recordIn(body);
+  const { name, seenDay, isLeaving } = parseJsonObject(body) ?? {};
   return {
     nodeId,
     revision,
@@ -120,16 +121,6 @@ function nodeOf({ name: nodeId, revision, body }: StoredObject): ClusterNode {
     seenDay: typeof seenDay === "number" && Number.isSafeInteger(seenDay) ? seenDay : 0,
     isLeaving: isLeaving === true,
   };
-}
-
-function recordIn(body: Uint8Array): Readonly<Record<string, unknown>> {
-  try {
-    const record: unknown = JSON.parse(Buffer.from(body).toString("utf8"));
-    return typeof record === "object" && record !== null ? { ...record } : {};
-  } catch (error) {
-    if (error instanceof SyntaxError) return {};
-    throw error;
-  }
 }
 
 /** Nodes seldom come and go, and nothing but the search for lost ones depends on it. */

@@ -1,6 +1,7 @@
 import type { KeyObject } from "node:crypto";
 import type { Clock } from "../../platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
+import { parseJsonObject } from "../../platform/json-object.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { decodeKeyRecord, encodeKeyRecord, KEY_RECORD, withoutNode } from "./key-record.ts";
@@ -123,14 +124,14 @@ function putOf({ id, revision, ...body }: RecordedToken): ObjectWrite {
   return { kind: "put", key, body: Buffer.from(JSON.stringify(body)), revision };
 }
 
-/** Only the cluster itself writes these objects. */
+/** A record that cannot be read counts as used up and expired, so the leader deletes it. */
 function tokenOf(object: {
   readonly name: string;
   readonly body: Uint8Array;
   readonly revision: number;
 }): RecordedToken {
   const { name: id, revision, body } = object;
-  return { ...JSON.parse(Buffer.from(body).toString("utf8")), id, revision };
+  return { uses: 0, usedBy: [], ttlMs: 0, expiresMs: null, ...parseJsonObject(body), id, revision };
 }
 
 function unknownToken(wanted: string, count: number): TrivetError {
