@@ -111,6 +111,7 @@ export function createRouter(parts: {
   }
 
   router.route("/status", read, (request) => {
+    new QueryString(request.target.query).refuse("key", "take the field from the whole status");
     const now = status();
     return told(request, {
       ...now,

@@ -56,6 +56,27 @@ t.test("/nodes and /leader leave out an address that only the node itself can us
   t.notMatch(await get(`${url}/nodes`), { a2: { api_addr: String } });
 });
 
+t.test("rqlite's parameters that would change a response work or are refused", async (t) => {
+  const sql = new MemorySqlService();
+  const query = t.capture(sql, "query", sql.query);
+  const { url } = await start(t, { sql });
+  const send = (path: string) => fetch(`${url}${path}`, { method: "POST", body: '["SELECT 1"]' });
+  for (const path of ["/db/query", "/db/execute", "/db/request"])
+    for (const parameter of ["qualify_columns", "raft_index", "vtypes", "errors=v2", "db_timeout=soon"]) {
+      const error = new RegExp(parameter.replace(/=.*/, ""));
+      t.match(await (await send(`${path}?${parameter}`)).json(), { code: "bad-parameter", error });
+    }
+  t.equal((await send("/db/execute?queue&session=1&sequence=1")).status, 400);
+  t.equal((await fetch(`${url}/status?key=store.leader`)).status, 400);
+  const harmless = "noparse&norwrandom&norwtime&retries=2&errors=v1&linearizable_timeout=1s&db_timeout=0s";
+  t.equal((await send(`/db/query?${harmless}`)).status, 200);
+  await send("/db/query?db_timeout=2s");
+  t.match(
+    query().map(({ args }) => args[1]),
+    [{ timeoutMs: 5_000 }, { timeoutMs: 2_000 }],
+  );
+});
+
 t.test("/leader is 503 where there is none", async (t) => {
   const status = followerStatus();
   const { url } = await start(t, { status: () => ({ ...status, raft: { ...status.raft, leader: null } }) });

@@ -65,6 +65,8 @@ t.test("values", async (t) => {
 
   t.test("apply() takes parameters by name with any prefix", async (t) => {
     t.same(await node.rows("SELECT :a, @a, $b, :a", { a: 1, b: "x" }), [[1, 1, "x", 1]]);
+    t.same(await node.rows("SELECT :a", { a: 1, extra: 2 }), [[1]], "extra names are ignored");
+    t.same(await node.rows("SELECT 1", { extra: 2 }), [[1]]);
   });
 
   t.test("apply() answers wrong parameters with an error", async (t) => {
@@ -72,7 +74,7 @@ t.test("values", async (t) => {
       ["SELECT ?, ?", [1], /has 2 parameters, 1 given/],
       ["SELECT ?", [], /has 1 parameter, 0 given/],
       ["SELECT 1", [1], /has 0 parameters, 1 given/],
-      ["SELECT :a", { b: 1 }, /no parameter named b/],
+      ["SELECT :a", { b: 1 }, /has 1 parameter, 0 given by name/],
       ["SELECT :a, :b", { a: 1 }, /has 2 parameters, 1 given by name/],
     ] as const;
     for (const [sql, parameters, message] of wrong) {

@@ -42,7 +42,7 @@ export class SqlHandler {
 
   /** `POST /db/execute`; `POST /db/request`, which `mayRead`: then a query answers what writes nothing. */
   async execute({ incoming, target }: ApiRequest, mayRead = false): Promise<TextPieces | string> {
-    const parameters = new QueryString(target.query);
+    const parameters = sqlParameters(target.query);
     if (parameters.flag("queue") && !mayRead) return this.#enqueue(incoming, parameters);
     const transaction = isTransaction(parameters);
     const session = parameters.session();
@@ -71,7 +71,7 @@ export class SqlHandler {
 
   /** `POST /db/query`, `GET /db/query?q=` */
   query({ incoming, target }: ApiRequest): Promise<TextPieces> {
-    const parameters = new QueryString(target.query);
+    const parameters = sqlParameters(target.query);
     const level = levelOf(parameters);
     return this.#answer(parameters, this.#limits.queryTimeoutMs, async (timeoutMs, claim) => {
       // Before the body is read, too: it would take memory in vain.
@@ -124,6 +124,7 @@ export class SqlHandler {
   #enqueue(incoming: ApiRequest["incoming"], parameters: QueryString): Promise<string> {
     const { requestTimeoutMs, requestTimeoutMsMax } = this.#limits;
     const timeoutMs = parameters.durationMs("timeout", requestTimeoutMs, requestTimeoutMsMax);
+    parameters.refuse("session", "a queued write is answered before it is done, so leave out queue");
     const mustWait = parameters.flag("wait");
     const transaction = isTransaction(parameters);
     return this.#budget.run(async (claim) => {
@@ -158,7 +159,10 @@ export class SqlHandler {
     run: (timeoutMs: number, claim: (bytes: number) => void) => Promise<CommandResult>,
   ): Promise<TextPieces> {
     const startMs = this.#clock.nowMs();
-    const timeoutMs = parameters.durationMs("timeout", otherwiseMs, this.#limits.requestTimeoutMsMax);
+    const timeoutMs = Math.min(
+      parameters.durationMs("timeout", otherwiseMs, this.#limits.requestTimeoutMsMax),
+      dbTimeoutMsOf(parameters),
+    );
     const format = {
       associative: parameters.flag("associative"),
       blobArray: parameters.flag("blob_array"),
@@ -171,6 +175,27 @@ export class SqlHandler {
       return encodeResults(results, { seconds, ...format }, this.#clock);
     });
   }
+}
+
+/**
+ * Refuses the parameters of rqlite that would change the response and are not implemented. Its others cannot change a response here:
+ * `noparse`, `norwrandom`, `norwtime`, `retries`, `freshness_strict` and `linearizable_timeout`.
+ */
+function sqlParameters(query: string): QueryString {
+  const parameters = new QueryString(query);
+  parameters.refuse("qualify_columns", "name the columns with AS");
+  parameters.refuse("raft_index", "use a session, or the default read level, to see your own writes");
+  parameters.refuse("vtypes", "select typeof(column) for the type of each value");
+  parameters.choice("errors", ["v1"], "v1");
+  return parameters;
+}
+
+/** rqlite's limit for the time in the database; zero means none. Here it bounds the whole request. */
+function dbTimeoutMsOf(parameters: QueryString): number {
+  const none = Number.MAX_SAFE_INTEGER;
+  return /^0[a-z]*$/.test(parameters.text("db_timeout") ?? "0")
+    ? none
+    : parameters.durationMs("db_timeout", none, none);
 }
 
 /** Linearizable unless the caller asks for less: rqlite's default is weak. */

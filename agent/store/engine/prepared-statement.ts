@@ -51,7 +51,7 @@ export class PreparedStatement {
     this.parameterCount = this.#countParameters();
   }
 
-  /** Binds all parameters. Throws a `StatementError` `wrong-parameters` if `parameters` are not exactly those of the statement. */
+  /** Binds all parameters. Extra names are ignored, as in rqlite. Any other mismatch throws a `StatementError` `wrong-parameters`. */
   bind(parameters: SqlParameters): void {
     if (isPositional(parameters)) this.#bindByPosition(parameters);
     else this.#bindByName(parameters);
@@ -149,8 +149,6 @@ export class PreparedStatement {
       const positions = [":", "@", "$"]
         .map((prefix) => this.#positionOf(prefix + name))
         .filter((at) => at > 0);
-      if (positions.length === 0)
-        throw new StatementError(WRONG_PARAMETERS, `The statement has no parameter named ${name}.`);
       for (const position of positions) this.#bindValue(position, value);
       bound += positions.length;
     }
