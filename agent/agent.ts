@@ -17,6 +17,7 @@ import { maybeFollowToken } from "./membership/controller/end-cluster.ts";
 import { DataDirectory } from "./membership/data/data-directory.ts";
 import { Membership } from "./membership/lifecycle/membership.ts";
 import { Journal } from "./membership/view/journal.ts";
+import { ClusterTimeZone } from "./parts/cluster-time-zone.ts";
 import type { LiveSettings } from "./parts/live-settings.ts";
 import { startMeter } from "./parts/node-meter.ts";
 import { observeNode } from "./parts/node-observer.ts";
@@ -254,10 +255,12 @@ async function joinCluster(
       services.fleet?.look(siteHealthOf(status, bus.peers(), services.fleet.word));
       services.etcd?.look(status);
       services.failover?.look(status);
+      timeZone.reconcile(status.cluster.id);
       journal.look(status);
       report?.look(status);
     },
   });
+  const timeZone = new ClusterTimeZone({ objects: membership.objects, settings, logger });
   opened.add("membership", { close: async () => membership.stop() });
   let recorded: ReadonlySet<string> | null = null;
   const nodes = new ClusterNodes(membership.objects);

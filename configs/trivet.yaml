@@ -13,6 +13,11 @@
 # with a letter or digit. (TRIVET_CLUSTER)
 #cluster: trivet
 
+# Changes the time zone of the whole cluster, which 'localtime' uses in SQL; a new cluster takes the
+# zone of its first box. The same on every box that sets it. It must be the name of a time zone,
+# such as Europe/Berlin or UTC. (TRIVET_TIME_ZONE)
+#time-zone:
+
 # File with the cluster key, which seals what the nodes say to each other: it counts at the first
 # start, and again when it has changed; without a key the agent stays on this machine (systemd: the
 # credential trivet-key is taken if there is one). It must be the path of a file. (TRIVET_KEY)

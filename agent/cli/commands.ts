@@ -22,6 +22,7 @@ import { restoreCommand } from "./commands/restore.ts";
 import { scoreCommand } from "./commands/score.ts";
 import { sqlCommand } from "./commands/sql.ts";
 import { statusCommand } from "./commands/status.ts";
+import { timeZoneCommand } from "./commands/time-zone.ts";
 import { tokenCommand } from "./commands/token.ts";
 import { devCommand } from "./dev/dev.ts";
 import { completionCommand, VERSION } from "./help-text.ts";
@@ -34,6 +35,7 @@ const MOST: readonly Command[] = [
   nodesCommand,
   sqlCommand,
   importCommand,
+  timeZoneCommand,
   backupCommand,
   restoreCommand,
   transferCommand,

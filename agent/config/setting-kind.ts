@@ -86,6 +86,23 @@ export const optionalWord: SettingKind<string | null> = {
   parse: (found) => (typeof found === "string" && /^[A-Za-z0-9_-]+$/.test(found) ? found : undefined),
 };
 
+/** The IANA name of a time zone that this node's tzdata has; null: none. */
+export const optionalTimeZone: SettingKind<string | null> = {
+  placeholder: "ZONE",
+  allowed: "it must be the name of a time zone, such as Europe/Berlin or UTC",
+  isList: false,
+  parse(found) {
+    // Only newer versions of Node take an offset such as +02:00.
+    if (typeof found !== "string" || !/^[A-Za-z]/.test(found)) return undefined;
+    try {
+      new Intl.DateTimeFormat("en", { timeZone: found });
+      return found;
+    } catch {
+      return undefined;
+    }
+  },
+};
+
 /** A name that may stand in an MQTT topic, a file name and a DNS label list without quoting. */
 export const plainName: SettingKind<string> = {
   placeholder: "NAME",

@@ -14,6 +14,7 @@ import {
   optionalListenAddress,
   optionalNetworkAddress,
   optionalPath,
+  optionalTimeZone,
   optionalWord,
   plainName,
   type SettingKind,
@@ -78,6 +79,13 @@ export const SETTINGS = {
     kind: plainName,
     defaultOf: ({ cluster = "trivet" }) => cluster,
     doc: "which cluster to belong to: nodes of one name find one another; left out, the one that the data or the join token is of",
+  },
+  timeZone: {
+    name: "time-zone",
+    remote: "live",
+    kind: optionalTimeZone,
+    defaultOf: (): string | null => null,
+    doc: "changes the time zone of the whole cluster, which 'localtime' uses in SQL; a new cluster takes the zone of its first box. The same on every box that sets it",
   },
   key: {
     name: "key",

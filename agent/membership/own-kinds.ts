@@ -8,7 +8,14 @@ type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 const SECRET_KINDS = ["access", "cluster", "fleet", "token"] as const;
 
 /** The cluster makes these again if they are lost. */
-const ROUTINE_KINDS: readonly string[] = ["node", "fleet-app", "kubernetes", "kubernetes-images", "failover"];
+const ROUTINE_KINDS: readonly string[] = [
+  "node",
+  "fleet-app",
+  "kubernetes",
+  "kubernetes-images",
+  "failover",
+  "time-zone",
+];
 
 /** Objects of these kinds are the cluster's own: it writes them itself, and clients only read them. */
 const OWN_KINDS = [...SECRET_KINDS, ...ROUTINE_KINDS] as const;

@@ -82,7 +82,7 @@ export class Watcher {
       }
       for (const { object } of told.events) {
         // The cluster's own.
-        if (object.kind === "node") continue;
+        if (object.kind === "node" || object.kind === "time-zone") continue;
         const body = Buffer.from(object.body ?? "", "base64").toString();
         this.seen.push({ revision: told.revision, name: object.name, body });
       }

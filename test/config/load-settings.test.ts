@@ -31,6 +31,7 @@ function problemsOf(run: () => unknown): string[] {
 t.test("loadSettings() has a default for everything", async (t) => {
   t.same(load({}), {
     data: "/var/lib/trivet",
+    timeZone: null,
     name: "box-7",
     cluster: "trivet",
     key: null,

@@ -7,6 +7,7 @@ import { loadSqliteWasm } from "../../store/engine/sqlite-wasm.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import type { CommandIo } from "../command.ts";
 import { fetchBackup, removeAtEnd } from "../whole-database.ts";
+import { fetchTimeZone } from "./fetch-time-zone.ts";
 import type { SqlAnswer } from "./sql-mode.ts";
 
 /** So much is formatted at once. */
@@ -26,7 +27,9 @@ export async function* queryCopy(
   try {
     const path = join(directory, "copy.db");
     await fetchBackup(apis, { isSql: false, isOwn: false }, path, io);
-    const connection = new SqliteConnection(await loadSqliteWasm(), path, "read-only");
+    const wasm = await loadSqliteWasm();
+    wasm.timeZone = await fetchTimeZone(apis);
+    const connection = new SqliteConnection(wasm, path, "read-only");
     const statement = connection.prepare(sql);
     for (let isMore = statement !== null; statement !== null && isMore; ) {
       const answer = readSome(statement);

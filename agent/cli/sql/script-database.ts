@@ -12,6 +12,7 @@ import type { ApiAddress } from "../api-flags.ts";
 import type { CommandIo } from "../command.ts";
 import { Progress } from "../progress.ts";
 import { removeAtEnd, sendDatabase } from "../whole-database.ts";
+import { fetchTimeZone } from "./fetch-time-zone.ts";
 
 /** Until it has been sent, nothing is there but a file of ours. */
 const UNTOUCHED = "Nothing of the transaction was carried out.";
@@ -44,10 +45,12 @@ export class ScriptDatabase {
     this.#keep = removeAtEnd(directory);
   }
 
-  static async create(io: CommandIo): Promise<ScriptDatabase> {
+  static async create(apis: readonly ApiAddress[], io: CommandIo): Promise<ScriptDatabase> {
+    const wasm = await loadSqliteWasm();
+    wasm.timeZone = await fetchTimeZone(apis);
     const directory = await mkdtemp(join(tmpdir(), "trivet-"));
     const path = join(directory, "script.db");
-    const connection = new SqliteConnection(await loadSqliteWasm(), path);
+    const connection = new SqliteConnection(wasm, path);
     // If anything fails, the file is removed. Foreign keys are checked when it is added.
     for (const pragma of ["locking_mode = EXCLUSIVE", "journal_mode = OFF", "synchronous = OFF"])
       connection.run(`PRAGMA ${pragma}`);

@@ -142,7 +142,7 @@ export class ScriptRunner {
     if (this.#database === null) {
       // Most scripts need no SQLite of their own.
       const { ScriptDatabase } = await import("./script-database.ts");
-      this.#database = await ScriptDatabase.create(io);
+      this.#database = await ScriptDatabase.create(apis, io);
     }
     for (const [nth, sql] of statements.entries()) {
       this.#line = lines[nth] ?? this.#line;

@@ -5,11 +5,13 @@ import type { KvView, SpaceView } from "../data/kv.ts";
 import { COMMIT_BYTES_MAX, COMMIT_ENTRIES_MAX, COMMIT_WRITTEN_BYTES_MAX } from "../data/limits.ts";
 import { entryBytes } from "../data/packed-entries.ts";
 import type { PinnedState, SnapshotFileName } from "../data/snapshot.ts";
+import { decodeTimeZone, TIME_ZONE_KEY, UTC } from "../data/time-zone.ts";
 import {
   type Command,
   type LoadCommand,
   type LogPosition,
   NOTHING_RAN,
+  type ObjectsCommand,
   type RanCommand,
   type ResultDigest,
   type StoredConfiguration,
@@ -92,6 +94,7 @@ export class StateMachine {
     this.#lastTimeMs =
       app.committed.index <= state.committed.index ? app.committedTimeMs : state.committedTimeMs;
     this.#schema = readSchemaTraits(this.#app.file);
+    this.#readTimeZone();
     for (const { index, statement, result } of options.foregone) {
       const ofEntry = this.#foregone.get(index) ?? new Map<number, ForegoneResult["result"]>();
       this.#foregone.set(index, ofEntry.set(statement, result));
@@ -306,10 +309,31 @@ export class StateMachine {
         this.#state.upgrade(index, command.version);
         return NOTHING_RAN;
       case "objects":
+        if (!this.#app.has(index)) this.#copyTimeZone(command);
         return this.#state.write(index, command);
       case "kv":
         return this.#state.writeKv(index, command);
     }
+  }
+
+  /**
+   * `app.db` keeps its own copy of the time zone. After a crash `state.db` may be ahead, and SQL that is applied again must see the zone of
+   * its own place in the log. Revision 0 is the only precondition that writers of the zone use.
+   */
+  #copyTimeZone({ writes }: ObjectsCommand): void {
+    const { file } = this.#app;
+    for (const write of writes) {
+      if (write.kind !== "put" || write.key.kind !== TIME_ZONE_KEY.kind) continue;
+      if (write.revision === 0 && file.readMeta("time_zone") !== undefined) continue;
+      file.begin();
+      file.writeMeta("time_zone", write.body);
+      this.#readTimeZone();
+    }
+  }
+
+  #readTimeZone(): void {
+    const body = this.#app.file.readMeta("time_zone");
+    this.#wasm.timeZone = body instanceof Uint8Array ? decodeTimeZone(body) : UTC;
   }
 
   #loadSql(index: number, command: LoadCommand): RanCommand {

@@ -1,5 +1,6 @@
 import fs from "node:fs";
 import { invariant } from "../../platform/invariant.ts";
+import { offsetAt, type TimeZone, UTC } from "../data/time-zone.ts";
 
 /**
  * The C interface of SQLite as the `node-sqlite3-wasm` build exports it; pointers are numbers. The package's own
@@ -59,6 +60,8 @@ export interface SqliteWasm {
   /** How large it may grow from now on; beyond it SQLite is out of memory. It never shrinks. */
   setMemoryLimit(bytes: number): void;
   readonly writes: DiskWrites;
+  /** For the `localtime` and `utc` modifiers on all connections of this thread. UTC at first, whatever the zone of the process. */
+  timeZone: TimeZone;
 }
 
 /**
@@ -69,8 +72,10 @@ export async function loadSqliteWasm(): Promise<SqliteWasm> {
   const Instance = WebAssembly.Instance;
   let exports: Readonly<Record<string, unknown>> = {};
   WebAssembly.Instance = class extends Instance {
-    constructor(...given: ConstructorParameters<typeof Instance>) {
-      super(...given);
+    constructor(...[module, imports]: ConstructorParameters<typeof Instance>) {
+      // `o` is emscripten's short name for `_localtime_js(time, tm)`.
+      const o = (timeS: bigint, tm: number) => writeLocalTime(wasm, Number(timeS), tm);
+      super(module, { a: { ...imports?.["a"], o } });
       exports = this.exports;
     }
   };
@@ -95,7 +100,7 @@ export async function loadSqliteWasm(): Promise<SqliteWasm> {
     return grow(pages);
   };
   let view = Buffer.from(memory.buffer);
-  return {
+  const wasm: SqliteWasm = {
     api,
     memory() {
       if (view.buffer !== memory.buffer) view = Buffer.from(memory.buffer);
@@ -105,7 +110,18 @@ export async function loadSqliteWasm(): Promise<SqliteWasm> {
       limit = bytes;
     },
     writes: countDiskWrites(),
+    timeZone: UTC,
   };
+  return wasm;
+}
+
+/** Fills the fields of C's `struct tm` that SQLite reads. Returns 0 for success. */
+function writeLocalTime({ timeZone, memory }: SqliteWasm, timeS: number, tm: number): number {
+  const local = new Date(1_000 * (timeS + offsetAt(timeZone, timeS)));
+  const time = [local.getUTCSeconds(), local.getUTCMinutes(), local.getUTCHours()];
+  const date = [local.getUTCDate(), local.getUTCMonth(), local.getUTCFullYear() - 1900];
+  for (const [nth, field] of [...time, ...date].entries()) memory().writeInt32LE(field, tm + 4 * nth);
+  return 0;
 }
 
 const WASM_PAGE_BYTES = 64 * 1024;

@@ -7,7 +7,7 @@ declare namespace WebAssembly {
   }
   class Module {}
   class Instance {
-    constructor(module: Module, imports?: object);
+    constructor(module: Module, imports?: Record<string, Record<string, unknown>>);
     readonly exports: Readonly<Record<string, unknown>>;
   }
 }

@@ -375,7 +375,6 @@ function doFileJob(wasm: SqliteWasm, job: FileJob): CheckAnswer | ExportAnswer |
 async function main(port: MessagePort, options: WorkerOptions | FileJob): Promise<void> {
   // Before the module is compiled: the optimizing compiler would take 30 MB and make nothing faster here.
   setFlagsFromString("--liftoff-only");
-  useUtc();
   if (options.kind !== "serve") {
     const wasm = await loadSqliteWasm();
     port.postMessage(doFileJob(wasm, options));
@@ -398,19 +397,3 @@ async function main(port: MessagePort, options: WorkerOptions | FileJob): Promis
 
 invariant(parentPort !== null, "store-worker runs in a worker thread");
 await main(parentPort, workerData);
-
-/**
- * Makes UTC the local time of this thread, whatever the time zone of the process: SQLite's 'localtime' and 'utc'
- * modifiers ask these methods. (`TZ` cannot be set for one thread.)
- */
-export function useUtc(): void {
-  const date = Date.prototype;
-  date.getFullYear = date.getUTCFullYear;
-  date.getMonth = date.getUTCMonth;
-  date.getDate = date.getUTCDate;
-  date.getDay = date.getUTCDay;
-  date.getHours = date.getUTCHours;
-  date.getMinutes = date.getUTCMinutes;
-  date.getSeconds = date.getUTCSeconds;
-  date.getTimezoneOffset = () => 0;
-}

@@ -1,0 +1,61 @@
+import type { Settings } from "../config/settings.ts";
+import type { Logger } from "../platform/logger.ts";
+import type { ObjectsService } from "../replica/objects-service.ts";
+import { decodeTimeZone, lookUpTimeZone, TIME_ZONE_KEY, UTC } from "../store/data/time-zone.ts";
+
+const TIMEOUT_MS = 10_000;
+
+interface ClusterTimeZoneOptions {
+  readonly objects: Pick<ObjectsService, "get" | "write">;
+  readonly settings: Pick<Settings, "timeZone">;
+  readonly logger: Logger;
+}
+
+/**
+ * Writes the cluster's time zone. A new cluster takes the zone of one of its first boxes. After that, only the setting `time-zone` changes it,
+ * and newer tzdata updates its offsets. A node writes once for each start and each new setting, so nodes that disagree do not fight.
+ */
+export class ClusterTimeZone {
+  readonly #options: ClusterTimeZoneOptions;
+  /** The cluster and the setting of the last attempt, unless it failed. */
+  #attempted: string | null = null;
+
+  constructor(options: ClusterTimeZoneOptions) {
+    this.#options = options;
+  }
+
+  /** Call this regularly, and when the node enters a cluster. */
+  reconcile(clusterId: string | null): void {
+    const { settings, logger } = this.#options;
+    const attempt = `${clusterId} ${settings.timeZone}`;
+    if (clusterId === null || attempt === this.#attempted) return;
+    this.#attempted = attempt;
+    this.#maybeWrite().catch((reason: unknown) => {
+      this.#attempted = null;
+      logger.log("debug", "The cluster's time zone could not be checked yet.", { reason });
+    });
+  }
+
+  async #maybeWrite(): Promise<void> {
+    const { objects, settings, logger } = this.#options;
+    const { object } = await objects.get(TIME_ZONE_KEY, { level: "linearizable", timeoutMs: TIMEOUT_MS });
+    const stored = object && decodeTimeZone(object.body);
+    const name = settings.timeZone ?? stored?.name ?? systemTimeZone();
+    const hasNewerTzdata = name !== UTC.name && (process.versions["tz"] ?? "") > (stored?.tzdata ?? "");
+    if (name === stored?.name && !hasNewerTzdata) return;
+    const zone = lookUpTimeZone(name);
+    const body = Buffer.from(JSON.stringify(zone));
+    const revision = stored === null && settings.timeZone === null ? 0 : null;
+    await objects.write([{ kind: "put", key: TIME_ZONE_KEY, body, revision }], { timeoutMs: TIMEOUT_MS });
+    const fields = { zone: name, tzdata: zone.tzdata, before: stored?.name };
+    logger.log("info", "This node has set the cluster's time zone.", fields);
+  }
+}
+
+/** The zone of this box; UTC if it has no name. */
+function systemTimeZone(): string {
+  const year = new Date().getFullYear();
+  if ([0, 3, 6, 9].every((month) => new Date(year, month).getTimezoneOffset() === 0)) return UTC.name;
+  const name: string | undefined = new Intl.DateTimeFormat().resolvedOptions().timeZone;
+  return name ?? UTC.name;
+}

@@ -1,0 +1,59 @@
+import type { ObjectKey } from "./objects.ts";
+
+/**
+ * The cluster's time zone, which SQLite's `localtime` and `utc` modifiers use. Nodes differ in their tzdata and their `TZ`, so one node looks
+ * the offsets up and writes them to the log as an object. All nodes then convert times by that table alone.
+ */
+export interface TimeZone {
+  /** An IANA name, such as `Europe/Berlin`. */
+  readonly name: string;
+  /** The release of tzdata that the offsets are from, such as `2025c`. */
+  readonly tzdata: string;
+  /** In order: a Unix time, and the offset east of UTC from then on, both in seconds. */
+  readonly offsets: readonly (readonly [sinceS: number, offsetS: number])[];
+}
+
+export const TIME_ZONE_KEY: ObjectKey = { kind: "time-zone", namespace: "", name: "cluster" };
+
+export const UTC: TimeZone = { name: "UTC", tzdata: "", offsets: [] };
+
+/** SQLite only asks for 1970 to January 2038. It maps every other year into that range. */
+const END_S = 2 ** 31;
+/** No offset in tzdata lasts for less than this. */
+const STEP_S = 6 * 86_400;
+
+/** Reads a zone from this node's tzdata. Throws a `RangeError` for an unknown name. */
+export function lookUpTimeZone(name: string): TimeZone {
+  // Intl maps 8 MB of locale data into the process.
+  if (name === UTC.name) return UTC;
+  const format = new Intl.DateTimeFormat("en", { timeZone: name, timeZoneName: "longOffset" });
+  const offsetOf = (timeS: number): number => {
+    const [, sign, hours = 0, minutes = 0, seconds = 0] =
+      /GMT([+-])(\d+):(\d+)(?::(\d+))?/.exec(format.format(1_000 * timeS)) ?? [];
+    return (sign === "-" ? -1 : 1) * (3_600 * Number(hours) + 60 * Number(minutes) + Number(seconds));
+  };
+  let offset = offsetOf(0);
+  const offsets: [number, number][] = [[0, offset]];
+  for (let timeS = 0; timeS < END_S; timeS += STEP_S) {
+    if (offsetOf(timeS + STEP_S) === offset) continue;
+    let [before, after] = [timeS, timeS + STEP_S];
+    while (after - before > 1) {
+      const middle = Math.floor((before + after) / 2);
+      if (offsetOf(middle) === offset) before = middle;
+      else after = middle;
+    }
+    offset = offsetOf(after);
+    offsets.push([after, offset]);
+  }
+  return { name, tzdata: process.versions["tz"] ?? "", offsets };
+}
+
+/** Seconds east of UTC at a Unix time in seconds. */
+export function offsetAt({ offsets }: TimeZone, timeS: number): number {
+  return offsets.findLast(([sinceS]) => sinceS <= timeS)?.[1] ?? 0;
+}
+
+/** Reads the body of the object `TIME_ZONE_KEY`. Only agents write it. */
+export function decodeTimeZone(body: Uint8Array): TimeZone {
+  return JSON.parse(Buffer.from(body).toString());
+}
