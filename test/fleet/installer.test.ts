@@ -41,6 +41,8 @@ class Installation {
       await rm(place, { recursive: true });
     });
     await installation.write("keys/shop.pem", PUBLIC_KEY);
+    // A damaged key must not keep out the artifact that replaces it.
+    await installation.write("keys/damaged.pem", "");
     await installation.hook("bin/systemctl", 'echo "$@" >> "$(dirname "$0")/../reboots"');
     await installation.build(privateKey);
     return installation;

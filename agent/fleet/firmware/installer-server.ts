@@ -53,7 +53,7 @@ export function createInstallerServer(options: {
       "artifact",
       artifact.manifestBytes,
       artifact.signatures,
-      await readTrustedKeys(trustedKeys),
+      await readTrustedKeys(trustedKeys, logger),
     );
     await checkBoard(artifact.manifest, systemFiles);
     logger.log("info", "An artifact comes.", { name, version, keyId });
@@ -125,12 +125,23 @@ async function checkBoard({ compatible }: Manifest, files: SystemFiles): Promise
   );
 }
 
-/** The keys in the files `*.pem` of a directory; none if there is no such directory. Rejects with `signing-key-unusable`. */
-async function readTrustedKeys(directory: string): Promise<readonly KeyObject[]> {
+/**
+ * The keys in the files `*.pem` of a directory; none if there is no such directory. A file without a key is logged and skipped: the
+ * artifact may be the one that replaces it.
+ */
+async function readTrustedKeys(directory: string, logger: Logger): Promise<readonly KeyObject[]> {
   const names = await readdir(directory).catch((error: unknown) => {
     if (systemErrorCode(error) === "ENOENT") return [];
     throw error;
   });
   const paths = names.filter((name) => name.endsWith(".pem")).map((name) => join(directory, name));
-  return Promise.all(paths.map(async (path) => parseTrustedKey(await readFile(path, "utf8"), path)));
+  const keys: KeyObject[] = [];
+  for (const path of paths) {
+    try {
+      keys.push(parseTrustedKey(await readFile(path, "utf8"), path));
+    } catch (reason) {
+      logger.log("error", "A trusted key cannot be read, and is skipped.", { path, reason });
+    }
+  }
+  return keys;
 }
