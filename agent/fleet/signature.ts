@@ -16,8 +16,28 @@ export interface Signature {
   readonly signature: Uint8Array;
 }
 
+/** The same for a private key and its public half. */
+export function idOfKey(key: KeyObject): string {
+  return nodeIdOfKey(publicKeyOf(key));
+}
+
 export function signWith(key: KeyObject, what: Signed, bytes: Uint8Array): Signature {
-  return { keyId: nodeIdOfKey(publicKeyOf(key)), signature: signAs(key, what, [bytes]) };
+  return { keyId: idOfKey(key), signature: signAs(key, what, [bytes]) };
+}
+
+/** The ids of those of `keys` that have signed `bytes`. */
+export function signersOf(
+  what: Signed,
+  bytes: Uint8Array,
+  signatures: readonly Signature[],
+  keys: readonly KeyObject[],
+): readonly string[] {
+  const hasSigned = (key: KeyObject): boolean =>
+    signatures.some(
+      ({ keyId, signature }) =>
+        keyId === idOfKey(key) && isSignedBy(publicKeyOf(key), signature, what, [bytes]),
+    );
+  return keys.filter(hasSigned).map(idOfKey);
 }
 
 /** The id of the trusted key that has signed `bytes`. Throws `artifact-untrusted` or `document-untrusted` if there is none. */
@@ -27,13 +47,10 @@ export function verifySigned(
   signatures: readonly Signature[],
   trusted: readonly KeyObject[],
 ): string {
-  const known = new Map(trusted.map((key) => [nodeIdOfKey(publicKeyOf(key)), publicKeyOf(key)]));
-  for (const { keyId, signature } of signatures) {
-    const publicKey = known.get(keyId);
-    if (publicKey !== undefined && isSignedBy(publicKey, signature, what, [bytes])) return keyId;
-  }
+  const [signer] = signersOf(what, bytes, signatures, trusted);
+  if (signer !== undefined) return signer;
   const by = signatures.map(({ keyId }) => keyId).join(", ") || "nobody";
-  const trust = [...known.keys()].join(", ") || "no key at all";
+  const trust = trusted.map(idOfKey).join(", ") || "no key at all";
   throw new TrivetError(
     `${what}-untrusted`,
     `The ${what} is signed by ${by}, trusted is ${trust}. Sign it with a trusted key, or trust its key.`,

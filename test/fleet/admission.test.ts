@@ -73,6 +73,54 @@ t.test("an operator's key takes the place of another", async (t) => {
   t.equal(knownAfter(later).documents.site?.content.version, 1);
 });
 
+t.test("versions start anew once the key that signed them is revoked", async (t) => {
+  const version = Number.MAX_SAFE_INTEGER;
+  const broker = { url: "mqtt://thief:1883" };
+  const stolen = {
+    fleet: signed({ version }, old.privateKey),
+    site: signed({ site: "0421", version, broker }, old.privateKey),
+  };
+  const rotate = (version: number, from: typeof old, to: typeof old): Documents => ({
+    fleet: signed({ version, keys: [pemOf(to.publicKey)] }, from.privateKey, to.privateKey),
+  });
+  const faultOf = (offered: Documents, known: Known) => [...admit(offered, known).faults.values()][0];
+
+  const keys = [old, next].map(({ publicKey }) => pemOf(publicKey));
+  const added = { fleet: signed({ version: 2, keys }, old.privateKey, next.privateKey) };
+  t.match(faultOf(added, knownAfter(stolen)), /not above/, "adding a key revokes none");
+
+  const known = knownAfter(stolen, rotate(2, old, next));
+  t.equal(known.documents.fleet?.content.version, 2);
+  t.equal(known.documents.site?.isRevoked, true);
+  t.equal(known.documents.site?.content.broker, undefined, "a revoked key names no broker");
+  t.match(faultOf({ fleet: stolen.fleet }, known), /signed by/);
+  t.match(faultOf({ fleet: signed({}, next.privateKey) }, known), /1 is not above 2/);
+
+  const site = signed({ site: "0421", version: 3 }, next.privateKey);
+  const mended = knownAfter(stolen, rotate(2, old, next), { site });
+  t.match(mended.documents.site, { content: { version: 3 }, isRevoked: false });
+  t.match(faultOf({ site: stolen.site }, mended), /signed by/);
+
+  const back = knownAfter(rotate(2, old, next), rotate(3, next, stranger), rotate(4, stranger, old));
+  t.match(faultOf(rotate(2, old, next), back), /not above/, "a broker cannot replay a change of keys");
+});
+
+t.test("a new enrolment gets a site back from whoever has replaced its keys", async (t) => {
+  const taken = { version: Number.MAX_SAFE_INTEGER, keys: [pemOf(stranger.publicKey)] };
+  const { bodies } = knownAfter({ fleet: signed(taken, old.privateKey, stranger.privateKey) });
+  const enrolment = JSON.stringify({ ...JSON.parse(ENROLMENT), operators: [pemOf(next.publicKey)] });
+  const fleet = signed({}, next.privateKey);
+  t.strictSame(admit({ fleet }, knownFrom(enrolment, bodies)).documents, { fleet });
+
+  const both = signed({ keys: [pemOf(next.publicKey)] }, old.privateKey, next.privateKey);
+  const { enrolmentText } = admit({ fleet: both }, knownFrom(ENROLMENT, { fleet: both }));
+  t.strictSame(
+    JSON.parse(enrolmentText ?? "{}").operators,
+    [pemOf(next.publicKey)],
+    "an outdated enrolment does not undo the change of keys in the stored document",
+  );
+});
+
 t.test("what is in the store never stops a site", async (t) => {
   const site = signed({ site: "0421" }, old.privateKey);
   const other = knownFrom(ENROLMENT.replace('"0421"', '"0007"'), { site });

@@ -1,8 +1,14 @@
 import { readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { connectAsync } from "mqtt";
 import t from "tap";
+import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
+import { parseSigningKey } from "../../agent/fleet/signature.ts";
+import { admit, knownFrom } from "../../agent/fleet/site/admission.ts";
+import { topicsOf } from "../../agent/fleet/site/uplink.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
+import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
 
@@ -53,10 +59,55 @@ t.test("trivet fleet publish", async (t) => {
     },
   );
 
-  await t.test("--new-key: sites that are enrolled later do not trust the key before", async (t) => {
+  await t.test("--new-key gets the fleet back after a stolen key has used up the versions", async (t) => {
+    const client = await connectAsync(mosquitto.url);
+    t.teardown(() => client.endAsync());
+    const topics = topicsOf({ fleet: "shop", site: "0421" });
+    let known = knownFrom(await readFile(join(cwd, "0421.site"), "utf8"), {});
+    client.on("message", (topic, body) => {
+      const { documents, enrolmentText } = admit({ [topic === topics.site ? "site" : "fleet"]: body }, known);
+      known = knownFrom(enrolmentText ?? known.enrolmentText, { ...known.bodies, ...documents });
+    });
+    await client.subscribeAsync([topics.fleet, topics.site]);
+    const untilTaken = (name: "fleet" | "site", version: number): Promise<true> =>
+      until(
+        `the site has ${version}`,
+        30_000,
+        async () => known.documents[name]?.content.version === version || null,
+      );
+    const stolen = parseSigningKey(await readFile(join(cwd, "fleet.key"), "utf8"), "fleet.key");
+    const last = Number.MAX_SAFE_INTEGER;
+    const attack = async (): Promise<void> => {
+      const send = (topic: string, more: Partial<FleetDocument>) =>
+        client.publishAsync(topic, signDocument({ fleet: "shop", version: last, ...more }, [stolen]), {
+          ...{ retain: true, qos: 1 },
+        });
+      await Promise.all([send(topics.fleet, {}), send(topics.site, { site: "0421" })]);
+    };
+    await attack();
+    await untilTaken("site", last);
+    t.match(await publish("fleet: shop\n"), /no higher version.*--new-key/);
+
     await fleet("keygen", "new.key");
-    const keys = ["--key", "fleet.key", "--new-key", "new.key"];
-    t.equal((await fleet("publish", "fleet.yaml", ...keys)).code, 0);
+    const both = ["--key", "fleet.key", "--new-key", "new.key"];
+    const versionOf = async (...args: readonly string[]): Promise<number> => {
+      const { stdout, stderr } = await fleet("publish", ...args, "--json");
+      if (stdout === "") throw new Error(stderr);
+      return JSON.parse(stdout).version;
+    };
+    // The operator may have copied the version from the broker.
+    await writeFile(join(cwd, "site.yaml"), `fleet: shop\nsite: "0421"\nversion: ${last - 1}\n`);
+    t.match((await fleet("publish", "site.yaml", ...both)).stderr, /the fleet's document first/);
+    await untilTaken("fleet", await versionOf("fleet.yaml", ...both));
+    await attack();
+    await untilTaken("site", await versionOf("site.yaml", "--key", "new.key"));
+    await untilTaken("fleet", await versionOf("fleet.yaml", "--key", "new.key"));
+    t.match(await publish("fleet: shop\n"), /--key is not the fleet's current key/);
+    const back = await fleet("publish", "fleet.yaml", "--key", "new.key", "--new-key", "fleet.key");
+    t.match(back.stderr, /has been revoked/);
+  });
+
+  await t.test("sites that are enrolled later do not trust the key before", async (t) => {
     await fleet("enrol", "0007");
     const { operators } = JSON.parse(await readFile(join(cwd, "0007.site"), "utf8"));
     t.strictSame(operators, [await readFile(join(cwd, "new.key.pem"), "utf8")]);

@@ -71,9 +71,9 @@ export class FleetBroker {
     return new FleetBroker(fleet, client, url);
   }
 
-  /** What is published now, by site; "" stands for all of them. */
+  /** What is published now with the current key, by site; "" stands for all of them. */
   async documents(sites: readonly string[]): Promise<ReadonlyMap<string, FleetDocument>> {
-    const operators = this.#fleet.operators.map((pem) => parseTrustedKey(pem, "fleet.json"));
+    const operators = this.#fleet.operators.slice(-1).map((pem) => parseTrustedKey(pem, "fleet.json"));
     const found = await this.#read(sites.map((site) => this.#topicOf(site)));
     return new Map(
       sites.flatMap((site) => {

@@ -14,7 +14,7 @@ export interface Fleet {
   readonly broker: string;
   /** Who signs the certificate of the broker, PEM; null: the authorities that Node knows. */
   readonly authorities: string | null;
-  /** Who signs documents, PEM. The last key counts; those before it have signed what may still be published. */
+  /** Who signs documents, PEM. The last key counts; those before it are revoked. */
   readonly operators: readonly string[];
   /** By its id, the key that each signs its reports with, PEM. */
   readonly sites: Readonly<Record<string, { readonly key: string }>>;
@@ -64,7 +64,7 @@ export async function enrolSite(fleet: Fleet, site: string, access: SiteAccess):
   return path;
 }
 
-/** What this public key (PEM) has signed counts from now on: here, too, and for sites that are enrolled later nothing else. */
+/** What this public key (PEM) has signed counts from now on, and nothing else: here, and for sites that are enrolled later. */
 export async function trustOperator(fleet: Fleet, pem: string): Promise<void> {
   if (fleet.operators.includes(pem)) return;
   await replaceFileAt(FILE, toText({ ...fleet, operators: [...fleet.operators, pem] }));

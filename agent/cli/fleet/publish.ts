@@ -6,7 +6,7 @@ import { parseGoDuration } from "../../api/http/query-string.ts";
 import { didYouMean } from "../../config/config-error.ts";
 import { checkDocument, type FleetDocument, signDocument } from "../../fleet/document/fleet-document.ts";
 import { sealValue } from "../../fleet/sealed-value.ts";
-import { parseSigningKey, parseTrustedKey } from "../../fleet/signature.ts";
+import { parseTrustedKey } from "../../fleet/signature.ts";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
@@ -14,17 +14,20 @@ import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, trustOperator } from "./fleet-file.ts";
 import { describeChanges, type PlannedChange, planChange } from "./plan-change.ts";
 import { prepareRollout, type Rollout, runRollout } from "./rollout.ts";
-import { type Io, operatorKey, publicPem, read, withBroker } from "./with-broker.ts";
+import { isImplausible, nextVersion, signersFor } from "./signers.ts";
+import { type Io, publicPem, read, withBroker } from "./with-broker.ts";
 
 /** Of a file that does not say which version it is made from. */
 const UNPUBLISHED = 1;
+const REVOKED = "\nThe old key is revoked. Publish the documents of single sites again, with the new key.";
 /** A rollout takes hours, and goes on after a restart of the broker. */
 const RETURN_MS = 10_000;
 
 export async function get(site: string, given: ParsedArguments, io: Io): Promise<number> {
   return withBroker(given, io, async (broker) => {
     const content = (await broker.documents([site])).get(site);
-    if (content === undefined) throw new TrivetError("not-found", "Nothing is published there yet.");
+    if (content === undefined)
+      throw new TrivetError("not-found", "Nothing is published there yet with the fleet's current key.");
     printAnswer(given, io, content, dump(content).trimEnd());
     return EXIT_CODE.done;
   });
@@ -39,13 +42,12 @@ export async function plan(path: string, given: ParsedArguments, io: Io): Promis
 }
 
 export async function publish(path: string, given: ParsedArguments, io: Io): Promise<number> {
-  const key = operatorKey(given);
-  const newKeyPath = given.text("new-key");
-  const newKey = newKeyPath === undefined ? null : parseSigningKey(read(newKeyPath), newKeyPath);
   return withBroker(given, io, async (broker, fleet) => {
     const { text, wanted, before, changes, shown } = await compare(path, broker, fleet);
-    if (!given.has("replace")) assertBased(path, wanted, before);
-    const version = nextVersion(wanted, before);
+    const { key, newKey, isRotation } = signersFor(given, fleet, wanted);
+    const version = nextVersion(wanted.version, before?.version ?? 0, isRotation);
+    const isThiefs = isRotation && isImplausible(before?.version ?? 0);
+    if (!given.has("replace") && !isThiefs) assertBased(path, wanted, before);
     const keys = newKey === null ? {} : { keys: [publicPem(newKey)] };
     const content = { ...wanted, version, ...(wanted.site === undefined && keys) };
     const signers = newKey === null ? [key] : [key, newKey];
@@ -53,7 +55,7 @@ export async function publish(path: string, given: ParsedArguments, io: Io): Pro
     if (newKey !== null) await trustOperator(fleet, publicPem(newKey));
     // The next change of this file is based on it.
     await replaceFileAt(path, withVersion(text, version));
-    const done = `Version ${version} is published. ${path} says so, too: keep it.`;
+    const done = `Version ${version} is published. ${path} says so, too: keep it.${isRotation ? REVOKED : ""}`;
     printAnswer(given, io, { version, changes }, `${shown}\n${done}`);
     return EXIT_CODE.done;
   });
@@ -74,7 +76,6 @@ export async function seal(site: string, given: ParsedArguments, io: Io): Promis
 
 /** Writes `PATH.rollout`: what `rollout` sends, without a key. */
 export async function prepare(path: string, given: ParsedArguments, io: Io): Promise<number> {
-  const key = operatorKey(given);
   const pilots = (given.text("pilots") ?? "").split(",").filter(Boolean);
   const shares = (given.text("steps") ?? "10,50").split(",").map(Number);
   if (!shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100))
@@ -85,6 +86,9 @@ export async function prepare(path: string, given: ParsedArguments, io: Io): Pro
       throw new UsageError(
         "A rollout changes the fleet's document: publish a first one with trivet fleet publish",
       );
+    if (given.has("new-key")) throw new UsageError("--new-key is for trivet fleet publish");
+    const { key } = signersFor(given, fleet, wanted);
+    const version = nextVersion(wanted.version, before.version, false);
     assertBased(path, wanted, before);
     const unknown = pilots.filter((site) => !Object.hasOwn(fleet.sites, site));
     if (unknown.length > 0) throw new UsageError(`--pilots: there is no site ${unknown.join(", ")}`);
@@ -94,7 +98,7 @@ export async function prepare(path: string, given: ParsedArguments, io: Io): Pro
       pilots,
       shares,
       key,
-      version: nextVersion(wanted, before),
+      version,
     });
     const file = `${path}.rollout`;
     await replaceFileAt(file, `${JSON.stringify(rollout, null, 2)}\n`);
@@ -183,11 +187,6 @@ interface Comparison {
   readonly before: FleetDocument | null;
   readonly changes: readonly PlannedChange[];
   readonly shown: string;
-}
-
-/** Above what was published last, which only the file still says if the broker has lost it. */
-function nextVersion(wanted: FleetDocument, before: FleetDocument | null): number {
-  return Math.max(Math.floor(Date.now() / 1_000), wanted.version + 1, (before?.version ?? 0) + 1);
 }
 
 /** Two operators do not overwrite each other. */

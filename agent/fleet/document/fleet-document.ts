@@ -4,7 +4,7 @@ import { plainName } from "../../config/setting-kind.ts";
 import { SETTINGS, type Setting } from "../../config/settings.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
-import { openJson, parseTrustedKey, SIGNATURES_MAX, signJson } from "../signature.ts";
+import { openJson, parseTrustedKey, SIGNATURES_MAX, type SignedJson, signJson } from "../signature.ts";
 
 export type JsonObject = Readonly<Record<string, unknown>>;
 
@@ -27,7 +27,7 @@ export interface FleetDocument extends Wanted {
   readonly fleet: string;
   /** Left out in the fleet's own document. */
   readonly site?: string;
-  /** Greater than that of the document before it. */
+  /** Greater than that of the document before it, unless the key of that one is revoked. */
   readonly version: number;
   /** What rules ask for; in a site's document only. */
   readonly labels?: Readonly<Record<string, string>>;
@@ -48,13 +48,13 @@ export interface CheckedDocument {
   readonly content: FleetDocument;
   /** What is in it that this release does not know, a sentence each. */
   readonly notes: readonly string[];
+  /** True for a stored document that no key has signed which the site still trusts. */
+  readonly isRevoked?: boolean;
 }
 
-export interface OpenDocument extends CheckedDocument {
+export interface OpenDocument extends CheckedDocument, Omit<SignedJson, "content"> {
   /** Which of the operator's keys has signed it. */
   readonly keyId: string;
-  /** See `SignedJson`. */
-  readonly signed: Buffer;
 }
 
 export const DOCUMENT_BYTES_MAX = 64 * 1024;
@@ -86,8 +86,8 @@ export function signDocument(content: FleetDocument, keys: readonly KeyObject[])
 /** Throws `document-untrusted`, or `document-refused` with all that is wrong with it. */
 export function openDocument(bytes: Uint8Array, trusted: readonly KeyObject[]): OpenDocument {
   if (bytes.length > DOCUMENT_BYTES_MAX) throw tooLarge(bytes);
-  const { content, keyId, signed } = openJson("document", bytes, trusted, (fault) => refused([fault]));
-  return { ...checkDocument(content), keyId, signed };
+  const found = openJson("document", bytes, trusted, (fault) => refused([fault]));
+  return { ...found, ...checkDocument(found.content) };
 }
 
 /** Throws `document-refused` for what no release takes. */

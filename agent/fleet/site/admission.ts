@@ -8,7 +8,7 @@ import {
   openDocument,
   refused,
 } from "../document/fleet-document.ts";
-import { parseSignedJson, parseTrustedKey, type SignedJson } from "../signature.ts";
+import { idOfKey, parseSignedJson, parseTrustedKey, type SignedJson, signersOf } from "../signature.ts";
 import { appTexts } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 
@@ -18,11 +18,18 @@ export type DocumentName = (typeof NAMES)[number];
 /** As the operator signed them. */
 export type Documents = { readonly [Name in DocumentName]?: Uint8Array };
 
+const ROTATIONS_MAX = 100;
+
 /** What a site has of its fleet. */
 export interface Known {
   readonly enrolment: Enrolment;
   /** As it was written, which has more than this release may know. */
   readonly enrolmentText: string;
+  /**
+   * By key id, the version of the last change of keys that this key has signed. A change of keys may restart the versions, so without these
+   * a broker could replay an old one.
+   */
+  readonly rotations: Readonly<Record<string, number>>;
   readonly bodies: Documents;
   /** The same documents, parsed. One that cannot be parsed is missing from both. */
   readonly parsed: { readonly [Name in DocumentName]?: SignedJson };
@@ -48,7 +55,6 @@ export function knownFrom(enrolmentText: string, stored: Documents): Known {
     const body = stored[name];
     if (body === undefined) continue;
     try {
-      // Its signature was verified before it was stored, and that key may have been replaced since.
       const found = parseSignedJson(body, (why) => new TrivetError("document-refused", `${why}.`));
       if (!isFor(found.content, name, enrolment)) continue;
       bodies[name] = body;
@@ -58,13 +64,18 @@ export function knownFrom(enrolmentText: string, stored: Documents): Known {
       const { version } = found.content;
       if (Number.isSafeInteger(version))
         documents[name] = { content: { fleet: enrolment.fleet, version: Number(version) }, notes: [] };
-      documents[name] = checkDocument(found.content);
+      const { content, notes } = checkDocument(found.content);
+      // Programs keep their configuration until the operator replaces it, but a revoked key must not send the site elsewhere.
+      const isRevoked = signersAmong(enrolment.operators, found).length === 0;
+      const { broker: _, ...harmless } = content;
+      documents[name] = { content: isRevoked ? harmless : content, notes, isRevoked };
     } catch (error) {
       fault = `The stored ${name} document is unusable: ${messageOf(error)} Publish it again.`;
     }
   }
   const etag = hash.digest("hex").slice(0, 16);
-  return { enrolment, enrolmentText, bodies, parsed, documents, fault, etag };
+  const { rotations = {} } = JSON.parse(enrolmentText);
+  return { enrolment, enrolmentText, rotations, bodies, parsed, documents, fault, etag };
 }
 
 export interface Admission {
@@ -87,30 +98,51 @@ export function admit(offered: Documents, known: Known): Admission {
     const body = offered[name];
     if (body === undefined) continue;
     faults.set(name, null);
-    const present = known.bodies[name];
-    if (present !== undefined && Buffer.compare(present, body) === 0) continue;
+    // The broker retains the site's document after its key is revoked. The report says so already.
+    if (name === "site" && known.bodies.site && Buffer.compare(known.bodies.site, body) === 0) continue;
     try {
-      const { content, signed } = openDocument(body, operators);
-      if (known.parsed[name]?.signed.equals(signed)) continue;
-      assertNext(content, name, known);
-      // A value that is sealed for another site would leave the programs of this one without any, after the next start.
-      appTexts(name === "fleet" ? { fleet: content, site: null } : { fleet, site: content }, known.enrolment);
-      if (content.keys !== undefined) {
-        operators = newKeys(body, content.keys);
-        // No file has these.
-        enrolmentText = JSON.stringify({
-          ...JSON.parse(known.enrolmentText),
-          operators: content.keys,
-          isFromFile: undefined,
-        });
+      const opened = openDocument(body, operators);
+      const { content } = opened;
+      const trusted = content.keys === undefined ? operators : newKeys(body, content.keys);
+      // As in TUF, a version counts only while its key is trusted. Otherwise one use of a stolen key could use up all versions.
+      const stored = known.parsed[name];
+      const isBinding = stored !== undefined && signersAmong(trusted, stored).length > 0;
+      if (!(isBinding && stored.signed.equals(opened.signed))) {
+        const present = (isBinding && known.documents[name]?.content.version) || 0;
+        const rotated = name === "fleet" ? trusted.map((key) => known.rotations[idOfKey(key)] ?? 0) : [];
+        assertNext(content, name, known.enrolment, Math.max(present, ...rotated));
+        // A value that is sealed for another site would leave the programs of this one without any, after the next start.
+        appTexts(
+          name === "fleet" ? { fleet: content, site: null } : { fleet, site: content },
+          known.enrolment,
+        );
+        if (name === "fleet") fleet = content;
+        documents[name] = body;
       }
-      if (name === "fleet") fleet = content;
-      documents[name] = body;
+      if (trusted.map(idOfKey).join() === operators.map(idOfKey).join()) continue;
+      enrolmentText = withKeys(known, content, signersAmong([...operators, ...trusted], opened));
+      operators = trusted;
     } catch (error) {
       faults.set(name, messageOf(error));
     }
   }
   return { documents, enrolmentText, faults };
+}
+
+function signersAmong(keys: readonly KeyObject[], document: Omit<SignedJson, "content">): readonly string[] {
+  return signersOf("document", document.signed, document.signatures, keys);
+}
+
+/** The text of the enrolment after a document that these keys have signed has replaced the operator's keys. */
+function withKeys(known: Known, { keys, version }: FleetDocument, signers: readonly string[]): string {
+  const rotations = [...Object.entries(known.rotations), ...signers.map((id) => [id, version])];
+  return JSON.stringify({
+    ...JSON.parse(known.enrolmentText),
+    operators: keys,
+    rotations: Object.fromEntries(rotations.slice(-ROTATIONS_MAX)),
+    // No file has these.
+    isFromFile: undefined,
+  });
 }
 
 function isFor(
@@ -122,12 +154,11 @@ function isFor(
 }
 
 /** Throws `document-refused`. */
-function assertNext(content: FleetDocument, name: DocumentName, { enrolment, documents }: Known): void {
+function assertNext(content: FleetDocument, name: DocumentName, enrolment: Enrolment, present: number): void {
   const { fleet, site, version } = content;
   const whose = site === undefined ? `the fleet ${fleet}` : `site ${site} of ${fleet}`;
   if (!isFor(content, name, enrolment))
     throw refused([`it is for ${whose}, and this is site ${enrolment.site} of ${enrolment.fleet}`]);
-  const present = documents[name]?.content.version ?? 0;
   if (version <= present)
     throw refused([`its version ${version} is not above ${present}, which the site has`]);
 }

@@ -4,7 +4,7 @@ interface FleetNote {
   readonly what: string;
   /** The box, where it is of one only. */
   readonly node?: string;
-  readonly is: "refused" | "failed" | "waiting" | "not known" | "not reached";
+  readonly is: "refused" | "failed" | "waiting" | "not known" | "not reached" | "revoked";
   readonly why: string;
 }
 
@@ -67,6 +67,8 @@ export function parseWord(found: unknown): FleetWord | null {
   return isOne ? (found as unknown as FleetWord) : null;
 }
 
+const REVOKED = "the site still uses a document of a revoked key: publish it again with the current one";
+
 /** The same on every node of the site. */
 export function reportFor(told: {
   readonly site: string;
@@ -83,6 +85,9 @@ export function reportFor(told: {
     ...(["fleet", "site"] as const).flatMap((what) =>
       (documents[what]?.notes ?? []).map((why) => ({ what, is: "not known", why }) as const),
     ),
+    ...(["fleet", "site"] as const)
+      .filter((what) => documents[what]?.isRevoked)
+      .map((what) => ({ what, is: "revoked", why: REVOKED }) as const),
   ];
   const [fleet, own] = [documents.fleet?.content.version ?? null, documents.site?.content.version ?? null];
   const failed = notes.filter(({ is }) => is === "failed").length;

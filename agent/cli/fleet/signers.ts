@@ -1,0 +1,62 @@
+import type { KeyObject } from "node:crypto";
+import type { FleetDocument } from "../../fleet/document/fleet-document.ts";
+import { idOfKey, parseSigningKey, parseTrustedKey } from "../../fleet/signature.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { type ParsedArguments, UsageError } from "../command.ts";
+import type { Fleet } from "./fleet-file.ts";
+import { operatorKey, read } from "./with-broker.ts";
+
+/** A version is a time in seconds, or a little more. No clock gets here, but the thief of a key may. */
+const PLAUSIBLE_VERSION_MAX = 2 ** 40;
+
+/** The keys that sign a document. */
+export interface Signers {
+  readonly key: KeyObject;
+  /** Replaces `key`. Null without `--new-key`. */
+  readonly newKey: KeyObject | null;
+  /** True for the first document with `newKey`, which revokes the keys before it. */
+  readonly isRotation: boolean;
+}
+
+/** Reads `--key` and `--new-key`. Throws a `UsageError` if sites would refuse `wanted` with these signatures. */
+export function signersFor(given: ParsedArguments, fleet: Fleet, wanted: FleetDocument): Signers {
+  const key = operatorKey(given);
+  const path = given.text("new-key");
+  const newKey = path === undefined ? null : parseSigningKey(read(path), path);
+  const idOf = (pem: string): string => idOfKey(parseTrustedKey(pem, "fleet.json"));
+  const known = fleet.operators.map(idOf);
+  const id = idOfKey(newKey ?? key);
+  const isRotation = id !== known.at(-1);
+  if (isRotation && newKey === null)
+    throw new UsageError(
+      "--key is not the fleet's current key, which is the last of `operators` in fleet.json",
+    );
+  if (isRotation && known.includes(id))
+    throw new UsageError(`--new-key: ${path} has been revoked. Make another one: trivet fleet keygen FILE`);
+  if (isRotation && wanted.site !== undefined)
+    throw new UsageError("--new-key: publish the fleet's document first, since sites learn the key from it");
+  if (newKey === null && wanted.keys?.some((pem) => idOf(pem) !== id))
+    throw new UsageError("`keys` names another key than --key. Remove it: publish --new-key writes it");
+  return { key, newKey, isRotation };
+}
+
+/** True if a change of keys leaves this version behind. */
+export function isImplausible(version: number): boolean {
+  return version > PLAUSIBLE_VERSION_MAX;
+}
+
+/**
+ * The time in seconds, or more if that is not above the version in the file and the highest one that is published with the current key. Throws
+ * `conflict` if there is no higher version.
+ */
+export function nextVersion(inFile: number, published: number, isRotation: boolean): number {
+  const highest = Math.max(
+    isImplausible(inFile) ? 0 : inFile,
+    isRotation && isImplausible(published) ? 0 : published,
+  );
+  if (highest < Number.MAX_SAFE_INTEGER) return Math.max(Math.floor(Date.now() / 1_000), highest + 1);
+  throw new TrivetError(
+    "conflict",
+    `Version ${highest} is published, and there is no higher version. If that was not you, your key is stolen. Versions start anew with a new key: run trivet fleet keygen new.key, and publish the fleet's document with --new-key new.key.`,
+  );
+}
