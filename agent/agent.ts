@@ -223,6 +223,7 @@ async function joinCluster(
   // What keeps an agent from its start, such as a port that is taken, is no failure of the box.
   opened.add("meter", { close: () => meter.stop(services.api === null || !failure.hasHappened) });
   const journal = new Journal(clock);
+  let recorded: ReadonlyMap<string, string> | null = null;
   const membership = new Membership({
     node: {
       ...{ version: VERSION, name: settings.name, broker: bus.brokerUrl },
@@ -251,8 +252,8 @@ async function joinCluster(
     fleet: () => services.fleet?.word ?? null,
     failover: () => services.failover?.word ?? null,
     kubernetes: () => services.kubernetes,
-    onStatus: (status) => {
-      services.fleet?.look(siteHealthOf(status, bus.peers(), services.fleet.word));
+    onStatus: (status, troubles) => {
+      services.fleet?.look(siteHealthOf({ status, troubles, peers: bus.peers(), recorded, services }));
       services.etcd?.look(status);
       services.failover?.look(status);
       timeZone.reconcile(status.cluster.id);
@@ -262,19 +263,18 @@ async function joinCluster(
   });
   const timeZone = new ClusterTimeZone({ objects: membership.objects, settings, logger });
   opened.add("membership", { close: async () => membership.stop() });
-  let recorded: ReadonlySet<string> | null = null;
   const nodes = new ClusterNodes(membership.objects);
   const members = () => membership.status().members;
   const stopWatching = watchClusterNodes({ nodes, members, clock, logger }, (names) => {
-    recorded = new Set(names.keys());
+    recorded = names;
     for (const [nodeId, name] of names) if (name !== "") nodeNames.set(nodeId, name);
-    discovery.setMembers(recorded);
+    discovery.setMembers(new Set(names.keys()));
     membership.setNames(names);
   });
   opened.add("watch on the cluster's nodes", { close: async () => stopWatching() });
   const observer = observeNode({
     ...{ membership, scoreCard, journal, dataPath: data.path, bus, diskWatch, backups, clock },
-    recorded: () => recorded,
+    recorded: () => recorded && new Set(recorded.keys()),
     fleet: () => services.fleet?.report ?? null,
     failover: () => services.failover?.report ?? null,
     kubernetes: () => services.kubernetes,

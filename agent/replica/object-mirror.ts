@@ -77,7 +77,7 @@ export class ObjectMirror<T> {
     this.#known = { clusterId, byName };
     for (let after = found.revision; !signal.aborted && presentId() === clusterId; ) {
       this.#onChanged();
-      const page = await objects.changes({ after, filter: { kind }, waitMs: LOOK_MS, signal });
+      const page = await objects.changes({ after, filter: { kind, namespace: "" }, waitMs: LOOK_MS, signal });
       after = page.revision;
       for (const { type, object } of page.changes.flatMap(({ events }) => events)) {
         if (type === "put") byName.set(object.name, read(object));

@@ -45,7 +45,7 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
   const logger = { log: () => undefined };
   const access = new AccessTokens({ objects, clusterId: () => "one", clock, logger });
   t.teardown(() => access.close());
-  const fleet = { report: null, join: async () => undefined };
+  const fleet = { report: null, join: async () => undefined, linkFault: async () => null };
   const parts = { access, objects, fleet, observer: sampleObserver(), asksLoopback: true };
   const { url, port } = await start(t, parts);
   const tokens = await Promise.all(

@@ -61,6 +61,8 @@ function enter(site: string, url: string): void {
         tolerates: 1,
         agent: "0.1.0",
         failed: 0,
+        health: "ok",
+        problems: [],
       },
     };
     uplink.tell(signJson("report", report, [identity]));

@@ -15,7 +15,7 @@ import { needPrograms } from "../network/need-programs.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const accessTo = (broker: string) => ({ broker, authorities: null, certificate: null, proxy: null });
-const GOOD = { state: "applied", seen: { fleet: 1, site: null }, notes: [] };
+const GOOD = { state: "applied", seen: { fleet: 1, site: null }, notes: [], health: "ok", problems: [] };
 
 t.test("documents() misses none, however slow the way is: publish would overwrite it", async (t) => {
   const missing = await needPrograms(MOSQUITTO);
@@ -51,11 +51,7 @@ t.test(
     const mosquitto = await Mosquitto.start({ port, users: null });
     t.teardown(() => mosquitto.end());
     const key = String(publicKey.export({ type: "spki", format: "pem" }));
-    const told: readonly object[] = [
-      { state: "applied" },
-      { state: "applied", seen: {}, notes: [null] },
-      GOOD,
-    ];
+    const told: readonly object[] = [{ state: "applied" }, { ...GOOD, notes: [null] }, GOOD];
     const sites = Object.fromEntries(told.map((_, nth) => [String(nth), { key }]));
     const fleet: Fleet = {
       ...{ fleet: "shop", broker: mosquitto.url, authorities: null },

@@ -21,7 +21,7 @@ const identity = generateKeyPairSync("ed25519").privateKey;
 /** The objects of a cluster of one. */
 class Objects implements Pick<ObjectsService, "list" | "changes" | "write"> {
   readonly #changes: ObjectChange[] = [];
-  #onWritten: () => void = () => undefined;
+  readonly #waiting: (() => void)[] = [];
 
   bodyOf(wanted: string): string | undefined {
     const events = this.#changes.flatMap((change) => change.events);
@@ -36,7 +36,7 @@ class Objects implements Pick<ObjectsService, "list" | "changes" | "write"> {
   async changes({ after, filter, signal }: Parameters<ObjectsService["changes"]>[0]) {
     if (this.#changes.length <= after)
       await new Promise<void>((resolve) => {
-        this.#onWritten = resolve;
+        this.#waiting.push(resolve);
         signal.addEventListener("abort", () => resolve(), { once: true });
       });
     const events = this.#changes.slice(after).flatMap((change) => change.events);
@@ -58,7 +58,7 @@ class Objects implements Pick<ObjectsService, "list" | "changes" | "write"> {
       return [{ revision, type: "put", object } as const];
     });
     this.#changes.push({ revision, events });
-    this.#onWritten();
+    for (const wake of this.#waiting.splice(0)) wake();
     return { revision, uids: [] };
   }
 }
@@ -85,7 +85,7 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
   await site.join(JSON.stringify(enrolment));
   const look = (leader: string | null): void =>
     site.look({
-      ...{ nodeId: "n1", leader, voters: 1, tolerates: 0, agent: "" },
+      ...{ nodeId: "n1", leader, voters: 1, tolerates: 0, agent: "", health: "ok", problems: [] },
       words: new Map([["n1", site.word]]),
     });
   await until("it belongs to the fleet", WAIT_MS, async () => {

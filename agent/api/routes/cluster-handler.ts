@@ -153,6 +153,7 @@ export class KeyHandler {
 export interface FleetControl {
   readonly report: object | null;
   join(enrolment: string): Promise<void>;
+  linkFault(enrolment: string): Promise<string | null>;
 }
 
 const ENROLMENT_BYTES_MAX = 64 * 1024;
@@ -170,10 +171,11 @@ export class FleetHandler {
     return this.#fleet.report;
   }
 
-  /** `POST /fleet/join`, with what `trivet fleet enrol` has written. */
+  /** `POST /fleet/join`, with what `trivet fleet enrol` has written. `fault` says why the broker does not serve the site; null if it does. */
   async join({ incoming }: ApiRequest): Promise<string> {
     const body = await readBody(incoming, ENROLMENT_BYTES_MAX, () => undefined);
-    await this.#fleet.join(Buffer.from(body).toString());
-    return `${writeJson({ joined: true })}\n`;
+    const enrolment = Buffer.from(body).toString();
+    await this.#fleet.join(enrolment);
+    return `${writeJson({ joined: true, fault: await this.#fleet.linkFault(enrolment) })}\n`;
   }
 }

@@ -1,11 +1,19 @@
+import { createHash } from "node:crypto";
 import { type CheckedDocument, isJsonObject, type JsonObject } from "../document/fleet-document.ts";
 
-interface FleetNote {
+/** Worst first. */
+export const HEALTHS = ["no quorum", "no writes", "degraded", "ok"] as const;
+/** A report must fit into one message, on a metered link. */
+const [PROBLEMS_MAX, APP_NOTES_MAX] = [10, 20];
+
+export interface FleetNote {
   readonly what: string;
   /** The box, where it is of one only. */
   readonly node?: string;
-  readonly is: "refused" | "failed" | "waiting" | "not known" | "not reached" | "revoked";
+  readonly is: "refused" | "failed" | "waiting" | "not known" | "not reached" | "revoked" | "not confirmed";
   readonly why: string;
+  /** Which document was refused: see `digestOf`. Absent if the site could not read it. */
+  readonly digest?: string;
 }
 
 /** What each node of a site tells the others, with its presence. */
@@ -15,12 +23,14 @@ export interface FleetWord {
   readonly notes: readonly FleetNote[];
   /** The broker answers it. */
   readonly isLinked: boolean;
+  /** The digest of the enrolment that it has tried at the broker. A note about the broker says why that failed. */
+  readonly tried: string | null;
   /** Who is to hold the link, as the leader says: the id of a node; null from all others. */
   readonly holder: string | null;
 }
 
 /** How the site is. */
-export interface SiteHealth {
+export interface SiteHealth extends Pick<FleetReport, "health" | "problems"> {
   /** This node. */
   readonly nodeId: string;
   /** Id of its node; null if there is none. */
@@ -39,6 +49,10 @@ export interface FleetReport {
   /** Seconds since 1970, by the clock of the site. */
   readonly at: number;
   readonly state: "applied" | "applying" | "failed" | "refused";
+  /** The health of the cluster, whatever its documents say. */
+  readonly health: (typeof HEALTHS)[number];
+  /** Why `health` is not `ok`, a sentence each, worst first. */
+  readonly problems: readonly string[];
   /** Of both documents: the same on every node, and on every site that has the same ones. */
   readonly etag: string;
   /** The versions that the site goes by. */
@@ -54,17 +68,27 @@ export interface FleetReport {
 
 /** Null for what is none: a site signs whatever it likes. */
 export function parseReport(found: JsonObject): FleetReport | null {
-  const { state, seen, notes } = found;
+  const { state, seen, notes, health, problems } = found;
   const isOne =
     typeof state === "string" && isJsonObject(seen) && Array.isArray(notes) && notes.every(isJsonObject);
-  // What is only shown may be anything.
-  return isOne ? (found as unknown as FleetReport) : null;
+  if (!isOne) return null;
+  // What is only shown may be anything. A health that this agent does not know is not `ok`.
+  return {
+    ...(found as unknown as FleetReport),
+    health: HEALTHS.find((each) => each === health) ?? "degraded",
+    problems: Array.isArray(problems) ? problems.filter((problem) => typeof problem === "string") : [],
+  };
 }
 
 /** Null for what another release says that this one does not understand. */
 export function parseWord(found: unknown): FleetWord | null {
   const isOne = isJsonObject(found) && Array.isArray(found["notes"]) && found["notes"].every(isJsonObject);
   return isOne ? (found as unknown as FleetWord) : null;
+}
+
+/** Identifies a document or an enrolment by its content. */
+export function digestOf(content: Uint8Array | string): string {
+  return createHash("sha256").update(content).digest("hex").slice(0, 16);
 }
 
 const REVOKED = "the site still uses a document of a revoked key: publish it again with the current one";
@@ -76,12 +100,17 @@ export function reportFor(told: {
   readonly etag: string;
   readonly documents: Readonly<Record<"fleet" | "site", CheckedDocument | null>>;
   readonly health: SiteHealth;
+  /** See `AppHealth.notes`. */
+  readonly apps: readonly FleetNote[];
 }): FleetReport {
   const { site, atS: at, etag, documents, health } = told;
   const { voters, tolerates, agent, words } = health;
   const all = [...words.values()];
+  // Failures come first, so that the limit cuts off the others.
+  const apps = told.apps.toSorted((one, other) => one.is.localeCompare(other.is)).slice(0, APP_NOTES_MAX);
   const notes = [
     ...all.flatMap((word) => word?.notes ?? []),
+    ...apps,
     ...(["fleet", "site"] as const).flatMap((what) =>
       (documents[what]?.notes ?? []).map((why) => ({ what, is: "not known", why }) as const),
     ),
@@ -92,10 +121,11 @@ export function reportFor(told: {
   const [fleet, own] = [documents.fleet?.content.version ?? null, documents.site?.content.version ?? null];
   const failed = notes.filter(({ is }) => is === "failed").length;
   const isRefused = notes.some(({ is }) => is === "refused");
-  const isSound = all.every((word) => word?.etag === etag) ? "applied" : "applying";
+  const isSound = apps.length === 0 && all.every((word) => word?.etag === etag) ? "applied" : "applying";
   const state = isRefused ? "refused" : failed > 0 ? "failed" : isSound;
   return {
     ...{ site, at, state, etag, seen: { fleet, site: own } },
+    ...{ health: health.health, problems: health.problems.slice(0, PROBLEMS_MAX) },
     ...{ nodes: words.size, voters, tolerates, agent, failed, notes },
   };
 }

@@ -7,22 +7,35 @@ import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { type DesiredState, desiredState, type SiteDocuments } from "../document/desired-state.ts";
-import { DOCUMENT_BYTES_MAX } from "../document/fleet-document.ts";
+import { DOCUMENT_BYTES_MAX, type JsonObject } from "../document/fleet-document.ts";
 import { signJson } from "../signature.ts";
 import { admit, type DocumentName, type Documents, type Known, knownFrom } from "./admission.ts";
+import { AppHealth, type OutdatedHealth } from "./app-health.ts";
 import { appTexts, storeApps, writeAppFiles } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
-import { type FleetReport, type FleetWord, reportFor, type SiteHealth } from "./fleet-report.ts";
+import {
+  digestOf,
+  type FleetNote,
+  type FleetReport,
+  type FleetWord,
+  reportFor,
+  type SiteHealth,
+} from "./fleet-report.ts";
 import { LinkHolder } from "./link-holder.ts";
+import { QuorumAlarm } from "./quorum-alarm.ts";
 import { Uplink } from "./uplink.ts";
 
 /** Objects `fleet//enrolment`, `fleet//fleet` and `fleet//site`: the last two as the operator signed them. */
 const KIND = "fleet";
 const ENROLMENT = "enrolment";
+/** `fleet//outdated-health` holds an `OutdatedHealth`, and is written together with the documents. */
+const OUTDATED = "outdated-health";
 const OBJECTS_MAX = 10;
 const TIMEOUT_MS = 10_000;
 /** While the cluster takes no writes. */
 const RETRY_MS = 1_000;
+/** How long `join` waits for the broker, and how often it checks. */
+const [LINK_TIMEOUT_MS, LINK_POLL_MS] = [15_000, 100];
 /** Between two reports, unless somebody asks. */
 const REPORT_MS = 10_000;
 /** Each node tells it to all others. */
@@ -70,12 +83,15 @@ export class FleetSite {
   /** For which cluster the file of the site was read: once is enough, unless that took no writes. */
   #fileReadFor: string | null = null;
   readonly #holder: LinkHolder;
+  readonly #alarm: QuorumAlarm;
+  /** Null until the site belongs to a fleet. */
+  #appHealth: AppHealth | null = null;
   #uplink: Uplink | null = null;
   /** To the broker that is to take the place of the present one. */
   #nextUplink: Uplink | null = null;
   #offered: Documents = {};
   /** Why the newest document was refused, by its name. */
-  readonly #refused = new Map<string, string>();
+  readonly #refused = new Map<string, Pick<FleetNote, "why" | "digest">>();
   #told = "";
   #toldMs = Number.NEGATIVE_INFINITY;
   #timer: Timer | null = null;
@@ -83,6 +99,7 @@ export class FleetSite {
   constructor(options: FleetSiteOptions) {
     this.#options = options;
     this.#holder = new LinkHolder(options);
+    this.#alarm = new QuorumAlarm(options.clock);
     this.#mirror = new ObjectMirror({ ...options, kind: KIND, limit: OBJECTS_MAX, read: (object) => object });
     this.#mirror.onChanged(this.#apply);
   }
@@ -93,7 +110,7 @@ export class FleetSite {
     const node = this.#options.nodeName;
     const [settings, broker] = [this.#fault, this.#nextUplink?.fault ?? this.#uplink?.fault ?? null];
     const notes = [
-      ...[...this.#refused].map(([what, why]) => ({ what, is: "refused", why }) as const),
+      ...[...this.#refused].map(([what, refusal]) => ({ what, is: "refused", ...refusal }) as const),
       ...(settings === null ? [] : [{ what: "settings", node, is: "failed", why: settings } as const]),
       ...this.#waiting.map(
         (name) => ({ what: `settings/${name}`, node, is: "waiting", why: RESTART }) as const,
@@ -104,6 +121,7 @@ export class FleetSite {
       etag: this.#applied,
       notes: notes.map((note) => ({ ...note, why: note.why.slice(0, FAULT_LENGTH_MAX) })),
       isLinked: this.#uplink?.isReaching === true,
+      tried: this.#uplink?.isServed || this.#uplink?.fault ? digestOf(this.#known.enrolmentText) : null,
       holder: this.#leads ? this.#holder.nodeId : null,
     };
   }
@@ -114,7 +132,8 @@ export class FleetSite {
     if (known === null || health === null) return null;
     const { documents, etag, enrolment } = known;
     const atS = Math.floor(this.#options.clock.wallMs() / 1_000);
-    return reportFor({ site: enrolment.site, atS, etag, documents, health });
+    const apps = this.#appHealth?.notes(() => appsOf(known), this.#outdatedHealth) ?? [];
+    return reportFor({ site: enrolment.site, atS, etag, documents, health, apps });
   }
 
   /**
@@ -126,6 +145,18 @@ export class FleetSite {
     await this.#write({ [ENROLMENT]: Buffer.from(text) }, () => revision);
   }
 
+  /** Resolves with null once the broker serves the site under this enrolment, or with the reason why it does not. */
+  async linkFault(enrolmentText: string): Promise<string | null> {
+    const { clock } = this.#options;
+    const digest = digestOf(enrolmentText);
+    for (const endMs = clock.nowMs() + LINK_TIMEOUT_MS; clock.nowMs() < endMs; ) {
+      const holder = [...(this.#health?.words.values() ?? [])].find((word) => word?.tried === digest);
+      if (holder) return holder.notes.find(({ what }) => what === "broker")?.why ?? null;
+      await new Promise<void>((resolve) => clock.setTimer(LINK_POLL_MS, resolve));
+    }
+    return `no answer within ${LINK_TIMEOUT_MS / 1_000} s`;
+  }
+
   /** Whenever something of it may have changed. */
   look(health: SiteHealth): void {
     this.#health = health;
@@ -134,6 +165,7 @@ export class FleetSite {
     if (belongsNowhere && siteFile !== null && this.#fileReadFor !== clusterId())
       void this.#joinByFile(siteFile);
     this.#holdUplinks(health);
+    this.#reportOutage(health);
     if (this.#leads) this.#share();
     else this.#shared = null;
     this.#tell();
@@ -141,9 +173,10 @@ export class FleetSite {
 
   async close(): Promise<void> {
     this.#mirror.close();
+    this.#appHealth?.close();
     this.#timer?.cancel();
     const isOver = this.#health?.words.size === 1;
-    await Promise.all([this.#uplink?.close(isOver), this.#nextUplink?.close(isOver)]);
+    await Promise.all([this.#uplink?.close(isOver), this.#nextUplink?.close(isOver), this.#alarm.close()]);
     this.#uplink = null;
   }
 
@@ -172,6 +205,7 @@ export class FleetSite {
       this.#known = known;
       if (before?.enrolmentText !== known?.enrolmentText) await this.#dropUplinks(true);
       if (known === null) return;
+      this.#appHealth ??= new AppHealth(this.#options);
       if (known.fault !== null) throw new Error(known.fault);
       if (known.etag === this.#applied) {
         this.#fault = null;
@@ -213,6 +247,28 @@ export class FleetSite {
       const level = isTrivetError(reason) ? "debug" : "error";
       logger.log(level, "The configuration of programs cannot be stored yet.", { reason });
     }
+  }
+
+  get #outdatedHealth(): OutdatedHealth {
+    return JSON.parse(Buffer.from(this.#mirror.all?.get(OUTDATED)?.body ?? "{}").toString());
+  }
+
+  /** The object to write together with `documents`, if they change which health reports are outdated. */
+  #outdateHealth(known: Known, documents: Documents): Readonly<Record<string, Uint8Array>> {
+    const next = knownFrom(known.enrolmentText, { ...known.bodies, ...documents });
+    const before = this.#outdatedHealth;
+    const text = JSON.stringify(this.#appHealth?.outdatedBy(appsOf(known), appsOf(next), before) ?? before);
+    return text === JSON.stringify(before) ? {} : { [OUTDATED]: Buffer.from(text) };
+  }
+
+  #reportOutage(health: SiteHealth): void {
+    const known = this.#known;
+    if (known === null) return;
+    this.#alarm.update(health, () => {
+      const uplink = this.#connect(known, null);
+      uplink.tell(signJson("report", this.report ?? {}, [known.enrolment.identity]));
+      return uplink;
+    });
   }
 
   get #leads(): boolean {
@@ -316,18 +372,19 @@ export class FleetSite {
     const known = this.#readStore();
     if (known === null) return;
     const { documents, enrolmentText, faults } = admit(offered, known);
-    for (const [name, fault] of faults) this.#noteFault(name, fault);
+    for (const [name, fault] of faults) this.#noteFault(name, fault, offered[name]);
     if (Object.keys(documents).length > 0) this.#refused.delete(SOME_DOCUMENT);
     await this.#write({
       ...documents,
+      ...this.#outdateHealth(known, documents),
       ...(enrolmentText === null ? {} : { [ENROLMENT]: Buffer.from(enrolmentText) }),
     });
   }
 
-  #noteFault(name: DocumentName | typeof SOME_DOCUMENT, fault: string | null): void {
+  #noteFault(name: DocumentName | typeof SOME_DOCUMENT, fault: string | null, body?: Uint8Array): void {
     if (fault === null) this.#refused.delete(name);
     else {
-      this.#refused.set(name, fault);
+      this.#refused.set(name, { why: fault, ...(body && { digest: digestOf(body) }) });
       this.#options.logger.log("warn", "A document of the fleet is refused.", { name, reason: fault });
     }
   }
@@ -356,6 +413,10 @@ export class FleetSite {
     this.#toldMs = nowMs;
     uplink.tell(signJson("report", report, [known.enrolment.identity]));
   }
+}
+
+function appsOf(known: Known): JsonObject {
+  return desiredState(contentsOf(known), { ...known.enrolment, node: null }).apps;
 }
 
 function contentsOf({ documents: { fleet, site } }: Known): SiteDocuments {

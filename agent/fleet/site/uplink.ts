@@ -86,6 +86,11 @@ export class Uplink {
     return this.#client?.connected === true;
   }
 
+  /** The broker has accepted the login, and has delivered a message of this site. */
+  get isServed(): boolean {
+    return this.isConnected && this.#isHeard && this.#fault === null;
+  }
+
   /** Why the broker does not serve this site; null while it does. */
   get fault(): string | null {
     return this.#fault;

@@ -71,7 +71,7 @@ interface MembershipOptions extends Omit<NodeLifecycleOptions, "nodeName" | "sco
     leaveWith(leave: () => Promise<void>): Promise<void>;
   } | null;
   /** Hears how things stand, whenever the others are told, too. */
-  readonly onStatus?: (status: AgentStatus) => void;
+  readonly onStatus?: (status: AgentStatus, troubles: readonly Trouble[]) => void;
 }
 
 /** This node in its cluster, as the API and the others see it: what it is, what it serves, and what an operator may ask of it. */
@@ -371,8 +371,9 @@ export class Membership {
       kubernetes: this.#options.kubernetes?.()?.state ?? null,
     };
     const status = this.status();
-    this.#options.onStatus?.(status);
-    bus.announce(presenceOf(status, this.#troubles(), told));
+    const troubles = this.#troubles();
+    this.#options.onStatus?.(status, troubles);
+    bus.announce(presenceOf(status, troubles, told));
     return status;
   }
 

@@ -1,0 +1,64 @@
+import { ObjectMirror } from "../../replica/object-mirror.ts";
+import { isJsonObject, type JsonObject } from "../document/fleet-document.ts";
+import type { FleetNote } from "./fleet-report.ts";
+
+const KIND = "app-health";
+const OBJECTS_MAX = 1_000;
+const REASON_LENGTH_MAX = 300;
+const UNCONFIRMED = "it has not reported its health since its configuration changed";
+
+/** Health objects that describe an earlier configuration of their app: the revision of each, by the name of the app. */
+export type OutdatedHealth = Readonly<Record<string, number>>;
+
+type MirrorOptions = Omit<ConstructorParameters<typeof ObjectMirror>[0], "kind" | "limit" | "read">;
+
+/**
+ * What applications report about themselves: `{ "ok": true }` or `{ "ok": false, "reason": "…" }` in the object `app-health//APP`. When the
+ * configuration of an app changes, its report is outdated until it writes it again. So an app that crashes on its new configuration does
+ * not pass as healthy.
+ */
+export class AppHealth {
+  readonly #mirror: ObjectMirror<{ readonly revision: number; readonly fault: string | null }>;
+
+  constructor(options: MirrorOptions) {
+    this.#mirror = new ObjectMirror({
+      ...{ ...options, kind: KIND, limit: OBJECTS_MAX },
+      read: ({ revision, body }) => ({ revision, fault: faultIn(body) }),
+    });
+  }
+
+  /** One note for each of `apps` that is unhealthy, or whose report is outdated. Others do not count: they may be uninstalled. */
+  notes(apps: () => JsonObject, outdated: OutdatedHealth): readonly FleetNote[] {
+    return [...(this.#mirror.all ?? [])].flatMap(([app, { revision, fault }]): readonly FleetNote[] => {
+      const why = outdated[app] === revision ? UNCONFIRMED : fault;
+      if (why === null || !Object.hasOwn(apps(), app)) return [];
+      return [{ what: `apps/${app}`, is: why === fault ? "failed" : "not confirmed", why }];
+    });
+  }
+
+  /** The reports that are outdated once the apps of the site change from `before` to `after`. */
+  outdatedBy(before: JsonObject, after: JsonObject, outdated: OutdatedHealth): OutdatedHealth {
+    const isChanged = (app: string): boolean => JSON.stringify(before[app]) !== JSON.stringify(after[app]);
+    const revisions = [...(this.#mirror.all ?? [])].map(([app, { revision }]) => [app, revision] as const);
+    return Object.fromEntries(
+      revisions.filter(([app, revision]) => isChanged(app) || outdated[app] === revision),
+    );
+  }
+
+  close(): void {
+    this.#mirror.close();
+  }
+}
+
+/** Null if the app is healthy. */
+function faultIn(body: Uint8Array): string | null {
+  const unreadable = 'its health object is neither {"ok": true} nor {"ok": false, "reason": "…"}';
+  try {
+    const found: unknown = JSON.parse(Buffer.from(body).toString());
+    const { ok, reason } = isJsonObject(found) ? found : {};
+    if (typeof ok !== "boolean") return unreadable;
+    return ok ? null : String(reason ?? "it gives no reason").slice(0, REASON_LENGTH_MAX);
+  } catch {
+    return unreadable;
+  }
+}
