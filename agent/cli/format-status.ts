@@ -1,6 +1,6 @@
 import { apiAlong } from "../api/routes/redirect-to-leader.ts";
 import type { FailoverReport } from "../failover/report.ts";
-import type { FleetReport } from "../fleet/site/fleet-report.ts";
+import type { FleetNote, FleetReport } from "../fleet/site/fleet-report.ts";
 import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
 import type { AgentStatus, MemberStatus } from "../membership/view/agent-status.ts";
 import { describeTime } from "../placement/plan/explain.ts";
@@ -79,8 +79,11 @@ export function fleetLines(report: FleetReport | null): readonly string[] {
   if (report === null) return [];
   const { site, state, seen, notes } = report;
   const versions = `version ${seen.fleet ?? "-"}${seen.site === null ? "" : `, ${seen.site} of its own`}`;
-  const details = notes.map(({ what, node, is, why }) => `${what}${node ? ` on ${node}` : ""} ${is}: ${why}`);
-  return [`site ${site}: ${state}, ${versions}`, ...details].map(printable);
+  return [`site ${site}: ${state}, ${versions}`, ...notes.map(describeNote)].map(printable);
+}
+
+export function describeNote({ what, node, is, why }: FleetNote): string {
+  return `${what}${node ? ` on ${node}` : ""} ${is}: ${why}`;
 }
 
 /** An older agent does not tell since when. */

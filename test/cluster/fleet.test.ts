@@ -65,7 +65,7 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     const { code, stdout, stderr } = await runTrivet(["fleet", ...args, "--broker", operatorUrl], {
       cwd: desk,
     });
-    if (code !== 0) throw new Error(stderr);
+    if (code !== 0) throw new Error(`exit code ${code}: ${stdout}${stderr}`);
     return stdout;
   };
   const publish = async (document: Partial<FleetDocument>): Promise<number> => {
@@ -116,7 +116,7 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     );
     const reports = await Promise.all(sites.flatMap(({ agents }) => agents.map(reportOf)));
     t.equal(new Set(reports.map((report) => report?.etag)).size, 1, "all nine say the same");
-    t.match(await fleet("status"), new RegExp(`0421 +yes +applied +${version}`));
+    t.match(await fleet("status"), new RegExp(`0421 +ok +applied +${version}`));
     const { stdout } = await runTrivet(["config", "show", "--origin", "--api", first.url]);
     t.match(stdout, /^log-level +error +fleet$/m);
     t.match(stdout, /^name +n1 +--name$/m);
@@ -189,6 +189,25 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     const awaited = IS_LONG ? sites : sites.filter((site) => site === other);
     await untilAll(awaited, "the next one is applied", isThere);
   });
+
+  await t.test("status shows a lost box, and tells a lost quorum from a lost uplink", async (t) => {
+    const [, other] = sites;
+    if (other === undefined) throw new Error("three sites");
+    const untilShown = (wanted: RegExp): Promise<string> =>
+      until(`status shows ${wanted}`, RETURN_MS, async () => {
+        const shown = await fleet("status", "0007").catch((error: Error) => error.message);
+        return wanted.test(shown) ? shown : null;
+      });
+    const lost = await follower(other);
+    await lost.kill();
+    t.match(
+      await untilShown(new RegExp(`^problem +${lost.name} is unreachable$`, "m")),
+      /exit code 3.*health +degraded/s,
+    );
+    // The leader holds the link, so the last one has to connect.
+    await (await other.untilLed()).kill();
+    t.match(await untilShown(/health +no quorum/), /exit code 4.*problem +1 of 3 voters are reachable/s);
+  });
 });
 
 t.test("a rollout goes from the pilots to all, and back if they fail", async (t) => {
@@ -215,10 +234,10 @@ t.test("a rollout goes from the pilots to all, and back if they fail", async (t)
     await operate(agent, "fleet", "join", join(desk, `${name}.site`));
     sites.push(agent);
   }
-  const write = async (settings: object, isFirst = false): Promise<void> => {
+  const write = async (settings: object, isFirst = false, apps = {}): Promise<void> => {
     const path = join(desk, "shop.yaml");
-    const { version } = isFirst ? {} : JSON.parse(await readFile(path, "utf8"));
-    await writeFile(path, JSON.stringify({ fleet: "shop", version, settings }));
+    const { version } = isFirst ? {} : JSON.parse((await fleet("get", "--json")).stdout);
+    await writeFile(path, JSON.stringify({ fleet: "shop", version, settings, apps }));
   };
   const settingOf = async ({ url }: AgentProcess, name: string): Promise<unknown> => {
     const settings = (await (await fetch(`${url}/settings`)).json()) as { name: string; value: unknown }[];
@@ -229,7 +248,7 @@ t.test("a rollout goes from the pilots to all, and back if they fail", async (t)
       const found = await Promise.all(sites.map((site) => settingOf(site, name)));
       return JSON.stringify(found) === JSON.stringify(values) ? true : null;
     });
-  const rollout = async (soak: string) => {
+  const rollout = async (soak: string, ...flags: readonly string[]) => {
     const prepared = await fleet(
       "prepare",
       "shop.yaml",
@@ -241,7 +260,7 @@ t.test("a rollout goes from the pilots to all, and back if they fail", async (t)
       "shop.key",
     );
     t.equal(prepared.code, 0, prepared.stderr);
-    return fleet("rollout", "shop.yaml.rollout", "--soak", soak);
+    return fleet("rollout", "shop.yaml.rollout", "--soak", soak, ...flags);
   };
 
   await write({ "backup-keep": 7 }, true);
@@ -265,6 +284,51 @@ t.test("a rollout goes from the pilots to all, and back if they fail", async (t)
     t.match(stderr, /^pilots 0002: 0 good, 1 failed \(0002\)$/m);
     t.match(stdout, /go back/);
     await untilSet("backup-keep", [3, 3, 3]);
+  });
+
+  await t.test(
+    "an application that rejects its configuration, or dies of it, stops it at the pilot",
+    async (t) => {
+      const [other, pilot] = sites;
+      const configAt = async (site?: AgentProcess): Promise<string> =>
+        (await fetch(`${site?.url}/objects/fleet-app/-/till`)).text();
+      const report = (health: object): Promise<unknown> =>
+        fetch(`${pilot?.url}/objects/app-health/-/till`, { method: "PUT", body: JSON.stringify(health) });
+      await report({ ok: true });
+      await write({ "backup-keep": 3 }, false, { till: { vat: "nineteen" } });
+      const rejected = rollout("1m");
+      await until("the pilot waits for the application", RETURN_MS, async () => {
+        const notes = (pilot && (await reportOf(pilot)))?.notes ?? [];
+        return notes.some(({ what, is }) => what === "apps/till" && is === "not confirmed") || null;
+      });
+      await report({ ok: false, reason: "vat is no number" });
+      t.match(await rejected, { code: 1, stderr: /0002: apps\/till failed: vat is no number/ });
+
+      await report({ ok: true });
+      await write({ "backup-keep": 3 }, false, { till: { vat: "twenty" } });
+      const stderr = /0002: still applying after 1 s: apps\/till not confirmed/;
+      t.match(await rollout("0s", "--deadline", "1s"), { code: 1, stderr }, "its last report is outdated");
+      t.notMatch(await configAt(other), /twenty/);
+    },
+  );
+
+  await t.test("join says so if the broker does not take the site", async (t) => {
+    const [nowhere = 0] = await freePorts(1);
+    const cwd = t.testdir({});
+    const flags = [
+      "--fleet",
+      "other",
+      "--broker",
+      `mqtt://127.0.0.1:${nowhere}`,
+      "--key",
+      join(desk, "shop.key"),
+    ];
+    await runTrivet(["fleet", "enrol", "0008", ...flags], { cwd });
+    const { directory = "", url = "" } = sites[0] ?? {};
+    const joined = await runTrivet(["fleet", "join", "0008.site", "--data", directory, "--api", url], {
+      cwd,
+    });
+    t.match(joined, { code: 3, stdout: /no link to its broker: .*ECONNREFUSED/ });
   });
 
   await t.test("a site goes to another operator, whose key has signed nothing of what it has", async (t) => {
@@ -410,5 +474,5 @@ async function checkRefusals(
     });
     t.equal((await reportOf(await cluster.untilLed()))?.seen.fleet, before);
   }
-  t.match(await fleet("status"), /refused/);
+  await t.rejects(fleet("status"), /exit code 3.*0421 +ok +refused/s);
 }

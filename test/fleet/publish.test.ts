@@ -1,4 +1,4 @@
-import { readFile, writeFile } from "node:fs/promises";
+import { appendFile, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import t from "tap";
@@ -113,3 +113,47 @@ t.test("trivet fleet publish", async (t) => {
     t.strictSame(operators, [await readFile(join(cwd, "new.key.pem"), "utf8")]);
   });
 });
+
+t.test(
+  "a document that the broker drops is not reported as published",
+  { skip: (await needPrograms(MOSQUITTO)) ?? false },
+  async (t) => {
+    const readOnly =
+      "topic read trivet/#\ntopic write trivet/1/fleet/+/echo\ntopic write trivet/1/fleet/+/ask\n";
+    const cases = [
+      {
+        more: "message_size_limit 4096\n",
+        stderr: /has dropped the document.*retains messages of 5\d{3} bytes/,
+      },
+      { more: "max_packet_size 4096\n", stderr: /ended before the document could be read back/ },
+      {
+        more: "# a read-only login\n",
+        stderr: /has dropped the document.*may write to trivet/,
+        isReadOnly: true,
+      },
+    ];
+    t.jobs = cases.length;
+    for (const { more, stderr, isReadOnly } of cases)
+      void t.test(more.replace("#", "").trim(), async (t) => {
+        const [port = 0] = await freePorts(1);
+        const files = {
+          "mosquitto.acl": `user operator\n${isReadOnly ? readOnly : "topic readwrite trivet/#\n"}`,
+        };
+        const mosquitto = await Mosquitto.start({ port, users: { operator: "boss" }, more, files });
+        t.teardown(() => mosquitto.end());
+        const large = `apps: { till: ${"x".repeat(5_000)} }\n`;
+        const cwd = t.testdir({ "large.yaml": `fleet: shop\n${large}`, "small.yaml": "fleet: shop\n" });
+        const login = ["--broker", mosquitto.url.replace("//", "//operator:boss@")];
+        const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...login, ...args], { cwd });
+        await fleet("keygen", "fleet.key");
+        await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
+        t.match(await fleet("publish", "large.yaml", "--key", "fleet.key"), { code: 1, stderr });
+        t.notMatch(await readFile(join(cwd, "large.yaml"), "utf8"), "version");
+        if (isReadOnly) return;
+        await fleet("publish", "small.yaml", "--key", "fleet.key");
+        await appendFile(join(cwd, "small.yaml"), large);
+        await fleet("prepare", "small.yaml", "--steps", "100", "--key", "fleet.key");
+        t.match(await fleet("rollout", "small.yaml.rollout", "--soak", "0s"), { code: 1, stderr });
+      });
+  },
+);

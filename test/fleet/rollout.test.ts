@@ -1,68 +1,221 @@
 import { generateKeyPairSync } from "node:crypto";
-import t from "tap";
-import { prepareRollout, runRollout } from "../../agent/cli/fleet/rollout.ts";
+import t, { type Test } from "tap";
+import { prepareRollout } from "../../agent/cli/fleet/rollout.ts";
 import { desiredState } from "../../agent/fleet/document/desired-state.ts";
 import { type FleetDocument, openDocument } from "../../agent/fleet/document/fleet-document.ts";
-import type { FleetReport } from "../../agent/fleet/site/fleet-report.ts";
+import { freePorts } from "../cluster/free-ports.ts";
+import { until } from "../cluster/until.ts";
+import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
+import { needPrograms } from "../network/need-programs.ts";
+import { BASE_VERSION, type Script, scriptedFleet } from "./scripted-fleet.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 
-t.test("runRollout() goes on only once somebody has a step", async (t) => {
-  const before = { fleet: "shop", version: 1, settings: {} };
-  const after = { ...before, settings: { "backup-keep": 3 } };
-  const rollout = prepareRollout({
-    ...{ before, after, pilots: ["0001"], shares: [], key: privateKey, version: 2 },
+const ROLLOUT = ["rollout", "fleet.yaml.rollout"];
+const PILOT = ["--pilots", "0001", "--steps", "100"];
+const WAIT_MS = 60_000;
+const BEHIND = { seen: { fleet: BASE_VERSION, site: null } };
+const REFUSAL = { what: "fleet", is: "refused", why: "it has a sealed value for another site" } as const;
+const REFUSED = { ...BEHIND, state: "refused", notes: [REFUSAL] } as const;
+
+const isBase = ({ version }: FleetDocument): boolean => version === BASE_VERSION;
+/** True for a step of the rollout, false for the document before it and for the undo. */
+const isStep = (document: FleetDocument): boolean => JSON.stringify(document).includes('"vat":7');
+const isLastStep = (document: FleetDocument): boolean => isStep(document) && document.rules === undefined;
+const versionsOf = (documents: readonly FleetDocument[]): number[] => documents.map(({ version }) => version);
+
+t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false }, async (t) => {
+  const [port = 0] = await freePorts(1);
+  const mosquitto = await Mosquitto.start({ port, users: null });
+  t.teardown(() => mosquitto.end());
+  const start = (t: Test, count: number, script: Script) => scriptedFleet(t, mosquitto.url, count, script);
+  // Each has a fleet of its own, and mostly waits.
+  t.jobs = 6;
+
+  void t.test("is undone if four of five sites refuse", async (t) => {
+    const { run, prepare, documents } = await start(t, 5, (site, document) =>
+      site !== "0001" && isLastStep(document) ? REFUSED : {},
+    );
+    const versions = await prepare(...PILOT);
+    const stderr = /all sites: 1 good, 4 failed \(0002, 0003, 0004, 0005\)\n {2}0002: it has a sealed value/;
+    t.match(await run(...ROLLOUT, "--soak", "0s"), { code: 1, stderr, stdout: /go back .*: 5 good/ });
+    t.strictSame(versionsOf(documents), versions);
   });
-  let present = 1;
-  let looks = 0;
-  const story: string[] = [];
-  const isDone = await runRollout({
-    ...{ rollout, sites: ["0001", "0002"], soakMs: 0, stopAt: 2 },
-    labelsOf: () => ({}),
-    present: async () => present,
-    publish: async (document) => {
-      present = openDocument(document, [publicKey]).content.version;
-      story.push(`version ${present}`);
-    },
-    reports: async () => {
-      looks += 1;
-      // The pilot is off at first: that says nothing about the new version.
-      if (looks === 1) return new Map([["0001", null]]);
-      story.push("the pilot has it");
-      const report = { state: "applied", seen: { fleet: present, site: null } } as FleetReport;
-      return new Map([["0001", report]]);
-    },
-    log: () => undefined,
+
+  void t.test("is undone if the pilot refuses", async (t) => {
+    const { run, prepare, documents } = await start(t, 2, (_, document) => (isStep(document) ? REFUSED : {}));
+    const [first, , undo] = await prepare(...PILOT);
+    t.match(await run(...ROLLOUT), { code: 1, stderr: /pilots 0001: 0 good, 1 failed/ });
+    t.strictSame(versionsOf(documents), [first, undo]);
   });
-  t.ok(isDone);
-  t.strictSame(story.slice(0, 3), ["version 2", "the pilot has it", "version 3"]);
+
+  void t.test("does not count the refusal of an earlier document", async (t) => {
+    let answers = 0;
+    const earlier = { ...REFUSED, notes: [{ ...REFUSAL, digest: "0123456789abcdef" }] };
+    const { run, prepare } = await start(t, 1, (_, document) =>
+      isStep(document) && answers++ === 0 ? earlier : {},
+    );
+    await prepare(...PILOT);
+    t.match(await run(...ROLLOUT, "--soak", "0s"), {
+      code: 0,
+      stderr: /1 applying/,
+      stdout: "All sites have it.",
+    });
+  });
+
+  for (const [when, reports] of [
+    ["after it has applied the step", 1],
+    ["before it can report", 0],
+  ] as const)
+    void t.test(`is undone if a pilot dies ${when}`, async (t) => {
+      let answers = 0;
+      const { run, prepare, documents } = await start(t, 3, (site, document) =>
+        site === "0001" && !isBase(document) && answers++ >= reports ? null : {},
+      );
+      const [first, , undo] = await prepare("--pilots", "0001,0002", "--steps", "100");
+      const stderr = /1 good, 1 silent \(0001\).*1 failed \(0001\)\n {2}0001: still silent after 1 s/s;
+      t.match(await run(...ROLLOUT, "--soak", "4s", "--deadline", "1s"), { code: 1, stderr });
+      t.strictSame(versionsOf(documents), [first, undo]);
+    });
+
+  void t.test("is undone if the step leaves the pilot without writes", async (t) => {
+    const broken = { health: "no writes", problems: ["there is no leader"] } as const;
+    const { run, prepare } = await start(t, 2, (_, document) => (isStep(document) ? broken : {}));
+    await prepare(...PILOT);
+    const stderr = /0001: still applying after 1 s: there is no leader/;
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), { code: 1, stderr });
+  });
+
+  void t.test("is undone if 199 of 200 sites never finish", async (t) => {
+    const { run, prepare } = await start(t, 200, (site, document) =>
+      site !== "0001" && isStep(document) ? { state: "applying" } : {},
+    );
+    await prepare("--steps", "100");
+    const stderr = /1 good, 199 applying.*1 good, 199 failed/s;
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), { code: 1, stderr });
+  });
+
+  void t.test("soaks from the moment at which 80 % of the new sites have the step", async (t) => {
+    // The 20 pilots and 3 of the 5 new sites are more than 80 % of all.
+    const pilots = Array.from({ length: 20 }, (_, nth) => String(nth + 1).padStart(4, "0"));
+    const polls: number[] = [];
+    const { run, prepare } = await start(t, 25, (site, document) => {
+      if (site === "0001" && isLastStep(document)) polls.push(performance.now());
+      return site > "0023" && isLastStep(document) && polls.length < 3 ? { state: "applying" } : {};
+    });
+    await prepare("--pilots", pilots.join(), "--steps", "100");
+    t.match(await run(...ROLLOUT, "--soak", "1s"), { code: 0, stdout: "All sites have it." });
+    t.ok(
+      (polls.at(-1) ?? 0) - (polls[2] ?? 0) >= 1_000,
+      "a whole soak follows the poll that found them done",
+    );
+  });
+
+  void t.test("names the sites that were skipped, offline or tolerated as failed", async (t) => {
+    const { run, prepare } = await start(t, 4, (site, document) => {
+      if (site === "0002" || (site === "0003" && !isBase(document))) return null;
+      return site === "0004" && isStep(document) ? REFUSED : {};
+    });
+    await prepare(...PILOT);
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--skip", "0003", "--stop-at", "50"), {
+      code: 3,
+      stdout: "not all sites have it: 1 good, 1 failed (0004), 1 offline (0002), 1 skipped (0003)",
+    });
+  });
+
+  void t.test("stops where it is if no pilot comes online", async (t) => {
+    const { run, prepare, documents } = await start(t, 2, (site) => (site === "0001" ? null : {}));
+    const [first] = await prepare(...PILOT);
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), {
+      code: 1,
+      stderr: /No site .* is online/,
+    });
+    t.strictSame(versionsOf(documents), [first]);
+  });
+
+  void t.test("goes on from what the sites have after the broker has lost the document", async (t) => {
+    let isPilotUp = false;
+    const fleet = await start(t, 2, (site) => (site === "0001" && !isPilotUp ? null : {}));
+    const [first, last] = await fleet.prepare(...PILOT);
+    await fleet.run(...ROLLOUT, "--deadline", "1ms");
+    isPilotUp = true;
+    await fleet.loseDocument();
+    t.match(await fleet.run(...ROLLOUT, "--soak", "0s"), { code: 0, stderr: /has lost the document/ });
+    t.strictSame(versionsOf(fleet.documents), [first, first, last]);
+  });
+
+  void t.test("polls seldom during a long soak, and ends when somebody runs undo", async (t) => {
+    const polls: number[] = [];
+    const { run, prepare, documents } = await start(t, 1, (_, document) => {
+      if (isStep(document)) polls.push(performance.now());
+      return {};
+    });
+    const [first, , undo] = await prepare(...PILOT);
+    t.match(await run("undo"), { code: 1, stderr: /has not begun/ });
+    const rollout = run(...ROLLOUT, "--soak", "4m");
+    await until("two polls", WAIT_MS, async () => (polls.length >= 2 ? true : null));
+    t.ok((polls[1] ?? 0) - (polls[0] ?? 0) > 3_900, "some sites are on metered links");
+    t.match(await run("undo"), { code: 0, stdout: /earlier document again: 1 good/ });
+    t.match(await rollout, { code: 1, stdout: /go back/ });
+    t.strictSame(versionsOf(documents), [first, undo]);
+  });
+
+  void t.test("undo fails if a site refuses it, and leaves a later document alone", async (t) => {
+    const versions: number[] = [];
+    const { run, prepare, documents } = await start(t, 1, (_, document) =>
+      document.version === versions[1] ? REFUSED : {},
+    );
+    versions.push(...(await prepare("--steps", "100")));
+    t.equal((await run(...ROLLOUT, "--soak", "0s")).code, 0);
+    t.match(await run("undo", "fleet.yaml.rollout"), { code: 1, stdout: /0 good, 1 failed/ });
+    t.equal((await run("publish", "fleet.yaml", "--key", "fleet.key", "--replace")).code, 0);
+    t.match(await run("undo"), { code: 1, stderr: /Somebody has published another document/ });
+    t.equal(documents.length, 3);
+  });
 });
 
-t.test(
-  "runRollout() asks seldom while a step takes long: all sites answer, some on metered links",
-  async (t) => {
-    const before = { fleet: "shop", version: 1 };
-    const rollout = prepareRollout({
-      ...{ before, after: before, pilots: ["0001"], shares: [], key: privateKey, version: 2 },
-    });
-    const looksMs: number[] = [];
-    const run = runRollout({
-      ...{ rollout, sites: ["0001"], soakMs: 240_000, stopAt: 2 },
-      labelsOf: () => ({}),
-      present: async () => 2,
-      publish: async () => undefined,
-      reports: async () => {
-        looksMs.push(performance.now());
-        if (looksMs.length === 2) throw new Error("enough");
-        return new Map([["0001", { state: "applied", seen: { fleet: 2, site: null } } as FleetReport]]);
-      },
-      log: () => undefined,
-    });
-    await t.rejects(run, /enough/);
-    const [first = 0, second = 0] = looksMs;
-    t.ok(second - first > 3_900, `the next look is ${second - first} ms later`);
-  },
-);
+t.test("trivet fleet status", { skip: (await needPrograms(MOSQUITTO)) ?? false }, async (t) => {
+  const [port = 0] = await freePorts(1);
+  const mosquitto = await Mosquitto.start({ port, users: null });
+  t.teardown(() => mosquitto.end());
+  const reports: Readonly<Record<string, ReturnType<Script>>> = {
+    "0002": { health: "degraded", problems: ["n3 is unreachable", "n1 has no fresh backup"] },
+    "0003": null,
+    "0005": REFUSED,
+    "0006": { health: "no writes", problems: ["the leader takes no writes"] },
+    "0007": { health: "no quorum", problems: ["1 of 3 voters are reachable"] },
+    "0008": { seen: { fleet: 7, site: null } },
+  };
+  const gone = new Set<string>();
+  const { run } = await scriptedFleet(t, mosquitto.url, 8, (site) =>
+    gone.has(site) || reports[site] === null ? null : (reports[site] ?? {}),
+  );
+  gone.add("0004").add("0007");
+  const { code, stdout } = await run("status");
+  t.equal(code, 4);
+  const lines = stdout
+    .trim()
+    .split("\n")
+    .map((line) => line.replace(/ {2,}/g, " | "));
+  t.strictSame(lines.slice(2), [
+    "0007 | no quorum | applied | 1000 | - | 3 | 0.1.0 | 2026-12-24T08:14:20Z | 1 of 3 voters are reachable",
+    "0006 | no writes | applied | 1000 | - | 3 | 0.1.0 | now | the leader takes no writes",
+    "0005 | ok | refused | 1000 | - | 3 | 0.1.0 | now | fleet refused: it has a sealed value for another site",
+    "0004 | no uplink | applied | 1000 | - | 3 | 0.1.0 | 2026-12-24T08:14:20Z | it does not answer: its link or its power is down",
+    "0003 | never seen | unknown | - | - | - | - | - | the broker has no report of it",
+    "0002 | degraded | applied | 1000 | - | 3 | 0.1.0 | now | n3 is unreachable (and 1 more)",
+    "0008 | ok | behind | 7 | - | 3 | 0.1.0 | now",
+    "0001 | ok | applied | 1000 | - | 3 | 0.1.0 | now",
+    "",
+    "8 sites: 1 no quorum, 1 no writes, 1 no uplink, 1 never seen, 1 degraded, 3 ok. Version 1000: 1 refused, 1 behind, 1 unknown, 5 applied.",
+  ]);
+  t.match(await run("status", "0001"), { code: 0, stdout: /^health +ok$/m });
+  t.match(await run("status", "0002"), {
+    code: 3,
+    stdout: /^problem +n3 .*\nproblem +n1 has no fresh backup$/m,
+  });
+  t.match(await run("status", "009"), { code: 2, stderr: /has no site 009/ });
+});
 
 t.test("prepareRollout() gives the pilots what all are to have, and the others what they had", async (t) => {
   const before: FleetDocument = {
@@ -86,30 +239,4 @@ t.test("prepareRollout() gives the pilots what all are to have, and the others w
 
   const elsewhere = { ...after, broker: { url: "mqtt://other:1883" } };
   t.throws(() => prepareRollout({ before, after: elsewhere, ...options }), { code: "document-refused" });
-});
-
-t.test("runRollout() goes on from what the sites have after the broker has lost all", async (t) => {
-  const before = { fleet: "shop", version: 1, settings: {} };
-  const after = { ...before, settings: { "backup-keep": 3 } };
-  const rollout = prepareRollout({
-    ...{ before, after, pilots: ["0001"], shares: [], key: privateKey, version: 2 },
-  });
-  let present = 0;
-  const sent: number[] = [];
-  const isDone = await runRollout({
-    ...{ rollout, sites: ["0001"], soakMs: 0, stopAt: 2 },
-    labelsOf: () => ({}),
-    present: async () => present,
-    publish: async (document) => {
-      present = openDocument(document, [publicKey]).content.version;
-      sent.push(present);
-    },
-    reports: async () => {
-      const report = { state: "applied", seen: { fleet: present || 2, site: null } } as FleetReport;
-      return new Map([["0001", report]]);
-    },
-    log: () => undefined,
-  });
-  t.ok(isDone);
-  t.strictSame(sent, [2, 3]);
 });

@@ -11,17 +11,19 @@ import {
   UsageError,
 } from "../command.ts";
 import { enrolSite, type Fleet, readFleet } from "../fleet/fleet-file.ts";
-import { get, plan, prepare, publish, rollOut, seal } from "../fleet/publish.ts";
+import { get, plan, prepare, publish, seal } from "../fleet/publish.ts";
+import { rollOut, undo } from "../fleet/roll-out.ts";
 import { showOwn, showSites } from "../fleet/show-sites.ts";
 import { brokerIn, type Io, publicPem, read, wayOf } from "../fleet/with-broker.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
+import { printable } from "../text-table.ts";
 import { makeKey } from "./artifact.ts";
 
 export const fleetCommand: Command = {
   name: "fleet",
   summary: "configure many sites through a broker",
   operands:
-    "keygen KEY|enrol SITE|get [SITE]|plan FILE|publish FILE|seal SITE|prepare FILE|rollout FILE|status|join FILE|show",
+    "keygen KEY|enrol SITE|get [SITE]|plan FILE|publish FILE|seal SITE|prepare FILE|rollout FILE|undo [FILE]|status [SITE]|join FILE|show",
   operandsMax: 2,
   flags: [
     { name: "fleet", placeholder: "NAME", doc: "for the first enrol: what the fleet is called" },
@@ -69,7 +71,17 @@ export const fleetCommand: Command = {
     },
     { name: "soak", placeholder: "TIME", doc: "for rollout: how long each step takes at least (default 1h)" },
     { name: "stop-at", placeholder: "PERCENT", doc: "for rollout: more failures take it back (default 2)" },
-    { name: "behind", doc: "for status: only sites that do not have it all" },
+    {
+      name: "deadline",
+      placeholder: "TIME",
+      doc: "for rollout: a site that is silent or applying for this long has failed (default 15m)",
+    },
+    {
+      name: "skip",
+      placeholder: "SITES",
+      doc: "for publish, prepare and rollout: do not go by what these sites report",
+    },
+    { name: "behind", doc: "for status: only sites with a problem, or without the newest documents" },
     { name: "replace", doc: "for publish: also where the file is not made from what the sites have now" },
     JSON_FLAG,
     DATA_FLAG,
@@ -92,13 +104,22 @@ export const fleetCommand: Command = {
       line: "trivet fleet rollout fleet.yaml.rollout",
       does: "takes them, one after the other, as long as all goes well",
     },
+    {
+      line: "trivet fleet undo fleet.yaml.rollout",
+      does: "takes a rollout back, while it runs or afterwards",
+    },
     { line: "trivet fleet seal 0421 <pin.txt", does: "prints a value that only that site can read" },
-    { line: "trivet fleet status", does: "one line a site, the worst first" },
+    {
+      line: "trivet fleet status",
+      does: "one line a site, the worst first; exits with 3 if a site has a problem, with 4 if one takes no writes",
+    },
+    { line: "trivet fleet status 0421", does: "all problems of one site" },
   ],
   async run(given, io) {
     const [what, operand = ""] = given.operands;
-    if (what === "status" && operand === "") return showSites(given, io);
+    if (what === "status") return showSites(operand || null, given, io);
     if (what === "show" && operand === "") return showOwn(given, io);
+    if (what === "undo") return undo(operand || null, given, io);
     if (what === "get") return get(operand, given, io);
     if (operand === "") throw new UsageError(`Say what to do: trivet fleet ${this.operands}`);
     switch (what) {
@@ -119,21 +140,24 @@ export const fleetCommand: Command = {
         return prepare(operand, given, io);
       case "rollout":
         return rollOut(operand, given, io);
-      case "join": {
-        const answer = await orderAgent(apisForAdmin(given, io.env), "/fleet/join", undefined, read(operand));
-        printAnswer(
-          given,
-          io,
-          answer,
-          "This site belongs to the fleet. `trivet fleet show` says how it stands.",
-        );
-        return EXIT_CODE.done;
-      }
+      case "join":
+        return join(operand, given, io);
       default:
         throw new UsageError(`trivet fleet does not know ${JSON.stringify(what)}: ${this.operands}`);
     }
   },
 };
+
+async function join(path: string, given: ParsedArguments, io: Io): Promise<number> {
+  const answer = await orderAgent(apisForAdmin(given, io.env), "/fleet/join", undefined, read(path));
+  const { fault } = answer;
+  const text =
+    fault === null
+      ? "This site belongs to the fleet, and its broker has accepted it."
+      : `This site has stored ${path}, but has no link to its broker: ${printable(String(fault))}\nIt keeps trying: see trivet fleet show.`;
+  printAnswer(given, io, answer, text);
+  return fault === null ? EXIT_CODE.done : EXIT_CODE.degraded;
+}
 
 async function enrol(site: string, given: ParsedArguments, io: Io): Promise<number> {
   const passwordFile = given.text("password-file");

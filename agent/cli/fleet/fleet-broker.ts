@@ -6,7 +6,7 @@ import { type FleetDocument, openDocument } from "../../fleet/document/fleet-doc
 import { openJson, parseTrustedKey } from "../../fleet/signature.ts";
 import { type FleetReport, parseReport } from "../../fleet/site/fleet-report.ts";
 import { topicsOf } from "../../fleet/site/uplink.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Fleet } from "./fleet-file.ts";
 
 const CONNECT_TIMEOUT_MS = 10_000;
@@ -28,6 +28,15 @@ export interface SiteTold {
   readonly hasAnswered: boolean;
   /** Null if there is none that the site has signed. */
   readonly report: FleetReport | null;
+}
+
+interface AskOptions {
+  /** By default all sites of the fleet. */
+  readonly sites?: readonly string[];
+  /** How long the slowest site may take to answer. */
+  readonly timeoutMs?: number;
+  /** Is told how many of the sites that are online have answered. */
+  readonly onProgress?: ((answered: number, online: number) => void) | undefined;
 }
 
 /** The operator's connection to the broker of his fleet. Others may write there, too: what neither he nor a site has signed is not there. */
@@ -86,20 +95,47 @@ export class FleetBroker {
     );
   }
 
-  /** Resolves when the broker has it. */
-  async publish(site: string, document: Uint8Array): Promise<void> {
-    await this.#send(this.#topicOf(site), Buffer.from(document), true);
+  /** The ids of all sites of the fleet. */
+  get sites(): readonly string[] {
+    return Object.keys(this.#fleet.sites);
+  }
+
+  /** The bytes that the broker holds as the document of `site`, whoever has put them there; null if there are none. */
+  async retained(site: string): Promise<Buffer | null> {
+    return (await this.#read([this.#topicOf(site)])).get(this.#topicOf(site)) ?? null;
   }
 
   /**
-   * Asks all sites, and resolves once all that are online have answered, or have had the time for it. `onProgress` is told how many of them
-   * have. Who has not answered may still have left a report before.
+   * Resolves when the document has been read back from the broker: in MQTT 3.1.1, a broker also acknowledges what it drops. Rejects with
+   * `not-published` if the broker does not hold it, and with `broker-unreachable` if nothing was sent.
    */
-  async reports(
-    onProgress: (answered: number, online: number) => void = () => undefined,
-  ): Promise<ReadonlyMap<string, SiteTold>> {
+  async publish(site: string, document: Uint8Array): Promise<void> {
+    const topic = this.#topicOf(site);
+    const advice = `Check that this user may write to ${topic}, and that the broker retains messages of ${document.length} bytes.`;
+    this.#assertConnected();
+    const kept = await this.#send(topic, Buffer.from(document), true)
+      .then(() => this.retained(site))
+      .catch((cause: unknown) => {
+        const message = `The connection to ${this.#url} ended before the document could be read back. ${advice}`;
+        throw new TrivetError("not-published", message, { cause });
+      });
+    if (kept?.equals(document)) return;
+    const message = `The broker ${this.#url} has dropped the document, or somebody has replaced it at once. ${advice}`;
+    throw new TrivetError("not-published", message);
+  }
+
+  /**
+   * Asks all sites, and resolves once all that are online have answered, or have had the time for it. A site that has not answered may
+   * still have left a report before.
+   */
+  async reports(options: AskOptions = {}): Promise<ReadonlyMap<string, SiteTold>> {
     const { fleet, sites } = this.#fleet;
-    const topics = new Map(Object.keys(sites).map((site) => [site, topicsOf({ fleet, site })]));
+    const {
+      sites: asked = Object.keys(sites),
+      timeoutMs = ANSWER_MS,
+      onProgress = () => undefined,
+    } = options;
+    const topics = new Map(asked.map((site) => [site, topicsOf({ fleet, site })]));
     const told = new Map<string, Buffer>();
     const answered = new Set<string>();
     const isOnline = (online: string): boolean => told.get(online)?.toString() === "online";
@@ -110,9 +146,9 @@ export class FleetBroker {
     this.#client.on("message", take);
     try {
       await this.#subscribe([...topics.values()].flatMap(({ status, online }) => [status, online]));
-      const withinS = topics.size / ANSWERS_A_SECOND;
+      const withinS = Object.keys(sites).length / ANSWERS_A_SECOND;
       await this.#send(topicsOf({ fleet, site: "" }).ask, String(withinS), false);
-      for (let leftMs = 1_000 * withinS + ANSWER_MS; leftMs > 0; leftMs -= LOOK_MS) {
+      for (let leftMs = 1_000 * withinS + Math.max(ANSWER_MS, timeoutMs); leftMs > 0; leftMs -= LOOK_MS) {
         const online = [...topics.values()].filter((each) => isOnline(each.online));
         const count = online.filter(({ status }) => answered.has(status)).length;
         onProgress(count, online.length);
@@ -145,8 +181,9 @@ export class FleetBroker {
   /** What the broker has retained there. */
   async #read(topics: readonly string[]): Promise<ReadonlyMap<string, Buffer>> {
     const found = new Map<string, Buffer>();
-    const take = (topic: string, payload: Buffer): void => {
-      if (payload.length > 0) found.set(topic, payload);
+    const take = (topic: string, payload: Buffer, { retain }: { readonly retain: boolean }): void => {
+      // A broker may pass a message on without keeping it for sites that connect later.
+      if (retain && payload.length > 0) found.set(topic, payload);
     };
     this.#client.on("message", take);
     try {
@@ -206,9 +243,8 @@ export class FleetBroker {
   }
 
   #lost(cause: unknown): TrivetError {
-    return new TrivetError("broker-unreachable", `The broker ${this.#url} is gone, or refuses this user.`, {
-      cause,
-    });
+    const message = `The broker ${this.#url} is gone, or refuses this user. ${messageOf(cause)}`;
+    return new TrivetError("broker-unreachable", message, { cause });
   }
 }
 

@@ -1,6 +1,7 @@
 import { generateKeyPairSync } from "node:crypto";
 import { existsSync, readFileSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
+import { didYouMean } from "../../config/config-error.ts";
 import { plainName } from "../../config/setting-kind.ts";
 import type { Enrolment } from "../../fleet/site/enrolment.ts";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
@@ -36,6 +37,12 @@ export function knownFleet(): Fleet {
   const fleet = readFleet();
   if (fleet !== null) return fleet;
   throw new UsageError(`There is no ${FILE} here: go where it is, or make one with trivet fleet enrol`);
+}
+
+/** Returns `site`. Throws a `UsageError` if the fleet has none of that id. */
+export function knownSite({ sites }: Fleet, site: string): string {
+  if (Object.hasOwn(sites, site)) return site;
+  throw new UsageError(`${FILE} has no site ${site}${didYouMean(site, Object.keys(sites))}`);
 }
 
 /** What only one site has: how its broker knows it, and its way out. */

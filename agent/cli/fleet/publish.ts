@@ -1,27 +1,23 @@
 import { text as readText } from "node:stream/consumers";
-import { setTimeout as delay } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 import { dump, load } from "js-yaml";
-import { parseGoDuration } from "../../api/http/query-string.ts";
 import { didYouMean } from "../../config/config-error.ts";
 import { checkDocument, type FleetDocument, signDocument } from "../../fleet/document/fleet-document.ts";
 import { sealValue } from "../../fleet/sealed-value.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
-import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, trustOperator } from "./fleet-file.ts";
 import { describeChanges, type PlannedChange, planChange } from "./plan-change.ts";
-import { prepareRollout, type Rollout, runRollout } from "./rollout.ts";
+import { prepareRollout } from "./rollout.ts";
 import { isImplausible, nextVersion, signersFor } from "./signers.ts";
-import { type Io, publicPem, read, withBroker } from "./with-broker.ts";
+import { type Io, publicPem, read, sitesIn, withBroker } from "./with-broker.ts";
 
 /** Of a file that does not say which version it is made from. */
 const UNPUBLISHED = 1;
 const REVOKED = "\nThe old key is revoked. Publish the documents of single sites again, with the new key.";
-/** A rollout takes hours, and goes on after a restart of the broker. */
-const RETURN_MS = 10_000;
 
 export async function get(site: string, given: ParsedArguments, io: Io): Promise<number> {
   return withBroker(given, io, async (broker) => {
@@ -76,7 +72,6 @@ export async function seal(site: string, given: ParsedArguments, io: Io): Promis
 
 /** Writes `PATH.rollout`: what `rollout` sends, without a key. */
 export async function prepare(path: string, given: ParsedArguments, io: Io): Promise<number> {
-  const pilots = (given.text("pilots") ?? "").split(",").filter(Boolean);
   const shares = (given.text("steps") ?? "10,50").split(",").map(Number);
   if (!shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100))
     throw new UsageError("--steps: percentages that grow, such as 1,10,50");
@@ -90,12 +85,10 @@ export async function prepare(path: string, given: ParsedArguments, io: Io): Pro
     const { key } = signersFor(given, fleet, wanted);
     const version = nextVersion(wanted.version, before.version, false);
     assertBased(path, wanted, before);
-    const unknown = pilots.filter((site) => !Object.hasOwn(fleet.sites, site));
-    if (unknown.length > 0) throw new UsageError(`--pilots: there is no site ${unknown.join(", ")}`);
     const rollout = prepareRollout({
       before,
       after: wanted,
-      pilots,
+      pilots: sitesIn(given, "pilots", fleet),
       shares,
       key,
       version,
@@ -108,51 +101,6 @@ export async function prepare(path: string, given: ParsedArguments, io: Io): Pro
     printAnswer(given, io, { file }, `${shown}\n${done}`);
     return EXIT_CODE.done;
   });
-}
-
-export async function rollOut(path: string, given: ParsedArguments, io: Io): Promise<number> {
-  const rollout = rolloutIn(path);
-  const soakMs = parseGoDuration(given.text("soak") ?? "1h");
-  const stopAt = Number(given.text("stop-at") ?? "2");
-  if (soakMs === undefined || !(stopAt >= 0 && stopAt <= 100))
-    throw new UsageError("--soak: a time such as 1h or 30m; --stop-at: a percentage");
-  let hasBegun = false;
-  const goOn = (): Promise<number> =>
-    withBroker(given, io, async (broker, fleet) => {
-      hasBegun = true;
-      const sites = Object.keys(fleet.sites);
-      const documents = await broker.documents(sites);
-      const isDone = await runRollout({
-        ...{ rollout, sites, soakMs, stopAt },
-        labelsOf: (site) => documents.get(site)?.labels ?? {},
-        present: async () => (await broker.documents([""])).get("")?.version ?? 0,
-        publish: (document) => broker.publish("", document),
-        reports: async () =>
-          new Map([...(await broker.reports())].map(([site, { report }]) => [site, report])),
-        log: (line) => io.stderr.write(`${line}\n`),
-      });
-      const text = isDone
-        ? "All sites have it."
-        : "Too many sites have failed: all go back to what they had before.";
-      printAnswer(given, io, { isDone }, text);
-      return isDone ? EXIT_CODE.done : EXIT_CODE.failed;
-    });
-  for (;;) {
-    try {
-      return await goOn();
-    } catch (error) {
-      if (!hasBegun || !isTrivetError(error, "broker-unreachable")) throw error;
-      io.stderr.write(`${error.message} Trying again.\n`);
-      await delay(RETURN_MS);
-    }
-  }
-}
-
-function rolloutIn(path: string): Rollout {
-  const text = read(path);
-  const found: Partial<Rollout> = isJson(text) ? JSON.parse(text) : {};
-  if (found.steps !== undefined) return found as Rollout;
-  throw new UsageError(`${path} is no rollout: trivet fleet prepare makes one of a document`);
 }
 
 /** What a file asks for, and what that changes. */

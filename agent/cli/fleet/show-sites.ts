@@ -2,50 +2,130 @@ import type { FleetReport } from "../../fleet/site/fleet-report.ts";
 import { answerIn, requestApi } from "../api-client.ts";
 import { apisOf } from "../api-flags.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer } from "../command.ts";
-import { fleetLines } from "../format-status.ts";
+import { describeNote, fleetLines } from "../format-status.ts";
 import { drawTable, printable } from "../text-table.ts";
 import type { SiteTold } from "./fleet-broker.ts";
+import { knownSite } from "./fleet-file.ts";
 import { type Io, withBroker } from "./with-broker.ts";
 
 const ANSWER_TIMEOUT_MS = 3_000;
 
-export async function showSites(given: ParsedArguments, io: Io): Promise<number> {
-  return withBroker(given, io, async (broker) => {
-    const newest = (await broker.documents([""])).get("")?.version ?? null;
-    const told = [...(await broker.reports(progressOn(io)))].map(([site, each]) => ({ site, ...each }));
-    const sites = told
-      .map((each) => ({ ...each, standing: standingOf(each, newest) }))
-      .sort((one, other) => STANDINGS.indexOf(one.standing) - STANDINGS.indexOf(other.standing));
-    const shown = given.has("behind") ? sites.filter(({ standing }) => standing !== "applied") : sites;
-    const counts = STANDINGS.flatMap((standing) => {
-      const count = sites.filter((site) => site.standing === standing).length;
-      return count === 0 ? [] : [`${count} ${standing}`];
-    });
-    const columns = ["SITE", "ONLINE", "STATE", "FLEET", "SITE'S", "BOXES", "NOTES"];
-    const rows = shown.map(({ site, isOnline, standing, report }) => [
-      ...[site, isOnline ? "yes" : "no", standing],
-      ...[report?.seen.fleet, report?.seen.site, report?.nodes].map((figure) => String(figure ?? "-")),
-      (report?.notes ?? []).map(({ what, is, why }) => `${what} ${is}: ${why}`).join("; "),
-    ]);
-    const table = drawTable(
-      columns.map((title) => ({ title, align: "left" })),
-      // They are the words of others.
-      rows.map((row) => row.map(printable)),
-    );
-    const summary = `${sites.length} ${sites.length === 1 ? "site" : "sites"}, version ${newest ?? "-"}: ${counts.join(", ")}`;
-    printAnswer(given, io, shown, [...(rows.length > 0 ? [...table, ""] : []), summary].join("\n"));
-    return EXIT_CODE.done;
+/** Worst first. A site that does not answer has `no uplink`, unless its last report says that it has no quorum. */
+const CONDITIONS = ["no quorum", "no writes", "no uplink", "never seen", "degraded", "ok"] as const;
+/** Worst first. A site is `behind` if the broker has other documents for it than it goes by, or if their key is revoked. */
+const STATES = ["failed", "refused", "behind", "applying", "unknown", "applied"] as const;
+
+interface SiteStatus extends SiteTold {
+  readonly site: string;
+  readonly health: (typeof CONDITIONS)[number];
+  readonly state: (typeof STATES)[number];
+  /** A sentence each, worst first. */
+  readonly problems: readonly string[];
+}
+
+/** Shows all sites, or the details of `only`. Resolves with 0 if all is well, with 4 if a site takes no writes, and otherwise with 3. */
+export async function showSites(only: string | null, given: ParsedArguments, io: Io): Promise<number> {
+  return withBroker(given, io, async (broker, fleet) => {
+    const names = only === null ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
+    const documents = await broker.documents(["", ...names]);
+    const newest = documents.get("")?.version;
+    const sites = [...(await broker.reports({ sites: names, onProgress: progressOn(io) }))]
+      .map(([site, told]) => statusOf(site, told, { fleet: newest, site: documents.get(site)?.version }))
+      .sort((one, other) => rankOf(one) - rankOf(other));
+    const unwell = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
+    const shown = given.has("behind") ? unwell : sites;
+    if (only === null)
+      printAnswer(given, io, shown, [...tableOf(shown), summaryOf(sites, newest)].join("\n"));
+    else printAnswer(given, io, sites[0], sites.flatMap(detailsOf).join("\n"));
+    if (sites.some(({ health }) => health === "no quorum" || health === "no writes"))
+      return EXIT_CODE.noQuorum;
+    return unwell.length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   });
 }
 
-/** The worst first. */
-const STANDINGS = ["failed", "refused", "silent", "behind", "applying", "applied"] as const;
+/** `published`: the versions that the broker has for this site. */
+function statusOf(
+  site: string,
+  told: SiteTold,
+  published: Record<"fleet" | "site", number | undefined>,
+): SiteStatus {
+  const { report, hasAnswered } = told;
+  if (report === null) {
+    const problem = hasAnswered
+      ? "its report is unreadable, or not signed with its key in fleet.json"
+      : "the broker has no report of it";
+    return { site, health: "never seen", state: "unknown", problems: [problem], ...told };
+  }
+  const { seen, notes } = report;
+  const isBehind =
+    (published.fleet ?? seen.fleet) !== seen.fleet ||
+    (published.site ?? seen.site) !== seen.site ||
+    notes.some(({ is }) => is === "revoked");
+  const state = report.state === "applied" && isBehind ? "behind" : report.state;
+  const health = hasAnswered || report.health === "no quorum" ? report.health : "no uplink";
+  const [cluster, documents] = [report.problems, notes.map(describeNote)];
+  const problems = [
+    ...(health === "no uplink" ? ["it does not answer: its link or its power is down"] : []),
+    ...(health === "degraded" && hasFailed(state) ? [...documents, ...cluster] : [...cluster, ...documents]),
+  ];
+  return { site, health, state, problems, ...told };
+}
 
-/** `behind`: it goes by an older document of the fleet than the broker has. */
-function standingOf({ hasAnswered, report }: SiteTold, newest: number | null): (typeof STANDINGS)[number] {
-  if (report === null || !hasAnswered) return "silent";
-  const { state, seen } = report;
-  return state === "applied" && newest !== null && (seen.fleet ?? 0) < newest ? "behind" : state;
+function hasFailed(state: SiteStatus["state"]): boolean {
+  return state === "failed" || state === "refused";
+}
+
+/** A document that failed ranks between an outage and a site that is silent or degraded. */
+function rankOf({ health, state }: SiteStatus): number {
+  const rank = CONDITIONS.indexOf(health);
+  const worst = hasFailed(state) ? Math.min(rank, CONDITIONS.indexOf("no uplink") - 0.5) : rank;
+  return 2 * STATES.length * worst + STATES.indexOf(state);
+}
+
+const COLUMNS = ["SITE", "HEALTH", "STATE", "VERSION", "OWN", "BOXES", "AGENT", "LAST SEEN"];
+
+/** One for each of `COLUMNS`. The time is that of the last report, by the clock of the site. */
+function cellsOf({ site, health, state, hasAnswered, report }: SiteStatus): readonly string[] {
+  const lastSeen =
+    report && (hasAnswered ? "now" : new Date(1_000 * report.at).toJSON()?.replace(".000", ""));
+  const cells = [
+    site,
+    health,
+    state,
+    report?.seen.fleet,
+    report?.seen.site,
+    report?.nodes,
+    report?.agent,
+    lastSeen,
+  ];
+  return cells.map((cell) => printable(String(cell ?? "-")));
+}
+
+function tableOf(sites: readonly SiteStatus[]): readonly string[] {
+  const columns = [...COLUMNS, "PROBLEM"].map((title) => ({ title, align: "left" }) as const);
+  const rows = sites.map((site) => {
+    const [first = "", ...rest] = site.problems;
+    return [...cellsOf(site), printable(rest.length > 0 ? `${first} (and ${rest.length} more)` : first)];
+  });
+  return rows.length > 0 ? [...drawTable(columns, rows), ""] : [];
+}
+
+function detailsOf(site: SiteStatus): readonly string[] {
+  const line = (title: string, text: string): string => `${title.toLowerCase().padEnd(10)} ${text}`;
+  return [
+    ...cellsOf(site).map((cell, nth) => line(COLUMNS[nth] ?? "", cell)),
+    ...site.problems.map((problem) => line("problem", printable(problem))),
+  ];
+}
+
+function summaryOf(sites: readonly SiteStatus[], newest: number | undefined): string {
+  const count = (member: "health" | "state", values: readonly string[]): string =>
+    values
+      .map((value) => `${sites.filter((site) => site[member] === value).length} ${value}`)
+      .filter((text) => !text.startsWith("0 "))
+      .join(", ");
+  const total = `${sites.length} ${sites.length === 1 ? "site" : "sites"}`;
+  return `${total}: ${count("health", CONDITIONS)}. Version ${newest ?? "-"}: ${count("state", STATES)}.`;
 }
 
 /** One line that is written over itself, where a person looks on. */

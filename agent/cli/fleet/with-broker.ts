@@ -6,7 +6,7 @@ import { parseSigningKey } from "../../fleet/signature.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { type Command, type ParsedArguments, UsageError } from "../command.ts";
 import { FleetBroker } from "./fleet-broker.ts";
-import { type Fleet, knownFleet } from "./fleet-file.ts";
+import { type Fleet, knownFleet, knownSite } from "./fleet-file.ts";
 
 export type Io = Parameters<Command["run"]>[1];
 
@@ -43,6 +43,12 @@ export function wayOf(given: ParsedArguments): Pick<BrokerAccess, "certificate" 
     );
   const certificate = chain && key ? { chain: read(chain), key: read(key) } : null;
   return { certificate, proxy };
+}
+
+/** The sites that a flag lists, with commas between. Throws as `knownSite` does. */
+export function sitesIn(given: ParsedArguments, flag: string, fleet: Fleet): readonly string[] {
+  const names = given.list(flag).flatMap((list) => list.split(","));
+  return names.filter(Boolean).map((site) => knownSite(fleet, site));
 }
 
 export function operatorKey(given: ParsedArguments): KeyObject {

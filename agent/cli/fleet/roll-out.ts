@@ -1,0 +1,77 @@
+import { readdirSync } from "node:fs";
+import { setTimeout as delay } from "node:timers/promises";
+import { parseGoDuration } from "../../api/http/query-string.ts";
+import { isTrivetError } from "../../platform/trivet-error.ts";
+import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { knownFleet } from "./fleet-file.ts";
+import { parseRollout } from "./rollout.ts";
+import { RolloutRun } from "./rollout-run.ts";
+import { describeProgress, sitesAt } from "./site-progress.ts";
+import { type Io, read, sitesIn, withBroker } from "./with-broker.ts";
+
+/** A rollout takes hours, and goes on after a restart of the broker. It tries so often, and gives up after an outage of an hour. */
+const [RETRY_MS, RETRIES_MAX] = [10_000, 360];
+
+/** Resolves with 0 if no site has failed, with 3 if fewer have than `--stop-at` allows, and with 1 if the rollout was undone. */
+export async function rollOut(path: string, given: ParsedArguments, io: Io): Promise<number> {
+  const run = runOf(path, given, io);
+  // A broker that was never reached is more likely misspelled than restarting.
+  for (let retries = 0; ; retries--) {
+    try {
+      return await withBroker(given, io, async (broker) => {
+        retries = RETRIES_MAX;
+        const { isUndone, sites } = await run.run(broker);
+        const isEverywhere = sitesAt(sites, "good").length === sites.length;
+        const text = isUndone
+          ? `The rollout has failed, and the sites go back to what they had: ${describeProgress(sites)}`
+          : isEverywhere
+            ? "All sites have it."
+            : `The rollout has ended, but not all sites have it: ${describeProgress(sites)}`;
+        printAnswer(given, io, { isUndone, sites }, text);
+        if (isUndone) return EXIT_CODE.failed;
+        return sitesAt(sites, "failed").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+      });
+    } catch (error) {
+      if (retries === 0 || !isTrivetError(error, "broker-unreachable")) throw error;
+      io.stderr.write(`${error.message} Trying again.\n`);
+      await delay(RETRY_MS);
+    }
+  }
+}
+
+/** Takes back a rollout that is running or has ended. `path` null: the only one in the working directory. */
+export async function undo(path: string | null, given: ParsedArguments, io: Io): Promise<number> {
+  const [only, ...others] =
+    path === null ? readdirSync(".").filter((name) => name.endsWith(".rollout")) : [path];
+  if (only === undefined || others.length > 0)
+    throw new UsageError(
+      "Say which rollout: trivet fleet undo FILE.rollout. To undo a publish, publish the earlier file with --replace",
+    );
+  const run = runOf(only, given, io);
+  return withBroker(given, io, async (broker) => {
+    const outcome = await run.undo(broker);
+    printAnswer(
+      given,
+      io,
+      outcome,
+      `The broker has the earlier document again: ${describeProgress(outcome.sites)}`,
+    );
+    return sitesAt(outcome.sites, "failed", "applying").length > 0 ? EXIT_CODE.failed : EXIT_CODE.done;
+  });
+}
+
+function runOf(path: string, given: ParsedArguments, io: Io): RolloutRun {
+  const rollout = parseRollout(read(path));
+  if (rollout === null)
+    throw new UsageError(`${path} is no rollout: trivet fleet prepare makes one of a document`);
+  const fleet = knownFleet();
+  if (rollout.fleet !== fleet.fleet)
+    throw new UsageError(`${path} is for the fleet ${rollout.fleet}, but fleet.json is of ${fleet.fleet}`);
+  const soakMs = parseGoDuration(given.text("soak") ?? "1h");
+  const deadlineMs = parseGoDuration(given.text("deadline") ?? "15m");
+  const stopAt = Number(given.text("stop-at") ?? "2");
+  if (soakMs === undefined || !deadlineMs || !(stopAt >= 0 && stopAt <= 100))
+    throw new UsageError("--soak and --deadline: a time such as 1h or 30m; --stop-at: a percentage");
+  const log = (line: string): void => void io.stderr.write(`${line}\n`);
+  return new RolloutRun({ rollout, soakMs, deadlineMs, stopAt, skipped: sitesIn(given, "skip", fleet), log });
+}

@@ -1,0 +1,228 @@
+import { setTimeout as delay } from "node:timers/promises";
+import { fits } from "../../fleet/document/desired-state.ts";
+import { describeTime } from "../../placement/plan/explain.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import type { FleetBroker, SiteTold } from "./fleet-broker.ts";
+import type { Rollout, RolloutStep } from "./rollout.ts";
+import { describeProgress, progressOf, type SiteProgress, sentDocument, sitesAt } from "./site-progress.ts";
+
+/** All sites answer each poll, and some are on metered links. */
+const POLL_MS_MIN = 2_000;
+const POLLS_PER_SOAK = 60;
+const POLLS_PER_DEADLINE = 10;
+/** A site on a slow link must not count as silent. */
+const ANSWER_MS_MAX = 30_000;
+/** The soak of a step begins when this share of its new online sites has it. */
+const SOAK_SHARE = 0.8;
+const UNDO_WAIT_MS = 30_000;
+
+export interface RunOptions {
+  readonly rollout: Rollout;
+  readonly soakMs: number;
+  /** A site that is silent or applying for this long counts as failed. */
+  readonly deadlineMs: number;
+  /** The rollout is undone if more than this percentage of the sites that take part has failed. */
+  readonly stopAt: number;
+  /** These sites get the steps too, but are not judged. */
+  readonly skipped: readonly string[];
+  readonly log: (line: string) => void;
+}
+
+export interface Outcome {
+  readonly isUndone: boolean;
+  /** How far each site is with the last document: the last step, or the undo. */
+  readonly sites: readonly SiteProgress[];
+}
+
+/**
+ * Publishes the steps of a rollout for as long as the sites do well. The broker's document says how far the rollout is, so it can be killed
+ * and started again. One run may span several connections.
+ *
+ * `run` and `undo` reject with `conflict` if somebody has published another document, with `rollout-stalled` if there is no site to judge by,
+ * and as `FleetBroker` does.
+ */
+export class RolloutRun {
+  readonly #options: RunOptions;
+  /** The steps, and the undo as the last one. */
+  readonly #all: readonly RolloutStep[];
+  /** The sites that answered the last poll. */
+  #answered: ReadonlySet<string> = new Set();
+  /** Since when each site is silent or applying. */
+  readonly #waitingSinceMs = new Map<string, number>();
+
+  constructor(options: RunOptions) {
+    this.#options = options;
+    this.#all = [...options.rollout.steps, options.rollout.undo];
+  }
+
+  async run(broker: FleetBroker): Promise<Outcome> {
+    const { rollout, soakMs, log } = this.#options;
+    // A site that answers now takes part, even if the first step kills it before it can report.
+    await this.#poll(broker, () => []);
+    let current = await this.#current(broker);
+    let sites: readonly SiteProgress[] = [];
+    for (const step of rollout.steps.filter(({ version }) => version >= (current?.version ?? 0))) {
+      if (current === rollout.undo) break;
+      log(`${step.whom}: version ${step.version}, for ${describeTime(soakMs)}`);
+      if (step !== current) await broker.publish("", bytesOf(step));
+      const result = await this.#watch(broker, step);
+      current = result === null ? rollout.undo : step;
+      sites = result ?? [];
+    }
+    return current === rollout.undo ? this.undo(broker) : { isUndone: false, sites };
+  }
+
+  /** Publishes what the sites had before the rollout, and waits a short while for those that are online. */
+  async undo(broker: FleetBroker): Promise<Outcome> {
+    const { rollout, deadlineMs, log } = this.#options;
+    const current = await this.#current(broker);
+    if (current === null)
+      throw new TrivetError("conflict", "This rollout has not begun: there is nothing to undo.");
+    if (current !== rollout.undo) await broker.publish("", bytesOf(rollout.undo));
+    log(`undo: version ${rollout.undo.version}`);
+    const sent = sentDocument("fleet", rollout.undo.version, bytesOf(rollout.undo));
+    for (const endMs = performance.now() + Math.min(deadlineMs, UNDO_WAIT_MS); ; await delay(POLL_MS_MIN)) {
+      const sites = await this.#poll<SiteProgress>(broker, (site, { report, hasAnswered }) => [
+        report && hasAnswered ? progressOf(site, report, sent) : { site, stage: "offline" },
+      ]);
+      if (sitesAt(sites, "applying").length === 0 || performance.now() >= endMs)
+        return { isUndone: true, sites };
+    }
+  }
+
+  /** Resolves when the step has soaked and no site holds it up. Resolves with null if too many sites fail, or somebody undoes the rollout. */
+  async #watch(broker: FleetBroker, step: RolloutStep): Promise<readonly SiteProgress[] | null> {
+    const { soakMs, deadlineMs, stopAt, log } = this.#options;
+    const firstSteps = await this.#firstSteps(broker);
+    const beganMs = performance.now();
+    let soakEndMs = Number.POSITIVE_INFINITY;
+    for (let logged = ""; ; ) {
+      const sites = await this.#poll(broker, (site, told) => {
+        const first = firstSteps.get(site) ?? step;
+        return first.version > step.version ? [] : [this.#judge(site, told, step, first)];
+      });
+      if ((await this.#current(broker, step)) === this.#options.rollout.undo) return null;
+      const line = `${step.whom}: ${describeProgress(sites)}`;
+      if (line !== logged) log(line);
+      logged = line;
+
+      const nowMs = performance.now();
+      const online = sitesAt(sites, "good", "failed", "applying", "silent").length;
+      if (sitesAt(sites, "failed").length > (stopAt / 100) * online) return null;
+      const isUntried = online === 0 && sitesAt(sites, "offline").length > 0;
+      if (isUntried && nowMs - beganMs >= deadlineMs)
+        throw stalled(`No site of the step "${step.whom}" is online`);
+      const added = sites.filter(({ site }) => firstSteps.get(site) === step);
+      const hasSpread =
+        sitesAt(added, "good").length >= SOAK_SHARE * sitesAt(added, "good", "applying", "silent").length;
+      if (hasSpread && !isUntried) soakEndMs = Math.min(soakEndMs, nowMs + soakMs);
+      const isHeld = isUntried || sitesAt(sites, "applying", "silent").length > 0;
+      if (!isHeld && nowMs >= soakEndMs) return sites;
+      const pollMs = Math.min(soakMs / POLLS_PER_SOAK, isHeld ? deadlineMs / POLLS_PER_DEADLINE : soakMs);
+      await delay(
+        Math.min(Math.max(POLL_MS_MIN, pollMs), isHeld ? Number.POSITIVE_INFINITY : soakEndMs - nowMs),
+      );
+    }
+  }
+
+  /** `first`: the step with which the site got the change. */
+  #judge(
+    site: string,
+    { report, hasAnswered }: SiteTold,
+    step: RolloutStep,
+    first: RolloutStep,
+  ): SiteProgress {
+    const { skipped, deadlineMs } = this.#options;
+    if (skipped.includes(site)) return { site, stage: "skipped" };
+    const hasTaken = this.#all.some(
+      ({ version }) => version >= first.version && version === report?.seen.fleet,
+    );
+    const takesPart = hasTaken || this.#answered.has(site) || this.#waitingSinceMs.has(site);
+    const progress: SiteProgress =
+      report && hasAnswered
+        ? progressOf(site, report, sentDocument("fleet", step.version, bytesOf(step)))
+        : { site, stage: takesPart ? "silent" : "offline" };
+    if (progress.stage !== "applying" && progress.stage !== "silent") {
+      this.#waitingSinceMs.delete(site);
+      return progress;
+    }
+    const sinceMs = this.#waitingSinceMs.get(site) ?? performance.now();
+    this.#waitingSinceMs.set(site, sinceMs);
+    if (performance.now() - sinceMs < deadlineMs) return progress;
+    const overdue = `still ${progress.stage} after ${describeTime(deadlineMs)}`;
+    return { site, stage: "failed", reason: progress.reason ? `${overdue}: ${progress.reason}` : overdue };
+  }
+
+  async #poll<T>(
+    broker: FleetBroker,
+    judge: (site: string, told: SiteTold) => readonly T[],
+  ): Promise<readonly T[]> {
+    const timeoutMs = Math.min(ANSWER_MS_MAX, this.#options.deadlineMs / POLLS_PER_DEADLINE);
+    const reports = [...(await broker.reports({ timeoutMs }))];
+    const results = reports.flatMap(([site, told]) => judge(site, told));
+    this.#answered = new Set(
+      reports.filter(([, told]) => told.report && told.hasAnswered).map(([site]) => site),
+    );
+    return results;
+  }
+
+  /** The first step that is for each site. */
+  async #firstSteps(broker: FleetBroker): Promise<ReadonlyMap<string, RolloutStep | undefined>> {
+    const { fleet, steps } = this.#options.rollout;
+    const documents = await broker.documents(broker.sites);
+    const isFor = (site: string, step: RolloutStep): boolean =>
+      step.for.length === 0 ||
+      step.for.some((each) =>
+        fits({ for: each, set: {} }, { fleet, site, node: null }, documents.get(site)?.labels ?? {}),
+      );
+    return new Map(broker.sites.map((site) => [site, steps.find((step) => isFor(site, step))]));
+  }
+
+  /** The step on the broker; null before the first one. If the broker has lost it, publishes `known` again, or the newest that a site has. */
+  async #current(broker: FleetBroker, known?: RolloutStep): Promise<RolloutStep | null> {
+    // Another document may have the version of a step, so the bytes decide.
+    const bytes = await broker.retained("");
+    const present = this.#all.find((step) => bytes?.equals(bytesOf(step)));
+    if (present !== undefined) return present;
+    const version =
+      bytes === null
+        ? (known?.version ?? (await this.#newestSeen(broker)))
+        : (await broker.documents([""])).get("")?.version;
+    if (version === this.#options.rollout.base && known === undefined) return null;
+    const lost = this.#all.find((step) => bytes === null && step.version === version);
+    if (lost === undefined) throw superseded();
+    await broker.publish("", bytesOf(lost));
+    return lost;
+  }
+
+  async #newestSeen(broker: FleetBroker): Promise<number> {
+    const { deadlineMs, log } = this.#options;
+    log("The broker has lost the document of the fleet: waiting for a site that has it.");
+    for (const endMs = performance.now() + deadlineMs; performance.now() < endMs; await delay(POLL_MS_MIN)) {
+      const seen = await this.#poll(broker, (_, { report, hasAnswered }) => [
+        (hasAnswered && report?.seen.fleet) || 0,
+      ]);
+      const newest = seen.reduce((one, other) => Math.max(one, other), 0);
+      if (newest > 0) return newest;
+    }
+    throw stalled("No site says which document it has");
+  }
+}
+
+function bytesOf({ document }: RolloutStep): Buffer {
+  return Buffer.from(document, "base64");
+}
+
+function stalled(why: string): TrivetError {
+  return new TrivetError(
+    "rollout-stalled",
+    `${why}, so the rollout stops where it is. Run it again once sites are back, leave them out with --skip, or run trivet fleet undo.`,
+  );
+}
+
+function superseded(): TrivetError {
+  return new TrivetError(
+    "conflict",
+    "Somebody has published another document since this rollout was prepared: it ends here, and nothing was sent.",
+  );
+}

@@ -1,0 +1,86 @@
+import { generateKeyPairSync, randomUUID } from "node:crypto";
+import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { connectAsync } from "mqtt";
+import type { Test } from "tap";
+import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
+import { signJson } from "../../agent/fleet/signature.ts";
+import type { FleetReport } from "../../agent/fleet/site/fleet-report.ts";
+import { topicsOf } from "../../agent/fleet/site/uplink.ts";
+import { runTrivet } from "../cluster/run-trivet.ts";
+
+const COMMAND_MS = 120_000;
+export const BASE_VERSION = 1_000;
+
+/** What a site answers when it is asked: the members in which its report differs from "applied and healthy". Null: it does not answer. */
+export type Script = (site: string, document: FleetDocument) => Partial<FleetReport> | null;
+
+/**
+ * An operator's folder and the sites of its fleet, which the test plays over a real broker. It has as many sites as no machine has agents.
+ * The sites are called 0001, 0002 and so on, and the broker holds a first document.
+ */
+export async function scriptedFleet(t: Test, url: string, count: number, script: Script) {
+  const fleet = randomUUID();
+  const [operator, identity] = [generateKeyPairSync("ed25519"), generateKeyPairSync("ed25519")];
+  const [operatorPem, key] = [operator, identity].map(({ publicKey }) =>
+    publicKey.export({ type: "spki", format: "pem" }),
+  );
+  const names = Array.from({ length: count }, (_, nth) => String(nth + 1).padStart(4, "0"));
+  const sites = Object.fromEntries(names.map((site) => [site, { key }]));
+  const cwd = await mkdtemp(join(tmpdir(), "trivet-desk-"));
+  t.teardown(() => rm(cwd, { recursive: true, force: true }));
+  await writeFile(join(cwd, "fleet.key"), operator.privateKey.export({ type: "pkcs8", format: "pem" }));
+  const list = { fleet, broker: url, authorities: null, operators: [operatorPem], sites };
+  await writeFile(join(cwd, "fleet.json"), JSON.stringify(list));
+
+  const client = await connectAsync(url);
+  t.teardown(() => client.endAsync(true));
+  const topics = topicsOf({ fleet, site: "" });
+  /** Each document that the sites were sent. */
+  const documents: FleetDocument[] = [];
+  const online = new Set<string>();
+  const answer = (site: string, document: FleetDocument): Promise<unknown> => {
+    const { status, online: topic } = topicsOf({ fleet, site });
+    const told = script(site, document);
+    if (online.has(site) !== (told !== null))
+      client.publish(topic, told ? "online" : "offline", { retain: true });
+    if (told === null) return Promise.resolve(online.delete(site));
+    online.add(site);
+    const report = {
+      ...{ site, at: 1_798_100_060, state: "applied", seen: { fleet: document.version, site: null } },
+      ...{ health: "ok", problems: [], nodes: 3, agent: "0.1.0", notes: [], ...told },
+    };
+    return client.publishAsync(status, signJson("report", report, [identity.privateKey]), {
+      retain: true,
+      qos: 1,
+    });
+  };
+  const base = { fleet, version: BASE_VERSION, apps: { till: { vat: 19 } } };
+  await client.publishAsync(topics.fleet, signDocument(base, [operator.privateKey]), {
+    retain: true,
+    qos: 1,
+  });
+  await Promise.all(names.map((site) => answer(site, base)));
+  client.on("message", (topic, payload, { retain }) => {
+    if (topic === topics.ask)
+      for (const site of names) answer(site, documents.at(-1) ?? base).catch(() => undefined);
+    else if (payload.length > 0 && !retain) documents.push(JSON.parse(payload.toString()));
+  });
+  await client.subscribeAsync([topics.fleet, topics.ask]);
+
+  const run = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd, timeoutMs: COMMAND_MS });
+  await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ ...base, apps: { till: { vat: 7 } } }));
+  return {
+    ...{ cwd, documents, run },
+    /** Empties the topic of the fleet's document, as a broker does that restarts. */
+    loseDocument: () => client.publishAsync(topics.fleet, "", { retain: true, qos: 1 }),
+    /** Prepares the change of `vat` from 19 to 7. Resolves with the versions of the steps, and that of the undo last. */
+    async prepare(...args: readonly string[]): Promise<readonly number[]> {
+      const { code, stderr } = await run("prepare", "fleet.yaml", "--key", "fleet.key", ...args);
+      if (code !== 0) throw new Error(stderr);
+      const { steps, undo } = JSON.parse(await readFile(join(cwd, "fleet.yaml.rollout"), "utf8"));
+      return [...steps, undo].map(({ version }) => version);
+    },
+  };
+}
