@@ -49,6 +49,10 @@
 # one). It must be the path of a file. (TRIVET_SITE_FILE)
 #site-file:
 
+# How long the link to the fleet's broker may be idle before a ping; the agent shortens it if idle
+# links are cut. It must be a whole number of seconds from 5 to 1200. (TRIVET_FLEET_KEEPALIVE)
+#fleet-keepalive: 300
+
 # Where this node keeps what the fleet configures for programs, a file NAME.json each; other .json
 # files there are removed (under systemd: apps in the RuntimeDirectory). It must be a path, or the
 # word off. (TRIVET_APP_DIR)

@@ -39,6 +39,9 @@ export interface Setting<T> {
   readonly remote?: "live" | "restart";
 }
 
+/** Each ping is some 100 bytes on a metered link. AWS IoT Core allows 1,200 seconds at most. */
+export const FLEET_KEEPALIVE_S = { min: 5, default: 300, max: 1_200 } as const;
+
 /** What a default may depend on. */
 export interface Machine {
   readonly hostname: string;
@@ -129,6 +132,13 @@ export const SETTINGS = {
     kind: optionalFile,
     defaultOf: ({ siteCredential }) => siteCredential ?? null,
     doc: "file that makes this cluster a site of a fleet, as `trivet fleet enrol` writes it; it counts as long as the cluster belongs to none (systemd: the credential trivet-site is taken if there is one)",
+  },
+  fleetKeepaliveS: {
+    name: "fleet-keepalive",
+    remote: "live",
+    kind: integer({ ...FLEET_KEEPALIVE_S, unit: "seconds" }),
+    defaultOf: (): number => FLEET_KEEPALIVE_S.default,
+    doc: "how long the link to the fleet's broker may be idle before a ping; the agent shortens it if idle links are cut",
   },
   appDirectory: {
     name: "app-dir",

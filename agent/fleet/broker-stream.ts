@@ -1,15 +1,22 @@
+import { once } from "node:events";
 import { request } from "node:http";
 import { connect, isIP, type Socket } from "node:net";
 import type { Duplex } from "node:stream";
-import { connect as connectTls } from "node:tls";
+import { connect as connectTls, type TLSSocket } from "node:tls";
 import { leaveOutLargePackets } from "../bus/mqtt-frames.ts";
-import { TrivetError } from "../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../platform/trivet-error.ts";
+import { distrustOf } from "../security/tls/server-trust.ts";
 import { BROKER_PORTS } from "./broker-url.ts";
 import { DOCUMENT_BYTES_MAX } from "./document/fleet-document.ts";
 
 /** What comes with a document in its packet: topic and header. */
 const HEADER_BYTES = 1_024;
-const PROXY_TIMEOUT_MS = 30_000;
+/** For each step: the proxy, TCP, TLS. */
+const TIMEOUT_MS = 30_000;
+/** Node gives up on each address of a host but the last after 250 ms, which is less than one round trip over a satellite. */
+const EACH_ADDRESS = { autoSelectFamilyAttemptTimeout: 5_000 } as const;
+const CONNACK = 0x20;
+const PORTAL = "a captive portal may be in the way, or the port is wrong";
 
 /** How a site, or its operator, gets to the broker of the fleet. */
 export interface BrokerAccess {
@@ -24,30 +31,73 @@ export interface BrokerAccess {
 }
 
 /**
- * What begins a stream of MQTT to the broker, on which packets larger than a document are left out. It may fail at once, so whoever calls that
- * listens for errors in the same step. Rejects with `broker-unreachable` if the proxy does not help.
+ * Connects to the broker, and resolves with what begins a stream of MQTT there, on which packets larger than a document are left out. Call
+ * that at once. It may fail at once, so listen for errors in the same step. Rejects as `connectToBroker` does.
  *
  * `onLeftOut` is called for each packet that is too large.
  */
 export async function prepareBrokerStream(
   access: BrokerAccess,
   onLeftOut?: () => void,
+  signal?: AbortSignal,
 ): Promise<() => Duplex> {
   const url = new URL(access.broker);
-  const target = {
-    host: url.hostname.replace(/^\[(.*)\]$/, "$1"),
-    port: Number(url.port || BROKER_PORTS[url.protocol]),
-  };
   const webSocket = url.protocol.startsWith("ws") ? await import("./web-socket.ts") : null;
-  const tunnelled = access.proxy === null ? null : await tunnel(access.proxy, target);
+  const socket = await connectToBroker(access, signal);
   return () => {
-    const plain = tunnelled ?? connect({ ...target, noDelay: true });
-    const isSecure = url.protocol === "mqtts:" || url.protocol === "wss:";
-    const socket = isSecure ? secure(plain, target, access) : plain;
     const stream = webSocket?.speakWebSocket(socket, url) ?? socket;
     leaveOutLargePackets(stream, DOCUMENT_BYTES_MAX + HEADER_BYTES, onLeftOut);
+    stream.once("data", ([type]: Buffer) => {
+      if (type !== CONNACK)
+        stream.destroy(new TrivetError("broker-unreachable", `the answer is not MQTT: ${PORTAL}`));
+    });
     return stream;
   };
+}
+
+/** A socket to the broker, whose certificate is verified if it has TLS. Rejects with `broker-unreachable`, whose message is the reason. */
+export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal): Promise<Socket> {
+  const { hostname, port, protocol } = new URL(access.broker);
+  const target = { host: hostname.replace(/^\[(.*)\]$/, "$1"), port: Number(port || BROKER_PORTS[protocol]) };
+  let socket: Socket | undefined;
+  const until = async (pending: Socket, event: string): Promise<void> => {
+    socket = pending;
+    const late = new Error(`no answer from ${target.host}:${target.port} within ${TIMEOUT_MS / 1_000} s`);
+    const timer = setTimeout(() => pending.destroy(late), TIMEOUT_MS);
+    await once(pending, event, signal && { signal }).finally(() => clearTimeout(timer));
+  };
+  try {
+    const plain =
+      access.proxy === null
+        ? connect({ ...target, ...EACH_ADDRESS, noDelay: true })
+        : await tunnel(access.proxy, target);
+    if (plain.connecting) await until(plain, "connect");
+    if (protocol !== "mqtts:" && protocol !== "wss:") return plain;
+    socket = plain;
+    const secured = secure(plain, target, access);
+    await until(secured, "secureConnect");
+    // The verdict may take a moment. An error in that time would have no listener, and end the agent.
+    secured.on("error", () => undefined);
+    const distrust = await distrustOf(secured, target.host, access.authorities);
+    if (distrust !== null || secured.destroyed)
+      throw new Error(distrust ?? "the broker closed the connection");
+    return secured;
+  } catch (cause) {
+    socket?.destroy();
+    throw new TrivetError("broker-unreachable", describeLinkFault(cause), { cause });
+  }
+}
+
+/** Why a connection to the broker or its proxy has failed, as a clause that says where to look. */
+export function describeLinkFault(error: unknown): string {
+  const { code, hostname } = Object(error);
+  const message = messageOf(error);
+  if (code === "ENOTFOUND") return `the DNS server knows no host ${hostname} (ENOTFOUND)`;
+  if (code === "EAI_AGAIN") return `no DNS server answers for ${hostname} (EAI_AGAIN): check the network`;
+  if (/wrong version number|packet length too long/.test(message)) return `the answer is not TLS: ${PORTAL}`;
+  // The package `ws` gives this error no code.
+  const [, status] = /^Unexpected server response: (\d+)/.exec(message) ?? [];
+  return status === undefined ? message : `a web server answers with status ${status}: ${PORTAL}`;
 }
 
 interface Target {
@@ -59,11 +109,13 @@ function secure(
   socket: Socket,
   { host }: Target,
   { broker, authorities, certificate }: BrokerAccess,
-): Socket {
+): TLSSocket {
   // AWS IoT Core takes MQTT on port 443 only from who asks for it so.
   const isAws = /^mqtts:.*\.amazonaws\.com(?:\.cn)?:443$/.test(broker);
   return connectTls({
     socket,
+    // `distrustOf` decides, before anything is written.
+    rejectUnauthorized: false,
     ...(isIP(host) === 0 ? { servername: host } : {}),
     // What a certificate is to be for, if it is an address.
     host,
@@ -80,10 +132,11 @@ function tunnel(proxy: string, { host, port }: Target): Promise<Socket> {
   const path = `${isIP(host) === 6 ? `[${host}]` : host}:${port}`;
   return new Promise((resolve, reject) => {
     const fail = (why: string): void =>
-      reject(new TrivetError("broker-unreachable", `The proxy ${hostname}:${proxyPort || 80} ${why}.`));
+      reject(new TrivetError("broker-unreachable", `the proxy ${hostname}:${proxyPort || 80} ${why}`));
     const asked = request({
       ...{ method: "CONNECT", host: hostname.replace(/^\[(.*)\]$/, "$1"), port: proxyPort || 80, path },
-      timeout: PROXY_TIMEOUT_MS,
+      ...EACH_ADDRESS,
+      timeout: TIMEOUT_MS,
       headers: {
         host: path,
         ...(username && { "proxy-authorization": `Basic ${Buffer.from(login).toString("base64")}` }),
@@ -99,8 +152,8 @@ function tunnel(proxy: string, { host, port }: Target): Promise<Socket> {
       socket.destroy();
       fail(`does not let this through to ${path} (status ${statusCode})`);
     });
-    asked.once("timeout", () => asked.destroy(new Error(`nothing for ${PROXY_TIMEOUT_MS / 1_000} s`)));
-    asked.once("error", ({ message }) => fail(`does not answer: ${message}`));
+    asked.once("timeout", () => asked.destroy(new Error(`nothing for ${TIMEOUT_MS / 1_000} s`)));
+    asked.once("error", (error) => fail(`does not answer: ${describeLinkFault(error)}`));
     asked.end();
   });
 }

@@ -83,6 +83,7 @@ async function followFleet(node: RunningNode): Promise<Service> {
     apply: (wanted) => live.follow(Object.fromEntries(wanted), directory),
     appDirectory: settings.appDirectory,
     siteFile: settings.siteFile,
+    keepaliveS: () => settings.fleetKeepaliveS,
     ...{ clock, random, logger },
   });
   node.fleet = fleet;

@@ -21,5 +21,7 @@ export function isTrivetError(error: unknown, code?: string): error is TrivetErr
 
 /** The sentence of anything that was thrown. */
 export function messageOf(error: unknown): string {
+  // Node rejects with one that has no message when all addresses of a host fail.
+  if (error instanceof AggregateError && error.message === "") return error.errors.map(messageOf).join(", ");
   return error instanceof Error ? error.message : String(error);
 }

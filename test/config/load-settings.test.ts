@@ -41,6 +41,7 @@ t.test("loadSettings() has a default for everything", async (t) => {
     httpTokens: "off",
     socket: null,
     siteFile: null,
+    fleetKeepaliveS: 300,
     appDirectory: null,
     https: null,
     etcd: null,
@@ -269,7 +270,7 @@ t.test("loadSettings() refuses a file that it cannot read as a mapping", async (
 
 t.test("loadSettings() keeps numbers within their range, whatever is written", async (t) => {
   const numbers = Object.entries(SETTINGS).filter(([, { kind }]) => kind.allowed.includes("whole number"));
-  t.equal(numbers.length, 16);
+  t.equal(numbers.length, 17);
   for (const [key, setting] of numbers as [keyof Settings, Setting<unknown>][]) {
     const [min = 0, max = 0] = setting.kind.allowed.match(/\d+/g)?.map(Number) ?? [];
     const isRead = (text: string): boolean => {

@@ -1,8 +1,12 @@
+import { spawn } from "node:child_process";
 import { generateKeyPairSync } from "node:crypto";
+import dns from "node:dns";
 import { once } from "node:events";
+import { chmod } from "node:fs/promises";
 import { createServer } from "node:http";
 import { type AddressInfo, connect, createServer as createTcpServer, type Socket } from "node:net";
 import { setTimeout as delay } from "node:timers/promises";
+import { createServer as createTlsServer } from "node:tls";
 import { Aedes } from "aedes";
 import { connectAsync } from "mqtt";
 import t, { type Test } from "tap";
@@ -10,11 +14,14 @@ import type { BrokerAccess } from "../../agent/fleet/broker-stream.ts";
 import type { Enrolment } from "../../agent/fleet/site/enrolment.ts";
 import { topicsOf, Uplink } from "../../agent/fleet/site/uplink.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
+import { isClockSynchronized } from "../../agent/platform/clock-sync.ts";
+import { TlsClient } from "../../agent/security/tls/tls-client.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { selfSigned } from "../network/self-signed.ts";
+import { AUTHORITY, CERTIFICATE_PROGRAMS, type Issued, issue, SERVER } from "./certificates.ts";
 
 const WAIT_MS = 30_000;
 const PLACE = { fleet: "shop", site: "0421" };
@@ -70,6 +77,8 @@ t.test("an uplink reaches its broker", async (t) => {
   t.teardown(() => operator.endAsync());
   await operator.publishAsync(topicsOf(PLACE).site, "what is wanted", { retain: true, qos: 1 });
   const proxy = await startProxy(t);
+  const portal = new URL(proxy.url).host;
+  resolveTestNames(t);
 
   const faults: readonly (readonly [string, RegExp, Parameters<typeof start>[1], string?])[] = [
     // The first one loads what speaks WebSocket. An error that nobody listens for yet would end the agent.
@@ -82,7 +91,18 @@ t.test("an uplink reaches its broker", async (t) => {
       { broker: `mqtt://127.0.0.1:${plain}`, proxy: proxy.url.replace("secret", "wrong") },
     ],
     ["a network that is down", /connect E/, { broker: "mqtt://255.255.255.255:1883" }],
-    ["a web server that is no broker", /404/, { broker: `ws://${new URL(proxy.url).host}/mqtt` }],
+    ["a web server that is no broker", /404/, { broker: `ws://${portal}/mqtt` }],
+    ["a captive portal", /captive portal/, { broker: `mqtt://${portal}` }],
+    ["a captive portal, with TLS", /captive portal/, { broker: `mqtts://${portal}` }],
+    ["a captive portal, by WebSocket", /captive portal/, { broker: `ws://${portal}/mqtt` }],
+    ["a name that does not exist", /DNS .*nowhere.test/, { broker: "mqtt://nowhere.test:1883" }],
+    ["the same of a proxy", /DNS .*nowhere.test/, { broker: "mqtt://b:1883", proxy: "http://nowhere.test" }],
+    ["two addresses that both fail", /127.0.0.1.*::1/, { broker: `mqtt://both.test:${nobody}` }],
+    [
+      "a client certificate that OpenSSL does not take",
+      /PEM/,
+      { broker: `mqtts://127.0.0.1:${secure}`, certificate: { chain: "none", key: "none" } },
+    ],
   ];
   for (const [name, why, access, password] of faults)
     await t.test(name, async (t) => {
@@ -172,6 +192,156 @@ t.test("a site is served as soon as the access list of its broker is put right",
   await until("it is served", WAIT_MS, async () => (uplink.fault === null ? true : null));
   await until("the document is there", WAIT_MS, async () => (documents.length > 0 ? true : null));
 });
+
+t.test("an address that takes a second to answer is not given up for one that fails", async (t) => {
+  resolveTestNames(t);
+  // While it is stopped and its backlog is full, the kernel drops a SYN. The client sends the next one after a second.
+  const script = `const server = net.createServer((socket) => socket.on("error", () => {}).write(Buffer.from([0x20, 2, 0, 0])));
+    server.listen({ port: 0, host: "127.0.0.1", backlog: 1 }, () => { fs.writeSync(1, String(server.address().port)); fs.readSync(0, Buffer.alloc(1)); });`;
+  const child = spawn(process.execPath, ["-e", script], { env: {}, stdio: ["pipe", "pipe", "inherit"] });
+  t.teardown(() => child.kill("SIGKILL"));
+  const port = Number(await once(child.stdout, "data"));
+  const backlog = [1, 2].map(() => connect(port, "127.0.0.1").on("error", () => undefined));
+  await Promise.all(backlog.map((socket) => once(socket, "connect")));
+  const { uplink } = start(t, { broker: `mqtt://both.test:${port}` });
+  // Longer than the 250 ms that Node gives an address by default.
+  await delay(600);
+  t.equal(uplink.fault, null);
+  child.stdin.write("\n");
+  await until("it is connected", WAIT_MS, async () => uplink.isConnected || null);
+});
+
+t.test(
+  "a clock that may be behind waives the start of a certificate's validity, and nothing else",
+  async (t) => {
+    const missing = await needPrograms(CERTIFICATE_PROGRAMS);
+    if (missing !== null || (await isClockSynchronized())) {
+      t.plan(0, missing ?? "the clock of this machine is synchronized");
+      return;
+    }
+    const directory = t.testdir({ timedatectl: "#!/bin/sh\necho yes\n" });
+    const make = (name: string, extensions: readonly string[], by?: Issued, fromDay = 10) =>
+      issue(directory, name, { extensions, fromDay, ...(by && { by }) });
+    const root = await make("root", [AUTHORITY]);
+    const under = async (extensions: readonly string[], by = root, fromDay = 10) =>
+      make("broker", [SERVER], await make("issuer", extensions, by, fromDay));
+    const good = await under([`${AUTHORITY},pathlen:0`]);
+    const broker = await Aedes.createBroker();
+    t.teardown(() => new Promise<void>((resolve) => broker.close(resolve)));
+    /** Why an uplink and a link to a site broker refuse this certificate; null for each that does not. */
+    const faultsOf = async (t: Test, { chain, key }: Issued): Promise<readonly (string | null)[]> => {
+      let bytes = 0;
+      const server = createTlsServer({ cert: chain, key }, (socket) => {
+        broker.handle(socket);
+        socket.once("readable", () => {
+          bytes += socket.bytesRead;
+        });
+      });
+      t.teardown(() => server.close());
+      await once(server.listen(0, "127.0.0.1"), "listening");
+      const { port } = server.address() as AddressInfo;
+      const authorities = root.certificate;
+      const { uplink } = start(t, { broker: `mqtts://127.0.0.1:${port}`, authorities });
+      await until("it has tried", WAIT_MS, async () => uplink.isConnected || uplink.fault !== null || null);
+      const { fault } = uplink;
+      await uplink.close(true);
+      t.equal(bytes > 0, fault === null, "the password goes to a trusted broker only");
+      const client = new TlsClient({ certificate: null, siteAuthorities: authorities });
+      const socket = client.connect({ host: "127.0.0.1", port });
+      const peer = await new Promise<string | null>((resolve) => {
+        socket.on("error", ({ message }) => resolve(message)).write("x", (error) => error || resolve(null));
+      });
+      socket.destroy();
+      return [fault, peer];
+    };
+    await t.test("a good chain", async (t) => t.strictSame(await faultsOf(t, good), [null, null]));
+
+    const bad: readonly (readonly [string, Issued])[] = [
+      ["it signs itself", await make("broker", [SERVER])],
+      ["another root of the same name", await make("broker", [SERVER], await make("root", [AUTHORITY]))],
+      ["another host", await make("broker", ["subjectAltName=IP:127.0.0.2"], root)],
+      ["for clients only", await make("broker", [SERVER, "extendedKeyUsage=clientAuth"], root)],
+      ["an issuer that is no authority", await under(["basicConstraints=CA:FALSE"])],
+      ["an issuer that has expired", await under([AUTHORITY], root, -60)],
+      [
+        "an issuer for other hosts",
+        await under([AUTHORITY, "nameConstraints=excluded;IP:127.0.0.0/255.0.0.0"]),
+      ],
+      [
+        "a path that is too long",
+        await under([AUTHORITY], await make("top", [`${AUTHORITY},pathlen:0`], root)),
+      ],
+      ["it has expired", await make("broker", [SERVER], root, -60)],
+    ];
+    for (const [name, issued] of bad)
+      await t.test(name, async (t) => t.match(await faultsOf(t, issued), [/certificate/, /certificate/]));
+
+    await chmod(`${directory}/timedatectl`, 0o755);
+    t.intercept(process, "env", { value: { PATH: directory } });
+    await t.test("once the clock is synchronized", async (t) =>
+      t.match(await faultsOf(t, good), [/not valid yet/, /not valid yet/]),
+    );
+  },
+);
+
+t.test("the keepalive shortens behind a balancer that closes idle connections", async (t) => {
+  const broker = await Aedes.createBroker();
+  const keepalives: number[] = [];
+  broker.preConnect = (_, { keepalive = 0 }, done) => {
+    keepalives.push(keepalive);
+    done(null, true);
+  };
+  const sockets: Socket[] = [];
+  const server = createTcpServer((socket) => {
+    sockets.push(socket);
+    broker.handle(socket);
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.teardown(() => new Promise<void>((resolve) => broker.close(() => server.close(() => resolve()))));
+  let skippedMs = 0;
+  const clock = { ...systemClock, nowMs: () => systemClock.nowMs() + skippedMs };
+  const url = `mqtt://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  const { uplink, documents } = start(t, { broker: url }, "pw", {
+    ...clock,
+    setTimer: (ms, fire) => systemClock.setTimer(ms === 5_000 ? 500 : ms, fire),
+  });
+  const operator = await connectAsync(url, { keepalive: 0 });
+  t.teardown(() => operator.endAsync());
+  await operator.publishAsync(topicsOf(PLACE).site, "what is wanted", { retain: true, qos: 1 });
+  for (const [nth, idleMs] of [50_000, 20_000, 8_000].entries()) {
+    // The uplink hands a document on once the connection has settled. From then on it is idle.
+    await until("it is idle", WAIT_MS, async () => documents.length > nth || null);
+    skippedMs += idleMs;
+    sockets.findLast((socket) => socket.remotePort !== (operator.stream as Socket).localPort)?.destroy();
+  }
+  await until(
+    "it is back at once: nobody else comes as this site",
+    WAIT_MS,
+    async () => documents.length > 3 || null,
+  );
+  t.strictSame(keepalives.filter(Boolean), [300, 25, 10, 5]);
+  t.equal(uplink.fault, null);
+});
+
+/** Stands in for the DNS: `both.test` has an IPv4 and an IPv6 address, and `nowhere.test` does not exist. */
+function resolveTestNames(t: Test): void {
+  const { lookup } = dns;
+  const value = (
+    hostname: string,
+    options: dns.LookupAllOptions,
+    done: (...found: unknown[]) => void,
+  ): void => {
+    const addresses = [
+      { address: "127.0.0.1", family: 4 },
+      { address: "::1", family: 6 },
+    ];
+    const missing = Object.assign(new Error("getaddrinfo ENOTFOUND"), { code: "ENOTFOUND", hostname });
+    if (hostname === "both.test") setImmediate(done, null, addresses);
+    else if (hostname === "nowhere.test") setImmediate(done, missing);
+    else lookup(hostname, options, done);
+  };
+  t.intercept(dns, "lookup", { value: value as typeof lookup });
+}
 
 /** An HTTP proxy that only lets `me:secret` through, and what it was asked for by him. */
 async function startProxy(t: Test): Promise<{ readonly url: string; readonly asked: readonly string[] }> {

@@ -1,7 +1,7 @@
 import { type KeyObject, randomUUID } from "node:crypto";
 import { setTimeout as delay } from "node:timers/promises";
 import { MqttClient } from "mqtt";
-import { type BrokerAccess, prepareBrokerStream } from "../../fleet/broker-stream.ts";
+import { type BrokerAccess, describeLinkFault, prepareBrokerStream } from "../../fleet/broker-stream.ts";
 import { type FleetDocument, openDocument } from "../../fleet/document/fleet-document.ts";
 import { openJson, parseTrustedKey } from "../../fleet/signature.ts";
 import { type FleetReport, parseReport } from "../../fleet/site/fleet-report.ts";
@@ -58,7 +58,15 @@ export class FleetBroker {
     login: { readonly user: string; readonly password: string } | null,
   ): Promise<FleetBroker> {
     const url = access.broker;
-    const client = new MqttClient(await prepareBrokerStream(access), {
+    const unreachable = (reason: unknown): TrivetError =>
+      new TrivetError(
+        "broker-unreachable",
+        `No connection to the broker ${url}: ${describeLinkFault(reason)}.`,
+      );
+    const open = await prepareBrokerStream(access).catch((error: unknown) => {
+      throw unreachable(error);
+    });
+    const client = new MqttClient(open, {
       protocolVersion: 4,
       reconnectPeriod: 0,
       connectTimeout: CONNECT_TIMEOUT_MS,
@@ -66,12 +74,13 @@ export class FleetBroker {
       ...(login && { username: login.user, password: login.password }),
     });
     await new Promise<void>((resolve, reject) => {
-      const fail = (reason: string): void => {
+      const fail = (reason: unknown): void => {
         client.end(true);
-        reject(new TrivetError("broker-unreachable", `No connection to the broker ${url}: ${reason}.`));
+        reject(unreachable(reason));
       };
       client.once("connect", () => resolve());
-      client.once("error", ({ message }) => fail(message));
+      client.stream.once("error", fail);
+      client.once("error", fail);
       client.once("close", () => fail("it closed the connection"));
     });
     client.on("error", () => undefined);

@@ -56,6 +56,8 @@ interface FleetSiteOptions {
   readonly appDirectory: string | null;
   /** What `trivet fleet enrol` has written, for a site that belongs to no fleet yet; null: none. */
   readonly siteFile: string | null;
+  /** The setting `fleet-keepalive`, which may change; left out: its default. */
+  readonly keepaliveS?: () => number;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -292,6 +294,10 @@ export class FleetSite {
       void this.#dropUplinks(health.leader === null);
       return;
     }
+    // The keepalive is fixed when a connection is made.
+    const keepaliveS = this.#options.keepaliveS?.();
+    if (keepaliveS !== undefined && this.#uplink && this.#uplink.keepalive.configuredS !== keepaliveS)
+      void this.#dropUplinks();
     this.#uplink ??= this.#connect(known, null);
     const next = nextBrokerOf(known);
     const { broker, authorities } = this.#nextUplink?.enrolment ?? {};
@@ -307,6 +313,7 @@ export class FleetSite {
     const { clock, random, logger } = this.#options;
     return new Uplink({
       ...{ enrolment: { ...enrolment, ...next }, clock, random, logger },
+      keepaliveS: this.#options.keepaliveS?.(),
       onDocuments: (documents) => {
         this.#offered = { ...this.#offered, ...documents };
         this.#take();

@@ -3,13 +3,11 @@ import { MqttClient } from "mqtt";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
-import { messageOf } from "../../platform/trivet-error.ts";
-import { prepareBrokerStream } from "../broker-stream.ts";
+import { describeLinkFault, prepareBrokerStream } from "../broker-stream.ts";
 import type { Documents } from "./admission.ts";
 import type { Enrolment } from "./enrolment.ts";
+import { Keepalive } from "./keepalive.ts";
 
-/** Each ping is some 100 bytes on a metered link. */
-const KEEP_ALIVE_S = 300;
 const CONNECT_TIMEOUT_MS = 30_000;
 /** After a connection is made, so that both documents are there before one of them is applied. */
 const SETTLE_MS = 5_000;
@@ -42,6 +40,10 @@ export function topicsOf({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
 
 interface UplinkOptions {
   readonly enrolment: Enrolment;
+  /** The setting `fleet-keepalive`; left out: its default. */
+  readonly keepaliveS?: number | undefined;
+  /** The broker has accepted the login. */
+  readonly onConnected?: () => void;
   /** Gets what the broker has, the newest of each. */
   readonly onDocuments: (documents: Documents) => void;
   /** One was left out, as it is larger than any may be. */
@@ -57,6 +59,8 @@ interface UplinkOptions {
 export class Uplink {
   readonly #options: UplinkOptions;
   readonly #topics: ReturnType<typeof topicsOf>;
+  readonly #closing = new AbortController();
+  readonly keepalive: Keepalive;
   #client: MqttClient | null = null;
   #timer: Timer | null = null;
   #settled: Timer | null = null;
@@ -66,7 +70,6 @@ export class Uplink {
   #fault: string | null = null;
   /** Its own words came back from the broker: that takes them. */
   #isHeard = false;
-  #isClosed = false;
   #isReaching = false;
   #documents: Documents = {};
   #report: Uint8Array | null = null;
@@ -74,6 +77,7 @@ export class Uplink {
   constructor(options: UplinkOptions) {
     this.#options = options;
     this.#topics = topicsOf(options.enrolment);
+    this.keepalive = new Keepalive(options.clock, options.keepaliveS);
     this.#connect();
   }
 
@@ -109,7 +113,7 @@ export class Uplink {
 
   /** `isOver`: no other node of the site goes on with it. */
   async close(isOver: boolean): Promise<void> {
-    this.#isClosed = true;
+    this.#closing.abort();
     this.#timer?.cancel();
     this.#settled?.cancel();
     const client = this.#client;
@@ -131,9 +135,9 @@ export class Uplink {
   #connect(): void {
     this.#isReaching = false;
     const { enrolment, onTooLarge } = this.#options;
-    prepareBrokerStream(enrolment, onTooLarge).then(
+    prepareBrokerStream(enrolment, onTooLarge, this.#closing.signal).then(
       (open) => {
-        if (this.#isClosed)
+        if (this.#closing.signal.aborted)
           open()
             .on("error", () => undefined)
             .destroy();
@@ -153,7 +157,7 @@ export class Uplink {
       clientId: site,
       username: site,
       ...(password !== null && { password }),
-      keepalive: KEEP_ALIVE_S,
+      keepalive: this.keepalive.seconds,
       reconnectPeriod: 0,
       connectTimeout: CONNECT_TIMEOUT_MS,
       resubscribe: false,
@@ -167,7 +171,7 @@ export class Uplink {
       fault = error;
     });
     client.on("error", (error) => {
-      fault = error;
+      fault ??= error;
       // The reason code of a refusal; what else goes wrong has a name.
       if ("code" in error && typeof error.code === "number") this.#isReaching = true;
     });
@@ -177,7 +181,9 @@ export class Uplink {
       this.#fault = null;
       logger.log("info", "Linked to the broker of the fleet.", { broker });
       this.#subscribe(client);
+      this.#options.onConnected?.();
     });
+    client.on("packetreceive", ({ cmd }) => this.keepalive.received(cmd === "pingresp"));
     client.on("message", (topic, payload) => this.#take(topic, payload));
     client.on("close", () => {
       if (this.#client !== client) return;
@@ -187,20 +193,24 @@ export class Uplink {
   }
 
   #comeBack(reason: unknown): void {
-    if (this.#isClosed) return;
+    if (this.#closing.signal.aborted) return;
     const { enrolment, clock, random, logger } = this.#options;
     this.#timer?.cancel();
     this.#settled?.cancel();
     this.#settled = null;
-    if (this.#connectedMs !== null)
-      this.#shortCount = clock.nowMs() - this.#connectedMs < SHORT_MS ? this.#shortCount + 1 : 0;
+    const lastedMs = this.#connectedMs === null ? null : clock.nowMs() - this.#connectedMs;
     this.#connectedMs = null;
+    const idleCut = this.keepalive.ended(lastedMs);
+    // A cut that shorter pings may prevent says nothing about another client.
+    if (lastedMs !== null && idleCut === null)
+      this.#shortCount = lastedMs < SHORT_MS ? this.#shortCount + 1 : 0;
     const isContested = this.#shortCount >= SHORT_MAX;
+    if (isContested) this.keepalive.reset();
     const waitMs = isContested
       ? CONTESTED_MS
       : random.float() * Math.min(RETURN_MS_MAX, RETURN_MS * 2 ** this.#losses);
     this.#losses += 1;
-    this.#fault = isContested ? CONTESTED : messageOf(reason);
+    this.#fault = isContested ? CONTESTED : (idleCut ?? describeLinkFault(reason));
     logger.log("warn", "No link to the broker of the fleet.", {
       ...{ broker: enrolment.broker, reason: this.#fault, retryS: Math.ceil(waitMs / 1_000) },
     });
@@ -231,7 +241,7 @@ export class Uplink {
 
   /** The connection stays, and nothing tells the site when the list is put right. */
   #isNotServed(client: MqttClient, reason: string): void {
-    if (this.#client !== client || this.#isClosed) return;
+    if (this.#client !== client || this.#closing.signal.aborted) return;
     this.#fault = reason;
     this.#timer?.cancel();
     this.#timer = this.#options.clock.setTimer(UNSERVED_MS, () => this.#subscribe(client));

@@ -1,9 +1,10 @@
-import type { X509Certificate } from "node:crypto";
+import { X509Certificate } from "node:crypto";
 import { isIP, type Socket } from "node:net";
 import { connect, createSecureContext, type SecureContext, type TLSSocket } from "node:tls";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { claimedNodeOf } from "./authority.ts";
 import type { NodeCertificate } from "./node-certificate.ts";
+import { distrustOf } from "./server-trust.ts";
 
 const KEEP_ALIVE_MS = 10_000;
 
@@ -54,12 +55,16 @@ export class TlsClient {
     // Node holds it back, too, as it happens, but does not promise that.
     socket.cork();
     socket.once("secureConnect", () => {
-      // Node gives it once: the next call would give the one that signed it, or none.
-      const shown = socket.getPeerX509Certificate();
+      // `getPeerX509Certificate` would take it out of the chain, which `distrustOf` needs.
+      const raw: Buffer | undefined = socket.getPeerCertificate().raw;
+      const shown = raw && new X509Certificate(raw);
       const nodeId = shown === undefined ? null : (this.certificate?.nodeOf(shown) ?? null);
       if (nodeId !== null) this.#nodes.set(socket, nodeId);
       if (whom === "anyone" || socket.authorized || nodeId !== null) socket.uncork();
-      else socket.destroy(notTrusted(shown, socket.authorizationError));
+      else
+        void distrustOf(socket, host, this.#siteAuthorities).then((why) =>
+          why === null ? socket.uncork() : socket.destroy(notTrusted(shown, why)),
+        );
     });
     return socket;
   }
@@ -91,9 +96,8 @@ export class ForeignNodeError extends TrivetError {
   }
 }
 
-/** `fault`: Node's types say that it is an Error; it is the code of one, or its message. */
-function notTrusted(shown: X509Certificate | undefined, fault: unknown): TrivetError {
+function notTrusted(shown: X509Certificate | undefined, why: string): TrivetError {
   const nodeId = shown === undefined ? null : claimedNodeOf(shown);
   if (nodeId !== null) return new ForeignNodeError(nodeId);
-  return new TrivetError("tls-not-trusted", `its certificate is not trusted: ${String(fault)}`);
+  return new TrivetError("tls-not-trusted", why);
 }

@@ -1,0 +1,91 @@
+import { X509Certificate } from "node:crypto";
+import {
+  checkServerIdentity,
+  type DetailedPeerCertificate,
+  rootCertificates,
+  type TLSSocket,
+} from "node:tls";
+import { isClockSynchronized } from "../../platform/clock-sync.ts";
+
+/*
+ * A box without a battery starts in 1970, and may have no way to a time server. Every certificate is then "not yet valid". So until the
+ * clock is synchronized, `notBefore` is waived. Node can neither verify for another date nor report more than OpenSSL's last error, and
+ * that error hides a broken chain. The chain is therefore verified again here (RFC 5280, 6.1). No date is ever taken from the server.
+ */
+
+/** This code did not exist earlier, whatever the clock says. */
+const EARLIEST_MS = Date.UTC(2026, 0);
+const CHAIN_LENGTH_MAX = 8;
+const SERVER_AUTH = "1.3.6.1.5.5.7.3.1";
+/** In DER, as hex: Node exposes neither of these extensions. */
+const NAME_CONSTRAINTS = "0603551d1e";
+const PATH_LENGTH = /0603551d13(?:0101..)?040830060101..0201(..)/g;
+const INTERCEPTED = "a captive portal or a firewall may be intercepting the connection";
+
+/** The certificates in this PEM text. Null if there is none, or if one is damaged: OpenSSL would skip that one silently. */
+export function parseCertificates(pem: string): readonly X509Certificate[] | null {
+  const [, ...blocks] = pem.split("-----BEGIN ");
+  try {
+    return blocks.length === 0 ? null : blocks.map((block) => new X509Certificate(`-----BEGIN ${block}`));
+  } catch {
+    return null;
+  }
+}
+
+/**
+ * Why the server must not be trusted, as a clause; null if it may be. Call it at `secureConnect` of a socket with `rejectUnauthorized:
+ * false`, and write nothing until it resolves. `authorities`: PEM, or null for those that Node knows. Never rejects.
+ */
+export async function distrustOf(
+  socket: TLSSocket,
+  host: string,
+  authorities: string | null,
+): Promise<string | null> {
+  if (socket.authorized) return null;
+  // Node's types say that it is an Error. It is the code of one, or its message.
+  const code = String(socket.authorizationError);
+  if (code === "CERT_HAS_EXPIRED") return "its certificate has expired, or the clock of this box is ahead";
+  if (code !== "CERT_NOT_YET_VALID") return untrusted(code);
+  const shown = socket.getPeerCertificate(true);
+  if (checkServerIdentity(host, shown) !== undefined) return untrusted("ERR_TLS_CERT_ALTNAME_INVALID");
+  const roots = parseCertificates(authorities ?? rootCertificates.join("\n")) ?? [];
+  if (!leadsToRoot(shown, roots)) return untrusted("no valid chain");
+  return (await isClockSynchronized())
+    ? `its certificate is not valid yet, only from ${shown.valid_from}`
+    : null;
+}
+
+function untrusted(code: string): string {
+  return code === "ERR_TLS_CERT_ALTNAME_INVALID"
+    ? `its certificate is for another host (${code}): ${INTERCEPTED}`
+    : `its certificate is not trusted (${code.toLowerCase().replaceAll("_", " ")}): check the authorities; ${INTERCEPTED}`;
+}
+
+function leadsToRoot(leaf: DetailedPeerCertificate, roots: readonly X509Certificate[]): boolean {
+  let shown: DetailedPeerCertificate | undefined = leaf;
+  for (let depth = 0; shown !== undefined && depth < CHAIN_LENGTH_MAX; depth++) {
+    const certificate = new X509Certificate(shown.raw);
+    if (!isUsable(certificate)) return false;
+    const isRoot = (root: X509Certificate): boolean =>
+      root.raw.equals(certificate.raw) || (isUsable(root) && hasIssued(root, certificate, depth));
+    if (roots.some(isRoot)) return true;
+    shown = shown.issuerCertificate;
+    if (shown !== undefined && !hasIssued(new X509Certificate(shown.raw), certificate, depth)) return false;
+  }
+  return false;
+}
+
+/** Node's `keyUsage` is the extended key usage. */
+function isUsable({ validTo, keyUsage }: X509Certificate): boolean {
+  return (
+    Date.parse(validTo) >= Math.max(Date.now(), EARLIEST_MS) && (keyUsage?.includes(SERVER_AUTH) ?? true)
+  );
+}
+
+/** `depth`: the number of authorities between `issuer` and the server. Name constraints cannot be evaluated here, so they fail. */
+function hasIssued(issuer: X509Certificate, certificate: X509Certificate, depth: number): boolean {
+  if (!issuer.ca || !certificate.checkIssued(issuer) || !certificate.verify(issuer.publicKey)) return false;
+  const der = issuer.raw.toString("hex");
+  const limits = [...der.matchAll(PATH_LENGTH)].map(([, limit = ""]) => Number.parseInt(limit, 16));
+  return !der.includes(NAME_CONSTRAINTS) && limits.every((limit) => depth <= limit);
+}
