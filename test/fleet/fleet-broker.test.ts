@@ -51,7 +51,15 @@ t.test(
     const mosquitto = await Mosquitto.start({ port, users: null });
     t.teardown(() => mosquitto.end());
     const key = String(publicKey.export({ type: "spki", format: "pem" }));
-    const told: readonly object[] = [{ state: "applied" }, { ...GOOD, notes: [null] }, GOOD];
+    const told: readonly object[] = [
+      { state: "applied" },
+      { ...GOOD, notes: [null] },
+      // These have no text: showing them would throw.
+      { ...GOOD, agent: { toString: 0 } },
+      { ...GOOD, seen: { fleet: { toString: 0 } } },
+      { ...GOOD, notes: [{ what: "fleet", is: "failed", why: { toString: 0 } }] },
+      GOOD,
+    ];
     const sites = Object.fromEntries(told.map((_, nth) => [String(nth), { key }]));
     const fleet: Fleet = {
       ...{ fleet: "shop", broker: mosquitto.url, authorities: null },
@@ -67,7 +75,7 @@ t.test(
     const operator = await FleetBroker.open(fleet, accessTo(mosquitto.url), null);
     t.teardown(() => operator.close());
     const reports = [...(await operator.reports()).values()].map(({ report }) => report);
-    t.strictSame(reports, [null, null, GOOD]);
+    t.strictSame(reports, [null, null, null, null, null, GOOD]);
   },
 );
 

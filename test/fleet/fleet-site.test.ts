@@ -147,6 +147,7 @@ t.test("a site in its fleet", async (t) => {
       const key = { kind: "fleet", namespace: "", name };
       return objects.write([{ kind: "put", key, body: Buffer.from("{x"), revision: null }]);
     };
+    await damage("outdated-health");
     await damage("fleet");
     await untilState("failed");
     await publish(client, { version: 1 });

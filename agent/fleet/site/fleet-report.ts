@@ -68,11 +68,10 @@ export interface FleetReport {
 
 /** Null for what is none: a site signs whatever it likes. */
 export function parseReport(found: JsonObject): FleetReport | null {
-  const { state, seen, notes, health, problems } = found;
-  const isOne =
-    typeof state === "string" && isJsonObject(seen) && Array.isArray(notes) && notes.every(isJsonObject);
+  const { seen, notes, health, problems, ...rest } = found;
+  const isOne = typeof rest["state"] === "string" && isFlat(rest) && isFlat(seen) && areNotes(notes);
   if (!isOne) return null;
-  // What is only shown may be anything. A health that this agent does not know is not `ok`.
+  // A health that this agent does not know is not `ok`.
   return {
     ...(found as unknown as FleetReport),
     health: HEALTHS.find((each) => each === health) ?? "degraded",
@@ -82,8 +81,19 @@ export function parseReport(found: JsonObject): FleetReport | null {
 
 /** Null for what another release says that this one does not understand. */
 export function parseWord(found: unknown): FleetWord | null {
-  const isOne = isJsonObject(found) && Array.isArray(found["notes"]) && found["notes"].every(isJsonObject);
+  const isOne = isJsonObject(found) && areNotes(found["notes"]);
   return isOne ? (found as unknown as FleetWord) : null;
+}
+
+function areNotes(notes: unknown): boolean {
+  return Array.isArray(notes) && notes.every((note) => isFlat(note) && typeof note["why"] === "string");
+}
+
+/** Only scalars can always be shown. One report with `{"toString": 0}` would end the operator's command for all sites. */
+function isFlat(found: unknown): found is JsonObject {
+  return (
+    isJsonObject(found) && Object.values(found).every((value) => typeof value !== "object" || value === null)
+  );
 }
 
 /** Identifies a document or an enrolment by its content. */

@@ -1,5 +1,6 @@
 import { readFile } from "node:fs/promises";
 import type { Clock, Timer } from "../../platform/clock.ts";
+import { parseJsonObject } from "../../platform/json-object.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
@@ -252,7 +253,7 @@ export class FleetSite {
   }
 
   get #outdatedHealth(): OutdatedHealth {
-    return JSON.parse(Buffer.from(this.#mirror.all?.get(OUTDATED)?.body ?? "{}").toString());
+    return (parseJsonObject(this.#mirror.all?.get(OUTDATED)?.body ?? "") ?? {}) as OutdatedHealth;
   }
 
   /** The object to write together with `documents`, if they change which health reports are outdated. */
