@@ -40,6 +40,10 @@
 # on, off. (TRIVET_HTTP_TOKENS)
 #http-tokens: off
 
+# On: every user of this machine may restore, remove boxes and read sealed values there without a
+# token, as in trivet dev. It must be one of on, off. (TRIVET_HTTP_ADMIN)
+#http-admin: off
+
 # Unix socket where the agent's user and root may do everything (under systemd: api.sock in the
 # RuntimeDirectory). It must be a path, or the word off. (TRIVET_SOCKET)
 #socket:
@@ -54,8 +58,8 @@
 #fleet-keepalive: 300
 
 # Where this node keeps what the fleet configures for programs, a file NAME.json each; other .json
-# files there are removed (under systemd: apps in the RuntimeDirectory). It must be a path, or the
-# word off. (TRIVET_APP_DIR)
+# files there are removed, and only the agent's group can read a file with sealed values (under
+# systemd: apps in the RuntimeDirectory). It must be a path, or the word off. (TRIVET_APP_DIR)
 #app-dir:
 
 # Where the API listens for the network, with TLS, for who has an access token (trivet access). It

@@ -6,6 +6,7 @@ set -e
 mkdir -p /etc/trivet /usr/local/bin
 [ -e /etc/trivet/trivet.yaml ] || cp /opt/trivet/configs/trivet.yaml /etc/trivet/
 ln -sf /opt/trivet/program/trivet.mjs /usr/local/bin/trivet
+groupadd --system --force trivet-apps
 cp /opt/trivet/systemd/* /etc/systemd/system/
 systemctl daemon-reload
 systemctl enable trivet.service trivet-fence.path trivet-firmware.socket trivet-firmware.path

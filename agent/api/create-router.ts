@@ -72,7 +72,8 @@ export function createRouter(parts: {
   };
   router.route("/db/load", control, orLeader(load("any")));
   router.route("/boot", control, load("database"));
-  router.route("/db/add", control, load("addition"));
+  // It only adds tables, as SQL can: `trivet sql` sends a large dump this way.
+  router.route("/db/add", write, load("addition"));
   router.route("/cluster/leave", control, async (request) => json(await cluster.leave(request)));
   router.route("/cluster/lead", control, async () => json(await cluster.lead()));
   router.route("/cluster/remove", control, async (request) => json(await cluster.remove(request)));
@@ -89,7 +90,10 @@ export function createRouter(parts: {
   router.route("/objects/:kind", read, many);
   router.route("/objects/:kind/:namespace", read, many);
   const change = { GET: "reader", PUT: "writer", DELETE: "writer" } as const;
-  const one = ofKind((request) => objects.one(request));
+  const one = ofKind(async (request, admit) => {
+    const answer = await objects.one(request);
+    return fleet === null ? answer : fleet.unseal(request, answer, () => admit("local"));
+  });
   router.route("/objects/:kind/:namespace/:name", change, one);
 
   // What lets others in.
@@ -103,14 +107,13 @@ export function createRouter(parts: {
     router.route("/cluster/access/:name", revoke, async (request) => json(await access.revoke(request)));
   }
 
+  const monitor = { GET: "monitor" } as const;
   if (fleet !== null) {
-    router.route("/fleet", { GET: "reader" }, async () =>
-      json(`${JSON.stringify({ report: fleet.report })}\n`),
-    );
+    router.route("/fleet", monitor, async () => json(`${JSON.stringify({ report: fleet.report })}\n`));
     router.route("/fleet/join", { POST: "admin" }, async (request) => json(await fleet.join(request)));
   }
 
-  router.route("/status", read, (request) => {
+  router.route("/status", monitor, (request) => {
     new QueryString(request.target.query).refuse("key", "take the field from the whole status");
     const now = status();
     return told(request, {
@@ -121,10 +124,10 @@ export function createRouter(parts: {
       failover: parts.failover(),
     });
   });
-  router.route("/nodes", read, (request) => told(request, nodesOf(status(), request)));
-  router.route("/leader", read, (request) => told(request, leaderOf(status(), request)));
+  router.route("/nodes", monitor, (request) => told(request, nodesOf(status(), request)));
+  router.route("/leader", monitor, (request) => told(request, leaderOf(status(), request)));
   // Not a part of the status, which is asked for every second: what explains a score is longer than all of that.
-  router.route("/score", read, (request) => told(request, score()));
+  router.route("/score", monitor, (request) => told(request, score()));
 
   router.route("/settings", { GET: "local" }, (request) => told(request, settings()));
 

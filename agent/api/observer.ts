@@ -67,16 +67,16 @@ export class Observer {
     held: { readonly budget: RequestBudget; readonly unsent: UnsentAnswers },
   ): (incoming: Incoming, outgoing: Outgoing) => void {
     const counts = new RequestCounts(router.paths);
-    router.route("/metrics", { GET: "reader" }, async () => {
+    router.route("/metrics", { GET: "monitor" }, async () => {
       const { requests: requestsRunning, bytes: bodyBytes } = held.budget;
       const { bytes: unsentBytes } = held.unsent;
       const body = await this.#metrics({ requests: counts.samples, requestsRunning, bodyBytes, unsentBytes });
       return { status: 200, headers: METRICS_HEADERS, body };
     });
-    router.route("/overview", { GET: "reader" }, async () => {
+    router.route("/overview", { GET: "monitor" }, async () => {
       return { status: 200, headers: JSON_HEADERS, body: JSON.stringify(await this.#overview()) };
     });
-    router.route("/", { GET: "reader" }, async (request) =>
+    router.route("/", { GET: "monitor" }, async (request) =>
       dashboardPage(request, await this.#sources.page()),
     );
     return (incoming, outgoing) => counts.track(incoming, outgoing);

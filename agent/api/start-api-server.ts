@@ -1,3 +1,4 @@
+import type { KeyObject } from "node:crypto";
 import { createServer, type Server, ServerResponse } from "node:http";
 import { isIPv6 } from "node:net";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
@@ -6,13 +7,13 @@ import type { Logger } from "../platform/logger.ts";
 import type { Scratch } from "../platform/scratch-directory.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import type { DatabaseService, SqlService } from "../replica/sql-service.ts";
-import type { AccessTokens } from "../security/access-tokens.ts";
+import type { AccessTokens, Rank } from "../security/access-tokens.ts";
 import { createRouter, isHotRoute } from "./create-router.ts";
 import { READING_PACE, type ReadingPace } from "./http/answer-deadline.ts";
 import { answerRequest } from "./http/answer-request.ts";
 import type { Incoming, Outgoing } from "./http/api-request.ts";
 import { ConnectionRoom, HEADER_BYTES_MAX, refuseGarbage, refuseTunnel } from "./http/connection-room.ts";
-import { createRequestGuard, Gate, type GateOptions } from "./http/gate.ts";
+import { createRequestGuard, Gate } from "./http/gate.ts";
 import { PlainDoor } from "./http/plain-door.ts";
 import { type ApiLimits, RequestBudget, RequestTurns } from "./http/request-budget.ts";
 import { type Router, refuseExpectation } from "./http/router.ts";
@@ -90,9 +91,11 @@ export async function startApiServer(options: {
   /** Null where it is off. */
   readonly kubernetes?: () => object | null;
   readonly failover?: () => object | null;
-  /** True: who is on this machine needs an access token, too. */
-  readonly asksLoopback?: boolean;
-  /** True: everybody on this machine can use the etcd API, so a backup need not keep its keys from them. */
+  /** What a request on `listen` may do without a token; by default `writer`. */
+  readonly loopbackRank?: Rank;
+  /** The node's private key: see `operatorToken`. */
+  readonly identity?: KeyObject;
+  /** True: everybody on this machine can use the etcd API, so with the rank `local` a backup may have its keys. */
   readonly isEtcdOpen?: boolean;
   readonly sql: SqlService;
   readonly objects: ObjectsService;
@@ -114,7 +117,7 @@ export async function startApiServer(options: {
   readonly isHot?: ((url: string) => boolean) | undefined;
 }): Promise<ApiServer> {
   const { listen, status, score, limits, logger, clock, timeouts = TIMEOUTS, pace = READING_PACE } = options;
-  const { access = null, asksLoopback = false, isHot = isHotRoute } = options;
+  const { access = null, loopbackRank = "writer", identity = null, isHot = isHotRoute } = options;
   const { keys } = options.control;
   const budget = new RequestBudget({ requestsMax: REQUESTS_MAX, bytesMax: BODY_BYTES_TOTAL_MAX });
   const unsent = new UnsentAnswers();
@@ -150,8 +153,7 @@ export async function startApiServer(options: {
   });
   const count = options.observer?.observe(router, { budget, unsent });
   const guard = createRequestGuard(listen.host);
-  const isOperator: GateOptions["isOperator"] = (word, order) => keys?.isOperator(word, order) === true;
-  const gate = new Gate({ asksLoopback, access, isOperator, clock, logger });
+  const gate = new Gate({ loopbackRank, access, identity, clock, logger });
   const handle = (
     incoming: Incoming,
     outgoing: Outgoing,

@@ -2,6 +2,7 @@ import { type IncomingMessage, request as requestPlainly } from "node:http";
 import { request as requestOverTls } from "node:https";
 import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
+import { USER_HEADER } from "../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { type ApiAddress, socketPathOf } from "./api-flags.ts";
 
@@ -117,10 +118,12 @@ export function sendRequest(api: ApiAddress, sent: SentRequest): Promise<Incomin
   const isSecure = where.protocol === "https:";
   const options = { ...(socketPath && { socketPath }), ...(api.authorities && { ca: api.authorities }) };
   const token = api.prove?.({ method, path }) ?? api.token;
+  const user = process.env["SUDO_USER"] ?? process.env["USER"];
   const headers = {
     ...(method !== "GET" &&
       !(body instanceof Readable) && { "content-length": String(Buffer.byteLength(body)) }),
     ...(token !== null && { authorization: `Bearer ${token}` }),
+    ...(user && { [USER_HEADER]: encodeURIComponent(user) }),
     ...sent.headers,
   };
   return new Promise((resolve, reject) => {

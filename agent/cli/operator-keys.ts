@@ -1,3 +1,4 @@
+import type { KeyObject } from "node:crypto";
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import type { ClusterKey, KeyRing } from "../bus/seal/seal.ts";
@@ -39,38 +40,35 @@ export function keyInUse(given: ParsedArguments, env: CommandIo["env"]): Cluster
 }
 
 /**
- * As `apisOf`, for what only admins may do. To the agent of this machine, who has no access token shows that he can read its keys; over a unix
- * socket he need not. Throws as `keysIn`.
+ * Prepares `apis` for what only admins may do. Without an access token, a request to a loopback port proves that this user can read the agent's
+ * identity key. If the user cannot, it goes without proof: `trivet dev` needs none, and any other agent says what to do. Throws `no-keys` if
+ * the directory that `--data` names cannot be read.
  */
-export function apisForAdmin(given: ParsedArguments, env: CommandIo["env"]): readonly ApiAddress[] {
-  return apisOf(given, env).map((api) => {
+export function apisForAdmin(
+  given: ParsedArguments,
+  env: CommandIo["env"],
+  apis = apisOf(given, env),
+): readonly ApiAddress[] {
+  return apis.map((api) => {
     if (api.token !== null || !isLoopbackApi(api) || !api.url.startsWith("http:")) return api;
-    const { key, nodeId } = proofIn(given, env);
-    const agent = { nodeId, port: Number(new URL(api.url).port || 80) };
-    return { ...api, prove: (request) => operatorToken(key, { ...agent, ...request }, systemClock.wallMs()) };
+    const identity = identityIn(given, env);
+    if (identity === null) return api;
+    const port = Number(new URL(api.url).port || 80);
+    return {
+      ...api,
+      prove: (request) => operatorToken(identity, { port, ...request }, systemClock.wallMs()),
+    };
   });
 }
 
-function proofIn(
-  given: ParsedArguments,
-  env: CommandIo["env"],
-): { readonly key: ClusterKey; readonly nodeId: string } {
+function identityIn(given: ParsedArguments, env: CommandIo["env"]): KeyObject | null {
+  const dataPath = dataOf(given, env);
   try {
-    return { key: keyInUse(given, env), nodeId: nodeIdIn(dataOf(given, env)) };
+    return firstSound(read(join(dataPath, IDENTITY_FILE)), (pem) => parseIdentity(pem, dataPath)).privateKey;
   } catch (error) {
-    if (!isTrivetError(error, "no-keys")) throw error;
-    throw new TrivetError(
-      error.code,
-      `${error.message} Over the agent's socket (--api unix:PATH) root needs no key.`,
-      {
-        cause: error,
-      },
-    );
+    if (isTrivetError(error, "no-keys") && !given.has("data")) return null;
+    throw error;
   }
-}
-
-function nodeIdIn(dataPath: string): string {
-  return firstSound(read(join(dataPath, IDENTITY_FILE)), (pem) => parseIdentity(pem, dataPath)).nodeId;
 }
 
 /** The file and its copy, or the one that is there. */
@@ -81,7 +79,7 @@ function read(path: string): readonly Buffer[] {
   } catch (error) {
     throw new TrivetError(
       "no-keys",
-      `The cluster key of this machine's agent cannot be read: ${messageOf(error)}. Name its data directory (--data DIR), and run this as its user or as root. An agent without a key has no such file.`,
+      `The keys of this machine's agent cannot be read: ${messageOf(error)}. Name its data directory (--data DIR), and run this as its user or as root. An agent without a cluster key has only its identity key.`,
       { cause: error },
     );
   }

@@ -25,7 +25,7 @@ interface WantedBackup {
 }
 
 const KEYS_LEFT_OUT =
-  "Warning: this backup does not have etcd's keys. For those, run it without --sql, through the agent's socket (as root, or --api unix:/PATH) or with an admin's token.\n";
+  "Warning: this backup does not have etcd's keys. For those, run it without --sql, as root or the agent's user (with --data DIR if it has no socket), or with an admin's token.\n";
 
 /**
  * Writes all data to `path`, or to the standard output for `-`. Resolves with the number of bytes. What is cut off leaves no file, and an older

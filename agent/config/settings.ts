@@ -120,6 +120,12 @@ export const SETTINGS = {
     defaultOf: (): "on" | "off" => "off",
     doc: "on: programs on this machine need an access token there, too (trivet access)",
   },
+  httpAdmin: {
+    name: "http-admin",
+    kind: choice(["on", "off"]),
+    defaultOf: (): "on" | "off" => "off",
+    doc: "on: every user of this machine may restore, remove boxes and read sealed values there without a token, as in trivet dev",
+  },
   socket: {
     name: "socket",
     kind: optionalPath,
@@ -145,7 +151,7 @@ export const SETTINGS = {
     kind: optionalPath,
     defaultOf: ({ runtimeDirectory }): string | null =>
       runtimeDirectory ? `${runtimeDirectory}/apps` : null,
-    doc: "where this node keeps what the fleet configures for programs, a file NAME.json each; other .json files there are removed (under systemd: apps in the RuntimeDirectory)",
+    doc: "where this node keeps what the fleet configures for programs, a file NAME.json each; other .json files there are removed, and only the agent's group can read a file with sealed values (under systemd: apps in the RuntimeDirectory)",
   },
   https: {
     name: "https",

@@ -1,4 +1,4 @@
-import { chmod, rename, stat, writeFile } from "node:fs/promises";
+import { chmod, rename, rm, stat, writeFile } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { type Directory, isMediumError } from "./directory.ts";
 import { isTrivetError } from "./trivet-error.ts";
@@ -81,7 +81,9 @@ export async function replaceWholeFile(directory: Directory, name: string, bytes
 export async function replaceFileAt(path: string, text: string, mode?: number): Promise<void> {
   const present = await stat(path).catch(() => null);
   const unfinished = join(dirname(path), `.${basename(path)}${TEMPORARY}`);
-  await writeFile(unfinished, text, { flush: true });
+  // The text may be secret: no other user may open the file before it has its mode.
+  await rm(unfinished, { force: true });
+  await writeFile(unfinished, text, { flush: true, flag: "wx", mode: 0o600 });
   await chmod(unfinished, mode ?? present?.mode ?? 0o644);
   await rename(unfinished, path);
 }

@@ -1,5 +1,5 @@
-/** From journald's priorities, most urgent first. */
-const LOG_LEVELS = ["error", "warn", "info", "debug"] as const;
+/** From journald's priorities, most urgent first. `audit` comes before them, so that no `log-level` hides it. */
+const LOG_LEVELS = ["audit", "error", "warn", "info", "debug"] as const;
 export type LogLevel = (typeof LOG_LEVELS)[number];
 
 /** Named values that go with a message; no secret may be among them. */
@@ -43,6 +43,15 @@ export function createLineLogger(options: {
   };
 }
 
+/** Node cannot ask a socket for its peer's user, so the CLI sends the login name, percent-encoded, in this header. */
+export const USER_HEADER = "trivet-user";
+
+/** The field `user` of an audit line. It is the client's own claim. */
+export function claimedUser(headers: Readonly<Record<string, unknown>>): LogFields {
+  const user = headers[USER_HEADER];
+  return typeof user === "string" ? { user: user.slice(0, 64) } : {};
+}
+
 /** What would begin another line, or tell a terminal what to do: a message may quote what came from outside. */
 const CONTROLS = /\p{Cc}+/gu;
 
@@ -50,6 +59,7 @@ const CONTROLS = /\p{Cc}+/gu;
 const NODE_OR_MEMBER = /\b([0-9a-f]{32})(?:\.[0-9a-f]{8})?\b/g;
 
 const JOURNAL_PRIORITY: Readonly<Record<LogLevel, string>> = {
+  audit: "<5>",
   error: "<3>",
   warn: "<4>",
   info: "<6>",

@@ -142,17 +142,24 @@ export function isSameSecret(one: string, other: string): boolean {
   return first.length === second.length && timingSafeEqual(first, second);
 }
 
-/** What a token lets its bearer do; each may do all that those before it may. */
-export const ROLES = ["reader", "writer", "admin"] as const;
+/** What a token lets its bearer do; each may do all that those before it may. A `monitor` sees status and metrics, and no data. */
+export const ROLES = ["monitor", "reader", "writer", "admin"] as const;
 type Role = (typeof ROLES)[number];
 
 /**
- * What a request needs, and what its sender has. `local` is for who is on this machine and has shown no token: all but what lets others
- * in.
+ * What a request needs, and what its sender has. No token has `local`: it is the loopback port with `http-admin: on`, where everything is
+ * allowed except keys and tokens.
  */
 export type Rank = "anyone" | Role | "local";
 
-const HEIGHTS: Readonly<Record<Rank, number>> = { anyone: 0, reader: 1, writer: 2, local: 3, admin: 4 };
+const HEIGHTS: Readonly<Record<Rank, number>> = {
+  anyone: 0,
+  monitor: 1,
+  reader: 2,
+  writer: 3,
+  local: 4,
+  admin: 5,
+};
 
 /** False for a role that a later version has made and this one does not know, too. */
 export function isEnough(has: Rank, needed: Rank): boolean {

@@ -12,7 +12,7 @@ import { type Clock, systemClock } from "../../agent/platform/clock.ts";
 import { createLineLogger } from "../../agent/platform/logger.ts";
 import type { ObjectsService } from "../../agent/replica/objects-service.ts";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
-import type { AccessTokens } from "../../agent/security/access-tokens.ts";
+import type { AccessTokens, Rank } from "../../agent/security/access-tokens.ts";
 import { MemorySqlService } from "./memory-sql-service.ts";
 import { noControl } from "./no-control.ts";
 import { noDatabase } from "./no-database.ts";
@@ -56,7 +56,7 @@ export async function start(
     readonly socketPath?: string;
     readonly access?: AccessTokens;
     readonly fleet?: FleetControl;
-    readonly asksLoopback?: boolean;
+    readonly loopbackRank?: Rank;
     /** The API is on the network, too, if there is one. */
     readonly certificate?: () => Promise<CertificatePair>;
     readonly timeouts?: ApiTimeouts;
@@ -72,7 +72,7 @@ export async function start(
     ...(options.socketPath ? { socketPath: options.socketPath } : {}),
     ...(options.access ? { access: options.access } : {}),
     fleet: options.fleet ?? null,
-    asksLoopback: options.asksLoopback ?? false,
+    loopbackRank: options.loopbackRank ?? "writer",
     network: options.certificate
       ? { listen: { host: "127.0.0.1", port: 0 }, certificate: options.certificate }
       : null,

@@ -15,18 +15,20 @@ const DEADLINE_MS = 30_000;
 /** Every route with each of its methods, and who may use it. A new one belongs here. */
 const ROUTES = {
   anyone: ["GET /livez", "GET /readyz"],
-  reader: [
-    ...["GET /db/query", "POST /db/query", "GET /db/backup"],
-    ...["GET /objects", "GET /objects/a", "GET /objects/a/b", "GET /objects/a/b/c"],
+  monitor: [
     ...["GET /status", "GET /nodes", "GET /leader", "GET /score", "GET /metrics", "GET /overview", "GET /"],
     "GET /fleet",
   ],
+  reader: [
+    ...["GET /db/query", "POST /db/query", "GET /db/backup"],
+    ...["GET /objects", "GET /objects/a", "GET /objects/a/b", "GET /objects/a/b/c"],
+  ],
   writer: [
-    ...["POST /db/execute", "POST /db/request", "POST /db/session"],
+    ...["POST /db/execute", "POST /db/request", "POST /db/session", "POST /db/add"],
     ...["PUT /objects/a/b/c", "DELETE /objects/a/b/c"],
   ],
   admin: [
-    ...["POST /db/load", "POST /boot", "POST /db/add", "GET /settings", "POST /fleet/join"],
+    ...["POST /db/load", "POST /boot", "GET /settings", "POST /fleet/join"],
     ...[
       "POST /cluster/leave",
       "POST /cluster/lead",
@@ -45,8 +47,13 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
   const logger = { log: () => undefined };
   const access = new AccessTokens({ objects, clusterId: () => "one", clock, logger });
   t.teardown(() => access.close());
-  const fleet = { report: null, join: async () => undefined, linkFault: async () => null };
-  const parts = { access, objects, fleet, observer: sampleObserver(), asksLoopback: true };
+  const fleet = {
+    report: null,
+    join: async () => undefined,
+    linkFault: async () => null,
+    unseal: () => null,
+  };
+  const parts = { access, objects, fleet, observer: sampleObserver(), loopbackRank: "anyone" } as const;
   const { url, port } = await start(t, parts);
   const tokens = await Promise.all(
     ROLES.map(async (role) => [role, await access.create(role, role)] as const),
@@ -71,6 +78,15 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
         if (nth < height) t.equal(status, wanted, `${route} is not for ${rank}`);
         else t.notOk([401, 403].includes(status), `${route} is for ${rank}`);
       }
+    }
+  }
+
+  const open = await start(t, { ...parts, loopbackRank: "writer" });
+  for (const [needed, routes] of Object.entries(ROUTES)) {
+    for (const route of routes) {
+      const [method = "", path = ""] = route.split(" ");
+      const { status } = await fetch(`${open.url}${path}`, { method });
+      t.equal(status === 403, needed === "admin", `${route} on the port without a token`);
     }
   }
 

@@ -134,7 +134,7 @@ async function measure({ pid, directory }: AgentProcess, logLinesEachMinute: num
 async function transfer(): Promise<void> {
   const leader = await cluster.untilLed();
   const next = cluster.agents.find((agent) => agent !== leader);
-  await next?.post("/cluster/lead", "");
+  await next?.administer("/cluster/lead");
 }
 
 /** Each sale once, and the same on all. */

@@ -22,6 +22,7 @@ async function startApi(t: Test, sql?: SqlService): Promise<string> {
   const memory = new MemorySqlService();
   const server = await startApiServer({
     listen: { host: "127.0.0.1", port: 0 },
+    loopbackRank: "local",
     sql: sql ?? memory,
     objects: noObjects,
     ...noDatabase,
@@ -34,7 +35,11 @@ async function startApi(t: Test, sql?: SqlService): Promise<string> {
       queryTimeoutMs: 5_000,
       requestTimeoutMsMax: 10_000,
     },
-    logger: createLineLogger({ level: () => "error", journal: false, write: (line) => t.fail(line) }),
+    logger: createLineLogger({
+      level: () => "error",
+      journal: false,
+      write: (line) => line.startsWith("audit") || t.fail(line),
+    }),
     clock: systemClock,
   });
   t.teardown(async () => {
@@ -155,7 +160,7 @@ t.test("who may not read the agent's keys is told of flags that the command has"
   const authority = await runTrivet(["authority", ...data]);
   t.match(authority, { code: 1, stderr: /cannot be read: .* Name its data directory \(--data DIR\)/ });
   t.notMatch(authority.stderr, /--api/);
-  t.match(await runTrivet(["key", "rotate", ...data]), { code: 1, stderr: /socket \(--api unix:PATH\)/ });
+  t.match(await runTrivet(["key", "rotate", ...data]), { code: 1, stderr: /cannot be read/ });
 });
 
 t.test("trivet status shows what an agent sees, as text or as it is", async (t) => {

@@ -5,6 +5,7 @@ export interface PlaceRequest {
   /** JSON. */
   readonly body?: string;
   readonly deadlineMs: number;
+  readonly headers?: Readonly<Record<string, string>>;
 }
 
 export interface PlaceAnswer {
@@ -31,10 +32,11 @@ export const LEASH: readonly string[] = existsSync("/usr/bin/setpriv")
 export const HERE: AgentPlace = { address: "127.0.0.1", enter: LEASH, request: requestHere };
 
 export async function requestHere(url: string, request: PlaceRequest): Promise<PlaceAnswer> {
-  const { method, body, deadlineMs } = request;
+  const { method, body, deadlineMs, headers } = request;
   const response = await fetch(url, {
     method,
-    ...(body === undefined ? {} : { body, headers: { "content-type": "application/json" } }),
+    headers: { ...(body !== undefined && { "content-type": "application/json" }), ...headers },
+    ...(body !== undefined && { body }),
     signal: AbortSignal.timeout(deadlineMs),
   });
   return { status: response.status, body: await response.text() };

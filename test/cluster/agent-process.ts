@@ -1,8 +1,13 @@
 import { type ChildProcess, spawn } from "node:child_process";
+import { createPrivateKey } from "node:crypto";
 import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
+import { IDENTITY_FILE } from "../../agent/membership/data/identity.ts";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import { operatorToken } from "../../agent/security/keys/operator-token.ts";
 import { type AgentPlace, HERE } from "./agent-place.ts";
 import { until } from "./until.ts";
 
@@ -165,8 +170,26 @@ export class AgentProcess {
     return this.post(`/db/query?level=${level}`, JSON.stringify([sql]));
   }
 
-  async post(path: string, body: string): Promise<Answer> {
-    const request = { method: "POST", body, deadlineMs: REQUEST_MS } as const;
+  /** The headers that make this one request an admin's, as `trivet --data DIR` does. */
+  adminHeaders(method: string, path: string): Record<string, string> {
+    const identity = createPrivateKey(readFileSync(join(this.directory, IDENTITY_FILE)));
+    const order = { port: Number(new URL(this.url).port), method, path };
+    return { authorization: `Bearer ${operatorToken(identity, order, Date.now())}` };
+  }
+
+  /** For `trivet`, to be an admin of this agent. */
+  get adminFlags(): readonly string[] {
+    return ["--api", this.url, "--data", this.directory];
+  }
+
+  /** POSTs as an admin. */
+  administer(path: string): Promise<Answer> {
+    return this.post(path, "", this.adminHeaders("POST", path));
+  }
+
+  /** Without a token, unless `headers` has one. */
+  async post(path: string, body: string, headers: Record<string, string> = {}): Promise<Answer> {
+    const request = { method: "POST", body, headers, deadlineMs: REQUEST_MS } as const;
     const answer = await this.#place.request(`${this.url}${path}`, request);
     return { status: answer.status, ...(JSON.parse(answer.body) as object) };
   }

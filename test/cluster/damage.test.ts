@@ -178,12 +178,12 @@ t.test("damaged data comes back without a person", { timeout: 580_000 }, async (
       await cluster.untilLed();
       // The cluster may have written something by itself before the power went.
       const { lastIndex } = (await holder.status()).raft;
-      t.match(await holder.post("/cluster/recover", ""), {
+      t.match(await holder.administer("/cluster/recover"), {
         ...{ status: 409, code: "two-histories" },
         error: new RegExp(`entries up to ${lastIndex}, .*(${behind.name}|${loser.name}) has them up to`),
       });
       await until("a person has chosen", 60_000, async () => {
-        const answer = await holder.post(`/cluster/recover?keep=${kept}`, "");
+        const answer = await holder.administer(`/cluster/recover?keep=${kept}`);
         return answer.status === 200 ? answer : null;
       });
       if (kept === "own") lastId = held;

@@ -106,22 +106,20 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     const version = await publish({ settings: { "log-level": "error" } });
     const isThere = ({ seen, state }: FleetReport): boolean => seen.fleet === version && state === "applied";
     await untilAll(sites, "the document is applied", isThere);
-    const counts = cluster.agents.map(({ lineCount }) => lineCount);
-    await (await follower(cluster)).post("/cluster/lead", "");
+    const countLines = () =>
+      cluster.agents.map(({ lines }) => lines.filter((line) => !/ audit /.test(line)).length);
+    const counts = countLines();
+    await (await follower(cluster)).administer("/cluster/lead");
     await cluster.untilLed();
-    t.strictSame(
-      cluster.agents.map(({ lineCount }) => lineCount),
-      counts,
-      "nobody tells of the new leader",
-    );
+    t.strictSame(countLines(), counts, "nobody tells of the new leader");
     const reports = await Promise.all(sites.flatMap(({ agents }) => agents.map(reportOf)));
     t.equal(new Set(reports.map((report) => report?.etag)).size, 1, "all nine say the same");
     t.match(await fleet("status"), new RegExp(`0421 +ok +applied +${version}`));
-    const { stdout } = await runTrivet(["config", "show", "--origin", "--api", first.url]);
+    const { stdout } = await runTrivet(["config", "show", "--origin", ...first.adminFlags]);
     t.match(stdout, /^log-level +error +fleet$/m);
     t.match(stdout, /^name +n1 +--name$/m);
     const [, , own] = sites[2]?.agents ?? [];
-    const shown = await runTrivet(["config", "show", "--origin", "--api", own?.url ?? ""]);
+    const shown = await runTrivet(["config", "show", "--origin", ...(own?.adminFlags ?? [])]);
     t.match(shown.stdout, /^log-level +info +--log-level$/m, "what a box sets itself goes before");
     const status = await runTrivet(["status", "--api", first.url]);
     t.match(status.stdout, new RegExp(`^fleet +site 0421: applied, version ${version}`, "m"));
@@ -239,8 +237,12 @@ t.test("a rollout goes from the pilots to all, and back if they fail", async (t)
     const { version } = isFirst ? {} : JSON.parse((await fleet("get", "--json")).stdout);
     await writeFile(path, JSON.stringify({ fleet: "shop", version, settings, apps }));
   };
-  const settingOf = async ({ url }: AgentProcess, name: string): Promise<unknown> => {
-    const settings = (await (await fetch(`${url}/settings`)).json()) as { name: string; value: unknown }[];
+  const settingOf = async (agent: AgentProcess, name: string): Promise<unknown> => {
+    const headers = agent.adminHeaders("GET", "/settings");
+    const settings = (await (await fetch(`${agent.url}/settings`, { headers })).json()) as {
+      name: string;
+      value: unknown;
+    }[];
     return settings.find((setting) => setting.name === name)?.value;
   };
   const untilSet = (name: string, values: readonly unknown[]): Promise<true> =>

@@ -76,7 +76,7 @@ t.test("new nodes join with a token", { timeout: 270_000 }, async (t) => {
     t.match(await operate(first, "access", "list"), "till-3");
     const [slot = ""] = await readdir(join(admitted.directory, "quarantine"));
     t.ok(existsSync(join(admitted.directory, "quarantine", slot, "app.db")), "what it held is put by");
-    t.match(await admitted.post("/cluster/leave", ""), { status: 200, left: true });
+    t.match(await admitted.administer("/cluster/leave"), { status: 200, left: true });
     await admitted.exited();
 
     // A service manager starts it again: then it is alone, with a key that is good no more.
@@ -86,7 +86,7 @@ t.test("new nodes join with a token", { timeout: 270_000 }, async (t) => {
     await writeFile(tokenFile, await operate(first, "token", "create"));
     const back = await open("n0", ["--token-file", tokenFile]);
     await back.untilStatus("it is back", ({ raft }) => raft.leader?.name === "n1");
-    t.match(await back.post("/cluster/leave", ""), { status: 200, left: true });
+    t.match(await back.administer("/cluster/leave"), { status: 200, left: true });
   });
 
   await first.execute(["CREATE TABLE t (x)"]);

@@ -17,7 +17,7 @@ export async function newKeyFile(directory: string): Promise<string> {
 
 /** Runs `trivet` on the machine of `agent`, as who may read its data. Resolves with what it prints. */
 export async function operate(agent: AgentProcess, ...args: readonly string[]): Promise<string> {
-  const answer = await runTrivet([...args, "--data", agent.directory, "--api", agent.url]);
+  const answer = await runTrivet([...args, ...agent.adminFlags]);
   if (answer.code !== 0) throw new Error(`trivet ${args.join(" ")}: ${answer.stderr}`);
   return answer.stdout.trim();
 }

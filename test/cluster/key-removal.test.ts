@@ -62,7 +62,7 @@ t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) =>
 
   await t.test("reads nothing of what is said from then on", async (t) => {
     await until("n3 is removed", DEADLINE_MS, async () => {
-      const { status } = await first.post(`/cluster/remove?node=${removed.id}`, "");
+      const { status } = await first.administer(`/cluster/remove?node=${removed.id}`);
       return status === 200 ? true : null;
     });
     t.ok((await untilOneKey([first, second], before + 1)) > before);

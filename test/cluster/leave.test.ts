@@ -27,7 +27,7 @@ t.test("boxes leave the cluster, or are taken out of it, and may come back as ne
   first.start();
   await first.untilStatus("it leads alone", ({ raft }) => raft.role === "leader");
   t.match(
-    await first.post("/cluster/leave", ""),
+    await first.administer("/cluster/leave"),
     { status: 409, code: "last-node" },
     "the only copy of the data does not leave",
   );
@@ -38,13 +38,13 @@ t.test("boxes leave the cluster, or are taken out of it, and may come back as ne
   t.match(await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]), { status: 200 });
 
   await until("n1 knows who is there", DEADLINE_MS, async () =>
-    (await first.post("/cluster/remove?node=n4", "")).code === "busy" ? null : true,
+    (await first.administer("/cluster/remove?node=n4")).code === "busy" ? null : true,
   );
-  t.match(await first.post("/cluster/remove?node=n3", ""), { status: 409, code: "node-alive" });
-  t.match(await first.post("/cluster/remove?node=n4", ""), { status: 404, code: "unknown-node" });
+  t.match(await first.administer("/cluster/remove?node=n3"), { status: 409, code: "node-alive" });
+  t.match(await first.administer("/cluster/remove?node=n4"), { status: 404, code: "unknown-node" });
   await third.kill();
   await until("n3 is seen to be gone", DEADLINE_MS, async () => {
-    const answer = await first.post("/cluster/remove?node=n3", "");
+    const answer = await first.administer("/cluster/remove?node=n3");
     return answer.status === 200 ? true : null;
   });
   for (const agent of [first, second]) await untilMembers(agent, [first, second]);
@@ -53,7 +53,7 @@ t.test("boxes leave the cluster, or are taken out of it, and may come back as ne
   t.not(back.members.find(({ name }) => name === "n3")?.memberId, before, "it came back as another member");
 
   // Also the leader, and a node without a vote.
-  t.match(await first.post("/cluster/leave", ""), { status: 200, left: true });
+  t.match(await first.administer("/cluster/leave"), { status: 200, left: true });
   t.equal(await first.exited(), 0);
   t.match(await second.execute(["INSERT INTO t VALUES (2)"]), { status: 200 });
   await untilMembers(second, [second, third]);
@@ -75,7 +75,7 @@ t.test("the last box that may vote does not leave", async (t) => {
   if (other === undefined) throw new Error("another agent");
   other.start();
   await untilMembers(first, [first, other]);
-  const refused = await first.post("/cluster/leave", "");
+  const refused = await first.administer("/cluster/leave");
   t.match(refused, { status: 409, code: "last-node", error: /: n1 is set never to vote\. / });
-  t.match(await other.post("/cluster/leave", ""), { status: 200, left: true }, "it has no vote to give");
+  t.match(await other.administer("/cluster/leave"), { status: 200, left: true }, "it has no vote to give");
 });

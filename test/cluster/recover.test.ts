@@ -35,7 +35,7 @@ t.test("two of three are lost for good: the survivor goes on, and who comes back
     return statuses.every((status) => status !== null && votersIn(status) === 3) ? true : null;
   });
   t.match(await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]), { status: 200 });
-  t.match(await third.post("/cluster/recover", ""), { status: 409, code: "not-lost" });
+  t.match(await third.administer("/cluster/recover"), { status: 409, code: "not-lost" });
   await t.test("the survivor has a key of etcd's", withEtcdctl, async (t) => {
     await etcdctl("put", "a", "1");
     t.match(await etcdctl("get", "a"), { header: { revision: 2 } });
@@ -51,12 +51,12 @@ t.test("two of three are lost for good: the survivor goes on, and who comes back
   await third.kill();
   third.start();
   await third.untilStatus("it is there again", ({ cluster }) => cluster.voters === 3);
-  t.match(await third.post("/cluster/recover", ""), {
+  t.match(await third.administer("/cluster/recover"), {
     code: "busy",
     error: /started less than/,
   });
   await until("it goes on alone", DEADLINE_MS, async () => {
-    const recovered = await third.post("/cluster/recover", "");
+    const recovered = await third.administer("/cluster/recover");
     return recovered.status === 200 ? true : null;
   });
   t.match(await third.execute(["INSERT INTO t VALUES (3)"]), { status: 200 });
@@ -101,5 +101,5 @@ t.test("a survivor with a whole log and empty databases has a copy to go on with
   survivor.start();
   const { raft } = await survivor.untilStatus("it takes part", ({ cluster }) => cluster.voters === 3);
   t.match(raft, { lastIndex: 1, appliedIndex: 0 });
-  t.match(await survivor.post("/cluster/recover", ""), { code: "busy", error: /started less than/ });
+  t.match(await survivor.administer("/cluster/recover"), { code: "busy", error: /started less than/ });
 });

@@ -61,7 +61,7 @@ t.test(
         t.match(cluster.health, /^no quorum: 1 of 3 voters; .* unreachable/);
         const onceItKnowsWhoIsThere = (path: string) =>
           until(path, DEADLINE_MS, async () => {
-            const answer = await third.post(path, "");
+            const answer = await third.administer(path);
             return answer.code === "busy" ? null : answer;
           });
         t.match(await onceItKnowsWhoIsThere("/cluster/recover"), { status: 200 });

@@ -44,7 +44,7 @@ t.test("a removed node does not come back with what it has", { timeout: 180_000 
   await eventually("the thief sees who leads", () => leadersOf(thief.peers(), clusterId).length > 0);
 
   await until("it is removed", DEADLINE_MS, async () => {
-    const { status } = await first.post(`/cluster/remove?node=${removed.id}`, "");
+    const { status } = await first.administer(`/cluster/remove?node=${removed.id}`);
     return status === 200 ? true : null;
   });
   const asker = { bus: thief, nodeId: disguise.nodeId, clusterId, signal: AbortSignal.timeout(DEADLINE_MS) };
@@ -81,7 +81,7 @@ t.test("a removed node does not come back with what it has", { timeout: 180_000 
     await first.untilStatus("all three belong to the cluster", ({ members }) => members.length === 3);
     const number = await untilOneKey([first, second, again], before + 1);
 
-    const remove = (how: string) => first.post(`/cluster/remove?node=${removed.id}${how}`, "");
+    const remove = (how: string) => first.administer(`/cluster/remove?node=${removed.id}${how}`);
     t.match(await remove(""), { status: 409, code: "node-alive" });
     t.match(await remove("&force"), { status: 200 }, "one that runs, in whatever hands");
     await again.untilStatus("nobody talks to it", ({ raft }) => raft.leader === null);

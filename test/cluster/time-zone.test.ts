@@ -62,7 +62,7 @@ t.test(
     await agent.stop();
     agent = start("Asia/Tokyo", "--time-zone", "America/New_York");
     await untilNoonIs("08:00:00");
-    t.match(await trivet(["restore", backup, "--yes"]), { code: 0 });
+    t.match(await trivet(["restore", backup, "--yes", "--data", agent.directory]), { code: 0 });
     t.same(await agent.rows(NOON), [["08:00:00"]], "a restore keeps it");
     await agent.kill();
     agent = start("Asia/Tokyo");

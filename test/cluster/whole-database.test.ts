@@ -27,14 +27,18 @@ async function requireSame(t: Test, cluster: TestCluster, expected: unknown): Pr
 }
 
 async function post(agent: AgentProcess, path: string, body: Uint8Array): Promise<object> {
-  const response = await fetch(`${agent.url}${path}`, { method: "POST", body });
+  const response = await fetch(`${agent.url}${path}`, {
+    method: "POST",
+    body,
+    headers: agent.adminHeaders("POST", path),
+  });
   return { status: response.status, ...((await response.json()) as object) };
 }
 
 t.test("the data as a whole leaves a cluster and comes back", { timeout: 280_000 }, async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-backups-"));
   t.teardown(() => rm(directory, { recursive: true }));
-  const cluster = await TestCluster.start(3, ["--backup-dir", directory]);
+  const cluster = await TestCluster.start(3, ["--backup-dir", directory, "--http-admin", "on"]);
   t.teardown(() => cluster.end());
   const [first, second, third] = cluster.agents;
   if (first === undefined || second === undefined || third === undefined) throw new Error("three agents");

@@ -42,6 +42,7 @@ t.test("loadSettings() has a default for everything", async (t) => {
     socket: null,
     siteFile: null,
     fleetKeepaliveS: 300,
+    httpAdmin: "off",
     appDirectory: null,
     https: null,
     etcd: null,

@@ -22,8 +22,11 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
   let directory = "";
   const file = (name: string): string => join(directory, name);
   const argsOf = (name: string): readonly string[] => {
-    if (name === "n1") return ["--etcd", first, "--etcd-quota", String(2 * 1024 * 1024)];
-    return name === "n2" ? ["--etcd", second] : ["--socket", file("api.sock"), "--backup-dir", file("daily")];
+    if (name === "n1")
+      return ["--etcd", first, "--http-admin", "on", "--etcd-quota", String(2 * 1024 * 1024)];
+    return name === "n2"
+      ? ["--etcd", second, "--http-admin", "on"]
+      : ["--socket", file("api.sock"), "--backup-dir", file("daily")];
   };
   const cluster = await TestCluster.start(3, argsOf, async (made) => {
     directory = made;
@@ -88,7 +91,7 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
     t.match(await trivet(n3.url, "backup", file("sql.db")), { code: 0, stderr: /does not have etcd's keys/ });
     t.notOk((await readFile(file("sql.db"))).includes("the-password"));
     t.match(await restore(n3.url, "all.db"), { code: 1, stderr: /for admins/ });
-    t.match(await restore(n3.url, "all.db", "--only", "sql"), { code: 0, stdout: /etcd keys stay/ });
+    t.match(await restore(admin, "all.db", "--only", "sql"), { code: 0, stdout: /etcd keys stay/ });
     t.match(await restore(admin, "sql.db"), { code: 0, stdout: /etcd keys stay/ });
     t.strictSame(await hashes(), [saved, saved]);
     t.strictSame(await readdir(join(n3.directory, "scratch")), []);
@@ -125,7 +128,7 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
   await t.test("the leader's quota refuses new data until keys are deleted and compacted", async (t) => {
     const lead = (agent: typeof n1) =>
       until(`${agent.name} leads`, WAIT_MS, async () => {
-        await agent.post("/cluster/lead", "");
+        await agent.administer("/cluster/lead");
         return (await cluster.untilLed()) === agent || null;
       });
     await lead(n2);

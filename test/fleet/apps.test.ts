@@ -1,22 +1,36 @@
 import { generateKeyPairSync } from "node:crypto";
 import { chmod, readdir, stat } from "node:fs/promises";
 import t from "tap";
+import { sealValue } from "../../agent/fleet/sealed-value.ts";
 import { appTexts, storeApps, writeAppFiles } from "../../agent/fleet/site/apps.ts";
 import type { Enrolment } from "../../agent/fleet/site/enrolment.ts";
-
-t.test("writeAppFiles() removes what is no app's any more, and nothing else", async (t) => {
-  const directory = t.testdir({ "old.json": "{}", "notes.txt": "mine", more: { "till.json": "{}" } });
-  await chmod(directory, 0o1777);
-  const { mode } = await stat(directory);
-  await writeAppFiles(directory, new Map([["till", "{}\n"]]));
-  t.strictSame((await readdir(directory)).sort(), ["more", "notes.txt", "till.json"]);
-  t.equal((await stat(directory)).mode, mode);
-});
 
 const enrolment = {
   ...{ fleet: "shop", site: "0421" },
   identity: generateKeyPairSync("ed25519").privateKey,
 } as Enrolment;
+
+t.test("writeAppFiles() removes what is no app's any more, and nothing else", async (t) => {
+  const directory = t.testdir({ "old.json": "{}", "notes.txt": "mine", more: { "till.json": "{}" } });
+  await chmod(directory, 0o1777);
+  const { mode } = await stat(directory);
+  await writeAppFiles(directory, new Map([["till", "{}\n"]]), enrolment);
+  t.strictSame((await readdir(directory)).sort(), ["more", "notes.txt", "till.json"]);
+  t.equal((await stat(directory)).mode, mode);
+});
+
+t.test("writeAppFiles() closes a file to others when its value becomes a sealed one", async (t) => {
+  const directory = t.testdir();
+  for (const [pin, mode] of [
+    ["0000", 0o644],
+    [sealValue("0000", enrolment), 0o640],
+  ] as const) {
+    const site = { fleet: "shop", version: 1, apps: { till: { pin } } };
+    await writeAppFiles(directory, appTexts({ fleet: null, site }, enrolment), enrolment);
+    t.equal((await stat(`${directory}/till.json`)).mode & 0o777, mode);
+  }
+});
+
 const appsOf = (letter: string): Record<string, number> =>
   Object.fromEntries(Array.from({ length: 100 }, (_, nth) => [`${letter}${nth}`, nth]));
 

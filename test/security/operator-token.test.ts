@@ -1,23 +1,21 @@
+import { generateKeyPairSync } from "node:crypto";
 import { t } from "tap";
 import { isOperatorToken, operatorToken } from "../../agent/security/keys/operator-token.ts";
 
-const [key, other] = [1, 2].map((number) => ({ number, secret: new Uint8Array(32).fill(number) })) as [
-  { number: number; secret: Uint8Array },
-  { number: number; secret: Uint8Array },
-];
-const order = { nodeId: "a".repeat(32), port: 4001, method: "POST", path: "/cluster/access?name=me" };
+const [key, other] = [generateKeyPairSync("ed25519").privateKey, generateKeyPairSync("ed25519").privateKey];
+const order = { port: 4001, method: "POST", path: "/cluster/access?name=me" };
 const SAID_MS = 1_700_000_000_000;
 const now = { wallMs: SAID_MS + 10, upMs: 1_000_000 };
 
 t.test("operatorToken() is good for one order, at one agent, for a while", async (t) => {
   const word = operatorToken(key, order, SAID_MS);
-  t.ok(isOperatorToken(word, [other, key], order, now));
-  for (const changed of [{ nodeId: "b".repeat(32) }, { port: 4002 }, { method: "GET" }, { path: "/x" }])
-    t.notOk(isOperatorToken(word, [key], { ...order, ...changed }, now), JSON.stringify(changed));
-  t.notOk(isOperatorToken(word, [other], order, now), "of another key");
-  t.notOk(isOperatorToken(word, [key], order, { ...now, wallMs: SAID_MS + 61_000 }), "too old");
+  t.ok(isOperatorToken(word, key, order, now));
+  for (const changed of [{ port: 4002 }, { method: "GET" }, { path: "/x" }])
+    t.notOk(isOperatorToken(word, key, { ...order, ...changed }, now), JSON.stringify(changed));
+  t.notOk(isOperatorToken(word, other, order, now), "of another agent");
+  t.notOk(isOperatorToken(word, key, order, { ...now, wallMs: SAID_MS + 61_000 }), "too old");
   t.notOk(
-    isOperatorToken(word, [key], order, { ...now, upMs: 5 }),
+    isOperatorToken(word, key, order, { ...now, upMs: 5 }),
     "said before the agent was there to hear it",
   );
   for (const text of [
@@ -27,5 +25,5 @@ t.test("operatorToken() is good for one order, at one agent, for a while", async
     `operator.x.${word.split(".").at(-1)}`,
     "a.b.c",
   ])
-    t.notOk(isOperatorToken(text, [key], order, now), text);
+    t.notOk(isOperatorToken(text, key, order, now), text);
 });

@@ -1,20 +1,28 @@
+import type { KeyObject } from "node:crypto";
 import type { IncomingHttpHeaders } from "node:http";
 import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
+import { claimedUser, type Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type AccessTokens, isEnough, type Rank } from "../../security/access-tokens.ts";
+import { type AccessTokens, isEnough, nameOfAccessToken, type Rank } from "../../security/access-tokens.ts";
 import { FailureLimit, tokenIn } from "../../security/credentials.ts";
+import { isOperatorToken } from "../../security/keys/operator-token.ts";
 import type { ApiRequest, Door, Incoming, Outgoing } from "./api-request.ts";
 
-export interface GateOptions {
-  /** True: who is on this machine needs a token, too. */
-  readonly asksLoopback: boolean;
+interface GateOptions {
+  /** What a request on the loopback port may do without a token. */
+  readonly loopbackRank: Rank;
   /** Null: there are no access tokens. */
   readonly access: AccessTokens | null;
-  /** See `KeyControl`. */
-  readonly isOperator: KeyControl["isOperator"];
+  /** The node's private key: see `operatorToken`. Null: no operator token is valid. */
+  readonly identity: KeyObject | null;
   readonly clock: Clock;
   readonly logger: Logger;
+}
+
+interface Caller {
+  /** For the audit log. */
+  readonly who: string;
+  readonly rank: Rank;
 }
 
 /** That somebody tries tokens is said so often at most. */
@@ -25,6 +33,9 @@ export class Gate {
   readonly #options: GateOptions;
   readonly #openTo: Readonly<Record<Door, Rank>>;
   readonly #failures: FailureLimit;
+  readonly #startedMs: number;
+  /** Requests that are in the audit log. A handler may ask again after a long upload, when an operator token has expired. */
+  readonly #audited = new WeakMap<ApiRequest, Caller>();
   #toldMs = Number.NEGATIVE_INFINITY;
   /** What runs now because of a token, and with what. */
   readonly #admitted = new Map<Outgoing, { readonly token: string; readonly needed: Rank }>();
@@ -33,37 +44,68 @@ export class Gate {
     this.#options = options;
     this.#openTo = {
       network: "anyone",
-      loopback: options.asksLoopback ? "anyone" : "local",
+      loopback: options.loopbackRank,
       // Its file lets in nobody but the agent's user and root, who could as well read the keys of this node.
       socket: "admin",
     };
+    this.#startedMs = options.clock.nowMs();
     this.#failures = new FailureLimit(options.clock);
     options.access?.onChanged(() => this.#look());
   }
 
   /**
    * Throws unless the sender has this rank: `no-token` or `wrong-token` if nobody is known to have sent it, `too-many-failures` if that
-   * happens too often, `not-operator` or `role-too-low` if who did may not; and as `AccessTokens.roleOf` does.
+   * happens too often, `not-operator` or `role-too-low` if who did may not; and as `AccessTokens.roleOf` does. A request that needs more
+   * than `writer` is administration, and goes into the audit log.
    */
-  admit({ incoming, outgoing, door }: ApiRequest, needed: Rank): void {
+  admit(request: ApiRequest, needed: Rank): void {
+    const known = this.#audited.get(request);
+    if (known !== undefined && isEnough(known.rank, needed)) return;
+    const caller = this.#authorize(request, needed);
+    if (known === undefined && !isEnough("writer", needed)) this.#audit(request, caller);
+  }
+
+  #authorize({ incoming, outgoing, door }: ApiRequest, needed: Rank): Caller {
     const open = this.#openTo[door];
-    if (isEnough(open, needed)) return;
+    if (isEnough(open, needed)) return { who: door === "socket" ? "operator" : "anonymous", rank: open };
     const token = tokenIn(incoming.headers.authorization);
-    if (token !== null && door === "loopback" && this.#isOperator(token, incoming)) return;
+    if (token !== null && door === "loopback" && this.#isOperator(token, incoming))
+      return { who: "operator", rank: "admin" };
     const shown = token === null ? null : this.#rankOf(token);
     if (token !== null && shown !== null) {
       if (!isEnough(shown, needed)) throw roleTooLow(shown, needed);
       this.#admitted.set(outgoing, { token, needed });
       outgoing.on("close", () => this.#admitted.delete(outgoing));
-      return;
+      return { who: `token:${nameOfAccessToken(token)}`, rank: shown };
     }
     if (token !== null) this.#countFailure(incoming.socket.remoteAddress ?? "");
-    if (open === "local") throw notOperator();
+    if (open !== "anyone") throw notOperator();
     throw token === null ? noToken() : wrongToken();
   }
 
-  #isOperator(word: string, { socket, method = "", url = "" }: Incoming): boolean {
-    return this.#options.isOperator(word, { port: socket.localPort ?? 0, method, path: url });
+  /** The first line is written before anything is done, since the agent may not live to write the second. */
+  #audit(request: ApiRequest, caller: Caller): void {
+    const { incoming, outgoing, door } = request;
+    const { logger } = this.#options;
+    this.#audited.set(request, caller);
+    const fields = {
+      who: caller.who,
+      ...claimedUser(incoming.headers),
+      what: `${incoming.method} ${incoming.url}`,
+      from: door === "socket" ? "socket" : incoming.socket.remoteAddress,
+    };
+    logger.log("audit", "Audit: request accepted.", fields);
+    outgoing.on("close", () => {
+      const status = outgoing.headersSent ? outgoing.statusCode : "disconnected";
+      logger.log("audit", "Audit: request ended.", { ...fields, status });
+    });
+  }
+
+  #isOperator(token: string, { socket, method = "", url: path = "" }: Incoming): boolean {
+    const { identity, clock } = this.#options;
+    const now = { wallMs: clock.wallMs(), upMs: clock.nowMs() - this.#startedMs };
+    const order = { port: socket.localPort ?? 0, method, path };
+    return identity !== null && isOperatorToken(token, identity, order, now);
   }
 
   #rankOf(token: string): Rank | null {
@@ -110,22 +152,12 @@ function roleTooLow(has: Rank, needed: Rank): TrivetError {
 function notOperator(): TrivetError {
   return new TrivetError(
     "not-operator",
-    "This is for admins: run the command as root or the agent's user, with its --data directory, or show an access token.",
+    "This is for admins: run the command as root or as the agent's user (with --data DIR if it has no socket), or use an admin's access token.",
   );
-}
-
-/** Of a request, what an operator's word is for. */
-interface OperatorOrder {
-  /** That the request has come in at. */
-  readonly port: number;
-  readonly method: string;
-  readonly path: string;
 }
 
 /** What an operator may do with the keys of the cluster. */
 export interface KeyControl {
-  /** True for the word of somebody who can read the keys of this node anyway, and has said it for this request. */
-  isOperator(word: string, order: OperatorOrder): boolean;
   /** Resolves with the number of the key that is about to be replaced. */
   rotate(): Promise<number>;
   createToken(limits: {

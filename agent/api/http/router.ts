@@ -35,7 +35,7 @@ export class Router {
     // Where GET is allowed, HEAD is, too (RFC 9110 9.3.2); Node sends no content then.
     const needed = route?.ranks[method === "HEAD" ? "GET" : method];
     // What there is here is not for strangers either.
-    admit(needed ?? "reader");
+    admit(needed ?? "monitor");
     if (route === undefined) {
       return describeError("not-found", `There is no ${path}; there are ${[...this.paths].join(", ")}.`);
     }

@@ -2,6 +2,7 @@ import { HISTORIES, type History, type Recovered } from "../../membership/lifecy
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type AccessTokens, ROLES } from "../../security/access-tokens.ts";
 import { type ApiRequest, readBody } from "../http/api-request.ts";
+import type { Answer } from "../http/error-response.ts";
 import type { KeyControl } from "../http/gate.ts";
 import { QueryString } from "../http/query-string.ts";
 import type { ApiLimits } from "../http/request-budget.ts";
@@ -154,6 +155,7 @@ export interface FleetControl {
   readonly report: object | null;
   join(enrolment: string): Promise<void>;
   linkFault(enrolment: string): Promise<string | null>;
+  unseal(kind: string, body: Uint8Array): string | null;
 }
 
 const ENROLMENT_BYTES_MAX = 64 * 1024;
@@ -169,6 +171,18 @@ export class FleetHandler {
   /** What `GET /fleet` and `GET /status` tell of it. */
   get report(): FleetControl["report"] {
     return this.#fleet.report;
+  }
+
+  /**
+   * Takes the answer to a request for one object. If that is an app with sealed values, it calls `admit`, which may throw, and opens them. The
+   * store has them sealed, so this is the only way in which the API shows them.
+   */
+  unseal({ target }: ApiRequest, answer: Answer, admit: () => void): Answer {
+    if (!(answer.body instanceof Uint8Array)) return answer;
+    const body = this.#fleet.unseal(target.segments[1] ?? "", answer.body);
+    if (body === null) return answer;
+    admit();
+    return { ...answer, body };
   }
 
   /** `POST /fleet/join`, with what `trivet fleet enrol` has written. `fault` says why the broker does not serve the site; null if it does. */

@@ -17,8 +17,8 @@ export const accessCommand: Command = {
   flags: [
     {
       name: "role",
-      placeholder: "reader|writer|admin",
-      doc: "reader queries, writer also changes data, admin may do everything (default reader)",
+      placeholder: "monitor|reader|writer|admin",
+      doc: "monitor sees status and metrics, reader also queries, writer also changes data, admin may do everything (default reader)",
     },
     JSON_FLAG,
     DATA_FLAG,

@@ -1,5 +1,6 @@
-import { API_FLAG, apisOf } from "../api-flags.ts";
+import { API_FLAG } from "../api-flags.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { fetchBackup } from "../whole-database.ts";
 
 export const backupCommand: Command = {
@@ -11,6 +12,7 @@ export const backupCommand: Command = {
     { name: "sql", doc: "as a list of SQL statements" },
     { name: "noleader", doc: "what this agent has, even if a majority is lost" },
     JSON_FLAG,
+    DATA_FLAG,
     API_FLAG,
   ],
   examples: [
@@ -21,7 +23,7 @@ export const backupCommand: Command = {
     const [path] = given.operands;
     if (path === undefined) throw new UsageError("Say where to: trivet backup FILE");
     const wanted = { isSql: given.has("sql"), isOwn: given.has("noleader"), hasKeys: true };
-    const bytes = await fetchBackup(apisOf(given, io.env), wanted, path, io);
+    const bytes = await fetchBackup(apisForAdmin(given, io.env), wanted, path, io);
     if (path !== "-") printAnswer(given, io, { path, bytes }, `${path}: ${bytes} bytes`);
     return EXIT_CODE.done;
   },

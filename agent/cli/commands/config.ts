@@ -3,7 +3,7 @@ import type { SettingShown } from "../../parts/live-settings.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings, formatDefault, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
 import { requestApi } from "../api-client.ts";
-import { API_FLAG, apisOf } from "../api-flags.ts";
+import { API_FLAG } from "../api-flags.ts";
 import {
   type Command,
   type CommandIo,
@@ -13,6 +13,7 @@ import {
   printAnswer,
   UsageError,
 } from "../command.ts";
+import { apisForAdmin } from "../operator-keys.ts";
 import { drawTable, printable } from "../text-table.ts";
 
 const WIDTH = 100;
@@ -53,7 +54,7 @@ export const configCommand: Command = {
 /** Of the running agent. */
 async function show(given: ParsedArguments, io: CommandIo): Promise<void> {
   const request = { path: "/settings", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
-  const { text, status } = await requestApi(apisOf(given, io.env), request);
+  const { text, status } = await requestApi(apisForAdmin(given, io.env), request);
   if (status !== 200)
     throw new TrivetError("refused", `The agent does not show its settings: ${text.trim()}`);
   const settings = JSON.parse(text) as readonly SettingShown[];

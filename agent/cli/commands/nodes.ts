@@ -3,6 +3,7 @@ import { describeBytes } from "../../placement/score.ts";
 import { answerIn, orderAgent, requestApi } from "../api-client.ts";
 import { API_FLAG, apisOf, ONE_API_FLAG } from "../api-flags.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable, printable } from "../text-table.ts";
 
 const ANSWER_TIMEOUT_MS = 3_000;
@@ -41,7 +42,7 @@ export const transferCommand: Command = {
   summary: "make the box that is asked the leader of its cluster",
   operands: "",
   operandsMax: 0,
-  flags: [JSON_FLAG, ONE_API_FLAG],
+  flags: [JSON_FLAG, DATA_FLAG, ONE_API_FLAG],
   examples: [
     {
       line: "trivet transfer",
@@ -49,7 +50,7 @@ export const transferCommand: Command = {
     },
   ],
   async run(given, io) {
-    const apis = apisOf(given, io.env);
+    const apis = apisForAdmin(given, io.env);
     if (apis.length > 1) throw new UsageError("--api: name the one agent that is to lead");
     const answer = await orderAgent(apis, "/cluster/lead");
     printAnswer(given, io, answer, "This box leads now.");
@@ -62,10 +63,10 @@ export const leaveCommand: Command = {
   summary: "take a box out of its cluster: others take over its data, then its agent stops",
   operands: "",
   operandsMax: 0,
-  flags: [JSON_FLAG, ONE_API_FLAG],
+  flags: [JSON_FLAG, DATA_FLAG, ONE_API_FLAG],
   examples: [{ line: "trivet leave", does: "the box of the agent on this machine" }],
   async run(given, io) {
-    const apis = apisOf(given, io.env);
+    const apis = apisForAdmin(given, io.env);
     if (apis.length > 1) throw new UsageError("--api: name the one agent that is to leave");
     const answer = await orderAgent(apis, "/cluster/leave");
     printAnswer(
@@ -86,6 +87,7 @@ export const removeCommand: Command = {
   flags: [
     { name: "force", doc: "even if it is still running: for a stolen box, if the cluster has a key" },
     JSON_FLAG,
+    DATA_FLAG,
     API_FLAG,
   ],
   examples: [{ line: "trivet remove shop-3", does: "by its name, its id, or the first digits of its id" }],
@@ -93,7 +95,7 @@ export const removeCommand: Command = {
     const [node] = given.operands;
     if (node === undefined) throw new UsageError("Say which node: trivet remove NODE");
     const answer = await orderAgent(
-      apisOf(given, io.env),
+      apisForAdmin(given, io.env),
       `/cluster/remove?node=${encodeURIComponent(node)}${given.has("force") ? "&force" : ""}`,
     );
     printAnswer(

@@ -1,7 +1,8 @@
 import { orderAgent } from "../api-client.ts";
-import { apisOf, ONE_API_FLAG } from "../api-flags.ts";
+import { ONE_API_FLAG } from "../api-flags.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
 import { confirmCluster, YES_FLAG } from "../confirm.ts";
+import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 
 /** By `--keep`. */
 const WARNINGS: Readonly<Record<string, string>> = {
@@ -23,6 +24,7 @@ export const recoverCommand: Command = {
     },
     YES_FLAG,
     JSON_FLAG,
+    DATA_FLAG,
     ONE_API_FLAG,
   ],
   examples: [
@@ -32,7 +34,7 @@ export const recoverCommand: Command = {
     },
   ],
   async run(given, io) {
-    const apis = apisOf(given, io.env);
+    const apis = apisForAdmin(given, io.env);
     if (apis.length > 1) throw new UsageError("--api: name the one agent that the cluster is to go on with");
     const kept = given.text("keep");
     await confirmCluster(WARNINGS[kept ?? ""] ?? "", apis, given, io);

@@ -3,9 +3,10 @@ import { dirname, join } from "node:path";
 import { timeStampOf } from "../../platform/clock.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { Loaded } from "../../replica/sql-service.ts";
-import { API_FLAG, apisOf } from "../api-flags.ts";
+import { API_FLAG } from "../api-flags.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
 import { confirmCluster, YES_FLAG } from "../confirm.ts";
+import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { fetchBackup, sendDatabase } from "../whole-database.ts";
 
 export const restoreCommand: Command = {
@@ -18,6 +19,7 @@ export const restoreCommand: Command = {
     { name: "only", placeholder: "PART", doc: "sql or etcd: the other part stays as it is" },
     { name: "no-backup", doc: "do not save the old data beside FILE first" },
     JSON_FLAG,
+    DATA_FLAG,
     API_FLAG,
   ],
   examples: [
@@ -36,7 +38,7 @@ export const restoreCommand: Command = {
     // SQLite puts what was written last there, and it would be missing without a word.
     const log = await stat(`${path}-wal`).catch(() => null);
     if (log !== null && log.size > 0) throw new UsageError(unfinished(path));
-    const apis = apisOf(given, io.env);
+    const apis = apisForAdmin(given, io.env);
     await confirmCluster(
       `All ${only ? `${only} ` : ""}data of the cluster is replaced by what is in ${path}.`,
       apis,

@@ -120,6 +120,7 @@ async function superviseNodes(
       ...["--name", plan.name, "--cluster", "dev", "--key", keyFile, "--bootstrap-expect", `${plans.length}`],
       // Clusters in other directories have the same name.
       ...["--discovery", "off", "--app-dir", join(directory, plan.name, "apps")],
+      ...["--http-admin", "on"],
       ...(boxes?.flagsOf(plan) ?? loopbackFlags(plan, plans, directory)),
       ...(site === undefined ? [] : ["--site-file", resolve(site)]),
     ];

@@ -4,7 +4,7 @@ import { createServer, type IncomingMessage, type Server, type ServerResponse } 
 import { join } from "node:path";
 import { PassThrough, type Readable } from "node:stream";
 import { systemErrorCode } from "../../platform/directory.ts";
-import type { Logger } from "../../platform/logger.ts";
+import { claimedUser, type Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import type { SystemFiles } from "../../platform/system-files.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -56,7 +56,8 @@ export function createInstallerServer(options: {
       await readTrustedKeys(trustedKeys, logger),
     );
     await checkBoard(artifact.manifest, systemFiles);
-    logger.log("info", "An artifact comes.", { name, version, keyId });
+    const caller = { who: "root", ...claimedUser(request.headers), from: "socket" };
+    logger.log("audit", "Audit: request accepted.", { ...caller, what: `install ${name} ${version}`, keyId });
     // It waits for the hooks of `download-enter`, for as long as these may take.
     request.setTimeout(0);
     const files = (): ReturnType<OpenArtifact["files"]> => {

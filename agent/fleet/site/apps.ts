@@ -1,14 +1,14 @@
-import { chmod, mkdir, readdir, readFile, rm } from "node:fs/promises";
+import { chmod, mkdir, readdir, readFile, rm, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
-import { type JsonObject, refused } from "../document/fleet-document.ts";
+import { refused } from "../document/fleet-document.ts";
 import { openSealedValues } from "../sealed-value.ts";
 import type { Enrolment } from "./enrolment.ts";
 
-/** Objects `fleet-app//NAME` are for programs. */
-const KIND = "fleet-app";
+/** Objects `fleet-app//NAME` are for programs. Their sealed values are stored sealed. */
+export const APP_KIND = "fleet-app";
 /** Of a site, whatever documents and rules they are from. */
 const APPS_MAX = 100;
 /** In one entry of the log: the store takes no more. */
@@ -16,28 +16,45 @@ const WRITES_MAX = 100;
 const TIMEOUT_MS = 10_000;
 /** Programs run as other users. */
 const [DIRECTORY_MODE, FILE_MODE] = [0o755, 0o644];
+/** A file with opened sealed values is for the agent's group: `trivet-apps` under systemd. */
+const SECRET_MODE = 0o640;
 
-/** What programs read, by the name of the app. Throws `document-refused` for too many, and for a sealed value that is not for this site. */
+/** The JSON of each app by its name, with sealed values still sealed. Throws `document-refused` for too many, and for a sealed value that is not for this site. */
 export function appTexts(documents: SiteDocuments, enrolment: Enrolment): ReadonlyMap<string, string> {
   const { apps } = desiredState(documents, { ...enrolment, node: null });
   if (Object.keys(apps).length > APPS_MAX) throw refused([`this site would have more than ${APPS_MAX} apps`]);
-  const opened = openSealedValues(apps, enrolment) as JsonObject;
-  return new Map(
-    Object.entries(opened).map(([name, content]) => [name, `${JSON.stringify(content, null, 2)}\n`]),
-  );
+  openSealedValues(apps, enrolment);
+  return new Map(Object.entries(apps).map(([name, content]) => [name, textOf(content)]));
+}
+
+/** One of `appTexts` with its sealed values opened; null if it has none. Throws `document-refused` if one is not for this site. */
+export function unsealApp(text: string, enrolment: Enrolment): string | null {
+  const content: unknown = JSON.parse(text);
+  const opened = textOf(openSealedValues(content, enrolment));
+  return opened === textOf(content) ? null : opened;
+}
+
+function textOf(content: unknown): string {
+  return `${JSON.stringify(content, null, 2)}\n`;
 }
 
 /** `<name>.json` for each app, replaced as a whole and only if it says something else; other `.json` files go. The directory may have more. */
-export async function writeAppFiles(directory: string, texts: ReadonlyMap<string, string>): Promise<void> {
+export async function writeAppFiles(
+  directory: string,
+  texts: ReadonlyMap<string, string>,
+  enrolment: Enrolment,
+): Promise<void> {
   const isNew = (await mkdir(directory, { recursive: true })) !== undefined;
   if (isNew) await chmod(directory, DIRECTORY_MODE);
   const wanted = new Map([...texts].map(([name, text]) => [`${name}.json`, text]));
   for (const name of await readdir(directory))
     if (name.endsWith(".json") && !wanted.has(name)) await rm(join(directory, name));
-  for (const [name, text] of wanted) {
+  for (const [name, stored] of wanted) {
     const path = join(directory, name);
-    if ((await readFile(path, "utf8").catch(() => null)) === text) continue;
-    await replaceFileAt(path, text, FILE_MODE);
+    const opened = unsealApp(stored, enrolment);
+    const [text, mode] = opened === null ? [stored, FILE_MODE] : [opened, SECRET_MODE];
+    const isSame = (await readFile(path, "utf8").catch(() => null)) === text;
+    if (!isSame || ((await stat(path)).mode & 0o777) !== mode) await replaceFileAt(path, text, mode);
   }
 }
 
@@ -46,7 +63,7 @@ export async function storeApps(
   objects: Pick<ObjectsService, "list" | "write">,
   texts: ReadonlyMap<string, string>,
 ): Promise<void> {
-  const where = { kind: KIND, namespace: "" };
+  const where = { kind: APP_KIND, namespace: "" };
   const found = await objects.list({ ...where, level: "weak", limit: APPS_MAX, timeoutMs: TIMEOUT_MS });
   const present = new Map(found.objects.map(({ name, body }) => [name, Buffer.from(body).toString()]));
   const gone = [...present.keys()].filter((name) => !texts.has(name));

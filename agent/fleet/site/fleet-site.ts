@@ -3,7 +3,7 @@ import type { Clock, Timer } from "../../platform/clock.ts";
 import { parseJsonObject } from "../../platform/json-object.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
-import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
@@ -12,7 +12,7 @@ import { DOCUMENT_BYTES_MAX, type JsonObject } from "../document/fleet-document.
 import { signJson } from "../signature.ts";
 import { admit, type DocumentName, type Documents, type Known, knownFrom } from "./admission.ts";
 import { AppHealth, type OutdatedHealth } from "./app-health.ts";
-import { appTexts, storeApps, writeAppFiles } from "./apps.ts";
+import { APP_KIND, appTexts, storeApps, unsealApp, writeAppFiles } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 import {
   digestOf,
@@ -160,6 +160,14 @@ export class FleetSite {
     return `no answer within ${LINK_TIMEOUT_MS / 1_000} s`;
   }
 
+  /** The body of an object with its sealed values opened; null unless it is an app that has some. Throws `busy`, and as `unsealApp` does. */
+  unseal(kind: string, body: Uint8Array): string | null {
+    const text = kind === APP_KIND ? Buffer.from(body).toString() : "";
+    if (!text.includes('"sealed"')) return null;
+    if (this.#known !== null) return unsealApp(text, this.#known.enrolment);
+    throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
+  }
+
   /** Whenever something of it may have changed. */
   look(health: SiteHealth): void {
     this.#health = health;
@@ -216,7 +224,8 @@ export class FleetSite {
       }
       const documents = contentsOf(known);
       this.#waiting = await apply(desiredState(documents, { ...known.enrolment, node: nodeName }).settings);
-      if (appDirectory !== null) await writeAppFiles(appDirectory, appTexts(documents, known.enrolment));
+      if (appDirectory !== null)
+        await writeAppFiles(appDirectory, appTexts(documents, known.enrolment), known.enrolment);
       this.#applied = known.etag;
       this.#fault = null;
       logger.log("info", "The documents of the fleet are applied.", { etag: known.etag });

@@ -11,7 +11,6 @@ import { decodeKeyRecord, encodeKeyRecord, KEY_RECORD } from "./key-record.ts";
 import { encodeGrant, type ReceivedKeyRequest, readKeyRequest } from "./key-request.ts";
 import { readKeyReport } from "./key-rotation.ts";
 import { KeyFollower, type KeyFollowerOptions, KeySeeker } from "./key-seeker.ts";
-import { isOperatorToken, type OperatorOrder } from "./operator-token.ts";
 
 const TIMEOUT_MS = 5_000;
 
@@ -45,7 +44,6 @@ export class KeyKeeper {
   readonly #follower: KeyFollower;
   readonly #seeker: KeySeeker;
   readonly #answers: KeyAnswers;
-  readonly #startedMs: number;
 
   constructor(options: KeyKeeperOptions) {
     const { bus, keys, objects, onChange } = options;
@@ -54,7 +52,6 @@ export class KeyKeeper {
       onChange();
     };
     this.#options = options;
-    this.#startedMs = options.clock.nowMs();
     this.#tokens = new JoinTokens(objects);
     this.#follower = new KeyFollower({ ...options, onRing });
     this.#seeker = new KeySeeker({ ...options, onRing });
@@ -117,13 +114,6 @@ export class KeyKeeper {
   /** See `JoinTokens`. */
   revokeToken(id: string): Promise<string> {
     return this.#tokens.revoke(id);
-  }
-
-  /** True for the word of somebody who has read the keys of this node: see `operatorToken`. */
-  isOperator(word: string, order: Omit<OperatorOrder, "nodeId">): boolean {
-    const { keys, clock } = this.#options;
-    const now = { wallMs: clock.wallMs(), upMs: clock.nowMs() - this.#startedMs };
-    return isOperatorToken(word, keys.ring.keys, { ...order, nodeId: keys.nodeId }, now);
   }
 
   stop(): void {

@@ -59,7 +59,7 @@ async function run(t: Test, cluster: TestCluster, page: string, blocks: readonly
   await mkdir(cwd);
   const begin = `set -e\ntrivet() { "${process.execPath}" "${BUNDLE}" "$@"; }\ncurl() { command curl -sS --fail-with-body "$@"; echo; }\n`;
   const script = begin + blocks.join("").replaceAll(USUAL, new URL(leader.url).host);
-  const env = { ...process.env, TRIVET_API: leader.url };
+  const env = { ...process.env, TRIVET_API: leader.url, TRIVET_DATA: leader.directory };
   const { stdout } = await promisify(execFile)("bash", ["-c", script], { cwd, env });
   t.notMatch(stdout, /"error"/, page);
   t.comment(stdout);

@@ -18,24 +18,24 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
     t.match(await runTrivet(["backup", "--sql", "-", ...api]), { stdout: /^PRAGMA.*CREATE TABLE sale/s });
     await agent.execute(["DROP TABLE sale"]);
     await agent.execute(["CREATE TABLE other (id INTEGER PRIMARY KEY)"]);
-    const { code, stdout } = await runTrivet(["restore", file, "--api", agent.url]);
+    const { code, stdout } = await runTrivet(["restore", file, ...agent.adminFlags]);
     t.match([code, stdout], [0, /now: 2 rows/]);
     t.strictSame(await agent.rows("SELECT id FROM sale"), [[1], [2]]);
     const [, replaced = ""] = /before is in (.*)\.$/m.exec(stdout) ?? [];
-    t.match(await runTrivet(["restore", "--no-backup", replaced, "--api", agent.url]), { code: 0 });
+    t.match(await runTrivet(["restore", "--no-backup", replaced, ...agent.adminFlags]), { code: 0 });
     t.strictSame(
       await agent.rows("SELECT name FROM sqlite_schema WHERE type = 'table'"),
       [["other"]],
       "the way back",
     );
-    t.match(await runTrivet(["restore", "--no-backup", file, "--api", agent.url]), { code: 0 });
+    t.match(await runTrivet(["restore", "--no-backup", file, ...agent.adminFlags]), { code: 0 });
   });
 
   await t.test("what cannot be done changes nothing, and says why", async (t) => {
     const none = join(cluster.directory, "none.db");
     t.match(await runTrivet(["restore", none, ...api]), { code: 2, stderr: /none\.db cannot be read/ });
     await writeFile(none, "no database");
-    t.match(await runTrivet(["restore", none, "--api", agent.url]), {
+    t.match(await runTrivet(["restore", none, ...agent.adminFlags]), {
       code: 1,
       stderr: /no SQLite database/,
     });
@@ -81,7 +81,7 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
     const json = async (...args: readonly string[]): Promise<unknown> =>
       JSON.parse((await runTrivet([...args, "--json", ...api])).stdout);
     t.match(await json("backup", file), { path: file, bytes: Number });
-    t.match(await json("restore", file), { rows: 2 });
+    t.match(await json("restore", file, "--data", agent.directory), { rows: 2 });
     t.match(await json("status"), { node: { name: String } });
     t.match(await json("sql", "SELECT 1 AS a"), { results: [{ columns: ["a"], values: [[1]] }] });
   });
@@ -102,9 +102,9 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
   await t.test("trivet transfer", async (t) => {
     const next = cluster.agents.find((other) => other !== agent);
     if (next === undefined) throw new Error("three agents");
-    t.match(await runTrivet(["transfer", "--api", next.url]), { code: 0 });
+    t.match(await runTrivet(["transfer", ...next.adminFlags]), { code: 0 });
     t.equal((await next.status()).raft.role, "leader");
     t.equal(await cluster.untilLed(), next);
-    t.match(await runTrivet(["transfer", "--api", next.url]), { code: 0 }, "it leads already");
+    t.match(await runTrivet(["transfer", ...next.adminFlags]), { code: 0 }, "it leads already");
   });
 }

@@ -1,0 +1,134 @@
+import { readdir, readFile, stat, writeFile } from "node:fs/promises";
+import { join } from "node:path";
+import { t } from "tap";
+import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
+import { needPrograms } from "../network/need-programs.ts";
+import { selfSigned } from "../network/self-signed.ts";
+import { freePorts } from "./free-ports.ts";
+import { operate } from "./key-cluster.ts";
+import { plugIn } from "./plug-in.ts";
+import { runTrivet } from "./run-trivet.ts";
+import { until } from "./until.ts";
+
+const DEADLINE_MS = 90_000;
+const [PIN, PASSWORD] = ["the-pin-of-the-till", "the-password-of-the-site"];
+const APP = "/objects/fleet-app/-/till";
+const skip = (await needPrograms({ ...MOSQUITTO, openssl: "openssl" })) ?? false;
+
+/** Each shows something to at least one role below `admin`, or would if it leaked. */
+const PATHS = [
+  ...["/status", "/nodes", "/overview", "/score", "/metrics", "/fleet", "/settings", "/db/backup"],
+  ...["/db/backup?fmt=sql", "/objects?watch&from=0", "/objects/fleet", "/objects/fleet/-/enrolment"],
+  ...["/objects/fleet-app", "/objects/fleet-app?watch&from=0", APP, `${APP}?watch&from=0`],
+  "/objects/fleet%2Dapp/-/till",
+];
+
+t.test("a site without a cluster key, and with default settings", { skip, timeout: 280_000 }, async (t) => {
+  const desk = t.testdir({ password: PASSWORD });
+  const [port = 0] = await freePorts(1);
+  const { certificate, key } = await selfSigned(desk);
+  const mosquitto = await Mosquitto.start({
+    ...{ port, config: "fleet-mosquitto", users: { "0421": PASSWORD, operator: "boss" } },
+    files: { "fleet.crt": certificate, "fleet.key": key },
+  });
+  t.teardown(() => mosquitto.end());
+  const fleet = async (args: readonly string[], input = ""): Promise<string> => {
+    const broker = ["--broker", mosquitto.url.replace("//", "//operator:boss@")];
+    const { code, stdout, stderr } = await runTrivet(["fleet", ...args, ...broker], { cwd: desk, input });
+    if (code !== 0) throw new Error(stderr);
+    return stdout.trim();
+  };
+  await fleet(["keygen", "shop.key"]);
+  await fleet(
+    "enrol 0421 --fleet shop --key shop.key --broker-ca tls.crt --password-file password".split(" "),
+  );
+  const publish = async (pin: string): Promise<void> => {
+    const document = `fleet: shop\nsite: "0421"\napps:\n  clock: { hours: 24 }\n  till:\n    pin: ${pin}\n`;
+    await writeFile(join(desk, "0421.yaml"), document);
+    await fleet(["publish", "0421.yaml", "--key", "shop.key", "--replace"]);
+  };
+  await publish(await fleet(["seal", "0421"], PIN));
+
+  const apps = join(desk, "apps");
+  const args = ["--site-file", join(desk, "0421.site"), "--app-dir", apps, "--log-level", "error"];
+  const [agent] = await plugIn(t, 1, { args });
+  if (agent === undefined) throw new Error("there is no agent");
+  agent.start();
+  /** Of a watch, it reads the first lines. */
+  const get = async (path: string, token: string | null = null) => {
+    const headers = token === null ? {} : { authorization: `Bearer ${token}` };
+    const response = await fetch(`${agent.url}${path}`, { headers });
+    if (!path.includes("?watch")) return { status: response.status, text: await response.text() };
+    const reader = response.body?.getReader();
+    const text = Buffer.from((await reader?.read())?.value ?? []).toString();
+    await reader?.cancel();
+    return { status: response.status, text };
+  };
+  const leaksOf = async (token: string | null): Promise<readonly string[]> => {
+    const leaks: string[] = [];
+    for (const path of PATHS) {
+      const { text } = await get(path, token);
+      const bodies = [...text.matchAll(/"body":"([^"]*)"/g)].map(([, body = ""]) => atob(body));
+      if ([text, ...bodies].some((each) => each.includes(PIN) || each.includes(PASSWORD))) leaks.push(path);
+    }
+    return leaks;
+  };
+  const untilAudited = (pattern: RegExp): Promise<string> =>
+    until(
+      `${pattern} is logged`,
+      DEADLINE_MS,
+      async () => agent.lines.find((line) => pattern.test(line)) ?? null,
+    );
+  await until("the apps are there", DEADLINE_MS, async () => {
+    const { status } = await get("/objects/fleet-app/-/clock").catch(() => ({ status: 0 }));
+    return status === 200 && (await readdir(apps).catch((): string[] => [])).includes("till.json")
+      ? true
+      : null;
+  });
+
+  await t.test("lets every user of the box use SQL and objects, and nothing more", async (t) => {
+    t.match(await agent.execute(["CREATE TABLE sale (what)"]), { status: 200 });
+    t.equal((await fetch(`${agent.url}/objects/a/b/c`, { method: "PUT", body: "d" })).status, 200);
+    t.strictSame(await leaksOf(null), []);
+    t.match(await get(APP), { status: 403, text: /for admins/ });
+    for (const path of ["/boot", "/db/load", "/cluster/remove?node=n9", "/cluster/recover", "/cluster/leave"])
+      t.match(await agent.post(path, ""), { status: 403, code: "not-operator" }, path);
+  });
+
+  await t.test("keeps the files of apps with sealed values for one group", async (t) => {
+    t.strictSame(JSON.parse(await readFile(join(apps, "till.json"), "utf8")), { pin: PIN });
+    t.equal((await stat(join(apps, "till.json"))).mode & 0o777, 0o640);
+    t.equal((await stat(join(apps, "clock.json"))).mode & 0o777, 0o644);
+  });
+
+  await t.test("is administered by a user who can read its data, and logs that at any level", async (t) => {
+    const file = join(desk, "shop.db");
+    t.match(await runTrivet(["backup", file, "--api", agent.url]), { code: 0 });
+    t.match(await runTrivet(["restore", file, "--api", agent.url]), { code: 1, stderr: /--data DIR/ });
+    t.match(await operate(agent, "restore", file), /is the cluster's data now/);
+    await untilAudited(
+      / audit Audit: request accepted\. who=operator .*what="POST \/boot" from=127\.0\.0\.1$/,
+    );
+    await untilAudited(/ audit Audit: request ended\. who=operator .*"POST \/boot" .* status=200$/);
+  });
+
+  await t.test("shows secrets to admins only", async (t) => {
+    const tokens = new Map<string, string>();
+    for (const role of ["monitor", "reader", "writer", "admin"])
+      tokens.set(role, await operate(agent, "access", "create", `my-${role}`, "--role", role));
+    const admin = tokens.get("admin") ?? "";
+    await until(
+      "the tokens are known",
+      DEADLINE_MS,
+      async () => (await get(APP, admin)).status === 200 || null,
+    );
+    for (const role of ["monitor", "reader", "writer"])
+      t.strictSame(await leaksOf(tokens.get(role) ?? ""), [], role);
+    t.strictSame(
+      await leaksOf(admin),
+      PATHS.filter((path) => /^\/objects\/fleet(?:$|\/)|till$/.test(path)),
+    );
+    await untilAudited(/who=token:my-admin what="GET \/objects\/fleet-app\/-\/till"/);
+    t.notMatch(agent.lines.join("\n"), new RegExp([PIN, PASSWORD, admin.slice(-20)].join("|")));
+  });
+});
