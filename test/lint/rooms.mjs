@@ -45,10 +45,15 @@ const FOLDERS = {
   api: {
     rooms: ["http", "routes", "."],
     folders: [
-      ...["security/access-tokens.ts", "security/credentials.ts", "fleet/site/fleet-report.ts"],
+      ...[
+        "security/access-tokens.ts",
+        "security/keys/operator-token.ts",
+        "security/credentials.ts",
+        "fleet/site/fleet-report.ts",
+      ],
       ...["kubernetes/report.ts", "failover/report.ts", "replica", "membership", "platform"],
     ],
-    packages: ["node:events", "node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
+    packages: ["node:crypto", "node:events", "node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
   },
   etcd: {
     folders: [
