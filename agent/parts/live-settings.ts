@@ -29,6 +29,8 @@ export class LiveSettings {
   readonly settings: Settings;
   readonly #withRemote: (remote: RemoteSettings) => SettingsFound;
   #sources: SettingsFound["sources"];
+  /** The settings of the fleet that the box sets itself, by name: each with its flag, variable or file. */
+  overridden: ReadonlyMap<string, string> = new Map();
 
   /** `withRemote`: the same settings with others of the fleet; throws a `ConfigError` if these do not fit the box's own. */
   constructor({ settings, sources }: SettingsFound, withRemote: (remote: RemoteSettings) => SettingsFound) {
@@ -47,6 +49,12 @@ export class LiveSettings {
     const live = TABLE.filter(([, setting]) => setting.remote === "live").map(([key]) => key);
     Object.assign(this.settings, Object.fromEntries(live.map((key) => [key, settings[key]])));
     this.#sources = new Map([...this.#sources, ...live.map((key) => [key, sources.get(key) ?? ""] as const)]);
+    this.overridden = new Map(
+      TABLE.flatMap(([key, { name, fileKey = name }]) => {
+        const source = sources.get(key) ?? "";
+        return (remote[fileKey]?.origin ?? source) === source ? [] : [[fileKey, source] as const];
+      }),
+    );
     const isOther = (key: keyof Settings): boolean => settings[key] !== this.settings[key];
     return TABLE.flatMap(([key, { name, remote }]) => (remote === "restart" && isOther(key) ? [name] : []));
   }

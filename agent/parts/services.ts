@@ -81,6 +81,7 @@ async function followFleet(node: RunningNode): Promise<Service> {
   const fleet = new FleetSite({
     ...{ objects: membership.objects, clusterId: () => data.clusterId, nodeName: settings.name },
     apply: (wanted) => live.follow(Object.fromEntries(wanted), directory),
+    overridden: () => live.overridden,
     appDirectory: settings.appDirectory,
     siteFile: settings.siteFile,
     keepaliveS: () => settings.fleetKeepaliveS,

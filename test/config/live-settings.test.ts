@@ -18,6 +18,7 @@ t.test("follow() changes what may change now, and tells what waits for the next 
     Object.entries(wanted).map(([name, value]) => [name, { value, origin: "fleet" }]),
   );
   t.strictSame(await live.follow(remote, new MemoryDirectory()), ["backup-dir"]);
+  t.strictSame([...live.overridden], [["log-level", "--log-level"]]);
   t.match(live.settings, { logLevel: "warn", backupKeep: 3, backupDirectory: null });
   t.strictSame(await live.follow({}, new MemoryDirectory()), []);
   t.equal(live.settings.backupKeep, 7);

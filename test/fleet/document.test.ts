@@ -1,6 +1,7 @@
 import { generateKeyPairSync } from "node:crypto";
+import { rootCertificates } from "node:tls";
 import t from "tap";
-import { desiredState, type SiteDocuments } from "../../agent/fleet/document/desired-state.ts";
+import { desiredBroker, desiredState, type SiteDocuments } from "../../agent/fleet/document/desired-state.ts";
 import {
   DOCUMENT_BYTES_MAX,
   type FleetDocument,
@@ -16,6 +17,7 @@ const SHOP: FleetDocument = {
   settings: { "log-level": "warn", "backup-keep": 3 },
   apps: { till: { currency: "EUR", receipt: { width: 32, logo: "tea" } } },
 };
+const ROOT = `${rootCertificates[0]}\n`;
 const HOME = { fleet: "shop", site: "0421", node: null };
 
 /** `{"signatures": ...}` of any text, as an operator with other tools makes it. */
@@ -78,6 +80,18 @@ t.test("openDocument() says what is wrong with it, all at once", async (t) => {
     [`{"fleet":"shop","version":1,"rules":[{"set":{}}]}`, /a rule is not made of `for` and `set`/],
     [`{"fleet":"shop","version":1,"rules":[{"for":{"share":101},"set":{}}]}`, /no number from 0 to 100/],
     [`{"fleet":"shop","version":1,"rules":[{"for":{"node":"a"},"set":{"apps":{}}}]}`, /sites have them/],
+    [`{"fleet":"shop","version":1,"broker":{"url":["mqtt://b"]}}`, /no `url`/],
+    [`{"fleet":"shop","version":1,"broker":{"url":"mqtts://b","authorities":"ca.pem"}}`, /no certificates/],
+    [`{"fleet":"shop","version":1,"broker":{"url":"mqtts://b","authorities":""}}`, /no certificates/],
+    [
+      JSON.stringify({ ...SHOP, broker: { url: "mqtts://b", authorities: ROOT + ROOT.slice(0, 99) } }),
+      /no certificates/,
+    ],
+    [JSON.stringify({ ...SHOP, broker: { url: "mqtt://b", authorities: ROOT } }), /need mqtts/],
+    [
+      JSON.stringify({ ...SHOP, keys: [privateKey.export({ type: "pkcs8", format: "pem" })] }),
+      /public Ed25519/,
+    ],
     [`{"fleet":"shop","version":1,"apps":{"../x":1}}`, /"..\/x" is not plain/],
     [
       `{"fleet":"shop","version":1,"apps":{"till":"${"x".repeat(DOCUMENT_BYTES_MAX)}"}}`,
@@ -90,9 +104,10 @@ t.test("openDocument() says what is wrong with it, all at once", async (t) => {
 });
 
 t.test("what another release knows is noted, with the word that may have been meant", async (t) => {
-  const body = `{"fleet":"shop","version":1,"software":{},"settings":{"log-levle":"info"}}`;
+  const body = `{"fleet":"shop","version":1,"software":{},"broker":{"url":"mqtt://b","ca":""},"settings":{"log-levle":"info"}}`;
   t.strictSame(openDocument(signText(body), [publicKey]).notes, [
     'there is no part "software"',
+    'there is no member of `broker` "ca"',
     'there is no setting "log-levle"; did you mean "log-level"?',
   ]);
 });
@@ -118,6 +133,14 @@ t.test("desiredState() patches the fleet's wishes by its rules, then by those of
   const onTill = desiredState(documents, { ...HOME, node: "till-2" }).settings;
   t.strictSame(onTill.get("voter"), { value: "never", origin: "fleet rule" });
   t.strictSame(desiredState({ fleet: null, site: null }, HOME), { settings: new Map(), apps: {} });
+});
+
+t.test("desiredBroker() keeps the fleet's authorities for a site that names the same broker", async (t) => {
+  const fleet = { ...SHOP, broker: { url: "mqtts://b:8883", authorities: ROOT } };
+  const brokerFor = (url: string) =>
+    desiredBroker({ fleet, site: { ...SHOP, site: "0421", broker: { url } } });
+  t.strictSame(brokerFor("mqtts://b"), fleet.broker);
+  t.strictSame(brokerFor("mqtts://c"), { url: "mqtts://c:8883" });
 });
 
 t.test("a share grows by sites, and loses none", async (t) => {

@@ -11,6 +11,7 @@ import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
+import { AUTHORITY, CERTIFICATE_PROGRAMS, issue, SERVER } from "./certificates.ts";
 
 const WAIT_MS = 30_000;
 const PLACE = { fleet: "shop", site: "0421" };
@@ -101,7 +102,7 @@ function publish(client: MqttClient, document: Partial<FleetDocument>): Promise<
 }
 
 t.test("a site in its fleet", async (t) => {
-  const missing = await needPrograms(MOSQUITTO);
+  const missing = await needPrograms({ ...MOSQUITTO, ...CERTIFICATE_PROGRAMS });
   if (missing !== null) {
     t.plan(0, missing);
     return;
@@ -175,6 +176,50 @@ t.test("a site in its fleet", async (t) => {
     await until("it is offline", 5_000, async () => (told.at(-1) === "offline" ? true : null));
     look("n1");
     await until("it is back", WAIT_MS, async () => (told.at(-1) === "online" ? true : null));
+  });
+
+  await t.test("the broker gets a certificate of another authority, at the same URL", async (t) => {
+    const { objects, site, look } = await start(t, async () => []);
+    const directory = t.testdir({});
+    const old = await issue(directory, "old", { extensions: [AUTHORITY] });
+    const next = await issue(directory, "next", { extensions: [AUTHORITY] });
+    const [port = 0] = await freePorts(1);
+    const serve = async (by: typeof old) => {
+      const { certificate, key } = await issue(directory, "broker", { by, extensions: [SERVER] });
+      const files = { "fleet.crt": certificate, "fleet.key": key };
+      const mosquitto = await Mosquitto.start({
+        ...{ port, config: "fleet-mosquitto", files, users: { "0421": "pw", operator: "boss" } },
+      });
+      t.teardown(() => mosquitto.end());
+      const login = { username: "operator", password: "boss", reconnectPeriod: 0 };
+      const client = await connectAsync(mosquitto.url, { ...login, ca: by.certificate });
+      t.teardown(() => client.endAsync(true));
+      return { mosquitto, client };
+    };
+    const untilSite = (what: string, isMet: () => boolean | undefined): Promise<true> =>
+      until(what, WAIT_MS, async () => {
+        look("n1");
+        return isMet() || null;
+      });
+    const enrolment = () => JSON.parse(objects.bodyOf("enrolment") ?? "{}");
+    const { mosquitto, client } = await serve(old);
+    const { url } = mosquitto;
+    await site.join(
+      JSON.stringify({ ...enrolment(), broker: url, password: "pw", authorities: old.certificate }),
+    );
+
+    await publish(client, { version: 1, broker: { url, authorities: next.certificate } });
+    await untilSite("it reports that these would lock it out", () =>
+      site.word?.notes.some(({ what, why }) => what === "broker" && /certificate/.test(why)),
+    );
+    t.equal(enrolment().authorities, old.certificate);
+
+    const both = old.certificate + next.certificate;
+    await publish(client, { version: 2, broker: { url, authorities: both } });
+    await untilSite("it trusts both", () => enrolment().authorities === both);
+    await mosquitto.end();
+    await publish((await serve(next)).client, { version: 3 });
+    await untilSite("it is served under the new certificate", () => site.report?.seen.fleet === 3);
   });
 
   await t.test("a broker that was named by mistake does not keep the site from the right one", async (t) => {

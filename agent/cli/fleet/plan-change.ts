@@ -1,4 +1,9 @@
-import { type DesiredState, desiredState, type SiteDocuments } from "../../fleet/document/desired-state.ts";
+import {
+  desiredBroker,
+  desiredState,
+  type Place,
+  type SiteDocuments,
+} from "../../fleet/document/desired-state.ts";
 import type { FleetDocument } from "../../fleet/document/fleet-document.ts";
 import { drawTable, printable } from "../text-table.ts";
 
@@ -31,7 +36,7 @@ export function planChange(
     );
     const changesFor = (node: string | null): readonly PlannedChange[] => {
       const place = { fleet, site, node };
-      const [now, then] = [before, after].map((documents) => figuresOf(desiredState(documents, place)));
+      const [now, then] = [before, after].map((documents) => figuresOf(documents, place));
       return [...new Set([...(now?.keys() ?? []), ...(then?.keys() ?? [])])]
         .map((what) => ({ site, node, what, before: now?.get(what), after: then?.get(what) }))
         .filter((change) => JSON.stringify(change.before) !== JSON.stringify(change.after));
@@ -51,8 +56,13 @@ function nodesIn(document: FleetDocument | null): readonly string[] {
   return (document?.rules ?? []).flatMap(({ for: { node = [] } }) => node as string | readonly string[]);
 }
 
-function figuresOf({ settings, apps }: DesiredState): ReadonlyMap<string, unknown> {
+function figuresOf(documents: SiteDocuments, place: Place): ReadonlyMap<string, unknown> {
+  const { settings, apps } = desiredState(documents, place);
+  const members = { broker: desiredBroker(documents), labels: documents.site?.labels };
   return new Map([
+    ...Object.entries(members).flatMap(([member, values]) =>
+      Object.entries(values ?? {}).map(([name, value]) => [`${member}/${name}`, value] as const),
+    ),
     ...[...settings].map(([name, { value }]) => [`settings/${name}`, value] as const),
     ...Object.entries(apps).map(([name, value]) => [`apps/${name}`, value] as const),
   ]);

@@ -1,8 +1,10 @@
 import { createHash } from "node:crypto";
+import { parseBrokerUrl } from "../broker-url.ts";
 import {
   type FleetDocument,
   isJsonObject,
   type JsonObject,
+  type NextBroker,
   type Rule,
   type Wanted,
 } from "./fleet-document.ts";
@@ -50,6 +52,15 @@ export function desiredState({ fleet, site }: SiteDocuments, place: Place): Desi
     apps = mergePatch(apps, wanted.apps ?? {}) as JsonObject;
   }
   return { settings, apps };
+}
+
+/** The broker that the site is to use, with its URL normalized; null if no document names one. The site's document patches the fleet's. */
+export function desiredBroker({ fleet, site }: SiteDocuments): NextBroker | null {
+  const [common, own] = [fleet?.broker, site?.broker].map(
+    (broker) => broker && { ...broker, url: parseBrokerUrl(broker.url)?.broker ?? broker.url },
+  );
+  // The fleet's authorities are those of the fleet's broker only.
+  return own && own.url === common?.url ? { ...common, ...own } : (own ?? common ?? null);
 }
 
 /**

@@ -3,6 +3,7 @@ import { didYouMean } from "../../config/config-error.ts";
 import { plainName } from "../../config/setting-kind.ts";
 import { SETTINGS, type Setting } from "../../config/settings.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { parseCertificates } from "../../security/tls/server-trust.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { openJson, parseTrustedKey, SIGNATURES_MAX, type SignedJson, signJson } from "../signature.ts";
 
@@ -40,8 +41,8 @@ export interface FleetDocument extends Wanted {
 
 export interface NextBroker {
   readonly url: string;
-  /** Who signs its certificate, PEM; left out: as before. */
-  readonly authorities?: string;
+  /** Who signs its certificate, PEM. Null: the public authorities. Left out: as before. */
+  readonly authorities?: string | null;
 }
 
 export interface CheckedDocument {
@@ -112,7 +113,7 @@ export function checkDocument(content: unknown): CheckedDocument {
   expect(labels === undefined || areLabels(labels), "`labels` are not words with a word each");
   expect(keys === undefined || site === undefined, "`keys` are for the fleet's own document");
   expect(keys === undefined || areKeys(keys), "`keys` are no list of public Ed25519 keys in PEM");
-  expect(broker === undefined || isBroker(broker), "`broker` has no `url` of an MQTT broker");
+  if (broker !== undefined) checkBroker(isJsonObject(broker) ? broker : {}, faults, notes);
   checkWanted(content, faults, notes);
   if (!Array.isArray(rules)) faults.push("`rules` is no list");
   else for (const rule of rules) checkRule(rule, faults, notes);
@@ -189,16 +190,23 @@ function areLabels(labels: unknown): boolean {
 function areKeys(found: unknown): boolean {
   if (!Array.isArray(found) || found.length === 0 || found.length > SIGNATURES_MAX) return false;
   try {
-    return found.every((pem) => parseTrustedKey(String(pem), "`keys`") !== null);
+    return found.every(
+      (pem) => isText(pem) && !pem.includes("PRIVATE KEY") && parseTrustedKey(pem, "`keys`"),
+    );
   } catch {
     return false;
   }
 }
 
-function isBroker(found: unknown): boolean {
-  if (!isJsonObject(found)) return false;
-  const { url, authorities = "" } = found;
-  return parseBrokerUrl(String(url))?.login === null && isText(authorities);
+function checkBroker(broker: JsonObject, faults: string[], notes: string[]): void {
+  notes.push(...unknownMembers(broker, ["url", "authorities"], "member of `broker`"));
+  const { url, authorities = null } = broker;
+  const found = isText(url) ? parseBrokerUrl(url) : undefined;
+  if (found?.login !== null) faults.push("`broker` has no `url` of an MQTT broker, without a login");
+  else if (authorities === null) return;
+  else if (!isText(authorities) || parseCertificates(authorities) === null)
+    faults.push("the `authorities` of `broker` are no certificates in PEM (give the text, not a path)");
+  else if (!/^(?:mqtts|wss):/.test(found.broker)) faults.push("`authorities` need mqtts:// or wss://");
 }
 
 function isText(value: unknown): value is string {

@@ -10,7 +10,15 @@ export interface FleetNote {
   readonly what: string;
   /** The box, where it is of one only. */
   readonly node?: string;
-  readonly is: "refused" | "failed" | "waiting" | "not known" | "not reached" | "revoked" | "not confirmed";
+  readonly is:
+    | "refused"
+    | "failed"
+    | "waiting"
+    | "not known"
+    | "not reached"
+    | "revoked"
+    | "overridden"
+    | "not confirmed";
   readonly why: string;
   /** Which document was refused: see `digestOf`. Absent if the site could not read it. */
   readonly digest?: string;

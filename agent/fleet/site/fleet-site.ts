@@ -6,8 +6,12 @@ import type { Random } from "../../platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
-import { parseBrokerUrl } from "../broker-url.ts";
-import { type DesiredState, desiredState, type SiteDocuments } from "../document/desired-state.ts";
+import {
+  type DesiredState,
+  desiredBroker,
+  desiredState,
+  type SiteDocuments,
+} from "../document/desired-state.ts";
 import { DOCUMENT_BYTES_MAX, type JsonObject } from "../document/fleet-document.ts";
 import { signJson } from "../signature.ts";
 import { admit, type DocumentName, type Documents, type Known, knownFrom } from "./admission.ts";
@@ -44,6 +48,7 @@ const FAULT_LENGTH_MAX = 300;
 /** It was not read, so nobody knows which one it is. */
 const SOME_DOCUMENT = "document";
 const RESTART = "it counts from the next start of the agent on";
+const NOT_DELIVERED = "the site moves there once that broker has delivered a document";
 
 type BrokerPlace = Pick<Enrolment, "broker" | "authorities">;
 
@@ -53,6 +58,8 @@ interface FleetSiteOptions {
   readonly nodeName: string;
   /** Sets what this box does not set itself. Resolves with the names of settings that wait for the agent's next start. Rejects if it cannot be. */
   readonly apply: (settings: DesiredState["settings"]) => Promise<readonly string[]>;
+  /** See `LiveSettings.overridden`. */
+  readonly overridden?: () => ReadonlyMap<string, string>;
   /** Where programs find their configuration on this box; null: only in the store. */
   readonly appDirectory: string | null;
   /** What `trivet fleet enrol` has written, for a site that belongs to no fleet yet; null: none. */
@@ -119,6 +126,13 @@ export class FleetSite {
         (name) => ({ what: `settings/${name}`, node, is: "waiting", why: RESTART }) as const,
       ),
       ...(broker === null ? [] : [{ what: "broker", node, is: "not reached", why: broker } as const]),
+      ...(this.#nextUplink?.fault === null
+        ? [{ what: "next broker", node, is: "waiting", why: NOT_DELIVERED } as const]
+        : []),
+      ...[...(this.#options.overridden?.() ?? [])].map(
+        ([name, source]) =>
+          ({ what: `settings/${name}`, node, is: "overridden", why: `the box has ${source}` }) as const,
+      ),
     ];
     return {
       etag: this.#applied,
@@ -330,6 +344,10 @@ export class FleetSite {
         // It delivers, so it is there to stay.
         if (next !== null) void this.#moveTo(next);
       },
+      // At the same broker this login ends the present connection, whose return would end this one before it has delivered.
+      onConnected: () => {
+        if (next?.broker === enrolment.broker) void this.#moveTo(next);
+      },
       onTooLarge: () => this.#noteFault(SOME_DOCUMENT, `It is larger than ${DOCUMENT_BYTES_MAX} bytes.`),
       onAsked: (withinMs) => {
         this.#timer?.cancel();
@@ -344,7 +362,7 @@ export class FleetSite {
       const known = this.#readStore();
       if (known === null) return;
       const { broker: _, isFromFile: __, ...rest } = JSON.parse(known.enrolmentText);
-      const text = JSON.stringify({ ...rest, broker, ...(authorities !== null && { authorities }) });
+      const text = JSON.stringify({ ...rest, broker, authorities });
       await this.#write({ [ENROLMENT]: Buffer.from(text) });
       logger.log("info", "The site has gone to another broker of its fleet.", { broker });
     } catch (reason) {
@@ -440,12 +458,14 @@ function contentsOf({ documents: { fleet, site } }: Known): SiteDocuments {
   return { fleet: fleet?.content ?? null, site: site?.content ?? null };
 }
 
-/** Null while the site is to stay where it is. */
-function nextBrokerOf({ documents: { fleet, site }, enrolment }: Known): BrokerPlace | null {
-  const next = site?.content.broker ?? fleet?.content.broker;
-  const broker = next && parseBrokerUrl(next.url)?.broker;
-  if (broker === undefined || broker === enrolment.broker) return null;
-  return { broker, authorities: next?.authorities || enrolment.authorities };
+/** Null while the site is to keep its broker and the authorities for it. */
+function nextBrokerOf(known: Known): BrokerPlace | null {
+  const { enrolment } = known;
+  const { url = enrolment.broker, authorities = enrolment.authorities } =
+    desiredBroker(contentsOf(known)) ?? {};
+  return url === enrolment.broker && authorities === enrolment.authorities
+    ? null
+    : { broker: url, authorities };
 }
 
 /** Whoever calls while it runs has it run once more. */
