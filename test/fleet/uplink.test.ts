@@ -170,6 +170,22 @@ t.test("close() ends the connection to a broker that answers nothing any more", 
   t.ok(await Promise.race([closed, delay(WAIT_MS, false, { ref: false })]));
 });
 
+t.test("close() during the login does not end the agent when the broker then accepts it", async (t) => {
+  const server = createTcpServer({ allowHalfOpen: true });
+  t.teardown(() => server.close());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const { uplink } = start(t, { broker: `mqtt://127.0.0.1:${(server.address() as AddressInfo).port}` });
+  const [socket] = (await once(server, "connection")) as [Socket];
+  await once(
+    socket.on("error", () => undefined),
+    "data",
+  );
+  await uplink.close(false);
+  socket.end(Buffer.from([0x20, 2, 0, 0]));
+  await once(socket, "close");
+  t.equal(uplink.isReaching, false);
+});
+
 t.test("a site is served as soon as the access list of its broker is put right", async (t) => {
   let isOpen = false;
   const broker = await Aedes.createBroker({ authorizeForward: (_, packet) => (isOpen ? packet : null) });

@@ -125,7 +125,8 @@ export class Uplink {
         client.stream.destroy();
         resolve();
       });
-      client.end(false, () => {
+      // A graceful end would leave a login open that has no answer yet.
+      client.end(!client.connected, () => {
         timer.cancel();
         resolve();
       });
@@ -176,6 +177,8 @@ export class Uplink {
       if ("code" in error && typeof error.code === "number") this.#isReaching = true;
     });
     client.on("connect", () => {
+      // A client that has ended throws when it is used.
+      if (this.#closing.signal.aborted) return;
       this.#isReaching = true;
       this.#connectedMs = clock.nowMs();
       this.#fault = null;
