@@ -10,6 +10,7 @@ import { readRemoteSettings } from "../parts/live-settings.ts";
 import { namesOfKept } from "../platform/atomic-file.ts";
 import { NodeDirectory } from "../platform/node-directory.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
+import { decodeUtf8 } from "../platform/utf8.ts";
 import { type JoinToken, parseJoinToken } from "../security/keys/join-token.ts";
 import { KEYS_FILE } from "../security/keys/kept-keys.ts";
 import type { CommandIo, FlagSpec, ParsedArguments } from "./command.ts";
@@ -48,7 +49,7 @@ export async function agentSettings(given: ParsedArguments, env: CommandIo["env"
       remote,
       flags: Object.fromEntries(names.filter(given.has).map((name) => [name, valueGiven(name)])),
       env,
-      readFile: (path) => readFileSync(path, "utf8"),
+      readFile: (path) => decodeUtf8(readFileSync(path)),
       machine: { hostname: hostname(), hasKeys, ...service, ...known },
     });
   const { settings: first } = load({});

@@ -1,7 +1,7 @@
 import type { KeyObject } from "node:crypto";
 import { publicKeyOf } from "../platform/identity-key.ts";
 import { openWith, sealFor } from "../security/keys/wrapped-key.ts";
-import { isJsonObject, refused } from "./document/fleet-document.ts";
+import { isJsonObject, isSealedValue, refused } from "./document/fleet-document.ts";
 
 interface SiteKey {
   readonly fleet: string;
@@ -23,9 +23,8 @@ export function sealValue(text: string, to: SiteKey): { readonly sealed: string 
 export function openSealedValues(value: unknown, own: SiteKey): unknown {
   if (Array.isArray(value)) return value.map((item) => openSealedValues(item, own));
   if (!isJsonObject(value)) return value;
-  const { sealed, ...rest } = value;
-  if (typeof sealed === "string" && Object.keys(rest).length === 0) {
-    const text = openWith(own.identity, purposeOf(own), Buffer.from(sealed, "base64"));
+  if (isSealedValue(value)) {
+    const text = openWith(own.identity, purposeOf(own), Buffer.from(value.sealed, "base64"));
     if (text !== null) return text.toString();
     throw refused([`it has a sealed value that is not for the site ${own.site}`]);
   }

@@ -92,6 +92,11 @@ t.test("openDocument() says what is wrong with it, all at once", async (t) => {
       JSON.stringify({ ...SHOP, keys: [privateKey.export({ type: "pkcs8", format: "pem" })] }),
       /public Ed25519/,
     ],
+    [
+      `{"fleet":"shop","version":1,"apps":{"a":"\\"007","sim":[89014103211118510720]}}`,
+      /: 89014103211118510720 .* in quotes/,
+    ],
+    [`{"fleet":"shop","version":1,"apps":{"limit":1e999}}`, /1e999 .* in quotes/],
     [`{"fleet":"shop","version":1,"apps":{"../x":1}}`, /"..\/x" is not plain/],
     [
       `{"fleet":"shop","version":1,"apps":{"till":"${"x".repeat(DOCUMENT_BYTES_MAX)}"}}`,
@@ -141,6 +146,14 @@ t.test("desiredBroker() keeps the fleet's authorities for a site that names the 
     desiredBroker({ fleet, site: { ...SHOP, site: "0421", broker: { url } } });
   t.strictSame(brokerFor("mqtts://b"), fleet.broker);
   t.strictSame(brokerFor("mqtts://c"), { url: "mqtts://c:8883" });
+});
+
+t.test("desiredState() never merges a sealed value with an object: it would arrive unopened", async (t) => {
+  const values = [{ sealed: "AAAA" }, { file: "pin.txt" }];
+  for (const [first, second] of [values, values.toReversed()]) {
+    const [fleet, site] = [first, second].map((pin) => ({ ...SHOP, apps: { pin } }));
+    t.strictSame(desiredState({ fleet: fleet ?? null, site: site ?? null }, HOME).apps, { pin: second });
+  }
 });
 
 t.test("a share grows by sites, and loses none", async (t) => {

@@ -23,7 +23,7 @@ t.test("trivet fleet publish", async (t) => {
   t.teardown(() => mosquitto.end());
   const cwd = t.testdir({});
   const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
-  const publish = async (text: string): Promise<string> => {
+  const publish = async (text: string | Buffer): Promise<string> => {
     await writeFile(join(cwd, "fleet.yaml"), text);
     const { code, stderr } = await fleet("publish", "fleet.yaml", "--key", "fleet.key", "--replace");
     return code === 0 ? "" : stderr;
@@ -36,6 +36,55 @@ t.test("trivet fleet publish", async (t) => {
     t.match(await publish("fleet: shoop\n"), "is for the fleet shoop, but fleet.json is of shop");
     t.match(await publish('fleet: shop\nsite: "421"\n'), 'has no site 421; did you mean "0421"?');
     t.match((await fleet("get")).stderr, "Nothing is published there yet");
+  });
+
+  await t.test("delivers a value as it is written, or sends nothing", async (t) => {
+    const changed = [
+      "00421",
+      "89014103211118510720",
+      "1.10",
+      "+4912345",
+      ".inf",
+      "0x1F",
+      "1e3",
+      "-0",
+      "True",
+      "~",
+    ];
+    const lines = [
+      ...changed.map((value, nth) => `a${nth}: ${value}`),
+      "007: key",
+      "color: #f00",
+      "t: !!int '07'",
+    ];
+    const stderr = await publish(`fleet: shop\napps:\n${lines.map((line) => `  ${line}\n`).join("")}`);
+    for (const [nth, line] of lines.entries())
+      t.match(stderr, new RegExp(`line ${nth + 3}: .*put it in quotes`), line);
+
+    const latin1 = Buffer.from("fleet: shop\napps: { till: Café }\n", "latin1");
+    t.match(await publish(latin1), /fleet.yaml .* not in UTF-8/);
+    t.strictSame(await readFile(join(cwd, "fleet.yaml")), latin1);
+    const sealed = await runTrivet(["fleet", "seal", "0421"], { cwd, input: latin1 });
+    t.match(sealed, { code: 2, stderr: /not in UTF-8/ });
+
+    const base = `{ id: "00421", rate: -1.5, tiny: 1e-7, on: true, day: 2026-01-02, land: no, name: Café }`;
+    t.equal(
+      await publish(`{ fleet: shop, apps: { base: &base ${base}, till: { <<: *base, on: false } } }`),
+      "",
+    );
+    const till = {
+      id: "00421",
+      rate: -1.5,
+      tiny: 1e-7,
+      on: false,
+      day: "2026-01-02",
+      land: "no",
+      name: "Café",
+    };
+    for (const text of [await written(), (await fleet("get")).stdout]) {
+      t.equal(await publish(text), "");
+      t.strictSame(JSON.parse((await fleet("get", "--json")).stdout).apps.till, till);
+    }
   });
 
   await t.test("leaves a file that can be published again", async (t) => {

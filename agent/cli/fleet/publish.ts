@@ -1,13 +1,14 @@
-import { text as readText } from "node:stream/consumers";
-import { isDeepStrictEqual } from "node:util";
-import { dump, load } from "js-yaml";
+import { isUtf8 } from "node:buffer";
+import { buffer } from "node:stream/consumers";
 import { didYouMean } from "../../config/config-error.ts";
 import { checkDocument, type FleetDocument, signDocument } from "../../fleet/document/fleet-document.ts";
 import { sealValue } from "../../fleet/sealed-value.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
+import { parseJsonObject } from "../../platform/json-object.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { formatYaml, isYamlOf, parseYaml } from "./document-yaml.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, trustOperator } from "./fleet-file.ts";
 import { describeChanges, type PlannedChange, planChange } from "./plan-change.ts";
@@ -24,7 +25,7 @@ export async function get(site: string, given: ParsedArguments, io: Io): Promise
     const content = (await broker.documents([site])).get(site);
     if (content === undefined)
       throw new TrivetError("not-found", "Nothing is published there yet with the fleet's current key.");
-    printAnswer(given, io, content, dump(content).trimEnd());
+    printAnswer(given, io, content, formatYaml(content).trimEnd());
     return EXIT_CODE.done;
   });
 }
@@ -62,7 +63,9 @@ export async function seal(site: string, given: ParsedArguments, io: Io): Promis
   const { fleet, sites } = knownFleet();
   const key = sites[site]?.key;
   if (key === undefined) throw new UsageError(`fleet.json has no site ${JSON.stringify(site)}`);
-  const text = (await readText(io.stdin)).replace(/\r?\n$/, "");
+  const bytes = await buffer(io.stdin);
+  if (!isUtf8(bytes)) throw new UsageError("The input is not in UTF-8: convert it, or encode it with base64");
+  const text = new TextDecoder().decode(bytes).replace(/\r?\n$/, "");
   if (text === "")
     throw new UsageError(`What is to be sealed? Give it as input: trivet fleet seal ${site} <FILE`);
   const value = sealValue(text, { fleet, site, identity: parseTrustedKey(key, "fleet.json") });
@@ -156,35 +159,18 @@ function withVersion(text: string, version: number): string {
   const edited = /^version:/m.test(text)
     ? text.replace(/^version:.*$/m, line)
     : text.replace(/^fleet:/m, `${line}\n$&`);
-  const content = { ...(load(text) as object), version };
+  const content = { ...(parseYaml(text) as object), version };
   if (isYamlOf(content, edited)) return edited;
-  return isJson(text) ? `${JSON.stringify(content, null, 2)}\n` : dump(content);
-}
-
-function isYamlOf(content: object, text: string): boolean {
-  try {
-    return isDeepStrictEqual(load(text), content);
-  } catch {
-    return false;
-  }
-}
-
-function isJson(text: string): boolean {
-  try {
-    JSON.parse(text);
-    return true;
-  } catch {
-    return false;
-  }
+  return parseJsonObject(text) ? `${JSON.stringify(content, null, 2)}\n` : formatYaml(content);
 }
 
 /** Throws `document-refused`, also for what sites would only not know. */
 function documentIn(path: string, text: string): FleetDocument {
   let found: unknown;
   try {
-    found = load(text);
+    found = parseYaml(text);
   } catch (error) {
-    throw new UsageError(`${path} is no YAML: ${messageOf(error)}`);
+    throw new UsageError(`${path} cannot be used, and nothing was sent:\n${messageOf(error)}`);
   }
   const { content, notes } = checkDocument({ version: UNPUBLISHED, ...(found as object) });
   if (notes.length > 0)

@@ -4,6 +4,7 @@ import type { BrokerAccess } from "../../fleet/broker-stream.ts";
 import { BROKER_URL_ALLOWED, type BrokerUrl, parseBrokerUrl } from "../../fleet/broker-url.ts";
 import { parseSigningKey } from "../../fleet/signature.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
+import { decodeUtf8 } from "../../platform/utf8.ts";
 import { type Command, type ParsedArguments, UsageError } from "../command.ts";
 import { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, knownSite } from "./fleet-file.ts";
@@ -64,7 +65,7 @@ export function publicPem(key: KeyObject): string {
 
 export function read(path: string): string {
   try {
-    return readFileSync(path, "utf8");
+    return decodeUtf8(readFileSync(path));
   } catch (error) {
     throw new UsageError(`${path} cannot be read: ${messageOf(error)}`);
   }

@@ -3,6 +3,7 @@ import { parseBrokerUrl } from "../broker-url.ts";
 import {
   type FleetDocument,
   isJsonObject,
+  isSealedValue,
   type JsonObject,
   type NextBroker,
   type Rule,
@@ -83,10 +84,10 @@ function shareOf(fleet: string, site: string): number {
   return (100 * createHash("sha256").update(`${fleet}/${site}`).digest().readUInt32BE()) / 2 ** 32;
 }
 
-/** JSON Merge Patch (RFC 7396). Its depth is bounded: see `checkDocument`. */
+/** JSON Merge Patch (RFC 7396), in which a sealed value counts as the text that it stands for. Its depth is bounded: see `checkDocument`. */
 function mergePatch(target: unknown, patch: unknown): unknown {
-  if (!isJsonObject(patch)) return patch;
-  const merged = new Map(Object.entries(isJsonObject(target) ? target : {}));
+  if (!isJsonObject(patch) || isSealedValue(patch)) return patch;
+  const merged = new Map(Object.entries(isJsonObject(target) && !isSealedValue(target) ? target : {}));
   for (const [name, value] of Object.entries(patch)) {
     if (value === null) merged.delete(name);
     else merged.set(name, mergePatch(merged.get(name), value));

@@ -60,6 +60,7 @@ export interface OpenDocument extends CheckedDocument, Omit<SignedJson, "content
 
 export const DOCUMENT_BYTES_MAX = 64 * 1024;
 const DEPTH_MAX = 32;
+const STRING_OR_NUMBER = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*/g;
 /** All of them are written in one entry of the log. */
 const APPS_MAX = 100;
 const PARTS: readonly string[] = ["settings", "apps"] satisfies (keyof Wanted)[];
@@ -88,6 +89,11 @@ export function signDocument(content: FleetDocument, keys: readonly KeyObject[])
 export function openDocument(bytes: Uint8Array, trusted: readonly KeyObject[]): OpenDocument {
   if (bytes.length > DOCUMENT_BYTES_MAX) throw tooLarge(bytes);
   const found = openJson("document", bytes, trusted, (fault) => refused([fault]));
+  // Other tools sign documents, too, and `JSON.parse` rounds their numbers.
+  const changed = (found.signed.toString().match(STRING_OR_NUMBER) ?? []).find(
+    (token) => !token.startsWith('"') && JSON.stringify(Number(token)) !== token,
+  );
+  if (changed !== undefined) throw refused([`${changed} would not arrive as written: put it in quotes`]);
   return { ...found, ...checkDocument(found.content) };
 }
 
@@ -110,7 +116,10 @@ export function checkDocument(content: unknown): CheckedDocument {
   );
   expect(Number.isSafeInteger(version) && Number(version) > 0, "`version` is no positive whole number");
   expect(labels === undefined || site !== undefined, "`labels` are for a site's document");
-  expect(labels === undefined || areLabels(labels), "`labels` are not words with a word each");
+  expect(
+    labels === undefined || areLabels(labels),
+    "`labels` are not words with a word each (numbers need quotes)",
+  );
   expect(keys === undefined || site === undefined, "`keys` are for the fleet's own document");
   expect(keys === undefined || areKeys(keys), "`keys` are no list of public Ed25519 keys in PEM");
   if (broker !== undefined) checkBroker(isJsonObject(broker) ? broker : {}, faults, notes);
@@ -134,7 +143,8 @@ function checkRule(rule: unknown, faults: string[], notes: string[]): void {
   const areWords = Object.values({ ...words, ...(node === undefined ? {} : { node }) }).every(
     (wanted) => typeof wanted === "string" || (Array.isArray(wanted) && wanted.every(isText)),
   );
-  if (!areWords) faults.push("what a rule asks for is neither a text nor a list of them");
+  if (!areWords)
+    faults.push("what a rule asks for is neither a text nor a list of them (numbers need quotes)");
   if (node !== undefined && "apps" in set)
     faults.push("a rule for a `node` cannot set `apps`: sites have them");
   notes.push(...unknownMembers(set, PARTS, "part"));
@@ -215,6 +225,11 @@ function isText(value: unknown): value is string {
 
 export function isJsonObject(value: unknown): value is JsonObject {
   return typeof value === "object" && value !== null && !Array.isArray(value);
+}
+
+/** See `sealValue`. */
+export function isSealedValue(value: unknown): value is { readonly sealed: string } {
+  return isJsonObject(value) && isText(value["sealed"]) && Object.keys(value).length === 1;
 }
 
 function isShallow(value: unknown, depthMax: number): boolean {
