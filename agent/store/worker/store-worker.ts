@@ -373,8 +373,9 @@ function doFileJob(wasm: SqliteWasm, job: FileJob): CheckAnswer | ExportAnswer |
 }
 
 async function main(port: MessagePort, options: WorkerOptions | FileJob): Promise<void> {
-  // Before the module is compiled: the optimizing compiler would take 30 MB and make nothing faster here.
-  setFlagsFromString("--liftoff-only");
+  // Before the module is compiled: the optimizing compiler would take 30 MB and make nothing faster here. It must stay available,
+  // unlike with `--liftoff-only`: without SSE4.1 the baseline compiler cannot compile every function.
+  setFlagsFromString("--no-wasm-tier-up --no-wasm-dynamic-tiering");
   if (options.kind !== "serve") {
     const wasm = await loadSqliteWasm();
     port.postMessage(doFileJob(wasm, options));
