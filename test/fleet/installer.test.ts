@@ -239,6 +239,76 @@ t.test("it takes nothing that it should not", async (t) => {
   t.equal(await box.ran(), null);
 });
 
+t.test(
+  "it runs hooks with an extension, Mender's error scripts, and those after a failed cleanup",
+  async (t) => {
+    const box = await Installation.create(t);
+    const names = [
+      "install/10-app",
+      "verify/10-printer.sh",
+      "rollback/10-app",
+      "cleanup/20-next",
+      "lib/shared",
+    ];
+    const mender = [
+      "ArtifactCommit_Enter_10_printer.sh",
+      "ArtifactInstall_Error_10_start",
+      "Download_Error_10",
+    ];
+    for (const name of [...names, ...mender]) await box.hook(`own/${name}`, NOTE);
+    for (const name of ["commit/10-fails", "ArtifactCommit_Error_10_fails", "cleanup/10-fails"])
+      await box.hook(`own/${name}`, `${NOTE}; exit 1`);
+    await box.write("own/version", "3");
+    box.start();
+    const ranFor = async (result: RegExp): Promise<unknown> => {
+      await rm(box.path("state/hooks/ran"), { force: true });
+      t.match((await box.install()).stdout, result);
+      return box.ran();
+    };
+    const cleanup = ["cleanup 10-fails", "cleanup 20-next"];
+    t.strictSame(await ranFor(/rolled back, since commit has failed/), [
+      "install 10-app",
+      "verify 10-printer.sh",
+      "verify ArtifactCommit_Enter_10_printer.sh",
+      "commit 10-fails",
+      "rollback ArtifactCommit_Error_10_fails",
+      "rollback 10-app",
+      ...cleanup,
+    ]);
+    await box.hook("own/install/10-app", "exit 1");
+    t.strictSame(await ranFor(/rolled back/), [
+      "rollback ArtifactInstall_Error_10_start",
+      "rollback 10-app",
+      ...cleanup,
+    ]);
+    await box.hook("own/install-enter/10-busy", "exit 1");
+    t.strictSame(await ranFor(/aborted/), ["failure ArtifactInstall_Error_10_start", ...cleanup]);
+  },
+);
+
+t.test("it refuses an update, and names the file, if a hook would not run", async (t) => {
+  const box = await Installation.create(t);
+  await box.hook("hooks/shared", NOTE);
+  await mkdir(box.path("hooks/install"));
+  await symlink("../shared", box.path("hooks/install/10-app"));
+  box.start();
+  const strays = [
+    ["verfiy/10-printer", /own\/verfiy would never run/],
+    ["10-printer.sh", /own\/10-printer.sh would never run/],
+    ["Sync_Enter_10_wifi", /Sync_Enter_10_wifi would never run/],
+    ["verify", /own\/verify must be a folder/],
+    ["rollback/till/10-stop", /own\/rollback\/till cannot be run/],
+  ] as const;
+  for (const [name, stderr] of strays) {
+    await box.hook(`own/${name}`, NOTE);
+    t.match(await box.install(), { code: 1, stderr }, name);
+    await rm(box.path("own"), { recursive: true });
+  }
+  t.equal(await box.ran(), null);
+  await box.hook("own/install/20-brings-one", `mkdir ${box.path("own/verfiy")}`);
+  t.match((await box.install()).stdout, /since verify has failed: .*own\/verfiy would never run/);
+});
+
 t.test("status says so where a rollback fails again and again", async (t) => {
   const box = await Installation.create(t);
   for (const phase of ["install", "rollback"]) await box.hook(`hooks/${phase}/10-app`, "exit 1");

@@ -3,7 +3,8 @@ import type { Logger } from "../../platform/logger.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Manifest } from "../artifact/manifest.ts";
 import type { OpenArtifact } from "../artifact/read-artifact.ts";
-import { findHooks, type HookPlaces, runPhase } from "./run-phase.ts";
+import { checkHooks, findHooks } from "./find-hooks.ts";
+import { type HookPlaces, runPhase } from "./run-phase.ts";
 import {
   advance,
   begin,
@@ -73,7 +74,8 @@ export class Installer {
 
   /**
    * Takes what has been read of an artifact, and is trusted, and then its files. Resolves when they are here, or with a transaction that has
-   * failed before that; the rest follows by itself. Rejects, and changes nothing, with `installation-running`, `no-install-hook` or `no-room`.
+   * failed before that; the rest follows by itself. Rejects, and changes nothing, with `installation-running`, `hook-unusable`,
+   * `no-install-hook` or `no-room`.
    */
   async take(artifact: OpenArtifact, id: string): Promise<Transaction> {
     this.#reserve(id, artifact.manifest);
@@ -117,6 +119,7 @@ export class Installer {
 
   async #checkHooks({ name }: Manifest): Promise<void> {
     const { hooks } = this.#options.places;
+    await checkHooks(hooks, this.#options.logger);
     if ((await findHooks(hooks, "install")).length > 0) return;
     throw new TrivetError(
       "no-install-hook",

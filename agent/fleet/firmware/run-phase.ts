@@ -1,12 +1,15 @@
 import { spawn } from "node:child_process";
-import { constants } from "node:fs";
-import { access, readdir, realpath } from "node:fs/promises";
-import { join } from "node:path";
 import type { Clock } from "../../platform/clock.ts";
-import { systemErrorCode } from "../../platform/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
-import { MENDER_STATES, type Outcome, type Phase, REBOOT_PHASES, type Transaction } from "./transaction.ts";
+import { checkHooks, findErrorHooks, findHooks, type Hook } from "./find-hooks.ts";
+import {
+  errorStateOf,
+  mayFail,
+  type Outcome,
+  type Phase,
+  REBOOT_PHASES,
+  type Transaction,
+} from "./transaction.ts";
 
 /** What hooks say with their exit codes, besides 0; all others are failures. */
 const EXIT = { needsReboot: 4, later: 21, rejectedMin: 10, rejectedMax: 19 } as const;
@@ -20,7 +23,7 @@ export interface HookPlaces {
   readonly state: string;
 }
 
-/** Runs the hooks of the step that the transaction is in, until one has not just succeeded. */
+/** Runs the hooks of the step that the transaction is in, until one decides its outcome. Rejects as `checkHooks` does. */
 export async function runPhase(
   transaction: Transaction & { readonly step: Phase },
   options: {
@@ -33,14 +36,30 @@ export async function runPhase(
   const { places, timeoutMs, clock, logger } = options;
   const { step: phase } = transaction;
   const told = describe(transaction, places);
+  const run = async (hook: Hook): Promise<Outcome> => {
+    logger.log("info", "A firmware hook runs.", { phase, hook: hook.path, attempt: transaction.attempt });
+    const end = await runHook(hook.path, { ...told, directory: places.state, timeoutMs, clock });
+    return outcomeOf(phase, hook, end);
+  };
+  // A failure of these must not keep the hooks after them from running.
+  const runRegardless = async (hook: Hook): Promise<Outcome> => {
+    const outcome = await run(hook);
+    if (outcome.kind !== "failed") return outcome;
+    logger.log("warn", "A firmware hook has failed. The others still run.", {
+      phase,
+      reason: outcome.reason,
+    });
+    return { kind: "done", needsReboot: false };
+  };
+  // The update may have brought hooks of its own.
+  if (phase === "verify") await checkHooks(places.hooks, logger);
+  for (const hook of await findErrorHooks(places.hooks, errorStateOf(transaction))) await runRegardless(hook);
   let needsReboot = false;
   const hooks = await findHooks(places.hooks, phase);
   // They were there when the artifact came.
   if (phase === "install" && hooks.length === 0) return { kind: "failed", reason: "its hooks are gone" };
   for (const hook of hooks) {
-    logger.log("info", "A firmware hook runs.", { phase, hook: hook.path, attempt: transaction.attempt });
-    const end = await runHook(hook.path, { ...told, directory: places.state, timeoutMs, clock });
-    const outcome = outcomeOf(phase, hook, end);
+    const outcome = await (mayFail(phase) ? runRegardless : run)(hook);
     if (outcome.kind !== "done") return outcome;
     needsReboot ||= outcome.needsReboot;
   }
@@ -156,70 +175,5 @@ function killGroup(pid: number | undefined): void {
   } catch (error) {
     // All of them have ended.
     if (!(error instanceof Error && "code" in error && error.code === "ESRCH")) throw error;
-  }
-}
-
-interface Hook {
-  readonly name: string;
-  readonly path: string;
-}
-
-/** What package managers and editors leave beside a script (run-parts(8) goes by the same rule). */
-const PLAIN = /^[A-Za-z0-9_-]+$/;
-/** A hook that is a link to this is switched off. */
-const NOTHING = "/dev/null";
-
-/**
- * The hooks of a phase in the order in which they run, by name: the files in `<directory>/<phase>`, then scripts made for Mender, which lie in
- * the directory itself. One in a later directory takes the place of one of the same name in an earlier. Throws `hook-unusable` for one
- * that cannot be run.
- */
-export async function findHooks(directories: readonly string[], phase: Phase): Promise<readonly Hook[]> {
-  const own = await hooksIn(
-    directories.map((directory) => join(directory, phase)),
-    (name) => PLAIN.test(name),
-  );
-  const states = MENDER_STATES[phase] ?? [];
-  const made = await Promise.all(
-    states.map((state) => hooksIn(directories, (name) => name.startsWith(`${state}_`) && PLAIN.test(name))),
-  );
-  const hooks = [...own, ...made.flat()];
-  for (const { path } of hooks) await checkRunnable(path);
-  return hooks;
-}
-
-async function hooksIn(
-  directories: readonly string[],
-  isWanted: (name: string) => boolean,
-): Promise<readonly Hook[]> {
-  const paths = new Map<string, string>();
-  for (const directory of directories)
-    for (const name of (await namesIn(directory)).filter(isWanted)) paths.set(name, join(directory, name));
-  const hooks = [...paths].map(([name, path]) => ({ name, path }));
-  // A link that leads nowhere is a hook that cannot be run.
-  const isOn = await Promise.all(
-    hooks.map(async ({ path }) => (await realpath(path).catch(() => path)) !== NOTHING),
-  );
-  return hooks.filter((_, nth) => isOn[nth]).sort((a, b) => (a.name < b.name ? -1 : 1));
-}
-
-async function namesIn(directory: string): Promise<readonly string[]> {
-  try {
-    return await readdir(directory);
-  } catch (error) {
-    if (systemErrorCode(error) === "ENOENT") return [];
-    throw error;
-  }
-}
-
-async function checkRunnable(path: string): Promise<void> {
-  try {
-    await access(path, constants.X_OK);
-  } catch (cause) {
-    throw new TrivetError(
-      "hook-unusable",
-      `The hook ${path} cannot be run: chmod +x makes it a program, a link to ${NOTHING} switches it off.`,
-      { cause },
-    );
   }
 }

@@ -220,3 +220,23 @@ export const MENDER_STATES: Readonly<Partial<Record<Phase, readonly string[]>>> 
   "rollback-reboot": ["ArtifactRollbackReboot_Enter"],
   failure: ["ArtifactFailure_Enter", "ArtifactFailure_Leave"],
 };
+
+/** Mender's states for errors, with the steps whose failure leads to each. */
+export const MENDER_ERROR_STATES: Readonly<Record<string, readonly Step[]>> = {
+  Download_Error: ["download-enter", "download", "download-leave", "check"],
+  ArtifactInstall_Error: ["install-enter", "install", "install-leave"],
+  ArtifactReboot_Error: ["reboot-enter", "reboot"],
+  ArtifactCommit_Error: ["verify", "commit"],
+};
+
+/** The error state whose scripts are due now, or null. As in Mender, they run first in the phase that follows the failure. */
+export function errorStateOf({ step, failure }: Transaction): string | null {
+  if (failure === null || step !== (FAILURE_POLICIES[failure.step] === "abort" ? "failure" : "rollback"))
+    return null;
+  return Object.entries(MENDER_ERROR_STATES).find(([, steps]) => steps.includes(failure.step))?.[0] ?? null;
+}
+
+/** True if a hook that fails in this phase changes nothing about the installation. */
+export function mayFail(phase: Phase): boolean {
+  return phase !== "rollback" && FAILURE_POLICIES[phase] === "go on";
+}
