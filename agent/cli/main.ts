@@ -4,6 +4,7 @@ import { messageOf } from "../platform/trivet-error.ts";
 import { type Command, EXIT_CODE, exitCodeOf, parseArguments, UsageError } from "./command.ts";
 import { agentCommand } from "./commands/agent.ts";
 import { commandHelpText, helpText } from "./help-text.ts";
+import { printable } from "./text-table.ts";
 
 /** An agent runs for years: the other commands are not in its memory. */
 async function findCommands(name: string): Promise<readonly Command[]> {
@@ -61,8 +62,9 @@ setInterval(() => undefined, TIMER_MS_MAX);
 runCommandLine(process.argv.slice(2)).then(
   (code) => process.exit(code),
   async (error: unknown) => {
+    // The text may come from an agent, which must not control the terminal.
     const lines = messageOf(error).split("\n");
-    process.stderr.write(lines.map((line) => `trivet: ${line}\n`).join(""));
+    process.stderr.write(lines.map((line) => `trivet: ${printable(line)}\n`).join(""));
     if (error instanceof UsageError) {
       const [given = ""] = process.argv.slice(2);
       const isCommand = (await findCommands(given)).some(({ name }) => name === given);

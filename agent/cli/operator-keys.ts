@@ -1,5 +1,5 @@
 import type { KeyObject } from "node:crypto";
-import { existsSync, readFileSync } from "node:fs";
+import { closeSync, constants, existsSync, openSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import type { ClusterKey, KeyRing } from "../bus/seal/seal.ts";
 import { SETTINGS } from "../config/settings.ts";
@@ -75,12 +75,22 @@ function identityIn(given: ParsedArguments, env: CommandIo["env"]): KeyObject | 
 function read(path: string): readonly Buffer[] {
   try {
     const there = namesOfKept(path).filter((each) => existsSync(each));
-    return (there.length > 0 ? there : [path]).map((each) => readFileSync(each));
+    return (there.length > 0 ? there : [path]).map(readWithoutFollowing);
   } catch (error) {
     throw new TrivetError(
       "no-keys",
       `The keys of this machine's agent cannot be read: ${messageOf(error)}. Name its data directory (--data DIR), and run this as its user or as root. An agent without a cluster key has only its identity key.`,
       { cause: error },
     );
+  }
+}
+
+/** Root reads these files, and the agent's user could replace one with a link to another file, or with a pipe that never ends. */
+function readWithoutFollowing(path: string): Buffer {
+  const file = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK);
+  try {
+    return readFileSync(file);
+  } finally {
+    closeSync(file);
   }
 }

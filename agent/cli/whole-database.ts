@@ -1,5 +1,5 @@
 import { createReadStream, createWriteStream, rmSync } from "node:fs";
-import { open, rename, rm, stat } from "node:fs/promises";
+import { rename, rm, stat } from "node:fs/promises";
 import { pipeline as pipe } from "node:stream";
 import { text } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
@@ -92,9 +92,9 @@ async function saveAs(path: string, write: (file: NodeJS.WritableStream) => Prom
   const partial = `${path}.part`;
   const keep = removeAtEnd(partial);
   try {
-    await write(createWriteStream(partial, { mode: 0o600 }));
-    const file = await open(partial);
-    await file.sync().finally(() => file.close());
+    // Root may be writing into the agent's backup directory. An exclusive create follows no link that was planted there.
+    await rm(partial, { force: true });
+    await write(createWriteStream(partial, { flags: "wx", mode: 0o600, flush: true }));
     await rename(partial, path);
   } catch (error) {
     await rm(partial, { force: true });

@@ -12,7 +12,8 @@ import { STATE_DIRECTORY } from "./installation.ts";
 /** In memory, so it is empty after a reboot. It has a folder for each program, with its keys and settings. Only root can enter it. */
 export const RUN_DIRECTORY = "/run/trivet-kubernetes";
 export const VOLUMES_DIRECTORY = `${STATE_DIRECTORY}/volumes`;
-export const IMAGES_DIRECTORY = "/var/lib/trivet/images";
+/** It belongs to root, who reads and writes there, so the agent cannot plant a link in it. The agent only lists it. */
+export const IMAGES_DIRECTORY = "/var/lib/trivet-images";
 
 /** These are the ranges of k3s. Each box has `10.42.<subnet>.0/24` for its pods. */
 export const POD_NETWORK = "10.42.0.0/16";

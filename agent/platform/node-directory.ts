@@ -33,7 +33,9 @@ export class NodeDirectory implements Directory {
 
   async open(name: string): Promise<DiskFile> {
     const path = this.#pathOf(name);
-    return new NodeFile(path, await open(path, constants.O_RDWR | constants.O_CREAT, FILE_MODE));
+    // Commands that root runs look into the agent's directory, too.
+    const flags = constants.O_RDWR | constants.O_CREAT | constants.O_NOFOLLOW;
+    return new NodeFile(path, await open(path, flags, FILE_MODE));
   }
 
   async rename(from: string, to: string): Promise<void> {

@@ -132,7 +132,7 @@ t.test("three boxes with Kubernetes", options, async (t) => {
     await eventually("status tells of two files", async () =>
       /Another box has another image trivet.local\/menu:1/.test(await three.trivet("status")),
     );
-    await one.run(["rm", "/var/lib/trivet/images/menu.tar"]);
+    await one.run(["rm", "/var/lib/trivet-images/menu.tar"]);
     for (const box of boxes)
       await eventually(
         "the one that is left wins",

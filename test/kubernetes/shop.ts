@@ -135,9 +135,9 @@ export class Box {
     return this.#host.address;
   }
 
-  /** Its `/var/lib/trivet/images`, from outside. */
+  /** Its `/var/lib/trivet-images`, from outside. */
   get images(): string {
-    return join(this.directory, "lib/trivet/images");
+    return join(this.directory, "lib/trivet-images");
   }
 
   /** The name of its cgroups. */

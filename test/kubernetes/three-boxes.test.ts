@@ -177,7 +177,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     const ctr = ["ctr", "-a", CONTAINERD_SOCKET, "-n", "k8s.io", "images"];
     for (const box of boxes) await box.untilImage("trivet.local/late:1");
     for (const box of boxes) await box.run([...ctr, "delete", "trivet.local/late:1"]);
-    await one.run(["rm", "/var/lib/trivet/images/a-bad.tar"]);
+    await one.run(["rm", "/var/lib/trivet-images/a-bad.tar"]);
     await eventually("an image that was lost is imported again", async () =>
       (await one.run([...ctr, "list"])).includes("/late:1"),
     );

@@ -118,6 +118,7 @@ export const imageCommand: Command = {
       // A bad file must not take the place of a good one.
       await askHost("try-image", name);
       const copy = await open(hidden);
+      await copy.chmod(0o600);
       await copy.sync().finally(() => copy.close());
       await rename(hidden, join(IMAGES_DIRECTORY, name));
     } catch (cause) {

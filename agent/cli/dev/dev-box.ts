@@ -78,7 +78,7 @@ cgroup=$1 directory=$2 name=$3 node=$4 trivet=$5; shift 5
 hostname "$name"
 for root in $(findmnt -nl -t cgroup,cgroup2 -o TARGET); do mount --bind "$root/$cgroup" "$root"; done
 rm -rf "$directory/run"
-mkdir -p "$directory/run" "$directory/lib/trivet/images" "$directory/log"
+mkdir -p "$directory/run" "$directory/lib/trivet" "$directory/lib/trivet-images" "$directory/log"
 resolver=$(realpath -m /etc/resolv.conf)
 grep -v '^nameserver *\\(127\\.\\|::1\\)' /run/systemd/resolve/resolv.conf /etc/resolv.conf -hs > "$directory/run/resolv.conf" || true
 mount --bind "$directory/run" /run

@@ -119,7 +119,7 @@ export class ImageShare {
       )
       .map(
         ({ name }) =>
-          `Another box has another image ${name}. Remove the older file from /var/lib/trivet/images.`,
+          `Another box has another image ${name}. Remove the older file from /var/lib/trivet-images.`,
       );
   }
 

@@ -11,6 +11,13 @@ export async function openReadable(path: string): Promise<Directory> {
   try {
     const directory = await NodeDirectory.open(path);
     await access(directory.path, constants.R_OK | constants.W_OK | constants.X_OK);
+    // Root would follow the links of that user, and leave files that the real agent cannot open.
+    const { uid } = await stat(directory.path);
+    if (process.getuid?.() === 0 && uid !== 0)
+      throw new TrivetError(
+        "data-unreadable",
+        `${path} belongs to the user ${uid}, so root does not run an agent there. Run it as that user (systemctl start trivet), or choose another directory: --data DIR.`,
+      );
     return directory;
   } catch (error) {
     throw await toReadable(error, path);
