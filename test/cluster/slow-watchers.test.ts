@@ -154,7 +154,7 @@ async function bodiesUntil(response: IncomingMessage, last: string): Promise<rea
     for (const line of lines) {
       const { events } = JSON.parse(line) as { events: { object: { kind: string; body: string } }[] };
       // The cluster's own are among them.
-      const others = events.filter(({ object }) => object.kind !== "node");
+      const others = events.filter(({ object }) => object.kind !== "node" && object.kind !== "time-zone");
       bodies.push(...others.map(({ object }) => Buffer.from(object.body, "base64").toString()));
     }
     if (bodies.at(-1) === last) break;

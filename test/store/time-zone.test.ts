@@ -3,6 +3,7 @@ import { join } from "node:path";
 import t from "tap";
 import { lookUpTimeZone, offsetAt, TIME_ZONE_KEY } from "../../agent/store/data/time-zone.ts";
 import type { StoreEntry } from "../../agent/store/data/types.ts";
+import { transfer } from "./copy-snapshot.ts";
 import { entry, objectsEntry, StoreNode } from "./store-node.ts";
 
 function zoneEntry(index: number, name: string, revision: 0 | null = null): StoreEntry {
@@ -53,6 +54,15 @@ t.test("localtime and utc use the zone that the log had at each entry", async (t
     ["03:00:00", "01:00:00"],
     ["02:00:00"],
   ]);
+
+  const joiner = await StoreNode.create();
+  t.teardown(() => joiner.remove());
+  await transfer(node.store, joiner.store);
+  t.same(
+    await joiner.rows("SELECT time('2026-07-01 12:00', 'localtime')"),
+    [["14:00:00"]],
+    "a snapshot carries it",
+  );
 
   const behind = await StoreNode.create();
   t.teardown(() => behind.remove());
