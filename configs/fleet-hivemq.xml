@@ -30,6 +30,7 @@
         <permission><topic>trivet/1/fleet/+/desired</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/+/ask</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/+/site/${{username}}/desired</topic><activity>SUBSCRIBE</activity></permission>
+        <permission><topic>trivet/1/fleet/+/site/${{username}}/ask</topic><activity>SUBSCRIBE</activity></permission>
         <permission><topic>trivet/1/fleet/+/site/${{username}}/online</topic></permission>
         <permission><topic>trivet/1/fleet/+/site/${{username}}/status</topic><activity>PUBLISH</activity></permission>
       </permissions>

@@ -63,6 +63,7 @@ function enter(site: string, url: string): void {
         failed: 0,
         health: "ok",
         problems: [],
+        trusts: [],
       },
     };
     uplink.tell(signJson("report", report, [identity]));

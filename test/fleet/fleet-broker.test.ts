@@ -15,7 +15,14 @@ import { needPrograms } from "../network/need-programs.ts";
 
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const accessTo = (broker: string) => ({ broker, authorities: null, certificate: null, proxy: null });
-const GOOD = { state: "applied", seen: { fleet: 1, site: null }, notes: [], health: "ok", problems: [] };
+const GOOD = {
+  state: "applied",
+  seen: { fleet: 1, site: null },
+  notes: [],
+  health: "ok",
+  problems: [],
+  trusts: [],
+};
 
 t.test("documents() misses none, however slow the way is: publish would overwrite it", async (t) => {
   const missing = await needPrograms(MOSQUITTO);

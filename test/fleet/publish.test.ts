@@ -1,4 +1,4 @@
-import { appendFile, readFile, writeFile } from "node:fs/promises";
+import { appendFile, copyFile, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import t from "tap";
@@ -11,6 +11,7 @@ import { runTrivet } from "../cluster/run-trivet.ts";
 import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
+import { BASE_VERSION, scriptedFleet } from "./scripted-fleet.ts";
 
 t.test("trivet fleet publish", async (t) => {
   const missing = await needPrograms(MOSQUITTO);
@@ -167,8 +168,7 @@ t.test(
   "a document that the broker drops is not reported as published",
   { skip: (await needPrograms(MOSQUITTO)) ?? false },
   async (t) => {
-    const readOnly =
-      "topic read trivet/#\ntopic write trivet/1/fleet/+/echo\ntopic write trivet/1/fleet/+/ask\n";
+    const readOnly = "topic read trivet/#\ntopic write trivet/1/fleet/+/echo\n";
     const cases = [
       {
         more: "message_size_limit 4096\n",
@@ -193,7 +193,8 @@ t.test(
         const large = `apps: { till: ${"x".repeat(5_000)} }\n`;
         const cwd = t.testdir({ "large.yaml": `fleet: shop\n${large}`, "small.yaml": "fleet: shop\n" });
         const login = ["--broker", mosquitto.url.replace("//", "//operator:boss@")];
-        const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...login, ...args], { cwd });
+        const fleet = (verb: string, ...args: readonly string[]) =>
+          runTrivet(["fleet", verb, ...args, ...(verb === "enrol" ? [] : login)], { cwd });
         await fleet("keygen", "fleet.key");
         await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
         t.match(await fleet("publish", "large.yaml", "--key", "fleet.key"), { code: 1, stderr });
@@ -204,5 +205,52 @@ t.test(
         await fleet("prepare", "small.yaml", "--steps", "100", "--key", "fleet.key");
         t.match(await fleet("rollout", "small.yaml.rollout", "--soak", "0s"), { code: 1, stderr });
       });
+  },
+);
+
+t.test(
+  "publish goes by what the sites report",
+  { skip: (await needPrograms(MOSQUITTO)) ?? false },
+  async (t) => {
+    const [port = 0] = await freePorts(1);
+    const mosquitto = await Mosquitto.start({ port, users: null });
+    t.teardown(() => mosquitto.end());
+    const PUBLISH = ["publish", "fleet.yaml", "--key", "fleet.key"];
+    t.jobs = 4;
+
+    void t.test("it sends no version that a site will refuse", async (t) => {
+      const ahead = { seen: { fleet: 5_000_000_000, site: null } };
+      const { run, documents } = await scriptedFleet(t, mosquitto.url, 2, (site) =>
+        site === "0002" ? ahead : {},
+      );
+      const refused = { code: 1, stderr: /0002 would refuse version \d+.*version: 5000000000/ };
+      t.match(await run(...PUBLISH), refused);
+      t.match(await run("prepare", ...PUBLISH.slice(1)), refused);
+      t.strictSame(documents, []);
+      t.match(await run(...PUBLISH, "--skip", "0002"), { code: 0, stdout: /1 good/ });
+    });
+
+    void t.test("it sends nothing that is signed only with a key that a site has not heard of", async (t) => {
+      const unaware = { trusts: ["0".repeat(32)] };
+      const { run } = await scriptedFleet(t, mosquitto.url, 1, () => unaware);
+      t.match(await run(...PUBLISH), { code: 1, stderr: /0001 would refuse .*--new-key/ });
+    });
+
+    void t.test("it does not exit with 0 if a site refuses the document", async (t) => {
+      const notes = [{ what: "fleet", is: "refused", why: "too many apps" }] as const;
+      const refusal = { state: "refused", seen: { fleet: BASE_VERSION, site: null }, notes } as const;
+      const { run } = await scriptedFleet(t, mosquitto.url, 1, (_, { version }) =>
+        version > BASE_VERSION ? refusal : {},
+      );
+      t.match(await run(...PUBLISH), { code: 3, stdout: /1 failed \(0001\)\n {2}0001: too many apps/ });
+    });
+
+    void t.test("of two changes of one version at once, one is refused", async (t) => {
+      const { run, cwd, documents } = await scriptedFleet(t, mosquitto.url, 1, () => ({}));
+      await copyFile(join(cwd, "fleet.yaml"), join(cwd, "other.yaml"));
+      const both = await Promise.all([run(...PUBLISH), run("publish", "other.yaml", "--key", "fleet.key")]);
+      t.strictSame(both.map(({ code }) => code).sort(), [0, 1]);
+      t.equal(documents.length, 1);
+    });
   },
 );

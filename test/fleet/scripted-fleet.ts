@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import type { Test } from "tap";
 import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
-import { signJson } from "../../agent/fleet/signature.ts";
+import { idOfKey, signJson } from "../../agent/fleet/signature.ts";
 import type { FleetReport } from "../../agent/fleet/site/fleet-report.ts";
 import { topicsOf } from "../../agent/fleet/site/uplink.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
@@ -49,7 +49,15 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
     online.add(site);
     const report = {
       ...{ site, at: 1_798_100_060, state: "applied", seen: { fleet: document.version, site: null } },
-      ...{ health: "ok", problems: [], nodes: 3, agent: "0.1.0", notes: [], ...told },
+      ...{
+        health: "ok",
+        problems: [],
+        nodes: 3,
+        agent: "0.1.0",
+        notes: [],
+        trusts: [idOfKey(operator.publicKey)],
+        ...told,
+      },
     };
     return client.publishAsync(status, signJson("report", report, [identity.privateKey]), {
       retain: true,
@@ -63,11 +71,11 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
   });
   await Promise.all(names.map((site) => answer(site, base)));
   client.on("message", (topic, payload, { retain }) => {
-    if (topic === topics.ask)
+    if (topic.endsWith("/ask"))
       for (const site of names) answer(site, documents.at(-1) ?? base).catch(() => undefined);
     else if (payload.length > 0 && !retain) documents.push(JSON.parse(payload.toString()));
   });
-  await client.subscribeAsync([topics.fleet, topics.ask]);
+  await client.subscribeAsync([topics.fleet, topics.ask, topicsOf({ fleet, site: "+" }).askSite]);
 
   const run = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd, timeoutMs: COMMAND_MS });
   await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ ...base, apps: { till: { vat: 7 } } }));

@@ -117,7 +117,7 @@ export const fleetCommand: Command = {
   ],
   async run(given, io) {
     const [what, operand = ""] = given.operands;
-    if (what === "status") return showSites(operand || null, given, io);
+    if (what === "status") return showSites(operand || undefined, given, io);
     if (what === "show" && operand === "") return showOwn(given, io);
     if (what === "undo") return undo(operand || null, given, io);
     if (what === "get") return get(operand, given, io);

@@ -31,8 +31,8 @@ export interface SiteTold {
 }
 
 interface AskOptions {
-  /** By default all sites of the fleet. */
-  readonly sites?: readonly string[];
+  /** The one site to ask; by default all are asked. */
+  readonly only?: string | undefined;
   /** How long the slowest site may take to answer. */
   readonly timeoutMs?: number;
   /** Is told how many of the sites that are online have answered. */
@@ -139,11 +139,8 @@ export class FleetBroker {
    */
   async reports(options: AskOptions = {}): Promise<ReadonlyMap<string, SiteTold>> {
     const { fleet, sites } = this.#fleet;
-    const {
-      sites: asked = Object.keys(sites),
-      timeoutMs = ANSWER_MS,
-      onProgress = () => undefined,
-    } = options;
+    const { only, timeoutMs = ANSWER_MS, onProgress = () => undefined } = options;
+    const asked = only === undefined ? this.sites : [only];
     const topics = new Map(asked.map((site) => [site, topicsOf({ fleet, site })]));
     const told = new Map<string, Buffer>();
     const answered = new Set<string>();
@@ -155,8 +152,9 @@ export class FleetBroker {
     this.#client.on("message", take);
     try {
       await this.#subscribe([...topics.values()].flatMap(({ status, online }) => [status, online]));
-      const withinS = Object.keys(sites).length / ANSWERS_A_SECOND;
-      await this.#send(topicsOf({ fleet, site: "" }).ask, String(withinS), false);
+      const withinS = topics.size / ANSWERS_A_SECOND;
+      const { ask, askSite } = topicsOf({ fleet, site: only ?? "" });
+      await this.#send(only === undefined ? ask : askSite, String(withinS), false);
       for (let leftMs = 1_000 * withinS + Math.max(ANSWER_MS, timeoutMs); leftMs > 0; leftMs -= LOOK_MS) {
         const online = [...topics.values()].filter((each) => isOnline(each.online));
         const count = online.filter(({ status }) => answered.has(status)).length;

@@ -13,7 +13,8 @@ import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, trustOperator } from "./fleet-file.ts";
 import { describeChanges, type PlannedChange, planChange } from "./plan-change.ts";
 import { prepareRollout } from "./rollout.ts";
-import { isImplausible, nextVersion, signersFor } from "./signers.ts";
+import { assertAcceptable, isImplausible, nextVersion, signersFor } from "./signers.ts";
+import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
 import { type Io, publicPem, read, sitesIn, withBroker } from "./with-broker.ts";
 
 /** Of a file that does not say which version it is made from. */
@@ -38,23 +39,35 @@ export async function plan(path: string, given: ParsedArguments, io: Io): Promis
   });
 }
 
+/** Resolves with 3 if the broker has the document, but a site has already refused it or failed. */
 export async function publish(path: string, given: ParsedArguments, io: Io): Promise<number> {
   return withBroker(given, io, async (broker, fleet) => {
     const { text, wanted, before, changes, shown } = await compare(path, broker, fleet);
-    const { key, newKey, isRotation } = signersFor(given, fleet, wanted);
+    const signers = signersFor(given, fleet, wanted);
+    const { key, newKey, isRotation } = signers;
     const version = nextVersion(wanted.version, before?.version ?? 0, isRotation);
     const isThiefs = isRotation && isImplausible(before?.version ?? 0);
     if (!given.has("replace") && !isThiefs) assertBased(path, wanted, before);
     const keys = newKey === null ? {} : { keys: [publicPem(newKey)] };
     const content = { ...wanted, version, ...(wanted.site === undefined && keys) };
-    const signers = newKey === null ? [key] : [key, newKey];
-    await broker.publish(wanted.site ?? "", signDocument(content, signers));
+    const bytes = signDocument(content, newKey === null ? [key] : [key, newKey]);
+    assertAcceptable(content, signers, await ask(broker, wanted, given, fleet));
+    await broker.publish(wanted.site ?? "", bytes);
     if (newKey !== null) await trustOperator(fleet, publicPem(newKey));
     // The next change of this file is based on it.
-    await replaceFileAt(path, withVersion(text, version));
+    await recordVersion(path, text, version);
     const done = `Version ${version} is published. ${path} says so, too: keep it.${isRotation ? REVOKED : ""}`;
-    printAnswer(given, io, { version, changes }, `${shown}\n${done}`);
-    return EXIT_CODE.done;
+    const sent = sentDocument(wanted.site === undefined ? "fleet" : "site", version, bytes);
+    const sites = [...(await ask(broker, wanted, given, fleet))].map(([site, told]) =>
+      progressOf(site, told, sent),
+    );
+    printAnswer(
+      given,
+      io,
+      { version, changes, sites },
+      `${shown}\n${done}\nSites so far: ${describeProgress(sites)}`,
+    );
+    return sitesAt(sites, "failed").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   });
 }
 
@@ -85,25 +98,41 @@ export async function prepare(path: string, given: ParsedArguments, io: Io): Pro
         "A rollout changes the fleet's document: publish a first one with trivet fleet publish",
       );
     if (given.has("new-key")) throw new UsageError("--new-key is for trivet fleet publish");
-    const { key } = signersFor(given, fleet, wanted);
+    const signers = signersFor(given, fleet, wanted);
     const version = nextVersion(wanted.version, before.version, false);
     assertBased(path, wanted, before);
+    assertAcceptable({ version }, signers, await ask(broker, wanted, given, fleet));
     const rollout = prepareRollout({
       before,
       after: wanted,
       pilots: sitesIn(given, "pilots", fleet),
       shares,
-      key,
+      key: signers.key,
       version,
     });
     const file = `${path}.rollout`;
     await replaceFileAt(file, `${JSON.stringify(rollout, null, 2)}\n`);
-    await replaceFileAt(path, withVersion(text, rollout.steps.at(-1)?.version ?? 0));
+    await recordVersion(path, text, rollout.steps.at(-1)?.version ?? 0);
     const steps = rollout.steps.map(({ whom }) => whom).join("; ");
     const done = `${file} has the steps, signed: ${steps}. Begin with trivet fleet rollout ${file}, on any machine.`;
     printAnswer(given, io, { file }, `${shown}\n${done}`);
     return EXIT_CODE.done;
   });
+}
+
+/** The reports of the sites that a document is for, without those of `--skip`. */
+async function ask(broker: FleetBroker, { site }: FleetDocument, given: ParsedArguments, fleet: Fleet) {
+  const skipped = sitesIn(given, "skip", fleet);
+  return [...(await broker.reports({ only: site }))].filter(([each]) => !skipped.includes(each));
+}
+
+/** Writes the version into the file, unless that would overwrite what somebody has saved since `text` was read. */
+async function recordVersion(path: string, text: string, version: number): Promise<void> {
+  if (read(path) === text) return replaceFileAt(path, withVersion(text, version));
+  throw new TrivetError(
+    "conflict",
+    `${path} was edited meanwhile. Version ${version} has what it said before: put \`version: ${version}\` into it.`,
+  );
 }
 
 /** What a file asks for, and what that changes. */

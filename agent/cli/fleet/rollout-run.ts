@@ -82,9 +82,7 @@ export class RolloutRun {
     log(`undo: version ${rollout.undo.version}`);
     const sent = sentDocument("fleet", rollout.undo.version, bytesOf(rollout.undo));
     for (const endMs = performance.now() + Math.min(deadlineMs, UNDO_WAIT_MS); ; await delay(POLL_MS_MIN)) {
-      const sites = await this.#poll<SiteProgress>(broker, (site, { report, hasAnswered }) => [
-        report && hasAnswered ? progressOf(site, report, sent) : { site, stage: "offline" },
-      ]);
+      const sites = await this.#poll(broker, (site, told) => [progressOf(site, told, sent)]);
       if (sitesAt(sites, "applying").length === 0 || performance.now() >= endMs)
         return { isUndone: true, sites };
     }
@@ -126,22 +124,15 @@ export class RolloutRun {
   }
 
   /** `first`: the step with which the site got the change. */
-  #judge(
-    site: string,
-    { report, hasAnswered }: SiteTold,
-    step: RolloutStep,
-    first: RolloutStep,
-  ): SiteProgress {
+  #judge(site: string, told: SiteTold, step: RolloutStep, first: RolloutStep): SiteProgress {
     const { skipped, deadlineMs } = this.#options;
     if (skipped.includes(site)) return { site, stage: "skipped" };
     const hasTaken = this.#all.some(
-      ({ version }) => version >= first.version && version === report?.seen.fleet,
+      ({ version }) => version >= first.version && version === told.report?.seen.fleet,
     );
     const takesPart = hasTaken || this.#answered.has(site) || this.#waitingSinceMs.has(site);
-    const progress: SiteProgress =
-      report && hasAnswered
-        ? progressOf(site, report, sentDocument("fleet", step.version, bytesOf(step)))
-        : { site, stage: takesPart ? "silent" : "offline" };
+    const found = progressOf(site, told, sentDocument("fleet", step.version, bytesOf(step)));
+    const progress: SiteProgress = found.stage === "offline" && takesPart ? { site, stage: "silent" } : found;
     if (progress.stage !== "applying" && progress.stage !== "silent") {
       this.#waitingSinceMs.delete(site);
       return progress;

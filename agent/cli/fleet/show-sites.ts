@@ -24,17 +24,17 @@ interface SiteStatus extends SiteTold {
 }
 
 /** Shows all sites, or the details of `only`. Resolves with 0 if all is well, with 4 if a site takes no writes, and otherwise with 3. */
-export async function showSites(only: string | null, given: ParsedArguments, io: Io): Promise<number> {
+export async function showSites(only: string | undefined, given: ParsedArguments, io: Io): Promise<number> {
   return withBroker(given, io, async (broker, fleet) => {
-    const names = only === null ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
+    const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
     const documents = await broker.documents(["", ...names]);
     const newest = documents.get("")?.version;
-    const sites = [...(await broker.reports({ sites: names, onProgress: progressOn(io) }))]
+    const sites = [...(await broker.reports({ only, onProgress: progressOn(io) }))]
       .map(([site, told]) => statusOf(site, told, { fleet: newest, site: documents.get(site)?.version }))
       .sort((one, other) => rankOf(one) - rankOf(other));
     const unwell = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
     const shown = given.has("behind") ? unwell : sites;
-    if (only === null)
+    if (only === undefined)
       printAnswer(given, io, shown, [...tableOf(shown), summaryOf(sites, newest)].join("\n"));
     else printAnswer(given, io, sites[0], sites.flatMap(detailsOf).join("\n"));
     if (sites.some(({ health }) => health === "no quorum" || health === "no writes"))

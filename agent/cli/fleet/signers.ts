@@ -3,7 +3,9 @@ import type { FleetDocument } from "../../fleet/document/fleet-document.ts";
 import { idOfKey, parseSigningKey, parseTrustedKey } from "../../fleet/signature.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ParsedArguments, UsageError } from "../command.ts";
+import type { SiteTold } from "./fleet-broker.ts";
 import type { Fleet } from "./fleet-file.ts";
+import { describeSites } from "./site-progress.ts";
 import { operatorKey, read } from "./with-broker.ts";
 
 /** A version is a time in seconds, or a little more. No clock gets here, but the thief of a key may. */
@@ -59,4 +61,45 @@ export function nextVersion(inFile: number, published: number, isRotation: boole
     "conflict",
     `Version ${highest} is published, and there is no higher version. If that was not you, your key is stolen. Versions start anew with a new key: run trivet fleet keygen new.key, and publish the fleet's document with --new-key new.key.`,
   );
+}
+
+/**
+ * Throws `conflict` if the report of a site shows that it would refuse a document of this version and with these signatures. The version is
+ * never raised to fit a report: one site must not be able to use up the versions of the fleet.
+ */
+export function assertAcceptable(
+  { site, version }: Pick<FleetDocument, "site" | "version">,
+  { key, newKey }: Signers,
+  told: readonly (readonly [string, SiteTold])[],
+): void {
+  const reports = told.flatMap(([id, { report }]) => (report === null ? [] : [[id, report] as const]));
+  const name = site === undefined ? "fleet" : "site";
+  const [old, current] = [idOfKey(key), idOfKey(newKey ?? key)];
+  const refusal = (sites: typeof reports, why: string): TrivetError =>
+    new TrivetError(
+      "conflict",
+      `${describeSites(sites.map(([id]) => id))} would refuse ${why}, or leave them out with --skip. Nothing was sent.`,
+    );
+  // A site learns a new key from the fleet's document, before it reads its own.
+  const unaware = reports.filter(
+    ([, { trusts }]) =>
+      name === "fleet" && trusts.length > 0 && !trusts.includes(old) && !trusts.includes(current),
+  );
+  if (unaware.length > 0)
+    throw refusal(
+      unaware,
+      "a document with this key. Sign with the one that they know, too (--key OLD --new-key CURRENT)",
+    );
+  // As in `admit`, a version counts only while the key that has signed it is trusted.
+  const ahead = reports.filter(
+    ([, { seen, trusts, notes }]) =>
+      Number(seen[name]) >= version &&
+      trusts.includes(current) &&
+      !notes.some(({ what, is }) => what === name && is === "revoked"),
+  );
+  const highest = ahead.reduce((most, [, { seen }]) => Math.max(most, Number(seen[name])), 0);
+  const remedy = isImplausible(highest)
+    ? "If that was not you, your key is stolen: publish with --new-key"
+    : `Put \`version: ${highest}\` into the file and publish with --replace`;
+  if (ahead.length > 0) throw refusal(ahead, `version ${version}, having version ${highest}. ${remedy}`);
 }

@@ -1,6 +1,7 @@
-import { digestOf, type FleetReport } from "../../fleet/site/fleet-report.ts";
+import { digestOf } from "../../fleet/site/fleet-report.ts";
 import { describeNote } from "../format-status.ts";
 import { printable } from "../text-table.ts";
+import type { SiteTold } from "./fleet-broker.ts";
 
 /** How far a site is with a document, in the order in which they are listed. */
 const STAGES = ["good", "failed", "applying", "silent", "offline", "skipped"] as const;
@@ -25,8 +26,13 @@ export function sentDocument(name: SentDocument["name"], version: number, bytes:
   return { name, version, digest: digestOf(bytes) };
 }
 
-/** What a site has made of a document, by a report that it has sent just now. */
-export function progressOf(site: string, report: FleetReport, sent: SentDocument): SiteProgress {
+/** What a site has made of a document, by its answer. A site that has not answered is `offline`. */
+export function progressOf(
+  site: string,
+  { report, hasAnswered }: SiteTold,
+  sent: SentDocument,
+): SiteProgress {
+  if (report === null || !hasAnswered) return { site, stage: "offline" };
   const { seen, state, notes, health, problems } = report;
   if (seen[sent.name] !== sent.version) {
     // A refusal of an earlier document says nothing about this one.

@@ -20,7 +20,7 @@ export interface FleetNote {
     | "overridden"
     | "not confirmed";
   readonly why: string;
-  /** Which document was refused: see `digestOf`. Absent if the site could not read it. */
+  /** Which document was refused (see `digestOf`; absent if the site could not read it), or the `etag` of the documents that failed. */
   readonly digest?: string;
 }
 
@@ -65,6 +65,8 @@ export interface FleetReport {
   readonly etag: string;
   /** The versions that the site goes by. */
   readonly seen: { readonly fleet: number | null; readonly site: number | null };
+  /** The ids of the operator's keys whose documents the site takes. */
+  readonly trusts: readonly string[];
   readonly nodes: number;
   readonly voters: number;
   readonly tolerates: number;
@@ -76,15 +78,20 @@ export interface FleetReport {
 
 /** Null for what is none: a site signs whatever it likes. */
 export function parseReport(found: JsonObject): FleetReport | null {
-  const { seen, notes, health, problems, ...rest } = found;
+  const { seen, notes, health, problems, trusts, ...rest } = found;
   const isOne = typeof rest["state"] === "string" && isFlat(rest) && isFlat(seen) && areNotes(notes);
   if (!isOne) return null;
   // A health that this agent does not know is not `ok`.
   return {
     ...(found as unknown as FleetReport),
     health: HEALTHS.find((each) => each === health) ?? "degraded",
-    problems: Array.isArray(problems) ? problems.filter((problem) => typeof problem === "string") : [],
+    problems: textsIn(problems),
+    trusts: textsIn(trusts),
   };
+}
+
+function textsIn(found: unknown): readonly string[] {
+  return Array.isArray(found) ? found.filter((each) => typeof each === "string") : [];
 }
 
 /** Null for what another release says that this one does not understand. */
@@ -116,18 +123,22 @@ export function reportFor(told: {
   readonly site: string;
   readonly atS: number;
   readonly etag: string;
+  readonly trusts: readonly string[];
   readonly documents: Readonly<Record<"fleet" | "site", CheckedDocument | null>>;
   readonly health: SiteHealth;
   /** See `AppHealth.notes`. */
   readonly apps: readonly FleetNote[];
 }): FleetReport {
-  const { site, atS: at, etag, documents, health } = told;
+  const { site, atS: at, etag, trusts, documents, health } = told;
   const { voters, tolerates, agent, words } = health;
   const all = [...words.values()];
   // Failures come first, so that the limit cuts off the others.
   const apps = told.apps.toSorted((one, other) => one.is.localeCompare(other.is)).slice(0, APP_NOTES_MAX);
   const notes = [
-    ...all.flatMap((word) => word?.notes ?? []),
+    // The presence of a node may still tell of the failure that the newest documents have fixed.
+    ...all
+      .flatMap((word) => word?.notes ?? [])
+      .filter(({ is, digest }) => is !== "failed" || digest === etag),
     ...apps,
     ...(["fleet", "site"] as const).flatMap((what) =>
       (documents[what]?.notes ?? []).map((why) => ({ what, is: "not known", why }) as const),
@@ -142,7 +153,7 @@ export function reportFor(told: {
   const isSound = apps.length === 0 && all.every((word) => word?.etag === etag) ? "applied" : "applying";
   const state = isRefused ? "refused" : failed > 0 ? "failed" : isSound;
   return {
-    ...{ site, at, state, etag, seen: { fleet, site: own } },
+    ...{ site, at, state, etag, seen: { fleet, site: own }, trusts },
     ...{ health: health.health, problems: health.problems.slice(0, PROBLEMS_MAX) },
     ...{ nodes: words.size, voters, tolerates, agent, failed, notes },
   };

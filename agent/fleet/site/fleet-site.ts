@@ -13,7 +13,7 @@ import {
   type SiteDocuments,
 } from "../document/desired-state.ts";
 import { DOCUMENT_BYTES_MAX, type JsonObject } from "../document/fleet-document.ts";
-import { signJson } from "../signature.ts";
+import { idOfKey, signJson } from "../signature.ts";
 import { admit, type DocumentName, type Documents, type Known, knownFrom } from "./admission.ts";
 import { AppHealth, type OutdatedHealth } from "./app-health.ts";
 import { APP_KIND, appTexts, storeApps, unsealApp, writeAppFiles } from "./apps.ts";
@@ -117,11 +117,13 @@ export class FleetSite {
   /** For the others; null if this node has not heard of a fleet. */
   get word(): FleetWord | null {
     if (this.#known === null) return null;
-    const node = this.#options.nodeName;
+    const [node, digest] = [this.#options.nodeName, this.#known.etag];
     const [settings, broker] = [this.#fault, this.#nextUplink?.fault ?? this.#uplink?.fault ?? null];
     const notes = [
       ...[...this.#refused].map(([what, refusal]) => ({ what, is: "refused", ...refusal }) as const),
-      ...(settings === null ? [] : [{ what: "settings", node, is: "failed", why: settings } as const]),
+      ...(settings === null
+        ? []
+        : [{ what: "settings", node, is: "failed", why: settings, digest } as const]),
       ...this.#waiting.map(
         (name) => ({ what: `settings/${name}`, node, is: "waiting", why: RESTART }) as const,
       ),
@@ -150,7 +152,8 @@ export class FleetSite {
     const { documents, etag, enrolment } = known;
     const atS = Math.floor(this.#options.clock.wallMs() / 1_000);
     const apps = this.#appHealth?.notes(() => appsOf(known), this.#outdatedHealth) ?? [];
-    return reportFor({ site: enrolment.site, atS, etag, documents, health, apps });
+    const trusts = enrolment.operators.map(idOfKey);
+    return reportFor({ site: enrolment.site, atS, etag, trusts, documents, health, apps });
   }
 
   /**
@@ -228,6 +231,9 @@ export class FleetSite {
       const before = this.#known;
       const known = this.#readStore();
       this.#known = known;
+      if (before?.etag !== known?.etag) this.#fault = null;
+      // A new key of the site does not open the sealed values that the old one did.
+      if (before?.enrolmentText !== known?.enrolmentText) this.#applied = null;
       if (before?.enrolmentText !== known?.enrolmentText) await this.#dropUplinks(true);
       if (known === null) return;
       this.#appHealth ??= new AppHealth(this.#options);

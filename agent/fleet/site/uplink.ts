@@ -33,6 +33,8 @@ export function topicsOf({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
     online: `${root}/site/${site}/online`,
     status: `${root}/site/${site}/status`,
     ask: `${root}/ask`,
+    /** Like `ask`, for one site: the others may be on metered links. */
+    askSite: `${root}/site/${site}/ask`,
     /** From an operator to himself. */
     echo: `${root}/echo`,
   } as const;
@@ -223,9 +225,9 @@ export class Uplink {
 
   #subscribe(client: MqttClient): void {
     const { clock } = this.#options;
-    const { fleet, site, online, ask } = this.#topics;
+    const { fleet, site, online, ask, askSite } = this.#topics;
     let isRefused = false;
-    client.subscribe([fleet, site, online, ask], { qos: 1 }, (error, granted) => {
+    client.subscribe([fleet, site, online, ask, askSite], { qos: 1 }, (error, granted) => {
       if (error === null && granted?.every(({ qos }) => qos !== 128) === true) return;
       isRefused = true;
       this.#isNotServed(client, error?.message ?? "its access list does not let this site read its topics");
@@ -252,7 +254,7 @@ export class Uplink {
   }
 
   #take(topic: string, payload: Buffer): void {
-    const { fleet, site, online, ask } = this.#topics;
+    const { fleet, site, online, ask, askSite } = this.#topics;
     if (topic === fleet || topic === site) {
       // Brokers lose things: an empty topic asks for nothing.
       if (payload.length === 0) return;
@@ -262,7 +264,8 @@ export class Uplink {
       this.#isHeard = true;
       // The will of the connection before this one came late.
       if (payload.toString() === "offline") this.#leave("online", "online");
-    } else if (topic === ask) this.#options.onAsked(1_000 * (Number(payload.toString()) || 0));
+    } else if (topic === ask || topic === askSite)
+      this.#options.onAsked(1_000 * (Number(payload.toString()) || 0));
   }
 
   #hand(): void {
