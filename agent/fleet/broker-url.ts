@@ -23,7 +23,7 @@ export function parseBrokerUrl(text: string): BrokerUrl | undefined {
   const port = url.port || BROKER_PORTS[protocol];
   const isWebSocket = protocol.startsWith("ws");
   const path = url.pathname === "/" || url.pathname === "" ? "" : url.pathname;
-  if (port === undefined || hostname === "" || search !== "" || hash !== "") return undefined;
+  if (!Number(port) || hostname === "" || search !== "" || hash !== "") return undefined;
   if (path !== "" && !isWebSocket) return undefined;
   const broker = `${protocol}//${hostname}:${port}${isWebSocket ? path || "/mqtt" : ""}`;
   try {

@@ -14,7 +14,7 @@ import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { selfSigned } from "../network/self-signed.ts";
 import { IS_LONG } from "../platform/long-form.ts";
-import { type AgentProcess, BUNDLE } from "./agent-process.ts";
+import { AgentProcess, BUNDLE } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";
 import { newKeyFile, operate } from "./key-cluster.ts";
 import { runTrivet } from "./run-trivet.ts";
@@ -78,13 +78,15 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
   };
 
   await fleet("keygen", "shop.key");
-  const broker = ["--broker-ca", "tls.crt", "--password-file", "password"];
+  const broker = ["--broker", mosquitto.url, "--broker-ca", "tls.crt", "--password-file", "password"];
   // Agents write there until they end.
   const files = await mkdtemp(join(tmpdir(), "trivet-apps-"));
   t.teardown(() => rm(files, { recursive: true, force: true }));
   const sites: TestCluster[] = [];
   for (const site of names) {
-    await fleet("enrol", site, "--fleet", "shop", "--key", "shop.key", ...broker);
+    await runTrivet(["fleet", "enrol", site, "--fleet", "shop", "--key", "shop.key", ...broker], {
+      cwd: desk,
+    });
     // Each site has its own.
     const keyFile = await newKeyFile(await mkdtemp(join(desk, "site-")));
     const cluster = await TestCluster.start(3, (name) => [
@@ -170,6 +172,39 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     const isNewest = (report: FleetReport): boolean =>
       report.seen.fleet === newest && report.state === "applied";
     t.ok(await untilAll(sites, "the newest is applied", isNewest));
+  });
+
+  await t.test("after a theft, rekey leaves the card's key and password worthless", async (t) => {
+    const leader = await cluster.untilLed();
+    const stolen = cluster.agents.find((agent) => agent !== leader && agent !== first);
+    if (stolen === undefined) throw new Error("three agents");
+    const card = JSON.parse(await readFile(join(desk, "0421.site"), "utf8"));
+    const seal = async (input: string) =>
+      JSON.parse((await runTrivet(["fleet", "seal", "0421", "--json"], { cwd: desk, input })).stdout);
+    const untilState = (state: string) =>
+      untilAll([cluster], `the site says ${state}`, (report) => report.state === state);
+    const version = await publish({ site: "0421", apps: { pin: await seal("1234") } });
+    await untilAll([cluster], "the site has its secret", ({ seen }) => seen.site === version);
+    await stolen.kill();
+    t.match(
+      await operate(leader, "remove", "--force", stolen.name),
+      /broker password.*trivet fleet rekey SITE/s,
+    );
+
+    await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });
+    await mosquitto.letIn({ "0421": (await readFile(join(desk, "0421.password"), "utf8")).trim() });
+    const thief = { ca: certificate, username: "0421", password: card.password, reconnectPeriod: 0 };
+    await until("the broker refuses the old password", RETURN_MS, () =>
+      connectAsync(mosquitto.url, thief).then(
+        (client) => client.endAsync().then(() => null),
+        () => true,
+      ),
+    );
+    await operate(leader, "fleet", "join", join(desk, "0421.site"));
+    t.ok(await untilState("failed"), "the site says that it cannot open what was sealed for the old key");
+    await publish({ site: "0421", apps: { pin: await seal("5678") } });
+    await untilState("applied");
+    t.match(await readFile(join(files, "0421", leader.name, "pin.json"), "utf8"), "5678");
   });
 
   await t.test("a site that was off, and a broker that has lost everything", async (t) => {
@@ -354,6 +389,22 @@ t.test("a rollout goes from the pilots to all, and back if they fail", async (t)
     const told = JSON.parse((await runTrivet(["fleet", "status", "--json"], { cwd: desk })).stdout);
     const online = told.filter(({ isOnline }: { readonly isOnline: boolean }) => isOnline);
     t.strictSame(online.map((each: { readonly site: string }) => each.site).sort(), ["0002", "0003"]);
+  });
+
+  await t.test("status shows a site that has applied everything, and rejects every write", async (t) => {
+    const [, , site] = sites;
+    if (site === undefined) throw new Error("three sites");
+    await site.kill();
+    const [http = 0] = await freePorts(1);
+    const args = ["--disk-watermark", String(2 ** 40)];
+    const full = new AgentProcess({ name: "n1", directory: site.directory, http, mqtt: null, args });
+    full.start();
+    t.teardown(() => full.kill());
+    const shown = await until("the site reports its disk", RETURN_MS, async () => {
+      const answer = await fleet("status", "0003");
+      return /^problem +the leader takes no writes: n1 .*disk/m.test(answer.stdout) ? answer : null;
+    });
+    t.match(shown, { code: 4, stdout: /^health +no writes$/m });
   });
 });
 

@@ -1,6 +1,6 @@
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { appendFile, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
@@ -96,7 +96,7 @@ export class Mosquitto {
     });
   }
 
-  /** While it runs, as the administrator of a site does it. */
+  /** While it runs, as the administrator of a site does it. Replaces the password of a known user. */
   async letIn(users: Readonly<Record<string, string>>): Promise<void> {
     await this.#addUsers(users);
     this.signal("SIGHUP");
@@ -131,6 +131,9 @@ export class Mosquitto {
     );
     // All at once: it hashes what is there.
     await run("mosquitto_passwd", ["-U", plain]);
-    await appendFile(this.#passwords, await readFile(plain));
+    const others = (await readFile(this.#passwords, "utf8"))
+      .split("\n")
+      .filter((line) => line !== "" && !Object.hasOwn(users, line.split(":")[0] ?? ""));
+    await writeFile(this.#passwords, [...others, await readFile(plain, "utf8")].join("\n"));
   }
 }

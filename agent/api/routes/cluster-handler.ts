@@ -158,7 +158,7 @@ export interface FleetControl {
   unseal(kind: string, body: Uint8Array): string | null;
 }
 
-const ENROLMENT_BYTES_MAX = 64 * 1024;
+export const ENROLMENT_BYTES_MAX = 64 * 1024;
 
 /** The site in its fleet, over HTTP. */
 export class FleetHandler {

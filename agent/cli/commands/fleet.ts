@@ -1,5 +1,3 @@
-import { parseTrustedKey } from "../../fleet/signature.ts";
-import { readAuthorities } from "../agent-settings.ts";
 import { orderAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import {
@@ -10,11 +8,12 @@ import {
   printAnswer,
   UsageError,
 } from "../command.ts";
-import { enrolSite, type Fleet, readFleet } from "../fleet/fleet-file.ts";
+import { enrol, rekey } from "../fleet/enrol.ts";
+import { exclusively } from "../fleet/fleet-file.ts";
 import { get, plan, prepare, publish, seal } from "../fleet/publish.ts";
 import { rollOut, undo } from "../fleet/roll-out.ts";
 import { showOwn, showSites } from "../fleet/show-sites.ts";
-import { brokerIn, type Io, publicPem, read, wayOf } from "../fleet/with-broker.ts";
+import { type Io, read } from "../fleet/with-broker.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { printable } from "../text-table.ts";
 import { makeKey } from "./artifact.ts";
@@ -23,7 +22,7 @@ export const fleetCommand: Command = {
   name: "fleet",
   summary: "configure many sites through a broker",
   operands:
-    "keygen KEY|enrol SITE|get [SITE]|plan FILE|publish FILE|seal SITE|prepare FILE|rollout FILE|undo [FILE]|status [SITE]|join FILE|show",
+    "keygen KEY|enrol SITE|rekey SITE|get [SITE]|plan FILE|publish FILE|seal SITE|prepare FILE|rollout FILE|undo [FILE]|status [SITE]|join FILE|show",
   operandsMax: 2,
   flags: [
     { name: "fleet", placeholder: "NAME", doc: "for the first enrol: what the fleet is called" },
@@ -35,7 +34,7 @@ export const fleetCommand: Command = {
     {
       name: "broker-ca",
       placeholder: "FILE",
-      doc: "for the first enrol: who signs the certificate of the broker (PEM), if no public authority does",
+      doc: "for enrol: who signs the certificate of the broker (PEM), if no public authority does",
     },
     {
       name: "key",
@@ -50,7 +49,7 @@ export const fleetCommand: Command = {
     {
       name: "password-file",
       placeholder: "FILE",
-      doc: "for enrol: what the site shows the broker, as the user SITE",
+      doc: "for enrol and rekey: what the site shows the broker, as the user SITE",
     },
     {
       name: "client-cert",
@@ -94,6 +93,10 @@ export const fleetCommand: Command = {
       does: "writes 0421.site for the site, and fleet.json",
     },
     { line: "trivet fleet join 0421.site", does: "on one box of the site" },
+    {
+      line: "trivet fleet rekey 0421",
+      does: "after a theft: writes 0421.site with a new key and broker password",
+    },
     { line: "trivet fleet plan fleet.yaml", does: "says which sites would get what, and sends nothing" },
     { line: "trivet fleet publish fleet.yaml --key fleet.key", does: "checks, signs and sends it" },
     {
@@ -129,15 +132,17 @@ export const fleetCommand: Command = {
         return EXIT_CODE.done;
       }
       case "enrol":
-        return enrol(operand, given, io);
+        return exclusively(() => enrol(operand, given, io));
+      case "rekey":
+        return exclusively(() => rekey(operand, given, io));
       case "plan":
         return plan(operand, given, io);
       case "publish":
-        return publish(operand, given, io);
+        return exclusively(() => publish(operand, given, io));
       case "seal":
         return seal(operand, given, io);
       case "prepare":
-        return prepare(operand, given, io);
+        return exclusively(() => prepare(operand, given, io));
       case "rollout":
         return rollOut(operand, given, io);
       case "join":
@@ -157,32 +162,4 @@ async function join(path: string, given: ParsedArguments, io: Io): Promise<numbe
       : `This site has stored ${path}, but has no link to its broker: ${printable(String(fault))}\nIt keeps trying: see trivet fleet show.`;
   printAnswer(given, io, answer, text);
   return fault === null ? EXIT_CODE.done : EXIT_CODE.degraded;
-}
-
-async function enrol(site: string, given: ParsedArguments, io: Io): Promise<number> {
-  const passwordFile = given.text("password-file");
-  const password = passwordFile === undefined ? null : read(passwordFile).trim();
-  const fleet = readFleet() ?? newFleet(given);
-  const own = given.text("broker");
-  const broker = own === undefined ? fleet.broker : brokerIn(own).broker;
-  const path = await enrolSite(fleet, site, { broker, password, ...wayOf(given) });
-  const text = `${path} lets a site in as ${site}: on one of its boxes, run trivet fleet join ${path}. Then delete it.`;
-  printAnswer(given, io, { site, file: path }, text);
-  return EXIT_CODE.done;
-}
-
-function newFleet(given: ParsedArguments): Fleet {
-  const [fleet, broker, key] = ["fleet", "broker", "key"].map((flag) => {
-    const value = given.text(flag);
-    if (value === undefined) throw new UsageError(`The first trivet fleet enrol needs --${flag}`);
-    return value;
-  }) as [string, string, string];
-  const authorities = given.has("broker-ca") ? readAuthorities(given.text("broker-ca") ?? "") : null;
-  return {
-    fleet,
-    broker: brokerIn(broker).broker,
-    authorities,
-    operators: [publicPem(parseTrustedKey(read(key), key))],
-    sites: {},
-  };
 }

@@ -79,6 +79,11 @@ export const leaveCommand: Command = {
   },
 };
 
+const IF_STOLEN = [
+  "If it was stolen: its card still has all data up to now, and every secret that the box used.",
+  "In a fleet, that includes the site's key and broker password. Replace them with trivet fleet rekey SITE, where fleet.json is.",
+].join("\n");
+
 export const removeCommand: Command = {
   name: "remove",
   summary: "remove a box that is gone for good from its cluster",
@@ -102,7 +107,7 @@ export const removeCommand: Command = {
       given,
       io,
       answer,
-      `${node} belongs to the cluster no more. Should it come back, it joins as a new node; where the cluster has a key, with a join token.`,
+      `${node} belongs to the cluster no more. Should it come back, it joins as a new node; where the cluster has a key, with a join token.\n${IF_STOLEN}`,
     );
     return EXIT_CODE.done;
   },

@@ -1,11 +1,9 @@
-import { generateKeyPairSync } from "node:crypto";
 import { existsSync, readFileSync } from "node:fs";
-import { writeFile } from "node:fs/promises";
+import { setTimeout as delay } from "node:timers/promises";
 import { didYouMean } from "../../config/config-error.ts";
-import { plainName } from "../../config/setting-kind.ts";
-import type { Enrolment } from "../../fleet/site/enrolment.ts";
+import { InstanceLock } from "../../membership/data/instance-lock.ts";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
-import { messageOf } from "../../platform/trivet-error.ts";
+import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { UsageError } from "../command.ts";
 
 /** The operator's list of sites, in the working directory: nothing in it is secret. */
@@ -17,11 +15,22 @@ export interface Fleet {
   readonly authorities: string | null;
   /** Who signs documents, PEM. The last key counts; those before it are revoked. */
   readonly operators: readonly string[];
-  /** By its id, the key that each signs its reports with, PEM. */
-  readonly sites: Readonly<Record<string, { readonly key: string }>>;
+  /** By id. */
+  readonly sites: Readonly<Record<string, EnrolledSite>>;
+}
+
+interface EnrolledSite {
+  /** The public key that signs its reports, PEM. */
+  readonly key: string;
+  /** Absent if it is the broker of the fleet. */
+  readonly broker?: string;
+  /** The flags of `enrol` that the site needs in order to connect. Their values may be secret. */
+  readonly flags?: readonly string[];
 }
 
 const FILE = "fleet.json";
+const LOCK_FILE = ".fleet.lock";
+const [LOCK_TIMEOUT_MS, LOCK_RETRY_MS] = [300_000, 50];
 
 /** Null if there is none. */
 export function readFleet(): Fleet | null {
@@ -45,38 +54,39 @@ export function knownSite({ sites }: Fleet, site: string): string {
   throw new UsageError(`${FILE} has no site ${site}${didYouMean(site, Object.keys(sites))}`);
 }
 
-/** What only one site has: how its broker knows it, and its way out. */
-export type SiteAccess = Pick<Enrolment, "broker" | "password" | "certificate" | "proxy">;
+export async function writeFleet(fleet: Fleet): Promise<void> {
+  await replaceFileAt(FILE, toText(fleet));
+}
 
-/** Adds a site to the list, and writes `<site>.site`, which is secret. Never replaces one. */
-export async function enrolSite(fleet: Fleet, site: string, access: SiteAccess): Promise<string> {
-  if (plainName.parse(site) === undefined) throw new UsageError(`The id of a site: ${plainName.allowed}`);
-  const { privateKey, publicKey } = generateKeyPairSync("ed25519", {
-    privateKeyEncoding: { type: "pkcs8", format: "pem" },
-    publicKeyEncoding: { type: "spki", format: "pem" },
-  });
-  const { authorities, operators } = fleet;
-  const enrolment = {
-    fleet: fleet.fleet,
-    site,
-    authorities,
-    ...access,
-    // A key that was replaced may be stolen.
-    operators: operators.slice(-1),
-    identity: privateKey,
-  };
-  const path = `${site}.site`;
-  await writeFile(path, toText(enrolment), { flag: "wx", mode: 0o600 });
-  await replaceFileAt(FILE, toText({ ...fleet, sites: { ...fleet.sites, [site]: { key: publicKey } } }));
-  return path;
+/**
+ * Runs a command that changes files in the operator's folder, after any other such command there has ended. The kernel releases the lock
+ * of a process that is killed. Rejects with `folder-locked` after a while.
+ */
+export async function exclusively<T>(command: () => Promise<T>): Promise<T> {
+  for (
+    const endMs = performance.now() + LOCK_TIMEOUT_MS;
+    performance.now() < endMs;
+    await delay(LOCK_RETRY_MS)
+  ) {
+    const lock = await InstanceLock.take(".", { program: "command", flag: "cd" }, LOCK_FILE).catch(
+      (error: unknown) => {
+        if (!isTrivetError(error, "data-locked")) throw error;
+      },
+    );
+    if (lock) return command().finally(() => lock.release());
+  }
+  throw new TrivetError(
+    "folder-locked",
+    "Another trivet fleet command is still running in this folder. Nothing was changed: try again.",
+  );
 }
 
 /** What this public key (PEM) has signed counts from now on, and nothing else: here, and for sites that are enrolled later. */
 export async function trustOperator(fleet: Fleet, pem: string): Promise<void> {
   if (fleet.operators.includes(pem)) return;
-  await replaceFileAt(FILE, toText({ ...fleet, operators: [...fleet.operators, pem] }));
+  await writeFleet({ ...fleet, operators: [...fleet.operators, pem] });
 }
 
-function toText(value: object): string {
+export function toText(value: object): string {
   return `${JSON.stringify(value, null, 2)}\n`;
 }

@@ -1,4 +1,4 @@
-import { createPublicKey, type KeyObject } from "node:crypto";
+import { createPrivateKey, createPublicKey, type KeyObject, X509Certificate } from "node:crypto";
 import { readFileSync } from "node:fs";
 import type { BrokerAccess } from "../../fleet/broker-stream.ts";
 import { BROKER_URL_ALLOWED, type BrokerUrl, parseBrokerUrl } from "../../fleet/broker-url.ts";
@@ -38,12 +38,31 @@ export function wayOf(given: ParsedArguments): Pick<BrokerAccess, "certificate" 
   const [chain, key, proxy = null] = ["client-cert", "client-key", "proxy"].map((flag) => given.text(flag));
   if ((chain === undefined) !== (key === undefined))
     throw new UsageError("--client-cert and --client-key belong together");
-  if (proxy !== null && !/^http:\/\/[^/]+\/?$/.test(proxy))
+  if (proxy !== null && !isProxyUrl(proxy))
     throw new UsageError(
-      "--proxy: it must be http://HOST:PORT, with USER:PASSWORD@ before the host if need be",
+      "--proxy: it must be http://HOST:PORT, with USER:PASSWORD@ before the host if need be (percent-encoded: %25 for %, %23 for #)",
     );
-  const certificate = chain && key ? { chain: read(chain), key: read(key) } : null;
-  return { certificate, proxy };
+  return { certificate: chain && key ? certificateIn(chain, key) : null, proxy };
+}
+
+function isProxyUrl(text: string): boolean {
+  // Such a URL has the parts that the URL of a broker has.
+  return /^http:\/\/(?!:)/.test(text) && parseBrokerUrl(text.replace(/^http/, "mqtt")) !== undefined;
+}
+
+function certificateIn(chainPath: string, keyPath: string): BrokerAccess["certificate"] {
+  const [chain, key] = [read(chainPath), read(keyPath)];
+  try {
+    const certificate = new X509Certificate(chain);
+    if (!certificate.checkPrivateKey(createPrivateKey(key)))
+      throw new Error(`${keyPath} is not the key of ${chainPath}`);
+    if (Date.parse(certificate.validTo) < Date.now()) throw new Error(`it expired on ${certificate.validTo}`);
+  } catch (error) {
+    throw new UsageError(
+      `--client-cert and --client-key must be a valid certificate and its unencrypted key, in PEM: ${messageOf(error)}`,
+    );
+  }
+  return { chain, key };
 }
 
 /** The sites that a flag lists, with commas between. Throws as `knownSite` does. */

@@ -1,6 +1,6 @@
 import { open, rm, stat } from "node:fs/promises";
 import { connect, createServer, type Server } from "node:net";
-import { join, relative } from "node:path";
+import { basename, join, relative } from "node:path";
 import { systemErrorCode } from "../../platform/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { toReadable } from "./data-directory-errors.ts";
@@ -31,20 +31,24 @@ export class InstanceLock {
 
   /**
    * Rejects with `data-locked` if another process holds it; `user` says who that is, and with which flag it chooses its directory. Rejects
-   * with `data-unreadable` if another user holds it, or has left it behind.
+   * with `data-unreadable` if another user holds it, or has left it behind. `file` is the name of the socket in the directory.
    */
-  static async take(directory: string, user = { program: "agent", flag: "--data" }): Promise<InstanceLock> {
+  static async take(
+    directory: string,
+    user = { program: "agent", flag: "--data" },
+    file = LOCK_FILE,
+  ): Promise<InstanceLock> {
     const { dev, ino } = await stat(directory, { bigint: true });
     const name = isLinux ? await listen(`\0trivet/${dev}/${ino}`) : undefined;
     if (name === null) throw dataLocked(directory, user);
     try {
-      const path = join(directory, LOCK_FILE);
+      const path = join(directory, file);
       const socket = await listenInDirectory(directory, path);
       if (socket === null) throw dataLocked(directory, user);
       return new InstanceLock([socket, ...(name ? [name] : [])], path);
     } catch (error) {
       if (name !== undefined) await close(name);
-      throw await toReadable(error, directory, join(directory, LOCK_FILE), user.flag);
+      throw await toReadable(error, directory, join(directory, file), user.flag);
     }
   }
 
@@ -59,7 +63,7 @@ async function listenInDirectory(directory: string, path: string): Promise<Serve
   // Through the open directory the path is short, wherever that is. Where there is no /proc, it is at least shorter from here.
   const handle = await open(directory);
   try {
-    const short = isLinux ? `/proc/self/fd/${handle.fd}/${LOCK_FILE}` : relative(process.cwd(), path);
+    const short = isLinux ? `/proc/self/fd/${handle.fd}/${basename(path)}` : relative(process.cwd(), path);
     if (Buffer.byteLength(short) > PATH_BYTES_MAX)
       throw new TrivetError("data-unreadable", `The path ${directory} is too long: choose a shorter one.`);
     const server = await listen(short);
