@@ -49,7 +49,7 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
   t.teardown(() => access.close());
   const fleet = {
     report: null,
-    join: async () => undefined,
+    join: async () => "",
     linkFault: async () => null,
     unseal: () => null,
   };

@@ -362,10 +362,12 @@ t.test("a rollout goes from the pilots to all, and back if they fail", async (t)
     ];
     await runTrivet(["fleet", "enrol", "0008", ...flags], { cwd });
     const { directory = "", url = "" } = sites[0] ?? {};
-    const joined = await runTrivet(["fleet", "join", "0008.site", "--data", directory, "--api", url], {
-      cwd,
-    });
-    t.match(joined, { code: 3, stdout: /no link to its broker: .*ECONNREFUSED/ });
+    const joinFleet = () =>
+      runTrivet(["fleet", "join", "0008.site", "--data", directory, "--api", url], { cwd });
+    t.match(await joinFleet(), { code: 3, stdout: /no link to its broker: .*ECONNREFUSED/ });
+    const late = await Mosquitto.start({ port: nowhere, users: null });
+    t.teardown(() => late.end());
+    t.match(await joinFleet(), { code: 0 }, "the same file again is tried at once");
   });
 
   await t.test("a site goes to another operator, whose key has signed nothing of what it has", async (t) => {

@@ -153,8 +153,8 @@ export class KeyHandler {
 /** A part of `FleetSite`. */
 export interface FleetControl {
   readonly report: object | null;
-  join(enrolment: string): Promise<void>;
-  linkFault(enrolment: string): Promise<string | null>;
+  join(enrolment: string): Promise<string>;
+  linkFault(joinId: string): Promise<string | null>;
   unseal(kind: string, body: Uint8Array): string | null;
 }
 
@@ -188,8 +188,7 @@ export class FleetHandler {
   /** `POST /fleet/join`, with what `trivet fleet enrol` has written. `fault` says why the broker does not serve the site; null if it does. */
   async join({ incoming }: ApiRequest): Promise<string> {
     const body = await readBody(incoming, ENROLMENT_BYTES_MAX, () => undefined);
-    const enrolment = Buffer.from(body).toString();
-    await this.#fleet.join(enrolment);
-    return `${writeJson({ joined: true, fault: await this.#fleet.linkFault(enrolment) })}\n`;
+    const joinId = await this.#fleet.join(Buffer.from(body).toString());
+    return `${writeJson({ joined: true, fault: await this.#fleet.linkFault(joinId) })}\n`;
   }
 }

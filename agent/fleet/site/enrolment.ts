@@ -16,6 +16,8 @@ export interface Enrolment extends BrokerAccess {
   readonly operators: readonly KeyObject[];
   /** Signs the site's reports. */
   readonly identity: KeyObject;
+  /** Added by the site. It differs for each `join`, so the site connects at once, and can tell that attempt from an earlier one. */
+  readonly joinId?: string;
 }
 
 /** Throws `enrolment-unusable`. */
@@ -40,6 +42,7 @@ export function parseEnrolment(text: string): Enrolment {
       proxy: proxy === null ? null : String(proxy),
       operators: operators.map((pem) => parseTrustedKey(String(pem), "`operators`")),
       identity: parseSigningKey(String(identity), "`identity`"),
+      ...(typeof found["joinId"] === "string" && { joinId: found["joinId"] }),
     };
   } catch (cause) {
     const message = `This is no file of a site: ${messageOf(cause)} \`trivet fleet enrol\` makes one.`;

@@ -31,7 +31,7 @@ export interface FleetWord {
   readonly notes: readonly FleetNote[];
   /** The broker answers it. */
   readonly isLinked: boolean;
-  /** The digest of the enrolment that it has tried at the broker. A note about the broker says why that failed. */
+  /** The `joinId` of the enrolment that it has tried at the broker. A note about the broker says why that failed. */
   readonly tried: string | null;
   /** Who is to hold the link, as the leader says: the id of a node; null from all others. */
   readonly holder: string | null;
@@ -111,8 +111,8 @@ function isFlat(found: unknown): found is JsonObject {
   );
 }
 
-/** Identifies a document or an enrolment by its content. */
-export function digestOf(content: Uint8Array | string): string {
+/** Identifies a document by its content. */
+export function digestOf(content: Uint8Array): string {
   return createHash("sha256").update(content).digest("hex").slice(0, 16);
 }
 

@@ -36,6 +36,7 @@ const ENROLMENT = "enrolment";
 /** `fleet//outdated-health` holds an `OutdatedHealth`, and is written together with the documents. */
 const OUTDATED = "outdated-health";
 const OBJECTS_MAX = 10;
+const JOIN_ID_BYTES = 8;
 const TIMEOUT_MS = 10_000;
 /** While the cluster takes no writes. */
 const RETRY_MS = 1_000;
@@ -140,7 +141,7 @@ export class FleetSite {
       etag: this.#applied,
       notes: notes.map((note) => ({ ...note, why: note.why.slice(0, FAULT_LENGTH_MAX) })),
       isLinked: this.#uplink?.isReaching === true,
-      tried: this.#uplink?.isServed || this.#uplink?.fault ? digestOf(this.#known.enrolmentText) : null,
+      tried: this.#uplink?.isServed || this.#uplink?.fault ? (this.#known.enrolment.joinId ?? null) : null,
       holder: this.#leads ? this.#holder.nodeId : null,
     };
   }
@@ -157,20 +158,22 @@ export class FleetSite {
   }
 
   /**
-   * Makes the site one of a fleet; with revision 0, if it belongs to none. Rejects with `enrolment-unusable`, and as `ObjectsService.write`
-   * does.
+   * Makes the site one of a fleet; with revision 0, if it belongs to none. Resolves with the `joinId`. Rejects with `enrolment-unusable`,
+   * and as `ObjectsService.write` does.
    */
-  async join(text: string, revision: 0 | null = null): Promise<void> {
+  async join(text: string, revision: 0 | null = null): Promise<string> {
     parseEnrolment(text);
-    await this.#write({ [ENROLMENT]: Buffer.from(text) }, () => revision);
+    const joinId = Buffer.from(this.#options.random.bytes(JOIN_ID_BYTES)).toString("hex");
+    const body = Buffer.from(JSON.stringify({ ...JSON.parse(text), joinId }));
+    await this.#write({ [ENROLMENT]: body }, () => revision);
+    return joinId;
   }
 
-  /** Resolves with null once the broker serves the site under this enrolment, or with the reason why it does not. */
-  async linkFault(enrolmentText: string): Promise<string | null> {
+  /** Resolves with null once the broker serves the site after this `join`, or with the reason why it does not. */
+  async linkFault(joinId: string): Promise<string | null> {
     const { clock } = this.#options;
-    const digest = digestOf(enrolmentText);
     for (const endMs = clock.nowMs() + LINK_TIMEOUT_MS; clock.nowMs() < endMs; ) {
-      const holder = [...(this.#health?.words.values() ?? [])].find((word) => word?.tried === digest);
+      const holder = [...(this.#health?.words.values() ?? [])].find((word) => word?.tried === joinId);
       if (holder) return holder.notes.find(({ what }) => what === "broker")?.why ?? null;
       await new Promise<void>((resolve) => clock.setTimer(LINK_POLL_MS, resolve));
     }
