@@ -11,6 +11,7 @@ import { runTrivet } from "../cluster/run-trivet.ts";
 import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
+import { AUTHORITY, CERTIFICATE_PROGRAMS, issue, SERVER } from "./certificates.ts";
 import { BASE_VERSION, scriptedFleet } from "./scripted-fleet.ts";
 
 t.test("trivet fleet publish", async (t) => {
@@ -254,3 +255,66 @@ t.test(
     });
   },
 );
+
+t.test("new authorities of the broker do not lock the operator out", async (t) => {
+  const missing = await needPrograms({ ...MOSQUITTO, ...CERTIFICATE_PROGRAMS });
+  if (missing !== null) {
+    t.plan(0, missing);
+    return;
+  }
+  const cwd = t.testdir({});
+  const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
+  const old = await issue(cwd, "old", { extensions: [AUTHORITY] });
+  const next = await issue(cwd, "next", { extensions: [AUTHORITY] });
+  const [port = 0] = await freePorts(1);
+  const serve = async (by: typeof old): Promise<Mosquitto> => {
+    const { certificate, key } = await issue(cwd, "broker", { by, extensions: [SERVER] });
+    const files = { "fleet.crt": certificate, "fleet.key": key };
+    const mosquitto = await Mosquitto.start({
+      port,
+      config: "fleet-mosquitto",
+      files,
+      users: { operator: "boss" },
+    });
+    t.teardown(() => mosquitto.end());
+    return mosquitto;
+  };
+  const mosquitto = await serve(old);
+  const { url } = mosquitto;
+  const publish = async (authorities: string, ...more: readonly string[]): Promise<string> => {
+    await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ fleet: "shop", broker: { url, authorities } }));
+    const login = ["--broker", url.replace("//", "//operator:boss@")];
+    const { stdout, stderr } = await fleet(
+      "publish",
+      "fleet.yaml",
+      "--key",
+      "fleet.key",
+      "--replace",
+      ...login,
+      ...more,
+    );
+    return stdout + stderr;
+  };
+  await fleet("keygen", "fleet.key");
+  await fleet(
+    "enrol",
+    "0421",
+    "--fleet",
+    "shop",
+    "--broker",
+    url,
+    "--key",
+    "fleet.key",
+    "--broker-ca",
+    `${old.path}.crt`,
+  );
+
+  t.match(await publish(next.certificate), /broker\/authorities.*fleet.json keeps its authorities/s);
+  await mosquitto.end();
+  await serve(next);
+  t.match(
+    await publish(next.certificate, "--broker-ca", `${next.path}.crt`),
+    /has the broker's new authorities/,
+  );
+  t.match(await publish(next.certificate), /is published/);
+});

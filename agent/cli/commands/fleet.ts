@@ -34,7 +34,7 @@ export const fleetCommand: Command = {
     {
       name: "broker-ca",
       placeholder: "FILE",
-      doc: "for enrol: who signs the certificate of the broker (PEM), if no public authority does",
+      doc: "who signs the certificate of the broker (PEM), if neither a public authority nor one in fleet.json does",
     },
     {
       name: "key",

@@ -8,6 +8,7 @@ import { replaceFileAt } from "../../platform/atomic-file.ts";
 import { parseJsonObject } from "../../platform/json-object.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { followAuthorities } from "./broker-authorities.ts";
 import { formatYaml, isYamlOf, parseYaml } from "./document-yaml.ts";
 import type { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, trustOperator } from "./fleet-file.ts";
@@ -56,7 +57,8 @@ export async function publish(path: string, given: ParsedArguments, io: Io): Pro
     if (newKey !== null) await trustOperator(fleet, publicPem(newKey));
     // The next change of this file is based on it.
     await recordVersion(path, text, version);
-    const done = `Version ${version} is published. ${path} says so, too: keep it.${isRotation ? REVOKED : ""}`;
+    const trust = await followAuthorities(wanted, given);
+    const done = `Version ${version} is published. ${path} says so, too: keep it.${isRotation ? REVOKED : ""}${trust}`;
     const sent = sentDocument(wanted.site === undefined ? "fleet" : "site", version, bytes);
     const sites = [...(await ask(broker, wanted, given, fleet))].map(([site, told]) =>
       progressOf(site, told, sent),

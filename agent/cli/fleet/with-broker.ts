@@ -5,6 +5,7 @@ import { BROKER_URL_ALLOWED, type BrokerUrl, parseBrokerUrl } from "../../fleet/
 import { parseSigningKey } from "../../fleet/signature.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { decodeUtf8 } from "../../platform/utf8.ts";
+import { readAuthorities } from "../agent-settings.ts";
 import { type Command, type ParsedArguments, UsageError } from "../command.ts";
 import { FleetBroker } from "./fleet-broker.ts";
 import { type Fleet, knownFleet, knownSite } from "./fleet-file.ts";
@@ -19,7 +20,9 @@ export async function withBroker(
   const fleet = knownFleet();
   const url = given.text("broker") ?? (env["TRIVET_FLEET_BROKER"] || fleet.broker);
   const { broker: address, login } = brokerIn(url);
-  const access = { broker: address, authorities: fleet.authorities, ...wayOf(given) };
+  const caPath = given.text("broker-ca");
+  const authorities = caPath === undefined ? fleet.authorities : readAuthorities(caPath);
+  const access = { broker: address, authorities, ...wayOf(given) };
   const broker = await FleetBroker.open(fleet, access, login);
   try {
     return await act(broker, fleet);
