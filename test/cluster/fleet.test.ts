@@ -398,13 +398,15 @@ t.test("a rollout goes from the pilots to all, and back if they fail", async (t)
     if (site === undefined) throw new Error("three sites");
     await site.kill();
     const [http = 0] = await freePorts(1);
-    const args = ["--disk-watermark", String(2 ** 40)];
+    const args = ["--disk-watermark", String(2 ** 40), "--backup-dir", join(desk, "shop.key", "no-folder")];
     const full = new AgentProcess({ name: "n1", directory: site.directory, http, mqtt: null, args });
     full.start();
     t.teardown(() => full.kill());
-    const shown = await until("the site reports its disk", RETURN_MS, async () => {
+    const shown = await until("the site reports its disk and its backups", RETURN_MS, async () => {
       const answer = await fleet("status", "0003");
-      return /^problem +the leader takes no writes: n1 .*disk/m.test(answer.stdout) ? answer : null;
+      return /^problem +the leader takes no writes: n1 .*disk.*n1 has no fresh backup/ms.test(answer.stdout)
+        ? answer
+        : null;
     });
     t.match(shown, { code: 4, stdout: /^health +no writes$/m });
   });

@@ -106,7 +106,7 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     await prepare("--pilots", pilots.join(), "--steps", "100");
     t.match(await run(...ROLLOUT, "--soak", "1s"), { code: 0, stdout: "All sites have it." });
     t.ok(
-      (polls.at(-1) ?? 0) - (polls[2] ?? 0) >= 1_000,
+      Number(polls.at(-1)) - Number(polls[2]) >= 1_000,
       "a whole soak follows the poll that found them done",
     );
   });
