@@ -1,3 +1,4 @@
+import { parseJsonObject } from "../platform/json-object.ts";
 import type { Random } from "../platform/random.ts";
 import { isNodeId } from "./topics.ts";
 
@@ -63,12 +64,7 @@ export function encodePresence(message: PresenceMessage): Buffer {
 
 /** The message in a payload; null if it is not one, whatever the bytes are. */
 export function decodePresence(payload: Uint8Array): PresenceMessage | null {
-  try {
-    return parsePresence(JSON.parse(Buffer.from(payload).toString("utf8")));
-  } catch (error) {
-    if (error instanceof SyntaxError) return null;
-    throw error;
-  }
+  return parsePresence(parseJsonObject(payload));
 }
 
 /** True if the bytes begin as a message that was not sealed. */

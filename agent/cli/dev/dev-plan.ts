@@ -2,6 +2,7 @@ import { createHash } from "node:crypto";
 import { mkdir, readFile, rename, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
+import { parseJsonObject } from "../../platform/json-object.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 /** One node of a local cluster: its name and its ports on 127.0.0.1. */
@@ -93,13 +94,8 @@ async function readPlan(path: string): Promise<readonly RememberedNode[] | undef
 }
 
 function parsePlan(text: string): readonly RememberedNode[] | undefined {
-  try {
-    const plan: unknown = JSON.parse(text);
-    if (typeof plan !== "object" || plan === null || !("nodes" in plan)) return undefined;
-    return Array.isArray(plan.nodes) && plan.nodes.every(isNodePlan) ? plan.nodes : undefined;
-  } catch {
-    return undefined;
-  }
+  const { nodes } = parseJsonObject(text) ?? {};
+  return Array.isArray(nodes) && nodes.every(isNodePlan) ? nodes : undefined;
 }
 
 function isNodePlan(value: unknown): value is RememberedNode {

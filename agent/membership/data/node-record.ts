@@ -2,6 +2,7 @@ import { createHash } from "node:crypto";
 import { isSession } from "../../bus/presence.ts";
 import { keepTwice, readKept, readWholeFile, replaceWholeFile } from "../../platform/atomic-file.ts";
 import type { Directory } from "../../platform/directory.ts";
+import { parseJsonObject } from "../../platform/json-object.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 /** This small file decides over all the large ones. */
@@ -67,14 +68,7 @@ export function writeNodeRecord(directory: Directory, record: NodeRecord): Promi
 
 /** Null if it is damaged. */
 function parseFile(text: string): NodeRecord | null {
-  let file: unknown;
-  try {
-    file = JSON.parse(text);
-  } catch {
-    return null;
-  }
-  if (typeof file !== "object" || file === null) return null;
-  const { format, sha256: checksum, record } = file as Readonly<Record<string, unknown>>;
+  const { format, sha256: checksum, record } = parseJsonObject(text) ?? {};
   return format === FORMAT && checksum === checksumOf(record) ? parseRecord(record) : null;
 }
 

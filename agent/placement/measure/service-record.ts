@@ -1,6 +1,7 @@
 import { readWholeFile, replaceWholeFile } from "../../platform/atomic-file.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { type Directory, systemErrorCode } from "../../platform/directory.ts";
+import { parseJsonObject } from "../../platform/json-object.ts";
 
 const FILE = "service.json";
 /** Six small writes a day. A crash loses what is newer, which is little of a month. */
@@ -140,14 +141,7 @@ export function summaryOf(history: ServiceHistory): {
 
 /** Null if it is none. */
 export function parseServiceHistory(text: string): ServiceHistory | null {
-  let found: unknown;
-  try {
-    found = JSON.parse(text);
-  } catch {
-    return null;
-  }
-  if (!isRecord(found)) return null;
-  const { runMs, isRunning, days } = found;
+  const { runMs, isRunning, days } = parseJsonObject(text) ?? {};
   if (!isCount(runMs) || typeof isRunning !== "boolean" || !Array.isArray(days)) return null;
   return { runMs, isRunning, days: days.filter(isServiceDay).slice(-DAYS_MAX) };
 }

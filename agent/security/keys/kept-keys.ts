@@ -2,6 +2,7 @@ import { createHash } from "node:crypto";
 import { type KeyRing, keyIdOf, ringOf } from "../../bus/seal/seal.ts";
 import { keepTwice, readKept } from "../../platform/atomic-file.ts";
 import type { Directory } from "../../platform/directory.ts";
+import { parseJsonObject } from "../../platform/json-object.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 export const KEYS_FILE = "keys.json";
@@ -67,18 +68,14 @@ export async function writeKeptKeys(directory: Directory, kept: KeptKeys): Promi
 
 /** `path` is for the message. Throws `keys-unreadable`. */
 export function parseKeptKeys(bytes: Uint8Array, path: string): KeptKeys {
-  try {
-    const { format, sha256, body } = JSON.parse(Buffer.from(bytes).toString("utf8")) ?? {};
-    if (format === FORMAT && typeof body === "string" && checksumOf(body) === sha256) {
-      // With its checksum, it is what `writeKeptKeys` wrote.
-      const kept = JSON.parse(body);
-      const keys = kept.ring.keys.map(([number, secret]: [number, string]) => {
-        return { number, secret: Buffer.from(secret, "hex") };
-      });
-      return { ...kept, ring: { ...kept.ring, keys } };
-    }
-  } catch (error) {
-    if (!(error instanceof SyntaxError)) throw error;
+  const { format, sha256, body } = parseJsonObject(bytes) ?? {};
+  if (format === FORMAT && typeof body === "string" && checksumOf(body) === sha256) {
+    // With its checksum, it is what `writeKeptKeys` wrote.
+    const kept = JSON.parse(body);
+    const keys = kept.ring.keys.map(([number, secret]: [number, string]) => {
+      return { number, secret: Buffer.from(secret, "hex") };
+    });
+    return { ...kept, ring: { ...kept.ring, keys } };
   }
   throw new TrivetError(
     "keys-unreadable",

@@ -1,5 +1,6 @@
 import { readWholeFile, replaceWholeFile } from "../../platform/atomic-file.ts";
 import type { Directory } from "../../platform/directory.ts";
+import { parseJsonObject } from "../../platform/json-object.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { SNAPSHOT_FILES, sumsName } from "../data/snapshot.ts";
 import type { LogPosition } from "../data/types.ts";
@@ -99,13 +100,7 @@ export async function removeInstallMarker(directory: Directory): Promise<void> {
 }
 
 function parseMarker(text: string): InstallMarker | null {
-  let parsed: unknown;
-  try {
-    parsed = JSON.parse(text);
-  } catch {
-    return null;
-  }
-  const { format, phase, position } = fieldsOf(parsed);
+  const { format, phase, position } = parseJsonObject(text) ?? {};
   const { index, term } = fieldsOf(position);
   const known = INSTALL_PHASES.find((each) => each === phase);
   if (format !== FORMAT || known === undefined || !isCount(index) || !isCount(term)) return null;
