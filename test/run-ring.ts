@@ -1,11 +1,15 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdirSync, readdirSync, readFileSync, writeFileSync } from "node:fs";
+import { appendFileSync, mkdirSync, readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join, relative } from "node:path";
+import { failuresIn } from "./platform/tap-failures.ts";
 
 /**
  * Runs the tests of one of two rings. `first`, for `npm test`: whatever is quick, and the life of one real cluster. `second`, for CI: the
- * rest, most of which starts agents. A file that fails is named, and runs once more alone, since a busy machine can make it fail.
+ * rest, most of which starts agents.
+ *
+ * A failed file is not retried, because a retry hides races. Only `.ci/run` sets `TRIVET_RETRY_LOG`: then a failed file runs once more,
+ * alone, and its first failure is appended to that log.
  */
 
 const TESTS = import.meta.dirname;
@@ -65,12 +69,13 @@ process.exitCode = isSecond
 async function runRing(name: string, paths: readonly string[], options: readonly string[]): Promise<number> {
   const reportPath = join(TESTS, "..", `${name}.tap`);
   const code = await runTap(paths, [`--output-file=${reportPath}`, ...options]);
-  const report = readFileSync(reportPath, "utf8");
-  const failed = [...report.matchAll(/^not ok \d+ - (\S+\.test\.js)/gm)].map(([, path = ""]) => path);
-  // A runner that dies has not told of all.
-  const isWhole = /^# time=/m.test(report);
-  if (code === 0 || !isWhole || failed.length === 0) return code;
-  console.log(`\nFAILED, and run once more, alone:\n${failed.join("\n")}\n`);
+  const retryLog = process.env["TRIVET_RETRY_LOG"];
+  if (code === 0 || retryLog === undefined) return code;
+  const failures = failuresIn(readFileSync(reportPath, "utf8"));
+  if (failures.length === 0) return code;
+  for (const { path, firstFailure } of failures) appendFileSync(retryLog, `${path}\n${firstFailure}\n\n`);
+  const failed = failures.map(({ path }) => path);
+  console.log(`\nFAILED, and retried alone:\n${failed.join("\n")}\n`);
   return runTap(failed, [...options, "--jobs=1"]);
 }
 
