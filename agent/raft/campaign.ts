@@ -26,6 +26,7 @@ export class Campaign implements Role {
   readonly #startMs: number;
   #endMs: number;
   #repeatMs: number;
+  #hasBackedOff = false;
 
   constructor(
     core: Core,
@@ -73,7 +74,10 @@ export class Campaign implements Role {
         this.#count(message.from, message.granted);
         return;
       case "vote-response":
-        if (this.kind !== "candidate") return;
+        if (this.kind !== "candidate") {
+          if (message.granted) this.#backOff();
+          return;
+        }
         if (this.#rivals.has(message.from)) this.#endSoon();
         this.#count(message.from, message.granted);
         return;
@@ -93,6 +97,12 @@ export class Campaign implements Role {
     const { nowMs, timing } = this.#core;
     const waitMs = Math.max(timing.electionMs * SPLIT_VOTE_SHARE, 2 * (nowMs - this.#startMs));
     this.#endMs = Math.min(this.#endMs, nowMs + waitMs);
+  }
+
+  /** Once in a campaign, since the network may double a vote. */
+  #backOff(): void {
+    if (!this.#hasBackedOff) this.#core.pace.backOff();
+    this.#hasBackedOff = true;
   }
 
   #count(member: MemberId, granted: boolean): void {

@@ -56,6 +56,11 @@ export class Pace {
     this.#set(this.#limit(this.#neededMs(this.#announcedMs)));
   }
 
+  /** A vote has come after its election timed out. Without a leader, nothing else shows that round trips are that slow. */
+  backOff(): void {
+    this.#set(this.#limit(2 * this.#timing.electionMs));
+  }
+
   /** Before this member, which leads, sends heartbeats. `rttMs`: to its quorum, null if that is not known. */
   lead(rttMs: number | null): void {
     const { electionMs } = this.#timing;

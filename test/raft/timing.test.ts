@@ -5,7 +5,7 @@ import { Pace } from "../../agent/raft/pace.ts";
 import { Progress } from "../../agent/raft/progress.ts";
 import { SignsOfLife } from "../../agent/raft/signs-of-life.ts";
 import { DEFAULT_RAFT_LIMITS, type Entry } from "../../agent/raft/types.ts";
-import { type Conversation, ELECTION_MAX_MS, ELECTION_MS, HEARTBEAT_MS, ledByFirst } from "./conversation.ts";
+import { Conversation, ELECTION_MAX_MS, ELECTION_MS, HEARTBEAT_MS, ledByFirst } from "./conversation.ts";
 
 const CONFIGURED = { heartbeatMs: 100, electionMs: 1000, electionMaxMs: 10_000 };
 
@@ -94,6 +94,20 @@ t.test("timeouts follow the round trip to a quorum, on the leader and on its fol
   const [b] = conversation.raft("a").peers ?? [];
   t.ok(b?.rttMs != null && b.rttMs >= 300 && b.rttMs < 330, `${b?.rttMs} ms`);
 });
+
+t.test(
+  "voters whose round trip is longer than their election timeout elect a leader all the same",
+  async (t) => {
+    const conversation = new Conversation({ members: ["a", "b", "c"] });
+    const deliver = slowLinks(conversation, 4 * ELECTION_MS, "a", "b", "c");
+    for (let ms = 0; ms < 180_000; ms += 50) {
+      conversation.run(50);
+      deliver();
+    }
+    const leaders = ["a", "b", "c"].map((id) => conversation.raft(id).leader);
+    t.match(leaders.join(), /^(\w),\1,\1$/);
+  },
+);
 
 t.test("one slow member slows down nobody", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
