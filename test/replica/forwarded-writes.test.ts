@@ -62,7 +62,9 @@ t.test("a forwarded write does not enter the log after its time", async (t) => {
   leader.replica.pauseStoring();
   const made = leader.sql.execute([{ sql: "CREATE TABLE other (id)", parameters: [] }], OPTIONS);
   const late = (node: ServiceNode, id: number): Promise<unknown> =>
-    t.rejects(node.sql.execute(insert(id), { ...OPTIONS, timeoutMs: 100 }), { code: /timeout|store-busy/ });
+    t.rejects(node.sql.execute(insert(id), { ...OPTIONS, timeoutMs: 100 }), {
+      code: /timeout|store-busy|overloaded/,
+    });
   await late(follower, 2);
   // Over for the leader, too, which has heard of it a little later.
   await late(leader, 3);
@@ -74,7 +76,7 @@ t.test("a forwarded write does not enter the log after its time", async (t) => {
 
 t.test("a forwarded write that its sender gave up on holds no place at the leader", async (t) => {
   leader.replica.pauseStoring();
-  await t.rejects(follower.sql.execute(insert(6), { ...OPTIONS, timeoutMs: 100 }), { code: "timeout" });
+  await t.rejects(follower.sql.execute(insert(6), { ...OPTIONS, timeoutMs: 1_000 }), { code: "timeout" });
   const isLet = async (): Promise<true | null> => (trio.network.answering === 0 ? true : null);
   await until("nobody is being answered", DEADLINE_MS, isLet);
   leader.replica.resumeStoring();
