@@ -3,7 +3,7 @@ import { realpath } from "node:fs/promises";
 import { networkInterfaces } from "node:os";
 import { join } from "node:path";
 import { Bus } from "./bus/bus.ts";
-import { keepaliveSFor, limitsForHeartbeats } from "./bus/bus-limits.ts";
+import { keepaliveSFor, limitsForElections, limitsForHeartbeats } from "./bus/bus-limits.ts";
 import type { KeyRing } from "./bus/seal/seal.ts";
 import { VERSION } from "./cli/help-text.ts";
 import { isLoopbackHost, plainName } from "./config/setting-kind.ts";
@@ -173,6 +173,7 @@ async function openNetwork(
     tls: new TlsClient({ certificate, siteAuthorities }),
     limits: {
       ...limitsForHeartbeats(settings.heartbeatMs),
+      ...limitsForElections(settings.electionTimeoutMsMax),
       keepaliveS: keepaliveSFor(settings.idleHeartbeatMs),
     },
   });

@@ -26,6 +26,8 @@ export interface BusLimits {
    * before the ping (`linkQueueBytesMax`, 1.7 s on 10 Mbit/s): shorter, and a busy link is taken for a dead one.
    */
   readonly keepaliveS: number;
+  /** How far the wait for a connection, or for the answer to a ping, backs off: see `LinkTimeouts`. */
+  readonly linkTimeoutMsMax: number;
   /**
    * A way is silent, and another one taken, when nothing that was sent on it was confirmed for so long: at least, and
    * what slow confirmations may raise it to.
@@ -121,6 +123,14 @@ export function limitsForHeartbeats(heartbeatMs: number): {
   };
 }
 
+/** No link may be given up for a silence that consensus would still tolerate, which is twice its longest election timeout. */
+export function limitsForElections(
+  electionMsMax: number,
+): Pick<BusLimits, "linkTimeoutMsMax" | "brokerConnectTimeoutMs"> {
+  const timeoutMs = Math.max(5_000, 2 * electionMsMax);
+  return { linkTimeoutMsMax: timeoutMs, brokerConnectTimeoutMs: timeoutMs };
+}
+
 /** Pings must not cost more than the heartbeats of an idle cluster: a link is pinged once in four of those, and at most every 4 s. */
 export function keepaliveSFor(idleHeartbeatMs: number): number {
   return Math.max(DEFAULT_BUS_LIMITS.keepaliveS, Math.round((4 * idleHeartbeatMs) / 1_000));
@@ -146,6 +156,7 @@ export const DEFAULT_BUS_LIMITS: BusLimits = {
   linksMax: 32,
   connectTimeoutMs: 3_000,
   keepaliveS: 4,
+  ...limitsForElections(10_000),
   ...limitsForHeartbeats(150),
   copyBytesMax: 4 * KIB,
   reconnectMinMs: 100,
@@ -168,7 +179,6 @@ export const DEFAULT_BUS_LIMITS: BusLimits = {
   handlersPerPeerMax: 512,
   brokerConnectionsMax: 128,
   brokerConnectionsPerAddressMax: 32,
-  brokerConnectTimeoutMs: 5_000,
   brokerKeepaliveMaxS: 300,
   brokerSubscriptionsMax: 16,
   brokerRetainedMax: 512,

@@ -11,6 +11,7 @@ import { endOf, type HubAddress, type HubLogin, openHubClient, parseHubUrl } fro
 import type { Session } from "../presence.ts";
 import type { TlsPeer } from "../seal/seal.ts";
 import { HUB_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "../topics.ts";
+import { LinkTimeouts } from "./link-timeouts.ts";
 import { HubProbe, isEcho } from "./presence-probes.ts";
 
 /** What a link asks of its owner and tells it. */
@@ -52,6 +53,9 @@ interface HubLinkOptions {
   readonly owner: HubLinkOwner;
 }
 
+/** After this long on one connection, raised timeouts are halved. */
+const RELAX_MS = 10 * 60_000;
+
 const NOT_TRIED = "not tried yet";
 
 /**
@@ -67,6 +71,7 @@ export class HubLink implements Route {
   readonly #address: HubAddress | null;
   readonly #inbox: string;
   readonly #backoff: Backoff;
+  readonly #timeouts: LinkTimeouts;
   #state: "waiting" | "connecting" | "up" | "parked" | "closed" = "waiting";
   #client: MqttClient | null = null;
   #socket: Socket | null = null;
@@ -88,6 +93,7 @@ export class HubLink implements Route {
     this.#inbox = inboxTopic(cluster, nodeId);
     const late = { afterMs: limits.reconnectLateAfterMs, maxMs: limits.reconnectLateMs };
     this.#backoff = new Backoff(limits.reconnectMinMs, limits.reconnectMaxMs, random, late);
+    this.#timeouts = new LinkTimeouts(limits);
     if (this.#address === null)
       this.#reason = "not an mqtt:// or mqtts:// URL with a host that can be connected to";
   }
@@ -233,9 +239,10 @@ export class HubLink implements Route {
     this.#timer?.cancel();
     this.#state = "connecting";
     this.#connection = this.#options.owner.nextConnection();
-    const { cluster, nodeId, owner } = this.#options;
+    const { cluster, nodeId, owner, clock } = this.#options;
+    const attempt = { startMs: clock.nowMs(), wasAccepted: false };
     const { socket, client } = openHubClient({
-      ...{ ...this.#options, address },
+      ...{ ...this.#options, address, limits: this.#timeouts.limits },
       will: {
         topic: presenceTopic(cluster, nodeId),
         payload: owner.presence("down", this.#connection, null),
@@ -247,6 +254,9 @@ export class HubLink implements Route {
     this.#probe = null;
     this.#unacked = 0;
     this.#foreignNode = null;
+    socket.once("connect", () => {
+      attempt.wasAccepted = true;
+    });
     client.on("connect", () => this.#begin(client));
     client.on("message", (topic, payload, { retain }) => this.#receive(client, topic, payload, !retain));
     client.on("packetreceive", ({ cmd }) => {
@@ -257,7 +267,7 @@ export class HubLink implements Route {
       if (error instanceof ForeignNodeError) this.#foreignNode = error.nodeId;
       this.#noteReason(client, error.message || String(error));
     });
-    client.on("close", () => this.#ended(client));
+    client.on("close", () => this.#ended(client, attempt.wasAccepted, clock.nowMs() - attempt.startMs));
   }
 
   /**
@@ -266,9 +276,10 @@ export class HubLink implements Route {
    */
   #begin(client: MqttClient): void {
     if (this.#client !== client || this.#state !== "connecting") return;
-    const { clock, limits } = this.#options;
     this.#nodeId = this.tlsPeer;
-    this.#timer = clock.setTimer(limits.connectTimeoutMs, () => this.#giveUp(client));
+    this.#timer = this.#options.clock.setTimer(this.#timeouts.limits.connectTimeoutMs, () =>
+      this.#giveUp(client),
+    );
     this.#subscribe(client, { [HUB_TOPIC]: { qos: 1 }, [this.#inbox]: { qos: 0 } }, () => {
       this.#probe = new HubProbe((payload) => client.publish(this.#inbox, payload));
     });
@@ -280,6 +291,12 @@ export class HubLink implements Route {
     this.#state = "up";
     this.#reason = "";
     this.#upSinceMs = clock.nowMs();
+    // The keepalive is fixed for the life of a connection [MQTT-3.1.2-23], so it takes a new one to shorten it again.
+    if (this.#timeouts.isRaised)
+      this.#timer = clock.setTimer(RELAX_MS, () => {
+        this.#timeouts.relax();
+        this.renew();
+      });
     owner.linkUp(this);
     // It may have been parked by that.
     if (!this.up) return;
@@ -337,13 +354,14 @@ export class HubLink implements Route {
     if (this.#state === "connecting" || this.#state === "up") this.#reason = reason;
   }
 
-  #ended(client: MqttClient): void {
+  #ended(client: MqttClient, wasAccepted: boolean, lastedMs: number): void {
     if (this.#client !== client) return;
     const wasUp = this.up;
     this.#client = null;
     this.#socket = null;
     if (this.#state === "closed" || this.#state === "parked") return;
     this.#state = "waiting";
+    this.#timeouts.failed({ wasAccepted, lastedMs });
     if (this.#reason === "") this.#reason = "the hub closed the connection";
     if (this.#reason === NOT_TRIED)
       this.#reason =

@@ -1,0 +1,51 @@
+import { setTimeout as delay } from "node:timers/promises";
+import { t } from "tap";
+import { IS_LONG } from "../platform/long-form.ts";
+import type { AgentProcess } from "./agent-process.ts";
+import { TestCluster } from "./test-cluster.ts";
+import { until } from "./until.ts";
+
+/** Each agent runs for a moment and then waits, as on a box where other programs take all of the CPU. */
+const RUN_MS = 100;
+const WAITS_MS = [3_100, 4_300, 4_900];
+const WRITES = 10;
+
+const skip = IS_LONG ? false : "npm run test:long runs it";
+
+async function starve(agent: AgentProcess, waitMs: number, signal: AbortSignal): Promise<void> {
+  while (!signal.aborted) {
+    agent.signal("SIGSTOP");
+    await delay(waitMs);
+    agent.signal("SIGCONT");
+    await delay(RUN_MS);
+  }
+}
+
+t.test(
+  "a cluster that is starved of CPU keeps its links, and takes writes",
+  { skip, timeout: 600_000 },
+  async (t) => {
+    const cluster = await TestCluster.start(3);
+    const ending = new AbortController();
+    t.teardown(() => {
+      ending.abort();
+      return cluster.end();
+    });
+    const { agents } = cluster;
+    await agents[0]?.execute(["CREATE TABLE t (a)"]);
+    for (const [nth, agent] of agents.entries()) void starve(agent, WAITS_MS[nth] ?? 0, ending.signal);
+    const lostLinks = (): number =>
+      agents.flatMap(({ lines }) => lines).filter((line) => /Lost the link/.test(line)).length;
+    await until("the short timeouts are missed", 60_000, async () => (lostLinks() > 0 ? true : null));
+
+    let written = 0;
+    const write = (agent: AgentProcess) =>
+      until(`${WRITES} writes`, 400_000, async () => {
+        const answer = await agent.execute(["INSERT INTO t VALUES (1)"], "?timeout=20s").catch(() => null);
+        if (answer?.status === 200) written += 1;
+        return written >= WRITES || ending.signal.aborted ? true : null;
+      });
+    await Promise.any(agents.map(write));
+    t.ok(lostLinks() <= 2 * 6, `each of six links was lost twice at most: ${lostLinks()} in all`);
+  },
+);
