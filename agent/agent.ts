@@ -35,6 +35,7 @@ import { systemRandom as random } from "./platform/random.ts";
 import { ScratchDirectory } from "./platform/scratch-directory.ts";
 import type { ServiceManager } from "./platform/service-manager.ts";
 import { isTrivetError, messageOf, TrivetError } from "./platform/trivet-error.ts";
+import { reserveBytes } from "./replica/disk-state.ts";
 import { DiskWatch } from "./replica/snapshot/disk-watch.ts";
 import { AccessTokens } from "./security/access-tokens.ts";
 import { ClusterKeys } from "./security/keys/cluster-keys.ts";
@@ -295,7 +296,10 @@ async function joinCluster(
     observer,
     access,
     kubernetesMode: await findKubernetesMode({ settings, manager, directory: own.directory }),
-    scratch: await ScratchDirectory.open(join(data.path, "scratch"), settings.diskWatermarkBytes),
+    scratch: await ScratchDirectory.open(
+      join(data.path, "scratch"),
+      reserveBytes(settings.diskWatermarkBytes),
+    ),
   });
 }
 

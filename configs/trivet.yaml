@@ -170,8 +170,9 @@
 # Largest request body. It must be a whole number of bytes from 1024 to 8388608. (TRIVET_BODY_LIMIT)
 #body-limit: 4194304
 
-# With less free space for the data this node gives leadership away and takes no writes; 0 never
-# looks. It must be a whole number of bytes from 0 to 1099511627776. (TRIVET_DISK_WATERMARK)
+# With less free space for the data this node hands leadership over, and accepts only writes that
+# free space; 0 never looks. It must be a whole number of bytes from 0 to 1099511627776.
+# (TRIVET_DISK_WATERMARK)
 #disk-watermark: 67108864
 
 # While etcd's keys and their history take more, requests that add data are refused; the leader's

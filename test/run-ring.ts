@@ -42,6 +42,7 @@ const SLOW = [
   "store/sessions",
   "store/silent-damage",
   "store/snapshot",
+  "store/stall-timer",
   "store/whole-database",
   "store/write-bound",
 ].map((name) => `${name}.test.js`);

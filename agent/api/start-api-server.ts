@@ -4,6 +4,7 @@ import { isIPv6 } from "node:net";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
+import { fitToMemory } from "../platform/memory-limit.ts";
 import type { Scratch } from "../platform/scratch-directory.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import type { DatabaseService, SqlService } from "../replica/sql-service.ts";
@@ -49,7 +50,7 @@ export interface ApiServer {
 /** Through each door: whoever fills one leaves the others open. */
 const CONNECTIONS_MAX = 1_000;
 const REQUESTS_MAX = 2_000;
-const BODY_BYTES_TOTAL_MAX = 64 * 1024 * 1024;
+const BODY_BYTES_TOTAL_MAX = fitToMemory(64 * 1024 * 1024);
 const CLOSE_DEADLINE_MS = 3_000;
 
 /** How long a connection may take, milliseconds. Slow senders (slowloris) are cut, as are idle connections. */

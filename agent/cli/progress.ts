@@ -34,8 +34,8 @@ export class Progress {
   }
 }
 
-/** A large database is written, checked or put in its place before another byte moves. */
-const STALL_MS = 15 * 60_000;
+/** A large database is written, checked or put in its place before another byte moves. The agent has timeouts that fit its size. */
+const STALL_MS = 24 * 3_600_000;
 /** But its agent answers meanwhile: after so long without a byte it is asked, and has as long to answer. */
 const QUIET_MS = 5_000;
 

@@ -1,19 +1,19 @@
-import { createReadStream, createWriteStream, rmSync } from "node:fs";
+import { createReadStream, createWriteStream } from "node:fs";
 import { rename, rm, stat } from "node:fs/promises";
 import { pipeline as pipe } from "node:stream";
 import { text } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
-import { messageOf, TrivetError } from "../platform/trivet-error.ts";
+import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Loaded, LoadRequest } from "../replica/sql-service.ts";
 import { answerIn, firstApi, refusalOf, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 import type { CommandIo } from "./command.ts";
+import type { Downloaded } from "./local-backup.ts";
 import { Progress, StallSignal } from "./progress.ts";
+import { removeAtEnd } from "./remove-at-end.ts";
 
 /** What another agent may have: this one holds no data, or cannot give it now. */
-const PASSING = [502, 503, 504, 507];
-/** Ctrl-C, `kill`, and a terminal that is gone. */
-const ENDS = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
+const PASSING = [502, 503, 504];
 
 interface WantedBackup {
   /** As the SQL that makes the data, not as a database file. */
@@ -37,13 +37,24 @@ export function fetchBackup(
   path: string,
   io: CommandIo,
 ): Promise<number> {
-  return firstApi(apis, (api) => fetchTo(api, wanted, path, io));
+  const { isSql, isOwn, hasKeys } = wanted;
+  return firstApi(apis, async (api) => {
+    const download = (what: string, to: string) =>
+      fetchTo(api, `/db/backup?${what}${isOwn ? "&noleader" : ""}`, to, io);
+    const { bytes, lacksKeys } = await download(
+      isSql ? "fmt=sql" : `only=${hasKeys ? "all" : "sql"}`,
+      path,
+    ).catch(async (error: unknown) => {
+      if (!isTrivetError(error, "no-backup-room")) throw error;
+      const { makeBackupHere } = await import("./local-backup.ts");
+      return makeBackupHere(download, wanted, path, io);
+    });
+    if (hasKeys && lacksKeys) io.stderr.write(KEYS_LEFT_OUT);
+    return bytes;
+  });
 }
 
-async function fetchTo(api: ApiAddress, wanted: WantedBackup, path: string, io: CommandIo): Promise<number> {
-  const { isSql, isOwn, hasKeys } = wanted;
-  const parameters = [isSql && "fmt=sql", isOwn && "noleader", !isSql && !hasKeys && "only=sql"];
-  const query = `/db/backup?${parameters.filter(Boolean).join("&")}`;
+async function fetchTo(api: ApiAddress, query: string, path: string, io: CommandIo): Promise<Downloaded> {
   const stall = new StallSignal(api);
   const { signal } = stall;
   // On one terminal, it would stand in the middle of what is received.
@@ -58,10 +69,9 @@ async function fetchTo(api: ApiAddress, wanted: WantedBackup, path: string, io: 
     const incoming = await sendRequest(api, { method: "GET", path: query, headers: {}, body: "", signal });
     const { statusCode: status = 0 } = incoming;
     if (status !== 200) throw refusalOf({ api: api.url, status, text: await text(incoming) }, PASSING);
-    if (hasKeys && incoming.headers["trivet-left-out"] === "etcd") io.stderr.write(KEYS_LEFT_OUT);
     if (path === "-") await pipeline(incoming, count, io.stdout, { end: false });
     else await saveAs(path, (file) => pipeline(incoming, count, file));
-    return bytes;
+    return { bytes, lacksKeys: incoming.headers["trivet-left-out"] === "etcd" };
   } catch (error) {
     const isReset = error instanceof Error && "code" in error && error.code === "ECONNRESET";
     const reason = signal.aborted ? signal.reason : error;
@@ -73,19 +83,6 @@ async function fetchTo(api: ApiAddress, wanted: WantedBackup, path: string, io: 
     stall.end();
     progress?.end();
   }
-}
-
-/** Where a signal ends the process, `path` goes with it, whatever it is. Returns what takes that back. */
-export function removeAtEnd(path: string): () => void {
-  const onEnd = (signal: NodeJS.Signals): void => {
-    rmSync(path, { recursive: true, force: true });
-    // Nobody listens any more, so that it ends the process as it would have.
-    process.kill(process.pid, signal);
-  };
-  for (const signal of ENDS) process.once(signal, onEnd);
-  return () => {
-    for (const signal of ENDS) process.off(signal, onEnd);
-  };
 }
 
 async function saveAs(path: string, write: (file: NodeJS.WritableStream) => Promise<void>): Promise<void> {

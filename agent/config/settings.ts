@@ -315,7 +315,7 @@ export const SETTINGS = {
     name: "disk-watermark",
     kind: integer({ min: 0, max: 1024 * 1024 * MIB, unit: "bytes" }),
     defaultOf: () => 64 * MIB,
-    doc: "with less free space for the data this node gives leadership away and takes no writes; 0 never looks",
+    doc: "with less free space for the data this node hands leadership over, and accepts only writes that free space; 0 never looks",
   },
   etcdQuotaBytes: {
     name: "etcd-quota",

@@ -1,10 +1,11 @@
 import type { Clock } from "../platform/clock.ts";
+import { fitToMemory } from "../platform/memory-limit.ts";
 
-const BYTES_MAX = 96 * 1024 * 1024;
+const BYTES_MAX = fitToMemory(96 * 1024 * 1024);
 /** The largest answer to a read. The events of one revision can be larger, and must get through: they count as this much. */
-const ENTRY_BYTES_MAX = 64 * 1024 * 1024;
+const ENTRY_BYTES_MAX = fitToMemory(64 * 1024 * 1024);
 /** New large answers wait while so much is on its way that is younger than `FRESH_MS`. */
-const FRESH_BYTES_MAX = 24 * 1024 * 1024;
+const FRESH_BYTES_MAX = fitToMemory(24 * 1024 * 1024);
 const FRESH_MS = 1_000;
 const WAIT_MS_MAX = 5 * 60_000;
 

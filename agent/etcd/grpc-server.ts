@@ -8,6 +8,7 @@ import type { Socket } from "node:net";
 import { RequestBudget } from "../api/http/request-budget.ts";
 import { type Clock, nextTurn } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
+import { fitToMemory } from "../platform/memory-limit.ts";
 import { Turnstile } from "../replica/waiters.ts";
 import { Backlog } from "./backlog.ts";
 import { CallStream, type Hold } from "./call-stream.ts";
@@ -66,8 +67,8 @@ export class GrpcServer {
     maxSessionMemory: 1_000,
   });
   readonly #sessions = new Set<ServerHttp2Session>();
-  readonly #unaryCalls = new RequestBudget({ requestsMax: Infinity, bytesMax: 48 * MIB });
-  readonly #streams = new RequestBudget({ requestsMax: Infinity, bytesMax: 64 * MIB });
+  readonly #unaryCalls = new RequestBudget({ requestsMax: Infinity, bytesMax: fitToMemory(48 * MIB) });
+  readonly #streams = new RequestBudget({ requestsMax: Infinity, bytesMax: fitToMemory(64 * MIB) });
   readonly #backlog: Backlog;
 
   constructor(options: GrpcServerOptions) {

@@ -14,7 +14,7 @@ import {
   text,
 } from "../platform/protobuf.ts";
 import type { Scratch } from "../platform/scratch-directory.ts";
-import { TrivetError } from "../platform/trivet-error.ts";
+import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { Deadline } from "../replica/deadline.ts";
 import type { KvService } from "../replica/kv-service.ts";
 import { overloaded, readTimeout } from "../replica/sql-errors.ts";
@@ -35,7 +35,7 @@ const [GET, ACTIVATE, NOSPACE] = [0, 1, 1];
 
 /** What snapshots are made with. */
 export interface SnapshotParts {
-  readonly database: Pick<DatabaseService, "backUp">;
+  readonly database: Pick<DatabaseService, "backUp" | "vacuum">;
   readonly scratch: Scratch;
 }
 
@@ -69,8 +69,7 @@ export function maintenanceMethods(options: MaintenanceOptions): GrpcMethods {
   const methods = {
     Status: tell(() => STATUS_RESPONSE.encode(describeStatus(status()))),
     Alarm: tell((request) => ALARM_RESPONSE.encode({ alarms: answerAlarm(request, status()) })),
-    // There is nothing to do: SQLite reuses free pages, and they do not count against the quota.
-    Defragment: tell(() => new Uint8Array(0)),
+    Defragment: { unary: (_: Uint8Array, call: GrpcCall) => defragment(options, call) },
     HashKV: { unary: (request: Uint8Array, call: GrpcCall) => hashKeys(options, request, call) },
     Snapshot: { stream: snapshot },
   };
@@ -106,6 +105,18 @@ function answerAlarm(request: Uint8Array, status: AgentStatus): readonly Alarm[]
   return action === GET ? alarmsOf(status) : [];
 }
 
+async function defragment(
+  { kv, database, withHeader, timeoutOf }: MaintenanceOptions,
+  call: GrpcCall,
+): Promise<Uint8Array> {
+  const own = { level: "none", timeoutMs: timeoutOf(call) } as const;
+  await database.vacuum(own).catch((error: unknown) => {
+    // A spare has no files to shrink.
+    if (!isTrivetError(error, "not-serving")) throw error;
+  });
+  return withHeader(await kv.present(own), new Uint8Array(0));
+}
+
 /** Hashes the keys at one revision in this node's copy. Unlike etcd's hash, it leaves the history out. */
 async function hashKeys(
   { kv, withHeader, timeoutOf }: MaintenanceOptions,
@@ -139,7 +150,6 @@ async function sendSnapshot(
   await database.backUp(path, {
     format: "database",
     only: "etcd",
-    isVacuumed: false,
     level: "linearizable",
     timeoutMs: timeoutOf(call),
   });

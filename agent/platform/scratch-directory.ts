@@ -4,7 +4,7 @@ import { diskSpaceAt } from "./disk-space.ts";
 import { TrivetError } from "./trivet-error.ts";
 
 /** Written before the room that is left is looked at again. */
-const LOOK_BYTES = 8 * 1024 * 1024;
+const LOOK_BYTES = 1024 * 1024;
 
 /** What is public of one. */
 export type Scratch = Pick<ScratchDirectory, keyof ScratchDirectory>;

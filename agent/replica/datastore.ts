@@ -2,7 +2,7 @@ import type { KvQuestion, Space } from "../store/data/kv.ts";
 import type { KeyRange } from "../store/data/kv-messages.ts";
 import type { ObjectQuestion } from "../store/data/objects.ts";
 import type { AnswerTo, CommandResult, SqlStatement, StateAnswer } from "../store/data/types.ts";
-import type { BackupOptions } from "../store/store.ts";
+import type { Store } from "../store/store.ts";
 import type { CommandDraft } from "./command-draft.ts";
 import type { Deadline } from "./deadline.ts";
 import type { KvChanges } from "./kv-service.ts";
@@ -34,8 +34,10 @@ export type Question =
   | { readonly kind: "revision"; readonly space: Space }
   /** What a write that drops tables must know. */
   | { readonly kind: "tables" }
-  /** Writes a file on this node, so no other node can answer it. */
-  | { readonly kind: "backup"; readonly path: string; readonly options: BackupOptions };
+  /** Works on the files of this node, so no other node can answer it. */
+  | { readonly kind: "files"; readonly use: (store: StoreFiles) => Promise<void> };
+
+export type StoreFiles = Pick<Store, "backUp" | "openCurrentSnapshot" | "vacuum">;
 
 export type Answer =
   | StateAnswer
@@ -47,7 +49,7 @@ export type Answer =
       readonly actingOnDelete: readonly string[] | null;
       readonly hasSequences: boolean;
     }
-  | { readonly kind: "backup" };
+  | { readonly kind: "files" };
 
 export interface ReadOptions {
   readonly level: ReadLevel;

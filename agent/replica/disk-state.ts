@@ -2,7 +2,7 @@
  * What a node does with the room that its disk has left:
  *
  *     ok         everything
- *     low        leads only where nobody else can, takes no client's writes, goes on following: the room that is left is for that
+ *     low        leads only where nobody else can, takes only writes that free space, goes on following: the room that is left is for that
  *     critical   neither appends entries nor applies them; votes and reads go on
  */
 export const DISK_STATES = ["ok", "low", "critical"] as const;

@@ -12,7 +12,7 @@ export const READ = "read";
 export const WAIT_MS_MAX = 10_000;
 
 export type SentQuestion =
-  | Exclude<Question, { readonly kind: "backup" }>
+  | Exclude<Question, { readonly kind: "files" }>
   | (WatchFilter & { readonly kind: "watch"; readonly from: number; readonly waitMs: number });
 export type SentAnswer = Answer | (KvChanges & { readonly kind: "watch" });
 

@@ -1,3 +1,4 @@
+import type { StoreSnapshot } from "../store/data/snapshot.ts";
 import type { CommandResult, SessionGuard, SqlStatement } from "../store/data/types.ts";
 import type { BackupOptions, BackupPart } from "../store/store.ts";
 
@@ -72,6 +73,10 @@ export interface DatabaseService {
    * long as the disk does. Rejects also with `not-serving` where this node has no copy of the data, or as a query does.
    */
   backUp(path: string, request: BackupRequest): Promise<void>;
+  /** The files from which `backUp` would make its backup. The caller closes the snapshot. */
+  openSnapshot(options: QueryOptions): Promise<StoreSnapshot>;
+  /** Returns the free pages of this node to the file system. Rejects with `store-busy` while a snapshot or a backup reads the files. */
+  vacuum(options: SqlOptions): Promise<void>;
   /**
    * Replaces it on every node by the database at `path`, all at once or not at all. The file is changed.
    * Takes as long as it takes to send it through the log, and then, while writes wait, to write it on each node.

@@ -1,6 +1,6 @@
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import type { Changes, KvView, SpaceView } from "./data/kv.ts";
-import type { SnapshotStore } from "./data/snapshot.ts";
+import type { SnapshotStore, StoreSnapshot } from "./data/snapshot.ts";
 import type {
   AnswerTo,
   CommandResult,
@@ -21,7 +21,23 @@ export interface StoreQueryOptions {
   readonly unwanted?: AbortSignal | undefined;
 }
 
-export interface DryRunOptions {
+/** What a write may do to the disk. */
+export interface WriteLimit {
+  /** How much it may write. */
+  readonly bytesMax: number;
+  /** False: the database must use no more pages afterwards than before. */
+  readonly mayGrow: boolean;
+}
+
+/** The size of both databases, including what is not checkpointed yet. */
+export interface StoreSize {
+  readonly fileBytes: number;
+  /** Without the free pages. */
+  readonly usedBytes: number;
+}
+
+/** By default the write may grow the database, and write `WRITTEN_BYTES_MAX`. */
+export interface DryRunOptions extends Partial<WriteLimit> {
   /** As of the command; null if there is none. */
   readonly session?: SessionGuard | null;
   /** As of the command. */
@@ -32,8 +48,6 @@ export interface DryRunOptions {
   readonly timeMs: number;
   /** As of the command; some 16 bytes if there is none yet. */
   readonly seed?: Uint8Array;
-  /** That it may write to the disk; by default `WRITTEN_BYTES_MAX`. */
-  readonly bytesMax?: number;
   /** Aborted: other writes have waited for it for `APPLY_PATIENCE_MS`, or nobody waits for it any more. It ends. */
   readonly othersWait?: AbortSignal;
 }
@@ -67,6 +81,10 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore, BackupSto
    * runs: a query, or a dry run, until its deadline.
    */
   readonly silentMs: number;
+  /** The part of `silentMs` in which the store has neither used the CPU nor heard from the disk. A long job on a slow box has none. */
+  readonly hungMs: number;
+  /** As of the last entry that was answered. */
+  readonly size: StoreSize;
   /** What is not what was written, and served all the same until another copy has taken its place; null if nothing is known to be. */
   readonly toleratedDamage: string | null;
   /** Takes what the databases hold now for what was written. To be called only where nobody has a better copy. Rejects as `checkpoint`. */
@@ -89,7 +107,7 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore, BackupSto
    * `checkStatement` must have found that each may become part of the log.
    *
    * Rejects with `too-expensive` if it does not end within `timeoutMs` or `othersWait`, or writes more than `bytesMax`; with `query-failed` if it takes more memory
-   * than a query may have, with `store-busy` if it could not begin in time or too many queries wait.
+   * than a query may have, with `disk-full` if it breaks `mayGrow`, with `store-busy` if it could not begin in time or too many queries wait.
    */
   dryRun(statements: readonly SqlStatement[], options: DryRunOptions): Promise<DryRunResult>;
   /**
@@ -97,6 +115,11 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore, BackupSto
    * open the files wait, and that position is the snapshot's.
    */
   checkpoint(): Promise<LogPosition>;
+  /**
+   * Returns the free pages to the file system, in small steps between other work. Resolves with false if it had to stop because a
+   * snapshot is open. Rejects as `checkpoint` does.
+   */
+  vacuum(): Promise<boolean>;
   /**
    * After all that waits: commits, closes the files. What is not done within `CLOSE_TIMEOUT_MS` is ended and rejected
    * with `store-closed`; the log has its entries. Idempotent. Everything else is then rejected with `store-closed`.
@@ -174,8 +197,6 @@ export interface BackupOptions {
   readonly format: BackupFormat;
   /** Left out: both parts. The format `sql` never has the key space. */
   readonly only?: BackupPart | undefined;
-  /** Without free pages: smaller, and takes as much room again while it is made. */
-  readonly isVacuumed: boolean;
   /** What stays free on the disk that it goes to. */
   readonly leaveBytes: number;
 }
@@ -191,4 +212,6 @@ interface BackupStore {
    * Nothing is left at `path` then.
    */
   backUp(path: string, options: BackupOptions): Promise<void>;
+  /** As `openSnapshot`, but rejects with `store-busy` unless the snapshot has all that is applied by now. */
+  openCurrentSnapshot(): Promise<StoreSnapshot>;
 }

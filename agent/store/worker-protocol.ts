@@ -15,14 +15,14 @@ import type {
 } from "./data/types.ts";
 import type { PageFinding, ScrubbedSlice } from "./engine/page-guard.ts";
 import type { DataTraits } from "./sql/write-bound.ts";
-import type { DryRunResult, TriggerCost } from "./store.ts";
+import type { DryRunResult, StoreSize, TriggerCost, WriteLimit } from "./store.ts";
 
 /** What is asked of the database and leaves nothing in it, so that it may be cut and forgotten. */
 export type Question =
   | StateQuestion
   | { readonly kind: "query"; readonly statements: readonly SqlStatement[] }
   /** Carried out as an entry would be, and undone. */
-  | { readonly kind: "dryRun"; readonly command: SqlCommand; readonly bytesMax: number };
+  | { readonly kind: "dryRun"; readonly command: SqlCommand; readonly limit: WriteLimit };
 
 /** Its `kind` is that of the question. */
 export type Answer =
@@ -38,6 +38,7 @@ export interface StoreState {
   readonly objects: SpaceView;
   readonly kv: KvView;
   readonly triggerCost: TriggerCost;
+  readonly size: StoreSize;
   /** Of the user's file: see `DataTraits`. */
   readonly dataBytes: number;
   /** See `DataTraits`; null: as in the report before. */
@@ -57,7 +58,7 @@ export interface StoreState {
 export type WorkerRequest =
   | { readonly kind: "apply"; readonly job: number; readonly entries: PackedEntries }
   | (Question & { readonly job: number })
-  | { readonly kind: "checkpoint"; readonly job: number }
+  | { readonly kind: "checkpoint"; readonly job: number; readonly vacuumPages: number }
   /** A checkpoint, after which the files do not change until `unpin`. */
   | { readonly kind: "pin"; readonly job: number }
   | { readonly kind: "unpin"; readonly job: number }
@@ -96,7 +97,12 @@ export type WorkerReport =
     }
   /** Both files have committed everything up to `index`: it need not be kept for a new worker. */
   | { readonly kind: "committed"; readonly index: number }
-  | { readonly kind: "checkpointed"; readonly job: number; readonly position: LogPosition }
+  | {
+      readonly kind: "checkpointed";
+      readonly job: number;
+      readonly position: LogPosition;
+      readonly state: StoreState;
+    }
   | { readonly kind: "pinned"; readonly job: number; readonly state: PinnedState }
   | { readonly kind: "unpinned"; readonly job: number }
   /** So much was written since the files are pinned that they should not be for much longer. */

@@ -7,6 +7,6 @@ function none(): never {
 
 /** For an API that is asked neither for a backup nor to load one. */
 export const noDatabase: { readonly database: DatabaseService; readonly scratch: Scratch } = {
-  database: { backUp: none, load: none },
+  database: { backUp: none, openSnapshot: none, vacuum: none, load: none },
   scratch: { nextPath: none, take: none, write: none, read: none, remove: none },
 };

@@ -7,6 +7,7 @@ import type { AgentStatus, MemberStatus } from "../../agent/membership/view/agen
 import { ScratchDirectory } from "../../agent/platform/scratch-directory.ts";
 import { bodyOf, post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
 import { MemorySqlService } from "./memory-sql-service.ts";
+import { noDatabase } from "./no-database.ts";
 import { sampleStatus } from "./sample-status.ts";
 
 const member = (nodeId: string, more: Partial<MemberStatus> = {}): MemberStatus => ({
@@ -137,6 +138,7 @@ async function wholeDatabase(t: Test) {
     loaded,
     scratch: await ScratchDirectory.open(t.testdir(), 0),
     database: {
+      ...noDatabase.database,
       backUp: (path: string, { format }: { readonly format: string }) => writeFile(path, `the ${format}`),
       async load(path: string, { isAdded }: { readonly isAdded: boolean }) {
         loaded.push(`${isAdded ? "added: " : ""}${await readFile(path, "utf8")}`);

@@ -1,7 +1,9 @@
-import { symlink } from "node:fs/promises";
+import { mkdtemp, readdir, readFile, rm, stat, symlink } from "node:fs/promises";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
 import type { AgentProcess } from "./agent-process.ts";
+import { runTrivet } from "./run-trivet.ts";
 import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 import { Volume } from "./volume.ts";
@@ -134,3 +136,62 @@ t.test("all three disks fill up", { timeout: 120_000, skip }, async (t) => {
   for (const copy of copies.slice(1)) t.equal(copy, copies[0]);
   for (const agent of cluster.agents) await agent.untilStatus("has no trouble", hasNoTrouble);
 });
+
+/** The first fills the disk far faster than the log grows. */
+const GENERATED = "INSERT INTO photo (jpeg) VALUES (zeroblob(1000000))";
+const SENT = ["INSERT INTO photo (jpeg) VALUES (?)", "x".repeat(1_000_000)];
+
+t.test(
+  "the database fills all three disks, and its user gets out again",
+  { timeout: 240_000, skip },
+  async (t) => {
+    const { cluster, volumes } = await start(t, 3);
+    const [first] = cluster.agents;
+    if (!first) throw new Error("three agents");
+    const directory = await mkdtemp(join(tmpdir(), "trivet-backups-"));
+    t.teardown(() => rm(directory, { recursive: true }));
+    const trivet = (...args: readonly string[]) =>
+      runTrivet([...args, "--api", first.url, "--data", first.directory], {
+        cwd: directory,
+        timeoutMs: 60_000,
+      });
+    const fill = async (insert: unknown): Promise<void> => {
+      const table = "CREATE TABLE IF NOT EXISTS photo (id INTEGER PRIMARY KEY, jpeg BLOB)";
+      await until("a table", DEADLINE_MS, async () => (await first.execute([table])).status === 200 || null);
+      const add = () => first.execute([insert]);
+      // The write-ahead log and the checkpoints move the free space about the watermark for a while.
+      const refusal = await until("the disks stay full", 120_000, async () => {
+        while ((await add()).status === 200);
+        const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
+        const answer = await add();
+        return statuses.filter(troubles(/Free space/)).length > 1 && answer.status === 507 ? answer : null;
+      });
+      t.match(refusal.error, /DELETE or DROP TABLE/);
+    };
+    const untilFreed = async (): Promise<void> => {
+      await write(first);
+      for (const volume of volumes)
+        await until("the file system has the space back", DEADLINE_MS, async () =>
+          (await volume.freeBytes()) > 2 * WATERMARK ? true : null,
+        );
+      for (const agent of cluster.agents) await agent.untilStatus("has no trouble", hasNoTrouble);
+    };
+    t.match(await trivet("backup", "small.db"), { code: 0 });
+
+    await fill(GENERATED);
+    t.match(await trivet("backup", "full.db"), { code: 0, stderr: /^$/ });
+    t.ok((await stat(join(directory, "full.db"))).size > 2 * WATERMARK);
+    t.notOk((await readFile(join(directory, "full.db"))).includes("_trivet_"));
+    t.strictSame(await readdir(directory), ["full.db", "small.db"]);
+    t.match(await runTrivet(["sql", "--api", first.url, "DELETE FROM photo WHERE id > 3"]), { code: 0 });
+    await untilFreed();
+
+    await fill(SENT);
+    t.match(await runTrivet(["sql", "--api", first.url, "DROP TABLE photo"]), { code: 0 });
+    await untilFreed();
+
+    await fill(GENERATED);
+    t.match(await trivet("restore", "--yes", "small.db"), { code: 0, stdout: /What was there before is in/ });
+    await untilFreed();
+  },
+);

@@ -162,9 +162,12 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
     await n2.untilStatus("there is room", ({ etcd }) => etcd?.isFull === false);
     t.equal(await etcdctl("put", "more", "x"), "OK");
     t.equal(await etcdctl("alarm", "list"), "");
-    t.match(await etcdctl("defrag"), /Finished defragmenting/);
-    await cluster.untilEqual();
-    const [{ Status: freed }] = await json("endpoint", "status");
-    t.ok(freed.dbSizeInUse < 1_000_000 && freed.dbSize >= full.dbSizeInUse);
+    // The events at the revision of a compaction stay, and those of the delete have the old values.
+    await etcdctl("compaction", String(await revision()));
+    await until("defrag shrinks the file", WAIT_MS, async () => {
+      await etcdctl("defrag");
+      const [{ Status: freed }] = await json("endpoint", "status");
+      return freed.dbSize < 1_000_000 || null;
+    });
   });
 });

@@ -1,6 +1,6 @@
 import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { copyFile, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { chmod, copyFile, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
 import { promisify } from "node:util";
@@ -137,6 +137,12 @@ export class DebianHost {
   async write(path: string, text: string): Promise<void> {
     await mkdir(join(this.#root, path, ".."), { recursive: true });
     await writeFile(join(this.#root, path), text, { mode: 0o600 });
+  }
+
+  /** Puts the agent's data into a directory of this machine. To be called while the host is off. */
+  async useDataDisk(path: string): Promise<void> {
+    await chmod(path, 0o700);
+    await run("mount", ["--bind", path, join(this.#root, "var/lib/private")]);
   }
 
   /** Cuts the power. */

@@ -42,6 +42,7 @@ function input(peers: readonly [string, Peer][]): StatusInput {
         commitIndex: 9,
         appliedIndex: 9,
         stalledMs: 0,
+        hungMs: 0,
         lagMs: 0,
       },
       ...{
@@ -203,7 +204,10 @@ t.test("troublesOf() says what keeps a member from following", async (t) => {
   const troubles = (change: Partial<ReplicaStatus>) =>
     troublesOf({ rival: null, damage: null, isRejoining: false, disk, replica: { ...replica, ...change } });
   t.strictSame(troubles({ stalledMs: 300, entryWait: { ms: 300, reason: "No room." } }), []);
-  t.match(troubles({ stalledMs: 61_000 }), [{ code: "stuck", text: /behind entry 9 for 61 s/ }]);
+  t.match(troubles({ stalledMs: 61_000, hungMs: 61_000 }), [
+    { code: "stuck", text: /behind entry 9 for 61 s/ },
+  ]);
+  t.match(troubles({ stalledMs: 61_000 }), [{ code: "behind", text: /working on one large write for 61 s/ }]);
   t.strictSame(troubles({ lagMs: 300 }), [], "as under any load");
   t.match(troubles({ lagMs: 30_000, appliedIndex: 2 }), [{ code: "behind", text: /is at entry 2, and/ }]);
   t.match(troubles({ entryWait: { ms: 12_000, reason: "No room." } }), [
@@ -271,8 +275,11 @@ t.test(
 t.test("statusOf() says that the database is stuck, and that another cluster has the name", async (t) => {
   const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
   if (replica === null) throw new Error("a replica");
-  t.ok(statusOf({ ...rest, replica: { ...replica, stalledMs: 61_000 } }).raft.isStuck);
-  t.notOk(statusOf({ ...rest, replica: { ...replica, stalledMs: 300 } }).raft.isStuck);
+  t.ok(statusOf({ ...rest, replica: { ...replica, stalledMs: 61_000, hungMs: 61_000 } }).raft.isStuck);
+  t.notOk(
+    statusOf({ ...rest, replica: { ...replica, stalledMs: 61_000 } }).raft.isStuck,
+    "slow is not stuck",
+  );
   const apart = statusOf({ ...rest, clusterId: "two", replica });
   t.match(apart.cluster.health, /name-b is in another cluster of this name; name-c is in another/);
 });
@@ -402,7 +409,7 @@ t.test("statusOf() says why a read or a write would not be served here", async (
   t.strictSame(unready({ copyFault: "diverged" }), ready, "the others answer its reads");
   t.match(unready({ appliedIndex: 0 }), { store: "has no data yet" });
   t.match(unready({ lagMs: Number.POSITIVE_INFINITY }), { store: /^is at entry 9, and has yet to catch up/ });
-  t.match(unready({ stalledMs: 60_000 }), { store: "is stuck behind entry 9" });
+  t.match(unready({ stalledMs: 60_000, hungMs: 60_000 }), { store: "is stuck behind entry 9" });
   t.strictSame(unready({}, ["disk-critical"]), ready, "nothing has been written since");
   t.match(unready({ lagMs: 1 }, ["disk-critical"]), { store: /^has no room for what comes behind entry 9$/ });
   const entryWait = { ms: 2_000, reason: "No room." };

@@ -19,6 +19,7 @@ class Kept {
   readonly watch: DiskWatch;
   /** What becomes of a hand-over. */
   handOver: () => Promise<void> = async () => undefined;
+  readonly size = { fileBytes: 0, usedBytes: 0 };
   free = 1_000;
   isLeader = true;
   wrongClocks: readonly string[] = [];
@@ -53,6 +54,7 @@ class Kept {
         },
       },
       proposer: {
+        limitWrites: () => undefined,
         refuseWrites: (refusal) => {
           this.refusal = (draft = BARRIER) => refusal(draft);
         },
@@ -63,6 +65,7 @@ class Kept {
     };
     new DiskKeeper({
       memberId: "a",
+      store: { size: this.size, vacuum: async () => true },
       ...{ replica, disk: this.watch, reports: () => this.reports, clock: this.clock },
       isClockWrong: (member) => this.wrongClocks.includes(member),
       isNeeded: (draft) => draft.kind === "objects",
@@ -183,5 +186,20 @@ t.test("DiskKeeper refuses writes where nobody has room, until there is some", a
   t.match(kept.refusal(needed), { code: "disk-full" });
   t.strictSame(await kept.have(60), ["release"]);
   await kept.have(200);
+  t.match(kept.refusal(), { code: "disk-full", message: /most voters/ }, "the others would fill up for good");
+  kept.tell("b", "ok");
+  await kept.have(200);
+  t.equal(kept.refusal(), null);
+});
+
+t.test("DiskKeeper counts growth and free pages before the disk shows them", async (t) => {
+  const kept = new Kept();
+  await kept.watch.start();
+  await kept.have(200);
+  Object.assign(kept.size, { fileBytes: 150, usedBytes: 150 });
+  t.match(kept.refusal(), { code: "disk-full" });
+  await kept.have(50);
+  t.match(kept.refusal(), { code: "disk-full" });
+  kept.size.usedBytes = 10;
   t.equal(kept.refusal(), null);
 });

@@ -105,6 +105,7 @@ class ReportingMember {
       ...{ memberId: this.memberId, role, term: this.term, leader: this.leader },
       ...{ firstIndex: 1, lastIndex: 0, logBytes: 0, commitIndex: 0, appliedIndex: 0 },
       stalledMs: this.stalledMs,
+      hungMs: this.stalledMs,
       lagMs: 0,
       entryWait: null,
       ...{

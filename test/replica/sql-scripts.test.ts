@@ -385,7 +385,7 @@ t.test(
       await runScript(t, `PRAGMA foreign_keys=off;\n${statements};\nPRAGMA foreign_keys=on;\n`);
       t.strictSame(await ask(t, sampleCounts(sample)), [[rows]]);
       const path = join(directory, sample);
-      await trio.get(0).store.backUp(path, { format: "sql", isVacuumed: false, leaveBytes: 0 });
+      await trio.get(0).store.backUp(path, { format: "sql", leaveBytes: 0 });
       const dump = await readFile(path, "utf8");
       const drops = [...dump.matchAll(/^CREATE TABLE (\[.*?\])/gm)].map(([, name]) => `DROP TABLE ${name};`);
       const empty = `PRAGMA foreign_keys=OFF; ${drops.join(" ")}`;

@@ -116,6 +116,18 @@ export class ModelStore implements Store {
     return this.#work.silentMs;
   }
 
+  /** The model is never slow without hanging. */
+  get hungMs(): number {
+    return this.silentMs;
+  }
+
+  /** The simulated disks do not count what the model holds. */
+  readonly size = { fileBytes: 0, usedBytes: 0 };
+
+  async vacuum(): Promise<boolean> {
+    return true;
+  }
+
   query(
     { asked, complete }: QueryPlan,
     { timeoutMs }: { readonly timeoutMs: number },
@@ -268,6 +280,10 @@ export class ModelStore implements Store {
       this.#install(manifest.position, images);
     const { space } = this.#options;
     return later(() => new ModelReceiver({ manifest, later, space, install }));
+  }
+
+  async openCurrentSnapshot(): Promise<never> {
+    throw new Error("the model of the store makes no backups");
   }
 
   async backUp(): Promise<void> {

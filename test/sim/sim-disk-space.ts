@@ -7,8 +7,8 @@ export const WATERMARK_BYTES = 1024 * 1024;
 
 /** How full a file system may be, as parts of the watermark that are left free. */
 const LEVELS = {
-  // Enough for the longest log and the largest snapshot at once.
-  roomy: [16, 100],
+  // Enough for the longest log and the largest snapshot at once, and for writes without a dry run.
+  roomy: [160, 1000],
   low: [0.26, 0.99],
   critical: [0.001, 0.24],
   none: [0, 0],

@@ -82,6 +82,7 @@ t.test("introspection is answered as SQLite does", async (t) => {
     await node.remove();
   });
   await node.execute(SCHEMA);
+  plain.exec("PRAGMA auto_vacuum = INCREMENTAL");
   for (const sql of SCHEMA) plain.exec(sql);
   plain.exec("CREATE TEMP TABLE used (a); DROP TABLE used");
 

@@ -396,7 +396,7 @@ t.test("a lease that has lost some of its keys never lives again", async (t) => 
   t.equal(kept?.kind === "kv" && LEASE_GRANT_RESPONSE.decode(kept.answer).ttl, 0);
   t.match(await put(node, "lock", "x", 7), { code: "kv-lease-not-found" });
   t.match(await grant(node, 7), { code: "kv-lease-exists" }, "a new lease would inherit the keys");
-  const options = { format: "database", isVacuumed: false, leaveBytes: 0 } as const;
+  const options = { format: "database", leaveBytes: 0 } as const;
   await t.resolves(node.store.backUp(join(node.directory, "backup.db"), options));
   await expire(node);
   t.strictSame([(await range(node, ALL)).count, node.store.kv.leaseEndMs], [0, null]);

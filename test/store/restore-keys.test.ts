@@ -10,8 +10,8 @@ import {
   RANGE_RESPONSE,
 } from "../../agent/store/data/kv-messages.ts";
 import type { StoreEntry } from "../../agent/store/data/types.ts";
+import { withDraft } from "../../agent/store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
-import { withDraft } from "../../agent/store/files/export-database.ts";
 import type { BackupPart } from "../../agent/store/store.ts";
 import { cleanUpLoad, prepareLoad, readParts } from "../../agent/store/worker/load-pieces.ts";
 import { transfer } from "./copy-snapshot.ts";
@@ -20,7 +20,7 @@ import { commandEntry, PATIENT_MS, StoreNode, sessionEntry, timeOf } from "./sto
 t.setTimeout(300_000);
 
 const PATIENT = { timeoutMs: PATIENT_MS } as const;
-const DATABASE = { format: "database", isVacuumed: false, leaveBytes: 0 } as const;
+const DATABASE = { format: "database", leaveBytes: 0 } as const;
 const STEP = 1_000_000_000;
 const LEASE = 2n ** 62n + 1n;
 const directory = t.testdir();
@@ -70,7 +70,7 @@ async function planRestore(node: StoreNode, only?: BackupPart): Promise<readonly
   await node.applyNext(sessionEntry);
   const id = node.store.applied.index;
   const steps: Step[] = [];
-  for await (const pieces of readParts(path, await prepareLoad(path, systemClock, 0, only))) {
+  for await (const pieces of readParts(path, await prepareLoad(path, systemClock, { leaveBytes: 0, only }))) {
     const session = { id, sequence: steps.length + 1 };
     steps.push((index) => commandEntry(index, { kind: "load", timeMs: timeOf(index), session, ...pieces }));
   }
@@ -179,7 +179,7 @@ await t.test("prepareLoad() refuses a key space that was edited into nonsense", 
       draft.run("PRAGMA ignore_check_constraints = ON");
       draft.run(sql);
     });
-    await t.rejects(prepareLoad(path, systemClock, 0), { code: "not-loadable" }, sql);
+    await t.rejects(prepareLoad(path, systemClock, { leaveBytes: 0 }), { code: "not-loadable" }, sql);
     await cleanUpLoad(path);
   }
 });

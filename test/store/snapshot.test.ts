@@ -331,7 +331,12 @@ t.test("rebaseJobs() with a snapshot of entry 10", (t) => {
     reject: (error) => settled.push(`${name} ${isTrivetError(error) && error.code}`),
   });
   const position = { index: 10, term: 1 };
-  const checkpoint: StoreJob = { kind: "checkpoint", resolve: () => undefined, reject: () => undefined };
+  const checkpoint: StoreJob = {
+    kind: "checkpoint",
+    vacuumPages: 0,
+    resolve: () => undefined,
+    reject: () => undefined,
+  };
   const [replay, covered, across, after] = [
     apply("replay", [7], true),
     apply("covered", [8, 9]),

@@ -53,6 +53,7 @@ t.test("a store whose disk hangs is silent until it goes on, whoever gave up mea
   await t.rejects(query());
   const silentMs = store.silentMs;
   t.ok(silentMs > 100, "a caller that gives up is no answer");
+  await until("it counts as hung", PATIENT_MS, async () => (store.hungMs > 300 ? true : null));
   await rm(faults);
   await writeFile(pipe, "");
   await hanging;
@@ -101,3 +102,19 @@ t.test("a store is not silent while a query takes its time", async (t) => {
   t.ok(atEndMs < 1_000, `what it took is not the silence of the next thread: ${atEndMs} ms`);
   await until("the next thread", PATIENT_MS, async () => (store.silentMs === 0 ? true : null));
 });
+
+t.test(
+  "a store that works on a long entry is silent, but not hung",
+  { skip: process.platform !== "linux" },
+  async (t) => {
+    const node = await StoreNode.create();
+    t.teardown(() => node.remove());
+    const { store } = node;
+    // Closing the store ends it.
+    store.apply([entry(1, [ENDLESS.sql])]).catch(() => undefined);
+    await until("it has worked for long", PATIENT_MS, async () =>
+      store.hungMs === 0 && store.silentMs > 1_500 ? true : null,
+    );
+    t.pass();
+  },
+);

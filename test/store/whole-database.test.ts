@@ -1,5 +1,5 @@
 import { execFile } from "node:child_process";
-import { mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
+import { mkdir, mkdtemp, readdir, readFile, rm, stat, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { promisify } from "node:util";
@@ -11,7 +11,7 @@ import { tokenizeSql } from "../../agent/store/sql/tokenize-sql.ts";
 import { prepareLoad, readPieces } from "../../agent/store/worker/load-pieces.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { transfer } from "./copy-snapshot.ts";
-import { commandEntry, StoreNode, sessionEntry, statement, timeOf } from "./store-node.ts";
+import { commandEntry, PATIENT_MS, StoreNode, sessionEntry, statement, timeOf } from "./store-node.ts";
 
 /** One of each kind that a schema may have, and values that are easily changed on their way. */
 const EVERYTHING = [
@@ -60,7 +60,9 @@ async function temporaryPath(t: Test): Promise<string> {
   return join(directory, "backup");
 }
 
-const DATABASE = { format: "database", isVacuumed: false, leaveBytes: 0 } as const;
+t.setTimeout(300_000);
+
+const DATABASE = { format: "database", leaveBytes: 0 } as const;
 
 /** Of databases on their way: their table may not be named. */
 const PIECES_LEFT = "SELECT sum(ncell) FROM dbstat WHERE name GLOB '_triv*_load'";
@@ -87,9 +89,14 @@ async function load(node: StoreNode, path: string, adds = false): Promise<Comman
   return send(null);
 }
 
+/** Without the places of tables in the file, which a restore changes. */
+async function contentOf(node: StoreNode): Promise<Record<string, unknown>> {
+  return { ...(await node.dump()), sqlite_schema: null };
+}
+
 t.test("backUp() makes an ordinary database, which can be loaded as it was", async (t) => {
   const node = await createEverything(t);
-  const expected = await node.dump();
+  const expected = await contentOf(node);
   const path = await temporaryPath(t);
   await node.store.backUp(path, DATABASE);
   const bytes = await readFile(path);
@@ -98,9 +105,9 @@ t.test("backUp() makes an ordinary database, which can be loaded as it was", asy
   t.strictSame(await readdir(join(path, "..")), ["backup"], "nothing stands beside it");
 
   const other = await createNode(t, ["CREATE TABLE old (a PRIMARY KEY)", "INSERT INTO old VALUES (1)"]);
-  await prepareLoad(path, systemClock, 0);
+  await prepareLoad(path, systemClock, { leaveBytes: 0 });
   t.match(await load(other, path), [{ kind: "changed", rowsAffected: Number }]);
-  t.strictSame(await other.dump(), expected);
+  t.strictSame(await contentOf(other), expected);
   t.strictSame(await other.rows("PRAGMA user_version"), [[12]]);
   t.strictSame(await other.rows("SELECT rowid FROM words WHERE words MATCH 'legs'"), [[7]]);
   t.strictSame(await other.rows("SELECT rowid FROM names WHERE names MATCH 'five'"), [[-5]]);
@@ -115,17 +122,17 @@ t.test("backUp() makes an ordinary database, which can be loaded as it was", asy
     );
     t.match(await each.executeOne("DELETE FROM words_data"), { kind: "error" }, "indexes are guarded");
   }
-  t.strictSame(await other.dump(), await node.dump(), "and it goes on as the first one does");
+  t.strictSame(await contentOf(other), await contentOf(node), "and it goes on as the first one does");
   t.strictSame(await other.rows("SELECT max(id) FROM counted"), [[4]]);
   await other.reopen();
-  t.strictSame(await other.dump(), await node.dump());
+  t.strictSame(await contentOf(other), await contentOf(node));
 });
 
 t.test("a database is added to what is there", async (t) => {
   const path = await temporaryPath(t);
   const source = await createEverything(t);
   await source.store.backUp(path, DATABASE);
-  await prepareLoad(path, systemClock, 0);
+  await prepareLoad(path, systemClock, { leaveBytes: 0 });
   const own = [
     "CREATE TABLE own (id INTEGER PRIMARY KEY AUTOINCREMENT)",
     "INSERT INTO own VALUES (41)",
@@ -153,7 +160,7 @@ t.test("a database is added to what is there", async (t) => {
 t.test("backUp() as SQL makes the same again", async (t) => {
   const node = await createEverything(t);
   const path = await temporaryPath(t);
-  await node.store.backUp(path, { ...DATABASE, format: "sql", isVacuumed: true });
+  await node.store.backUp(path, { ...DATABASE, format: "sql" });
   const sql = await readFile(path, "utf8");
   t.notMatch(sql, /\r/, "sqlite3 would take it away at the end of a line");
   const statements = statementsIn(tokenizeSql(sql));
@@ -184,6 +191,52 @@ t.test("backUp() as SQL forgets the sequences of tables that are gone", async (t
   t.notMatch(await readFile(path, "utf8"), /sqlite_sequence/, "a new database has none");
 });
 
+t.test("backUp() leaves deleted rows out", async (t) => {
+  const series = "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000)";
+  const node = await createNode(t, [
+    "CREATE TABLE card (number TEXT UNIQUE)",
+    "CREATE VIRTUAL TABLE note USING fts5 (body)",
+    `${series} INSERT INTO card SELECT iif(i % 10, 'secret', 'public') || i FROM n`,
+    "INSERT INTO note SELECT number FROM card",
+    "ANALYZE",
+    "DELETE FROM card WHERE number GLOB 'secret*'",
+    "DELETE FROM note WHERE body GLOB 'secret*'",
+  ]);
+  const path = await temporaryPath(t);
+  await node.store.backUp(path, DATABASE);
+  const text = await readFile(path, "latin1");
+  t.equal(text.match(/secret/g)?.length, undefined);
+  t.ok(text.includes("public1990"));
+  t.equal((await stat(path)).mode & 0o777, 0o600);
+});
+
+t.test("vacuum() gives free pages back, and the checksums follow", async (t) => {
+  const blobs = "SELECT randomblob(1000000) FROM (VALUES (1), (2), (3))";
+  const node = await createNode(t, [
+    `CREATE TABLE old AS ${blobs}`,
+    `CREATE TABLE kept AS ${blobs}`,
+    "DROP TABLE old",
+  ]);
+  const before = await node.dump();
+  const snapshot = await node.store.openSnapshot();
+  t.notOk(await node.store.vacuum(), "not while a snapshot is read");
+  await snapshot.close();
+  t.ok(await node.store.vacuum());
+  t.ok((await stat(join(node.directory, "app.db"))).size < 3_200_000);
+  await node.reopen();
+  await t.resolves(transfer(node.store, (await createNode(t)).store), "no page looks damaged");
+  t.strictSame(await node.dump(), before);
+});
+
+t.test("dryRun() refuses a write that must not grow the database, and does", async (t) => {
+  const node = await createNode(t, ["CREATE TABLE t AS SELECT zeroblob(100000) AS a"]);
+  const options = { transaction: false, timeoutMs: PATIENT_MS, timeMs: 0, mayGrow: false };
+  const dryRun = (sql: string) => node.store.dryRun([statement(sql)], options);
+  await t.rejects(dryRun("UPDATE t SET a = zeroblob(200000)"), { code: "disk-full" });
+  for (const sql of ["UPDATE t SET a = NULL", "DELETE FROM t", "DROP TABLE t"])
+    await t.resolves(dryRun(sql), sql);
+});
+
 t.test("backUp() leaves nothing where it fails", async (t) => {
   const node = await createNode(t, ["CREATE TABLE t (a)"]);
   const path = await temporaryPath(t);
@@ -196,7 +249,7 @@ t.test("prepareLoad() refuses what a node could not load", async (t) => {
   const path = await temporaryPath(t);
   const refuse = async (content: Uint8Array | string, code: string): Promise<void> => {
     await writeFile(path, content);
-    await t.rejects(prepareLoad(path, systemClock, 0), { code });
+    await t.rejects(prepareLoad(path, systemClock, { leaveBytes: 0 }), { code });
     t.strictSame(await readdir(join(path, "..")), ["backup"], "nothing is left beside it");
   };
   await refuse("SQLite format 3\0, it says", "not-a-database");
@@ -212,41 +265,40 @@ t.test("prepareLoad() refuses what a node could not load", async (t) => {
   await refuse(torn, "not-a-database");
   // Its head says that it is in UTF-16.
   torn.writeUInt32BE(2, 56);
-  await refuse(torn, "not-a-database");
+  await refuse(torn, "not-loadable");
   // As a program other than ours could make it.
   const named = Buffer.from(
     sound.toString("latin1").replace("CREATE TABLE t (a UNIQUE)", "CREATE TABLE t (a UN1QUE)"),
     "latin1",
   );
   await writeFile(path, named);
-  await prepareLoad(path, systemClock, 0).catch((error) => t.match(error, { code: String }));
+  await prepareLoad(path, systemClock, { leaveBytes: 0 }).catch((error) => t.match(error, { code: String }));
 });
 
 const withoutSqlite = await needPrograms({ sqlite3: "sqlite3" });
 
-t.test("a database in UTF-16 is loaded as one in UTF-8", { skip: withoutSqlite ?? false }, async (t) => {
-  const sql = [
-    'CREATE TABLE "höhe" (id INTEGER PRIMARY KEY AUTOINCREMENT, a TEXT COLLATE NOCASE UNIQUE, b)',
-    `INSERT INTO "höhe" (a, b) VALUES ('é🙂', x'ff00'), ('x' || char(0) || 'y', 1.0), ('', NULL), ('12', 12)`,
-    "CREATE TABLE flat (key TEXT PRIMARY KEY) WITHOUT ROWID",
-    // Their bytes are in another order than in UTF-8, or are equal to those of the other, but for the case of a letter.
-    "INSERT INTO flat VALUES ('ž'), ('a'), ('慁'), ('扁')",
-    "CREATE VIRTUAL TABLE words USING fts5 (body)",
-    "INSERT INTO words VALUES ('drei Füße')",
-    "CREATE VIEW seen AS SELECT 'ü' AS x",
-  ];
-  const expected = await (await createNode(t, sql)).dump();
-  for (const encoding of ["UTF-16le", "UTF-16be"]) {
-    const path = await temporaryPath(t);
-    const pragmas = [`PRAGMA encoding = '${encoding}'`, "PRAGMA journal_mode = WAL"];
-    await promisify(execFile)("sqlite3", [path, [...pragmas, ...sql].join(";")]);
-    await prepareLoad(path, systemClock, 0);
-    const node = await createNode(t);
-    t.match(await load(node, path), [{ kind: "changed" }]);
-    t.strictSame(await node.dump(), expected, encoding);
-    t.strictSame(await node.rows("SELECT body FROM words WHERE words MATCH 'füße'"), [["drei Füße"]]);
-  }
-});
+t.test(
+  "a database with another layout is loaded, and can shrink",
+  { skip: withoutSqlite ?? false },
+  async (t) => {
+    const rows =
+      "CREATE TABLE t (a UNIQUE); INSERT INTO t SELECT hex(randomblob(500)) FROM generate_series(1, 500)";
+    for (const layout of [
+      "page_size = 512",
+      "page_size = 65536; PRAGMA journal_mode = WAL",
+      "auto_vacuum = FULL",
+    ]) {
+      const path = await temporaryPath(t);
+      await promisify(execFile)("sqlite3", [path, `PRAGMA ${layout}; ${rows}`]);
+      await prepareLoad(path, systemClock, { leaveBytes: 0 });
+      const node = await createNode(t);
+      t.match(await load(node, path), [{ kind: "changed", rowsAffected: 500 }], layout);
+      await node.execute(["DELETE FROM t"]);
+      t.ok(await node.store.vacuum());
+      t.ok((await stat(join(node.directory, "app.db"))).size < 100_000, "the file has shrunk");
+    }
+  },
+);
 
 t.test("prepareLoad() names what would not work here", { skip: withoutSqlite ?? false }, async (t) => {
   const node = await createNode(t);
@@ -266,11 +318,17 @@ t.test("prepareLoad() names what would not work here", { skip: withoutSqlite ?? 
     [trigger('"sold"'), /trigger "my log" has the text "sold" in double quotes/],
     ['CREATE TABLE c (a CHECK (a <> "x"))', /no such column: "x".*It is in: CREATE TABLE c/],
     ['CREATE INDEX i ON sale (till) WHERE till = "x"', /"x".*It is in: CREATE INDEX i/],
+    [
+      "CREATE INDEX i ON sale (till); INSERT INTO till VALUES (5); INSERT INTO sale VALUES (1, 5); PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE INDEX i ON sale (id)' WHERE name = 'i'",
+      /table sale is inconsistent.*REINDEX/,
+    ],
+    ["CREATE TABLE huge AS SELECT zeroblob(17000000)", /huge has a row of more than 16 MiB/],
+    ["CREATE TRIGGER spy AFTER INSERT ON sale BEGIN DELETE FROM _trivet_meta; END", /reserved/],
     [`${trigger("'sold'")}; CREATE VIEW lost AS SELECT * FROM gone`, null],
   ] as const) {
     const path = await temporaryPath(t);
     await promisify(execFile)("sqlite3", [path, `${shop}; ${sql}`]);
-    const loading = prepareLoad(path, systemClock, 0);
+    const loading = prepareLoad(path, systemClock, { leaveBytes: 0 });
     if (message !== null) await t.rejects(loading, { code: "not-loadable", message }, sql);
     else await loading.then(() => load(node, path));
   }
@@ -335,4 +393,47 @@ t.test("a load ends another that has not come to its end", async (t) => {
   t.strictSame(await node.dump(), before);
   t.match(await node.applyNext(loadEntry(later, 2, null)), [{ kind: "changed", rowsAffected: 1 }]);
   t.strictSame(await node.rows("SELECT a FROM t"), [[1]]);
+});
+
+t.test("a restore ends the snapshot that reads the old file", async (t) => {
+  const path = await temporaryPath(t);
+  await (await createEverything(t)).store.backUp(path, DATABASE);
+  const node = await createNode(t, ["CREATE TABLE old (a)"]);
+  const snapshot = await node.store.openSnapshot();
+  await load(node, path);
+  await t.rejects(snapshot.read("app.db", 0, 1), { code: "snapshot-gone" });
+  const follower = await createNode(t);
+  await transfer(node.store, follower.store);
+  t.strictSame(await follower.dump(), await node.dump());
+});
+
+t.test("a restore that is killed at any sync or rename is repeated from the log", async (t) => {
+  const path = await temporaryPath(t);
+  await (await createEverything(t)).store.backUp(path, DATABASE);
+  const node = await StoreNode.create({ workerUrl: new URL("./copying-worker.js", import.meta.url) });
+  t.teardown(() => node.remove());
+  const id = node.store.applied.index + 1;
+  await node.applyNext(sessionEntry);
+  for await (const piece of readPieces(path)) await node.applyNext(loadEntry(id, 1, piece));
+  const end = loadEntry(id, 2, null)((await node.store.checkpoint()).index + 1);
+  const copies = `${node.directory}-killed`;
+  await mkdir(copies);
+  t.teardown(() => rm(copies, { recursive: true }));
+  await node.store.apply([end]);
+  const expected = await node.dump();
+  const wasRestored = new Set<boolean>();
+  for (const name of await readdir(copies)) {
+    const killed = await StoreNode.open(join(copies, name));
+    wasRestored.add("flat" in (await killed.dump()));
+    if (killed.store.applied.index < end.index) await killed.store.apply([end]);
+    t.strictSame(
+      [await killed.dump(), killed.store.digest],
+      [expected, node.store.digest],
+      `at call ${name}`,
+    );
+    await t.resolves((await killed.store.openSnapshot()).close(), "no page looks damaged");
+    t.notMatch((await readdir(killed.directory)).join(), /restored|load/);
+    await killed.remove();
+  }
+  t.equal(wasRestored.size, 2, "some were killed before the swap, and some after it");
 });

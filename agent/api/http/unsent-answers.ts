@@ -1,10 +1,11 @@
 import type { Duplex } from "node:stream";
+import { fitToMemory } from "../../platform/memory-limit.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Outgoing } from "./api-request.ts";
 import type { TextPieces } from "./write-json.ts";
 
 /** From here on nothing large is answered. */
-const BYTES_MAX = 64 * 1024 * 1024;
+const BYTES_MAX = fitToMemory(64 * 1024 * 1024);
 /** Reads end earlier: clients that do not take what they have asked for must not keep others from writing. */
 const READ_BYTES_MAX = BYTES_MAX / 2;
 /** What any answer may have. */

@@ -1,9 +1,9 @@
-import { pipeline, type Readable } from "node:stream";
+import { pipeline, Readable } from "node:stream";
 import { createGzip } from "node:zlib";
 import type { Logger } from "../../platform/logger.ts";
 import type { Scratch } from "../../platform/scratch-directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { DatabaseService } from "../../replica/sql-service.ts";
+import type { BackupRequest, DatabaseService } from "../../replica/sql-service.ts";
 import type { ApiRequest, Outgoing } from "../http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
@@ -11,6 +11,13 @@ import type { ApiLimits } from "../http/request-budget.ts";
 
 /** Backups on their way to clients: each takes room on the disk until its client has it, or is cut off for being slow. */
 const SENT_MAX = 4;
+
+const PIECE_BYTES = 256 * 1024;
+
+interface Download {
+  readonly content: Readable;
+  readonly size: number;
+}
 
 const TYPES = { database: "application/vnd.sqlite3", sql: "text/plain; charset=utf-8" } as const;
 
@@ -43,41 +50,42 @@ export class BackupHandler {
   }
 
   /**
-   * `GET /db/backup`: a database, or with `fmt=sql` what makes it; smaller with `vacuum`, and with `compress` as gzip packs it. With
+   * `GET /db/backup`: a database, or with `fmt=sql` what makes it; with `compress` as gzip packs it. It is always vacuumed. With
    * `noleader` it is of what this node has, which is all that is left where a majority is gone.
    *
    * A database has etcd's key space, too, if the sender may read it and does not say `only=sql`. Else the header `trivet-left-out` says so.
+   *
+   * `fmt=raw` is `app.db` as it is, which needs no free space here: `trivet backup` makes a backup of it on its own disk. Only an
+   * administrator gets it, since it has deleted rows and the answers of sessions.
    */
   async make({ incoming, outgoing, target }: ApiRequest, keySpace: KeySpaceAccess): Promise<Answer> {
     const parameters = new QueryString(target.query);
     const { queryTimeoutMs, requestTimeoutMsMax } = this.#limits;
     parameters.refuse("tables", "a backup has all of them");
+    // A database is always in rqlite's mode `delete`: one file, and nothing beside it.
+    const fmt = parameters.choice("fmt", ["binary", "delete", "sql", "raw"], "binary");
+    const part = parameters.choice("only", ["sql", "etcd", "all"], "all");
+    if (fmt === "raw" || part === "etcd") keySpace.admit();
+    const hasKeys = part !== "sql" && fmt !== "sql" && fmt !== "raw" && isAdmitted(keySpace);
     const request = {
-      // A database is always in rqlite's mode `delete`: one file, and nothing beside it.
-      format: parameters.choice("fmt", ["binary", "delete", "sql"], "binary") === "sql" ? "sql" : "database",
+      format: fmt === "sql" ? "sql" : "database",
+      only: !hasKeys ? "sql" : part === "all" ? undefined : part,
       level: parameters.flag("noleader") ? "none" : "linearizable",
-      isVacuumed: parameters.flag("vacuum"),
       timeoutMs: parameters.durationMs("timeout", queryTimeoutMs, requestTimeoutMsMax),
     } as const;
-    const wantsKeys = parameters.choice("only", ["sql", "all"], "all") === "all";
-    const hasKeys = wantsKeys && request.format === "database" && isAdmitted(keySpace);
     const isPacked = parameters.flag("compress");
     if (this.#isMaking || this.#sent >= SENT_MAX) throw busy();
     this.#isMaking = true;
     try {
       // Nothing is sent while it is made, which takes as long as the disk does: that has a deadline of its own.
       incoming.socket.setTimeout(0);
-      const path = await this.#scratch.nextPath();
-      await this.#database.backUp(path, hasKeys ? request : { ...request, only: "sql" });
-      const file = await this.#scratch.take(path);
-      const { size } = await file.stat();
+      const { content, size } = await (fmt === "raw" ? this.#openRaw(request) : this.#makeFile(request));
       const headers = {
         ...JSON_HEADERS,
         "content-type": isPacked ? "application/gzip" : TYPES[request.format],
         ...(isPacked ? {} : { "content-length": String(size) }),
         ...(!hasKeys && keySpace.isInUse() && { "trivet-left-out": "etcd" }),
       };
-      const content = file.createReadStream();
       this.#sent += 1;
       content.once("close", () => {
         this.#sent -= 1;
@@ -87,6 +95,24 @@ export class BackupHandler {
     } finally {
       this.#isMaking = false;
     }
+  }
+
+  async #makeFile(request: BackupRequest): Promise<Download> {
+    const path = await this.#scratch.nextPath();
+    await this.#database.backUp(path, request);
+    const file = await this.#scratch.take(path);
+    const { size } = await file.stat();
+    return { content: file.createReadStream(), size };
+  }
+
+  async #openRaw(request: BackupRequest): Promise<Download> {
+    const snapshot = await this.#database.openSnapshot(request);
+    const size = snapshot.files.find(({ name }) => name === "app.db")?.bytes ?? 0;
+    async function* pieces(): AsyncGenerator<Uint8Array> {
+      for (let at = 0; at < size; at += PIECE_BYTES) yield await snapshot.read("app.db", at, PIECE_BYTES);
+    }
+    const content = Readable.from(pieces(), { objectMode: false }).once("close", () => void snapshot.close());
+    return { content, size };
   }
 
   /** The file is closed with the connection, whether anything was read of it or not. */

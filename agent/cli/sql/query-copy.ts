@@ -6,7 +6,8 @@ import { SqliteConnection } from "../../store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../store/engine/sqlite-wasm.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import type { CommandIo } from "../command.ts";
-import { fetchBackup, removeAtEnd } from "../whole-database.ts";
+import { removeAtEnd } from "../remove-at-end.ts";
+import { fetchBackup } from "../whole-database.ts";
 import { fetchTimeZone } from "./fetch-time-zone.ts";
 import type { SqlAnswer } from "./sql-mode.ts";
 

@@ -11,7 +11,8 @@ import { switchOf } from "../../store/sql/sql-switches.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import type { CommandIo } from "../command.ts";
 import { Progress } from "../progress.ts";
-import { removeAtEnd, sendDatabase } from "../whole-database.ts";
+import { removeAtEnd } from "../remove-at-end.ts";
+import { sendDatabase } from "../whole-database.ts";
 import { fetchTimeZone } from "./fetch-time-zone.ts";
 
 /** Until it has been sent, nothing is there but a file of ours. */

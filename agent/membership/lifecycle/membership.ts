@@ -100,7 +100,7 @@ export class Membership {
     this.#waiters = new Waiters(clock);
     const datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
     ({ sql: this.sql, objects: this.objects, kv: this.kv } = servicesOf(datastore, clock));
-    this.database = clusterDatabase({ datastore, clock, leaveBytes: diskWatch.watermarkBytes });
+    this.database = clusterDatabase({ datastore, clock, disk: diskWatch });
     this.#strangers = new OtherClusters(options.logger);
     this.#lifecycle = new NodeLifecycle({ ...options, nodeName: options.node.name }, () => {
       this.#waiters.changed();

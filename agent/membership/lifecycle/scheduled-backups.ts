@@ -138,7 +138,8 @@ export class ScheduledBackups {
     await NodeDirectory.open(directory);
     for (const stamp of await this.#stamps(PARTIAL)) {
       const path = `${this.#pathOf(stamp)}.part`;
-      for (const left of [path, `${path}.lock`]) await rm(left, { recursive: true, force: true });
+      for (const left of [path, `${path}-draft`].flatMap((file) => [file, `${file}.lock`, `${file}-journal`]))
+        await rm(left, { recursive: true, force: true });
     }
     const wallMs = clock.wallMs();
     // One from the future says that the clock was wrong.
@@ -168,7 +169,6 @@ export class ScheduledBackups {
     const startMs = clock.nowMs();
     await database.backUp(`${path}.part`, {
       format: "database",
-      isVacuumed: false,
       level: "linearizable",
       timeoutMs: CATCH_UP_MS,
     });

@@ -1,6 +1,6 @@
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { UnheardNode } from "../../bus/mesh/unheard-nodes.ts";
-import { isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
+import { isHung, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { KeyStatus } from "../../security/keys/key-keeper.ts";
 import { founderAmong, newcomerOf } from "../founders.ts";
@@ -99,7 +99,7 @@ export function statusOf(known: StatusInput): AgentStatus {
       logBytes: replica?.logBytes ?? 0,
       commitIndex: replica?.commitIndex ?? 0,
       appliedIndex: replica?.appliedIndex ?? 0,
-      isStuck: replica !== null && isStuck(replica),
+      isStuck: replica !== null && isHung(replica),
       heartbeatMs: Math.round(replica?.timing.heartbeatMs ?? 0),
       electionTimeoutMs: Math.round(replica?.timing.electionMs ?? 0),
       snapshot: snapshotStatus(replica),

@@ -3,7 +3,7 @@ import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
 import { isBehind } from "../../replica/consensus/apply-lag.ts";
 import { describeLack, describeRoom } from "../../replica/disk-state.ts";
-import { isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
+import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import type { DiskWatch } from "../../replica/snapshot/disk-watch.ts";
 import type { CopyFault } from "../../replica/snapshot-want.ts";
 import type { Damage } from "../data/open-storage.ts";
@@ -193,9 +193,12 @@ function replicaTroublesOf(replica: ReplicaStatus): readonly Trouble[] {
     const text = `it needs ${describeLack(copyLackBytes)} to fetch a fresh copy of the data, which comes by itself then. ${FREE_SPACE}`;
     troubles.push({ code: "no-copy-room", text });
   }
-  if (isStuck(replica)) {
+  if (isHung(replica)) {
     const text = `its database is stuck behind entry ${appliedIndex} for ${Math.round(stalledMs / 1000)} s`;
     troubles.push({ code: "stuck", text });
+  } else if (isStuck(replica)) {
+    const text = `its database has been working on one large write for ${Math.round(stalledMs / 1000)} s`;
+    troubles.push({ code: "behind", text });
   }
   if (entryWait !== null && entryWait.ms > LOG_FULL_MS) {
     const text = `entries wait for room in its log for ${Math.round(entryWait.ms / 1000)} s: ${entryWait.reason}`;

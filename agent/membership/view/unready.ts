@@ -1,5 +1,5 @@
 import { isBehind } from "../../replica/consensus/apply-lag.ts";
-import { isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
+import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import type { placeOfReads } from "./heard-members.ts";
 import { TROUBLES, type TroubleCode } from "./trouble.ts";
 
@@ -56,7 +56,7 @@ function storeObstacle({ replica, reads, troubles }: UnreadyInput): string | nul
   if (copyFault === "forked") return "has another history than the leader";
   if (copyFault !== null || snapshot !== null) return "fetches a fresh copy of the data";
   if (appliedIndex === 0) return "has no data yet";
-  if (isStuck(replica)) return `is stuck behind entry ${appliedIndex}`;
+  if (isStuck(replica)) return `is ${isHung(replica) ? "stuck" : "busy"} behind entry ${appliedIndex}`;
   const hasNoRoom = troubles.includes("disk-critical") || (entryWait?.ms ?? 0) > ENTRY_WAIT_MS;
   // What it has can be read until something is written.
   if (lagMs > 0 && hasNoRoom) return `has no room for what comes behind entry ${appliedIndex}`;

@@ -68,8 +68,8 @@ export class LocalDatastore implements Datastore {
         );
         return { kind, actingOnDelete, hasSequences: tables.has("sqlite_sequence") };
       }
-      case "backup":
-        await store.backUp(question.path, question.options);
+      case "files":
+        await question.use(store);
         return { kind };
       default:
         return store.ask(question, { timeoutMs: Math.max(deadline.remainingMs, PAGE_MS_MIN) });

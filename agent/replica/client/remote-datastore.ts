@@ -66,7 +66,7 @@ export class RemoteDatastore implements Datastore {
 
   read<Asked extends Question>(question: Asked, options: ReadOptions): Promise<AnswerTo<Asked, Answer>>;
   async read(question: Question, { level, deadline }: ReadOptions): Promise<SentAnswer> {
-    if (question.kind === "backup") throw nothingToBackUp();
+    if (question.kind === "files") throw nothingToBackUp();
     return this.#ask({ question, level: level === "applied" ? "none" : level }, { deadline });
   }
 

@@ -13,6 +13,7 @@ import { isStuck, type ReplicaStatus } from "../member/replica-status.ts";
 import type { DiskWatch } from "../snapshot/disk-watch.ts";
 import { notLeader } from "../sql-errors.ts";
 import type { MemberReport } from "./report-wire.ts";
+import { SpaceGuard, type SpaceGuardOptions } from "./space-guard.ts";
 
 /** How often a leader that is short of space looks for another one. */
 const LOOK_MS = 1_000;
@@ -20,14 +21,13 @@ const HAND_OVER_MS = 2_000;
 /** Where nobody takes over from a leader whose clock is wrong, it serves for so long before it asks again. */
 const KEPT_MS = 60_000;
 
-interface DiskKeeperOptions {
+interface DiskKeeperOptions extends SpaceGuardOptions {
   readonly replica: Pick<Replica, "pauseStoring" | "resumeStoring"> & {
     readonly leadership: Pick<Leadership, "isLeader" | "leader" | "handOver">;
-    readonly proposer: Pick<Proposer, "refuseWrites">;
+    readonly proposer: Pick<Proposer, "refuseWrites" | "limitWrites">;
     status(): Pick<ReplicaStatus, "voters" | "peers">;
   };
   readonly memberId: MemberId;
-  readonly disk: DiskWatch;
   /** What the others told of their disks; see `MemberReports`. */
   readonly reports: () => ReadonlyMap<MemberId, MemberReport>;
   /** Of this member, or another one: what it would write while it leads has a wrong time. */
@@ -35,14 +35,16 @@ interface DiskKeeperOptions {
   /** True for writes that are taken below the watermark, too, as long as anything can be stored: small, and perhaps what makes room. */
   readonly isNeeded: (draft: CommandDraft) => boolean;
   readonly clock: Clock;
-  readonly onFailed: (error: unknown) => void;
 }
 
 /** Acts on what the disk of this member has left; see `DiskState`. A leader whose clock is wrong gives leadership away, too. */
 export class DiskKeeper {
   readonly #options: DiskKeeperOptions;
+  readonly #space: SpaceGuard;
   readonly #stopListening: () => void;
   #timer: Timer;
+  /** So many voters are short of space that the others are no majority: they would fill up, and could then store no DELETE. */
+  #areVotersShort = false;
   #isHandingOver = false;
   #isHeld = false;
   /** As last looked at: each write asks. */
@@ -52,13 +54,16 @@ export class DiskKeeper {
   constructor(options: DiskKeeperOptions) {
     const { replica, disk, clock } = options;
     this.#options = options;
+    this.#space = new SpaceGuard(options);
     replica.proposer.refuseWrites((draft) => this.#refusal(draft));
+    replica.proposer.limitWrites(() => this.#space.limit(this.#space.isShort || this.#areVotersShort));
     this.#stopListening = disk.onChange(() => this.#act());
     this.#timer = clock.setTimer(0, () => this.#tick());
   }
 
   stop(): void {
     this.#stopListening();
+    this.#space.stop();
     this.#timer.cancel();
   }
 
@@ -75,8 +80,18 @@ export class DiskKeeper {
       if (mustHold) replica.pauseStoring();
       else replica.resumeStoring();
     }
+    this.#space.maybeVacuum();
+    this.#lookAtVoters();
     this.#lookAtClock();
     if (disk.state !== "ok" || this.#isClockWrong) this.#maybeHandOver();
+  }
+
+  #lookAtVoters(): void {
+    const { replica, reports } = this.#options;
+    const short = [...reports().values()].filter(({ disk }) => disk !== "ok");
+    const voters = short.length === 0 ? [] : replica.status().voters;
+    const shortVoters = short.filter(({ member }) => voters.includes(member)).length;
+    this.#areVotersShort = shortVoters > 0 && 2 * shortVoters >= voters.length;
   }
 
   #lookAtClock(): void {
@@ -120,23 +135,25 @@ export class DiskKeeper {
   /** Why this member takes no client's write, if it leads. */
   #refusal(draft: CommandDraft): TrivetError | null {
     const { disk, isNeeded } = this.#options;
-    if (disk.state === "ok" && !this.#isClockWrong) return null;
+    const { isShort } = this.#space;
     // Somebody else takes it in a moment.
-    if (this.#successor() !== null) return notLeader();
-    if (disk.state === "ok" || (disk.state === "low" && isNeeded(draft))) return null;
+    if ((isShort || this.#isClockWrong) && this.#successor() !== null) return notLeader();
+    if (!isShort && !this.#areVotersShort) return null;
+    if (disk.state !== "critical" && (isNeeded(draft) || this.#space.mayFreeSpace(draft))) return null;
     // mark: disk: a write is refused for lack of space
-    return diskFull(disk);
+    return diskFull(disk, isShort);
   }
 }
 
-function diskFull({
-  freeBytes,
-  watermarkBytes,
-}: Pick<DiskWatch, "freeBytes" | "watermarkBytes">): TrivetError {
-  const [free, watermark] = [describeRoom(freeBytes), describeRoom(watermarkBytes)];
+function diskFull({ state, watermarkBytes }: DiskWatch, isOwn: boolean): TrivetError {
+  const who = isOwn ? "the leader" : "most voters";
+  const how =
+    state === "critical"
+      ? "by removing other files"
+      : "with DELETE or DROP TABLE, which still work, or by removing other files";
   return new TrivetError(
     "disk-full",
-    `Nothing was done: the disk of the leader has ${free} left, and no other voter has more than its watermark and a copy to serve from. Free space on the data's file systems, to more than ${watermark} (disk-watermark); writes go on by themselves then.`,
+    `Nothing was done: the disk of ${who} has less than ${describeRoom(watermarkBytes)} left (disk-watermark). Free space ${how}. Writes then resume by themselves.`,
   );
 }
 
@@ -222,7 +239,8 @@ export class StoreProgressKeeper {
     this.#isStuck = isStuckNow;
     const { replica, logger } = this.#options;
     const { appliedIndex, stalledMs } = replica.status();
-    if (isStuckNow) logger.log("error", "The database of this node is stuck.", { appliedIndex, stalledMs });
+    if (isStuckNow)
+      logger.log("warn", "The database of this node is slow or stuck.", { appliedIndex, stalledMs });
     else logger.log("info", "The database of this node goes on.", { appliedIndex });
   }
 

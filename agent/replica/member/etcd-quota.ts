@@ -14,7 +14,8 @@ export function refusalOverQuota(draft: CommandDraft): TrivetError | null {
   return new TrivetError(code, message);
 }
 
-function mayAddData(method: KvMethod, request: Uint8Array): boolean {
+/** False for requests that only delete, compact or renew. */
+export function mayAddData(method: KvMethod, request: Uint8Array): boolean {
   return method === "txn"
     ? mayPut(TXN_REQUEST.decode(request))
     : method === "put" || method === "lease-grant";

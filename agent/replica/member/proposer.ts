@@ -4,7 +4,7 @@ import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { moveSessions } from "../../store/apply/session-table.ts";
 import { commandVersion, encodeCommand } from "../../store/command.ts";
-import { APPLY_PATIENCE_MS } from "../../store/data/limits.ts";
+import { APPLY_PATIENCE_MS, WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
 import {
   type CommandResult,
   haveProbesFailed,
@@ -12,7 +12,7 @@ import {
   type SessionGuard,
 } from "../../store/data/types.ts";
 import { NO_TRAITS } from "../../store/sql/request-check.ts";
-import { isStoreEnded, type Store } from "../../store/store.ts";
+import { isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
 import { BARRIER, type CommandDraft, completeDraft, isBarrier } from "../command-draft.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import type { LogTime } from "../consensus/log-time.ts";
@@ -84,6 +84,7 @@ export class Proposer {
   /** Commands of sessions on their way into the log, by their guard: a repetition waits for the same answer, and nobody for it. */
   readonly #entering = new Map<string, Entering>();
   readonly #refusals: ((draft: CommandDraft) => TrivetError | null)[] = [];
+  #diskLimit = (): WriteLimit => ({ bytesMax: Number.POSITIVE_INFINITY, mayGrow: true });
   #refusalOfAll: () => TrivetError | null = () => null;
   #olderNodes: (version: number) => readonly string[] = () => [];
 
@@ -113,7 +114,12 @@ export class Proposer {
     this.#refusals.push(refusal);
   }
 
-  /** The same of every command: nothing can be applied, or tried out, and no session asked. */
+  /** `limit` says what the free space allows the next SQL write. Dry runs enforce it. */
+  limitWrites(limit: () => WriteLimit): void {
+    this.#diskLimit = limit;
+  }
+
+  /** As `refuseWrites`, of every command: nothing can be applied, or tried out, and no session asked. */
   refuseAll(refusal: () => TrivetError | null): void {
     this.#refusalOfAll = refusal;
   }
@@ -200,7 +206,7 @@ export class Proposer {
 
   /** Null if probes cannot take the place of its dry run. */
   #putProbed(request: Request, draft: SqlDraft): Proposed | null {
-    const probes = this.#refusal(draft) === null ? this.#dryRun.probesOf(draft) : null;
+    const probes = this.#refusal(draft) === null && !this.#isDiskTight ? this.#dryRun.probesOf(draft) : null;
     if (probes === null) return null;
     this.#followClock();
     const { answer } = this.#put({ ...request, draft: { probes, ...draft } }, this.#stamp());
@@ -223,7 +229,9 @@ export class Proposer {
     const tried = refusal === null ? statements : [];
     const limits = this.#dryRun.limitsOf(draft);
     const timeoutMs = Math.min(limits.timeoutMs, deadline.remainingMs);
-    const options = { ...stamp, ...limits, session, transaction, timeoutMs, othersWait };
+    const { mayGrow, bytesMax: diskBytesMax } = this.#diskLimit();
+    const bytesMax = Math.min(limits.bytesMax, diskBytesMax);
+    const options = { ...stamp, bytesMax, mayGrow, session, transaction, timeoutMs, othersWait };
     const dryRunResult = await store.dryRun(tried, options).catch((error: unknown) => {
       this.#assertLeads(term);
       // This node is about to stop, and whoever leads next has a store that can try it out.
@@ -282,7 +290,13 @@ export class Proposer {
     if (isBarrier(draft)) return false;
     // It may have been done before: then it is answered, although nothing is taken now.
     if (draft.session !== null && this.#refusal(draft) !== null) return true;
-    return this.#dryRun.mustBeTried(draft);
+    return this.#dryRun.mustBeTried(draft) || this.#isDiskTight;
+  }
+
+  /** True if a write without a dry run could take more than the disk allows. */
+  get #isDiskTight(): boolean {
+    const { bytesMax, mayGrow } = this.#diskLimit();
+    return !mayGrow || bytesMax < WRITTEN_BYTES_MAX;
   }
 
   /** Rejects with `not-leader` if this member ceases to lead, with `store-busy` after `DRY_RUN_MS`. */

@@ -24,6 +24,8 @@ export interface ReplicaStatus {
   readonly appliedIndex: number;
   /** For how long the store has owed an answer, be it to the entries behind it or to a question; milliseconds, 0 if it owes none. */
   readonly stalledMs: number;
+  /** See `Store.hungMs`. */
+  readonly hungMs: number;
   /** See `ApplyLag`. */
   readonly lagMs: number;
   /** Entries that this member was sent wait for room in its log; null if none do. */
@@ -52,9 +54,14 @@ export interface ReplicaStatus {
  */
 const STUCK_MS = 10_000;
 
-/** The database does nothing any more: its disk, or its worker, hangs, or an entry takes for ever. */
+/** The database does not answer: it hangs, or is busy with a long entry. */
 export function isStuck({ stalledMs }: Pick<ReplicaStatus, "stalledMs">): boolean {
   return stalledMs > STUCK_MS;
+}
+
+/** The database is stuck, and not merely slow. Only then can a restart help: a long entry would just begin again. */
+export function isHung({ hungMs }: Pick<ReplicaStatus, "hungMs">): boolean {
+  return hungMs > STUCK_MS;
 }
 
 /** Puts together what the parts of a replica know. */
@@ -63,7 +70,7 @@ export function replicaStatusOf(parts: {
   readonly applier: Applier;
   readonly lag: ApplyLag;
   readonly copy: CopyKeeper;
-  readonly store: Pick<Store, "silentMs" | "toleratedDamage">;
+  readonly store: Pick<Store, "silentMs" | "hungMs" | "toleratedDamage">;
 }): ReplicaStatus {
   const { consensus, applier, lag, copy, store } = parts;
   const { raft, entryWait } = consensus;
@@ -75,6 +82,7 @@ export function replicaStatusOf(parts: {
     ...{ term, leader, firstIndex, lastIndex, logBytes, commitIndex },
     appliedIndex: applier.appliedIndex,
     stalledMs: Math.max(applier.batchAgeMs, store.silentMs),
+    hungMs: store.hungMs,
     lagMs: lag.ms,
     entryWait,
     ...configuration,

@@ -2,19 +2,36 @@ import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { RESTORE_VERSION } from "../../store/command.ts";
+import { fileTimeoutMs, LOAD_PIECE_BYTES_MAX } from "../../store/data/limits.ts";
 import type { CommandResult } from "../../store/data/types.ts";
 import { cleanUpLoad, loadRefused, prepareLoad, readParts } from "../../store/worker/load-pieces.ts";
-import type { Datastore } from "../datastore.ts";
+import type { Datastore, StoreFiles } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
-import type { DatabaseService, Loaded, LoadRequest } from "../sql-service.ts";
+import { reserveBytes } from "../disk-state.ts";
+import type { DiskWatch } from "../snapshot/disk-watch.ts";
+import type { DatabaseService, Loaded, LoadRequest, QueryOptions } from "../sql-service.ts";
 import { openSession } from "./cluster-sql.ts";
 
 export function clusterDatabase(parts: LoadParts): DatabaseService {
-  const { datastore, clock, leaveBytes } = parts;
+  const { datastore, clock, disk } = parts;
+  const withFiles = <T>(
+    { level, timeoutMs }: QueryOptions,
+    act: (store: StoreFiles) => Promise<T>,
+  ): Promise<T> =>
+    new Promise((resolve, reject) => {
+      const question = { kind: "files", use: (store: StoreFiles) => act(store).then(resolve) } as const;
+      datastore.read(question, { level, deadline: new Deadline(clock, timeoutMs) }).catch(reject);
+    });
   return {
-    async backUp(path, { level, timeoutMs, ...request }) {
-      const question = { kind: "backup", path, options: { ...request, leaveBytes } } as const;
-      await datastore.read(question, { level, deadline: new Deadline(clock, timeoutMs) });
+    backUp(path, request) {
+      // A backup must not be what blocks writes. If they are blocked already, it may use the space down to the reserve.
+      const leaveBytes = disk.state === "ok" ? disk.watermarkBytes : reserveBytes(disk.watermarkBytes);
+      return withFiles(request, (store) => store.backUp(path, { ...request, leaveBytes }));
+    },
+    openSnapshot: (options) => withFiles(options, (store) => store.openCurrentSnapshot()),
+    async vacuum({ timeoutMs }) {
+      if (await withFiles({ level: "none", timeoutMs }, (store) => store.vacuum())) return;
+      throw new TrivetError("store-busy", "A snapshot or a backup is reading the database. Try again later.");
     },
     load: (path, request) => loadDatabase(parts, path, request).finally(() => cleanUpLoad(path)),
   };
@@ -22,23 +39,22 @@ export function clusterDatabase(parts: LoadParts): DatabaseService {
 
 /** For each piece: an election, and writes that wait for a slow disk, end sooner. */
 const PIECE_MS = 60_000;
-/** For every node to put it in its place: it takes as long as the disk does. */
-const LOAD_MS = 15 * 60_000;
 
 interface LoadParts {
   readonly datastore: Datastore;
   readonly clock: Clock;
-  /** What a load or a backup leaves free on the disk. */
-  readonly leaveBytes: number;
+  readonly disk: Pick<DiskWatch, "state" | "watermarkBytes">;
 }
 
 /** See `DatabaseService.load`. */
 async function loadDatabase(
-  { datastore, clock, leaveBytes }: LoadParts,
+  { datastore, clock, disk }: LoadParts,
   path: string,
   { isAdded, only, admitKeys }: LoadRequest,
 ): Promise<Loaded> {
-  const parts = await prepareLoad(path, clock, leaveBytes, isAdded ? "sql" : only);
+  // A restore may be what frees the disk, so it may go below the watermark.
+  const leaveBytes = isAdded ? disk.watermarkBytes : reserveBytes(disk.watermarkBytes);
+  const parts = await prepareLoad(path, clock, { leaveBytes, isAdded, only: isAdded ? "sql" : only });
   if (parts.includes("etcd")) {
     admitKeys();
     // Older releases cannot read the entries that follow, so none may become a member again.
@@ -52,7 +68,8 @@ async function loadDatabase(
     const isEnd = pieces.piece === null;
     const adds = isEnd && isAdded && { adds: true as const };
     const draft = { kind: "load", session: { id, sequence }, ...pieces, ...adds } as const;
-    counts = countsOf(await datastore.write(draft, new Deadline(clock, isEnd ? LOAD_MS : PIECE_MS)), isEnd);
+    const timeoutMs = isEnd ? fileTimeoutMs(sequence * LOAD_PIECE_BYTES_MAX) : PIECE_MS;
+    counts = countsOf(await datastore.write(draft, new Deadline(clock, timeoutMs)), isEnd);
   }
   const [rows = null, keys = null] = counts;
   return { rows: parts.includes("sql") ? rows : null, keys };

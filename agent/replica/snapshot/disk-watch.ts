@@ -29,6 +29,7 @@ interface DiskWatchOptions {
 export class DiskWatch {
   readonly #options: DiskWatchOptions;
   readonly #listeners = new Set<(state: DiskState) => void>();
+  readonly #lookListeners = new Set<() => void>();
   #state: DiskState = "ok";
   #freeBytes: number | null = null;
   /** Under way. */
@@ -63,6 +64,12 @@ export class DiskWatch {
   onChange(listener: (state: DiskState) => void): () => void {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
+  }
+
+  /** Calls `listener` whenever `freeBytes` has been read anew. Returns what ends that. */
+  onLook(listener: () => void): () => void {
+    this.#lookListeners.add(listener);
+    return () => this.#lookListeners.delete(listener);
   }
 
   stop(): void {
@@ -110,6 +117,7 @@ export class DiskWatch {
     const { watermarkBytes, logger } = this.#options;
     const state = diskStateOf(freeBytes, this.#state, watermarkBytes);
     this.#freeBytes = freeBytes;
+    for (const listener of this.#lookListeners) listener();
     if (state === this.#state) return;
     // mark: disk: the room that is left changed what the node may do
     logger.log(state === "ok" ? "info" : "warn", MESSAGES[state], { freeBytes, watermarkBytes });
@@ -138,6 +146,6 @@ function diskHangs(): TrivetError {
 
 const MESSAGES: Readonly<Record<DiskState, string>> = {
   ok: "The disk has room again: this node takes part as before.",
-  low: "The disk is nearly full: this node hands leadership over and takes no writes. Free space on it.",
+  low: "The disk is nearly full: this node hands leadership over, and accepts only writes that free space. Free space on it.",
   critical: "The disk is full: this node stores nothing more until there is room. Free space on it.",
 };

@@ -1,4 +1,4 @@
-import { closeSync, fstatSync, openSync, rmSync, writeSync } from "node:fs";
+import fs, { closeSync, fstatSync, openSync, rmSync } from "node:fs";
 import { inflateRawSync } from "node:zlib";
 import { invariant } from "../../platform/invariant.ts";
 import { LOAD_PIECE_BYTES_MAX } from "../data/limits.ts";
@@ -6,12 +6,15 @@ import { errorResult, SqliteError, StatementError, toErrorResult } from "../data
 import { type LoadCommand, NOTHING_CHANGED, type StatementResult } from "../data/types.ts";
 import { requireSound } from "../engine/database-check.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
-import { SqliteConnection } from "../engine/sqlite-connection.ts";
+import { type SqliteConnection, withReadOnly } from "../engine/sqlite-connection.ts";
 
 /** Pieces of databases that are on their way, in the order of their entries. They are a part of the file, so that a snapshot has them. */
 export const LOAD_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_load (id INTEGER PRIMARY KEY, session INTEGER NOT NULL, piece BLOB NOT NULL) STRICT",
 ] as const;
+
+/** The file in which the pieces are put together. */
+export const LOAD_NAME = "load.db";
 
 const SUPERSEDED = errorResult(
   "load-superseded",
@@ -23,7 +26,7 @@ type TakeDatabase = (source: SqliteConnection, command: LoadCommand) => number;
 
 /**
  * Takes in whole databases. One comes as pieces in many entries, each within the bounds of an entry; and the entry after the last piece
- * takes it into the file. That is one transaction of SQLite: until then, and whatever ends it, the old data is there.
+ * takes it in, atomically: until then, and after any failure, the old data is there.
  */
 export class DatabaseLoader {
   readonly #file: DatabaseFile;
@@ -102,7 +105,7 @@ export class DatabaseLoader {
         const piece = row.readColumn(0);
         invariant(piece instanceof Uint8Array, "a piece of a database is a blob");
         const bytes = unpack(piece);
-        for (let done = 0; done < bytes.byteLength; ) done += writeSync(output, bytes, done);
+        for (let done = 0; done < bytes.byteLength; ) done += fs.writeSync(output, bytes, done);
         return true;
       });
       return fstatSync(output).size > 0;
@@ -112,13 +115,10 @@ export class DatabaseLoader {
   }
 
   #load(command: LoadCommand): number {
-    const source = new SqliteConnection(this.#file.connection.wasm, this.#path, "read-only");
-    try {
+    return withReadOnly(this.#file.connection.wasm, this.#path, (source) => {
       requireDatabase(source);
       return this.#take(source, command);
-    } finally {
-      source.close();
-    }
+    });
   }
 }
 

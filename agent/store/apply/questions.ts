@@ -7,14 +7,17 @@ import type { CommandResult, SqlCommand, SqlStatement, StateAnswer, StateQuestio
 import { refuseDoubleQuotedText } from "../engine/double-quoted-text.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { mayHoldQuotedText } from "../sql/sql-shape.ts";
-import type { DryRunResult } from "../store.ts";
-import { type CommandRunner, TransactionLostError } from "./command-runner.ts";
-import type { GuardedFile } from "./guarded-file.ts";
+import type { DryRunResult, WriteLimit } from "../store.ts";
+import type { AppFile } from "./app-file.ts";
+import { TransactionLostError } from "./command-runner.ts";
 import { runStatement } from "./run-statement.ts";
 import type { StateFile } from "./state-file.ts";
 
 const LOSES_TRANSACTION =
   "The write was tried out, and was not carried out: an AUTOINCREMENT table has no rowid left, and because of a parameter in a SELECT every node would have to start its database anew. Write the value out.";
+
+const GROWS =
+  "Nothing was done: the disks are nearly full, and this write would make the database larger. Free space first, for example with DELETE or DROP TABLE.";
 
 /** What was tried out would have written more than it may, and the databases must be opened anew. */
 export class WroteTooMuchError extends Error {
@@ -33,20 +36,18 @@ export class WroteTooMuchError extends Error {
  */
 export class Questions {
   readonly #wasm: SqliteWasm;
-  readonly #app: GuardedFile;
+  readonly #currentApp: () => AppFile;
   readonly #state: StateFile;
-  readonly #runner: CommandRunner;
 
-  constructor(parts: {
-    readonly wasm: SqliteWasm;
-    readonly app: GuardedFile;
-    readonly state: StateFile;
-    readonly runner: CommandRunner;
-  }) {
+  /** `app` is a function because a restore replaces the file. */
+  constructor(parts: { readonly wasm: SqliteWasm; readonly app: () => AppFile; readonly state: StateFile }) {
     this.#wasm = parts.wasm;
-    this.#app = parts.app;
+    this.#currentApp = parts.app;
     this.#state = parts.state;
-    this.#runner = parts.runner;
+  }
+
+  get #app(): AppFile {
+    return this.#currentApp();
   }
 
   /** Statements that have been found to be read-only. Errors are results, but a result too large is thrown. */
@@ -70,11 +71,11 @@ export class Questions {
    * the databases must be opened anew. Likewise `WroteTooMuchError`. Throws a `StatementError` `too-expensive` if every node would have to,
    * and as `refuseDoubleQuotedText` does: an entry that is applied is not looked at for that, for older releases would not either.
    */
-  dryRun(command: SqlCommand, bytesMax: number): DryRunResult {
+  dryRun(command: SqlCommand, { bytesMax, mayGrow }: WriteLimit): DryRunResult {
     const { file } = this.#app;
     invariant(!file.connection.inTransaction, "a dry run has a transaction of its own");
     if (this.#isAnswered(command)) return "answered";
-    this.#withinMemory(() => this.#withinRoom(bytesMax, () => this.#dryRun(command)));
+    this.#withinMemory(() => this.#withinRoom(bytesMax, () => this.#dryRun(command, mayGrow)));
     file.maybeShrinkLog();
     return "tried-out";
   }
@@ -107,14 +108,17 @@ export class Questions {
     return isAnswered;
   }
 
-  #dryRun(command: SqlCommand): void {
+  #dryRun(command: SqlCommand, mayGrow: boolean): void {
     const { file } = this.#app;
     file.begin();
+    const usedBytesMax = mayGrow ? Number.POSITIVE_INFINITY : file.usedBytes;
     const isLost = this.#losesTransaction(command);
+    const hasOutgrown = file.usedBytes > usedBytesMax;
     const refusal = isLost ? null : this.#quotedTextIn(command);
     if (!isLost) file.run("ROLLBACK");
-    if (this.#runner.hasChangedSchema) this.#runner.reloadSchema();
+    if (this.#app.runner.hasChangedSchema) this.#app.runner.reloadSchema();
     if (refusal !== null) throw refusal;
+    if (hasOutgrown) throw new StatementError("disk-full", GROWS);
     if (isLost) throw new StatementError("too-expensive", LOSES_TRANSACTION);
   }
 
@@ -133,7 +137,7 @@ export class Questions {
 
   #losesTransaction(command: SqlCommand): boolean {
     try {
-      this.#runner.run(command);
+      this.#app.runner.run(command);
       return false;
     } catch (error) {
       if (error instanceof TransactionLostError) return true;

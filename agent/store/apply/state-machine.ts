@@ -8,7 +8,6 @@ import type { PinnedState, SnapshotFileName } from "../data/snapshot.ts";
 import { decodeTimeZone, TIME_ZONE_KEY, UTC } from "../data/time-zone.ts";
 import {
   type Command,
-  type LoadCommand,
   type LogPosition,
   NOTHING_RAN,
   type ObjectsCommand,
@@ -22,23 +21,19 @@ import { findEngineInternals } from "../engine/engine-internals.ts";
 import type { PageFinding, ScrubbedSlice } from "../engine/page-guard.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import type { DataTraits } from "../sql/write-bound.ts";
-import type { TriggerCost } from "../store.ts";
+import type { StoreSize, TriggerCost } from "../store.ts";
 import type { ForegoneResult, WorkerOptions } from "../worker-protocol.ts";
-import { CommandRunner } from "./command-runner.ts";
-import { DatabaseLoader, LOAD_SCHEMA } from "./database-loader.ts";
-import { GuardedFile } from "./guarded-file.ts";
+import { APP_SCHEMA, AppFile } from "./app-file.ts";
+import { LOAD_NAME } from "./database-loader.ts";
 import { Questions } from "./questions.ts";
-import { addDatabase, replaceDatabase } from "./replace-database.ts";
+import { copyReservedTables, RESTORED_NAME, removeRestored, swapRestored } from "./restored-file.ts";
 import { readSchemaTraits, type SchemaTraits } from "./schema-traits.ts";
-import { readMove, SESSION_SCHEMA } from "./session-table.ts";
+import { readMove } from "./session-table.ts";
 import { STATE_SCHEMA, StateFile } from "./state-file.ts";
 
 /** Page caches in KiB. Each holds the pages that change between two commits: else SQLite would write them several times. */
 const APP_CACHE_KIB = 4096;
 const STATE_CACHE_KIB = 2048;
-
-/** Reserved tables of `app.db`. */
-const APP_SCHEMA = [...SESSION_SCHEMA, ...LOAD_SCHEMA];
 
 /**
  * The two databases as one state machine. Lives in the worker; every call runs to its end.
@@ -50,10 +45,12 @@ export class StateMachine {
   /** What may be asked between two entries. */
   readonly questions: Questions;
   readonly #wasm: SqliteWasm;
-  readonly #app: GuardedFile;
+  readonly #directory: string;
+  readonly #openApp: (name: string) => AppFile;
+  #app: AppFile;
+  /** True while `#app` is a restored database that the next commit renames. */
+  #isRestoring = false;
   readonly #state: StateFile;
-  readonly #runner: CommandRunner;
-  readonly #loader: DatabaseLoader;
   /** Statements whose answer is known, by index of their entry. */
   readonly #foregone = new Map<number, Map<number, ForegoneResult["result"]>>();
   #applied: LogPosition;
@@ -74,21 +71,19 @@ export class StateMachine {
   ) {
     this.#wasm = wasm;
     const internals = findEngineInternals(wasm);
-    const open = (name: SnapshotFileName, cacheKib: number, schema: readonly string[]) => {
-      const path = join(options.directory, name);
+    const { directory } = options;
+    this.#directory = directory;
+    const open = (name: string, cacheKib: number, schema: readonly string[]) => {
+      const path = join(directory, name);
       return new DatabaseFile(wasm, internals, { path, cacheKib, schema, mayBeDamaged: options.isFirst });
     };
-    this.#app = new GuardedFile(open("app.db", APP_CACHE_KIB, APP_SCHEMA));
-    const loadPath = join(options.directory, "load.db");
-    this.#state = new StateFile(open("state.db", STATE_CACHE_KIB, STATE_SCHEMA), loadPath);
+    removeRestored(directory);
+    this.#openApp = (name) => new AppFile(open(name, APP_CACHE_KIB, APP_SCHEMA), internals, directory);
+    this.#app = this.#openApp("app.db");
+    this.#state = new StateFile(open("state.db", STATE_CACHE_KIB, STATE_SCHEMA), join(directory, LOAD_NAME));
     if (options.pinnedAt !== null) this.#setPin(options.pinnedAt);
     this.#app.file.maybeShrinkLog();
-    this.#runner = new CommandRunner(this.#app.file, internals);
-    const { connection } = this.#app.file;
-    this.#loader = new DatabaseLoader(this.#app.file, loadPath, (source, { adds }) =>
-      internals.unguarded(connection, () => (adds ? addDatabase : replaceDatabase)(connection, source)),
-    );
-    this.questions = new Questions({ wasm, app: this.#app, state: this.#state, runner: this.#runner });
+    this.questions = new Questions({ wasm, app: () => this.#app, state: this.#state });
     this.#applied = earlier(this.#app.file.committed, this.#state.file.committed);
     const [app, state] = [this.#app.file, this.#state.file];
     this.#lastTimeMs =
@@ -161,6 +156,12 @@ export class StateMachine {
     return this.#app.file.bytes;
   }
 
+  /** See `Store.size`. */
+  get size(): StoreSize {
+    const [app, state] = [this.#app.file, this.#state.file];
+    return { fileBytes: app.bytes + state.bytes, usedBytes: app.usedBytes + state.usedBytes };
+  }
+
   /** See `DataTraits`. Another object once the schema has changed. */
   get tables(): DataTraits["tables"] {
     return this.#schema.tables;
@@ -173,11 +174,13 @@ export class StateMachine {
 
   /** True if so much has gathered that it should be committed now. */
   get shouldCommit(): boolean {
+    const spilledBytes = this.#wasm.writes.bytes - this.#writtenBefore;
     return (
       this.#uncommittedEntries >= COMMIT_ENTRIES_MAX ||
       this.#uncommittedBytes >= COMMIT_BYTES_MAX ||
-      this.#wasm.writes.bytes - this.#writtenBefore >= COMMIT_WRITTEN_BYTES_MAX ||
-      this.#runner.hasChangedSchema
+      (spilledBytes > 0 &&
+        spilledBytes >= Math.min(COMMIT_WRITTEN_BYTES_MAX, this.#app.file.walBytesAffordable)) ||
+      this.#app.runner.hasChangedSchema
     );
   }
 
@@ -189,7 +192,7 @@ export class StateMachine {
   mustCommitBefore(command: Uint8Array): boolean {
     // A database is loaded in a transaction of its own: a savepoint would take as much memory as it gives up.
     if (isEndOfLoad(command)) return true;
-    return this.#schema.hasVirtualTable && this.#runner.hasVirtualTableOpen();
+    return this.#schema.hasVirtualTable && this.#app.runner.hasVirtualTableOpen();
   }
 
   /**
@@ -206,7 +209,7 @@ export class StateMachine {
     if (entry.configuration !== undefined) {
       this.#state.saveConfiguration(entry.index, entry.configuration);
     }
-    if (this.#runner.hasChangedSchema) this.#schema = readSchemaTraits(this.#app.file);
+    if (this.#app.runner.hasChangedSchema) this.#schema = readSchemaTraits(this.#app.file);
     this.#applied = { index: entry.index, term: entry.term };
     this.#uncommittedEntries += 1;
     this.#uncommittedBytes += entryBytes([entry]);
@@ -221,15 +224,22 @@ export class StateMachine {
     this.#uncommittedEntries = 0;
     this.#uncommittedBytes = 0;
     this.#writtenBefore = this.#wasm.writes.bytes;
-    if (this.#runner.hasChangedSchema) this.#runner.reloadSchema();
+    if (this.#isRestoring) this.#swapRestored();
+    if (this.#app.runner.hasChangedSchema) this.#app.runner.reloadSchema();
   }
 
-  /** Commits, and makes it durable in both files unless they are pinned. The durable position. */
-  checkpoint(): LogPosition {
+  /**
+   * Commits, and makes it durable in both files unless they are pinned. Each file also shrinks by up to `vacuumPages` free pages.
+   * Returns the durable position.
+   */
+  checkpoint(vacuumPages = 0): LogPosition {
     this.commit();
     if (this.#pinnedAt !== null) return this.#pinnedAt;
-    this.#state.file.checkpoint();
-    this.#app.file.checkpoint();
+    for (const { file } of [this.#state, this.#app]) {
+      if (vacuumPages > 0) file.run(`PRAGMA incremental_vacuum(${vacuumPages})`);
+      file.checkpoint();
+    }
+    if (vacuumPages > 0) this.#kvView = null;
     return earlier(this.#app.file.committed, this.#state.file.committed);
   }
 
@@ -292,17 +302,16 @@ export class StateMachine {
         if (move?.everywhere === true) this.#state.moveSessions(index, move.ms);
         if (this.#app.has(index)) return NOTHING_RAN;
         return this.#app.carryOut(index, command, () => ({
-          results: this.#runner.run(command, this.#foregone.get(index)),
+          results: this.#app.runner.run(command, this.#foregone.get(index)),
         }));
       }
       case "open-session": {
         const files = [this.#app, this.#state].filter((file) => !file.has(index));
-        const ran = files.reduce((_, file) => file.openSession(index, command.timeMs), NOTHING_RAN);
-        if (files.includes(this.#app)) this.#loader.forgetAbandoned();
-        return ran;
+        return files.reduce((_, file) => file.openSession(index, command.timeMs), NOTHING_RAN);
       }
       case "load": {
-        const [sql, keys] = [this.#loadSql(index, command), this.#state.load(index, command)];
+        const [sql, keys] = [this.#app.load(index, command), this.#state.load(index, command)];
+        if (this.#app.isSuperseded) this.#adoptRestored();
         return { ...sql, results: [...sql.results, ...keys.results] };
       }
       case "upgrade":
@@ -336,13 +345,28 @@ export class StateMachine {
     this.#wasm.timeZone = body instanceof Uint8Array ? decodeTimeZone(body) : UTC;
   }
 
-  #loadSql(index: number, command: LoadCommand): RanCommand {
-    if (this.#app.has(index)) return NOTHING_RAN;
-    return this.#app.carryOut(index, command, () => {
-      const result = this.#loader.run(command, index);
-      if (command.piece === null) this.#runner.noteSchemaChange();
-      return { results: [result] };
-    });
+  /** The old file stays on the disk as it was before this entry. `SqliteStore.apply` has ended any snapshot that reads it. */
+  #adoptRestored(): void {
+    const old = this.#app.file;
+    copyReservedTables(old, this.#directory);
+    old.run("ROLLBACK");
+    this.unpin();
+    old.checkpoint();
+    old.close();
+    this.#app = this.#openApp(RESTORED_NAME);
+    this.#isRestoring = true;
+    // Scrubbing learns the checksums of its pages.
+    for (let page: number | null = 1; page !== null; ) page = this.#app.file.pages.scrub(page).next;
+    // The entry is reported and committed before the next one runs.
+    this.#app.runner.noteSchemaChange();
+  }
+
+  #swapRestored(): void {
+    this.#app.file.checkpoint();
+    this.#app.file.close();
+    swapRestored(this.#directory);
+    this.#app = this.#openApp("app.db");
+    this.#isRestoring = false;
   }
 }
 

@@ -1,5 +1,7 @@
 /** Every bound of the store in one place. Sizes in bytes, times in milliseconds. */
 
+import { fitToMemory } from "../../platform/memory-limit.ts";
+
 /** Statements in one command or query request. */
 export const STATEMENTS_MAX = 4096;
 /** SQL text and parameters of one command or query request together. */
@@ -64,7 +66,7 @@ export const RESULT_MESSAGE_BYTES_MAX = 1024 * 1024;
  * SQLite's whole memory while a query or a dry run runs: one that sorts or groups too much fails, and not the box. Entries have no
  * such limit, because one box must not fail where another does not.
  */
-export const QUERY_MEMORY_MAX = 256 * 1024 * 1024;
+export const QUERY_MEMORY_MAX = fitToMemory(256 * 1024 * 1024);
 
 /**
  * What one entry may write to the disk when it is tried out, in pages of the user's file: every node needs as much room for its
@@ -103,8 +105,14 @@ export const PINNED_WAL_FRAMES_MIN = 16_384;
 
 /** A database up to here is checked as a whole when the last process was cut off: under a second on a fast box. */
 export const CHECKED_AT_OPEN_BYTES_MAX = 64 * 1024 * 1024;
-/** For the check of a snapshot that was received, or the making of a backup, whatever its size: it only waits for the disk. */
-export const FILE_THREAD_TIMEOUT_MS = 10 * 60_000;
+/** Free pages that one step of a vacuum returns. It needs about as much free space for the write-ahead log. */
+export const VACUUM_STEP_PAGES = 256;
+
+/** The timeout for checking, copying or restoring a database of this size. It allows for a card that gives 256 KB a second. */
+export function fileTimeoutMs(bytes: number): number {
+  return 10 * 60_000 + Math.ceil(bytes / 256);
+}
+
 /** From the moment a snapshot is to take the place of the databases until the thread that has them open is ended anyway. */
 export const REPLACE_PATIENCE_MS = 5_000;
 

@@ -1,5 +1,5 @@
 import { hash } from "node:crypto";
-import { existsSync, rmdirSync, statSync } from "node:fs";
+import { existsSync, rmdirSync, statfsSync, statSync } from "node:fs";
 import { invariant } from "../../platform/invariant.ts";
 import { PAGE_BYTES, PINNED_WAL_FRAMES_MIN, WAL_FRAMES_MAX } from "../data/limits.ts";
 import type { LogPosition, SqlValue } from "../data/types.ts";
@@ -85,6 +85,9 @@ export class DatabaseFile {
     if (wasOpenedByOlderVersion(this.connection)) this.pages.forget("an older version");
     const { isInformed } = this.pages;
     if (file.mayBeDamaged && isCheckedAtOpen(file.path, isInformed)) requireSound(this.connection);
+    // Only a new file can get this mode, which lets it shrink later.
+    if (this.connection.readValue("PRAGMA page_count") === 0)
+      this.connection.run("PRAGMA auto_vacuum = INCREMENTAL");
     this.connection.run(WAL_MODE);
     this.pages.enter();
     for (const sql of [...SETUP, ...file.schema, COUNT_OPEN]) this.connection.run(sql);
@@ -113,6 +116,12 @@ export class DatabaseFile {
     return this.bytes - this.#pragma("PRAGMA freelist_count", 0) * PAGE_BYTES;
   }
 
+  /** A checkpoint needs free space for the new pages of the write-ahead log, so the log must stay short on a disk that is nearly full. */
+  get walBytesAffordable(): number {
+    const { bavail, bsize } = statfsSync(this.#path);
+    return (bavail * bsize) / 8;
+  }
+
   /** Begins a transaction if none is open. */
   begin(): void {
     if (!this.connection.inTransaction) this.run("BEGIN IMMEDIATE");
@@ -129,7 +138,8 @@ export class DatabaseFile {
     this.run("COMMIT");
     this.#committed = position;
     this.#committedTimeMs = lastTimeMs;
-    if (!this.isPinned && this.#walFrames() > WAL_FRAMES_MAX) this.checkpoint();
+    const framesMax = Math.min(WAL_FRAMES_MAX, this.walBytesAffordable / PAGE_BYTES);
+    if (!this.isPinned && this.#walFrames() > framesMax) this.checkpoint();
   }
 
   /** From now on no checkpoint changes the file. */

@@ -59,11 +59,11 @@ export class PreparedStatement {
 
   /**
    * Binds all parameters to the values of the row that `source` stands at, as they are and where they are: until its next step, or
-   * `reset`. Both belong to one module. `decode`: texts are what this makes of their bytes.
+   * `reset`. Both belong to one module.
    */
-  bindRowOf(source: PreparedStatement, decode?: (bytes: Uint8Array) => string): void {
+  bindRowOf(source: PreparedStatement): void {
     for (let column = 0; column < this.parameterCount; column++) {
-      const code = this.#bindColumnOf(source.pointer, column, decode);
+      const code = this.#bindColumnOf(source.pointer, column);
       if (code !== SQLITE_OK) throw this.#owner.error(code);
     }
   }
@@ -160,8 +160,8 @@ export class PreparedStatement {
     }
   }
 
-  #bindColumnOf(source: number, column: number, decode?: (bytes: Uint8Array) => string): number {
-    const { api, memory } = this.#owner.wasm;
+  #bindColumnOf(source: number, column: number): number {
+    const { api } = this.#owner.wasm;
     const position = column + 1;
     switch (api._sqlite3_column_type(source, column)) {
       case TYPE_INTEGER:
@@ -172,7 +172,6 @@ export class PreparedStatement {
         const text = api._sqlite3_column_text(source, column);
         if (text === 0) throw new SqliteError(SQLITE_NOMEM, "out of memory");
         const size = api._sqlite3_column_bytes(source, column);
-        if (decode) return this.#bindValueCode(position, decode(memory().subarray(text, text + size)));
         return api._sqlite3_bind_text(this.pointer, position, text, size, STATIC);
       }
       case TYPE_BLOB: {

@@ -105,6 +105,20 @@ export class SqliteConnection {
     }
   }
 
+  /** Inserts rows of another connection, unconverted, into a table with the same columns. */
+  insertRows(table: string, rows: Iterable<PreparedStatement>): void {
+    let insert: PreparedStatement | null = null;
+    try {
+      for (const row of rows) {
+        insert ??= this.prepare(`INSERT INTO ${table} VALUES (${Array(row.columnCount).fill("?")})`);
+        insert?.bindRowOf(row);
+        insert?.runToEnd();
+      }
+    } finally {
+      insert?.finalize();
+    }
+  }
+
   /**
    * Registers a scalar SQL function; it takes the place of a built-in one of that name and arity. What `call` throws
    * is thrown again by the step that called it: nothing may unwind through C.
@@ -167,5 +181,28 @@ export class SqliteConnection {
     memory.write(text, pointer, size, "utf8");
     memory[pointer + size] = 0;
     return pointer;
+  }
+}
+
+/** Opens a database without a journal. If `use` fails or is cut off, the file must be thrown away. */
+export function withDraft<T>(wasm: SqliteWasm, path: string, use: (draft: SqliteConnection) => T): T {
+  return closeAfter(new SqliteConnection(wasm, path), (draft) => {
+    // Exclusive first: else a database with a write-ahead log cannot be opened here.
+    for (const pragma of ["locking_mode = EXCLUSIVE", "journal_mode = OFF", "synchronous = OFF"])
+      draft.run(`PRAGMA ${pragma}`);
+    return use(draft);
+  });
+}
+
+/** Opens a database that nobody writes. */
+export function withReadOnly<T>(wasm: SqliteWasm, path: string, use: (source: SqliteConnection) => T): T {
+  return closeAfter(new SqliteConnection(wasm, path, "read-only"), use);
+}
+
+function closeAfter<T>(connection: SqliteConnection, use: (connection: SqliteConnection) => T): T {
+  try {
+    return use(connection);
+  } finally {
+    connection.close();
   }
 }

@@ -218,6 +218,12 @@ interface DiskWrites {
   limit(bytes: number): void;
 }
 
+/**
+ * A thread syncs after it has written this much. Otherwise one sync at the end of a large transaction could take minutes on an SD card,
+ * without a sign of progress, and the Raft log would wait behind it.
+ */
+const UNSYNCED_BYTES_MAX = 16 * 1024 * 1024;
+
 /** The build writes with the module's own `writeSync`, so it is counted there. Once a thread. */
 function countDiskWrites(): DiskWrites {
   const { writeSync } = fs;
@@ -232,6 +238,9 @@ function countDiskWrites(): DiskWrites {
     left -= length;
     isExceeded ||= left < 0;
     if (isExceeded) throw new RangeError("SQLite may not write more");
+    // Only a dry run has a limit, and its pages need never reach the disk.
+    const isKept = left === Number.POSITIVE_INFINITY;
+    if (isKept && (bytes % UNSYNCED_BYTES_MAX) + length >= UNSYNCED_BYTES_MAX) fs.fdatasyncSync(file);
     bytes += length;
     return writeSync(file, buffer, offset, length, position);
   };

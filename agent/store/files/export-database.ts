@@ -1,43 +1,47 @@
 import { isUtf8 } from "node:buffer";
-import { closeSync, openSync, renameSync, writeSync } from "node:fs";
+import fs, { closeSync, openSync, renameSync, writeFileSync } from "node:fs";
 import { refillOf } from "../apply/schema-traits.ts";
-import { SqliteError } from "../data/statement-error.ts";
+import { SqliteError, toErrorResult } from "../data/statement-error.ts";
 import type { SqlValue } from "../data/types.ts";
 import { requireSound } from "../engine/database-check.ts";
-import { SqliteConnection } from "../engine/sqlite-connection.ts";
+import { type SqliteConnection, withDraft, withReadOnly } from "../engine/sqlite-connection.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
-import { IS_SAVED_TABLE, saveKeySpace } from "../keyvalue/saved-key-space.ts";
+import { saveKeySpace } from "../keyvalue/saved-key-space.ts";
 import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 import type { BackupFormat } from "../store.ts";
 
-/** For a worker that makes a database of the user's out of a copy of `app.db`, and ends. */
+/** The job of a thread that makes a backup from database files that nobody changes meanwhile. */
 export interface ExportOptions {
   readonly kind: "export";
-  /** Of the copy, and then of what is made of it. */
+  /** An `app.db`; null to leave the user's tables out. */
+  readonly sqlPath: string | null;
+  /** A `state.db`, or a backup of its key space; null to leave the key space out. */
+  readonly keysPath: string | null;
   readonly path: string;
-  /** Of a file that is there meanwhile; it may be left if this fails. */
+  /** A temporary file, which may be left if the job fails. */
   readonly draftPath: string;
   readonly format: BackupFormat;
-  /** As small as it can be. */
-  readonly isVacuumed: boolean;
 }
 
-/** Null, or what is wrong with the copy. */
+/** Null, or SQLite's error. */
 export type ExportAnswer = string | null;
 
-/** Any program can open what this makes: one file, without what is ours. It was opened and checked; it is not durable yet. */
+/** Makes one file that any SQLite can open, without deleted rows or Trivet's own tables. The file is checked, but not durable yet. */
 export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): ExportAnswer {
-  const { path, draftPath, format, isVacuumed } = options;
+  const { sqlPath, keysPath, path, draftPath, format } = options;
   try {
-    withDraft(wasm, path, takeOutReserved);
-    if (format === "database" && isVacuumed) {
-      // Not VACUUM alone: that makes the new database in memory first.
-      within(new SqliteConnection(wasm, path), (copy) => copy.run(`VACUUM INTO ${quoteText(draftPath)}`));
+    if (sqlPath === null) createEmpty(path);
+    else withReadOnly(wasm, sqlPath, (source) => copyUserData(source, path));
+    if (format === "database" && withDraft(wasm, path, mergeFullText)) {
+      // Merging leaves bytes of the old segments between the cells of a page.
+      withReadOnly(wasm, path, (merged) => copyUserData(merged, draftPath));
       renameSync(draftPath, path);
     }
-    within(new SqliteConnection(wasm, path, "read-only"), (made) => {
-      requireSound(made);
-      if (format === "sql") dumpDatabase(made, draftPath);
+    withDraft(wasm, path, (backup) => {
+      if (keysPath !== null)
+        withReadOnly(wasm, keysPath, (keys) => saveKeySpace(backup, keys, sqlPath !== null));
+      requireSound(backup);
+      if (format === "sql") dumpDatabase(backup, draftPath);
     });
     if (format === "sql") renameSync(draftPath, path);
     return null;
@@ -47,51 +51,41 @@ export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): Export
   }
 }
 
-/** For a worker that copies the key space into a backup, and ends. */
-export interface ExportKeysOptions {
-  readonly kind: "export-keys";
-  /** Of a copy of `app.db` if `hasSql`, else of an empty file. */
-  readonly path: string;
-  readonly hasSql: boolean;
-  /** Of `state.db` itself, which a snapshot keeps from changing. A copy would leave the cluster's own secrets on the backup's disk. */
-  readonly statePath: string;
-}
-
-export function exportKeys(wasm: SqliteWasm, { path, hasSql, statePath }: ExportKeysOptions): ExportAnswer {
-  try {
-    within(new SqliteConnection(wasm, statePath, "read-only"), (state) =>
-      withDraft(wasm, path, (backup) => saveKeySpace(backup, state, hasSql)),
-    );
-    return null;
-  } catch (error) {
-    if (!(error instanceof SqliteError)) throw error;
-    return error.message;
-  }
-}
-
-/** Opens a database without a journal. If `use` fails or is cut off, the file must be thrown away. */
-export function withDraft(wasm: SqliteWasm, path: string, use: (draft: SqliteConnection) => void): void {
-  within(new SqliteConnection(wasm, path), (draft) => {
-    // Exclusive first: else a database with a write-ahead log cannot be opened here.
-    for (const pragma of ["locking_mode = EXCLUSIVE", "journal_mode = OFF", "synchronous = OFF"])
-      draft.run(`PRAGMA ${pragma}`);
-    use(draft);
+/**
+ * Writes the user's part of `source` to a new file. VACUUM leaves free pages behind, and copies an index in
+ * its order, so it needs no memory for sorting. Throws `SqliteError`.
+ */
+export function copyUserData(source: SqliteConnection, path: string): void {
+  createEmpty(path);
+  source.run(`VACUUM INTO ${quoteText(path)}`);
+  withDraft(source.wasm, path, (copy) => {
+    // The reserved tables hold the answers that clients got, and the samples of ANALYZE may be of deleted rows.
+    copy.run("PRAGMA secure_delete = ON");
+    const reserved = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '_trivet_*'";
+    for (const [name = ""] of copy.readRows(reserved)) copy.run(`DROP TABLE ${quoteName(name)}`);
+    copy.run("DROP TABLE IF EXISTS sqlite_stat4");
+    copy.run("PRAGMA incremental_vacuum");
   });
 }
 
-function within(connection: SqliteConnection, use: (connection: SqliteConnection) => void): void {
-  try {
-    use(connection);
-  } finally {
-    connection.close();
+/** A full-text index keeps the words of deleted rows until its segments are merged. Returns false if there is no such index. */
+function mergeFullText(backup: SqliteConnection): boolean {
+  const indexes = backup.readRows("SELECT name FROM pragma_table_list WHERE type = 'virtual'");
+  for (const [name = ""] of indexes) {
+    backup.run("PRAGMA journal_mode = DELETE");
+    try {
+      backup.run(`INSERT INTO ${quoteName(name)} (${quoteName(name)}) VALUES ('optimize')`);
+    } catch (error) {
+      // This rethrows a failure of the disk. An index that the user's SQL has broken is saved as it is.
+      toErrorResult(error);
+    }
   }
+  return indexes.length > 0;
 }
 
-function takeOutReserved(copy: SqliteConnection): void {
-  // What clients were answered would else still stand in pages that are free.
-  copy.run("PRAGMA secure_delete = ON");
-  const reserved = `SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '_trivet_*' AND NOT ${IS_SAVED_TABLE}`;
-  for (const [name] of copy.readRows(reserved)) copy.run(`DROP TABLE ${name}`);
+/** SQLite would create a file that everybody may read. */
+function createEmpty(path: string): void {
+  writeFileSync(path, "", { mode: 0o600 });
 }
 
 /** Characters that are gathered before they are written. */
@@ -112,7 +106,7 @@ function dumpDatabase(connection: SqliteConnection, path: string): void {
   let gathered = "";
   const flush = (): void => {
     const bytes = Buffer.from(gathered);
-    for (let done = 0; done < bytes.byteLength; ) done += writeSync(file, bytes, done);
+    for (let done = 0; done < bytes.byteLength; ) done += fs.writeSync(file, bytes, done);
     gathered = "";
   };
   try {

@@ -1,25 +1,28 @@
+import { stat } from "node:fs/promises";
 import { Worker } from "node:worker_threads";
 import type { Clock } from "../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { FILE_THREAD_TIMEOUT_MS } from "../data/limits.ts";
+import { fileTimeoutMs } from "../data/limits.ts";
 import { SqliteError } from "../data/statement-error.ts";
 import type { LogPosition } from "../data/types.ts";
 import { readCheckedPosition } from "../engine/database-check.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
-import type { ExportKeysOptions, ExportOptions } from "./export-database.ts";
+import type { ExportOptions } from "./export-database.ts";
 import type { TryLoadOptions } from "./try-load.ts";
 
 /** What is to be done with database files that nobody has open. */
-export type FileJob = CheckOptions | ExportOptions | ExportKeysOptions | TryLoadOptions;
+export type FileJob = CheckOptions | ExportOptions | TryLoadOptions;
 
 /**
  * Does `job` in a thread of its own: the store goes on meanwhile. `url` as of the store's worker, whose entry serves both. Rejects with
  * `snapshot-failed` if the thread does not answer.
  */
-export function runFileThread<Answer>(url: URL, clock: Clock, job: FileJob): Promise<Answer> {
+export async function runFileThread<Answer>(url: URL, clock: Clock, job: FileJob): Promise<Answer> {
+  let bytes = 0;
+  for (const path of inputsOf(job)) bytes += (await stat(path)).size;
   return new Promise((resolve, reject) => {
     const worker = new Worker(url, { workerData: job, execArgv: [], resourceLimits: { stackSizeMb: 8 } });
-    const timer = clock.setTimer(FILE_THREAD_TIMEOUT_MS, () => void worker.terminate());
+    const timer = clock.setTimer(fileTimeoutMs(bytes), () => void worker.terminate());
     let cause: unknown;
     worker.on("message", (answer: Answer) => resolve(answer));
     worker.on("error", (error) => {
@@ -32,6 +35,11 @@ export function runFileThread<Answer>(url: URL, clock: Clock, job: FileJob): Pro
       reject(new TrivetError("snapshot-failed", message, { cause }));
     });
   });
+}
+
+function inputsOf(job: FileJob): readonly string[] {
+  if (job.kind === "export") return [job.sqlPath, job.keysPath].filter((path) => path !== null);
+  return job.kind === "check" ? job.paths : [job.path];
 }
 
 /** Checks database files that nobody has open, as `runFileThread` does it. */

@@ -1,19 +1,22 @@
-import { renameSync, rmSync } from "node:fs";
-import { requireDatabase, withForeign } from "../apply/database-loader.ts";
+import { closeSync, openSync, readSync, renameSync } from "node:fs";
+import { createTables, storedTablesOf } from "../apply/add-database.ts";
+import { requireDatabase } from "../apply/database-loader.ts";
+import { PAGE_BYTES, QUERY_MEMORY_MAX, VALUE_BYTES_MAX } from "../data/limits.ts";
 import {
-  type DecodeText,
-  replaceDatabase,
-  translateSchema,
-  utf16DecoderOf,
-} from "../apply/replace-database.ts";
-import { QUERY_MEMORY_MAX } from "../data/limits.ts";
-import { errorResult, SQLITE_NOMEM, SqliteError, toErrorResult } from "../data/statement-error.ts";
+  errorResult,
+  SQLITE_NOMEM,
+  SqliteError,
+  StatementError,
+  toErrorResult,
+} from "../data/statement-error.ts";
+import { requireParents } from "../engine/database-check.ts";
 import { refuseDoubleQuotedText } from "../engine/double-quoted-text.ts";
-import { SqliteConnection } from "../engine/sqlite-connection.ts";
+import { type SqliteConnection, withDraft, withReadOnly } from "../engine/sqlite-connection.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { hasSavedKeySpace, IS_SAVED_TABLE, SavedKeySpace } from "../keyvalue/saved-key-space.ts";
+import { quoteText } from "../sql/sql-tokens.ts";
 import type { BackupPart } from "../store.ts";
-import { withDraft } from "./export-database.ts";
+import { copyUserData } from "./export-database.ts";
 
 /** For a worker that tries out whether a database can be loaded, and ends. */
 export interface TryLoadOptions {
@@ -33,37 +36,38 @@ export type TryLoadAnswer =
   | { readonly kind: "made"; readonly schema: readonly string[]; readonly parts: readonly BackupPart[] }
   | { readonly kind: "error"; readonly code: string; readonly message: string };
 
-/** Also of the `app.db` of a node: what was put by in its quarantine can be loaded as it is. */
-const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND name NOT GLOB 'sqlite_*'
-  AND name NOT IN ('_trivet_meta', '_trivet_sessions', '_trivet_load') AND NOT ${IS_SAVED_TABLE}`;
+/** The schema without SQLite's own tables and those of an `app.db`, so that a quarantined file can be restored as it is. */
+const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (type = 'table' AND (${IS_SAVED_TABLE}
+  OR name = 'sqlite_sequence' OR name GLOB 'sqlite_stat[1-4]' OR name IN ('_trivet_meta', '_trivet_sessions', '_trivet_load')))`;
 
-/** Does what every node will do with it, where it costs nobody else anything: what fails, or never ends, must not get into the log. */
+/** Checks a database from outside, and rewrites it in the layout of `app.db`. Every node will use that file, so no fault may pass. */
 export function tryLoad(
   wasm: SqliteWasm,
   { path, draftPath, keysPath, only }: TryLoadOptions,
 ): TryLoadAnswer {
-  // Entries have no such limit. To make an index takes as much memory as its keys have.
   wasm.setMemoryLimit(QUERY_MEMORY_MAX);
   try {
-    const decode = utf16DecoderOf(path);
-    if (decode !== undefined) withForeign(() => translateSchema(wasm, path, decode));
-    const source = new SqliteConnection(wasm, path, "read-only");
-    try {
+    refuseUtf16(path);
+    return withReadOnly(wasm, path, (source) => {
       requireDatabase(source);
       const parts = partsOf(source).filter((part) => part === (only ?? part));
       if (parts.includes("etcd")) withDraft(wasm, keysPath, (keys) => new SavedKeySpace(source).copyTo(keys));
       if (!parts.includes("sql")) return { kind: "made", schema: [], parts };
-      remake(wasm, source, draftPath, decode);
-      const schema = source.readRows(SCHEMA).map(([sql = ""]) => sql);
+      // VACUUM would fail on the same statements, but not name them.
+      withDraft(wasm, ":memory:", (empty) => createTables(empty, source));
+      // VACUUM ignores these on a read-only connection.
+      withDraft(wasm, path, (writable) => {
+        for (const pragma of [`page_size = ${PAGE_BYTES}`, "auto_vacuum = INCREMENTAL"])
+          writable.run(`PRAGMA ${pragma}`);
+        copyUserData(writable, draftPath);
+      });
+      withDraft(wasm, draftPath, requireUsable);
       renameSync(draftPath, path);
-      return { kind: "made", schema, parts };
-    } finally {
-      source.close();
-    }
+      return { kind: "made", schema: source.readRows(SCHEMA).map(([sql = ""]) => sql), parts };
+    });
   } catch (error) {
     if (!(error instanceof SqliteError) || error.primaryCode !== SQLITE_NOMEM) return toErrorResult(error);
-    const message = `A node may not have the memory to make its indexes: they would take more than ${QUERY_MEMORY_MAX / 2 ** 20} MiB.`;
-    return errorResult("too-expensive", message);
+    return errorResult("too-expensive", "This node does not have enough memory to check it.");
   }
 }
 
@@ -72,16 +76,44 @@ function partsOf(source: SqliteConnection): readonly BackupPart[] {
   return new SavedKeySpace(source).hasSql ? ["sql", "etcd"] : ["etcd"];
 }
 
-function remake(wasm: SqliteWasm, source: SqliteConnection, path: string, decode?: DecodeText): void {
-  rmSync(path, { force: true });
-  withDraft(wasm, path, (target) => {
-    for (const pragma of ["foreign_keys = OFF", "ignore_check_constraints = ON"])
-      target.run(`PRAGMA ${pragma}`);
-    target.run("BEGIN");
-    replaceDatabase(target, source, decode);
-    target.run("COMMIT");
-    // So that it can undo something.
-    target.run("PRAGMA journal_mode = MEMORY");
-    refuseDoubleQuotedText(target);
-  });
+/** SQLite's file format, 1.3.13: the header has the text encoding in 4 bytes here, 2 or 3 for UTF-16. */
+const ENCODING_AT = 56;
+
+/** This build of SQLite would take the texts for UTF-8. */
+function refuseUtf16(path: string): void {
+  const found = Buffer.alloc(4);
+  const file = openSync(path, "r");
+  try {
+    readSync(file, found, { position: ENCODING_AT });
+  } finally {
+    closeSync(file);
+  }
+  if (![2, 3].includes(found.readUInt32BE())) return;
+  throw new StatementError(
+    "not-loadable",
+    "Its text is in UTF-16. Convert it to UTF-8: sqlite3 FILE .dump | sqlite3 NEW-FILE",
+  );
+}
+
+function requireUsable(draft: SqliteConnection): void {
+  draft.run("PRAGMA ignore_check_constraints = ON");
+  // An index that disagrees with its table would stop every node at the first write that meets it.
+  for (const table of storedTablesOf(draft)) {
+    const problem = draft.readValue(`PRAGMA integrity_check(${quoteText(table)})`);
+    if (problem !== "ok")
+      throw new StatementError(
+        "not-loadable",
+        `Its table ${table} is inconsistent: ${problem}. If an index is at fault, run: sqlite3 FILE REINDEX`,
+      );
+  }
+  const oversized = draft.readValue(`SELECT name FROM dbstat WHERE mx_payload > ${VALUE_BYTES_MAX}`);
+  if (oversized !== undefined)
+    throw new StatementError(
+      "not-loadable",
+      `${oversized} has a row of more than ${VALUE_BYTES_MAX / 2 ** 20} MiB.`,
+    );
+  requireParents(draft);
+  // The next check rolls its changes back.
+  draft.run("PRAGMA journal_mode = MEMORY");
+  refuseDoubleQuotedText(draft);
 }

@@ -33,15 +33,16 @@ const IS_CONSISTENT = `SELECT count(*) = 1 AND NOT EXISTS (SELECT 1 FROM _trivet
   WHERE mod_revision > (SELECT revision FROM _trivet_etcd) OR (lease <> 0 AND lease NOT IN (SELECT id FROM _trivet_etcd_leases)))
   FROM _trivet_etcd`;
 
-/** Copies the key space from a `state.db` into a backup. */
-export function saveKeySpace(backup: SqliteConnection, state: SqliteConnection, hasSql: boolean): void {
+/** Copies the key space into a backup. `source` is a `state.db`, or another backup. */
+export function saveKeySpace(backup: SqliteConnection, source: SqliteConnection, hasSql: boolean): void {
   const queries: Record<Table, string> = {
-    _trivet_etcd: `SELECT (${revisionQuery("kv")}), ${Number(hasSql)}`,
+    _trivet_etcd: `SELECT (${revisionQuery("kv")}), 0`,
     // A lease that has ended, and still has keys, comes back for one second.
     _trivet_etcd_leases: "SELECT id, max(ttl, 1) FROM _trivet_lease",
     _trivet_etcd_keys: "SELECT key, revision, created, version, lease, value FROM _trivet_kv ORDER BY key",
   };
-  fill(backup, state, (table) => queries[table]);
+  fill(backup, source, hasSavedKeySpace(source) ? selectAll : (table) => queries[table]);
+  backup.run(`UPDATE _trivet_etcd SET has_sql = ${Number(hasSql)}`);
 }
 
 export function hasSavedKeySpace(backup: SqliteConnection): boolean {
@@ -90,15 +91,7 @@ function fill(target: SqliteConnection, source: SqliteConnection, queryOf: (tabl
   for (const table of NAMES) {
     const columns = TABLES[table].map((column) => `${column} NOT NULL`);
     target.run(`CREATE TABLE ${table} (${columns.join(", ")}) STRICT`);
-    const insert = target.prepare(`INSERT INTO ${table} VALUES (${columns.map(() => "?")})`);
-    try {
-      for (const row of source.eachRow(queryOf(table))) {
-        insert?.bindRowOf(row);
-        insert?.runToEnd();
-      }
-    } finally {
-      insert?.finalize();
-    }
+    target.insertRows(table, source.eachRow(queryOf(table)));
   }
   target.run("COMMIT");
 }

@@ -180,7 +180,7 @@ function checkVerb({ verb, tokens, isExplain }: SqlShape): Refusal | null {
   if (verb === "VACUUM") {
     return refuse(
       "vacuum",
-      "VACUUM is not supported: it would rewrite the file of one node. Free pages are used again by later writes.",
+      "VACUUM is not supported: it would rewrite the file of one node. Each node returns free pages to the file system by itself.",
     );
   }
   const use = verb === "PRAGMA" ? classifyPragma(tokens) : "reads";

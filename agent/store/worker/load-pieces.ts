@@ -16,8 +16,15 @@ import { checkStatement } from "../sql/sql-check.ts";
 import type { BackupPart } from "../store.ts";
 import { storeWorkerUrl } from "./worker-link.ts";
 
-/** What a database takes on a node while it is loaded: its pieces, the whole of it, and what is written twice. */
-const COPIES = 4;
+/** How often a node needs free space for a database: for its pieces, and for the whole. Rows that are copied also pass through the WAL. */
+const COPIES = { swapped: 2, copied: 4 } as const;
+
+interface LoadOptions {
+  /** The free space that must remain on the disk. */
+  readonly leaveBytes: number;
+  readonly only?: BackupPart | undefined;
+  readonly isAdded?: boolean;
+}
 
 const pack = promisify(deflateRaw);
 
@@ -28,10 +35,10 @@ const pack = promisify(deflateRaw);
 export async function prepareLoad(
   path: string,
   clock: Clock,
-  leaveBytes: number,
-  only?: BackupPart,
+  { leaveBytes, only, isAdded = false }: LoadOptions,
 ): Promise<readonly BackupPart[]> {
   await verifyChecksum(path);
+  await requireFreeSpace(path, (await stat(path)).size + leaveBytes);
   const draftPath = `${path}-draft`;
   const job = { kind: "try-load", path, draftPath, keysPath: keysPathOf(path), only } as const;
   const tried = await runFileThread<TryLoadAnswer>(storeWorkerUrl(), clock, job).finally(() =>
@@ -41,13 +48,21 @@ export async function prepareLoad(
   await requireWritable(tried.schema, clock);
   const { parts } = tried;
   if (parts.length === 0) throw loadRefused({ code: "not-loadable", message: `It has no ${only} data.` });
-  let size = 0;
-  for (const part of parts) size += (await stat(part === "sql" ? path : keysPathOf(path))).size;
-  const lackBytes = COPIES * size + leaveBytes - (await diskSpaceAt(dirname(path)).freeBytes());
-  if (lackBytes <= 0) return parts;
+  let bytes = 0;
+  for (const part of parts) {
+    const { size } = await stat(part === "sql" ? path : keysPathOf(path));
+    bytes += size * (part === "sql" && !isAdded ? COPIES.swapped : COPIES.copied);
+  }
+  await requireFreeSpace(path, bytes + leaveBytes);
+  return parts;
+}
+
+async function requireFreeSpace(path: string, bytes: number): Promise<void> {
+  const lackBytes = bytes - (await diskSpaceAt(dirname(path)).freeBytes());
+  if (lackBytes <= 0) return;
   throw new TrivetError(
     "no-load-room",
-    `The database was not loaded: every node needs room for it ${COPIES} times meanwhile, and this one lacks ${Math.ceil(lackBytes / 2 ** 20)} MiB.`,
+    `The database was not loaded: this node needs at least ${Math.ceil(lackBytes / 2 ** 20)} MiB more free space for it. Free space on every node, for example with DROP TABLE.`,
   );
 }
 

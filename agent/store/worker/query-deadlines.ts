@@ -220,6 +220,7 @@ export class StallTimer {
   readonly #clock: Pick<Clock, "nowMs">;
   /** Null while nothing is to be done. */
   #sinceMs: number | null = null;
+  #activity = { seen: "", sinceMs: Number.NEGATIVE_INFINITY };
 
   constructor(clock: Pick<Clock, "nowMs">) {
     this.#clock = clock;
@@ -227,6 +228,16 @@ export class StallTimer {
 
   get ms(): number {
     return this.#sinceMs === null ? 0 : this.#clock.nowMs() - this.#sinceMs;
+  }
+
+  /** For how much of `ms` the result of `activity` has not changed. Exact to the interval between two calls. */
+  hungMs(activity: () => string): number {
+    const { ms } = this;
+    // Most jobs are answered sooner, and are not worth the system calls.
+    if (ms < APPLY_PATIENCE_MS) return 0;
+    const [seen, nowMs] = [activity(), this.#clock.nowMs()];
+    if (seen !== this.#activity.seen) this.#activity = { seen, sinceMs: nowMs };
+    return Math.min(ms, nowMs - this.#activity.sinceMs);
   }
 
   /** There is something to be done. */

@@ -6,8 +6,15 @@ import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { NodeDirectory } from "../../platform/node-directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { isEndOfLoad } from "../command.ts";
 import type { KvView, SpaceView } from "../data/kv.ts";
-import { APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, QUERIES_MAX, WRITTEN_BYTES_MAX } from "../data/limits.ts";
+import {
+  APPLY_BYTES_MAX,
+  APPLY_ENTRIES_MAX,
+  QUERIES_MAX,
+  VACUUM_STEP_PAGES,
+  WRITTEN_BYTES_MAX,
+} from "../data/limits.ts";
 import { entryBytes, sliceEntries } from "../data/packed-entries.ts";
 import type { SnapshotManifest, SnapshotReceiver, StoreSnapshot } from "../data/snapshot.ts";
 import type {
@@ -20,11 +27,12 @@ import type {
   StoredConfiguration,
   StoreEntry,
 } from "../data/types.ts";
+import type { ExportAnswer, ExportOptions } from "../files/export-database.ts";
 import { createFileChecker, type FileChecker, runFileThread } from "../files/file-thread.ts";
 import { SnapshotInstaller } from "../files/snapshot-installer.ts";
 import { SnapshotSource } from "../files/snapshot-source.ts";
 import { recoverInstall } from "../files/swap-databases.ts";
-import { type Exporter, writeBackup } from "../files/write-backup.ts";
+import { writeBackup } from "../files/write-backup.ts";
 import type { QueryPlan } from "../sql/request-check.ts";
 import type { DataTraits } from "../sql/write-bound.ts";
 import {
@@ -34,6 +42,7 @@ import {
   type DryRunResult,
   type Store,
   type StoreQueryOptions,
+  type StoreSize,
   storeFailed,
   type TriggerCost,
 } from "../store.ts";
@@ -45,6 +54,8 @@ import { storeWorkerUrl } from "./worker-link.ts";
 
 /** For a dry run whose caller has none: what is drawn does not matter, only that it is drawn as for an entry. */
 const SOME_SEED = new Uint8Array(16);
+
+type Exporter = (job: ExportOptions) => Promise<ExportAnswer>;
 
 interface SqliteStoreOptions {
   /** Exists, and is this process's alone: the caller holds its lock. */
@@ -81,7 +92,7 @@ export async function openSqliteStore(options: SqliteStoreOptions): Promise<Stor
     scrubber: new Scrubber({ clock, scrub: (name, page) => worker.scrub(name, page) }),
     check: createFileChecker(workerUrl, clock),
     makeDatabase: (job) => runFileThread(workerUrl, clock, job),
-    statePath: join(directory, "state.db"),
+    directory,
     pendingInstall,
   });
 }
@@ -113,7 +124,7 @@ class SqliteStore implements Store {
   readonly #scrubber: Scrubber;
   readonly #installer: SnapshotInstaller;
   readonly #makeDatabase: Exporter;
-  readonly #statePath: string;
+  readonly #directory: string;
   /** Index of the last entry that was taken. */
   #lastTaken: number;
   #waitingEntries = 0;
@@ -129,7 +140,7 @@ class SqliteStore implements Store {
     readonly scrubber: Scrubber;
     readonly check: FileChecker;
     readonly makeDatabase: Exporter;
-    readonly statePath: string;
+    readonly directory: string;
     readonly pendingInstall: LogPosition | null;
   }) {
     const { worker, files, logger, source, scrubber, check, pendingInstall } = parts;
@@ -138,7 +149,7 @@ class SqliteStore implements Store {
     this.#source = source;
     this.#scrubber = scrubber;
     this.#makeDatabase = parts.makeDatabase;
-    this.#statePath = parts.statePath;
+    this.#directory = parts.directory;
     this.#installer = new SnapshotInstaller({
       directory: files,
       check,
@@ -184,6 +195,14 @@ class SqliteStore implements Store {
     return this.#worker.silentMs;
   }
 
+  get hungMs(): number {
+    return this.#worker.hungMs;
+  }
+
+  get size(): StoreSize {
+    return this.#worker.view.size;
+  }
+
   get toleratedDamage(): string | null {
     return this.#worker.toleratedDamage;
   }
@@ -224,7 +243,8 @@ class SqliteStore implements Store {
     this.#requireOpen();
     const bytes = entryBytes(entries);
     this.#requireRoom(entries.length, bytes);
-    for (const { index } of entries) {
+    for (const { index, command } of entries) {
+      if (command !== null && isEndOfLoad(command)) this.#source.end("a database is being restored");
       invariant(index === this.#lastTaken + 1, `entry ${index} follows entry ${this.#lastTaken}`);
       this.#lastTaken = index;
     }
@@ -250,10 +270,12 @@ class SqliteStore implements Store {
   async dryRun(statements: readonly SqlStatement[], options: DryRunOptions): Promise<DryRunResult> {
     this.#requireOpen();
     const { session = null, transaction, timeoutMs, timeMs, seed = SOME_SEED, othersWait } = options;
-    const { bytesMax = WRITTEN_BYTES_MAX } = options;
+    const { bytesMax = WRITTEN_BYTES_MAX, mayGrow = true } = options;
     if (statements.length === 0 && session === null) return "tried-out";
     const command = { kind: "sql", timeMs, session, seed, transaction, statements } as const;
-    const answer = await this.#ask({ kind: "dryRun", command, bytesMax }, timeoutMs, { othersWait });
+    const answer = await this.#ask({ kind: "dryRun", command, limit: { bytesMax, mayGrow } }, timeoutMs, {
+      othersWait,
+    });
     invariant(answer.kind === "dryRun", "a dry run is answered as one");
     return answer.dryRunResult;
   }
@@ -261,6 +283,15 @@ class SqliteStore implements Store {
   async checkpoint(): Promise<LogPosition> {
     this.#requireOpen();
     return this.#worker.checkpoint();
+  }
+
+  async vacuum(): Promise<boolean> {
+    while (this.size.usedBytes < this.size.fileBytes) {
+      this.#requireOpen();
+      if (this.#worker.isPinned) return false;
+      await this.#worker.checkpoint(VACUUM_STEP_PAGES);
+    }
+    return true;
   }
 
   async openSnapshot(onProgress: () => void = ignore): Promise<StoreSnapshot> {
@@ -273,17 +304,37 @@ class SqliteStore implements Store {
     return await this.#installer.receive(manifest);
   }
 
-  async backUp(path: string, options: BackupOptions): Promise<void> {
+  async openCurrentSnapshot(): Promise<StoreSnapshot> {
     const { index } = this.applied;
     const snapshot = await this.openSnapshot();
-    await writeBackup(snapshot, {
-      ...options,
-      path,
-      minIndex: index,
-      statePath: this.#statePath,
-      keysBytes: this.kv.bytes,
-      makeDatabase: this.#makeDatabase,
-    });
+    if (snapshot.position.index >= index) return snapshot;
+    await snapshot.close();
+    throw new TrivetError(
+      "store-busy",
+      "An older copy of the databases is being sent to another node, and there can be one at a time. Try again later, or on another node.",
+    );
+  }
+
+  async backUp(path: string, { format, only, leaveBytes }: BackupOptions): Promise<void> {
+    const snapshot = await this.openCurrentSnapshot();
+    const keysBytes = this.kv.bytes;
+    const hasSql = only !== "etcd";
+    const hasKeys = format === "database" && (only === "etcd" || (only === undefined && keysBytes > 0));
+    // SQL is written from a copy of the database, and a full-text index is merged in one.
+    const isCopiedTwice = format === "sql" || [...this.data.tables.values()].some(({ isOpaque }) => isOpaque);
+    // The snapshot keeps both files from changing, so the thread reads them in place.
+    const options = {
+      ...{ path, format, leaveBytes },
+      sqlPath: hasSql ? join(this.#directory, "app.db") : null,
+      keysPath: hasKeys ? join(this.#directory, "state.db") : null,
+      bytes: (hasSql ? (isCopiedTwice ? 2 : 1) * this.data.bytes : 0) + (hasKeys ? keysBytes : 0),
+    };
+    await writeBackup(options, async (job) => {
+      const problem = await this.#makeDatabase(job);
+      // This rejects if the snapshot has ended meanwhile: then the files may have changed while they were read.
+      await snapshot.read("app.db", 0, 1);
+      return problem;
+    }).finally(() => snapshot.close());
   }
 
   get pendingInstall(): LogPosition | null {

@@ -45,6 +45,7 @@ export interface QuestionJob extends Settling<Answer> {
 
 interface CheckpointJob extends Settling<LogPosition> {
   readonly kind: "checkpoint";
+  readonly vacuumPages: number;
 }
 
 interface PinJob extends Settling<PinnedState> {
@@ -85,6 +86,8 @@ export function sendJob(worker: WorkerKeeper, id: number, job: StoreJob): void {
       worker.send({ kind: job.kind, job: id, name: job.name, page: job.page });
       break;
     case "checkpoint":
+      worker.send({ kind: job.kind, job: id, vacuumPages: job.vacuumPages });
+      break;
     case "pin":
     case "unpin":
     case "accept-damage":
@@ -153,7 +156,7 @@ export function heldUpWrites({ kind }: Question, patienceMs: number): TrivetErro
 
 /** It was tried out, and would have written more than `bytesMax`. */
 export function wroteTooMuch(bytesMax: number): TrivetError {
-  const limit = `${Math.round(bytesMax / MIB)} MiB`;
+  const limit = `${Number((bytesMax / MIB).toFixed(1))} MiB`;
   return new TrivetError(
     "too-expensive",
     `The write was tried out, would write more than ${limit} to the disk of each node, and was not carried out. Split it into several requests: change fewer rows in each, for example with LIMIT or by ranges of a key.`,

@@ -1,7 +1,7 @@
 import type { Changes, KvView, SpaceView } from "../data/kv.ts";
 import type { LogPosition, ResultDigest, StoredConfiguration } from "../data/types.ts";
 import type { DataTraits } from "../sql/write-bound.ts";
-import type { ChangeListener, TriggerCost } from "../store.ts";
+import type { ChangeListener, StoreSize, TriggerCost } from "../store.ts";
 import type { StoreState } from "../worker-protocol.ts";
 
 /**
@@ -36,6 +36,10 @@ export class StoreView {
   /** See `Store.triggerCost`. */
   get triggerCost(): TriggerCost {
     return this.#state.triggerCost;
+  }
+
+  get size(): StoreSize {
+    return this.#state.size;
   }
 
   /** See `Store.data`. */
@@ -80,10 +84,15 @@ export class StoreView {
   /** Entries up to `applied` are answered, and `changes` are theirs. Null: a snapshot was installed. */
   advance({ index, term }: LogPosition, state: StoreState, changes: Changes | null): void {
     this.#applied = { index, term };
+    this.update(state);
+    for (const listener of this.#listeners) listener(changes);
+  }
+
+  /** The files have changed without an entry. */
+  update(state: StoreState): void {
     this.#state = state;
     if (state.tables !== null) this.#tables = state.tables;
     if (state.terms !== null) this.#terms = state.terms;
     if (state.configuration !== undefined) this.#configuration = state.configuration;
-    for (const listener of this.#listeners) listener(changes);
   }
 }

@@ -66,6 +66,7 @@ export class StoreWorkerProxy {
   readonly #stall: StallTimer;
   readonly #renewal: WorkerRenewal;
   #view: StoreView | undefined;
+  #pins = 0;
   #replacement: FileReplacement | undefined;
 
   constructor(options: StoreWorkerProxyOptions, onFirst: OpenListener) {
@@ -102,6 +103,11 @@ export class StoreWorkerProxy {
     return this.#questions.isRunning ? 0 : this.#stall.ms;
   }
 
+  /** See `Store.hungMs`. */
+  get hungMs(): number {
+    return this.#questions.isRunning ? 0 : this.#stall.hungMs(() => this.#keeper.activity);
+  }
+
   /** See `Store.toleratedDamage`. */
   get toleratedDamage(): string | null {
     return this.#keeper.failure === undefined ? this.#alarm.damage : null;
@@ -127,17 +133,26 @@ export class StoreWorkerProxy {
     return this.#enqueue((settling) => this.#questions.begin(question, timeoutMs, settling, ends));
   }
 
-  checkpoint(): Promise<LogPosition> {
-    return this.#enqueue((settling) => ({ kind: "checkpoint", ...settling }));
+  /** See `StateMachine.checkpoint`. */
+  checkpoint(vacuumPages = 0): Promise<LogPosition> {
+    return this.#enqueue((settling) => ({ kind: "checkpoint", vacuumPages, ...settling }));
   }
 
   /** A checkpoint; from then on the files stay as they are, until `unpin`. */
   pin(): Promise<PinnedState> {
+    this.#pins += 1;
     return this.#enqueue((settling) => ({ kind: "pin", ...settling }));
+  }
+
+  get isPinned(): boolean {
+    return this.#pins > 0;
   }
 
   /** Does not wait, because nothing depends on when it happens. */
   unpin(): void {
+    this.#pins -= 1;
+    // A snapshot that was ended while it opened lets go late, perhaps after the next one has asked.
+    if (this.#pins > 0) return;
     this.#uncommitted.pinnedAt = null;
     if (this.#keeper.failure !== undefined) return;
     this.#push({ kind: "unpin", resolve: ignore, reject: ignore });
@@ -251,6 +266,7 @@ export class StoreWorkerProxy {
         this.#uncommitted.committed(report.index);
         break;
       case "checkpointed":
+        this.view.update(report.state);
         this.#jobs.take(report.job, "checkpoint").resolve(report.position);
         break;
       case "pinned":

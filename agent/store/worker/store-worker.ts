@@ -2,6 +2,7 @@ import { setFlagsFromString } from "node:v8";
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
 import { isDiskFull } from "../../platform/disk-space.ts";
 import { InvariantError, invariant } from "../../platform/invariant.ts";
+import { currentThreadId } from "../../platform/thread-activity.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { TransactionLostError } from "../apply/command-runner.ts";
 import { WroteTooMuchError } from "../apply/questions.ts";
@@ -20,7 +21,7 @@ import { unpackEntries } from "../data/packed-entries.ts";
 import { SqliteError, StatementError } from "../data/statement-error.ts";
 import type { RanCommand } from "../data/types.ts";
 import { loadSqliteWasm, type SqliteWasm } from "../engine/sqlite-wasm.ts";
-import { type ExportAnswer, exportDatabase, exportKeys } from "../files/export-database.ts";
+import { type ExportAnswer, exportDatabase } from "../files/export-database.ts";
 import { type CheckAnswer, checkFiles, type FileJob } from "../files/file-thread.ts";
 import { type TryLoadAnswer, tryLoad } from "../files/try-load.ts";
 import {
@@ -126,13 +127,13 @@ class StoreWorker {
         this.#commit();
         this.#answer(request.job, () => ({
           kind: "dryRun",
-          dryRunResult: this.#machine.questions.dryRun(request.command, request.bytesMax),
+          dryRunResult: this.#machine.questions.dryRun(request.command, request.limit),
         }));
         break;
       case "checkpoint": {
-        const position = this.#machine.checkpoint();
+        const position = this.#machine.checkpoint(request.vacuumPages);
         this.#reportCommitted();
-        this.#report({ kind: "checkpointed", job: request.job, position });
+        this.#report({ kind: "checkpointed", job: request.job, position, state: this.#stateOfMachine() });
         break;
       }
       case "pin": {
@@ -226,6 +227,7 @@ class StoreWorker {
       objects,
       kv,
       triggerCost,
+      size: this.#machine.size,
       dataBytes,
       tables,
       lastTimeMs,
@@ -365,8 +367,6 @@ function doFileJob(wasm: SqliteWasm, job: FileJob): CheckAnswer | ExportAnswer |
       return checkFiles(wasm, job);
     case "export":
       return exportDatabase(wasm, job);
-    case "export-keys":
-      return exportKeys(wasm, job);
     case "try-load":
       return tryLoad(wasm, job);
   }
@@ -382,9 +382,10 @@ async function main(port: MessagePort, options: WorkerOptions | FileJob): Promis
     return;
   }
   try {
+    const control = new WorkerControl(options.control);
+    control.setThreadId(currentThreadId());
     const wasm = await loadSqliteWasm();
     const machine = new StateMachine(wasm, options);
-    const control = new WorkerControl(options.control);
     new StoreWorker({ port, control, machine, wasm, directory: options.directory }).start();
   } catch (error) {
     const report: WorkerReport = {

@@ -3,7 +3,8 @@ import { JOBS_IN_FLIGHT_MAX } from "../data/limits.ts";
 const RUNNING_JOB = 0;
 const RUNNING_SINCE = 1;
 const UNTAKEN_BYTES = 2;
-const FIRST_FLAG = 3;
+const THREAD_ID = 3;
+const FIRST_FLAG = 4;
 
 /**
  * Memory that both threads see while the worker is busy.
@@ -20,6 +21,15 @@ export class WorkerControl {
   constructor(buffer: SharedArrayBuffer = new SharedArrayBuffer(4 * (FIRST_FLAG + JOBS_IN_FLIGHT_MAX))) {
     this.buffer = buffer;
     this.#cells = new Int32Array(buffer);
+  }
+
+  /** See `currentThreadId`. */
+  get threadId(): number {
+    return Atomics.load(this.#cells, THREAD_ID);
+  }
+
+  setThreadId(id: number): void {
+    Atomics.store(this.#cells, THREAD_ID, id);
   }
 
   get runningJob(): number {

@@ -88,6 +88,11 @@ export class WorkerKeeper {
     return this.#link.runningMs;
   }
 
+  /** See `threadActivity`. */
+  get activity(): string {
+    return this.#link.activity;
+  }
+
   /** Buffers in `transfer` move. */
   send(request: WorkerRequest, transfer: readonly ArrayBuffer[] = []): void {
     this.#link.send(request, transfer);

@@ -1,6 +1,7 @@
 import { extname } from "node:path";
 import { fileURLToPath } from "node:url";
 import { Worker } from "node:worker_threads";
+import { threadActivity } from "../../platform/thread-activity.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { WorkerOptions, WorkerReport, WorkerRequest } from "../worker-protocol.ts";
 import { WorkerControl } from "./worker-control.ts";
@@ -56,6 +57,11 @@ export class WorkerLink {
   /** For how long it has been. */
   get runningMs(): number {
     return this.#control.runningMs;
+  }
+
+  /** See `threadActivity`. */
+  get activity(): string {
+    return threadActivity(this.#control.threadId);
   }
 
   /** What is sent in one turn goes as one message. Buffers in `transfer` move. */

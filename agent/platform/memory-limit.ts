@@ -1,0 +1,20 @@
+import { totalmem } from "node:os";
+
+const MIB = 1024 * 1024;
+/** What a busy agent takes before any request holds much. */
+const BASE_BYTES = 160 * MIB;
+/** From this much memory on, all bounds have their full size. */
+const AMPLE_BYTES = 512 * MIB;
+const SHARE_MIN = 1 / 5;
+
+/** The memory of the box, or the limit of the agent's control group if that is less. */
+const LIMIT_BYTES = Math.min(totalmem(), process.constrainedMemory() || Number.POSITIVE_INFINITY);
+
+/**
+ * Scales a bound on memory down for a small box, so that a request is refused before the kernel kills the agent. Not for bounds that
+ * decide the result of an entry: those must be the same on all nodes.
+ */
+export function fitToMemory(bytesMax: number): number {
+  const share = (LIMIT_BYTES - BASE_BYTES) / (AMPLE_BYTES - BASE_BYTES);
+  return Math.floor(bytesMax * Math.min(1, Math.max(SHARE_MIN, share)));
+}

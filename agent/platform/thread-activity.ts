@@ -1,0 +1,26 @@
+import { existsSync, readFileSync, readlinkSync } from "node:fs";
+import { basename } from "node:path";
+import { systemErrorCode } from "./directory.ts";
+
+const SELF = "/proc/thread-self";
+
+/** The kernel's id of the calling thread; 0 on a system without /proc. */
+export function currentThreadId(): number {
+  return existsSync(SELF) ? Number(basename(readlinkSync(SELF))) : 0;
+}
+
+/**
+ * A text that changes whenever a thread of this process runs: its CPU time and its context switches (proc(5)). A slow disk wakes the
+ * thread now and then, even within one system call, but a disk that hangs does not. Empty if there is no such thread.
+ */
+export function threadActivity(id: number): string {
+  const read = (name: string): string => readFileSync(`/proc/self/task/${id}/${name}`, "latin1");
+  try {
+    // Fields 14 and 15, counted from the end of field 2, which may contain spaces.
+    const ticks = read("stat").split(") ").at(-1)?.split(" ").slice(11, 13);
+    return `${id} ${ticks} ${read("status").match(/ctxt_switches.*/g)}`;
+  } catch (error) {
+    if (systemErrorCode(error) === undefined) throw error;
+    return "";
+  }
+}

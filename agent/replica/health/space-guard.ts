@@ -1,0 +1,103 @@
+import { LOAD_PIECE_BYTES_MAX, PAGE_BYTES, VACUUM_STEP_PAGES } from "../../store/data/limits.ts";
+import { isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
+import type { CommandDraft } from "../command-draft.ts";
+import { diskStateOf, reserveBytes } from "../disk-state.ts";
+import { mayAddData } from "../member/etcd-quota.ts";
+import type { DiskWatch } from "../snapshot/disk-watch.ts";
+
+/** Fewer free pages stay in the files while the disk has space: the next writes reuse them. */
+const KEPT_FREE_BYTES = 8 * 1024 * 1024;
+const KEPT_FREE_SHARE = 1 / 4;
+/** A step of a vacuum writes its pages, and those that point to them. */
+const VACUUM_NEEDS_BYTES = 2 * VACUUM_STEP_PAGES * PAGE_BYTES;
+
+export interface SpaceGuardOptions {
+  readonly disk: DiskWatch;
+  readonly store: Pick<Store, "size" | "vacuum">;
+  readonly onFailed: (error: unknown) => void;
+}
+
+/**
+ * Keeps the databases from filling the disk so far that they could not shrink again:
+ *
+ *     above the watermark   a write may take at most the space down to the reserve
+ *     below the watermark   only writes that free space are accepted, and free pages go back to the file system
+ *     in the reserve        nothing is stored (see `DiskState`); only other programs get the disk there
+ */
+export class SpaceGuard {
+  readonly #options: SpaceGuardOptions;
+  readonly #stopListening: () => void;
+  #fileBytesAtLook: number;
+  #isVacuuming = false;
+
+  constructor(options: SpaceGuardOptions) {
+    const { disk, store } = options;
+    this.#options = options;
+    this.#fileBytesAtLook = store.size.fileBytes;
+    this.#stopListening = disk.onLook(() => {
+      this.#fileBytesAtLook = store.size.fileBytes;
+    });
+  }
+
+  stop(): void {
+    this.#stopListening();
+  }
+
+  /** True if the disk is below the watermark, even with the free pages of the databases counted as free space. */
+  get isShort(): boolean {
+    const { disk, store } = this.#options;
+    if (disk.freeBytes === null || disk.state === "critical") return disk.state !== "ok";
+    const { fileBytes, usedBytes } = store.size;
+    return diskStateOf(this.#freeBytes + fileBytes - usedBytes, disk.state, disk.watermarkBytes) !== "ok";
+  }
+
+  /** What the next write may do. `isShort`: this disk, or those of too many voters, are below the watermark. */
+  limit(isShort: boolean): WriteLimit {
+    const { watermarkBytes } = this.#options.disk;
+    const freeBytes = isShort ? Math.min(this.#freeBytes, watermarkBytes) : this.#freeBytes;
+    // A page is on the disk twice for a moment: in the write-ahead log, and in the database.
+    return { bytesMax: Math.max(0, freeBytes - reserveBytes(watermarkBytes)) / 2, mayGrow: !isShort };
+  }
+
+  /** True for a command that is accepted below the watermark. The dry run then checks that SQL does not grow the database. */
+  mayFreeSpace(draft: CommandDraft): boolean {
+    switch (draft.kind) {
+      case "sql":
+        return draft.traits.mayRemove;
+      case "objects":
+        return draft.writes.every(({ kind }) => kind !== "put");
+      case "kv":
+        return !mayAddData(draft.method, draft.request);
+      case "load": {
+        // The node that got the file has checked that all of it fits; the end only uses what the pieces have left.
+        const fits = draft.session.sequence * LOAD_PIECE_BYTES_MAX <= this.limit(true).bytesMax;
+        return draft.piece === null ? !draft.adds : fits;
+      }
+      default:
+        // Clients open a session before they write, and the number of sessions is bounded.
+        return true;
+    }
+  }
+
+  /** Starts a vacuum if the disk needs the free pages, or if there are many. */
+  maybeVacuum(): void {
+    const { disk, store, onFailed } = this.#options;
+    const { fileBytes, usedBytes } = store.size;
+    const keptBytes = disk.state === "ok" ? Math.max(KEPT_FREE_BYTES, KEPT_FREE_SHARE * fileBytes) : 0;
+    if (this.#isVacuuming || fileBytes - usedBytes <= keptBytes || this.#freeBytes < VACUUM_NEEDS_BYTES)
+      return;
+    this.#isVacuuming = true;
+    store
+      .vacuum()
+      .catch((error: unknown) => isStoreEnded(error) || onFailed(error))
+      .finally(() => {
+        this.#isVacuuming = false;
+      });
+  }
+
+  /** The disk is asked once a second at most, and a fast writer takes more than the watermark in that time. */
+  get #freeBytes(): number {
+    const { disk, store } = this.#options;
+    return (disk.freeBytes ?? Number.POSITIVE_INFINITY) + this.#fileBytesAtLook - store.size.fileBytes;
+  }
+}

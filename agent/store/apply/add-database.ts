@@ -1,0 +1,100 @@
+import { StatementError, toErrorResult } from "../data/statement-error.ts";
+import { requireParents } from "../engine/database-check.ts";
+import type { SqliteConnection } from "../engine/sqlite-connection.ts";
+import { quoteName, quoteText } from "../sql/sql-tokens.ts";
+
+/** The user's tables. The `shadow` tables of a full-text index are created with it, so they come last. */
+const TABLES = `SELECT l.name, l.type, l.wr, s.sql FROM pragma_table_list AS l
+  JOIN sqlite_schema AS s ON s.name = l.name AND s.type = 'table'
+  WHERE l.schema = 'main' AND l.name NOT GLOB 'sqlite_*' AND l.name NOT GLOB '_trivet_*'
+  ORDER BY l.type = 'shadow', l.type = 'virtual', s.rowid`;
+
+const ROWIDS = ["rowid", "_rowid_", "oid"];
+
+/**
+ * Copies the schema and the rows of `source` into the open transaction of `target`, and returns the number of rows. The caller has
+ * lifted the guards (see `EngineInternals.unguarded`). Throws `SqliteError` or `StatementError`, for example if both databases use the
+ * same name: the transaction must then be rolled back.
+ *
+ * Values are copied within SQLite's memory, unconverted. The statistics of ANALYZE are not copied.
+ */
+export function addDatabase(target: SqliteConnection, source: SqliteConnection): number {
+  // Indexes come before the rows, because building one afterwards sorts all of its keys in memory.
+  createTables(target, source);
+  const tables = source.readRows(TABLES);
+  let rows = 0;
+  for (const [name = "", type, isWithoutRowid] of tables) {
+    // FTS5 has put the rows of an empty index there.
+    if (type === "shadow") target.run(`DELETE FROM ${quoteName(name)}`);
+    if (type !== "virtual") rows += copyRows(target, source, name, isWithoutRowid === "0");
+  }
+  if (haveCounters(target, source)) {
+    for (const [name = ""] of tables)
+      target.run(`DELETE FROM sqlite_sequence WHERE name = ${quoteText(name)}`);
+    copyRows(target, source, "sqlite_sequence", false);
+  }
+  for (const type of ["view", "trigger"]) createAll(target, source, type);
+  requireParents(target);
+  return rows;
+}
+
+/** Creates the tables and indexes of `source` in `target`, empty. Throws a `StatementError` that quotes the statement that failed. */
+export function createTables(target: SqliteConnection, source: SqliteConnection): void {
+  for (const [, type, , sql = ""] of source.readRows(TABLES)) if (type !== "shadow") make(target, sql);
+  createAll(target, source, "index");
+}
+
+/** The names of the user's tables that store rows, which virtual tables do not. */
+export function storedTablesOf(database: SqliteConnection): readonly string[] {
+  return database.readRows(TABLES).flatMap(([name = "", type]) => (type === "virtual" ? [] : name));
+}
+
+function createAll(target: SqliteConnection, source: SqliteConnection, type: string): void {
+  const statements = `SELECT sql FROM sqlite_schema WHERE type = '${type}' AND sql IS NOT NULL
+    AND tbl_name NOT GLOB '_trivet_*' ORDER BY rowid`;
+  for (const [sql = ""] of source.readRows(statements)) make(target, sql);
+}
+
+function make(target: SqliteConnection, sql: string): void {
+  try {
+    target.run(sql);
+  } catch (error) {
+    const { code, message } = toErrorResult(error);
+    throw new StatementError(code, `${message}. It is in: ${sql.slice(0, 200)}.`);
+  }
+}
+
+/** True if all of them know where tables with AUTOINCREMENT go on. */
+function haveCounters(...databases: readonly SqliteConnection[]): boolean {
+  const table = "SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'";
+  return databases.every((each) => each.readValue(table) !== undefined);
+}
+
+function copyRows(
+  target: SqliteConnection,
+  source: SqliteConnection,
+  name: string,
+  hasRowid: boolean,
+): number {
+  const table = quoteName(name);
+  const found = source.readRows(`SELECT name FROM pragma_table_xinfo(${quoteText(name)}) WHERE hidden = 0`);
+  const names = found.map(([column = ""]) => column);
+  // A column may have its name.
+  const rowid = ROWIDS.find((each) => !names.some((column) => column.toLowerCase() === each));
+  const columns = [...(hasRowid && rowid !== undefined ? [rowid] : []), ...names.map(quoteName)];
+  const parameters = columns.map(() => "?");
+  const read = source.prepare(`SELECT ${columns} FROM ${table} NOT INDEXED`);
+  const write = target.prepare(`INSERT INTO ${table} (${columns}) VALUES (${parameters})`);
+  let rows = 0;
+  try {
+    while (read?.step() === true) {
+      write?.bindRowOf(read);
+      write?.runToEnd();
+      rows += 1;
+    }
+    return rows;
+  } finally {
+    write?.finalize();
+    read?.finalize();
+  }
+}

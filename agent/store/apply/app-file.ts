@@ -1,0 +1,54 @@
+import { join } from "node:path";
+import { type LoadCommand, NOTHING_RAN, type RanCommand } from "../data/types.ts";
+import type { DatabaseFile } from "../engine/database-file.ts";
+import type { EngineInternals } from "../engine/engine-internals.ts";
+import { addDatabase } from "./add-database.ts";
+import { CommandRunner } from "./command-runner.ts";
+import { DatabaseLoader, LOAD_NAME, LOAD_SCHEMA } from "./database-loader.ts";
+import { GuardedFile } from "./guarded-file.ts";
+import { stageRestored } from "./restored-file.ts";
+import { SESSION_SCHEMA } from "./session-table.ts";
+
+/** Reserved tables of `app.db`. */
+export const APP_SCHEMA = [...SESSION_SCHEMA, ...LOAD_SCHEMA];
+
+/** `app.db`: the user's tables. */
+export class AppFile extends GuardedFile {
+  readonly runner: CommandRunner;
+  readonly #loader: DatabaseLoader;
+  #isSuperseded = false;
+
+  constructor(file: DatabaseFile, internals: EngineInternals, directory: string) {
+    super(file);
+    this.runner = new CommandRunner(file, internals);
+    const { connection } = file;
+    const loadPath = join(directory, LOAD_NAME);
+    this.#loader = new DatabaseLoader(file, loadPath, (source, { adds }) => {
+      if (adds) return internals.unguarded(connection, () => addDatabase(connection, source));
+      const rows = stageRestored(source, loadPath, directory);
+      this.#isSuperseded = true;
+      return rows;
+    });
+  }
+
+  /** True once `load` has staged a database that is to replace this file. */
+  get isSuperseded(): boolean {
+    return this.#isSuperseded;
+  }
+
+  /** This file's part of a load. */
+  load(index: number, command: LoadCommand): RanCommand {
+    if (this.has(index)) return NOTHING_RAN;
+    return this.carryOut(index, command, () => {
+      const result = this.#loader.run(command, index);
+      if (command.piece === null) this.runner.noteSchemaChange();
+      return { results: [result] };
+    });
+  }
+
+  override openSession(index: number, timeMs: number): RanCommand {
+    const ran = super.openSession(index, timeMs);
+    this.#loader.forgetAbandoned();
+    return ran;
+  }
+}

@@ -1,0 +1,68 @@
+import { renameSync, rmSync } from "node:fs";
+import { join } from "node:path";
+import { syncDirectoryNow } from "../../platform/directory.ts";
+import { PAGE_BYTES } from "../data/limits.ts";
+import { sumsName } from "../data/snapshot.ts";
+import { StatementError } from "../data/statement-error.ts";
+import type { DatabaseFile } from "../engine/database-file.ts";
+import { type SqliteConnection, withDraft } from "../engine/sqlite-connection.ts";
+import { quoteName } from "../sql/sql-tokens.ts";
+import { storedTablesOf } from "./add-database.ts";
+
+/**
+ * A restore replaces `app.db` as a file, so it needs no memory for sorting, and writes each page once:
+ *
+ *     stage    the database that came through the log becomes `restored.db`
+ *     adopt    it gets the reserved tables of `app.db`, and the state machine continues on it
+ *     swap     after the next commit, it is renamed to `app.db`
+ *
+ * The rename is the commit point. After a crash before it, the old `app.db` still has the pieces, and the log repeats the entry.
+ */
+export const RESTORED_NAME = "restored.db";
+
+const RESERVED_TABLES = "SELECT name, sql FROM sqlite_schema WHERE name GLOB '_trivet_*' ORDER BY rowid";
+
+/**
+ * Moves the sound database at `path`, which `source` has open, to `restored.db`. Returns the number of its rows. Throws a `StatementError`
+ * for a file that `tryLoad` has not prepared: no node could open it as `app.db`.
+ */
+export function stageRestored(source: SqliteConnection, path: string, directory: string): number {
+  if (source.readValue("PRAGMA page_size") !== PAGE_BYTES || source.readRows(RESERVED_TABLES).length > 0)
+    throw new StatementError("not-a-database", "The database was not prepared for a restore.");
+  const counts = storedTablesOf(source).map((name) =>
+    source.readValue(`SELECT count(*) FROM ${quoteName(name)}`),
+  );
+  renameSync(path, join(directory, RESTORED_NAME));
+  return counts.reduce((rows: number, count) => rows + Number(count), 0);
+}
+
+/** Copies the reserved tables of `app`, as its open transaction has them, into `restored.db`. */
+export function copyReservedTables(app: DatabaseFile, directory: string): void {
+  const { connection } = app;
+  app.writeMeta("digest", app.digest.hash);
+  withDraft(connection.wasm, join(directory, RESTORED_NAME), (restored) => {
+    for (const [name, sql = ""] of connection.readRows(RESERVED_TABLES)) {
+      restored.run(sql);
+      restored.insertRows(name ?? "", connection.eachRow(`SELECT * FROM ${name}`));
+    }
+  });
+}
+
+/** Renames `restored.db` to `app.db`, durably. Both are closed and checkpointed. */
+export function swapRestored(directory: string): void {
+  const [restored, app] = [join(directory, RESTORED_NAME), join(directory, "app.db")];
+  // Missing page checksums are rebuilt, but those of the other file would look like damage.
+  rmSync(sumsName(app), { force: true });
+  syncDirectoryNow(directory);
+  renameSync(restored, app);
+  syncDirectoryNow(directory);
+  renameSync(sumsName(restored), sumsName(app));
+  syncDirectoryNow(directory);
+}
+
+/** Removes the files that a crash during a restore may have left. */
+export function removeRestored(directory: string): void {
+  const path = join(directory, RESTORED_NAME);
+  for (const each of [path, sumsName(path), `${path}-wal`, `${path}-journal`, `${path}.lock`])
+    rmSync(each, { force: true, recursive: true });
+}
