@@ -2,7 +2,6 @@ import { setFlagsFromString } from "node:v8";
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
 import { isDiskFull } from "../../platform/disk-space.ts";
 import { InvariantError, invariant } from "../../platform/invariant.ts";
-import { currentThreadId } from "../../platform/thread-activity.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import { TransactionLostError } from "../apply/command-runner.ts";
 import { WroteTooMuchError } from "../apply/questions.ts";
@@ -33,6 +32,7 @@ import {
   type WorkerReport,
   type WorkerRequest,
 } from "../worker-protocol.ts";
+import { currentThreadId } from "./thread-activity.ts";
 import { WorkerControl } from "./worker-control.ts";
 
 /** Only the answers to these wait for each other, and only while they are quick and small. */

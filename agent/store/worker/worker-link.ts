@@ -1,9 +1,9 @@
 import { extname } from "node:path";
 import { fileURLToPath } from "node:url";
 import { Worker } from "node:worker_threads";
-import { threadActivity } from "../../platform/thread-activity.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { WorkerOptions, WorkerReport, WorkerRequest } from "../worker-protocol.ts";
+import { threadActivity } from "./thread-activity.ts";
 import { WorkerControl } from "./worker-control.ts";
 
 /** What a link tells its owner; nothing any more after `onEnd`. */
