@@ -1,5 +1,5 @@
-import { parseJsonObject } from "../platform/json-object.ts";
 import type { Random } from "../platform/random.ts";
+import { parseJsonObject } from "../platform/text.ts";
 import { isNodeId } from "./topics.ts";
 
 /** What a node tells about itself. The bus reads `broker` and `role`; the rest it only carries. */

@@ -1,7 +1,7 @@
 import { isUtf8 } from "node:buffer";
 import { createPrivateKey, createPublicKey, type KeyObject } from "node:crypto";
 import { isSignedBy, nodeIdOfKey, publicKeyOf, SIGNATURE_BYTES, signAs } from "../platform/identity-key.ts";
-import { parseJsonObject } from "../platform/json-object.ts";
+import { parseJsonObject } from "../platform/text.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 /** What is signed, with Ed25519 (RFC 8032): artifacts and documents by an operator, reports by a site. A signature for one holds for none of the others. */

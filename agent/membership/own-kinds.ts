@@ -1,4 +1,4 @@
-import { parseJsonObject } from "../platform/json-object.ts";
+import { parseJsonObject } from "../platform/text.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import { decodeKeyRecord } from "../security/keys/key-record.ts";
 

@@ -4,7 +4,7 @@ import type { RemoteSettings, SettingsFound } from "../config/load-settings.ts";
 import { SETTINGS, type Setting, type Settings } from "../config/settings.ts";
 import { replaceWholeFile } from "../platform/atomic-file.ts";
 import type { Directory } from "../platform/directory.ts";
-import { parseJsonObject } from "../platform/json-object.ts";
+import { parseJsonObject } from "../platform/text.ts";
 
 /** In the data directory: what the operator of the fleet wanted last, since the next start needs it before the store is open. */
 const FILE = "fleet-settings.json";

@@ -1,7 +1,7 @@
 import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
 import type { Clock } from "../platform/clock.ts";
-import { parseJsonObject } from "../platform/json-object.ts";
 import type { Logger } from "../platform/logger.ts";
+import { parseJsonObject } from "../platform/text.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";

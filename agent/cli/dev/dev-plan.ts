@@ -2,7 +2,7 @@ import { createHash } from "node:crypto";
 import { mkdir, readFile, rename, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
-import { parseJsonObject } from "../../platform/json-object.ts";
+import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 /** One node of a local cluster: its name and its ports on 127.0.0.1. */

@@ -5,7 +5,7 @@ import { checkDocument, type FleetDocument, signDocument } from "../../fleet/doc
 import { sealValue } from "../../fleet/sealed-value.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
-import { parseJsonObject } from "../../platform/json-object.ts";
+import { parseJsonObject } from "../../platform/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { followAuthorities } from "./broker-authorities.ts";

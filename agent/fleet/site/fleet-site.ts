@@ -1,8 +1,8 @@
 import { readFile } from "node:fs/promises";
 import type { Clock, Timer } from "../../platform/clock.ts";
-import { parseJsonObject } from "../../platform/json-object.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
+import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";

@@ -11,7 +11,7 @@ import { createGunzip } from "node:zlib";
 import { packTar } from "modern-tar";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
 import { syncDirectory, unlessMissing } from "../../platform/directory.ts";
-import { parseJsonObject } from "../../platform/json-object.ts";
+import { parseJsonObject } from "../../platform/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { isArchiveName, listArchives } from "../archives.ts";
 import { IMAGES_DIRECTORY, RUN_DIRECTORY } from "../box-spec.ts";

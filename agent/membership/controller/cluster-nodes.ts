@@ -1,6 +1,6 @@
 import type { Clock, Timer } from "../../platform/clock.ts";
-import { parseJsonObject } from "../../platform/json-object.ts";
 import type { Logger } from "../../platform/logger.ts";
+import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectListOptions, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { revokeNode, silencingOf } from "../../security/keys/join-tokens.ts";

@@ -2,7 +2,7 @@ import { createHash } from "node:crypto";
 import { isSession } from "../../bus/presence.ts";
 import { keepTwice, readKept, readWholeFile, replaceWholeFile } from "../../platform/atomic-file.ts";
 import type { Directory } from "../../platform/directory.ts";
-import { parseJsonObject } from "../../platform/json-object.ts";
+import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 /** This small file decides over all the large ones. */

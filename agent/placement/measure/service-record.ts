@@ -1,7 +1,7 @@
 import { readWholeFile, replaceWholeFile } from "../../platform/atomic-file.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { type Directory, systemErrorCode } from "../../platform/directory.ts";
-import { parseJsonObject } from "../../platform/json-object.ts";
+import { parseJsonObject } from "../../platform/text.ts";
 
 const FILE = "service.json";
 /** Six small writes a day. A crash loses what is newer, which is little of a month. */

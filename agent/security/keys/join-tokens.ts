@@ -1,7 +1,7 @@
 import type { KeyObject } from "node:crypto";
 import type { Clock } from "../../platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
-import { parseJsonObject } from "../../platform/json-object.ts";
+import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { decodeKeyRecord, encodeKeyRecord, KEY_RECORD, withoutNode } from "./key-record.ts";

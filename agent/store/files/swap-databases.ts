@@ -1,6 +1,6 @@
 import { readWholeFile, replaceWholeFile } from "../../platform/atomic-file.ts";
 import type { Directory } from "../../platform/directory.ts";
-import { parseJsonObject } from "../../platform/json-object.ts";
+import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { SNAPSHOT_FILES, sumsName } from "../data/snapshot.ts";
 import type { LogPosition } from "../data/types.ts";
