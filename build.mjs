@@ -134,7 +134,8 @@ async function writePage() {
     "default-src 'none'",
     `script-src ${hashOf(script)}`,
     `style-src ${hashOf(style)}`,
-    "connect-src 'self'",
+    // Other nodes on this machine, for the time when the page's own node is dead.
+    "connect-src 'self' http://127.0.0.1:* http://localhost:*",
     "img-src data:",
     "base-uri 'none'",
     "form-action 'none'",

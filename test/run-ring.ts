@@ -20,6 +20,7 @@ const SECOND = ["arm", "cluster", "etcd", "fleet", "hosts", "image", "network"];
 /** Each keeps a core busy for ten seconds or more. */
 const SLOW = [
   "cli/command-line",
+  "cli/demo",
   "cli/dev",
   "cli/fail-over",
   "membership/open-storage",

@@ -140,7 +140,12 @@ export function createRouter(parts: {
     const { isReady, lines } = readinessOf(status(), behind);
     return text(isReady ? 200 : 503, `${lines.join("\n")}\n`);
   });
-  router.route("/livez", look, () => text(200, "[+]node ok\n"));
+  router.route("/livez", look, ({ target }) => {
+    const answer = text(200, "[+]node ok\n");
+    // A page of another origin can read the answer only if it names this node's cluster, whose id cannot be guessed.
+    const isOwn = new QueryString(target.query).text("cluster") === status().cluster.id;
+    return isOwn ? { ...answer, headers: { ...answer.headers, "access-control-allow-origin": "*" } } : answer;
+  });
   return router;
 }
 

@@ -15,6 +15,7 @@ import type { RequestBudget } from "./http/request-budget.ts";
 import type { Router } from "./http/router.ts";
 import type { UnsentAnswers } from "./http/unsent-answers.ts";
 import { type AgentFigures, metricsOf, SqlTimes, timedSql } from "./routes/agent-metrics.ts";
+import { localApisOf } from "./routes/redirect-to-leader.ts";
 import { type HistorySample, WriteHistory } from "./write-history.ts";
 
 /** What it is told by the other parts, each time that somebody looks. */
@@ -86,8 +87,9 @@ export class Observer {
     const { status, score, journal, fleet, kubernetes, failover } = this.#sources;
     const nodes = await this.#sources.nodes();
     const history = this.#history.samples;
+    const now = status();
     return {
-      ...{ status: status(), score: score(), nodes, events: journal.events, history },
+      ...{ status: now, localApis: localApisOf(now), score: score(), nodes, events: journal.events, history },
       fleet: fleet?.() ?? null,
       kubernetes: kubernetes?.()?.report ?? null,
       failover: failover?.() ?? null,
@@ -178,6 +180,8 @@ function dashboardPage({ incoming }: ApiRequest, packed: Uint8Array): Answer {
 /** What `/overview` answers: all that the dashboard shows, as one node sees it. Nothing in it is secret. */
 export interface Overview {
   readonly status: AgentStatus;
+  /** See `localApisOf`. */
+  readonly localApis: readonly string[];
   readonly score: AgentScore;
   readonly nodes: readonly NodeInSight[];
   /** The newest last. */

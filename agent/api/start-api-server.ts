@@ -155,6 +155,7 @@ export async function startApiServer(options: {
   const count = options.observer?.observe(router, { budget, unsent });
   const guard = createRequestGuard(listen.host);
   const gate = new Gate({ loopbackRank, access, identity, clock, logger });
+  const clusterId = (): string | null => status().cluster.id;
   const handle = (
     incoming: Incoming,
     outgoing: Outgoing,
@@ -166,7 +167,7 @@ export async function startApiServer(options: {
     outgoing.on("close", () => rooms[doors.doorOf(socket)].wasAnswered(socket));
     count?.(incoming, outgoing);
     if (!server.listening) outgoing.setHeader("connection", "close");
-    const parts = { router: to, doors, guard, gate, logger, onAdmitted, unsent, clock, pace };
+    const parts = { router: to, doors, guard, gate, clusterId, logger, onAdmitted, unsent, clock, pace };
     void answerRequest(incoming, outgoing, parts);
   };
   const turns = new RequestTurns();

@@ -2,6 +2,7 @@ import { type IncomingMessage, request as requestPlainly } from "node:http";
 import { request as requestOverTls } from "node:https";
 import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
+import { CLUSTER_HEADER } from "../api/http/api-request.ts";
 import { USER_HEADER } from "../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { type ApiAddress, socketPathOf } from "./api-flags.ts";
@@ -123,6 +124,7 @@ export function sendRequest(api: ApiAddress, sent: SentRequest): Promise<Incomin
     ...(method !== "GET" &&
       !(body instanceof Readable) && { "content-length": String(Buffer.byteLength(body)) }),
     ...(token !== null && { authorization: `Bearer ${token}` }),
+    ...(api.clusterId && { [CLUSTER_HEADER]: api.clusterId }),
     ...(user && { [USER_HEADER]: encodeURIComponent(user) }),
     ...sent.headers,
   };

@@ -3,7 +3,7 @@ import { isLoopbackHost } from "../config/setting-kind.ts";
 import { messageOf } from "../platform/trivet-error.ts";
 import { type CommandIo, type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
 
-const DEFAULT_API = "http://127.0.0.1:4001";
+export const DEFAULT_API = "http://127.0.0.1:4001";
 /** Where an agent under systemd has its socket, for its own user and root. */
 const SYSTEM_SOCKET = "/run/trivet/api.sock";
 
@@ -42,7 +42,9 @@ export function apisOf(given: ParsedArguments, env: CommandIo["env"]): readonly 
     throw new UsageError("what was given as an access token is none");
   const authorityFile = given.text("api-ca") ?? env["TRIVET_API_CA"];
   const authorities = authorityFile ? read(authorityFile, "the authorities") : null;
-  const apis = urlsOf(given, env).map((url) => ({ url, token, authorities }));
+  const named = givenUrls(given, env);
+  const urls = named.length > 0 ? named : [mayUse(SYSTEM_SOCKET) ? `unix:${SYSTEM_SOCKET}` : DEFAULT_API];
+  const apis = urls.map((url) => ({ url, token, authorities }));
   if (token !== null) for (const api of apis) assertConfidential(api);
   return apis;
 }
@@ -57,12 +59,11 @@ function assertConfidential(api: ApiAddress): void {
   throw new UsageError(`${url}: others could read the access token on its way there: use https`);
 }
 
-function urlsOf(given: ParsedArguments, env: CommandIo["env"]): readonly string[] {
+/** The APIs that the user has named, if any. */
+export function givenUrls(given: ParsedArguments, env: CommandIo["env"]): readonly string[] {
   if (given.has("api")) return given.list("api").map((text) => parseUrl(text, "--api"));
   const fromEnv = (env["TRIVET_API"] ?? "").split(",").map((text) => text.trim());
-  const texts = fromEnv.filter((text) => text !== "");
-  if (texts.length > 0) return texts.map((text) => parseUrl(text, "TRIVET_API"));
-  return [mayUse(SYSTEM_SOCKET) ? `unix:${SYSTEM_SOCKET}` : DEFAULT_API];
+  return fromEnv.filter((text) => text !== "").map((text) => parseUrl(text, "TRIVET_API"));
 }
 
 function parseUrl(text: string, source: string): string {
@@ -100,6 +101,8 @@ export interface ApiAddress {
   readonly token: string | null;
   /** Instead of that, what proves with each request that the command may do this. */
   readonly prove?: (request: { readonly method: string; readonly path: string }) => string;
+  /** If set, an agent of another cluster refuses the request. */
+  readonly clusterId?: string;
   /** Whom to trust over TLS, PEM; null: the authorities that Node knows, which are Mozilla's. */
   readonly authorities: string | null;
 }

@@ -13,10 +13,13 @@ interface SqlResult {
 }
 
 const MAY_WRITE = "may change data";
+/** The dashboard of a dead node passes its text on: see `useOverview`. */
+const FIRST_SQL =
+  new URLSearchParams(location.hash.slice(1)).get("sql") ?? "SELECT name, sql FROM sqlite_schema";
 
 /** It only reads, unless the person says otherwise each time the page is opened. */
 export function SqlBox(): preact.JSX.Element {
-  const [sql, setSql] = useState("SELECT name, sql FROM sqlite_schema");
+  const [sql, setSql] = useState(FIRST_SQL);
   const [mayWrite, setMayWrite] = useState(false);
   const [results, setResults] = useState<readonly SqlResult[]>([]);
   const [isRunning, setIsRunning] = useState(false);

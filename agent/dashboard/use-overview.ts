@@ -11,20 +11,22 @@ interface View {
   readonly fault: string | null;
 }
 
-/** Asks this node once a second, as long as somebody looks; goes on when it was away. */
+/** Asks this node once a second, as long as somebody looks. If the node is silent, the page moves to another one, or else waits for it. */
 export function useOverview(): View {
   const [view, setView] = useState<View>({ overview: null, fault: null });
   useEffect(() => {
     let timer = 0;
     let isOver = false;
+    let last: Overview | null = null;
     const look = async (): Promise<void> => {
       if (!document.hidden) {
         try {
-          const overview = await askNode();
-          setView({ overview, fault: null });
+          last = await askNode();
+          setView({ overview: last, fault: null });
         } catch (error) {
           const fault = String(error instanceof Error ? error.message : error);
           setView((before) => ({ ...before, fault }));
+          if (last !== null) await moveOn(last);
         }
       }
       if (!isOver) timer = window.setTimeout(look, LOOK_MS);
@@ -36,6 +38,23 @@ export function useOverview(): View {
     };
   }, []);
   return view;
+}
+
+/**
+ * Opens the dashboard of a living node of the same cluster on this machine, if there is one. The SQL box keeps its text, and nothing is sent
+ * again. Over the network the page stays: another box would ask for the token anew, and the site address moves by itself.
+ */
+async function moveOn({ status, localApis }: Overview): Promise<void> {
+  if (location.protocol !== "http:") return;
+  const probe = async (api: string): Promise<string> => {
+    // The browser rejects the answer of another cluster.
+    await fetch(`${api}/livez?cluster=${status.cluster.id}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    return api;
+  };
+  const others = localApis.filter((api) => api !== status.node.api && api !== location.origin);
+  const api = await Promise.any(others.map(probe)).catch(() => null);
+  const sql = document.querySelector("textarea")?.value ?? "";
+  if (api !== null) location.replace(`${api}/#${new URLSearchParams({ sql })}`);
 }
 
 async function askNode(): Promise<Overview> {

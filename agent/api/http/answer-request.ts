@@ -1,8 +1,9 @@
 import type { IncomingMessage } from "node:http";
 import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { limitReading, type ReadingPace } from "./answer-deadline.ts";
-import { hostOf, type Incoming, type Outgoing, parseRequestTarget } from "./api-request.ts";
+import { CLUSTER_HEADER, hostOf, type Incoming, type Outgoing, parseRequestTarget } from "./api-request.ts";
 import { type Answer, errorResponse } from "./error-response.ts";
 import type { createRequestGuard, Gate } from "./gate.ts";
 import type { Router } from "./router.ts";
@@ -15,6 +16,7 @@ interface Parts extends SendingParts {
   readonly doors: Pick<SideDoors, "doorOf">;
   readonly gate: Pick<Gate, "admit">;
   readonly guard: ReturnType<typeof createRequestGuard>;
+  readonly clusterId: () => string | null;
   readonly logger: Logger;
   /** Called once the sender is known to have a right to ask, before anything of the body is read. */
   readonly onAdmitted?: (() => void) | undefined;
@@ -29,12 +31,15 @@ export async function answerRequest(incoming: Incoming, outgoing: Outgoing, part
 async function findAnswer(
   incoming: Incoming,
   outgoing: Outgoing,
-  { router, doors, guard, gate, logger, onAdmitted }: Parts,
+  { router, doors, guard, gate, clusterId, logger, onAdmitted }: Parts,
 ): Promise<Answer> {
   try {
     const target = parseRequestTarget(incoming.url ?? "");
     const request = { incoming, outgoing, target, door: doors.doorOf(incoming.socket) };
     guard({ door: request.door, host: hostOf(request), path: target.path, headers: incoming.headers });
+    const meant = incoming.headers[CLUSTER_HEADER];
+    if (meant !== undefined && meant !== clusterId())
+      throw new TrivetError("other-cluster", "Another cluster is at this address now. Nothing was done.");
     return await router.answer(request, (needed) => {
       gate.admit(request, needed);
       onAdmitted?.();

@@ -41,6 +41,9 @@ export interface Outgoing {
 /** How a request came in: from this machine over TCP, over the unix socket, or over the network, which takes TLS. */
 export type Door = "loopback" | "socket" | "network";
 
+/** A client that moves between nodes by itself names the id of its cluster in this header. Any other cluster refuses the request. */
+export const CLUSTER_HEADER = "trivet-cluster";
+
 /** A host and perhaps a port, as in a URL; the host may be empty (RFC 9110 7.2). */
 const HOST = /^(?:\[[\da-f:.]+\]|[^\s[\]:/?#@\\]*)(?::\d*)?$/i;
 

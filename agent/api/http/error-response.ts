@@ -71,6 +71,7 @@ const STATUS: Readonly<Record<string, number>> = {
   "no-route": 503,
   "not-leader": 503,
   "not-serving": 503,
+  "other-cluster": 503,
   recovering: 503,
   "snapshot-gone": 503,
   "snapshot-not-level": 503,

@@ -207,6 +207,8 @@ export function createRequestGuard(host: string): (request: RequestOrigin) => vo
         `This API answers to ${names} only, not to ${JSON.stringify(host)}.`,
       );
     }
+    // The dashboard of another node asks there: see `useOverview`.
+    if (path === "/livez") return;
     const { origin, "sec-fetch-site": site = "none", "sec-fetch-dest": use } = headers;
     const own = `${door === "network" ? "https" : "http"}://${host?.toLowerCase()}`;
     if (origin !== undefined && origin.toLowerCase() !== own) throw foreignOrigin(origin);

@@ -58,3 +58,11 @@ export function apiAlong(
   const isLocal = !isNetwork || LOOPBACK.test(here);
   return LOOPBACK.test(url) && !(isHere && isLocal) ? null : new URL(url).origin;
 }
+
+/** The APIs of the members on this node's machine, for a client there. The boxes of `trivet dev --kubernetes` have their ports there, too. */
+export function localApisOf(status: AgentStatus): readonly string[] {
+  const way = { isNetwork: false, host: "127.0.0.1" };
+  return status.members
+    .flatMap((member) => (status.cluster.name === "dev" ? member.api : apiAlong(member, way, status)) ?? [])
+    .filter((url) => LOOPBACK.test(url));
+}

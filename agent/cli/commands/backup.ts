@@ -1,4 +1,5 @@
-import { API_FLAG } from "../api-flags.ts";
+import { API_FLAG, apisOf } from "../api-flags.ts";
+import { clusterApisOf } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { fetchBackup } from "../whole-database.ts";
@@ -23,7 +24,8 @@ export const backupCommand: Command = {
     const [path] = given.operands;
     if (path === undefined) throw new UsageError("Say where to: trivet backup FILE");
     const wanted = { isSql: given.has("sql"), isOwn: given.has("noleader"), hasKeys: true };
-    const bytes = await fetchBackup(apisForAdmin(given, io.env), wanted, path, io);
+    const apis = wanted.isOwn ? apisOf(given, io.env) : await clusterApisOf(given, io);
+    const bytes = await fetchBackup(apisForAdmin(given, io.env, apis), wanted, path, io);
     if (path !== "-") printAnswer(given, io, { path, bytes }, `${path}: ${bytes} bytes`);
     return EXIT_CODE.done;
   },

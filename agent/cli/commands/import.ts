@@ -1,4 +1,5 @@
-import { API_FLAG, apisOf } from "../api-flags.ts";
+import { API_FLAG } from "../api-flags.ts";
+import { clusterApisOf } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
 import { Progress } from "../progress.ts";
 import { SqlClient } from "../sql/sql-client.ts";
@@ -21,7 +22,11 @@ export const importCommand: Command = {
     const [path, table] = given.operands;
     if (path === undefined || table === undefined)
       throw new UsageError("Say what and where to: trivet import FILE TABLE");
-    const client = new SqlClient({ apis: apisOf(given, io.env), level: undefined, timeoutMs: TIMEOUT_MS });
+    const client = new SqlClient({
+      apis: await clusterApisOf(given, io),
+      level: undefined,
+      timeoutMs: TIMEOUT_MS,
+    });
     const progress = new Progress(io.stderr, "read");
     // The other commands need no parser for CSV.
     const { importRows } = await import("../sql/import-rows.ts");

@@ -1,7 +1,8 @@
 import { type NodeInSight, partOf } from "../../membership/view/nodes-in-sight.ts";
 import { describeBytes } from "../../placement/score.ts";
 import { answerIn, orderAgent, requestApi } from "../api-client.ts";
-import { API_FLAG, apisOf, ONE_API_FLAG } from "../api-flags.ts";
+import { API_FLAG, ONE_API_FLAG } from "../api-flags.ts";
+import { clusterApisOf } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable, printable } from "../text-table.ts";
@@ -24,7 +25,7 @@ export const nodesCommand: Command = {
   examples: [{ line: "trivet nodes --json | jq '.[] | select(.isUp | not).name'", does: "who is away" }],
   async run(given, io) {
     const request = { path: "/overview", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
-    const answer = answerIn(await requestApi(apisOf(given, io.env), request));
+    const answer = answerIn(await requestApi(await clusterApisOf(given, io), request));
     const nodes = (answer["nodes"] ?? []) as readonly NodeInSight[];
     const rows = nodes.map((node) => {
       const known = [partOf(node), node.host ?? "-", node.domain ?? "-", node.version ?? "-"];
@@ -100,7 +101,7 @@ export const removeCommand: Command = {
     const [node] = given.operands;
     if (node === undefined) throw new UsageError("Say which node: trivet remove NODE");
     const answer = await orderAgent(
-      apisForAdmin(given, io.env),
+      apisForAdmin(given, io.env, await clusterApisOf(given, io)),
       `/cluster/remove?node=${encodeURIComponent(node)}${given.has("force") ? "&force" : ""}`,
     );
     printAnswer(

@@ -4,6 +4,7 @@ import { timeStampOf } from "../../platform/clock.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { Loaded } from "../../replica/sql-service.ts";
 import { API_FLAG } from "../api-flags.ts";
+import { clusterApisOf } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
 import { confirmCluster, YES_FLAG } from "../confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
@@ -38,7 +39,7 @@ export const restoreCommand: Command = {
     // SQLite puts what was written last there, and it would be missing without a word.
     const log = await stat(`${path}-wal`).catch(() => null);
     if (log !== null && log.size > 0) throw new UsageError(unfinished(path));
-    const apis = apisForAdmin(given, io.env);
+    const apis = apisForAdmin(given, io.env, await clusterApisOf(given, io));
     await confirmCluster(
       `All ${only ? `${only} ` : ""}data of the cluster is replaced by what is in ${path}.`,
       apis,

@@ -1,6 +1,7 @@
 import { once } from "node:events";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { API_FLAG, type ApiAddress, apisOf } from "../api-flags.ts";
+import { API_FLAG, type ApiAddress } from "../api-flags.ts";
+import { clusterApisOf } from "../cluster-apis.ts";
 import { type Command, type CommandIo, EXIT_CODE, UsageError } from "../command.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
 import { SqlClient } from "../sql/sql-client.ts";
@@ -39,7 +40,7 @@ export const sqlCommand: Command = {
     { line: "trivet sql", does: "a prompt, on a terminal: .help lists its commands" },
   ],
   async run(given, io) {
-    const apis = apisOf(given, io.env);
+    const apis = await clusterApisOf(given, io);
     const mode = modeOf(given.text("mode"));
     const client = new SqlClient({
       apis,

@@ -3,7 +3,8 @@ import { parseGoDuration } from "../../api/http/query-string.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { requestApi } from "../api-client.ts";
-import { API_FLAG, type ApiAddress, apisOf } from "../api-flags.ts";
+import { API_FLAG, type ApiAddress } from "../api-flags.ts";
+import { clusterApisOf } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, UsageError } from "../command.ts";
 import { formatStatus, parseStatus, type ToldStatus } from "../format-status.ts";
 import { LiveScreen } from "../text-table.ts";
@@ -42,8 +43,9 @@ export const statusCommand: Command = {
     { line: "trivet status --wait ha --timeout 60s", does: "for scripts that set up boxes" },
     { line: "trivet status --json | jq .cluster.failuresTolerated", does: "for scripts" },
   ],
-  async run(given, { stdout, env }) {
-    const apis = apisOf(given, env);
+  async run(given, io) {
+    const { stdout } = io;
+    const apis = await clusterApisOf(given, io);
     const isJson = given.has("json");
     const goal = goalOf(given.text("wait"));
     const timeoutMs = timeoutOf(given.text("timeout"));

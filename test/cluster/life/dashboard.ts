@@ -105,14 +105,16 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
     await page.waitForFunction("/: degraded$/.test(document.title)");
   });
 
-  await t.test("says that its own node is away, and goes on when it is back", async (t) => {
+  await t.test("says that its node is away if no other lives, and goes on when it is back", async (t) => {
+    await other.kill();
     await watched.kill();
     await page.getByText(`${watched.name} does not answer`).waitFor();
-    leader.start();
     watched.start();
     await page.getByText(`as ${watched.name} sees it`).waitFor();
+    leader.start();
+    other.start();
     await page.getByText("HA: yes, 3 of 3 voters").waitFor();
-    await watched.kill();
+    await Promise.all(cluster.agents.map((agent) => agent.kill()));
     await page.getByText("last heard: HA: yes").waitFor();
     t.equal(await page.locator("header.good").count(), 0, "nobody knows whether all is still well");
   });

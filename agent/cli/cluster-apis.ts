@@ -1,0 +1,58 @@
+import { localApisOf } from "../api/routes/redirect-to-leader.ts";
+import type { AgentStatus } from "../membership/view/agent-status.ts";
+import { requestApi } from "./api-client.ts";
+import { type ApiAddress, apisOf, DEFAULT_API, givenUrls } from "./api-flags.ts";
+import type { CommandIo, ParsedArguments } from "./command.ts";
+import { parseStatus } from "./format-status.ts";
+import { printable } from "./text-table.ts";
+
+/** `trivet dev` gives its nodes the ports after the default one. */
+const NEXT_APIS = Array.from({ length: 8 }, (_, nth) => `http://127.0.0.1:${4002 + nth}`);
+const DEFAULT_TIMEOUT_MS = 1_000;
+/** Longer, since the command fails if none of the others answers. */
+const NEXT_TIMEOUT_MS = 5_000;
+
+/**
+ * As `apisOf`, for a command that any node can serve. If the user has named no API and the default one's cluster has more nodes on this
+ * machine, the command may move on to those. Each of them is tied to the cluster's id, since another cluster may take a port at any time.
+ *
+ * If the default API is silent, a node on a later port is used only if the default API belongs to its cluster.
+ */
+export async function clusterApisOf(
+  given: ParsedArguments,
+  { env, stderr }: Pick<CommandIo, "env" | "stderr">,
+): Promise<readonly ApiAddress[]> {
+  const apis = apisOf(given, env);
+  const [usual] = apis;
+  // An access token is not shown to a port that its owner did not choose.
+  if (usual?.url !== DEFAULT_API || usual.token !== null || givenUrls(given, env).length > 0) return apis;
+  const status = await statusAt(DEFAULT_API, DEFAULT_TIMEOUT_MS).catch(async () => {
+    const other = await Promise.any(NEXT_APIS.map(findNeighbour)).catch(() => null);
+    const which = other && printable(`${other.node.name} of its cluster ${other.cluster.name}`);
+    if (which) stderr.write(`trivet: ${DEFAULT_API} does not answer; using ${which}\n`);
+    return other;
+  });
+  const clusterId = status?.cluster.id;
+  if (!status || !clusterId) return apis;
+  const urls = new Set([status.node.api ?? DEFAULT_API, ...localApisOf(status)]);
+  return urls.size > 1 ? [...urls].map((url) => ({ ...usual, url, clusterId })) : apis;
+}
+
+async function findNeighbour(url: string): Promise<AgentStatus> {
+  const status = await statusAt(url, NEXT_TIMEOUT_MS);
+  if (localApisOf(status).includes(DEFAULT_API) || isUsualDev(status)) return status;
+  throw new Error(`${url} belongs to another cluster`);
+}
+
+/** A node does not know the API of node-1 if that was removed, or has been down since this node started. Then its own port tells. */
+function isUsualDev({ cluster, node, members }: AgentStatus): boolean {
+  const isKnown = members.some(({ name, api }) => name === "node-1" && api !== null);
+  return (
+    cluster.name === "dev" && !isKnown && node.api === node.name.replace("node-", "http://127.0.0.1:400")
+  );
+}
+
+async function statusAt(url: string, timeoutMs: number): Promise<AgentStatus> {
+  const request = { path: "/status", timeoutMs, repetition: "harmless" } as const;
+  return parseStatus(await requestApi([{ url, token: null, authorities: null }], request));
+}

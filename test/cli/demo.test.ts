@@ -1,0 +1,162 @@
+import { execFileSync, spawn } from "node:child_process";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { join } from "node:path";
+import { fileURLToPath } from "node:url";
+import { chromium } from "playwright-core";
+import { t } from "tap";
+import { LEASH } from "../cluster/agent-place.ts";
+import { AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
+import { runTrivet } from "../cluster/run-trivet.ts";
+import { until } from "../cluster/until.ts";
+import { needPrograms, pathOf } from "../network/need-programs.ts";
+import { VirtualNetwork } from "../network/virtual-network.ts";
+
+/** The README's demo, as it is typed there. It needs the default ports, so this file runs itself again in a network namespace. */
+
+const DEADLINE_MS = 90_000;
+const INSIDE = "--in-namespace";
+const NODES = [1, 2, 3];
+const apiOf = (node: number): string => `http://127.0.0.1:${4000 + node}`;
+const trivet = (...args: readonly string[]) => runTrivet(args, { timeoutMs: DEADLINE_MS });
+const sql = (text: string) => trivet("sql", "--mode", "csv", text);
+
+const skip = (await VirtualNetwork.obstacle()) ?? (await needPrograms({ chromium: "chromium" }));
+if (skip !== null) t.plan(0, skip);
+else if (process.argv.includes(INSIDE)) await demo();
+else {
+  const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !/^TRIVET_/.test(name)));
+  const args = ["--net", ...LEASH, process.execPath, fileURLToPath(import.meta.url), INSIDE];
+  t.setTimeout(600_000);
+  t.spawn("unshare", args, { env, timeout: 600_000 }, "the README's demo");
+}
+
+async function demo(): Promise<void> {
+  t.setTimeout(600_000);
+  execFileSync("ip", ["link", "set", "lo", "up"]);
+  const directory = t.testdir();
+  // On a terminal, so that it takes keys.
+  const line = `stty rows 40 cols 200; exec ${[...LEASH, process.execPath, BUNDLE].join(" ")} dev`;
+  const [program = "", ...args] = [...LEASH, "script", "--quiet", "--command", line, "/dev/null"];
+  const dev = spawn(program, args, { cwd: directory, stdio: ["pipe", "pipe", "inherit"] });
+  let screen = "";
+  dev.stdout.on("data", (text) => {
+    screen += text;
+  });
+  const browser = await chromium.launch({ executablePath: (await pathOf("chromium")) ?? "" });
+  const isUp = (node: number): Promise<boolean> =>
+    fetch(`${apiOf(node)}/livez`).then(
+      ({ ok }) => ok,
+      () => false,
+    );
+  const press = async (node: number): Promise<void> => {
+    const wasUp = await isUp(node);
+    screen = "";
+    dev.stdin.write(String(node));
+    const row = new RegExp(`node-${node} +${wasUp ? "killed" : "(leader|follower|learner|.*candidate)"} `);
+    await until(`node-${node} is switched`, DEADLINE_MS, async () => row.test(screen) || null);
+  };
+  const untilWell = (node: number) =>
+    until("all is well", DEADLINE_MS, async () => {
+      const status = await fetch(`${apiOf(node)}/status`).then((answer) => answer.text(), String);
+      return status.includes("HA: yes") || null;
+    });
+  await untilWell(1);
+  await sql("CREATE TABLE sale (id INTEGER PRIMARY KEY, what TEXT)");
+
+  for (const node of NODES) {
+    await t.test(`the command and the dashboard go on when node-${node} leads and is killed`, async (t) => {
+      await untilWell(node);
+      await until("it leads", DEADLINE_MS, async () => {
+        return (await trivet("transfer", "--api", apiOf(node))).code === 0 || null;
+      });
+      const page = await browser.newPage();
+      page.setDefaultTimeout(DEADLINE_MS);
+      await page.goto(apiOf(node));
+      await page.getByRole("row", { name: `node-${node} leader` }).waitFor();
+      await page.getByRole("textbox").fill(`SELECT what FROM sale WHERE id = ${node}`);
+      await press(node);
+      t.match(await sql("INSERT INTO sale (what) VALUES ('coffee') RETURNING id"), {
+        code: 0,
+        stdout: new RegExp(`^id\\s+${node}\\s*$`),
+        ...(node === 1 && { stderr: /4001 does not answer; using node-[23] of its cluster dev/ }),
+      });
+      t.match(await trivet("status", "--check"), { code: 3 });
+      await page.getByRole("row", { name: `node-${node} away` }).waitFor();
+      await page.waitForFunction("/: degraded$/.test(document.title)");
+      await page.getByRole("button", { name: "Run" }).click();
+      await page.getByRole("cell", { name: "coffee" }).waitFor();
+      await page.close();
+      await press(node);
+    });
+  }
+
+  await t.test("a write whose answer is lost is repeated on another node, and is applied once", async (t) => {
+    await untilWell(1);
+    const status = await (await fetch(`${apiOf(1)}/status`)).text();
+    await press(1);
+    await until("a leader is found", DEADLINE_MS, async () => (await sql("SELECT 1")).code === 0 || null);
+    let lostCount = 0;
+    // It stands in for node-1, and dies as soon as a write has been committed.
+    const dying = createServer(async (request, response) => {
+      if (request.method === "GET") return void response.end(status);
+      const body = Buffer.concat(await request.toArray());
+      const answer = await fetch(`${apiOf(2)}${request.url}`, { method: "POST", body });
+      const text = await answer.text();
+      if (!text.includes("rows_affected")) return void response.writeHead(answer.status).end(text);
+      lostCount += 1;
+      response.destroy();
+    }).listen(4001, "127.0.0.1");
+    await once(dying, "listening");
+    t.match(await sql("INSERT INTO sale (what) VALUES ('once')"), { code: 0 });
+    t.equal(lostCount, 1);
+    dying.close().closeAllConnections();
+    t.match(await sql("SELECT count(*) AS n FROM sale WHERE what = 'once'"), { stdout: /^n\s+1\s*$/ });
+  });
+
+  await t.test("a restore needs no token, and nodes that have restarted since are found", async (t) => {
+    for (const node of [2, 2, 3, 3]) await press(node);
+    await until("a leader is found", DEADLINE_MS, async () => (await sql("SELECT 1")).code === 0 || null);
+    const file = join(directory, "shop.db");
+    t.match(await trivet("backup", file), { code: 0 });
+    t.match(await trivet("restore", file), { code: 0, stdout: /4 rows/ });
+  });
+
+  await t.test("neither of them moves to another cluster that has taken a port", async (t) => {
+    const page = await browser.newPage();
+    await page.goto(apiOf(3));
+    await page.getByText("as node-3 sees it").waitFor({ timeout: DEADLINE_MS });
+    const script = spawn(process.execPath, [BUNDLE, "sql"], { timeout: DEADLINE_MS });
+    const ended = once(script, "close");
+    let errors = "";
+    script.stderr.on("data", (text) => {
+      errors += text;
+    });
+    await until(
+      "the command has chosen its nodes",
+      DEADLINE_MS,
+      async () => /using node/.test(errors) || null,
+    );
+    await press(2);
+    const place = { name: "other", directory: join(directory, "other"), http: 4002, mqtt: null };
+    const other = new AgentProcess({ ...place, args: ["--cluster", "dev", "--discovery", "off"] });
+    t.teardown(() => other.kill());
+    other.start();
+    await other.untilStatus("it leads", ({ raft }) => raft.role === "leader");
+    const probe = page.waitForEvent("requestfailed", {
+      predicate: (request) => request.url().startsWith(`${apiOf(2)}/livez`),
+      timeout: DEADLINE_MS,
+    });
+    await press(3);
+    script.stdin.end("CREATE TABLE stray (a);");
+    t.match([await ended, errors], [[1], /Another cluster/], "under way");
+    t.match(await sql("CREATE TABLE stray (a)"), { code: 1, stderr: /ECONNREFUSED/ }, "started later");
+    t.strictSame(await other.rows("SELECT name FROM sqlite_schema"), []);
+    await probe;
+    t.equal(new URL(page.url()).origin, apiOf(3));
+  });
+
+  await browser.close();
+  dev.stdin.write("q");
+  await once(dev, "close");
+}
