@@ -12,14 +12,14 @@ import { useOverview } from "./use-overview.ts";
 const STATES = {
   good: { word: "well", colour: "#18794e" },
   fair: { word: "degraded", colour: "#b35c00" },
-  bad: { word: "no quorum", colour: "#c0291f" },
+  bad: { word: "no writes", colour: "#c0291f" },
   stale: { word: "no answer", colour: "#5b6573" },
 } as const;
 type State = keyof typeof STATES;
 
 function stateOf({ status, nodes, kubernetes, failover }: Overview): State {
-  const { cluster, raft, node } = status;
-  if (cluster.failuresTolerated < 0 || raft.leader === null) return "bad";
+  const { cluster, unready, node } = status;
+  if (cluster.failuresTolerated < 0 || unready.leader !== null) return "bad";
   const isWhole =
     nodes.every(({ isUp }) => isUp) &&
     node.troubles.length === 0 &&

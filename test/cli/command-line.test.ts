@@ -177,7 +177,13 @@ t.test("trivet status shows what an agent sees, as text or as it is", async (t) 
 t.test("trivet status --check and --wait tell a script how the cluster is", async (t) => {
   const { cluster, raft, ...rest } = sampleStatus();
   const told = async (health: string, failuresTolerated: number, leader = raft.leader): Promise<string> => {
-    const status = { ...rest, raft: { ...raft, leader }, cluster: { ...cluster, health, failuresTolerated } };
+    const unready = { leader: health.startsWith("no ") ? health : null, store: null };
+    const status = {
+      ...rest,
+      unready,
+      raft: { ...raft, leader },
+      cluster: { ...cluster, health, failuresTolerated },
+    };
     const server = createHttpServer((_, answer) => answer.end(JSON.stringify(status))).listen(0, "127.0.0.1");
     await once(server, "listening");
     t.teardown(() => server.close());
@@ -190,6 +196,7 @@ t.test("trivet status --check and --wait tell a script how the cluster is", asyn
     [lone, 0],
     [lame, 3],
     [dead, 4],
+    [await told("no writes: 3 of 3 voters, the leader is short of disk space", 1), 4],
   ] as const) {
     t.equal((await runTrivet(["status", "--check", "--api", api])).code, code);
     t.equal((await runTrivet(["status", "--api", api])).code, 0);

@@ -416,6 +416,13 @@ t.test("statusOf() says why a read or a write would not be served here", async (
   t.match(unready({ lagMs: 1, entryWait }), { store: /^has no room/ });
   t.match(unready({ leader: a }, ["disk-low"]), { leader: "takes no writes: name-a is short of disk space" });
   t.match(unready({ leader: a }, ["page-damaged"]), ready, "it serves all the same");
+  const full = ([nodeId, { presence, ...known }]: [string, Peer]): [string, Peer] => [
+    nodeId,
+    { ...known, presence: presence && { ...presence, extra: { troubles: ["disk-critical"] } } },
+  ];
+  t.strictSame(statusOf(input([full(peer(B, b)), peer(C, c)])).unready, ready);
+  for (const third of [full(peer(C, c)), peer(C, c, { up: false })])
+    t.match(statusOf(input([full(peer(B, b)), third])).unready, { leader: /only 1 of 3 voters can store/ });
   const diverged = { ...replica, copyFault: "diverged" } as const;
   t.match(statusOf({ ...rest, peers: new Map(), replica: diverged }).unready, {
     store: /^fetches a fresh copy/,

@@ -115,8 +115,8 @@ function isThere(goal: Goal, { raft, cluster, kubernetes }: ToldStatus): boolean
 }
 
 /** As planned is also a lone box, which tolerates nothing. */
-function checkCode({ raft, cluster, members, node, kubernetes, failover }: ToldStatus): number {
-  if (raft.leader === null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;
+function checkCode({ unready, cluster, members, node, kubernetes, failover }: ToldStatus): number {
+  if (unready.leader !== null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;
   const isWhole =
     members.every(({ reachable }) => reachable) &&
     node.troubles.length === 0 &&

@@ -119,6 +119,9 @@ export function statusOf(known: StatusInput): AgentStatus {
       }),
       troubles: input.troubles.map(({ code }) => code),
       leader: leader && { name: leader.name, troubles: troubleCodesAt(input, leader.nodeId) },
+      voters: members
+        .filter(({ memberId }) => replica?.voters.includes(memberId))
+        .map(({ nodeId, reachable }) => (reachable ? troubleCodesAt(input, nodeId) : null)),
       health: cluster.health,
     }),
     members,

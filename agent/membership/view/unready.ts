@@ -19,6 +19,8 @@ interface UnreadyInput {
   /** Of this node. */
   readonly troubles: readonly TroubleCode[];
   readonly leader: { readonly name: string; readonly troubles: readonly TroubleCode[] } | null;
+  /** The troubles of each voter; null for one that is unreachable. */
+  readonly voters: readonly (readonly TroubleCode[] | null)[];
   /** Of the cluster, in a sentence. */
   readonly health: string;
 }
@@ -37,14 +39,21 @@ const HARMLESS_IN_LEADER: readonly TroubleCode[] = [
   "etcd-full",
 ];
 
+/** A voter with one of these acknowledges no entry. */
+const CANNOT_STORE: readonly TroubleCode[] = ["disk-critical", "log-full"];
+
 export function unreadyOf(input: UnreadyInput): Unready {
   return { leader: leaderObstacle(input), store: storeObstacle(input) };
 }
 
-function leaderObstacle({ leader, health }: UnreadyInput): string | null {
+function leaderObstacle({ leader, voters, health }: UnreadyInput): string | null {
   if (leader === null) return `does not exist: ${health}`;
   const trouble = leader.troubles.find((code) => !HARMLESS_IN_LEADER.includes(code));
-  return trouble === undefined ? null : `takes no writes: ${leader.name} ${TROUBLES[trouble]}`;
+  if (trouble !== undefined) return `takes no writes: ${leader.name} ${TROUBLES[trouble]}`;
+  const full = voters.filter((codes) => codes?.some((code) => CANNOT_STORE.includes(code))).length;
+  const storing = voters.filter((codes) => codes !== null).length - full;
+  if (full === 0 || 2 * storing > voters.length) return null;
+  return `takes no writes: only ${storing} of ${voters.length} voters can store them`;
 }
 
 function storeObstacle({ replica, reads, troubles }: UnreadyInput): string | null {
