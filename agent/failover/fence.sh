@@ -9,6 +9,8 @@
 #
 #   pods.lease      END UID...           after END, the kubelet and all pods but these are killed
 #   address.lease   END ADDRESS DEVICE   until END, the box has this address
+#
+# The agent is not trusted. The fence follows no link of the agent's, and changes no address that it has not added itself.
 shopt -s globstar nullglob
 AGENT=/run/trivet
 # The lease in force outlasts the agent's directory there, and a restart of this script.
@@ -19,7 +21,7 @@ read_clock() { read -r now _ < /proc/uptime; now=$((10#${now/./})); }
 exec 3<> <(:)
 nap() { read -rt 0.2 -u 3 || true; }
 # Reads the file $1 into BASH_REMATCH, if it has the form $2.
-read_lease() { [[ -f $1 ]] && read -rn 8192 line < "$1" && [[ $line =~ ^(0|[1-9][0-9]{0,14})$2$ ]]; }
+read_lease() { [[ -f $1 && ! -L $1 ]] && read -t 1 -rn 8192 line < "$1" && [[ $line =~ ^(0|[1-9][0-9]{0,14})$2$ ]]; }
 PODS='(( [0-9a-f-]+)*)'
 
 # Kills the kubelet, which would start them again, and then the pods. Succeeds only if it has found nothing to kill.
@@ -54,21 +56,36 @@ keep_pods() {
   done
 }
 
+# Succeeds if address $1 is on a network of device $2, and is neither this box's own, nor a broadcast address, nor a router's.
+is_free() {
+  [[ $(ip -4 route show match "$1" dev "$2" scope link) == *[0-9]/[0-9]* ]] &&
+    [[ -z $(ip -4 route show table local match "$1"; ip -4 route show table all via "$1") ]]
+}
+
 # The kernel takes the address away when its lifetime is over. As a /32, it is never the source of the box's own connections.
 keep_address() {
-  local known='' held='' wanted left end address device
+  local known='' held='' refused='' wanted left end address device byte='(0|[1-9][0-9]{0,2})'
+  [[ -f $OWN/address ]] && read -r held < $OWN/address
   while nap; do
     # The file goes when the agent ends, and so does the address.
-    read_lease $AGENT/address.lease ' ([0-9.]{7,15}) ([[:alnum:]_.-]{1,15})' || line=''
+    read_lease $AGENT/address.lease " ($byte(\.$byte){3}) ([[:alnum:]_.-]{1,15})" || line=''
     [[ $line != "$known" ]] || continue
     known=$line
     read_clock
     end=0
-    [[ $line ]] && end=${BASH_REMATCH[1]} address=${BASH_REMATCH[2]} device=${BASH_REMATCH[3]}
+    [[ $line ]] && end=${BASH_REMATCH[1]} address=${BASH_REMATCH[2]} device=${BASH_REMATCH[6]}
     left=$(((end - now) / 100)) wanted=''
     ((left > 0)) && wanted="$address/32 dev $device"
-    [[ $held && $held != "$wanted" ]] && ip address flush to $held
-    held=$wanted
+    if [[ $held != "$wanted" ]]; then
+      # It may have expired already.
+      [[ $held ]] && ip address delete $held 2> /dev/null
+      if [[ $wanted ]] && ! is_free "$address" "$device"; then
+        [[ $refused == "$wanted" ]] || echo "$address is refused: it is not a free address on a network of $device."
+        refused=$wanted wanted=''
+      fi
+      held=$wanted
+      echo "$held" > $OWN/address
+    fi
     # Each time: a former holder may have answered for the address since the last announcement.
     [[ $held ]] && ip address replace $held valid_lft $left preferred_lft $left &&
       (arping -q -U -c 1 -I "$device" "$address" &)

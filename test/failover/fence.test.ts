@@ -92,6 +92,33 @@ t.test("the address comes and goes with its lease", { skip }, async (t) => {
   t.match(await sh("ip address"), "10.0.0.1/24", "also if the fence hangs; the box's own one stays");
 });
 
+t.test("it leaves alone every address that is not free, and follows no link", { skip }, async (t) => {
+  const { sh, until, allow } = await boot(t);
+  await sh("ip address add 10.0.0.2/32 dev eth0; ip route add default via 10.0.0.254");
+  const list = "ip -4 -oneline address; ip route";
+  const before = await sh(list);
+  const orders = ["10.0.0.1", "10.0.0.2", "10.0.0.254", "10.0.0.255", "8.8.8.8"].map(
+    (each) => `${each} eth0`,
+  );
+  for (const order of [...orders, "10.0.0.1 far"]) {
+    await allow("address", 1_000, order);
+    await until(`grep -e "^${order.replace(" ", " .* ")}" -e 'valid_lft [0-9]' /run/log <(ip address)`);
+  }
+  await allow("address", 1_000, "10.0.0.50 eth0");
+  await until("ip address | grep 10.0.0.50/32");
+  // The next fence knows that address for its own. DHCP gives it to the box meanwhile.
+  await sh("pkill -KILL -f '^bash .*fence.sh$'; ip address add 10.0.0.50/24 dev eth0");
+  await allow("address", 2_000, "10.0.0.50 eth0");
+  await until("ip address | grep 'valid_lft 1...sec'");
+  await sh("echo 99999999999 cafe > /run/secret; ln -s /run/secret /run/trivet/pods.lease");
+  await allow("address", 0);
+  await until("! ip address | grep 10.0.0.50/32");
+  await allow("address", 1_000, "10.0.0.50 eth0");
+  await until("grep '^10.0.0.50 is refused' /run/log");
+  t.equal(await sh(`ip address delete 10.0.0.50/24 dev eth0 && ${list}`), before);
+  t.equal(await sh("cat /run/trivet-fence/pods.lease 2> /dev/null || true"), "");
+});
+
 t.test("it takes no orders, and kills no pods of another Kubernetes", { skip }, async (t) => {
   const { sh, until, allow, startPod } = await boot(t);
   const foreign = await startPod(`kubepods/pod${randomUUID()}`);
