@@ -23,6 +23,7 @@ const SLOW = [
   "cli/demo",
   "cli/dev",
   "cli/fail-over",
+  "failover/site-address",
   "membership/open-storage",
   "replica/dry-run",
   "replica/failing-store",

@@ -8,7 +8,7 @@ import type { Logger } from "../platform/logger.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
-import { type Fence, systemFence } from "./fence.ts";
+import { type Fence, hasAddress, systemFence } from "./fence.ts";
 import { type FailoverWord, Judge, knockAtKubelet, Reunion, type Sighting } from "./judge.ts";
 import { FENCE_MS, LAST_LEASE, LEASE_MS, Lease, type LocalPods, RENEWAL, Takeovers } from "./lease.ts";
 import {
@@ -47,6 +47,8 @@ const FENCE_LOOK_MS = 50;
 const ROUNDS = 4;
 /** The fence starts when the agent first writes to it. A person is told of an obstacle only after this long. */
 const PATIENCE_MS = 10_000;
+/** A box on which the site address did not appear is passed over for so long. Only another try shows whether it was repaired. */
+const FAILED_MS = 300_000;
 const VOTES: Partial<Record<KubernetesMode, string>> = {
   vote: "its setting says so.",
   small: "it had less than 1 GiB of memory available. To overrule that, set kubernetes: on.",
@@ -77,6 +79,8 @@ export class Failover {
   #ownRevision = 0;
   #obstacle: string | null = null;
   #fault: string | null = null;
+  #addressState: FailoverWord["addressState"] = null;
+  #failedMs = 0;
   /** Null unless this box judges. */
   #round: Timer | null = null;
   #isWriting = false;
@@ -111,10 +115,14 @@ export class Failover {
         ? "Its fence does not work, so no other box would take its exclusive pods over. See: systemctl status trivet-fence.path trivet-fence"
         : null,
       obstacle && `It cannot hold the site address ${this.#address}. ${obstacle}`,
+      this.#addressState === "failed"
+        ? "Its fence did not add the site address when it was asked to. See: systemctl status trivet-fence"
+        : null,
     ];
     const address = this.#obstacle === null && this.#fault === null ? this.#address : null;
     return {
       address,
+      addressState: this.#addressState,
       hasLease: this.lease.isHeld,
       vote: VOTES[kubernetesMode] ?? null,
       troubles: troubles.flatMap((sentence) => sentence ?? []),
@@ -132,7 +140,7 @@ export class Failover {
     const addresses = new Set(
       [this.#address, ...boxes.map(({ address }) => address)].flatMap((each) => each ?? []),
     );
-    const isHeld = holder?.address && now.raft.leader !== null;
+    const isHeld = holder?.address && holder.addressState === "held" && now.raft.leader !== null;
     return {
       holder: isHeld ? holder.name : null,
       notes: [
@@ -186,6 +194,7 @@ export class Failover {
       this.#wake = new AbortController();
       const dueMs = clock.nowMs() + RENEWAL * leaseMs;
       const isRenewed = await this.#renew(leaseMs);
+      await this.#readAddressBack(isRenewed);
       await pauseAtMost(clock, isRenewed ? dueMs - clock.nowMs() : RETRY_MS, this.#wake.signal);
     }
     if (this.lease.isHeld && (await this.#renew(LAST_LEASE * leaseMs))) {
@@ -218,6 +227,24 @@ export class Failover {
       this.#fault = fault ?? this.#fault;
       return false;
     }
+  }
+
+  /** `isRenewed`: the fence has just been passed a lease. Without one it is not to blame for a missing address. */
+  async #readAddressBack(isRenewed: boolean): Promise<void> {
+    const { nodeId, clock } = this.#options;
+    const [address, record] = [this.#address, this.#all.get(nodeId)?.record];
+    if (address === null) return;
+    const isHolder = record?.holdsAddress === true && record.out === null;
+    const isDue = isHolder && isRenewed && this.#obstacle === null;
+    const endMs = clock.nowMs() + FENCE_MS;
+    // A change of the record ends the wait: the lease may have been passed on before it.
+    const { signal } = this.#wake;
+    while (isDue && !hasAddress(address) && !signal.aborted && clock.nowMs() < endMs)
+      await delay(FENCE_LOOK_MS);
+    if (isHolder && hasAddress(address)) this.#addressState = "held";
+    else if (isDue && !signal.aborted) [this.#addressState, this.#failedMs] = ["failed", clock.nowMs()];
+    else if (this.#addressState === "held" || clock.nowMs() > this.#failedMs + FAILED_MS)
+      this.#addressState = null;
   }
 
   #follow(): void {
@@ -290,9 +317,10 @@ export class Failover {
     if (nodeId === this.#options.nodeId) return this.word;
     const told = this.#extraOf(nodeId, "failover");
     if (told === null) return null;
-    const { address, hasLease, vote, troubles } = told;
+    const { address, addressState, hasLease, vote, troubles } = told;
     return {
       address: typeof address === "string" ? address : null,
+      addressState: addressState === "held" || addressState === "failed" ? addressState : null,
       hasLease: hasLease === true,
       vote: typeof vote === "string" ? vote : null,
       troubles: Array.isArray(troubles) ? troubles.map(String) : [],

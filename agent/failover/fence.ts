@@ -73,7 +73,8 @@ function placeOf(
     .filter(
       ({ family, address, cidr }) => family === "IPv4" && network.check(address) && !cidr?.endsWith("/32"),
     );
-  const device = own[0]?.name;
+  // Node lists an address under its label, such as eth0:1.
+  const device = own[0]?.name.replace(/:.*/, "");
   if (device === undefined) return { obstacle: "It has no address of its own on that network, or no cable." };
   if ([...own.map(({ address }) => address), ...others, ...readGateways()].includes(site.address))
     return { obstacle: "A box or a router has that address. Choose one that no machine has." };
@@ -82,6 +83,11 @@ function placeOf(
   if (!existsSync(FENCE_DIRECTORY))
     return { obstacle: "Its fence does not run. See: systemctl status trivet-fence" };
   return { device, obstacle: null };
+}
+
+/** True if a device of this box has the site address now, and has a link. */
+export function hasAddress(site: string): boolean {
+  return Object.values(networkInterfaces()).some((all) => all?.some(({ cidr }) => cidr === `${site}/32`));
 }
 
 function readGateways(): readonly string[] {

@@ -14,6 +14,8 @@ import type { BoxRecord, RecordChange, Records } from "./records.ts";
 export interface FailoverWord {
   /** The site address that it can hold. */
   readonly address: string | null;
+  /** What it has read back from its devices. `failed`: it was named the holder lately, and the address did not appear. */
+  readonly addressState: "held" | "failed" | null;
   /** Its kubelet may run. */
   readonly hasLease: boolean;
   /** Why it only votes; null unless it was meant for Kubernetes and runs none. */
@@ -154,9 +156,15 @@ function chooseHolder(boxes: readonly (Sighting & { readonly record: BoxRecord }
     ({ agent, word, record }) =>
       word?.address && !record.out && (agent === "heard" || (agent === "late" && record.holdsAddress)),
   );
-  const fit = able.some(({ isReady }) => isReady) ? able.filter(({ isReady }) => isReady) : able;
+  // If all have failed, one of them keeps trying.
+  const working = prefer(able, ({ word }) => word?.addressState !== "failed");
+  const fit = prefer(working, ({ isReady }) => isReady);
   const holder = fit.find(({ record }) => record.holdsAddress) ?? fit[0];
   return holder?.nodeId ?? null;
+}
+
+function prefer<T>(all: readonly T[], isBetter: (one: T) => boolean): readonly T[] {
+  return all.some(isBetter) ? all.filter(isBetter) : all;
 }
 
 const KUBELET_PORT = 10_250;

@@ -9,7 +9,7 @@ import { MemoryDirectory } from "../platform/memory-directory.ts";
 
 const ROUND_MS = 250;
 const RECORD: BoxRecord = { leaseMs: 10_000, kubelet: "10.0.0.1", holdsAddress: false, out: null };
-const WORD = { address: "10.0.0.50", hasLease: true, vote: null, troubles: [] };
+const WORD = { address: "10.0.0.50", addressState: null, hasLease: true, vote: null, troubles: [] };
 const WELL: Omit<Sighting, "nodeId"> = { agent: "heard", word: WORD, isReady: true };
 
 t.test("Judge marks a silent box by what its kubelet's port does", async (t) => {
@@ -102,8 +102,11 @@ t.test("Judge names one holder of the site address, and forgets boxes that take 
     { isReady: false },
     { out },
     { word: { ...WORD, address: null } },
+    { word: { ...WORD, addressState: "failed" } },
   ] as const)
     t.strictSame(changesOf({ ...holder, ...fault }, {}), ["0 false", "1 true"], JSON.stringify(fault));
+  const failed = { word: { ...WORD, addressState: "failed" } } as const;
+  t.strictSame(changesOf(failed, { ...holder, ...failed }), [], "one of them keeps trying");
   t.strictSame(changesOf({ isReady: false }, { ...holder, isReady: false }), [], "no box is fitter");
   t.strictSame(
     changesOf({ isReady: false, ...holder }, { agent: "late" }),

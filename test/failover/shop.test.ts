@@ -63,7 +63,8 @@ t.test("the site address, without Kubernetes", options, async (t) => {
         "one box has it",
         async () => (await holders()).length === 1 && holders(),
       )) as [Box];
-      t.match(await victim.trivet("status"), `The site address ${SITE} is at ${victim.name}.`);
+      const note = `The site address ${SITE} is at ${victim.name}.`;
+      t.ok(await eventually(note, async () => (await victim.trivet("status")).includes(note)));
       await eventually("SQL answers there", () => sql("SELECT 1"));
       const startMs = performance.now();
       await fail(victim);
