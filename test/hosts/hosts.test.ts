@@ -45,6 +45,21 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
   await Promise.all(hosts.map((host) => host.run("apt-get", "install", "-y", "/root/trivet.deb")));
   await shops.open(t);
 
+  await t.test(
+    "let the group trivet-apps at files with sealed values, and at no administration",
+    async (t) => {
+      const host = shops.at(0);
+      const asMember = ["setpriv", "--reuid=65534", "--regid=65534", "--groups=trivet-apps"];
+      t.match(await host.run("stat", "-c", "%G %a", "/run/trivet/api.sock"), /^trivet-apps 600$/m);
+      await t.rejects(host.run(...asMember, "trivet", "config", "show"), /for admins/);
+      await t.rejects(host.run(...asMember, "ls", "/var/lib/trivet/"), /Permission denied/);
+      await host.run("env", "SUDO_USER=ana", "trivet", "config", "show");
+      const audit = await until("the journal has it", DEADLINE_MS, () =>
+        host.run("journalctl", "-u", "trivet", "--grep", "Audit:").catch(() => null),
+      );
+      t.match(audit, /who=operator user=ana what="GET \/settings" from=socket/);
+    },
+  );
   await shops.phase(t, "go on when the leader loses its power", async () => {
     const first = shops.at(await shops.leader());
     await first.kill();
