@@ -69,7 +69,7 @@ t.test("when the lease ends, the kubelet and all pods die that are not spared", 
   await sh("rm -r /run/trivet; pkill -KILL -f '^bash .*fence.sh$'");
   for (const pid of [kubelet, ...exclusive]) await until(`! kill -0 ${pid}`);
   t.equal(await sh(`for pid in ${spared.join(" ")}; do kill -0 $pid && echo -n +; done`), "+++");
-  t.match(await sh("cat /run/log"), /^The lease has run out[^\n]*$/);
+  t.match(await until("grep . /run/log"), /^The lease has run out[^\n]*$/);
   const late = await startPod(cgroupsOf(randomUUID())[0] ?? "");
   t.equal(await until(`! kill -0 ${late}`), "", "so does one whose start was under way");
 
