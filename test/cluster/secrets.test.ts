@@ -134,4 +134,11 @@ t.test("a site without a cluster key, and with default settings", { skip, timeou
     await untilAudited(/who=token:my-admin what="GET \/objects\/fleet-app\/-\/till"/);
     t.notMatch(agent.lines.join("\n"), new RegExp([PIN, PASSWORD, admin.slice(-20)].join("|")));
   });
+
+  await t.test("says so if a value was sealed for the key that it had before", async (t) => {
+    await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });
+    // It fails, since the broker does not know the new password.
+    await runTrivet(["fleet", "join", join(desk, "0421.site"), ...agent.adminFlags]);
+    t.match(await get(APP), { status: 409, text: /sealed value that is not for the site/ });
+  });
 });

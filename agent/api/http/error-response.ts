@@ -26,6 +26,7 @@ const STATUS: Readonly<Record<string, number>> = {
   "method-not-allowed": 405,
   "slow-request": 408,
   "ambiguous-node": 409,
+  "document-refused": 409,
   "not-drained": 409,
   "not-elected": 409,
   "name-taken": 409,
