@@ -122,6 +122,7 @@ t.test("all three disks fill up", { timeout: 120_000, skip }, async (t) => {
         return answer.status === 200 || answer.code === "no-leader" ? null : answer;
       });
       t.match(refused, { status: 507, code: "disk-full", error: /Nothing was done.*Free space/s });
+      t.match(await runTrivet(["status", "--check", "--api", agent.url]), { code: 4 });
       // Without any room, a database that was at work waits for some.
       if (leftBytes === 0) continue;
       t.match(await agent.query("SELECT count(*) FROM kept", "linearizable"), { status: 200 });
