@@ -1,13 +1,12 @@
 import { createReadStream } from "node:fs";
-import { mkdtemp, rename, rm, stat } from "node:fs/promises";
+import { mkdtemp, realpath, rm, stat } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
-import { pipeline } from "node:stream/promises";
+import type { Readable } from "node:stream";
 import { systemClock } from "../platform/clock.ts";
 import { runFileThread } from "../store/files/file-thread.ts";
 import { writeBackup } from "../store/files/write-backup.ts";
 import { storeWorkerUrl } from "../store/worker/worker-link.ts";
-import type { CommandIo } from "./command.ts";
 import { removeAtEnd } from "./remove-at-end.ts";
 
 export interface Downloaded {
@@ -18,15 +17,17 @@ export interface Downloaded {
 
 /**
  * Makes a backup for an agent whose disk has no space for one: downloads its database as it is, and does the agent's work beside `path`.
- * `download` saves the answer of `/db/backup` to a query string.
+ * `download` saves the answer of `/db/backup` to a query string, and `save` delivers the backup.
  */
 export async function makeBackupHere(
   download: (query: string, path: string) => Promise<Downloaded>,
   { isSql, hasKeys }: { readonly isSql: boolean; readonly hasKeys?: boolean },
   path: string,
-  io: CommandIo,
+  save: (backup: Readable) => Promise<void>,
 ): Promise<Downloaded> {
-  const directory = await mkdtemp(join(path === "-" ? tmpdir() : dirname(path), ".trivet-"));
+  const beside = await realpath(dirname(path));
+  const parent = path !== "-" && (await isOursAlone(beside)) ? beside : tmpdir();
+  const directory = await mkdtemp(join(parent, ".trivet-"));
   const keep = removeAtEnd(directory);
   try {
     const [sqlPath, made] = [join(directory, "app.db"), join(directory, "backup")];
@@ -38,11 +39,19 @@ export async function makeBackupHere(
       runFileThread(storeWorkerUrl(), systemClock, job),
     );
     const { size: bytes } = await stat(made);
-    if (path === "-") await pipeline(createReadStream(made), io.stdout, { end: false });
-    else await rename(made, path);
+    await rm(sqlPath);
+    await save(createReadStream(made));
     return { bytes, lacksKeys: raw.lacksKeys && keysPath === null };
   } finally {
     keep();
     await rm(directory, { recursive: true, force: true });
   }
+}
+
+/** False if another user, such as the agent's, could swap a path in this directory for a link: SQLite opens its files by name. */
+async function isOursAlone(directory: string): Promise<boolean> {
+  const { uid, mode } = await stat(directory);
+  const isShared = (mode & 0o022) !== 0 && (mode & 0o1000) === 0;
+  if (isShared || (uid !== 0 && uid !== process.geteuid?.())) return false;
+  return dirname(directory) === directory || isOursAlone(dirname(directory));
 }

@@ -1,6 +1,6 @@
 import { createReadStream, createWriteStream } from "node:fs";
 import { rename, rm, stat } from "node:fs/promises";
-import { pipeline as pipe } from "node:stream";
+import { pipeline as pipe, type Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
@@ -47,7 +47,7 @@ export function fetchBackup(
     ).catch(async (error: unknown) => {
       if (!isTrivetError(error, "no-backup-room")) throw error;
       const { makeBackupHere } = await import("./local-backup.ts");
-      return makeBackupHere(download, wanted, path, io);
+      return makeBackupHere(download, wanted, path, (backup) => saveAs(path, backup, io));
     });
     if (hasKeys && lacksKeys) io.stderr.write(KEYS_LEFT_OUT);
     return bytes;
@@ -69,8 +69,12 @@ async function fetchTo(api: ApiAddress, query: string, path: string, io: Command
     const incoming = await sendRequest(api, { method: "GET", path: query, headers: {}, body: "", signal });
     const { statusCode: status = 0 } = incoming;
     if (status !== 200) throw refusalOf({ api: api.url, status, text: await text(incoming) }, PASSING);
-    if (path === "-") await pipeline(incoming, count, io.stdout, { end: false });
-    else await saveAs(path, (file) => pipeline(incoming, count, file));
+    // What fails ends both, and is thrown where the result is read.
+    await saveAs(
+      path,
+      pipe(incoming, count, () => undefined),
+      io,
+    );
     return { bytes, lacksKeys: incoming.headers["trivet-left-out"] === "etcd" };
   } catch (error) {
     const isReset = error instanceof Error && "code" in error && error.code === "ECONNRESET";
@@ -85,13 +89,14 @@ async function fetchTo(api: ApiAddress, query: string, path: string, io: Command
   }
 }
 
-async function saveAs(path: string, write: (file: NodeJS.WritableStream) => Promise<void>): Promise<void> {
+async function saveAs(path: string, content: Readable, io: CommandIo): Promise<void> {
+  if (path === "-") return pipeline(content, io.stdout, { end: false });
   const partial = `${path}.part`;
   const keep = removeAtEnd(partial);
   try {
     // Root may be writing into the agent's backup directory. An exclusive create follows no link that was planted there.
     await rm(partial, { force: true });
-    await write(createWriteStream(partial, { flags: "wx", mode: 0o600, flush: true }));
+    await pipeline(content, createWriteStream(partial, { flags: "wx", mode: 0o600, flush: true }));
     await rename(partial, path);
   } catch (error) {
     await rm(partial, { force: true });

@@ -2,6 +2,7 @@ import { TrivetError } from "../platform/trivet-error.ts";
 import { COMMAND_VERSION, decodeCommand, encodeCommand, type UnstampedCommand } from "../store/command.ts";
 import { checkKvRequest } from "../store/data/kv.ts";
 import { KvError } from "../store/data/kv-error.ts";
+import { QUERY_MEMORY_MAX } from "../store/data/limits.ts";
 import { checkObjectWrites } from "../store/data/objects.ts";
 import type { Command, StatementResult } from "../store/data/types.ts";
 import { checkRequest, type EntryTraits, NO_TRAITS, traitsOf } from "../store/sql/request-check.ts";
@@ -12,6 +13,8 @@ type SentDraft = UnstampedCommand;
 
 /** What this node tells the others: see `commandVersion`. */
 export const COMMANDS = COMMAND_VERSION;
+/** This node announces it, so that no leader accepts a write that needs more. */
+export const SQL_MEMORY_BYTES = QUERY_MEMORY_MAX;
 
 type SentSql = Extract<SentDraft, { kind: "sql" }>;
 

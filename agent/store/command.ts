@@ -133,6 +133,11 @@ export function isEndOfLoad(command: Uint8Array): boolean {
   );
 }
 
+/** As `isEndOfLoad`, but false for a database that is added. */
+export function replacesDatabase(command: Uint8Array): boolean {
+  return isEndOfLoad(command) && command[2] !== KIND_ADD_END;
+}
+
 /** Throws a `TrivetError` `malformed-command` (or `malformed-cbor`) for anything `encodeCommand` did not make. */
 export function decodeCommand(bytes: Uint8Array): Command {
   const fields = decodeCbor(bytes);

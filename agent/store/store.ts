@@ -29,6 +29,11 @@ export interface WriteLimit {
   readonly mayGrow: boolean;
 }
 
+export interface DryRunLimit extends WriteLimit {
+  /** The memory that it may take, if that is less than `QUERY_MEMORY_MAX`. */
+  readonly memoryBytesMax: number;
+}
+
 /** The size of both databases, including what is not checkpointed yet. */
 export interface StoreSize {
   readonly fileBytes: number;
@@ -37,7 +42,7 @@ export interface StoreSize {
 }
 
 /** By default the write may grow the database, and write `WRITTEN_BYTES_MAX`. */
-export interface DryRunOptions extends Partial<WriteLimit> {
+export interface DryRunOptions extends Partial<DryRunLimit> {
   /** As of the command; null if there is none. */
   readonly session?: SessionGuard | null;
   /** As of the command. */
@@ -116,8 +121,8 @@ export interface Store extends ReplicatedState, Spaces, SnapshotStore, BackupSto
    */
   checkpoint(): Promise<LogPosition>;
   /**
-   * Returns the free pages to the file system, in small steps between other work. Resolves with false if it had to stop because a
-   * snapshot is open. Rejects as `checkpoint` does.
+   * Returns the free pages to the file system, in small steps between other work. Resolves with false if it had to stop, as it does
+   * while a snapshot is open. Rejects as `checkpoint` does.
    */
   vacuum(): Promise<boolean>;
   /**

@@ -15,14 +15,14 @@ import type {
 } from "./data/types.ts";
 import type { PageFinding, ScrubbedSlice } from "./engine/page-guard.ts";
 import type { DataTraits } from "./sql/write-bound.ts";
-import type { DryRunResult, StoreSize, TriggerCost, WriteLimit } from "./store.ts";
+import type { DryRunLimit, DryRunResult, StoreSize, TriggerCost } from "./store.ts";
 
 /** What is asked of the database and leaves nothing in it, so that it may be cut and forgotten. */
 export type Question =
   | StateQuestion
   | { readonly kind: "query"; readonly statements: readonly SqlStatement[] }
   /** Carried out as an entry would be, and undone. */
-  | { readonly kind: "dryRun"; readonly command: SqlCommand; readonly limit: WriteLimit };
+  | { readonly kind: "dryRun"; readonly command: SqlCommand; readonly limit: DryRunLimit };
 
 /** Its `kind` is that of the question. */
 export type Answer =

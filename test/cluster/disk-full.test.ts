@@ -2,6 +2,7 @@ import { mkdtemp, readdir, readFile, rm, stat, symlink } from "node:fs/promises"
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
+import type { NodeInSight } from "../../agent/membership/view/nodes-in-sight.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
 import { TestCluster } from "./test-cluster.ts";
@@ -84,6 +85,25 @@ t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
   for (const agent of cluster.agents) await write(agent);
   await cluster.untilEqual();
   t.equal(await idsOf(small), await idsOf(third), "it follows on while there is a reserve");
+
+  const large = join(cluster.directory, "large.db");
+  await second.execute(["CREATE TABLE large AS SELECT zeroblob(2000000)"]);
+  const trivet = (...args: readonly string[]) =>
+    runTrivet([...args, "--api", second.url, "--data", second.directory]);
+  await trivet("backup", large);
+  await second.execute(["DROP TABLE large"]);
+  await until("its free space is known", DEADLINE_MS, async () => {
+    const nodes: readonly NodeInSight[] = JSON.parse(
+      (await runTrivet(["nodes", "--json", "--api", second.url])).stdout,
+    );
+    return nodes.some(({ freeBytes }) => freeBytes !== null && freeBytes < WATERMARK) || null;
+  });
+  const refusal = { code: 1, stderr: /n1 needs at least \d+ MiB more/ };
+  t.match(
+    await trivet("restore", "--yes", "--no-backup", large),
+    refusal,
+    "a restore must fit on every node",
+  );
 
   await volume.fill(0);
   await small.untilStatus("says that its disk is full", troubles(/stores nothing more/));

@@ -1,5 +1,6 @@
 import { execFileSync } from "node:child_process";
 import { once } from "node:events";
+import { readdirSync } from "node:fs";
 import { chown, lstat, readFile, symlink } from "node:fs/promises";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
@@ -78,3 +79,26 @@ t.test("trivet image import writes nowhere that the agent can plant a link", { s
   t.match(String(said), /root program of Kubernetes does not answer/);
   t.equal(await readFile(join(cwd, "victim"), "utf8"), "precious");
 });
+
+t.test(
+  "trivet backup does no work in the agent's directory when the agent's disk is full",
+  { skip },
+  async (t) => {
+    const backups = t.testdir();
+    await chown(backups, AGENT_UID, AGENT_UID);
+    let seen: readonly string[] | undefined;
+    const agent = createServer((request, response) => {
+      if (request.url?.includes("fmt=raw")) seen = readdirSync(backups);
+      response.writeHead(507).end(JSON.stringify({ code: "no-backup-room", error: "The disk is full." }));
+    });
+    await once(agent.listen(0, "127.0.0.1"), "listening");
+    t.teardown(() => agent.close());
+    await runTrivet([
+      "backup",
+      join(backups, "shop.db"),
+      "--api",
+      `http://127.0.0.1:${(agent.address() as AddressInfo).port}`,
+    ]);
+    t.strictSame(seen, [], "the agent could swap a working directory for one with links");
+  },
+);

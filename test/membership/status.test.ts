@@ -6,6 +6,7 @@ import { commandsOf, presenceOf } from "../../agent/membership/view/presence-bod
 import { type StatusInput, statusOf } from "../../agent/membership/view/status.ts";
 import { type TroubleCode, troublesOf } from "../../agent/membership/view/trouble.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
+import { SQL_MEMORY_BYTES } from "../../agent/replica/command-draft.ts";
 import type { ReplicaStatus } from "../../agent/replica/member/replica-status.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 
@@ -146,7 +147,7 @@ t.test("statusOf() counts both sets while the voters are being changed", async (
   const { extra } = presenceOf(joint, []);
   t.strictSame(
     extra,
-    { commands: 5, members: { voters: [a, b], learners: [] } },
+    { commands: 5, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters: [a, b], learners: [] } },
     "the leader tells who votes after it",
   );
   t.match(joint.cluster, {
@@ -346,7 +347,7 @@ t.test("presenceOf() does not speak for a member that is damaged", async (t) => 
   const { extra } = presenceOf(status, []);
   t.strictSame(
     extra,
-    { commands: 5, members: { voters, learners: [] } },
+    { commands: 5, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters, learners: [] } },
     "a leader tells who the members are",
   );
   const absent = { placement: null, cluster: null, keys: null, isAbsent: true };
@@ -416,12 +417,12 @@ t.test("statusOf() says why a read or a write would not be served here", async (
   t.match(unready({ lagMs: 1, entryWait }), { store: /^has no room/ });
   t.match(unready({ leader: a }, ["disk-low"]), { leader: "takes no writes: name-a is short of disk space" });
   t.match(unready({ leader: a }, ["page-damaged"]), ready, "it serves all the same");
-  const full = ([nodeId, { presence, ...known }]: [string, Peer]): [string, Peer] => [
+  const full = ([nodeId, { presence, ...known }]: [string, Peer], code = "disk-critical"): [string, Peer] => [
     nodeId,
-    { ...known, presence: presence && { ...presence, extra: { troubles: ["disk-critical"] } } },
+    { ...known, presence: presence && { ...presence, extra: { troubles: [code] } } },
   ];
   t.strictSame(statusOf(input([full(peer(B, b)), peer(C, c)])).unready, ready);
-  for (const third of [full(peer(C, c)), peer(C, c, { up: false })])
+  for (const third of [full(peer(C, c)), full(peer(C, c), "disk-low"), peer(C, c, { up: false })])
     t.match(statusOf(input([full(peer(B, b)), third])).unready, { leader: /only 1 of 3 voters can store/ });
   const diverged = { ...replica, copyFault: "diverged" } as const;
   t.match(statusOf({ ...rest, peers: new Map(), replica: diverged }).unready, {

@@ -237,6 +237,18 @@ t.test("dryRun() refuses a write that must not grow the database, and does", asy
     await t.resolves(dryRun(sql), sql);
 });
 
+t.test("dryRun() takes no more memory than the smallest member has", async (t) => {
+  const node = await createNode(t);
+  const sorted =
+    "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 400) SELECT zeroblob(100000) || i FROM n ORDER BY 1";
+  const write = [statement(`CREATE TABLE t AS ${sorted}`)];
+  const options = { transaction: false, timeoutMs: PATIENT_MS, timeMs: 0 };
+  await t.rejects(node.store.dryRun(write, { ...options, memoryBytesMax: 32 * 2 ** 20 }), {
+    code: "query-failed",
+  });
+  await t.resolves(node.store.dryRun(write, options));
+});
+
 t.test("backUp() leaves nothing where it fails", async (t) => {
   const node = await createNode(t, ["CREATE TABLE t (a)"]);
   const path = await temporaryPath(t);
@@ -402,6 +414,10 @@ t.test("a restore ends the snapshot that reads the old file", async (t) => {
   const snapshot = await node.store.openSnapshot();
   await load(node, path);
   await t.rejects(snapshot.read("app.db", 0, 1), { code: "snapshot-gone" });
+  const added = await createNode(t);
+  const reading = await added.store.openSnapshot();
+  await load(added, path, true);
+  await t.resolves(reading.read("app.db", 0, 1), "a database that is added does not");
   const follower = await createNode(t);
   await transfer(node.store, follower.store);
   t.strictSame(await follower.dump(), await node.dump());

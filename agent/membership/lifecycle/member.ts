@@ -27,6 +27,7 @@ import { MembershipController } from "../controller/membership-controller.ts";
 import { answerDamaged, confirmQuorum } from "../data/expendable.ts";
 import { everyoneOf, incarnationsOf, isAmong } from "../member-sets.ts";
 import { isOwnWork, isToOwnKind } from "../own-kinds.ts";
+import { resourcesOf } from "../view/presence-body.ts";
 import type { ClockState, ExceededQuota } from "../view/trouble.ts";
 import { ClockWatch } from "./clock-watch.ts";
 import { ClusterVersion } from "./cluster-version.ts";
@@ -141,6 +142,9 @@ export class Member {
       isNeeded: (draft) => draft.kind === "objects" && draft.writes.every(isToOwnKind),
     });
     replica.proposer.refuseWrites((draft) => (this.exceededQuota === null ? null : refusalOverQuota(draft)));
+    replica.proposer.limitMemory(() =>
+      Math.min(...resourcesOf(bus.peers().values(), clusterId).map(({ memoryBytes }) => memoryBytes)),
+    );
     const progress = new StoreProgressKeeper({ ...parts, reports: () => reports.reports });
     const acceptance = new DamageAcceptance({ ...parts, reports: () => reports.reports });
     const { placement } = options;

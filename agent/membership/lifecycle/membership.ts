@@ -21,7 +21,7 @@ import { isExpendable } from "../data/expendable.ts";
 import type { Damage } from "../data/open-storage.ts";
 import { everyoneOf, incarnationsOf } from "../member-sets.ts";
 import type { AgentScore, AgentStatus } from "../view/agent-status.ts";
-import { presenceOf } from "../view/presence-body.ts";
+import { presenceOf, resourcesOf } from "../view/presence-body.ts";
 import { statusOf } from "../view/status.ts";
 import { type Trouble, troublesOf } from "../view/trouble.ts";
 import type { Member } from "./member.ts";
@@ -100,7 +100,8 @@ export class Membership {
     this.#waiters = new Waiters(clock);
     const datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
     ({ sql: this.sql, objects: this.objects, kv: this.kv } = servicesOf(datastore, clock));
-    this.database = clusterDatabase({ datastore, clock, disk: diskWatch });
+    const others = () => resourcesOf(options.bus.peers().values(), options.data.clusterId);
+    this.database = clusterDatabase({ datastore, clock, disk: diskWatch, others });
     this.#strangers = new OtherClusters(options.logger);
     this.#lifecycle = new NodeLifecycle({ ...options, nodeName: options.node.name }, () => {
       this.#waiters.changed();

@@ -1,6 +1,7 @@
+import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { PresenceBody } from "../../bus/presence.ts";
-import type { ScoreNote } from "../../placement/score-note.ts";
-import { COMMANDS } from "../../replica/command-draft.ts";
+import { parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
+import { COMMANDS, SQL_MEMORY_BYTES } from "../../replica/command-draft.ts";
 import type { KeyReport } from "../../security/keys/cluster-keys.ts";
 import type { OpenCluster } from "../cluster-merge.ts";
 import type { FoundingWish } from "../founders.ts";
@@ -28,6 +29,23 @@ export function commandsOf(presence: PresenceBody | null | undefined): number {
   return Number(presence?.extra?.["commands"]) || 0;
 }
 
+/**
+ * The free space, and the memory for SQL, that the other holders of a cluster's data have announced; infinity where one has not. Each of
+ * them must be able to apply every entry. A node that is down has no part in it: it may never return.
+ */
+export function resourcesOf(peers: Iterable<Peer>, clusterId: string | null) {
+  return [...peers].flatMap(({ up, presence }) => {
+    if (!up || presence?.clusterId !== clusterId || presence.role === "spare") return [];
+    const { placement, sqlMemoryBytes } = presence.extra ?? {};
+    const freeBytes = parseScoreNote(placement).freeBytes ?? Number.POSITIVE_INFINITY;
+    return {
+      name: presence.name,
+      freeBytes,
+      memoryBytes: Number(sqlMemoryBytes) || Number.POSITIVE_INFINITY,
+    };
+  });
+}
+
 /** What the others are told of this node. */
 export function presenceOf(
   { version, node, cluster: { id: clusterId }, raft, members }: AgentStatus,
@@ -39,6 +57,7 @@ export function presenceOf(
   const silent = members.filter(({ replication }) => replication?.isSilent).map(({ memberId }) => memberId);
   const extra = {
     commands: COMMANDS,
+    sqlMemoryBytes: SQL_MEMORY_BYTES,
     ...(node.https && { https: node.https }),
     ...(node.etcd && { etcd: node.etcd }),
     ...(codes.length > 0 && { troubles: codes }),

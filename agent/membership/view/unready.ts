@@ -39,8 +39,8 @@ const HARMLESS_IN_LEADER: readonly TroubleCode[] = [
   "etcd-full",
 ];
 
-/** A voter with one of these acknowledges no entry. */
-const CANNOT_STORE: readonly TroubleCode[] = ["disk-critical", "log-full"];
+/** A voter with one of these acknowledges no entry, or the leader does not count on it for new data (see `DiskKeeper`). */
+const CANNOT_STORE: readonly TroubleCode[] = ["disk-low", "disk-critical", "log-full"];
 
 export function unreadyOf(input: UnreadyInput): Unready {
   return { leader: leaderObstacle(input), store: storeObstacle(input) };

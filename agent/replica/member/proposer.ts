@@ -85,6 +85,7 @@ export class Proposer {
   readonly #entering = new Map<string, Entering>();
   readonly #refusals: ((draft: CommandDraft) => TrivetError | null)[] = [];
   #diskLimit = (): WriteLimit => ({ bytesMax: Number.POSITIVE_INFINITY, mayGrow: true });
+  #memoryBytesMax = (): number => Number.POSITIVE_INFINITY;
   #refusalOfAll: () => TrivetError | null = () => null;
   #olderNodes: (version: number) => readonly string[] = () => [];
 
@@ -117,6 +118,11 @@ export class Proposer {
   /** `limit` says what the free space allows the next SQL write. Dry runs enforce it. */
   limitWrites(limit: () => WriteLimit): void {
     this.#diskLimit = limit;
+  }
+
+  /** `bytesMax` is the least memory that another member has for SQL. An entry that needs more would kill it at every start. */
+  limitMemory(bytesMax: () => number): void {
+    this.#memoryBytesMax = bytesMax;
   }
 
   /** As `refuseWrites`, of every command: nothing can be applied, or tried out, and no session asked. */
@@ -231,7 +237,17 @@ export class Proposer {
     const timeoutMs = Math.min(limits.timeoutMs, deadline.remainingMs);
     const { mayGrow, bytesMax: diskBytesMax } = this.#diskLimit();
     const bytesMax = Math.min(limits.bytesMax, diskBytesMax);
-    const options = { ...stamp, bytesMax, mayGrow, session, transaction, timeoutMs, othersWait };
+    const memoryBytesMax = this.#memoryBytesMax();
+    const options = {
+      ...stamp,
+      bytesMax,
+      mayGrow,
+      memoryBytesMax,
+      session,
+      transaction,
+      timeoutMs,
+      othersWait,
+    };
     const dryRunResult = await store.dryRun(tried, options).catch((error: unknown) => {
       this.#assertLeads(term);
       // This node is about to stop, and whoever leads next has a store that can try it out.

@@ -4,7 +4,13 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { RESTORE_VERSION } from "../../store/command.ts";
 import { fileTimeoutMs, LOAD_PIECE_BYTES_MAX } from "../../store/data/limits.ts";
 import type { CommandResult } from "../../store/data/types.ts";
-import { cleanUpLoad, loadRefused, prepareLoad, readParts } from "../../store/worker/load-pieces.ts";
+import {
+  cleanUpLoad,
+  type FreeSpace,
+  loadRefused,
+  prepareLoad,
+  readParts,
+} from "../../store/worker/load-pieces.ts";
 import type { Datastore, StoreFiles } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
 import { reserveBytes } from "../disk-state.ts";
@@ -44,17 +50,24 @@ interface LoadParts {
   readonly datastore: Datastore;
   readonly clock: Clock;
   readonly disk: Pick<DiskWatch, "state" | "watermarkBytes">;
+  /** The free space of the other nodes that hold the data. */
+  readonly others: () => readonly FreeSpace[];
 }
 
 /** See `DatabaseService.load`. */
 async function loadDatabase(
-  { datastore, clock, disk }: LoadParts,
+  { datastore, clock, disk, others }: LoadParts,
   path: string,
   { isAdded, only, admitKeys }: LoadRequest,
 ): Promise<Loaded> {
   // A restore may be what frees the disk, so it may go below the watermark.
   const leaveBytes = isAdded ? disk.watermarkBytes : reserveBytes(disk.watermarkBytes);
-  const parts = await prepareLoad(path, clock, { leaveBytes, isAdded, only: isAdded ? "sql" : only });
+  const parts = await prepareLoad(path, clock, {
+    leaveBytes,
+    isAdded,
+    others: others(),
+    only: isAdded ? "sql" : only,
+  });
   if (parts.includes("etcd")) {
     admitKeys();
     // Older releases cannot read the entries that follow, so none may become a member again.

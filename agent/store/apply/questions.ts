@@ -7,7 +7,7 @@ import type { CommandResult, SqlCommand, SqlStatement, StateAnswer, StateQuestio
 import { refuseDoubleQuotedText } from "../engine/double-quoted-text.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { mayHoldQuotedText } from "../sql/sql-shape.ts";
-import type { DryRunResult, WriteLimit } from "../store.ts";
+import type { DryRunLimit, DryRunResult } from "../store.ts";
 import type { AppFile } from "./app-file.ts";
 import { TransactionLostError } from "./command-runner.ts";
 import { runStatement } from "./run-statement.ts";
@@ -71,11 +71,14 @@ export class Questions {
    * the databases must be opened anew. Likewise `WroteTooMuchError`. Throws a `StatementError` `too-expensive` if every node would have to,
    * and as `refuseDoubleQuotedText` does: an entry that is applied is not looked at for that, for older releases would not either.
    */
-  dryRun(command: SqlCommand, { bytesMax, mayGrow }: WriteLimit): DryRunResult {
+  dryRun(command: SqlCommand, { bytesMax, mayGrow, memoryBytesMax }: DryRunLimit): DryRunResult {
     const { file } = this.#app;
     invariant(!file.connection.inTransaction, "a dry run has a transaction of its own");
     if (this.#isAnswered(command)) return "answered";
-    this.#withinMemory(() => this.#withinRoom(bytesMax, () => this.#dryRun(command, mayGrow)));
+    this.#withinMemory(
+      () => this.#withinRoom(bytesMax, () => this.#dryRun(command, mayGrow)),
+      memoryBytesMax,
+    );
     file.maybeShrinkLog();
     return "tried-out";
   }
@@ -157,8 +160,8 @@ export class Questions {
     }
   }
 
-  #withinMemory<Answer>(ask: () => Answer): Answer {
-    this.#wasm.setMemoryLimit(QUERY_MEMORY_MAX);
+  #withinMemory<Answer>(ask: () => Answer, bytesMax = QUERY_MEMORY_MAX): Answer {
+    this.#wasm.setMemoryLimit(Math.min(bytesMax, QUERY_MEMORY_MAX));
     try {
       return ask();
     } finally {

@@ -19,11 +19,18 @@ import { storeWorkerUrl } from "./worker-link.ts";
 /** How often a node needs free space for a database: for its pieces, and for the whole. Rows that are copied also pass through the WAL. */
 const COPIES = { swapped: 2, copied: 4 } as const;
 
+export interface FreeSpace {
+  readonly name: string;
+  readonly freeBytes: number;
+}
+
 interface LoadOptions {
   /** The free space that must remain on the disk. */
   readonly leaveBytes: number;
   readonly only?: BackupPart | undefined;
   readonly isAdded?: boolean;
+  /** The free space of the other nodes that hold the data. */
+  readonly others?: readonly FreeSpace[];
 }
 
 const pack = promisify(deflateRaw);
@@ -35,10 +42,11 @@ const pack = promisify(deflateRaw);
 export async function prepareLoad(
   path: string,
   clock: Clock,
-  { leaveBytes, only, isAdded = false }: LoadOptions,
+  { leaveBytes, only, isAdded = false, others = [] }: LoadOptions,
 ): Promise<readonly BackupPart[]> {
   await verifyChecksum(path);
-  await requireFreeSpace(path, (await stat(path)).size + leaveBytes);
+  const own = async () => ({ name: "this node", freeBytes: await diskSpaceAt(dirname(path)).freeBytes() });
+  requireFreeSpace(await own(), (await stat(path)).size + leaveBytes);
   const draftPath = `${path}-draft`;
   const job = { kind: "try-load", path, draftPath, keysPath: keysPathOf(path), only } as const;
   const tried = await runFileThread<TryLoadAnswer>(storeWorkerUrl(), clock, job).finally(() =>
@@ -53,16 +61,17 @@ export async function prepareLoad(
     const { size } = await stat(part === "sql" ? path : keysPathOf(path));
     bytes += size * (part === "sql" && !isAdded ? COPIES.swapped : COPIES.copied);
   }
-  await requireFreeSpace(path, bytes + leaveBytes);
+  // Once the last entry is committed, a node without the space for it could apply nothing any more.
+  for (const node of [await own(), ...others]) requireFreeSpace(node, bytes + leaveBytes);
   return parts;
 }
 
-async function requireFreeSpace(path: string, bytes: number): Promise<void> {
-  const lackBytes = bytes - (await diskSpaceAt(dirname(path)).freeBytes());
+function requireFreeSpace({ name, freeBytes }: FreeSpace, bytes: number): void {
+  const lackBytes = bytes - freeBytes;
   if (lackBytes <= 0) return;
   throw new TrivetError(
     "no-load-room",
-    `The database was not loaded: this node needs at least ${Math.ceil(lackBytes / 2 ** 20)} MiB more free space for it. Free space on every node, for example with DROP TABLE.`,
+    `The database was not loaded: ${name} needs at least ${Math.ceil(lackBytes / 2 ** 20)} MiB more free space for it. Free space there, for example with DROP TABLE.`,
   );
 }
 

@@ -6,12 +6,13 @@ import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { NodeDirectory } from "../../platform/node-directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { isEndOfLoad } from "../command.ts";
+import { replacesDatabase } from "../command.ts";
 import type { KvView, SpaceView } from "../data/kv.ts";
 import {
   APPLY_BYTES_MAX,
   APPLY_ENTRIES_MAX,
   QUERIES_MAX,
+  QUERY_MEMORY_MAX,
   VACUUM_STEP_PAGES,
   WRITTEN_BYTES_MAX,
 } from "../data/limits.ts";
@@ -244,7 +245,7 @@ class SqliteStore implements Store {
     const bytes = entryBytes(entries);
     this.#requireRoom(entries.length, bytes);
     for (const { index, command } of entries) {
-      if (command !== null && isEndOfLoad(command)) this.#source.end("a database is being restored");
+      if (command !== null && replacesDatabase(command)) this.#source.end("a database is being restored");
       invariant(index === this.#lastTaken + 1, `entry ${index} follows entry ${this.#lastTaken}`);
       this.#lastTaken = index;
     }
@@ -270,12 +271,16 @@ class SqliteStore implements Store {
   async dryRun(statements: readonly SqlStatement[], options: DryRunOptions): Promise<DryRunResult> {
     this.#requireOpen();
     const { session = null, transaction, timeoutMs, timeMs, seed = SOME_SEED, othersWait } = options;
-    const { bytesMax = WRITTEN_BYTES_MAX, mayGrow = true } = options;
+    const { bytesMax = WRITTEN_BYTES_MAX, mayGrow = true, memoryBytesMax = QUERY_MEMORY_MAX } = options;
     if (statements.length === 0 && session === null) return "tried-out";
     const command = { kind: "sql", timeMs, session, seed, transaction, statements } as const;
-    const answer = await this.#ask({ kind: "dryRun", command, limit: { bytesMax, mayGrow } }, timeoutMs, {
-      othersWait,
-    });
+    const answer = await this.#ask(
+      { kind: "dryRun", command, limit: { bytesMax, mayGrow, memoryBytesMax } },
+      timeoutMs,
+      {
+        othersWait,
+      },
+    );
     invariant(answer.kind === "dryRun", "a dry run is answered as one");
     return answer.dryRunResult;
   }
@@ -286,12 +291,13 @@ class SqliteStore implements Store {
   }
 
   async vacuum(): Promise<boolean> {
-    while (this.size.usedBytes < this.size.fileBytes) {
+    for (;;) {
       this.#requireOpen();
-      if (this.#worker.isPinned) return false;
+      const { fileBytes, usedBytes } = this.size;
+      if (usedBytes === fileBytes) return true;
       await this.#worker.checkpoint(VACUUM_STEP_PAGES);
+      if (this.size.fileBytes === fileBytes) return false;
     }
-    return true;
   }
 
   async openSnapshot(onProgress: () => void = ignore): Promise<StoreSnapshot> {

@@ -144,10 +144,6 @@ export class StoreWorkerProxy {
     return this.#enqueue((settling) => ({ kind: "pin", ...settling }));
   }
 
-  get isPinned(): boolean {
-    return this.#pins > 0;
-  }
-
   /** Does not wait, because nothing depends on when it happens. */
   unpin(): void {
     this.#pins -= 1;

@@ -1,5 +1,6 @@
 import { setFlagsFromString } from "node:v8";
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
+import { isDiskFullError } from "../../platform/directory.ts";
 import { isDiskFull } from "../../platform/disk-space.ts";
 import { InvariantError, invariant } from "../../platform/invariant.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
@@ -358,7 +359,8 @@ function isDamage(error: unknown): boolean {
 function causeOf(error: unknown, directory: string): FailureCause {
   if (isDamage(error)) return "damage";
   // Also where no file can be opened: SQLite's lock is a directory here, which needs a block.
-  return !(error instanceof InvariantError) && isDiskFull(directory) ? "full" : "other";
+  const isFull = isDiskFullError(error) || (!(error instanceof InvariantError) && isDiskFull(directory));
+  return isFull ? "full" : "other";
 }
 
 function doFileJob(wasm: SqliteWasm, job: FileJob): CheckAnswer | ExportAnswer | TryLoadAnswer {
