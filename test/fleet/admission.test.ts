@@ -27,7 +27,7 @@ function knownAfter(...offers: readonly Documents[]): Known {
   let known = knownFrom(ENROLMENT, {});
   for (const offer of offers) {
     const { documents, enrolmentText } = admit(offer, known);
-    known = knownFrom(enrolmentText ?? known.enrolmentText, { ...known.bodies, ...documents });
+    known = knownFrom(enrolmentText ?? known.enrolmentText, documents, known);
   }
   return known;
 }
@@ -35,7 +35,7 @@ function knownAfter(...offers: readonly Documents[]): Known {
 t.test("a site takes what is newer, and what is for it", async (t) => {
   const known = knownAfter({ fleet: signed({ version: 5 }, old.privateKey) });
   const cases: readonly (readonly [Documents, RegExp | null])[] = [
-    [{ fleet: known.bodies.fleet ?? Buffer.alloc(0) }, null],
+    [{ fleet: known.documents.fleet?.body ?? Buffer.alloc(0) }, null],
     [{ fleet: signed({ version: 5, apps: { a: 1 } }, old.privateKey) }, /version 5 is not above 5/],
     [{ fleet: signed({ version: 4 }, old.privateKey) }, /version 4 is not above 5/],
     [{ fleet: signed({ version: 6, fleet: "other" }, old.privateKey) }, /it is for the fleet other/],
@@ -107,10 +107,10 @@ t.test("versions start anew once the key that signed them is revoked", async (t)
 
 t.test("a new enrolment gets a site back from whoever has replaced its keys", async (t) => {
   const taken = { version: Number.MAX_SAFE_INTEGER, keys: [pemOf(stranger.publicKey)] };
-  const { bodies } = knownAfter({ fleet: signed(taken, old.privateKey, stranger.privateKey) });
+  const before = knownAfter({ fleet: signed(taken, old.privateKey, stranger.privateKey) });
   const enrolment = JSON.stringify({ ...JSON.parse(ENROLMENT), operators: [pemOf(next.publicKey)] });
   const fleet = signed({}, next.privateKey);
-  t.strictSame(admit({ fleet }, knownFrom(enrolment, bodies)).documents, { fleet });
+  t.strictSame(admit({ fleet }, knownFrom(enrolment, {}, before)).documents, { fleet });
 
   const both = signed({ keys: [pemOf(next.publicKey)] }, old.privateKey, next.privateKey);
   const { enrolmentText } = admit({ fleet: both }, knownFrom(ENROLMENT, { fleet: both }));

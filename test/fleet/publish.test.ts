@@ -117,7 +117,7 @@ t.test("trivet fleet publish", async (t) => {
     let known = knownFrom(await readFile(join(cwd, "0421.site"), "utf8"), {});
     client.on("message", (topic, body) => {
       const { documents, enrolmentText } = admit({ [topic === topics.site ? "site" : "fleet"]: body }, known);
-      known = knownFrom(enrolmentText ?? known.enrolmentText, { ...known.bodies, ...documents });
+      known = knownFrom(enrolmentText ?? known.enrolmentText, documents, known);
     });
     await client.subscribeAsync([topics.fleet, topics.site]);
     const untilTaken = (name: "fleet" | "site", version: number): Promise<true> =>

@@ -20,6 +20,8 @@ export type Documents = { readonly [Name in DocumentName]?: Uint8Array };
 
 const ROTATIONS_MAX = 100;
 
+type StoredDocument = CheckedDocument & Omit<SignedJson, "content"> & { readonly body: Uint8Array };
+
 /** What a site has of its fleet. */
 export interface Known {
   readonly enrolment: Enrolment;
@@ -30,10 +32,8 @@ export interface Known {
    * a broker could replay an old one.
    */
   readonly rotations: Readonly<Record<string, number>>;
-  readonly bodies: Documents;
-  /** The same documents, parsed. One that cannot be parsed is missing from both. */
-  readonly parsed: { readonly [Name in DocumentName]?: SignedJson };
-  readonly documents: Readonly<Record<DocumentName, CheckedDocument | null>>;
+  /** Null for one that is missing, or has no readable version. */
+  readonly documents: Readonly<Record<DocumentName, StoredDocument | null>>;
   /** Why this release cannot go by what another one has stored; null if it can. */
   readonly fault: string | null;
   /** The same on each node of the site, and of sites with the same documents. */
@@ -42,40 +42,35 @@ export interface Known {
 
 /**
  * Reads what the store has. A document of another fleet or site does not count. A document that cannot be used gives a `fault` and never
- * throws, so the next one can replace it. Throws `enrolment-unusable`.
+ * throws, so the next one can replace it. Throws `enrolment-unusable`. `before` supplies the documents that `stored` lacks.
  */
-export function knownFrom(enrolmentText: string, stored: Documents): Known {
+export function knownFrom(enrolmentText: string, stored: Documents, before?: Known): Known {
   const enrolment = parseEnrolment(enrolmentText);
   const hash = createHash("sha256");
-  const bodies: { [Name in DocumentName]?: Uint8Array } = {};
-  const parsed: { [Name in DocumentName]?: SignedJson } = {};
-  const documents: Record<DocumentName, CheckedDocument | null> = { fleet: null, site: null };
+  const documents: Record<DocumentName, StoredDocument | null> = { fleet: null, site: null };
   let fault: string | null = null;
   for (const name of NAMES) {
-    const body = stored[name];
+    const body = stored[name] ?? before?.documents[name]?.body;
     if (body === undefined) continue;
     try {
       const found = parseSignedJson(body, (why) => new TrivetError("document-refused", `${why}.`));
       if (!isFor(found.content, name, enrolment)) continue;
-      bodies[name] = body;
-      parsed[name] = found;
       hash.update(`${name} ${found.signed.length} `).update(found.signed);
       // Its version still keeps older documents out if the rest fails the check.
-      const { version } = found.content;
-      if (Number.isSafeInteger(version))
-        documents[name] = { content: { fleet: enrolment.fleet, version: Number(version) }, notes: [] };
+      const bare = { fleet: enrolment.fleet, version: Number(found.content["version"]) };
+      if (Number.isSafeInteger(bare.version)) documents[name] = { ...found, body, content: bare, notes: [] };
       const { content, notes } = checkDocument(found.content);
       // Programs keep their configuration until the operator replaces it, but a revoked key must not send the site elsewhere.
       const isRevoked = signersAmong(enrolment.operators, found).length === 0;
       const { broker: _, ...harmless } = content;
-      documents[name] = { content: isRevoked ? harmless : content, notes, isRevoked };
+      documents[name] = { ...found, body, content: isRevoked ? harmless : content, notes, isRevoked };
     } catch (error) {
       fault = `The stored ${name} document is unusable: ${messageOf(error)} Publish it again.`;
     }
   }
   const etag = hash.digest("hex").slice(0, 16);
   const { rotations = {} } = JSON.parse(enrolmentText);
-  return { enrolment, enrolmentText, rotations, bodies, parsed, documents, fault, etag };
+  return { enrolment, enrolmentText, rotations, documents, fault, etag };
 }
 
 export interface Admission {
@@ -98,17 +93,17 @@ export function admit(offered: Documents, known: Known): Admission {
     const body = offered[name];
     if (body === undefined) continue;
     faults.set(name, null);
+    const stored = known.documents[name];
     // The broker retains the site's document after its key is revoked. The report says so already.
-    if (name === "site" && known.bodies.site && Buffer.compare(known.bodies.site, body) === 0) continue;
+    if (name === "site" && stored && Buffer.compare(stored.body, body) === 0) continue;
     try {
       const opened = openDocument(body, operators);
       const { content } = opened;
       const trusted = content.keys === undefined ? operators : newKeys(body, content.keys);
       // As in TUF, a version counts only while its key is trusted. Otherwise one use of a stolen key could use up all versions.
-      const stored = known.parsed[name];
-      const isBinding = stored !== undefined && signersAmong(trusted, stored).length > 0;
+      const isBinding = stored !== null && signersAmong(trusted, stored).length > 0;
       if (!(isBinding && stored.signed.equals(opened.signed))) {
-        const present = (isBinding && known.documents[name]?.content.version) || 0;
+        const present = isBinding ? stored.content.version : 0;
         const rotated = name === "fleet" ? trusted.map((key) => known.rotations[idOfKey(key)] ?? 0) : [];
         assertNext(content, name, known.enrolment, Math.max(present, ...rotated));
         // A value that is sealed for another site would leave the programs of this one without any, after the next start.

@@ -1,11 +1,13 @@
+import { parseJsonObject } from "../../platform/text.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
-import { isJsonObject, type JsonObject } from "../document/fleet-document.ts";
+import type { JsonObject } from "../document/fleet-document.ts";
 import type { FleetNote } from "./fleet-report.ts";
 
 const KIND = "app-health";
 const OBJECTS_MAX = 1_000;
 const REASON_LENGTH_MAX = 300;
 const UNCONFIRMED = "it has not reported its health since its configuration changed";
+const UNREADABLE = 'its health object is neither {"ok": true} nor {"ok": false, "reason": "…"}';
 
 /** Health objects that describe an earlier configuration of their app: the revision of each, by the name of the app. */
 export type OutdatedHealth = Readonly<Record<string, number>>;
@@ -52,13 +54,7 @@ export class AppHealth {
 
 /** Null if the app is healthy. */
 function faultIn(body: Uint8Array): string | null {
-  const unreadable = 'its health object is neither {"ok": true} nor {"ok": false, "reason": "…"}';
-  try {
-    const found: unknown = JSON.parse(Buffer.from(body).toString());
-    const { ok, reason } = isJsonObject(found) ? found : {};
-    if (typeof ok !== "boolean") return unreadable;
-    return ok ? null : String(reason ?? "it gives no reason").slice(0, REASON_LENGTH_MAX);
-  } catch {
-    return unreadable;
-  }
+  const { ok, reason } = parseJsonObject(body) ?? {};
+  if (typeof ok !== "boolean") return UNREADABLE;
+  return ok ? null : (typeof reason === "string" ? reason : "it gives no reason").slice(0, REASON_LENGTH_MAX);
 }

@@ -290,7 +290,7 @@ export class FleetSite {
 
   /** The object to write together with `documents`, if they change which health reports are outdated. */
   #outdateHealth(known: Known, documents: Documents): Readonly<Record<string, Uint8Array>> {
-    const next = knownFrom(known.enrolmentText, { ...known.bodies, ...documents });
+    const next = knownFrom(known.enrolmentText, documents, known);
     const before = this.#outdatedHealth;
     const text = JSON.stringify(this.#appHealth?.outdatedBy(appsOf(known), appsOf(next), before) ?? before);
     return text === JSON.stringify(before) ? {} : { [OUTDATED]: Buffer.from(text) };
