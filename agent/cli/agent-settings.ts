@@ -1,4 +1,3 @@
-import { X509Certificate } from "node:crypto";
 import { existsSync, readFileSync, statSync } from "node:fs";
 import { hostname } from "node:os";
 import { join } from "node:path";
@@ -13,6 +12,7 @@ import { decodeUtf8 } from "../platform/text.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { type JoinToken, parseJoinToken } from "../security/keys/join-token.ts";
 import { KEYS_FILE } from "../security/keys/kept-keys.ts";
+import { parseCertificates } from "../security/tls/server-trust.ts";
 import type { CommandIo, FlagSpec, ParsedArguments } from "./command.ts";
 
 const LIST: readonly string[] = Object.values(SETTINGS)
@@ -193,13 +193,12 @@ export async function keptClusterName(dataPath: string): Promise<string | undefi
   }
 }
 
-/** The certificates in this file, PEM. Throws a `ConfigError` if there are none. */
+/** The certificates in this file as PEM, without its other blocks. Throws a `ConfigError` if there is none, or one is damaged. */
 export function readAuthorities(path: string): string {
   try {
-    const text = readFileSync(path, "latin1");
-    // The first stands for all: OpenSSL passes over what it cannot read.
-    new X509Certificate(text);
-    return text;
+    const certificates = parseCertificates(readFileSync(path, "latin1"));
+    if (certificates === null) throw new Error("no certificate, or a damaged one");
+    return certificates.join("");
   } catch (error) {
     const allowed = "it must be a file with certificates (PEM) that this agent can read";
     throw new ConfigError([{ setting: "peer-ca", source: path, found: messageOf(error), allowed }]);

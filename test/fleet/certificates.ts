@@ -6,6 +6,8 @@ import { promisify } from "node:util";
 export const CERTIFICATE_PROGRAMS = { openssl: "openssl", faketime: "faketime" } as const;
 export const AUTHORITY = "basicConstraints=critical,CA:TRUE";
 export const SERVER = "subjectAltName=IP:127.0.0.1";
+/** A PEM block that is no certificate. Nothing reads its content. */
+export const CRL = "-----BEGIN X509 CRL-----\nAA==\n-----END X509 CRL-----\n";
 
 /** PEM. `chain` has the certificate, then those of its issuers. */
 export interface Issued {

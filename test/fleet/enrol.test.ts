@@ -5,6 +5,7 @@ import t, { type Test } from "tap";
 import { runTrivet } from "../cluster/run-trivet.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { selfSigned } from "../network/self-signed.ts";
+import { CRL } from "./certificates.ts";
 
 const FIRST = ["--fleet", "shop", "--broker", "mqtts://mqtt.example", "--key", "fleet.key"];
 
@@ -22,13 +23,19 @@ t.test(
   "enrol refuses what cannot work, and writes nothing",
   { skip: (await needPrograms({ openssl: "openssl" })) ?? false },
   async (t) => {
-    const { cwd, fleet } = desk(t, {
+    const { cwd, fleet, read } = desk(t, {
       empty: "\n",
       lines: "a\nb\n",
       latin1: Buffer.from("gr\xfcn", "latin1"),
     });
     const { certificate } = await selfSigned(cwd);
     await writeFile(join(cwd, "all.crt"), certificate.repeat(200));
+    await writeFile(join(cwd, "cut.crt"), certificate + certificate.slice(0, 99));
+    await writeFile(join(cwd, "mixed.crt"), certificate + CRL + (await readFile(join(cwd, "other.key"))));
+    t.match(await fleet("enrol", "0001", ...FIRST, "--broker-ca", "cut.crt"), {
+      code: 78,
+      stderr: /damaged/,
+    });
     const assertRefused = async (cases: readonly (readonly [string, RegExp])[]): Promise<void> => {
       const contents = async () =>
         Promise.all((await readdir(cwd)).map((name) => readFile(join(cwd, name), "utf8")));
@@ -59,6 +66,8 @@ t.test(
       ["0007 --fleet other", /fleet.json is of the fleet shop/],
       ["0007 --key other.key", /not the fleet's current key/],
     ]);
+    await fleet("enrol", "0002", "--broker-ca", "mixed.crt");
+    t.equal((await read("0002.site")).authorities, certificate, "a site gets the certificates only");
   },
 );
 

@@ -21,7 +21,7 @@ import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { selfSigned } from "../network/self-signed.ts";
-import { AUTHORITY, CERTIFICATE_PROGRAMS, type Issued, issue, SERVER } from "./certificates.ts";
+import { AUTHORITY, CERTIFICATE_PROGRAMS, CRL, type Issued, issue, SERVER } from "./certificates.ts";
 
 const WAIT_MS = 30_000;
 const PLACE = { fleet: "shop", site: "0421" };
@@ -256,7 +256,7 @@ t.test(
       t.teardown(() => server.close());
       await once(server.listen(0, "127.0.0.1"), "listening");
       const { port } = server.address() as AddressInfo;
-      const authorities = root.certificate;
+      const authorities = root.certificate + CRL;
       const { uplink } = start(t, { broker: `mqtts://127.0.0.1:${port}`, authorities });
       await until("it has tried", WAIT_MS, async () => uplink.isConnected || uplink.fault !== null || null);
       const { fault } = uplink;

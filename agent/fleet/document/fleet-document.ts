@@ -216,6 +216,7 @@ function checkBroker(broker: JsonObject, faults: string[], notes: string[]): voi
   else if (authorities === null) return;
   else if (!isText(authorities) || parseCertificates(authorities) === null)
     faults.push("the `authorities` of `broker` are no certificates in PEM (give the text, not a path)");
+  else if (authorities.includes("PRIVATE KEY")) faults.push("`authorities` hold a private key: remove it");
   else if (!/^(?:mqtts|wss):/.test(found.broker)) faults.push("`authorities` need mqtts:// or wss://");
 }
 

@@ -22,11 +22,11 @@ const NAME_CONSTRAINTS = "0603551d1e";
 const PATH_LENGTH = /0603551d13(?:0101..)?040830060101..0201(..)/g;
 const INTERCEPTED = "a captive portal or a firewall may be intercepting the connection";
 
-/** The certificates in this PEM text. Null if there is none, or if one is damaged: OpenSSL would skip that one silently. */
+/** The certificates among the blocks of this PEM text. Null if there is none, or if one is damaged: OpenSSL would skip that one silently. */
 export function parseCertificates(pem: string): readonly X509Certificate[] | null {
-  const [, ...blocks] = pem.split("-----BEGIN ");
+  const blocks = pem.split(/(?=-----BEGIN )/).filter((block) => /^-----BEGIN .*CERTIFICATE-/.test(block));
   try {
-    return blocks.length === 0 ? null : blocks.map((block) => new X509Certificate(`-----BEGIN ${block}`));
+    return blocks.length === 0 ? null : blocks.map((block) => new X509Certificate(block));
   } catch {
     return null;
   }
