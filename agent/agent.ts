@@ -263,7 +263,7 @@ async function joinCluster(
       report?.look(status);
     },
   });
-  const timeZone = new ClusterTimeZone({ objects: membership.objects, settings, logger });
+  const timeZone = new ClusterTimeZone({ objects: membership.objects, live, logger });
   opened.add("membership", { close: async () => membership.stop() });
   const nodes = new ClusterNodes(membership.objects);
   const members = () => membership.status().members;

@@ -1,13 +1,14 @@
-import type { Settings } from "../config/settings.ts";
+import { ORIGINS } from "../fleet/document/desired-state.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import { decodeTimeZone, lookUpTimeZone, TIME_ZONE_KEY, UTC } from "../store/data/time-zone.ts";
+import type { LiveSettings } from "./live-settings.ts";
 
 const TIMEOUT_MS = 10_000;
 
 interface ClusterTimeZoneOptions {
   readonly objects: Pick<ObjectsService, "get" | "write">;
-  readonly settings: Pick<Settings, "timeZone">;
+  readonly live: LiveSettings;
   readonly logger: Logger;
 }
 
@@ -26,8 +27,8 @@ export class ClusterTimeZone {
 
   /** Call this regularly, and when the node enters a cluster. */
   reconcile(clusterId: string | null): void {
-    const { settings, logger } = this.#options;
-    const attempt = `${clusterId} ${settings.timeZone}`;
+    const { live, logger } = this.#options;
+    const attempt = `${clusterId} ${live.settings.timeZone} ${live.isFollowing}`;
     if (clusterId === null || attempt === this.#attempted) return;
     this.#attempted = attempt;
     this.#maybeWrite().catch((reason: unknown) => {
@@ -37,15 +38,19 @@ export class ClusterTimeZone {
   }
 
   async #maybeWrite(): Promise<void> {
-    const { objects, settings, logger } = this.#options;
+    const { objects, live, logger } = this.#options;
     const { object } = await objects.get(TIME_ZONE_KEY, { level: "linearizable", timeoutMs: TIMEOUT_MS });
     const stored = object && decodeTimeZone(object.body);
-    const name = settings.timeZone ?? stored?.name ?? systemTimeZone();
+    const { timeZone } = live.settings;
+    const isFromFleet = ORIGINS.some((origin) => origin === live.sources.get("timeZone"));
+    const ownName = (isFromFleet ? null : timeZone) ?? stored?.ownName ?? systemTimeZone();
+    // A node that has not read the documents yet cannot tell whether the fleet still sets the zone.
+    const name = timeZone ?? (live.isFollowing ? null : stored?.name) ?? ownName;
     const hasNewerTzdata = name !== UTC.name && (process.versions["tz"] ?? "") > (stored?.tzdata ?? "");
-    if (name === stored?.name && !hasNewerTzdata) return;
-    const zone = lookUpTimeZone(name);
+    if (name === stored?.name && ownName === stored.ownName && !hasNewerTzdata) return;
+    const zone = { ...lookUpTimeZone(name), ownName };
     const body = Buffer.from(JSON.stringify(zone));
-    const revision = stored === null && settings.timeZone === null ? 0 : null;
+    const revision = stored === null && timeZone === null ? 0 : null;
     await objects.write([{ kind: "put", key: TIME_ZONE_KEY, body, revision }], { timeoutMs: TIMEOUT_MS });
     const fields = { zone: name, tzdata: zone.tzdata, before: stored?.name };
     logger.log("info", "This node has set the cluster's time zone.", fields);

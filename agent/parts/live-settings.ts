@@ -28,14 +28,16 @@ export class LiveSettings {
   /** Whoever goes by one of them reads it from here each time. */
   readonly settings: Settings;
   readonly #withRemote: (remote: RemoteSettings) => SettingsFound;
-  #sources: SettingsFound["sources"];
+  sources: SettingsFound["sources"];
   /** The settings of the fleet that the box sets itself, by name: each with its flag, variable or file. */
   overridden: ReadonlyMap<string, string> = new Map();
+  /** False until this process has applied the documents of a fleet. */
+  isFollowing = false;
 
   /** `withRemote`: the same settings with others of the fleet; throws a `ConfigError` if these do not fit the box's own. */
   constructor({ settings, sources }: SettingsFound, withRemote: (remote: RemoteSettings) => SettingsFound) {
     this.settings = settings;
-    this.#sources = sources;
+    this.sources = sources;
     this.#withRemote = withRemote;
   }
 
@@ -48,13 +50,14 @@ export class LiveSettings {
     await replaceWholeFile(directory, FILE, Buffer.from(JSON.stringify(remote)));
     const live = TABLE.filter(([, setting]) => setting.remote === "live").map(([key]) => key);
     Object.assign(this.settings, Object.fromEntries(live.map((key) => [key, settings[key]])));
-    this.#sources = new Map([...this.#sources, ...live.map((key) => [key, sources.get(key) ?? ""] as const)]);
+    this.sources = new Map([...this.sources, ...live.map((key) => [key, sources.get(key) ?? ""] as const)]);
     this.overridden = new Map(
       TABLE.flatMap(([key, { name, fileKey = name }]) => {
         const source = sources.get(key) ?? "";
         return (remote[fileKey]?.origin ?? source) === source ? [] : [[fileKey, source] as const];
       }),
     );
+    this.isFollowing = true;
     const isOther = (key: keyof Settings): boolean => settings[key] !== this.settings[key];
     return TABLE.flatMap(([key, { name, remote }]) => (remote === "restart" && isOther(key) ? [name] : []));
   }
@@ -64,7 +67,7 @@ export class LiveSettings {
     return TABLE.map(([key, { name, fileKey = name }]) => {
       const value = key === "peers" ? this.settings.peers.map(({ url }) => url) : this.settings[key];
       const shown = key === "token" && value !== null ? "(secret)" : value;
-      return { name: fileKey, value: shown, source: this.#sources.get(key) ?? "default" };
+      return { name: fileKey, value: shown, source: this.sources.get(key) ?? "default" };
     });
   }
 }

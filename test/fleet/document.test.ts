@@ -87,6 +87,17 @@ t.test("openDocument() says what is wrong with it, all at once", async (t) => {
       JSON.stringify({ ...SHOP, broker: { url: "mqtts://b", authorities: ROOT + ROOT.slice(0, 99) } }),
       /no certificates/,
     ],
+    [
+      JSON.stringify({
+        ...SHOP,
+        broker: { url: "mqtts://b", authorities: ROOT + privateKey.export({ type: "pkcs8", format: "pem" }) },
+      }),
+      /private key/,
+    ],
+    [
+      JSON.stringify({ ...SHOP, rules: [{ for: { node: "a" }, set: { settings: { "time-zone": "UTC" } } }] }),
+      /sites have them/,
+    ],
     [JSON.stringify({ ...SHOP, broker: { url: "mqtt://b", authorities: ROOT } }), /need mqtts/],
     [
       JSON.stringify({ ...SHOP, keys: [privateKey.export({ type: "pkcs8", format: "pem" })] }),

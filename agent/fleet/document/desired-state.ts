@@ -11,7 +11,8 @@ import {
 } from "./fleet-document.ts";
 
 /** Where a wish is from, for people. */
-export type Origin = "fleet" | "fleet rule" | "site" | "site rule";
+export const ORIGINS = ["fleet", "fleet rule", "site", "site rule"] as const;
+export type Origin = (typeof ORIGINS)[number];
 
 export interface SiteDocuments {
   /** Null while there is none. */

@@ -145,8 +145,8 @@ function checkRule(rule: unknown, faults: string[], notes: string[]): void {
   );
   if (!areWords)
     faults.push("what a rule asks for is neither a text nor a list of them (numbers need quotes)");
-  if (node !== undefined && "apps" in set)
-    faults.push("a rule for a `node` cannot set `apps`: sites have them");
+  if (node !== undefined && ("apps" in set || "time-zone" in Object(set["settings"])))
+    faults.push("a rule for a `node` cannot set `apps` or `time-zone`: sites have them");
   notes.push(...unknownMembers(set, PARTS, "part"));
   checkWanted(set, faults, notes);
 }

@@ -7,6 +7,8 @@ import type { ObjectKey } from "./objects.ts";
 export interface TimeZone {
   /** An IANA name, such as `Europe/Berlin`. */
   readonly name: string;
+  /** The zone that the cluster returns to once its fleet sets none. */
+  readonly ownName?: string;
   /** The release of tzdata that the offsets are from, such as `2025c`. */
   readonly tzdata: string;
   /** In order: a Unix time, and the offset east of UTC from then on, both in seconds. */
