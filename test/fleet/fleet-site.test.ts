@@ -2,6 +2,7 @@ import { generateKeyPairSync } from "node:crypto";
 import { connectAsync, type MqttClient } from "mqtt";
 import t, { type Test } from "tap";
 import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
+import { signJson } from "../../agent/fleet/signature.ts";
 import { FleetSite } from "../../agent/fleet/site/fleet-site.ts";
 import { topicsOf } from "../../agent/fleet/site/uplink.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
@@ -115,7 +116,7 @@ t.test("a site in its fleet", async (t) => {
       const isSlow = new Promise<readonly string[]>((resolve) => {
         finish = resolve;
       });
-      const { client, objects, site } = await start(t, () => isSlow);
+      const { client, objects, site, look } = await start(t, () => isSlow);
       const versionOf = (): number => JSON.parse(objects.bodyOf("fleet") ?? "{}").version;
       for (const version of [1, 3]) {
         await publish(client, { version });
@@ -128,6 +129,8 @@ t.test("a site in its fleet", async (t) => {
         versionOf() === 2 || site.word?.notes.some(({ why }) => /2 is not above 3/.test(why)) ? true : null,
       );
       t.equal(versionOf(), 3);
+      look("n1");
+      t.equal(site.report?.state, "applying", "a refusal does not hide that");
       finish(["backup-dir"]);
       await until("it says what waits", WAIT_MS, async () =>
         site.word?.notes.some(({ what, is }) => what === "settings/backup-dir" && is === "waiting")
@@ -152,6 +155,16 @@ t.test("a site in its fleet", async (t) => {
     await damage("fleet");
     await untilState("failed");
     await publish(client, { version: 1 });
+    await untilState("applied");
+
+    const unknown = { fleet: "shop", version: 2, settings: { "of-a-later-release": 1 } };
+    await client.publishAsync(TOPICS.fleet, signJson("document", unknown, [operator.privateKey]));
+    await until("version 2 is applied", WAIT_MS, async () => {
+      look("n1");
+      return (site.report?.seen.fleet === 2 && site.report.state !== "applying") || null;
+    });
+    t.equal(site.report?.state, "incomplete");
+    await publish(client, { version: 3 });
     await untilState("applied");
 
     const enrolment = objects.bodyOf("enrolment") ?? "";
@@ -210,7 +223,7 @@ t.test("a site in its fleet", async (t) => {
 
     await publish(client, { version: 1, broker: { url, authorities: next.certificate } });
     await untilSite("it reports that these would lock it out", () =>
-      site.word?.notes.some(({ what, why }) => what === "broker" && /certificate/.test(why)),
+      site.word?.notes.some(({ what, why }) => /broker/.test(what) && /certificate/.test(why)),
     );
     t.equal(enrolment().authorities, old.certificate);
 
@@ -232,14 +245,19 @@ t.test("a site in its fleet", async (t) => {
     await publish(client, { version: 1, broker: { url: `mqtt://127.0.0.1:${nowhere}` } });
     await until("the wrong one is tried", WAIT_MS, async () => {
       look("n1");
-      return site.word?.notes.some(({ what, is }) => what === "broker" && is === "not reached") || null;
+      return site.report?.notes.some(({ is }) => is === "not reached") || null;
     });
+    t.equal(site.report?.state, "incomplete", "the old broker is still needed");
     const right = { version: 2, broker: { url: other.url } };
     await publish(there, right);
     await publish(client, right);
     await until("it has gone to the right one", WAIT_MS, async () => {
       look("n1");
       return JSON.parse(objects.bodyOf("enrolment") ?? "{}").broker === other.url || null;
+    });
+    await until("the move is complete", WAIT_MS, async () => {
+      look("n1");
+      return site.report?.state === "applied" || null;
     });
   });
 });

@@ -5,14 +5,14 @@ import { isTrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { knownFleet } from "./fleet-file.ts";
 import { parseRollout } from "./rollout.ts";
-import { RolloutRun } from "./rollout-run.ts";
-import { describeProgress, sitesAt } from "./site-progress.ts";
+import { type Outcome, RolloutRun } from "./rollout-run.ts";
+import { describeProgress, describeSites, sitesAt } from "./site-progress.ts";
 import { type Io, read, sitesIn, withBroker } from "./with-broker.ts";
 
 /** A rollout takes hours, and goes on after a restart of the broker. It tries so often, and gives up after an outage of an hour. */
 const [RETRY_MS, RETRIES_MAX] = [10_000, 360];
 
-/** Resolves with 0 if no site has failed, with 3 if fewer have than `--stop-at` allows, and with 1 if the rollout was undone. */
+/** Resolves with 0 if no site has failed, with 3 if fewer have than `--stop-at` allows or one is incomplete, and with 1 if the rollout was undone. */
 export async function rollOut(path: string, given: ParsedArguments, io: Io): Promise<number> {
   const run = runOf(path, given, io);
   // A broker that was never reached is more likely misspelled than restarting.
@@ -21,15 +21,9 @@ export async function rollOut(path: string, given: ParsedArguments, io: Io): Pro
       return await withBroker(given, io, async (broker) => {
         retries = RETRIES_MAX;
         const { isUndone, sites } = await run.run(broker);
-        const isEverywhere = sitesAt(sites, "good").length === sites.length;
-        const text = isUndone
-          ? `The rollout has failed, and the sites go back to what they had: ${describeProgress(sites)}`
-          : isEverywhere
-            ? "All sites have it."
-            : `The rollout has ended, but not all sites have it: ${describeProgress(sites)}`;
-        printAnswer(given, io, { isUndone, sites }, text);
+        printAnswer(given, io, { isUndone, sites }, describeOutcome({ isUndone, sites }));
         if (isUndone) return EXIT_CODE.failed;
-        return sitesAt(sites, "failed").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
+        return sitesAt(sites, "failed", "incomplete").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
       });
     } catch (error) {
       if (retries === 0 || !isTrivetError(error, "broker-unreachable")) throw error;
@@ -37,6 +31,15 @@ export async function rollOut(path: string, given: ParsedArguments, io: Io): Pro
       await delay(RETRY_MS);
     }
   }
+}
+
+function describeOutcome({ isUndone, sites }: Outcome): string {
+  const progress = describeProgress(sites);
+  if (isUndone) return `The rollout has failed, and the sites go back to what they had: ${progress}`;
+  if (sites.some(({ stage }) => stage !== "good"))
+    return `The rollout has ended, but not all sites have it: ${progress}`;
+  const overriding = describeSites(sites.filter(({ reason }) => reason).map(({ site }) => site));
+  return `All sites have it${overriding && `, but boxes override settings of the fleet at ${overriding}`}.`;
 }
 
 /** Takes back a rollout that is running or has ended. `path` null: the only one in the working directory. */
@@ -49,14 +52,11 @@ export async function undo(path: string | null, given: ParsedArguments, io: Io):
     );
   const run = runOf(only, given, io);
   return withBroker(given, io, async (broker) => {
-    const outcome = await run.undo(broker);
-    printAnswer(
-      given,
-      io,
-      outcome,
-      `The broker has the earlier document again: ${describeProgress(outcome.sites)}`,
-    );
-    return sitesAt(outcome.sites, "failed", "applying").length > 0 ? EXIT_CODE.failed : EXIT_CODE.done;
+    const { isUndone, sites } = await run.undo(broker);
+    const text = `The broker has the earlier document again: ${describeProgress(sites)}`;
+    printAnswer(given, io, { isUndone, sites }, text);
+    if (sitesAt(sites, "failed", "applying").length > 0) return EXIT_CODE.failed;
+    return sitesAt(sites, "incomplete").length > 0 ? EXIT_CODE.degraded : EXIT_CODE.done;
   });
 }
 

@@ -105,14 +105,14 @@ export class RolloutRun {
       logged = line;
 
       const nowMs = performance.now();
-      const online = sitesAt(sites, "good", "failed", "applying", "silent").length;
+      const online = sitesAt(sites, "good", "incomplete", "failed", "applying", "silent").length;
       if (sitesAt(sites, "failed").length > (stopAt / 100) * online) return null;
       const isUntried = online === 0 && sitesAt(sites, "offline").length > 0;
       if (isUntried && nowMs - beganMs >= deadlineMs)
         throw stalled(`No site of the step "${step.whom}" is online`);
       const added = sites.filter(({ site }) => firstSteps.get(site) === step);
-      const hasSpread =
-        sitesAt(added, "good").length >= SOAK_SHARE * sitesAt(added, "good", "applying", "silent").length;
+      const [done, pending] = [sitesAt(added, "good", "incomplete"), sitesAt(added, "applying", "silent")];
+      const hasSpread = done.length >= SOAK_SHARE * (done.length + pending.length);
       if (hasSpread && !isUntried) soakEndMs = Math.min(soakEndMs, nowMs + soakMs);
       const isHeld = isUntried || sitesAt(sites, "applying", "silent").length > 0;
       if (!isHeld && nowMs >= soakEndMs) return sites;

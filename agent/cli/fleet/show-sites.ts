@@ -13,7 +13,7 @@ const ANSWER_TIMEOUT_MS = 3_000;
 /** Worst first. A site that does not answer has `no uplink`, unless its last report says that it has no quorum. */
 const CONDITIONS = ["no quorum", "no writes", "no uplink", "never seen", "degraded", "ok"] as const;
 /** Worst first. A site is `behind` if the broker has other documents for it than it goes by, or if their key is revoked. */
-const STATES = ["failed", "refused", "behind", "applying", "unknown", "applied"] as const;
+const STATES = ["failed", "refused", "behind", "applying", "incomplete", "unknown", "applied"] as const;
 
 interface SiteStatus extends SiteTold {
   readonly site: string;
@@ -61,7 +61,7 @@ function statusOf(
     (published.fleet ?? seen.fleet) !== seen.fleet ||
     (published.site ?? seen.site) !== seen.site ||
     notes.some(({ is }) => is === "revoked");
-  const state = report.state === "applied" && isBehind ? "behind" : report.state;
+  const state = isBehind && ["applied", "incomplete"].includes(report.state) ? "behind" : report.state;
   const health = hasAnswered || report.health === "no quorum" ? report.health : "no uplink";
   const [cluster, documents] = [report.problems, notes.map(describeNote)];
   const problems = [

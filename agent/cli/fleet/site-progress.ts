@@ -1,51 +1,45 @@
-import { digestOf } from "../../fleet/site/fleet-report.ts";
+import { digestOf, isGap } from "../../fleet/site/fleet-report.ts";
 import { describeNote } from "../format-status.ts";
 import { printable } from "../text-table.ts";
 import type { SiteTold } from "./fleet-broker.ts";
 
 /** How far a site is with a document, in the order in which they are listed. */
-const STAGES = ["good", "failed", "applying", "silent", "offline", "skipped"] as const;
+const STAGES = ["good", "failed", "applying", "silent", "incomplete", "offline", "skipped"] as const;
 const NAMES_MAX = 10;
 
 export interface SiteProgress {
   readonly site: string;
   /** A `silent` site was taking part and has stopped answering. An `offline` site never took part. */
   readonly stage: (typeof STAGES)[number];
-  /** Why the site is not `good`, if it says so. */
+  /** Why the site is not `good`, if it says so. For a `good` site: a setting that one of its boxes overrides. */
   readonly reason?: string | undefined;
 }
 
-/** A document that is on the broker. */
-export interface SentDocument {
-  readonly name: "fleet" | "site";
-  readonly version: number;
-  readonly digest: string;
-}
+type SentDocument = ReturnType<typeof sentDocument>;
 
-export function sentDocument(name: SentDocument["name"], version: number, bytes: Uint8Array): SentDocument {
-  return { name, version, digest: digestOf(bytes) };
+/** Identifies a document that is on the broker. */
+export function sentDocument(name: "fleet" | "site", version: number, bytes: Uint8Array) {
+  return { name, version, digest: digestOf(bytes) } as const;
 }
 
 /** What a site has made of a document, by its answer. A site that has not answered is `offline`. */
-export function progressOf(
-  site: string,
-  { report, hasAnswered }: SiteTold,
-  sent: SentDocument,
-): SiteProgress {
-  if (report === null || !hasAnswered) return { site, stage: "offline" };
-  const { seen, state, notes, health, problems } = report;
-  if (seen[sent.name] !== sent.version) {
-    // A refusal of an earlier document says nothing about this one.
-    const refusal = notes.find(({ is, digest = sent.digest }) => is === "refused" && digest === sent.digest);
-    return { site, stage: refusal ? "failed" : "applying", reason: refusal?.why };
-  }
+export function progressOf(site: string, told: SiteTold, sent: SentDocument): SiteProgress {
+  if (told.report === null || !told.hasAnswered) return { site, stage: "offline" };
+  const { seen, state, notes, health, problems } = told.report;
+  // A refusal of another document says nothing about this one.
+  const refusal = notes.find(
+    ({ is, what, digest = sent.digest }) => is === "refused" && what === sent.name && digest === sent.digest,
+  );
+  if (refusal) return { site, stage: "failed", reason: refusal.why };
+  if (seen[sent.name] !== sent.version) return { site, stage: "applying" };
   const failure = notes.find(({ is }) => is === "failed");
   if (failure || state === "failed")
     return { site, stage: "failed", reason: failure && describeNote(failure) };
   if (health === "no quorum" || health === "no writes")
     return { site, stage: "applying", reason: problems[0] };
-  if (state === "applied") return { site, stage: "good" };
-  return { site, stage: "applying", reason: notes.map(describeNote)[0] };
+  if (state === "applying") return { site, stage: "applying", reason: notes.map(describeNote)[0] };
+  const note = notes.find(isGap) ?? notes.find(({ is }) => is === "overridden");
+  return { site, stage: note && isGap(note) ? "incomplete" : "good", reason: note && describeNote(note) };
 }
 
 export function sitesAt(all: readonly SiteProgress[], ...stages: readonly SiteProgress["stage"][]): string[] {
@@ -59,9 +53,8 @@ export function describeProgress(all: readonly SiteProgress[]): string {
     if (stage === "good") return [`${sites.length} good`];
     return sites.length === 0 ? [] : [`${sites.length} ${stage} (${describeSites(sites)})`];
   });
-  const reasons = all
-    .filter(({ reason }) => reason !== undefined)
-    .sort((one, other) => STAGES.indexOf(one.stage) - STAGES.indexOf(other.stage))
+  const reasons = [...STAGES.slice(1), "good"]
+    .flatMap((each) => all.filter(({ stage, reason }) => stage === each && reason !== undefined))
     .slice(0, NAMES_MAX)
     .map(({ site, reason }) => printable(`  ${site}: ${reason}`));
   return [counts.join(", "), ...reasons].join("\n");

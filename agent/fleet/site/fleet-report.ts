@@ -56,7 +56,8 @@ export interface FleetReport {
   readonly site: string;
   /** Seconds since 1970, by the clock of the site. */
   readonly at: number;
-  readonly state: "applied" | "applying" | "failed" | "refused";
+  /** The first that holds. So a `refused` site has finished with the documents that it took before. `incomplete`: see `isGap`. */
+  readonly state: "failed" | "applying" | "refused" | "incomplete" | "applied";
   /** The health of the cluster, whatever its documents say. */
   readonly health: (typeof HEALTHS)[number];
   /** Why `health` is not `ok`, a sentence each, worst first. */
@@ -116,6 +117,12 @@ export function digestOf(content: Uint8Array): string {
   return createHash("sha256").update(content).digest("hex").slice(0, 16);
 }
 
+/** True if a part of the documents is not in effect, though nothing has failed: it awaits a restart, an upgrade or the next broker. */
+export function isGap({ is }: FleetNote): boolean {
+  return is === "waiting" || is === "not known";
+}
+
+const NOT_MOVED = "the site moves there once that broker has delivered a document";
 const REVOKED = "the site still uses a document of a revoked key: publish it again with the current one";
 
 /** The same on every node of the site. */
@@ -128,6 +135,8 @@ export function reportFor(told: {
   readonly health: SiteHealth;
   /** See `AppHealth.notes`. */
   readonly apps: readonly FleetNote[];
+  /** The documents name another broker, or other authorities, than the site uses. */
+  readonly isMoving: boolean;
 }): FleetReport {
   const { site, atS: at, etag, trusts, documents, health } = told;
   const { voters, tolerates, agent, words } = health;
@@ -140,6 +149,7 @@ export function reportFor(told: {
       .flatMap((word) => word?.notes ?? [])
       .filter(({ is, digest }) => is !== "failed" || digest === etag),
     ...apps,
+    ...(told.isMoving ? [{ what: "next broker", is: "waiting", why: NOT_MOVED } as const] : []),
     ...(["fleet", "site"] as const).flatMap((what) =>
       (documents[what]?.notes ?? []).map((why) => ({ what, is: "not known", why }) as const),
     ),
@@ -150,8 +160,9 @@ export function reportFor(told: {
   const [fleet, own] = [documents.fleet?.content.version ?? null, documents.site?.content.version ?? null];
   const failed = notes.filter(({ is }) => is === "failed").length;
   const isRefused = notes.some(({ is }) => is === "refused");
-  const isSound = apps.length === 0 && all.every((word) => word?.etag === etag) ? "applied" : "applying";
-  const state = isRefused ? "refused" : failed > 0 ? "failed" : isSound;
+  const isApplying = apps.length > 0 || all.some((word) => word?.etag !== etag);
+  const settled = isRefused ? "refused" : notes.some(isGap) ? "incomplete" : "applied";
+  const state = failed > 0 ? "failed" : isApplying ? "applying" : settled;
   return {
     ...{ site, at, state, etag, seen: { fleet, site: own }, trusts },
     ...{ health: health.health, problems: health.problems.slice(0, PROBLEMS_MAX) },

@@ -49,7 +49,6 @@ const FAULT_LENGTH_MAX = 300;
 /** It was not read, so nobody knows which one it is. */
 const SOME_DOCUMENT = "document";
 const RESTART = "it counts from the next start of the agent on";
-const NOT_DELIVERED = "the site moves there once that broker has delivered a document";
 
 type BrokerPlace = Pick<Enrolment, "broker" | "authorities">;
 
@@ -119,19 +118,15 @@ export class FleetSite {
   get word(): FleetWord | null {
     if (this.#known === null) return null;
     const [node, digest] = [this.#options.nodeName, this.#known.etag];
-    const [settings, broker] = [this.#fault, this.#nextUplink?.fault ?? this.#uplink?.fault ?? null];
     const notes = [
       ...[...this.#refused].map(([what, refusal]) => ({ what, is: "refused", ...refusal }) as const),
-      ...(settings === null
-        ? []
-        : [{ what: "settings", node, is: "failed", why: settings, digest } as const]),
+      ...(this.#fault ? [{ what: "settings", node, is: "failed", why: this.#fault, digest } as const] : []),
       ...this.#waiting.map(
         (name) => ({ what: `settings/${name}`, node, is: "waiting", why: RESTART }) as const,
       ),
-      ...(broker === null ? [] : [{ what: "broker", node, is: "not reached", why: broker } as const]),
-      ...(this.#nextUplink?.fault === null
-        ? [{ what: "next broker", node, is: "waiting", why: NOT_DELIVERED } as const]
-        : []),
+      ...Object.entries({ broker: this.#uplink, "next broker": this.#nextUplink }).flatMap(([what, link]) =>
+        link?.fault ? [{ what, node, is: "not reached", why: link.fault } as const] : [],
+      ),
       ...[...(this.#options.overridden?.() ?? [])].map(
         ([name, source]) =>
           ({ what: `settings/${name}`, node, is: "overridden", why: `the box has ${source}` }) as const,
@@ -154,7 +149,8 @@ export class FleetSite {
     const atS = Math.floor(this.#options.clock.wallMs() / 1_000);
     const apps = this.#appHealth?.notes(() => appsOf(known), this.#outdatedHealth) ?? [];
     const trusts = enrolment.operators.map(idOfKey);
-    return reportFor({ site: enrolment.site, atS, etag, trusts, documents, health, apps });
+    const isMoving = nextBrokerOf(known) !== null;
+    return reportFor({ site: enrolment.site, atS, etag, trusts, documents, health, apps, isMoving });
   }
 
   /**
