@@ -63,6 +63,69 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     });
   });
 
+  void t.test("does not count junk on a site's own topic", async (t) => {
+    let answers = 0;
+    const tooLarge = { what: "document", is: "refused", why: "It is larger than 65536 bytes." } as const;
+    const junk = { ...REFUSAL, what: "site", digest: "0123456789abcdef" };
+    const { run, prepare } = await start(t, 1, (_, document) =>
+      isStep(document) && answers++ === 0
+        ? { ...REFUSED, notes: [tooLarge] }
+        : { state: "refused", notes: [junk] },
+    );
+    await prepare("--steps", "100");
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "10s"), {
+      code: 0,
+      stdout: "All sites have it.",
+    });
+  });
+
+  for (const [is, state, code, stdout] of [
+    [
+      "not known",
+      "incomplete",
+      3,
+      /not all sites have it: 1 good, 1 incomplete \(0002\)\n {2}0002: x not known/,
+    ],
+    ["overridden", "applied", 0, /^All sites have it, but boxes override .* at 0002\b.*\n$/],
+  ] as const)
+    void t.test(`names a site at which a setting is ${is}`, async (t) => {
+      const { run, prepare } = await start(t, 2, (site) =>
+        site === "0002" ? { state, notes: [{ what: "x", is, why: "y" }] } : {},
+      );
+      await prepare("--steps", "100");
+      t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "10s"), { code, stdout });
+    });
+
+  for (const [when, absences] of [
+    ["at once", 0],
+    ["only after the rollout has resumed", 2],
+  ] as const)
+    void t.test(
+      `catches up if the broker has an older document than sites that return ${when}`,
+      async (t) => {
+        let [newest, absent] = [0, 0];
+        const fleet = await start(t, 1, (_, { version }) => {
+          newest = Math.max(newest, version);
+          if (version < newest)
+            return absent-- > 0 ? null : { ...REFUSED, seen: { fleet: newest, site: null } };
+          return {};
+        });
+        const [, last, undo] = await fleet.prepare(...PILOT);
+        await fleet.run(...ROLLOUT, "--soak", "0s");
+        await fleet.revertToBase();
+        if (absences > 0) await fleet.loseReports();
+        absent = absences;
+        t.match(await fleet.run(...ROLLOUT, "--soak", "0s", "--deadline", "30s"), {
+          code: 0,
+          stdout: "All sites have it.",
+        });
+        t.equal(fleet.documents.at(-1)?.version, last);
+        await fleet.revertToBase();
+        t.match(await fleet.run("undo"), { code: 0 });
+        t.equal(fleet.documents.at(-1)?.version, undo);
+      },
+    );
+
   for (const [when, reports] of [
     ["after it has applied the step", 1],
     ["before it can report", 0],
@@ -185,9 +248,10 @@ t.test("trivet fleet status", { skip: (await needPrograms(MOSQUITTO)) ?? false }
     "0006": { health: "no writes", problems: ["the leader takes no writes"] },
     "0007": { health: "no quorum", problems: ["1 of 3 voters are reachable"] },
     "0008": { seen: { fleet: 7, site: null } },
+    "0009": { state: "incomplete", notes: [{ what: "next broker", is: "not reached", why: "no route" }] },
   };
   const gone = new Set<string>();
-  const { run } = await scriptedFleet(t, mosquitto.url, 8, (site) =>
+  const { run } = await scriptedFleet(t, mosquitto.url, 9, (site) =>
     gone.has(site) || reports[site] === null ? null : (reports[site] ?? {}),
   );
   gone.add("0004").add("0007");
@@ -205,15 +269,17 @@ t.test("trivet fleet status", { skip: (await needPrograms(MOSQUITTO)) ?? false }
     "0003 | never seen | unknown | - | - | - | - | - | the broker has no report of it",
     "0002 | degraded | applied | 1000 | - | 3 | 0.1.0 | now | n3 is unreachable (and 1 more)",
     "0008 | ok | behind | 7 | - | 3 | 0.1.0 | now",
+    "0009 | ok | incomplete | 1000 | - | 3 | 0.1.0 | now | next broker not reached: no route",
     "0001 | ok | applied | 1000 | - | 3 | 0.1.0 | now",
     "",
-    "8 sites: 1 no quorum, 1 no writes, 1 no uplink, 1 never seen, 1 degraded, 3 ok. Version 1000: 1 refused, 1 behind, 1 unknown, 5 applied.",
+    "9 sites: 1 no quorum, 1 no writes, 1 no uplink, 1 never seen, 1 degraded, 4 ok. Version 1000: 1 refused, 1 behind, 1 incomplete, 1 unknown, 5 applied.",
   ]);
   t.match(await run("status", "0001"), { code: 0, stdout: /^health +ok$/m });
   t.match(await run("status", "0002"), {
     code: 3,
     stdout: /^problem +n3 .*\nproblem +n1 has no fresh backup$/m,
   });
+  t.match(await run("status", "0009", "--behind"), { code: 3, stdout: /^state +incomplete$/m });
   t.match(await run("status", "009"), { code: 2, stderr: /has no site 009/ });
 });
 

@@ -65,10 +65,12 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
     });
   };
   const base = { fleet, version: BASE_VERSION, apps: { till: { vat: 19 } } };
-  await client.publishAsync(topics.fleet, signDocument(base, [operator.privateKey]), {
-    retain: true,
-    qos: 1,
-  });
+  const retain = (document: FleetDocument) =>
+    client.publishAsync(topics.fleet, signDocument(document, [operator.privateKey]), {
+      retain: true,
+      qos: 1,
+    });
+  await retain(base);
   await Promise.all(names.map((site) => answer(site, base)));
   client.on("message", (topic, payload, { retain }) => {
     if (topic.endsWith("/ask"))
@@ -83,6 +85,14 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
     ...{ cwd, documents, run },
     /** Empties the topic of the fleet's document, as a broker does that restarts. */
     loseDocument: () => client.publishAsync(topics.fleet, "", { retain: true, qos: 1 }),
+    loseReports: () =>
+      Promise.all(
+        names.map((site) =>
+          client.publishAsync(topicsOf({ fleet, site }).status, "", { retain: true, qos: 1 }),
+        ),
+      ),
+    /** Puts the first document back, as a broker does that restarts from an old state. */
+    revertToBase: () => retain(base),
     /** Prepares the change of `vat` from 19 to 7. Resolves with the versions of the steps, and that of the undo last. */
     async prepare(...args: readonly string[]): Promise<readonly number[]> {
       const { code, stderr } = await run("prepare", "fleet.yaml", "--key", "fleet.key", ...args);

@@ -15,6 +15,8 @@ const ANSWER_MS_MAX = 30_000;
 /** The soak of a step begins when this share of its new online sites has it. */
 const SOAK_SHARE = 0.8;
 const UNDO_WAIT_MS = 30_000;
+const SUPERSEDED =
+  "Somebody has published another document since this rollout was prepared: it ends here, and nothing was sent.";
 
 export interface RunOptions {
   readonly rollout: Rollout;
@@ -35,8 +37,8 @@ export interface Outcome {
 }
 
 /**
- * Publishes the steps of a rollout for as long as the sites do well. The broker's document says how far the rollout is, so it can be killed
- * and started again. One run may span several connections.
+ * Publishes the steps of a rollout for as long as the sites do well. The broker's document and the sites' reports say how far the
+ * rollout is, so it can be killed and started again. One run may span several connections.
  *
  * `run` and `undo` reject with `conflict` if somebody has published another document, with `rollout-stalled` if there is no site to judge by,
  * and as `FleetBroker` does.
@@ -47,8 +49,12 @@ export class RolloutRun {
   readonly #all: readonly RolloutStep[];
   /** The sites that answered the last poll. */
   #answered: ReadonlySet<string> = new Set();
+  /** The highest version that one of them has, unless it is skipped. */
+  #newestSeen = 0;
   /** Since when each site is silent or applying. */
   readonly #waitingSinceMs = new Map<string, number>();
+  /** The version of the furthest of `#all` that the broker or a site has had; 0 before the first step. A broker may fall back behind it. */
+  #reached = 0;
 
   constructor(options: RunOptions) {
     this.#options = options;
@@ -57,27 +63,29 @@ export class RolloutRun {
 
   async run(broker: FleetBroker): Promise<Outcome> {
     const { rollout, soakMs, log } = this.#options;
+    // After an outage of the broker the sites need time to reconnect, so their deadlines start anew.
+    for (const site of this.#waitingSinceMs.keys()) this.#waitingSinceMs.set(site, performance.now());
     // A site that answers now takes part, even if the first step kills it before it can report.
-    await this.#poll(broker, () => []);
-    let current = await this.#current(broker);
-    let sites: readonly SiteProgress[] = [];
-    for (const step of rollout.steps.filter(({ version }) => version >= (current?.version ?? 0))) {
-      if (current === rollout.undo) break;
+    await this.#poll(broker);
+    await this.#current(broker);
+    let sites: readonly SiteProgress[] | null = [];
+    for (const step of rollout.steps) {
+      if (sites === null || step.version < this.#reached) continue;
       log(`${step.whom}: version ${step.version}, for ${describeTime(soakMs)}`);
-      if (step !== current) await broker.publish("", bytesOf(step));
-      const result = await this.#watch(broker, step);
-      current = result === null ? rollout.undo : step;
-      sites = result ?? [];
+      if (step.version > this.#reached) await broker.publish("", bytesOf(step));
+      this.#reached = step.version;
+      sites = await this.#watch(broker, step);
     }
-    return current === rollout.undo ? this.undo(broker) : { isUndone: false, sites };
+    return sites && this.#reached < rollout.undo.version ? { isUndone: false, sites } : this.undo(broker);
   }
 
   /** Publishes what the sites had before the rollout, and waits a short while for those that are online. */
   async undo(broker: FleetBroker): Promise<Outcome> {
     const { rollout, deadlineMs, log } = this.#options;
+    // A poll can take long, so the sites are asked only if the broker has no step.
+    if ((await this.#current(broker)) === null) await this.#poll(broker);
     const current = await this.#current(broker);
-    if (current === null)
-      throw new TrivetError("conflict", "This rollout has not begun: there is nothing to undo.");
+    if (!current) throw new TrivetError("conflict", "This rollout has not begun: there is nothing to undo.");
     if (current !== rollout.undo) await broker.publish("", bytesOf(rollout.undo));
     log(`undo: version ${rollout.undo.version}`);
     const sent = sentDocument("fleet", rollout.undo.version, bytesOf(rollout.undo));
@@ -88,7 +96,7 @@ export class RolloutRun {
     }
   }
 
-  /** Resolves when the step has soaked and no site holds it up. Resolves with null if too many sites fail, or somebody undoes the rollout. */
+  /** Resolves when the step has soaked and no site holds it up, or when the rollout turns out to be further. Null: too many sites fail. */
   async #watch(broker: FleetBroker, step: RolloutStep): Promise<readonly SiteProgress[] | null> {
     const { soakMs, deadlineMs, stopAt, log } = this.#options;
     const firstSteps = await this.#firstSteps(broker);
@@ -99,7 +107,7 @@ export class RolloutRun {
         const first = firstSteps.get(site) ?? step;
         return first.version > step.version ? [] : [this.#judge(site, told, step, first)];
       });
-      if ((await this.#current(broker, step)) === this.#options.rollout.undo) return null;
+      if ((await this.#current(broker, step)) !== step) return sites;
       const line = `${step.whom}: ${describeProgress(sites)}`;
       if (line !== logged) log(line);
       logged = line;
@@ -117,9 +125,8 @@ export class RolloutRun {
       const isHeld = isUntried || sitesAt(sites, "applying", "silent").length > 0;
       if (!isHeld && nowMs >= soakEndMs) return sites;
       const pollMs = Math.min(soakMs / POLLS_PER_SOAK, isHeld ? deadlineMs / POLLS_PER_DEADLINE : soakMs);
-      await delay(
-        Math.min(Math.max(POLL_MS_MIN, pollMs), isHeld ? Number.POSITIVE_INFINITY : soakEndMs - nowMs),
-      );
+      const leftMs = isHeld ? Number.POSITIVE_INFINITY : soakEndMs - nowMs;
+      await delay(Math.min(Math.max(POLL_MS_MIN, pollMs), leftMs));
     }
   }
 
@@ -144,17 +151,16 @@ export class RolloutRun {
     return { site, stage: "failed", reason: progress.reason ? `${overdue}: ${progress.reason}` : overdue };
   }
 
-  async #poll<T>(
-    broker: FleetBroker,
-    judge: (site: string, told: SiteTold) => readonly T[],
-  ): Promise<readonly T[]> {
-    const timeoutMs = Math.min(ANSWER_MS_MAX, this.#options.deadlineMs / POLLS_PER_DEADLINE);
+  async #poll(broker: FleetBroker, judge?: (site: string, told: SiteTold) => readonly SiteProgress[]) {
+    const { deadlineMs, skipped } = this.#options;
+    const timeoutMs = Math.min(ANSWER_MS_MAX, deadlineMs / POLLS_PER_DEADLINE);
     const reports = [...(await broker.reports({ timeoutMs }))];
-    const results = reports.flatMap(([site, told]) => judge(site, told));
-    this.#answered = new Set(
-      reports.filter(([, told]) => told.report && told.hasAnswered).map(([site]) => site),
-    );
-    return results;
+    const sites = reports.flatMap(([site, told]) => judge?.(site, told) ?? []);
+    const answers = reports.filter(([, told]) => told.report && told.hasAnswered);
+    this.#answered = new Set(answers.map(([site]) => site));
+    const seen = answers.map(([site, { report }]) => (skipped.includes(site) ? 0 : report?.seen.fleet || 0));
+    this.#newestSeen = Math.max(0, ...seen);
+    return sites;
   }
 
   /** The first step that is for each site. */
@@ -169,32 +175,28 @@ export class RolloutRun {
     return new Map(broker.sites.map((site) => [site, steps.find((step) => isFor(site, step))]));
   }
 
-  /** The step on the broker; null before the first one. If the broker has lost it, publishes `known` again, or the newest that a site has. */
+  /** The furthest step; null before the first one. Publishes it again if the broker has lost it, or has fallen back behind it. */
   async #current(broker: FleetBroker, known?: RolloutStep): Promise<RolloutStep | null> {
     // Another document may have the version of a step, so the bytes decide.
     const bytes = await broker.retained("");
-    const present = this.#all.find((step) => bytes?.equals(bytesOf(step)));
-    if (present !== undefined) return present;
-    const version =
-      bytes === null
-        ? (known?.version ?? (await this.#newestSeen(broker)))
-        : (await broker.documents([""])).get("")?.version;
-    if (version === this.#options.rollout.base && known === undefined) return null;
-    const lost = this.#all.find((step) => bytes === null && step.version === version);
-    if (lost === undefined) throw superseded();
-    await broker.publish("", bytesOf(lost));
-    return lost;
+    const lost = bytes === null && (known?.version ?? (await this.#awaitNewestSeen(broker)));
+    const found = this.#all.find((step) => bytes?.equals(bytesOf(step)) ?? step.version === lost);
+    const version = found?.version ?? (lost || (await broker.documents([""])).get("")?.version);
+    if (!found && version !== this.#options.rollout.base) throw new TrivetError("conflict", SUPERSEDED);
+    const versions = [version, this.#newestSeen, this.#reached];
+    const furthest = this.#all.findLast((step) => versions.includes(step.version));
+    if (furthest === undefined) return null;
+    this.#reached = furthest.version;
+    if (lost || furthest !== found) await broker.publish("", bytesOf(furthest));
+    return furthest;
   }
 
-  async #newestSeen(broker: FleetBroker): Promise<number> {
+  async #awaitNewestSeen(broker: FleetBroker): Promise<number> {
     const { deadlineMs, log } = this.#options;
     log("The broker has lost the document of the fleet: waiting for a site that has it.");
     for (const endMs = performance.now() + deadlineMs; performance.now() < endMs; await delay(POLL_MS_MIN)) {
-      const seen = await this.#poll(broker, (_, { report, hasAnswered }) => [
-        (hasAnswered && report?.seen.fleet) || 0,
-      ]);
-      const newest = seen.reduce((one, other) => Math.max(one, other), 0);
-      if (newest > 0) return newest;
+      await this.#poll(broker);
+      if (this.#newestSeen > 0) return this.#newestSeen;
     }
     throw stalled("No site says which document it has");
   }
@@ -208,12 +210,5 @@ function stalled(why: string): TrivetError {
   return new TrivetError(
     "rollout-stalled",
     `${why}, so the rollout stops where it is. Run it again once sites are back, leave them out with --skip, or run trivet fleet undo.`,
-  );
-}
-
-function superseded(): TrivetError {
-  return new TrivetError(
-    "conflict",
-    "Somebody has published another document since this rollout was prepared: it ends here, and nothing was sent.",
   );
 }
