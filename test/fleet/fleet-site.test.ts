@@ -174,9 +174,10 @@ t.test("a site in its fleet", async (t) => {
     await untilState("applied");
 
     const certificate = { chain: "none", key: "none" };
-    await t.rejects(site.join(JSON.stringify({ ...JSON.parse(enrolment), certificate })), {
-      code: "enrolment-unusable",
-    });
+    for (const wrong of [{ certificate }, { authorities: "ca.pem" }])
+      await t.rejects(site.join(JSON.stringify({ ...JSON.parse(enrolment), ...wrong })), {
+        code: "enrolment-unusable",
+      });
   });
 
   await t.test("a site without a leader is not said to be online", async (t) => {

@@ -1,6 +1,7 @@
 import { createPrivateKey, type KeyObject, X509Certificate } from "node:crypto";
 import { plainName } from "../../config/setting-kind.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { parseCertificates } from "../../security/tls/server-trust.ts";
 import type { BrokerAccess } from "../broker-stream.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { isJsonObject } from "../document/fleet-document.ts";
@@ -32,6 +33,8 @@ export function parseEnrolment(text: string): Enrolment {
     const url = parseBrokerUrl(String(broker));
     if (url === undefined) throw new Error("its broker is no URL of one");
     if (proxy !== null && !URL.canParse(String(proxy))) throw new Error("its proxy is no URL");
+    if (authorities !== null && parseCertificates(String(authorities)) === null)
+      throw new Error("its `authorities` are no certificates in PEM, or one is damaged");
     if (!Array.isArray(operators) || operators.length === 0)
       throw new Error("it names no key of the operator");
     return {
