@@ -11,7 +11,7 @@ export const READ = "read";
 /** The longest wait for changes: nothing tells a node that the one that asked has gone. */
 export const WAIT_MS_MAX = 10_000;
 
-export type SentQuestion =
+type SentQuestion =
   | Exclude<Question, { readonly kind: "files" }>
   | (WatchFilter & { readonly kind: "watch"; readonly from: number; readonly waitMs: number });
 export type SentAnswer = Answer | (KvChanges & { readonly kind: "watch" });

@@ -1,9 +1,10 @@
 import { execFile } from "node:child_process";
-import { mkdir, mkdtemp, readFile, symlink } from "node:fs/promises";
+import { cp, mkdtemp, readFile, symlink, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import t from "tap";
+import { COMMAND_VERSION } from "../../agent/store/command.ts";
 import { ALL_KEYS } from "../../agent/store/data/kv.ts";
 import { PUT_REQUEST, RANGE_REQUEST, RANGE_RESPONSE } from "../../agent/store/data/kv-messages.ts";
 import { GrpcClient } from "../bench/grpc-client.ts";
@@ -14,44 +15,29 @@ import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 import { type Seen, Watcher } from "./watcher.ts";
 
-/** The release that boxes in the field run. */
-const EARLIER = process.env["TRIVET_EARLIER"] ?? "3762845bd790";
-
 const NODES = ["n1", "n2", "n3", "spare"] as const;
+const NEXT_VERSION = COMMAND_VERSION + 1;
 const DEADLINE_MS = 60_000;
 const run = promisify(execFile);
 const root = join(dirname(BUNDLE), "..");
 
-/** Resolves with the bundle that the source of `revision` makes; null if this clone does not have it. */
-async function buildEarlier(revision: string, directory: string): Promise<string | null> {
-  const archive = join(directory, "source.tar");
-  try {
-    await run("git", ["archive", "--output", archive, revision], { cwd: root });
-  } catch {
-    return null;
-  }
-  const source = join(directory, "earlier");
-  await mkdir(source);
-  await run("tar", ["-xf", archive, "-C", source]);
-  // What tests ask of Node is a path from here.
-  const place = { cwd: source, env: { ...process.env, NODE_OPTIONS: "" } };
-  const lockOf = (folder: string): Promise<string> => readFile(join(folder, "package-lock.json"), "utf8");
-  if ((await lockOf(source)) === (await lockOf(root)))
-    await symlink(join(root, "node_modules"), join(source, "node_modules"));
-  else await run("npm", ["ci", "--no-audit", "--no-fund"], place);
-  await run(process.execPath, ["build.mjs"], place);
-  return join(source, "dist");
+/** Builds this tree with the next command version in `directory`, and resolves with the path of its bundle. */
+async function buildNext(directory: string): Promise<string> {
+  for (const name of ["agent", "build.mjs", "LICENSE", "package.json", "tsconfig.json"])
+    await cp(join(root, name), join(directory, name), { recursive: true });
+  await symlink(join(root, "node_modules"), join(directory, "node_modules"));
+  const path = join(directory, "agent/store/command.ts");
+  const source = await readFile(path, "utf8");
+  await writeFile(path, source.replace(/(?<=const COMMAND_VERSION = )\d+/, `${NEXT_VERSION}`));
+  // The tests' NODE_OPTIONS name files relative to the root.
+  await run(process.execPath, ["build.mjs"], { cwd: directory, env: { ...process.env, NODE_OPTIONS: "" } });
+  return join(directory, "dist/trivet.mjs");
 }
 
 t.test("a cluster is upgraded box by box while clients write, and one box goes back", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-upgrade-"));
-  const earlier = await buildEarlier(EARLIER, directory);
-  if (earlier === null) {
-    t.plan(0, `this clone does not have ${EARLIER}: git fetch --unshallow`);
-    return;
-  }
-  const before = [join(earlier, "trivet.mjs"), "agent"];
-  const now = [BUNDLE, "agent", "--upgrade-delay", "0"];
+  const before = [BUNDLE, "agent"];
+  const now = [await buildNext(join(directory, "next")), "agent", "--upgrade-delay", "0"];
   const ports = await freePorts(3 * NODES.length);
   const portOf = (kind: 0 | 1 | 2, nth: number): number => ports[kind * NODES.length + nth] ?? 0;
   const peers = [0, 1, 2].flatMap((nth) => ["--peer", `mqtt://127.0.0.1:${portOf(1, nth)}`]);
@@ -137,8 +123,8 @@ t.test("a cluster is upgraded box by box while clients write, and one box goes b
       await agent.untilStatus("writes on", () => acknowledged.length > count);
     }
   };
-  const isClosed = (): boolean =>
-    agents.some(({ lines }) => lines.some((line) => line.includes("All nodes run this release")));
+  const upgraded = new RegExp(`All nodes run this release.*version\\W+${NEXT_VERSION}`);
+  const isClosed = (): boolean => agents.some(({ lines }) => lines.some((line) => upgraded.test(line)));
 
   // The spare is newer than all members at first, and older than all at last.
   const steps = [

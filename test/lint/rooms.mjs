@@ -26,7 +26,7 @@ const FOLDERS = {
     packages: ["node:dgram", "node:dns/promises", "node:net", "node:os", "dns-packet"],
   },
   replica: {
-    rooms: [".", "consensus", "snapshot", "member", "health", "services", "older", "client"],
+    rooms: [".", "consensus", "snapshot", "member", "health", "services", "client"],
     folders: ["raft", "log", "store", "bus", "platform"],
     packages: ["node:zlib"],
   },

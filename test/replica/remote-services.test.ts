@@ -7,16 +7,10 @@ import { CopyClient } from "../../agent/replica/client/copy-client.ts";
 import { LeaderClient, type LeaderSight } from "../../agent/replica/client/leader-client.ts";
 import { RemoteDatastore } from "../../agent/replica/client/remote-datastore.ts";
 import type { ObjectChanges } from "../../agent/replica/objects-service.ts";
-import type { Transport } from "../../agent/replica/ports.ts";
 import { READ as READ_METHOD } from "../../agent/replica/read-request.ts";
 import { servicesOf } from "../../agent/replica/services/services.ts";
 import { READ_LEVELS } from "../../agent/replica/sql-service.ts";
-import {
-  DELETE_RANGE_REQUEST,
-  PUT_REQUEST,
-  RANGE_REQUEST,
-  RANGE_RESPONSE,
-} from "../../agent/store/data/kv-messages.ts";
+import { DELETE_RANGE_REQUEST, PUT_REQUEST, RANGE_REQUEST } from "../../agent/store/data/kv-messages.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { until } from "../cluster/until.ts";
 import { ServiceTrio } from "./service-trio.ts";
@@ -229,32 +223,6 @@ t.test("a node answers no question that is malformed, or meant for itself only",
     const answer = transport.request(trio.get(0).nodeId, READ_METHOD, body, { ...READ, signal });
     await t.rejects(answer, { code: "malformed-datagram" });
   }
-});
-
-t.test("a spare reads and watches through nodes that know only the older methods", async (t) => {
-  const request: Transport["request"] = (to, method, ...rest) =>
-    transport.request(to, method === READ_METHOD ? "unknown there" : method, ...rest);
-  const copies = new CopyClient({ holders: () => holders, transport: { request }, clock });
-  const older = servicesOf(new RemoteDatastore({ ...parts, copies }), clock);
-  const { signal } = new AbortController();
-  t.match(await older.sql.query(sqlOf("SELECT ?", 7), READ), [{ values: [[7]] }]);
-  t.match(await older.sql.execute(sqlOf("DROP TABLE kept"), OPTIONS), [{ kind: "changed" }]);
-  const list = { kind: "note", limit: 10, ...READ };
-  t.same(await older.objects.list(list), await objects.list(list));
-  const watch = { after: 0, filter: { kind: "note", namespace: "" }, waitMs: 0, signal };
-  const { changes } = await older.objects.changes(watch);
-  t.strictSame(
-    changes.flatMap(({ events }) => events.map(({ type }) => type)),
-    ["put", "put", "delete", "put"],
-  );
-  const { revision } = await putKey("older");
-  t.equal(await older.kv.present(READ), revision);
-  const range = { key: Buffer.from("older"), rangeEnd: NO_BYTES };
-  const found = await older.kv.read({ kind: "kv-range", request: RANGE_REQUEST.encode(range) }, READ);
-  t.equal(found.kind === "kv-range" && RANGE_RESPONSE.decode(found.answer).count, 1);
-  t.match(await older.kv.changes({ range, revision, waitMs: DEADLINE_MS, signal }), {
-    changes: [{ revision }],
-  });
 });
 
 t.test("a revision too large for the bus ends the watches of its own keys only", async (t) => {

@@ -5,7 +5,6 @@ import { changeBytes } from "../../store/data/kv.ts";
 import type { Datastore } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
 import type { KvChanges } from "../kv-service.ts";
-import { olderHandlers, type ReadHandler } from "../older/older-reads.ts";
 import type { Transport } from "../ports.ts";
 import { decodeReadRequest, READ, WAIT_MS_MAX } from "../read-request.ts";
 import { overloaded } from "../sql-errors.ts";
@@ -27,46 +26,26 @@ interface AnswerReadsOptions {
 
 /** Reads this node's copy for those that have none. Returns what ends that. */
 export function answerReads({ transport, datastore, isMember, clock }: AnswerReadsOptions): () => void {
-  const shared = limitWatches(datastore, clock);
-  const read: ReadHandler = async (body, timeoutMs, signal) => {
+  let waiting = 0;
+  return transport.handle(READ, async (_from, body, { deadlineMs }) => {
+    if (!isMember())
+      throw new TrivetError("not-serving", "This node has no copy of the data: ask another one.");
+    const leftMs = Math.max(0, deadlineMs - clock.nowMs());
+    const timeoutMs = leftMs - Math.min(NOTICE_MS, leftMs / 4);
     const { question, level } = decodeReadRequest(body);
     if (question.kind !== "watch")
-      return encodeCbor(await shared.read(question, { level, deadline: new Deadline(clock, timeoutMs) }));
-    const deadline = new Deadline(clock, Math.min(question.waitMs, timeoutMs));
-    return encodeCbor({
-      kind: "watch",
-      ...(await shared.watch(question, question.from, { deadline, signal })),
-    });
-  };
-  const stops = Object.entries({ [READ]: read, ...olderHandlers(shared, clock) }).map(([method, handler]) =>
-    transport.handle(method, async (_from, body, { deadlineMs }) => {
-      if (!isMember())
-        throw new TrivetError("not-serving", "This node has no copy of the data: ask another one.");
-      const leftMs = Math.max(0, deadlineMs - clock.nowMs());
-      return handler(body, leftMs - Math.min(NOTICE_MS, leftMs / 4), new AbortController().signal);
-    }),
-  );
-  return () => {
-    for (const stop of stops) stop();
-  };
-}
-
-function limitWatches(datastore: Datastore, clock: Clock): Datastore {
-  let waiting = 0;
-  return {
-    write: (command, deadline) => datastore.write(command, deadline),
-    read: (question, options) => datastore.read(question, options),
-    async watch(filter, from, { deadline: { remainingMs }, signal }) {
-      if (waiting >= WAITING_MAX) throw overloaded();
-      waiting += 1;
-      try {
-        const deadline = new Deadline(clock, Math.min(remainingMs, WAIT_MS_MAX));
-        return fitForBus(await datastore.watch(filter, from, { deadline, signal }));
-      } finally {
-        waiting -= 1;
-      }
-    },
-  };
+      return encodeCbor(await datastore.read(question, { level, deadline: new Deadline(clock, timeoutMs) }));
+    if (waiting >= WAITING_MAX) throw overloaded();
+    waiting += 1;
+    try {
+      const deadline = new Deadline(clock, Math.min(question.waitMs, timeoutMs, WAIT_MS_MAX));
+      const { signal } = new AbortController();
+      const page = await datastore.watch(question, question.from, { deadline, signal });
+      return encodeCbor({ kind: "watch", ...fitForBus(page) });
+    } finally {
+      waiting -= 1;
+    }
+  });
 }
 
 /** Only the last revision of a page can be large. One that fits no message counts as compacted, so that its watchers read anew. */

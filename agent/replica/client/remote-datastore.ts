@@ -1,5 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { ALL_KEYS, isWithin, type Space, textOf } from "../../store/data/kv.ts";
 import type { AnswerTo, CommandResult } from "../../store/data/types.ts";
 import type { CommandDraft } from "../command-draft.ts";
@@ -14,7 +14,6 @@ import {
 } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
 import type { KvChanges } from "../kv-service.ts";
-import { askOlder } from "../older/older-reads.ts";
 import {
   decodeAnswer,
   encodeReadRequest,
@@ -137,14 +136,9 @@ export class RemoteDatastore implements Datastore {
 
   #ask(request: ReadRequest, patience: CopyPatience): Promise<SentAnswer> {
     const body = encodeReadRequest(request);
-    return this.#parts.copies.ask(patience, async (send) => {
-      try {
-        return decodeAnswer(request.question.kind, await send(READ, body));
-      } catch (error) {
-        if (!isTrivetError(error, "unknown-method")) throw error;
-        return askOlder(request, send);
-      }
-    });
+    return this.#parts.copies.ask(patience, async (send) =>
+      decodeAnswer(request.question.kind, await send(READ, body)),
+    );
   }
 }
 
