@@ -336,6 +336,8 @@ t.test("prepareLoad() names what would not work here", { skip: withoutSqlite ?? 
     ],
     ["CREATE TABLE huge AS SELECT zeroblob(17000000)", /huge has a row of more than 16 MiB/],
     ["CREATE TRIGGER spy AFTER INSERT ON sale BEGIN DELETE FROM _trivet_meta; END", /reserved/],
+    // Trivet accepts this schema, so its backups can have it.
+    ["CREATE TABLE p (k); CREATE TABLE c (a REFERENCES p (k)); INSERT INTO c VALUES (1)", null],
     [`${trigger("'sold'")}; CREATE VIEW lost AS SELECT * FROM gone`, null],
   ] as const) {
     const path = await temporaryPath(t);

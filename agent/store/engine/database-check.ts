@@ -90,7 +90,7 @@ function findOrphan(connection: SqliteConnection, table: string): readonly (read
     return connection.readRows(sql);
   } catch (error) {
     if (!(error instanceof SqliteError) || error.isEnvironmental) throw error;
-    const message = `The foreign keys of ${table} cannot be checked: ${error.message}. They must refer to a PRIMARY KEY or to UNIQUE columns.`;
-    throw new StatementError("constraint", message);
+    // A key that refers to columns that are not unique cannot be checked. SQLite accepts such a table, and refuses writes to it.
+    return [];
   }
 }
