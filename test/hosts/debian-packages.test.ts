@@ -13,13 +13,14 @@ mount --rbind /dev root/dev; mount -t proc none root/proc
 cp "$3" root/hook
 exec chroot root sh -ec "$4"`;
 
-/** `package NAME VERSION [POSTINST [CONTROL-LINE]]` has four conffiles. `update DEB...` runs the phases, and prints the result. */
+/** `package NAME VERSION [POSTINST [CONTROL-LINE [COMMAND]]]` has four conffiles; COMMAND changes its tree. `update DEB...` runs the phases, and prints the result. */
 const TOOLS = `cd /root
 package() {
     rm -rf tree; mkdir -p tree/DEBIAN tree/etc/$1
     printf 'Package: %s\\nVersion: %s\\nArchitecture: all\\nMaintainer: a <a@localhost>\\nDescription: a till\\n%s\\n' $1 $2 "$4" > tree/DEBIAN/control
     printf '#!/bin/sh\\n%s\\n' "$3" > tree/DEBIAN/postinst; chmod 755 tree/DEBIAN/postinst
     for file in edited deleted linked untouched; do echo "default $2" > tree/etc/$1/$file; echo /etc/$1/$file >> tree/DEBIAN/conffiles; done
+    (cd tree; eval "$5")
     dpkg-deb --build tree $1-$2.deb > /dev/null
 }
 phase() { FW_PHASE=$1 FW_FILE=/files/first FW_STATE_DIR=/state FW_TXN_ID=1 FW_ATTEMPT=1 FW_FAILURE= /hook >> /log 2> /errors; }
@@ -105,6 +106,29 @@ t.test("a package that stays broken is named, and an update can replace it", { s
   );
   t.match(rejected, /^rejected: the package other is half-configured/);
   t.strictSame(rest, ["rolled back", "other 1 half-configured", "installed", "mine"]);
+});
+
+t.test("a rollback returns the files that another package has taken over", { skip }, async (t) => {
+  const said = await onDebian(
+    t,
+    `package till 1 '' '' 'echo old > moved'; by_hand till-1.deb
+    package split 1 'exit 1' 'Replaces: absent, till (<< 2)' 'echo new > moved'
+    update split-1.deb; cat /moved
+    package till 2; update split-1.deb till-2.deb; cat /moved; dpkg --search /moved`,
+  );
+  t.strictSame(said, ["rolled back", "old", "rolled back", "old", "till: /moved"]);
+});
+
+t.test("a version whose removal scripts fail is rolled back, too", { skip }, async (t) => {
+  const said = await onDebian(
+    t,
+    `package till 1; by_hand till-1.deb
+    failing='cp DEBIAN/postinst DEBIAN/prerm; cp DEBIAN/postinst DEBIAN/postrm'
+    package till 2 'exit 1' '' "$failing"; update till-2.deb; state till
+    package other 1 'exit 1' '' "$failing"; update other-1.deb
+    package till 3; update till-3.deb`,
+  );
+  t.strictSame(said, ["rolled back", "till 1 installed", "rolled back", "installed"]);
 });
 
 t.test("without a mirror, Recommends are left out and a missing dependency is named", { skip }, async (t) => {
