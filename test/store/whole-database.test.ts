@@ -302,8 +302,9 @@ t.test(
     ]) {
       const path = await temporaryPath(t);
       await promisify(execFile)("sqlite3", [path, `PRAGMA ${layout}; ${rows}`]);
-      await prepareLoad(path, systemClock, { leaveBytes: 0 });
+      // First, because the clock's timers do not keep the process alive.
       const node = await createNode(t);
+      await prepareLoad(path, systemClock, { leaveBytes: 0 });
       t.match(await load(node, path), [{ kind: "changed", rowsAffected: 500 }], layout);
       await node.execute(["DELETE FROM t"]);
       t.ok(await node.store.vacuum());
@@ -407,6 +408,24 @@ t.test("a load ends another that has not come to its end", async (t) => {
   t.strictSame(await node.dump(), before);
   t.match(await node.applyNext(loadEntry(later, 2, null)), [{ kind: "changed", rowsAffected: 1 }]);
   t.strictSame(await node.rows("SELECT a FROM t"), [[1]]);
+});
+
+t.test("the pieces of an interrupted restore go with the next one, or after ten minutes", async (t) => {
+  const node = await createNode(t);
+  const begin = async (bytes: number): Promise<CommandResult> => {
+    const id = node.store.applied.index + 1;
+    await node.applyNext(sessionEntry);
+    return node.applyNext(loadEntry(id, 1, new Uint8Array(bytes)));
+  };
+  const piecesAfter = async (minutes: number): Promise<unknown> => {
+    await node.applyNext((index) =>
+      commandEntry(index, { kind: "open-session", timeMs: timeOf(index) + minutes * 60_000 }),
+    );
+    return node.rows(PIECES_LEFT);
+  };
+  await begin(100_000);
+  t.match(await begin(9), [{ rowsAffected: 100_000 }], "the sender learns how much space is free again");
+  t.strictSame([await piecesAfter(9), await piecesAfter(11)], [[[1]], [[0]]]);
 });
 
 t.test("a restore ends the snapshot that reads the old file", async (t) => {

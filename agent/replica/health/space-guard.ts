@@ -69,8 +69,8 @@ export class SpaceGuard {
       case "kv":
         return !mayAddData(draft.method, draft.request);
       case "load": {
-        // The node that got the file has checked that all of it fits; the end only uses what the pieces have left.
-        const fits = draft.session.sequence * LOAD_PIECE_BYTES_MAX <= this.limit(true).bytesMax;
+        // The node that got the file has checked that all of it fits; the end only uses what the pieces have left. The first is empty.
+        const fits = (draft.session.sequence - 1) * LOAD_PIECE_BYTES_MAX <= this.limit(true).bytesMax;
         return draft.piece === null ? !draft.adds : fits;
       }
       default:

@@ -5,11 +5,14 @@ import { RESTORE_VERSION } from "../../store/command.ts";
 import { fileTimeoutMs, LOAD_PIECE_BYTES_MAX } from "../../store/data/limits.ts";
 import type { CommandResult } from "../../store/data/types.ts";
 import {
+  bytesToLoad,
   cleanUpLoad,
   type FreeSpace,
   loadRefused,
+  ownFreeSpace,
   prepareLoad,
   readParts,
+  requireFreeSpace,
 } from "../../store/worker/load-pieces.ts";
 import type { Datastore, StoreFiles } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
@@ -62,12 +65,9 @@ async function loadDatabase(
 ): Promise<Loaded> {
   // A restore may be what frees the disk, so it may go below the watermark.
   const leaveBytes = isAdded ? disk.watermarkBytes : reserveBytes(disk.watermarkBytes);
-  const parts = await prepareLoad(path, clock, {
-    leaveBytes,
-    isAdded,
-    others: others(),
-    only: isAdded ? "sql" : only,
-  });
+  const parts = await prepareLoad(path, clock, { leaveBytes, only: isAdded ? "sql" : only });
+  const neededBytes = leaveBytes + (await bytesToLoad(path, parts, isAdded));
+  const nodes = [await ownFreeSpace(path), ...others()];
   if (parts.includes("etcd")) {
     admitKeys();
     // Older releases cannot read the entries that follow, so none may become a member again.
@@ -83,12 +83,16 @@ async function loadDatabase(
     const draft = { kind: "load", session: { id, sequence }, ...pieces, ...adds } as const;
     const timeoutMs = isEnd ? fileTimeoutMs(sequence * LOAD_PIECE_BYTES_MAX) : PIECE_MS;
     counts = countsOf(await datastore.write(draft, new Deadline(clock, timeoutMs)), isEnd);
+    if (sequence > 1) continue;
+    // The first entry has dropped what an interrupted load left. Once the last one is committed, a node without the space is stuck.
+    const droppedBytes = counts.reduce((sum, bytes) => sum + bytes, 0);
+    for (const node of nodes) requireFreeSpace(node, neededBytes - droppedBytes);
   }
   const [rows = null, keys = null] = counts;
   return { rows: parts.includes("sql") ? rows : null, keys };
 }
 
-/** The rows that each file has loaded. Throws if one has refused. */
+/** What each file answers: see `DatabaseLoader.run`. Throws if one has refused. */
 function countsOf(results: CommandResult, isEnd: boolean): readonly number[] {
   return results.map((result) => {
     if (result.kind === "changed") return result.rowsAffected;

@@ -48,7 +48,7 @@ export class AppFile extends GuardedFile {
 
   override openSession(index: number, timeMs: number): RanCommand {
     const ran = super.openSession(index, timeMs);
-    this.#loader.forgetAbandoned();
+    this.#loader.forgetAbandoned(timeMs);
     return ran;
   }
 }

@@ -16,6 +16,9 @@ export const LOAD_SCHEMA = [
 /** The file in which the pieces are put together. */
 export const LOAD_NAME = "load.db";
 
+/** A node sends the next piece within a minute, or gives up. */
+const ABANDONED_AFTER_MS = 10 * 60_000;
+
 const SUPERSEDED = errorResult(
   "load-superseded",
   "Another one was sent meanwhile, through this node or another.",
@@ -50,19 +53,25 @@ export class DatabaseLoader {
     return this.#waitingBytes;
   }
 
-  /** In the file's open transaction, which holds nothing else where `command` ends the pieces: it is rolled back if they cannot be loaded. */
+  /**
+   * In the file's open transaction, which holds nothing else where `command` ends the pieces: it is rolled back if they cannot be loaded.
+   * `rowsAffected` is the number of rows for the end. For the first piece, it is the bytes of earlier loads that were dropped.
+   */
   run(command: LoadCommand, index: number): StatementResult {
     const { session, piece, keysPiece } = command;
     this.#waitingBytes = undefined;
     // A load into both files must end in both or in neither, so a load into one file must not supersede it. The sign keeps the two apart.
     const owner = keysPiece === undefined ? session.id : -session.id;
     // One at a time: what an earlier try has left on its way would take its room on every node.
-    if (piece !== null && session.sequence === 1)
-      this.#file.run("DELETE FROM _trivet_load WHERE sign(session) = sign(?)", [owner]);
-    else if (!this.#hasBegun(owner)) return SUPERSEDED;
+    let droppedBytes = 0;
+    if (piece !== null && session.sequence === 1) {
+      const earlier = `FROM _trivet_load WHERE sign(session) = ${Math.sign(owner)}`;
+      droppedBytes = Number(this.#file.readNumber(`SELECT total(length(piece)) ${earlier}`));
+      this.#file.run(`DELETE ${earlier}`);
+    } else if (!this.#hasBegun(owner)) return SUPERSEDED;
     if (piece !== null) {
       this.#file.run("INSERT INTO _trivet_load VALUES (?, ?, ?)", [index, owner, piece]);
-      return NOTHING_CHANGED;
+      return { ...NOTHING_CHANGED, rowsAffected: droppedBytes };
     }
     try {
       const rowsAffected = this.#assemble(owner) ? this.#load(command) : 0;
@@ -81,10 +90,13 @@ export class DatabaseLoader {
     }
   }
 
-  /** Pieces whose session is gone will never be followed by others. */
-  forgetAbandoned(): void {
+  /** Drops the pieces of interrupted loads. `timeMs` is the time of the entry that is being applied. */
+  forgetAbandoned(timeMs: number): void {
     this.#waitingBytes = undefined;
-    this.#file.run("DELETE FROM _trivet_load WHERE abs(session) NOT IN (SELECT id FROM _trivet_sessions)");
+    this.#file.run(
+      "DELETE FROM _trivet_load WHERE abs(session) NOT IN (SELECT id FROM _trivet_sessions WHERE used_ms > ?)",
+      [timeMs - ABANDONED_AFTER_MS],
+    );
   }
 
   #hasBegun(session: number): boolean {

@@ -80,7 +80,7 @@ export class StateFile extends GuardedFile {
   /** Of the key space. */
   get kv(): KvView {
     const { view } = this.#kv;
-    // The pieces of a restore that was cut off stay for a day. They must not use up the quota.
+    // The pieces of a restore that was cut off stay for a while. They must not use up the quota.
     return { ...view, bytes: Math.max(0, view.bytes - this.#loader.waitingBytes) };
   }
 
@@ -136,7 +136,7 @@ export class StateFile extends GuardedFile {
 
   override openSession(index: number, timeMs: number): RanCommand {
     const ran = super.openSession(index, timeMs);
-    this.#loader.forgetAbandoned();
+    this.#loader.forgetAbandoned(timeMs);
     return ran;
   }
 

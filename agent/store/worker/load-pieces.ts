@@ -28,9 +28,6 @@ interface LoadOptions {
   /** The free space that must remain on the disk. */
   readonly leaveBytes: number;
   readonly only?: BackupPart | undefined;
-  readonly isAdded?: boolean;
-  /** The free space of the other nodes that hold the data. */
-  readonly others?: readonly FreeSpace[];
 }
 
 const pack = promisify(deflateRaw);
@@ -42,11 +39,10 @@ const pack = promisify(deflateRaw);
 export async function prepareLoad(
   path: string,
   clock: Clock,
-  { leaveBytes, only, isAdded = false, others = [] }: LoadOptions,
+  { leaveBytes, only }: LoadOptions,
 ): Promise<readonly BackupPart[]> {
   await verifyChecksum(path);
-  const own = async () => ({ name: "this node", freeBytes: await diskSpaceAt(dirname(path)).freeBytes() });
-  requireFreeSpace(await own(), (await stat(path)).size + leaveBytes);
+  requireFreeSpace(await ownFreeSpace(path), (await stat(path)).size + leaveBytes);
   const draftPath = `${path}-draft`;
   const job = { kind: "try-load", path, draftPath, keysPath: keysPathOf(path), only } as const;
   const tried = await runFileThread<TryLoadAnswer>(storeWorkerUrl(), clock, job).finally(() =>
@@ -56,17 +52,29 @@ export async function prepareLoad(
   await requireWritable(tried.schema, clock);
   const { parts } = tried;
   if (parts.length === 0) throw loadRefused({ code: "not-loadable", message: `It has no ${only} data.` });
+  return parts;
+}
+
+/** The free space that each node needs for what `prepareLoad` has made, in bytes. */
+export async function bytesToLoad(
+  path: string,
+  parts: readonly BackupPart[],
+  isAdded: boolean,
+): Promise<number> {
   let bytes = 0;
   for (const part of parts) {
     const { size } = await stat(part === "sql" ? path : keysPathOf(path));
     bytes += size * (part === "sql" && !isAdded ? COPIES.swapped : COPIES.copied);
   }
-  // Once the last entry is committed, a node without the space for it could apply nothing any more.
-  for (const node of [await own(), ...others]) requireFreeSpace(node, bytes + leaveBytes);
-  return parts;
+  return bytes;
 }
 
-function requireFreeSpace({ name, freeBytes }: FreeSpace, bytes: number): void {
+export async function ownFreeSpace(path: string): Promise<FreeSpace> {
+  return { name: "this node", freeBytes: await diskSpaceAt(dirname(path)).freeBytes() };
+}
+
+/** Throws `no-load-room` if the node has less than `bytes`. */
+export function requireFreeSpace({ name, freeBytes }: FreeSpace, bytes: number): void {
   const lackBytes = bytes - freeBytes;
   if (lackBytes <= 0) return;
   throw new TrivetError(
@@ -140,12 +148,13 @@ export async function* readPieces(path: string): AsyncGenerator<Uint8Array, void
 type Pieces = Pick<LoadCommand, "piece" | "keysPiece">;
 const EMPTY = new Uint8Array(0);
 
-/** The pieces of all entries that load what `prepareLoad` has made, the end included. */
+/** The pieces of all entries that load what `prepareLoad` has made: an empty one, the data, and the end. */
 export async function* readParts(
   path: string,
   parts: readonly BackupPart[],
 ): AsyncGenerator<Pieces, void, undefined> {
   const hasKeys = parts.includes("etcd");
+  yield { piece: EMPTY, ...(hasKeys && { keysPiece: EMPTY }) };
   if (parts.includes("sql"))
     for await (const piece of readPieces(path)) yield { piece, ...(hasKeys && { keysPiece: EMPTY }) };
   if (hasKeys) for await (const keysPiece of readPieces(keysPathOf(path))) yield { piece: EMPTY, keysPiece };
