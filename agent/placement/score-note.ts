@@ -88,8 +88,7 @@ export function obstaclesOf(
   before: readonly ObstacleCode[],
 ): readonly Obstacle[] {
   const { memoryBytes, freeBytes, isOnBattery, fileSystem } = measures;
-  const isBelow = (code: ObstacleCode, value: number | null, min: number): value is number =>
-    value !== null && value < (before.includes(code) ? RETURN * min : min);
+  const needed = (code: ObstacleCode, min: number): number => (before.includes(code) ? RETURN * min : min);
 
   const found: Obstacle[] = [];
   if (voter === "never")
@@ -98,13 +97,14 @@ export function obstaclesOf(
     const text = `The data directory cannot be written (${fileSystem}): look at the disk and the kernel's log.`;
     found.push({ code: "disk-fault", text });
   }
-  const freeMin = WATERMARKS_MIN * diskWatermarkBytes;
-  if (isBelow("disk-nearly-full", freeBytes, freeMin)) {
+  const freeMin = needed("disk-nearly-full", WATERMARKS_MIN * diskWatermarkBytes);
+  if (freeBytes !== null && freeBytes < freeMin) {
     const text = `The disk is nearly full: ${describeBytes(freeBytes)} is left, a voter needs ${describeBytes(freeMin)}. Free space on it.`;
     found.push({ code: "disk-nearly-full", text });
   }
-  if (isBelow("memory-low", memoryBytes, MEMORY_BYTES_MIN)) {
-    const text = `Memory is short: ${describeBytes(memoryBytes)} is left, a voter needs ${describeBytes(MEMORY_BYTES_MIN)}. Stop what takes it.`;
+  const memoryMin = needed("memory-low", MEMORY_BYTES_MIN);
+  if (memoryBytes !== null && memoryBytes < memoryMin) {
+    const text = `Memory is short: ${describeBytes(memoryBytes)} is left, a voter needs ${describeBytes(memoryMin)}. Stop what takes it.`;
     found.push({ code: "memory-low", text });
   }
   if (isOnBattery === true)

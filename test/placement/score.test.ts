@@ -170,6 +170,8 @@ t.test("obstaclesOf() says why a box must not vote, and what to do", async (t) =
   t.match(obstaclesOf({ ...PI_5, freeBytes: 100 * MIB }, policy, []), [
     { text: "The disk is nearly full: 100 MiB is left, a voter needs 128 MiB. Free space on it." },
   ]);
+  const [returning] = obstaclesOf({ ...PI_5, freeBytes: 141 * MIB }, policy, ["disk-nearly-full"]);
+  t.ok(Number(returning?.text.match(/needs (\d+)/)?.[1]) > 141, "it names what a box needs to vote again");
   t.strictSame(codes({ memoryBytes: 70 * MIB }), []);
   t.strictSame(
     codes({ memoryBytes: 70 * MIB }, ["memory-low"]),
