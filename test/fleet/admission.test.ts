@@ -192,3 +192,12 @@ t.test("a site asks for exact topics with at most 6 slashes: brokers of clouds a
   for (const topic of Object.values(topicsOf({ fleet: "shop", site: "0421" })))
     t.match(topic, /^[^/+#]+(\/[^/+#]+){1,6}$/);
 });
+
+t.test("after a new key for the site, its documents can be replaced in any order", async (t) => {
+  const apps = (name: string, key: KeyObject) => ({
+    [name]: { pin: sealValue("0000", { fleet: "shop", site: "0421", identity: key }) },
+  });
+  const fleet = signed({ apps: apps("till", stranger.privateKey) }, old.privateKey);
+  const site = signed({ site: "0421", apps: apps("scale", identity) }, old.privateKey);
+  t.equal(admit({ site }, knownFrom(ENROLMENT, { fleet })).faults.get("site"), null);
+});

@@ -1,5 +1,6 @@
 import { createHash, type KeyObject } from "node:crypto";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { SiteDocuments } from "../document/desired-state.ts";
 import {
   type CheckedDocument,
   checkDocument,
@@ -107,10 +108,10 @@ export function admit(offered: Documents, known: Known): Admission {
         const rotated = name === "fleet" ? trusted.map((key) => known.rotations[idOfKey(key)] ?? 0) : [];
         assertNext(content, name, known.enrolment, Math.max(present, ...rotated));
         // A value that is sealed for another site would leave the programs of this one without any, after the next start.
-        appTexts(
-          name === "fleet" ? { fleet: content, site: null } : { fleet, site: content },
-          known.enrolment,
-        );
+        // If the stored ones are sealed for a former key of the site, neither document may keep the other from being replaced.
+        const isPaired =
+          name === "site" && canUnseal({ fleet, site: stored?.content ?? null }, known.enrolment);
+        appTexts({ fleet: isPaired ? fleet : null, site: null, [name]: content }, known.enrolment);
         if (name === "fleet") fleet = content;
         documents[name] = body;
       }
@@ -122,6 +123,15 @@ export function admit(offered: Documents, known: Known): Admission {
     }
   }
   return { documents, enrolmentText, faults };
+}
+
+function canUnseal(documents: SiteDocuments, enrolment: Enrolment): boolean {
+  try {
+    appTexts(documents, enrolment);
+    return true;
+  } catch {
+    return false;
+  }
 }
 
 function signersAmong(keys: readonly KeyObject[], document: Omit<SignedJson, "content">): readonly string[] {
