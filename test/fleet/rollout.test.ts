@@ -1,8 +1,11 @@
+import { spawn } from "node:child_process";
 import { generateKeyPairSync } from "node:crypto";
+import { once } from "node:events";
 import t, { type Test } from "tap";
 import { prepareRollout } from "../../agent/cli/fleet/rollout.ts";
 import { desiredState } from "../../agent/fleet/document/desired-state.ts";
 import { type FleetDocument, openDocument } from "../../agent/fleet/document/fleet-document.ts";
+import { BUNDLE } from "../cluster/agent-process.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
@@ -141,11 +144,37 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
       t.strictSame(versionsOf(documents), [first, undo]);
     });
 
+  void t.test("is undone if a pilot has died before the rollout was started again", async (t) => {
+    const { cwd, run, prepare, documents } = await start(t, 3, (site, document) =>
+      site === "0001" && !isBase(document) ? null : {},
+    );
+    const [first, , undo] = await prepare("--pilots", "0001,0002", "--steps", "100");
+    const killed = spawn(process.execPath, [BUNDLE, "fleet", ...ROLLOUT], { cwd, stdio: "ignore" });
+    await until("the first step is published", WAIT_MS, async () => documents[0] ?? null);
+    killed.kill("SIGKILL");
+    await once(killed, "exit");
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), {
+      code: 1,
+      stderr: /0001: still silent/,
+    });
+    t.strictSame(versionsOf(documents), [first, undo]);
+  });
+
   void t.test("is undone if the step leaves the pilot without writes", async (t) => {
     const broken = { health: "no writes", problems: ["there is no leader"] } as const;
     const { run, prepare } = await start(t, 2, (_, document) => (isStep(document) ? broken : {}));
     await prepare(...PILOT);
     const stderr = /0001: still applying after 1 s: there is no leader/;
+    t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), { code: 1, stderr });
+  });
+
+  void t.test("is undone if the step costs the pilot a box, but not if that was gone before", async (t) => {
+    const degraded = { health: "degraded", problems: ["n3 is unreachable"] } as const;
+    const { run, prepare } = await start(t, 3, (site, document) =>
+      site === "0002" || isStep(document) ? degraded : {},
+    );
+    await prepare("--pilots", "0001,0002", "--steps", "100");
+    const stderr = /1 good, 1 failed \(0001\)\n {2}0001: still applying after 1 s: n3 is unreachable/;
     t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), { code: 1, stderr });
   });
 
@@ -249,9 +278,10 @@ t.test("trivet fleet status", { skip: (await needPrograms(MOSQUITTO)) ?? false }
     "0007": { health: "no quorum", problems: ["1 of 3 voters are reachable"] },
     "0008": { seen: { fleet: 7, site: null } },
     "0009": { state: "incomplete", notes: [{ what: "next broker", is: "not reached", why: "no route" }] },
+    "0010": { trusts: ["the key of a thief"] },
   };
   const gone = new Set<string>();
-  const { run } = await scriptedFleet(t, mosquitto.url, 9, (site) =>
+  const { run } = await scriptedFleet(t, mosquitto.url, 10, (site) =>
     gone.has(site) || reports[site] === null ? null : (reports[site] ?? {}),
   );
   gone.add("0004").add("0007");
@@ -264,6 +294,7 @@ t.test("trivet fleet status", { skip: (await needPrograms(MOSQUITTO)) ?? false }
   t.strictSame(lines.slice(2), [
     "0007 | no quorum | applied | 1000 | - | 3 | 0.1.0 | 2026-12-24T08:14:20Z | 1 of 3 voters are reachable",
     "0006 | no writes | applied | 1000 | - | 3 | 0.1.0 | now | the leader takes no writes",
+    '0010 | ok | hijacked | 1000 | - | 3 | 0.1.0 | now | it trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md',
     "0005 | ok | refused | 1000 | - | 3 | 0.1.0 | now | fleet refused: it has a sealed value for another site",
     "0004 | no uplink | applied | 1000 | - | 3 | 0.1.0 | 2026-12-24T08:14:20Z | it does not answer: its link or its power is down",
     "0003 | never seen | unknown | - | - | - | - | - | the broker has no report of it",
@@ -272,7 +303,7 @@ t.test("trivet fleet status", { skip: (await needPrograms(MOSQUITTO)) ?? false }
     "0009 | ok | incomplete | 1000 | - | 3 | 0.1.0 | now | next broker not reached: no route",
     "0001 | ok | applied | 1000 | - | 3 | 0.1.0 | now",
     "",
-    "9 sites: 1 no quorum, 1 no writes, 1 no uplink, 1 never seen, 1 degraded, 4 ok. Version 1000: 1 refused, 1 behind, 1 incomplete, 1 unknown, 5 applied.",
+    "10 sites: 1 no quorum, 1 no writes, 1 no uplink, 1 never seen, 1 degraded, 5 ok. Version 1000: 1 hijacked, 1 refused, 1 behind, 1 incomplete, 1 unknown, 5 applied.",
   ]);
   t.match(await run("status", "0001"), { code: 0, stdout: /^health +ok$/m });
   t.match(await run("status", "0002"), {

@@ -1,6 +1,7 @@
 import { existsSync, readFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { didYouMean } from "../../config/config-error.ts";
+import { idOfKey, parseTrustedKey } from "../../fleet/signature.ts";
 import { InstanceLock } from "../../membership/data/instance-lock.ts";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -52,6 +53,11 @@ export function knownFleet(): Fleet {
 export function knownSite({ sites }: Fleet, site: string): string {
   if (Object.hasOwn(sites, site)) return site;
   throw new UsageError(`${FILE} has no site ${site}${didYouMean(site, Object.keys(sites))}`);
+}
+
+/** The ids of the operator's keys. The last one is current, and the others are revoked. */
+export function keyIdsOf({ operators }: Fleet): readonly string[] {
+  return operators.map((pem) => idOfKey(parseTrustedKey(pem, FILE)));
 }
 
 export async function writeFleet(fleet: Fleet): Promise<void> {

@@ -1,11 +1,13 @@
-import { readdirSync } from "node:fs";
+import { existsSync, readdirSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseGoDuration } from "../../api/http/query-string.ts";
+import { replaceFileAt } from "../../platform/atomic-file.ts";
+import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { knownFleet } from "./fleet-file.ts";
-import { parseRollout } from "./rollout.ts";
-import { type Outcome, RolloutRun } from "./rollout-run.ts";
+import { parseRollout, type Rollout } from "./rollout.ts";
+import { type Outcome, RolloutRun, type RunOptions } from "./rollout-run.ts";
 import { describeProgress, describeSites, sitesAt } from "./site-progress.ts";
 import { type Io, read, sitesIn, withBroker } from "./with-broker.ts";
 
@@ -73,5 +75,26 @@ function runOf(path: string, given: ParsedArguments, io: Io): RolloutRun {
   if (soakMs === undefined || !deadlineMs || !(stopAt >= 0 && stopAt <= 100))
     throw new UsageError("--soak and --deadline: a time such as 1h or 30m; --stop-at: a percentage");
   const log = (line: string): void => void io.stderr.write(`${line}\n`);
-  return new RolloutRun({ rollout, soakMs, deadlineMs, stopAt, skipped: sitesIn(given, "skip", fleet), log });
+  const skipped = sitesIn(given, "skip", fleet);
+  return new RolloutRun({
+    rollout,
+    soakMs,
+    deadlineMs,
+    stopAt,
+    skipped,
+    log,
+    ...memoryOf(path, rollout),
+  });
+}
+
+/** It is kept beside the rollout, with a version that tells it from an earlier one of the same name. */
+function memoryOf(path: string, { undo: { version } }: Rollout): Pick<RunOptions, "memory" | "save"> {
+  const file = `${path}.sites`;
+  const saved = existsSync(file) ? parseJsonObject(read(file)) : null;
+  const list = (name: string) =>
+    saved?.["version"] === version && Array.isArray(saved[name]) ? saved[name] : [];
+  return {
+    memory: { participants: list("participants"), healthy: list("healthy") },
+    save: (memory) => replaceFileAt(file, JSON.stringify({ version, ...memory })),
+  };
 }

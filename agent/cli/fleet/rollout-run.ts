@@ -18,6 +18,14 @@ const UNDO_WAIT_MS = 30_000;
 const SUPERSEDED =
   "Somebody has published another document since this rollout was prepared: it ends here, and nothing was sent.";
 
+/** What the broker cannot tell a run that starts again. */
+export interface RolloutMemory {
+  /** The sites that were taking part. One that a step kills at once never reports that step. */
+  readonly participants: readonly string[];
+  /** The sites that were `ok` before they got the change. */
+  readonly healthy: readonly string[];
+}
+
 export interface RunOptions {
   readonly rollout: Rollout;
   readonly soakMs: number;
@@ -27,6 +35,9 @@ export interface RunOptions {
   readonly stopAt: number;
   /** These sites get the steps too, but are not judged. */
   readonly skipped: readonly string[];
+  /** What an earlier run has saved. */
+  readonly memory: RolloutMemory;
+  readonly save: (memory: RolloutMemory) => Promise<void>;
   readonly log: (line: string) => void;
 }
 
@@ -47,8 +58,9 @@ export class RolloutRun {
   readonly #options: RunOptions;
   /** The steps, and the undo as the last one. */
   readonly #all: readonly RolloutStep[];
-  /** The sites that answered the last poll. */
-  #answered: ReadonlySet<string> = new Set();
+  /** The sites that have answered since the last poll that judged them. */
+  readonly #answered: Set<string>;
+  readonly #healthy: Set<string>;
   /** The highest version that one of them has, unless it is skipped. */
   #newestSeen = 0;
   /** Since when each site is silent or applying. */
@@ -58,6 +70,8 @@ export class RolloutRun {
 
   constructor(options: RunOptions) {
     this.#options = options;
+    this.#answered = new Set(options.memory.participants);
+    this.#healthy = new Set(options.memory.healthy);
     this.#all = [...options.rollout.steps, options.rollout.undo];
   }
 
@@ -72,6 +86,7 @@ export class RolloutRun {
     for (const step of rollout.steps) {
       if (sites === null || step.version < this.#reached) continue;
       log(`${step.whom}: version ${step.version}, for ${describeTime(soakMs)}`);
+      await this.#save();
       if (step.version > this.#reached) await broker.publish("", bytesOf(step));
       this.#reached = step.version;
       sites = await this.#watch(broker, step);
@@ -105,9 +120,12 @@ export class RolloutRun {
     for (let logged = ""; ; ) {
       const sites = await this.#poll(broker, (site, told) => {
         const first = firstSteps.get(site) ?? step;
-        return first.version > step.version ? [] : [this.#judge(site, told, step, first)];
+        if (first.version <= step.version) return [this.#judge(site, told, step, first)];
+        this.#noteHealth(site, told);
+        return [];
       });
       if ((await this.#current(broker, step)) !== step) return sites;
+      await this.#save();
       const line = `${step.whom}: ${describeProgress(sites)}`;
       if (line !== logged) log(line);
       logged = line;
@@ -138,7 +156,12 @@ export class RolloutRun {
       ({ version }) => version >= first.version && version === told.report?.seen.fleet,
     );
     const takesPart = hasTaken || this.#answered.has(site) || this.#waitingSinceMs.has(site);
-    const found = progressOf(site, told, sentDocument("fleet", step.version, bytesOf(step)));
+    const found = progressOf(
+      site,
+      told,
+      sentDocument("fleet", step.version, bytesOf(step)),
+      this.#healthy.has(site),
+    );
     const progress: SiteProgress = found.stage === "offline" && takesPart ? { site, stage: "silent" } : found;
     if (progress.stage !== "applying" && progress.stage !== "silent") {
       this.#waitingSinceMs.delete(site);
@@ -152,15 +175,30 @@ export class RolloutRun {
   }
 
   async #poll(broker: FleetBroker, judge?: (site: string, told: SiteTold) => readonly SiteProgress[]) {
-    const { deadlineMs, skipped } = this.#options;
+    const { rollout, deadlineMs, skipped } = this.#options;
     const timeoutMs = Math.min(ANSWER_MS_MAX, deadlineMs / POLLS_PER_DEADLINE);
     const reports = [...(await broker.reports({ timeoutMs }))];
     const sites = reports.flatMap(([site, told]) => judge?.(site, told) ?? []);
     const answers = reports.filter(([, told]) => told.report && told.hasAnswered);
-    this.#answered = new Set(answers.map(([site]) => site));
+    if (judge) this.#answered.clear();
+    for (const [site, told] of answers) {
+      this.#answered.add(site);
+      if (Number(told.report?.seen.fleet) <= rollout.base) this.#noteHealth(site, told);
+    }
     const seen = answers.map(([site, { report }]) => (skipped.includes(site) ? 0 : report?.seen.fleet || 0));
     this.#newestSeen = Math.max(0, ...seen);
     return sites;
+  }
+
+  /** Only for a site that does not have the change yet. */
+  #noteHealth(site: string, { report }: SiteTold): void {
+    if (report?.health === "ok") this.#healthy.add(site);
+    else this.#healthy.delete(site);
+  }
+
+  #save(): Promise<void> {
+    const participants = [...new Set([...this.#answered, ...this.#waitingSinceMs.keys()])];
+    return this.#options.save({ participants, healthy: [...this.#healthy] });
   }
 
   /** The first step that is for each site. */

@@ -5,15 +5,25 @@ import { EXIT_CODE, type ParsedArguments, printAnswer } from "../command.ts";
 import { describeNote, fleetLines } from "../format-status.ts";
 import { drawTable, printable } from "../text-table.ts";
 import type { SiteTold } from "./fleet-broker.ts";
-import { knownSite } from "./fleet-file.ts";
+import { keyIdsOf, knownSite } from "./fleet-file.ts";
 import { type Io, withBroker } from "./with-broker.ts";
 
 const ANSWER_TIMEOUT_MS = 3_000;
+const HIJACKED = `it trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md`;
 
 /** Worst first. A site that does not answer has `no uplink`, unless its last report says that it has no quorum. */
 const CONDITIONS = ["no quorum", "no writes", "no uplink", "never seen", "degraded", "ok"] as const;
 /** Worst first. A site is `behind` if the broker has other documents for it than it goes by, or if their key is revoked. */
-const STATES = ["failed", "refused", "behind", "applying", "incomplete", "unknown", "applied"] as const;
+const STATES = [
+  "hijacked",
+  "failed",
+  "refused",
+  "behind",
+  "applying",
+  "incomplete",
+  "unknown",
+  "applied",
+] as const;
 
 interface SiteStatus extends SiteTold {
   readonly site: string;
@@ -29,8 +39,11 @@ export async function showSites(only: string | undefined, given: ParsedArguments
     const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
     const documents = await broker.documents(["", ...names]);
     const newest = documents.get("")?.version;
+    const keys = keyIdsOf(fleet);
     const sites = [...(await broker.reports({ only, onProgress: progressOn(io) }))]
-      .map(([site, told]) => statusOf(site, told, { fleet: newest, site: documents.get(site)?.version }))
+      .map(([site, told]) =>
+        statusOf(site, told, { fleet: newest, site: documents.get(site)?.version }, keys),
+      )
       .sort((one, other) => rankOf(one) - rankOf(other));
     const unwell = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
     const shown = given.has("behind") ? unwell : sites;
@@ -43,11 +56,12 @@ export async function showSites(only: string | undefined, given: ParsedArguments
   });
 }
 
-/** `published`: the versions that the broker has for this site. */
+/** `published`: the versions that the broker has for this site. `keys`: the ids of the keys in fleet.json. */
 function statusOf(
   site: string,
   told: SiteTold,
   published: Record<"fleet" | "site", number | undefined>,
+  keys: readonly string[],
 ): SiteStatus {
   const { report, hasAnswered } = told;
   if (report === null) {
@@ -61,10 +75,13 @@ function statusOf(
     (published.fleet ?? seen.fleet) !== seen.fleet ||
     (published.site ?? seen.site) !== seen.site ||
     notes.some(({ is }) => is === "revoked");
-  const state = isBehind && ["applied", "incomplete"].includes(report.state) ? "behind" : report.state;
+  const isHijacked = report.trusts.some((key) => !keys.includes(key));
+  const progress = isBehind && ["applied", "incomplete"].includes(report.state) ? "behind" : report.state;
+  const state = isHijacked ? "hijacked" : progress;
   const health = hasAnswered || report.health === "no quorum" ? report.health : "no uplink";
   const [cluster, documents] = [report.problems, notes.map(describeNote)];
   const problems = [
+    ...(isHijacked ? [HIJACKED] : []),
     ...(health === "no uplink" ? ["it does not answer: its link or its power is down"] : []),
     ...(health === "degraded" && hasFailed(state) ? [...documents, ...cluster] : [...cluster, ...documents]),
   ];
@@ -72,7 +89,7 @@ function statusOf(
 }
 
 function hasFailed(state: SiteStatus["state"]): boolean {
-  return state === "failed" || state === "refused";
+  return state === "hijacked" || state === "failed" || state === "refused";
 }
 
 /** A document that failed ranks between an outage and a site that is silent or degraded. */

@@ -4,7 +4,7 @@ import { idOfKey, parseSigningKey, parseTrustedKey } from "../../fleet/signature
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ParsedArguments, UsageError } from "../command.ts";
 import type { SiteTold } from "./fleet-broker.ts";
-import type { Fleet } from "./fleet-file.ts";
+import { type Fleet, keyIdsOf } from "./fleet-file.ts";
 import { describeSites } from "./site-progress.ts";
 import { operatorKey, read } from "./with-broker.ts";
 
@@ -26,7 +26,7 @@ export function signersFor(given: ParsedArguments, fleet: Fleet, wanted: FleetDo
   const path = given.text("new-key");
   const newKey = path === undefined ? null : parseSigningKey(read(path), path);
   const idOf = (pem: string): string => idOfKey(parseTrustedKey(pem, "fleet.json"));
-  const known = fleet.operators.map(idOf);
+  const known = keyIdsOf(fleet);
   const id = idOfKey(newKey ?? key);
   const isRotation = id !== known.at(-1);
   if (isRotation && newKey === null)

@@ -22,8 +22,16 @@ export function sentDocument(name: "fleet" | "site", version: number, bytes: Uin
   return { name, version, digest: digestOf(bytes) } as const;
 }
 
-/** What a site has made of a document, by its answer. A site that has not answered is `offline`. */
-export function progressOf(site: string, told: SiteTold, sent: SentDocument): SiteProgress {
+/**
+ * What a site has made of a document, by its answer. A site that has not answered is `offline`. One that is degraded is `applying` if it
+ * `wasHealthy` before the document, which may be the cause.
+ */
+export function progressOf(
+  site: string,
+  told: SiteTold,
+  sent: SentDocument,
+  wasHealthy = false,
+): SiteProgress {
   if (told.report === null || !told.hasAnswered) return { site, stage: "offline" };
   const { seen, state, notes, health, problems } = told.report;
   // A refusal of another document says nothing about this one.
@@ -35,7 +43,7 @@ export function progressOf(site: string, told: SiteTold, sent: SentDocument): Si
   const failure = notes.find(({ is }) => is === "failed");
   if (failure || state === "failed")
     return { site, stage: "failed", reason: failure && describeNote(failure) };
-  if (health === "no quorum" || health === "no writes")
+  if (health === "no quorum" || health === "no writes" || (wasHealthy && health !== "ok"))
     return { site, stage: "applying", reason: problems[0] };
   if (state === "applying") return { site, stage: "applying", reason: notes.map(describeNote)[0] };
   const note = notes.find(isGap) ?? notes.find(({ is }) => is === "overridden");
