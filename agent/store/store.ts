@@ -181,10 +181,7 @@ export function isStoreEnded(error: unknown): error is StoreEnded {
 
 export function storeFailed(code: StoreFailure, reason: string): TrivetError {
   return code === "store-damaged"
-    ? new TrivetError(
-        code,
-        `The database of this node is damaged: ${reason}. It needs a fresh copy from the others; look at its disk.`,
-      )
+    ? new TrivetError(code, `The database of this node is damaged: ${reason}. Check its disk.`)
     : new TrivetError(
         code,
         `The database of this node has failed: ${reason}. Look at its disk and memory, then start the agent again.`,

@@ -259,6 +259,13 @@ t.test("a node that is alone in its cluster, and whose log has lost its end, nee
   t.strictSame(await logOf(path), before, "it is the last copy");
 });
 
+t.test("a node that is alone, and whose log cannot rebuild its databases, says how to go on", async (t) => {
+  const path = await newMember(t, { isCompacted: true, isAlone: true });
+  await spoil(path);
+  const { opening } = await reopen(t, path);
+  await t.rejects(opening, { code: "store-damaged", message: /`trivet restore` with your newest backup/ });
+});
+
 t.test("databases of another directory, next to a node without a cluster, need a person", async (t) => {
   const path = await mkdtemp(join(tmpdir(), "trivet-test-"));
   t.teardown(() => rm(path, { recursive: true }));

@@ -48,6 +48,8 @@ interface Remedy {
   /** Puts by what is damaged. Resolves with where it is. */
   readonly apply: (data: DamagedData, random: Random) => Promise<string>;
   readonly applied: string;
+  /** What the operator restores if no other node has the data. */
+  readonly restoreWith: string;
 }
 
 /** The old one must not speak any more: it may have forgotten what it promised. */
@@ -55,6 +57,7 @@ const ANOTHER_MEMBER: Remedy = {
   found: "This member does not vote any more: its log is damaged, or nobody can tell that it is not.",
   apply: (data, random) => data.beginAnew(random),
   applied: "A quorum of others holds the data: this node comes back as a new member.",
+  restoreWith: "the app.db that you moved, which may lack the writes of the last seconds",
 };
 
 /** The log has kept what the member promised; what the databases held before it comes from another one. */
@@ -62,6 +65,7 @@ const ANOTHER_COPY: Remedy = {
   found: "This member takes no part: its databases are damaged, and its log does not make them anew.",
   apply: (data) => data.quarantineDatabases(),
   applied: "A quorum of others holds the data: this member fetches a fresh copy.",
+  restoreWith: "your newest backup",
 };
 
 /** By the code that opening rejects with. */
@@ -101,7 +105,7 @@ export async function openSoundStorage(options: {
       const { clusterId, hasCompanions, identity, memberId } = data;
       const remedy = isTrivetError(error) ? untried.get(error.code) : undefined;
       if (!isTrivetError(error) || remedy === undefined || clusterId === null) throw error;
-      if (!hasCompanions) throw remedy === ANOTHER_MEMBER ? lastCopy(error) : error;
+      if (!hasCompanions) throw lastCopy(error, remedy);
       untried.delete(error.code);
       // mark: membership: a member with damaged data waits for the others
       logger.log("error", remedy.found, { reason: error.message });
@@ -117,8 +121,7 @@ export async function openSoundStorage(options: {
 }
 
 /** Whatever a node without companions held, nobody else has it. */
-function lastCopy(error: TrivetError): TrivetError {
-  const wayOn =
-    "No other node has this data. To go on with what its databases hold, which may lack the writes of the last seconds: move the data directory away, start the agent again, and run `trivet restore` with the app.db that you moved.";
-  return new TrivetError(error.code, `${error.message} ${wayOn}`, { cause: error });
+function lastCopy(error: TrivetError, { restoreWith }: Remedy): TrivetError {
+  const wayOut = `No other node has this data. Move the data directory away, start the agent again, and run \`trivet restore\` with ${restoreWith}. Then make new tokens, and run \`trivet fleet join\` if the site is in a fleet.`;
+  return new TrivetError(error.code, `${error.message} ${wayOut}`, { cause: error });
 }
