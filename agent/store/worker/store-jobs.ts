@@ -159,7 +159,7 @@ export function wroteTooMuch(bytesMax: number): TrivetError {
   const limit = `${Number((bytesMax / MIB).toFixed(1))} MiB`;
   return new TrivetError(
     "too-expensive",
-    `The write was tried out, would write more than ${limit} to the disk of each node, and was not carried out. Split it into several requests: change fewer rows in each, for example with LIMIT or by ranges of a key.`,
+    `The write was tried out, would write more than ${limit} to the disk of each node, and was not carried out. Split it into several requests: change fewer rows in each, for example by ranges of a key, or with WHERE rowid IN (SELECT rowid FROM ... LIMIT 1000).`,
   );
 }
 
