@@ -126,6 +126,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box goes b
   const upgraded = new RegExp(`All nodes run this release.*version\\W+${NEXT_VERSION}`);
   const isClosed = (): boolean => agents.some(({ lines }) => lines.some((line) => upgraded.test(line)));
 
+  await spare.install(before);
   const steps = [
     [n1, now],
     [n2, now],
