@@ -2,7 +2,11 @@ import { t } from "tap";
 import type { ProgressState } from "../../agent/raft/progress.ts";
 import { DamageAcceptance } from "../../agent/replica/health/damage-acceptance.ts";
 import type { MemberReport } from "../../agent/replica/health/report-wire.ts";
+import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+
+const memberOf = (letter: string, incarnation = "00000001") => memberIdOf(letter.repeat(32), incarnation);
+const [A, B, C] = [memberOf("a"), memberOf("b"), memberOf("c")];
 
 /** A leader with a damaged copy, and two others of whom it knows nothing yet. */
 class Damaged {
@@ -14,12 +18,12 @@ class Damaged {
   damage: string | null = "app.db: page 4 of 9 is not what was written";
   accepted = 0;
 
-  constructor(others: readonly string[] = ["b", "c"]) {
+  constructor(others: readonly string[] = [B, C]) {
     const acceptance = new DamageAcceptance({
       replica: {
         status: () => ({
-          ...{ memberId: "a", role: this.role, copyFault: null, copyDamage: this.damage, appliedIndex: 9 },
-          ...{ voters: ["a", ...others], outgoing: [], learners: [] },
+          ...{ memberId: A, role: this.role, copyFault: null, copyDamage: this.damage, appliedIndex: 9 },
+          ...{ voters: [A, ...others], outgoing: [], learners: [] },
           peers: others.map((member) => {
             const state = this.states.get(member) ?? "replicate";
             return {
@@ -65,15 +69,15 @@ t.test(
   "a damaged copy is accepted once all others have said for a while that they have no whole one",
   async (t) => {
     const leader = new Damaged();
-    leader.tell("b", false);
+    leader.tell(B, false);
     t.equal(leader.after(60), 0, "c has said nothing");
-    leader.tell("c", true);
+    leader.tell(C, true);
     t.equal(leader.after(60), 0, "c has a whole one");
-    leader.states.set("c", "snapshot");
+    leader.states.set(C, "snapshot");
     t.equal(leader.after(9), 0);
-    leader.tell("b", true);
+    leader.tell(B, true);
     t.equal(leader.after(1), 0);
-    leader.tell("b", false);
+    leader.tell(B, false);
     t.equal(leader.after(10), 0, "not for long enough at a time");
     t.equal(leader.after(2), 1);
     t.equal(leader.after(60), 1, "once");
@@ -84,8 +88,8 @@ t.test(
   "a damaged copy is accepted neither while another member is away, nor by a follower, nor alone",
   async (t) => {
     const leader = new Damaged();
-    for (const member of ["b", "c"]) leader.tell(member, false);
-    leader.silent.add("c");
+    for (const member of [B, C]) leader.tell(member, false);
+    leader.silent.add(C);
     t.equal(leader.after(60), 0);
     leader.silent.clear();
     leader.role = "follower";
@@ -93,3 +97,13 @@ t.test(
     t.equal(new Damaged([]).after(60), 0, "nobody would get it");
   },
 );
+
+t.test("a node that has come back as a new member answers for its former one", async (t) => {
+  const returned = memberOf("c", "00000002");
+  const leader = new Damaged([B, C, returned]);
+  leader.silent.add(C);
+  leader.tell(B, false);
+  leader.tell(returned, true);
+  leader.states.set(returned, "snapshot");
+  t.equal(leader.after(60), 1);
+});

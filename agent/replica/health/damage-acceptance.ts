@@ -5,6 +5,7 @@ import { membersOf } from "../../raft/quorum.ts";
 import type { MemberId } from "../../raft/types.ts";
 import type { Store } from "../../store/store.ts";
 import type { ReplicaStatus } from "../member/replica-status.ts";
+import { nodeIdOf } from "../member-id.ts";
 import type { MemberReport } from "./report-wire.ts";
 
 const LOOK_MS = 1_000;
@@ -70,7 +71,7 @@ export class DamageAcceptance {
     const { replica, reports } = this.#options;
     const status = replica.status();
     if (status.role !== "leader" || status.copyFault !== null || status.copyDamage === null) return false;
-    const others = [...membersOf(status)].filter((member) => member !== status.memberId);
+    const others = [...membersOf(status)].filter((member) => nodeIdOf(member) !== nodeIdOf(status.memberId));
     const lacksCopy = (member: MemberId): boolean => {
       const peer = status.peers?.find((each) => each.member === member);
       const report = reports().get(member);
@@ -78,7 +79,9 @@ export class DamageAcceptance {
       // What the log does not complete any more is of no use to this one, either.
       return !report.isWhole || peer.state === "snapshot";
     };
-    return others.length > 0 && others.every(lacksCopy);
+    // A node that has come back as a new member answers for its former one, which stays until the new one has a copy.
+    const lacking = others.filter(lacksCopy).map(nodeIdOf);
+    return others.length > 0 && others.every((member) => lacking.includes(nodeIdOf(member)));
   }
 
   #accept(): void {
