@@ -49,6 +49,7 @@ export class KvClients {
   /** The newest revision in any answer. */
   #acknowledged = 0;
   #isClosed = false;
+  #pendingCount = 0;
 
   constructor(around: Surroundings, nodes: readonly SimNode[], tally: Tally) {
     this.#around = around;
@@ -86,6 +87,8 @@ export class KvClients {
     const { kv } = this.#around;
     this.#nodes = members;
     for (const { visit } of this.#watchers) visit.abort();
+    // A request that is still being retried could take effect in a later drill, when events are no longer recorded.
+    await until("all requests for keys have ended", () => this.#pendingCount === 0);
     await until("all leases have expired", () => kv.state.leases.length === 0);
     await until("watchers have seen all revisions", () =>
       this.#watchers.every(({ next }) => next > kv.state.revision),
@@ -123,9 +126,11 @@ export class KvClients {
   async #ask(name: string, connection: Connection, input: KvInput): Promise<void> {
     const sentMs = this.#around.world.nowMs;
     const operation = this.#recorder.call(name, input);
+    this.#pendingCount += 1;
     const output = await this.#send(connection, input, "linearizable").catch((error: unknown) =>
       endOf(input, error),
     );
+    this.#pendingCount -= 1;
     if (output === "unknown") return;
     if (output === "refused") return operation.refused();
     operation.answered(output);
