@@ -66,7 +66,13 @@ t.test("status names the box that really has the site address", { skip, timeout:
   await killFence(first);
   const second = await untilNamed(agents.filter((agent) => agent !== first));
   t.ok(await hasAddress(second), "it has moved away from a dead fence");
-  t.match((await reportOf(second))?.troubles, [new RegExp(`^${first.name}: Its fence did not add`)]);
+  // The reason travels in presence, and the move in the log: either may arrive first.
+  const trouble = await until(
+    "status says why",
+    DEADLINE_MS,
+    async () => (await reportOf(second))?.troubles[0] ?? null,
+  );
+  t.match(trouble, new RegExp(`^${first.name}: Its fence did not add`));
 
   await killFence(second);
   await until("status says that no box has it", DEADLINE_MS, async () => {
