@@ -376,8 +376,6 @@ t.test("a release refuses data that was upgraded beyond it", async (t) => {
   const beyond = async (): Promise<void> => {
     const connection = new SqliteConnection(await loadSqliteWasm(), join(node.directory, "state.db"));
     connection.run("PRAGMA locking_mode = EXCLUSIVE");
-    const seen = connection.readValue("SELECT value FROM _trivet_meta WHERE key = 'version'");
-    t.equal(seen, 0, "which makes a release of version 4 read the view that stops it");
     connection.run("UPDATE _trivet_meta SET value = value + 1 WHERE key = 'cluster_version'");
     connection.close();
     await rm(join(node.directory, "state.db-sums"));

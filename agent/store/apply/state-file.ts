@@ -2,7 +2,6 @@ import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { COMMAND_VERSION } from "../command.ts";
 import type { KvView, SpaceView } from "../data/kv.ts";
-import { decodeObjectEvent } from "../data/object-codec.ts";
 import {
   type KvCommand,
   type LoadCommand,
@@ -17,7 +16,6 @@ import {
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { KeySpace, KV_SCHEMA } from "../keyvalue/key-space.ts";
 import { OBJECT_SCHEMA, ObjectTable } from "../keyvalue/object-table.ts";
-import { dropOlderTables, openOlderTables, writeOlderTables } from "../keyvalue/older-object-tables.ts";
 import { SavedKeySpace } from "../keyvalue/saved-key-space.ts";
 import { DatabaseLoader, LOAD_SCHEMA } from "./database-loader.ts";
 import { GuardedFile } from "./guarded-file.ts";
@@ -26,11 +24,8 @@ import { SESSION_SCHEMA } from "./session-table.ts";
 /** Reserved tables of `state.db`. */
 export const STATE_SCHEMA = [...SESSION_SCHEMA, ...OBJECT_SCHEMA, ...KV_SCHEMA, ...LOAD_SCHEMA] as const;
 
-/**
- * Keys of `_trivet_meta` for the cluster's version. Releases of version 4 read only the first, and open the file whatever it says, unless it
- * is 0: then they stop at the view that `dropOlderTables` has left. So later versions set it to 0, and use the second.
- */
-const [VERSION_UP_TO_4, VERSION] = ["version", "cluster_version"];
+/** The key in `_trivet_meta` of the cluster's version. */
+const VERSION = "cluster_version";
 
 /** `state.db`: the cluster's objects with their history, the key space of etcd's clients, and the membership. */
 export class StateFile extends GuardedFile {
@@ -44,10 +39,9 @@ export class StateFile extends GuardedFile {
   /** `loadPath`: see `DatabaseLoader`. */
   constructor(file: DatabaseFile, loadPath: string) {
     super(file);
-    this.#version = Number(file.readMeta(VERSION) ?? file.readMeta(VERSION_UP_TO_4) ?? 0);
+    this.#version = Number(file.readMeta(VERSION) ?? 0);
     if (this.#version > COMMAND_VERSION)
       throw new TrivetError("older-release", "This data needs a newer release of Trivet: install that again");
-    if (this.#version === 0) openOlderTables(file);
     this.#objects = new ObjectTable(file);
     this.#configuration = new ConfigurationRecord(file);
     this.#terms = new TermRecord(file);
@@ -65,9 +59,7 @@ export class StateFile extends GuardedFile {
   upgrade(index: number, version: number): void {
     if (this.has(index) || version <= this.#version) return;
     this.file.begin();
-    if (this.#version === 0) dropOlderTables(this.file);
-    this.file.writeMeta(VERSION_UP_TO_4, version > 4 ? 0 : version);
-    if (version > 4) this.file.writeMeta(VERSION, version);
+    this.file.writeMeta(VERSION, version);
     this.#version = version;
   }
 
@@ -106,8 +98,6 @@ export class StateFile extends GuardedFile {
     if (this.has(index)) return NOTHING_RAN;
     return this.carryOut(index, command, () => {
       const { result, changes } = this.#objects.write(command, index);
-      if (this.#version === 0)
-        writeOlderTables(this.file, changes.map(decodeObjectEvent), this.#objects.compactedRevision);
       return { results: [result], changes: { objects: changes, kv: [] } };
     });
   }
