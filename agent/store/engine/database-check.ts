@@ -68,10 +68,13 @@ export function readCheckedPosition(wasm: SqliteWasm, path: string): LogPosition
 const CHILDREN = `SELECT DISTINCT t.name FROM sqlite_schema AS t, pragma_foreign_key_list(t.name)
   WHERE t.type = 'table' ORDER BY t.name`;
 
-/** Throws a `StatementError` that names a row whose foreign key refers to a row that is not there. Reads all of the tables that have keys. */
-export function requireParents(connection: SqliteConnection): void {
+/**
+ * Throws a `StatementError` that names a row whose foreign key refers to a row that is not there. Reads all of the tables that have keys.
+ * SQLite cannot check a key that refers to columns that are not unique: such a table is refused, unless `skipsUncheckable`.
+ */
+export function requireParents(connection: SqliteConnection, { skipsUncheckable = false } = {}): void {
   for (const [table = ""] of connection.readRows(CHILDREN)) {
-    const [orphan] = findOrphan(connection, table);
+    const [orphan] = findOrphan(connection, table, skipsUncheckable);
     if (orphan === undefined) continue;
     const [rowid, parent, columns] = orphan;
     const row = rowid === "" ? `a row of ${table}` : `the row of ${table} with rowid ${rowid}`;
@@ -82,7 +85,11 @@ export function requireParents(connection: SqliteConnection): void {
   }
 }
 
-function findOrphan(connection: SqliteConnection, table: string): readonly (readonly string[])[] {
+function findOrphan(
+  connection: SqliteConnection,
+  table: string,
+  skipsUncheckable: boolean,
+): readonly (readonly string[])[] {
   const name = quoteText(table);
   const columns = `SELECT group_concat("from", ', ') FROM pragma_foreign_key_list(${name}) WHERE id = c.fkid`;
   const sql = `SELECT rowid, parent, (${columns}) FROM pragma_foreign_key_check(${name}) AS c ORDER BY rowid, fkid LIMIT 1`;
@@ -90,7 +97,8 @@ function findOrphan(connection: SqliteConnection, table: string): readonly (read
     return connection.readRows(sql);
   } catch (error) {
     if (!(error instanceof SqliteError) || error.isEnvironmental) throw error;
-    // A key that refers to columns that are not unique cannot be checked. SQLite accepts such a table, and refuses writes to it.
-    return [];
+    if (skipsUncheckable) return [];
+    const message = `The foreign keys of ${table} cannot be checked: ${error.message}. They must refer to a PRIMARY KEY or to UNIQUE columns.`;
+    throw new StatementError("constraint", message);
   }
 }

@@ -112,7 +112,8 @@ function requireUsable(draft: SqliteConnection): void {
       "not-loadable",
       `${oversized} has a row of more than ${VALUE_BYTES_MAX / 2 ** 20} MiB.`,
     );
-  requireParents(draft);
+  // CREATE TABLE accepts a key that cannot be checked, so Trivet's own backups can have one.
+  requireParents(draft, { skipsUncheckable: true });
   // The next check rolls its changes back.
   draft.run("PRAGMA journal_mode = MEMORY");
   refuseDoubleQuotedText(draft);
