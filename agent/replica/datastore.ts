@@ -43,10 +43,10 @@ export type Answer =
   | StateAnswer
   | { readonly kind: "query"; readonly results: CommandResult }
   | { readonly kind: "revision"; readonly revision: number }
-  /** See `WriteContext`. `actingOnDelete` is null where that is not known: any table may. */
+  /** See `WriteContext`. */
   | {
       readonly kind: "tables";
-      readonly actingOnDelete: readonly string[] | null;
+      readonly actingOnDelete: readonly string[];
       readonly hasSequences: boolean;
     }
   | { readonly kind: "files" };

@@ -58,5 +58,5 @@ async function readTables(datastore: Datastore, deadline: Deadline): Promise<Kno
     { kind: "tables" },
     { level: "linearizable", deadline },
   );
-  return { actsOnDelete: (table) => actingOnDelete?.includes(table) ?? true, hasSequences };
+  return { actsOnDelete: (table) => actingOnDelete.includes(table), hasSequences };
 }
