@@ -108,7 +108,7 @@ export function admit(offered: Documents, known: Known): Admission {
         const rotated = name === "fleet" ? trusted.map((key) => known.rotations[idOfKey(key)] ?? 0) : [];
         assertNext(content, name, known.enrolment, Math.max(present, ...rotated));
         // A value that is sealed for another site would leave the programs of this one without any, after the next start.
-        // If the stored ones are sealed for a former key of the site, neither document may keep the other from being replaced.
+        // After a rekey, stale sealed values in one stored document must not keep the other from being replaced.
         const isPaired =
           name === "site" && canUnseal({ fleet, site: stored?.content ?? null }, known.enrolment);
         appTexts({ fleet: isPaired ? fleet : null, site: null, [name]: content }, known.enrolment);
