@@ -126,9 +126,11 @@ t.test("a cluster is upgraded box by box while clients write, and one box goes b
   const upgraded = new RegExp(`All nodes run this release.*version\\W+${NEXT_VERSION}`);
   const isClosed = (): boolean => agents.some(({ lines }) => lines.some((line) => upgraded.test(line)));
 
-  await spare.install(before);
+  // The spare is newer than all members at first, and older than all at last.
   const steps = [
+    [spare, now],
     [n1, now],
+    [spare, before],
     [n2, now],
     [n1, before],
     [n3, now],

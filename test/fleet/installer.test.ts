@@ -11,7 +11,6 @@ import { PHASES } from "../../agent/fleet/firmware/transaction.ts";
 import { signWith } from "../../agent/fleet/signature.ts";
 import { type Outcome, runTrivet, startTrivet } from "../cli/run-trivet.ts";
 import { until } from "../cluster/until.ts";
-import { IS_LONG } from "../platform/long-form.ts";
 
 const DEADLINE_MS = 30_000;
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
@@ -169,9 +168,8 @@ t.test(
 );
 
 t.test("it goes on where kill -9 has ended it, in any phase", async (t) => {
-  // The phases around a reboot need a real one.
-  const all = PHASES.filter((each) => !each.includes("reboot"));
-  for (const phase of IS_LONG ? all : ["download-enter", "install", "commit", "rollback", "cleanup"]) {
+  // Those round a reboot take one.
+  for (const phase of PHASES.filter((each) => !each.includes("reboot"))) {
     await t.test(phase, async (t) => {
       const box = await Installation.create(t);
       const rollsBack = ["rollback", "failure"].includes(phase);
