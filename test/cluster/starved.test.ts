@@ -49,3 +49,34 @@ t.test(
     t.ok(lostLinks() <= 2 * 6, `each of six links was lost twice at most: ${lostLinks()} in all`);
   },
 );
+
+t.test(
+  "a starved node that has fallen behind the log gets a snapshot",
+  { skip, timeout: 600_000 },
+  async (t) => {
+    const cluster = await TestCluster.start(3, ["--log-retain", "65536"]);
+    const ending = new AbortController();
+    t.teardown(() => {
+      ending.abort();
+      return cluster.end();
+    });
+    const leader = await cluster.untilLed();
+    const behind = cluster.agents.find((agent) => agent !== leader) ?? leader;
+    const { lastIndex } = (await behind.status()).raft;
+    await behind.kill();
+    await leader.execute(["CREATE TABLE t (a)"]);
+    // A snapshot of a few pieces gets through by luck.
+    for (let row = 0; row < 30; row++)
+      await leader.execute([["INSERT INTO t VALUES (?)", "x".repeat(100_000)]]);
+    await leader.untilStatus("the log is compacted", ({ raft }) => raft.firstIndex > lastIndex + 1);
+
+    for (const [nth, agent] of cluster.agents.entries())
+      void starve(agent, WAITS_MS[nth] ?? 0, ending.signal);
+    behind.start();
+    await until("the snapshot is installed", 500_000, async () => {
+      const status = await behind.status().catch(() => null);
+      return status !== null && status.raft.appliedIndex > lastIndex ? true : null;
+    });
+    t.pass("it has caught up");
+  },
+);

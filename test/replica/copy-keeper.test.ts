@@ -92,6 +92,7 @@ function startKeeper(turnstiles: {
     raft: () => ({
       ...{ id: z, leader: b, commitIndex: 3, committed: { index: 3, term: 1 }, base: { index: 0, term: 0 } },
       configuration: { voters: [a, b, z], outgoing: [], learners: [] },
+      timing: { electionMs: 900 },
     }),
     applier: {
       appliedIndex: 3,

@@ -112,6 +112,7 @@ async function send(t: Test, openMs: number) {
     onFailed,
     store: new MemorySnapshots(0, { "app.db": new Uint8Array(0), "state.db": new Uint8Array(0) }),
     transport: network.transportOf(RECEIVER),
+    silenceMs: () => 2_000,
     member: () => ({
       id: memberIdOf(RECEIVER, "00000001"),
       leader: memberIdOf(SOURCE, "00000001"),

@@ -96,6 +96,7 @@ class Scene {
         },
       },
       member: () => this.#member(),
+      silenceMs: () => 2_000,
       onRefused: async () => undefined,
       ...{ onOpened: async () => this.onOpened(), onIdle: () => undefined },
       install: async (receiver, _manifest, want) => {

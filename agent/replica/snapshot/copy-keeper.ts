@@ -34,6 +34,7 @@ interface CopyKeeperOptions {
     readonly commitIndex: number;
     readonly committed: LogPosition;
     readonly base: LogPosition;
+    readonly timing: { readonly electionMs: number };
   };
   readonly room: Pick<CopyRoom, "lackFor">;
   /** What feeds the store. */
@@ -58,6 +59,9 @@ const WHY_NOT_SERVING: Readonly<Record<CopyFault, string>> = {
   doubtful: "has a damaged page: it fetches a fresh one",
   forked: "has another history than the leader's: see `trivet status` there",
 };
+
+/** A source may be silent for this long, or for as long as consensus tolerates: twice the election timeout, which adapts to slow boxes. */
+const SILENCE_MS_MIN = 2_000;
 
 /** A source has no whole copy to give, either. */
 const COPY_DAMAGED = "copy-damaged";
@@ -105,6 +109,7 @@ export class CopyKeeper {
     this.#fetcher = new SnapshotFetcher({
       ...options,
       member: () => this.#member(),
+      silenceMs: () => Math.max(SILENCE_MS_MIN, 2 * options.raft().timing.electionMs),
       onOpened: async (want, manifest, source) => {
         this.#assertOneHistory(manifest, source);
         await this.#doubt(want);

@@ -21,7 +21,6 @@ import {
 /** Pieces on their way at once: enough to fill a link, and little enough that a heartbeat never waits long behind them. */
 const WINDOW_PIECES = 4;
 
-const READ_TIMEOUT_MS = 2_000;
 /** How long one piece is asked for before the download is interrupted. */
 const PATIENCE_MS = 3_000;
 const RETRY_MIN_MS = 50;
@@ -46,6 +45,8 @@ interface SnapshotDownloadOptions {
   readonly transport: Transport;
   readonly clock: Clock;
   readonly random: Random;
+  /** The timeout of the request for one piece. */
+  readonly silenceMs: () => number;
 }
 
 interface Piece {
@@ -140,14 +141,14 @@ export class SnapshotDownload {
   }
 
   async #fetch(piece: Piece, signal: AbortSignal): Promise<Uint8Array> {
-    const { source, opened, transport, clock, random } = this.#options;
+    const { source, opened, transport, clock, random, silenceMs } = this.#options;
     const body = encodeRead({ id: opened.id, ...piece });
     const backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, random);
     const giveUpMs = clock.nowMs() + PATIENCE_MS;
     for (;;) {
       signal.throwIfAborted();
       try {
-        const options = { timeoutMs: READ_TIMEOUT_MS, signal };
+        const options = { timeoutMs: silenceMs(), signal };
         return decodePiece(await askSource(transport, source, SNAPSHOT_READ, body, options), piece.length);
       } catch (error) {
         const isPassing = isTrivetError(error) && PASSING.includes(error.code);

@@ -33,7 +33,7 @@ import { SourceChoice } from "./source-choice.ts";
  * it (`SnapshotServer`), and says so. A source that is silent must not hold up the others; who asks again waits for the same opening.
  */
 const OPEN_TIMEOUT_MS = 3_600_000;
-const OPEN_SILENCE_MS = 3_000;
+const OPEN_SILENCES = 1.5;
 const TELL_TIMEOUT_MS = 1_000;
 
 /** So long a download waits for its link to come back if nobody else leads now. Its source keeps it open no longer, either. */
@@ -65,6 +65,8 @@ interface SnapshotFetcherOptions {
   readonly random: Random;
   readonly logger: Logger;
   readonly room: Pick<CopyRoom, "lackFor">;
+  /** How long a source may take to answer a request. */
+  readonly silenceMs: () => number;
   /** Where the member stands now. */
   readonly member: () => WantingMember;
   /** A source has one open, for this want, and there is room for it. Rejects if it must not be installed. */
@@ -302,7 +304,11 @@ export class SnapshotFetcher {
     const { clusterId, transport, logger, room, member } = this.#options;
     const { signal } = this.#trying;
     const onWorking = (): void => this.#choice.heard();
-    const patience = { timeoutMs: OPEN_TIMEOUT_MS, silenceMs: OPEN_SILENCE_MS, onWorking };
+    const patience = {
+      timeoutMs: OPEN_TIMEOUT_MS,
+      silenceMs: OPEN_SILENCES * this.#options.silenceMs(),
+      onWorking,
+    };
     const body = encodeOpen({ clusterId, minIndex: minIndexOf(want, member()) });
     const opened = decodeOpened(
       await askSource(transport, source, SNAPSHOT_OPEN, body, { ...patience, signal }),
@@ -327,11 +333,11 @@ export class SnapshotFetcher {
   }
 
   async #begin(source: string, opened: OpenedSnapshot): Promise<SnapshotDownload> {
-    const { store, transport, clock, random, logger } = this.#options;
+    const { store, logger } = this.#options;
     const { manifest } = opened;
     logger.log("info", "Fetching a snapshot.", { from: source, index: manifest.position.index });
     const receiver = await store.receiveSnapshot(manifest);
-    this.#download = new SnapshotDownload({ source, opened, receiver, transport, clock, random });
+    this.#download = new SnapshotDownload({ ...this.#options, source, opened, receiver });
     return this.#download;
   }
 
