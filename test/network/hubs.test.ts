@@ -1,7 +1,6 @@
 import { t } from "tap";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
 import type { AgentProcess } from "../cluster/agent-process.ts";
-import { until } from "../cluster/until.ts";
 import { IS_LONG } from "../platform/long-form.ts";
 import { checkKept } from "./check-kept.ts";
 import { MOSQUITTO } from "./mosquitto.ts";
@@ -17,9 +16,9 @@ const WRITES = 5;
 const CREATE_PULSE = "CREATE TABLE pulse (beat INTEGER)";
 const BEAT = "INSERT INTO pulse VALUES (1)";
 /** Twice the defaults: what a busy machine does to the timing of an agent must not look like a lost hub. */
-const TIMING = ["--heartbeat-ms", "300", "--election-timeout-ms", "1800"];
-/** A link's timeouts back off each time its broker hangs, up to a keepalive of 40 s. The link is closed after one and a half of those. */
-const NOTICED_MS = 90_000;
+const ELECTIONS = ["--heartbeat-ms", "300", "--election-timeout-ms", "1800"];
+/** A link's timeouts double whenever its broker hangs, up to twice this. At the default, a paused voter would lose its vote. */
+const TIMING = [...ELECTIONS, "--election-timeout-max-ms", "3000"];
 
 /** What is hit, by the part that it plays at that moment. An agent's broker is cut off at its port; the agent lives on. */
 const BROKERS = [
@@ -79,10 +78,7 @@ t.test(
       const served = await Promise.all(reached.map((agent) => untilServed(agent, BEAT)));
       const urls = hit.map(({ url }) => url);
       // Until then the connections to what is paused are open: both have to be gone through.
-      await until("what is hit is known", NOTICED_MS, async () => {
-        const statuses = await Promise.all(reached.map((agent) => agent.status()));
-        return statuses.every(isWithout(urls)) ? true : null;
-      });
+      await Promise.all(reached.map((agent) => agent.untilStatus("what is hit is known", isWithout(urls))));
       await workload.writesThroughEach(reached, WRITES, performance.now());
       const after = await reached[0]?.status();
       await heal(virtual, hit, harm);
