@@ -21,8 +21,8 @@ import { runTrivet } from "./run-trivet.ts";
 import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
-/** A site that has lost the broker retries within a minute, at random. If that attempt fails, too, the next comes within two minutes. */
-const RETURN_MS = 150_000;
+/** A site that has lost the broker comes back within a minute, at random. */
+const RETURN_MS = 90_000;
 const ROLLOUT_MS = 120_000;
 const KILLS = IS_LONG ? 20 : 3;
 const EXAMPLES = fileURLToPath(new URL("../../../examples/fleet/", import.meta.url));
