@@ -168,7 +168,7 @@ t.test(
 );
 
 t.test("it goes on where kill -9 has ended it, in any phase", async (t) => {
-  // Those round a reboot take one.
+  // The phases around a reboot need a real one.
   for (const phase of PHASES.filter((each) => !each.includes("reboot"))) {
     await t.test(phase, async (t) => {
       const box = await Installation.create(t);

@@ -33,6 +33,7 @@ import { SourceChoice } from "./source-choice.ts";
  * it (`SnapshotServer`), and says so. A source that is silent must not hold up the others; who asks again waits for the same opening.
  */
 const OPEN_TIMEOUT_MS = 3_600_000;
+/** How long a source may be silent while it opens a snapshot, as a multiple of `silenceMs`. */
 const OPEN_SILENCES = 1.5;
 const TELL_TIMEOUT_MS = 1_000;
 
