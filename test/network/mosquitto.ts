@@ -80,8 +80,10 @@ export class Mosquitto {
     return pid;
   }
 
-  /** Starts it, with nothing of what it knew; resolves when it listens. */
+  /** Starts the broker without any retained messages, and resolves when it listens. */
   async start(): Promise<void> {
+    // A fleet's broker saves its retained messages once a minute, so its state would depend on when it was killed.
+    await rm(join(this.#directory, "mosquitto.db"), { force: true });
     const command = [...this.#enter, "mosquitto", "-c", join(this.#directory, "mosquitto.conf")];
     const [program = "", ...args] = command;
     const child = spawn(program, args, { stdio: ["ignore", "ignore", "pipe"] });
