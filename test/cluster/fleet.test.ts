@@ -1,5 +1,5 @@
 import { execFile, spawn } from "node:child_process";
-import { generateKeyPairSync } from "node:crypto";
+import { createPrivateKey, generateKeyPairSync } from "node:crypto";
 import { mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -31,17 +31,19 @@ async function reportOf({ url }: AgentProcess): Promise<FleetReport | null> {
   return ((await (await fetch(`${url}/fleet`)).json()) as { report: FleetReport | null }).report;
 }
 
-/** Resolves once every running agent of these sites says so. */
+/** Resolves once the report of every running agent of these sites meets the condition. A timeout names the reports that do not. */
 function untilAll(
   sites: readonly TestCluster[],
   what: string,
   isMet: (report: FleetReport) => boolean,
 ): Promise<true> {
+  let unmet: readonly (FleetReport | null)[] = [];
   return until(what, RETURN_MS, async () => {
     const running = sites.flatMap(({ agents }) => agents.filter(({ isRunning }) => isRunning));
     const reports = await Promise.all(running.map((agent) => reportOf(agent).catch(() => null)));
-    return reports.every((report) => report !== null && isMet(report)) ? true : null;
-  });
+    unmet = reports.filter((report) => report === null || !isMet(report));
+    return unmet.length === 0 || null;
+  }).catch((error: Error) => Promise.reject(new Error(`${error.message}: ${JSON.stringify(unmet)}`)));
 }
 
 t.test("sites do what their operator publishes on a broker", async (t) => {
@@ -153,6 +155,20 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     checkRefusals(t, { cluster, fleet, broker: { url: operatorUrl, ca: certificate } }),
   );
 
+  await t.test("a broker that goes back to an older document is noticed, and put right", async (t) => {
+    const version = await publish({ apps: { saved: false } });
+    await untilAll(sites, "the newer one is applied", ({ seen }) => seen.fleet === version);
+    const operatorKey = createPrivateKey(await readFile(join(desk, "shop.key")));
+    const older = signDocument({ fleet: "shop", version: version - 1 }, [operatorKey]);
+    const client = await connectAsync(operatorUrl, { ca: certificate });
+    await client.publishAsync(topicsOf({ fleet: "shop", site: "" }).fleet, older, { retain: true, qos: 1 });
+    await client.endAsync();
+    await untilAll(sites, "it stays", ({ seen, state }) => seen.fleet === version && state === "refused");
+    await t.rejects(fleet("status", "0421"), /exit code 3.*publish the current one again, with --replace/s);
+    await fleet("publish", "shop.yaml", "--key", "shop.key", "--replace");
+    await untilAll(sites, "it is applied again", ({ state }) => state === "applied");
+  });
+
   await t.test("the newest one arrives, however often the leaders die", async (t) => {
     let newest = 0;
     const seen = new Map<string, number>();
@@ -186,10 +202,12 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     const version = await publish({ site: "0421", apps: { pin: await seal("1234") } });
     await untilAll([cluster], "the site has its secret", ({ seen }) => seen.site === version);
     await stolen.kill();
-    t.match(
-      await operate(leader, "remove", "--force", stolen.name),
-      /broker password.*trivet fleet rekey SITE/s,
+    const removed = await until("the leader has run long enough to remove a node", RETURN_MS, () =>
+      operate(leader, "remove", "--force", stolen.name).catch((error: Error) =>
+        /has just started/.test(error.message) ? null : Promise.reject(error),
+      ),
     );
+    t.match(removed, /broker password.*trivet fleet rekey SITE/s);
 
     await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });
     await mosquitto.letIn({ "0421": (await readFile(join(desk, "0421.password"), "utf8")).trim() });

@@ -181,7 +181,7 @@ function otherVersion(path: string, own: number, present: number, site: string |
   const based =
     own === UNPUBLISHED ? "does not say which version it is made from" : `is made from version ${own}`;
   const get = `trivet fleet get${site === undefined ? "" : ` ${site}`}`;
-  return `${path} ${based}, and the sites have version ${present}: nothing was sent. See what it says (${get}), and put \`version: ${present}\` into the file once it has all of that; or publish with --replace.`;
+  return `${path} ${based}, but the broker has version ${present}: nothing was sent. See what it says (${get}), and put \`version: ${present}\` into the file once it has all of that; or publish with --replace.`;
 }
 
 /** Keeps the comments, unless there is no line for it. */

@@ -165,7 +165,9 @@ function assertNext(content: FleetDocument, name: DocumentName, enrolment: Enrol
   if (!isFor(content, name, enrolment))
     throw refused([`it is for ${whose}, and this is site ${enrolment.site} of ${enrolment.fleet}`]);
   if (version <= present)
-    throw refused([`its version ${version} is not above ${present}, which the site has`]);
+    throw refused([
+      `its version ${version} is not above ${present}, which the site has: publish the current one again, with --replace`,
+    ]);
 }
 
 /** An operator who cannot sign with them would lock himself out. */
