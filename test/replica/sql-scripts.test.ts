@@ -398,3 +398,25 @@ t.test(
     }
   },
 );
+
+t.test("a statement that changes more or fewer rows than expected rolls back its request", async (t) => {
+  const sell = (node: ServiceNode, sql: string, expect: number, transaction: boolean) => {
+    const sale = { sql: "INSERT INTO sale (till) VALUES (1)", parameters: [] };
+    const statements = [sale, { sql, parameters: [], expect }, sale];
+    return node.sql.execute(statements, { transaction, timeoutMs: DEADLINE_MS });
+  };
+  await requireDone(t, SHOP);
+  const rename = "UPDATE till SET name = 'new'";
+  for (const node of trio.nodes) {
+    const failed = { kind: "error", code: "unexpected-changes" };
+    t.match(await sell(node, `${rename} WHERE id = 3`, 1, true), [{ kind: "changed" }, failed]);
+    t.match(await sell(node, `${rename} RETURNING id`, 1, true), [{ kind: "changed" }, failed]);
+    t.match(await sell(node, rename, 0, false), [{ code: "undone" }, failed, { code: "undone" }]);
+  }
+  t.strictSame(await ask(t, "SELECT count(*), (SELECT min(name) FROM till) FROM sale"), [[3, "back"]]);
+  const results = await sell(trio.get(1), `WITH a AS (SELECT 1) ${rename} RETURNING name`, 2, false);
+  t.match(results, [{ kind: "changed" }, { values: [["new"], ["new"]] }, { kind: "changed" }]);
+  t.strictSame(await ask(t, "SELECT count(*) FROM sale"), [[5]]);
+  for (const sql of ["SELECT 1", "COMMIT", "DROP TABLE sale", `EXPLAIN ${rename}`])
+    await t.rejects(sell(trio.get(1), sql, 0, true), { code: "wrong-shape" }, sql);
+});

@@ -143,7 +143,7 @@ t.test("decodeCommand() rejects what is not a command", async (t) => {
     [1, 1, -5, seed, 0],
     [1, 1, 5, seed.subarray(2), 0],
     [1, 1, 5, seed, true],
-    [...valid, ["SELECT 1", [], 0]],
+    [...valid, ["SELECT 1", [], -1]],
     [...valid, [7]],
     [...valid, ["SELECT 1", [[]]]],
     [...valid, ["SELECT 1", [true]]],

@@ -10,11 +10,13 @@ const PARAMETERS_MAX = 32_766;
 const NAMES_MAX = 50_000;
 /** The last of the characters that JSON takes between its parts. */
 const SPACE = 0x20;
+const OBJECT_FORM = '{"sql": "...", "parameters": [...], "expect": 1}';
 const UTF8 = new TextDecoder("utf-8", { fatal: true });
 
 /**
  * The statements of a request body in rqlite's form: an array whose items are a statement's text, or an array of
- * text and parameters: `["INSERT ... VALUES(?, ?)", 1, "a"]` or `["INSERT ... VALUES(:a)", {"a": 1}]`.
+ * text and parameters: `["INSERT ... VALUES(?, ?)", 1, "a"]` or `["INSERT ... VALUES(:a)", {"a": 1}]`. An item may also be an object,
+ * which rqlite does not have: `{"sql": "UPDATE ...", "parameters": [1, "a"], "expect": 1}`.
  *
  * A boolean becomes 0 or 1 (SQLite has none), an array of bytes a BLOB. `countMin` is how many there must be. Throws `malformed-json`, `wrong-shape`.
  */
@@ -33,11 +35,30 @@ export function parseStatements(body: Uint8Array, countMin = 1): readonly SqlSta
 
 function parseStatement(item: unknown, where: string): SqlStatement {
   if (typeof item === "string") return { sql: item, parameters: [] };
+  if (isNamed(item)) return parseObject(item, where);
   if (!Array.isArray(item) || typeof item[0] !== "string") {
-    throw wrongShape(where, "it must be text, or an array of text and parameters");
+    throw wrongShape(where, `it must be text, an array of text and parameters, or ${OBJECT_FORM}`);
   }
   const [sql, ...parameters] = item;
+  // Unused named parameters are ignored, as in rqlite. A guard must never be ignored.
+  if (parameters.some((each) => isNamed(each) && "expect" in each) && !/[:@$]expect\b/.test(sql))
+    throw wrongShape(where, `"expect" is not a parameter of its SQL, so write ${OBJECT_FORM}`);
   return { sql, parameters: parseParameters(parameters, where) };
+}
+
+function parseObject(item: Readonly<Record<string, unknown>>, where: string): SqlStatement {
+  const { sql, parameters = [], expect, ...others } = item;
+  const [other] = Object.keys(others);
+  if (other !== undefined)
+    throw wrongShape(where, `it has the unknown key ${JSON.stringify(other)}; write ${OBJECT_FORM}`);
+  if (typeof sql !== "string") throw wrongShape(where, '"sql" must be text');
+  if (!Array.isArray(parameters) && !isNamed(parameters))
+    throw wrongShape(where, '"parameters" must be an array or an object');
+  const statement = parseStatement([sql, parameters].flat(), where);
+  if (expect === undefined) return statement;
+  if (typeof expect !== "number" || !Number.isSafeInteger(expect) || expect < 0)
+    throw wrongShape(where, '"expect" must be a whole number of rows');
+  return { ...statement, expect };
 }
 
 /** Counted before they are made. */

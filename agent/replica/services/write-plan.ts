@@ -15,7 +15,7 @@ import { refusalOf } from "../command-draft.ts";
 
 /** A request that writes: what is to become an entry of the log, and the answers that are certain before. */
 interface WritePlan {
-  /** All or nothing: its client asks for that, or it has BEGIN and COMMIT in it, or a PRAGMA that switches something (`SqlSwitch`). */
+  /** All or nothing: its client asks for that, or it has BEGIN and COMMIT in it, an `expect`, or a PRAGMA that switches something (`SqlSwitch`). */
   readonly transaction: boolean;
   readonly accepted: readonly SqlStatement[];
   /** Of `accepted`. */
@@ -35,7 +35,7 @@ const ENDING_WORDS =
 
 /** True if what becomes of a request may depend on one of its statements, so that others must not be put into it. On the safe side. */
 export function standsAlone(statements: readonly SqlStatement[]): boolean {
-  return statements.some(({ sql }) => ENDING_WORDS.test(sql));
+  return statements.some(({ sql, expect }) => expect !== undefined || ENDING_WORDS.test(sql));
 }
 
 const IDLE_SWITCH = errorResult(
@@ -68,7 +68,7 @@ export function planWrite(
   const { statements, checks, added, hint } = relaxKeys(given, givenChecks, isWhole, actsOnDelete);
   const isFramed = hasWholeFrames(checks);
   const isSwitched = checks.some((check) => check.ok && check.isSwitch);
-  const transaction = isAsked || isFramed || isSwitched;
+  const transaction = isAsked || isFramed || isSwitched || given.some(({ expect }) => expect !== undefined);
   const lastWrite = checks.findLastIndex((check) => check.ok && !check.isReadOnly && !check.isSwitch);
   const late = isFramed && isSwitched ? findLateSwitches(statements, checks) : [];
   const isPassedOver = (check: SqlCheck, nth: number): boolean =>

@@ -5,10 +5,7 @@ import type { SqlStatement, SqlValue, StatementResult } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { type PreparedStatement, toNumberIfExact } from "../engine/prepared-statement.ts";
 import type { CachedStatement } from "../engine/statement-cache.ts";
-import { readSqlShape } from "../sql/sql-shape.ts";
-
-/** Verbs after which sqlite3_changes() speaks of this statement and not of one before. */
-const COUNTED_VERBS: ReadonlySet<string> = new Set(["INSERT", "REPLACE", "UPDATE", "DELETE"]);
+import { COUNTED_VERBS, readSqlShape } from "../sql/sql-shape.ts";
 
 interface RanStatement {
   /** `verb` of its `SqlShape`. */
@@ -33,11 +30,21 @@ export function runStatement(
     const { prepared, verb } = cached;
     prepared.bind(statement.parameters);
     const hasRow = prepared.step();
-    if (prepared.columnCount > 0) return { verb, result: readRows(prepared, hasRow, budget, isQuery) };
-    const lastInsertId = toNumberIfExact(file.connection.lastInsertRowid);
+    const rows = prepared.columnCount > 0 ? readRows(prepared, hasRow, budget, isQuery) : null;
     const rowsAffected = COUNTED_VERBS.has(verb) ? file.connection.changes : 0;
+    requireExpected(statement, rowsAffected);
+    if (rows !== null) return { verb, result: rows };
+    const lastInsertId = toNumberIfExact(file.connection.lastInsertRowid);
     return { verb, result: { kind: "changed", lastInsertId, rowsAffected } };
   });
+}
+
+function requireExpected({ expect }: SqlStatement, changes: number): void {
+  if (expect === undefined || expect === changes) return;
+  throw new StatementError(
+    "unexpected-changes",
+    `The number of changed rows is ${changes}, but "expect" is ${expect}. The transaction was rolled back.`,
+  );
 }
 
 /** SQLite compiles the first statement and passes over the rest without a word. */

@@ -2,8 +2,8 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SqlParameter, SqlParameters, SqlReal, SqlStatement, SqlValue } from "./types.ts";
 
 /**
- * A statement within a command: `[sql, parameters]`, parameters being an array (by position), a map (by name), or absent
- * if there are none.
+ * A statement within a command: `[sql, parameters, expect]`, parameters being an array (by position) or a map (by name).
+ * Unused fields at the end are absent.
  *
  * Values keep their type. JavaScript has one number type: an integer-valued number within 2^53 (1.0 and -0 too)
  * is an INTEGER, or in an array of its own a REAL; every other number is a REAL, NaN a NULL (SQLite knows none). A
@@ -12,9 +12,10 @@ import type { SqlParameter, SqlParameters, SqlReal, SqlStatement, SqlValue } fro
 const INT64_MIN = -(2n ** 63n);
 const INT64_MAX = 2n ** 63n - 1n;
 
-export function encodeSqlStatement({ sql, parameters }: SqlStatement): unknown {
+export function encodeSqlStatement({ sql, parameters, expect }: SqlStatement): unknown {
   requireField(areParameters(parameters), "a parameter is not null, a number, 64-bit integer, text or blob");
   const text = sql.toWellFormed();
+  if (expect !== undefined) return [text, wellFormed(parameters), expect];
   return isEmpty(parameters) ? [text] : [text, wellFormed(parameters)];
 }
 
@@ -30,13 +31,15 @@ function wellFormed(parameters: SqlParameters): SqlParameters {
 
 export function decodeSqlStatement(statement: unknown): SqlStatement {
   requireField(
-    Array.isArray(statement) && statement.length <= 2,
-    "a statement is not an array of one or two",
+    Array.isArray(statement) && statement.length <= 3,
+    "a statement is not an array of up to three fields",
   );
-  const [sql, parameters = []]: readonly unknown[] = statement;
+  const [sql, parameters = [], expect]: readonly unknown[] = statement;
   requireField(typeof sql === "string", "a statement's SQL is not text");
   requireField(areParameters(parameters), "a parameter is not null, a number, 64-bit integer, text or blob");
-  return { sql, parameters };
+  if (expect === undefined) return { sql, parameters };
+  requireField(isWholeNumber(expect), "a statement's expected changes are not a whole number");
+  return { sql, parameters, expect };
 }
 
 /** True if SQLite can hold `value`. */

@@ -25,6 +25,8 @@ export type SqlParameters = readonly SqlParameter[] | Readonly<Record<string, Sq
 export interface SqlStatement {
   readonly sql: string;
   readonly parameters: SqlParameters;
+  /** The number of rows that an INSERT, UPDATE or DELETE must change. Any other number is an error, and rolls back the whole request. */
+  readonly expect?: number;
 }
 
 /**

@@ -5,11 +5,12 @@ import { errorResult } from "../data/statement-error.ts";
 import type { CommandResult, SqlStatement, StatementResult } from "../data/types.ts";
 import { checkStatement, type SqlCheck, TOO_MANY_TOKENS } from "./sql-check.ts";
 import { PASSES_MAX } from "./sql-costs.ts";
+import { COUNTED_VERBS, readSqlShape } from "./sql-shape.ts";
 import type { Write } from "./write-bound.ts";
 
 /**
- * What the check of each statement says. Throws `too-large` if the request breaks a bound. It is the main thread's largest piece of work
- * for a long text: done once for each node that a request comes to, and passed on from there.
+ * What the check of each statement says. Throws `too-large` if the request breaks a bound, and `wrong-shape` for a misplaced `expect`.
+ * It is the main thread's largest piece of work for a long text: done once for each node that a request comes to, and passed on from there.
  */
 export function checkRequest(statements: readonly SqlStatement[]): readonly SqlCheck[] {
   if (statements.length > STATEMENTS_MAX) {
@@ -24,12 +25,21 @@ export function checkRequest(statements: readonly SqlStatement[]): readonly SqlC
     );
   }
   let tokens = 0;
-  return statements.map(({ sql }) => {
+  return statements.map(({ sql, expect }, index) => {
     const check = checkStatement(sql);
     tokens += check.tokenCount;
     if (tokens > TOKENS_MAX) throw tooLarge(TOO_MANY_TOKENS);
+    if (expect !== undefined && !countsChanges(sql)) {
+      const message = `Statement ${index + 1} cannot have "expect": only INSERT, UPDATE and DELETE change rows.`;
+      throw new TrivetError("wrong-shape", message);
+    }
     return check;
   });
+}
+
+function countsChanges(sql: string): boolean {
+  const { verb, isExplain } = readSqlShape(sql);
+  return COUNTED_VERBS.has(verb) && !isExplain;
 }
 
 function tooLarge(message: string): TrivetError {

@@ -17,6 +17,9 @@ export interface SqlShape {
   readonly verb: Keyword | "";
 }
 
+/** Verbs after which sqlite3_changes() refers to this statement, and not to an earlier one. */
+export const COUNTED_VERBS: ReadonlySet<string> = new Set(["INSERT", "REPLACE", "UPDATE", "DELETE"]);
+
 /** Of no more than the first `countMax` tokens. */
 export function readSqlShape(sql: string, countMax?: number): SqlShape {
   const all = tokenizeSql(sql, countMax);
