@@ -44,6 +44,11 @@
 # token, as in trivet dev. It must be one of on, off. (TRIVET_HTTP_ADMIN)
 #http-admin: off
 
+# Origin of a web page that may use the API from a browser (CORS), such as http://localhost:8000;
+# repeatable (comma-separated in the variable). Each must be https://HOST[:PORT] or
+# http://HOST[:PORT], without a path or a wildcard, at most 32 of them. (TRIVET_HTTP_ORIGIN)
+#http-origin:
+
 # Unix socket where the agent's user and root may do everything (under systemd: api.sock in the
 # RuntimeDirectory). It must be a path, or the word off. (TRIVET_SOCKET)
 #socket:

@@ -94,6 +94,8 @@ export async function startApiServer(options: {
   readonly failover?: () => object | null;
   /** What a request on `listen` may do without a token; by default `writer`. */
   readonly loopbackRank?: Rank;
+  /** The origins of web pages that may use the API; by default none. */
+  readonly origins?: readonly string[];
   /** The node's private key: see `operatorToken`. */
   readonly identity?: KeyObject;
   /** True: everybody on this machine can use the etcd API, so with the rank `local` a backup may have its keys. */
@@ -153,7 +155,8 @@ export async function startApiServer(options: {
     settings: options.settings ?? (() => []),
   });
   const count = options.observer?.observe(router, { budget, unsent });
-  const guard = createRequestGuard(listen.host);
+  const origins = new Set(options.origins);
+  const guard = createRequestGuard(listen.host, origins);
   const gate = new Gate({ loopbackRank, access, identity, clock, logger });
   const clusterId = (): string | null => status().cluster.id;
   const handle = (
@@ -167,7 +170,19 @@ export async function startApiServer(options: {
     outgoing.on("close", () => rooms[doors.doorOf(socket)].wasAnswered(socket));
     count?.(incoming, outgoing);
     if (!server.listening) outgoing.setHeader("connection", "close");
-    const parts = { router: to, doors, guard, gate, clusterId, logger, onAdmitted, unsent, clock, pace };
+    const parts = {
+      router: to,
+      doors,
+      guard,
+      origins,
+      gate,
+      clusterId,
+      logger,
+      onAdmitted,
+      unsent,
+      clock,
+      pace,
+    };
     void answerRequest(incoming, outgoing, parts);
   };
   const turns = new RequestTurns();

@@ -165,8 +165,8 @@ export function brokerPeers(countMax: number): SettingKind<readonly BrokerPeer[]
     allowed: `each must be mqtt://HOST:PORT or mqtts://HOST:PORT, with USER:PASSWORD@ before the host if need be (signs such as @ , / in a password as %40 %2C %2F), without path or query, at most ${countMax} of them`,
     isList: true,
     parse(found) {
-      const list = typeof found === "string" ? found.split(",").map((part) => part.trim()) : found;
-      if (!Array.isArray(list) || list.length > countMax) return undefined;
+      const list = listIn(found, countMax);
+      if (list === undefined) return undefined;
       const peers = new Map<string, BrokerPeer>();
       for (const peer of list.map(parseBrokerPeer)) {
         if (peer === undefined) return undefined;
@@ -175,6 +175,27 @@ export function brokerPeers(countMax: number): SettingKind<readonly BrokerPeer[]
       return [...peers.values()];
     },
   };
+}
+
+/** Origins of web pages, at most `countMax`, each as a browser writes it in the Origin header (RFC 6454 6.2). */
+export function webOrigins(countMax: number): SettingKind<readonly string[]> {
+  const isOrigin = (url: unknown): url is string =>
+    typeof url === "string" && /^https?:\/\/[^\s/\\?#@*]+\/?$/i.test(url) && URL.canParse(url);
+  return {
+    placeholder: "URL",
+    allowed: `each must be https://HOST[:PORT] or http://HOST[:PORT], without a path or a wildcard, at most ${countMax} of them`,
+    isList: true,
+    parse(found) {
+      const list = listIn(found, countMax);
+      return list?.every(isOrigin) ? list.map((url) => new URL(url).origin) : undefined;
+    },
+  };
+}
+
+/** The items of a list, or of a comma-separated text. Undefined for anything else, and for more than `countMax` items. */
+function listIn(found: unknown, countMax: number): readonly unknown[] | undefined {
+  const list = typeof found === "string" ? found.split(",").map((part) => part.trim()) : found;
+  return Array.isArray(list) && list.length <= countMax ? list : undefined;
 }
 
 /** URLs of servers, without a path, at most `countMax`. */
@@ -186,8 +207,8 @@ export function httpUrls(countMax: number): SettingKind<readonly string[]> {
     allowed: `each must be https://HOST:PORT or http://HOST:PORT, at most ${countMax} of them`,
     isList: true,
     parse(found) {
-      const list = typeof found === "string" ? found.split(",").map((part) => part.trim()) : found;
-      return Array.isArray(list) && list.length <= countMax && list.every(isUrl) ? list : undefined;
+      const list = listIn(found, countMax);
+      return list?.every(isUrl) ? list : undefined;
     },
   };
 }

@@ -18,6 +18,7 @@ import {
   optionalWord,
   plainName,
   type SettingKind,
+  webOrigins,
 } from "./setting-kind.ts";
 
 /**
@@ -125,6 +126,12 @@ export const SETTINGS = {
     kind: choice(["on", "off"]),
     defaultOf: (): "on" | "off" => "off",
     doc: "on: every user of this machine may restore, remove boxes and read sealed values there without a token, as in trivet dev",
+  },
+  httpOrigins: {
+    name: "http-origin",
+    kind: webOrigins(32),
+    defaultOf: (): readonly string[] => [],
+    doc: "origin of a web page that may use the API from a browser (CORS), such as http://localhost:8000; repeatable (comma-separated in the variable)",
   },
   socket: {
     name: "socket",

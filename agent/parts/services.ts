@@ -168,6 +168,7 @@ async function serveApi(node: RunningNode): Promise<Service> {
     network: settings.https && { listen: settings.https, certificate: apiCertificate(settings, certificate) },
     ...{ access, observer, fleet: node.fleet, logger, clock },
     loopbackRank: settings.httpTokens === "on" ? "anyone" : settings.httpAdmin === "on" ? "local" : "writer",
+    origins: settings.httpOrigins,
     identity: node.data.identity.privateKey,
     isEtcdOpen: settings.etcd !== null && isLoopbackHost(settings.etcd.host),
     sql: observer.timed(membership.sql),

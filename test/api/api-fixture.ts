@@ -57,6 +57,7 @@ export async function start(
     readonly access?: AccessTokens;
     readonly fleet?: FleetControl;
     readonly loopbackRank?: Rank;
+    readonly origins?: readonly string[];
     /** The API is on the network, too, if there is one. */
     readonly certificate?: () => Promise<CertificatePair>;
     readonly timeouts?: ApiTimeouts;
@@ -73,6 +74,7 @@ export async function start(
     ...(options.access ? { access: options.access } : {}),
     fleet: options.fleet ?? null,
     loopbackRank: options.loopbackRank ?? "writer",
+    origins: options.origins ?? [],
     network: options.certificate
       ? { listen: { host: "127.0.0.1", port: 0 }, certificate: options.certificate }
       : null,

@@ -119,6 +119,16 @@ t.test("parseStatements() takes rqlite's forms", async (t) => {
   t.same(parse('[["?", {":a": 1, "$b": 2}, {"@c": 3}]]'), [{ sql: "?", parameters: { a: 1, b: 2, c: 3 } }]);
 });
 
+t.test("parseStatements() takes a statement as an object", async (t) => {
+  t.strictSame(parse('[{"sql": "a"}, {"sql": "b", "parameters": [[1], 2], "expect": 0}]'), [
+    { sql: "a", parameters: [] },
+    { sql: "b", parameters: [Uint8Array.of(1), 2], expect: 0 },
+  ]);
+  t.strictSame(parse('[{"sql": ":expect", "parameters": {"expect": 2}, "expect": 1}]'), [
+    { sql: ":expect", parameters: { expect: 2 }, expect: 1 },
+  ]);
+});
+
 t.test("parseStatements() says which statement has the wrong shape", async (t) => {
   const refused: readonly (readonly [string, RegExp])[] = [
     ["{}", /the body: it must be a JSON array/],
@@ -129,6 +139,12 @@ t.test("parseStatements() says which statement has the wrong shape", async (t) =
     ["[[1]]", /statement 1/],
     ['[["a", {"b": {}}]]', /statement 1, parameter "b"/],
     ['[["a", 1, {"b": 2}]]', /not mixed/],
+    ['[["a", {"expect": 1}]]', /"expect" is not a parameter/],
+    ['[["a", 1, {"expect": 1}]]', /"expect" is not a parameter/],
+    ['[{"sql": "a", "expects": 1}]', /unknown key "expects"/],
+    ['[{"expect": 1}]', /"sql" must be text/],
+    ['[{"sql": "a", "parameters": 1}]', /"parameters" must be/],
+    ...["-1", "1.5", '"1"', "null"].map((n) => [`[{"sql": "a", "expect": ${n}}]`, /whole number/] as const),
     ['[["a", [256]]]', /statement 1, parameter 1: .*bytes/],
     ['[["a", 1e400]]', /too large/],
     [`[${'"a",'.repeat(10_000)}"a"]`, /at most 10000/],
@@ -268,7 +284,7 @@ t.test("QueryString guesses nothing", async (t) => {
 });
 
 t.test("createRequestGuard() lets programs in and other sites' pages out", async (t) => {
-  const check = createRequestGuard("127.0.0.5");
+  const check = createRequestGuard("127.0.0.5", new Set());
   const guard = (
     named: { readonly host?: string; readonly path?: string; readonly door?: Door },
     headers: Readonly<Record<string, string>> = {},

@@ -176,6 +176,22 @@ t.test("the API refuses other sites' pages", async (t) => {
   t.equal(statusOf(await talk(port, "GET /livez HTTP/1.0\r\n\r\n")), 200, "HTTP/1.0 needs no Host");
 });
 
+t.test("the API shares its responses with allowed origins, and gives them no more rights", async (t) => {
+  const origin = "http://till.example";
+  const { url } = await start(t, { origins: [origin], loopbackRank: "anyone" });
+  const send = async (method: string, headers: Record<string, string>): Promise<readonly unknown[]> => {
+    const [incoming] = await once(request(`${url}/db/execute`, { method, headers }).end(), "response");
+    return [incoming.resume().statusCode, incoming.headers["access-control-allow-origin"]];
+  };
+  const preflight = { "access-control-request-method": "POST" };
+  t.strictSame(await send("OPTIONS", { origin, ...preflight }), [200, origin]);
+  t.strictSame(await send("POST", { origin, "sec-fetch-site": "cross-site" }), [401, origin]);
+  for (const other of [`${origin}:81`, `${origin}.evil.example`, "https://till.example", "null"]) {
+    t.strictSame(await send("OPTIONS", { origin: other, ...preflight }), [403, undefined], other);
+    t.strictSame(await send("POST", { origin: other }), [403, undefined], other);
+  }
+});
+
 t.test("the API refuses a body over its limit, early and without keeping it", async (t) => {
   const { url, port } = await start(t);
   const tenMegabytes = new Uint8Array(10_000_000).fill(0x20);

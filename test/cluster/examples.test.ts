@@ -1,11 +1,13 @@
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { copyFile, mkdir, readdir, readFile, writeFile } from "node:fs/promises";
+import { createServer } from "node:http";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
+import { chromium } from "playwright-core";
 import { type Test, t } from "tap";
-import { needPrograms } from "../network/need-programs.ts";
+import { needPrograms, pathOf } from "../network/need-programs.ts";
 import { freePorts } from "./free-ports.ts";
 import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
@@ -28,7 +30,8 @@ const ARGUMENTS: Readonly<Record<string, readonly string[]>> = {
 t.setTimeout(300_000);
 
 t.test("every program in examples/ does what it says", async (t) => {
-  const cluster = await TestCluster.start(3);
+  const [pagePort = 0] = await freePorts(1);
+  const cluster = await TestCluster.start(3, ["--http-origin", `HTTP://localhost:${pagePort}/`]);
   t.teardown(() => cluster.end());
   const { url } = await cluster.untilLed();
   const env = { ...process.env, TRIVET_API: url };
@@ -65,7 +68,56 @@ t.test("every program in examples/ does what it says", async (t) => {
     });
   }
   await t.test("rules and dashboard for Prometheus", (t) => askPrometheus(t, cluster, cwd));
+  await t.test("till.html sells 200 items to 32 clients, and no more", (t) => sellOut(t, cluster, pagePort));
 });
+
+async function sellOut(t: Test, cluster: TestCluster, port: number): Promise<void> {
+  const missing = await needPrograms({ chromium: "chromium" });
+  if (missing !== null) {
+    t.plan(0, missing);
+    return;
+  }
+  const till = await readFile(join(EXAMPLES, "till.html"));
+  const apis = Array.from({ length: 32 }, (_, nth) => cluster.agents[nth % 3]?.url);
+  const shop = apis.map((api) => `<iframe src="till.html?api=${api}"></iframe>`).join("");
+  const server = createServer(({ url }, response) => {
+    response.setHeader("content-type", "text/html").end(url === "/" ? shop : till);
+  });
+  await once(server.listen(port, "127.0.0.1"), "listening");
+  t.teardown(() => server.close());
+  const browser = await chromium.launch({ executablePath: (await pathOf("chromium")) ?? "" });
+  t.teardown(() => browser.close());
+  const page = await browser.newPage();
+  page.setDefaultTimeout(PATIENCE_MS);
+
+  await page.goto(`http://127.0.0.1:${port}/till.html?api=${apis[0]}`);
+  await page.getByText("No response").waitFor();
+  const [agent] = cluster.agents;
+  const query = (sql: string) => fetch(`${agent?.url}/db/query?${new URLSearchParams({ q: sql })}`);
+  t.match(await (await query("SELECT * FROM stock")).text(), /no such table/, "another origin is refused");
+
+  await page.goto(`http://localhost:${port}/`);
+  const tills = page.mainFrame().childFrames();
+  // Each client goes on until its till says "Sold out". The limit ends the test if that never happens.
+  const buy = `(async () => {
+    const [button, status] = document.querySelectorAll("button, p");
+    let count = 0;
+    while (count <= 200 && (await button.onclick(), / left$/.test(status.textContent))) count += 1;
+    return [count, status.textContent];
+  })()`;
+  for (const each of tills) await each.getByText("200 left").waitFor();
+  const ends = await Promise.all(tills.map((each) => each.evaluate<[number, string]>(buy)));
+  t.strictSame(
+    ends.map(([, status]) => status),
+    Array(32).fill("Sold out"),
+  );
+  t.equal(
+    ends.reduce((sum, [count]) => sum + count, 0),
+    200,
+  );
+  const stored = await query("SELECT n, (SELECT count(*) FROM till_sale) FROM stock");
+  t.match(await stored.json(), { results: [{ values: [[0, 200]] }] });
+}
 
 async function askPrometheus(t: Test, cluster: TestCluster, directory: string): Promise<void> {
   const missing = await needPrograms({ prometheus: "prometheus", promtool: "prometheus" });

@@ -43,6 +43,7 @@ t.test("loadSettings() has a default for everything", async (t) => {
     siteFile: null,
     fleetKeepaliveS: 300,
     httpAdmin: "off",
+    httpOrigins: [],
     appDirectory: null,
     https: null,
     etcd: null,

@@ -4,6 +4,7 @@ import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { limitReading, type ReadingPace } from "./answer-deadline.ts";
 import { CLUSTER_HEADER, hostOf, type Incoming, type Outgoing, parseRequestTarget } from "./api-request.ts";
+import { PREFLIGHT, shareWith } from "./cors.ts";
 import { type Answer, errorResponse } from "./error-response.ts";
 import type { createRequestGuard, Gate } from "./gate.ts";
 import type { Router } from "./router.ts";
@@ -16,6 +17,8 @@ interface Parts extends SendingParts {
   readonly doors: Pick<SideDoors, "doorOf">;
   readonly gate: Pick<Gate, "admit">;
   readonly guard: ReturnType<typeof createRequestGuard>;
+  /** The origins of web pages that may read the responses. */
+  readonly origins: ReadonlySet<string>;
   readonly clusterId: () => string | null;
   readonly logger: Logger;
   /** Called once the sender is known to have a right to ask, before anything of the body is read. */
@@ -25,7 +28,11 @@ interface Parts extends SendingParts {
 /** One request from its head to the end of its answer. Never rejects: what fails is the answer. */
 export async function answerRequest(incoming: Incoming, outgoing: Outgoing, parts: Parts): Promise<void> {
   if (!("body" in incoming)) outgoing.on("finish", () => discardRest(incoming, parts.clock));
-  await sendAnswer(outgoing, await findAnswer(incoming, outgoing, parts), parts);
+  const { origin = "", "access-control-request-method": nextMethod } = incoming.headers;
+  const isShared = parts.origins.has(origin);
+  const isPreflight = isShared && incoming.method === "OPTIONS" && nextMethod !== undefined;
+  const answer = isPreflight ? PREFLIGHT : await findAnswer(incoming, outgoing, parts);
+  await sendAnswer(outgoing, isShared ? shareWith(origin, answer) : answer, parts);
 }
 
 async function findAnswer(

@@ -194,9 +194,12 @@ interface RequestOrigin {
  * - Origin (RFC 6454 7), with everything that could change something;
  * - Sec-Fetch-Site (W3C Fetch Metadata), with what is fetched without reading it, such as an image. Only a link may lead to the first page.
  *
- * Returns a check that throws `foreign-host` or `foreign-origin`. `host`: what the API listens on.
+ * Returns a check that throws `foreign-host` or `foreign-origin`. `host`: what the API listens on. `origins`: the pages that are allowed.
  */
-export function createRequestGuard(host: string): (request: RequestOrigin) => void {
+export function createRequestGuard(
+  host: string,
+  origins: ReadonlySet<string>,
+): (request: RequestOrigin) => void {
   const hosts = new Set(["localhost", "127.0.0.1", "::1", host.toLowerCase()]);
   return ({ door, host, path, headers }) => {
     // Only HTTP/1.0 has no Host, and no browser speaks it.
@@ -210,6 +213,7 @@ export function createRequestGuard(host: string): (request: RequestOrigin) => vo
     // The dashboard of another node asks there: see `useOverview`.
     if (path === "/livez") return;
     const { origin, "sec-fetch-site": site = "none", "sec-fetch-dest": use } = headers;
+    if (origin !== undefined && origins.has(origin)) return;
     const own = `${door === "network" ? "https" : "http"}://${host?.toLowerCase()}`;
     if (origin !== undefined && origin.toLowerCase() !== own) throw foreignOrigin(origin);
     const isLinkToPage = use === "document" && path === "/";
@@ -228,6 +232,6 @@ function nameOf(host: string): string {
 function foreignOrigin(found: string): TrivetError {
   return new TrivetError(
     "foreign-origin",
-    `Pages of other sites (${JSON.stringify(found)}) may not use this API: open the address itself.`,
+    `Pages of other sites (${JSON.stringify(found)}) may not use this API. Allow their origin with --http-origin.`,
   );
 }

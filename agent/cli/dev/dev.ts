@@ -35,6 +35,12 @@ export const devCommand: Command = {
       name: "kubernetes",
       doc: "each node is a box with Kubernetes, in namespaces of its own; needs root on Linux",
     },
+    {
+      name: "http-origin",
+      placeholder: "URL",
+      isList: true,
+      doc: "origin of a web page that may use the API from a browser; repeatable",
+    },
     { name: "data", placeholder: "DIR", doc: `where their data and logs are kept (default ${DATA_DEFAULT})` },
   ],
   examples: [
@@ -75,7 +81,11 @@ export const devCommand: Command = {
     const boxes = hasKubernetes ? await DevBoxes.open(plan.nodes, directory) : null;
     try {
       const view = isLive ? liveView(intro, io) : lineView([about, ...plan.notices], hint, io);
-      return await superviseNodes(plan.nodes, { directory, site, boxes }, io, view);
+      const flags = [
+        ...(site === undefined ? [] : ["--site-file", resolve(site)]),
+        ...given.list("http-origin").map((origin) => `--http-origin=${origin}`),
+      ];
+      return await superviseNodes(plan.nodes, { directory, flags, boxes }, io, view);
     } finally {
       await boxes?.close();
     }
@@ -89,9 +99,9 @@ async function superviseNodes(
   plans: readonly DevNodePlan[],
   {
     directory,
-    site,
+    flags,
     boxes,
-  }: { readonly directory: string; readonly site: string | undefined; readonly boxes: DevBoxes | null },
+  }: { readonly directory: string; readonly flags: readonly string[]; readonly boxes: DevBoxes | null },
   io: CommandIo,
   show: ShowNodes,
 ): Promise<number> {
@@ -122,7 +132,7 @@ async function superviseNodes(
       ...["--discovery", "off", "--app-dir", join(directory, plan.name, "apps")],
       ...["--http-admin", "on"],
       ...(boxes?.flagsOf(plan) ?? loopbackFlags(plan, plans, directory)),
-      ...(site === undefined ? [] : ["--site-file", resolve(site)]),
+      ...flags,
     ];
     const api = `http://127.0.0.1:${plan.http}`;
     nodes.push(new DevNode({ name: plan.name, api, command, env: childEnv(io.env), directory, onChange }));
