@@ -6,7 +6,8 @@ const WIDTH = 100;
 export function helpText(commands: readonly Command[]): string {
   const list = commands.map(({ name, summary }) => [name, summary] as const);
   return [
-    `trivet ${VERSION}: a highly available SQLite database on a handful of small boxes`,
+    `trivet ${VERSION}: a zero-ops edge agent that turns three ARM boxes into one highly available`,
+    "Kubernetes and SQL cluster, managed from afar over MQTT",
     "",
     "usage: trivet COMMAND [FLAGS]",
     "",
