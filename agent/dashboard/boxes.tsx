@@ -3,7 +3,7 @@ import { apiAlong } from "../api/routes/redirect-to-leader.ts";
 import { type NodeInSight, partOf } from "../membership/view/nodes-in-sight.ts";
 import { describeBytes } from "../placement/score.ts";
 
-/** Every box of the cluster, with what the leader knows of its log. */
+/** Every box of the cluster, with its role and what it runs. */
 export function Boxes({ overview }: { readonly overview: Overview }): preact.JSX.Element {
   const nodes = [...overview.nodes].sort((a, b) => nameOf(a).localeCompare(nameOf(b)));
   const hasDomains = nodes.some(({ domain }) => domain !== null);
@@ -15,15 +15,16 @@ export function Boxes({ overview }: { readonly overview: Overview }): preact.JSX
           <thead>
             <tr>
               <th scope="col">Name</th>
-              <th scope="col">Part</th>
-              <th scope="col" class="number" title="How good a home for the data it is, 0 to 100">
+              <th scope="col">Role</th>
+              <th scope="col">Runs</th>
+              <th scope="col" class="number rest" title="How well the box suits the datastore, 0 to 100">
                 Score
               </th>
-              <th scope="col" class="number" title="Entries of the leader's log that it has not stored yet">
-                Behind
+              <th scope="col" class="number rest" title="Log entries that the node has not stored yet">
+                Lag
               </th>
-              <th scope="col" class="number rest" title="On the file system of the data">
-                Free
+              <th scope="col" class="number rest" title="On the file system of the data directory">
+                Free disk
               </th>
               <th scope="col" class="rest">
                 Address
@@ -46,8 +47,9 @@ export function Boxes({ overview }: { readonly overview: Overview }): preact.JSX
                   <Name node={node} overview={overview} />
                 </th>
                 <td class={node.isUp ? "" : "bad"}>{partOf(node)}</td>
-                <td class="number">{node.score ?? "–"}</td>
-                <td class="number">{node.behind ?? "–"}</td>
+                <td class="wraps">{dutiesOf(node, overview).join(", ") || "–"}</td>
+                <td class="number rest">{node.score ?? "–"}</td>
+                <td class="number rest">{node.behind ?? "–"}</td>
                 <td class="number rest">{node.freeBytes == null ? "–" : describeBytes(node.freeBytes)}</td>
                 <td class="rest">{node.host ?? (node.id === overview.status.node.id ? "this box" : "–")}</td>
                 {hasDomains && <td class="rest">{node.domain ?? "–"}</td>}
@@ -57,8 +59,20 @@ export function Boxes({ overview }: { readonly overview: Overview }): preact.JSX
           </tbody>
         </table>
       </div>
+      {overview.failover?.notes.map((note) => (
+        <p key={note} class="soft note">
+          {note}
+        </p>
+      ))}
     </section>
   );
+}
+
+/** `Kubernetes` lists the pods and programs. */
+function dutiesOf({ name, role, isUp }: NodeInSight, { failover }: Overview): readonly string[] {
+  if (!isUp) return [];
+  const duties = { API: true, datastore: role !== "spare", "site address": failover?.holder === name };
+  return Object.entries(duties).flatMap(([duty, isHere]) => (isHere ? [duty] : []));
 }
 
 /** Leads to the page of that box, where this browser can reach it. */

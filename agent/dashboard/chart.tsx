@@ -8,20 +8,19 @@ export function Chart(props: {
   readonly title: string;
   readonly unit: string;
   readonly figure: "writesPerSecond" | "writeMs";
-  readonly digits: number;
   readonly history: readonly HistorySample[];
 }): preact.JSX.Element {
-  const { title, unit, figure, digits, history } = props;
+  const { title, unit, figure, history } = props;
   const endMs = history.at(-1)?.atMs ?? 0;
   const values = history.map((sample) => sample[figure]);
-  const most = Math.max(10 ** -digits, ...values.map((value) => value ?? 0));
+  const most = Math.max(0.1, ...values.map((value) => value ?? 0));
   const points = history.flatMap(({ atMs, ...sample }) => {
     const value = sample[figure];
     if (value === null) return [];
     return [[WIDTH * (1 - (endMs - atMs) / SPAN_MS), HEIGHT - ((HEIGHT - TOP) * value) / most] as const];
   });
   const line = points.map(([x, y]) => `${x.toFixed(1)},${y.toFixed(1)}`).join(" ");
-  const now = values.findLast((value) => value !== null)?.toFixed(digits) ?? "–";
+  const now = values.findLast((value) => value !== null)?.toFixed(1) ?? "–";
   return (
     <section>
       <h2>{title}</h2>
@@ -41,7 +40,7 @@ export function Chart(props: {
       </svg>
       <p class="scale soft">
         <span>10 minutes ago</span>
-        <span>at most {most.toFixed(digits)}</span>
+        <span>peak {most.toFixed(1)}</span>
         <span>now</span>
       </p>
     </section>

@@ -1,6 +1,6 @@
 import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
 
-/** Which box runs what, and what is wrong. */
+/** The pods, programs and volumes of each Kubernetes node. */
 export function Kubernetes({
   report,
 }: {
@@ -43,13 +43,6 @@ export function Kubernetes({
           </tbody>
         </table>
       </div>
-      <ul>
-        {report.troubles.map((sentence) => (
-          <li key={sentence} class="bad">
-            {sentence}
-          </li>
-        ))}
-      </ul>
     </section>
   );
 }

@@ -1,12 +1,16 @@
 import { render } from "preact";
 import { useEffect } from "preact/hooks";
 import type { Overview } from "../api/observer.ts";
+import { Attention } from "./attention.tsx";
 import { Boxes } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";
 import { Kubernetes } from "./kubernetes.tsx";
 import { OwnScore } from "./own-score.tsx";
 import { SqlBox } from "./sql-box.tsx";
 import { useOverview } from "./use-overview.ts";
+
+/** Writes per second. */
+const LOAD_MIN = 5;
 
 /** How the cluster is, in a word, and the colour that goes with it. */
 const STATES = {
@@ -41,83 +45,73 @@ function Dashboard(): preact.JSX.Element {
       ?.setAttribute("href", `data:image/svg+xml,${encodeURIComponent(icon)}`);
   }, [name, state]);
   if (overview === null)
-    return <p role="status">{fault === null ? "One moment…" : `No answer: ${fault}. Trying again.`}</p>;
+    return <p role="status">{fault === null ? "Loading…" : `No answer: ${fault}. Trying again.`}</p>;
   const { cluster, node } = overview.status;
-  // The first sentence is the answer; what follows is told one by one.
-  const [answer = "", ...more] = cluster.health.split("; ");
-  const rest = [...more, ...(overview.failover?.troubles ?? []), ...(overview.failover?.notes ?? [])];
+  const [summary] = cluster.health.split("; ");
   return (
     <div class={fault === null ? "" : "stale"}>
       <header class={state}>
         <h1>{cluster.name}</h1>
         <p class="large" role="status">
-          {fault === null ? answer : `last heard: ${answer}`}
+          {fault === null ? summary : `last heard: ${summary}`}
         </p>
         <p role="status">
           {fault === null ? `as ${node.name} sees it` : `${node.name} does not answer: trying again`}
         </p>
-        {rest.length > 0 && (
-          <ul>
-            {rest.map((sentence) => (
-              <li key={sentence}>{sentence}</li>
-            ))}
-          </ul>
-        )}
       </header>
       <main>
+        <Attention overview={overview} />
         <Boxes overview={overview} />
         <Kubernetes report={overview.kubernetes} />
-        <Chart
-          title="Writes"
-          unit="a second, of the whole cluster"
-          figure="writesPerSecond"
-          digits={1}
-          history={overview.history}
-        />
-        <Chart
-          title="Time of a write"
-          unit={`ms, through ${node.name}`}
-          figure="writeMs"
-          digits={1}
-          history={overview.history}
-        />
-        <SqlBox />
-        <Events overview={overview} />
         <Fleet report={overview.fleet} />
+        <Events overview={overview} />
+        <Load overview={overview} />
+        <SqlBox />
         <OwnScore overview={overview} />
       </main>
+      <footer class="soft">
+        Trivet {overview.status.version}, a zero-ops edge agent that turns three ARM boxes into one highly
+        available Kubernetes and SQL cluster.
+      </footer>
     </div>
   );
 }
 
-/** What this site has of the documents of its fleet, and why not all. */
+/** The versions of the fleet's documents that this site uses. */
 function Fleet({ report }: { readonly report: Overview["fleet"] }): preact.JSX.Element | null {
   if (!report) return null;
-  const { site, state, seen, notes } = report;
+  const { site, state, seen } = report;
   return (
-    <section>
+    <section class="wide">
       <h2>Fleet</h2>
       <p>
-        Site {site}: {state}, version {seen.fleet ?? "-"}
-        {seen.site === null ? "" : `, ${seen.site} of its own`}
+        Site {site}: {state}. Fleet document: {seen.fleet ?? "none"}. Site document: {seen.site ?? "none"}.
       </p>
-      <ul>
-        {notes.map(({ what, node = "", is, why }) => (
-          <li key={`${what} ${node}`}>
-            {what} {node} {is}: {why}
-          </li>
-        ))}
-      </ul>
     </section>
   );
 }
 
-/** What has happened, the newest first, and why the members are as they are. */
+/** The charts that have something to show. An idle cluster also writes now and then, so a few writes are not load. */
+function Load({ overview: { history, status } }: { readonly overview: Overview }): preact.JSX.Element {
+  const hasLatency = history.some(({ writeMs }) => writeMs !== null);
+  const hasWrites = hasLatency || history.some(({ writesPerSecond }) => (writesPerSecond ?? 0) >= LOAD_MIN);
+  const latencyUnit = `ms, through ${status.node.name}`;
+  return (
+    <>
+      {hasWrites && (
+        <Chart title="Writes" unit="per second, in the cluster" figure="writesPerSecond" history={history} />
+      )}
+      {hasLatency && <Chart title="Write latency" unit={latencyUnit} figure="writeMs" history={history} />}
+    </>
+  );
+}
+
+/** The reasons for the present roles, then recent events, the newest first. */
 function Events({ overview: { status, events } }: { readonly overview: Overview }): preact.JSX.Element {
   return (
-    <section>
-      <h2>What happened</h2>
-      <ol class="scrolls">
+    <section class="wide">
+      <h2>Events</h2>
+      <ol class="scrolls short">
         {status.cluster.placement.map((sentence) => (
           <li key={sentence}>
             <time>now</time>

@@ -1,18 +1,16 @@
 import type { Overview } from "../api/observer.ts";
 
-/** Why this box is as good a home for the data as it is, and what would make it a better one. */
+/** How well this box suits the datastore, and what would improve it. Collapsed, because none of it is urgent. */
 export function OwnScore({ overview: { score } }: { readonly overview: Overview }): preact.JSX.Element {
   const figures = score.dimensions.flatMap((dimension) => dimension.figures);
   const advice = figures
     .filter((figure) => figure.advice !== null && figure.gain >= 1)
     .sort((a, b) => b.gain - a.gain);
   return (
-    <section>
-      <h2>Score of {score.node.name}</h2>
-      <p>
-        <span class="large">{score.score === null ? "–" : Math.round(score.score)}</span>{" "}
-        <span class="soft">{score.score === null ? "being measured" : "of 100"}</span>
-      </p>
+    <details class="wide">
+      <summary>
+        Score of {score.node.name}: {score.score === null ? "measuring" : `${Math.round(score.score)} of 100`}
+      </summary>
       {score.machine && <p class="soft">{score.machine}</p>}
       <table>
         <tbody>
@@ -43,6 +41,6 @@ export function OwnScore({ overview: { score } }: { readonly overview: Overview 
           </li>
         ))}
       </ul>
-    </section>
+    </details>
   );
 }

@@ -10,12 +10,12 @@ t.test("the journal names a node that was first known by its id alone", async (t
   const led = { ...raft, leader: { nodeId, name: "63ce83bf", api: null } };
   const texts = (): readonly string[] => journal.events.map(({ text }) => text);
   journal.look({ raft: led, members: [] });
-  t.strictSame(texts(), ["63ce83bf leads, in term 3"]);
+  t.strictSame(texts(), ["63ce83bf became the leader"]);
   const named = members.map((member) => ({ ...member, nodeId, name: "shop-2" }));
   journal.look({ raft: led, members: named });
-  t.strictSame(texts(), ["shop-2 leads, in term 3"]);
+  t.strictSame(texts(), ["shop-2 became the leader"]);
   journal.look({ raft: led, members: named.map((member) => ({ ...member, name: "", reachable: false })) });
-  t.strictSame(texts(), ["shop-2 leads, in term 3", "shop-2 is out of reach"]);
+  t.strictSame(texts(), ["shop-2 became the leader", "shop-2 is unreachable"]);
 });
 
 t.test("a member keeps its name when what it did is long past", async (t) => {
@@ -37,7 +37,7 @@ t.test("a member keeps its name when what it did is long past", async (t) => {
     });
   t.notOk(journal.events.some(({ text }) => text.includes("quiet")));
   journal.look({ raft, members: [quiet, busy] });
-  t.equal(journal.events.at(-1)?.text, "name-quiet is in reach");
+  t.equal(journal.events.at(-1)?.text, "name-quiet is reachable");
 });
 
 t.test("a voter that becomes a standby is told of once for each step", async (t) => {
@@ -50,6 +50,6 @@ t.test("a voter that becomes a standby is told of once for each step", async (t)
   // While both sets of voters have to agree, it belongs to the old one and to those that listen.
   for (let nth = 0; nth < 3; nth++) journal.look({ raft, members: [as("outgoing"), as("learner")] });
   journal.look({ raft, members: [as("learner")] });
-  const texts = journal.events.map(({ text }) => text).filter((text) => !text.includes("leads"));
-  t.strictSame(texts, ["shop-2 is giving up its vote", "shop-2 stands by now"]);
+  const texts = journal.events.map(({ text }) => text).filter((text) => !text.includes("leader"));
+  t.strictSame(texts, ["shop-2 is giving up its vote", "shop-2 is now a standby"]);
 });

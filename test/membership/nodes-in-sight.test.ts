@@ -29,6 +29,13 @@ t.test("nodesInSight() leaves out who was taken out, and keeps a spare that is a
   t.strictSame(idsIn(null), ["a", "removed", "spare", "new"], "nobody knows yet");
 });
 
+t.test("nodesInSight() shows no lag for a node that is down", async (t) => {
+  const peers = new Map([peer("dead", false), peer("alive", true)]);
+  const lags = new Map([...peers.keys()].map((id) => [id, 0]));
+  const nodes = nodesInSight(statusOf([]), peers, NOTE, lags, null);
+  t.match(nodes, [{ id: "a" }, { id: "dead", behind: null }, { id: "alive", behind: 0 }]);
+});
+
 t.test("lagsOf() does not guess how far a node is that this leader has never heard", async (t) => {
   const fed = { state: "probe", isResting: false, rttMs: null } as const;
   const status = statusOf([

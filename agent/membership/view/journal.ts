@@ -15,10 +15,10 @@ const EVENTS_MAX = 50;
 type Seen = Pick<AgentStatus, "raft" | "members">;
 
 const ROLE_TEXTS: Readonly<Record<MemberStatus["role"], string>> = {
-  voter: "votes now",
-  incoming: "is getting a vote",
+  voter: "is now a voter",
+  incoming: "is becoming a voter",
   outgoing: "is giving up its vote",
-  learner: "stands by now",
+  learner: "is now a standby",
 };
 
 /** What has happened in the cluster as this node saw it, the newest last; it begins anew with the process. */
@@ -63,12 +63,12 @@ export class Journal {
       const { nodeId } = member;
       if (known?.role !== member.role) this.#add("members", nodeId, ROLE_TEXTS[member.role]);
       if (known !== undefined && known.reachable !== member.reachable)
-        this.#add("node", nodeId, member.reachable ? "is in reach" : "is out of reach");
+        this.#add("node", nodeId, member.reachable ? "is reachable" : "is unreachable");
     }
     const gone = before.members.filter(
       (member) => !now.members.some(({ memberId }) => memberId === member.memberId),
     );
-    for (const { nodeId } of gone) this.#add("members", nodeId, "holds no data any more");
+    for (const { nodeId } of gone) this.#add("members", nodeId, "no longer has a replica");
   }
 
   #add(kind: JournalEvent["kind"], nodeId: string, what: string): void {
@@ -86,6 +86,6 @@ export class Journal {
     if (this.#leader?.nodeId === nodeId && this.#leader.term === term) return;
     this.#leader = { nodeId, term };
     this.#leaderChanges += 1;
-    this.#add("leader", nodeId, `leads, in term ${term}`);
+    this.#add("leader", nodeId, "became the leader");
   }
 }

@@ -28,7 +28,7 @@ export interface NodeInSight {
   readonly domain: string | null;
   /** As `ScoreNote`. */
   readonly freeBytes: number | null;
-  /** See `Lags`; null if nobody says so, and of the leader itself. */
+  /** See `Lags`. Null for the leader, for a node that is down, and while it is unknown. */
   readonly behind: number | null;
 }
 
@@ -61,11 +61,12 @@ export function nodesInSight(
     const member = members.find(({ nodeId }) => nodeId === id);
     const told = isOwn ? note : parseScoreNote(presence?.extra?.["placement"]);
     const { machine, score, labels, freeBytes } = told;
+    const isUp = isOwn || peer?.up === true;
     return {
       id,
       name: isOwn ? node.name : (presence?.name ?? member?.name ?? ""),
       role: member === undefined ? "spare" : member.role === "learner" ? "standby" : "voter",
-      isUp: isOwn || peer?.up === true,
+      isUp,
       awayMs: member?.awayMs ?? null,
       host: hostOf(links.find(({ nodeId }) => nodeId === id)?.url ?? null),
       isLeader: raft.leader?.nodeId === id,
@@ -74,7 +75,7 @@ export function nodesInSight(
       score,
       domain: labels["domain"] ?? null,
       freeBytes,
-      behind: lags.get(id) ?? null,
+      behind: isUp ? (lags.get(id) ?? null) : null,
     };
   });
 }

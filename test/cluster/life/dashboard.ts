@@ -53,7 +53,9 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
   await t.test("shows who is behind, though it is no leader's", async () => {
     await cluster.untilEqual();
     for (const { name } of [watched, other])
-      await page.getByRole("row", { name: new RegExp(`^${name} voter (\\d+|–) 0 `) }).waitFor();
+      await page
+        .getByRole("row", { name: new RegExp(`^${name} voter API, datastore (\\d+|–) 0 `) })
+        .waitFor();
   });
 
   await t.test("has the figures of its node beside it", async (t) => {
@@ -101,8 +103,9 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
     await untilPart(page, leader.name, "away");
     const next = await cluster.untilLed();
     await untilPart(page, next.name, "leader");
-    await page.getByText(`${next.name} leads`).first().waitFor();
+    await page.getByText(`${next.name} became the leader`).first().waitFor();
     await page.waitForFunction("/: degraded$/.test(document.title)");
+    await page.getByRole("region", { name: "Needs attention" }).getByText(`${leader.name} unreach`).waitFor();
   });
 
   await t.test("says that its node is away if no other lives, and goes on when it is back", async (t) => {

@@ -1,0 +1,29 @@
+import type { Overview } from "../api/observer.ts";
+
+/** Everything that is wrong, from all parts of the agent, one problem a line. Hidden while there is none. */
+export function Attention({ overview }: { readonly overview: Overview }): preact.JSX.Element | null {
+  const { status, nodes, failover, kubernetes, fleet } = overview;
+  const [, ...ofCluster] = status.cluster.health.split("; ");
+  // The health line names only the voters that are missing.
+  const missing = nodes.filter(({ isUp, role }) => !isUp && role !== "voter");
+  const problems = new Set([
+    ...ofCluster,
+    ...missing.map(({ name, id }) => `${name || id.slice(0, 8)} unreachable`),
+    ...(failover?.troubles ?? []),
+    ...(kubernetes?.troubles ?? []),
+    ...(fleet?.notes ?? []).map(
+      ({ what, node, is, why }) => `Fleet: ${what} ${is}${node === undefined ? "" : ` on ${node}`}: ${why}`,
+    ),
+  ]);
+  if (problems.size === 0) return null;
+  return (
+    <section class="wide attention" aria-labelledby="attention">
+      <h2 id="attention">Needs attention</h2>
+      <ul>
+        {[...problems].map((problem) => (
+          <li key={problem}>{problem}</li>
+        ))}
+      </ul>
+    </section>
+  );
+}
