@@ -66,10 +66,14 @@ t.test(
     }
     second.start();
     third.start();
-    const members = await until("three voters, all there", DEADLINE_MS, async () => {
+    const members = await until("three members, all there", DEADLINE_MS, async () => {
       const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
       const leader = statuses.find((status) => status?.raft.role === "leader");
-      const isWhole = leader?.members.every(({ role, reachable }) => role === "voter" && reachable) === true;
+      // Each kill after n2 has joined doubles its probation, so an early join keeps it a standby for longer than the test runs.
+      const isOnProbation = /n2 has to stay for \d+ min/.test(leader?.cluster.placement.join() ?? "");
+      const isWhole = leader?.members.every(
+        ({ role, reachable }) => reachable && (role === "voter" || isOnProbation),
+      );
       return isWhole && leader?.members.length === 3 ? leader.members : null;
     });
     const nodes = members.map(({ nodeId }) => nodeId).sort();
