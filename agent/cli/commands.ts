@@ -25,12 +25,14 @@ import { statusCommand } from "./commands/status.ts";
 import { timeZoneCommand } from "./commands/time-zone.ts";
 import { tokenCommand } from "./commands/token.ts";
 import { devCommand } from "./dev/dev.ts";
+import { doctorCommand } from "./doctor/doctor.ts";
 import { completionCommand, VERSION } from "./help-text.ts";
 
 const MOST: readonly Command[] = [
   agentCommand,
   devCommand,
   statusCommand,
+  doctorCommand,
   scoreCommand,
   nodesCommand,
   sqlCommand,

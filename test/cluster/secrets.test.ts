@@ -135,6 +135,16 @@ t.test("a site without a cluster key, and with default settings", { skip, timeou
     t.notMatch(agent.lines.join("\n"), new RegExp([PIN, PASSWORD, admin.slice(-20)].join("|")));
   });
 
+  await t.test("keeps sealed values and the broker's password out of a bug report", async (t) => {
+    const [logFile, path] = [join(desk, "agent.log"), join(desk, "report.json")];
+    await writeFile(logFile, agent.lines.join("\n"));
+    const place = ["--data", agent.directory, "--http", new URL(agent.url).host];
+    await runTrivet(["doctor", ...args, ...place, "--log-file", logFile, "--report", path]);
+    const report = await readFile(path, "utf8");
+    t.match(JSON.parse(report), { status: { fleet: { state: String } }, log: Array });
+    t.notMatch(report, new RegExp(`${PIN}|${PASSWORD}`));
+  });
+
   await t.test("says so if a value was sealed for the key that it had before", async (t) => {
     await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });
     // It fails, since the broker does not know the new password.

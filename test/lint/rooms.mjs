@@ -88,7 +88,7 @@ const FOLDERS = {
   },
   parts: { folders: ["*"], packages: ["node:*"] },
   cli: {
-    rooms: [".", "sql", "fleet", "commands", "dev", "commands.ts", "main.ts"],
+    rooms: [".", "sql", "fleet", "commands", "dev", "doctor", "commands.ts", "main.ts"],
     folders: ["*"],
     packages: ["*"],
   },

@@ -15,6 +15,7 @@ export interface Faults {
   readonly cuts?: readonly (readonly [from: number, to: number])[];
   /** Of the hosts named, all that others send to this TCP port is refused (as if nobody listened there), or lost. */
   readonly ports?: readonly PortFault[];
+  readonly dropsMulticast?: boolean;
 }
 
 export interface PortFault {
@@ -138,7 +139,8 @@ export class VirtualNetwork {
   }
 
   /** From now on the network has these faults and no others. Each host takes them at its own moment, some milliseconds apart. */
-  async setFaults({ lossPercent = 0, arrivingKbPerSecond, cuts = [], ports = [] }: Faults): Promise<void> {
+  async setFaults(faults: Faults): Promise<void> {
+    const { lossPercent = 0, arrivingKbPerSecond, cuts = [], ports = [], dropsMulticast } = faults;
     await Promise.all(
       this.#namespaces.map((namespace, to) => {
         const drops = cuts
@@ -148,6 +150,7 @@ export class VirtualNetwork {
         const loss = `iifname ${LINK} numgen random mod 100 < ${lossPercent} drop`;
         const excess = `iifname ${LINK} limit rate over ${arrivingKbPerSecond} kbytes/second drop`;
         const rules = [...drops, ...closed, ...(lossPercent > 0 ? [loss] : [])];
+        if (dropsMulticast) rules.push(`iifname ${LINK} ip daddr 224.0.0.0/4 drop`);
         return setRules(namespace, arrivingKbPerSecond === undefined ? rules : [...rules, excess]);
       }),
     );

@@ -174,8 +174,8 @@ function contentOf(file: ProgramFile, { secret, certificates }: BoxSpec): string
   return [cert, ...(file.certificate.names ? certificates.crossSigned : []), key].join("");
 }
 
-/** The firmware of a Raspberry Pi turns it off, and the kubelet does not start without it. */
-async function requireMemoryCgroup(): Promise<void> {
+/** Rejects with `no-memory-cgroup`. The firmware of a Raspberry Pi turns it off, and the kubelet does not start without it. */
+export async function requireMemoryCgroup(): Promise<void> {
   const controllers = await unlessMissing(readFile("/sys/fs/cgroup/cgroup.controllers", "utf8"));
   if (controllers === null ? existsSync("/sys/fs/cgroup/memory") : /\bmemory\b/.test(controllers)) return;
   throw new TrivetError(

@@ -1,0 +1,75 @@
+import { existsSync } from "node:fs";
+import { readFile } from "node:fs/promises";
+import { parseEnv } from "node:util";
+import { SETTINGS } from "../../config/settings.ts";
+import type { AgentScore } from "../../membership/view/agent-status.ts";
+import { agentSettings } from "../agent-settings.ts";
+import { type ApiAnswer, refusalIn, requestApi } from "../api-client.ts";
+import type { CommandIo, ParsedArguments } from "../command.ts";
+import { parseStatus, type ToldStatus } from "../format-status.ts";
+import { apisForAdmin, dataOf } from "../operator-keys.ts";
+
+/** What the checks and the report share. An `Error` in place of a value says why it is not known. */
+export interface Box {
+  readonly dataPath: string;
+  readonly apiUrl: string;
+  /** What an agent would start with now. */
+  readonly config: Awaited<ReturnType<typeof agentSettings>> | Error;
+  readonly status: ToldStatus | Error;
+  readonly score: AgentScore | Error;
+  /** What the agent runs with, as `trivet config show --json` prints it. */
+  readonly runningSettings: unknown;
+}
+
+const ANSWER_TIMEOUT_MS = 3_000;
+
+/** Reads the settings of this box's agent, and asks that agent about itself. Never rejects. */
+export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]): Promise<Box> {
+  const env = await withServiceEnv(given, shellEnv);
+  const config = await agentSettings(given, env).catch(toError);
+  const settings = config instanceof Error ? null : config.settings;
+  const dataPath = settings?.data ?? dataOf(given, env);
+
+  const { host, port } = settings?.http ?? SETTINGS.http.defaultOf();
+  const apiUrl = `http://${host.includes(":") ? `[${host}]` : host}:${port}`;
+  const urls = settings?.socket ? [`unix:${settings.socket}`, apiUrl] : [apiUrl];
+  const apis = urls.map((url) => ({ url, token: null, authorities: null }));
+  // Without a valid identity key, which the check of the keys reports, the requests go without proof.
+  const admin = await Promise.resolve()
+    .then(() => apisForAdmin(given, { TRIVET_DATA: dataPath }, apis))
+    .catch(() => apis);
+  const ask = <T>(path: string, parse: (answer: ApiAnswer) => T): Promise<T | Error> =>
+    requestApi(admin, { path, timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" })
+      .then(parse)
+      .catch(toError);
+  const [status, score, runningSettings] = await Promise.all([
+    ask("/status", parseStatus),
+    ask("/score", parseJson<AgentScore>),
+    ask("/settings", parseJson),
+  ]);
+  return { dataPath, apiUrl, config, status, score, runningSettings };
+}
+
+const SERVICE_CONFIG = "/etc/trivet/trivet.yaml";
+
+/** A shell lacks the environment that trivet.service gives its agent. Adds it, unless the user means another agent. */
+async function withServiceEnv(given: ParsedArguments, env: CommandIo["env"]): Promise<CommandIo["env"]> {
+  const isOther = given.has("data") || given.has("config") || env["TRIVET_DATA"] || env["TRIVET_CONFIG"];
+  if (isOther || !existsSync(SERVICE_CONFIG)) return env;
+  return {
+    TRIVET_CONFIG: SERVICE_CONFIG,
+    CREDENTIALS_DIRECTORY: "/etc/credstore",
+    RUNTIME_DIRECTORY: "/run/trivet",
+    ...parseEnv(await readFile("/etc/default/trivet", "utf8").catch(() => "")),
+    ...env,
+  };
+}
+
+function parseJson<T>(answer: ApiAnswer): T {
+  if (answer.status !== 200) throw refusalIn(answer);
+  return JSON.parse(answer.text);
+}
+
+export function toError(cause: unknown): Error {
+  return cause instanceof Error ? cause : new Error(String(cause));
+}

@@ -1,0 +1,167 @@
+import { existsSync } from "node:fs";
+import { lstat, readdir, realpath } from "node:fs/promises";
+import { release } from "node:os";
+import { join } from "node:path";
+import { ConfigError } from "../../config/config-error.ts";
+import { SETTINGS, type Settings } from "../../config/settings.ts";
+import { KnownBrokers } from "../../discovery/known-brokers.ts";
+import { requireMemoryCgroup } from "../../kubernetes/host/host.ts";
+import { HOST_SOCKET } from "../../kubernetes/installation.ts";
+import { IDENTITY_FILE, parseIdentity } from "../../membership/data/identity.ts";
+import { readMedium } from "../../placement/measure/machine-watch.ts";
+import { namesOfKept, readKept } from "../../platform/atomic-file.ts";
+import { systemClock } from "../../platform/clock.ts";
+import { isClockSynchronized } from "../../platform/clock-sync.ts";
+import { systemErrorCode, unlessMissing } from "../../platform/directory.ts";
+import { diskSpaceAt } from "../../platform/disk-space.ts";
+import type { Logger } from "../../platform/logger.ts";
+import { NodeDirectory } from "../../platform/node-directory.ts";
+import { systemFilesAt } from "../../platform/system-files.ts";
+import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
+import { KEYS_FILE, readKeptKeys } from "../../security/keys/kept-keys.ts";
+import { readAuthorities } from "../agent-settings.ts";
+import type { Box } from "./box.ts";
+import * as judge from "./judge.ts";
+import { type Finding, ok, problem, problemsOr, skipped } from "./judge.ts";
+import { checkMulticast, hostIn, probeBroker } from "./network.ts";
+
+export type NamedFinding = { readonly check: string } & Finding;
+
+const FILES = systemFilesAt("");
+const SILENT: Logger = { log: () => undefined };
+
+/** Runs all checks, and changes nothing on the box. Every check has at least one finding. Never rejects. */
+export async function runChecks(box: Box): Promise<readonly NamedFinding[]> {
+  const findings: NamedFinding[] = [];
+  const run = async (check: string, find: () => Finding[] | Promise<Finding[]>): Promise<void> => {
+    const found = await Promise.resolve().then(find).catch(findingsOfError);
+    findings.push(...found.map((finding) => ({ check, ...finding })));
+  };
+  const upHosts: string[] = [];
+  await run("agent", () => checkAgent(box));
+  await run("cluster", () =>
+    box.status instanceof Error ? [skipped("The agent gave no status.")] : judge.judgeCluster(box.status),
+  );
+  await run("settings", () => checkSettings(box));
+  await run("keys", () => checkKeys(box));
+  await run("clock", checkClock);
+  await run("disk", () => checkDisk(box));
+  await run("disk", () => [judge.judgeSyncLatency(box.score instanceof Error ? null : box.score)]);
+  await run("kernel", () => forKubernetes(box, checkKernel));
+  await run("cgroups", () => forKubernetes(box, checkCgroups));
+  await run("network", () => checkNetwork(box, (host) => upHosts.push(host)));
+  await run("multicast", () => checkMulticast(settingsOf(box), upHosts, SILENT));
+  return findings;
+}
+
+/** Trivet's own errors say what is wrong and what to do. Any other error means that the check could not be made. */
+function findingsOfError(error: unknown): Finding[] {
+  if (isTrivetError(error) || error instanceof ConfigError) return error.message.split("\n").map(problem);
+  const hint = systemErrorCode(error) === "EACCES" ? ". Run this as root." : "";
+  return [skipped(`${messageOf(error)}${hint}`)];
+}
+
+function settingsOf({ config }: Box): Settings {
+  if (config instanceof Error) throw new Error("The settings could not be loaded.");
+  return config.settings;
+}
+
+function checkAgent({ status, apiUrl }: Box): Finding[] {
+  if (!(status instanceof Error)) return [ok(`${status.node.name} runs version ${status.version}.`)];
+  if (!isTrivetError(status, "unreachable")) return [skipped(status.message)];
+  return [problem(`No agent answers at ${apiUrl}. Start it, or read its log: \`journalctl -u trivet\`.`)];
+}
+
+async function checkSettings({ config, dataPath }: Box): Promise<Finding[]> {
+  // Which settings are valid depends on the keys in the data directory, so this user must be able to read it.
+  await unlessMissing(readdir(dataPath));
+  if (config instanceof Error) throw config;
+  if (config.settings.peerCa !== null) readAuthorities(config.settings.peerCa);
+  return [ok("The settings are valid.")];
+}
+
+const OTHERS = 0o007;
+
+async function checkKeys({ config, dataPath }: Box): Promise<Finding[]> {
+  const problems: string[] = [];
+  if (!(config instanceof Error)) {
+    problems.push(...config.faults.map(({ message }) => message));
+    if (config.clusterKey?.isOpenToOthers) problems.push(describeExposed(`${config.settings.key}`));
+  }
+  const names = (await unlessMissing(readdir(dataPath))) ?? [];
+  const files = [IDENTITY_FILE, KEYS_FILE].flatMap(namesOfKept).filter((name) => names.includes(name));
+  if (files.length === 0) return problemsOr(problems, skipped(`${dataPath} has no keys yet.`));
+  for (const path of files.map((name) => join(dataPath, name)))
+    if ((await lstat(path)).mode & OTHERS) problems.push(describeExposed(path));
+  const directory = await NodeDirectory.open(dataPath);
+  const failures = await Promise.all(
+    [readKept(directory, IDENTITY_FILE, (pem) => parseIdentity(pem, dataPath)), readKeptKeys(directory)].map(
+      (reading) => reading.then(() => [], findingsOfError),
+    ),
+  );
+  const findings = [...problems.map(problem), ...failures.flat()];
+  return findings.length > 0 ? findings : [ok(`The keys in ${dataPath} are intact and private.`)];
+}
+
+function describeExposed(path: string): string {
+  return `${path} is open to every user of this box. Run \`chmod 600\` on it.`;
+}
+
+async function checkClock(): Promise<Finding[]> {
+  if (process.platform !== "linux") return [skipped("Only Linux reports whether its clock is synchronized.")];
+  if (await isClockSynchronized()) return [ok("The clock is synchronized.")];
+  if (!existsSync("/run/systemd/system"))
+    return [skipped("Cannot tell whether the clock is synchronized: systemd is not running.")];
+  return [problem("The clock is not synchronized. Run `timedatectl set-ntp true`, and allow UDP port 123.")];
+}
+
+async function checkDisk({ config, dataPath }: Box): Promise<Finding[]> {
+  const path = await unlessMissing(realpath(dataPath));
+  if (path === null) return [skipped(`${dataPath} does not exist. Name the data directory with --data.`)];
+  const disk = { freeBytes: await diskSpaceAt(path).freeBytes(), ...(await readMedium(FILES, path)) };
+  const defaults = { diskWatermarkBytes: SETTINGS.diskWatermarkBytes.defaultOf() };
+  return judge.judgeDisk(dataPath, disk, config instanceof Error ? defaults : config.settings);
+}
+
+async function forKubernetes(box: Box, check: () => Promise<Finding[]>): Promise<Finding[]> {
+  const { kubernetes } = settingsOf(box);
+  const isWanted = kubernetes === "on" || (kubernetes === "auto" && existsSync(HOST_SOCKET));
+  return isWanted ? check() : [skipped("This box does not run Kubernetes. To check anyway: --kubernetes on")];
+}
+
+async function checkKernel(): Promise<Finding[]> {
+  if (process.platform !== "linux") return [problem("Kubernetes needs Linux. Set `kubernetes: off`.")];
+  const read = (name: string) => FILES.read(`lib/modules/${release()}/modules.${name}`);
+  const index = [await read("dep"), await read("builtin")].join("") || null;
+  return judge.judgeKernel({ release: release(), loaded: await FILES.list("sys/module"), index });
+}
+
+async function checkCgroups(): Promise<Finding[]> {
+  await requireMemoryCgroup();
+  return [ok("The memory cgroup is enabled.")];
+}
+
+/** Probes the brokers that the agent links to, or would link to. Calls `onAgent` with the host of each other agent that answers. */
+async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<Finding[]> {
+  const { status, dataPath } = box;
+  const { peers, heartbeatMs } = settingsOf(box);
+  const nodeIds = new Map<string, string | null>(peers.map(({ url }) => [url, null]));
+  const links = status instanceof Error ? [] : status.links.filter(({ url }) => url !== status.node.broker);
+  for (const { url, nodeId } of links) nodeIds.set(url, nodeId);
+  if (status instanceof Error && existsSync(dataPath)) {
+    const directory = await NodeDirectory.open(dataPath);
+    const known = await KnownBrokers.open({ directory, clock: systemClock, logger: SILENT });
+    for (const [nodeId, url] of known.all) nodeIds.set(url, nodeId);
+  }
+  if (nodeIds.size === 0) return [skipped("No other box is known. To probe one: --peer mqtts://HOST:8883")];
+  return (await Promise.all([...nodeIds.keys()].map(probeBroker))).flatMap((probes) => {
+    const { url, roundTripsMs } = probes;
+    const findings = judge.judgeProbes(probes, heartbeatMs);
+    if (roundTripsMs.length === 0) return findings;
+    if (nodeIds.get(url)) onAgent(hostIn(url));
+    const down = links.find((link) => link.url === url && !link.up);
+    if (down === undefined) return findings;
+    const text = `${url} is reachable, but the link is down (${down.reason}). Check its key or login.`;
+    return [...findings.filter(({ result }) => result !== "ok"), problem(text)];
+  });
+}

@@ -1,0 +1,140 @@
+import type { Settings } from "../../config/settings.ts";
+import type { AgentScore } from "../../membership/view/agent-status.ts";
+import { type Measures, NOTHING_MEASURED } from "../../placement/measure/measures.ts";
+import { describeBytes } from "../../placement/score.ts";
+import { obstaclesOf } from "../../placement/score-note.ts";
+import type { ToldStatus } from "../format-status.ts";
+
+/** The judgements of `trivet doctor`. All are pure: they turn what was measured into findings. */
+
+export interface Finding {
+  /** `skipped`: the check could not be made, or does not apply to this box. */
+  readonly result: "ok" | "problem" | "skipped";
+  /** What was found. A problem also says what to do, and a skipped check says why. */
+  readonly text: string;
+}
+
+export const ok = (text: string): Finding => ({ result: "ok", text });
+export const problem = (text: string): Finding => ({ result: "problem", text });
+export const skipped = (text: string): Finding => ({ result: "skipped", text });
+
+/** One finding for each problem, or `otherwise` if there is none. */
+export function problemsOr(problems: readonly string[], otherwise: Finding): Finding[] {
+  return problems.length > 0 ? problems.map(problem) : [otherwise];
+}
+
+/** What `trivet status` reports as wrong, one finding each. */
+export function judgeCluster({ cluster, node, members, kubernetes, failover }: ToldStatus): Finding[] {
+  // The health line is a summary, followed by clauses such as "this node is damaged: TEXT". Those of this node get lines of their own.
+  const [summary = "", ...notes] = node.troubles
+    .reduce((line, text) => line.replace(text, ""), cluster.health)
+    .split("; ")
+    .filter((clause) => !clause.endsWith(": "));
+  const health = [summary, ...notes].join("; ");
+  // A node without a cluster key always has a note that says so.
+  const isWell = summary.startsWith("HA: ") && (notes.length === 0 || cluster.keys === null);
+  const problems = [
+    ...(isWell ? [] : [`${health}. See \`trivet status\`.`]),
+    ...members
+      .filter(({ reachable }) => !reachable)
+      .map(({ name, nodeId }) => `${name || nodeId} is unreachable. Run \`trivet doctor\` on that box.`),
+    ...node.troubles.map((text) => `${node.name}: ${text}`),
+    ...(failover?.troubles ?? []),
+    ...(kubernetes?.isWell === false ? [`Kubernetes: ${kubernetes.health}. Run \`trivet status\`.`] : []),
+    ...(kubernetes?.troubles ?? []),
+  ];
+  return problemsOr(problems, ok(health));
+}
+
+const LIFE_LEFT_PERCENT_MIN = 20;
+
+export function judgeDisk(
+  path: string,
+  disk: Pick<Measures, "fileSystem" | "lifeLeftPercent"> & { readonly freeBytes: number },
+  { diskWatermarkBytes }: Pick<Settings, "diskWatermarkBytes">,
+): Finding[] {
+  const obstacles = obstaclesOf({ ...NOTHING_MEASURED, ...disk }, { voter: "auto", diskWatermarkBytes }, []);
+  const problems = obstacles.map(({ text }) => text);
+  if (disk.fileSystem === "errors") problems.push("The file system has recorded errors. Run fsck on it.");
+  if (disk.lifeLeftPercent !== null && disk.lifeLeftPercent <= LIFE_LEFT_PERCENT_MIN)
+    problems.push(`The eMMC has at most ${disk.lifeLeftPercent} % of its life left. Replace it.`);
+  return problemsOr(
+    problems.map((text) => `${path}: ${text}`),
+    ok(`${path} has ${describeBytes(disk.freeBytes)} free.`),
+  );
+}
+
+/** Every write waits for a sync, so a slower disk gives a client fewer than ten writes a second. */
+const SYNC_MS_MAX = 100;
+
+/** The first figure of the disk's score is its sync latency in milliseconds. */
+export function judgeSyncLatency(score: AgentScore | null): Finding {
+  const [figure] = score?.dimensions.find(({ name }) => name === "disk")?.figures ?? [];
+  if (figure?.value == null) return skipped("Sync latency: no running agent has measured it yet.");
+  const text = `Sync latency is ${figure.shown} (p95).`;
+  return figure.value > SYNC_MS_MAX ? problem(`${text} Move the data to a faster disk.`) : ok(text);
+}
+
+/** kube-proxy refuses its nftables mode on an older kernel. */
+const [MAJOR_MIN, MINOR_MIN] = [5, 13];
+const MODULES = ["overlay", "bridge", "br_netfilter", "veth", "nf_tables", "nf_conntrack"];
+
+export interface Kernel {
+  /** As `uname -r` prints it. */
+  readonly release: string;
+  /** The names in /sys/module, which lacks some of the modules that are built in. */
+  readonly loaded: readonly string[];
+  /** The text of modules.dep and modules.builtin; null if this kernel has neither. */
+  readonly index: string | null;
+}
+
+/** Checks what Kubernetes needs of a kernel. */
+export function judgeKernel({ release, loaded, index }: Kernel): Finding[] {
+  const [major = 0, minor = 0] = release.split(".").map((part) => Number.parseInt(part, 10));
+  if (major < MAJOR_MIN || (major === MAJOR_MIN && minor < MINOR_MIN))
+    return [problem(`Linux ${release} is too old. Upgrade it to ${MAJOR_MIN}.${MINOR_MIN} or later.`)];
+  const missing = MODULES.filter((name) => !loaded.includes(name) && !index?.includes(`/${name}.ko`));
+  if (missing.length === 0) return [ok(`Linux ${release} has the modules that Kubernetes needs.`)];
+  const names = missing.join(", ");
+  return index === null
+    ? [skipped(`Cannot tell whether the kernel has ${names}: /lib/modules/${release} has no index.`)]
+    : [problem(`Linux ${release} lacks ${names}. Install these modules, or another kernel.`)];
+}
+
+export interface Probes {
+  readonly url: string;
+  readonly sent: number;
+  /** Of the probes that were answered. */
+  readonly roundTripsMs: readonly number[];
+  /** The system's error code, such as ECONNREFUSED, if a probe failed with one. */
+  readonly error: string | null;
+}
+
+/** One lost probe may be chance. */
+const LOST_MAX = 1;
+
+export function judgeProbes({ url, sent, roundTripsMs, error }: Probes, heartbeatMs: number): Finding[] {
+  const medianMs = roundTripsMs.toSorted((a, b) => a - b)[Math.floor(roundTripsMs.length / 2)];
+  if (error === "ECONNREFUSED")
+    return [problem(`${url} refuses connections. Start the agent or broker there, or open the port.`)];
+  if (medianMs === undefined)
+    return [problem(`${url} is unreachable (${error ?? "timeout"}). Check address, cables and firewall.`)];
+  const lost = sent - roundTripsMs.length;
+  const [latency, loss] = [`latency is ${medianMs.toFixed(1)} ms`, `${lost} of ${sent} probes were lost`];
+  const problems = [];
+  if (lost > LOST_MAX) problems.push(`${url}: ${loss}. Check cables and switch, and avoid Wi-Fi.`);
+  if (medianMs > heartbeatMs)
+    problems.push(`${url}: ${latency}. Use a faster link, or raise heartbeat-ms and election-timeout-ms.`);
+  return problemsOr(problems, ok(`${url}: ${latency}, ${loss}.`));
+}
+
+/** Both hold IP addresses. `expected`: the other boxes on this subnet whose agents accept connections. */
+export function judgeMulticast(expected: readonly string[], heard: ReadonlySet<string>): Finding[] {
+  const advice = "Allow UDP port 5353 to 224.0.0.251 in firewalls and switches, or set `peer`.";
+  return problemsOr(
+    expected.filter((host) => !heard.has(host)).map((host) => `${host} does not answer mDNS. ${advice}`),
+    heard.size > 0
+      ? ok(`mDNS was answered by ${[...heard].sort().join(", ")}.`)
+      : skipped(`No other box answered mDNS, and none is known to be up. If one is: ${advice}`),
+  );
+}

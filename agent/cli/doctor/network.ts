@@ -1,0 +1,77 @@
+import { lookup } from "node:dns/promises";
+import { once } from "node:events";
+import { connect } from "node:net";
+import { networkInterfaces } from "node:os";
+import { setTimeout as delay } from "node:timers/promises";
+import type { Settings } from "../../config/settings.ts";
+import { decodeMessage, encodeQuestion } from "../../discovery/announcement.ts";
+import { brokerLinks } from "../../discovery/broker-links.ts";
+import { LinkSockets } from "../../discovery/link-sockets.ts";
+import { systemErrorCode } from "../../platform/directory.ts";
+import type { Logger } from "../../platform/logger.ts";
+import { type Finding, judgeMulticast, type Probes, skipped } from "./judge.ts";
+
+/**
+ * The agents talk over TCP, which hides packet loss from them. A handshake does not: Linux resends a lost SYN or SYN-ACK only after a second
+ * (RFC 6298 2.1). So a probe is a connection to a broker's port, and it is lost if it takes about that long. This needs neither root nor a key.
+ */
+const PROBE_TIMEOUT_MS = 900;
+const PROBES = 40;
+/** A broker limits the rate of connections from each address, and this box's agent shares that limit. */
+const PROBE_INTERVAL_MS = 50;
+
+export const hostIn = (url: string): string => new URL(url).hostname.replace(/^\[|\]$/g, "");
+
+/** Takes two to three seconds. `url`: `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */
+export async function probeBroker(url: string): Promise<Probes> {
+  const roundTripsMs: number[] = [];
+  let error: string | null = null;
+  const onError = (cause: unknown): void => {
+    if (systemErrorCode(cause) !== "ABORT_ERR") error = systemErrorCode(cause) ?? String(cause);
+  };
+  const probe = async (host: string, nth: number): Promise<void> => {
+    await delay(nth * PROBE_INTERVAL_MS);
+    const sinceMs = performance.now();
+    const socket = connect({ host, port: Number(new URL(url).port) });
+    await once(socket, "connect", { signal: AbortSignal.timeout(PROBE_TIMEOUT_MS) })
+      .then(() => roundTripsMs.push(performance.now() - sinceMs), onError)
+      .finally(() => socket.destroy());
+  };
+  await lookup(hostIn(url)).then(
+    ({ address }) => Promise.all(Array.from({ length: PROBES }, (_, nth) => probe(address, nth))),
+    onError,
+  );
+  return { url, sent: PROBES, roundTripsMs, error };
+}
+
+/** An agent answers at most once a second, and an answer may be lost. */
+const QUESTIONS = 4;
+const QUESTION_INTERVAL_MS = 1_000;
+
+/** Asks for the cluster's nodes as an agent does, but announces nothing. `hosts`: the boxes whose agents are known to be up. */
+export async function checkMulticast(
+  { discovery, mqtt, cluster }: Settings,
+  hosts: readonly string[],
+  logger: Logger,
+): Promise<Finding[]> {
+  if (discovery === "off" || mqtt === null) return [skipped("Discovery is off on this box.")];
+  const links = brokerLinks(mqtt.host, networkInterfaces());
+  // An answer from this box says nothing about the network.
+  const isNeighbour = (host: string): boolean =>
+    links.some(({ has }) => has(host)) && links.every(({ broker }) => broker !== host);
+  const expected = [...new Set(hosts)].filter(isNeighbour);
+  const heard = new Set<string>();
+  const sockets = new LinkSockets(logger, (bytes) => {
+    const message = decodeMessage(bytes);
+    if (message?.kind === "answer" && message.cluster === cluster && isNeighbour(message.address))
+      heard.add(message.address);
+  });
+  if (!(await sockets.use(links))) return [skipped(`No multicast socket can be opened for ${mqtt.host}.`)];
+  for (let nth = 0; nth < QUESTIONS; nth += 1) {
+    await sockets.send(encodeQuestion);
+    await delay(QUESTION_INTERVAL_MS);
+    if (heard.size > 0 && expected.every((host) => heard.has(host))) break;
+  }
+  sockets.close();
+  return judgeMulticast(expected, heard);
+}

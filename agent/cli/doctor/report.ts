@@ -1,0 +1,74 @@
+import { execFile } from "node:child_process";
+import { machine, release, type } from "node:os";
+import { promisify } from "node:util";
+import { LiveSettings } from "../../parts/live-settings.ts";
+import { replaceFileAt } from "../../platform/atomic-file.ts";
+import { VERSION } from "../help-text.ts";
+import { type Box, toError } from "./box.ts";
+import type { NamedFinding } from "./checks.ts";
+
+/**
+ * Two things keep secrets out of a report. It is built from sources that are meant to have none: never from key files, the environment, the
+ * text of the settings file, a fleet's documents or the databases. And every string in it goes through `redact`, because an error may quote
+ * its input.
+ */
+
+const LOG_LINES = 1_000;
+const LOG_TIMEOUT_MS = 10_000;
+const LOG_BYTES_MAX = 16 * 1024 * 1024;
+
+/** Writes one JSON file that only its owner can read. The log comes from `logFile`, or else from the journal. */
+export async function writeReport(
+  path: string,
+  { config, status, score, runningSettings }: Box,
+  findings: readonly NamedFinding[],
+  logFile: string | undefined,
+): Promise<void> {
+  const report = {
+    time: new Date().toISOString(),
+    versions: { trivet: VERSION, node: process.version, system: `${type()} ${release()} ${machine()}` },
+    findings,
+    // A fleet's notes quote applications, which know the sealed values.
+    status:
+      status instanceof Error ? status : { ...status, fleet: status.fleet && { state: status.fleet.state } },
+    score,
+    settings: config instanceof Error ? config : new LiveSettings(config, config.withRemote).describe(),
+    runningSettings,
+    log: await readLog(logFile).catch(toError),
+  };
+  const clean = (_: string, value: unknown): unknown => {
+    if (value instanceof Error) return { skipped: value.message };
+    return typeof value === "string" ? redact(value) : value;
+  };
+  await replaceFileAt(path, `${JSON.stringify(report, clean, 2)}\n`, 0o600);
+}
+
+async function readLog(file: string | undefined): Promise<readonly string[]> {
+  const [program, ...args] =
+    file === undefined
+      ? (["journalctl", "--unit=trivet", `--lines=${LOG_LINES}`, "--output=short-iso", "--quiet"] as const)
+      : (["tail", "-n", `${LOG_LINES}`, "--", file] as const);
+  const options = { timeout: LOG_TIMEOUT_MS, maxBuffer: LOG_BYTES_MAX };
+  const { stdout } = await promisify(execFile)(program, args, options);
+  if (stdout === "")
+    throw new Error("The log is empty or not readable. Run this as root, or use --log-file.");
+  return stdout.trimEnd().split("\n");
+}
+
+const REDACTED = "[redacted]";
+
+/** Removes from a message what may be secret: logins in URLs, keys, tokens, and quoted input such as SQL values. */
+export function redact(text: string): string {
+  return (
+    text
+      .replace(/:\/\/\S*@/g, `://${REDACTED}@`)
+      // Keys and tokens have at least 256 bits, in hexadecimal, base64url or base64. Node ids are shorter, and stay.
+      .replace(/[A-Za-z0-9+/]{43,}=*(?![\w-])|[\w-]{43,}/g, REDACTED)
+      // The quotes of a log field, `reason="..."`, enclose a message and not input: only what that message quotes is removed.
+      .replace(/(=?)"((?:\\.|[^"\\])*)"?/g, (_, equals: string, inner: string) =>
+        equals ? `="${inner.replace(/\\".*\\"|\\".*/, REDACTED)}"` : REDACTED,
+      )
+      // Node quotes paths this way, and SQL its strings.
+      .replace(/(?<![\w/.'])'(?!\/).*'/g, REDACTED)
+  );
+}

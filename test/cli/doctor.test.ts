@@ -1,0 +1,35 @@
+import { t } from "tap";
+import { judgeDisk, judgeKernel, judgeMulticast, judgeProbes } from "../../agent/cli/doctor/judge.ts";
+import { redact } from "../../agent/cli/doctor/report.ts";
+
+// Faults that a test cannot cause. test/network/doctor.test.ts has the real ones.
+
+t.test("judgeKernel() tells a missing module from one that it cannot look up", async (t) => {
+  const kernel = { release: "6.1.0-rpi7", loaded: ["overlay", "bridge", "nf_tables", "nf_conntrack"] };
+  const index = "kernel/net/bridge/br_netfilter.ko.xz: kernel/net/bridge/bridge.ko.xz\n";
+  t.match(judgeKernel({ ...kernel, index }), [{ result: "problem", text: /lacks veth\./ }]);
+  t.match(judgeKernel({ ...kernel, index: `${index}kernel/drivers/net/veth.ko` }), [{ result: "ok" }]);
+  t.match(judgeKernel({ ...kernel, index: null }), [{ result: "skipped" }]);
+  t.match(judgeKernel({ ...kernel, index, release: "5.10.0" }), [{ result: "problem", text: /too old/ }]);
+});
+
+t.test("judgeDisk() reports file system errors and wear", async (t) => {
+  const disk = { freeBytes: 2 ** 30, fileSystem: "errors", lifeLeftPercent: 10 } as const;
+  t.match(judgeDisk("/data", disk, { diskWatermarkBytes: 1 }), [{ text: /fsck/ }, { text: /eMMC/ }]);
+});
+
+t.test("judgeProbes() forgives one lost probe, but no latency above a heartbeat", async (t) => {
+  const probes = { url: "mqtts://shop-2:8883", sent: 4, roundTripsMs: [200, 1, 300], error: null };
+  t.match(judgeProbes(probes, 250), [{ result: "ok" }]);
+  t.match(judgeProbes(probes, 150), [{ result: "problem", text: /latency is 200.0 ms/ }]);
+  t.match(judgeProbes({ ...probes, roundTripsMs: [] }, 150), [{ result: "problem", text: /unreachable/ }]);
+});
+
+t.test("judgeMulticast() does not take silence for success", async (t) => {
+  t.match(judgeMulticast([], new Set()), [{ result: "skipped" }]);
+});
+
+t.test("redact() keeps what a maintainer needs", async (t) => {
+  const line = `warn  The node's log failed. node=${"ab".repeat(16)} url=mqtts://shop-2:8883 reason="ENOSPC: no space, open '/var/lib/trivet/log'"`;
+  t.equal(redact(line), line);
+});
