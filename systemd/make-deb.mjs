@@ -82,14 +82,18 @@ function manualPage() {
       .replaceAll("-", "\\-")
       .replace(/^([.'])/gm, "\\&$1")}\n.fi\n`;
   const overview = trivet("help");
-  const commands = [...overview.matchAll(/^ {2}([a-z]+) /gm)]
-    .map(([, name]) => name)
-    .filter((name) => name !== "help");
+  /** A section for each command that `help` lists, and for its subcommands. */
+  const sections = (help, path) =>
+    [...help.matchAll(/^ {2}(?!help )([a-z][a-z-]*) {2}/gm)].flatMap(([, name]) => {
+      const words = [...path, name];
+      const text = trivet("help", ...words);
+      return [`.SS trivet ${words.join(" ")}\n${literal(text)}`, ...sections(text, words)];
+    });
   return [
     `.TH TRIVET 1 "${buildDate.toISOString().slice(0, 10)}" "trivet ${VERSION}" "User Commands"\n`,
     ".SH NAME\ntrivet \\- a highly available SQLite database on a handful of small boxes\n",
     `.SH SYNOPSIS\n.B trivet\n.I COMMAND\n[\\fIFLAGS\\fR]\n.SH COMMANDS\n${literal(overview)}`,
-    ...commands.map((name) => `.SS trivet ${name}\n${literal(trivet(name, "--help"))}`),
+    ...sections(overview, []),
   ].join("");
 }
 

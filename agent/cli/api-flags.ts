@@ -12,7 +12,7 @@ export const API_FLAG: FlagSpec = {
   name: "api",
   placeholder: "URL",
   isList: true,
-  doc: `an agent's API, or unix:/PATH; repeatable: if one fails, the next is asked (TRIVET_API, comma-separated; default ${DEFAULT_API}, or ${SYSTEM_SOCKET} for users who may use that)`,
+  doc: `an agent's API URL, or unix:/PATH; repeat it to fail over to other agents (TRIVET_API, comma-separated; default ${DEFAULT_API}, or ${SYSTEM_SOCKET} for users who may use that)`,
   companions: [
     {
       name: "api-token-file",

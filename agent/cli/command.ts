@@ -5,11 +5,19 @@ import { isTrivetError } from "../platform/trivet-error.ts";
 /** What a command may touch of its process. */
 export type CommandIo = Pick<NodeJS.Process, "stdin" | "stdout" | "stderr" | "env">;
 
-export interface Command {
+/** A command that only leads to others, as `trivet fleet` and `trivet` itself do. */
+export interface CommandGroup {
   readonly name: string;
   /** One line for the list of commands. */
   readonly summary: string;
-  /** What may follow the flags: `[STATEMENT]`. */
+  readonly subcommands: readonly (Command | CommandGroup)[];
+}
+
+/** A command that can be run. It may have subcommands, too, as `trivet key` has. They inherit nothing from it. */
+export interface Command
+  extends Omit<CommandGroup, "subcommands">,
+    Partial<Pick<CommandGroup, "subcommands">> {
+  /** As the help shows them: `FILE [TABLE]`. Those without brackets are required. */
   readonly operands: string;
   /** `untouched`: all that follows the name is for another program, flags too. */
   readonly operandsMax: number | "untouched";
@@ -27,6 +35,7 @@ export interface FlagSpec {
   readonly placeholder?: string;
   /** May be given several times. */
   readonly isList?: boolean;
+  readonly isRequired?: boolean;
   readonly doc: string;
   /** Flags that every command with this one has, too. */
   readonly companions?: readonly FlagSpec[];
@@ -41,6 +50,19 @@ export interface ParsedArguments {
   /** All values given, in order. */
   list(name: string): readonly string[];
   readonly operands: readonly string[];
+  /** The first operand, or "" if it is optional and was left out. */
+  readonly operand: string;
+}
+
+/** The command that a command line names. */
+export interface Invocation {
+  readonly command: Command | CommandGroup;
+  /** Its full name: `trivet fleet enrol`. */
+  readonly path: string;
+  /** The arguments after that name. */
+  readonly rest: readonly string[];
+  /** True if help was requested before the end of the name: `trivet help fleet enrol`, `trivet fleet --help`. */
+  readonly isHelp: boolean;
 }
 
 const HELP: FlagSpec = { name: "help", doc: "show this" };
@@ -49,10 +71,37 @@ export function withCompanions(flags: readonly FlagSpec[]): readonly FlagSpec[] 
   return flags.flatMap((flag) => [flag, ...(flag.companions ?? [])]);
 }
 
-/** Reads what follows the command's name. Throws a `UsageError` that names what is wrong and what is near it. */
-export function parseArguments(
-  command: Pick<Command, "name" | "flags" | "operandsMax">,
+/** Follows `argv` from `command` through its subcommands for as long as the words name one. */
+export function findCommand(
+  command: Command | CommandGroup,
   argv: readonly string[],
+  path = command.name,
+): Invocation {
+  const [word = "", ...rest] = argv;
+  if (command.subcommands && ["help", "--help", "-h"].includes(word))
+    return { ...findCommand(command, rest, path), isHelp: true };
+  const subcommand = command.subcommands?.find(({ name }) => name === word);
+  if (subcommand) return findCommand(subcommand, rest, `${path} ${word}`);
+  return { command, path, rest: argv, isHelp: false };
+}
+
+/** Throws a `UsageError` if something else stands where the name of a subcommand belongs. */
+export function assertKnownCommand({ command, path, rest: [word] }: Invocation): void {
+  if (command.subcommands === undefined || word === undefined) return;
+  if (word.startsWith("-")) {
+    if ("run" in command) return;
+    throw new UsageError(`put flags after the command: ${path} COMMAND ${word.split("=")[0]}`);
+  }
+  const names = command.subcommands.map(({ name }) => name);
+  const hint = didYouMean(word, [...names, "help"]) || `; there are ${names.join(", ")} and help`;
+  throw new UsageError(`${path} has no command ${JSON.stringify(word)}${hint}`);
+}
+
+/** Parses what follows `path`, the command's full name. Throws a `UsageError` that says what is wrong or missing. */
+export function parseArguments(
+  command: Pick<Command, "flags" | "operands" | "operandsMax">,
+  argv: readonly string[],
+  path: string,
 ): ParsedArguments {
   if (command.operandsMax === "untouched") {
     const isHelp = argv.join() === "--help";
@@ -61,6 +110,7 @@ export function parseArguments(
       text: () => undefined,
       list: () => [],
       operands: argv,
+      operand: argv[0] ?? "",
     };
   }
   const specs = new Map([...withCompanions(command.flags), HELP].map((spec) => [spec.name, spec]));
@@ -83,20 +133,31 @@ export function parseArguments(
         `--${token.name}`,
         [...specs.keys()].map((name) => `--${name}`),
       );
-      throw new UsageError(`trivet ${command.name} has no flag ${token.rawName}${hint}`);
+      throw new UsageError(`${path} has no flag ${token.rawName}${hint}`);
     }
     values.set(spec.name, [...(values.get(spec.name) ?? []), flagValue(spec, token)]);
   }
-  if (operands.length > command.operandsMax && !values.has("help")) {
-    const extra = operands[command.operandsMax];
-    throw new UsageError(`trivet ${command.name} does not know what to do with ${JSON.stringify(extra)}`);
+  if (!values.has(HELP.name)) {
+    if (operands.length > command.operandsMax)
+      throw new UsageError(`${path}: unexpected argument ${JSON.stringify(operands[command.operandsMax])}`);
+    const missing = [
+      ...command.operands.split(" ").filter((name, nth) => /^\w/.test(name) && !operands[nth]),
+      ...command.flags.filter(({ name, isRequired }) => isRequired && !values.has(name)).map(formatFlag),
+    ];
+    if (missing.length > 0) throw new UsageError(`${path} needs ${missing.join(" ")}`);
   }
   return {
     has: (name) => values.has(name),
     text: (name) => values.get(name)?.at(-1),
     list: (name) => values.get(name) ?? [],
     operands,
+    operand: operands[0] ?? "",
   };
+}
+
+/** `--key FILE` */
+export function formatFlag({ name, placeholder }: FlagSpec): string {
+  return placeholder === undefined ? `--${name}` : `--${name} ${placeholder}`;
 }
 
 function optionOf(spec: FlagSpec): { type: "string" | "boolean"; multiple: boolean; short?: string } {
@@ -173,7 +234,7 @@ export function exitCodeOf(error: unknown): number {
   return EXIT_CODE.failed;
 }
 
-export const JSON_FLAG: FlagSpec = { name: "json", doc: "print the answer as JSON, for programs" };
+export const JSON_FLAG: FlagSpec = { name: "json", doc: "print the result as JSON" };
 
 /** Prints `answer` with --json, else what it means for a person: lines without the last end. */
 export function printAnswer(

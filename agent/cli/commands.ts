@@ -1,4 +1,4 @@
-import { type Command, EXIT_CODE, JSON_FLAG, printAnswer } from "./command.ts";
+import { type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "./command.ts";
 import { accessCommand } from "./commands/access.ts";
 import { agentCommand } from "./commands/agent.ts";
 import { artifactCommand } from "./commands/artifact.ts";
@@ -28,7 +28,7 @@ import { devCommand } from "./dev/dev.ts";
 import { doctorCommand } from "./doctor/doctor.ts";
 import { completionCommand, VERSION } from "./help-text.ts";
 
-const MOST: readonly Command[] = [
+const MOST: CommandGroup["subcommands"] = [
   agentCommand,
   devCommand,
   statusCommand,
@@ -71,4 +71,4 @@ const MOST: readonly Command[] = [
   },
 ];
 /** All of them, in the order of the help. */
-export const COMMANDS: readonly Command[] = [...MOST, completionCommand(MOST)];
+export const COMMANDS: CommandGroup["subcommands"] = [...MOST, completionCommand(MOST)];

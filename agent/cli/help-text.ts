@@ -1,9 +1,9 @@
-import { type Command, EXIT_CODE, UsageError, withCompanions } from "./command.ts";
+import { type Command, type CommandGroup, EXIT_CODE, formatFlag, withCompanions } from "./command.ts";
 
 const WIDTH = 100;
 
 /** What `trivet help` prints. */
-export function helpText(commands: readonly Command[]): string {
+export function helpText(commands: CommandGroup["subcommands"]): string {
   const list = commands.map(({ name, summary }) => [name, summary] as const);
   return [
     `trivet ${VERSION}: a zero-ops edge agent that turns three ARM boxes into one highly available`,
@@ -18,22 +18,32 @@ export function helpText(commands: readonly Command[]): string {
   ].join("\n");
 }
 
-/** What `trivet COMMAND --help` prints. */
-export function commandHelpText(command: Command): string {
-  const flags = withCompanions(command.flags).map(({ name, placeholder, doc }) => {
-    return [`--${name}${placeholder === undefined ? "" : ` ${placeholder}`}`, doc] as const;
-  });
-  const usage = ["trivet", command.name, flags.length > 0 ? "[FLAGS]" : "", command.operands];
-  return [
-    `usage: ${usage.filter((part) => part !== "").join(" ")}`,
-    "",
-    `${command.summary}.`,
-    "",
-    ...columns(flags),
-    ...(flags.length > 0 ? [""] : []),
-    ...command.examples.flatMap(({ line, does }) => [`  ${line}`, `      ${does}`]),
-    "",
-  ].join("\n");
+/** What `PATH --help` prints. `path` is the command's full name: `trivet fleet enrol`. */
+export function commandHelpText(command: Command | CommandGroup, path: string): string {
+  const { summary, subcommands = [] } = command;
+  const { flags = [], examples = [] } = "run" in command ? command : {};
+  const usages = [
+    ...("run" in command ? [`${path} ${synopsisOf(command)}`.trimEnd()] : []),
+    ...(subcommands.length > 0 ? [`${path} COMMAND [FLAGS]`] : []),
+  ];
+  const paragraphs = [
+    usages.map((usage, nth) => `${nth === 0 ? "usage:" : "   or:"} ${usage}`),
+    wrap(`${summary.charAt(0).toUpperCase()}${summary.slice(1)}.`, WIDTH),
+    columns(subcommands.map(({ name, summary }) => [name, summary])),
+    columns(withCompanions(flags).map((flag) => [formatFlag(flag), flag.doc])),
+    examples.flatMap(({ line, does }) => [`  ${line}`, `      ${does}`]),
+    subcommands.length > 0 ? [`Each command has its own help: ${path} COMMAND --help`] : [],
+  ];
+  return paragraphs
+    .filter((lines) => lines.length > 0)
+    .map((lines) => `${lines.join("\n")}\n`)
+    .join("\n");
+}
+
+/** `ARTIFACT --key FILE [FLAGS]` */
+function synopsisOf({ flags, operands }: Command): string {
+  const required = flags.filter(({ isRequired }) => isRequired).map(formatFlag);
+  return [operands, ...required, flags.length > required.length ? "[FLAGS]" : ""].filter(Boolean).join(" ");
 }
 
 /** Two columns; what is too long for the first gets a line of its own, the second is wrapped. */
@@ -66,40 +76,48 @@ declare const TRIVET_VERSION: string | undefined;
 
 export const VERSION: string = typeof TRIVET_VERSION === "string" ? TRIVET_VERSION : "0.0.0-source";
 
-/** `commands`: the others. */
-export function completionCommand(commands: readonly Command[]): Command {
-  return {
-    name: "completion",
-    summary: "print a script with which a shell completes commands and flags",
-    operands: "bash|zsh",
-    operandsMax: 1,
+/** `others`: all other commands of `trivet`. */
+export function completionCommand(others: CommandGroup["subcommands"]): CommandGroup {
+  const shell = (name: string, preamble: string): Command => ({
+    name,
+    summary: `print the completion script for ${name}`,
+    operands: "",
+    operandsMax: 0,
     flags: [],
-    examples: [{ line: 'eval "$(trivet completion bash)"', does: "in ~/.bashrc" }],
-    async run({ operands: [shell] }, { stdout }) {
-      if (shell !== "bash" && shell !== "zsh") throw new UsageError("Say for which shell: bash or zsh");
-      const begin = shell === "zsh" ? "autoload -U +X bashcompinit && bashcompinit\n" : "";
-      stdout.write(`${begin}${scriptFor(commands)}`);
+    examples: [{ line: `eval "$(trivet completion ${name})"`, does: `put this into ~/.${name}rc` }],
+    async run(_, { stdout }) {
+      stdout.write(`${preamble}${scriptFor([...others, completion])}`);
       return EXIT_CODE.done;
     },
+  });
+  const completion: CommandGroup = {
+    name: "completion",
+    summary: "print a shell script that completes commands and flags",
+    subcommands: [shell("bash", ""), shell("zsh", "autoload -U +X bashcompinit && bashcompinit\n")],
   };
+  return completion;
 }
 
-function scriptFor(commands: readonly Command[]): string {
-  const names = [...commands.map(({ name }) => name), "completion", "help"].join(" ");
-  const cases = commands.map(({ name, operands, flags }) => {
-    // Operands that are words, such as create|list.
-    const words = operands.match(/\b[a-z]+\b/g) ?? [];
-    const all = [...words, ...withCompanions(flags).map((flag) => `--${flag.name}`), "--help"];
-    return `    ${name}) words="${all.join(" ")}" ;;`;
-  });
+function scriptFor(commands: CommandGroup["subcommands"]): string {
   return `_trivet() {
-  local words="${names}"
-  [ "$COMP_CWORD" -gt 1 ] && case "\${COMP_WORDS[1]}" in
-${cases.join("\n")}
-    *) words="" ;;
+  local words="" typed="\${COMP_WORDS[*]:1:$((COMP_CWORD - 1))} "
+  case "\${typed#help }" in
+    "" | " ") words="${commands.map(({ name }) => name).join(" ")} help" ;;
+${commands.flatMap((command) => casesFor(command, command.name)).join("\n")}
   esac
   COMPREPLY=($(compgen -W "$words" -- "\${COMP_WORDS[COMP_CWORD]}"))
 }
 complete -o default -F _trivet trivet
 `;
+}
+
+/** Subcommands come first, since the shell takes the first pattern that matches. */
+function casesFor(command: Command | CommandGroup, path: string): readonly string[] {
+  const { subcommands = [] } = command;
+  const flags = withCompanions("run" in command ? command.flags : []);
+  const words = [...subcommands.map(({ name }) => name), ...flags.map(({ name }) => `--${name}`), "--help"];
+  return [
+    ...subcommands.flatMap((subcommand) => casesFor(subcommand, `${path} ${subcommand.name}`)),
+    `    "${path} "*) words="${words.join(" ")}" ;;`,
+  ];
 }

@@ -100,6 +100,11 @@ t.test("trivet prints its version and its help", async (t) => {
     });
   }
   t.match(await runTrivet(["help", "sql"]), { code: 0, stdout: /usage: trivet sql/ });
+  t.match(await runTrivet(["fleet"]), { code: 2, stdout: "", stderr: /fleet COMMAND.*\n {2}enrol /s });
+  const enrol = await runTrivet(["fleet", "enrol", "--help"]);
+  t.match(enrol, { code: 0, stdout: /^usage: trivet fleet enrol .*--password-file/s });
+  t.notMatch(enrol.stdout, /--soak/, "a subcommand lists only its own flags");
+  t.strictSame(await runTrivet(["help", "fleet", "enrol"]), enrol);
 });
 
 t.test("trivet ends with 2 and a hint if it is used wrongly", async (t) => {
@@ -107,6 +112,10 @@ t.test("trivet ends with 2 and a hint if it is used wrongly", async (t) => {
     [["agnet"], /no command "agnet"; did you mean "agent"\?/],
     [["frobnicate"], /no command "frobnicate"; there are agent, dev/],
     [["agent", "--htpp", "127.0.0.1:1"], /no flag --htpp; did you mean "--http"\?/],
+    [["fleet", "plan", "a", "--soak", "1"], /fleet plan has no flag --soak\n.*try trivet fleet plan --help/],
+    [["fleet", "publish"], /trivet fleet publish needs FILE --key FILE\n/],
+    [["fleet", "--json", "status"], /put flags after the command/],
+    [["key", "rotat"], /trivet key has no command "rotat"; did you mean "rotate"\?/],
     [["agent", "-x"], /no flag -x/],
     [["agent", "--http"], /--http needs a value: HOST:PORT/],
     [["agent", "--data", "--http", "127.0.0.1:1"], /--data needs a value, found --http/],

@@ -35,7 +35,11 @@ t.test("a join token that is left over from another cluster brings no brokers", 
   const token = encodeJoinToken({ cluster: "shop", key: newTokenKey(), members: [], brokers });
   const peersIn = async (cluster: string): Promise<readonly string[]> => {
     const argv = ["--data", data, "--token", token, "--cluster", cluster];
-    const given = parseArguments({ name: "agent", flags: SETTING_FLAGS, operandsMax: 0 }, argv);
+    const given = parseArguments(
+      { flags: SETTING_FLAGS, operands: "", operandsMax: 0 },
+      argv,
+      "trivet agent",
+    );
     return (await agentSettings(given, {})).settings.peers.map(({ url }) => url);
   };
   t.strictSame(await peersIn("shop"), brokers);

@@ -79,7 +79,7 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     return version;
   };
 
-  await fleet("keygen", "shop.key");
+  await runTrivet(["fleet", "keygen", "shop.key"], { cwd: desk });
   const broker = ["--broker", mosquitto.url, "--broker-ca", "tls.crt", "--password-file", "password"];
   // Agents write there until they end.
   const files = await mkdtemp(join(tmpdir(), "trivet-apps-"));

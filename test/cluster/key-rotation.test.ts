@@ -5,8 +5,13 @@ import { t } from "tap";
 import type { AgentProcess } from "./agent-process.ts";
 import { checkKept, createKept, startWriters, stopWriters } from "./kept-rows.ts";
 import { keysOf, newKeyFile, operate, untilOneKey } from "./key-cluster.ts";
+import { runTrivet } from "./run-trivet.ts";
 import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
+
+async function showKey({ directory }: AgentProcess): Promise<string> {
+  return (await runTrivet(["key", "show", "--data", directory])).stdout.trim();
+}
 
 t.test("the cluster key is replaced while the cluster is at work", { timeout: 270_000 }, async (t) => {
   const keys = await mkdtemp(join(tmpdir(), "trivet-test-"));
@@ -89,11 +94,11 @@ t.test("the cluster key is replaced while the cluster is at work", { timeout: 27
     for (const agent of agents) agent.start();
     await cluster.untilLed();
     inUse = await untilOneKey(agents, inUse + 1);
-    t.equal(await operate(first, "key", "show"), await readFile(key, "utf8"));
+    t.equal(await showKey(first), await readFile(key, "utf8"));
   });
 
   await t.test("`trivet key show` tells the present one to who may read the node's data", async (t) => {
-    const shown = new Set(await Promise.all(agents.map((agent) => operate(agent, "key", "show"))));
+    const shown = new Set(await Promise.all(agents.map(showKey)));
     t.equal(shown.size, 1);
     t.match([...shown][0], /^[0-9a-f]{64}$/);
     t.match(await first.post("/cluster/key/rotate", ""), { status: 403, code: "not-operator" });

@@ -33,10 +33,8 @@ t.test("a site without a cluster key, and with default settings", { skip, timeou
   });
   t.teardown(() => mosquitto.end());
   const fleet = async (args: readonly string[], input = ""): Promise<string> => {
-    const broker = [
-      "--broker",
-      args[0] === "enrol" ? mosquitto.url : mosquitto.url.replace("//", "//operator:boss@"),
-    ];
+    const url = args[0] === "publish" ? mosquitto.url.replace("//", "//operator:boss@") : mosquitto.url;
+    const broker = args[0] === "keygen" || args[0] === "seal" ? [] : ["--broker", url];
     const { code, stdout, stderr } = await runTrivet(["fleet", ...args, ...broker], { cwd: desk, input });
     if (code !== 0) throw new Error(stderr);
     return stdout.trim();

@@ -195,7 +195,9 @@ t.test(
         const cwd = t.testdir({ "large.yaml": `fleet: shop\n${large}`, "small.yaml": "fleet: shop\n" });
         const login = ["--broker", mosquitto.url.replace("//", "//operator:boss@")];
         const fleet = (verb: string, ...args: readonly string[]) =>
-          runTrivet(["fleet", verb, ...args, ...(verb === "enrol" ? [] : login)], { cwd });
+          runTrivet(["fleet", verb, ...args, ...(verb === "keygen" || verb === "enrol" ? [] : login)], {
+            cwd,
+          });
         await fleet("keygen", "fleet.key");
         await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
         t.match(await fleet("publish", "large.yaml", "--key", "fleet.key"), { code: 1, stderr });

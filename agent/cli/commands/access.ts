@@ -1,6 +1,6 @@
 import { orderAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import { type Command, type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable } from "../text-table.ts";
 
@@ -9,16 +9,16 @@ interface ListedAccess {
   readonly role: string;
 }
 
-export const accessCommand: Command = {
-  name: "access",
-  summary: "let people and programs use the API: make an access token, list them, revoke one",
-  operands: "create NAME|list|revoke NAME",
-  operandsMax: 2,
+const create: Command = {
+  name: "create",
+  summary: "create an access token and print it; it cannot be shown again",
+  operands: "NAME",
+  operandsMax: 1,
   flags: [
     {
       name: "role",
       placeholder: "monitor|reader|writer|admin",
-      doc: "monitor sees status and metrics, reader also queries, writer also changes data, admin may do everything (default reader)",
+      doc: "a monitor sees status and metrics, a reader can also query, a writer can also change data, and an admin can do everything (default reader)",
     },
     JSON_FLAG,
     DATA_FLAG,
@@ -27,30 +27,54 @@ export const accessCommand: Command = {
   examples: [
     {
       line: "(umask 077; trivet access create till-3 --role writer > till-3.token)",
-      does: "prints one, once",
+      does: "saves a token in a file that only you can read",
     },
     {
       line: "trivet sql --api https://shop-1:4443 --api-token-file till-3.token 'SELECT 1'",
-      does: "uses it; other clients send it as the password",
+      does: "uses the token; other clients send it as the password",
     },
   ],
   async run(given, io) {
-    const [what, name = ""] = given.operands;
-    const order = (path: string, method?: "GET" | "DELETE"): ReturnType<typeof orderAgent> =>
-      orderAgent(apisForAdmin(given, io.env), path, method);
-    if (what === "create" && name !== "") {
-      const query = new URLSearchParams({ name, role: given.text("role") ?? "reader" });
-      const made = await order(`/cluster/access?${query}`);
-      printAnswer(given, io, made, String(made["token"]));
-    } else if (what === "list") {
-      const { tokens } = await order("/cluster/access", "GET");
-      const columns = ["NAME", "ROLE"].map((title) => ({ title, align: "left" }) as const);
-      const rows = (tokens as readonly ListedAccess[]).map(({ name, role }) => [name, role]);
-      printAnswer(given, io, tokens, drawTable(columns, rows).join("\n"));
-    } else if (what === "revoke" && name !== "") {
-      const answer = await order(`/cluster/access/${encodeURIComponent(name)}`, "DELETE");
-      printAnswer(given, io, answer, `Nobody gets in with the token ${answer["revoked"]} any more.`);
-    } else throw new UsageError("Say what to do: trivet access create NAME, list, or revoke NAME");
+    const query = new URLSearchParams({ name: given.operand, role: given.text("role") ?? "reader" });
+    const made = await orderAgent(apisForAdmin(given, io.env), `/cluster/access?${query}`);
+    printAnswer(given, io, made, String(made["token"]));
     return EXIT_CODE.done;
   },
+};
+
+const list: Command = {
+  name: "list",
+  summary: "list the access tokens and their roles",
+  operands: "",
+  operandsMax: 0,
+  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  examples: [],
+  async run(given, io) {
+    const { tokens } = await orderAgent(apisForAdmin(given, io.env), "/cluster/access", "GET");
+    const columns = ["NAME", "ROLE"].map((title) => ({ title, align: "left" }) as const);
+    const rows = (tokens as readonly ListedAccess[]).map(({ name, role }) => [name, role]);
+    printAnswer(given, io, tokens, drawTable(columns, rows).join("\n"));
+    return EXIT_CODE.done;
+  },
+};
+
+const revoke: Command = {
+  name: "revoke",
+  summary: "revoke an access token",
+  operands: "NAME",
+  operandsMax: 1,
+  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  examples: [{ line: "trivet access revoke till-3", does: "locks out every client that uses this token" }],
+  async run(given, io) {
+    const path = `/cluster/access/${encodeURIComponent(given.operand)}`;
+    const answer = await orderAgent(apisForAdmin(given, io.env), path, "DELETE");
+    printAnswer(given, io, answer, `Revoked the access token ${answer["revoked"]}.`);
+    return EXIT_CODE.done;
+  },
+};
+
+export const accessCommand: CommandGroup = {
+  name: "access",
+  summary: "manage access tokens, which let people and programs use the API",
+  subcommands: [create, list, revoke],
 };

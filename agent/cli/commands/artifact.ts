@@ -8,6 +8,8 @@ import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import {
   type Command,
+  type CommandGroup,
+  type CommandIo,
   EXIT_CODE,
   JSON_FLAG,
   type ParsedArguments,
@@ -18,87 +20,132 @@ import {
 /** Enough for all files that an artifact may have. */
 const OPERANDS_MAX = 66;
 
-export const artifactCommand: Command = {
-  name: "artifact",
-  summary: "pack, sign and inspect updates for boxes",
-  operands: "keygen KEY|build ARTIFACT FILE...|sign ARTIFACT|verify ARTIFACT|inspect ARTIFACT",
+const keygen: Command = {
+  name: "keygen",
+  summary: "create a key pair for signing artifacts",
+  operands: "KEY",
+  operandsMax: 1,
+  flags: [JSON_FLAG],
+  examples: [
+    {
+      line: "trivet artifact keygen shop.key",
+      does: "writes the private key shop.key, and shop.key.pem for the boxes",
+    },
+  ],
+  async run(given, io) {
+    const path = given.operand;
+    const keyId = await makeKey(path);
+    const text = `Wrote ${path}, the signing key: keep it secret. Copy ${path}.pem to /etc/trivet/artifact-keys on the boxes.`;
+    printAnswer(given, io, { keyId }, text);
+    return EXIT_CODE.done;
+  },
+};
+
+const build: Command = {
+  name: "build",
+  summary: "pack files into an artifact",
+  operands: "ARTIFACT FILE...",
   operandsMax: OPERANDS_MAX,
   flags: [
-    { name: "name", placeholder: "NAME", doc: "for build: what it is" },
-    { name: "version", placeholder: "VERSION", doc: "for build: which one" },
+    { name: "name", placeholder: "NAME", isRequired: true, doc: "the name of the software" },
+    { name: "version", placeholder: "VERSION", isRequired: true, doc: "the version of the software" },
     {
       name: "compatible",
       placeholder: "BOARD",
       isList: true,
-      doc: "for build: a board that it fits, as in /proc/device-tree/compatible; repeatable (default: any)",
+      doc: "a supported board, as named in /proc/device-tree/compatible; repeatable (default: any)",
     },
-    {
-      name: "key",
-      placeholder: "FILE",
-      doc: "for build and sign: the private key; for verify: the public one",
-    },
+    { name: "key", placeholder: "FILE", doc: "sign the artifact with this private key" },
     JSON_FLAG,
   ],
   examples: [
-    { line: "trivet artifact keygen shop.key", does: "makes shop.key, and shop.key.pem for the boxes" },
     {
       line: "trivet artifact build app-12.tvt app_12_arm64.deb --name app --version 12 --key shop.key",
-      does: "packs and signs a Debian package",
+      does: "packs and signs a Debian package, for trivet firmware install",
     },
-    { line: "trivet firmware install app-12.tvt", does: "installs it on this box" },
   ],
   async run(given, io) {
-    const [what, path, ...files] = given.operands;
-    if (path === undefined) throw new UsageError(`Say what to do, and with which file: ${this.operands}`);
-    switch (what) {
-      case "keygen": {
-        const keyId = await makeKey(path);
-        const text = `${path} signs: keep it to yourself. ${path}.pem is for the boxes: /etc/trivet/artifact-keys.`;
-        printAnswer(given, io, { keyId }, text);
-        return EXIT_CODE.done;
-      }
-      case "build": {
-        const [name, version] = [needed(given, "name"), needed(given, "version")];
-        const compatible = given.list("compatible");
-        if (files.length === 0) throw new UsageError("Name the files that go into it");
-        const artifact = await buildArtifact({ name, version, compatible }, files);
-        await writeArtifact(path, given.has("key") ? signed(artifact, given) : artifact);
-        break;
-      }
-      case "sign":
-        await writeArtifact(path, signed(await open(path), given));
-        break;
-      case "verify": {
-        const artifact = await open(path);
-        const key = parseTrustedKey(read(needed(given, "key")), needed(given, "key"));
-        verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [key]);
-        // The files are checked as they are read.
-        for await (const { body } of artifact.files()) for await (const _ of body);
-        break;
-      }
-      case "inspect":
-        break;
-      default:
-        throw new UsageError(`trivet artifact does not know ${JSON.stringify(what)}: ${this.operands}`);
-    }
-    const { manifest, signatures } = await open(path);
-    const signedBy = signatures.map(({ keyId }) => keyId);
-    const lines = [
-      `${manifest.name} ${manifest.version}, for ${manifest.compatible.join(" or ") || "any board"}`,
-      ...manifest.files.map(({ name, bytes, sha256 }) => `  ${name}  ${bytes} bytes  ${sha256}`),
-      `signed by ${signedBy.join(", ") || "nobody: no box takes it"}`,
-    ];
-    printAnswer(given, io, { ...manifest, signedBy }, lines.join("\n"));
-    return EXIT_CODE.done;
+    const [path = "", ...files] = given.operands;
+    const [name, version] = [given.text("name") ?? "", given.text("version") ?? ""];
+    const artifact = await buildArtifact({ name, version, compatible: given.list("compatible") }, files);
+    await writeArtifact(path, given.has("key") ? signed(artifact, given) : artifact);
+    return printManifest(given, io);
   },
 };
+
+const sign: Command = {
+  name: "sign",
+  summary: "add a signature to an artifact",
+  operands: "ARTIFACT",
+  operandsMax: 1,
+  flags: [{ name: "key", placeholder: "FILE", isRequired: true, doc: "the private key" }, JSON_FLAG],
+  examples: [
+    { line: "trivet artifact sign app-12.tvt --key shop.key", does: "keeps the signatures of other keys" },
+  ],
+  async run(given, io) {
+    await writeArtifact(given.operand, signed(await open(given.operand), given));
+    return printManifest(given, io);
+  },
+};
+
+const verify: Command = {
+  name: "verify",
+  summary: "check an artifact's signature and checksums",
+  operands: "ARTIFACT",
+  operandsMax: 1,
+  flags: [{ name: "key", placeholder: "FILE", isRequired: true, doc: "the public key" }, JSON_FLAG],
+  examples: [
+    {
+      line: "trivet artifact verify app-12.tvt --key shop.key.pem",
+      does: "fails if the artifact is damaged, or not signed with this key",
+    },
+  ],
+  async run(given, io) {
+    const artifact = await open(given.operand);
+    const keyPath = given.text("key") ?? "";
+    verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [
+      parseTrustedKey(read(keyPath), keyPath),
+    ]);
+    // The files are checked as they are read.
+    for await (const { body } of artifact.files()) for await (const _ of body);
+    return printManifest(given, io);
+  },
+};
+
+const inspect: Command = {
+  name: "inspect",
+  summary: "list an artifact's files and signatures without verifying them",
+  operands: "ARTIFACT",
+  operandsMax: 1,
+  flags: [JSON_FLAG],
+  examples: [],
+  run: printManifest,
+};
+
+export const artifactCommand: CommandGroup = {
+  name: "artifact",
+  summary: "pack, sign and inspect updates for boxes",
+  subcommands: [keygen, build, sign, verify, inspect],
+};
+
+async function printManifest(given: ParsedArguments, io: CommandIo): Promise<number> {
+  const { manifest, signatures } = await open(given.operand);
+  const signedBy = signatures.map(({ keyId }) => keyId);
+  const lines = [
+    `${manifest.name} ${manifest.version}, for ${manifest.compatible.join(" or ") || "any board"}`,
+    ...manifest.files.map(({ name, bytes, sha256 }) => `  ${name}  ${bytes} bytes  ${sha256}`),
+    `signed by ${signedBy.join(", ") || "nobody: no box takes it"}`,
+  ];
+  printAnswer(given, io, { ...manifest, signedBy }, lines.join("\n"));
+  return EXIT_CODE.done;
+}
 
 function open(path: string): Promise<OpenArtifact> {
   return openArtifact(createReadStream(path));
 }
 
 function signed<T extends Artifact>(artifact: T, given: ParsedArguments): T {
-  const path = needed(given, "key");
+  const path = given.text("key") ?? "";
   const signature = signWith(parseSigningKey(read(path), path), "artifact", artifact.manifestBytes);
   const others = artifact.signatures.filter(({ keyId }) => keyId !== signature.keyId);
   return { ...artifact, signatures: [...others, signature] };
@@ -110,12 +157,6 @@ export async function makeKey(path: string): Promise<string> {
   await writeFile(path, privateKey.export({ type: "pkcs8", format: "pem" }), { flag: "wx", mode: 0o600 });
   await writeFile(`${path}.pem`, publicKey.export({ type: "spki", format: "pem" }));
   return nodeIdOfKey(publicKeyOf(publicKey));
-}
-
-function needed(given: ParsedArguments, flag: string): string {
-  const value = given.text(flag);
-  if (value === undefined) throw new UsageError(`trivet artifact ${given.operands[0]} needs --${flag}`);
-  return value;
 }
 
 function read(path: string): string {

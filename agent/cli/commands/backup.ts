@@ -1,6 +1,6 @@
 import { API_FLAG, apisOf } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import { type Command, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { fetchBackup } from "../whole-database.ts";
 
@@ -21,8 +21,7 @@ export const backupCommand: Command = {
     { line: "trivet backup --sql - | gzip > shop.sql.gz", does: "- stands for standard output" },
   ],
   async run(given, io) {
-    const [path] = given.operands;
-    if (path === undefined) throw new UsageError("Say where to: trivet backup FILE");
+    const path = given.operand;
     const wanted = { isSql: given.has("sql"), isOwn: given.has("noleader"), hasKeys: true };
     const apis = wanted.isOwn ? apisOf(given, io.env) : await clusterApisOf(given, io);
     const bytes = await fetchBackup(apisForAdmin(given, io.env, apis), wanted, path, io);

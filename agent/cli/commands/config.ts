@@ -4,70 +4,80 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings, formatDefault, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
 import { requestApi } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import {
-  type Command,
-  type CommandIo,
-  EXIT_CODE,
-  JSON_FLAG,
-  type ParsedArguments,
-  printAnswer,
-  UsageError,
-} from "../command.ts";
-import { apisForAdmin } from "../operator-keys.ts";
+import { type Command, type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
+import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable, printable } from "../text-table.ts";
 
 const WIDTH = 100;
 const ANSWER_TIMEOUT_MS = 3_000;
 
-export const configCommand: Command = {
-  name: "config",
-  summary:
-    "check settings without starting an agent, or print them: with their defaults, or those of the running agent",
-  operands: "check|example|show",
-  operandsMax: 1,
-  flags: [
-    ...SETTING_FLAGS,
-    { name: "origin", doc: "for show: also what has set each one" },
-    JSON_FLAG,
-    API_FLAG,
-  ],
+const check: Command = {
+  name: "check",
+  summary: "validate settings without starting an agent",
+  operands: "",
+  operandsMax: 0,
+  flags: SETTING_FLAGS,
   examples: [
-    { line: "trivet config check --config /etc/trivet.yaml", does: "exit code 78, and why, if it is wrong" },
-    { line: "trivet config example > trivet.yaml", does: "a file with every setting and its default" },
-    { line: "trivet config show --origin", does: "what the agent of this box runs with, and why" },
+    {
+      line: "trivet config check --config /etc/trivet.yaml",
+      does: "lists the errors, and exits with 78 if there are any",
+    },
   ],
   async run(given, io) {
-    const { stdout, env } = io;
-    const [what] = given.operands;
-    if (what === "example") stdout.write(exampleFile());
-    else if (what === "check") {
-      const { settings, faults } = await agentSettings(given, env);
-      for (const fault of faults) throw fault;
-      if (settings.peerCa !== null) readAuthorities(settings.peerCa);
-      stdout.write("An agent can start with these settings.\n");
-    } else if (what === "show") await show(given, io);
-    else throw new UsageError("Say what to do: trivet config check, example, or show");
+    const { settings, faults } = await agentSettings(given, io.env);
+    for (const fault of faults) throw fault;
+    if (settings.peerCa !== null) readAuthorities(settings.peerCa);
+    io.stdout.write("An agent can start with these settings.\n");
     return EXIT_CODE.done;
   },
 };
 
-/** Of the running agent. */
-async function show(given: ParsedArguments, io: CommandIo): Promise<void> {
-  const request = { path: "/settings", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
-  const { text, status } = await requestApi(apisForAdmin(given, io.env), request);
-  if (status !== 200)
-    throw new TrivetError("refused", `The agent does not show its settings: ${text.trim()}`);
-  const settings = JSON.parse(text) as readonly SettingShown[];
-  const titles = ["SETTING", "VALUE", ...(given.has("origin") ? ["SET BY"] : [])];
-  const rows = settings.map(({ name, value, source }) => [
-    name,
-    printable(formatDefault(value)) || "-",
-    source,
-  ]);
-  const columns = titles.map((title) => ({ title, align: "left" }) as const);
-  const cells = rows.map((row) => row.slice(0, titles.length));
-  printAnswer(given, io, settings, drawTable(columns, cells).join("\n"));
-}
+const example: Command = {
+  name: "example",
+  summary: "print a configuration file with every setting and its default",
+  operands: "",
+  operandsMax: 0,
+  flags: [],
+  examples: [
+    { line: "trivet config example > trivet.yaml", does: "writes a file for trivet agent --config" },
+  ],
+  async run(_, { stdout }) {
+    stdout.write(exampleFile());
+    return EXIT_CODE.done;
+  },
+};
+
+const show: Command = {
+  name: "show",
+  summary: "print the settings of the running agent",
+  operands: "",
+  operandsMax: 0,
+  flags: [{ name: "origin", doc: "also show where each value comes from" }, JSON_FLAG, DATA_FLAG, API_FLAG],
+  examples: [],
+  async run(given, io) {
+    const request = { path: "/settings", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
+    const { text, status } = await requestApi(apisForAdmin(given, io.env), request);
+    if (status !== 200)
+      throw new TrivetError("refused", `The agent does not show its settings: ${text.trim()}`);
+    const settings = JSON.parse(text) as readonly SettingShown[];
+    const titles = ["SETTING", "VALUE", ...(given.has("origin") ? ["SET BY"] : [])];
+    const rows = settings.map(({ name, value, source }) => [
+      name,
+      printable(formatDefault(value)) || "-",
+      source,
+    ]);
+    const columns = titles.map((title) => ({ title, align: "left" }) as const);
+    const cells = rows.map((row) => row.slice(0, titles.length));
+    printAnswer(given, io, settings, drawTable(columns, cells).join("\n"));
+    return EXIT_CODE.done;
+  },
+};
+
+export const configCommand: CommandGroup = {
+  name: "config",
+  summary: "validate or print an agent's settings",
+  subcommands: [check, example, show],
+};
 
 function exampleFile(): string {
   const settings: readonly Setting<unknown>[] = Object.values(SETTINGS);

@@ -7,7 +7,17 @@ import { pause, systemClock } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { type ApiAnswer, answerIn, refusalIn, requestApi, sendRequest } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
-import { type Command, type CommandIo, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import {
+  type Command,
+  type CommandGroup,
+  type CommandIo,
+  EXIT_CODE,
+  type FlagSpec,
+  JSON_FLAG,
+  type ParsedArguments,
+  printAnswer,
+  UsageError,
+} from "../command.ts";
 import { Progress, StallSignal } from "../progress.ts";
 
 const SOCKET = "/run/trivet-firmware.sock";
@@ -19,38 +29,56 @@ const STALL_MS = 6 * 3_600_000;
 const RESTART_MS = 60_000;
 const NEVER = new AbortController().signal;
 
-export const firmwareCommand: Command = {
-  name: "firmware",
-  summary: "install a signed update on this box, or show how far it has come",
-  operands: "install ARTIFACT|status",
-  operandsMax: 2,
-  flags: [
-    {
-      name: "socket",
-      placeholder: "PATH",
-      doc: `of the installer, which root may ask (default ${SOCKET})`,
-    },
-    JSON_FLAG,
-  ],
+const SOCKET_FLAG: FlagSpec = {
+  name: "socket",
+  placeholder: "PATH",
+  doc: `the installer's socket, which only root can use (default ${SOCKET})`,
+};
+
+const install: Command = {
+  name: "install",
+  summary: "install a signed artifact on this box",
+  operands: "ARTIFACT",
+  operandsMax: 1,
+  flags: [SOCKET_FLAG, JSON_FLAG],
   examples: [
-    { line: "trivet firmware install app-12.tvt", does: "waits until it is installed, or has failed" },
-    { line: "trivet firmware status", does: "what was installed last, also after a reboot" },
+    {
+      line: "trivet firmware install app-12.tvt",
+      does: "waits until the installation has succeeded or failed",
+    },
   ],
   async run(given, io) {
-    const [what, path] = given.operands;
-    const installer = { url: `unix:${given.text("socket") ?? SOCKET}`, token: null, authorities: null };
-    if (what === "install" && path !== undefined) {
-      const { id } = await send(installer, path, io.stderr);
-      const over = await follow(installer, id, io);
-      printAnswer(given, io, over, describe(over));
-      return over.failure === null ? EXIT_CODE.done : EXIT_CODE.failed;
-    }
-    if (what !== "status") throw new UsageError(`Say what to do: ${this.operands}`);
-    const transaction = await look(installer);
+    const installer = installerOf(given);
+    const { id } = await send(installer, given.operand, io.stderr);
+    const over = await follow(installer, id, io);
+    printAnswer(given, io, over, describe(over));
+    return over.failure === null ? EXIT_CODE.done : EXIT_CODE.failed;
+  },
+};
+
+const status: Command = {
+  name: "status",
+  summary: "show the state of the latest installation, even after a reboot",
+  operands: "",
+  operandsMax: 0,
+  flags: [SOCKET_FLAG, JSON_FLAG],
+  examples: [],
+  async run(given, io) {
+    const transaction = await look(installerOf(given));
     printAnswer(given, io, transaction, describe(transaction));
     return EXIT_CODE.done;
   },
 };
+
+export const firmwareCommand: CommandGroup = {
+  name: "firmware",
+  summary: "install a signed update on this box, or show its progress",
+  subcommands: [install, status],
+};
+
+function installerOf(given: ParsedArguments): ApiAddress {
+  return { url: `unix:${given.text("socket") ?? SOCKET}`, token: null, authorities: null };
+}
 
 async function send(installer: ApiAddress, path: string, stderr: CommandIo["stderr"]): Promise<Transaction> {
   const { size } = await stat(path).catch((error: unknown) => {

@@ -2,11 +2,12 @@ import { orderAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import {
   type Command,
+  type CommandGroup,
   EXIT_CODE,
+  type FlagSpec,
   JSON_FLAG,
   type ParsedArguments,
   printAnswer,
-  UsageError,
 } from "../command.ts";
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { exclusively } from "../fleet/fleet-file.ts";
@@ -18,139 +19,314 @@ import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { printable } from "../text-table.ts";
 import { makeKey } from "./artifact.ts";
 
-export const fleetCommand: Command = {
-  name: "fleet",
-  summary: "configure many sites through a broker",
-  operands:
-    "keygen KEY|enrol SITE|rekey SITE|get [SITE]|plan FILE|publish FILE|seal SITE|prepare FILE|rollout FILE|undo [FILE]|status [SITE]|join FILE|show",
-  operandsMax: 2,
+const CLIENT_KEY: FlagSpec = {
+  name: "client-key",
+  placeholder: "FILE",
+  doc: "the private key of --client-cert (PEM)",
+};
+const BROKER_CA: FlagSpec = {
+  name: "broker-ca",
+  placeholder: "FILE",
+  doc: "the CA that signs the broker's certificate (PEM; default: the one in fleet.json, or else the public CAs)",
+};
+
+/** How a site connects to the broker. */
+const SITE_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "broker",
+    placeholder: "MQTT-URL",
+    doc: "the broker that the site connects to (default: the one in fleet.json)",
+  },
+  BROKER_CA,
+  {
+    name: "password-file",
+    placeholder: "FILE",
+    doc: "a file with the site's broker password; the user name is the site's id",
+  },
+  { name: "client-cert", placeholder: "FILE", doc: "the site's TLS client certificate (PEM)" },
+  CLIENT_KEY,
+  { name: "proxy", placeholder: "URL", doc: "the HTTP proxy that the site connects through" },
+];
+
+/** How the operator connects to the broker. */
+const BROKER_FLAGS: readonly FlagSpec[] = [
+  {
+    name: "broker",
+    placeholder: "MQTT-URL",
+    doc: "the broker to connect to; put USER:PASSWORD@ before the host to log in (TRIVET_FLEET_BROKER; default: the one in fleet.json)",
+  },
+  BROKER_CA,
+  { name: "client-cert", placeholder: "FILE", doc: "your TLS client certificate (PEM)" },
+  CLIENT_KEY,
+  { name: "proxy", placeholder: "URL", doc: "the HTTP proxy to connect through" },
+];
+
+const KEY: FlagSpec = { name: "key", placeholder: "FILE", isRequired: true, doc: "the fleet's signing key" };
+const SKIP: FlagSpec = {
+  name: "skip",
+  placeholder: "SITES",
+  doc: "ignore the reports of these sites (comma-separated)",
+};
+const DEADLINE: FlagSpec = {
+  name: "deadline",
+  placeholder: "DURATION",
+  doc: "count a site as failed if it is silent or still applying after this long (default 15m)",
+};
+
+const keygenCommand: Command = {
+  name: "keygen",
+  summary: "create the key that signs a fleet's documents",
+  operands: "KEY",
+  operandsMax: 1,
+  flags: [JSON_FLAG],
+  examples: [
+    {
+      line: "trivet fleet keygen fleet.key",
+      does: "writes the private key fleet.key and the public key fleet.key.pem",
+    },
+  ],
+  async run(given, io) {
+    const keyId = await makeKey(given.operand);
+    printAnswer(given, io, { keyId }, `Wrote ${given.operand}, the fleet's signing key. Keep it secret.`);
+    return EXIT_CODE.done;
+  },
+};
+
+const enrolCommand: Command = {
+  name: "enrol",
+  summary: "add a site to fleet.json, and write its credentials to SITE.site",
+  operands: "SITE",
+  operandsMax: 1,
   flags: [
-    { name: "fleet", placeholder: "NAME", doc: "for the first enrol: what the fleet is called" },
     {
-      name: "broker",
-      placeholder: "MQTT-URL",
-      doc: "for enrol: where the site connects, if not as the first one; otherwise: where this command does, with USER:PASSWORD@ before the host if need be (TRIVET_FLEET_BROKER)",
+      name: "fleet",
+      placeholder: "NAME",
+      doc: "the fleet's name; required the first time, as are --key and --broker",
     },
+    { ...KEY, isRequired: false },
+    ...SITE_FLAGS,
+    JSON_FLAG,
+  ],
+  examples: [
     {
-      name: "broker-ca",
-      placeholder: "FILE",
-      doc: "who signs the certificate of the broker (PEM), if neither a public authority nor one in fleet.json does",
+      line: "trivet fleet enrol 0421 --fleet shop --broker mqtts://mqtt.example:8883 --key fleet.key",
+      does: "creates fleet.json, and writes 0421.site",
     },
+  ],
+  run: (given, io) => exclusively(() => enrol(given.operand, given, io)),
+};
+
+const joinCommand: Command = {
+  name: "join",
+  summary: "make this cluster a site of a fleet; run it on one of the site's boxes",
+  operands: "FILE",
+  operandsMax: 1,
+  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  examples: [
     {
-      name: "key",
-      placeholder: "FILE",
-      doc: "the operator's private key: for publish, and for the first enrol",
+      line: "trivet fleet join 0421.site",
+      does: "exits with 3 if the site cannot connect to the broker yet",
     },
+  ],
+  run: (given, io) => join(given.operand, given, io),
+};
+
+const showCommand: Command = {
+  name: "show",
+  summary: "show this site's fleet status; run it on one of the site's boxes",
+  operands: "",
+  operandsMax: 0,
+  flags: [JSON_FLAG, API_FLAG],
+  examples: [],
+  run: showOwn,
+};
+
+const statusCommand: Command = {
+  name: "status",
+  summary: "show the health of all sites, or the details of one",
+  operands: "[SITE]",
+  operandsMax: 1,
+  flags: [
+    { name: "behind", doc: "list only sites that have a problem or lack the latest documents" },
+    ...BROKER_FLAGS,
+    JSON_FLAG,
+  ],
+  examples: [
+    {
+      line: "trivet fleet status",
+      does: "lists the worst site first; exits with 3 if a site has a problem, or 4 if one refuses writes",
+    },
+    { line: "trivet fleet status 0421", does: "lists all problems of site 0421" },
+  ],
+  run: (given, io) => showSites(given.operand || undefined, given, io),
+};
+
+const getCommand: Command = {
+  name: "get",
+  summary: "print the published document of the fleet, or of one site",
+  operands: "[SITE]",
+  operandsMax: 1,
+  flags: [...BROKER_FLAGS, JSON_FLAG],
+  examples: [{ line: "trivet fleet get > fleet.yaml", does: "saves the current document for editing" }],
+  run: (given, io) => get(given.operand, given, io),
+};
+
+const planCommand: Command = {
+  name: "plan",
+  summary: "show what publishing a document would change",
+  operands: "FILE",
+  operandsMax: 1,
+  flags: [...BROKER_FLAGS, JSON_FLAG],
+  examples: [
+    {
+      line: "trivet fleet plan fleet.yaml",
+      does: "lists the changes and the affected sites, and publishes nothing",
+    },
+  ],
+  run: (given, io) => plan(given.operand, given, io),
+};
+
+const publishCommand: Command = {
+  name: "publish",
+  summary: "validate, sign and publish a document",
+  operands: "FILE",
+  operandsMax: 1,
+  flags: [
+    KEY,
     {
       name: "new-key",
       placeholder: "FILE",
-      doc: "for publish: the private key that takes the place of --key, until all sites have heard of it",
+      doc: "rotate to this signing key; pass both keys until every site has the new one",
     },
+    { name: "replace", doc: "publish even if the file is not based on the published version" },
+    SKIP,
+    ...BROKER_FLAGS,
+    JSON_FLAG,
+  ],
+  examples: [
     {
-      name: "password-file",
-      placeholder: "FILE",
-      doc: "for enrol and rekey: what the site shows the broker, as the user SITE",
+      line: "trivet fleet publish fleet.yaml --key fleet.key",
+      does: "sends the document to all sites at once",
     },
-    {
-      name: "client-cert",
-      placeholder: "FILE",
-      doc: "for enrol: the certificate that the site shows the broker (PEM); otherwise: that this command shows",
-    },
-    { name: "client-key", placeholder: "FILE", doc: "the private key of --client-cert (PEM)" },
-    {
-      name: "proxy",
-      placeholder: "URL",
-      doc: "for enrol: the HTTP proxy that the site goes through; otherwise: that this command goes through",
-    },
-    { name: "pilots", placeholder: "SITES", doc: "for prepare: who gets it first, with commas between" },
+  ],
+  run: (given, io) => exclusively(() => publish(given.operand, given, io)),
+};
+
+const prepareCommand: Command = {
+  name: "prepare",
+  summary: "sign the steps of a staged rollout, and write them to FILE.rollout",
+  operands: "FILE",
+  operandsMax: 1,
+  flags: [
+    KEY,
+    { name: "pilots", placeholder: "SITES", doc: "the sites that get the document first (comma-separated)" },
     {
       name: "steps",
       placeholder: "PERCENTAGES",
-      doc: "for prepare: then so many of all sites (default 10,50)",
+      doc: "the percentage of sites that each later step reaches (default 10,50)",
     },
-    { name: "soak", placeholder: "TIME", doc: "for rollout: how long each step takes at least (default 1h)" },
-    { name: "stop-at", placeholder: "PERCENT", doc: "for rollout: more failures take it back (default 2)" },
-    {
-      name: "deadline",
-      placeholder: "TIME",
-      doc: "for rollout: a site that is silent or applying for this long has failed (default 15m)",
-    },
-    {
-      name: "skip",
-      placeholder: "SITES",
-      doc: "for publish, prepare and rollout: do not go by what these sites report",
-    },
-    { name: "behind", doc: "for status: only sites with a problem, or without the newest documents" },
-    { name: "replace", doc: "for publish: also where the file is not made from what the sites have now" },
+    SKIP,
+    ...BROKER_FLAGS,
     JSON_FLAG,
-    DATA_FLAG,
-    API_FLAG,
   ],
   examples: [
-    { line: "trivet fleet keygen fleet.key", does: "makes the key that signs what sites take" },
-    {
-      line: "trivet fleet enrol 0421 --fleet shop --broker mqtts://mqtt.example:8883 --key fleet.key",
-      does: "writes 0421.site for the site, and fleet.json",
-    },
-    { line: "trivet fleet join 0421.site", does: "on one box of the site" },
-    {
-      line: "trivet fleet rekey 0421",
-      does: "after a theft: writes 0421.site with a new key and broker password",
-    },
-    { line: "trivet fleet plan fleet.yaml", does: "says which sites would get what, and sends nothing" },
-    { line: "trivet fleet publish fleet.yaml --key fleet.key", does: "checks, signs and sends it" },
     {
       line: "trivet fleet prepare fleet.yaml --pilots 0007 --steps 10,50 --key fleet.key",
-      does: "signs the steps of a rollout",
+      does: "prepares four steps: site 0007, 10% of the sites, 50%, and all",
     },
+  ],
+  run: (given, io) => exclusively(() => prepare(given.operand, given, io)),
+};
+
+const rolloutCommand: Command = {
+  name: "rollout",
+  summary: "publish a prepared rollout step by step, and roll back if sites fail",
+  operands: "FILE",
+  operandsMax: 1,
+  flags: [
+    { name: "soak", placeholder: "DURATION", doc: "the minimum time that each step runs (default 1h)" },
     {
-      line: "trivet fleet rollout fleet.yaml.rollout",
-      does: "takes them, one after the other, as long as all goes well",
+      name: "stop-at",
+      placeholder: "PERCENT",
+      doc: "roll back if more than this percentage of sites fail (default 2)",
     },
+    DEADLINE,
+    SKIP,
+    ...BROKER_FLAGS,
+    JSON_FLAG,
+  ],
+  examples: [
+    {
+      line: "trivet fleet rollout fleet.yaml.rollout --soak 30m",
+      does: "needs no key; if it is interrupted, run it again to resume",
+    },
+  ],
+  run: (given, io) => rollOut(given.operand, given, io),
+};
+
+const undoCommand: Command = {
+  name: "undo",
+  summary: "roll back a running or finished rollout",
+  operands: "[FILE]",
+  operandsMax: 1,
+  flags: [
+    { ...DEADLINE, doc: "how long to wait for the sites to report (default and maximum 30s)" },
+    SKIP,
+    ...BROKER_FLAGS,
+    JSON_FLAG,
+  ],
+  examples: [
     {
       line: "trivet fleet undo fleet.yaml.rollout",
-      does: "takes a rollout back, while it runs or afterwards",
+      does: "you can omit the file if it is the only rollout in this directory",
     },
-    { line: "trivet fleet seal 0421 <pin.txt", does: "prints a value that only that site can read" },
-    {
-      line: "trivet fleet status",
-      does: "one line a site, the worst first; exits with 3 if a site has a problem, with 4 if one takes no writes",
-    },
-    { line: "trivet fleet status 0421", does: "all problems of one site" },
   ],
-  async run(given, io) {
-    const [what, operand = ""] = given.operands;
-    if (what === "status") return showSites(operand || undefined, given, io);
-    if (what === "show" && operand === "") return showOwn(given, io);
-    if (what === "undo") return undo(operand || null, given, io);
-    if (what === "get") return get(operand, given, io);
-    if (operand === "") throw new UsageError(`Say what to do: trivet fleet ${this.operands}`);
-    switch (what) {
-      case "keygen": {
-        const keyId = await makeKey(operand);
-        printAnswer(given, io, { keyId }, `${operand} signs for the fleet: keep it to yourself.`);
-        return EXIT_CODE.done;
-      }
-      case "enrol":
-        return exclusively(() => enrol(operand, given, io));
-      case "rekey":
-        return exclusively(() => rekey(operand, given, io));
-      case "plan":
-        return plan(operand, given, io);
-      case "publish":
-        return exclusively(() => publish(operand, given, io));
-      case "seal":
-        return seal(operand, given, io);
-      case "prepare":
-        return exclusively(() => prepare(operand, given, io));
-      case "rollout":
-        return rollOut(operand, given, io);
-      case "join":
-        return join(operand, given, io);
-      default:
-        throw new UsageError(`trivet fleet does not know ${JSON.stringify(what)}: ${this.operands}`);
-    }
-  },
+  run: (given, io) => undo(given.operand || null, given, io),
+};
+
+const sealCommand: Command = {
+  name: "seal",
+  summary: "encrypt a secret from standard input so that only one site can read it",
+  operands: "SITE",
+  operandsMax: 1,
+  flags: [JSON_FLAG],
+  examples: [{ line: "trivet fleet seal 0421 <pin.txt", does: "prints a value to put into a document" }],
+  run: (given, io) => seal(given.operand, given, io),
+};
+
+const rekeyCommand: Command = {
+  name: "rekey",
+  summary: "replace a site's key and broker password, for example after a theft",
+  operands: "SITE",
+  operandsMax: 1,
+  flags: [...SITE_FLAGS, JSON_FLAG],
+  examples: [
+    {
+      line: "trivet fleet rekey 0421",
+      does: "writes a new 0421.site, and 0421.password if the site uses a password",
+    },
+  ],
+  run: (given, io) => exclusively(() => rekey(given.operand, given, io)),
+};
+
+export const fleetCommand: CommandGroup = {
+  name: "fleet",
+  summary: "configure many sites through an MQTT broker",
+  subcommands: [
+    keygenCommand,
+    enrolCommand,
+    joinCommand,
+    showCommand,
+    statusCommand,
+    getCommand,
+    planCommand,
+    publishCommand,
+    prepareCommand,
+    rolloutCommand,
+    undoCommand,
+    sealCommand,
+    rekeyCommand,
+  ],
 };
 
 async function join(path: string, given: ParsedArguments, io: Io): Promise<number> {

@@ -1,6 +1,6 @@
 import { API_FLAG } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import { type Command, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
 import { Progress } from "../progress.ts";
 import { SqlClient } from "../sql/sql-client.ts";
 
@@ -19,9 +19,7 @@ export const importCommand: Command = {
     },
   ],
   async run(given, io) {
-    const [path, table] = given.operands;
-    if (path === undefined || table === undefined)
-      throw new UsageError("Say what and where to: trivet import FILE TABLE");
+    const [path = "", table = ""] = given.operands;
     const client = new SqlClient({
       apis: await clusterApisOf(given, io),
       level: undefined,

@@ -2,46 +2,55 @@ import { systemRandom } from "../../platform/random.ts";
 import { CLUSTER_KEY_BYTES } from "../agent-settings.ts";
 import { orderAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import { type Command, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
 import { apisForAdmin, DATA_FLAG, keyInUse } from "../operator-keys.ts";
+
+const show: Command = {
+  name: "show",
+  summary: "print the cluster key that this node uses",
+  operands: "",
+  operandsMax: 0,
+  flags: [JSON_FLAG, DATA_FLAG],
+  examples: [{ line: "(umask 077; trivet key show > trivet.key)", does: "saves the key for a new box" }],
+  async run(given, io) {
+    const key = Buffer.from(keyInUse(given, io.env).secret).toString("hex");
+    printAnswer(given, io, { key }, key);
+    return EXIT_CODE.done;
+  },
+};
+
+const rotate: Command = {
+  name: "rotate",
+  summary: "replace the cluster key while the cluster keeps running",
+  operands: "",
+  operandsMax: 0,
+  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  examples: [],
+  async run(given, io) {
+    const answer = await orderAgent(apisForAdmin(given, io.env), "/cluster/key/rotate");
+    const text = `Key ${answer["replacing"]} is being replaced; \`trivet status\` shows when that is done.`;
+    printAnswer(given, io, answer, text);
+    return EXIT_CODE.done;
+  },
+};
 
 export const keyCommand: Command = {
   name: "key",
-  summary: "print a new cluster key, for trivet agent --key; show or replace the one in use",
-  operands: "[show|rotate]",
-  operandsMax: 1,
-  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  summary: "print a new cluster key, or show or rotate the current one",
+  operands: "",
+  operandsMax: 0,
+  flags: [JSON_FLAG],
+  subcommands: [show, rotate],
   examples: [
     {
       line: "(umask 077; trivet key > /etc/trivet.key)",
-      does: "makes the key of a cluster: copy the file to all of its boxes, and show it to nobody else",
+      does: "creates a key for trivet agent --key: copy it to every box, and keep it secret",
     },
-    {
-      line: "trivet key rotate",
-      does: "the cluster changes to a new key, and keeps working meanwhile",
-    },
-    { line: "trivet key show", does: "the key that this box uses now, for a new box" },
   ],
   async run(given, io) {
-    const { env } = io;
-    const [what] = given.operands;
-    const printKey = (key: string): void => printAnswer(given, io, { key }, key);
-    switch (what) {
-      case undefined:
-        printKey(newClusterKey());
-        return EXIT_CODE.done;
-      case "show":
-        printKey(Buffer.from(keyInUse(given, env).secret).toString("hex"));
-        return EXIT_CODE.done;
-      case "rotate": {
-        const answer = await orderAgent(apisForAdmin(given, env), "/cluster/key/rotate");
-        const text = `Key ${answer["replacing"]} is being replaced; \`trivet status\` shows when that is done.`;
-        printAnswer(given, io, answer, text);
-        return EXIT_CODE.done;
-      }
-      default:
-        throw new UsageError(`trivet key does not know ${JSON.stringify(what)}: there are show and rotate`);
-    }
+    const key = newClusterKey();
+    printAnswer(given, io, { key }, key);
+    return EXIT_CODE.done;
   },
 };
 

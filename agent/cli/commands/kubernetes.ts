@@ -26,7 +26,7 @@ import { listenOnPath } from "../../platform/listen-on-path.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { passedFd } from "../../platform/service-manager.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { type Command, EXIT_CODE, UsageError } from "../command.ts";
+import { type Command, type CommandGroup, EXIT_CODE, UsageError } from "../command.ts";
 import { DAYS_FLAG, endOf } from "./authority.ts";
 
 export const kubectlCommand: Command = {
@@ -95,20 +95,19 @@ export const kubeconfigCommand: Command = {
   },
 };
 
-export const imageCommand: Command = {
-  name: "image",
-  summary: "give this box's Kubernetes the images in a file, so that it needs no registry; as root",
-  operands: "import FILE",
-  operandsMax: 2,
+const importImages: Command = {
+  name: "import",
+  summary: "import the container images in an archive on this box; needs root",
+  operands: "FILE",
+  operandsMax: 1,
   flags: [],
   examples: [
     {
       line: "trivet image import till.tar",
-      does: `a file of docker save or podman save; it is kept in ${IMAGES_DIRECTORY}`,
+      does: `imports the output of docker save or podman save, and keeps it in ${IMAGES_DIRECTORY}`,
     },
   ],
-  async run({ operands: [verb, file] }, { stdout }) {
-    if (verb !== "import" || file === undefined) throw new UsageError("trivet image needs: import FILE");
+  async run({ operand: file }, { stdout }) {
     const name = basename(file);
     if (!isArchiveName(name)) throw new UsageError(`${file} must end in .tar, .tar.gz or .tgz`);
     await readSpec();
@@ -128,6 +127,12 @@ export const imageCommand: Command = {
     stdout.write(`${name} is imported on this box.\n`);
     return EXIT_CODE.done;
   },
+};
+
+export const imageCommand: CommandGroup = {
+  name: "image",
+  summary: "give Kubernetes container images without a registry",
+  subcommands: [importImages],
 };
 
 /** As `systemd/kubernetes/trivet-kubernetes.socket` names what it passes. */

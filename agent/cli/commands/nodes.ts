@@ -98,8 +98,7 @@ export const removeCommand: Command = {
   ],
   examples: [{ line: "trivet remove shop-3", does: "by its name, its id, or the first digits of its id" }],
   async run(given, io) {
-    const [node] = given.operands;
-    if (node === undefined) throw new UsageError("Say which node: trivet remove NODE");
+    const node = given.operand;
     const answer = await orderAgent(
       apisForAdmin(given, io.env, await clusterApisOf(given, io)),
       `/cluster/remove?node=${encodeURIComponent(node)}${given.has("force") ? "&force" : ""}`,

@@ -28,8 +28,7 @@ export const restoreCommand: Command = {
     { line: "trivet sql < shop.sql", does: "runs SQL, which adds to the data" },
   ],
   async run(given, io) {
-    const [path] = given.operands;
-    if (path === undefined) throw new UsageError("Say what: trivet restore FILE");
+    const path = given.operand;
     const only = given.text("only");
     if (only !== undefined && only !== "sql" && only !== "etcd")
       throw new UsageError("--only takes sql or etcd");

@@ -1,6 +1,6 @@
 import { orderAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
-import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
+import { type Command, type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable } from "../text-table.ts";
 
@@ -14,43 +14,63 @@ interface ListedToken {
   readonly expiresMs: number | null;
 }
 
-export const tokenCommand: Command = {
-  name: "token",
-  summary: "let new boxes into the cluster: make a join token, list them, revoke one",
-  operands: "create|list|revoke ID",
-  operandsMax: 2,
+const create: Command = {
+  name: "create",
+  summary: "create a join token and print it",
+  operands: "",
+  operandsMax: 0,
   flags: [
-    { name: "uses", placeholder: "COUNT", doc: "how many boxes may use it (default 1)" },
-    { name: "ttl", placeholder: "DURATION", doc: "how long it is valid, such as 30m or 24h (default 1h)" },
+    { name: "uses", placeholder: "COUNT", doc: "how many nodes can join with the token (default 1)" },
+    { name: "ttl", placeholder: "DURATION", doc: "how long the token is valid (default 1h)" },
     JSON_FLAG,
     DATA_FLAG,
     API_FLAG,
   ],
   examples: [
-    {
-      line: "trivet token create --uses 1 --ttl 1h",
-      does: "prints one: give it to trivet agent --token-file",
-    },
-    { line: "trivet token revoke 1f0c", does: "by the beginning of its id" },
+    { line: "trivet token create --uses 1 --ttl 1h", does: "prints a token for trivet agent --token-file" },
   ],
   async run(given, io) {
-    const [what, id = ""] = given.operands;
-    const order = (path: string, method?: "GET" | "DELETE"): ReturnType<typeof orderAgent> =>
-      orderAgent(apisForAdmin(given, io.env), path, method);
-    if (what === "create") {
-      const query = new URLSearchParams({ uses: given.text("uses") ?? "1", ttl: given.text("ttl") ?? "1h" });
-      const made = await order(`/cluster/tokens?${query}`);
-      printAnswer(given, io, made, String(made["token"]));
-    } else if (what === "list") {
-      const { tokens } = await order("/cluster/tokens", "GET");
-      printAnswer(given, io, tokens, drawTokens(tokens as readonly ListedToken[]).join("\n"));
-    } else if (what === "revoke" && id !== "") {
-      const answer = await order(`/cluster/tokens/${encodeURIComponent(id)}`, "DELETE");
-      const revoked = String(answer["revoked"]).slice(0, ID_DIGITS);
-      printAnswer(given, io, answer, `Nobody comes in with ${revoked} any more.`);
-    } else throw new UsageError("Say what to do: trivet token create, list, or revoke ID");
+    const query = new URLSearchParams({ uses: given.text("uses") ?? "1", ttl: given.text("ttl") ?? "1h" });
+    const made = await orderAgent(apisForAdmin(given, io.env), `/cluster/tokens?${query}`);
+    printAnswer(given, io, made, String(made["token"]));
     return EXIT_CODE.done;
   },
+};
+
+const list: Command = {
+  name: "list",
+  summary: "list the join tokens",
+  operands: "",
+  operandsMax: 0,
+  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  examples: [],
+  async run(given, io) {
+    const { tokens } = await orderAgent(apisForAdmin(given, io.env), "/cluster/tokens", "GET");
+    printAnswer(given, io, tokens, drawTokens(tokens as readonly ListedToken[]).join("\n"));
+    return EXIT_CODE.done;
+  },
+};
+
+const revoke: Command = {
+  name: "revoke",
+  summary: "revoke a join token",
+  operands: "ID",
+  operandsMax: 1,
+  flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
+  examples: [{ line: "trivet token revoke 1f0c", does: "the first digits of the id are enough" }],
+  async run(given, io) {
+    const path = `/cluster/tokens/${encodeURIComponent(given.operand)}`;
+    const answer = await orderAgent(apisForAdmin(given, io.env), path, "DELETE");
+    const id = String(answer["revoked"]).slice(0, ID_DIGITS);
+    printAnswer(given, io, answer, `Revoked the join token ${id}.`);
+    return EXIT_CODE.done;
+  },
+};
+
+export const tokenCommand: CommandGroup = {
+  name: "token",
+  summary: "manage join tokens, which let new nodes into the cluster",
+  subcommands: [create, list, revoke],
 };
 
 function drawTokens(tokens: readonly ListedToken[]): readonly string[] {

@@ -99,7 +99,6 @@ export async function prepare(path: string, given: ParsedArguments, io: Io): Pro
       throw new UsageError(
         "A rollout changes the fleet's document: publish a first one with trivet fleet publish",
       );
-    if (given.has("new-key")) throw new UsageError("--new-key is for trivet fleet publish");
     const signers = signersFor(given, fleet, wanted);
     const version = nextVersion(wanted.version, before.version, false);
     assertBased(path, wanted, before);

@@ -75,8 +75,7 @@ export function sitesIn(given: ParsedArguments, flag: string, fleet: Fleet): rea
 }
 
 export function operatorKey(given: ParsedArguments): KeyObject {
-  const path = given.text("key");
-  if (path === undefined) throw new UsageError(`trivet fleet ${given.operands[0]} needs --key`);
+  const path = given.text("key") ?? "";
   return parseSigningKey(read(path), path);
 }
 

@@ -68,7 +68,11 @@ async function run(t: Test, cluster: TestCluster, page: string, blocks: readonly
 /** The command is there, and so are its flags. */
 async function checkWords(t: Test, page: string, line: string): Promise<void> {
   const [command = "", ...words] = line.trim().split(/\s+/);
-  const { code, stdout } = await runTrivet([command, "--help"]);
+  const { code, stdout } = await runTrivet([
+    "help",
+    command,
+    ...words.slice(0, 1).filter((word) => /^[a-z]+$/.test(word)),
+  ]);
   t.equal(code, 0, `${page}: trivet ${command}`);
   // Its flags are kubectl's.
   if (command === "kubectl") return;

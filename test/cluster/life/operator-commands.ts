@@ -96,7 +96,9 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
     t.equal(await complete("trivet", "sta"), "status");
     t.equal(await complete("trivet", "status", "--wat"), "--watch");
     t.equal(await complete("trivet", "access", "cr"), "create");
-    t.match(await runTrivet(["completion", "fish"]), { code: 2, stderr: /bash or zsh/ });
+    t.equal(await complete("trivet", "help", "fleet", "en"), "enrol");
+    t.equal(await complete("trivet", "fleet", "rollout", "a.rollout", "--s"), "--soak --stop-at --skip");
+    t.match(await runTrivet(["completion", "fish"]), { code: 2, stderr: /there are bash, zsh/ });
   });
 
   await t.test("trivet transfer", async (t) => {
