@@ -59,8 +59,9 @@
 #site-file:
 
 # How long the link to the fleet's broker may be idle before a ping; the agent shortens it if idle
-# links are cut. It must be a whole number of seconds from 5 to 1200. (TRIVET_FLEET_KEEPALIVE)
-#fleet-keepalive: 300
+# links are cut. It must be a duration from 5s to 20m, in whole seconds (the default unit).
+# (TRIVET_FLEET_KEEPALIVE)
+#fleet-keepalive: 5m
 
 # Where this node keeps what the fleet configures for programs, a file NAME.json each; other .json
 # files there are removed, and only the agent's group can read a file with sealed values (under
@@ -114,8 +115,8 @@
 #mqtt-tls: on
 
 # How long the certificate of this node is valid; it is renewed after two thirds of that. It must be
-# a whole number of seconds from 10 to 315360000. (TRIVET_CERTIFICATE_LIFE)
-#certificate-life: 7776000
+# a duration from 10s to 3650d, in whole seconds (the default unit). (TRIVET_CERTIFICATE_LIFE)
+#certificate-life: 90d
 
 # A broker to meet other nodes on; repeatable (comma-separated in the variable). With a password in
 # the variable or the file: everybody on this machine sees flags. Each must be mqtt://HOST:PORT or
@@ -135,42 +136,43 @@
 # number of nodes from 1 to 9. (TRIVET_BOOTSTRAP_EXPECT)
 #bootstrap-expect: 1
 
-# How often a leader sends heartbeats. It must be a whole number of milliseconds from 20 to 5000.
-# (TRIVET_HEARTBEAT_MS)
-#heartbeat-ms: 150
+# How often a leader sends heartbeats. It must be a duration from 20ms to 5s, in whole milliseconds
+# (the default unit). (TRIVET_HEARTBEAT_MS)
+#heartbeat-ms: 150ms
 
 # How often a leader sends heartbeats after 3 s without a write; a silent failure is noticed that
-# much later then. 30000 suits metered links, 0 never slows down. It must be a whole number of
-# milliseconds from 0 to 60000. (TRIVET_IDLE_HEARTBEAT_MS)
-#idle-heartbeat-ms: 1000
+# much later then. 30s suits metered links, 0 never slows down. It must be a duration from 0 to 1m,
+# in whole milliseconds (the default unit). (TRIVET_IDLE_HEARTBEAT_MS)
+#idle-heartbeat-ms: 1s
 
 # Without a leader for this long (up to twice that), a voter campaigns; at least 3 heartbeats. It
-# must be a whole number of milliseconds from 100 to 60000. (TRIVET_ELECTION_TIMEOUT_MS)
-#election-timeout-ms: 900
+# must be a duration from 100ms to 1m, in whole milliseconds (the default unit).
+# (TRIVET_ELECTION_TIMEOUT_MS)
+#election-timeout-ms: 900ms
 
-# Slow links and disks, as measured, raise the election timeout up to this. It must be a whole
-# number of milliseconds from 100 to 600000. (TRIVET_ELECTION_TIMEOUT_MAX_MS)
-#election-timeout-max-ms: 10000
+# Slow links and disks, as measured, raise the election timeout up to this. It must be a duration
+# from 100ms to 10m, in whole milliseconds (the default unit). (TRIVET_ELECTION_TIMEOUT_MAX_MS)
+#election-timeout-max-ms: 10s
 
 # Log that is kept (in memory, too) for nodes that were away; who needs more gets a snapshot. It
 # must be a whole number of bytes from 65536 to 1073741824. (TRIVET_LOG_RETAIN)
 #log-retain: 8388608
 
 # How long a box can still go back to the release before, once all nodes run this one. It must be a
-# whole number of seconds from 0 to 31536000. (TRIVET_UPGRADE_DELAY)
-#upgrade-delay: 3600
+# duration from 0 to 365d, in whole seconds (the default unit). (TRIVET_UPGRADE_DELAY)
+#upgrade-delay: 1h
 
-# Deadline of a write that names none. It must be a whole number of milliseconds from 100 to 600000.
-# (TRIVET_REQUEST_TIMEOUT_MS)
-#request-timeout-ms: 10000
+# Deadline of a write that names none. It must be a duration from 100ms to 10m, in whole
+# milliseconds (the default unit). (TRIVET_REQUEST_TIMEOUT_MS)
+#request-timeout-ms: 10s
 
-# Longest deadline that a request may ask for. It must be a whole number of milliseconds from 100 to
-# 600000. (TRIVET_REQUEST_TIMEOUT_MAX_MS)
-#request-timeout-max-ms: 60000
+# Longest deadline that a request may ask for. It must be a duration from 100ms to 10m, in whole
+# milliseconds (the default unit). (TRIVET_REQUEST_TIMEOUT_MAX_MS)
+#request-timeout-max-ms: 1m
 
-# Deadline of a query that names none. It must be a whole number of milliseconds from 100 to 600000.
-# (TRIVET_QUERY_TIMEOUT_MS)
-#query-timeout-ms: 10000
+# Deadline of a query that names none. It must be a duration from 100ms to 10m, in whole
+# milliseconds (the default unit). (TRIVET_QUERY_TIMEOUT_MS)
+#query-timeout-ms: 10s
 
 # Largest request body. It must be a whole number of bytes from 1024 to 8388608. (TRIVET_BODY_LIMIT)
 #body-limit: 4194304
@@ -188,9 +190,9 @@
 # writes none. It must be the path of a directory. (TRIVET_BACKUP_DIR)
 #backup-dir:
 
-# From one backup to the next. It must be a whole number of seconds from 60 to 31536000.
-# (TRIVET_BACKUP_INTERVAL)
-#backup-interval: 86400
+# From one backup to the next. It must be a duration from 1m to 365d, in whole seconds (the default
+# unit). (TRIVET_BACKUP_INTERVAL)
+#backup-interval: 1d
 
 # How many backups of this node are kept, the newest. It must be a whole number of backups from 1 to
 # 10000. (TRIVET_BACKUP_KEEP)

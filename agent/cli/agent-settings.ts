@@ -102,7 +102,7 @@ function withKept(withRemote: AgentSettings["withRemote"], kept: RemoteSettings)
 
 function flagOf(setting: Setting<unknown>): FlagSpec {
   const { name, kind, doc } = setting;
-  const shown = formatDefault(setting.defaultOf({ hostname: "" }));
+  const shown = (kind.format ?? formatDefault)(setting.defaultOf({ hostname: "" }));
   const suffix = name === "name" || shown === "" ? "" : ` (default ${shown})`;
   return { name, placeholder: kind.placeholder, isList: kind.isList, doc: `${doc}${suffix}` };
 }

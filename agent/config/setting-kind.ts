@@ -1,5 +1,6 @@
 import { isIPv4, isIPv6 } from "node:net";
 import { resolve } from "node:path";
+import { formatDuration, parseDuration, UNIT_MS } from "./duration.ts";
 
 /** How one setting is read. Values are text; variables have lists as text, too, and YAML has maps. */
 export interface SettingKind<T> {
@@ -11,6 +12,8 @@ export interface SettingKind<T> {
   readonly isList: boolean;
   /** Undefined if `found` is not allowed. */
   parse(found: unknown): T | undefined;
+  /** How the help shows a default, if the bare value would be unclear. */
+  format?(value: T): string;
 }
 
 /** A whole number from `min` to `max`. */
@@ -28,6 +31,27 @@ export function integer(range: {
       const value = typeof found === "string" && /\d/.test(found) ? Number(found) : found;
       if (typeof value !== "number" || !Number.isInteger(value)) return undefined;
       return value >= range.min && value <= range.max ? value : undefined;
+    },
+  };
+}
+
+/** A duration such as `60`, `60s` or `1m`. `min`, `max`, a bare number and the result are all in `unit`. */
+export function duration(range: {
+  readonly min: number;
+  readonly max: number;
+  readonly unit: "seconds" | "milliseconds";
+}): SettingKind<number> {
+  const unit = range.unit === "seconds" ? "s" : "ms";
+  const format = (value: number): string => formatDuration(value * UNIT_MS[unit]);
+  return {
+    placeholder: "DURATION",
+    allowed: `it must be a duration from ${format(range.min)} to ${format(range.max)}, in whole ${range.unit} (the default unit)`,
+    isList: false,
+    format,
+    parse(found) {
+      // A fleet's document has numbers, too.
+      const durationMs = parseDuration(typeof found === "object" ? "" : String(found), unit);
+      return durationMs === undefined ? undefined : integer(range).parse(durationMs / UNIT_MS[unit]);
     },
   };
 }

@@ -3,7 +3,7 @@ import t from "tap";
 import type { Door } from "../../agent/api/http/api-request.ts";
 import { createRequestGuard } from "../../agent/api/http/gate.ts";
 import { parseJson } from "../../agent/api/http/parse-json.ts";
-import { parseGoDuration, QueryString } from "../../agent/api/http/query-string.ts";
+import { QueryString } from "../../agent/api/http/query-string.ts";
 import { RequestBudget } from "../../agent/api/http/request-budget.ts";
 import { type JsonValue, writeJson } from "../../agent/api/http/write-json.ts";
 import { encodeResults } from "../../agent/api/routes/encode-results.ts";
@@ -245,21 +245,6 @@ t.test("encodeResults() gives a long answer away piece by piece", async (t) => {
   }
   t.ok(taken.length > 5 && taken.every(({ length }) => length < 256 * 1024), `${taken.length} pieces`);
   t.ok(Buffer.concat(taken).toString() === text);
-});
-
-t.test("parseGoDuration() reads Go's durations", async (t) => {
-  const known = {
-    "5s": 5000,
-    "300ms": 300,
-    "1m30s": 90_000,
-    "1.5h": 5_400_000,
-    ".5s": 500,
-    "0": 0,
-    "10us": 0.01,
-  };
-  for (const [text, ms] of Object.entries(known)) t.equal(parseGoDuration(text), ms, text);
-  for (const text of ["", "5", "s", "-1s", "1 s", "1d", "1e3s", "..s"])
-    t.equal(parseGoDuration(text), undefined, text);
 });
 
 t.test("QueryString guesses nothing", async (t) => {

@@ -128,7 +128,7 @@ t.test("trivet ends with 2 and a hint if it is used wrongly", async (t) => {
     [["status", "--api", "http://127.0.0.1:4001/db"], /it must be a URL/],
     [["transfer", "--api", "http://[::1]:1", "--api", "http://[::1]:2"], /the one agent that is to lead/],
     [["sql", "--level", "best", "SELECT 1"], /one of none, weak/],
-    [["sql", "--timeout", "0", "SELECT 1"], /seconds from.*\ntrivet: try trivet sql --help\n$/],
+    [["sql", "--timeout", "0", "SELECT 1"], /duration from 1ms to 10m.*\ntrivet: try trivet sql --help\n$/],
     [["sql", "SELECT", "1"], /"1"/],
     [["sql", " .tables"], /\.tables is for the prompt/],
   ];
@@ -210,7 +210,7 @@ t.test("trivet status --check and --wait tell a script how the cluster is", asyn
     t.equal((await runTrivet(["status", "--check", "--api", api])).code, code);
     t.equal((await runTrivet(["status", "--api", api])).code, 0);
   }
-  t.equal((await runTrivet(["status", "--wait", "leader", "--api", lone])).code, 0);
+  t.equal((await runTrivet(["status", "--wait", "leader", "--timeout", "60", "--api", lone])).code, 0);
   t.match(await runTrivet(["status", "--wait", "ha", "--timeout", "10ms", "--api", lame]), {
     code: 1,
     stderr: /did not come to that.*degraded: 2 of 3 voters/,
@@ -276,7 +276,10 @@ t.test("trivet sql runs statements and draws their rows", async (t) => {
     stdout: "ok\n",
   });
   const insert = "INSERT INTO sale VALUES (1, 'a' || char(27, 10)), (9007199254740993, NULL)";
-  t.match(await runTrivet(["sql", ...api, insert]), { code: 0, stdout: "2 rows affected\n" });
+  t.match(await runTrivet(["sql", "--timeout", "5s", ...api, insert]), {
+    code: 0,
+    stdout: "2 rows affected\n",
+  });
   const rows = await runTrivet(["sql", ...api, "SELECT id, what FROM sale ORDER BY id"]);
   t.equal(
     rows.stdout,

@@ -99,7 +99,7 @@ t.test("new nodes join with a token", { timeout: 270_000 }, async (t) => {
         return raft.role === "leader" && cluster.name === "trivet";
       });
       await alone.stop();
-      const token = await operate(first, "token", "create", "--uses", "1", "--ttl", "1h");
+      const token = await operate(first, "token", "create", "--uses", "1", "--ttl", "3600");
       await writeFile(tokenFile, token);
       const program = ["--import", WITHOUT_CLOCK, BUNDLE, "agent"];
       const second = await open("n2", ["--token-file", tokenFile], { program });

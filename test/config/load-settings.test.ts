@@ -2,6 +2,7 @@ import fc from "fast-check";
 import t from "tap";
 import { parseClusterKey } from "../../agent/cli/agent-settings.ts";
 import { ConfigError, nearestWord } from "../../agent/config/config-error.ts";
+import { parseDuration } from "../../agent/config/duration.ts";
 import { loadSettings, type SettingsInput } from "../../agent/config/load-settings.ts";
 import { formatHostPort, isLoopbackHost, parseHostPort } from "../../agent/config/setting-kind.ts";
 import { SETTINGS, type Setting, type Settings, variableOf } from "../../agent/config/settings.ts";
@@ -272,7 +273,7 @@ t.test("loadSettings() refuses a file that it cannot read as a mapping", async (
 
 t.test("loadSettings() keeps numbers within their range, whatever is written", async (t) => {
   const numbers = Object.entries(SETTINGS).filter(([, { kind }]) => kind.allowed.includes("whole number"));
-  t.equal(numbers.length, 17);
+  t.equal(numbers.length, 6);
   for (const [key, setting] of numbers as [keyof Settings, Setting<unknown>][]) {
     const [min = 0, max = 0] = setting.kind.allowed.match(/\d+/g)?.map(Number) ?? [];
     const isRead = (text: string): boolean => {
@@ -285,6 +286,38 @@ t.test("loadSettings() keeps numbers within their range, whatever is written", a
     t.equal(setting.kind.parse(max), max);
     t.equal(setting.kind.parse(min - 1), undefined);
     t.equal(setting.kind.parse(String(max + 1)), undefined);
+  }
+});
+
+t.test("parseDuration() reads Go's durations, and days", async (t) => {
+  const known = {
+    "5s": 5000,
+    "300ms": 300,
+    "1m30s": 90_000,
+    "1.5h": 5_400_000,
+    ".5s": 500,
+    "1.1h": 3_960_000,
+    "2d": 172_800_000,
+    "0": 0,
+    "10us": 0.01,
+  };
+  for (const [text, ms] of Object.entries(known)) t.equal(parseDuration(text), ms, text);
+  for (const text of ["", "5", "s", "-1s", "1 s", "1w", "1e3s", "..s"])
+    t.equal(parseDuration(text), undefined, text);
+});
+
+t.test("every duration setting takes a bare number or a unit, within its range", async (t) => {
+  const all: readonly Setting<unknown>[] = Object.values(SETTINGS);
+  const durations = all.filter(({ kind }) => kind.placeholder === "DURATION");
+  t.equal(durations.length, 11);
+  for (const { name, kind } of durations) {
+    const [unit, unitMs] = name.endsWith("-ms") ? ["ms", 1] : ["s", 1_000];
+    for (const found of [120, "120", `120${unit}`]) t.equal(kind.parse(found), 120, `${name}: ${found}`);
+    const [, min = "", max = ""] = /from (\w+) to (\w+)/.exec(kind.allowed) ?? [];
+    const [least = 0, most = 0] = [min, max].map((text) => Number(parseDuration(text)) / unitMs);
+    t.strictSame([kind.parse(min), kind.parse(max)], [least, most], name);
+    for (const found of [least - 1, most + 1, "120.5", "soon", "", [120], null])
+      t.equal(kind.parse(found), undefined, `${name}: ${found}`);
   }
 });
 

@@ -1,3 +1,4 @@
+import { parseDuration } from "../../config/duration.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SessionGuard } from "./service-types.ts";
 
@@ -46,7 +47,7 @@ export class QueryString {
   durationMs(name: string, otherwiseMs: number, maxMs: number): number {
     const value = this.#values.get(name);
     if (value === undefined) return otherwiseMs;
-    const durationMs = parseGoDuration(value);
+    const durationMs = parseDuration(value);
     if (durationMs === undefined || durationMs < 1 || durationMs > maxMs) {
       throw badParameter(`${name} must be a duration from 1ms to ${maxMs}ms, such as 5s or 300ms`);
     }
@@ -87,26 +88,4 @@ function decode(text: string): string {
 
 function badParameter(reason: string): TrivetError {
   return new TrivetError("bad-parameter", `Cannot take the query string: ${reason}.`);
-}
-
-const MILLISECONDS: Readonly<Record<string, number>> = {
-  ns: 1e-6,
-  us: 1e-3,
-  "\u00b5s": 1e-3,
-  "\u03bcs": 1e-3,
-  ms: 1,
-  s: 1000,
-  m: 60_000,
-  h: 3_600_000,
-};
-
-/** Milliseconds of a duration as Go's `time.ParseDuration` takes it (`300ms`, `1.5h`, `1m30s`), undefined if it is none. */
-export function parseGoDuration(text: string): number | undefined {
-  if (text === "0") return 0;
-  if (!/^\+?(?:(?:\d+\.?\d*|\.\d+)(?:ns|us|\u00b5s|\u03bcs|ms|s|m|h))+$/.test(text)) return undefined;
-  let sum = 0;
-  for (const [, amount, unit = ""] of text.matchAll(/([\d.]+)([a-z\u00b5\u03bc]+)/g)) {
-    sum += Number(amount) * (MILLISECONDS[unit] ?? Number.NaN);
-  }
-  return Number.isFinite(sum) ? sum : undefined;
 }

@@ -1,28 +1,28 @@
 import { generateKeyPairSync } from "node:crypto";
+import { UNIT_MS } from "../../config/duration.ts";
 import { plainName } from "../../config/setting-kind.ts";
 import { SETTINGS } from "../../config/settings.ts";
 import { systemClock } from "../../platform/clock.ts";
 import { Authority } from "../../security/tls/authority.ts";
 import { keptClusterName, readClusterKey } from "../agent-settings.ts";
-import { type Command, EXIT_CODE, type FlagSpec, type ParsedArguments, UsageError } from "../command.ts";
+import { type Command, EXIT_CODE, type ParsedArguments, UsageError } from "../command.ts";
+import { durationFlag } from "../duration-flag.ts";
 import { DATA_FLAG, dataOf, keyInUse, keysIn } from "../operator-keys.ts";
 
 const DEFAULT_CLUSTER = SETTINGS.cluster.defaultOf({ hostname: "" });
-const DAYS_DEFAULT = "365";
-const DAY_MS = 24 * 3_600_000;
 
-export const DAYS_FLAG: FlagSpec = {
+export const DAYS_FLAG = durationFlag({
   name: "days",
-  placeholder: "N",
-  doc: `how long the certificate is valid, unless the cluster key changes (default ${DAYS_DEFAULT})`,
-};
+  doc: "how many days the certificate is valid, unless the cluster key changes first",
+  default: "365",
+  bareUnit: "d",
+  minMs: UNIT_MS.h,
+  maxMs: 99_999 * UNIT_MS.d,
+});
 
 /** When a certificate ends that is made now, by `DAYS_FLAG`: wall clock, milliseconds. */
 export function endOf(given: ParsedArguments): number {
-  const days = given.text("days") ?? DAYS_DEFAULT;
-  if (!/^[1-9]\d{0,4}$/.test(days))
-    throw new UsageError(`--days: found ${JSON.stringify(days)}, but it must be a number from 1 to 99999`);
-  return systemClock.wallMs() + Number(days) * DAY_MS;
+  return systemClock.wallMs() + DAYS_FLAG.readMs(given);
 }
 
 export const authorityCommand: Command = {

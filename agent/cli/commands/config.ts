@@ -91,7 +91,7 @@ function exampleFile(): string {
 
 function describe({ name, fileKey = name, kind, doc, defaultOf }: Setting<unknown>): readonly string[] {
   const text = `${sentence(doc)} ${sentence(kind.allowed)}`;
-  const value = name === "name" ? "shop-1" : formatDefault(defaultOf({ hostname: "" }));
+  const value = name === "name" ? "shop-1" : (kind.format ?? formatDefault)(defaultOf({ hostname: "" }));
   return [...wrapped(`${text} (${variableOf(name)})`), `#${fileKey}:${value === "" ? "" : ` ${value}`}`];
 }
 

@@ -12,7 +12,7 @@ import {
 import { enrol, rekey } from "../fleet/enrol.ts";
 import { exclusively } from "../fleet/fleet-file.ts";
 import { get, plan, prepare, publish, seal } from "../fleet/publish.ts";
-import { rollOut, undo } from "../fleet/roll-out.ts";
+import { DEADLINE, rollOut, SOAK, undo } from "../fleet/roll-out.ts";
 import { showOwn, showSites } from "../fleet/show-sites.ts";
 import { type Io, read } from "../fleet/with-broker.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
@@ -66,11 +66,6 @@ const SKIP: FlagSpec = {
   name: "skip",
   placeholder: "SITES",
   doc: "ignore the reports of these sites (comma-separated)",
-};
-const DEADLINE: FlagSpec = {
-  name: "deadline",
-  placeholder: "DURATION",
-  doc: "count a site as failed if it is silent or still applying after this long (default 15m)",
 };
 
 const keygenCommand: Command = {
@@ -244,7 +239,7 @@ const rolloutCommand: Command = {
   operands: "FILE",
   operandsMax: 1,
   flags: [
-    { name: "soak", placeholder: "DURATION", doc: "the minimum time that each step runs (default 1h)" },
+    SOAK,
     {
       name: "stop-at",
       placeholder: "PERCENT",

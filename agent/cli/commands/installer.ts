@@ -4,6 +4,7 @@ import type { Server } from "node:http";
 import { join, resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
+import { UNIT_MS } from "../../config/duration.ts";
 import { type Box, Installer } from "../../fleet/firmware/installer.ts";
 import { createInstallerServer } from "../../fleet/firmware/installer-server.ts";
 import { StagedFiles, TransactionFile } from "../../fleet/firmware/transaction-file.ts";
@@ -24,6 +25,7 @@ import {
   type ParsedArguments,
   UsageError,
 } from "../command.ts";
+import { durationFlag } from "../duration-flag.ts";
 
 /** As `systemd/trivet-firmware.socket` names what it passes. */
 const FD_NAME = "firmware";
@@ -31,7 +33,6 @@ const FD_NAME = "firmware";
 const IDLE_MS = 30_000;
 const STOP_MS = 100;
 const REBOOT_MS = 60_000;
-const SECONDS_MAX = 86_400;
 const BOOT_ID = "proc/sys/kernel/random/boot_id";
 /** Beside the program. */
 const SHIPPED_HOOKS = fileURLToPath(new URL("./firmware-hooks", import.meta.url));
@@ -55,12 +56,18 @@ const FLAGS = {
     placeholder: "PATH",
     doc: "where to be asked, if systemd does not pass a socket",
   },
-  timeout: { name: "hook-timeout", placeholder: "SECONDS", doc: "how long a hook may take (default 3600)" },
-  retry: {
+  timeout: durationFlag({
+    name: "hook-timeout",
+    doc: "the timeout for each hook",
+    default: "1h",
+    maxMs: UNIT_MS.d,
+  }),
+  retry: durationFlag({
     name: "retry",
-    placeholder: "SECONDS",
-    doc: "how long until a hook runs again that asks for it, 30 times at most (default 60)",
-  },
+    doc: "the delay when a hook asks to be retried, which it can do 30 times",
+    default: "60s",
+    maxMs: UNIT_MS.d,
+  }),
 } as const satisfies Readonly<Record<string, FlagSpec>>;
 
 export const installerCommand: Command = {
@@ -92,8 +99,8 @@ export const installerCommand: Command = {
         state,
       },
       box: await thisBox(),
-      hookTimeoutMs: 1_000 * seconds(given, "hook-timeout", 3_600),
-      retryMs: 1_000 * seconds(given, "retry", 60),
+      hookTimeoutMs: FLAGS.timeout.readMs(given),
+      retryMs: FLAGS.retry.readMs(given),
       onFailed: (error) => failed.abort(error),
     });
     const server = createInstallerServer({
@@ -136,11 +143,4 @@ async function thisBox(): Promise<Box> {
       await promisify(execFile)("systemctl", ["reboot", "--no-block"], { timeout: REBOOT_MS });
     },
   };
-}
-
-function seconds(given: ParsedArguments, flag: string, otherwise: number): number {
-  const text = given.text(flag);
-  const value = text === undefined ? otherwise : Number(text);
-  if (value > 0 && value <= SECONDS_MAX) return value;
-  throw new UsageError(`--${flag}: found ${text}, but it must be a number up to ${SECONDS_MAX}`);
 }

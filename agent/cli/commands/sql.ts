@@ -1,8 +1,10 @@
 import { once } from "node:events";
+import { UNIT_MS } from "../../config/duration.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
 import { type Command, type CommandIo, EXIT_CODE, UsageError } from "../command.ts";
+import { durationFlag } from "../duration-flag.ts";
 import { ScriptRunner } from "../sql/script-runner.ts";
 import { SqlClient } from "../sql/sql-client.ts";
 import { formatAnswer, SQL_MODES, type SqlAnswer, type SqlMode } from "../sql/sql-mode.ts";
@@ -11,7 +13,12 @@ import type { SqlRequest } from "../sql/sql-script.ts";
 import { fetchBackup } from "../whole-database.ts";
 
 const LEVELS: readonly string[] = ["none", "weak", "linearizable", "strong"];
-const TIMEOUT_SECONDS = 10;
+const TIMEOUT = durationFlag({
+  name: "timeout",
+  doc: "the timeout for each statement",
+  default: "10s",
+  maxMs: 10 * UNIT_MS.m,
+});
 
 export const sqlCommand: Command = {
   name: "sql",
@@ -23,11 +30,7 @@ export const sqlCommand: Command = {
     { name: "mode", placeholder: SQL_MODES.join("|"), doc: "how rows are printed (default table)" },
     { name: "json", doc: "print the API's answer to each statement, instead of --mode" },
     { name: "level", placeholder: LEVELS.join("|"), doc: "how fresh reads are (default linearizable)" },
-    {
-      name: "timeout",
-      placeholder: "SECONDS",
-      doc: `deadline of each statement (default ${TIMEOUT_SECONDS})`,
-    },
+    TIMEOUT,
   ],
   examples: [
     { line: 'trivet sql "SELECT * FROM sale ORDER BY id DESC LIMIT 5"', does: "one statement" },
@@ -45,7 +48,7 @@ export const sqlCommand: Command = {
     const client = new SqlClient({
       apis,
       level: levelOf(given.text("level")),
-      timeoutMs: timeoutOf(given.text("timeout")),
+      timeoutMs: TIMEOUT.readMs(given),
     });
     const run = async (request: SqlRequest, inMode = mode, signal?: AbortSignal): Promise<void> => {
       try {
@@ -126,10 +129,4 @@ function modeOf(text = "table"): SqlMode {
 function levelOf(text: string | undefined): string | undefined {
   if (text === undefined || LEVELS.includes(text)) return text;
   throw new UsageError(`--level: found ${JSON.stringify(text)}, but it must be one of ${LEVELS.join(", ")}`);
-}
-
-function timeoutOf(text: string | undefined): number {
-  const seconds = text === undefined ? TIMEOUT_SECONDS : Number(text);
-  if (seconds >= 0.001 && seconds <= 600) return Math.ceil(seconds * 1000);
-  throw new UsageError(`--timeout: found ${JSON.stringify(text)}, but it must be seconds from 0.001 to 600`);
 }

@@ -1,18 +1,18 @@
 import { setTimeout as delay } from "node:timers/promises";
-import { parseGoDuration } from "../../api/http/query-string.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { requestApi } from "../api-client.ts";
 import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, UsageError } from "../command.ts";
+import { durationFlag } from "../duration-flag.ts";
 import { formatStatus, parseStatus, type ToldStatus } from "../format-status.ts";
 import { LiveScreen } from "../text-table.ts";
 
 /** The whole command must answer within a second, also if the first of several agents hangs. */
 const ANSWER_TIMEOUT_MS = 800;
 const WATCH_EVERY_MS = 1_000;
-const WAIT_DEFAULT = "60s";
+const TIMEOUT = durationFlag({ name: "timeout", doc: "how long --wait waits", default: "60s", minMs: 0 });
 
 export const statusCommand: Command = {
   name: "status",
@@ -32,11 +32,7 @@ export const statusCommand: Command = {
       placeholder: "WHAT",
       doc: "wait until there is a leader (leader), until the cluster can lose a box (ha), or until all nodes of Kubernetes are ready (kubernetes)",
     },
-    {
-      name: "timeout",
-      placeholder: "DURATION",
-      doc: `how long to wait, such as 90s or 5m (default ${WAIT_DEFAULT})`,
-    },
+    TIMEOUT,
   ],
   examples: [
     { line: "trivet status", does: "the agent on this machine" },
@@ -48,7 +44,7 @@ export const statusCommand: Command = {
     const apis = await clusterApisOf(given, io);
     const isJson = given.has("json");
     const goal = goalOf(given.text("wait"));
-    const timeoutMs = timeoutOf(given.text("timeout"));
+    const timeoutMs = TIMEOUT.readMs(given);
     if (goal !== null) await waitFor(goal, apis, timeoutMs);
     if (!given.has("watch")) {
       const { text, status } = await firstStatus(apis);
@@ -74,14 +70,6 @@ type Goal = "leader" | "ha" | "kubernetes";
 function goalOf(text: string | undefined): Goal | null {
   if (text === undefined || text === "leader" || text === "ha" || text === "kubernetes") return text ?? null;
   throw new UsageError(`--wait: found ${JSON.stringify(text)}, but it must be leader, ha or kubernetes`);
-}
-
-function timeoutOf(text = WAIT_DEFAULT): number {
-  const timeoutMs = parseGoDuration(text);
-  if (timeoutMs !== undefined) return timeoutMs;
-  throw new UsageError(
-    `--timeout: found ${JSON.stringify(text)}, but it must be a duration such as 90s or 5m`,
-  );
 }
 
 /** Rejects with `not-there` when the time is over. */

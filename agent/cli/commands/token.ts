@@ -1,6 +1,8 @@
+import { UNIT_MS } from "../../config/duration.ts";
 import { orderAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { type Command, type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
+import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable } from "../text-table.ts";
 
@@ -14,6 +16,13 @@ interface ListedToken {
   readonly expiresMs: number | null;
 }
 
+const TTL = durationFlag({
+  name: "ttl",
+  doc: "how long the token is valid",
+  default: "1h",
+  maxMs: 30 * UNIT_MS.d,
+});
+
 const create: Command = {
   name: "create",
   summary: "create a join token and print it",
@@ -21,7 +30,7 @@ const create: Command = {
   operandsMax: 0,
   flags: [
     { name: "uses", placeholder: "COUNT", doc: "how many nodes can join with the token (default 1)" },
-    { name: "ttl", placeholder: "DURATION", doc: "how long the token is valid (default 1h)" },
+    TTL,
     JSON_FLAG,
     DATA_FLAG,
     API_FLAG,
@@ -30,7 +39,7 @@ const create: Command = {
     { line: "trivet token create --uses 1 --ttl 1h", does: "prints a token for trivet agent --token-file" },
   ],
   async run(given, io) {
-    const query = new URLSearchParams({ uses: given.text("uses") ?? "1", ttl: given.text("ttl") ?? "1h" });
+    const query = new URLSearchParams({ uses: given.text("uses") ?? "1", ttl: `${TTL.readMs(given)}ms` });
     const made = await orderAgent(apisForAdmin(given, io.env), `/cluster/tokens?${query}`);
     printAnswer(given, io, made, String(made["token"]));
     return EXIT_CODE.done;

@@ -1,10 +1,10 @@
 import { existsSync, readdirSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
-import { parseGoDuration } from "../../api/http/query-string.ts";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
+import { durationFlag } from "../duration-flag.ts";
 import { knownFleet } from "./fleet-file.ts";
 import { parseRollout, type Rollout } from "./rollout.ts";
 import { type Outcome, RolloutRun, type RunOptions } from "./rollout-run.ts";
@@ -13,6 +13,18 @@ import { type Io, read, sitesIn, withBroker } from "./with-broker.ts";
 
 /** A rollout takes hours, and goes on after a restart of the broker. It tries so often, and gives up after an outage of an hour. */
 const [RETRY_MS, RETRIES_MAX] = [10_000, 360];
+
+export const SOAK = durationFlag({
+  name: "soak",
+  doc: "the minimum time that each step runs",
+  default: "1h",
+  minMs: 0,
+});
+export const DEADLINE = durationFlag({
+  name: "deadline",
+  doc: "count a site as failed if it is silent or still applying after this long",
+  default: "15m",
+});
 
 /** Resolves with 0 if no site has failed, with 3 if fewer have than `--stop-at` allows or one is incomplete, and with 1 if the rollout was undone. */
 export async function rollOut(path: string, given: ParsedArguments, io: Io): Promise<number> {
@@ -69,11 +81,10 @@ function runOf(path: string, given: ParsedArguments, io: Io): RolloutRun {
   const fleet = knownFleet();
   if (rollout.fleet !== fleet.fleet)
     throw new UsageError(`${path} is for the fleet ${rollout.fleet}, but fleet.json is of ${fleet.fleet}`);
-  const soakMs = parseGoDuration(given.text("soak") ?? "1h");
-  const deadlineMs = parseGoDuration(given.text("deadline") ?? "15m");
+  const soakMs = SOAK.readMs(given);
+  const deadlineMs = DEADLINE.readMs(given);
   const stopAt = Number(given.text("stop-at") ?? "2");
-  if (soakMs === undefined || !deadlineMs || !(stopAt >= 0 && stopAt <= 100))
-    throw new UsageError("--soak and --deadline: a time such as 1h or 30m; --stop-at: a percentage");
+  if (!(stopAt >= 0 && stopAt <= 100)) throw new UsageError("--stop-at must be a percentage from 0 to 100");
   const log = (line: string): void => void io.stderr.write(`${line}\n`);
   const skipped = sitesIn(given, "skip", fleet);
   return new RolloutRun({

@@ -1,0 +1,37 @@
+import { type DurationUnit, formatDuration, parseDuration, UNIT_MS } from "../config/duration.ts";
+import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
+
+export interface DurationFlag extends FlagSpec {
+  /** The flag's value or its default, in whole milliseconds. Throws a `UsageError` if it is no duration, or out of range. */
+  readMs(given: ParsedArguments): number;
+}
+
+/** A flag that takes `60`, `60s`, `1m` and so on. */
+export function durationFlag(spec: {
+  readonly name: string;
+  /** Without the default. */
+  readonly doc: string;
+  /** As a user would type it. */
+  readonly default: string;
+  readonly minMs?: number;
+  readonly maxMs?: number;
+  /** The unit of a bare number: seconds, unless the flag is named after another unit. */
+  readonly bareUnit?: DurationUnit;
+}): DurationFlag {
+  const { name, minMs = 1, maxMs = 365 * UNIT_MS.d, bareUnit = "s" } = spec;
+  return {
+    name,
+    placeholder: "DURATION",
+    doc: `${spec.doc} (default ${spec.default})`,
+    readMs(given) {
+      const text = given.text(name) ?? spec.default;
+      const durationMs = parseDuration(text, bareUnit);
+      if (durationMs !== undefined && durationMs >= minMs && durationMs <= maxMs)
+        return Math.ceil(durationMs);
+      const range = `from ${formatDuration(minMs)} to ${formatDuration(maxMs)}`;
+      throw new UsageError(
+        `--${name}: found ${JSON.stringify(text)}, but it must be a duration ${range}, such as ${spec.default}`,
+      );
+    },
+  };
+}
