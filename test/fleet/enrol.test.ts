@@ -25,6 +25,7 @@ t.test(
   async (t) => {
     const { cwd, fleet, read } = desk(t, {
       empty: "\n",
+      "0499.password": "mine",
       lines: "a\nb\n",
       latin1: Buffer.from("gr\xfcn", "latin1"),
     });
@@ -56,13 +57,17 @@ t.test(
       ["0421 --broker-ca all.crt", /a site takes at most 65536/],
       ["0421 --client-cert tls.crt --client-key other.key", /is not the key of/],
       ["0421 --client-cert empty --client-key other.key", /--client-cert/],
+      ["0421 0422 my/site", /"my\/site" is not a valid site id/],
+      ["0421 0422 0421", /0421 is listed twice/],
+      ["0421 0422 --password-file lines", /could impersonate each other/],
+      ["0421 0499 --generate-password", /0499.password exists/],
       ["0421 --password-file empty", /one line/],
       ["0421 --password-file lines", /one line/],
       ["0421 --password-file latin1", /not in UTF-8/],
     ]);
     t.equal((await fleet("enrol", "0421", ...FIRST, "--proxy", "http://shop:50%25off@host:3128")).code, 0);
     await assertRefused([
-      ["0421", /enrolled already.*trivet fleet rekey 0421/],
+      ["0007 0421", /enrolled already.*trivet fleet rekey 0421/],
       ["0007 --fleet other", /fleet.json is of the fleet shop/],
       ["0007 --key other.key", /not the fleet's current key/],
     ]);
@@ -70,6 +75,20 @@ t.test(
     t.equal((await read("0002.site")).authorities, certificate, "a site gets the certificates only");
   },
 );
+
+t.test("enrol gives each of many sites its own key and password", async (t) => {
+  const { cwd, fleet, read } = desk(t);
+  const names = ["0421", "0422"];
+  t.match(await fleet("enrol", ...names, ...FIRST, "--generate-password"), {
+    code: 0,
+    stdout: /^Wrote 0421.site, the credentials for site 0421.\nWrote 0422.site/,
+  });
+  t.strictSame(Object.keys((await read("fleet.json")).sites), names);
+  const [one, other] = await Promise.all(names.map((site) => read(`${site}.site`)));
+  t.not(one.identity, other.identity);
+  t.not(one.password, other.password);
+  t.equal(await readFile(join(cwd, "0422.password"), "utf8"), `${other.password}\n`);
+});
 
 t.test("six enrol at once lose no site", async (t) => {
   const { fleet, read } = desk(t);

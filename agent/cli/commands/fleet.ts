@@ -89,9 +89,9 @@ const keygenCommand: Command = {
 
 const enrolCommand: Command = {
   name: "enrol",
-  summary: "add a site to fleet.json, and write its credentials to SITE.site",
-  operands: "SITE",
-  operandsMax: 1,
+  summary: "add sites to fleet.json, and write the credentials of each to SITE.site",
+  operands: "SITE...",
+  operandsMax: Number.POSITIVE_INFINITY,
   flags: [
     {
       name: "fleet",
@@ -99,6 +99,10 @@ const enrolCommand: Command = {
       doc: "the fleet's name; required the first time, as are --key and --broker",
     },
     { ...KEY, isRequired: false },
+    {
+      name: "generate-password",
+      doc: "give each site a random broker password, and write it to SITE.password",
+    },
     ...SITE_FLAGS,
     JSON_FLAG,
   ],
@@ -107,8 +111,12 @@ const enrolCommand: Command = {
       line: "trivet fleet enrol 0421 --fleet shop --broker mqtts://mqtt.example:8883 --key fleet.key",
       does: "creates fleet.json, and writes 0421.site",
     },
+    {
+      line: "trivet fleet enrol $(cat sites.txt) --generate-password",
+      does: "enrols all of these sites, or none if one is refused",
+    },
   ],
-  run: (given, io) => exclusively(() => enrol(given.operand, given, io)),
+  run: (given, io) => exclusively(() => enrol(given, io)),
 };
 
 const joinCommand: Command = {

@@ -11,21 +11,55 @@ import { brokerIn, type Io, publicPem, read, wayOf } from "./with-broker.ts";
 
 const PASSWORD_BYTES = 24;
 
-/** Adds a site to `fleet.json`, and writes `<site>.site`. */
-export async function enrol(site: string, given: ParsedArguments, io: Io): Promise<number> {
-  if (plainName.parse(site) === undefined) throw new UsageError(`The id of a site: ${plainName.allowed}`);
+/** What a site needs in order to connect, before any of it is written. */
+interface Credentials {
+  readonly site: string;
+  /** Its entry in `fleet.json`. */
+  readonly entry: Fleet["sites"][string];
+  /** The secret files to write, by path. */
+  readonly files: Readonly<Record<string, string>>;
+  /** The file that has its broker password, if it has one. */
+  readonly passwordFile: string | undefined;
+}
+
+/** Adds the sites to `fleet.json`, and writes `<site>.site` for each. If any input is bad, it throws before writing anything. */
+export async function enrol(given: ParsedArguments, io: Io): Promise<number> {
   const fleet = readFleet() ?? newFleet(given);
-  const path = `${site}.site`;
-  if (Object.hasOwn(fleet.sites, site))
+  assertSameFleet(fleet, given);
+  assertNewSites(fleet, given.operands);
+  const isGenerated = given.has("generate-password");
+  if (isGenerated && given.has("password-file"))
+    throw new UsageError("Use either --generate-password or --password-file, not both");
+  const shared = ["password-file", "client-cert"].find(given.has);
+  if (shared !== undefined && given.operands.length > 1)
     throw new UsageError(
-      `${site} is enrolled already. For a new file with a new key, run trivet fleet rekey ${site}`,
+      `Sites that share a --${shared} could impersonate each other. Enrol them one at a time, or use --generate-password`,
     );
-  if (existsSync(path))
-    throw new UsageError(`${path} exists, but fleet.json has no such site: remove the file first`);
-  await issue(fleet, site, given, passwordIn(given));
-  const text = `${path} lets a site in as ${site}: on one of its boxes, run trivet fleet join ${path}. Then delete it.`;
-  printAnswer(given, io, { site, file: path }, text);
+  const all = given.operands.map((site) => issue(fleet, site, given, isGenerated));
+  const existing = all.flatMap(({ files }) => Object.keys(files)).find((path) => existsSync(path));
+  if (existing !== undefined)
+    throw new UsageError(`${existing} exists, but fleet.json has no such site: remove the file first`);
+  await save(fleet, all);
+  const lines = [
+    ...all.map(({ site }) => `Wrote ${site}.site, the credentials for site ${site}.`),
+    ...(isGenerated ? ["On the broker, add each site as a user, with the password in SITE.password."] : []),
+    `On one box of ${all.length > 1 ? "each" : "the"} site, run trivet fleet join ${all.length > 1 ? "SITE" : given.operand}.site. Then delete the file.`,
+  ];
+  const answer = all.map(({ site, passwordFile }) => ({ site, file: `${site}.site`, passwordFile }));
+  printAnswer(given, io, answer, lines.join("\n"));
   return EXIT_CODE.done;
+}
+
+function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
+  for (const [nth, site] of sites.entries()) {
+    if (plainName.parse(site) === undefined)
+      throw new UsageError(`${JSON.stringify(site)} is not a valid site id: ${plainName.allowed}`);
+    if (sites.indexOf(site) < nth) throw new UsageError(`Site ${site} is listed twice`);
+    if (Object.hasOwn(fleet.sites, site))
+      throw new UsageError(
+        `${site} is enrolled already. For a new file with a new key, run trivet fleet rekey ${site}`,
+      );
+  }
 }
 
 /**
@@ -41,10 +75,9 @@ export async function rekey(site: string, given: ParsedArguments, io: Io): Promi
       `${site} was enrolled with --${missing}: give that again, with new secrets if it has any`,
     );
   const isGenerated = flags.includes("password-file") && !given.has("password-file");
-  const password = isGenerated ? randomBytes(PASSWORD_BYTES).toString("base64url") : passwordIn(given);
-  const passwordFile = isGenerated ? `${site}.password` : given.text("password-file");
-  await issue(fleet, site, given, password);
-  if (isGenerated) await writeSecret(`${site}.password`, `${password}\n`);
+  const credentials = issue(fleet, site, given, isGenerated);
+  await save(fleet, [credentials]);
+  const { passwordFile } = credentials;
   const steps = [
     `${site}.site has a new key, and reports with the old one no longer count. What is left to do:`,
     ...(passwordFile
@@ -62,14 +95,9 @@ export async function rekey(site: string, given: ParsedArguments, io: Io): Promi
   return EXIT_CODE.done;
 }
 
-/** Writes `<site>.site` with a new key, and records the site. Throws a `UsageError` before that if the site could not connect with it. */
-async function issue(
-  fleet: Fleet,
-  site: string,
-  given: ParsedArguments,
-  password: string | null,
-): Promise<void> {
-  assertSameFleet(fleet, given);
+/** Makes a new key for the site, and a password if `isGenerated`. Throws a `UsageError` if the site could not connect with the result. */
+function issue(fleet: Fleet, site: string, given: ParsedArguments, isGenerated: boolean): Credentials {
+  const password = isGenerated ? randomBytes(PASSWORD_BYTES).toString("base64url") : passwordIn(given);
   const { broker, login } = brokerIn(given.text("broker") ?? fleet.sites[site]?.broker ?? fleet.broker);
   if (login !== null)
     throw new UsageError(
@@ -95,11 +123,20 @@ async function issue(
     ...(authorities === fleet.authorities ? [] : ["broker-ca"]),
     ...["client-cert", "proxy"].filter((flag) => given.has(flag)),
   ];
-  await writeSecret(`${site}.site`, text);
-  await writeFleet({
-    ...fleet,
-    sites: { ...fleet.sites, [site]: { key, flags, ...(broker !== fleet.broker && { broker }) } },
-  });
+  return {
+    site,
+    entry: { key, flags, ...(broker !== fleet.broker && { broker }) },
+    files: { [`${site}.site`]: text, ...(isGenerated && { [`${site}.password`]: `${password}\n` }) },
+    passwordFile: isGenerated ? `${site}.password` : given.text("password-file"),
+  };
+}
+
+/** `fleet.json` comes last, so that it never lists a site whose credentials were not written. */
+async function save(fleet: Fleet, all: readonly Credentials[]): Promise<void> {
+  for (const { files } of all)
+    for (const [path, text] of Object.entries(files)) await writeSecret(path, text);
+  const entries = Object.fromEntries(all.map(({ site, entry }) => [site, entry]));
+  await writeFleet({ ...fleet, sites: { ...fleet.sites, ...entries } });
 }
 
 /** The flags of the first `enrol` may be repeated, but they do not change the fleet. */
