@@ -27,7 +27,7 @@ t.test(
       "script",
       ["-qec", `${process.execPath} ${BUNDLE} sql --api ${agent.url}`, "/dev/null"],
       {
-        env: { ...process.env, TRIVET_HISTORY: history, TERM: "dumb" },
+        env: { ...process.env, TRIVET_HISTORY: history, TERM: "xterm" },
         stdio: ["pipe", "pipe", "inherit"],
       },
     );
@@ -36,9 +36,9 @@ t.test(
       shown += chunk;
     });
     /** Types a line, and waits until `answer` is shown behind it. */
-    const type = async (line: string, answer: string): Promise<void> => {
+    const type = async (line: string, answer: string, end = "\n"): Promise<void> => {
       const before = shown.length;
-      terminal.stdin.write(`${line}\n`);
+      terminal.stdin.write(`${line}${end}`);
       await until(`${answer} after ${line}`, DEADLINE_MS, async () =>
         shown.slice(before).includes(answer) ? true : null,
       );
@@ -60,6 +60,10 @@ t.test(
     await until("what Ctrl-C does", DEADLINE_MS, async () => (shown.includes("forgotten") ? true : null));
     await type(".mode csv", "trivet> ");
     await type("SELECT * FROM sale;", "\r\n7,tea\r\n");
+    await type("SELECT wh", "what", "\t");
+    await type(" FROM SA", "sale", "\t");
+    await type(";", "\r\nwhat\r\ntea\r\n");
+    await type("help", ".tables");
     await type(".schema sale", "CREATE TABLE sale (\r\nid INTEGER, what TEXT);");
     await type(".dump", "COMMIT;");
     await type(".tabels", 'did you mean ".tables"?');
@@ -70,12 +74,12 @@ t.test(
       shown.includes("not waited for") ? true : null,
     );
     await type(".mode nothing", ".mode takes one of");
-    terminal.stdin.write(".quit\n");
+    terminal.stdin.write("exit\n");
     const [code] = await once(terminal, "close");
     t.equal(code, 0);
     const kept = (await readFile(history, "utf8")).trimEnd().split("\n");
     t.equal(kept[0], "CREATE TABLE sale (");
-    t.equal(kept.at(-1), ".quit");
+    t.equal(kept.at(-1), "exit");
     t.equal((await stat(history)).mode & 0o777, 0o600);
   },
 );

@@ -40,7 +40,7 @@ export const sqlCommand: Command = {
       line: 'trivet sql --mode csv "SELECT * FROM sale" > sales.csv',
       does: "with a header line; of any size",
     },
-    { line: "trivet sql", does: "a prompt, on a terminal: .help lists its commands" },
+    { line: "trivet sql", does: "opens a prompt: type help for its commands" },
   ],
   async run(given, io) {
     const apis = await clusterApisOf(given, io);
@@ -71,8 +71,8 @@ export const sqlCommand: Command = {
       await new SqlPrompt({
         ...{ io, mode },
         run,
-        list: async (sql) => {
-          const { answers } = await client.run({ statements: [sql], isTransaction: false });
+        list: async (sql, signal) => {
+          const { answers } = await client.run({ statements: [sql], isTransaction: false }, signal);
           return answers.flatMap(({ values = [] }) => values.map(([value]) => String(value)));
         },
         dump: async () => void (await fetchBackup(apis, { isSql: true, isOwn: false }, "-", io)),

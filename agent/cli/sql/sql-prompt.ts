@@ -1,24 +1,35 @@
 import { readFileSync, writeFileSync } from "node:fs";
 import { homedir } from "node:os";
 import { join } from "node:path";
-import { createInterface, type Interface } from "node:readline";
+import { type CompleterResult, createInterface, type Interface } from "node:readline";
 import { didYouMean } from "../../config/config-error.ts";
 import { systemErrorCode } from "../../platform/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { type CommandIo, UsageError } from "../command.ts";
+import { printable } from "../text-table.ts";
+import { completeNames } from "./complete-names.ts";
 import { SQL_MODES, type SqlMode } from "./sql-mode.ts";
 import { type SqlRequest, SqlScript } from "./sql-script.ts";
 import { isBlankSql, splitStatements } from "./sql-text.ts";
 
 const PROMPT = "trivet> ";
 const PROMPT_MORE = "   ...> ";
+/** The terminal takes no input while Tab waits for the cluster. */
+const COMPLETION_TIMEOUT_MS = 2_000;
+
+/** Leaves out the tables of SQLite and of the agent. */
+const IS_USERS =
+  "tbl_name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND tbl_name NOT LIKE '\\_trivet\\_%' ESCAPE '\\'";
+const TABLES = `SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND ${IS_USERS}`;
+/** Not those of views: one view of a dropped table would fail the whole query. */
+const COLUMNS = `SELECT c.name FROM sqlite_schema t, pragma_table_info(t.name) c WHERE t.type = 'table' AND ${IS_USERS}`;
 
 interface SqlPromptOptions {
   readonly io: CommandIo;
   /** Carries it out and prints what comes of it; rejects once `signal` says that nobody waits for it. */
   readonly run: (request: SqlRequest, mode: SqlMode, signal?: AbortSignal) => Promise<void>;
   /** Resolves with the first column of what a query finds. */
-  readonly list: (sql: string) => Promise<readonly string[]>;
+  readonly list: (sql: string, signal?: AbortSignal) => Promise<readonly string[]>;
   /** Prints the SQL that makes all data. */
   readonly dump: () => Promise<void>;
   readonly mode: SqlMode;
@@ -33,20 +44,32 @@ interface DotCommand {
 /** What sqlite3 has under the same names, as far as it makes sense here. */
 const DOT_COMMANDS: Readonly<Record<string, DotCommand>> = {
   ".dump": { operand: "", does: "print all data as SQL", run: (prompt) => prompt.dump() },
-  ".help": { operand: "", does: "show this", run: (prompt) => prompt.help() },
+  ".help": { operand: "", does: "show this list; help works, too", run: (prompt) => prompt.help() },
   ".mode": {
     operand: SQL_MODES.join("|"),
-    does: "how rows are printed",
+    does: "set the output format",
     run: (prompt, mode) => prompt.setMode(mode),
   },
-  ".quit": { operand: "", does: "end, as Ctrl-D does", run: (prompt) => prompt.close() },
+  ".quit": {
+    operand: "",
+    does: "leave the prompt; exit and Ctrl-D work, too",
+    run: (prompt) => prompt.close(),
+  },
   ".schema": {
     operand: "[TABLE]",
-    does: "the SQL that has made the tables",
+    does: "print the CREATE statements",
     run: (prompt, table) => prompt.showSchema(table),
   },
-  ".tables": { operand: "", does: "names of the tables and views", run: (prompt) => prompt.showTables() },
+  ".tables": { operand: "", does: "list the tables and views", run: (prompt) => prompt.showTables() },
 };
+
+/** Other words for these commands. No SQL statement begins with one. */
+const ALIASES: ReadonlyMap<string, string> = new Map([
+  ["help", ".help"],
+  ["exit", ".quit"],
+  ["quit", ".quit"],
+  [".exit", ".quit"],
+]);
 
 /** Statements typed by a person: an error is shown, and the next one may be typed. */
 export class SqlPrompt {
@@ -70,6 +93,8 @@ export class SqlPrompt {
     this.#terminal = createInterface({
       ...{ input: io.stdin, output: io.stdout, prompt: PROMPT },
       ...{ history: [...this.#history], historySize: 1_000, removeHistoryDuplicates: true },
+      completer: (line: string, done: (error: null, result: CompleterResult) => void) =>
+        void this.#complete(line).then((result) => done(null, result)),
     });
     this.#terminal.on("history", (history) => {
       this.#history = history;
@@ -109,6 +134,9 @@ export class SqlPrompt {
     );
     for (const [name, { operand, does }] of Object.entries(DOT_COMMANDS))
       this.#options.io.stdout.write(`${`${name} ${operand}`.padEnd(width + 3)}${does}\n`);
+    this.#options.io.stdout.write(
+      "End each SQL statement with a semicolon. Tab completes tables and columns.\n",
+    );
   }
 
   setMode(name: string): void {
@@ -118,28 +146,40 @@ export class SqlPrompt {
   }
 
   showTables(): Promise<void> {
-    return this.#list("SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND", "ORDER BY name");
+    return this.#print(`${TABLES} ORDER BY name`);
   }
 
   showSchema(table: string): Promise<void> {
     const which = table === "" ? "" : `AND tbl_name = '${table.replaceAll("'", "''")}' COLLATE NOCASE`;
-    return this.#list(
-      "SELECT sql || ';' FROM sqlite_schema WHERE sql IS NOT NULL AND",
-      `${which} ORDER BY rowid`,
+    return this.#print(
+      `SELECT sql || ';' FROM sqlite_schema WHERE sql IS NOT NULL AND ${IS_USERS} ${which} ORDER BY rowid`,
     );
   }
 
-  /** Without what SQLite and the agent have made for themselves. */
-  async #list(select: string, rest: string): Promise<void> {
-    const isUsers =
-      "tbl_name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND tbl_name NOT LIKE '\\_trivet\\_%' ESCAPE '\\'";
-    const lines = await this.#options.list(`${select} ${isUsers} ${rest}`);
+  async #print(query: string): Promise<void> {
+    const lines = await this.#options.list(query);
     this.#options.io.stdout.write(lines.map((line) => `${line}\n`).join(""));
   }
 
+  /** Offers nothing if the cluster does not respond: the next statement will report why. */
+  async #complete(line: string): Promise<CompleterResult> {
+    // The client handles one request at a time.
+    if (this.#running !== null) return [[], line];
+    return completeNames(`${this.#pending}${line}`, async (what) => {
+      const query = `${what === "tables" ? TABLES : `${TABLES} UNION ${COLUMNS}`} ORDER BY 1`;
+      const names = await this.#options
+        .list(query, AbortSignal.timeout(COMPLETION_TIMEOUT_MS))
+        .catch(() => []);
+      // A name must not control the terminal.
+      return names.filter((name) => printable(name) === name);
+    });
+  }
+
   async #take(line: string): Promise<void> {
-    const [, name = "", operand = ""] = /^\s*(\.\w+)\s*(.*?)\s*;?\s*$/.exec(line) ?? [];
-    if (this.#pending === "" && name !== "") return this.#runDotCommand(name, operand);
+    const [, word = "", after = ""] = /^\s*(\.?\w+)(.*)$/.exec(line) ?? [];
+    const name = ALIASES.get(word.toLowerCase()) ?? word;
+    if (this.#pending === "" && name.startsWith("."))
+      return this.#runDotCommand(name, after.replace(/;\s*$/, "").trim());
     const { statements, rest } = splitStatements(`${this.#pending}${line}\n`);
     this.#pending = isBlankSql(rest) ? "" : rest;
     const running = new AbortController();
@@ -161,7 +201,7 @@ export class SqlPrompt {
   }
 
   async #runDotCommand(name: string, operand: string): Promise<void> {
-    const command = DOT_COMMANDS[name === ".exit" ? ".quit" : name];
+    const command = DOT_COMMANDS[name];
     if (command === undefined)
       throw new UsageError(
         `there is no ${name}${didYouMean(name, Object.keys(DOT_COMMANDS)) || "; see .help"}`,

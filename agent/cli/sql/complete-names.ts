@@ -1,0 +1,21 @@
+import type { CompleterResult } from "node:readline";
+
+/** The name that is being typed at the end of a text, with its opening quote if it has one. */
+const LAST_WORD = /"?[\p{L}\p{N}_$]*$/u;
+const PLAIN_NAME = /^[\p{L}_][\p{L}\p{N}_$]*$/u;
+const BEFORE_TABLE = /(?:\b(?:FROM|JOIN|INTO|UPDATE|TABLE)|^\.schema)\s+$/i;
+
+/** Completes the last word of `text`, whatever its case, as readline expects. `list` fetches the names that can stand there. */
+export async function completeNames(
+  text: string,
+  list: (what: "tables" | "tables and columns") => Promise<readonly string[]>,
+): Promise<CompleterResult> {
+  const { 0: word = "", index } = LAST_WORD.exec(text) ?? {};
+  const names = await list(BEFORE_TABLE.test(text.slice(0, index)) ? "tables" : "tables and columns");
+  const isQuoted = word.startsWith('"');
+  const prefix = word.slice(isQuoted ? 1 : 0).toLowerCase();
+  const matches = names
+    .filter((name) => name.toLowerCase().startsWith(prefix))
+    .map((name) => (isQuoted || !PLAIN_NAME.test(name) ? `"${name.replaceAll('"', '""')}"` : name));
+  return [matches, word];
+}
