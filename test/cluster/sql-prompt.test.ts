@@ -77,6 +77,7 @@ t.test(
     terminal.stdin.write("exit\n");
     const [code] = await once(terminal, "close");
     t.equal(code, 0);
+    t.notMatch(shown.slice(shown.lastIndexOf("exit")), "trivet> ", "no prompt follows exit");
     const kept = (await readFile(history, "utf8")).trimEnd().split("\n");
     t.equal(kept[0], "CREATE TABLE sale (");
     t.equal(kept.at(-1), "exit");

@@ -80,6 +80,7 @@ export class SqlPrompt {
   readonly #script: SqlScript;
   #mode: SqlMode;
   #pending = "";
+  #hasQuit = false;
   /** Ends the wait for the statements of a line; null while none are carried out. */
   #running: AbortController | null = null;
 
@@ -108,6 +109,7 @@ export class SqlPrompt {
     terminal.prompt();
     for await (const line of terminal) {
       await this.#take(line).catch((error: unknown) => this.#complain(error));
+      if (this.#hasQuit) break;
       terminal.setPrompt(this.#pending === "" ? PROMPT : PROMPT_MORE);
       terminal.prompt();
     }
@@ -121,6 +123,7 @@ export class SqlPrompt {
   }
 
   close(): void {
+    this.#hasQuit = true;
     this.#terminal.close();
   }
 
