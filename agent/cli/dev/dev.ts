@@ -1,6 +1,6 @@
 import { existsSync } from "node:fs";
 import { mkdir, rename, writeFile } from "node:fs/promises";
-import { basename, join, relative, resolve } from "node:path";
+import { basename, dirname, join, relative, resolve } from "node:path";
 import { ADMIN_KUBECONFIG } from "../../kubernetes/host/host.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type Command, type CommandIo, EXIT_CODE, UsageError } from "../command.ts";
@@ -222,7 +222,8 @@ function lineView(intro: readonly string[], hint: string, { stdout }: CommandIo)
 /** How a person would start this program again from here. */
 function startedAs(): string {
   const script = process.argv[1] ?? "";
-  if (basename(script) === "trivet") return "trivet";
+  // npx runs it from node_modules/.bin, which is not on the user's PATH.
+  if (basename(script) === "trivet" && basename(dirname(script)) !== ".bin") return "trivet";
   const path = relative(process.cwd(), script);
   return `node ${path.startsWith("..") ? script : path}`;
 }
