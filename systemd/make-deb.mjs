@@ -10,18 +10,20 @@ import {
   writeFileSync,
 } from "node:fs";
 import { join } from "node:path";
+import { parseArgs } from "node:util";
 import { gzipSync } from "node:zlib";
-import { isPackage, PROJECT, run, scratchDirectory, UNITS, VERSION } from "./package.mjs";
+import { isPackage, PROJECT, run, scratchDirectory, TO, UNITS, VERSION } from "./package.mjs";
 
 const SCRIPTS = ["postinst", "prerm", "postrm"];
 const buildDate = new Date(1_000 * Number(process.env.SOURCE_DATE_EPOCH ?? Date.now() / 1_000));
 
+const { values: flags } = parseArgs({ options: { to: TO } });
 const root = scratchDirectory();
 chmodSync(root, 0o755);
 addProgram();
 addDocuments();
 addControl();
-const file = join(PROJECT, "dist", `trivet_${VERSION}_all.deb`);
+const file = join(flags.to, `trivet_${VERSION}_all.deb`);
 run("dpkg-deb", "--build", "--root-owner-group", "-Zxz", root, file);
 process.stdout.write(`${file}: ${statSync(file).size} bytes\n`);
 
@@ -91,7 +93,7 @@ function manualPage() {
     });
   return [
     `.TH TRIVET 1 "${buildDate.toISOString().slice(0, 10)}" "trivet ${VERSION}" "User Commands"\n`,
-    ".SH NAME\ntrivet \\- a highly available SQLite database on a handful of small boxes\n",
+    ".SH NAME\ntrivet \\- zero-ops edge agent for a highly available Kubernetes and SQL cluster\n",
     `.SH SYNOPSIS\n.B trivet\n.I COMMAND\n[\\fIFLAGS\\fR]\n.SH COMMANDS\n${literal(overview)}`,
     ...sections(overview, []),
   ].join("");

@@ -15,7 +15,7 @@ import {
 } from "node:fs";
 import { basename, join } from "node:path";
 import { parseArgs } from "node:util";
-import { PROJECT, run, scratchDirectory, VERSION } from "./package.mjs";
+import { PROJECT, run, scratchDirectory, TO, VERSION } from "./package.mjs";
 
 const ARCHITECTURES = ["amd64", "arm64"];
 const PROGRAMS = [
@@ -34,9 +34,7 @@ const SOURCES = join(PROJECT, "systemd/kubernetes");
 
 try {
   const text = { type: "string" };
-  const { values } = parseArgs({
-    options: { from: text, sums: text, to: { ...text, default: join(PROJECT, "dist") } },
-  });
+  const { values } = parseArgs({ options: { from: text, sums: text, to: TO } });
   if (!values.from || !values.sums)
     throw new Error("usage: npm run deb:kubernetes -- --from DIR --sums FILE [--to DIR]");
   const found = ARCHITECTURES.filter((arch) => existsSync(join(values.from, serverArchiveOf(arch))));

@@ -14,7 +14,7 @@ import {
 } from "node:fs";
 import { basename, join } from "node:path";
 import { parseArgs } from "node:util";
-import { isPackage, PROJECT, RELEASE, run, scratchDirectory, UNITS, VERSION } from "./package.mjs";
+import { isPackage, PROJECT, RELEASE, run, scratchDirectory, TO, UNITS, VERSION } from "./package.mjs";
 
 const HOME = "/opt/trivet";
 /** Node's name of an architecture, and Debian's two. */
@@ -27,6 +27,7 @@ const { values: flags } = parseArgs({
   options: {
     arch: { type: "string", multiple: true, default: Object.keys(ARCHITECTURES) },
     mirror: { type: "string" },
+    to: TO,
   },
 });
 for (const arch of flags.arch) {
@@ -36,7 +37,7 @@ for (const arch of flags.arch) {
   const home = join(directory, HOME);
   addNode(debian, ARCHITECTURES[arch].libraries, home);
   addAgent(home);
-  const file = join(PROJECT, "dist", `trivet-${VERSION}-linux-${arch}.tar.xz`);
+  const file = join(flags.to, `trivet-${VERSION}-linux-${arch}.tar.xz`);
   pack(directory, file);
   process.stdout.write(`${file}: ${statSync(file).size} bytes\n`);
 }

@@ -6,7 +6,10 @@ import { dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 
 export const PROJECT = join(dirname(fileURLToPath(import.meta.url)), "..");
-export const VERSION = JSON.parse(readFileSync(join(PROJECT, "package.json"), "utf8")).version;
+export const MANIFEST = JSON.parse(readFileSync(join(PROJECT, "package.json"), "utf8"));
+export const VERSION = MANIFEST.version;
+/** The option `--to DIR` for `parseArgs`: the folder that a script writes its package to. */
+export const TO = { type: "string", default: join(PROJECT, "dist") };
 /** Of Debian, whose Node is new enough. */
 export const RELEASE = "trixie";
 export const UNITS = [
@@ -20,7 +23,7 @@ export const UNITS = [
 
 /** True for files in `dist/` that other packages are, not the program. */
 export function isPackage(path) {
-  return /\.(?:deb|xz|img)$/.test(path);
+  return /\.(?:deb|xz|img|tgz|cdx\.json)$/.test(path);
 }
 
 /** An empty directory, gone when this process ends. */

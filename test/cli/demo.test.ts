@@ -1,8 +1,11 @@
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
+import { mkdtempSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { createServer } from "node:http";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
+import { stripVTControlCharacters } from "node:util";
 import { chromium } from "playwright-core";
 import { t } from "tap";
 import { LEASH } from "../cluster/agent-place.ts";
@@ -12,7 +15,10 @@ import { until } from "../cluster/until.ts";
 import { needPrograms, pathOf } from "../network/need-programs.ts";
 import { VirtualNetwork } from "../network/virtual-network.ts";
 
-/** The README's demo, as it is typed there. It needs the default ports, so this file runs itself again in a network namespace. */
+/**
+ * The README's demo, started by npx from the npm package of a release. It needs the default ports, so this file runs itself again in a
+ * network namespace. npx cannot download anything there.
+ */
 
 const DEADLINE_MS = 90_000;
 const INSIDE = "--in-namespace";
@@ -25,18 +31,32 @@ const skip = (await VirtualNetwork.obstacle()) ?? (await needPrograms({ chromium
 if (skip !== null) t.plan(0, skip);
 else if (process.argv.includes(INSIDE)) await demo();
 else {
-  const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !/^TRIVET_/.test(name)));
+  const env = Object.fromEntries(
+    Object.entries(process.env).filter(([name]) => !/^(?:TRIVET|npm)_/.test(name)),
+  );
   const args = ["--net", ...LEASH, process.execPath, fileURLToPath(import.meta.url), INSIDE];
   t.setTimeout(600_000);
   t.spawn("unshare", args, { env, timeout: 600_000 }, "the README's demo");
 }
 
+/** Runs one script of `npm run release`, and returns the name of the file that it writes to the empty `folder`. */
+function make(script: string, folder: string): string {
+  execFileSync(process.execPath, [join(BUNDLE, "../../systemd", script), "--to", folder]);
+  return readdirSync(folder)[0] ?? "";
+}
+
 async function demo(): Promise<void> {
   t.setTimeout(600_000);
   execFileSync("ip", ["link", "set", "lo", "up"]);
-  const directory = t.testdir();
+  // Not t.testdir(): inside the project, npx and Node would find its package.json and its node_modules.
+  const scratch = mkdtempSync(join(tmpdir(), "trivet-demo-"));
+  // Not t.teardown(): on the root test, it makes tap end as soon as no subtest is running.
+  process.once("exit", () => rmSync(scratch, { recursive: true, force: true, maxRetries: 5 }));
+  process.env["npm_config_cache"] = join(scratch, "npm-cache");
+  const directory = mkdtempSync(join(scratch, "empty-"));
+  const tarball = make("make-npm.mjs", directory);
   // On a terminal, so that it takes keys.
-  const line = `stty rows 40 cols 200; exec ${[...LEASH, process.execPath, BUNDLE].join(" ")} dev`;
+  const line = `stty rows 40 cols 200; exec ${[...LEASH, "npx", "--yes", `./${tarball}`].join(" ")} dev`;
   const [program = "", ...args] = [...LEASH, "script", "--quiet", "--command", line, "/dev/null"];
   const dev = spawn(program, args, { cwd: directory, stdio: ["pipe", "pipe", "inherit"] });
   let screen = "";
@@ -62,6 +82,24 @@ async function demo(): Promise<void> {
       return status.includes("HA: yes") || null;
     });
   await untilWell(1);
+
+  await t.test("the command that the demo suggests runs the installed package", async (t) => {
+    const [, hint = ""] = /Try it +(.*")/.exec(stripVTControlCharacters(screen)) ?? [];
+    t.match(hint, join(scratch, "npm-cache"));
+    t.match(execFileSync("sh", ["-c", hint], { cwd: directory, encoding: "utf8" }), /\b3\.\d+\.\d+/);
+  });
+
+  await t.test("the SBOM lists exactly the packages whose licences are in the npm package", async (t) => {
+    const folder = mkdtempSync(join(scratch, "sbom-"));
+    const { components } = JSON.parse(readFileSync(join(folder, make("make-sbom.mjs", folder)), "utf8"));
+    const listed: string[] = components.map(({ name }: { name: string }) => name);
+    const notices = execFileSync("tar", ["-xOf", join(directory, tarball), "package/dist/LICENSES.txt"]);
+    const licensed = [...String(notices).matchAll(/^-{80}\n\n(\S+) /gm)].map(([, name]) => name);
+    t.strictSame(listed.toSorted(), licensed.toSorted());
+    for (const name of ["node-sqlite3-wasm", "preact", "ws"]) t.ok(listed.includes(name), name);
+    t.notOk(listed.includes("esbuild"));
+  });
+
   await sql("CREATE TABLE sale (id INTEGER PRIMARY KEY, what TEXT)");
 
   for (const node of NODES) {

@@ -7,7 +7,7 @@ const DMI = "sys/class/dmi/id";
 
 /**
  * Linux has it in files. Elsewhere `systeminformation` knows how to find out, in a process of its own: it is large, and runs other programs.
- * The bundle does without it: boxes run Linux, and developers have it in `node_modules`.
+ * The bundle does without it: boxes run Linux, and a checkout has it in `node_modules`. The npm package does not.
  */
 const ASK_SYSTEM = `
   import { cpus } from "node:os";

@@ -1,0 +1,30 @@
+// `npm run release`: writes the npm package, the Debian package, the tarballs, the SBOM and their checksums to release/. Its flags
+// (--arch, --mirror) are those of make-tarball.mjs.
+//
+// trivet-kubernetes is not part of a release. It repackages the Kubernetes that an operator has chosen and downloaded, and must follow
+// upstream's security fixes rather than Trivet's versions.
+import { createHash } from "node:crypto";
+import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { PROJECT, run } from "./package.mjs";
+
+const OUT_DIR = join(PROJECT, "release");
+
+rmSync(OUT_DIR, { recursive: true, force: true });
+mkdirSync(OUT_DIR);
+make("make-npm.mjs");
+make("make-sbom.mjs");
+make("make-deb.mjs");
+make("make-tarball.mjs", ...process.argv.slice(2));
+// The checksums come last, so a folder that has them is complete.
+writeFileSync(join(OUT_DIR, "SHA256SUMS"), readdirSync(OUT_DIR).sort().map(checksumLine).join(""));
+
+function make(script, ...args) {
+  process.stdout.write(run(process.execPath, join(import.meta.dirname, script), ...args, "--to", OUT_DIR));
+}
+
+/** In the format that `sha256sum --check` reads. */
+function checksumLine(name) {
+  const bytes = readFileSync(join(OUT_DIR, name));
+  return `${createHash("sha256").update(bytes).digest("hex")}  ${name}\n`;
+}

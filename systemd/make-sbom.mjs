@@ -1,0 +1,45 @@
+// A CycloneDX SBOM of what `npm run build` has made. `npm sbom` describes the whole lock file, and only the bundled packages are kept.
+// Its `--omit dev` would not do: that keeps packages which the bundler drops, and loses `ws`, which the tests use too.
+import { readFileSync, statSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { parseArgs } from "node:util";
+import sqlite from "node-sqlite3-wasm";
+import { MANIFEST, PROJECT, run, TO, VERSION } from "./package.mjs";
+
+const { values: flags } = parseArgs({ options: { to: TO } });
+const options = [
+  "--sbom-format=cyclonedx",
+  "--sbom-type=application",
+  "--package-lock-only",
+  "--include=dev",
+];
+const sbom = JSON.parse(run("npm", "sbom", "--prefix", PROJECT, ...options));
+// npm names the project after its folder.
+Object.assign(sbom.metadata.component, { name: MANIFEST.name, description: MANIFEST.description });
+
+// The build writes a heading there for each package that has a file in the bundle.
+const notices = readFileSync(join(PROJECT, "dist/LICENSES.txt"), "utf8");
+sbom.components = sbom.components.filter(({ name, version }) => notices.includes(`\n${name} ${version} (`));
+const kept = new Set([sbom.metadata.component, ...sbom.components].map((each) => each["bom-ref"]));
+sbom.dependencies = sbom.dependencies
+  .filter(({ ref }) => kept.has(ref))
+  .map(({ ref, dependsOn }) => ({ ref, dependsOn: dependsOn.filter((each) => kept.has(each)) }));
+sbom.components.find(({ name }) => name === "node-sqlite3-wasm").components = [describeSqlite()];
+
+const file = join(flags.to, `trivet-${VERSION}.cdx.json`);
+writeFileSync(file, `${JSON.stringify(sbom, null, 2)}\n`);
+process.stdout.write(`${file}: ${statSync(file).size} bytes\n`);
+
+/** SQLite is compiled into the wasm file, where npm does not see it. */
+function describeSqlite() {
+  const database = new sqlite.Database();
+  const { version } = database.get("SELECT sqlite_version() AS version");
+  database.close();
+  return {
+    type: "library",
+    name: "sqlite",
+    version,
+    purl: `pkg:generic/sqlite@${version}`,
+    licenses: [{ license: { id: "blessing" } }],
+  };
+}
