@@ -21,7 +21,7 @@ write_files:
       PUBLIC-KEY
 
 runcmd:
-  # What `npm run deb` has made, from where the boxes can get it. `sha256sum` prints the long number.
+  # The Debian package of a release, at a URL that the boxes can reach. NUMBER is its checksum from SHA256SUMS.
   - [/usr/lib/apt/apt-helper, -o, Acquire::Retries=10, download-file, "https://HOST/trivet_0.1.0_all.deb", /root/trivet.deb, "SHA256:NUMBER"]
   - [apt-get, update]
   - [apt-get, install, --yes, /root/trivet.deb]
