@@ -1,6 +1,7 @@
 import { existsSync } from "node:fs";
 import { readFile } from "node:fs/promises";
 import { parseEnv } from "node:util";
+import { formatHostPort } from "../../config/setting-kind.ts";
 import { SETTINGS } from "../../config/settings.ts";
 import type { AgentScore } from "../../membership/view/agent-status.ts";
 import { agentSettings } from "../agent-settings.ts";
@@ -30,8 +31,7 @@ export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]
   const settings = config instanceof Error ? null : config.settings;
   const dataPath = settings?.data ?? dataOf(given, env);
 
-  const { host, port } = settings?.http ?? SETTINGS.http.defaultOf();
-  const apiUrl = `http://${host.includes(":") ? `[${host}]` : host}:${port}`;
+  const apiUrl = `http://${formatHostPort(settings?.http ?? SETTINGS.http.defaultOf())}`;
   const urls = settings?.socket ? [`unix:${settings.socket}`, apiUrl] : [apiUrl];
   const apis = urls.map((url) => ({ url, token: null, authorities: null }));
   // Without a valid identity key, which the check of the keys reports, the requests go without proof.

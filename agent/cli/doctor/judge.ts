@@ -104,7 +104,7 @@ export function judgeKernel({ release, loaded, index }: Kernel): Finding[] {
 export interface Probes {
   readonly url: string;
   readonly sent: number;
-  /** Of the probes that were answered. */
+  /** Each probe that was answered has one entry. */
   readonly roundTripsMs: readonly number[];
   /** The system's error code, such as ECONNREFUSED, if a probe failed with one. */
   readonly error: string | null;
