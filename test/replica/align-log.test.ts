@@ -91,12 +91,11 @@ t.test("isOneHistory(): what was installed before a crash is ahead of the log by
   t.notOk(stands({ index: 1, term: 1 }, { index: 6, term: 2 }), "an installation that the log has followed");
 });
 
-t.test("assertOneHistory() says where the log ends, and what to do", async (t) => {
+t.test("assertOneHistory() says where the log ends", async (t) => {
   const store = { newest: { index: 7, term: 2 }, pendingInstall: null };
   t.throws(() => assertOneHistory(store, LOG), {
     code: "log-behind-store",
-    message:
-      /applied entry 7 of term 2, but the log lacks that entry \(last index: 5\).* Restore the whole data directory/,
+    message: /applied entry 7 of term 2, but the log lacks that entry \(last index: 5\)/,
   });
   const empty = { base: { index: 0, term: 0 }, entries: [], hardState: hardState(1, null, 0) };
   t.throws(() => assertOneHistory(store, empty), { message: /but the log is empty/ });

@@ -133,9 +133,13 @@ export class OwnSession implements Session {
       logger.log("info", "Started a new session because another process has used this node's identity.");
       onTaken();
     } catch (error) {
-      logger.log("warn", "Failed to start a new session. Other nodes are ignoring this node's messages.", {
-        error,
-      });
+      logger.log(
+        "warn",
+        "Cannot save a new bus session. Until a retry succeeds, other nodes ignore this node.",
+        {
+          error,
+        },
+      );
     } finally {
       this.#isTaking = false;
       if (this.isOvertaken && !this.#closed) this.#takeAt(this.#takenMs + limits.retakeMs);

@@ -93,7 +93,8 @@ export function openDocument(bytes: Uint8Array, trusted: readonly KeyObject[]): 
   const changed = (found.signed.toString().match(STRING_OR_NUMBER) ?? []).find(
     (token) => !token.startsWith('"') && JSON.stringify(Number(token)) !== token,
   );
-  if (changed !== undefined) throw refused([`the number ${changed} would change when parsed, so quote it`]);
+  if (changed !== undefined)
+    throw refused([`the number ${changed} would change when parsed: put it in quotes`]);
   return { ...found, ...checkDocument(found.content) };
 }
 

@@ -31,7 +31,7 @@ export class OtherClusters {
     if (seenMs == null || nowMs - seenMs < STAY_MS) return;
     this.#seenMs.set(cluster, null);
     const message =
-      "Another cluster has the same name. To merge them, discard one cluster's data: stop its nodes and empty their data directories. If it has only one node, you can restart that node with a join token instead.";
+      "Another cluster has the same name. Both can keep running. To merge them, stop the nodes of one and empty their data directories, which loses that cluster's data. A single node can instead rejoin with a token from `trivet token create`.";
     this.#logger.log("warn", message, { node, cluster });
   }
 }

@@ -77,7 +77,7 @@ export function assertOneHistory(store: StorePositions, recovered: Recovered): v
   const log = last.index === 0 ? "the log is empty" : `the log lacks that entry (last index: ${last.index})`;
   throw new TrivetError(
     "log-behind-store",
-    `The databases have applied entry ${index} of term ${term}, but ${log}. This node has stopped voting. Restore the whole data directory as of the last shutdown, or empty it to rejoin. Save a copy first: it may be the last replica.`,
+    `The databases have applied entry ${index} of term ${term}, but ${log}.`,
   );
 }
 
@@ -88,7 +88,7 @@ export function assertOneHistory(store: StorePositions, recovered: Recovered): v
 export function endUnproven(damage: TrivetError): TrivetError {
   return new TrivetError(
     "log-unproven",
-    `${damage.message} The Raft log cannot be verified after the unclean shutdown, so this node has stopped voting. Restore the whole data directory as of that shutdown, or empty it to rejoin.`,
+    `${damage.message} The Raft log cannot be verified after the unclean shutdown.`,
     { cause: damage },
   );
 }
