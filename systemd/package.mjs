@@ -33,7 +33,13 @@ export function scratchDirectory() {
   return directory;
 }
 
-/** What the program writes to its standard output. */
+/** Runs the program, and returns its standard output. Ends this process if the program is not installed. */
 export function run(program, ...args) {
-  return execFileSync(program, args, { encoding: "utf8", stdio: ["ignore", "pipe", "inherit"] });
+  try {
+    return execFileSync(program, args, { encoding: "utf8", stdio: ["ignore", "pipe", "inherit"] });
+  } catch (error) {
+    if (error.code !== "ENOENT") throw error;
+    console.error(`This build needs ${program}, which is not installed. Install it with apt, and try again.`);
+    process.exit(1);
+  }
 }
