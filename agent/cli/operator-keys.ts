@@ -62,13 +62,17 @@ export function apisForAdmin(
 }
 
 function identityIn(given: ParsedArguments, env: CommandIo["env"]): KeyObject | null {
-  const dataPath = dataOf(given, env);
   try {
-    return firstSound(read(join(dataPath, IDENTITY_FILE)), (pem) => parseIdentity(pem, dataPath)).privateKey;
+    return readIdentity(dataOf(given, env)).privateKey;
   } catch (error) {
     if (isTrivetError(error, "no-keys") && !given.has("data")) return null;
     throw error;
   }
+}
+
+/** The identity of the agent that uses `dataPath`. Throws `no-keys` or `identity-unreadable`. */
+export function readIdentity(dataPath: string): ReturnType<typeof parseIdentity> {
+  return firstSound(read(join(dataPath, IDENTITY_FILE)), (pem) => parseIdentity(pem, dataPath));
 }
 
 /** The file and its copy, or the one that is there. */

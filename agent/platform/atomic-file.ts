@@ -83,7 +83,12 @@ export async function replaceFileAt(path: string, text: string, mode?: number): 
   const unfinished = join(dirname(path), `.${basename(path)}${TEMPORARY}`);
   // The text may be secret: no other user may open the file before it has its mode.
   await rm(unfinished, { force: true });
-  await writeFile(unfinished, text, { flush: true, flag: "wx", mode: 0o600 });
-  await chmod(unfinished, mode ?? present?.mode ?? 0o644);
-  await rename(unfinished, path);
+  try {
+    await writeFile(unfinished, text, { flush: true, flag: "wx", mode: 0o600 });
+    await chmod(unfinished, mode ?? present?.mode ?? 0o644);
+    await rename(unfinished, path);
+  } catch (error) {
+    await rm(unfinished, { force: true });
+    throw error;
+  }
 }

@@ -1,5 +1,11 @@
 import { t } from "tap";
-import { judgeDisk, judgeKernel, judgeMulticast, judgeProbes } from "../../agent/cli/doctor/judge.ts";
+import {
+  judgeDisk,
+  judgeDownLink,
+  judgeKernel,
+  judgeMulticast,
+  judgeProbes,
+} from "../../agent/cli/doctor/judge.ts";
 import { redact } from "../../agent/cli/doctor/report.ts";
 
 // Faults that a test cannot cause. test/network/doctor.test.ts has the real ones.
@@ -23,6 +29,12 @@ t.test("judgeProbes() forgives one lost probe, but no latency above a heartbeat"
   t.match(judgeProbes(probes, 250), [{ result: "ok" }]);
   t.match(judgeProbes(probes, 150), [{ result: "problem", text: /latency is 200.0 ms/ }]);
   t.match(judgeProbes({ ...probes, roundTripsMs: [] }, 150), [{ result: "problem", text: /unreachable/ }]);
+});
+
+t.test("judgeDownLink() does not blame the key for a broker that is silent", async (t) => {
+  const url = "mqtts://10.0.0.2:8883";
+  t.match(judgeDownLink({ url, reason: "connack timeout" }), { text: /frozen or overloaded/ });
+  t.match(judgeDownLink({ url, reason: "Connection refused: Not authorized" }), { text: /cluster key/ });
 });
 
 t.test("judgeMulticast() does not take silence for success", async (t) => {

@@ -1,7 +1,7 @@
 import { spawn } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { chmod, mkdtemp, readFile, stat, writeFile } from "node:fs/promises";
+import { chmod, mkdtemp, readdir, readFile, stat, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
@@ -47,9 +47,9 @@ t.test("trivet doctor on two boxes", options, async (t) => {
   });
   const cluster = await TestCluster.startAll(directory, agents);
   t.teardown(() => cluster.end());
-  const [agent] = agents;
+  const [agent, other] = agents;
   const enter = places[0]?.enter;
-  if (agent === undefined || enter === undefined) throw new Error("two hosts");
+  if (agent === undefined || other === undefined || enter === undefined) throw new Error("two hosts");
   const flags = [...args, "--data", agent.directory, "--mqtt", "10.77.0.1:8883"];
   await cluster.untilEqual();
 
@@ -112,6 +112,18 @@ t.test("trivet doctor on two boxes", options, async (t) => {
     t.match(JSON.stringify(runningSettings), '"name","value":"n1"');
     t.match(log.join("\n"), "url=mqtts://10.77.0.2:8883");
     t.equal((await stat(path)).mode & 0o777, 0o600);
+  });
+
+  await t.test("does not mix the data of one node with the agent of another", async (t) => {
+    const { lines } = await doctor(enter, [...args, "--data", other.directory]);
+    t.match(lines, /^problem agent: The agent that responds is n1, which does not use .*n2/m);
+    t.match(lines, /^skipped cluster:/m);
+  });
+
+  await t.test("leaves no file behind if it cannot write the report", async (t) => {
+    const before = await readdir(directory);
+    t.match(await trivet(enter, ["doctor", ...flags, "--report", other.directory]), { code: 1 });
+    t.strictSame(await readdir(directory), before);
   });
 
   await t.test("finds blocked multicast", async (t) => {

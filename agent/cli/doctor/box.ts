@@ -4,11 +4,12 @@ import { parseEnv } from "node:util";
 import { formatHostPort } from "../../config/setting-kind.ts";
 import { SETTINGS } from "../../config/settings.ts";
 import type { AgentScore } from "../../membership/view/agent-status.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings } from "../agent-settings.ts";
 import { type ApiAnswer, refusalIn, requestApi } from "../api-client.ts";
 import type { CommandIo, ParsedArguments } from "../command.ts";
 import { parseStatus, type ToldStatus } from "../format-status.ts";
-import { apisForAdmin, dataOf } from "../operator-keys.ts";
+import { apisForAdmin, dataOf, readIdentity } from "../operator-keys.ts";
 
 /** What the checks and the report share. An `Error` in place of a value says why it is not known. */
 export interface Box {
@@ -47,7 +48,16 @@ export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]
     ask("/score", parseJson<AgentScore>),
     ask("/settings", parseJson),
   ]);
-  return { dataPath, apiUrl, config, status, score, runningSettings };
+  const ownId = await Promise.resolve()
+    .then(() => readIdentity(dataPath).nodeId)
+    .catch(() => null);
+  if (status instanceof Error || ownId === null || ownId === status.node.id)
+    return { dataPath, apiUrl, config, status, score, runningSettings };
+  const other = new TrivetError(
+    "other-agent",
+    `The agent that responds is ${status.node.name}, which does not use ${dataPath}. Specify the right agent's address with --http.`,
+  );
+  return { dataPath, apiUrl, config, status: other, score: other, runningSettings: other };
 }
 
 const SERVICE_CONFIG = "/etc/trivet/trivet.yaml";

@@ -70,8 +70,13 @@ function settingsOf({ config }: Box): Settings {
 
 function checkAgent({ status, apiUrl }: Box): Finding[] {
   if (!(status instanceof Error)) return [ok(`${status.node.name} runs version ${status.version}.`)];
+  if (isTrivetError(status, "other-agent")) return [problem(status.message)];
   if (!isTrivetError(status, "unreachable")) return [skipped(status.message)];
-  return [problem(`No agent responds at ${apiUrl}. Start it, or read its log: \`journalctl -u trivet\`.`)];
+  return [
+    problem(
+      `No agent responds at ${apiUrl}. It is stopped or frozen. Restart it, and read its log: \`journalctl -u trivet\`.`,
+    ),
+  ];
 }
 
 async function checkSettings({ config, dataPath }: Box): Promise<Finding[]> {
@@ -161,7 +166,6 @@ async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<
     if (nodeIds.get(url)) onAgent(hostIn(url));
     const down = links.find((link) => link.url === url && !link.up);
     if (down === undefined) return findings;
-    const text = `${url} is reachable, but the link is down (${down.reason}). Check the cluster key or the broker login.`;
-    return [...findings.filter(({ result }) => result !== "ok"), problem(text)];
+    return [...findings.filter(({ result }) => result !== "ok"), judge.judgeDownLink(down)];
   });
 }

@@ -133,3 +133,11 @@ export function judgeMulticast(expected: readonly string[], heard: ReadonlySet<s
       : skipped(`No other box answered mDNS. If another box is running, multicast is blocked. ${advice}`),
   );
 }
+
+/** For a link that is down although its port accepts connections. The kernel accepts them for a frozen process, too. */
+export function judgeDownLink({ url, reason }: { readonly url: string; readonly reason: string }): Finding {
+  const advice = /timeout|timed out|not acknowledging/i.test(reason)
+    ? "The broker is frozen or overloaded. Run `trivet doctor` on that box."
+    : "Check the cluster key or the broker login.";
+  return problem(`${url} is reachable, but the link is down (${reason}). ${advice}`);
+}

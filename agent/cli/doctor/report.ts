@@ -3,6 +3,8 @@ import { machine, release, type } from "node:os";
 import { promisify } from "node:util";
 import { LiveSettings } from "../../parts/live-settings.ts";
 import { replaceFileAt } from "../../platform/atomic-file.ts";
+import { systemErrorCode } from "../../platform/directory.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
 import { VERSION } from "../help-text.ts";
 import { type Box, toError } from "./box.ts";
 import type { NamedFinding } from "./checks.ts";
@@ -40,7 +42,10 @@ export async function writeReport(
     if (value instanceof Error) return { skipped: value.message };
     return typeof value === "string" ? redact(value) : value;
   };
-  await replaceFileAt(path, `${JSON.stringify(report, clean, 2)}\n`, 0o600);
+  await replaceFileAt(path, `${JSON.stringify(report, clean, 2)}\n`, 0o600).catch((cause: unknown) => {
+    const message = `Cannot write the report to ${path} (${systemErrorCode(cause)}). Choose another file.`;
+    throw new TrivetError("not-writable", message, { cause });
+  });
 }
 
 async function readLog(file: string | undefined): Promise<readonly string[]> {
