@@ -124,6 +124,8 @@ t.test("/db/execute?queue answers before it is done, and with wait after it", as
   t.equal((await post(`${url}/db/execute?queue&wait`, "[]")).status, 200);
   t.match(await post(`${url}/db/query`, '["SELECT count(*) AS n FROM t"]'), { text: /"values":\[\[0\]\]/ });
   t.equal((await post(`${url}/db/execute?queue`, "[]")).status, 400);
+  const guarded = await post(`${url}/db/execute?queue&wait`, '[{"sql": "DELETE FROM t", "expect": 1}]');
+  t.match(guarded, { status: 400, text: /cannot use .*expect/ }, "a failed expect would go unreported");
   const both = '["INSERT INTO t VALUES (1)", "INSERT INTO t VALUES (2)"]';
   await post(`${url}/db/execute?queue&transaction&wait`, both);
   t.match(memory.lastOptions, { transaction: true });

@@ -130,6 +130,11 @@ export class SqlHandler {
     return this.#budget.run(async (claim) => {
       const body = await readBody(incoming, this.#limits.bodyBytesMax, claim);
       const statements = parseStatements(body, mustWait ? 0 : 1);
+      if (statements.some(({ expect }) => expect !== undefined)) {
+        const message =
+          'A queued write reports no errors, so it cannot use "expect". Remove the queue parameter.';
+        throw new TrivetError("bad-parameter", message);
+      }
       const { number, done } = this.#queue.add(statements, body.byteLength, { transaction });
       if (mustWait) await withDeadline(this.#clock, timeoutMs, done);
       return writeJson({ results: [], sequence_number: number });
