@@ -10,6 +10,9 @@ import { PROJECT, run } from "./package.mjs";
 
 const OUT_DIR = join(PROJECT, "release");
 
+// The tarballs come last, and need these. Fail before the previous release is deleted.
+for (const program of ["mmdebstrap", "patchelf"]) run(program, "--version");
+
 rmSync(OUT_DIR, { recursive: true, force: true });
 mkdirSync(OUT_DIR);
 make("make-npm.mjs");
