@@ -90,9 +90,9 @@
 # connect. The value must be a path or "off". (TRIVET_ETCD_SOCKET)
 #etcd-socket:
 
-# Floating IP address for --https, kubectl and node ports, always held by a working box. Use the
-# same unused LAN address on every box. The value must be an IPv4 host address with a prefix length,
-# such as 192.168.1.50/24, or "off". (TRIVET_SITE_ADDRESS)
+# Floating IP address of the site. It moves to a working box, and serves HTTPS, kubectl and node
+# ports. Set the same unused LAN address on every box. The value must be an IPv4 host address with a
+# prefix length, such as 192.168.1.50/24, or "off". (TRIVET_SITE_ADDRESS)
 #site-address:
 
 # Kubernetes mode. `auto`: trivet.service runs it if trivet-kubernetes is installed and 1 GiB of

@@ -146,8 +146,8 @@ function serviceOf(
 
 /** The cluster key in this file. Throws a `ConfigError` if there is none, which does not show what is there instead. */
 export function readClusterKey(path: string): { readonly key: Uint8Array; readonly isOpenToOthers: boolean } {
-  const fail = (found: string, allowed: string): never => {
-    throw new ConfigError([{ setting: "key", source: path, found, allowed }]);
+  const fail = (found: string, allowed: string, source = path): never => {
+    throw new ConfigError([{ setting: "key", source, found, allowed }]);
   };
   try {
     const text = readFileSync(path, "latin1");
@@ -157,6 +157,9 @@ export function readClusterKey(path: string): { readonly key: Uint8Array; readon
     return { key, isOpenToOthers: isOpenToOthers(statSync(path).mode) };
   } catch (error) {
     if (error instanceof ConfigError) throw error;
+    // The error must not echo a key that was pasted in place of the path.
+    if (/[\da-f]{64}$|[\w+/-]{43}=$/i.test(path))
+      return fail("what looks like a cluster key", "it must be the path of a file with the key", "key");
     return fail(`an error (${messageOf(error)})`, "it must be a readable file with the cluster key");
   }
 }

@@ -195,7 +195,7 @@ export const SETTINGS = {
     name: "site-address",
     kind: optionalNetworkAddress,
     defaultOf: (): NetworkAddress | null => null,
-    doc: "floating IP address for --https, kubectl and node ports, always held by a working box. Use the same unused LAN address on every box",
+    doc: "floating IP address of the site. It moves to a working box, and serves HTTPS, kubectl and node ports. Set the same unused LAN address on every box",
   },
   kubernetes: {
     name: "kubernetes",

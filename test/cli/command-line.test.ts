@@ -126,7 +126,7 @@ t.test("trivet ends with 2 and a hint if it is used wrongly", async (t) => {
     [["status", "--json=yes"], /--json takes no value/],
     [["status", "--api", "127.0.0.1:4001"], /it must be a URL such as http/],
     [["status", "--api", "http://127.0.0.1:4001/db"], /it must be a URL/],
-    [["transfer", "--api", "http://[::1]:1", "--api", "http://[::1]:2"], /only one agent, the new leader/],
+    [["transfer", "--api", "http://[::1]:1", "--api", "http://[::1]:2"], /only the new leader's address/],
     [["sql", "--level", "best", "SELECT 1"], /one of none, weak/],
     [["sql", "--timeout", "0", "SELECT 1"], /duration from 1ms to 10m.*\ntrivet: try trivet sql --help\n$/],
     [["sql", "SELECT", "1"], /"1"/],
@@ -150,6 +150,7 @@ t.test("trivet agent ends with 78 and names what is wrong with its configuration
     [["--config", join(directory, "none.yaml")], {}, /none.yaml: found ENOENT/],
     [["--mqtt", "0.0.0.0:1883"], {}, /only loopback .* without a cluster key/],
     [["--key", join(directory, "none.key")], {}, /none.key: found an error \(ENOENT.* a readable file/],
+    [["--key", "ab".repeat(32)], {}, /^(?!.*abab)trivet: key: found what looks like a cluster key/s],
     [["--mqtt", "0.0.0.0:1"], { TRIVET_KEY: file }, /wrong.yaml: found .*\d+ characters.* with `trivet key`/],
     [[], { CREDENTIALS_DIRECTORY: directory }, /trivet-key: found an invalid key \(5 characters\)/],
   ];

@@ -1,5 +1,6 @@
 import fc from "fast-check";
 import t from "tap";
+import { completeNames } from "../../agent/cli/sql/complete-names.ts";
 import { isBlankSql, StatementSplitter, splitStatements } from "../../agent/cli/sql/sql-text.ts";
 import { drawTable, printable } from "../../agent/cli/text-table.ts";
 
@@ -94,4 +95,9 @@ t.test("drawTable() aligns columns, wide characters outside the basic plane too"
     ]),
     ["  n  name", "---  ----", "  1  𝄞", "100  ab"],
   );
+});
+
+t.test("completeNames() quotes the names that SQLite would not take without quotes", async (t) => {
+  const names = async () => ["order", "orders", "or so", "till"];
+  t.strictSame(await completeNames("SELECT OR", names), [['"order"', "orders", '"or so"'], "OR"]);
 });

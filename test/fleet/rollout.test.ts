@@ -236,7 +236,10 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     await fleet.run(...ROLLOUT, "--deadline", "1ms");
     isPilotUp = true;
     await fleet.loseDocument();
-    t.match(await fleet.run(...ROLLOUT, "--soak", "0s"), { code: 0, stderr: /has lost the fleet document/ });
+    t.match(await fleet.run(...ROLLOUT, "--soak", "0s"), {
+      code: 0,
+      stderr: /no longer has the fleet document/,
+    });
     t.strictSame(versionsOf(fleet.documents), [first, first, last]);
   });
 

@@ -279,7 +279,7 @@ t.test("plan() says what it waits for", async (t) => {
   world.run(12_000);
   t.match(
     world.decision.join("\n"),
-    /b has been unreachable for 12 s\. A standby can replace it after 5 s\. Otherwise, b loses its vote in 33 s/,
+    /b has been unreachable for 12 s\. Unless a standby replaces it first, it loses its vote in 33 s/,
   );
 });
 

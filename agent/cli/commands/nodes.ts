@@ -57,8 +57,7 @@ export const transferCommand: Command = {
   ],
   async run(given, io) {
     const apis = apisForAdmin(given, io.env);
-    if (apis.length > 1)
-      throw new UsageError("--api: specify exactly one address, that of the node that should lead");
+    if (apis.length > 1) throw new UsageError("--api: specify only the new leader's address");
     const answer = await orderAgent(apis, "/cluster/lead");
     printAnswer(given, io, answer, "This node is now the leader.");
     return EXIT_CODE.done;

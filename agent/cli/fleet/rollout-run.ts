@@ -231,7 +231,9 @@ export class RolloutRun {
 
   async #awaitNewestSeen(broker: FleetBroker): Promise<number> {
     const { deadlineMs, log } = this.#options;
-    log("The broker has lost the fleet document. Waiting for a site to report its version.");
+    log(
+      "The broker no longer has the fleet document. Waiting for a site to report which version was published last.",
+    );
     for (const endMs = performance.now() + deadlineMs; performance.now() < endMs; await delay(POLL_MS_MIN)) {
       await this.#poll(broker);
       if (this.#newestSeen > 0) return this.#newestSeen;

@@ -64,7 +64,7 @@ export function explainWaiting(roster: Roster, policy: PlacementPolicy): readonl
   return [
     ...each(lost, (voter) =>
       voter.lostMs < delayMs
-        ? `${voter.name} ${describeLoss(voter)}. A standby can replace it after ${describeTime(policy.graceMs)}. Otherwise, ${voter.name} loses its vote in ${describeTime(delayMs - voter.lostMs)}`
+        ? `${voter.name} ${describeLoss(voter)}. Unless a standby replaces it first, it loses its vote in ${describeTime(delayMs - voter.lostMs)}`
         : `${voter.name} ${voter.isForked ? "has a diverged log" : "is unreachable"}, but remains a voter until a majority of the others has caught up`,
     ),
     ...each(refused, ({ name, ineligible, isUnfit }) =>
