@@ -6,7 +6,7 @@ import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts
 import type { Journal, JournalEvent } from "../membership/view/journal.ts";
 import type { NodeInSight } from "../membership/view/nodes-in-sight.ts";
 import type { Clock } from "../platform/clock.ts";
-import { readProcessUsage } from "../platform/system-files.ts";
+import { readProcessUsage } from "../platform/files/system-files.ts";
 import type { SqlService } from "../replica/sql-service.ts";
 import type { ApiRequest, Incoming, Outgoing } from "./http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "./http/error-response.ts";

@@ -6,9 +6,9 @@ import { loadSettings, type RemoteSettings, type SettingsFound } from "../config
 import { type Machine, SETTINGS, type Setting, type Settings } from "../config/settings.ts";
 import { readNodeRecord } from "../membership/data/node-record.ts";
 import { readRemoteSettings } from "../parts/live-settings.ts";
-import { namesOfKept } from "../platform/atomic-file.ts";
-import { isOpenToOthers } from "../platform/directory.ts";
-import { NodeDirectory } from "../platform/node-directory.ts";
+import { namesOfKept } from "../platform/files/atomic-file.ts";
+import { isOpenToOthers } from "../platform/files/directory.ts";
+import { NodeDirectory } from "../platform/files/node-directory.ts";
 import { decodeUtf8 } from "../platform/text.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { type JoinToken, parseJoinToken } from "../security/keys/join-token.ts";

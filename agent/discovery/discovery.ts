@@ -1,7 +1,7 @@
 import { lookup } from "node:dns/promises";
 import { networkInterfaces } from "node:os";
 import { atTick, type Clock, type Timer } from "../platform/clock.ts";
-import type { Directory } from "../platform/directory.ts";
+import type { Directory } from "../platform/files/directory.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { Random } from "../platform/random.ts";
 import { KnownBrokers } from "./known-brokers.ts";

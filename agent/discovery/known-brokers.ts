@@ -1,6 +1,6 @@
-import { readWholeFile, replaceWholeFile } from "../platform/atomic-file.ts";
 import type { Clock } from "../platform/clock.ts";
-import type { Directory } from "../platform/directory.ts";
+import { readWholeFile, replaceWholeFile } from "../platform/files/atomic-file.ts";
+import type { Directory } from "../platform/files/directory.ts";
 import type { Logger } from "../platform/logger.ts";
 
 const FILE = "peers.json";

@@ -1,6 +1,7 @@
 import { createHash } from "node:crypto";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Clock } from "../platform/clock.ts";
+import type { Scratch } from "../platform/files/scratch-directory.ts";
 import { invariant } from "../platform/invariant.ts";
 import {
   bool,
@@ -13,7 +14,6 @@ import {
   repeated,
   text,
 } from "../platform/protobuf.ts";
-import type { Scratch } from "../platform/scratch-directory.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { Deadline } from "../replica/deadline.ts";
 import type { KvService } from "../replica/kv-service.ts";

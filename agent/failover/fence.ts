@@ -3,9 +3,9 @@ import { readFile } from "node:fs/promises";
 import { BlockList } from "node:net";
 import { networkInterfaces } from "node:os";
 import type { NetworkAddress } from "../config/setting-kind.ts";
-import { replaceFileAt } from "../platform/atomic-file.ts";
-import { unlessMissing } from "../platform/directory.ts";
-import { addressInProc } from "../platform/system-files.ts";
+import { replaceFileAt } from "../platform/files/atomic-file.ts";
+import { unlessMissing } from "../platform/files/directory.ts";
+import { addressInProc } from "../platform/files/system-files.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
 /** The agent's side of `fence.sh`, which runs as root. All times are those of `uptimeMs`. What allows something rejects with `no-fence`. */

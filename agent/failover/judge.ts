@@ -1,5 +1,5 @@
 import { connect } from "node:tls";
-import { systemErrorCode } from "../platform/directory.ts";
+import { systemErrorCode } from "../platform/files/directory.ts";
 import type { BoxRecord, RecordChange, Records } from "./records.ts";
 
 /**

@@ -1,6 +1,6 @@
 import { readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
-import { unlessMissing } from "../platform/directory.ts";
+import { unlessMissing } from "../platform/files/directory.ts";
 import { IMAGES_DIRECTORY } from "./box-spec.ts";
 
 /** A file with images, as `docker save` writes it. */

@@ -1,8 +1,8 @@
 import { existsSync } from "node:fs";
 import { freemem } from "node:os";
 import type { Settings } from "../config/settings.ts";
-import { readWholeFile, replaceWholeFile } from "../platform/atomic-file.ts";
-import type { Directory } from "../platform/directory.ts";
+import { readWholeFile, replaceWholeFile } from "../platform/files/atomic-file.ts";
+import type { Directory } from "../platform/files/directory.ts";
 
 /** An agent without Kubernetes loads only this file of it, and `retireBox` if somebody has turned it off. */
 

@@ -1,4 +1,4 @@
-import type { Directory } from "../platform/directory.ts";
+import type { Directory } from "../platform/files/directory.ts";
 import { invariant } from "../platform/invariant.ts";
 import type { Logger } from "../platform/logger.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";

@@ -1,4 +1,4 @@
-import { type Directory, isMediumError } from "../platform/directory.ts";
+import { type Directory, isMediumError } from "../platform/files/directory.ts";
 import type { Logger } from "../platform/logger.ts";
 import { messageOf } from "../platform/trivet-error.ts";
 import type { Entry } from "../raft/types.ts";

@@ -1,4 +1,4 @@
-import { isDiskFullError } from "../platform/directory.ts";
+import { isDiskFullError } from "../platform/files/directory.ts";
 import { InvariantError } from "../platform/invariant.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Entry, HardState, LogPosition } from "../raft/types.ts";

@@ -1,4 +1,4 @@
-import { writeDurably } from "../platform/directory.ts";
+import { writeDurably } from "../platform/files/directory.ts";
 import { InvariantError } from "../platform/invariant.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 import type { HardState, LogPosition } from "../raft/types.ts";

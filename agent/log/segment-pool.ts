@@ -1,4 +1,4 @@
-import { type Directory, type DiskFile, systemErrorCode } from "../platform/directory.ts";
+import { type Directory, type DiskFile, systemErrorCode } from "../platform/files/directory.ts";
 import { invariant } from "../platform/invariant.ts";
 import type { Logger } from "../platform/logger.ts";
 import { messageOf } from "../platform/trivet-error.ts";

@@ -2,8 +2,8 @@ import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import type { RemoteSettings, SettingsFound } from "../config/load-settings.ts";
 import { SETTINGS, type Setting, type Settings } from "../config/settings.ts";
-import { replaceWholeFile } from "../platform/atomic-file.ts";
-import type { Directory } from "../platform/directory.ts";
+import { replaceWholeFile } from "../platform/files/atomic-file.ts";
+import type { Directory } from "../platform/files/directory.ts";
 import { parseJsonObject } from "../platform/text.ts";
 
 /** In the data directory: what the operator of the fleet wanted last, since the next start needs it before the store is open. */

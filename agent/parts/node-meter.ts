@@ -7,10 +7,10 @@ import type { Neighbours } from "../placement/measure/measures.ts";
 import { Meter } from "../placement/measure/meter.ts";
 import { ScoreCard } from "../placement/score-note.ts";
 import type { Clock } from "../platform/clock.ts";
+import { NodeDirectory } from "../platform/files/node-directory.ts";
+import { systemFilesAt } from "../platform/files/system-files.ts";
 import type { Logger } from "../platform/logger.ts";
-import { NodeDirectory } from "../platform/node-directory.ts";
 import type { Random } from "../platform/random.ts";
-import { systemFilesAt } from "../platform/system-files.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 import type { DiskWatch } from "../replica/snapshot/disk-watch.ts";
 

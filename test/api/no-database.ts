@@ -1,4 +1,4 @@
-import type { Scratch } from "../../agent/platform/scratch-directory.ts";
+import type { Scratch } from "../../agent/platform/files/scratch-directory.ts";
 import type { DatabaseService } from "../../agent/replica/sql-service.ts";
 
 function none(): never {

@@ -4,7 +4,7 @@ import { connect } from "node:net";
 import { gzipSync } from "node:zlib";
 import t, { type Test } from "tap";
 import type { AgentStatus, MemberStatus } from "../../agent/membership/view/agent-status.ts";
-import { ScratchDirectory } from "../../agent/platform/scratch-directory.ts";
+import { ScratchDirectory } from "../../agent/platform/files/scratch-directory.ts";
 import { bodyOf, post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
 import { MemorySqlService } from "./memory-sql-service.ts";
 import { noDatabase } from "./no-database.ts";

@@ -6,7 +6,7 @@ import { ClusterSeal } from "../../agent/bus/seal/cluster-seal.ts";
 import type { KeyRing } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic, parseNodeTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
 import { openIdentity } from "../../agent/membership/data/identity.ts";
-import { NodeDirectory } from "../../agent/platform/node-directory.ts";
+import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { KEYS_FILE, parseKeptKeys } from "../../agent/security/keys/kept-keys.ts";
 import { presenceOf, rawClient } from "../bus/bus-fixture.ts";
 import { AgentProcess } from "./agent-process.ts";

@@ -1,7 +1,7 @@
 import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
 import { Discovery } from "../../agent/discovery/discovery.ts";
-import { readWholeFile, replaceWholeFile } from "../../agent/platform/atomic-file.ts";
+import { readWholeFile, replaceWholeFile } from "../../agent/platform/files/atomic-file.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { eventually, meshed, nodeIdOf, openBus, quietLogger, urlOf } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";

@@ -1,6 +1,6 @@
 import t from "tap";
 import { KnownBrokers } from "../../agent/discovery/known-brokers.ts";
-import { readWholeFile, replaceWholeFile } from "../../agent/platform/atomic-file.ts";
+import { readWholeFile, replaceWholeFile } from "../../agent/platform/files/atomic-file.ts";
 import { nodeIdOf } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";

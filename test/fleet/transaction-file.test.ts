@@ -1,7 +1,7 @@
 import { t } from "tap";
 import { newTransaction } from "../../agent/fleet/firmware/transaction.ts";
 import { TransactionFile } from "../../agent/fleet/firmware/transaction-file.ts";
-import { readWholeFile, replaceWholeFile } from "../../agent/platform/atomic-file.ts";
+import { readWholeFile, replaceWholeFile } from "../../agent/platform/files/atomic-file.ts";
 import { createLineLogger } from "../../agent/platform/logger.ts";
 import { interceptedDirectory } from "../platform/intercepted-directory.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";

@@ -3,8 +3,8 @@ import { mkdtemp, readdir, readFile, readlink, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t from "tap";
-import { type Directory, systemErrorCode, writeDurably } from "../../agent/platform/directory.ts";
-import { NodeDirectory } from "../../agent/platform/node-directory.ts";
+import { type Directory, systemErrorCode, writeDurably } from "../../agent/platform/files/directory.ts";
+import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { seededRandom } from "./log-fixture.ts";
 

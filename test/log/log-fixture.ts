@@ -1,6 +1,6 @@
 import { DurableLog } from "../../agent/log/durable-log.ts";
 import type { RecoveredLog } from "../../agent/log/log-types.ts";
-import type { Directory } from "../../agent/platform/directory.ts";
+import type { Directory } from "../../agent/platform/files/directory.ts";
 import type { LogFields, Logger, LogLevel } from "../../agent/platform/logger.ts";
 import type { Random } from "../../agent/platform/random.ts";
 import type { CommandEntry, Entry, HardState } from "../../agent/raft/types.ts";

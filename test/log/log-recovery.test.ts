@@ -3,8 +3,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import t, { type Test } from "tap";
 import type { RecoveredLog } from "../../agent/log/log-types.ts";
-import type { Directory } from "../../agent/platform/directory.ts";
-import { NodeDirectory } from "../../agent/platform/node-directory.ts";
+import type { Directory } from "../../agent/platform/files/directory.ts";
+import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { isTrivetError, messageOf } from "../../agent/platform/trivet-error.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import {

@@ -10,9 +10,9 @@ import { openIdentity } from "../../agent/membership/data/identity.ts";
 import { InstanceLock } from "../../agent/membership/data/instance-lock.ts";
 import { type NodeRecord, readNodeRecord, writeNodeRecord } from "../../agent/membership/data/node-record.ts";
 import { moveToQuarantine, thinOutQuarantine } from "../../agent/membership/data/quarantine.ts";
-import { readWholeFile } from "../../agent/platform/atomic-file.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { NodeDirectory } from "../../agent/platform/node-directory.ts";
+import { readWholeFile } from "../../agent/platform/files/atomic-file.ts";
+import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 

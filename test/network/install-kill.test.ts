@@ -2,7 +2,7 @@ import { type FSWatcher, watch } from "node:fs";
 import { readdir } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { NodeDirectory } from "../../agent/platform/node-directory.ts";
+import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { INSTALL_MARKER, readInstallMarker } from "../../agent/store/files/swap-databases.ts";
 import type { AgentProcess } from "../cluster/agent-process.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";

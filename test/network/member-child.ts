@@ -12,7 +12,7 @@ import { presenceOf } from "../../agent/membership/view/presence-body.ts";
 import { statusOf } from "../../agent/membership/view/status.ts";
 import { NodeStorage } from "../../agent/parts/node-storage.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
-import { diskSpaceAt } from "../../agent/platform/disk-space.ts";
+import { diskSpaceAt } from "../../agent/platform/files/disk-space.ts";
 import { createLineLogger } from "../../agent/platform/logger.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { isTrivetError, messageOf } from "../../agent/platform/trivet-error.ts";

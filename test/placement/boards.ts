@@ -1,7 +1,7 @@
 import { mkdir, mkdtemp, rm, symlink, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
-import { type SystemFiles, systemFilesAt } from "../../agent/platform/system-files.ts";
+import { type SystemFiles, systemFilesAt } from "../../agent/platform/files/system-files.ts";
 
 /** Files by their path; `-> PATH` is a symbolic link. As the kernels of these boards show them, cut down to what is read. */
 export type Tree = Readonly<Record<string, string>>;

@@ -13,7 +13,7 @@ import {
 import { readIsOnBattery, readThrottling } from "../../agent/placement/measure/measure-power.ts";
 import { nameMachine } from "../../agent/placement/measure/name-machine.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { systemFilesAt } from "../../agent/platform/system-files.ts";
+import { systemFilesAt } from "../../agent/platform/files/system-files.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { CM_4_WORN, CONTAINER, PI_4, PI_5_HOT, plant, type Tree, X86_ON_BATTERY } from "./boards.ts";

@@ -3,7 +3,7 @@ import { SyncTimes } from "../../agent/placement/measure/measure-syncs.ts";
 import type { Neighbours } from "../../agent/placement/measure/measures.ts";
 import { Meter } from "../../agent/placement/measure/meter.ts";
 import { NO_NOTE, ScoreCard } from "../../agent/placement/score-note.ts";
-import type { SystemFiles } from "../../agent/platform/system-files.ts";
+import type { SystemFiles } from "../../agent/platform/files/system-files.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { SimRandom } from "../sim/sim-random.ts";
 import { PI_4 } from "./boards.ts";

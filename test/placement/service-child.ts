@@ -2,7 +2,7 @@
 // good order.
 import { ServiceRecord } from "../../agent/placement/measure/service-record.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { NodeDirectory } from "../../agent/platform/node-directory.ts";
+import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 
 const [, , path = ""] = process.argv;
 const alive = setInterval(() => undefined, 1_000);

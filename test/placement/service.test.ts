@@ -17,7 +17,7 @@ import {
 } from "../../agent/placement/measure/service-record.ts";
 import { AttendanceList } from "../../agent/placement/plan/attendance.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { NodeDirectory } from "../../agent/platform/node-directory.ts";
+import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 

@@ -1,4 +1,4 @@
-import type { Directory } from "../../agent/platform/directory.ts";
+import type { Directory } from "../../agent/platform/files/directory.ts";
 import type { DiskOperation } from "./memory-directory.ts";
 
 /** `directory`, with a word before each of its calls: what `before` throws is the error of the call. */

@@ -1,4 +1,4 @@
-import type { Directory, DiskFile } from "../../agent/platform/directory.ts";
+import type { Directory, DiskFile } from "../../agent/platform/files/directory.ts";
 import { invariant } from "../../agent/platform/invariant.ts";
 import type { Random } from "../../agent/platform/random.ts";
 import { MemoryFile } from "./memory-file.ts";

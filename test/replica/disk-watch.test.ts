@@ -2,7 +2,7 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
-import { diskSpaceAt } from "../../agent/platform/disk-space.ts";
+import { diskSpaceAt } from "../../agent/platform/files/disk-space.ts";
 import { InvariantError } from "../../agent/platform/invariant.ts";
 import { type DiskState, diskStateOf } from "../../agent/replica/disk-state.ts";
 import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";

@@ -1,4 +1,4 @@
-import type { DiskSpace } from "../../agent/platform/disk-space.ts";
+import type { DiskSpace } from "../../agent/platform/files/disk-space.ts";
 import { systemError } from "../platform/memory-directory.ts";
 import type { SimRandom } from "./sim-random.ts";
 

@@ -1,6 +1,6 @@
 import { parseSegmentName } from "../../agent/log/log-types.ts";
 import { FRAME_HEADER_BYTES, readFrameHeader } from "../../agent/log/record-frame.ts";
-import type { Directory, DiskFile } from "../../agent/platform/directory.ts";
+import type { Directory, DiskFile } from "../../agent/platform/files/directory.ts";
 
 /** A place that was written, of one file. */
 export interface WrittenPlace {

@@ -2,7 +2,7 @@ import { readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { NodeDirectory } from "../../agent/platform/node-directory.ts";
+import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { PINNED_WAL_FRAMES_MIN } from "../../agent/store/data/limits.ts";
 import { contradicts, type SnapshotManifest } from "../../agent/store/data/snapshot.ts";

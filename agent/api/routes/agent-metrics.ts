@@ -1,7 +1,7 @@
 import type { BackupReport } from "../../membership/lifecycle/scheduled-backups.ts";
 import { type AgentScore, type AgentStatus, RAFT_ROLES } from "../../membership/view/agent-status.ts";
 import type { Clock } from "../../platform/clock.ts";
-import type { ProcessUsage } from "../../platform/system-files.ts";
+import type { ProcessUsage } from "../../platform/files/system-files.ts";
 import type { SqlService } from "../../replica/sql-service.ts";
 import { DurationHistogram, MetricsText, type Sample } from "../http/metrics-text.ts";
 

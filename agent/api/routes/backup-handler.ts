@@ -1,7 +1,7 @@
 import { pipeline, Readable } from "node:stream";
 import { createGzip } from "node:zlib";
+import type { Scratch } from "../../platform/files/scratch-directory.ts";
 import type { Logger } from "../../platform/logger.ts";
-import type { Scratch } from "../../platform/scratch-directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { BackupRequest, DatabaseService } from "../../replica/sql-service.ts";
 import type { ApiRequest, Outgoing } from "../http/api-request.ts";

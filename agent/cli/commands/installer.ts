@@ -10,13 +10,13 @@ import { createInstallerServer } from "../../fleet/firmware/installer-server.ts"
 import { StagedFiles, TransactionFile } from "../../fleet/firmware/transaction-file.ts";
 import { InstanceLock } from "../../membership/data/instance-lock.ts";
 import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
-import { diskSpaceAt } from "../../platform/disk-space.ts";
+import { diskSpaceAt } from "../../platform/files/disk-space.ts";
+import { NodeDirectory } from "../../platform/files/node-directory.ts";
+import { systemFilesAt } from "../../platform/files/system-files.ts";
 import { listenOnPath } from "../../platform/listen-on-path.ts";
 import { createLineLogger } from "../../platform/logger.ts";
-import { NodeDirectory } from "../../platform/node-directory.ts";
 import { systemRandom as random } from "../../platform/random.ts";
 import { passedFd } from "../../platform/service-manager.ts";
-import { systemFilesAt } from "../../platform/system-files.ts";
 import {
   type Command,
   type CommandIo,

@@ -21,7 +21,7 @@ import { Children, SYSTEMD } from "../../kubernetes/host/supervisor.ts";
 import { askHost } from "../../kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../kubernetes/installation.ts";
 import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
-import { systemErrorCode } from "../../platform/directory.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
 import { listenOnPath } from "../../platform/listen-on-path.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { passedFd } from "../../platform/service-manager.ts";

@@ -7,7 +7,7 @@ import type { Settings } from "../../config/settings.ts";
 import { decodeMessage, encodeQuestion } from "../../discovery/announcement.ts";
 import { brokerLinks } from "../../discovery/broker-links.ts";
 import { LinkSockets } from "../../discovery/link-sockets.ts";
-import { systemErrorCode } from "../../platform/directory.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { type Finding, judgeMulticast, type Probes, skipped } from "./judge.ts";
 

@@ -3,7 +3,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { didYouMean } from "../../config/config-error.ts";
 import { idOfKey, parseTrustedKey } from "../../fleet/signature.ts";
 import { InstanceLock } from "../../membership/data/instance-lock.ts";
-import { replaceFileAt } from "../../platform/atomic-file.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { UsageError } from "../command.ts";
 

@@ -4,7 +4,7 @@ import { didYouMean } from "../../config/config-error.ts";
 import { checkDocument, type FleetDocument, signDocument } from "../../fleet/document/fleet-document.ts";
 import { sealValue } from "../../fleet/sealed-value.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
-import { replaceFileAt } from "../../platform/atomic-file.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";

@@ -1,6 +1,6 @@
 import { existsSync, readdirSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
-import { replaceFileAt } from "../../platform/atomic-file.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";

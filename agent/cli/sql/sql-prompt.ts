@@ -3,7 +3,7 @@ import { homedir } from "node:os";
 import { join } from "node:path";
 import { type CompleterResult, createInterface, type Interface } from "node:readline";
 import { didYouMean } from "../../config/config-error.ts";
-import { systemErrorCode } from "../../platform/directory.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { type CommandIo, UsageError } from "../command.ts";
 import { printable } from "../text-table.ts";

@@ -1,7 +1,7 @@
 import { constants } from "node:fs";
 import { access, readdir, realpath, stat } from "node:fs/promises";
 import { join } from "node:path";
-import { unlessMissing } from "../../platform/directory.ts";
+import { unlessMissing } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { isPhase, MENDER_ERROR_STATES, MENDER_STATES, PHASES, type Phase } from "./transaction.ts";

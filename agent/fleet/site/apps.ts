@@ -1,6 +1,6 @@
 import { chmod, mkdir, readdir, readFile, rm, stat } from "node:fs/promises";
 import { join } from "node:path";
-import { replaceFileAt } from "../../platform/atomic-file.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import { refused } from "../document/fleet-document.ts";

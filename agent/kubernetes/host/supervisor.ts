@@ -2,7 +2,7 @@ import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, openSync } from "node:fs";
 import { fileURLToPath } from "node:url";
-import { replaceFileAt } from "../../platform/atomic-file.ts";
+import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { ProgramName } from "../box-spec.ts";
 import { directoryOf } from "./programs.ts";

@@ -1,7 +1,7 @@
 import { readFile, realpath } from "node:fs/promises";
 import { mountOf } from "../../placement/measure/machine-watch.ts";
 import type { Clock } from "../../platform/clock.ts";
-import { unlessMissing } from "../../platform/directory.ts";
+import { unlessMissing } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { KubernetesAuthority } from "../authority.ts";

@@ -1,7 +1,7 @@
 import { isIPv4 } from "node:net";
 import { networkInterfaces } from "node:os";
 import { type BrokerLink, brokerLinks } from "../../discovery/broker-links.ts";
-import { addressInProc, systemFilesAt } from "../../platform/system-files.ts";
+import { addressInProc, systemFilesAt } from "../../platform/files/system-files.ts";
 import { listArchives } from "../archives.ts";
 import { type BoxPlace, isNameserver, POD_NETWORK, podNetworkOf, SERVICE_NETWORK } from "../box-spec.ts";
 

@@ -1,7 +1,7 @@
 import { access, constants, readdir, realpath, stat } from "node:fs/promises";
 import { join } from "node:path";
-import { type Directory, systemErrorCode } from "../../platform/directory.ts";
-import { NodeDirectory } from "../../platform/node-directory.ts";
+import { type Directory, systemErrorCode } from "../../platform/files/directory.ts";
+import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 /** Why an agent does not start with a data directory, and what an operator can do about it. */

@@ -1,7 +1,7 @@
 import { join } from "node:path";
 import { isNewerSession, SESSIONS, sessionAfter } from "../../bus/presence.ts";
 import type { Clock } from "../../platform/clock.ts";
-import type { Directory } from "../../platform/directory.ts";
+import type { Directory } from "../../platform/files/directory.ts";
 import type { Random } from "../../platform/random.ts";
 import type { TrivetError } from "../../platform/trivet-error.ts";
 import { memberIdOf } from "../../replica/member-id.ts";

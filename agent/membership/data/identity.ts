@@ -1,6 +1,6 @@
 import { createPrivateKey, generateKeyPairSync, type KeyObject } from "node:crypto";
-import { keepTwice, readKept } from "../../platform/atomic-file.ts";
-import type { Directory } from "../../platform/directory.ts";
+import { keepTwice, readKept } from "../../platform/files/atomic-file.ts";
+import type { Directory } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { foreignRecord } from "./data-directory-errors.ts";

@@ -1,7 +1,7 @@
 import { constants, open, rm, stat } from "node:fs/promises";
 import { connect, createServer, type Server } from "node:net";
 import { basename, join, relative } from "node:path";
-import { systemErrorCode } from "../../platform/directory.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { toReadable } from "./data-directory-errors.ts";
 

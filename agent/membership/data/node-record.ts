@@ -1,7 +1,7 @@
 import { createHash } from "node:crypto";
 import { isSession } from "../../bus/presence.ts";
-import { keepTwice, readKept, readWholeFile, replaceWholeFile } from "../../platform/atomic-file.ts";
-import type { Directory } from "../../platform/directory.ts";
+import { keepTwice, readKept, readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
+import type { Directory } from "../../platform/files/directory.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 

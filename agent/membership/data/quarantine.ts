@@ -1,6 +1,6 @@
 import { access, constants, cp, mkdir, open, readdir, rename, rm, rmdir, stat } from "node:fs/promises";
 import { join } from "node:path";
-import { syncDirectory, systemErrorCode } from "../../platform/directory.ts";
+import { syncDirectory, systemErrorCode } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { describeLack } from "../../replica/disk-state.ts";
 import { DATABASES_DAMAGED, LOG_LOST } from "./node-record.ts";

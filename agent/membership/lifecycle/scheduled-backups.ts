@@ -1,9 +1,9 @@
 import { readdir, rename, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { type Clock, parseTimeStamp, type Timer, timeStampOf } from "../../platform/clock.ts";
-import { syncDirectory, systemErrorCode } from "../../platform/directory.ts";
+import { syncDirectory, systemErrorCode } from "../../platform/files/directory.ts";
+import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import type { Logger } from "../../platform/logger.ts";
-import { NodeDirectory } from "../../platform/node-directory.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { DatabaseService } from "../../replica/sql-service.ts";
 

@@ -1,7 +1,7 @@
 import { cpus } from "node:os";
 import { deflateRawSync } from "node:zlib";
 import type { Clock } from "../../platform/clock.ts";
-import type { SystemFiles } from "../../platform/system-files.ts";
+import type { SystemFiles } from "../../platform/files/system-files.ts";
 import { readIsOnBattery, readThrottling, type Throttling } from "./measure-power.ts";
 import { RunningMean } from "./measure-syncs.ts";
 import type { FileSystemState, Measures } from "./measures.ts";

@@ -1,4 +1,4 @@
-import type { SystemFiles } from "../../platform/system-files.ts";
+import type { SystemFiles } from "../../platform/files/system-files.ts";
 
 const SUPPLIES = "sys/class/power_supply";
 

@@ -1,5 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
-import { type Directory, type DiskFile, writeDurably } from "../../platform/directory.ts";
+import { type Directory, type DiskFile, writeDurably } from "../../platform/files/directory.ts";
 
 /** What is larger takes its time for the bytes, and says little of how long any sync takes. */
 const BYTES_MAX = 64 * 1024;

@@ -1,8 +1,8 @@
 import type { Clock, Timer } from "../../platform/clock.ts";
-import type { Directory } from "../../platform/directory.ts";
+import type { Directory } from "../../platform/files/directory.ts";
+import type { SystemFiles } from "../../platform/files/system-files.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
-import type { SystemFiles } from "../../platform/system-files.ts";
 import { MachineWatch } from "./machine-watch.ts";
 import { RunningMean, type SyncTimes } from "./measure-syncs.ts";
 import { type Measures, type Neighbours, NOTHING_MEASURED } from "./measures.ts";

@@ -1,6 +1,6 @@
 import { execFile } from "node:child_process";
+import type { SystemFiles } from "../../platform/files/system-files.ts";
 import type { Logger } from "../../platform/logger.ts";
-import type { SystemFiles } from "../../platform/system-files.ts";
 
 const DEADLINE_MS = 10_000;
 const DMI = "sys/class/dmi/id";

@@ -1,5 +1,5 @@
 import type { Clock, Timer } from "../../platform/clock.ts";
-import { type Directory, type DiskFile, systemErrorCode } from "../../platform/directory.ts";
+import { type Directory, type DiskFile, systemErrorCode } from "../../platform/files/directory.ts";
 import type { SyncTimes } from "./measure-syncs.ts";
 import type { FileSystemState } from "./measures.ts";
 

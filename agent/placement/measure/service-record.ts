@@ -1,6 +1,6 @@
-import { readWholeFile, replaceWholeFile } from "../../platform/atomic-file.ts";
 import type { Clock } from "../../platform/clock.ts";
-import { type Directory, systemErrorCode } from "../../platform/directory.ts";
+import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
+import { type Directory, systemErrorCode } from "../../platform/files/directory.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 
 const FILE = "service.json";

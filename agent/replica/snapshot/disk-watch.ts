@@ -1,6 +1,6 @@
 import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
-import { systemErrorCode } from "../../platform/directory.ts";
-import type { DiskSpace } from "../../platform/disk-space.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
+import type { DiskSpace } from "../../platform/files/disk-space.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { Deadline } from "../deadline.ts";

@@ -1,6 +1,6 @@
 import { Backoff } from "../../bus/backoff.ts";
 import { type Clock, pause, type Timer } from "../../platform/clock.ts";
-import { isDiskFullError } from "../../platform/directory.ts";
+import { isDiskFullError } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";

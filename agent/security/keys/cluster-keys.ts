@@ -1,6 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { type ClusterKey, type KeyRing, keyIdOf } from "../../bus/seal/seal.ts";
-import { type Directory, systemErrorCode } from "../../platform/directory.ts";
+import { type Directory, systemErrorCode } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { type KeptKeys, keysAtStart, type RecordPlace, readKeptKeys, writeKeptKeys } from "./kept-keys.ts";

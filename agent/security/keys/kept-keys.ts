@@ -1,7 +1,7 @@
 import { createHash } from "node:crypto";
 import { type KeyRing, keyIdOf, ringOf } from "../../bus/seal/seal.ts";
-import { keepTwice, readKept } from "../../platform/atomic-file.ts";
-import type { Directory } from "../../platform/directory.ts";
+import { keepTwice, readKept } from "../../platform/files/atomic-file.ts";
+import type { Directory } from "../../platform/files/directory.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 

@@ -2,7 +2,7 @@ import type { KeyObject } from "node:crypto";
 import type { HubLogin } from "../../bus/open-hub-client.ts";
 import { askOpenly, type OpenAsker } from "../../bus/open-question.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
-import type { Directory } from "../../platform/directory.ts";
+import type { Directory } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";

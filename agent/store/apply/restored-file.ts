@@ -1,6 +1,6 @@
 import { renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
-import { syncDirectoryNow } from "../../platform/directory.ts";
+import { syncDirectoryNow } from "../../platform/files/directory.ts";
 import { PAGE_BYTES } from "../data/limits.ts";
 import { sumsName } from "../data/snapshot.ts";
 import { StatementError } from "../data/statement-error.ts";

@@ -1,4 +1,4 @@
-import { systemErrorCode } from "../../platform/directory.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { LogPosition, StoredConfiguration } from "./types.ts";
 

@@ -1,6 +1,6 @@
 import fs from "node:fs";
 import { dirname } from "node:path";
-import { isMediumError, syncDirectoryNow, systemErrorCode } from "../../platform/directory.ts";
+import { isMediumError, syncDirectoryNow, systemErrorCode } from "../../platform/files/directory.ts";
 import { invariant } from "../../platform/invariant.ts";
 import {
   type DecodedSums,

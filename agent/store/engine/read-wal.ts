@@ -1,5 +1,5 @@
 import fs from "node:fs";
-import { systemErrorCode } from "../../platform/directory.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
 import { PAGE_BYTES } from "../data/limits.ts";
 import { sumOf, type WalMark } from "./page-sums-codec.ts";
 

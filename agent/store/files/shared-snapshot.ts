@@ -1,5 +1,5 @@
 import { createHash } from "node:crypto";
-import type { Directory, DiskFile } from "../../platform/directory.ts";
+import type { Directory, DiskFile } from "../../platform/files/directory.ts";
 import { PAGE_BYTES } from "../data/limits.ts";
 import {
   type PinnedState,

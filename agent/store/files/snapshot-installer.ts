@@ -1,5 +1,5 @@
 import { join } from "node:path";
-import type { Directory } from "../../platform/directory.ts";
+import type { Directory } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
   SNAPSHOT_FILES,

@@ -1,5 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
-import type { Directory } from "../../platform/directory.ts";
+import type { Directory } from "../../platform/files/directory.ts";
 import { SNAPSHOT_REFUSAL_MS } from "../data/limits.ts";
 import { type StoreSnapshot, snapshotFailed, snapshotGone } from "../data/snapshot.ts";
 import { type DatabasePin, SharedSnapshot } from "./shared-snapshot.ts";

@@ -1,4 +1,4 @@
-import type { Directory, DiskFile } from "../../platform/directory.ts";
+import type { Directory, DiskFile } from "../../platform/files/directory.ts";
 import { PAGE_BYTES } from "../data/limits.ts";
 import {
   SNAPSHOT_FILES,

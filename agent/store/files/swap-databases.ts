@@ -1,5 +1,5 @@
-import { readWholeFile, replaceWholeFile } from "../../platform/atomic-file.ts";
-import type { Directory } from "../../platform/directory.ts";
+import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
+import type { Directory } from "../../platform/files/directory.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { SNAPSHOT_FILES, sumsName } from "../data/snapshot.ts";

@@ -1,7 +1,7 @@
 import { open, rm } from "node:fs/promises";
 import { dirname } from "node:path";
-import { systemErrorCode } from "../../platform/directory.ts";
-import { diskSpaceAt } from "../../platform/disk-space.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
+import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { ExportAnswer, ExportOptions } from "./export-database.ts";
 

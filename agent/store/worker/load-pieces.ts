@@ -6,7 +6,7 @@ import { buffer } from "node:stream/consumers";
 import { promisify } from "node:util";
 import { deflateRaw } from "node:zlib";
 import type { Clock } from "../../platform/clock.ts";
-import { diskSpaceAt } from "../../platform/disk-space.ts";
+import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { LOAD_PIECE_BYTES_MAX } from "../data/limits.ts";
 import type { LoadCommand } from "../data/types.ts";

@@ -1,6 +1,6 @@
 import { existsSync, readFileSync, readlinkSync } from "node:fs";
 import { basename } from "node:path";
-import { systemErrorCode } from "../../platform/directory.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
 
 const SELF = "/proc/thread-self";
 

@@ -1,8 +1,8 @@
 import { constants, fdatasync, write } from "node:fs";
 import { type FileHandle, mkdir, open, readdir, rename, stat, unlink } from "node:fs/promises";
 import { basename, dirname, join, resolve } from "node:path";
+import { invariant } from "../invariant.ts";
 import { type Directory, type DiskFile, syncDirectory, systemErrorCode } from "./directory.ts";
-import { invariant } from "./invariant.ts";
 
 /** Files that only the agent's user may read. */
 const FILE_MODE = 0o600;

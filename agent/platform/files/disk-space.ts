@@ -1,9 +1,9 @@
 import fs from "node:fs";
 import { statfs } from "node:fs/promises";
 import { join } from "node:path";
-import { type Clock, pause } from "./clock.ts";
+import { type Clock, pause } from "../clock.ts";
+import type { Logger } from "../logger.ts";
 import { isDiskFullError } from "./directory.ts";
-import type { Logger } from "./logger.ts";
 
 /** How much room a file system has. */
 export interface DiskSpace {

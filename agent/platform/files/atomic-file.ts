@@ -1,7 +1,7 @@
 import { chmod, rename, rm, stat, writeFile } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
+import { isTrivetError } from "../trivet-error.ts";
 import { type Directory, isMediumError } from "./directory.ts";
-import { isTrivetError } from "./trivet-error.ts";
 
 const TEMPORARY = ".new";
 

@@ -1,7 +1,7 @@
 import { type FileHandle, mkdir, open, rm, unlink } from "node:fs/promises";
 import { join } from "node:path";
+import { TrivetError } from "../trivet-error.ts";
 import { diskSpaceAt } from "./disk-space.ts";
-import { TrivetError } from "./trivet-error.ts";
 
 /** Written before the room that is left is looked at again. */
 const LOOK_BYTES = 1024 * 1024;
