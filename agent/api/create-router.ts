@@ -52,7 +52,7 @@ export function createRouter(parts: {
   router.route("/db/query", { GET: "reader", POST: "reader" }, query);
   const keySpace = (admit: Admit): KeySpaceAccess => ({
     admit: () => admit(parts.keySpaceRank),
-    isInUse: () => Boolean(status().etcd?.bytes),
+    isInUse: () => status().etcd.bytes > 0,
   });
   // All that it shows to a reader can be queried, too.
   const backup = orLeader((request, admit) => backups.make(request, keySpace(admit)));

@@ -9,7 +9,7 @@ import { drawTable, printable, type TextColumn } from "./text-table.ts";
 
 const left = (title: string): TextColumn => ({ title, align: "left" });
 
-/** An older agent tells of none of these. */
+/** The response of `/status`. An optional part of the agent adds its field only while it is loaded. */
 export type ToldStatus = AgentStatus & {
   readonly fleet?: FleetReport | null;
   readonly kubernetes?: KubernetesReport | null;
@@ -31,10 +31,7 @@ export function formatStatus(status: ToldStatus): string[] {
     ...snapshotLines(raft.snapshot),
     ...keyLines(status),
     ...fleetLines(status.fleet ?? null).map((line, nth) => `${nth === 0 ? "fleet   " : "        "} ${line}`),
-    // An older agent does not tell.
-    ...(cluster.placement ?? []).map(
-      (why, nth) => `${nth === 0 ? "members " : "        "} ${printable(why)}`,
-    ),
+    ...cluster.placement.map((why, nth) => `${nth === 0 ? "members " : "        "} ${printable(why)}`),
     "",
     ...drawTable(
       ["MEMBER", "ROLE", "REACHABLE", "ADDRESS", "API"].map(left),
@@ -86,8 +83,7 @@ export function describeNote({ what, node, is, why }: FleetNote): string {
   return `${what}${node ? ` on ${node}` : ""} ${is}: ${why}`;
 }
 
-/** An older agent does not tell since when. */
-function describeAbsence({ awayMs = null }: Partial<MemberStatus>): string {
+function describeAbsence({ awayMs }: MemberStatus): string {
   return awayMs === null ? "no" : `no, for ${describeTime(awayMs)}`;
 }
 
@@ -107,7 +103,7 @@ function snapshotLines(snapshot: AgentStatus["raft"]["snapshot"]): string[] {
 }
 
 function keyLines({ cluster: { keys }, members }: AgentStatus): string[] {
-  // An older agent does not tell, and one without a cluster key has none.
+  // The agent runs without a cluster key.
   if (!keys) return [];
   const names = keys.lacking.map((id) => members.find(({ nodeId }) => nodeId === id)?.name || id.slice(0, 8));
   const lacking = names.length > 0 ? `; not yet confirmed by ${printable(names.join(", "))}` : "";

@@ -83,7 +83,7 @@ function describeStatus(status: AgentStatus): StatusResponse {
   const { term: raftTerm, lastIndex: raftIndex, appliedIndex: raftAppliedIndex, leader } = raft;
   const alarms = alarmsOf(status).map(({ memberId }) => `memberID:${memberId} alarm:NOSPACE`);
   return {
-    ...{ version: ETCD_VERSION, dbSize: etcd?.fileBytes ?? 0, dbSizeInUse: etcd?.bytes ?? 0 },
+    ...{ version: ETCD_VERSION, dbSize: etcd.fileBytes, dbSizeInUse: etcd.bytes },
     ...{ leader: leader === null ? 0 : idOf(leader.nodeId), raftIndex, raftTerm, raftAppliedIndex },
     errors: [...alarms, ...node.troubles],
     isLearner: raft.role === "learner",
@@ -91,7 +91,7 @@ function describeStatus(status: AgentStatus): StatusResponse {
 }
 
 function alarmsOf({ etcd, raft: { leader } }: AgentStatus): readonly Alarm[] {
-  return etcd?.isFull && leader !== null ? [{ memberId: idOf(leader.nodeId), alarm: NOSPACE }] : [];
+  return etcd.isFull && leader !== null ? [{ memberId: idOf(leader.nodeId), alarm: NOSPACE }] : [];
 }
 
 /** An alarm lasts as long as its cause. So a request to disarm one is answered with "none was disarmed". */

@@ -10,11 +10,8 @@ export interface OpenCluster {
   readonly size: number;
 }
 
-interface ToldCluster {
+interface ToldCluster extends OpenCluster {
   readonly id: string;
-  readonly isBlank: boolean;
-  /** Null: its release does not tell. */
-  readonly size: number | null;
 }
 
 /** Null if the node does not lead, or its cluster takes nobody in. */
@@ -28,7 +25,7 @@ function lastOpenClusterOf({ nodeId, presence }: Peer): ToldCluster | null {
   const isLeader = presence?.raft.leader === nodeId;
   if (!isLeader || presence.clusterId === null || typeof told !== "object" || told === null) return null;
   const { isBlank, size } = told as Partial<OpenCluster>;
-  return { id: presence.clusterId, isBlank: isBlank === true, size: typeof size === "number" ? size : null };
+  return { id: presence.clusterId, isBlank: isBlank === true, size: typeof size === "number" ? size : 0 };
 }
 
 /** True if the last leader of this cluster that was heard of, be it gone or not, has said that the cluster is blank. */
@@ -103,8 +100,7 @@ export function isOutranked(
 /** Over a blank one: who holds something, the larger one, and of two of a size the one with the lower id. */
 function outranks({ id, isBlank, size }: ToldCluster, own: { readonly id: string; readonly size: number }) {
   if (!isBlank) return true;
-  // A release that does not tell its size goes by the ids only. So must the other side: else both would stay, or both go.
-  return size === null || size === own.size ? id < own.id : size > own.size;
+  return size === own.size ? id < own.id : size > own.size;
 }
 
 /** The cluster that nodes go to that have left a blank one, even if it is away for a while: one that holds something. Null if there is none. */

@@ -59,7 +59,7 @@ function neighboursOn(bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">)
         await bus.request(nodeId, METHOD, NOTHING, { timeoutMs: TIMEOUT_MS, signal });
         return true;
       } catch (error) {
-        // An older version does not know the question: that is an answer, too.
+        // A node that is starting has no handler yet. Its error has made the round trip, too.
         if (error instanceof RemoteError) return true;
         if (!isTrivetError(error)) throw error;
         return false;

@@ -16,7 +16,7 @@ export interface ScoreNote {
   readonly freeBytes: number | null;
 }
 
-/** Of a node that tells nothing, such as one of an older version: nothing is held against it. */
+/** Stands in for a node that has announced no score yet. Such a node is eligible to vote. */
 export const NO_NOTE: ScoreNote = { machine: null, score: null, ineligible: [], labels: {}, freeBytes: null };
 
 const LABELS_MAX = 16;

@@ -21,7 +21,7 @@ export interface PreVoteRequest extends Header {
 interface PreVoteResponse extends Header {
   readonly kind: "pre-vote-response";
   readonly granted: boolean;
-  /** See `Core.freshTerm`; 0 from members of earlier releases. */
+  /** See `Core.freshTerm`. */
   readonly freshTerm: number;
 }
 
@@ -56,7 +56,7 @@ export interface AppendResponse extends Header {
   readonly hint: LogPosition | null;
   /**
    * Where the answer is not to what the request brings: the last entry that the sender knows to be committed. A leader that does not have
-   * it lacks what was acknowledged to clients. Null else, and from members of earlier releases.
+   * it lacks what was acknowledged to clients. Otherwise null.
    */
   readonly committed: LogPosition | null;
   /** The sender has found that the leader does not have this entry, though the leader's own log has forgotten what would show it. */
@@ -85,7 +85,7 @@ export interface HeartbeatResponse extends Header {
   readonly readContext: number;
   /** Of the request that it answers. */
   readonly sentMs: number;
-  /** The sender agrees to the pause that the request offers. Members of earlier releases never do. */
+  /** The sender agrees to the pause that the request offers. */
   readonly isResting?: boolean;
 }
 

@@ -97,8 +97,7 @@ function median(values: readonly number[]): number {
  *     heartbeat, "the next within restMs"  ->   adds restMs to its election timeout, this once
  *     sends nothing until the pause ends   <-   answer, "resting"
  *
- * Without that answer, the next heartbeat follows at the usual interval. So a lost message is repeated as soon as ever, and a follower of
- * an earlier release, which never agrees, gets the heartbeats that it expects.
+ * Without that answer, the next heartbeat follows at the usual interval. So a lost message is repeated as soon as without pauses.
  *
  * Both sides count their timeouts from the end of the pause. A silent failure is therefore noticed at most `restMs` later than usual.
  * Safety does not depend on any of this: no vote, commit or read relies on time.

@@ -81,8 +81,7 @@ export interface DatabaseService {
    * Replaces it on every node by the database at `path`, all at once or not at all. The file is changed.
    * Takes as long as it takes to send it through the log, and then, while writes wait, to write it on each node.
    *
-   * Rejects with `not-a-database`, `not-loadable`, `too-expensive`, `no-load-room`, `load-superseded`, or as a write of a session does; and with
-   * `older-release` if a node does not know how to add one, or to restore a key space.
+   * Rejects with `not-a-database`, `not-loadable`, `too-expensive`, `no-load-room`, `load-superseded`, or as a write of a session does.
    */
   load(path: string, request: LoadRequest): Promise<Loaded>;
 }

@@ -42,6 +42,7 @@ export function sampleStatus(): AgentStatus {
       copyFault: null,
       copyDamage: null,
     },
+    etcd: { bytes: 0, fileBytes: 0, isFull: false },
     unready: { leader: null, store: null },
     members: [
       {

@@ -137,9 +137,6 @@ t.test("ClusterSeal", async (t) => {
       "fault: misdirected",
       "shut out",
     );
-    const older = sealOf("c");
-    a.openPresence(C, older.sealPresence(said(C, { takesDirect: false })));
-    t.notOk(a.sealDatagram(C, text, C)?.includes(text) ?? true, "not to a release that cannot take it");
   });
 
   await t.test("opens nothing that is for another node, process, cluster or key", async (t) => {

@@ -4,7 +4,7 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import t from "tap";
-import { COMMAND_VERSION } from "../../agent/store/command.ts";
+import { FORMAT } from "../../agent/platform/format.ts";
 import { ALL_KEYS } from "../../agent/store/data/kv.ts";
 import { PUT_REQUEST, RANGE_REQUEST, RANGE_RESPONSE } from "../../agent/store/data/kv-messages.ts";
 import { GrpcClient } from "../bench/grpc-client.ts";
@@ -16,19 +16,19 @@ import { until } from "./until.ts";
 import { type Seen, Watcher } from "./watcher.ts";
 
 const NODES = ["n1", "n2", "n3", "spare"] as const;
-const NEXT_VERSION = COMMAND_VERSION + 1;
+const NEXT_FORMAT = FORMAT + 1;
 const DEADLINE_MS = 60_000;
 const run = promisify(execFile);
 const root = join(dirname(BUNDLE), "..");
 
-/** Builds this tree with the next command version in `directory`, and resolves with the path of its bundle. */
+/** Builds this tree with the next format in `directory`, and resolves with the path of its bundle. */
 async function buildNext(directory: string): Promise<string> {
   for (const name of ["agent", "build.mjs", "LICENSE", "package.json", "tsconfig.json"])
     await cp(join(root, name), join(directory, name), { recursive: true });
   await symlink(join(root, "node_modules"), join(directory, "node_modules"));
-  const path = join(directory, "agent/store/command.ts");
+  const path = join(directory, "agent/platform/format.ts");
   const source = await readFile(path, "utf8");
-  await writeFile(path, source.replace(/(?<=const COMMAND_VERSION = )\d+/, `${NEXT_VERSION}`));
+  await writeFile(path, source.replace(/(?<=const FORMAT = )\d+/, `${NEXT_FORMAT}`));
   // The tests' NODE_OPTIONS name files relative to the root.
   await run(process.execPath, ["build.mjs"], { cwd: directory, env: { ...process.env, NODE_OPTIONS: "" } });
   return join(directory, "dist/trivet.mjs");
@@ -123,7 +123,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box goes b
       await agent.untilStatus("writes on", () => acknowledged.length > count);
     }
   };
-  const upgraded = new RegExp(`All nodes run this release.*version\\W+${NEXT_VERSION}`);
+  const upgraded = new RegExp(`All nodes run this release.*format\\W+${NEXT_FORMAT}`);
   const isClosed = (): boolean => agents.some(({ lines }) => lines.some((line) => upgraded.test(line)));
 
   // The spare is newer than all members at first, and older than all at last.
@@ -141,7 +141,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box goes b
     await cluster.untilLed();
     await useAll();
   }
-  t.notOk(isClosed(), "the way back is open while one box is older");
+  t.notOk(isClosed(), "downgrading stays possible while one box is older");
   await spare.install(now);
   await until("the upgrade entry", DEADLINE_MS, async () => isClosed() || null);
   await useAll();

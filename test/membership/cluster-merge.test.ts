@@ -73,8 +73,6 @@ t.test("isOutranked() lets the smaller of two clusters give way that hold nothin
     "a larger one, too, to one with data",
   );
   t.notOk(givesWay({ id: "a", size: 1 }, "a", { isBlank: false, size: 1 }), "that is the same one");
-  t.notOk(givesWay({ id: "a", size: 1 }, "b", blank), "an older release decides by the ids, and goes");
-  t.ok(givesWay({ id: "b", size: 3 }, "a", blank), "or stays");
 });
 
 t.test("isOwnWork() tells what an operator has made from what the cluster writes by itself", async (t) => {

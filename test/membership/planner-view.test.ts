@@ -14,7 +14,7 @@ t.test("plannedNodes(): who is gone never passes for present, not even to a new 
   const gone: Peer = { nodeId: B, session: 1, presence: null, up: false, suspect: false };
   const nodes = [A, B].map((nodeId) => ({ nodeId, name: "", seenDay: 1, isLeaving: false, revision: 1 }));
   const input: PlannerViewInput = {
-    requiredVersion: 0,
+    format: 0,
     ...{ nodes, clusterId: "one", replica: replica as PlannerViewInput["replica"], reports: new Map() },
     ...{ isRetired: () => false, isAvoided: () => false },
     self: { name: "a", note: NO_NOTE, upMs: 1_000 },
@@ -29,10 +29,10 @@ t.test("plannedNodes(): who is gone never passes for present, not even to a new 
 
   t.test("a node that could not read the data gets no copy of it", async (t) => {
     const memberId = memberIdOf(B, "00000002");
-    const planned = (commands: number) => {
-      const presence = { clusterId: "one", memberId, extra: { commands } } as unknown as Peer["presence"];
+    const planned = (format: number) => {
+      const presence = { clusterId: "one", memberId, extra: { format } } as unknown as Peer["presence"];
       const peers = new Map([[B, { ...gone, up: true, presence }]]);
-      return plannedNodes({ ...input, peers, requiredVersion: 4 })[1];
+      return plannedNodes({ ...input, peers, format: 4 })[1];
     };
     t.match(planned(3)?.ineligible, /needs an upgrade/);
     t.equal(planned(3)?.memberId, null, "not even as the only second copy");

@@ -3,7 +3,7 @@ import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
 import { formatStatus } from "../../agent/cli/format-status.ts";
 import type { Damage } from "../../agent/membership/data/open-storage.ts";
 import { describeHealth } from "../../agent/membership/view/health.ts";
-import { commandsOf, presenceOf } from "../../agent/membership/view/presence-body.ts";
+import { formatOf, presenceOf } from "../../agent/membership/view/presence-body.ts";
 import { type StatusInput, statusOf } from "../../agent/membership/view/status.ts";
 import { type TroubleCode, troublesOf } from "../../agent/membership/view/trouble.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
@@ -149,7 +149,7 @@ t.test("statusOf() counts both sets while the voters are being changed", async (
   const { extra } = presenceOf(joint, []);
   t.strictSame(
     extra,
-    { commands: 5, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters: [a, b], learners: [] } },
+    { format: 1, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters: [a, b], learners: [] } },
     "the leader tells who votes after it",
   );
   t.match(joint.cluster, {
@@ -379,7 +379,7 @@ t.test("presenceOf() does not speak for a member that is damaged", async (t) => 
   const { extra } = presenceOf(status, []);
   t.strictSame(
     extra,
-    { commands: 5, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters, learners: [] } },
+    { format: 1, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters, learners: [] } },
     "a leader tells who the members are",
   );
   const absent = { placement: null, cluster: null, keys: null, isAbsent: true };
@@ -387,9 +387,8 @@ t.test("presenceOf() does not speak for a member that is damaged", async (t) => 
   t.match(told, { memberId: "", clusterId: "one", extra: { troubles: ["damaged"] } });
   const low = presenceOf(status, [{ code: "disk-low", text: "" }]);
   t.match(low, { memberId: a, extra: { troubles: ["disk-low"] } });
-  t.ok(commandsOf(low));
-  t.notOk(commandsOf({ ...low, extra: { troubles: ["disk-low"] } }), "an older release says nothing of that");
-  t.notOk(commandsOf(null), "nor does a node that was never there");
+  t.ok(formatOf(low));
+  t.notOk(formatOf(null), "a node that was never seen has none");
 });
 
 t.test("statusOf() says how a new member is before it knows who belongs to its cluster", async (t) => {

@@ -129,7 +129,7 @@ t.test("a lost heartbeat is repeated at the usual interval, to that follower onl
   `);
 });
 
-t.test("a follower of an earlier release does not see the offer, and gets every heartbeat", async (t) => {
+t.test("a follower that does not agree to a pause gets every heartbeat", async (t) => {
   const conversation = resting(REST_MS - HEARTBEAT_MS);
   conversation.hold({ to: "c" });
   for (let beat = 0; beat < 30; beat++) {

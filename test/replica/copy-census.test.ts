@@ -125,11 +125,6 @@ t.test(
     group.compacted.add("b");
     t.notOk(await group.isHeld(b, { isDoubtful: true }));
     t.ok(await group.isHeld(b), "of one that is committed, it is sure");
-    group.compacted.clear();
-    // As the release before answers.
-    group.network.alterAnswer = () => new Uint8Array([0x81, 0xf5]);
-    t.notOk(await group.isHeld(b, { isDoubtful: true }));
-    t.ok(await group.isHeld(b));
   },
 );
 

@@ -4,7 +4,7 @@ import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { acceptDraft } from "../../agent/replica/command-draft.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
 import { DryRunRules } from "../../agent/replica/member/dry-run-rules.ts";
-import { decodeCommand, PROBES_VERSION } from "../../agent/store/command.ts";
+import { decodeCommand } from "../../agent/store/command.ts";
 import { TOKENS_MAX } from "../../agent/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
 import { NO_TRAITS } from "../../agent/store/sql/request-check.ts";
@@ -196,11 +196,6 @@ t.test("in a large database, a write by an index has probes in place of a dry ru
     const entries = replica.raft.entries(from, replica.raft.lastIndex, Number.POSITIVE_INFINITY);
     return entries.map((entry) => entry.kind === "command" && "probes" in decodeCommand(entry.command));
   };
-  t.same(await probed(() => execute(count(1))), [false], "not while a box may go back to the release before");
-  await replica.proposer.propose(
-    { kind: "upgrade", version: PROBES_VERSION },
-    new Deadline(systemClock, 20_000),
-  );
   t.same(await probed(() => execute(count(1))), [true]);
 
   const { sql: follower } = trio.get(1);

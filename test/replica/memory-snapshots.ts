@@ -31,6 +31,7 @@ export class MemorySnapshots {
     return {
       position: { index: this.index, term: 1 },
       configuration: null,
+      terms: [],
       files: SNAPSHOT_FILES.map((name) => ({
         name,
         bytes: files[name].byteLength,

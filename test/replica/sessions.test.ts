@@ -1,10 +1,8 @@
 import { t } from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
-import { moveSessions } from "../../agent/store/apply/session-table.ts";
 import { SESSION_TTL_MS } from "../../agent/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
-import { NO_TRAITS } from "../../agent/store/sql/request-check.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 const OPTIONS = { transaction: false, timeoutMs: 10_000 } as const;
@@ -31,7 +29,7 @@ async function count(id: number): Promise<unknown> {
 async function ageSessions(): Promise<void> {
   const leader = trio.nodes.find(({ replica }) => replica.leadership.isLeader);
   await leader?.replica.proposer.propose(
-    { kind: "sql", session: null, ...moveSessions(-SESSION_TTL_MS - 1, false), traits: NO_TRAITS },
+    { kind: "clock-leap", leapMs: -SESSION_TTL_MS - 1 },
     new Deadline(systemClock, OPTIONS.timeoutMs),
   );
 }

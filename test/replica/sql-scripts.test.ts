@@ -4,8 +4,6 @@ import { join } from "node:path";
 import t, { type Test } from "tap";
 import { SqlScript } from "../../agent/cli/sql/sql-script.ts";
 import { splitStatements } from "../../agent/cli/sql/sql-text.ts";
-import { systemClock } from "../../agent/platform/clock.ts";
-import { Deadline } from "../../agent/replica/deadline.ts";
 import { decodeScript, splitScript } from "../../agent/replica/split-script.ts";
 import type { CommandResult } from "../../agent/store/data/types.ts";
 import { sampleCounts, sampleStatements } from "./sample-scripts.ts";
@@ -63,21 +61,6 @@ const REBUILD = [
 ];
 const [OFF, ON] = ["PRAGMA foreign_keys=OFF", "PRAGMA foreign_keys=ON"];
 const COUNTS = "SELECT (SELECT count(*) FROM till), (SELECT count(*) FROM sale)";
-
-t.test("a node of an older release keeps out of the log what it would not know", async (t) => {
-  const [leader] = trio.nodes;
-  leader?.replica.proposer.heedOlderNodes(() => ["till-3"]);
-  const refused = { code: "older-release", message: /Nothing was changed.*: till-3. Upgrade/ };
-  await t.rejects(send([OFF, ...SHOP]), refused);
-  const addition = { kind: "load", session: { id: 1, sequence: 1 }, piece: null, adds: true } as const;
-  const add = async (): Promise<void> => {
-    await leader?.replica.proposer.propose(addition, new Deadline(systemClock, DEADLINE_MS));
-  };
-  await t.rejects(add, refused);
-  await requireDone(t, SHOP);
-  leader?.replica.proposer.heedOlderNodes(() => []);
-  await requireDone(t, [OFF, ...SHOP]);
-});
 
 t.test("a dump loads that forgets the sequences of tables which are gone", async (t) => {
   const clear = "DELETE FROM sqlite_sequence";

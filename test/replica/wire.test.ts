@@ -135,25 +135,9 @@ t.test("decodeMessage() refuses a configuration of anything but three lists of m
   t.throws(() => decode([["b"], [], []]), { code: "malformed-member-id" });
 });
 
-t.test("a pause and the agreement to it stand behind the fields that earlier releases read", async (t) => {
-  const common = { from, to, term: 1, readContext: 2, sentMs: 3 };
-  const cases = [
-    [
-      { kind: "heartbeat-request", ...common, commit: 4, electionMs: 900, isForked: false, restMs: 1_000 },
-      [4, 2, 3, 900, false, 1_000],
-    ],
-    [{ kind: "heartbeat-response", ...common, isResting: true }, [2, 3, true]],
-  ] as const;
-  for (const [message, fields] of cases) {
-    const bytes = encodeMessage(message);
-    t.strictSame(decodeMessage(bytes, A, B), message);
-    t.strictSame((decodeCbor(bytes) as unknown[]).slice(4), fields);
-  }
-});
-
 t.test("decodeMessage() refuses times that are no whole number", async (t) => {
   for (const ms of [-1, 0.5, 2 ** 53, "1", null]) {
-    const heartbeat = encodeCbor([6, "00000001", "00000002", 1, 0, 0, ms, 900]);
+    const heartbeat = encodeCbor([6, "00000001", "00000002", 1, 0, 0, ms, 900, false]);
     t.throws(() => decodeMessage(heartbeat, A, B), { code: "malformed-datagram" }, `${ms}`);
   }
 });
@@ -181,13 +165,13 @@ t.test("decodeOpened() refuses a membership that its receiver could not go on wi
     configuration: { voters: [from], outgoing: [], learners: [] },
     retired: [to],
   });
+  const terms = [{ index: 3, term: 1 }];
   const opened = (index: number, bytes: Uint8Array) => ({
     id: "1",
-    manifest: { position: { index: 7, term: 2 }, configuration: { index, bytes }, files },
+    manifest: { position: { index: 7, term: 2 }, configuration: { index, bytes }, terms, files },
   });
   const sent = opened(7, record);
-  const withTerms = { ...sent, manifest: { ...sent.manifest, terms: [{ index: 3, term: 1 }] } };
-  for (const each of [sent, withTerms]) t.strictSame(plain(decodeOpened(encodeOpened(each))), plain(each));
+  t.strictSame(plain(decodeOpened(encodeOpened(sent))), plain(sent));
   for (const bad of [opened(8, record), opened(7, encodeCbor([[from], 1])), opened(7, new Uint8Array(3))])
     t.throws(() => decodeOpened(encodeOpened(bad)), { code: /^malformed-/ });
 });

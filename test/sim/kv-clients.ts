@@ -230,7 +230,5 @@ export class KvClients {
 /** An error of etcd is an answer, which the history must explain. */
 function endOf({ method }: KvInput, error: unknown): KvErrorCode | RequestEnd {
   if (isTrivetError(error) && error.code in KV_ERRORS) return error.code as KvErrorCode;
-  // The first write needs word from every member that it knows the command.
-  if (isTrivetError(error, "older-release")) return "refused";
   return method === "range" ? endOfRead(error) : endOfWrite(error);
 }

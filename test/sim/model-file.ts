@@ -1,6 +1,5 @@
 import { crc32 } from "node:zlib";
 import { SLOWED_MS_MAX } from "../../agent/replica/consensus/log-time.ts";
-import { readMove } from "../../agent/store/apply/session-table.ts";
 import { decodeCommand } from "../../agent/store/command.ts";
 import { textOf } from "../../agent/store/data/kv.ts";
 import type { ObjectEvent } from "../../agent/store/data/objects.ts";
@@ -63,7 +62,6 @@ interface Content {
   taint: string;
   isFlipped: boolean;
   timeMs: number;
-  version: number;
   kv: KvState;
   readonly values: Map<string, string>;
   readonly sessions: ModelSessions;
@@ -104,7 +102,6 @@ export class ModelFile {
       taint: "",
       isFlipped: false,
       timeMs: 0,
-      version: 0,
       kv: EMPTY_KV,
       values: new Map(),
       sessions: new ModelSessions(),
@@ -124,10 +121,6 @@ export class ModelFile {
 
   get durable(): LogPosition {
     return this.#durable.position;
-  }
-
-  get version(): number {
-    return this.#current.version;
   }
 
   get timeMs(): number {
@@ -261,15 +254,13 @@ function runCommand(content: Content, index: number, command: Command, kind: Fil
     case "open-session":
       content.sessions.open(index, timeMs);
       return { ...NO_EFFECT, result: [{ kind: "session", id: index }] };
-    case "sql": {
-      const move = readMove(command);
-      if (move !== null && (kind === "app" || move.everywhere)) moveDates(content, move.ms);
-      if (move !== null || kind === "state") return NO_EFFECT;
-      return runSql(content, command);
-    }
-    case "upgrade":
-      content.version = command.version;
+    case "sql":
+      return kind === "app" ? runSql(content, command) : NO_EFFECT;
+    case "clock-leap":
+      moveDates(content, command.leapMs);
       return NO_EFFECT;
+    case "upgrade":
+      throw new Error("the model knows only one format");
     case "load":
       throw new Error("the model loads no databases");
     case "kv":
@@ -313,7 +304,7 @@ function writeKv(content: Content, command: KvCommand): Effect {
   return { ...NO_EFFECT, result, kvEvents };
 }
 
-/** See `moveSessions`. */
+/** See `ClockLeapCommand`. */
 function moveDates(content: Content, ms: number): void {
   content.sessions.move(ms);
   const leases = content.kv.leases.map((lease) => ({ ...lease, expiresMs: lease.expiresMs + ms }));

@@ -15,10 +15,11 @@ export function imagesOf(
   options: {
     readonly position: LogPosition;
     readonly configuration: StoredConfiguration | null;
+    readonly terms: readonly LogPosition[];
     readonly bytesMin: number;
   },
 ): ModelImages {
-  const { position, configuration, bytesMin } = options;
+  const { position, configuration, terms, bytesMin } = options;
   const imageOf = (content: unknown) => Buffer.from(JSON.stringify(content).padEnd(bytesMin));
   const images = { "app.db": imageOf(contents["app.db"]), "state.db": imageOf(contents["state.db"]) };
   const files = SNAPSHOT_FILES.map((name) => ({
@@ -26,7 +27,7 @@ export function imagesOf(
     bytes: images[name].length,
     sha256: sha256(images[name]),
   }));
-  return { manifest: { position, configuration, files }, images };
+  return { manifest: { position, configuration, terms, files }, images };
 }
 
 export function sha256(bytes: Uint8Array): string {

@@ -1,3 +1,4 @@
+import { FORMAT } from "../../agent/platform/format.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { Changes, KvChange, KvView, Space, SpaceView } from "../../agent/store/data/kv.ts";
 import { encodeObjectEvent } from "../../agent/store/data/object-codec.ts";
@@ -179,8 +180,8 @@ export class ModelStore implements Store {
     return { index: app.position.index, hash };
   }
 
-  get clusterVersion(): number {
-    return this.#files.state.version;
+  get format(): number {
+    return FORMAT;
   }
 
   get objects(): SpaceView {
@@ -255,8 +256,13 @@ export class ModelStore implements Store {
       if (app.position.index !== state.position.index) {
         throw new TrivetError("snapshot-not-level", "A file of the model is ahead of the other.");
       }
-      const { configuration } = state;
-      const options = { position: this.#applied, configuration, bytesMin: this.#options.snapshotBytesMin };
+      const { configuration, terms } = state;
+      const options = {
+        position: this.#applied,
+        configuration,
+        terms,
+        bytesMin: this.#options.snapshotBytesMin,
+      };
       return imagesOf({ "app.db": app.pack(), "state.db": state.pack() }, options);
     });
     this.#openSnapshots += 1;
@@ -264,7 +270,6 @@ export class ModelStore implements Store {
     let isOpen = true;
     return {
       ...manifest,
-      terms: this.terms,
       read: (name, offset, length) =>
         this.#work.do("transfer", () => Uint8Array.from(images[name].subarray(offset, offset + length))),
       close: async () => {

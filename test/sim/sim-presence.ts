@@ -1,5 +1,5 @@
 import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
-import { COMMANDS } from "../../agent/replica/command-draft.ts";
+import { FORMAT } from "../../agent/platform/format.ts";
 import { nodeIdOf } from "../../agent/replica/member-id.ts";
 import type { SimNetwork } from "./sim-network.ts";
 import type { SimNode } from "./sim-node.ts";
@@ -19,7 +19,7 @@ export function peersSeenFrom(
       ...{ name: nodeId, version: "1", memberId, clusterId: process.clusterId },
       ...{ api: null, broker: null, role: "voter" },
       raft: { term, commit, leader: leader === null ? null : nodeIdOf(leader) },
-      extra: { commands: COMMANDS, placement: score.note, cluster: process.openCluster },
+      extra: { format: FORMAT, placement: score.note, cluster: process.openCluster },
     };
     peers.set(nodeId, { nodeId, session: 1, presence, up: true, suspect: false });
   }

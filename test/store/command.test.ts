@@ -1,6 +1,6 @@
 import fc from "fast-check";
 import t from "tap";
-import { decodeCbor, encodeCbor } from "../../agent/platform/cbor.ts";
+import { encodeCbor } from "../../agent/platform/cbor.ts";
 import { decodeCommand, encodeCommand, isEndOfLoad } from "../../agent/store/command.ts";
 import type { ObjectWrite } from "../../agent/store/data/objects.ts";
 import type { Command, SqlCommand, SqlParameters } from "../../agent/store/data/types.ts";
@@ -37,19 +37,6 @@ t.test("encodeCommand() keeps parameters by name, and none", async (t) => {
   });
   t.same(roundTrip(commandWith([])).statements, [{ sql: "SELECT ?", parameters: [] }]);
   t.ok(encodeCommand(commandWith([])).byteLength < 50, "a small command stays small");
-});
-
-t.test("encodeCommand() marks a PRAGMA that older releases would pass over", async (t) => {
-  const markOf = (sql: string, transaction = true): unknown => {
-    const command = { ...commandWith([]), transaction, statements: [{ sql, parameters: [] }] };
-    t.same(roundTrip(command), command);
-    return (decodeCbor(encodeCommand(command)) as readonly unknown[])[4];
-  };
-  for (const sql of ["PRAGMA foreign_keys=OFF", "/* a */ pragma legacy_alter_table(1);"])
-    t.equal(markOf(sql), 2);
-  for (const sql of ["PRAGMA foreign_keys=ON", "PRAGMA user_version = 0", "SELECT 'PRAGMA foreign_keys=OFF'"])
-    t.equal(markOf(sql), 1);
-  t.equal(markOf("PRAGMA foreign_keys=ON", false), 0);
 });
 
 t.test("encodeCommand() rejects what SQLite cannot hold", async (t) => {
@@ -126,7 +113,7 @@ t.test("decodeCommand() gives back what encodeCommand() took, of every kind", as
   );
 });
 
-t.test("decodeCommand() reads what earlier versions wrote", async (t) => {
+t.test("decodeCommand() reads the bytes of format 1", async (t) => {
   t.match(decodeCommand(encodeCbor([1, 1, 5, seed, 0, ["SELECT 1"]])), {
     kind: "sql",
     session: null,

@@ -73,12 +73,3 @@ t.test("Store.lastTimeMs is that of the newest command, also when the log has no
   await node.reopen();
   t.equal(node.store.lastTimeMs, timeOf(2));
 });
-
-t.test("a write sees the same temporary schema as under earlier releases", async (t) => {
-  const node = await StoreNode.create();
-  t.teardown(() => node.remove());
-  const results = await node.store.apply([
-    entry(1, ["CREATE TABLE t (a)", "INSERT INTO t SELECT name FROM sqlite_temp_master RETURNING a"]),
-  ]);
-  t.match(results[0]?.[1], { values: [["_trivet_rowid"]] });
-});

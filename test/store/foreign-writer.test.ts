@@ -6,7 +6,6 @@ import t, { type Test } from "tap";
 import { PAGE_BYTES } from "../../agent/store/data/limits.ts";
 import { DatabaseFile } from "../../agent/store/engine/database-file.ts";
 import { findEngineInternals } from "../../agent/store/engine/engine-internals.ts";
-import { SqliteConnection } from "../../agent/store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
 
 t.setTimeout(120_000);
@@ -106,22 +105,6 @@ function lookAndBeKilled(path: string): void {
   if (signal !== "SIGKILL") throw new Error("python3 did not get as far as to be killed");
 }
 
-/** What an agent does that knows of no sums. */
-function runOlderVersion(path: string, between: (directory: string) => void = () => undefined): void {
-  const connection = new SqliteConnection(wasm, path);
-  for (const sql of [
-    "PRAGMA locking_mode = EXCLUSIVE",
-    "PRAGMA journal_mode = WAL",
-    "PRAGMA wal_autocheckpoint = 0",
-    "INSERT INTO _trivet_meta VALUES ('opened', 1) ON CONFLICT DO UPDATE SET value = value + 1",
-    "UPDATE t SET b = b || 'older'",
-    "UPDATE _trivet_meta SET value = value + 1 WHERE key = 'applied_index'",
-  ])
-    connection.run(sql);
-  between(join(path, ".."));
-  connection.close();
-}
-
 /** It is sound, somebody else wrote it, and what changes by itself from now on is found. */
 function isTakenAsForeign(t: Test, path: string): void {
   const file = open(path);
@@ -195,41 +178,6 @@ t.test("another program looks into a database that an agent has open", async (t)
   box.stop();
   box.file = open(box.path);
   t.notMatch(findings(box.file), [/damage/]);
-});
-
-t.test("an older version had the database", async (t) => {
-  const box = Box.create(t);
-  box.put("second");
-  const killed = box.leftByKill(t);
-  box.stop();
-  const stopped = copyFiles(t, box.directory);
-  box.file = open(box.path);
-  for (const [what, from] of [
-    ["stopped", stopped],
-    ["killed", killed],
-  ] as const) {
-    const path = copyFiles(t, join(from, ".."));
-    runOlderVersion(path);
-    t.test(`from an agent that was ${what}`, async (t) => isTakenAsForeign(t, path));
-    const atKill: string[] = [];
-    runOlderVersion(copyFiles(t, join(from, "..")), (directory) => atKill.push(copyFiles(t, directory)));
-    for (const path of atKill)
-      t.test(`from an agent that was ${what}, and was killed`, async (t) => isTakenAsForeign(t, path));
-    const moved: string[] = [];
-    const movedPath = copyFiles(t, join(from, ".."));
-    runOlderVersion(movedPath, (directory) => {
-      const path = copyFiles(t, directory);
-      // As far as it got: the log is there, and in the file.
-      const wal = fs.readFileSync(`${path}-wal`);
-      look(path);
-      fs.writeFileSync(`${path}-wal`, wal);
-      moved.push(path);
-    });
-    for (const path of moved)
-      t.test(`from an agent that was ${what}, and was killed in a checkpoint`, async (t) =>
-        isTakenAsForeign(t, path),
-      );
-  }
 });
 
 t.test("a database was taken away without its sums: the next one begins with none", async (t) => {

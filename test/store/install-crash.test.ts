@@ -19,6 +19,7 @@ const NEW = new Map(SNAPSHOT_FILES.map((name) => [name, Buffer.from(`the new ${n
 const MANIFEST: SnapshotManifest = {
   position: POSITION,
   configuration: null,
+  terms: [],
   files: SNAPSHOT_FILES.map((name) => {
     const bytes = NEW.get(name) ?? Buffer.alloc(0);
     return { name, bytes: bytes.byteLength, sha256: sha256(bytes) };

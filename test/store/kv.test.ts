@@ -54,8 +54,6 @@ async function write(node: StoreNode, method: KvMethod, request: Uint8Array) {
   return result;
 }
 
-const upgrade = (node: StoreNode) =>
-  node.applyNext((index) => commandEntry(index, { kind: "upgrade", timeMs: timeOf(index), version: 4 }));
 const expire = (node: StoreNode) => write(node, "lease-expire", new Uint8Array(0));
 const grant = (node: StoreNode, id: number) =>
   write(node, "lease-grant", LEASE_GRANT_REQUEST.encode({ id, ttl: 1 }));
@@ -102,7 +100,6 @@ t.test("the store answers as the model does, and tells of the same changes", asy
       typeof output === "string" ? output : `${input.method}${events.length > 1 ? " of several keys" : ""}`,
     );
     if (step % 900 === 0) await killWorker(node);
-    if (step === 1_000) await upgrade(node);
     if (step % 10 !== 0) continue;
     const revision = model.compactedRevision + random.below(model.revision + 2 - model.compactedRevision);
     for (const question of [
@@ -310,8 +307,6 @@ t.test(
       await outcomeOf({ success: Array(3).fill(read) }),
       await outcomeOf({ success: [{ ...read, range: { ...read.range, ...ALL, keysOnly: true } }] }),
     ];
-    t.strictSame(await outcomes(), ["done", "done", "kv-answer-too-large"], "as in the release before");
-    await upgrade(node);
     t.strictSame(await outcomes(), ["kv-write-too-large", "kv-write-too-large", "done"]);
     const revoked = await write(node, "lease-revoke", LEASE_REQUEST.encode({ id: 7 }));
     t.match([revoked, await remove(node, "k1", "k3")], Array(2).fill({ code: "kv-write-too-large" }));
@@ -323,7 +318,6 @@ t.test(
 t.test("no request makes SQLite sort more values than a query has memory for", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  await upgrade(node);
   await grant(node, 7);
   const value = "x".repeat(1_400_000);
   const count = Math.ceil(QUERY_MEMORY_MAX / value.length);
@@ -343,7 +337,6 @@ t.test("no request makes SQLite sort more values than a query has memory for", a
 t.test("what a transaction counts or undoes is bounded, like what it reads", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  await upgrade(node);
   const txnOf = (success: readonly RequestOp[]) => ({ compare: [], success, failure: [] });
   const some = <T>(length: number, make: (nth: number) => T) => Array.from({ length }, (_, nth) => make(nth));
   const putOf = (key: string) => ({ ...PUT_REQUEST.decode(new Uint8Array(0)), key: bytesOf(key) });
@@ -363,7 +356,6 @@ t.test("what a transaction counts or undoes is bounded, like what it reads", asy
 t.test("the largest deletion that is allowed is no more work than writing its keys was", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  await upgrade(node);
   const [count, value] = [65_536, new Uint8Array(240)];
   const atStart = process.cpuUsage();
   for (let first = 0; first < count; first += 128) {
@@ -387,7 +379,6 @@ t.test("the largest deletion that is allowed is no more work than writing its ke
 t.test("a lease that has lost some of its keys never lives again", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  await upgrade(node);
   await grant(node, 7);
   for (let nth = 0; nth < 600; nth++) await put(node, `k${nth}`, "x", 7);
   await expire(node);

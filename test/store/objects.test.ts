@@ -1,7 +1,7 @@
 import { readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t from "tap";
-import { COMMAND_VERSION } from "../../agent/store/command.ts";
+import { FORMAT } from "../../agent/platform/format.ts";
 import {
   EVENT_BYTES,
   HISTORY_BYTES_MAX,
@@ -20,10 +20,9 @@ import type {
 import type { CommandResult } from "../../agent/store/data/types.ts";
 import { SqliteConnection } from "../../agent/store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
-import { transfer } from "./copy-snapshot.ts";
 import { killWorker } from "./incidents.ts";
 import { getObject, listObjects, objectHistory, onObjectEvents } from "./read-objects.ts";
-import { commandEntry, objectsEntry, StoreNode, timeOf } from "./store-node.ts";
+import { objectsEntry, StoreNode } from "./store-node.ts";
 
 // Some restarts start threads, which takes its time on a busy machine.
 t.setTimeout(300_000);
@@ -343,40 +342,13 @@ t.test("onObjectEvents()", async (t) => {
   });
 });
 
-t.test("the upgrade entry changes no object and no history, whenever the worker dies", async (t) => {
-  const node = await StoreNode.create();
-  t.teardown(() => node.remove());
-  await write(node, put(keyOf("a"), "1"), put(keyOf("b"), "1"));
-  await node.store.checkpoint();
-  for (const incident of [() => killWorker(node), () => node.reopen()]) {
-    await node.applyNext((index) =>
-      commandEntry(index, { kind: "upgrade", timeMs: timeOf(index), version: 4 }),
-    );
-    await write(node, put(keyOf("a"), "2"), remove(keyOf("b")));
-    await incident();
-    t.equal(node.store.clusterVersion, 4);
-  }
-  const { events } = await objectHistory(node.store, 0, { limit: 9, bytesMax: 9_999 });
-  t.same(events.map(inShort), ["1 put a=1", "1 put b=1", "3 put a=2", "3 delete b", "5 put a=2"]);
-
-  const other = await StoreNode.create();
-  t.teardown(() => other.remove());
-  await transfer(node.store, other.store);
-  t.same([other.store.clusterVersion, await read(other, keyOf("a"))], [4, "2"], "a snapshot brings both");
-});
-
 t.test("a release refuses data that was upgraded beyond it", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  for (const version of [4, COMMAND_VERSION]) {
-    await node.applyNext((index) => commandEntry(index, { kind: "upgrade", timeMs: timeOf(index), version }));
-    await node.reopen();
-    t.equal(node.store.clusterVersion, version);
-  }
   const beyond = async (): Promise<void> => {
     const connection = new SqliteConnection(await loadSqliteWasm(), join(node.directory, "state.db"));
     connection.run("PRAGMA locking_mode = EXCLUSIVE");
-    connection.run("UPDATE _trivet_meta SET value = value + 1 WHERE key = 'cluster_version'");
+    connection.run(`INSERT INTO _trivet_meta VALUES ('format', ${FORMAT + 1})`);
     connection.close();
     await rm(join(node.directory, "state.db-sums"));
   };

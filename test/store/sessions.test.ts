@@ -1,5 +1,4 @@
 import t from "tap";
-import { moveSessions } from "../../agent/store/apply/session-table.ts";
 import { SESSION_ANSWER_BYTES_MAX, SESSION_TTL_MS, SESSIONS_MAX } from "../../agent/store/data/limits.ts";
 import type { CommandResult, SessionGuard } from "../../agent/store/data/types.ts";
 import { killWorker } from "./incidents.ts";
@@ -137,21 +136,12 @@ t.test("sessions end", async (t) => {
       node.applyNext((index) =>
         commandEntry(index, { kind: "objects", timeMs, session: { id, sequence: 1 }, writes: [] }),
       );
-    const move = (everywhere: boolean) =>
-      node.applyNext((index) => {
-        const seed = new Uint8Array(16);
-        return commandEntry(index, {
-          ...{ kind: "sql", timeMs: timeOf(index), session: null, seed },
-          ...moveSessions(leapMs, everywhere),
-        });
-      });
-    await move(false);
-    t.match(await select(1, id, timeOf(id) + leapMs), [{ kind: "rows" }]);
-    t.match(await putAt(timeOf(id) + leapMs), [{ code: "session-expired" }], "as the release before has it");
-    await move(true);
+    await node.applyNext((index) =>
+      commandEntry(index, { kind: "clock-leap", timeMs: timeOf(index), leapMs }),
+    );
     await node.reopen();
     t.match(await putAt(timeOf(id) + leapMs), [{ kind: "objects" }]);
-    t.match(await select(2, id, timeOf(id) + 2 * leapMs), [{ kind: "rows" }]);
+    t.match(await select(2, id, timeOf(id) + leapMs), [{ kind: "rows" }]);
   });
 
   t.test("apply() of one more than SESSIONS_MAX drops the least recently used one", async (t) => {

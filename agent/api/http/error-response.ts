@@ -40,7 +40,7 @@ const STATUS: Readonly<Record<string, number>> = {
   "better-copy": 409,
   "node-alive": 409,
   "not-lost": 409,
-  "older-release": 409,
+  "release-too-old": 409,
   "silent-copy": 409,
   "two-histories": 409,
   "unusable-copy": 409,

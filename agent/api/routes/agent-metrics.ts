@@ -176,11 +176,7 @@ function describeDisk(text: MetricsText, { status, disk, backups }: AgentFigures
   const sizes = Object.entries(disk.files).map(([file, bytes]): Sample => [{ file }, bytes]);
   text.gauge("trivet_data_bytes", "Size of the files in the data directory.", sizes);
   text.gauge("trivet_disk_free_bytes", "Free space on the data directory's file system.", disk.freeBytes);
-  text.gauge(
-    "trivet_etcd_bytes",
-    "Size of the etcd data that counts toward etcd-quota.",
-    status.etcd?.bytes ?? null,
-  );
+  text.gauge("trivet_etcd_bytes", "Size of the etcd data that counts toward etcd-quota.", status.etcd.bytes);
   // A node without data has none, and needs none.
   const newestMs = backups && (backups.newestMs ?? (backups.fault === null ? null : 0));
   text.gauge(

@@ -38,7 +38,7 @@ const CONFIRM_KIND = "$confirm";
 /** Wants to be confirmed at once. */
 const ECHO_KIND = "$echo";
 const NOTHING = new Uint8Array();
-/** In place of a path's number: the sender wants no confirmation. Earlier releases confirm it all the same, which does no harm. */
+/** In place of a path's number: the sender wants no confirmation. */
 const UNCONFIRMED_PATH = 0xffff_ffff;
 
 export interface SendOptions {

@@ -171,6 +171,6 @@ function errorReply(
 function unknownMethod(method: string): TrivetError {
   return new TrivetError(
     "unknown-method",
-    `The node does not handle "${method}" requests. It may be starting or running an older version, or its role may have changed.`,
+    `The node does not handle "${method}" requests. It may be starting, or its role may have changed.`,
   );
 }

@@ -55,8 +55,7 @@ type Figure = Dimension["figures"][number];
 
 /** What `trivet score` shows: the verdict, how it came about, and what would help most. */
 function formatScore(report: AgentScore): string[] {
-  // An older agent does not tell which machine it is on.
-  const { node, machine = null, score, mayVote, obstacles, labels, dimensions } = report;
+  const { node, machine, score, mayVote, obstacles, labels, dimensions } = report;
   const points = score === null ? "not measured yet" : `${Math.round(score)} of 100`;
   const words = Object.entries(labels).map(([key, value]) => `${key}=${value}`);
   const figures = dimensions.flatMap((dimension) => dimension.figures);

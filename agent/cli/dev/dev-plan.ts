@@ -16,9 +16,6 @@ export interface DevNodePlan {
   readonly etcd: number;
 }
 
-/** Older releases had no port for the etcd API. */
-type RememberedNode = Omit<DevNodePlan, "etcd"> & Partial<DevNodePlan>;
-
 interface DevPlan {
   readonly nodes: readonly DevNodePlan[];
   /** What a person should know, such as a port that had to be changed. */
@@ -52,10 +49,7 @@ export async function loadDevPlan(directory: string, count: number, site: string
     );
   }
   const first = site === null ? 0 : offsetOf(site);
-  const wanted = Array.from({ length: count }, (_, index) => ({
-    ...freshNode(first + index, index),
-    ...remembered?.[index],
-  }));
+  const wanted = remembered ?? Array.from({ length: count }, (_, index) => freshNode(first + index, index));
   for (const node of remembered ?? []) await refuseIfRunning(node, directory);
 
   const ports = new PortPicker(wanted.flatMap(({ http, mqtt, etcd }) => [http, mqtt, etcd]));
@@ -79,7 +73,7 @@ export function describeCount(nodes: number): string {
   return nodes === 1 ? "1 node" : `${nodes} nodes`;
 }
 
-async function readPlan(path: string): Promise<readonly RememberedNode[] | undefined> {
+async function readPlan(path: string): Promise<readonly DevNodePlan[] | undefined> {
   let text: string;
   try {
     text = await readFile(path, "utf8");
@@ -97,15 +91,14 @@ async function readPlan(path: string): Promise<readonly RememberedNode[] | undef
   return nodes;
 }
 
-function parsePlan(text: string): readonly RememberedNode[] | undefined {
+function parsePlan(text: string): readonly DevNodePlan[] | undefined {
   const { nodes } = parseJsonObject(text) ?? {};
   return Array.isArray(nodes) && nodes.every(isNodePlan) ? nodes : undefined;
 }
 
-function isNodePlan(value: unknown): value is RememberedNode {
-  if (typeof value !== "object" || value === null) return false;
-  if ("etcd" in value && !isPort(value.etcd)) return false;
-  return "name" in value && "http" in value && isPort(value.http) && "mqtt" in value && isPort(value.mqtt);
+function isNodePlan(value: unknown): value is DevNodePlan {
+  const { name, http, mqtt, etcd }: Partial<DevNodePlan> = Object(value);
+  return typeof name === "string" && [http, mqtt, etcd].every(isPort);
 }
 
 function isPort(value: unknown): value is number {
@@ -163,7 +156,7 @@ function offsetOf(site: string): number {
   return PORTS_A_CLUSTER * (1 + (digest.readUInt32BE() % CLUSTERS));
 }
 
-async function refuseIfRunning(node: RememberedNode, directory: string): Promise<void> {
+async function refuseIfRunning(node: DevNodePlan, directory: string): Promise<void> {
   if ((await isFree(node.http)) || !(await isTrivetNode(node))) return;
   throw new TrivetError(
     "dev-running",
@@ -172,7 +165,7 @@ async function refuseIfRunning(node: RememberedNode, directory: string): Promise
 }
 
 /** True if what listens there says that it is this node. */
-async function isTrivetNode({ name, http }: RememberedNode): Promise<boolean> {
+async function isTrivetNode({ name, http }: DevNodePlan): Promise<boolean> {
   const status = await readStatus(`http://127.0.0.1:${http}`).catch(() => null);
   return status?.node.name === name;
 }

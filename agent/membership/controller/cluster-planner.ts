@@ -20,7 +20,7 @@ export interface ClusterPlannerOptions {
   readonly nodes: ClusterNodes;
   /** What this node would tell of itself. */
   readonly self: () => PlannerViewInput["self"];
-  readonly requiredVersion: () => number;
+  readonly format: () => number;
   readonly clusterId: string;
   readonly bus: Pick<Bus, "peers">;
   readonly policy: PlacementPolicy;
@@ -217,7 +217,7 @@ export class ClusterPlanner {
         isRetired: (memberId) => replica.members.isRetired(memberId),
         isAvoided: (memberId) => replica.leadership.isAvoided(memberId),
         self: self(),
-        requiredVersion: this.#options.requiredVersion(),
+        format: this.#options.format(),
         attendance: this.#attendance,
         heardMs: this.#heardMs,
       }),

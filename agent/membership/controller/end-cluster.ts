@@ -11,16 +11,14 @@ import type { JoinToken } from "../../security/keys/join-token.ts";
 import { isOutranked } from "../cluster-merge.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
 import type { MemberStorage } from "../data/open-storage.ts";
-import { isOwnWork, isToOwnKind } from "../own-kinds.ts";
+import { isOwnWork } from "../own-kinds.ts";
 
 /**
  * How a cluster that holds nothing ends for another one of its name: its leader writes an object that says so, with the log index that it
  * must get. A write of a client that came in between has taken that index: then the farewell is void, and the cluster stays. A write that
  * comes later is not acknowledged any more, because each member stops with the entry.
  *
- * Nobody takes the leader's word for it: a member ends only if its own log, back to the beginning, holds no data of a client before that.
- * Members do not look for what an operator has made (`isOwnWork`), which the leader does: releases that did not know of that end their
- * clusters with it, and a member that stayed behind would be alone.
+ * Nobody takes the leader's word for it: a member ends only if its own log, back to the beginning, holds nothing that a client or an operator wrote before that.
  */
 export const END_KEY = { kind: "cluster", namespace: "", name: "farewell" } as const;
 const TIMEOUT_MS = 5_000;
@@ -58,7 +56,7 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
 export function isClusterEnd({ kind, namespace, name, revision, body }: Stored, log: ReadLog): boolean {
   if (kind !== END_KEY.kind || namespace !== END_KEY.namespace || name !== END_KEY.name) return false;
   return (
-    Buffer.from(body).equals(bodyAt(revision)) && !new ClientWrites(() => log, isToOwnKind).areThere(revision)
+    Buffer.from(body).equals(bodyAt(revision)) && !new ClientWrites(() => log, isOwnWork).areThere(revision)
   );
 }
 

@@ -64,7 +64,7 @@ async function welcome(from: string, body: Uint8Array, target: JoinTarget): Prom
   if (known.some((member) => member !== memberId && target.isActive(member))) throw stillActive();
   if (target.isTooOld(from))
     throw new TrivetError(
-      "older-release",
+      "release-too-old",
       "This node's release is too old for the cluster's data. Upgrade it.",
     );
   const isVoter = members.voters.includes(memberId);

@@ -33,7 +33,7 @@ interface MembershipControllerOptions {
   readonly keys: KeyRotation | null;
   /** See `ClusterEndOptions`. */
   readonly writes: ClusterEndOptions["writes"];
-  /** See `ClusterVersion.isTooOld`. */
+  /** See `ClusterFormat.isTooOld`. */
   readonly isTooOld: (nodeId: string) => boolean;
   readonly clusterId: string;
   readonly bus: Pick<Transport, "handle"> & ClusterEndOptions["bus"];

@@ -6,7 +6,7 @@ import type { MemberReport } from "../../replica/health/report-wire.ts";
 import type { ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { incarnationsOf } from "../member-sets.ts";
-import { commandsOf } from "../view/presence-body.ts";
+import { formatOf } from "../view/presence-body.ts";
 import type { ClusterNode } from "./cluster-nodes.ts";
 
 export interface PlannerViewInput {
@@ -27,8 +27,8 @@ export interface PlannerViewInput {
   /** When a node was last known to be alive and not forked, on the clock of `nowMs`. */
   readonly heardMs: ReadonlyMap<string, number>;
   readonly nowMs: number;
-  /** See `ClusterVersion.required`. */
-  readonly requiredVersion: number;
+  /** See `Store.format`. */
+  readonly format: number;
 }
 
 /** True if the node answers: the leader, where it gets the log from it; its presence says so, where it does not. */
@@ -60,7 +60,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
     const isOurs = peer?.presence?.clusterId === input.clusterId;
     const told = (isOurs && peer.presence?.memberId) || ours[0];
     const present = nodeId === leader ? replica.memberId : told;
-    const isTooOld = isOurs && commandsOf(peer.presence) < input.requiredVersion;
+    const isTooOld = isOurs && formatOf(peer.presence) < input.format;
     // An ineligible node may still get the only second copy. One that cannot read the data must not.
     const mayJoin =
       present !== undefined && !input.isRetired(present) && (!isTooOld || ours.includes(present));

@@ -5,7 +5,7 @@ import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
 
-/** Asks another node what its wall clock shows. The question carries the asker's own time, except in earlier releases. */
+/** Asks another node what its wall clock shows. The request carries the sender's own time. */
 const METHOD = "clock";
 const TIMEOUT_MS = 2_000;
 const LOOK_MS = 5_000;
@@ -54,7 +54,7 @@ export class ClockWatch {
     this.#ownMs = clock.wallMs() - clock.nowMs();
     this.#stopAnswering = bus.handle(METHOD, async (from, body) => {
       const known = this.#others.get(from);
-      if (known !== undefined && body.length > 0) known.aheadMs = asInteger(decodeCbor(body)) - clock.nowMs();
+      if (known !== undefined) known.aheadMs = asInteger(decodeCbor(body)) - clock.nowMs();
       return encodeCbor(clock.wallMs());
     });
     this.#timer = clock.setTimer(0, () => this.#look());
@@ -140,7 +140,7 @@ export class ClockWatch {
       const answer = await bus.request(nodeId, METHOD, encodeCbor(clock.wallMs()), options);
       asked.aheadMs = asInteger(decodeCbor(answer)) - clock.nowMs();
     } catch (error) {
-      // It may be gone, or of a release that knows no such question.
+      // The node may be gone.
       if (!isTrivetError(error)) throw error;
     }
   }

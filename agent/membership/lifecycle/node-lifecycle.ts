@@ -56,7 +56,7 @@ export interface NodeLifecycleOptions {
   readonly hasSeeds: boolean;
   readonly timing: ReplicaOptions["timing"];
   readonly logRetainBytes: ReplicaOptions["logRetainBytes"];
-  /** See `ClusterVersion`. */
+  /** See `ClusterFormat`. */
   readonly upgradeDelayMs: number;
   /** See `Member`. */
   readonly etcdQuotaBytes?: () => number;
@@ -404,7 +404,7 @@ export class NodeLifecycle {
     const absent = isGone ? null : clusterId;
     const follows = (clusterId && clusterToFollow(peers, clusterId)) ?? (this.isOrphan ? absent : null);
     this.#left = follows !== null && follows === clusterId ? this.#memberIds : null;
-    // A release that did not count what operators make may have ended it.
+    // Unless this member's own log proves that the cluster was empty, its data is quarantined.
     const isWorthless = this.#member?.isBlank === true;
     const why = "Leaving an empty cluster to join another cluster with the same name.";
     return this.change(why, async () => {

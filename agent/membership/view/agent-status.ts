@@ -68,8 +68,8 @@ export interface AgentStatus {
     /** What was found damaged in this node's copy, which it serves until another node gives it a whole one; null if nothing was. */
     readonly copyDamage: string | null;
   };
-  /** The key space of etcd's clients. Older releases leave it out. */
-  readonly etcd?: {
+  /** The key space of etcd's clients. */
+  readonly etcd: {
     /** Its size, with its history. 0 if it was never written to, or this node has no copy. */
     readonly bytes: number;
     /** The size of the file that holds it, with its free pages. */

@@ -1,7 +1,8 @@
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { PresenceBody } from "../../bus/presence.ts";
 import { parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
-import { COMMANDS, SQL_MEMORY_BYTES } from "../../replica/command-draft.ts";
+import { FORMAT } from "../../platform/format.ts";
+import { SQL_MEMORY_BYTES } from "../../replica/command-draft.ts";
 import type { KeyReport } from "../../security/keys/cluster-keys.ts";
 import type { OpenCluster } from "../cluster-merge.ts";
 import type { FoundingWish } from "../founders.ts";
@@ -24,9 +25,9 @@ interface PresenceExtras {
   readonly failover?: object | null;
 }
 
-/** The newest version of commands that the node has said it can apply. The oldest releases say nothing, which is 0. */
-export function commandsOf(presence: PresenceBody | null | undefined): number {
-  return Number(presence?.extra?.["commands"]) || 0;
+/** The `FORMAT` that the node has announced; 0 if it has announced none. */
+export function formatOf(presence: PresenceBody | null | undefined): number {
+  return Number(presence?.extra?.["format"]) || 0;
 }
 
 /**
@@ -56,7 +57,7 @@ export function presenceOf(
   const { placement, cluster, isAbsent = false, keys, founding, fleet, kubernetes, failover } = told;
   const silent = members.filter(({ replication }) => replication?.isSilent).map(({ memberId }) => memberId);
   const extra = {
-    commands: COMMANDS,
+    format: FORMAT,
     sqlMemoryBytes: SQL_MEMORY_BYTES,
     ...(node.https && { https: node.https }),
     ...(node.etcd && { etcd: node.etcd }),

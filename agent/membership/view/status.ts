@@ -238,16 +238,10 @@ function knowsMembers(replica: ReplicaStatus): boolean {
   return members.includes(memberId) && (leader === null || members.includes(leader));
 }
 
-function troubleCodesAt(input: StatusInput, nodeId: string): readonly TroubleCode[] {
-  const { identity, troubles, peers, replica } = input;
+function troubleCodesAt({ identity, troubles, peers }: StatusInput, nodeId: string): readonly TroubleCode[] {
   if (nodeId === identity.id) return troubles.map(({ code }) => code);
   const peer = peers.get(nodeId);
-  const codes = peer === undefined ? [] : troubleCodesOf(peer);
-  // One of an earlier release does not know it, only its leader does.
-  const isForked = replica?.peers?.some(
-    ({ member, state }) => state === "forked" && nodeIdOf(member) === nodeId,
-  );
-  return isForked && !codes.includes("forked") ? [...codes, "forked"] : codes;
+  return peer === undefined ? [] : troubleCodesOf(peer);
 }
 
 function nameOf({ name, nodeId }: MemberStatus): string {

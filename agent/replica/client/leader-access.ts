@@ -39,7 +39,7 @@ export class LeaderAccess {
         const { draft, term } = decodeDraft(body);
         if (draft.kind === "sql") await this.turns.wait(draft.statements);
         // The sender may have been told by now that nothing was done: this is a copy that was on its way while this node started again.
-        if (term > 0 && !leaders.leadsIn(term)) throw notLeader();
+        if (!leaders.leadsIn(term)) throw notLeader();
         const deadline = Deadline.at(clock, deadlineMs);
         const applied = proposer.propose(acceptDraft(draft), deadline);
         // After that nobody hears the answer, and to wait on would hold a place that other requests of that node need.

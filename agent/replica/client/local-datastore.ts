@@ -62,7 +62,7 @@ export class LocalDatastore implements Datastore {
         return { kind, revision: store[question.space].revision };
       case "tables": {
         const { tables } = store.data;
-        // All releases compare these in small letters, Ü too.
+        // `write-plan.ts` compares the names in lower case.
         const actingOnDelete = [...tables].flatMap(([name, { actsOnDelete }]) =>
           actsOnDelete ? name.toLowerCase() : [],
         );

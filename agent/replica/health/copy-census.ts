@@ -99,7 +99,6 @@ export class CopyCensus {
     const body = encodeCbor([member, position.index, position.term]);
     try {
       const answer = await transport.request(nodeIdOf(member), HOLDS, body, options);
-      // A release that does not tell of the entry answers with the first only.
       return asArray(decodeCbor(answer)).map(asBoolean);
     } catch (error) {
       if (!isTrivetError(error)) throw error;

@@ -1,4 +1,3 @@
-import { PROBES_VERSION } from "../../store/command.ts";
 import { APPLY_PATIENCE_MS, WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
 import type { LogPosition, SqlStatement } from "../../store/data/types.ts";
 import { hasSwitch } from "../../store/sql/sql-switches.ts";
@@ -28,7 +27,7 @@ interface DryRunLimits {
 
 interface DryRunRulesOptions {
   readonly consensus: { readonly raft: Pick<Consensus["raft"], "term" | "lastIndex" | "termAt"> };
-  readonly store: Pick<Store, "data" | "triggerCost" | "clusterVersion">;
+  readonly store: Pick<Store, "data" | "triggerCost">;
   readonly appliedIndex: () => number;
 }
 
@@ -50,11 +49,8 @@ export class DryRunRules {
 
   /** What spares a write the dry run that `mustBeTried` asks for: see `SqlCommand.probes`. Null if nothing does. */
   probesOf(draft: SqlDraft): readonly SqlStatement[] | null {
-    const { data, clusterVersion } = this.#options.store;
-    // Nobody has asked for probes, so they must not close the way back to the release before.
-    if (clusterVersion < PROBES_VERSION || !draft.traits.isBounded || this.#mayHaveTriggerCost(draft))
-      return null;
-    return probesOf(draft.traits.writes, data);
+    if (!draft.traits.isBounded || this.#mayHaveTriggerCost(draft)) return null;
+    return probesOf(draft.traits.writes, this.#options.store.data);
   }
 
   limitsOf(draft: SqlDraft): DryRunLimits {

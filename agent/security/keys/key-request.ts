@@ -41,9 +41,9 @@ interface Grant {
   readonly place: RecordPlace;
 }
 
-/** What the signatures are for. Older releases expect these words. */
-const SIGNED = "plea";
-const SIGNED_BY_TOKEN = "plea by token";
+/** What the signatures are for. */
+const SIGNED = "key request";
+const SIGNED_BY_TOKEN = "key request by token";
 const CHANCE_BYTES = 16;
 const TEXT_BYTES_MAX = 64;
 const KEYS_MAX = 4;

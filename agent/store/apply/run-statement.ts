@@ -15,13 +15,12 @@ interface RanStatement {
 
 /**
  * Carries out one statement on `file` to its end. Throws `SqliteError` or `StatementError`; whoever calls it decides
- * what is then undone. `isQuery`: its answer does not become part of the digest that all releases must share.
+ * what is then undone.
  */
 export function runStatement(
   file: DatabaseFile,
   statement: SqlStatement,
   budget: ResultBudget,
-  isQuery = false,
 ): RanStatement {
   return file.statements.use(statement.sql, (cached) => {
     if (cached === null)
@@ -30,7 +29,7 @@ export function runStatement(
     const { prepared, verb } = cached;
     prepared.bind(statement.parameters);
     const hasRow = prepared.step();
-    const rows = prepared.columnCount > 0 ? readRows(prepared, hasRow, budget, isQuery) : null;
+    const rows = prepared.columnCount > 0 ? readRows(prepared, hasRow, budget) : null;
     const rowsAffected = COUNTED_VERBS.has(verb) ? file.connection.changes : 0;
     requireExpected(statement, rowsAffected);
     if (rows !== null) return { verb, result: rows };
@@ -56,12 +55,7 @@ function requireSingle({ prepared }: CachedStatement): void {
   );
 }
 
-function readRows(
-  prepared: PreparedStatement,
-  hasRow: boolean,
-  budget: ResultBudget,
-  isQuery: boolean,
-): StatementResult {
+function readRows(prepared: PreparedStatement, hasRow: boolean, budget: ResultBudget): StatementResult {
   const columns = prepared.readColumnNames();
   for (const column of columns) budget.spendValue(column);
   const types = columns.map(() => "");
@@ -71,7 +65,7 @@ function readRows(
     for (const [column, type] of types.entries()) {
       const value = prepared.readColumn(column);
       if (type === "" && value !== null) types[column] = prepared.readColumnType(column);
-      else if (isQuery && isNumeric(type)) {
+      else if (isNumeric(type)) {
         const isIntegral = type === "real" && Number.isInteger(value);
         const isInteger = isIntegral && prepared.readColumnType(column) === "integer";
         types[column] = isInteger ? "numeric" : widen(type, value);

@@ -163,7 +163,7 @@ export interface KvLease {
   readonly ttl: number;
   /** By the time of the log, milliseconds since 1970. */
   readonly expiresMs: number;
-  /** It was kept alive at least once. Older releases do not note that. */
+  /** It was kept alive at least once. */
   readonly isKept?: boolean;
   readonly keys: readonly Uint8Array[];
 }

@@ -16,8 +16,8 @@ export function sumsName(database: string): string {
 export interface SnapshotManifest {
   readonly position: LogPosition;
   readonly configuration: StoredConfiguration | null;
-  /** Where the newest terms began in the log (`TermRecord`). Older releases do not tell. */
-  readonly terms?: readonly LogPosition[];
+  /** Where the newest terms began in the log (`TermRecord`). */
+  readonly terms: readonly LogPosition[];
   readonly files: readonly {
     readonly name: SnapshotFileName;
     readonly bytes: number;
@@ -28,7 +28,7 @@ export interface SnapshotManifest {
 
 /** True if the entry of that position is known not to be part of what the databases were made of. */
 export function contradicts(
-  { position, terms = [] }: Pick<SnapshotManifest, "position" | "terms">,
+  { position, terms }: Pick<SnapshotManifest, "position" | "terms">,
   { index, term }: LogPosition,
 ): boolean {
   const [first] = terms;

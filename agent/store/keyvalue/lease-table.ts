@@ -5,13 +5,11 @@ import type { DatabaseFile } from "../engine/database-file.ts";
 import type { Where } from "./mvcc-store.ts";
 
 /**
- * `ttl` is in seconds, `expires_ms` by the time of the log. `_trivet_lease_kept` names the leases that were kept alive. It is a table of its
- * own because older releases take no further column, and no result depends on it because they do not fill it. A lease with `ttl` 0 has
- * ended, and stays only until its last key is deleted.
+ * `ttl` is in seconds, `expires_ms` in log time. `is_kept` is 1 once the lease has had a keep-alive. A lease with `ttl` 0 has expired, and
+ * stays only until its last key is deleted.
  */
 export const LEASE_SCHEMA = [
-  "CREATE TABLE IF NOT EXISTS _trivet_lease (id INTEGER PRIMARY KEY, ttl INTEGER NOT NULL, expires_ms INTEGER NOT NULL) STRICT",
-  "CREATE TABLE IF NOT EXISTS _trivet_lease_kept (id INTEGER PRIMARY KEY REFERENCES _trivet_lease ON DELETE CASCADE) STRICT",
+  "CREATE TABLE IF NOT EXISTS _trivet_lease (id INTEGER PRIMARY KEY, ttl INTEGER NOT NULL, expires_ms INTEGER NOT NULL, is_kept INTEGER NOT NULL DEFAULT 0) STRICT",
   "CREATE INDEX IF NOT EXISTS _trivet_lease_end ON _trivet_lease (expires_ms)",
   "CREATE INDEX IF NOT EXISTS _trivet_kv_lease ON _trivet_kv (lease) WHERE lease <> 0",
 ] as const;
@@ -60,7 +58,7 @@ export class LeaseTable {
     const leases: Omit<KvLease, "keys">[] = [];
     const [where, parameters] = id === 0 ? ["ORDER BY id", []] : ["AND id = ?", [id]];
     this.#file.read(
-      `SELECT id, ttl, expires_ms, id IN _trivet_lease_kept FROM _trivet_lease WHERE ttl > 0 ${where}`,
+      `SELECT id, ttl, expires_ms, is_kept FROM _trivet_lease WHERE ttl > 0 ${where}`,
       parameters,
       (row) => {
         const [ttl, expiresMs] = [Number(row.readColumn(1)), Number(row.readColumn(2))];
@@ -80,11 +78,13 @@ export class LeaseTable {
   }
 
   keepAlive(id: Integer, timeMs: number): void {
-    this.#change("UPDATE _trivet_lease SET expires_ms = ? + 1000 * ttl WHERE id = ?", [timeMs, id]);
-    this.#file.run("INSERT OR IGNORE INTO _trivet_lease_kept VALUES (?)", [id]);
+    this.#change("UPDATE _trivet_lease SET expires_ms = ? + 1000 * ttl, is_kept = 1 WHERE id = ?", [
+      timeMs,
+      id,
+    ]);
   }
 
-  /** The clock of the log has leapt: see `moveSessions`. */
+  /** See `ClockLeapCommand`. */
   move(ms: number): void {
     this.#change("UPDATE _trivet_lease SET expires_ms = expires_ms + ?", [ms]);
   }

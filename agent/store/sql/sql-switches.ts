@@ -51,7 +51,7 @@ export function switchOf(sql: string): SqlSwitch | null {
   return verb === "PRAGMA" && !isExplain ? readSwitch(tokens) : null;
 }
 
-/** True if a command changes how its own statements are carried out: no release before 0.2 would. */
+/** True if a command has a PRAGMA that changes how its other statements run. */
 export function hasSwitch({
   transaction,
   statements,
