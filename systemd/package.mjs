@@ -39,7 +39,9 @@ export function run(program, ...args) {
     return execFileSync(program, args, { encoding: "utf8", stdio: ["ignore", "pipe", "inherit"] });
   } catch (error) {
     if (error.code !== "ENOENT") throw error;
-    console.error(`This build needs ${program}, which is not installed. Install it with apt, and try again.`);
+    process.stderr.write(
+      `This build needs ${program}, which is not installed. Install it with apt, and try again.\n`,
+    );
     process.exit(1);
   }
 }
