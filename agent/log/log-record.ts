@@ -1,4 +1,4 @@
-import { decodeCbor, encodeCbor } from "../platform/cbor.ts";
+import { list, struct, text } from "../platform/codec.ts";
 import { invariant } from "../platform/invariant.ts";
 import type { Configuration, Entry, HardState, LogPosition } from "../raft/types.ts";
 import { type FrameContent, readUint53, writeUint53 } from "./record-frame.ts";
@@ -60,6 +60,12 @@ const KIND_OF_TYPE: ReadonlyMap<number, LogRecord["kind"]> = new Map(
   (Object.keys(TYPES) as LogRecord["kind"][]).map((kind) => [TYPES[kind], kind]),
 );
 
+const CONFIGURATION = struct<Configuration>({
+  voters: list(text),
+  outgoing: list(text),
+  learners: list(text),
+});
+
 const EMPTY = new Uint8Array(0);
 /** Payload of a segment's head without the vote. */
 export const SEGMENT_FIXED_BYTES = 48;
@@ -73,7 +79,12 @@ export function frameOfRecord(record: LogRecord): FrameContent {
     case "noop":
       return { type, index: record.index, term: record.term, payload: EMPTY };
     case "configuration":
-      return { type, index: record.index, term: record.term, payload: encodeCbor(record.configuration) };
+      return {
+        type,
+        index: record.index,
+        term: record.term,
+        payload: CONFIGURATION.encode(record.configuration),
+      };
     case "command":
       return { type, index: record.index, term: record.term, payload: record.command };
     case "hard-state": {
@@ -98,8 +109,8 @@ export function recordOfFrame(frame: FrameContent & { readonly payload: Buffer }
     case "noop":
       return { kind, index, term };
     case "configuration": {
-      const configuration = parseConfiguration(decodeCbor(payload));
-      return configuration && { kind, index, term, configuration };
+      const configuration = CONFIGURATION.tryDecode(payload);
+      return configuration === null ? undefined : { kind, index, term, configuration };
     }
     case "command":
       return { kind, index, term, command: new Uint8Array(payload) };
@@ -172,15 +183,4 @@ function decodeSegment(last: LogPosition, payload: Buffer): SegmentRecord | unde
       vote: decodeVote(payload.subarray(SEGMENT_FIXED_BYTES)),
     },
   };
-}
-
-function parseConfiguration(value: unknown): Configuration | undefined {
-  if (typeof value !== "object" || value === null) return undefined;
-  const { voters, outgoing, learners } = value as Readonly<Record<string, unknown>>;
-  if (!isStrings(voters) || !isStrings(outgoing) || !isStrings(learners)) return undefined;
-  return { voters, outgoing, learners };
-}
-
-function isStrings(value: unknown): value is readonly string[] {
-  return Array.isArray(value) && value.every((each) => typeof each === "string");
 }

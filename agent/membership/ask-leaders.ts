@@ -1,13 +1,13 @@
 import type { Bus } from "../bus/bus.ts";
-import { asArray, asInteger, asString } from "../bus/cbor-fields.ts";
 import type { Peer } from "../bus/mesh/peer-table.ts";
-import { decodeCbor, encodeCbor } from "../platform/cbor.ts";
+import { struct, text, uint } from "../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { nodeIdOf } from "../replica/member-id.ts";
 import type { Transport } from "../replica/ports.ts";
 import { notLeader } from "../replica/sql-errors.ts";
 
 const ASK_TIMEOUT_MS = 10_000;
+const REQUEST = struct({ clusterId: text, memberId: text, term: uint });
 
 /** Who asks, and where. */
 export interface Asker {
@@ -25,13 +25,12 @@ export interface AskedLeader {
 
 /** The member id that `askLeaders` has sent for a node of its own. Throws if the question is for another cluster or term, or malformed. */
 export function readAsked(from: string, body: Uint8Array, asked: AskedLeader): string {
-  const [clusterId, member, term] = asArray(decodeCbor(body));
-  if (asString(clusterId) !== asked.clusterId)
+  const { clusterId, memberId, term } = REQUEST.decode(body);
+  if (clusterId !== asked.clusterId)
     throw new TrivetError("foreign-cluster", "This node belongs to a different cluster with the same name.");
-  const memberId = asString(member);
   if (nodeIdOf(memberId) !== from)
     throw new TrivetError("not-this-member", "A node cannot send this request on behalf of another node.");
-  if (!asked.leadsIn(asInteger(term))) throw notLeader();
+  if (!asked.leadsIn(term)) throw notLeader();
   return memberId;
 }
 
@@ -40,7 +39,7 @@ type LeadersAnswer =
   /** `code`: of the leader that was asked last; null if there was none. */
   | { readonly kind: "refused"; readonly reason: string; readonly code: string | null };
 
-/** Asks with `[cluster, member id, term]` whoever leads, as others say. */
+/** Sends the request to each node that is announced as leader, newest term first, until one grants it. */
 export async function askLeaders(options: Asker, method: string, memberId: string): Promise<LeadersAnswer> {
   const { bus, nodeId, clusterId, signal } = options;
   // The leader would take the two for one node: an old copy of a disk would put out the box that it was made from.
@@ -49,7 +48,7 @@ export async function askLeaders(options: Asker, method: string, memberId: strin
   let refusal = { reason: "no leader is reachable", code: null as string | null };
   for (const { leader, term } of leadersOf(bus.peers(), clusterId)) {
     if (leader === nodeId) continue;
-    const body = encodeCbor([clusterId, memberId, term]);
+    const body = REQUEST.encode({ clusterId, memberId, term });
     try {
       const answer = await bus.request(leader, method, body, { timeoutMs: ASK_TIMEOUT_MS, signal });
       return { kind: "granted", body: answer };

@@ -1,6 +1,6 @@
 import { parseJsonObject } from "../platform/text.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
-import { decodeKeyRecord } from "../security/keys/key-record.ts";
+import { KEY_RECORD_BODY } from "../security/keys/key-record.ts";
 
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 
@@ -45,7 +45,7 @@ export function isOwnWork(write: ObjectWrite): boolean {
   if (write.key.kind === "fleet")
     return write.key.name !== "enrolment" || (write.kind === "put" && isFromFile(write.body));
   if (write.key.kind !== "cluster") return false;
-  return write.kind !== "put" || decodeKeyRecord(write.body)?.isDue !== true;
+  return write.kind !== "put" || KEY_RECORD_BODY.tryDecode(write.body)?.isDue !== true;
 }
 
 function isFromFile(enrolment: Uint8Array): boolean {

@@ -16,7 +16,7 @@ import {
   encodeRequest,
 } from "../../agent/bus/requests/request-codec.ts";
 import { parseNodeTopic } from "../../agent/bus/topics.ts";
-import { decodeCbor } from "../../agent/platform/cbor.ts";
+import { RAW } from "../platform/raw-cbor.ts";
 import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
 
 const count = fc.maxSafeNat();
@@ -55,10 +55,10 @@ t.test("EnvelopeCodec", async (t) => {
     const common = { to: nodeIdOf("b"), seq: 2 ** 40, path: 3, heard: [0, 300], kind: "raft" };
     const plain = codec.encode({ ...common, body: Buffer.from("hi"), fragment: null });
     const ids = [nodeIdOf("a"), nodeIdOf("b")];
-    t.strictSame(decodeCbor(plain), [1, "a", ...ids, 1, 2n ** 40n, 3, [0, 300], "raft", Buffer.from("hi")]);
+    t.strictSame(RAW.decode(plain), [1, "a", ...ids, 1, 2n ** 40n, 3, [0, 300], "raft", Buffer.from("hi")]);
     const fragment = { messageId: 70_000, index: 24, count: 300, totalBytes: 2 ** 32 };
     const parts = codec.encode({ ...common, body: Buffer.alloc(0), fragment });
-    t.strictSame((decodeCbor(parts) as unknown[]).slice(10), [70_000, 24, 300, 2n ** 32n]);
+    t.strictSame((RAW.decode(parts) as unknown[]).slice(10), [70_000, 24, 300, 2n ** 32n]);
   });
 
   await t.test("decode() refuses every truncation, and anything appended", async () => {

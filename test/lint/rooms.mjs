@@ -6,7 +6,7 @@ import { dirname, join, normalize } from "node:path";
  * `.` is the folder itself. A file that is named stands for itself.
  */
 const FOLDERS = {
-  platform: { rooms: [".", "files"], packages: ["node:*", "cbor-x"] },
+  platform: { rooms: [".", "files"], packages: ["node:*"] },
   config: { packages: ["node:net", "node:path", "js-yaml"] },
   raft: { folders: ["platform/invariant.ts"] },
   log: { folders: ["raft/types.ts", "platform"], packages: ["node:zlib"] },
@@ -102,6 +102,9 @@ const FOLDERS = {
 };
 
 const IMPORT = /^(?:import\b|export [^=\n]*\bfrom |\} from )[^"\n]*"([^"\n]+)";$|\bimport\("([^"\n]+)"\)/gm;
+/** Packages that only one file may import. Everything else uses that file. */
+const WRAPPED = { "cbor-x": "platform/codec.ts" };
+
 const SIDE_BY_SIDE_MAX = 20;
 
 const faults = [];
@@ -121,7 +124,7 @@ for (const file of files) {
   for (const [, stated, loaded] of readFileSync(join("agent", file), "utf8").matchAll(IMPORT)) {
     const name = stated ?? loaded;
     const target = name.startsWith(".") ? normalize(join(dirname(file), name)).replaceAll("\\", "/") : null;
-    const isAllowed = target === null ? mayUse(home, name) : mayImport(home, file, target);
+    const isAllowed = target === null ? mayUse(home, file, name) : mayImport(home, file, target);
     if (!isAllowed) faults.push(`agent/${file} may not import ${target ?? name}: see test/lint/rooms.mjs.`);
   }
 }
@@ -136,7 +139,8 @@ function folderOf(file) {
   return names.sort((a, b) => b.length - a.length)[0];
 }
 
-function mayUse(home, name) {
+function mayUse(home, file, name) {
+  if (name in WRAPPED) return WRAPPED[name] === file;
   const { packages = [] } = FOLDERS[home];
   return packages.some(
     (one) => one === "*" || one === name || (one === "node:*" && name.startsWith("node:")),

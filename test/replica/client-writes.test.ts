@@ -1,7 +1,7 @@
 import { t } from "tap";
 import type { Entry } from "../../agent/raft/types.ts";
 import { ClientWrites } from "../../agent/replica/member/client-writes.ts";
-import { encodeCommand } from "../../agent/store/command.ts";
+import { COMMAND } from "../../agent/store/command.ts";
 import { TXN_REQUEST, type TxnRequest } from "../../agent/store/data/kv-messages.ts";
 import type { ObjectWrite } from "../../agent/store/data/objects.ts";
 
@@ -11,11 +11,11 @@ const isOwn = (write: ObjectWrite): boolean =>
 function put(kind: string): Uint8Array {
   const key = { kind, namespace: "", name: "one" };
   const write = { kind: "put", key, body: Buffer.from("{}"), revision: null } as const;
-  return encodeCommand({ kind: "objects", timeMs: 1, session: null, writes: [write] });
+  return COMMAND.encode({ kind: "objects", timeMs: 1, session: null, writes: [write] });
 }
 
 const OWN = put("node");
-const SESSION = encodeCommand({ kind: "open-session", timeMs: 1 });
+const SESSION = COMMAND.encode({ kind: "open-session", timeMs: 1 });
 const CLIENTS = put("thing");
 
 /** A log from index 1 on. */
@@ -51,7 +51,7 @@ t.test("areThere() passes over what the agents' own Kubernetes writes by itself"
     const request = TXN_REQUEST.encode({
       success: [{ put: { key: Buffer.from(key) } }],
     } as unknown as TxnRequest);
-    return encodeCommand({ kind: "kv", timeMs: 1, session: null, method: "txn", request });
+    return COMMAND.encode({ kind: "kv", timeMs: 1, session: null, method: "txn", request });
   };
   const counts = (first: Uint8Array, key: string): boolean =>
     new ClientWrites(() => logOf([first, create(key)], 2), isOwn).areThere(2);

@@ -3,7 +3,7 @@ import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { CopyKeeper } from "../../agent/replica/snapshot/copy-keeper.ts";
 import { SnapshotServer } from "../../agent/replica/snapshot/snapshot-server.ts";
-import { encodeOpen, SNAPSHOT_OPEN } from "../../agent/replica/snapshot/snapshot-wire.ts";
+import { OPEN_REQUEST, SNAPSHOT_OPEN } from "../../agent/replica/snapshot/snapshot-wire.ts";
 import type { LogPosition } from "../../agent/store/data/types.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { chanceFrom } from "../raft/chance.ts";
@@ -118,10 +118,12 @@ function startKeeper(turnstiles: {
     }
   };
   const openFrom = (node: string) =>
-    network.transportOf(A).request(node, SNAPSHOT_OPEN, encodeOpen({ clusterId: "one", minIndex: 0 }), {
-      timeoutMs: 1_000,
-      signal: new AbortController().signal,
-    });
+    network
+      .transportOf(A)
+      .request(node, SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId: "one", minIndex: 0 }), {
+        timeoutMs: 1_000,
+        signal: new AbortController().signal,
+      });
   return { keeper, copy, installed, failures, applier, lack, openFrom, run };
 }
 

@@ -4,7 +4,7 @@ import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { acceptDraft } from "../../agent/replica/command-draft.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
 import { DryRunRules } from "../../agent/replica/member/dry-run-rules.ts";
-import { decodeCommand } from "../../agent/store/command.ts";
+import { COMMAND } from "../../agent/store/command.ts";
 import { TOKENS_MAX } from "../../agent/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
 import { NO_TRAITS } from "../../agent/store/sql/request-check.ts";
@@ -194,7 +194,7 @@ t.test("in a large database, a write by an index has probes in place of a dry ru
     const from = replica.raft.lastIndex + 1;
     await write();
     const entries = replica.raft.entries(from, replica.raft.lastIndex, Number.POSITIVE_INFINITY);
-    return entries.map((entry) => entry.kind === "command" && "probes" in decodeCommand(entry.command));
+    return entries.map((entry) => entry.kind === "command" && "probes" in COMMAND.decode(entry.command));
   };
   t.same(await probed(() => execute(count(1))), [true]);
 

@@ -1,10 +1,10 @@
 import { t } from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { acceptDraft, encodeDraft } from "../../agent/replica/command-draft.ts";
+import { acceptDraft, PROPOSAL } from "../../agent/replica/command-draft.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
-import { encodePosition } from "../../agent/replica/member/proposals.ts";
-import { decodeCommand } from "../../agent/store/command.ts";
+import { COMMAND } from "../../agent/store/command.ts";
+import { POSITION } from "../../agent/store/data/codecs.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { until } from "../cluster/until.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
@@ -42,7 +42,7 @@ t.test("a copy of a forwarded write that comes once its leader leads anew does n
     const draft = { kind: "sql", session: guard, transaction: false, statements: insert(id) } as const;
     const transport = trio.network.transportOf(follower.nodeId);
     const options = { timeoutMs: DEADLINE_MS, signal: new AbortController().signal };
-    return transport.request(leader.nodeId, "command/propose", encodeDraft(draft, term), options);
+    return transport.request(leader.nodeId, "command/propose", PROPOSAL.encode({ term, draft }), options);
   };
   await send(1);
   t.equal(await count(1), 1);
@@ -110,7 +110,7 @@ t.test("a leader that refuses at once, again and again, is asked until it answer
   let refusals = 0;
   // In place of its own answer: as one that a partition has left with too few others.
   trio.network.transportOf(leader.nodeId).handle("command/read-index", async () => {
-    if (refusals === 60) return encodePosition(leader.replica.reads.committed);
+    if (refusals === 60) return POSITION.encode(leader.replica.reads.committed);
     refusals += 1;
     throw new TrivetError("not-leader", "not now");
   });
@@ -130,7 +130,7 @@ t.test("a write that waits for an election needs a session only if another node 
   const { raft } = trio.get(1).replica;
   const unguarded = raft
     .entries(from, raft.lastIndex, Number.POSITIVE_INFINITY)
-    .flatMap((entry) => (entry.kind === "command" ? [decodeCommand(entry.command)] : []))
+    .flatMap((entry) => (entry.kind === "command" ? [COMMAND.decode(entry.command)] : []))
     .filter((command) => command.kind === "sql" && command.session === null);
   t.equal(unguarded.length, 1);
 });

@@ -1,6 +1,7 @@
 import { t } from "tap";
-import { decodeCbor, encodeCbor, ownBytes } from "../../agent/platform/cbor.ts";
+import { ownBytes } from "../../agent/platform/codec.ts";
 import { until } from "../cluster/until.ts";
+import { RAW } from "../platform/raw-cbor.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 t.test("ownBytes() copies what holds much more memory than it needs, and nothing else", (t) => {
@@ -17,8 +18,8 @@ t.test("an entry of the log does not keep what was encoded or received beside it
   const { sql, replica } = trio.get(0);
   const options = { transaction: false, timeoutMs: 10_000 };
   // As the pieces of a snapshot do: the encoder goes on with the buffer that this needed.
-  const piece = encodeCbor([new Uint8Array(1024 * 1024)]);
-  t.ok(Array.isArray(decodeCbor(piece)));
+  const piece = RAW.encode([new Uint8Array(1024 * 1024)]);
+  t.ok(Array.isArray(RAW.decode(piece)));
   await sql.execute([{ sql: "CREATE TABLE t (x)", parameters: [] }], options);
   await trio.follower().sql.execute([{ sql: "INSERT INTO t VALUES (1)", parameters: [] }], options);
   const { commitIndex } = replica.raft;

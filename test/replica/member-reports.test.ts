@@ -1,17 +1,11 @@
 import { t } from "tap";
-import { encodeCbor } from "../../agent/platform/cbor.ts";
 import type { Digest } from "../../agent/replica/consensus/divergence.ts";
 import type { DiskState } from "../../agent/replica/disk-state.ts";
 import { MemberReports } from "../../agent/replica/health/member-reports.ts";
-import {
-  decodeReport,
-  decodeVerdict,
-  encodeReport,
-  encodeVerdict,
-  type MemberReport,
-} from "../../agent/replica/health/report-wire.ts";
+import { MEMBER_REPORT, type MemberReport, VERDICT } from "../../agent/replica/health/report-wire.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { RAW } from "../platform/raw-cbor.ts";
 import { MemoryNetwork } from "./memory-network.ts";
 
 type ReplicaPart = ConstructorParameters<typeof MemberReports>[0]["replica"];
@@ -160,7 +154,7 @@ class Group {
     const options = { timeoutMs: 10_000, signal: new AbortController().signal };
     return this.network
       .transportOf(from)
-      .request("a".repeat(32), "replica/report", encodeReport(report), options);
+      .request("a".repeat(32), "replica/report", MEMBER_REPORT.encode(report), options);
   }
 
   /** The same; resolves with the answer. */
@@ -263,7 +257,7 @@ t.test("a verdict over a copy that was replaced meanwhile is not taken for the f
   const { network } = group;
   let replaced = 0;
   network.alterAnswer = (method, body) => {
-    if (method === "replica/report" && decodeVerdict(body) === "differs") {
+    if (method === "replica/report" && VERDICT.decode(body) === "differs") {
       replaced += 1;
       b.install(7, "x");
     }
@@ -375,7 +369,7 @@ t.test("who was told that it differs does not side with one that tells of the sa
     return { ...REPORT, member, sentMs, copySinceMs, digests };
   };
   const verdict = async (letter: string, report: MemberReport) =>
-    decodeVerdict(await group.tell(letter, report));
+    VERDICT.decode(await group.tell(letter, report));
   a.apply(7, "x");
   a.active = [a.memberId, b.memberId];
   t.equal(await verdict("b", toldBy(b.memberId, 1, "y")), "differs");
@@ -453,10 +447,10 @@ t.test("a report that was on its way when its copy was condemned does not speak 
   const told = { ...REPORT, member: b.memberId, digests: [{ index: 7, hash: hash("y") }] };
   a.apply(7, "x");
   await group.tell("c", { ...REPORT, member: c.memberId, digests: [{ index: 7, hash: hash("x") }] });
-  t.equal(decodeVerdict(await group.tell("b", told)), "differs");
+  t.equal(VERDICT.decode(await group.tell("b", told)), "differs");
   a.apply(9, "w");
   const digests = [...told.digests, { index: 9, hash: hash("v") }];
-  t.equal(decodeVerdict(await group.tell("b", { ...told, sentMs: 2, digests })), "differs");
+  t.equal(VERDICT.decode(await group.tell("b", { ...told, sentMs: 2, digests })), "differs");
   const later = { ...REPORT, member: c.memberId, sentMs: 2, digests: [{ index: 9, hash: hash("v") }] };
   await group.tell("c", later);
   t.equal(a.fault, null, "b's old copy does not side with c's");
@@ -482,37 +476,12 @@ t.test("a report is for oneself", async (t) => {
   t.equal(group.clock.timers, 0);
 });
 
-t.test("reports and verdicts survive the wire, and nothing else does", async (t) => {
-  const report = {
-    member: idOf("a"),
-    ...{ term: 7, session: 3, sentMs: 12, copySinceMs: 5 },
-    disk: "critical",
-    isStuck: true,
-    isBehind: true,
-    isWhole: false,
-    digests: [{ index: 3, hash: Buffer.from([1, 2]) }],
-  } as const;
-  t.strictSame(decodeReport(encodeReport(report)), report);
-  for (const verdict of ["same", "differs", "unknown"] as const)
-    t.equal(decodeVerdict(encodeVerdict(verdict)), verdict);
-  for (const wire of [
-    [],
-    ["m", 1, 1, 1, 1, "ok", false, false],
-    ["m", 1, 1, 1, 1, "full", false, false, true, []],
-    [7, 1, 1, 1, 1, "ok", false, false, true, []],
-    ["m", -1, 1, 1, 1, "ok", false, false, true, []],
-    ["m", 1, "p", 1, 1, "ok", false, false, true, []],
-    ["m", 1, 1, 0.5, 1, "ok", false, false, true, []],
-    ["m", 1, 1, 1, null, "ok", false, false, true, []],
-    ["m", 1, 1, 1, 1, "ok", false, 0, true, []],
-    ["m", 1, 1, 1, 1, "ok", false, false, null, []],
-    ["m", 1, 1, 1, 1, "ok", false, false, true, [[1]]],
-    ["m", 1, 1, 1, 1, "ok", false, false, true, [[-1, new Uint8Array(0)]]],
-    ["m", 1, 1, 1, 1, "ok", false, false, true, [[1, new Uint8Array(65)]]],
-    ["m", 1, 1, 1, 1, "ok", false, false, true, Array.from({ length: 65 }, () => [1, new Uint8Array(1)])],
-  ]) {
-    t.throws(() => decodeReport(encodeCbor(wire)), { code: "malformed-datagram" }, JSON.stringify(wire));
-  }
-  decodeReport(encodeCbor(["m", 1, 1, 1, 1, "ok", false, false, true, []]));
-  t.throws(() => decodeVerdict(encodeCbor(["maybe"])), { code: "malformed-datagram" });
+t.test("a report with too many digests, or too long a hash, is rejected", async (t) => {
+  const decode = (count: number, hashBytes: number) => {
+    const digests = Array.from({ length: count }, () => [1, new Uint8Array(hashBytes)]);
+    return MEMBER_REPORT.tryDecode(RAW.encode(["m", 1, 1, 1, 1, 0, false, false, true, digests]));
+  };
+  t.ok(decode(64, 64));
+  t.equal(decode(65, 1), null);
+  t.equal(decode(1, 65), null);
 });

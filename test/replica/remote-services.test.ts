@@ -1,6 +1,5 @@
 import { setMaxListeners } from "node:events";
 import { t } from "tap";
-import { encodeCbor } from "../../agent/platform/cbor.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { answerReads } from "../../agent/replica/client/answer-reads.ts";
 import { CopyClient } from "../../agent/replica/client/copy-client.ts";
@@ -13,6 +12,7 @@ import { READ_LEVELS } from "../../agent/replica/sql-service.ts";
 import { DELETE_RANGE_REQUEST, PUT_REQUEST, RANGE_REQUEST } from "../../agent/store/data/kv-messages.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { until } from "../cluster/until.ts";
+import { RAW } from "../platform/raw-cbor.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 /** A node without a copy of the data, and three that have one. */
@@ -213,18 +213,11 @@ t.test("a page of keys is not cut off at a near deadline: that would cost the st
 
 t.test("a node answers no question that is malformed, or meant for itself only", async (t) => {
   const { signal } = new AbortController();
-  for (const question of [
-    { kind: "backup", path: "stolen.db", options: { format: "database" } },
-    { kind: "close" },
-    { kind: "constructor" },
-    { kind: "revision", space: "applied" },
-    { kind: "get-object", key: null },
-    { kind: "kv-leases", id: "1" },
-    null,
-  ]) {
-    const body = encodeCbor(["none", question]);
+  // An unknown kind, then a revision of an unknown space, an object without a key, and a lease ID that is text.
+  for (const question of [["files"], [99], [2, 9], [4, null], [8, "1"], null]) {
+    const body = RAW.encode([0, question]);
     const answer = transport.request(trio.get(0).nodeId, READ_METHOD, body, { ...READ, signal });
-    await t.rejects(answer, { code: "malformed-datagram" });
+    await t.rejects(answer, { code: "malformed-message" });
   }
 });
 

@@ -9,7 +9,7 @@ import { committedPosition } from "../../agent/replica/member/index-reads.ts";
 import { Proposals } from "../../agent/replica/member/proposals.ts";
 import { isAnswerLost, isNothingDone, toSqlError } from "../../agent/replica/sql-errors.ts";
 import { Waiters } from "../../agent/replica/waiters.ts";
-import { encodeCommand } from "../../agent/store/command.ts";
+import { COMMAND } from "../../agent/store/command.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 t.test("RaftTime follows the clock while nothing is late", async (t) => {
@@ -36,7 +36,7 @@ type ReadableLog = Parameters<LogTime["next"]>[0];
 
 function logWith(term: number, timesMs: readonly number[]): ReadableLog {
   const commands = timesMs.map((timeMs, nth): Entry => {
-    const command = encodeCommand({
+    const command = COMMAND.encode({
       kind: "sql",
       timeMs,
       session: null,

@@ -1,4 +1,4 @@
-import { decodeOpened, encodeOpened, SNAPSHOT_OPEN } from "../../agent/replica/snapshot/snapshot-wire.ts";
+import { OPEN_RESPONSE, SNAPSHOT_OPEN } from "../../agent/replica/snapshot/snapshot-wire.ts";
 import { RETAIN_BYTES, testMembers } from "./member-set.ts";
 
 testMembers(
@@ -125,9 +125,9 @@ testMembers(
     // As if the disks of the others had lost what they had confirmed, before their log forgot where that was.
     members.network.alterAnswer = (method, body) => {
       if (method !== SNAPSHOT_OPEN) return body;
-      const { id, manifest } = decodeOpened(body);
+      const { id, manifest } = OPEN_RESPONSE.decode(body);
       const terms = (manifest.terms ?? []).map(({ index, term }) => ({ index, term: term + 1 }));
-      return encodeOpened({ id, manifest: { ...manifest, terms } });
+      return OPEN_RESPONSE.encode({ id, manifest: { ...manifest, terms } });
     };
     members.network.heal();
     const isForked = (): boolean => members.get("c").replica.status().copyFault === "forked";

@@ -3,8 +3,7 @@ import { entryBytes } from "../../agent/raft/entry-log.ts";
 import type { Entry } from "../../agent/raft/types.ts";
 import { chooseBase, LogRetention } from "../../agent/replica/consensus/log-retention.ts";
 import {
-  decodeRecord,
-  encodeRecord,
+  MEMBERSHIP_RECORD,
   type MembershipRecord,
   nextRecord,
   RETIRED_MAX,
@@ -257,5 +256,5 @@ t.test("nextRecord() remembers who left, and forgets nobody's id too soon", asyn
   }
   t.equal(record.retired.length, RETIRED_MAX);
   t.equal(record.retired.at(-1), `x${RETIRED_MAX + 3}`);
-  t.strictSame(decodeRecord(encodeRecord(record)), record);
+  t.strictSame(MEMBERSHIP_RECORD.decode(MEMBERSHIP_RECORD.encode(record)), record);
 });

@@ -1,19 +1,19 @@
 import { type Test, t } from "tap";
-import { decodeCbor, encodeCbor } from "../../agent/platform/cbor.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { SnapshotFetcher } from "../../agent/replica/snapshot/snapshot-fetcher.ts";
 import { SnapshotServer } from "../../agent/replica/snapshot/snapshot-server.ts";
 import {
-  encodeOpen,
-  encodeRead,
+  OPEN_REQUEST,
   PIECE_BYTES_MAX,
+  PIECE_REQUEST,
   SNAPSHOT_OPEN,
 } from "../../agent/replica/snapshot/snapshot-wire.ts";
 import { isNeeded, type SnapshotWant, type WantingMember } from "../../agent/replica/snapshot-want.ts";
 import { snapshotFailed } from "../../agent/store/data/snapshot.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { systemError } from "../platform/memory-directory.ts";
+import { RAW } from "../platform/raw-cbor.ts";
 import { chanceFrom } from "../raft/chance.ts";
 import { MemoryNetwork } from "./memory-network.ts";
 import { MemorySnapshots } from "./memory-snapshots.ts";
@@ -174,7 +174,10 @@ testScene("a snapshot has a few readers at once, whether it is open already or n
     const ended = nodes.map((node) =>
       scene.network
         .transportOf(node)
-        .request(A, SNAPSHOT_OPEN, encodeOpen({ clusterId: "one", minIndex: 0 }), { timeoutMs: 100, signal })
+        .request(A, SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId: "one", minIndex: 0 }), {
+          timeoutMs: 100,
+          signal,
+        })
         .then(
           () => "opened",
           (error: TrivetError) => error.code,
@@ -254,8 +257,8 @@ testScene("a piece that was damaged on its way is asked for again", async (t, sc
   scene.network.alterAnswer = (method, body) => {
     if (method !== "snapshot/read" || damaged === 3) return body;
     damaged += 1;
-    const [checksum, bytes] = decodeCbor(body) as [number, Uint8Array];
-    return encodeCbor([checksum, Uint8Array.from(bytes, (byte, nth) => (nth === 9 ? byte ^ 1 : byte))]);
+    const [checksum, bytes] = RAW.decode(body) as [number, Uint8Array];
+    return RAW.encode([checksum, Uint8Array.from(bytes, (byte, nth) => (nth === 9 ? byte ^ 1 : byte))]);
   };
   scene.want();
   await scene.run(() => scene.isSettled);
@@ -444,7 +447,7 @@ testScene("a snapshot that is too old, and one of another cluster, are refused",
   const ask = (clusterId: string, minIndex: number): Promise<string> =>
     scene.network
       .transportOf(Z)
-      .request(A, SNAPSHOT_OPEN, encodeOpen({ clusterId, minIndex }), { timeoutMs: 50, signal })
+      .request(A, SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId, minIndex }), { timeoutMs: 50, signal })
       .then(
         () => "opened",
         (error: { readonly code: string }) => error.code,
@@ -465,7 +468,7 @@ testScene("who is too far behind for one source goes to the next", async (t, sce
 testScene("two receivers share one snapshot; it is closed after the last", async (t, scene) => {
   const transport = scene.network.transportOf(Y);
   const { signal } = new AbortController();
-  const open = transport.request(A, SNAPSHOT_OPEN, encodeOpen({ clusterId: "one", minIndex: 0 }), {
+  const open = transport.request(A, SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId: "one", minIndex: 0 }), {
     timeoutMs: 50,
     signal,
   });
@@ -481,7 +484,7 @@ testScene("two receivers share one snapshot; it is closed after the last", async
 testScene("a reader that has gone holds up nobody who needs a newer snapshot", async (t, scene) => {
   const transport = scene.network.transportOf(Y);
   const { signal } = new AbortController();
-  const open = transport.request(A, SNAPSHOT_OPEN, encodeOpen({ clusterId: "one", minIndex: 0 }), {
+  const open = transport.request(A, SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId: "one", minIndex: 0 }), {
     timeoutMs: 50,
     signal,
   });
@@ -540,7 +543,7 @@ testScene("a node that did not open it reads nothing", async (t, scene) => {
   const id = "07".repeat(8);
   const read = scene.network
     .transportOf(Y)
-    .request(A, "snapshot/read", encodeRead({ id, name: "app.db", offset: 0, length: 10 }), {
+    .request(A, "snapshot/read", PIECE_REQUEST.encode({ id, name: "app.db", offset: 0, length: 10 }), {
       timeoutMs: 50,
       signal,
     });

@@ -5,10 +5,9 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ClusterKeys, type KeyReport } from "../../agent/security/keys/cluster-keys.ts";
 import {
-  decodeKeyRecord,
-  encodeKeyRecord,
   isOpenToOutcasts,
   KEY_RECORD,
+  KEY_RECORD_BODY,
   type KeyRecord,
   withoutNode,
 } from "../../agent/security/keys/key-record.ts";
@@ -75,7 +74,7 @@ class TestKeys {
   }
 
   async write(record: KeyRecord): Promise<void> {
-    this.record = decodeKeyRecord(encodeKeyRecord(record));
+    this.record = KEY_RECORD_BODY.tryDecode(KEY_RECORD_BODY.encode(record));
     this.revision += 10;
     for (const node of this.nodes) if (!this.away.has(node)) await this.read(node);
   }
@@ -314,7 +313,7 @@ t.test("KeyFollower takes the record also if it was there before the node knew i
     revision: 7,
     createdRevision: 7,
     uid: "",
-    body: encodeKeyRecord(record.record),
+    body: KEY_RECORD_BODY.encode(record.record),
   };
   const follower = new KeyFollower({
     objects: {

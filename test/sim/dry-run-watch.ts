@@ -1,4 +1,4 @@
-import { decodeCommand } from "../../agent/store/command.ts";
+import { COMMAND } from "../../agent/store/command.ts";
 import type { StoreEntry } from "../../agent/store/data/types.ts";
 import { check } from "./violation.ts";
 
@@ -14,7 +14,7 @@ export class DryRunWatch {
 
   applied({ index, command }: StoreEntry): void {
     if (command === null) return;
-    const decoded = decodeCommand(command);
+    const decoded = COMMAND.decode(command);
     const before =
       decoded.kind === "sql" ? this.#before.get(Buffer.from(decoded.seed).toString("hex")) : undefined;
     const last = this.#lastCommand;

@@ -1,4 +1,4 @@
-import { decodeCommand } from "../../agent/store/command.ts";
+import { COMMAND } from "../../agent/store/command.ts";
 import type { StoreEntry } from "../../agent/store/data/types.ts";
 import type { KvState } from "../store/kv-model.ts";
 import type { FaultMix } from "./fault-mix.ts";
@@ -35,7 +35,7 @@ export class LeaseWatch {
   /** The first member has applied this entry. */
   applied({ term, command }: StoreEntry, before: KvState, after: KvState): void {
     if (command === null || after.leases.length >= before.leases.length) return;
-    const decoded = decodeCommand(command);
+    const decoded = COMMAND.decode(command);
     if (decoded.kind !== "kv" || decoded.method !== "lease-expire") return;
     if (after.revision > before.revision) {
       // mark: leases: one expires with its keys

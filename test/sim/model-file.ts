@@ -1,6 +1,6 @@
 import { crc32 } from "node:zlib";
 import { SLOWED_MS_MAX } from "../../agent/replica/consensus/log-time.ts";
-import { decodeCommand } from "../../agent/store/command.ts";
+import { COMMAND } from "../../agent/store/command.ts";
 import { textOf } from "../../agent/store/data/kv.ts";
 import type { ObjectEvent } from "../../agent/store/data/objects.ts";
 import type {
@@ -220,7 +220,7 @@ export class ModelFile {
 
 /** Carries an entry out. */
 function run(content: Content, { index, command }: StoreEntry, kind: FileKind): Effect {
-  return command === null ? NO_EFFECT : runCommand(content, index, decodeCommand(command), kind);
+  return command === null ? NO_EFFECT : runCommand(content, index, COMMAND.decode(command), kind);
 }
 
 /** What `run` has done stands for the entry; `wrong` is what came out instead. */

@@ -49,10 +49,10 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "forget the session of a write that is sent to the leader",
-    file: "replica/command-draft.ts",
-    find: "return encodeCommand(completeDraft(draft, term, NO_SEED));",
+    file: "replica/client/leader-client.ts",
+    find: "PROPOSAL.encode({ term: leader.term, draft })",
     replace:
-      'return encodeCommand(completeDraft(draft.kind === "sql" ? { ...draft, session: null } : draft, term, NO_SEED));',
+      'PROPOSAL.encode({ term: leader.term, draft: draft.kind === "sql" ? { ...draft, session: null } : draft })',
     seeds: 30,
   },
   {

@@ -22,7 +22,7 @@ t.test("endOfWrite() tells what vouches for nothing done from what is in doubt",
 
 t.test("no end is made of what a client is not to see", (t) => {
   t.throws(() => endOfWrite(new TrivetError("session-stale", "x")), Violation);
-  t.throws(() => endOfRead(new TrivetError("malformed-command", "x")), Violation);
+  t.throws(() => endOfRead(new TrivetError("malformed-message", "x")), Violation);
   t.throws(() => endOfChange(new TrivetError("invalid-configuration", "x")), Violation);
   t.throws(() => endOfRead(new TypeError("x")), TypeError);
   t.end();

@@ -1,5 +1,5 @@
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
-import { decodeCommand } from "../../agent/store/command.ts";
+import { COMMAND } from "../../agent/store/command.ts";
 import type { CommandResult, StoreEntry } from "../../agent/store/data/types.ts";
 import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { ENDLESS, PATIENT_MS, type StoreNode } from "./store-node.ts";
@@ -39,7 +39,7 @@ export async function applyInBatches(
 async function dryRun(node: StoreNode, next: readonly StoreEntry[]): Promise<void> {
   for (const { command } of [...next, ...next.toReversed()]) {
     if (command === null) continue;
-    const decoded = decodeCommand(command);
+    const decoded = COMMAND.decode(command);
     if (decoded.kind !== "sql") continue;
     const { statements, ...options } = decoded;
     await node.store.dryRun(statements, { ...options, timeoutMs: PATIENT_MS });

@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { Logger } from "../../agent/platform/logger.ts";
-import { encodeCommand } from "../../agent/store/command.ts";
+import { COMMAND } from "../../agent/store/command.ts";
 import type { ObjectWrite } from "../../agent/store/data/objects.ts";
 import type {
   Command,
@@ -74,7 +74,7 @@ export function configurationEntry(index: number, text: string): StoreEntry {
 }
 
 export function commandEntry(index: number, command: Command): StoreEntry {
-  return { index, term: 1, command: encodeCommand(command) };
+  return { index, term: 1, command: COMMAND.encode(command) };
 }
 
 /** Of the leader's clock at an entry. */

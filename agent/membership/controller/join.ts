@@ -1,5 +1,4 @@
-import { asArray } from "../../bus/cbor-fields.ts";
-import { decodeCbor, encodeCbor } from "../../platform/cbor.ts";
+import { oneOf } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { type AskedLeader, type Asker, askLeaders, readAsked } from "../ask-leaders.ts";
@@ -29,6 +28,7 @@ const JOIN = "cluster/join";
  */
 const WELCOMES = ["returned", "joined", "retired"] as const;
 type Welcome = (typeof WELCOMES)[number];
+const WELCOME = oneOf(WELCOMES);
 
 /** What the leader's side needs. */
 interface JoinTarget extends AskedLeader {
@@ -47,7 +47,7 @@ interface JoinTarget extends AskedLeader {
 
 /** Answers nodes that want to join. Returns what ends that. */
 export function answerJoiners(bus: Pick<Transport, "handle">, target: JoinTarget): () => void {
-  return bus.handle(JOIN, async (from, body) => encodeCbor([await welcome(from, body, target)]));
+  return bus.handle(JOIN, async (from, body) => WELCOME.encode(await welcome(from, body, target)));
 }
 
 async function welcome(from: string, body: Uint8Array, target: JoinTarget): Promise<Welcome> {
@@ -80,9 +80,8 @@ export type Joining = { readonly kind: Welcome } | { readonly kind: "refused"; r
 export async function askToJoin(options: Asker, memberId: string): Promise<Joining> {
   const answer = await askLeaders(options, JOIN, memberId);
   if (answer.kind === "refused") return answer;
-  const [told] = asArray(decodeCbor(answer.body));
-  const kind = WELCOMES.find((each) => each === told);
-  return kind === undefined
+  const kind = WELCOME.tryDecode(answer.body);
+  return kind === null
     ? { kind: "refused", reason: "the leader's response is from an incompatible version" }
     : { kind };
 }

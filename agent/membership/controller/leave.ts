@@ -1,7 +1,6 @@
-import { asArray, asBoolean } from "../../bus/cbor-fields.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import { decodeCbor, encodeCbor } from "../../platform/cbor.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
+import { bool } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Leadership } from "../../replica/member/leadership.ts";
 import { retryConflict } from "../../replica/objects-service.ts";
@@ -36,7 +35,7 @@ interface LeaveTarget extends AskedLeader {
 export function answerLeavers(bus: Pick<Transport, "handle">, target: LeaveTarget): () => void {
   return bus.handle(LEAVE, async (from, body) => {
     readAsked(from, body, target);
-    return encodeCbor([await target.release(from)]);
+    return bool.encode(await target.release(from));
   });
 }
 
@@ -80,8 +79,7 @@ async function askToLeave(options: LeaverOptions): Promise<boolean> {
     if (code !== null && FINAL.includes(code)) throw new TrivetError(code, reason);
     return false;
   }
-  const [isReleased] = asArray(decodeCbor(answer.body));
-  return asBoolean(isReleased);
+  return bool.decode(answer.body);
 }
 
 /** Fewer digits of an id name a node only by accident. */

@@ -1,4 +1,3 @@
-import { encodeCbor } from "../../platform/cbor.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { BARRIER } from "../../replica/command-draft.ts";
@@ -44,7 +43,7 @@ export function answerDamaged(bus: Pick<Transport, "handle">, target: QuorumTarg
     readAsked(from, body, target);
     // mark: rejoin: the leader confirms that a quorum of others holds the data
     await target.confirmQuorum(from, CONFIRM_TIMEOUT_MS);
-    return encodeCbor([]);
+    return new Uint8Array(0);
   });
 }
 

@@ -1,6 +1,5 @@
-import { asInteger } from "../../bus/cbor-fields.ts";
-import { decodeCbor, encodeCbor } from "../../platform/cbor.ts";
 import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import { uint } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
@@ -54,8 +53,8 @@ export class ClockWatch {
     this.#ownMs = clock.wallMs() - clock.nowMs();
     this.#stopAnswering = bus.handle(METHOD, async (from, body) => {
       const known = this.#others.get(from);
-      if (known !== undefined) known.aheadMs = asInteger(decodeCbor(body)) - clock.nowMs();
-      return encodeCbor(clock.wallMs());
+      if (known !== undefined) known.aheadMs = uint.decode(body) - clock.nowMs();
+      return uint.encode(clock.wallMs());
     });
     this.#timer = clock.setTimer(0, () => this.#look());
   }
@@ -137,8 +136,8 @@ export class ClockWatch {
     this.#others.set(nodeId, asked);
     const options = { timeoutMs: TIMEOUT_MS, signal: this.#stopping.signal };
     try {
-      const answer = await bus.request(nodeId, METHOD, encodeCbor(clock.wallMs()), options);
-      asked.aheadMs = asInteger(decodeCbor(answer)) - clock.nowMs();
+      const answer = await bus.request(nodeId, METHOD, uint.encode(clock.wallMs()), options);
+      asked.aheadMs = uint.decode(answer) - clock.nowMs();
     } catch (error) {
       // The node may be gone.
       if (!isTrivetError(error)) throw error;

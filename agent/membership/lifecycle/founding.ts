@@ -1,11 +1,10 @@
 import type { Bus } from "../../bus/bus.ts";
-import { asArray, asString } from "../../bus/cbor-fields.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import { decodeCbor, encodeCbor } from "../../platform/cbor.ts";
 import type { Clock, Timer } from "../../platform/clock.ts";
+import { list, nullable, struct, text, where } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { parseMemberId } from "../../replica/member-id.ts";
+import { isMemberId } from "../../replica/member-id.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { clustersLed } from "../ask-leaders.ts";
 import { askToJoin } from "../controller/join.ts";
@@ -13,9 +12,13 @@ import { byNodeId, type FoundingWish, founderAmong, type Newcomer, newcomerOf } 
 import { troubleCodesOf } from "../view/trouble.ts";
 import { FOUNDING_MS_MAX, FoundingPromise, type PromiseRecord } from "./founding-promise.ts";
 
-/** Asks a member of a cluster whether this node belongs to it: `[member id]`, answered by `[cluster, founders or null]`. */
+/** Asks a member of a cluster whether this node belongs to it. The request is its member ID, as `text`. */
 const WHICH_CLUSTER = "cluster/which";
-/** Asks a newcomer whether it may be named as a voter of a new cluster: `[member id]`. */
+const INVITATION = struct({
+  clusterId: text,
+  founders: nullable(list(where(text, "a member ID", isMemberId))),
+});
+/** Asks a newcomer whether it may be named as a voter of a new cluster. The request is its member ID, as `text`. */
 const MAY_NAME = "cluster/may-name";
 
 /** Besides every change in who is there, newcomers look around at this interval. */
@@ -182,7 +185,7 @@ class Founding {
   async #mayName({ nodeId, memberId }: Newcomer): Promise<Refusal | null> {
     const { bus, signal } = this.#options;
     try {
-      await bus.request(nodeId, MAY_NAME, encodeCbor([memberId]), { timeoutMs: ASK_TIMEOUT_MS, signal });
+      await bus.request(nodeId, MAY_NAME, text.encode(memberId), { timeoutMs: ASK_TIMEOUT_MS, signal });
       return null;
     } catch (error) {
       if (!isTrivetError(error)) throw error;
@@ -193,7 +196,7 @@ class Founding {
   }
 
   async #promiseTo(founder: string, body: Uint8Array): Promise<Uint8Array> {
-    const named = asString(asArray(decodeCbor(body))[0]);
+    const named = text.decode(body);
     if (named !== this.#options.memberId) {
       throw new TrivetError("not-this-member", "This node's member id has changed. Try again.");
     }
@@ -203,7 +206,7 @@ class Founding {
         `This node has already agreed to create a cluster with ${this.#promise.founder}. Try again later.`,
       );
     }
-    return encodeCbor([]);
+    return new Uint8Array(0);
   }
 
   async #askMembers(members: readonly Peer[]): Promise<Founded | null> {
@@ -238,13 +241,9 @@ class Founding {
   ): Promise<Omit<Founded & { kind: "invited" }, "kind"> | { readonly refusal: string }> {
     const { bus, memberId, signal } = this.#options;
     try {
-      const body = encodeCbor([memberId]);
+      const body = text.encode(memberId);
       const answer = await bus.request(nodeId, WHICH_CLUSTER, body, { timeoutMs: ASK_TIMEOUT_MS, signal });
-      const [clusterId, founders = null] = asArray(decodeCbor(answer));
-      return {
-        clusterId: asString(clusterId),
-        founders: founders === null ? null : asArray(founders).map((each) => parseMemberId(asString(each))),
-      };
+      return INVITATION.decode(answer);
     } catch (error) {
       if (!isTrivetError(error)) throw error;
       return { refusal: error.message };
@@ -272,9 +271,10 @@ interface NamingCluster {
 /** Answers newcomers whether the cluster's configuration names them. Returns what ends that. */
 export function answerNewcomers(bus: Pick<Transport, "handle">, cluster: NamingCluster): () => void {
   return bus.handle(WHICH_CLUSTER, async (from, body) => {
-    const memberId = asString(asArray(decodeCbor(body))[0]);
+    const memberId = text.decode(body);
     const known = cluster.membersOn(from);
-    if (known.includes(memberId)) return encodeCbor([cluster.id, cluster.founders()]);
+    if (known.includes(memberId))
+      return INVITATION.encode({ clusterId: cluster.id, founders: cluster.founders() });
     if (known.length > 0) {
       throw new TrivetError(
         "not-this-member",

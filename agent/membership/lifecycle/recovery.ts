@@ -1,8 +1,7 @@
 import type { Bus } from "../../bus/bus.ts";
-import { asArray, asBoolean, asInteger, asString } from "../../bus/cbor-fields.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import { decodeCbor, encodeCbor } from "../../platform/cbor.ts";
 import { type Clock, timeStampOf } from "../../platform/clock.ts";
+import { bool, struct, text, uint } from "../../platform/codec.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
@@ -29,6 +28,7 @@ import type { NodeLifecycle } from "./node-lifecycle.ts";
  *     makes itself the only member             sees that, puts by what it has, and joins
  */
 const MAY_RECOVER = "cluster/may-recover";
+const REQUEST = struct({ clusterId: text, term: uint, index: uint });
 const ASK_TIMEOUT_MS = 3_000;
 /** After a start: the network may come up later than the agent, and the others take some time to meet it, and to elect a leader. */
 const WELL_AWAKE_MS = 30_000;
@@ -142,8 +142,8 @@ export class Recovery {
 
   async #answer(body: Uint8Array): Promise<Uint8Array> {
     const { data, lifecycle, clock } = this.#options;
-    const [clusterId, term, index] = asArray(decodeCbor(body));
-    if (asString(clusterId) !== data.clusterId)
+    const { clusterId, term, index } = REQUEST.decode(body);
+    if (clusterId !== data.clusterId)
       throw new TrivetError(
         "foreign-cluster",
         "This node belongs to a different cluster with the same name.",
@@ -153,10 +153,9 @@ export class Recovery {
     if (member === null && damage === null)
       throw new TrivetError("not-ready", "This node is starting and has not loaded its data yet.");
     const own = damage === null ? member?.leftCopy : undefined;
-    const hasMore =
-      own?.isUsable === true && isBeyond(own, { term: asInteger(term), index: asInteger(index) });
+    const hasMore = own?.isUsable === true && isBeyond(own, { term, index });
     if (!hasMore) this.#promiseEndMs = clock.nowMs() + PROMISE_MS;
-    return encodeCbor([hasMore]);
+    return bool.encode(hasMore);
   }
 
   /** Nobody leads the cluster, has given it up, or has more of it. */
@@ -171,7 +170,7 @@ export class Recovery {
     if (unheard !== undefined) throw cannotHear(unheard.nodeId);
     const peers = [...bus.peers().values()];
     const others = peers.filter(({ up, presence }) => up && presence?.clusterId === clusterId);
-    const body = encodeCbor([clusterId, own.term, own.index]);
+    const body = REQUEST.encode({ clusterId, term: own.term, index: own.index });
     await Promise.all(others.map((peer) => this.#assertNoBetter(peer, body)));
   }
 
@@ -179,10 +178,8 @@ export class Recovery {
     const name = presence?.name || nodeId.slice(0, 8);
     const options = { timeoutMs: ASK_TIMEOUT_MS, signal: this.#stopping.signal };
     try {
-      const [hasMore] = asArray(
-        decodeCbor(await this.#options.bus.request(nodeId, MAY_RECOVER, body, options)),
-      );
-      if (asBoolean(hasMore)) throw betterCopy(name, presence?.api ?? null);
+      const hasMore = bool.decode(await this.#options.bus.request(nodeId, MAY_RECOVER, body, options));
+      if (hasMore) throw betterCopy(name, presence?.api ?? null);
     } catch (error) {
       throw isTrivetError(error) && error.code !== "better-copy" ? silentCopy(name, error) : error;
     }

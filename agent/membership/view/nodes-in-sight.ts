@@ -1,8 +1,7 @@
-import { asArray, asInteger, asString } from "../../bus/cbor-fields.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
 import { parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
-import { decodeCbor, encodeCbor } from "../../platform/cbor.ts";
+import { mapOf, uint } from "../../platform/codec.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
 import type { AgentStatus } from "./agent-status.ts";
@@ -98,6 +97,7 @@ export function partOf({ isUp, isLeader, role, awayMs = null }: NodeInSight): st
  *     cluster/lag        ->  [[node id, entries]...]
  */
 const LAG = "cluster/lag";
+const LAG_RESPONSE = mapOf(uint);
 /** Who looks waits for the rest of the picture, too. */
 const ASK_TIMEOUT_MS = 500;
 
@@ -117,7 +117,7 @@ export function lagsOf({ raft, members }: LagSource): Lags {
 
 /** Answers the others. Returns what ends that. */
 export function answerLags(bus: Pick<Transport, "handle">, status: () => LagSource): () => void {
-  return bus.handle(LAG, async () => encodeCbor([...lagsOf(status())]));
+  return bus.handle(LAG, async () => LAG_RESPONSE.encode(lagsOf(status())));
 }
 
 /** As the leader knows it; empty if it does not say so in time. */
@@ -127,12 +127,7 @@ export async function findLags(bus: Pick<Transport, "request">, status: LagSourc
   const options = { timeoutMs: ASK_TIMEOUT_MS, signal: new AbortController().signal };
   try {
     const answer = await bus.request(leader.nodeId, LAG, new Uint8Array(0), options);
-    return new Map(
-      asArray(decodeCbor(answer)).map((each) => {
-        const [nodeId, entries] = asArray(each);
-        return [asString(nodeId), asInteger(entries)];
-      }),
-    );
+    return LAG_RESPONSE.decode(answer);
   } catch (error) {
     if (isTrivetError(error)) return new Map();
     throw error;

@@ -1,8 +1,9 @@
 import type { Clock } from "../../platform/clock.ts";
+import { POSITION } from "../../store/data/codecs.ts";
 import type { CommandResult, LogPosition } from "../../store/data/types.ts";
-import { acceptDraft, BARRIER, type CommandDraft, decodeDraft } from "../command-draft.ts";
+import { acceptDraft, BARRIER, type CommandDraft, PROPOSAL } from "../command-draft.ts";
 import { Deadline } from "../deadline.ts";
-import { decodePosition, encodeApplied, encodePosition } from "../member/proposals.ts";
+import { APPLIED } from "../member/proposals.ts";
 import type { Replica } from "../member/replica.ts";
 import type { Transport } from "../ports.ts";
 import { notLeader, outcomeUnknown } from "../sql-errors.ts";
@@ -36,19 +37,19 @@ export class LeaderAccess {
     this.#client = new LeaderClient({ leaders, proposer, transport, clock });
     this.#stopHandling = [
       transport.handle(PROPOSE, async (_from, body, { deadlineMs }) => {
-        const { draft, term } = decodeDraft(body);
+        const { draft, term } = PROPOSAL.decode(body);
         if (draft.kind === "sql") await this.turns.wait(draft.statements);
         // The sender may have been told by now that nothing was done: this is a copy that was on its way while this node started again.
         if (!leaders.leadsIn(term)) throw notLeader();
         const deadline = Deadline.at(clock, deadlineMs);
         const applied = proposer.propose(acceptDraft(draft), deadline);
         // After that nobody hears the answer, and to wait on would hold a place that other requests of that node need.
-        return encodeApplied(await deadline.race(applied, outcomeUnknown));
+        return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
       }),
-      transport.handle(READ_INDEX, async () => encodePosition(await replica.reads.readIndex())),
+      transport.handle(READ_INDEX, async () => POSITION.encode(await replica.reads.readIndex())),
       transport.handle(COMMIT_INDEX, async () => {
         if (!replica.leadership.isLeader) throw notLeader();
-        return encodePosition(replica.reads.committed);
+        return POSITION.encode(replica.reads.committed);
       }),
     ];
   }
@@ -93,7 +94,7 @@ export class LeaderAccess {
       repetition: "harmless",
       here,
       there: async (leader, patience) =>
-        decodePosition(await this.#client.request(leader, method, new Uint8Array(0), patience)),
+        POSITION.decode(await this.#client.request(leader, method, new Uint8Array(0), patience)),
     });
     await this.#replica.reads.waitApplied(position, deadline.remainingMs);
   }

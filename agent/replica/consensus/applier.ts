@@ -4,7 +4,7 @@ import type { Entry } from "../../raft/types.ts";
 import type { CommandResult, LogPosition, StoreEntry } from "../../store/data/types.ts";
 import type { ReplicatedState, Store } from "../../store/store.ts";
 import { DIGEST_STRIDE } from "./divergence.ts";
-import { decodeRecord, encodeRecord, type MembershipRecord, nextRecord } from "./membership-record.ts";
+import { MEMBERSHIP_RECORD, type MembershipRecord, nextRecord } from "./membership-record.ts";
 
 /** Entries handed to the store at once: enough to share its costs, little enough to answer soon. */
 const BATCH_BYTES_MAX = 256 * 1024;
@@ -170,7 +170,7 @@ export class Applier {
       // One of the two files may be ahead after a crash: then the store knows it already, and what came behind it.
       if (entry.kind === "noop" || index <= (membership?.index ?? 0)) return { index, term, command: null };
       membership = { index, ...nextRecord(membership, entry.configuration) };
-      return { index, term, command: null, configuration: encodeRecord(membership) };
+      return { index, term, command: null, configuration: MEMBERSHIP_RECORD.encode(membership) };
     });
     this.#batch = { sinceMs: this.#options.clock.nowMs(), lastIndex: from + batch.length - 1 };
     const results = await store.apply(storeEntries);
@@ -195,5 +195,5 @@ export class Applier {
 
 function membershipOf({ configuration }: ReplicatedState): AppliedMembership | null {
   if (configuration === null) return null;
-  return { index: configuration.index, ...decodeRecord(configuration.bytes) };
+  return { index: configuration.index, ...MEMBERSHIP_RECORD.decode(configuration.bytes) };
 }

@@ -1,7 +1,7 @@
 import { type Clock, timeStampOf } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Entry } from "../../raft/types.ts";
-import { decodeCommand } from "../../store/command.ts";
+import { COMMAND } from "../../store/command.ts";
 
 interface ReadableLog {
   readonly term: number;
@@ -103,7 +103,7 @@ export class LogTime {
 function newestTimeMs(log: ReadableLog): number | null {
   for (let index = log.lastIndex; index >= log.firstIndex; index--) {
     const [entry] = log.entries(index, index, 1);
-    if (entry?.kind === "command") return decodeCommand(entry.command).timeMs;
+    if (entry?.kind === "command") return COMMAND.decode(entry.command).timeMs;
   }
   return null;
 }

@@ -1,5 +1,4 @@
-import { asArray, asString } from "../../bus/cbor-fields.ts";
-import { decodeCbor, encodeCbor } from "../../platform/cbor.ts";
+import { list, struct, text } from "../../platform/codec.ts";
 import { membersOf } from "../../raft/quorum.ts";
 import {
   type Configuration,
@@ -33,25 +32,15 @@ export function nextRecord(before: MembershipRecord | null, configuration: Confi
   return { configuration, retired: retired.slice(-RETIRED_MAX) };
 }
 
-/** `[voters, outgoing, learners, retired]` */
-export function encodeRecord({ configuration, retired }: MembershipRecord): Uint8Array {
-  const { voters, outgoing, learners } = configuration;
-  return encodeCbor([voters, outgoing, learners, retired]);
-}
+const members = list(text);
 
-/** Throws `malformed-datagram` or `malformed-cbor`. */
-export function decodeRecord(bytes: Uint8Array): MembershipRecord {
-  const [voters, outgoing, learners, retired] = asArray(decodeCbor(bytes)).map((list) =>
-    asArray(list).map(asString),
-  );
-  return {
-    configuration: { voters: voters ?? [], outgoing: outgoing ?? [], learners: learners ?? [] },
-    retired: retired ?? [],
-  };
-}
+export const MEMBERSHIP_RECORD = struct<MembershipRecord>({
+  configuration: struct<Configuration>({ voters: members, outgoing: members, learners: members }),
+  retired: members,
+});
 
-/** Of the record that the store keeps, or that came with a snapshot; null if there is none. Throws as `decodeRecord` does. */
+/** Of the record that the store keeps, or that came with a snapshot; null if there is none. Throws `malformed-message`. */
 export function placedConfiguration(stored: StoredConfiguration | null): PlacedConfiguration {
   if (stored === null) return NO_CONFIGURATION;
-  return { index: stored.index, configuration: decodeRecord(stored.bytes).configuration };
+  return { index: stored.index, configuration: MEMBERSHIP_RECORD.decode(stored.bytes).configuration };
 }

@@ -1,14 +1,21 @@
-import { asArray, asBoolean, asInteger, asString } from "../../bus/cbor-fields.ts";
-import { decodeCbor, encodeCbor } from "../../platform/cbor.ts";
+import { bool, struct, text } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { blocksQuorum, hasQuorum, votersOf } from "../../raft/quorum.ts";
 import type { Configuration, MemberId } from "../../raft/types.ts";
+import { POSITION } from "../../store/data/codecs.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
 
-/** Asks a member whether it holds everything up to an entry: `[member, index, term]`, answered by `[that, hasEntry]`. */
+/** Asks a member whether it holds everything up to an entry. */
 const HOLDS = "replica/holds";
+const HOLDS_REQUEST = struct({ member: text, position: POSITION });
+const HOLDS_RESPONSE = struct<Holding>({ isHeld: bool, hasEntry: bool });
+
+interface Holding {
+  readonly isHeld: boolean;
+  readonly hasEntry: boolean;
+}
 /** Who has not answered by then counts as one that holds nothing. */
 const ASK_TIMEOUT_MS = 2_000;
 
@@ -50,11 +57,11 @@ export class CopyCensus {
     const { memberId, transport } = options;
     this.#options = options;
     this.#stopListening = transport.handle(HOLDS, async (_from, body) => {
-      const [member, index, term] = asArray(decodeCbor(body));
+      const { member, position } = HOLDS_REQUEST.decode(body);
       // An earlier incarnation of this node may be asked: it is gone.
-      if (asString(member) !== memberId)
+      if (member !== memberId)
         throw new TrivetError("not-this-member", "This node now has a different member ID.");
-      return encodeCbor(this.#judge({ index: asInteger(index), term: asInteger(term) }));
+      return HOLDS_RESPONSE.encode(this.#judge(position));
     });
   }
 
@@ -71,8 +78,8 @@ export class CopyCensus {
     this.#open.add(asked);
     const ask = async (voter: MemberId): Promise<void> => {
       const options = { timeoutMs: Math.min(ASK_TIMEOUT_MS, timeoutMs), signal: asked.signal };
-      const [isHeld, hasEntry = false] = await this.#ask(voter, position, options);
-      answers.set(voter, isHeld === true && (hasEntry || !isDoubtful));
+      const { isHeld, hasEntry } = await this.#ask(voter, position, options);
+      answers.set(voter, isHeld && (hasEntry || !isDoubtful));
       if (isDecided())
         asked.abort(new TrivetError("request-aborted", "Request cancelled: enough voters have responded."));
     };
@@ -93,21 +100,21 @@ export class CopyCensus {
     member: MemberId,
     position: LogPosition,
     options: Parameters<Transport["request"]>[3],
-  ): Promise<readonly boolean[]> {
+  ): Promise<Holding> {
     const { memberId, transport } = this.#options;
     if (member === memberId) return this.#judge(position);
-    const body = encodeCbor([member, position.index, position.term]);
+    const body = HOLDS_REQUEST.encode({ member, position });
     try {
       const answer = await transport.request(nodeIdOf(member), HOLDS, body, options);
-      return asArray(decodeCbor(answer)).map(asBoolean);
+      return HOLDS_RESPONSE.decode(answer);
     } catch (error) {
       if (!isTrivetError(error)) throw error;
-      return [];
+      return { isHeld: false, hasEntry: false };
     }
   }
 
-  #judge(position: LogPosition): readonly boolean[] {
+  #judge(position: LogPosition): Holding {
     const { holds, hasEntry } = this.#options;
-    return [holds(position), hasEntry(position)];
+    return { isHeld: holds(position), hasEntry: hasEntry(position) };
   }
 }

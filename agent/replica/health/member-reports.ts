@@ -15,14 +15,7 @@ import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
 import type { CopyKeeper } from "../snapshot/copy-keeper.ts";
 import { notLeader } from "../sql-errors.ts";
-import {
-  decodeReport,
-  decodeVerdict,
-  encodeReport,
-  encodeVerdict,
-  type MemberReport,
-  type Verdict,
-} from "./report-wire.ts";
+import { MEMBER_REPORT, type MemberReport, VERDICT, type Verdict } from "./report-wire.ts";
 
 /** Tells the leader how this member is; answers with what the leader thinks of its copy. */
 const REPORT = "replica/report";
@@ -88,7 +81,9 @@ export class MemberReports {
         this.#ring.clear();
         this.#record();
       }),
-      transport.handle(REPORT, async (from, body) => encodeVerdict(this.#receive(from, decodeReport(body)))),
+      transport.handle(REPORT, async (from, body) =>
+        VERDICT.encode(this.#receive(from, MEMBER_REPORT.decode(body))),
+      ),
     ];
     this.#timer = atTick(clock, REPORT_MS, () => this.#tick());
   }
@@ -146,8 +141,13 @@ export class MemberReports {
 
   async #report(leader: MemberId, report: MemberReport): Promise<Verdict> {
     const options = { timeoutMs: REPORT_TIMEOUT_MS, signal: this.#abort.signal };
-    const answer = this.#options.transport.request(nodeIdOf(leader), REPORT, encodeReport(report), options);
-    const verdict = decodeVerdict(await answer);
+    const answer = this.#options.transport.request(
+      nodeIdOf(leader),
+      REPORT,
+      MEMBER_REPORT.encode(report),
+      options,
+    );
+    const verdict = VERDICT.decode(await answer);
     // It was said of digests that this member has replaced meanwhile, or does not stand by.
     return this.#isTrusted && report.copySinceMs === this.#copySinceMs ? verdict : "unknown";
   }

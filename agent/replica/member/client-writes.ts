@@ -1,5 +1,5 @@
 import type { Entry } from "../../raft/types.ts";
-import { decodeCommand } from "../../store/command.ts";
+import { COMMAND } from "../../store/command.ts";
 import type { ObjectWrite } from "../../store/data/objects.ts";
 import { readSqlShape } from "../../store/sql/sql-shape.ts";
 import { addsToDefaults } from "./kubernetes-defaults.ts";
@@ -57,7 +57,7 @@ export class ClientWrites {
 
   #isClientWrite(entry: Entry): boolean {
     if (entry.kind !== "command") return false;
-    const command = decodeCommand(entry.command);
+    const command = COMMAND.decode(entry.command);
     // A barrier is an SQL command without statements: reads ask for it.
     if (command.kind === "sql") return command.statements.some(({ sql }) => !needsTable(sql));
     if (command.kind === "kv") return !this.#hasKubernetes || addsToDefaults(command);

@@ -12,9 +12,9 @@ import { isStoreEnded } from "../../store/store.ts";
 import type { Transport } from "../ports.ts";
 import {
   decodePiece,
-  encodeRead,
   type OpenedSnapshot,
   PIECE_BYTES_MAX,
+  PIECE_REQUEST,
   SNAPSHOT_READ,
 } from "./snapshot-wire.ts";
 
@@ -34,8 +34,7 @@ const PASSING = [
   "busy",
   "too-many-requests",
   "piece-damaged",
-  "malformed-datagram",
-  "malformed-cbor",
+  "malformed-message",
 ];
 
 interface SnapshotDownloadOptions {
@@ -142,7 +141,7 @@ export class SnapshotDownload {
 
   async #fetch(piece: Piece, signal: AbortSignal): Promise<Uint8Array> {
     const { source, opened, transport, clock, random, silenceMs } = this.#options;
-    const body = encodeRead({ id: opened.id, ...piece });
+    const body = PIECE_REQUEST.encode({ id: opened.id, ...piece });
     const backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, random);
     const giveUpMs = clock.nowMs() + PATIENCE_MS;
     for (;;) {

@@ -1,5 +1,6 @@
 import { Backoff } from "../../bus/backoff.ts";
 import { type Clock, pause, type Timer } from "../../platform/clock.ts";
+import { text } from "../../platform/codec.ts";
 import { isDiskFullError } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
@@ -18,9 +19,8 @@ import { isNeeded, minIndexOf, type SnapshotWant, type WantingMember } from "../
 import type { CopyRoom } from "./copy-room.ts";
 import { askSource, SnapshotDownload } from "./snapshot-download.ts";
 import {
-  decodeOpened,
-  encodeOpen,
-  encodeSnapshotId,
+  OPEN_REQUEST,
+  OPEN_RESPONSE,
   type OpenedSnapshot,
   SNAPSHOT_CLOSE,
   SNAPSHOT_INSTALLING,
@@ -312,8 +312,8 @@ export class SnapshotFetcher {
       silenceMs: OPEN_SILENCES * this.#options.silenceMs(),
       onWorking,
     };
-    const body = encodeOpen({ clusterId, minIndex: minIndexOf(want, member()) });
-    const opened = decodeOpened(
+    const body = OPEN_REQUEST.encode({ clusterId, minIndex: minIndexOf(want, member()) });
+    const opened = OPEN_RESPONSE.decode(
       await askSource(transport, source, SNAPSHOT_OPEN, body, { ...patience, signal }),
     );
     const { id, manifest } = opened;
@@ -373,7 +373,7 @@ export class SnapshotFetcher {
   #tell(method: string, source: string, id: string): void {
     const { transport, logger } = this.#options;
     const options = { timeoutMs: TELL_TIMEOUT_MS, signal: this.#stopping.signal };
-    transport.request(source, method, encodeSnapshotId(id), options).catch((reason: unknown) => {
+    transport.request(source, method, text.encode(id), options).catch((reason: unknown) => {
       logger.log("debug", "Failed to notify the node sending the snapshot.", {
         from: source,
         method,

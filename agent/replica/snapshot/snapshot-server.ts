@@ -1,4 +1,5 @@
 import type { Clock, Timer } from "../../platform/clock.ts";
+import { text } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -7,11 +8,10 @@ import type { LogPosition } from "../../store/data/types.ts";
 import type { Transport } from "../ports.ts";
 import { SnapshotReaders } from "./snapshot-readers.ts";
 import {
-  decodeOpen,
-  decodeRead,
-  decodeSnapshotId,
-  encodeOpened,
   encodePiece,
+  OPEN_REQUEST,
+  OPEN_RESPONSE,
+  PIECE_REQUEST,
   SNAPSHOT_CLOSE,
   SNAPSHOT_INSTALLING,
   SNAPSHOT_OPEN,
@@ -68,11 +68,11 @@ export class SnapshotServer {
       transport.handle(SNAPSHOT_OPEN, (from, body) => this.#answerOpen(from, body)),
       transport.handle(SNAPSHOT_READ, (from, body) => this.#answerRead(from, body)),
       transport.handle(SNAPSHOT_INSTALLING, async (from, body) => {
-        if (this.#open?.id === decodeSnapshotId(body)) this.#open.readers.installing(from);
+        if (this.#open?.id === text.decode(body)) this.#open.readers.installing(from);
         return new Uint8Array(0);
       }),
       transport.handle(SNAPSHOT_CLOSE, async (from, body) => {
-        await this.#readerLeft(from, decodeSnapshotId(body));
+        await this.#readerLeft(from, text.decode(body));
         return new Uint8Array(0);
       }),
     ];
@@ -112,7 +112,7 @@ export class SnapshotServer {
   }
 
   async #answerOpen(from: string, body: Uint8Array): Promise<Uint8Array> {
-    const { clusterId, minIndex } = decodeOpen(body);
+    const { clusterId, minIndex } = OPEN_REQUEST.decode(body);
     if (clusterId !== this.#options.clusterId)
       throw new TrivetError(
         "other-cluster",
@@ -124,11 +124,11 @@ export class SnapshotServer {
     if (!open.readers.mayJoin(from)) throw busy();
     open.readers.seen(from, 0);
     const { id, snapshot } = open;
-    return encodeOpened({ id, manifest: snapshot });
+    return OPEN_RESPONSE.encode({ id, manifest: snapshot });
   }
 
   async #answerRead(from: string, body: Uint8Array): Promise<Uint8Array> {
-    const { id, name, offset, length } = decodeRead(body);
+    const { id, name, offset, length } = PIECE_REQUEST.decode(body);
     const open = this.#open;
     if (open?.id !== id || !open.readers.has(from)) throw snapshotGone();
     open.readers.seen(from, length);

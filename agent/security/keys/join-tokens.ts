@@ -4,7 +4,7 @@ import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
-import { decodeKeyRecord, encodeKeyRecord, KEY_RECORD, withoutNode } from "./key-record.ts";
+import { KEY_RECORD, KEY_RECORD_BODY, withoutNode } from "./key-record.ts";
 
 /** Objects of this kind say which join tokens are good: `token//ID`, with a body of JSON. */
 const TOKEN_KIND = "token";
@@ -155,9 +155,9 @@ export async function silencingOf(
   objects: Pick<ObjectsService, "get">,
 ): Promise<ObjectWrite | null> {
   const { object } = await objects.get(KEY_RECORD, { level: "weak", timeoutMs: TIMEOUT_MS });
-  const record = object && decodeKeyRecord(object.body);
+  const record = object && KEY_RECORD_BODY.tryDecode(object.body);
   if (record === null || object === null) return null;
-  const body = encodeKeyRecord(withoutNode(record, nodeId));
+  const body = KEY_RECORD_BODY.encode(withoutNode(record, nodeId));
   return { kind: "put", key: KEY_RECORD, body, revision: object.revision };
 }
 

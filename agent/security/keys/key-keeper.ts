@@ -7,7 +7,7 @@ import { type ObjectsService, retryConflict } from "../../replica/objects-servic
 import type { ClusterKeys } from "./cluster-keys.ts";
 import { encodeJoinToken, type JoinToken, newTokenKey } from "./join-token.ts";
 import { JoinTokens, type RecordedToken } from "./join-tokens.ts";
-import { decodeKeyRecord, encodeKeyRecord, KEY_RECORD } from "./key-record.ts";
+import { KEY_RECORD, KEY_RECORD_BODY } from "./key-record.ts";
 import { encodeGrant, type ReceivedKeyRequest, readKeyRequest } from "./key-request.ts";
 import { readKeyReport } from "./key-rotation.ts";
 import { KeyFollower, type KeyFollowerOptions, KeySeeker } from "./key-seeker.ts";
@@ -85,9 +85,9 @@ export class KeyKeeper {
   async #order(): Promise<number> {
     const { objects } = this.#options;
     const { object } = await objects.get(KEY_RECORD, { level: "weak", timeoutMs: TIMEOUT_MS });
-    const record = object && decodeKeyRecord(object.body);
+    const record = object && KEY_RECORD_BODY.tryDecode(object.body);
     if (record === null || object === null) throw notRecorded();
-    const body = encodeKeyRecord({ ...record, isDue: true });
+    const body = KEY_RECORD_BODY.encode({ ...record, isDue: true });
     const write = { kind: "put", key: KEY_RECORD, body, revision: object.revision } as const;
     await objects.write([write], { timeoutMs: TIMEOUT_MS });
     return record.inUse;

@@ -1,6 +1,4 @@
-import { asArray, asBoolean, asBytes, asInteger, asString } from "../../bus/cbor-fields.ts";
-import { decodeCbor, encodeCbor } from "../../platform/cbor.ts";
-import { isTrivetError } from "../../platform/trivet-error.ts";
+import { bool, bytes, list, mapOf, struct, text, uint } from "../../platform/codec.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 
 /** Where the cluster keys stand in the replicated state, so that every node has the same, and a new leader goes on where the old one was. */
@@ -56,38 +54,11 @@ export function isOpenToOutcasts({ shutOut, keys, isDue }: KeyRecord): boolean {
   return shutOut.length > 0 && (isDue || keys.length > 1);
 }
 
-/** CBOR: `[cluster id, [[number, id, [[node, wrapped]...]]...], in use, [[node, public key]...], [node...], due]`. */
-export function encodeKeyRecord({ clusterId, keys, inUse, nodes, shutOut, isDue }: KeyRecord): Uint8Array {
-  const listed = keys.map(({ number, id, wrapped }) => [number, id, [...wrapped]]);
-  return encodeCbor([clusterId, listed, inUse, [...nodes], shutOut, isDue]);
-}
-
-/** Null if it is none, or one of another version. */
-export function decodeKeyRecord(body: Uint8Array): KeyRecord | null {
-  try {
-    const [clusterId, keys, inUse, nodes, shutOut, isDue] = asArray(decodeCbor(body));
-    return {
-      clusterId: asString(clusterId),
-      keys: asArray(keys).map((each) => {
-        const [number, id, wrapped] = asArray(each);
-        return { number: asInteger(number), id: asString(id), wrapped: bytesByNode(wrapped) };
-      }),
-      inUse: asInteger(inUse),
-      nodes: bytesByNode(nodes),
-      shutOut: asArray(shutOut).map(asString),
-      isDue: asBoolean(isDue),
-    };
-  } catch (error) {
-    if (isTrivetError(error)) return null;
-    throw error;
-  }
-}
-
-function bytesByNode(value: unknown): ReadonlyMap<string, Uint8Array> {
-  return new Map(
-    asArray(value).map((each) => {
-      const [nodeId, bytes] = asArray(each);
-      return [asString(nodeId), asBytes(bytes)] as const;
-    }),
-  );
-}
+export const KEY_RECORD_BODY = struct<KeyRecord>({
+  clusterId: text,
+  keys: list(struct<RecordedKey>({ number: uint, id: text, wrapped: mapOf(bytes) })),
+  inUse: uint,
+  nodes: mapOf(bytes),
+  shutOut: list(text),
+  isDue: bool,
+});

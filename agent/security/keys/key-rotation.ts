@@ -8,10 +8,9 @@ import type { ObjectsService } from "../../replica/objects-service.ts";
 import { type ClusterKeys, idOf, type KeyReport } from "./cluster-keys.ts";
 import { JoinTokens } from "./join-tokens.ts";
 import {
-  decodeKeyRecord,
-  encodeKeyRecord,
   isOpenToOutcasts,
   KEY_RECORD,
+  KEY_RECORD_BODY,
   type KeyRecord,
   type RecordedKey,
 } from "./key-record.ts";
@@ -69,7 +68,7 @@ export class KeyRotation {
       newSecret: () => systemRandom.bytes(CLUSTER_KEY_BYTES),
     });
     if (next === null) return;
-    const body = encodeKeyRecord(next.record);
+    const body = KEY_RECORD_BODY.encode(next.record);
     await objects.write([{ kind: "put", key: KEY_RECORD, body, revision }], { timeoutMs: TIMEOUT_MS });
     const number = next.record.keys.at(-1)?.number;
     logger.log("info", `Cluster key: ${next.why}.`, { number });
@@ -79,7 +78,7 @@ export class KeyRotation {
   async requireNoOutcasts(): Promise<void> {
     const options = { level: "weak", timeoutMs: TIMEOUT_MS } as const;
     const { object } = await this.#options.objects.get(KEY_RECORD, options);
-    const record = object && decodeKeyRecord(object.body);
+    const record = object && KEY_RECORD_BODY.tryDecode(object.body);
     if (record !== null && isOpenToOutcasts(record)) throw keyChanging();
   }
 
@@ -88,7 +87,7 @@ export class KeyRotation {
     if (this.#read?.appliedIndex === appliedIndex) return this.#read.found;
     const options = { level: "applied", timeoutMs: TIMEOUT_MS } as const;
     const { object } = await this.#options.objects.get(KEY_RECORD, options);
-    const record = object && decodeKeyRecord(object.body);
+    const record = object && KEY_RECORD_BODY.tryDecode(object.body);
     const found = { record, revision: object?.revision ?? 0 };
     this.#read = { appliedIndex, found };
     return found;

@@ -6,7 +6,7 @@ import type { ObjectsService } from "../../replica/objects-service.ts";
 import type { ClusterKeys } from "./cluster-keys.ts";
 import type { JoinToken } from "./join-token.ts";
 import type { RecordPlace } from "./kept-keys.ts";
-import { decodeKeyRecord, KEY_RECORD } from "./key-record.ts";
+import { KEY_RECORD, KEY_RECORD_BODY } from "./key-record.ts";
 import { KeyRequest } from "./key-request.ts";
 
 /** Longer than an election: before that, a node may be without a leader for other reasons. */
@@ -169,7 +169,7 @@ export class KeyFollower {
     // That has waited until the node belonged to a cluster: whose record it is, is known only if that was so before.
     if (before === null || before !== clusterId())
       throw new TrivetError("no-cluster", "This node has just joined a cluster. Reloading the cluster keys.");
-    const record = object && decodeKeyRecord(object.body);
+    const record = object && KEY_RECORD_BODY.tryDecode(object.body);
     if (record === null || object === null) return revision;
     if (!(await keys.follow(record, { clusterId: before, revision: object.revision }))) return revision;
     const { inUse, keys: all } = keys.ring;

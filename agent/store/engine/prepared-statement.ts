@@ -1,4 +1,4 @@
-import { isSqlReal } from "../data/sql-statement-codec.ts";
+import { isSqlReal } from "../data/codecs.ts";
 import {
   SQLITE_DONE,
   SQLITE_NOMEM,
