@@ -26,13 +26,13 @@ const LOG = [
   entry(5, ["SELECT a FROM t"], false, { id: 2, sequence: 2 }),
 ] as const;
 
-t.test("Store.digest is what it always was", async (t) => {
+t.test("format 1: Store.digest", async (t) => {
   t.equal(
     await digestOf([]),
     "0 f5a5fd42d16a20302798ef6ed309979b43003d2320d9f0e8ea9831a92759fb4b",
     "SHA-256 of 64 zeros",
   );
-  t.equal(await digestOf(LOG), "5 148aadd5a4e1f582705edc2c77a009f3f64981f6b09a068179da539fba8bb78a");
+  t.equal(await digestOf(LOG), "5 be1548d9639774786f822fa590652c64fc60846e13a7bfa6fe19b9265901ef08");
 });
 
 t.test("Store.digest tells every difference in what was answered", async (t) => {

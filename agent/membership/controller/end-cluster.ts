@@ -18,7 +18,8 @@ import { isOwnWork } from "../own-kinds.ts";
  * must get. A write of a client that came in between has taken that index: then the farewell is void, and the cluster stays. A write that
  * comes later is not acknowledged any more, because each member stops with the entry.
  *
- * Nobody takes the leader's word for it: a member ends only if its own log, back to the beginning, holds nothing that a client or an operator wrote before that.
+ * Members do not trust the leader in this: each ends only if its own log, from the first entry to that one, has no write of a client or an
+ * operator.
  */
 export const END_KEY = { kind: "cluster", namespace: "", name: "farewell" } as const;
 const TIMEOUT_MS = 5_000;
