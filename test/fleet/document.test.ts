@@ -120,9 +120,9 @@ t.test("openDocument() says what is wrong with it, all at once", async (t) => {
     ],
     [
       `{"fleet":"shop","version":1,"apps":{"a":"\\"007","sim":[89014103211118510720]}}`,
-      /: the number 89014103211118510720 .* quote it/,
+      /: the number 89014103211118510720 .* put it in quotes/,
     ],
-    [`{"fleet":"shop","version":1,"apps":{"limit":1e999}}`, /1e999 .* quote it/],
+    [`{"fleet":"shop","version":1,"apps":{"limit":1e999}}`, /1e999 .* put it in quotes/],
     [`{"fleet":"shop","version":1,"apps":{"../x":1}}`, /invalid app name "..\/x"/],
     [
       `{"fleet":"shop","version":1,"apps":{"till":"${"x".repeat(DOCUMENT_BYTES_MAX)}"}}`,

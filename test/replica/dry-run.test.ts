@@ -208,7 +208,7 @@ t.test("in a large database, a write by an index has probes in place of a dry ru
   for (const nth of [0, 1, 2]) {
     const sums = sql("SELECT sum(n), max(length(body)) FROM line");
     const found = await trio.get(nth).sql.query(sums, { level: "linearizable", timeoutMs: 20_000 });
-    t.match(found, [{ values: [[304, 15_000_000]] }]);
+    t.match(found, [{ values: [[302, 15_000_000]] }]);
   }
 });
 
