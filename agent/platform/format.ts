@@ -6,7 +6,8 @@
  * - Each node announces this number. The leader raises the cluster's format (`Store.format`) with an `upgrade` entry once all nodes have
  *   announced it for `upgrade-delay`. Until then, any box can be downgraded.
  * - A node refuses data above its format, and a leader gives no replica to a node below the cluster's.
- * - A new field goes at the end, and is optional. A new command, or a new result of an existing one, must wait for the cluster's format.
+ * - A new field goes at the end, and is optional. A reader ignores fields that it does not know. So anything that changes what an entry
+ *   does must wait for the cluster's format: a new command, a new field of a command, or a new result.
  * - Code for a format stays only if a tagged release wrote that format, and is removed two releases later.
  */
 export const FORMAT = 1;

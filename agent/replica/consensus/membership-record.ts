@@ -39,7 +39,7 @@ export const MEMBERSHIP_RECORD = struct<MembershipRecord>({
   retired: members,
 });
 
-/** Of the record that the store keeps, or that came with a snapshot; null if there is none. Throws `malformed-message`. */
+/** Returns the configuration in the record of the store or of a snapshot, or `NO_CONFIGURATION` without one. Throws `malformed-message`. */
 export function placedConfiguration(stored: StoredConfiguration | null): PlacedConfiguration {
   if (stored === null) return NO_CONFIGURATION;
   return { index: stored.index, configuration: MEMBERSHIP_RECORD.decode(stored.bytes).configuration };
