@@ -4,7 +4,7 @@ import { connect, type Socket } from "node:net";
 import t from "tap";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
-import { SimRandom } from "../sim/sim-random.ts";
+import { SimRandom } from "../sim/model/sim-random.ts";
 import { readUntil, start, statusOf } from "./api-fixture.ts";
 import { noObjects } from "./no-objects.ts";
 

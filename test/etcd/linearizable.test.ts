@@ -9,7 +9,7 @@ import { until } from "../cluster/until.ts";
 import { HistoryRecorder } from "../linearizability/history-recorder.ts";
 import { checkKeySpace, KV_MESSAGES } from "../linearizability/key-space.ts";
 import { IS_LONG } from "../platform/long-form.ts";
-import { SimRandom } from "../sim/sim-random.ts";
+import { SimRandom } from "../sim/model/sim-random.ts";
 import {
   describeEvents,
   type KvInput,

@@ -1,6 +1,6 @@
 import { t } from "tap";
 import { ALL_KEYS } from "../../agent/store/data/kv.ts";
-import { SimRandom } from "../sim/sim-random.ts";
+import { SimRandom } from "../sim/model/sim-random.ts";
 import {
   bytesOf,
   EMPTY_KV,

@@ -9,7 +9,7 @@ import type { Directory } from "../../agent/platform/files/directory.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
-import { SimRandom } from "../sim/sim-random.ts";
+import { SimRandom } from "../sim/model/sim-random.ts";
 import { pass, SlowDisk } from "./slow-disk.ts";
 
 const HOUR_MS = 3_600_000;

@@ -5,7 +5,7 @@ import { Meter } from "../../agent/placement/measure/meter.ts";
 import { NO_NOTE, ScoreCard } from "../../agent/placement/score-note.ts";
 import type { SystemFiles } from "../../agent/platform/files/system-files.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
-import { SimRandom } from "../sim/sim-random.ts";
+import { SimRandom } from "../sim/model/sim-random.ts";
 import { PI_4 } from "./boards.ts";
 import { pass, SlowDisk } from "./slow-disk.ts";
 

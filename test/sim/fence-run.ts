@@ -10,10 +10,10 @@ import {
 } from "../../agent/failover/records.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { StoredObject } from "../../agent/store/data/objects.ts";
-import { SimClock } from "./sim-clock.ts";
-import { SimRandom } from "./sim-random.ts";
-import { check, Stuck } from "./violation.ts";
-import { NOBODY, World } from "./world.ts";
+import { check, Stuck } from "./checks/violation.ts";
+import { SimClock } from "./model/sim-clock.ts";
+import { SimRandom } from "./model/sim-random.ts";
+import { NOBODY, World } from "./model/world.ts";
 
 /**
  * One exclusive pod on three boxes. `Lease`, `Takeovers` and `Judge` are the agent's. The store, Kubernetes and `fence.sh` are models. Each

@@ -1,8 +1,8 @@
-import { FoundingBox, type FoundingSite } from "./founding-box.ts";
-import { SimNetwork } from "./sim-network.ts";
-import { SimRandom } from "./sim-random.ts";
-import { Stuck } from "./violation.ts";
-import { NOBODY, World } from "./world.ts";
+import { Stuck } from "./checks/violation.ts";
+import { FoundingBox, type FoundingSite } from "./model/founding-box.ts";
+import { SimNetwork } from "./model/sim-network.ts";
+import { SimRandom } from "./model/sim-random.ts";
+import { NOBODY, World } from "./model/world.ts";
 
 const BAD_TIME_MS_MIN = 2_000;
 const BAD_TIME_MS_MAX = 60_000;

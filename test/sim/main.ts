@@ -1,13 +1,13 @@
 import { availableParallelism } from "node:os";
 import { join } from "node:path";
-import { huntAll, range } from "./hunt-all.ts";
+import { shortcomingsOf } from "./checks/run-shortcomings.ts";
+import { addCounts, type Counts } from "./checks/tally.ts";
 import { listMarks } from "./marks.ts";
-import { findMutation, MUTATIONS } from "./mutations.ts";
+import { huntAll, range } from "./mutations/hunt-all.ts";
+import { findMutation, MUTATIONS } from "./mutations/mutations.ts";
 import { parseRunOptions, type RunOptions } from "./run-options.ts";
 import type { SeedResult } from "./run-seed.ts";
-import { shortcomingsOf } from "./run-shortcomings.ts";
 import { SeedPool } from "./seed-pool.ts";
-import { addCounts, type Counts } from "./tally.ts";
 
 /** Of a run that does not say how many. */
 const SEEDS = 1_000;

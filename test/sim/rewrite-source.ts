@@ -1,4 +1,4 @@
-import type { Edit } from "./mutation.ts";
+import type { Edit } from "./mutations/mutation.ts";
 
 /** A rare path, as it is tagged in the agent's code: a comment on a line of its own, where a statement may stand. */
 const MARK = /^([ \t]*)\/\/ mark: (.+)$/gm;

@@ -2,13 +2,13 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
 import { IS_LONG } from "../platform/long-form.ts";
-import { dismiss } from "./hunt.ts";
-import { editsOf } from "./mutation.ts";
-import { MUTATIONS } from "./mutations.ts";
+import { isProgramError, Violation } from "./checks/violation.ts";
+import { dismiss } from "./mutations/hunt.ts";
+import { editsOf } from "./mutations/mutation.ts";
+import { MUTATIONS } from "./mutations/mutations.ts";
 import { marksIn, rewriteSource } from "./rewrite-source.ts";
 import { runSeed } from "./run-seed.ts";
 import { runSimulator } from "./run-simulator.ts";
-import { isProgramError, Violation } from "./violation.ts";
 
 /** A bug that seeds find by doing wrong, by losing what was confirmed, and by standing still. `npm run sim -- --mutations` has all. */
 const QUICK_MUTATIONS = [

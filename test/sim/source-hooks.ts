@@ -1,7 +1,7 @@
 import type { InitializeHook, LoadHook } from "node:module";
 import { posix } from "node:path";
-import { type Edit, editsOf } from "./mutation.ts";
-import { findMutation } from "./mutations.ts";
+import { type Edit, editsOf } from "./mutations/mutation.ts";
+import { findMutation } from "./mutations/mutations.ts";
 import { rewriteSource } from "./rewrite-source.ts";
 
 let edits: readonly Edit[] = [];

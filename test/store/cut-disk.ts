@@ -1,6 +1,6 @@
 import fs from "node:fs";
 import { join } from "node:path";
-import type { SimRandom } from "../sim/sim-random.ts";
+import type { SimRandom } from "../sim/model/sim-random.ts";
 
 const { openSync, closeSync, writeSync, ftruncateSync, fsyncSync, fdatasyncSync, renameSync, unlinkSync } =
   fs;

@@ -15,7 +15,7 @@ import {
   TXN_REQUEST,
   type TxnRequest,
 } from "../../agent/store/data/kv-messages.ts";
-import type { SimRandom } from "../sim/sim-random.ts";
+import type { SimRandom } from "../sim/model/sim-random.ts";
 import { bytesOf, type KvInput, type KvOutput } from "./kv-model.ts";
 
 /** In their order. One is the prefix of another, and one is not UTF-8. */

@@ -26,7 +26,7 @@ import { QUERY_MEMORY_MAX } from "../../agent/store/data/limits.ts";
 import type { StateAnswer } from "../../agent/store/data/types.ts";
 import { describeOperation } from "../linearizability/key-space.ts";
 import { IS_LONG } from "../platform/long-form.ts";
-import { SimRandom } from "../sim/sim-random.ts";
+import { SimRandom } from "../sim/model/sim-random.ts";
 import { killWorker } from "./incidents.ts";
 import {
   bytesOf,

@@ -8,7 +8,7 @@ import { SqliteError } from "../../agent/store/data/statement-error.ts";
 import { DatabaseFile } from "../../agent/store/engine/database-file.ts";
 import { type EngineInternals, findEngineInternals } from "../../agent/store/engine/engine-internals.ts";
 import { loadSqliteWasm, type SqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
-import { SimRandom } from "../sim/sim-random.ts";
+import { SimRandom } from "../sim/model/sim-random.ts";
 import { CutDisk } from "./cut-disk.ts";
 
 t.setTimeout(300_000);

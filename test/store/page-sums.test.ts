@@ -6,7 +6,7 @@ import type { Test } from "tap";
 import t from "tap";
 import { PageSums } from "../../agent/store/engine/page-sums.ts";
 import { encodeSums, type SumsRecord, SumTable } from "../../agent/store/engine/page-sums-codec.ts";
-import { SimRandom } from "../sim/sim-random.ts";
+import { SimRandom } from "../sim/model/sim-random.ts";
 
 t.setTimeout(60_000);
 

@@ -1,0 +1,93 @@
+import type { KvChanges } from "../../../agent/replica/kv-service.ts";
+import { type KeyRange, KV_EVENT } from "../../../agent/store/data/kv-messages.ts";
+import type { StoreEntry } from "../../../agent/store/data/types.ts";
+import { describeOperation } from "../../linearizability/key-space.ts";
+import {
+  describeEvents,
+  EMPTY_KV,
+  isSameOutput,
+  type KvInput,
+  type KvOutput,
+  type KvState,
+  type ModelEvent,
+  modelEventOf,
+  stepKv,
+  within,
+} from "../../store/kv-model.ts";
+import type { Effect } from "../model/model-file.ts";
+import type { LeaseWatch } from "./lease-watch.ts";
+import { check } from "./violation.ts";
+
+/** The key space as the log has it. Every member's revisions, every page of a watch and every stale read must agree with it. */
+export class KvWatch {
+  readonly leases: LeaseWatch;
+  /** All there ever were, in log order. */
+  readonly events: ModelEvent[] = [];
+  /** By the index of the entry. */
+  readonly #revisions = new Map<number, number>();
+  /** By revision. */
+  readonly #states = new Map([[EMPTY_KV.revision, EMPTY_KV]]);
+  #state = EMPTY_KV;
+
+  constructor(leases: LeaseWatch) {
+    this.leases = leases;
+  }
+
+  /** After the newest entry that any member has applied. */
+  get state(): KvState {
+    return this.#state;
+  }
+
+  /** A member has applied an entry, which left its key space in `state`. */
+  applied(memberId: string, entry: StoreEntry, state: KvState, { kvEvents }: Effect): void {
+    const { index } = entry;
+    const known = this.#revisions.get(index);
+    const wanted = known ?? this.#state.revision + Math.sign(kvEvents.length);
+    check(
+      state.revision === wanted,
+      () => `${memberId} has revision ${state.revision} after entry ${index}, not ${wanted}`,
+    );
+    if (known !== undefined) return;
+    this.#revisions.set(index, wanted);
+    this.#states.set(wanted, state);
+    this.leases.applied(entry, this.#state, state);
+    this.#state = state;
+    this.events.push(...kvEvents);
+  }
+
+  /** A watcher has asked for the changes from revision `from` on. */
+  told(
+    watcher: string,
+    range: KeyRange,
+    from: number,
+    { changes, revision, compactedRevision }: KvChanges,
+  ): void {
+    if (compactedRevision !== null) {
+      check(
+        from < compactedRevision && compactedRevision <= this.#state.compactedRevision,
+        () => `${watcher} wants revision ${from}, and was ended by a compaction at ${compactedRevision}`,
+      );
+      return;
+    }
+    check(
+      revision <= this.#state.revision,
+      () => `${watcher} was told of revision ${revision}, which is in the future`,
+    );
+    const happened = this.events.filter((event) => event.revision >= from && event.revision <= revision);
+    const wanted = describeEvents(within(range, happened));
+    const told = describeEvents(changes.map(({ event }) => modelEventOf(KV_EVENT.decode(event))));
+    check(
+      told === wanted,
+      () => `${watcher} got wrong events from ${from} to ${revision}\n${told}\ninstead of\n${wanted}`,
+    );
+  }
+
+  /** A range may be stale, but must be what the keys were at the revision that it reports. */
+  listed(reader: string, input: KvInput, output: Exclude<KvOutput, string>): void {
+    const state = this.#states.get(output.revision);
+    check(
+      state !== undefined && isSameOutput(output, stepKv(state, input).output),
+      () => `${reader} read what never was: ${describeOperation(input, output)}`,
+    );
+  }
+}

@@ -1,0 +1,62 @@
+import { COMMAND } from "../../../agent/store/command.ts";
+import type { StoreEntry } from "../../../agent/store/data/types.ts";
+import type { KvState } from "../../store/kv-model.ts";
+import type { FaultMix } from "../faults/fault-mix.ts";
+import { check } from "./violation.ts";
+
+/** The leader does not notice that its clock is set by less than a second, back or ahead. */
+const UNNOTICED_MS = 2_000;
+
+/**
+ * A lease that is kept alive lasts its whole TTL in true time, whatever the wall clocks do. The TTL counts from the last keep-alive, and
+ * again from each election.
+ */
+export class LeaseWatch {
+  readonly #nowMs: () => number;
+  readonly #clocks: FaultMix["clock"];
+  /** By term. */
+  readonly #electedMs = new Map<number, number>();
+  /** By lease: when the last keep-alive was sent that succeeded. */
+  readonly #keptMs = new Map<number, number>();
+
+  constructor(nowMs: () => number, clocks: FaultMix["clock"]) {
+    this.#nowMs = nowMs;
+    this.#clocks = clocks;
+  }
+
+  leads(term: number): void {
+    if (!this.#electedMs.has(term)) this.#electedMs.set(term, this.#nowMs());
+  }
+
+  keptAlive(id: number, sentMs: number): void {
+    this.#keptMs.set(id, Math.max(sentMs, this.#keptMs.get(id) ?? 0));
+  }
+
+  /** The first member has applied this entry. */
+  applied({ term, command }: StoreEntry, before: KvState, after: KvState): void {
+    if (command === null || after.leases.length >= before.leases.length) return;
+    const decoded = COMMAND.decode(command);
+    if (decoded.kind !== "kv" || decoded.method !== "lease-expire") return;
+    if (after.revision > before.revision) {
+      // mark: leases: one expires with its keys
+    }
+    for (const { id, ttl } of before.leases)
+      if (!after.leases.some((lease) => lease.id === id)) this.#expired(id, ttl, term);
+  }
+
+  #expired(id: number, ttl: number, term: number): void {
+    const [keptMs, electedMs = 0] = [this.#keptMs.get(id), this.#electedMs.get(term)];
+    if (keptMs === undefined) return;
+    if (keptMs < electedMs) {
+      // mark: leases: one expires that was kept alive under an earlier leader
+    }
+    const { driftMax, jumpEveryMs } = this.#clocks;
+    const leastMs = 1_000 * ttl * (1 - driftMax) - (Number.isFinite(jumpEveryMs) ? UNNOTICED_MS : 1);
+    const livedMs = this.#nowMs() - Math.max(keptMs, electedMs);
+    const since = keptMs < electedMs ? "an election" : "a keep-alive";
+    check(
+      livedMs >= leastMs,
+      () => `lease ${id} of ${ttl} s expired ${Math.round(livedMs)} ms after ${since}`,
+    );
+  }
+}

@@ -1,0 +1,34 @@
+import { NO_NOTE, type ScoreNote } from "../../../agent/placement/score-note.ts";
+import type { PlacementMix } from "../faults/placement-mix.ts";
+import type { SimDiskSpace } from "./sim-disk-space.ts";
+import type { SimRandom } from "./sim-random.ts";
+import type { World } from "./world.ts";
+
+/** What a box finds itself worth, in place of measuring it. In the end it is as good as any, unless its disk is nearly full. */
+export class BoxScore {
+  readonly #world: World;
+  readonly #random: SimRandom;
+  readonly #mix: PlacementMix;
+  readonly #isBad: () => boolean;
+  readonly #space: SimDiskSpace;
+  #note: ScoreNote = NO_NOTE;
+  #measuredMs = Number.NEGATIVE_INFINITY;
+
+  constructor(world: World, random: SimRandom, mix: PlacementMix, isBad: () => boolean, space: SimDiskSpace) {
+    this.#space = space;
+    this.#world = world;
+    this.#random = random;
+    this.#mix = mix;
+    this.#isBad = isBad;
+  }
+
+  get note(): ScoreNote {
+    if (!this.#isBad()) return { ...NO_NOTE, score: 50, ineligible: this.#space.isLow ? ["disk-full"] : [] };
+    const { measureEveryMs, ineligibleRate } = this.#mix;
+    if (this.#world.nowMs - this.#measuredMs < measureEveryMs) return this.#note;
+    this.#measuredMs = this.#world.nowMs;
+    const ineligible = this.#random.isTrue(ineligibleRate) ? ["disk-broken"] : [];
+    this.#note = { ...NO_NOTE, score: 10 + this.#random.below(90), ineligible };
+    return this.#note;
+  }
+}

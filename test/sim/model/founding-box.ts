@@ -1,0 +1,337 @@
+import type { Bus } from "../../../agent/bus/bus.ts";
+import type { Peer } from "../../../agent/bus/mesh/peer-table.ts";
+import type { PresenceBody } from "../../../agent/bus/presence.ts";
+import { DurableLog } from "../../../agent/log/durable-log.ts";
+import type { DataDirectory } from "../../../agent/membership/data/data-directory.ts";
+import { logLost } from "../../../agent/membership/data/data-directory-errors.ts";
+import type { MemberStorage, Storage, StoreOwner } from "../../../agent/membership/data/open-storage.ts";
+import { Membership } from "../../../agent/membership/lifecycle/membership.ts";
+import type { AgentStatus } from "../../../agent/membership/view/agent-status.ts";
+import { NO_NOTE } from "../../../agent/placement/score-note.ts";
+import type { Clock } from "../../../agent/platform/clock.ts";
+import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
+import { assertOneHistory } from "../../../agent/replica/consensus/align-log.ts";
+import { isBlank } from "../../../agent/replica/consensus/found-cluster.ts";
+import { DiskWatch } from "../../../agent/replica/snapshot/disk-watch.ts";
+import { StallTimer } from "../../../agent/store/worker/query-deadlines.ts";
+import { BusRefusals } from "../faults/bus-refusals.ts";
+import { diskFaults } from "../faults/disk-faults.ts";
+import type { FaultMix } from "../faults/fault-mix.ts";
+import { WrongResults } from "../faults/wrong-results.ts";
+import { FoundingDirectory, FoundingDisk } from "./founding-directory.ts";
+import { ModelStore } from "./model-store.ts";
+import { ModelWork } from "./model-work.ts";
+import { SimClock } from "./sim-clock.ts";
+import { SimDiskSpace } from "./sim-disk-space.ts";
+import type { SimNetwork } from "./sim-network.ts";
+import type { SimRandom } from "./sim-random.ts";
+import { SimTransport } from "./sim-transport.ts";
+import type { World } from "./world.ts";
+
+const TIMING = { heartbeatMs: 150, electionMs: 900, electionMaxMs: 10_000 };
+/** How often a box looks what the others tell. */
+const HEAR_MS = 200;
+/** For so long a broker keeps the word of a process that hangs. */
+const KEEPALIVE_MS = 5_000;
+const SERVICE_RESTART_MS = 2_000;
+
+/** What all boxes of a run share. */
+export interface FoundingSite {
+  readonly world: World;
+  readonly random: SimRandom;
+  readonly network: SimNetwork;
+  readonly disk: FaultMix["disk"];
+  readonly boxes: readonly FoundingBox[];
+  readonly nodeIds: readonly string[];
+  readonly isBad: () => boolean;
+  readonly log: (box: number, text: string) => void;
+}
+
+/** A box that was just unpacked, with a real `Membership`: nobody has founded a cluster yet. */
+export class FoundingBox {
+  readonly number: number;
+  readonly expect: number;
+  readonly clock: SimClock;
+  readonly #site: FoundingSite;
+  readonly #disk: FoundingDisk;
+  #process: FoundingProcess | null = null;
+  #starts = 0;
+  #hangsSinceMs = 0;
+
+  constructor(number: number, expect: number, site: FoundingSite) {
+    this.number = number;
+    this.expect = expect;
+    this.#site = site;
+    this.#disk = new FoundingDisk(site.nodeIds[number] ?? "");
+    this.clock = new SimClock(site.world, { rate: 1, offsetMs: site.random.between(0, 1e6) });
+  }
+
+  /** Null while it is down. */
+  get process(): FoundingProcess | null {
+    return this.#process;
+  }
+
+  /** As its disk has it. */
+  get clusterId(): string | null {
+    return this.#disk.record.clusterId;
+  }
+
+  get starts(): number {
+    return this.#starts;
+  }
+
+  /** What others hear of it; null once they know that it is gone. */
+  get told(): PresenceBody | null {
+    const hangsMs = this.clock.isPaused ? this.#site.world.nowMs - this.#hangsSinceMs : 0;
+    return hangsMs > KEEPALIVE_MS ? null : (this.#process?.told ?? null);
+  }
+
+  start(): void {
+    if (this.#process !== null) return;
+    this.#starts += 1;
+    this.#site.log(this.number, "starts");
+    this.#process = new FoundingProcess(this, this.#site, this.#disk);
+    this.#process.run();
+  }
+
+  /** The power goes, or the process is killed; it comes back after `awayMs`, maybe with nothing but its key. */
+  crash(awayMs: number, { isPowerCut = true, isWiped = false } = {}): void {
+    if (this.#process === null) return;
+    const { network, random, world, log } = this.#site;
+    log(
+      this.number,
+      `${isPowerCut ? "loses power" : "ends"} for ${Math.round(awayMs)} ms${isWiped ? ", and its disk" : ""}`,
+    );
+    this.#process.died();
+    this.#process = null;
+    network.attach(this.number, null);
+    this.clock.wake();
+    this.#disk.data.crash(random, isPowerCut);
+    if (isWiped) this.#disk.wipe();
+    world.at(awayMs, this.number, () => this.start());
+  }
+
+  hang(ms: number): void {
+    this.#site.log(this.number, `hangs for ${Math.round(ms)} ms`);
+    this.#hangsSinceMs = this.#site.world.nowMs;
+    this.clock.pause(ms);
+  }
+
+  /** Something is about to be durable, or has just become so. */
+  step(): void {
+    const { random, disk, isBad, world } = this.#site;
+    if (!isBad() || !random.isTrue(disk.diesInCallRate)) return;
+    const process = this.#process;
+    world.at(0, this.number, () => {
+      if (this.#process === process) this.strike();
+    });
+  }
+
+  /** What may happen to a box at any time. */
+  strike(msMin = 50): void {
+    const { random } = this.#site;
+    const ms = random.magnitude(msMin, 60_000);
+    if (random.isTrue(0.4)) this.hang(ms);
+    else this.crash(ms, { isPowerCut: random.isTrue(0.8), isWiped: random.isTrue(0.1) });
+  }
+
+  failed(process: FoundingProcess, error: unknown): void {
+    if (this.#process !== process) return;
+    this.#site.log(this.number, `fails: ${error}`);
+    // The service starts it again.
+    if (isTrivetError(error, "founding-late")) this.crash(SERVICE_RESTART_MS, { isPowerCut: false });
+    else this.#site.world.end({ kind: "violation", error });
+  }
+}
+
+/** What `Membership` asks of the bus where nothing is sealed. */
+class FoundingBus
+  extends SimTransport
+  implements Pick<Bus, "rival" | "announce" | "awayMs" | "links" | "unheard">
+{
+  told: PresenceBody | null = null;
+
+  announce(presence: PresenceBody): void {
+    // The same object for as long as it says the same.
+    if (JSON.stringify(presence) !== JSON.stringify(this.told)) this.told = presence;
+  }
+
+  awayMs(): null {
+    return null;
+  }
+
+  links(): readonly [] {
+    return [];
+  }
+
+  unheard(): readonly [] {
+    return [];
+  }
+}
+
+class FoundingProcess implements MemberStorage {
+  readonly #box: FoundingBox;
+  readonly #site: FoundingSite;
+  readonly #disk: FoundingDisk;
+  readonly #directory: FoundingDirectory;
+  readonly #clock: Clock;
+  readonly #bus: FoundingBus;
+  readonly #membership: Membership;
+  readonly #heard = new Map<string, Peer>();
+  #isAlive = true;
+  #opened: { readonly log: DurableLog; readonly store: ModelStore } | null = null;
+
+  constructor(box: FoundingBox, site: FoundingSite, disk: FoundingDisk) {
+    const { number, starts, expect } = box;
+    const { nodeIds, random, network, boxes, world, log } = site;
+    this.#box = box;
+    this.#site = site;
+    this.#disk = disk;
+    this.#clock = box.clock.forProcess(number, this.#alive, () => 0.1);
+    const nodeId = nodeIds[number] ?? "";
+    this.#directory = new FoundingDirectory(disk, nodeId, starts, async () => {
+      box.step();
+      await this.#wait(2 * site.disk.syncMs);
+      box.step();
+    });
+    const clock = this.#clock;
+    const bad = { noRouteRate: 0, tooManyRate: 0, busyRate: 0 };
+    this.#bus = new FoundingBus({
+      ...{ session: starts, nodeIds, clock, isAlive: this.#alive },
+      send: (to, packet) => network.send(number, to, packet),
+      sessionOf: (other) => boxes[other]?.starts ?? 0,
+      peers: () => this.#heard,
+      refusals: new BusRefusals(random, bad, site.isBad),
+      onProgramError: (error) => world.end({ kind: "violation", error }),
+    });
+    network.attach(number, (from, packet) => {
+      box.clock.after(0, number, this.#alive, () => this.#bus.receive(from, packet));
+    });
+    const logger = {
+      log: (_level: string, message: string, fields?: unknown) => {
+        if (this.#isAlive) log(number, `${message} ${JSON.stringify(fields ?? {})}`);
+      },
+    };
+    const onFailed = (error: unknown): void => box.failed(this, error);
+    const space = new SimDiskSpace(random, () => false);
+    const note = { ...NO_NOTE, score: 50 };
+    this.#membership = new Membership({
+      upgradeDelayMs: 3_600_000,
+      node: {
+        version: "1",
+        name: `n${number}`,
+        broker: null,
+        api: () => null,
+        https: () => null,
+        etcd: () => null,
+      },
+      ...{ clusterName: "shop", token: null, expect, placement: "auto", hasSeeds: true, timing: TIMING },
+      ...{ logRetainBytes: 100_000, storage: this, clock, random, logger, onFailed, keys: null },
+      // They are all that it asks for here.
+      data: this.#directory as unknown as DataDirectory,
+      bus: this.#bus as unknown as Bus,
+      diskWatch: new DiskWatch({ space, watermarkBytes: 0, clock, logger, onFailed }),
+      scoreCard: {
+        note,
+        report: { score: 50, legs: [], mayVote: true, obstacles: [], labels: {} } as never,
+      },
+      brokers: () => [],
+      onLeft: () => undefined,
+    });
+  }
+
+  get told(): PresenceBody | null {
+    return this.#bus.told;
+  }
+
+  get status(): AgentStatus {
+    return this.#membership.status();
+  }
+
+  run(): void {
+    this.#hear();
+    this.#membership.start().catch((error: unknown) => this.#box.failed(this, error));
+  }
+
+  died(): void {
+    this.#isAlive = false;
+  }
+
+  async open({ onFailed = () => undefined }: StoreOwner): Promise<Storage> {
+    const { data } = this.#disk;
+    const { random, isBad, disk: mix } = this.#site;
+    data.disk.onCall = diskFaults({
+      ...{ random, isBad, isFull: () => false, wait: (ms) => this.#wait(ms) },
+      mix: { ...mix, failedSyncRate: 0, failedWriteRate: 0, diesInCallRate: 0 },
+      onDeath: () => undefined,
+      onFault: () => undefined,
+    });
+    const logger = { log: () => undefined };
+    const { content, open } = await DurableLog.read({ directory: data.disk, logger, segmentBytes: 4096 });
+    if (isBlank(content) && !this.#directory.mayBeBlank) throw logLost(data.disk.path, "the log is blank");
+    const store = this.#openStore(onFailed);
+    assertOneHistory(store, content);
+    const { log, recovered } = await open();
+    this.#opened = { log, store };
+    const append = async (...batch: Parameters<DurableLog["append"]>): Promise<void> => {
+      this.#box.step();
+      await log.append(...batch);
+      this.#box.step();
+    };
+    return { log: { append, compact: (base) => log.compact(base) }, recovered, store };
+  }
+
+  async close(): Promise<void> {
+    await this.#opened?.store.close();
+    await this.#opened?.log.close();
+    this.#opened = null;
+  }
+
+  readonly #alive = (): boolean => this.#isAlive;
+
+  #wait(ms: number): Promise<void> {
+    const { clock, number } = this.#box;
+    return new Promise((resolve) => clock.after(ms, number, this.#alive, resolve));
+  }
+
+  /** Who is there, and what it says: of one that is gone this stays known. */
+  #hear(): void {
+    const { boxes, network, nodeIds } = this.#site;
+    for (const { number, starts: session, told } of boxes) {
+      if (number === this.#box.number) continue;
+      const nodeId = nodeIds[number] ?? "";
+      const known = this.#heard.get(nodeId);
+      const isHere = told !== null && !network.isCut(number, this.#box.number);
+      if (!isHere && known?.up !== true) continue;
+      const presence = isHere ? told : (known?.presence ?? null);
+      if (known?.up === isHere && known.presence === presence) continue;
+      const peer = { nodeId, session, presence, up: isHere, suspect: false };
+      this.#heard.set(nodeId, peer);
+      if (isHere) this.#bus.heard({ kind: known?.up === true ? "changed" : "up", nodeId, peer });
+      else this.#bus.peerDown(number);
+    }
+    this.#clock.setTimer(HEAR_MS, () => this.#hear());
+  }
+
+  #openStore(onFailed: NonNullable<StoreOwner["onFailed"]>): ModelStore {
+    const { clock, number } = this.#box;
+    const { random } = this.#site;
+    const { files } = this.#disk.data;
+    files.recoverInstall();
+    const nothing = (): void => undefined;
+    return new ModelStore({
+      ...{ files, snapshotBytesMin: 0, hasTriggerCost: false, onInstalled: nothing, onApplied: nothing },
+      space: { stage: nothing, unstage: nothing },
+      results: new WrongResults({ number, random, rate: 0, mayErr: () => false }),
+      readOver: async () => undefined,
+      work: new ModelWork({
+        later: (act) => clock.after(0.5, number, this.#alive, act),
+        after: (ms, act) => clock.after(ms, number, this.#alive, act),
+        silence: new StallTimer(this.#clock),
+        transferred: async () => undefined,
+        goesWrong: () => false,
+        onFailed,
+      }),
+    });
+  }
+}

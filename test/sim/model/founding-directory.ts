@@ -1,0 +1,145 @@
+import type { DataDirectory, Renewal } from "../../../agent/membership/data/data-directory.ts";
+import type { Random } from "../../../agent/platform/random.ts";
+import { NodeData } from "./node-data.ts";
+
+type Kept = Pick<
+  DataDirectory,
+  | "clusterId"
+  | "follows"
+  | "promisedTo"
+  | "session"
+  | "hasCompanions"
+  | "memberId"
+  | "isRejoining"
+  | "mayBeBlank"
+  | "joinCluster"
+  | "leaveCluster"
+  | "noteCompanions"
+  | "beginAnew"
+  | "beganLog"
+  | "tookPlace"
+  | "becameWhole"
+  | "promiseTo"
+>;
+
+const NEW = { clusterId: null, follows: null, promisedTo: null, hasCompanions: false, rejoin: null } as const;
+
+/** Everything that a box keeps (`DataDirectory`): outlives its processes. */
+export class FoundingDisk {
+  readonly data: NodeData;
+  record: {
+    readonly clusterId: string | null;
+    readonly follows: string | null;
+    readonly promisedTo: string | null;
+    readonly hasCompanions: boolean;
+    readonly rejoin: "emptying" | "empty" | "begun" | null;
+  } = NEW;
+
+  constructor(nodeId: string) {
+    this.data = new NodeData(nodeId, { events: 100, bytes: 10_000 });
+  }
+
+  /** All but the key is gone. */
+  wipe(): void {
+    this.record = NEW;
+    this.data.renew();
+    this.data.clear();
+  }
+}
+
+/** As one process has it. `written` resolves once a small file is durable, and never if the process dies before. */
+export class FoundingDirectory implements Kept {
+  readonly isRecovering = false;
+  readonly lostLog = null;
+  readonly damagedDatabases = null;
+  readonly identity: { readonly nodeId: string };
+  readonly session: number;
+  readonly #disk: FoundingDisk;
+  readonly #written: () => Promise<void>;
+  #lastWrite: Promise<void> = Promise.resolve();
+
+  constructor(disk: FoundingDisk, nodeId: string, session: number, written: () => Promise<void>) {
+    this.#disk = disk;
+    this.identity = { nodeId };
+    this.session = session;
+    this.#written = written;
+    const { clusterId, rejoin } = disk.record;
+    // As a start does: what a crash has left.
+    if (rejoin === "emptying" || clusterId === null) disk.data.clear();
+    if (rejoin === "emptying") disk.record = { ...disk.record, rejoin: clusterId === null ? null : "empty" };
+  }
+
+  get clusterId(): string | null {
+    return this.#disk.record.clusterId;
+  }
+
+  get follows(): string | null {
+    return this.#disk.record.follows;
+  }
+
+  get promisedTo(): string | null {
+    return this.#disk.record.promisedTo;
+  }
+
+  get hasCompanions(): boolean {
+    return this.#disk.record.hasCompanions;
+  }
+
+  get memberId(): string {
+    return this.#disk.data.memberId;
+  }
+
+  get isRejoining(): boolean {
+    return this.#disk.record.rejoin !== null;
+  }
+
+  get mayBeBlank(): boolean {
+    return this.clusterId === null || this.#disk.record.rejoin === "empty";
+  }
+
+  async becameWhole(): Promise<void> {
+    // Nothing is kept of what was put by.
+  }
+
+  joinCluster(clusterId: string, hasCompanions: boolean): Promise<void> {
+    return this.#write({ clusterId, hasCompanions, follows: null });
+  }
+
+  leaveCluster(): Promise<void> {
+    return this.#write({ clusterId: null, hasCompanions: false });
+  }
+
+  async noteCompanions(hasCompanions: boolean): Promise<void> {
+    if (hasCompanions !== this.hasCompanions) await this.#write({ hasCompanions });
+  }
+
+  promiseTo(founder: string): Promise<void> {
+    return this.#write({ promisedTo: founder });
+  }
+
+  async beganLog(): Promise<void> {
+    if (this.#disk.record.rejoin === "empty") await this.#write({ rejoin: "begun" });
+  }
+
+  async tookPlace(): Promise<void> {
+    if (this.isRejoining) await this.#write({ rejoin: null });
+  }
+
+  async beginAnew(_random: Random, { leavesCluster = false, follows = null }: Renewal = {}): Promise<string> {
+    const left = leavesCluster && { clusterId: null, hasCompanions: false, follows };
+    await this.#write({ ...left, promisedTo: null, rejoin: "emptying" }, () => this.#disk.data.renew());
+    this.#disk.data.clear();
+    await this.#write({ rejoin: leavesCluster ? null : "empty" });
+    return "elsewhere";
+  }
+
+  #write(change: Partial<FoundingDisk["record"]>, also: () => void = () => undefined): Promise<void> {
+    const write = async (): Promise<void> => {
+      await this.#written();
+      this.#disk.record = { ...this.#disk.record, ...change };
+      also();
+    };
+    this.#lastWrite = this.#lastWrite.then(write, write);
+    return this.#lastWrite;
+  }
+}

@@ -1,0 +1,357 @@
+import { FORMAT } from "../../../agent/platform/format.ts";
+import { TrivetError } from "../../../agent/platform/trivet-error.ts";
+import type { Changes, KvChange, KvView, Space, SpaceView } from "../../../agent/store/data/kv.ts";
+import { encodeObjectEvent } from "../../../agent/store/data/object-codec.ts";
+import type {
+  SnapshotFileName,
+  SnapshotManifest,
+  SnapshotReceiver,
+  StoreSnapshot,
+} from "../../../agent/store/data/snapshot.ts";
+import type {
+  AnswerTo,
+  CommandResult,
+  LogPosition,
+  ResultDigest,
+  SqlStatement,
+  StateAnswer,
+  StateQuestion,
+  StoredConfiguration,
+  StoreEntry,
+} from "../../../agent/store/data/types.ts";
+import type { QueryPlan } from "../../../agent/store/sql/request-check.ts";
+import type { DataTraits } from "../../../agent/store/sql/write-bound.ts";
+import type {
+  ChangeListener,
+  DryRunOptions,
+  DryRunResult,
+  Store,
+  TriggerCost,
+} from "../../../agent/store/store.ts";
+import { askKv, kvChangeOf, kvViewOf } from "../../store/kv-model-answers.ts";
+import { DryRunWatch } from "../checks/dry-run-watch.ts";
+import type { WrongResults } from "../faults/wrong-results.ts";
+import { operationOf } from "./kv-sql.ts";
+import { type Effect, type ModelFile, rowsOf } from "./model-file.ts";
+import type { ModelFiles } from "./model-files.ts";
+import { ModelReceiver } from "./model-receiver.ts";
+import { imagesOf } from "./model-snapshot.ts";
+import type { ModelWork } from "./model-work.ts";
+import type { SimDiskSpace } from "./sim-disk-space.ts";
+
+export interface ModelStoreOptions {
+  readonly files: ModelFiles;
+  /** At least so large are the files of a snapshot. */
+  readonly snapshotBytesMin: number;
+  /** Every write is tried out first. */
+  readonly hasTriggerCost: boolean;
+  readonly work: ModelWork;
+  /** What a snapshot on its way here takes up. */
+  readonly space: Pick<SimDiskSpace, "stage" | "unstage">;
+  readonly results: WrongResults;
+  /** Resolves after one pass over the files, of which `onProgress` is told. */
+  readonly readOver: (onProgress: () => void) => Promise<void>;
+  readonly onInstalled: (position: LogPosition) => void;
+  /** An entry has come into a file. */
+  readonly onApplied: (entry: StoreEntry, file: ModelFile, effect: Effect) => void;
+}
+
+/** The replicated state machine without SQLite: a few keys and values, objects, the key space, and what a crash does to them. */
+export class ModelStore implements Store {
+  readonly #options: ModelStoreOptions;
+  readonly #files: ModelFiles;
+  #applied: LogPosition;
+  readonly #work: ModelWork;
+  readonly #listeners = new Set<ChangeListener>();
+  /** As the listeners were told last. */
+  #views: Pick<Store, "objects" | "kv">;
+  readonly #dryRuns = new DryRunWatch();
+  #openSnapshots = 0;
+  #damage: string | null = null;
+
+  constructor(options: ModelStoreOptions) {
+    this.#options = options;
+    this.#files = options.files;
+    this.#work = options.work;
+    this.#views = this.#look();
+    this.#applied = earlier(options.files.app.position, options.files.state.position);
+  }
+
+  get applied(): LogPosition {
+    return this.#applied;
+  }
+
+  get newest(): LogPosition {
+    return later(this.#files.app.position, this.#files.state.position);
+  }
+
+  get triggerCost(): TriggerCost {
+    return this.#options.hasTriggerCost ? "of-any-write" : "none";
+  }
+
+  /** Nothing that a write could make much of. */
+  readonly data: DataTraits = { bytes: 0, tables: new Map() };
+
+  apply(entries: readonly StoreEntry[]): Promise<readonly CommandResult[]> {
+    return this.#work.do("change", () => {
+      const changes: Record<Space, KvChange[]> = { objects: [], kv: [] };
+      const results = entries.map((entry) => this.#apply(entry, changes));
+      this.#tell(changes);
+      return results;
+    });
+  }
+
+  get toleratedDamage(): string | null {
+    return this.#damage;
+  }
+
+  acceptDamage(): Promise<void> {
+    return this.#work.do("change", () => {
+      this.#files.app.acceptFlips();
+      this.#files.state.acceptFlips();
+      this.#damage = null;
+    });
+  }
+
+  get silentMs(): number {
+    return this.#work.silentMs;
+  }
+
+  /** The model is never slow without hanging. */
+  get hungMs(): number {
+    return this.silentMs;
+  }
+
+  /** The simulated disks do not count what the model holds. */
+  readonly size = { fileBytes: 0, usedBytes: 0 };
+
+  async vacuum(): Promise<boolean> {
+    return true;
+  }
+
+  query(
+    { asked, complete }: QueryPlan,
+    { timeoutMs }: { readonly timeoutMs: number },
+  ): Promise<CommandResult> {
+    const read = () =>
+      complete(asked.map((statement) => rowsOf(this.#files.app.read(operationOf(statement).key))));
+    return this.#work.do("question", read, timeoutMs);
+  }
+
+  dryRun(
+    _statements: readonly SqlStatement[],
+    { session = null, timeMs, seed, timeoutMs }: DryRunOptions,
+  ): Promise<DryRunResult> {
+    const dryRun = () => {
+      if (seed !== undefined) this.#dryRuns.dryRunResult(seed);
+      const isAnswered = session !== null && this.#files.app.hasAnswer(session, timeMs);
+      return isAnswered ? "answered" : "tried-out";
+    };
+    return this.#work.do("question", dryRun, timeoutMs);
+  }
+
+  async checkpoint(): Promise<LogPosition> {
+    if (this.#openSnapshots === 0) {
+      await this.#work.do("change", () => this.#files.state.checkpoint());
+      await this.#work.do("change", () => this.#files.app.checkpoint());
+    }
+    return earlier(this.#files.app.durable, this.#files.state.durable);
+  }
+
+  get lastTimeMs(): number {
+    return this.#files.app.timeMs;
+  }
+
+  get terms(): readonly LogPosition[] {
+    return this.#files.state.terms;
+  }
+
+  get configuration(): StoredConfiguration | null {
+    return this.#files.state.configuration;
+  }
+
+  get digest(): ResultDigest {
+    const { app, state } = this.#files;
+    const isLevel = app.position.index === state.position.index;
+    const hash = Buffer.alloc(32);
+    if (!isLevel) return { index: 0, hash };
+    hash.writeUInt32LE(app.state.hash, 0);
+    hash.writeUInt32LE(state.state.hash, 4);
+    return { index: app.position.index, hash };
+  }
+
+  get format(): number {
+    return FORMAT;
+  }
+
+  get objects(): SpaceView {
+    return this.#views.objects;
+  }
+
+  get kv(): KvView {
+    return this.#views.kv;
+  }
+
+  ask<Question extends StateQuestion>(
+    question: Question,
+    options: { readonly timeoutMs: number },
+  ): Promise<AnswerTo<Question>>;
+  ask(question: StateQuestion, { timeoutMs }: { readonly timeoutMs: number }): Promise<StateAnswer> {
+    return this.#work.do("question", () => this.#answer(question), timeoutMs);
+  }
+
+  #answer(question: StateQuestion): StateAnswer {
+    const {
+      objects,
+      position: { index: revision },
+    } = this.#files.state;
+    const { kind } = question;
+    if (kind === "get-object") return { kind, revision, object: objects.get(question.key) };
+    if (kind === "list-objects") return { kind, revision, ...objects.list(question.range.kind) };
+    if (kind === "history" && question.space === "objects")
+      return { kind, ...objects.history(question, revision) };
+    if (kind === "history") {
+      // mark: model of the store: a watcher of the key space reads the history
+    }
+    return askKv(this.#files.state.kv, question);
+  }
+
+  #look(): Pick<Store, "objects" | "kv"> {
+    const { position, objects, kv } = this.#files.state;
+    return {
+      objects: { revision: position.index, compactedRevision: objects.compactedRevision },
+      kv: kvViewOf(kv),
+    };
+  }
+
+  #tell(changes: Changes | null): void {
+    this.#views = this.#look();
+    for (const listener of this.#listeners) listener(changes);
+  }
+
+  onApplied(listener: ChangeListener): () => void {
+    this.#listeners.add(listener);
+    return () => this.#listeners.delete(listener);
+  }
+
+  /** Looks at the sums of all pages. */
+  scrub(): void {
+    if (!this.#files.isFlipped) return;
+    // mark: model of the store: a flipped bit was found
+    this.#damage = "The model finds a flipped bit.";
+  }
+
+  async openSnapshot(onProgress: () => void = () => undefined): Promise<StoreSnapshot> {
+    await this.checkpoint();
+    const { app, state } = this.#files;
+    const { manifest, images } = await this.#work.do("transfer", () => {
+      if (this.#files.isFlipped) {
+        // mark: model of the store: a snapshot with a flipped bit was not given
+        this.scrub();
+        throw new TrivetError("snapshot-failed", "The model finds a flipped bit.");
+      }
+      // What is applied now: the file goes on under the reader only behind its checkpoint.
+      app.checkpoint();
+      state.checkpoint();
+      if (app.position.index !== state.position.index) {
+        throw new TrivetError("snapshot-not-level", "A file of the model is ahead of the other.");
+      }
+      const { configuration, terms } = state;
+      const options = {
+        position: this.#applied,
+        configuration,
+        terms,
+        bytesMin: this.#options.snapshotBytesMin,
+      };
+      return imagesOf({ "app.db": app.pack(), "state.db": state.pack() }, options);
+    });
+    this.#openSnapshots += 1;
+    await this.#options.readOver(onProgress);
+    let isOpen = true;
+    return {
+      ...manifest,
+      read: (name, offset, length) =>
+        this.#work.do("transfer", () => Uint8Array.from(images[name].subarray(offset, offset + length))),
+      close: async () => {
+        if (isOpen) this.#openSnapshots -= 1;
+        isOpen = false;
+      },
+    };
+  }
+
+  receiveSnapshot(manifest: SnapshotManifest): Promise<SnapshotReceiver> {
+    const later = <T>(act: () => T) => this.#work.do("transfer", act);
+    const install = (images: ReadonlyMap<SnapshotFileName, Buffer>) =>
+      this.#install(manifest.position, images);
+    const { space } = this.#options;
+    return later(() => new ModelReceiver({ manifest, later, space, install }));
+  }
+
+  async openCurrentSnapshot(): Promise<never> {
+    throw new Error("the model of the store makes no backups");
+  }
+
+  async backUp(): Promise<void> {
+    throw new Error("the model of the store makes no backups");
+  }
+
+  get pendingInstall(): LogPosition | null {
+    return this.#files.pendingInstall;
+  }
+
+  finishInstall(): Promise<void> {
+    return this.#work.do("change", () => this.#files.finishInstall());
+  }
+
+  #install(position: LogPosition, images: ReadonlyMap<SnapshotFileName, Buffer>): Promise<void> {
+    const installed = () => {
+      this.#applied = position;
+      this.#damage = null;
+      this.#dryRuns.installed();
+      if (this.#files.state.kv.revision > this.kv.revision) {
+        // mark: model of the store: a snapshot brings revisions of the key space
+      }
+      this.#tell(null);
+      this.#options.onInstalled(position);
+    };
+    return this.#work.doExclusively(this.#files.installSteps(position, images, installed));
+  }
+
+  async close(): Promise<void> {
+    if (this.#work.isClosed) return;
+    await this.checkpoint();
+    this.#work.close();
+  }
+
+  #apply(entry: StoreEntry, changes: Record<Space, KvChange[]>): CommandResult {
+    const { app, state } = this.#files;
+    const { results, onApplied } = this.#options;
+    const { index, term } = entry;
+    if (index !== this.#applied.index + 1) {
+      throw new Error(`entry ${index} applied after ${this.#applied.index}`);
+    }
+    this.#applied = { index, term };
+    this.#dryRuns.applied(entry);
+    let result: CommandResult = [];
+    // A crash may have left one file ahead of the other: what it has it does not take again.
+    if (state.position.index < index) {
+      const effect = state.apply(entry);
+      onApplied(entry, state, effect);
+      changes.objects.push(...effect.events.map(encodeObjectEvent));
+      changes.kv.push(...effect.kvEvents.map(kvChangeOf));
+      result = effect.result;
+    }
+    if (app.position.index >= index) return result;
+    const effect = app.apply(entry, results);
+    onApplied(entry, app, effect);
+    return effect.result.length > 0 ? effect.result : result;
+  }
+}
+
+function later(one: LogPosition, other: LogPosition): LogPosition {
+  return one.index >= other.index ? one : other;
+}
+
+function earlier(one: LogPosition, other: LogPosition): LogPosition {
+  return one.index <= other.index ? one : other;
+}

@@ -1,0 +1,375 @@
+import { openSoundStorage, type Storage } from "../../../agent/membership/data/open-storage.ts";
+import { chooseServers } from "../../../agent/membership/lifecycle/choose-servers.ts";
+import { Member } from "../../../agent/membership/lifecycle/member.ts";
+import { MembershipCheck } from "../../../agent/membership/lifecycle/membership-check.ts";
+import { OtherNodes } from "../../../agent/membership/lifecycle/other-nodes.ts";
+import { incarnationsOf } from "../../../agent/membership/member-sets.ts";
+import type { Clock } from "../../../agent/platform/clock.ts";
+import type { Logger } from "../../../agent/platform/logger.ts";
+import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
+import { alignLog } from "../../../agent/replica/consensus/align-log.ts";
+import { beginLog, foundCluster, isBlank } from "../../../agent/replica/consensus/found-cluster.ts";
+import { decodeMessage } from "../../../agent/replica/consensus/message-codec.ts";
+import { routedDatastore } from "../../../agent/replica/datastore.ts";
+import type { Replica } from "../../../agent/replica/member/replica.ts";
+import { type Services, servicesOf } from "../../../agent/replica/services/services.ts";
+import { DiskWatch } from "../../../agent/replica/snapshot/disk-watch.ts";
+import { BusRefusals } from "../faults/bus-refusals.ts";
+import { drawRest } from "../faults/raft-limits-mix.ts";
+import type { Machine } from "./machine.ts";
+import { WATERMARK_BYTES } from "./sim-disk-space.ts";
+import type { Message as BusMessage } from "./sim-network.ts";
+import { SimStorage } from "./sim-storage.ts";
+import { SimTransport } from "./sim-transport.ts";
+
+const CLUSTER_ID = "simulated-cluster";
+const TIMING = { heartbeatMs: 150, electionMs: 900, electionMaxMs: 10_000 };
+const HAND_OVER_MS = 2_000;
+/** How long a callback waits behind what is ready already. */
+const DEFER_MS_MAX = 0.2;
+/** How often the databases are looked through, in bad times and in good ones. */
+const SCRUB_MS_MIN = 1_000;
+const SCRUB_MS_MAX = 30_000;
+const SCRUB_MS_GOOD = 5_000;
+/** How often a node that came back looks whether it has the place of the member that it was. */
+const LOOK_MS = 500;
+/** How often a node hears the presence of the others. */
+const PRESENCE_MS = 400;
+
+/** Votes and answers are small: what is larger need not be decoded to know that it is neither. */
+const WATCHED_BYTES_MAX = 128;
+
+/** Whoever waited for a process that is gone. */
+export class ProcessDied extends Error {
+  override readonly name = "ProcessDied";
+}
+
+/** One process of a node: a real member of the cluster, on this node's disk and the common network. */
+export class SimProcess {
+  readonly #machine: Machine;
+  readonly session: string;
+  readonly #start: number;
+  readonly #deaths = new Set<() => void>();
+  readonly #logger: Logger = { log: (_level, message, fields) => this.#note(message, fields) };
+  readonly #clock: Clock;
+  readonly #startedMs: number;
+  readonly #transport: SimTransport;
+  readonly #storage: SimStorage;
+  readonly #stopping = new AbortController();
+  #isAlive = true;
+  #stopped: Promise<void> | null = null;
+  #diskWatch: DiskWatch | null = null;
+  #member: Member | null = null;
+  #others: OtherNodes | null = null;
+  #membershipCheck: MembershipCheck | null = null;
+
+  /** `start`: which process of its node this is. */
+  constructor(machine: Machine, start: number) {
+    const { around, number } = machine;
+    const session = `${number}.${start}`;
+    this.#machine = machine;
+    this.#start = start;
+    this.session = session;
+    const deferMs = () => around.random.float() * DEFER_MS_MAX;
+    this.#clock = machine.clock.forProcess(number, this.#alive, deferMs);
+    this.#startedMs = this.#clock.nowMs();
+    this.#transport = this.#openTransport(start);
+    this.#storage = new SimStorage({
+      ...{ machine, logger: this.#logger, isAlive: this.#alive, clusterId: CLUSTER_ID },
+      onStoreFailed: (error) => machine.processFailed(session, error),
+    });
+  }
+
+  get clusterId(): string | null {
+    return this.#storage.clusterId;
+  }
+
+  /** Null until it takes part. */
+  get replica(): Replica | null {
+    return this.#member?.replica ?? null;
+  }
+
+  get #services(): Services | null {
+    return this.#member && servicesOf(this.#member.datastore, this.#clock);
+  }
+
+  get objects(): Services["objects"] | null {
+    return this.#services?.objects ?? null;
+  }
+
+  /** See `Member.openCluster`. */
+  get openCluster(): Member["openCluster"] {
+    return this.#member?.openCluster ?? null;
+  }
+
+  get sql(): Services["sql"] | null {
+    return this.#services?.sql ?? null;
+  }
+
+  /** Served here or by other nodes, as the agent chooses. `asSpare`: always by others. */
+  kv({ asSpare }: { readonly asSpare: boolean }): Services["kv"] | null {
+    const member = this.#member;
+    if (member === null || this.#stopped !== null) return null;
+    this.#others ??= this.#openOthers();
+    const others = this.#others;
+    const datastore = asSpare ? others.datastore : routedDatastore(async () => chooseServers(member, others));
+    return servicesOf(datastore, this.#clock).kv;
+  }
+
+  /** Opens what is on the disk and takes part, as `Membership` does. Resolves when it does. */
+  async run(): Promise<void> {
+    try {
+      await this.#run();
+    } catch (error) {
+      // A stop takes back what the start has asked others for.
+      const { aborted, reason } = this.#stopping.signal;
+      throw aborted && isTrivetError(error, "request-aborted") ? reason : error;
+    }
+  }
+
+  async #run(): Promise<void> {
+    const { around, data, number } = this.#machine;
+    around.network.attach(number, (from, packet) => {
+      this.#machine.clock.after(0, number, this.#alive, () => this.#transport.receive(from, packet));
+    });
+    const storage = await openSoundStorage({
+      open: () => this.#storage.open(),
+      data: this.#storage,
+      bus: this.#transport,
+      clock: this.#clock,
+      random: around.random,
+      logger: this.#logger,
+      signal: this.#stopping.signal,
+      onDamage: (damage) => this.#note("waits", damage?.waitsFor),
+    });
+    const { memberId } = data;
+    const isFounder = memberId === around.founders[0] && !data.hasJoined;
+    const recovered = await this.#begin(storage, isFounder);
+    data.hasJoined = true;
+    if (data.rejoin === "empty") data.rejoin = "begun";
+    around.copies.started(memberId, data.files.app.state.taint);
+    around.watch.started(memberId, Math.max(recovered.hardState.commit, storage.store.newest.index));
+    await this.#takePart({ ...storage, recovered }, isFounder);
+    this.#keepMembershipCheck(memberId);
+  }
+
+  /** As the agent does: hands over, then closes everything; once, however often it is told to. */
+  stop(): Promise<void> {
+    this.#stopped ??= this.#stop();
+    return this.#stopped;
+  }
+
+  async #stop(): Promise<void> {
+    try {
+      this.#stopping.abort(new ProcessDied(`process ${this.session} stops`));
+      await this.replica?.leadership.handOver(HAND_OVER_MS);
+      this.#membershipCheck?.stop();
+      this.#member?.stop();
+      this.#others?.stop();
+      this.#diskWatch?.stop();
+      await this.#storage.close();
+    } catch (error) {
+      this.#machine.processFailed(this.session, error);
+    }
+  }
+
+  /** Settles like `promise`; rejects with `ProcessDied` if the process dies before, or is dead already. */
+  whileAlive<T>(promise: Promise<T>): Promise<T> {
+    return new Promise((resolve, reject) => {
+      const died = () => reject(new ProcessDied(`process ${this.session} died`));
+      if (!this.#isAlive) died();
+      this.#deaths.add(died);
+      promise.then(resolve, reject).finally(() => this.#deaths.delete(died));
+    });
+  }
+
+  died(): void {
+    this.#isAlive = false;
+    for (const tell of this.#deaths) tell();
+    this.#deaths.clear();
+  }
+
+  peerDown(node: number): void {
+    this.#transport.peerDown(node);
+  }
+
+  hasReasonToFail(error: unknown): boolean {
+    return this.#storage.hasReasonToFail(error);
+  }
+
+  readonly #alive = (): boolean => this.#isAlive;
+
+  /** What the replica starts from. */
+  #begin({ log, store, recovered }: Storage, isFounder: boolean): Promise<Storage["recovered"]> {
+    if (!isBlank(recovered)) return alignLog({ log, store, recovered });
+    return isFounder ? foundCluster(log, this.#machine.around.founders) : beginLog(log);
+  }
+
+  async #takePart(storage: Storage, isFounder: boolean): Promise<void> {
+    const { around, data, space } = this.#machine;
+    const onFailed = (error: unknown) => this.#machine.processFailed(this.session, error);
+    const { policy } = around.mix.placement;
+    const parts = { clock: this.#clock, logger: this.#logger, onFailed };
+    const diskWatch = new DiskWatch({ ...parts, space, watermarkBytes: WATERMARK_BYTES });
+    this.#diskWatch = diskWatch;
+    await diskWatch.start();
+    // As `Membership` does: what was to run is closed by now.
+    if (this.#stopping.signal.aborted) return;
+    this.#member = new Member({
+      ...parts,
+      ...storage,
+      clusterId: CLUSTER_ID,
+      memberId: data.memberId,
+      session: this.#start,
+      timing: { ...TIMING, rest: drawRest(around.streamOf("rest")) },
+      raftLimits: around.mix.raftLimits,
+      isFounder,
+      logRetainBytes: around.mix.logRetainBytes,
+      upgradeDelayMs: 5_000,
+      feedLimits: around.mix.objects.limits,
+      diskWatch,
+      placement: policy && { self: () => this.#self(), policy },
+      keys: null,
+      onEnded: () => undefined,
+      bus: this.#transport,
+      random: around.random,
+    });
+    if (policy !== null) this.#watchPlanner(this.#member.replica);
+    this.#watchReads(this.#member.replica);
+    this.#checkpointAgain();
+    this.#scrubAgain();
+  }
+
+  #self() {
+    const { around, number, score } = this.#machine;
+    const upMs = this.#clock.nowMs() - this.#startedMs;
+    return { name: around.nodeIds[number] ?? "", note: score.note, upMs };
+  }
+
+  /** What is about to be proposed may come into force at any time: chaos must leave a majority of it, too. */
+  #watchPlanner({ members }: Replica): void {
+    const change = members.change.bind(members);
+    members.change = async (target, timeoutMs) => {
+      const isOver = this.#machine.around.watch.wanted(target.voters);
+      try {
+        await change(target, timeoutMs);
+      } finally {
+        isOver();
+      }
+    };
+  }
+
+  #watchReads({ reads, raft }: Replica): void {
+    const { watch, world } = this.#machine.around;
+    const readIndex = reads.readIndex.bind(reads);
+    reads.readIndex = () => {
+      const confirmed = watch.readAsked(raft);
+      const position = readIndex();
+      // Whoever has asked hears of a refusal.
+      position.then(confirmed, () => undefined).catch((error) => world.end({ kind: "violation", error }));
+      return position;
+    };
+  }
+
+  /** A member that comes back in place of another says so until it has that place. */
+  #keepMembershipCheck(memberId: string): void {
+    const { replica } = this;
+    if (replica === null) return;
+    const { around, data, number } = this.#machine;
+    const nodeId = this.#storage.identity.nodeId;
+    this.#membershipCheck = new MembershipCheck({
+      ...{ bus: this.#transport, nodeId, clusterId: CLUSTER_ID, memberId },
+      ...{ clock: this.#clock, logger: this.#logger },
+      isReturning: () => data.rejoin !== null,
+      isLeaving: () => false,
+      isLed: () => replica.status().leader !== null,
+      onJoined: async () => {
+        data.rejoin = null;
+      },
+      onRetired: () => this.#machine.memberRetired(this.session),
+      onFailed: (error) => this.#machine.processFailed(this.session, error),
+    });
+    const look = () => {
+      const ours = incarnationsOf(replica.status(), around.nodeIds[number] ?? "");
+      if (ours.length === 1 && ours[0] === memberId) data.rejoin = null;
+      if (data.rejoin !== null) this.#clock.setTimer(LOOK_MS, look);
+    };
+    look();
+  }
+
+  #openTransport(start: number): SimTransport {
+    const { around, number } = this.#machine;
+    const { mix, streamOf, isBad } = around;
+    return new SimTransport({
+      session: start,
+      nodeIds: around.nodeIds,
+      send: (to, packet) => {
+        this.#watchSent(to, packet.message);
+        around.network.send(number, to, packet);
+      },
+      sessionOf: around.sessionOf,
+      peers: () => around.peersOf(number),
+      clock: this.#clock,
+      refusals: new BusRefusals(streamOf(`bus ${number}`), mix.bus, isBad),
+      onProgramError: (error) => around.world.end({ kind: "violation", error }),
+      isAlive: this.#alive,
+    });
+  }
+
+  /** The simulated bus sends no presence, so a timer stands in for its arrival. */
+  #openOthers(): OtherNodes {
+    const transport = this.#transport;
+    const onPeer: SimTransport["onPeer"] = (listener) => {
+      const hear = (): void => {
+        const [peer] = transport.peers().values();
+        if (peer !== undefined) listener({ kind: "up", nodeId: peer.nodeId, peer });
+        timer = this.#clock.setTimer(PRESENCE_MS, hear);
+      };
+      let timer = this.#clock.setTimer(PRESENCE_MS, hear);
+      return () => timer.cancel();
+    };
+    const bus = { onPeer, peers: () => transport.peers(), request: transport.request.bind(transport) };
+    return new OtherNodes({
+      bus,
+      clusterId: CLUSTER_ID,
+      nodeId: this.#storage.identity.nodeId,
+      clock: this.#clock,
+    });
+  }
+
+  #watchSent(to: number, sent: BusMessage): void {
+    if (sent.kind !== "datagram" || sent.body.length > WATCHED_BYTES_MAX) return;
+    const { nodeIds, watch } = this.#machine.around;
+    const message = decodeMessage(sent.body, nodeIds[this.#machine.number] ?? "", nodeIds[to] ?? "");
+    const { kind, from, term } = message;
+    if (kind === "vote-response" && message.granted) watch.voted(from, term, message.to);
+    // Who asks has voted for itself, and may forget it no more than a vote for another.
+    if (kind === "vote-request") watch.voted(from, term, from);
+    if (kind === "heartbeat-response" || kind === "append-response") watch.answered(message.to);
+  }
+
+  #checkpointAgain(): void {
+    const { around, clock, number } = this.#machine;
+    const ms = around.mix.store.checkpointEveryMs * around.random.between(0.5, 1.5);
+    clock.after(ms, number, this.#alive, () => {
+      void this.#storage.store?.checkpoint().then(
+        () => this.#checkpointAgain(),
+        () => undefined,
+      );
+    });
+  }
+
+  #scrubAgain(): void {
+    const { around, clock, number } = this.#machine;
+    const ms = around.streamOf(`scrub ${number}`).magnitude(SCRUB_MS_MIN, SCRUB_MS_MAX);
+    clock.after(around.isBad() ? ms : SCRUB_MS_GOOD, number, this.#alive, () => {
+      this.#storage.store?.scrub();
+      this.#scrubAgain();
+    });
+  }
+
+  #note(message: string, fields: unknown): void {
+    if (this.#isAlive)
+      this.#machine.around.log(this.#machine.number, `${message} ${JSON.stringify(fields ?? {})}`);
+  }
+}
