@@ -41,8 +41,8 @@ import { AccessTokens } from "./security/access-tokens.ts";
 import { ClusterKeys } from "./security/keys/cluster-keys.ts";
 import type { JoinToken } from "./security/keys/join-token.ts";
 import { keysByToken } from "./security/keys/keys-by-token.ts";
-import { NodeCertificate } from "./security/tls/node-certificate.ts";
-import { TlsClient } from "./security/tls/tls-client.ts";
+import { NodeCertificate } from "./tls/node-certificate.ts";
+import { TlsClient } from "./tls/tls-client.ts";
 
 /** Where nothing is sealed, anybody may give names. */
 const NODE_NAMES_MAX = 1_000;

@@ -2,7 +2,7 @@ import { createHash } from "node:crypto";
 import { connect, type Socket } from "node:net";
 import { type IClientOptions, MqttClient } from "mqtt";
 import type { Clock } from "../platform/clock.ts";
-import type { TlsClient } from "../security/tls/tls-client.ts";
+import type { TlsClient } from "../tls/tls-client.ts";
 import { type BusLimits, tcpKeepaliveMs } from "./bus-limits.ts";
 import { leaveOutLargePackets } from "./mqtt-frames.ts";
 import type { Session } from "./presence.ts";

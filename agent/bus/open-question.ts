@@ -2,7 +2,7 @@ import { randomBytes } from "node:crypto";
 import { connect } from "node:net";
 import { MqttClient } from "mqtt";
 import type { Clock } from "../platform/clock.ts";
-import type { TlsClient } from "../security/tls/tls-client.ts";
+import type { TlsClient } from "../tls/tls-client.ts";
 import { leaveOutLargePackets } from "./mqtt-frames.ts";
 import { credentialsOf, type HubLogin, parseHubUrl } from "./open-hub-client.ts";
 import { HUB_TOPIC, inboxTopic, isNodeId, parseNodeTopic, presenceFilter } from "./topics.ts";

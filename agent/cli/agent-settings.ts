@@ -13,7 +13,7 @@ import { decodeUtf8 } from "../platform/text.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { type JoinToken, parseJoinToken } from "../security/keys/join-token.ts";
 import { KEYS_FILE } from "../security/keys/kept-keys.ts";
-import { parseCertificates } from "../security/tls/server-trust.ts";
+import { parseCertificates } from "../tls/server-trust.ts";
 import type { CommandIo, FlagSpec, ParsedArguments } from "./command.ts";
 
 const LIST: readonly string[] = Object.values(SETTINGS)

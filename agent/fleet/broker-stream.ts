@@ -5,7 +5,7 @@ import type { Duplex } from "node:stream";
 import { connect as connectTls, type TLSSocket } from "node:tls";
 import { leaveOutLargePackets } from "../bus/mqtt-frames.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
-import { distrustOf } from "../security/tls/server-trust.ts";
+import { distrustOf } from "../tls/server-trust.ts";
 import { BROKER_PORTS } from "./broker-url.ts";
 import { DOCUMENT_BYTES_MAX } from "./document/fleet-document.ts";
 

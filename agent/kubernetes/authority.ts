@@ -1,8 +1,8 @@
 import { createPublicKey, generateKeyPairSync, type KeyObject } from "node:crypto";
-import type { CertificatePair } from "../api/http/side-doors.ts";
 import { derive } from "../platform/identity-key.ts";
-import { ALWAYS, derivePrivateKey } from "../security/tls/authority.ts";
-import { type CertificateName, keyIdOf, pemOf, signCertificate } from "../security/tls/sign-certificate.ts";
+import { ALWAYS, derivePrivateKey } from "../tls/authority.ts";
+import type { CertificatePair } from "../tls/certificate-pair.ts";
+import { type CertificateName, keyIdOf, pemOf, signCertificate } from "../tls/sign-certificate.ts";
 
 /**
  * Kubernetes' certificate authority and its key for service accounts. Both are derived from the cluster key, like Trivet's own authority.

@@ -1,10 +1,10 @@
 import { generateKeyPairSync } from "node:crypto";
 import { readFile } from "node:fs/promises";
 import { hostname, networkInterfaces } from "node:os";
-import type { CertificatePair } from "../api/http/side-doors.ts";
 import type { Settings } from "../config/settings.ts";
 import { invariant } from "../platform/invariant.ts";
-import type { NodeCertificate } from "../security/tls/node-certificate.ts";
+import type { CertificatePair } from "../tls/certificate-pair.ts";
+import type { NodeCertificate } from "../tls/node-certificate.ts";
 
 /**
  * Resolves each time with what the API is to show on the network now: the files that the settings name, or a certificate for the names and

@@ -20,7 +20,7 @@ import { systemRandom as random } from "../platform/random.ts";
 import type { ServiceManager } from "../platform/service-manager.ts";
 import type { AccessTokens } from "../security/access-tokens.ts";
 import type { ClusterKeys } from "../security/keys/cluster-keys.ts";
-import type { NodeCertificate } from "../security/tls/node-certificate.ts";
+import type { NodeCertificate } from "../tls/node-certificate.ts";
 import { apiCertificate } from "./api-certificate.ts";
 import type { LiveSettings } from "./live-settings.ts";
 

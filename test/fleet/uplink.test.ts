@@ -15,7 +15,7 @@ import type { Enrolment } from "../../agent/fleet/site/enrolment.ts";
 import { topicsOf, Uplink } from "../../agent/fleet/site/uplink.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { isClockSynchronized } from "../../agent/platform/clock-sync.ts";
-import { TlsClient } from "../../agent/security/tls/tls-client.ts";
+import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";

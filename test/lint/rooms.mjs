@@ -15,10 +15,10 @@ const FOLDERS = {
     folders: ["platform"],
     packages: ["node:*", "node-sqlite3-wasm"],
   },
-  "security/tls": { folders: ["platform"], packages: ["node:crypto", "node:net", "node:tls"] },
+  tls: { folders: ["platform"], packages: ["node:crypto", "node:net", "node:tls"] },
   bus: {
     rooms: [".", "seal", "datagrams", "broker", "mesh", "requests", "bus.ts"],
-    folders: ["security/tls", "platform"],
+    folders: ["tls", "platform"],
     packages: ["node:crypto", "node:net", "node:stream", "mqtt", "mqtt-packet", "aedes"],
   },
   discovery: {
@@ -57,6 +57,7 @@ const FOLDERS = {
         "failover/report.ts",
         "replica",
         "membership",
+        "tls/certificate-pair.ts",
         "platform",
       ],
     ],
@@ -65,7 +66,7 @@ const FOLDERS = {
   etcd: {
     folders: [
       ...["api/http/side-doors.ts", "api/http/request-budget.ts", "api/routes/redirect-to-leader.ts"],
-      ...["config/setting-kind.ts", "security/tls", "membership", "replica", "store", "platform"],
+      ...["config/setting-kind.ts", "tls", "membership", "replica", "store", "platform"],
     ],
     packages: ["node:crypto", "node:http", "node:http2", "node:net", "node:tls"],
   },
@@ -80,7 +81,7 @@ const FOLDERS = {
     rooms: [".", "host", "node"],
     folders: [
       ...["api/http/side-doors.ts", "api/http/metrics-text.ts", "discovery/broker-links.ts", "config"],
-      ...["security/tls", "security/keys", "failover", "placement/measure/machine-watch.ts"],
+      ...["tls", "security/keys", "failover", "placement/measure/machine-watch.ts"],
       ...["membership", "replica", "bus", "platform"],
     ],
     packages: ["node:*", "modern-tar"],
@@ -88,7 +89,7 @@ const FOLDERS = {
   fleet: {
     rooms: [".", "artifact", "firmware", "document", "broker-stream.ts", "sealed-value.ts", "site"],
     folders: [
-      ...["config", "replica", "bus/mqtt-frames.ts", "security/tls", "security/keys/wrapped-key.ts"],
+      ...["config", "replica", "bus/mqtt-frames.ts", "tls", "security/keys/wrapped-key.ts"],
       "platform",
     ],
     packages: ["node:*", "modern-tar", "mqtt", "ws"],

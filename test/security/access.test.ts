@@ -8,7 +8,7 @@ import {
   type Rank,
 } from "../../agent/security/access-tokens.ts";
 import { FailureLimit, tokenIn } from "../../agent/security/credentials.ts";
-import { ipBytes } from "../../agent/security/tls/sign-certificate.ts";
+import { ipBytes } from "../../agent/tls/sign-certificate.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 t.test("an access token tells its name, and its hash tells nothing", (t) => {

@@ -6,8 +6,8 @@ import { promisify } from "node:util";
 import { t } from "tap";
 import { ringOf } from "../../agent/bus/seal/seal.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
-import { Authority } from "../../agent/security/tls/authority.ts";
-import { NodeCertificate } from "../../agent/security/tls/node-certificate.ts";
+import { Authority } from "../../agent/tls/authority.ts";
+import { NodeCertificate } from "../../agent/tls/node-certificate.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 const run = promisify(execFile);

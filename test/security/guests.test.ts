@@ -5,7 +5,7 @@ import type { Bus } from "../../agent/bus/bus.ts";
 import { askOpenly, OPEN_QUESTION, openAnswer } from "../../agent/bus/open-question.ts";
 import { HUB_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { TlsClient } from "../../agent/security/tls/tls-client.ts";
+import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { CLUSTER, eventually, meshed, nodeIdOf, openBus, urlOf } from "../bus/bus-fixture.ts";
 import { nodeWithCertificate } from "./node-with-certificate.ts";
 

@@ -6,7 +6,7 @@ import { ClusterKeys } from "../../agent/security/keys/cluster-keys.ts";
 import { encodeJoinToken, newTokenKey, parseJoinToken } from "../../agent/security/keys/join-token.ts";
 import { encodeGrant, KeyRequest, readKeyRequest } from "../../agent/security/keys/key-request.ts";
 import { keysByToken } from "../../agent/security/keys/keys-by-token.ts";
-import { TlsClient } from "../../agent/security/tls/tls-client.ts";
+import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { identityOf } from "../bus/bus-fixture.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { ManualClock } from "../platform/manual-clock.ts";

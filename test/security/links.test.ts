@@ -10,8 +10,8 @@ import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
 import { ringOf, type TlsPeer } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic } from "../../agent/bus/topics.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
-import type { NodeCertificate } from "../../agent/security/tls/node-certificate.ts";
-import { signCertificate } from "../../agent/security/tls/sign-certificate.ts";
+import type { NodeCertificate } from "../../agent/tls/node-certificate.ts";
+import { signCertificate } from "../../agent/tls/sign-certificate.ts";
 import { CLUSTER, eventually, meshed, openBus, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
 import { nodeWithCertificate } from "./node-with-certificate.ts";
 

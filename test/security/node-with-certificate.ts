@@ -3,8 +3,8 @@ import type { BusOptions } from "../../agent/bus/bus.ts";
 import { ringOf } from "../../agent/bus/seal/seal.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
-import { NodeCertificate, type NodeCertificateOptions } from "../../agent/security/tls/node-certificate.ts";
-import { TlsClient } from "../../agent/security/tls/tls-client.ts";
+import { NodeCertificate, type NodeCertificateOptions } from "../../agent/tls/node-certificate.ts";
+import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { CLUSTER } from "../bus/bus-fixture.ts";
 
 /** What makes a bus one of a node with an identity of its own and a certificate of the cluster with this key. */

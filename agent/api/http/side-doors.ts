@@ -5,13 +5,8 @@ import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
 import { listenOnPath } from "../../platform/listen-on-path.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { CertificatePair } from "../../tls/certificate-pair.ts";
 import type { Door } from "./api-request.ts";
-
-/** Both PEM; behind the certificate may stand those that lead to its authority. */
-export interface CertificatePair {
-  readonly cert: string;
-  readonly key: string;
-}
 
 const HANDSHAKE_MS = 10_000;
 /** How often to look for another certificate: files are replaced, and machines get other addresses. */

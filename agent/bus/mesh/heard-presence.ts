@@ -1,5 +1,5 @@
 import type { Clock, Timer } from "../../platform/clock.ts";
-import type { TlsClient } from "../../security/tls/tls-client.ts";
+import type { TlsClient } from "../../tls/tls-client.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import type { PresenceMessage } from "../presence.ts";
 import { isWill, type Seal, type SealFault, SIGNED_WILL } from "../seal/seal.ts";

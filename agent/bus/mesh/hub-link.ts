@@ -2,7 +2,7 @@ import type { Socket } from "node:net";
 import type { ISubscriptionMap, MqttClient } from "mqtt";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import type { Random } from "../../platform/random.ts";
-import { ForeignNodeError, type TlsClient } from "../../security/tls/tls-client.ts";
+import { ForeignNodeError, type TlsClient } from "../../tls/tls-client.ts";
 import { Backoff } from "../backoff.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import type { Route } from "../datagrams/choose-routes.ts";

@@ -3,7 +3,7 @@ import { UNIT_MS } from "../../config/duration.ts";
 import { plainName } from "../../config/setting-kind.ts";
 import { SETTINGS } from "../../config/settings.ts";
 import { systemClock } from "../../platform/clock.ts";
-import { Authority } from "../../security/tls/authority.ts";
+import { Authority } from "../../tls/authority.ts";
 import { keptClusterName, readClusterKey } from "../agent-settings.ts";
 import { type Command, EXIT_CODE, type ParsedArguments, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";

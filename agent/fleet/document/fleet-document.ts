@@ -3,7 +3,7 @@ import { didYouMean } from "../../config/config-error.ts";
 import { plainName } from "../../config/setting-kind.ts";
 import { SETTINGS, type Setting } from "../../config/settings.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { parseCertificates } from "../../security/tls/server-trust.ts";
+import { parseCertificates } from "../../tls/server-trust.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { openJson, parseTrustedKey, SIGNATURES_MAX, type SignedJson, signJson } from "../signature.ts";
 

@@ -1,7 +1,7 @@
 import { createPrivateKey, type KeyObject, X509Certificate } from "node:crypto";
 import { plainName } from "../../config/setting-kind.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { parseCertificates } from "../../security/tls/server-trust.ts";
+import { parseCertificates } from "../../tls/server-trust.ts";
 import type { BrokerAccess } from "../broker-stream.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { isJsonObject } from "../document/fleet-document.ts";

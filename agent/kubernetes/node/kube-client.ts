@@ -3,10 +3,10 @@ import type { IncomingMessage } from "node:http";
 import { Agent, request } from "node:https";
 import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
-import type { CertificatePair } from "../../api/http/side-doors.ts";
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { CertificatePair } from "../../tls/certificate-pair.ts";
 import { PORTS } from "../box-spec.ts";
 
 /**

@@ -1,6 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
-import type { CertificatePair, ListenAddress } from "../../api/http/side-doors.ts";
+import type { ListenAddress } from "../../api/http/side-doors.ts";
 import type { Bus } from "../../bus/bus.ts";
 import type { Settings } from "../../config/settings.ts";
 import type { Failover } from "../../failover/failover.ts";
@@ -12,6 +12,7 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
+import type { CertificatePair } from "../../tls/certificate-pair.ts";
 import { KubernetesAuthority } from "../authority.ts";
 import { type BoxPlace, type BoxSpec, bridgeAddressOf, PORTS } from "../box-spec.ts";
 import { askHost } from "../host-client.ts";

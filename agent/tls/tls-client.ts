@@ -1,7 +1,7 @@
 import { X509Certificate } from "node:crypto";
 import { isIP, type Socket } from "node:net";
 import { connect, createSecureContext, type SecureContext, type TLSSocket } from "node:tls";
-import { TrivetError } from "../../platform/trivet-error.ts";
+import { TrivetError } from "../platform/trivet-error.ts";
 import { claimedNodeOf } from "./authority.ts";
 import type { NodeCertificate } from "./node-certificate.ts";
 import { distrustOf } from "./server-trust.ts";

@@ -5,7 +5,7 @@ import {
   rootCertificates,
   type TLSSocket,
 } from "node:tls";
-import { isClockSynchronized } from "../../platform/clock-sync.ts";
+import { isClockSynchronized } from "../platform/clock-sync.ts";
 
 /*
  * A box without a battery starts in 1970, and may have no way to a time server. Every certificate is then "not yet valid". So until the

@@ -5,7 +5,7 @@ import {
   type KeyObject,
   type X509Certificate,
 } from "node:crypto";
-import { derive, nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
+import { derive, nodeIdOfKey, publicKeyOf } from "../platform/identity-key.ts";
 import { type CertificateName, keyIdOf, pemOf, signCertificate } from "./sign-certificate.ts";
 
 /** Of the group of P-256 (SP 800-186, 3.2.1.3). */

@@ -1,8 +1,8 @@
 import type { X509Certificate } from "node:crypto";
 import type { ServerOpts } from "node:net";
 import { createServer, type SecureContextOptions, type Server, type TLSSocket } from "node:tls";
-import type { Logger } from "../../platform/logger.ts";
-import { messageOf } from "../../platform/trivet-error.ts";
+import type { Logger } from "../platform/logger.ts";
+import { messageOf } from "../platform/trivet-error.ts";
 import type { NodeCertificate } from "./node-certificate.ts";
 
 /**

@@ -1,7 +1,7 @@
 import type { KeyObject, X509Certificate } from "node:crypto";
 import type { SecureContextOptions } from "node:tls";
-import type { Clock, Timer } from "../../platform/clock.ts";
-import { invariant } from "../../platform/invariant.ts";
+import type { Clock, Timer } from "../platform/clock.ts";
+import { invariant } from "../platform/invariant.ts";
 import { Authority } from "./authority.ts";
 
 /** The clocks of those who look at the dates may be behind by so much. */
