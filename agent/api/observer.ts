@@ -5,13 +5,13 @@ import type { KubernetesReport } from "../kubernetes/report.ts";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
 import type { Journal, JournalEvent } from "../membership/view/journal.ts";
 import type { NodeInSight } from "../membership/view/nodes-in-sight.ts";
+import type { Budget } from "../platform/budget.ts";
 import type { Clock } from "../platform/clock.ts";
 import { readProcessUsage } from "../platform/files/system-files.ts";
+import type { Sample } from "../platform/metrics-text.ts";
 import type { SqlService } from "../replica/sql-service.ts";
 import type { ApiRequest, Incoming, Outgoing } from "./http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "./http/error-response.ts";
-import type { Sample } from "./http/metrics-text.ts";
-import type { RequestBudget } from "./http/request-budget.ts";
 import type { Router } from "./http/router.ts";
 import type { UnsentAnswers } from "./http/unsent-answers.ts";
 import { type AgentFigures, metricsOf, SqlTimes, timedSql } from "./routes/agent-metrics.ts";
@@ -65,7 +65,7 @@ export class Observer {
   /** Adds `/metrics`, `/overview` and the dashboard to an API. Returns what is to be told of each of its requests. */
   observe(
     router: Router,
-    held: { readonly budget: RequestBudget; readonly unsent: UnsentAnswers },
+    held: { readonly budget: Budget; readonly unsent: UnsentAnswers },
   ): (incoming: Incoming, outgoing: Outgoing) => void {
     const counts = new RequestCounts(router.paths);
     router.route("/metrics", { GET: "monitor" }, async () => {

@@ -1,3 +1,4 @@
+import { VERSION } from "../platform/version.ts";
 import { type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "./command.ts";
 import { accessCommand } from "./commands/access.ts";
 import { agentCommand } from "./commands/agent.ts";
@@ -26,7 +27,7 @@ import { timeZoneCommand } from "./commands/time-zone.ts";
 import { tokenCommand } from "./commands/token.ts";
 import { devCommand } from "./dev/dev.ts";
 import { doctorCommand } from "./doctor/doctor.ts";
-import { completionCommand, VERSION } from "./help-text.ts";
+import { completionCommand } from "./help-text.ts";
 
 const MOST: CommandGroup["subcommands"] = [
   agentCommand,

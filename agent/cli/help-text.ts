@@ -1,3 +1,4 @@
+import { VERSION } from "../platform/version.ts";
 import { type Command, type CommandGroup, EXIT_CODE, formatFlag, withCompanions } from "./command.ts";
 
 const WIDTH = 100;
@@ -70,11 +71,6 @@ function wrap(text: string, width: number): string[] {
   }
   return lines;
 }
-
-/** Put in by the build; absent when the sources run as they are. */
-declare const TRIVET_VERSION: string | undefined;
-
-export const VERSION: string = typeof TRIVET_VERSION === "string" ? TRIVET_VERSION : "0.0.0-source";
 
 /** `others`: all other commands of `trivet`. */
 export function completionCommand(others: CommandGroup["subcommands"]): CommandGroup {

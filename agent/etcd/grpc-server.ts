@@ -5,7 +5,7 @@ import {
   type ServerHttp2Stream,
 } from "node:http2";
 import type { Socket } from "node:net";
-import { RequestBudget } from "../api/http/request-budget.ts";
+import { Budget } from "../platform/budget.ts";
 import { type Clock, nextTurn } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
@@ -67,8 +67,8 @@ export class GrpcServer {
     maxSessionMemory: 1_000,
   });
   readonly #sessions = new Set<ServerHttp2Session>();
-  readonly #unaryCalls = new RequestBudget({ requestsMax: Infinity, bytesMax: fitToMemory(48 * MIB) });
-  readonly #streams = new RequestBudget({ requestsMax: Infinity, bytesMax: fitToMemory(64 * MIB) });
+  readonly #unaryCalls = new Budget({ requestsMax: Infinity, bytesMax: fitToMemory(48 * MIB) });
+  readonly #streams = new Budget({ requestsMax: Infinity, bytesMax: fitToMemory(64 * MIB) });
   readonly #backlog: Backlog;
 
   constructor(options: GrpcServerOptions) {

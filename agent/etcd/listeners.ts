@@ -1,11 +1,10 @@
 import type { X509Certificate } from "node:crypto";
 import { createServer, type Server, type Socket } from "node:net";
 import { createServer as createTlsServer } from "node:tls";
-import { type ListenAddress, listenOn } from "../api/http/side-doors.ts";
 import { isLoopbackHost } from "../config/setting-kind.ts";
 import type { Clock } from "../platform/clock.ts";
 import { invariant } from "../platform/invariant.ts";
-import { listenOnPath } from "../platform/listen-on-path.ts";
+import { type ListenAddress, listenOn, listenOnPath } from "../platform/listen.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { CertificatePair } from "../tls/certificate-pair.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";

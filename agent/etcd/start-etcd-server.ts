@@ -1,6 +1,6 @@
 import { createServer, type Server } from "node:http";
-import type { ListenAddress } from "../api/http/side-doors.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
+import type { ListenAddress } from "../platform/listen.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { KvService } from "../replica/kv-service.ts";
 import { checkHealth, type EtcdApiOptions, etcdMethods } from "./etcd-api.ts";

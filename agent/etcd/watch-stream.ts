@@ -1,4 +1,4 @@
-import { RequestBudget } from "../api/http/request-budget.ts";
+import { Budget } from "../platform/budget.ts";
 import { type Clock, nextTurn } from "../platform/clock.ts";
 import type { Integer } from "../platform/protobuf.ts";
 import type { KvChanges, KvService } from "../replica/kv-service.ts";
@@ -34,14 +34,14 @@ interface WatchOptions {
 
 /** What all streams of a node share. */
 interface Shared extends WatchOptions, Pick<GrpcCall, "untilRoom"> {
-  readonly budget: RequestBudget;
+  readonly budget: Budget;
   /** One large page is encoded in each turn of the event loop: a large value with many watchers must delay no heartbeat. */
   readonly largePages: Turnstile;
 }
 
 /** etcd's Watch. */
 export function watchMethod(options: WatchOptions): StreamingMethod {
-  const budget = new RequestBudget({ requestsMax: Infinity, bytesMax: WATCHES_BYTES_MAX });
+  const budget = new Budget({ requestsMax: Infinity, bytesMax: WATCHES_BYTES_MAX });
   const shared = { ...options, budget, largePages: new Turnstile(1) };
   return (stream, { signal, untilRoom }) => new WatchStream({ ...shared, untilRoom }, stream).run(signal);
 }

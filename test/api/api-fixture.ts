@@ -2,7 +2,7 @@ import { once } from "node:events";
 import { connect, type Socket } from "node:net";
 import type { Test } from "tap";
 import type { ReadingPace } from "../../agent/api/http/answer-deadline.ts";
-import type { ApiLimits } from "../../agent/api/http/request-budget.ts";
+import type { ApiLimits } from "../../agent/api/http/request-limits.ts";
 import type { Observer } from "../../agent/api/observer.ts";
 import type { FleetControl } from "../../agent/api/routes/cluster-handler.ts";
 import { type ApiTimeouts, startApiServer } from "../../agent/api/start-api-server.ts";

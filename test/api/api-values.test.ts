@@ -4,10 +4,10 @@ import type { Door } from "../../agent/api/http/api-request.ts";
 import { createRequestGuard } from "../../agent/api/http/gate.ts";
 import { parseJson } from "../../agent/api/http/parse-json.ts";
 import { QueryString } from "../../agent/api/http/query-string.ts";
-import { RequestBudget } from "../../agent/api/http/request-budget.ts";
 import { type JsonValue, writeJson } from "../../agent/api/http/write-json.ts";
 import { encodeResults } from "../../agent/api/routes/encode-results.ts";
 import { parseStatements } from "../../agent/api/routes/parse-statements.ts";
+import { Budget } from "../../agent/platform/budget.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { StatementResult } from "../../agent/store/data/types.ts";
 
@@ -308,8 +308,8 @@ t.test("createRequestGuard() lets programs in and other sites' pages out", async
   }
 });
 
-t.test("RequestBudget gives back what ended, and refuses what is too much", async (t) => {
-  const budget = new RequestBudget({ requestsMax: 2, bytesMax: 10 });
+t.test("Budget gives back what ended, and refuses what is too much", async (t) => {
+  const budget = new Budget({ requestsMax: 2, bytesMax: 10 });
   let end: () => void = () => undefined;
   const first = budget.run(async (claim) => {
     claim(8);

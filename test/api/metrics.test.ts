@@ -1,8 +1,8 @@
 import { once } from "node:events";
 import { connect } from "node:net";
 import t from "tap";
-import { DurationHistogram, MetricsText } from "../../agent/api/http/metrics-text.ts";
 import { createLineLogger } from "../../agent/platform/logger.ts";
+import { DurationHistogram, MetricsText } from "../../agent/platform/metrics-text.ts";
 import { until } from "../cluster/until.ts";
 import { post, start } from "./api-fixture.ts";
 import { type MetricFamily, parseMetrics } from "./parse-metrics.ts";

@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import t, { type Test } from "tap";
 import { sendRequest } from "../../agent/cli/api-client.ts";
-import { listenOnPath } from "../../agent/platform/listen-on-path.ts";
+import { listenOnPath } from "../../agent/platform/listen.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 import { start } from "./api-fixture.ts";
 import { sampleStatus } from "./sample-status.ts";

@@ -65,7 +65,7 @@ const FOLDERS = {
   },
   etcd: {
     folders: [
-      ...["api/http/side-doors.ts", "api/http/request-budget.ts", "api/routes/redirect-to-leader.ts"],
+      ...["api/routes/redirect-to-leader.ts"],
       ...["config/setting-kind.ts", "tls", "membership", "replica", "store", "platform"],
     ],
     packages: ["node:crypto", "node:http", "node:http2", "node:net", "node:tls"],
@@ -80,7 +80,7 @@ const FOLDERS = {
   kubernetes: {
     rooms: [".", "host", "node"],
     folders: [
-      ...["api/http/side-doors.ts", "api/http/metrics-text.ts", "discovery/broker-links.ts", "config"],
+      ...["discovery/broker-links.ts", "config"],
       ...["tls", "security/keys", "failover", "placement/measure/machine-watch.ts"],
       ...["membership", "replica", "bus", "platform"],
     ],

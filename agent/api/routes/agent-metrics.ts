@@ -2,8 +2,8 @@ import type { BackupReport } from "../../membership/lifecycle/scheduled-backups.
 import { type AgentScore, type AgentStatus, RAFT_ROLES } from "../../membership/view/agent-status.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { ProcessUsage } from "../../platform/files/system-files.ts";
+import { DurationHistogram, MetricsText, type Sample } from "../../platform/metrics-text.ts";
 import type { SqlService } from "../../replica/sql-service.ts";
-import { DurationHistogram, MetricsText, type Sample } from "../http/metrics-text.ts";
 
 /** Everything that `/metrics` tells, as it is at one moment. */
 export interface AgentFigures {

@@ -7,7 +7,7 @@ import type { BackupRequest, DatabaseService } from "../../replica/sql-service.t
 import type { ApiRequest, Outgoing } from "../http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
-import type { ApiLimits } from "../http/request-budget.ts";
+import type { ApiLimits } from "../http/request-limits.ts";
 
 /** Backups on their way to clients: each takes room on the disk until its client has it, or is cut off for being slow. */
 const SENT_MAX = 4;

@@ -5,7 +5,7 @@ import { type ApiRequest, readBody } from "../http/api-request.ts";
 import type { Answer } from "../http/error-response.ts";
 import type { KeyControl } from "../http/gate.ts";
 import { QueryString } from "../http/query-string.ts";
-import type { ApiLimits } from "../http/request-budget.ts";
+import type { ApiLimits } from "../http/request-limits.ts";
 import { writeJson } from "../http/write-json.ts";
 
 /** What an operator may do to the cluster through one of its nodes. */

@@ -10,7 +10,7 @@ import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
 import type { ReadingPace } from "../http/answer-deadline.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import { QueryString } from "../http/query-string.ts";
-import type { ApiLimits } from "../http/request-budget.ts";
+import type { ApiLimits } from "../http/request-limits.ts";
 import type { CommandResult } from "../http/service-types.ts";
 import type { TextPieces } from "../http/write-json.ts";
 import type { KeySpaceAccess } from "./backup-handler.ts";

@@ -1,5 +1,6 @@
 import type { IncomingHttpHeaders } from "node:http";
 import { isOwnKind } from "../../membership/own-kinds.ts";
+import type { Budget } from "../../platform/budget.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
@@ -8,7 +9,7 @@ import { withDeadline } from "../http/answer-deadline.ts";
 import { type ApiRequest, readBody } from "../http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
-import type { ApiLimits, RequestBudget } from "../http/request-budget.ts";
+import type { ApiLimits } from "../http/request-limits.ts";
 import type { ObjectPrecondition, ObjectWrite } from "../http/service-types.ts";
 import type { UnsentAnswers } from "../http/unsent-answers.ts";
 import { encodeObjectList, parseAfter, parseObjectKey, parseObjectPath } from "./object-path.ts";
@@ -21,7 +22,7 @@ const BYTES_HEADERS = { ...JSON_HEADERS, "content-type": "application/octet-stre
 export class ObjectHandler {
   readonly #objects: ObjectsService;
   readonly #limits: ApiLimits;
-  readonly #budget: RequestBudget;
+  readonly #budget: Budget;
   readonly #unsent: UnsentAnswers;
   readonly #clock: Clock;
   readonly #watches: WatchHandler;
@@ -29,7 +30,7 @@ export class ObjectHandler {
   constructor(parts: {
     readonly objects: ObjectsService;
     readonly limits: ApiLimits;
-    readonly budget: RequestBudget;
+    readonly budget: Budget;
     readonly unsent: UnsentAnswers;
     readonly clock: Clock;
     readonly watches: WatchHandler;

@@ -1,4 +1,5 @@
 import type { Socket } from "node:net";
+import type { Budget } from "../../platform/budget.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { areReads } from "../../replica/split-script.ts";
@@ -6,7 +7,7 @@ import { READ_LEVELS, type ReadLevel, type SqlService } from "../../replica/sql-
 import { withDeadline } from "../http/answer-deadline.ts";
 import { type ApiRequest, readBody } from "../http/api-request.ts";
 import { QueryString } from "../http/query-string.ts";
-import type { ApiLimits, RequestBudget } from "../http/request-budget.ts";
+import type { ApiLimits } from "../http/request-limits.ts";
 import type { CommandResult, SqlStatement } from "../http/service-types.ts";
 import type { UnsentAnswers } from "../http/unsent-answers.ts";
 import { type TextPieces, writeJson } from "../http/write-json.ts";
@@ -18,7 +19,7 @@ import type { QueuedWrites } from "./queued-writes.ts";
 export class SqlHandler {
   readonly #sql: SqlService;
   readonly #limits: ApiLimits;
-  readonly #budget: RequestBudget;
+  readonly #budget: Budget;
   readonly #unsent: UnsentAnswers;
   readonly #clock: Clock;
   readonly #queue: QueuedWrites;
@@ -28,7 +29,7 @@ export class SqlHandler {
     readonly sql: SqlService;
     readonly queue: QueuedWrites;
     readonly limits: ApiLimits;
-    readonly budget: RequestBudget;
+    readonly budget: Budget;
     readonly unsent: UnsentAnswers;
     readonly clock: Clock;
   }) {

@@ -8,7 +8,7 @@ import { withDeadline } from "../http/answer-deadline.ts";
 import type { ApiRequest } from "../http/api-request.ts";
 import { type Answer, errorResponse, JSON_HEADERS } from "../http/error-response.ts";
 import type { QueryString } from "../http/query-string.ts";
-import type { ApiLimits } from "../http/request-budget.ts";
+import type { ApiLimits } from "../http/request-limits.ts";
 import type { ObjectChange, ObjectFilter } from "../http/service-types.ts";
 import { encodeObjectChange, parseObjectPath } from "./object-path.ts";
 

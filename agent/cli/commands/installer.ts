@@ -13,7 +13,7 @@ import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { systemFilesAt } from "../../platform/files/system-files.ts";
-import { listenOnPath } from "../../platform/listen-on-path.ts";
+import { listenOnPath } from "../../platform/listen.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { systemRandom as random } from "../../platform/random.ts";
 import { passedFd } from "../../platform/service-manager.ts";

@@ -22,7 +22,7 @@ import { askHost } from "../../kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../kubernetes/installation.ts";
 import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
-import { listenOnPath } from "../../platform/listen-on-path.ts";
+import { listenOnPath } from "../../platform/listen.ts";
 import { createLineLogger } from "../../platform/logger.ts";
 import { passedFd } from "../../platform/service-manager.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";

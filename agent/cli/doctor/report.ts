@@ -5,7 +5,7 @@ import { LiveSettings } from "../../parts/live-settings.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { VERSION } from "../help-text.ts";
+import { VERSION } from "../../platform/version.ts";
 import { type Box, toError } from "./box.ts";
 import type { NamedFinding } from "./checks.ts";
 

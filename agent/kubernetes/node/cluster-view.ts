@@ -1,6 +1,6 @@
-import { MetricsText, type Sample } from "../../api/http/metrics-text.ts";
 import type { Outage, Takeovers } from "../../failover/lease.ts";
 import type { PodId } from "../../failover/records.ts";
+import { MetricsText, type Sample } from "../../platform/metrics-text.ts";
 import { CONTROLLERS, PROGRAMS } from "../box-spec.ts";
 import type { BoxReport, BoxState, KubernetesReport } from "../report.ts";
 import type { LocalVolume } from "./local-path.ts";

@@ -1,12 +1,12 @@
 import type { KeyObject } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
-import type { ListenAddress } from "../../api/http/side-doors.ts";
 import type { Bus } from "../../bus/bus.ts";
 import type { Settings } from "../../config/settings.ts";
 import type { Failover } from "../../failover/failover.ts";
 import type { LocalPods } from "../../failover/lease.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import type { ListenAddress } from "../../platform/listen.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";

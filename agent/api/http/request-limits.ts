@@ -1,54 +1,6 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
-import { TrivetError } from "../../platform/trivet-error.ts";
 import { describeError } from "./error-response.ts";
-
-/** Bounds what all requests together may hold at any time. */
-export class RequestBudget {
-  readonly #requestsMax: number;
-  readonly #bytesMax: number;
-  #requests = 0;
-  #bytes = 0;
-
-  constructor(limits: { readonly requestsMax: number; readonly bytesMax: number }) {
-    this.#requestsMax = limits.requestsMax;
-    this.#bytesMax = limits.bytesMax;
-  }
-
-  /** What is held now. */
-  get requests(): number {
-    return this.#requests;
-  }
-
-  get bytes(): number {
-    return this.#bytes;
-  }
-
-  /** Runs one request with a claim that it may add bytes to; everything is given back when it ends. */
-  async run<T>(handle: (claim: (bytes: number) => void) => Promise<T>): Promise<T> {
-    if (this.#requests >= this.#requestsMax) throw overloaded(`${this.#requestsMax} requests`);
-    this.#requests++;
-    let claimed = 0;
-    try {
-      return await handle((bytes) => {
-        if (this.#bytes + bytes > this.#bytesMax)
-          throw overloaded(`${this.#bytesMax} bytes of request bodies`);
-        this.#bytes += bytes;
-        claimed += bytes;
-      });
-    } finally {
-      this.#requests--;
-      this.#bytes -= claimed;
-    }
-  }
-}
-
-function overloaded(limit: string): TrivetError {
-  return new TrivetError(
-    "overloaded",
-    `Overloaded: this node is at its limit of ${limit}. Nothing was changed. Try again.`,
-  );
-}
 
 /** How many requests of a connection may wait for the one before them. */
 const WAITING_MAX = 100;
