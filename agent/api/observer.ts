@@ -3,6 +3,7 @@ import type { FailoverReport } from "../failover/report.ts";
 import type { FleetReport } from "../fleet/site/fleet-report.ts";
 import type { KubernetesReport } from "../kubernetes/report.ts";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
+import { localApisOf } from "../membership/view/api-along.ts";
 import type { Journal, JournalEvent } from "../membership/view/journal.ts";
 import type { NodeInSight } from "../membership/view/nodes-in-sight.ts";
 import type { Budget } from "../platform/budget.ts";
@@ -15,7 +16,6 @@ import { type Answer, JSON_HEADERS } from "./http/error-response.ts";
 import type { Router } from "./http/router.ts";
 import type { UnsentAnswers } from "./http/unsent-answers.ts";
 import { type AgentFigures, metricsOf, SqlTimes, timedSql } from "./routes/agent-metrics.ts";
-import { localApisOf } from "./routes/redirect-to-leader.ts";
 import { type HistorySample, WriteHistory } from "./write-history.ts";
 
 /** What it is told by the other parts, each time that somebody looks. */

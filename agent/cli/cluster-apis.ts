@@ -1,5 +1,5 @@
-import { localApisOf } from "../api/routes/redirect-to-leader.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
+import { localApisOf } from "../membership/view/api-along.ts";
 import { requestApi } from "./api-client.ts";
 import { type ApiAddress, apisOf, DEFAULT_API, givenUrls } from "./api-flags.ts";
 import type { CommandIo, ParsedArguments } from "./command.ts";

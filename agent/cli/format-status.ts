@@ -1,8 +1,8 @@
-import { apiAlong } from "../api/routes/redirect-to-leader.ts";
 import type { FailoverReport } from "../failover/report.ts";
 import type { FleetNote, FleetReport } from "../fleet/site/fleet-report.ts";
 import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
 import type { AgentStatus, MemberStatus } from "../membership/view/agent-status.ts";
+import { apiAlong } from "../membership/view/api-along.ts";
 import { describeTime } from "../placement/plan/explain.ts";
 import { type ApiAnswer, answerIn, refusalIn } from "./api-client.ts";
 import { drawTable, printable, type TextColumn } from "./text-table.ts";

@@ -1,5 +1,5 @@
 import type { Overview } from "../api/observer.ts";
-import { apiAlong } from "../api/routes/redirect-to-leader.ts";
+import { apiAlong } from "../membership/view/api-along.ts";
 import { type NodeInSight, partOf } from "../membership/view/nodes-in-sight.ts";
 import { describeBytes } from "../placement/score.ts";
 

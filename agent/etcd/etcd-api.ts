@@ -1,5 +1,5 @@
-import { apiAlong } from "../api/routes/redirect-to-leader.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
+import { apiAlong } from "../membership/view/api-along.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { Message } from "../platform/protobuf.ts";
 import type { Random } from "../platform/random.ts";

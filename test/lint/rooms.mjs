@@ -64,10 +64,7 @@ const FOLDERS = {
     packages: ["node:crypto", "node:events", "node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
   },
   etcd: {
-    folders: [
-      ...["api/routes/redirect-to-leader.ts"],
-      ...["config/setting-kind.ts", "tls", "membership", "replica", "store", "platform"],
-    ],
+    folders: ["config/setting-kind.ts", "tls", "membership", "replica", "store", "platform"],
     packages: ["node:crypto", "node:http", "node:http2", "node:net", "node:tls"],
   },
   failover: {
