@@ -1,7 +1,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import type { Bus } from "../bus/bus.ts";
+import type { KubernetesMode } from "../config/kubernetes-mode.ts";
 import type { Settings } from "../config/settings.ts";
-import type { KubernetesMode } from "../kubernetes/installation.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import { type Clock, pauseAtMost, type Timer } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";

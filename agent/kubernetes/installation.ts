@@ -1,5 +1,6 @@
 import { existsSync } from "node:fs";
 import { freemem } from "node:os";
+import type { KubernetesMode } from "../config/kubernetes-mode.ts";
 import type { Settings } from "../config/settings.ts";
 import { readWholeFile, replaceWholeFile } from "../platform/files/atomic-file.ts";
 import type { Directory } from "../platform/files/directory.ts";
@@ -17,12 +18,6 @@ export const STATE_DIRECTORY = "/var/lib/trivet-kubernetes";
 const MEMORY_BYTES_MIN = 2 ** 30;
 /** In the data directory of a box that was found too small. */
 const SMALL_FILE = "too-small-for-kubernetes";
-
-/**
- * `vote`, `off`: as the setting says, so something may be left to stop. `small`: it was meant to run Kubernetes, and only votes for want of
- * memory. `absent`: nobody has asked for it.
- */
-export type KubernetesMode = "on" | "vote" | "small" | "off" | "absent";
 
 /**
  * Only the service (`manager` is not null) acts by itself: an agent that somebody starts by hand must not touch the box's Kubernetes. The

@@ -1,13 +1,14 @@
 import type { Observer } from "../api/observer.ts";
 import { type ApiServer, startApiServer } from "../api/start-api-server.ts";
 import type { Bus } from "../bus/bus.ts";
+import type { KubernetesMode } from "../config/kubernetes-mode.ts";
 import { isLoopbackHost } from "../config/setting-kind.ts";
 import type { Settings } from "../config/settings.ts";
 import type { Discovery } from "../discovery/discovery.ts";
 import type { EtcdServer } from "../etcd/start-etcd-server.ts";
 import type { Failover } from "../failover/failover.ts";
 import { FleetSite } from "../fleet/site/fleet-site.ts";
-import { ETCD_SOCKET, type KubernetesMode } from "../kubernetes/installation.ts";
+import { ETCD_SOCKET } from "../kubernetes/installation.ts";
 import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
 import type { DataDirectory } from "../membership/data/data-directory.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";

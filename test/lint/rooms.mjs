@@ -68,10 +68,7 @@ const FOLDERS = {
     packages: ["node:crypto", "node:http", "node:http2", "node:net", "node:tls"],
   },
   failover: {
-    folders: [
-      ...["kubernetes/installation.ts", "store/data/objects.ts"],
-      ...["config", "membership", "replica", "bus", "platform"],
-    ],
+    folders: ["store/data/objects.ts", "config", "membership", "replica", "bus", "platform"],
     packages: ["node:*"],
   },
   kubernetes: {
