@@ -5,7 +5,7 @@ import { Consensus } from "../../agent/replica/consensus/consensus.ts";
 import { foundCluster } from "../../agent/replica/consensus/found-cluster.ts";
 import { Leadership } from "../../agent/replica/member/leadership.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
-import type { CopyFault } from "../../agent/replica/snapshot-want.ts";
+import type { ReplicaFault } from "../../agent/replica/snapshot-request.ts";
 import { Waiters } from "../../agent/replica/waiters.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
@@ -24,7 +24,7 @@ export class Trio {
   readonly leaderships: Leadership[] = [];
   readonly failures: unknown[] = [];
   /** Of the members: why their copy of the data is out of use. */
-  readonly copies: { fault: CopyFault | null }[] = [];
+  readonly copies: { fault: ReplicaFault | null }[] = [];
   /** The logs of these members take no entries. */
   readonly full = new Set<number>();
   /** A command that was proposed to some member waits for its answer. */

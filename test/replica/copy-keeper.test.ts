@@ -1,7 +1,7 @@
 import { t } from "tap";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
-import { CopyKeeper } from "../../agent/replica/snapshot/copy-keeper.ts";
+import { SnapshotManager } from "../../agent/replica/snapshot/snapshot-manager.ts";
 import { SnapshotServer } from "../../agent/replica/snapshot/snapshot-server.ts";
 import { OPEN_REQUEST, SNAPSHOT_OPEN } from "../../agent/replica/snapshot/snapshot-wire.ts";
 import type { LogPosition } from "../../agent/store/data/types.ts";
@@ -68,7 +68,7 @@ function startKeeper(turnstiles: {
   const lack = { bytes: 0 };
   const forked = { isFound: false };
   let damage = turnstiles.damage ?? null;
-  const keeper = new CopyKeeper({
+  const keeper = new SnapshotManager({
     ...common,
     store: {
       openSnapshot: () => copy.openSnapshot(),
@@ -127,27 +127,30 @@ function startKeeper(turnstiles: {
   return { keeper, copy, installed, failures, applier, lack, openFrom, run };
 }
 
-t.test("CopyKeeper installs for a copy that was found to differ meanwhile only what will do", async (t) => {
-  const hold = new Turnstile();
-  const { keeper, copy, installed, failures, run } = startKeeper({ hold });
-  // Its log begins behind ours, though another one leads by now: any copy of it will do.
-  keeper.needed(a);
-  await run(() => hold.isReached);
-  t.equal(copy.discarded, 0);
-  keeper.quarantine("diverged");
-  hold.letGo();
-  await run(() => hold.isReached);
-  t.equal(copy.discarded, 1);
-  hold.letGo();
-  await run(() => installed.length > 0);
-  t.match(installed, [{ index: 60 }], "the present leader's");
-  t.equal(keeper.fault, null);
-  t.strictSame(failures, []);
-  keeper.stop();
-});
+t.test(
+  "SnapshotManager installs for a copy that was found to differ meanwhile only what will do",
+  async (t) => {
+    const hold = new Turnstile();
+    const { keeper, copy, installed, failures, run } = startKeeper({ hold });
+    // Its log begins behind ours, though another one leads by now: any copy of it will do.
+    keeper.needed(a);
+    await run(() => hold.isReached);
+    t.equal(copy.discarded, 0);
+    keeper.quarantine("diverged");
+    hold.letGo();
+    await run(() => hold.isReached);
+    t.equal(copy.discarded, 1);
+    hold.letGo();
+    await run(() => installed.length > 0);
+    t.match(installed, [{ index: 60 }], "the present leader's");
+    t.equal(keeper.fault, null);
+    t.strictSame(failures, []);
+    keeper.stop();
+  },
+);
 
 t.test(
-  "CopyKeeper fetches once more where a copy is found to differ while another one is installed",
+  "SnapshotManager fetches once more where a copy is found to differ while another one is installed",
   async (t) => {
     const install = new Turnstile();
     const { keeper, installed, failures, applier, run } = startKeeper({ install });
@@ -172,7 +175,7 @@ t.test(
 const DAMAGE = "app.db: page 4 of 9 is not what was written";
 
 t.test(
-  "CopyKeeper replaces a copy with a damaged page by one of any member that has a whole one",
+  "SnapshotManager replaces a copy with a damaged page by one of any member that has a whole one",
   async (t) => {
     const install = new Turnstile();
     const refusing = new Set([B]);
@@ -194,7 +197,7 @@ t.test(
 );
 
 t.test(
-  "CopyKeeper serves a copy with a damaged page while nobody has a whole one, and gives it to nobody",
+  "SnapshotManager serves a copy with a damaged page while nobody has a whole one, and gives it to nobody",
   async (t) => {
     const refusing = new Set([A, B]);
     const { keeper, copy, installed, failures, applier, openFrom, run } = startKeeper({
@@ -227,7 +230,7 @@ t.test(
 );
 
 t.test(
-  "CopyKeeper finds a copy to differ whose damaged page is being replaced: only the leader's will do",
+  "SnapshotManager finds a copy to differ whose damaged page is being replaced: only the leader's will do",
   async (t) => {
     const install = new Turnstile();
     const refusing = new Set([B]);
@@ -248,7 +251,7 @@ t.test(
   },
 );
 
-t.test("CopyKeeper uses a copy again if the one that it differs from is damaged", async (t) => {
+t.test("SnapshotManager uses a copy again if the one that it differs from is damaged", async (t) => {
   const refusing = new Set([B]);
   const { keeper, installed, failures, applier, run } = startKeeper({ refusing, refusal: "copy-damaged" });
   keeper.quarantine("diverged", b);
@@ -260,24 +263,27 @@ t.test("CopyKeeper uses a copy again if the one that it differs from is damaged"
   keeper.stop();
 });
 
-t.test("CopyKeeper serves a copy with a damaged page while there is no room for a whole one", async (t) => {
-  const { keeper, installed, failures, applier, lack, run } = startKeeper({ damage: DAMAGE });
-  lack.bytes = 5;
-  const faults = new Set<unknown>();
-  keeper.progressed();
-  let passedMs = 0;
-  await run(() => {
-    faults.add(keeper.fault);
-    passedMs += 1;
-    return passedMs > 20_000;
-  });
-  t.strictSame([...faults], [null]);
-  t.equal(keeper.lackBytes, 5);
-  t.strictSame(installed, []);
-  lack.bytes = 0;
-  await run(() => installed.length > 0);
-  await run(() => applier.isReleased);
-  t.ok(keeper.isWhole);
-  t.strictSame(failures, []);
-  keeper.stop();
-});
+t.test(
+  "SnapshotManager serves a copy with a damaged page while there is no room for a whole one",
+  async (t) => {
+    const { keeper, installed, failures, applier, lack, run } = startKeeper({ damage: DAMAGE });
+    lack.bytes = 5;
+    const faults = new Set<unknown>();
+    keeper.progressed();
+    let passedMs = 0;
+    await run(() => {
+      faults.add(keeper.fault);
+      passedMs += 1;
+      return passedMs > 20_000;
+    });
+    t.strictSame([...faults], [null]);
+    t.equal(keeper.lackBytes, 5);
+    t.strictSame(installed, []);
+    lack.bytes = 0;
+    await run(() => installed.length > 0);
+    await run(() => applier.isReleased);
+    t.ok(keeper.isWhole);
+    t.strictSame(failures, []);
+    keeper.stop();
+  },
+);

@@ -9,7 +9,11 @@ import {
   PIECE_REQUEST,
   SNAPSHOT_OPEN,
 } from "../../agent/replica/snapshot/snapshot-wire.ts";
-import { isNeeded, type SnapshotWant, type WantingMember } from "../../agent/replica/snapshot-want.ts";
+import {
+  isNeeded,
+  type RequestingMember,
+  type SnapshotRequest,
+} from "../../agent/replica/snapshot-request.ts";
 import { snapshotFailed } from "../../agent/store/data/snapshot.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { systemError } from "../platform/memory-directory.ts";
@@ -107,7 +111,7 @@ class Scene {
     });
   }
 
-  #member(): WantingMember {
+  #member(): RequestingMember {
     const [leader = null, ...others] = this.sources.map((node) => memberIdOf(node, "00000001"));
     return {
       ...{ id: memberIdOf(Z, "00000001"), leader },
@@ -117,7 +121,7 @@ class Scene {
     };
   }
 
-  want(want: SnapshotWant = { reason: "empty" }): void {
+  want(want: SnapshotRequest = { reason: "empty" }): void {
     this.isSettled = false;
     this.fetcher.want(want);
   }

@@ -3,7 +3,7 @@ import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { CopyHolder } from "../../replica/client/copy-client.ts";
 import type { Leader } from "../../replica/member/leadership.ts";
 import { isMemberId, nodeIdOf } from "../../replica/member-id.ts";
-import type { CopyFault } from "../../replica/snapshot-want.ts";
+import type { ReplicaFault } from "../../replica/snapshot-request.ts";
 import { leadersOf } from "../ask-leaders.ts";
 import { isAmong, type Members, type PresentMembers } from "../member-sets.ts";
 import { mayStandIn, troubleCodesOf } from "./trouble.ts";
@@ -97,7 +97,7 @@ export function isMember(
 /** Where reads that come to this node are answered. A member that nobody can stand in for refuses them itself. */
 export function placeOfReads(state: {
   readonly isMember: boolean;
-  readonly copyFault: CopyFault | null;
+  readonly copyFault: ReplicaFault | null;
   /** Another node has a sound copy. */
   readonly othersHaveCopy: boolean;
 }): "here" | "elsewhere" | "nowhere" {

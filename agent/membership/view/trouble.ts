@@ -5,7 +5,7 @@ import { isBehind } from "../../replica/consensus/apply-lag.ts";
 import { describeLack, describeRoom } from "../../replica/disk-state.ts";
 import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import type { DiskWatch } from "../../replica/snapshot/disk-watch.ts";
-import type { CopyFault } from "../../replica/snapshot-want.ts";
+import type { ReplicaFault } from "../../replica/snapshot-request.ts";
 import type { Damage } from "../data/open-storage.ts";
 
 /** What may be wrong with a node. Others hear of it by these words, which follow the node's name. */
@@ -63,7 +63,7 @@ export function troubleCodesOf({ up, presence }: Peer): readonly TroubleCode[] {
 
 const UNTIL_SNAPSHOT = "It serves no data until it has downloaded a snapshot from another node.";
 
-const COPY_TROUBLES: Readonly<Record<CopyFault, Trouble>> = {
+const COPY_TROUBLES: Readonly<Record<ReplicaFault, Trouble>> = {
   empty: { code: "incomplete", text: `This node's database is incomplete. ${UNTIL_SNAPSHOT}` },
   diverged: {
     code: "diverged",

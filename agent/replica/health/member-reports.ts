@@ -13,7 +13,7 @@ import type { Replica } from "../member/replica.ts";
 import { isStuck } from "../member/replica-status.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
-import type { CopyKeeper } from "../snapshot/copy-keeper.ts";
+import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
 import { notLeader } from "../sql-errors.ts";
 import { MEMBER_REPORT, type MemberReport, VERDICT, type Verdict } from "./report-wire.ts";
 
@@ -31,7 +31,7 @@ const UNDECIDED_MS = 10_000;
 interface MemberReportsOptions {
   readonly replica: Pick<Replica, "status" | "onApplied" | "onInstalled"> & {
     readonly leadership: Pick<Leadership, "present" | "isLeader" | "leadsIn" | "yieldTo">;
-    readonly copy: Pick<CopyKeeper, "quarantine">;
+    readonly copy: Pick<SnapshotManager, "quarantine">;
   };
   readonly digest: () => ResultDigest;
   readonly disk: () => DiskState;

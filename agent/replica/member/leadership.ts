@@ -8,7 +8,7 @@ import type { MemberId } from "../../raft/types.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import { Deadline } from "../deadline.ts";
 import { nodeIdOf } from "../member-id.ts";
-import type { CopyKeeper } from "../snapshot/copy-keeper.ts";
+import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
 import { noLeader, stopping, writeTimeout } from "../sql-errors.ts";
 import type { Waiters } from "../waiters.ts";
 
@@ -35,7 +35,7 @@ interface LeadershipOptions {
     leaderLost(leader: MemberId, delayMs: number): void;
     wake(member: MemberId): void;
   };
-  readonly copy: Pick<CopyKeeper, "fault">;
+  readonly copy: Pick<SnapshotManager, "fault">;
   /** True while commands that were proposed here wait for their answer. */
   readonly isAnswering: () => boolean;
   readonly waiters: Waiters;

@@ -6,9 +6,9 @@ import type { Applier } from "../consensus/applier.ts";
 import type { ApplyLag } from "../consensus/apply-lag.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import type { EntryWait } from "../consensus/log-writes.ts";
-import type { CopyKeeper } from "../snapshot/copy-keeper.ts";
 import type { SnapshotProgress } from "../snapshot/snapshot-fetcher.ts";
-import type { CopyFault } from "../snapshot-want.ts";
+import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
+import type { ReplicaFault } from "../snapshot-request.ts";
 
 export interface ReplicaStatus {
   readonly memberId: MemberId;
@@ -43,7 +43,7 @@ export interface ReplicaStatus {
   /** How much more room the disk must have before another member's copy is fetched, bytes; 0 if none waits for that. */
   readonly copyLackBytes: number;
   /** Why this member's copy is not served; null if it is. */
-  readonly copyFault: CopyFault | null;
+  readonly copyFault: ReplicaFault | null;
   /** See `Store.toleratedDamage`. */
   readonly copyDamage: string | null;
 }
@@ -69,7 +69,7 @@ export function replicaStatusOf(parts: {
   readonly consensus: Pick<Consensus, "raft" | "entryWait">;
   readonly applier: Applier;
   readonly lag: ApplyLag;
-  readonly copy: CopyKeeper;
+  readonly copy: SnapshotManager;
   readonly store: Pick<Store, "silentMs" | "hungMs" | "toleratedDamage">;
 }): ReplicaStatus {
   const { consensus, applier, lag, copy, store } = parts;

@@ -17,8 +17,8 @@ import { boundOf, LogRetention } from "../consensus/log-retention.ts";
 import { LogTime } from "../consensus/log-time.ts";
 import { placedConfiguration } from "../consensus/membership-record.ts";
 import type { ReplicaLog, Transport } from "../ports.ts";
-import { CopyKeeper } from "../snapshot/copy-keeper.ts";
 import { CopyRoom, type CopyRoomOptions } from "../snapshot/copy-room.ts";
+import { SnapshotManager } from "../snapshot/snapshot-manager.ts";
 import { stopping } from "../sql-errors.ts";
 import { Waiters } from "../waiters.ts";
 import type { Brake } from "./backpressure.ts";
@@ -69,7 +69,7 @@ export class Replica {
   readonly proposer: Proposer;
   readonly reads: IndexReads;
   readonly members: MemberChanges;
-  readonly copy: CopyKeeper;
+  readonly copy: SnapshotManager;
   readonly logTime: LogTime;
   readonly #options: ReplicaOptions;
   readonly #consensus: Consensus;
@@ -113,7 +113,7 @@ export class Replica {
       onBatch: () => this.#onBatch(),
     });
     this.#applier = applier;
-    const copy = new CopyKeeper({
+    const copy = new SnapshotManager({
       ...options,
       ...{ raft, applier, onFailed },
       room: new CopyRoom({

@@ -15,7 +15,7 @@ import type { LogPosition } from "../../store/data/types.ts";
 import { isStoreEnded } from "../../store/store.ts";
 import { describeLack } from "../disk-state.ts";
 import type { Transport } from "../ports.ts";
-import { isNeeded, minIndexOf, type SnapshotWant, type WantingMember } from "../snapshot-want.ts";
+import { isNeeded, minIndexOf, type RequestingMember, type SnapshotRequest } from "../snapshot-request.ts";
 import type { CopyRoom } from "./copy-room.ts";
 import { askSource, SnapshotDownload } from "./snapshot-download.ts";
 import {
@@ -69,9 +69,9 @@ interface SnapshotFetcherOptions {
   /** How long a source may take to answer a request. */
   readonly silenceMs: () => number;
   /** Where the member stands now. */
-  readonly member: () => WantingMember;
+  readonly member: () => RequestingMember;
   /** A source has one open, for this want, and there is room for it. Rejects if it must not be installed. */
-  readonly onOpened: (want: SnapshotWant, manifest: SnapshotManifest, source: string) => Promise<void>;
+  readonly onOpened: (want: SnapshotRequest, manifest: SnapshotManifest, source: string) => Promise<void>;
   /** Why a source gave none, or not all of it. */
   readonly onRefused: (error: TrivetError) => Promise<void>;
   /** The try has ended, and nothing is on its way. */
@@ -80,7 +80,7 @@ interface SnapshotFetcherOptions {
   readonly install: (
     receiver: SnapshotReceiver,
     manifest: SnapshotManifest,
-    want: SnapshotWant,
+    want: SnapshotRequest,
   ) => Promise<void>;
   readonly onFailed: (error: unknown) => void;
 }
@@ -99,7 +99,7 @@ export class SnapshotFetcher {
   #trying = new AbortController();
   readonly #backoff: Backoff;
   readonly #choice: SourceChoice;
-  #want: SnapshotWant | null = null;
+  #want: SnapshotRequest | null = null;
   /** What a source has open for this member: it is told when that is of no use any more. */
   #opened: { readonly source: string; readonly id: string } | null = null;
   /** Of what is open; null until it is begun. */
@@ -136,7 +136,7 @@ export class SnapshotFetcher {
   }
 
   /** Idempotent while one is wanted: only the newest want counts. */
-  want(want: SnapshotWant): void {
+  want(want: SnapshotRequest): void {
     this.#want = want;
     if (this.#stopping.signal.aborted) return;
     if (this.#isRunning) this.#maybeLeaveSource(want);
@@ -221,7 +221,7 @@ export class SnapshotFetcher {
   }
 
   /** The want that is met: its snapshot is installed, or not needed any more. Null: not yet. */
-  async #tryOnce(want: SnapshotWant): Promise<SnapshotWant | null> {
+  async #tryOnce(want: SnapshotRequest): Promise<SnapshotRequest | null> {
     this.#choice.rest();
     if (!(await this.#hasRoom())) return null;
     const current = this.#download?.source;
@@ -251,7 +251,7 @@ export class SnapshotFetcher {
   /** Says why, and keeps what is on its way only if it may go on. */
   async #failed(
     error: TrivetError,
-    tried: { readonly source: string; readonly want: SnapshotWant; readonly mayGoOn: boolean },
+    tried: { readonly source: string; readonly want: SnapshotRequest; readonly mayGoOn: boolean },
   ): Promise<void> {
     const { source: from, want, mayGoOn } = tried;
     const { code, cause, message: reason } = error;
@@ -271,12 +271,12 @@ export class SnapshotFetcher {
     if (!mayGoOn || isFull || stalledMs > patienceMs || code === "snapshot-gone") await this.#discard();
   }
 
-  #maybeLeaveSource(want: SnapshotWant): void {
+  #maybeLeaveSource(want: SnapshotRequest): void {
     const why = this.#choice.whyLeave(want, this.#download?.stalledMs ?? Number.POSITIVE_INFINITY);
     if (why !== null) this.#trying.abort(why);
   }
 
-  async #fetchFrom(source: string, want: SnapshotWant): Promise<SnapshotWant> {
+  async #fetchFrom(source: string, want: SnapshotRequest): Promise<SnapshotRequest> {
     const { member, onOpened, install } = this.#options;
     const { signal } = this.#trying;
     let opened = await this.#open(source, want);
@@ -303,7 +303,7 @@ export class SnapshotFetcher {
   }
 
   /** Of what was on its way, only that goes on which the source has open still. Rejects with `no-room` if there is none for it. */
-  async #open(source: string, want: SnapshotWant): Promise<OpenedSnapshot> {
+  async #open(source: string, want: SnapshotRequest): Promise<OpenedSnapshot> {
     const { clusterId, transport, logger, room, member } = this.#options;
     const { signal } = this.#trying;
     const onWorking = (): void => this.#choice.heard();
@@ -344,7 +344,7 @@ export class SnapshotFetcher {
     return this.#download;
   }
 
-  #isNeeded(want: SnapshotWant): boolean {
+  #isNeeded(want: SnapshotRequest): boolean {
     return isNeeded(want, this.#options.member());
   }
 

@@ -1,6 +1,6 @@
 import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type SnapshotWant, sourcesOf, type WantingMember } from "../snapshot-want.ts";
+import { type RequestingMember, type SnapshotRequest, sourcesOf } from "../snapshot-request.ts";
 
 /** A source that gives nothing for so long is left if another node leads by now: it may be cut off with the old leader, or be it. */
 const SILENT_MS = 1_000;
@@ -13,7 +13,7 @@ const OUTDONE = "snapshot-outdone";
 
 interface Asked {
   readonly source: string;
-  readonly reason: SnapshotWant["reason"];
+  readonly reason: SnapshotRequest["reason"];
   /** Whom it was best to ask when this one was. */
   readonly best: string;
   /** When it was asked, or has said that it is at work. */
@@ -23,12 +23,12 @@ interface Asked {
 /** Whom a member asks for a snapshot, and when it had better ask another one. */
 export class SourceChoice {
   readonly #clock: Clock;
-  readonly #member: () => WantingMember;
+  readonly #member: () => RequestingMember;
   #asked: Asked | null = null;
   /** Sources that were tried in vain. */
   #attempts = 0;
 
-  constructor(options: { readonly clock: Clock; readonly member: () => WantingMember }) {
+  constructor(options: { readonly clock: Clock; readonly member: () => RequestingMember }) {
     this.#clock = options.clock;
     this.#member = options.member;
   }
@@ -40,7 +40,7 @@ export class SourceChoice {
 
   /** Who is asked from now on; `current` as long as it will do. Null if there is nobody. `isBest`: nobody else would be better. */
   choose(
-    want: SnapshotWant,
+    want: SnapshotRequest,
     current: string | undefined,
   ): { readonly source: string; readonly isBest: boolean } | null {
     const sources = sourcesOf(want, this.#member());
@@ -74,7 +74,7 @@ export class SourceChoice {
   }
 
   /** Why the one that is asked had better be left now for another one; null if not. `stalledMs`: since it gave anything. */
-  whyLeave(want: SnapshotWant, stalledMs: number): TrivetError | null {
+  whyLeave(want: SnapshotRequest, stalledMs: number): TrivetError | null {
     const asked = this.#asked;
     if (asked === null) return null;
     const sources = sourcesOf(want, this.#member());

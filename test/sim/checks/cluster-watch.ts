@@ -5,7 +5,7 @@ import {
   EMPTY_CONFIGURATION,
   type PlacedConfiguration,
 } from "../../../agent/raft/types.ts";
-import type { CopyFault } from "../../../agent/replica/snapshot-want.ts";
+import type { ReplicaFault } from "../../../agent/replica/snapshot-request.ts";
 import type { LogPosition, StoreEntry } from "../../../agent/store/data/types.ts";
 import type { Effect } from "../model/model-file.ts";
 import { KnownEntries, LogWatch } from "./log-watch.ts";
@@ -118,7 +118,7 @@ export class ClusterWatch {
   }
 
   /** After every step of a member. */
-  observe(member: Standing, copyFault: CopyFault | null = null): void {
+  observe(member: Standing, copyFault: ReplicaFault | null = null): void {
     const { id, role, commitIndex } = member;
     this.#members.set(id, member);
     if (this.hasForked) {
@@ -259,7 +259,7 @@ export class ClusterWatch {
    * What a member goes by stands in its log, also when that was cut off and has grown again (Raft 6); or it is the last one of what the
    * log has forgotten. One that has lost its copy of the data may not know it.
    */
-  #checkInForce(member: Standing, copyFault: CopyFault | null): void {
+  #checkInForce(member: Standing, copyFault: ReplicaFault | null): void {
     const { id, base, configurationIndex: index } = member;
     if (index <= base.index) {
       const last = this.#configurations.findLast((placed) => placed.index <= base.index);

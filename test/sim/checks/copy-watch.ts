@@ -1,4 +1,4 @@
-import type { CopyFault } from "../../../agent/replica/snapshot-want.ts";
+import type { ReplicaFault } from "../../../agent/replica/snapshot-request.ts";
 import { type CopyState, type FileKind, FLIP } from "../model/model-file.ts";
 import { check } from "./violation.ts";
 
@@ -7,7 +7,7 @@ interface Known {
   /** Before the last change, and when that was. */
   before: string;
   changedMs: number;
-  fault: CopyFault | null;
+  fault: ReplicaFault | null;
   /** Infinite as long as it is a member that may speak. */
   goneMs: number;
 }
@@ -63,7 +63,7 @@ export class CopyWatch {
   }
 
   /** After each step of a member. */
-  observe(memberId: string, fault: CopyFault | null): void {
+  observe(memberId: string, fault: ReplicaFault | null): void {
     const member = this.#members.get(memberId);
     if (member === undefined || member.fault === fault) return;
     member.fault = fault;

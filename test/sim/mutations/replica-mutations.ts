@@ -196,7 +196,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "a copy that is put out of use goes on serving",
-    file: "replica/snapshot/copy-keeper.ts",
+    file: "replica/snapshot/snapshot-manager.ts",
     find: 'if (fault === null) return; throw new TrivetError("not-serving",',
     replace: 'return; throw new TrivetError("not-serving",',
     seeds: 300,

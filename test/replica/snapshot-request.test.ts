@@ -3,15 +3,15 @@ import { memberIdOf } from "../../agent/replica/member-id.ts";
 import {
   isNeeded,
   minIndexOf,
-  type SnapshotWant,
+  type RequestingMember,
+  type SnapshotRequest,
   sourcesOf,
-  type WantingMember,
-} from "../../agent/replica/snapshot-want.ts";
+} from "../../agent/replica/snapshot-request.ts";
 
 const [A, B, C] = ["a", "b", "c"].map((letter) => letter.repeat(32)) as [string, string, string];
 const [a, b, c] = [A, B, C].map((node) => memberIdOf(node, "00000001")) as [string, string, string];
 
-const MEMBER: WantingMember = {
+const MEMBER: RequestingMember = {
   id: c,
   leader: b,
   configuration: { voters: [a, b, c], outgoing: [], learners: [] },
@@ -21,8 +21,8 @@ const MEMBER: WantingMember = {
   fault: null,
   hasDamage: false,
 };
-const DIVERGED = { reason: "diverged", judge: a } as const satisfies SnapshotWant;
-const BEHIND: SnapshotWant = { reason: "behind", leader: a, commitIndex: 50 };
+const DIVERGED = { reason: "diverged", judge: a } as const satisfies SnapshotRequest;
+const BEHIND: SnapshotRequest = { reason: "behind", leader: a, commitIndex: 50 };
 
 t.test("who is behind needs a snapshot until the log brings what follows", async (t) => {
   t.ok(isNeeded(BEHIND, MEMBER));

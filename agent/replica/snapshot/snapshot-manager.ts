@@ -15,12 +15,17 @@ import type { Store } from "../../store/store.ts";
 import { placedConfiguration } from "../consensus/membership-record.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
-import { type CopyFault, minIndexOf, type SnapshotWant, type WantingMember } from "../snapshot-want.ts";
+import {
+  minIndexOf,
+  type ReplicaFault,
+  type RequestingMember,
+  type SnapshotRequest,
+} from "../snapshot-request.ts";
 import type { CopyRoom } from "./copy-room.ts";
 import { SnapshotFetcher, type SnapshotProgress } from "./snapshot-fetcher.ts";
 import { SnapshotServer } from "./snapshot-server.ts";
 
-interface CopyKeeperOptions {
+interface SnapshotManagerOptions {
   readonly clusterId: string;
   readonly store: SnapshotStore & Pick<Store, "toleratedDamage">;
   readonly transport: Transport;
@@ -52,7 +57,7 @@ interface CopyKeeperOptions {
   readonly onFailed: (error: unknown) => void;
 }
 
-const WHY_NOT_SERVING: Readonly<Record<CopyFault, string>> = {
+const WHY_NOT_SERVING: Readonly<Record<ReplicaFault, string>> = {
   empty: "is incomplete and is waiting for a snapshot",
   diverged: "has diverged and is waiting for a snapshot",
   damaged: "is corrupt and is waiting for a snapshot",
@@ -71,7 +76,7 @@ type CopyState =
   /** Sound as well, and installed: the log may not stand on it yet, which the store's word is kept for. */
   | { readonly kind: "installed" }
   /** Out of use. The store's word of an earlier installation stays, until another one is finished or the agent starts again. */
-  | { readonly kind: "faulty"; readonly fault: CopyFault };
+  | { readonly kind: "faulty"; readonly fault: ReplicaFault };
 
 /**
  * Keeps this member's copy of the data: gives it to others, and replaces it by another member's where the log cannot bring it up to
@@ -87,8 +92,8 @@ type CopyState =
  *     sound -> doubtful, once another member has a whole one open and there is room for it -> installed; or sound again, if that does
  *     not come
  */
-export class CopyKeeper {
-  readonly #options: CopyKeeperOptions;
+export class SnapshotManager {
+  readonly #options: SnapshotManagerOptions;
   readonly #server: SnapshotServer;
   readonly #fetcher: SnapshotFetcher;
   #state: CopyState = { kind: "sound" };
@@ -99,7 +104,7 @@ export class CopyKeeper {
   #isForked = false;
   #isStopped = false;
 
-  constructor(options: CopyKeeperOptions) {
+  constructor(options: SnapshotManagerOptions) {
     this.#options = options;
     this.#server = new SnapshotServer({
       ...options,
@@ -123,7 +128,7 @@ export class CopyKeeper {
   }
 
   /** Null while the copy can be trusted. Else nothing may be applied to it, read from it or given to others. */
-  get fault(): CopyFault | null {
+  get fault(): ReplicaFault | null {
     return this.#state.kind === "faulty" ? this.#state.fault : null;
   }
 
@@ -183,7 +188,7 @@ export class CopyKeeper {
     this.#fetcher.want({ reason: "behind", leader, commitIndex });
   }
 
-  /** The copy is not to be used any more: fetches another one, whatever it holds. `judge`: see `SnapshotWant`. Idempotent. */
+  /** The copy is not to be used any more: fetches another one, whatever it holds. `judge`: see `SnapshotRequest`. Idempotent. */
   quarantine(fault: "empty" | "diverged", judge: MemberId | null = null): void {
     if ((this.fault !== null && this.fault !== "doubtful") || this.#isStopped) return;
     const { logger, applier } = this.#options;
@@ -286,7 +291,7 @@ export class CopyKeeper {
   }
 
   /** From here on it may take long: the others serve, and lead. */
-  async #doubt({ reason }: SnapshotWant): Promise<void> {
+  async #doubt({ reason }: SnapshotRequest): Promise<void> {
     if (reason !== "doubtful" || this.#state.kind !== "sound") return;
     this.#state = { kind: "faulty", fault: reason };
     // mark: replica: a copy with a damaged page is put out of use for a whole one
@@ -331,7 +336,7 @@ export class CopyKeeper {
     this.#options.logger.log("debug", "A snapshot could not be closed.", { reason });
   }
 
-  #member(): WantingMember {
+  #member(): RequestingMember {
     const { raft, applier } = this.#options;
     const { id, leader, configuration, base, commitIndex } = raft();
     const { appliedIndex } = applier;
@@ -340,7 +345,11 @@ export class CopyKeeper {
     return { id, leader, configuration, baseIndex: base.index, commitIndex, appliedIndex, fault, hasDamage };
   }
 
-  async #install(receiver: SnapshotReceiver, manifest: SnapshotManifest, want: SnapshotWant): Promise<void> {
+  async #install(
+    receiver: SnapshotReceiver,
+    manifest: SnapshotManifest,
+    want: SnapshotRequest,
+  ): Promise<void> {
     const { applier, restore, onInstalled, logger } = this.#options;
     await applier.hold("copy");
     try {
@@ -385,7 +394,7 @@ export class CopyKeeper {
    * False where the copy is out of use for another reason than the want's: what will do for one need not for the other. Any copy will do
    * for one that is doubtful.
    */
-  #mends(want: SnapshotWant): boolean {
+  #mends(want: SnapshotRequest): boolean {
     return this.fault === null || this.fault === "doubtful" || this.fault === want.reason;
   }
 
