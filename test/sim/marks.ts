@@ -13,7 +13,7 @@ const FILES = [
   "open-storage.js",
 ];
 /** The simulator's own files that have marks. */
-const OWN = ["model-store.js", "kv-clients.js", "lease-watch.js"].map((name) =>
+const OWN = ["model/model-store.js", "model/kv-clients.js", "checks/lease-watch.js"].map((name) =>
   join("..", "test", "sim", name),
 );
 

@@ -13,11 +13,11 @@ export const initialize: InitializeHook<{ readonly mutation: string | null }> = 
 /** Where the compiler has put everything. */
 const ROOT = new URL("../../", import.meta.url).href;
 
-/** Only the agent's own code, what stands in for its databases, and what has marks of the key space. */
+/** Rewrites the agent's code, and the simulator's model and checks, which have marks and planted bugs too. */
 export const load: LoadHook = async (url, context, nextLoad) => {
   const loaded = await nextLoad(url, context);
   const inRoot = url.startsWith(ROOT) ? url.slice(ROOT.length) : "";
-  const [, path] = /^(agent\/.+|test\/sim\/(?:model-.+|kv-clients|lease-watch))\.js$/.exec(inRoot) ?? [];
+  const [, path] = /^(agent\/.+|test\/sim\/(?:model|checks)\/.+)\.js$/.exec(inRoot) ?? [];
   if (path === undefined || loaded.source === undefined || loaded.source === null) return loaded;
   const text = typeof loaded.source === "string" ? loaded.source : new TextDecoder().decode(loaded.source);
   const own = edits.filter(({ file }) => posix.join("agent", file) === `${path}.ts`);

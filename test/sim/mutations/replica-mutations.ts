@@ -78,7 +78,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "give a snapshot without a look at the sums of its pages",
-    file: "../test/sim/model-store.ts",
+    file: "../test/sim/model/model-store.ts",
     find: "if (this.#files.isFlipped) {",
     replace: "if (false) {",
     seeds: 2000,
