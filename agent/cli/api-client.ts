@@ -3,6 +3,7 @@ import { request as requestOverTls } from "node:https";
 import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
 import { CLUSTER_HEADER } from "../api/http/api-request.ts";
+import { parseErrorCode } from "../platform/errors.ts";
 import { USER_HEADER } from "../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { type ApiAddress, socketPathOf } from "./api-flags.ts";
@@ -224,7 +225,7 @@ export function refusalIn({ api, text }: Pick<ApiAnswer, "api" | "text">): Trive
   const { code, error } = parse(text) ?? {};
   // A person has given flags, and knows of no query string.
   if (typeof code === "string" && typeof error === "string")
-    return new TrivetError(code, error.replace("Invalid query string: ", ""));
+    return new TrivetError(parseErrorCode(code), error.replace("Invalid query string: ", ""));
   return new TrivetError(
     "not-trivet",
     `Unexpected response from ${api}. Is it an older Trivet agent, or another program?`,

@@ -1,6 +1,7 @@
 import type { Bus } from "../bus/bus.ts";
 import type { Peer } from "../bus/mesh/peer-table.ts";
 import { struct, text, uint } from "../platform/codec.ts";
+import type { ErrorCode } from "../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { nodeIdOf } from "../replica/member-id.ts";
 import type { Transport } from "../replica/ports.ts";
@@ -37,7 +38,7 @@ export function readAsked(from: string, body: Uint8Array, asked: AskedLeader): s
 type LeadersAnswer =
   | { readonly kind: "granted"; readonly body: Uint8Array }
   /** `code`: of the leader that was asked last; null if there was none. */
-  | { readonly kind: "refused"; readonly reason: string; readonly code: string | null };
+  | { readonly kind: "refused"; readonly reason: string; readonly code: ErrorCode | null };
 
 /** Sends the request to each node that is announced as leader, newest term first, until one grants it. */
 export async function askLeaders(options: Asker, method: string, memberId: string): Promise<LeadersAnswer> {
@@ -45,7 +46,7 @@ export async function askLeaders(options: Asker, method: string, memberId: strin
   // The leader would take the two for one node: an old copy of a disk would put out the box that it was made from.
   if (bus.rival !== null)
     return { kind: "refused", reason: "another agent has this node's identity key", code: null };
-  let refusal = { reason: "no leader is reachable", code: null as string | null };
+  let refusal = { reason: "no leader is reachable", code: null as ErrorCode | null };
   for (const { leader, term } of leadersOf(bus.peers(), clusterId)) {
     if (leader === nodeId) continue;
     const body = REQUEST.encode({ clusterId, memberId, term });

@@ -1,5 +1,6 @@
 import { lstat, rm } from "node:fs/promises";
 import { connect, type Server } from "node:net";
+import type { ErrorCode } from "./errors.ts";
 import { messageOf, TrivetError } from "./trivet-error.ts";
 
 export interface ListenAddress {
@@ -9,7 +10,7 @@ export interface ListenAddress {
 }
 
 const NO_ADDRESS = ["address-unavailable", "the address does not belong to this machine"] as const;
-const REASONS: Readonly<Record<string, readonly [string, string]>> = {
+const REASONS: Readonly<Record<string, readonly [ErrorCode, string]>> = {
   EADDRINUSE: ["port-in-use", "the port is already in use"],
   EADDRNOTAVAIL: NO_ADDRESS,
   ENOTFOUND: NO_ADDRESS,

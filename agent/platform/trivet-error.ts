@@ -1,27 +1,29 @@
+import type { ErrorCode } from "./errors.ts";
+
 /**
- * The one error class of operating errors: something that the world did, not a bug of ours.
+ * An operating error: the environment or a request caused it, not a bug.
  *
- * `code` is stable (scripts and clients match on it), the message says what failed, what was found and
- * what to do next. Wrap the original with `cause`.
+ * `errors.ts` defines what each `code` means. The message says what failed, what was found and what to do next. Pass the original error as
+ * `cause`.
  */
 export class TrivetError extends Error {
   override readonly name = "TrivetError";
-  readonly code: string;
+  readonly code: ErrorCode;
 
-  constructor(code: string, message: string, options?: { readonly cause?: unknown }) {
+  constructor(code: ErrorCode, message: string, options?: { readonly cause?: unknown }) {
     super(message, options);
     this.code = code;
   }
 }
 
-/** True if `error` is a `TrivetError`, of this code if one is given. */
-export function isTrivetError(error: unknown, code?: string): error is TrivetError {
-  return error instanceof TrivetError && (code === undefined || error.code === code);
+/** True if `error` is a `TrivetError`. If codes are given, it must have one of them. */
+export function isTrivetError(error: unknown, ...codes: readonly ErrorCode[]): error is TrivetError {
+  return error instanceof TrivetError && (codes.length === 0 || codes.includes(error.code));
 }
 
-/** The sentence of anything that was thrown. */
+/** The message of any thrown value. */
 export function messageOf(error: unknown): string {
-  // Node rejects with one that has no message when all addresses of a host fail.
+  // When all addresses of a host fail, Node rejects with an AggregateError that has no message.
   if (error instanceof AggregateError && error.message === "") return error.errors.map(messageOf).join(", ");
   return error instanceof Error ? error.message : String(error);
 }

@@ -1,6 +1,7 @@
 import t, { type Test } from "tap";
 import { QueuedWrites } from "../../agent/api/routes/queued-writes.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
+import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { ExecuteOptions, SqlService } from "../../agent/replica/sql-service.ts";
 import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
@@ -99,12 +100,12 @@ t.test("QueuedWrites lets no write suffer for another that is refused", async (t
 });
 
 t.test("QueuedWrites takes another session for one that has expired, but not in doubt", async (t) => {
-  const ends = ["session-expired", "", "timeout", "session-expired", ""];
+  const ends: (ErrorCode | null)[] = ["session-expired", null, "timeout", "session-expired", null];
   const tries: unknown[] = [];
   const { add, log } = start(t, (sql, { session }) => {
     tries.push([session?.id, sql.join()]);
     const code = ends.shift();
-    if (code !== "") throw new TrivetError(code ?? "", "Not now.");
+    if (code) throw new TrivetError(code, "Not now.");
   });
   for (const write of ["a", "b", "c"]) await add(write);
   t.strictSame(tries, [

@@ -4,6 +4,7 @@ import { connect, type Socket } from "node:net";
 import { text } from "node:stream/consumers";
 import t from "tap";
 import { type Clock, systemClock } from "../../agent/platform/clock.ts";
+import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { CommandResult } from "../../agent/store/data/types.ts";
 import { until } from "../cluster/until.ts";
@@ -90,7 +91,7 @@ t.test("the API refuses a bad request with a code, a sentence and the right stat
 });
 
 t.test("the API tells what the cluster refused, and only fails where it failed", async (t) => {
-  const cases: readonly (readonly [string, number])[] = [
+  const cases: readonly (readonly [ErrorCode, number])[] = [
     ["no-leader", 503],
     ["overloaded", 503],
     ["stopping", 503],

@@ -1,4 +1,5 @@
 import { t } from "tap";
+import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { SnapshotManager } from "../../agent/replica/snapshot/snapshot-manager.ts";
@@ -41,7 +42,7 @@ function startKeeper(turnstiles: {
   readonly install?: Turnstile;
   readonly damage?: string;
   readonly refusing?: Set<string>;
-  readonly refusal?: string;
+  readonly refusal?: ErrorCode;
 }) {
   const clock = new ManualClock();
   const network = new MemoryNetwork(clock);

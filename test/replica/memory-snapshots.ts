@@ -56,7 +56,7 @@ export class MemorySnapshots {
       write: async (name, offset, bytes) => received[name].set(bytes, offset),
       install: async () => {
         for (const { name, sha256: expected } of manifest.files) {
-          if (sha256(received[name]) !== expected) throw new TrivetError("snapshot-damaged", name);
+          if (sha256(received[name]) !== expected) throw new TrivetError("snapshot-corrupt", name);
         }
         this.files = received;
         this.index = manifest.position.index;

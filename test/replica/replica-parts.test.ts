@@ -1,5 +1,6 @@
 import { t } from "tap";
 import type { Clock } from "../../agent/platform/clock.ts";
+import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { Entry } from "../../agent/raft/types.ts";
 import { RaftTime } from "../../agent/replica/consensus/consensus.ts";
@@ -264,20 +265,20 @@ t.test("Deadline.race() gives up in time and leaves no timer behind", async (t) 
 });
 
 t.test("toSqlError() promises that nothing was done only where that is certain", async (t) => {
-  const told = (code: string): unknown => {
+  const told = (code: ErrorCode): unknown => {
     const error = toSqlError(new TrivetError(code, "..."));
     return error instanceof TrivetError ? error.code : error;
   };
-  for (const code of ["not-leader", "no-route", "stopping", "unknown-method"]) {
+  for (const code of ["not-leader", "no-route", "stopping", "unknown-method"] as const) {
     t.ok(isNothingDone(new TrivetError(code, "...")));
     t.equal(told(code), "no-leader");
   }
-  for (const code of ["peer-down", "request-timeout", "request-aborted", "bus-closed"]) {
+  for (const code of ["peer-down", "request-timeout", "request-aborted", "bus-closed"] as const) {
     t.ok(isAnswerLost(new TrivetError(code, "...")));
     t.notOk(isNothingDone(new TrivetError(code, "...")));
     t.equal(told(code), "outcome-unknown");
   }
-  for (const code of ["busy", "too-many-requests", "overloaded"]) t.equal(told(code), "overloaded");
+  for (const code of ["busy", "too-many-requests", "overloaded"] as const) t.equal(told(code), "overloaded");
   t.equal(told("too-large"), "too-large");
   t.notOk(isNothingDone(new RangeError("not-leader")));
 });

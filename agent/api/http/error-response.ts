@@ -1,3 +1,4 @@
+import type { ErrorCode } from "../../platform/errors.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { type TextPieces, writeJson } from "./write-json.ts";
@@ -111,7 +112,7 @@ export function errorResponse(error: unknown, logger: Logger): ErrorResponse {
 }
 
 /** The answer to a request that is refused before it is handled. */
-export function describeError(code: string, message: string): ErrorResponse {
+export function describeError(code: ErrorCode, message: string): ErrorResponse {
   const status = STATUS[code] ?? 500;
   return {
     status,

@@ -1,4 +1,5 @@
 import type { Clock, Timer } from "../../platform/clock.ts";
+import { parseErrorCode } from "../../platform/errors.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SendResult } from "../datagrams/datagrams.ts";
 import { decodeReply, encodeRequest } from "./request-codec.ts";
@@ -177,12 +178,12 @@ function busClosed(): TrivetError {
   return new TrivetError("bus-closed", "This agent is stopping and no longer sends requests to other nodes.");
 }
 
-/** An error that the handler on another node answered with: its `code` and sentence are that node's own. */
+/** An error that a handler on another node responded with. The code and the message are that node's. */
 export class RemoteError extends TrivetError {
   readonly nodeId: string;
 
   constructor(nodeId: string, code: string, message: string) {
-    super(code, message);
+    super(parseErrorCode(code), message);
     this.nodeId = nodeId;
   }
 }

@@ -1,4 +1,5 @@
 import { parseJson } from "../../api/http/parse-json.ts";
+import { parseErrorCode } from "../../platform/errors.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import {
@@ -124,8 +125,9 @@ export class SqlClient {
 function failureOf(
   { statements, isTransaction, repeated = 0, isJoined }: SqlRequest,
   at: number,
-  { code = "sql", error = "" }: SqlAnswer = {},
+  { code: received = "", error = "" }: SqlAnswer = {},
 ): TrivetError {
+  const code = parseErrorCode(received);
   if (!isTransaction || statements.length === repeated + 1) return new TrivetError(code, error);
   const isCounted = (sql: string): boolean => !isFrame(sql);
   const nth = statements.slice(0, at + 1).filter(isCounted).length;

@@ -4,6 +4,7 @@ import { Agent, request } from "node:https";
 import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
+import type { ErrorCode } from "../../platform/errors.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { CertificatePair } from "../../tls/certificate-pair.ts";
@@ -41,7 +42,7 @@ const REQUEST_MS = 10_000;
 const WATCH_S = 1_800;
 const RETRY_MS = 1_000;
 const PAGE = 100;
-const CODES: Readonly<Record<number, string>> = { 404: "not-found", 409: "conflict" };
+const CODES: Readonly<Record<number, ErrorCode>> = { 404: "not-found", 409: "conflict" };
 
 /** Its requests reject with `not-found`, `conflict` or `kubernetes-api`. */
 export class KubeClient {
@@ -127,9 +128,9 @@ export class KubeClient {
 }
 
 /** For `catch`: lets errors with these codes pass, and throws any other. */
-export function ignore(...codes: readonly string[]): (error: unknown) => undefined {
+export function ignore(...codes: readonly ErrorCode[]): (error: unknown) => undefined {
   return (error) => {
-    if (!codes.some((code) => isTrivetError(error, code))) throw error;
+    if (!isTrivetError(error, ...codes)) throw error;
   };
 }
 

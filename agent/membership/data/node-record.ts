@@ -1,5 +1,6 @@
 import { createHash } from "node:crypto";
 import { isSession } from "../../bus/presence.ts";
+import type { ErrorCode } from "../../platform/errors.ts";
 import { keepTwice, readKept, readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import { parseJsonObject } from "../../platform/text.ts";
@@ -132,7 +133,7 @@ function parseRejoin(value: unknown): RejoinRecord | null | undefined {
 interface DamageNote {
   readonly file: string;
   /** Of the error that a start meets because of it. */
-  readonly code: string;
+  readonly code: ErrorCode;
 }
 
 /** Only small databases are looked at as a whole, and only after a crash. */

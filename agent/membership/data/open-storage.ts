@@ -1,4 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
+import type { ErrorCode } from "../../platform/errors.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -69,7 +70,7 @@ const ANOTHER_COPY: Remedy = {
 };
 
 /** By the code that opening rejects with. */
-const REMEDIES: ReadonlyMap<string, Remedy> = new Map([
+const REMEDIES: ReadonlyMap<ErrorCode, Remedy> = new Map([
   ["log-behind-store", ANOTHER_MEMBER],
   ["log-corrupt", ANOTHER_MEMBER],
   ["log-lost", ANOTHER_MEMBER],

@@ -1,4 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
+import { parseErrorCode } from "../../platform/errors.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { acceptDraft } from "../command-draft.ts";
@@ -12,7 +13,7 @@ export function clusterKv(datastore: Datastore, clock: Clock): KvService {
     async write(method, request, { timeoutMs }) {
       const draft = acceptDraft({ kind: "kv", session: null, method, request });
       const [written] = await datastore.write(draft, within(timeoutMs));
-      if (written?.kind === "error") throw new TrivetError(written.code, written.message);
+      if (written?.kind === "error") throw new TrivetError(parseErrorCode(written.code), written.message);
       invariant(written?.kind === "kv", "a request to the key space was answered as something else");
       return written;
     },

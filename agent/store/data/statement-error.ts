@@ -1,17 +1,21 @@
+import type { ErrorCode } from "../../platform/errors.ts";
 import type { StatementResult } from "./types.ts";
 
 /** A statement failed for a reason that is ours, not SQLite's, and the same on every node. */
 export class StatementError extends Error {
   override readonly name = "StatementError";
-  readonly code: string;
+  readonly code: ErrorCode;
 
-  constructor(code: string, message: string) {
+  constructor(code: ErrorCode, message: string) {
     super(message);
     this.code = code;
   }
 }
 
-export function errorResult(code: string, message: string): StatementResult & { readonly kind: "error" } {
+/** An error result that this node made. A decoded result has its code as text, so that it encodes to the same bytes again. */
+export type ErrorResult = StatementResult & { readonly kind: "error"; readonly code: ErrorCode };
+
+export function errorResult(code: ErrorCode, message: string): ErrorResult {
   return { kind: "error", code, message };
 }
 
@@ -21,7 +25,7 @@ const BROKEN_INDEX = "A full-text index is inconsistent. Repair it with the FTS5
  * What was thrown as the statement's result, if every node would answer so; throws it again if it tells about this
  * box only (or is a bug).
  */
-export function toErrorResult(error: unknown): StatementResult & { readonly kind: "error" } {
+export function toErrorResult(error: unknown): ErrorResult {
   if (error instanceof StatementError) return errorResult(error.code, error.message);
   if (error instanceof SqliteError && !error.isEnvironmental) {
     return errorResult(resultCodeName(error), error.isBrokenIndex ? BROKEN_INDEX : error.message);
@@ -97,7 +101,7 @@ const DETERMINISTIC_CODES: ReadonlySet<number> = new Set([
 ]);
 
 /** The stable code of a deterministic error in a `StatementResult`. */
-function resultCodeName(error: SqliteError): string {
+function resultCodeName(error: SqliteError): ErrorCode {
   if (error.isBrokenIndex) return "broken-index";
   switch (error.primaryCode) {
     case SQLITE_CONSTRAINT:

@@ -1,3 +1,4 @@
+import type { ErrorCode } from "../../platform/errors.ts";
 import { LruCache } from "../../platform/lru-cache.ts";
 import { TOKENS_MAX } from "../data/limits.ts";
 import type { StatementResult } from "../data/types.ts";
@@ -50,7 +51,7 @@ type SqlVerdict =
     }
   | {
       readonly ok: false;
-      readonly code: string;
+      readonly code: ErrorCode;
       readonly message: string;
       /** Of BEGIN and COMMIT, which a request may have around its statements. */
       readonly frame?: "begin" | "end";
@@ -278,6 +279,6 @@ function checkConflict(tokens: SqlTokens, at: number): Refusal | null {
   );
 }
 
-function refuse(code: string, message: string): Refusal {
+function refuse(code: ErrorCode, message: string): Refusal {
   return { ok: false, code, message };
 }

@@ -6,6 +6,7 @@ import { buffer } from "node:stream/consumers";
 import { promisify } from "node:util";
 import { deflateRaw } from "node:zlib";
 import type { Clock } from "../../platform/clock.ts";
+import { parseErrorCode } from "../../platform/errors.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { LOAD_PIECE_BYTES_MAX } from "../data/limits.ts";
@@ -119,7 +120,7 @@ export function loadRefused({
 }): TrivetError {
   const hint = code === "constraint" && message.includes(" references a missing row ") ? HOW_TO_MEND : "";
   return new TrivetError(
-    OWN_CODES.includes(code) ? code : "not-loadable",
+    OWN_CODES.includes(code) ? parseErrorCode(code) : "not-loadable",
     `The database was not loaded, and nothing was changed. ${message}${hint}`,
   );
 }

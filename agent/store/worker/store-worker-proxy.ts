@@ -1,4 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
+import { parseErrorCode } from "../../platform/errors.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
@@ -255,7 +256,7 @@ export class StoreWorkerProxy {
       case "declined": {
         const job = this.#jobs.take(report.job, "question");
         this.#questions.ended(job, report.ranMs);
-        settleQuestion(job, () => job.reject(new TrivetError(report.code, report.message)));
+        settleQuestion(job, () => job.reject(new TrivetError(parseErrorCode(report.code), report.message)));
         break;
       }
       case "committed":

@@ -1,3 +1,4 @@
+import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import type { StallTimer } from "../../../agent/store/worker/query-deadlines.ts";
 
@@ -23,7 +24,7 @@ export interface ModelWorkOptions {
   readonly onFailed: (error: TrivetError) => void;
 }
 
-const FAILURES: Readonly<Record<WorkKind, string>> = {
+const FAILURES: Readonly<Record<WorkKind, ErrorCode>> = {
   change: "store-failed",
   question: "store-busy",
   transfer: "snapshot-failed",

@@ -1,3 +1,4 @@
+import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import type { FaultMix } from "../faults/fault-mix.ts";
 import type { SimRandom } from "./sim-random.ts";
 import type { World } from "./world.ts";
@@ -26,7 +27,7 @@ export type Message =
     }
   | { readonly kind: "working"; readonly id: string }
   | { readonly kind: "reply"; readonly id: string; readonly body: Uint8Array }
-  | { readonly kind: "refusal"; readonly id: string; readonly code: string; readonly message: string };
+  | { readonly kind: "refusal"; readonly id: string; readonly code: ErrorCode; readonly message: string };
 
 export interface Packet {
   /** Grows with each process of the sender. */

@@ -4,6 +4,7 @@ import type { Peer, PeerEvent } from "../../../agent/bus/mesh/peer-table.ts";
 import { WORDS_PER_SILENCE } from "../../../agent/bus/requests/request-server.ts";
 import type { MemberBus } from "../../../agent/membership/lifecycle/member.ts";
 import type { Clock, Timer } from "../../../agent/platform/clock.ts";
+import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error.ts";
 import type { RequestOptions } from "../../../agent/replica/ports.ts";
 import type { BusRefusals } from "../faults/bus-refusals.ts";
@@ -89,7 +90,7 @@ export class SimTransport implements MemberBus {
     const to = this.#options.nodeIds.indexOf(toNode);
     const id = `${this.#options.session}/${++this.#lastId}`;
     return new Promise((resolve, reject) => {
-      const fail = (code: string) => this.#settle(id)?.reject(lost(code, method));
+      const fail = (code: ErrorCode) => this.#settle(id)?.reject(lost(code, method));
       const { clock } = this.#options;
       const timer = clock.setTimer(timeoutMs, () => fail("request-timeout"));
       const watchSilence = () =>
@@ -234,6 +235,6 @@ export class SimTransport implements MemberBus {
   }
 }
 
-function lost(code: string, method: string): TrivetError {
+function lost(code: ErrorCode, method: string): TrivetError {
   return new TrivetError(code, `No answer to ${method}; what it did is unknown.`);
 }
