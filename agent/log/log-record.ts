@@ -60,7 +60,8 @@ const KIND_OF_TYPE: ReadonlyMap<number, LogRecord["kind"]> = new Map(
   (Object.keys(TYPES) as LogRecord["kind"][]).map((kind) => [TYPES[kind], kind]),
 );
 
-const CONFIGURATION = struct<Configuration>({
+/** Raft messages and the store's membership record hold a configuration in the same form. */
+export const CONFIGURATION = struct<Configuration>({
   voters: list(text),
   outgoing: list(text),
   learners: list(text),

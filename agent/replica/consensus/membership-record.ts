@@ -1,3 +1,4 @@
+import { CONFIGURATION } from "../../log/log-record.ts";
 import { list, struct, text } from "../../platform/codec.ts";
 import { membersOf } from "../../raft/quorum.ts";
 import {
@@ -32,11 +33,9 @@ export function nextRecord(before: MembershipRecord | null, configuration: Confi
   return { configuration, retired: retired.slice(-RETIRED_MAX) };
 }
 
-const members = list(text);
-
 export const MEMBERSHIP_RECORD = struct<MembershipRecord>({
-  configuration: struct<Configuration>({ voters: members, outgoing: members, learners: members }),
-  retired: members,
+  configuration: CONFIGURATION,
+  retired: list(text),
 });
 
 /** Returns the configuration in the record of the store or of a snapshot, or `NO_CONFIGURATION` without one. Throws `malformed-message`. */
