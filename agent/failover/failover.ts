@@ -9,7 +9,7 @@ import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import { type Fence, hasAddress, systemFence } from "./fence.ts";
-import { type FailoverWord, Judge, knockAtKubelet, Reunion, type Sighting } from "./judge.ts";
+import { FAILOVER_WORD, type FailoverWord, Judge, knockAtKubelet, Reunion, type Sighting } from "./judge.ts";
 import { FENCE_MS, LAST_LEASE, LEASE_MS, Lease, type LocalPods, RENEWAL, Takeovers } from "./lease.ts";
 import {
   parseRecord,
@@ -315,19 +315,10 @@ export class Failover {
     };
   }
 
-  /** An agent of another release may have told something else. */
   #wordOf(nodeId: string): FailoverWord | null {
     if (nodeId === this.#options.nodeId) return this.word;
     const told = this.#extraOf(nodeId, "failover");
-    if (told === null) return null;
-    const { address, addressState, hasLease, vote, troubles } = told;
-    return {
-      address: typeof address === "string" ? address : null,
-      addressState: addressState === "held" || addressState === "failed" ? addressState : null,
-      hasLease: hasLease === true,
-      vote: typeof vote === "string" ? vote : null,
-      troubles: Array.isArray(troubles) ? troubles.map(String) : [],
-    };
+    return told && FAILOVER_WORD.read(told);
   }
 
   #extraOf(nodeId: string, name: string): Readonly<Record<string, unknown>> | null {

@@ -1,4 +1,5 @@
 import { connect } from "node:tls";
+import { bool, lenientObject, list, literal, nullable, text } from "../platform/codec.ts";
 import { systemErrorCode } from "../platform/files/directory.ts";
 import type { BoxRecord, RecordChange, Records } from "./records.ts";
 
@@ -22,6 +23,17 @@ export interface FailoverWord {
   readonly vote: string | null;
   readonly troubles: readonly string[];
 }
+
+export const FAILOVER_WORD = lenientObject<FailoverWord>(
+  {
+    address: nullable(text),
+    addressState: nullable(literal(["held", "failed"])),
+    hasLease: bool,
+    vote: nullable(text),
+    troubles: list(text),
+  },
+  { address: null, addressState: null, hasLease: false, vote: null, troubles: [] },
+);
 
 /** A box as the judge sees it now. */
 export interface Sighting {

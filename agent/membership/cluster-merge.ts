@@ -1,4 +1,5 @@
 import type { Peer } from "../bus/mesh/peer-table.ts";
+import { bool, nullable, object, uint, withDefault } from "../platform/codec.ts";
 import type { Random } from "../platform/random.ts";
 import { nodeIdOf } from "../replica/member-id.ts";
 
@@ -9,6 +10,8 @@ export interface OpenCluster {
   /** How many nodes belong to it. */
   readonly size: number;
 }
+
+const OPEN_CLUSTER = withDefault(nullable(object<OpenCluster>({ isBlank: bool, size: uint })), null);
 
 interface ToldCluster extends OpenCluster {
   readonly id: string;
@@ -21,11 +24,9 @@ function openClusterOf(peer: Peer): ToldCluster | null {
 
 /** As `openClusterOf`, of a node that may be gone. */
 function lastOpenClusterOf({ nodeId, presence }: Peer): ToldCluster | null {
-  const told = presence?.extra?.["cluster"];
-  const isLeader = presence?.raft.leader === nodeId;
-  if (!isLeader || presence.clusterId === null || typeof told !== "object" || told === null) return null;
-  const { isBlank, size } = told as Partial<OpenCluster>;
-  return { id: presence.clusterId, isBlank: isBlank === true, size: typeof size === "number" ? size : 0 };
+  if (presence?.raft.leader !== nodeId || presence.clusterId === null) return null;
+  const cluster = OPEN_CLUSTER.read(presence.extra?.["cluster"]);
+  return cluster && { id: presence.clusterId, ...cluster };
 }
 
 /** True if the last leader of this cluster that was heard of, be it gone or not, has said that the cluster is blank. */

@@ -1,4 +1,5 @@
 import type { Peer } from "../bus/mesh/peer-table.ts";
+import { bool, lenientObject, uint } from "../platform/codec.ts";
 
 /** What a newcomer tells the others, so that all agree on who founds. */
 export interface FoundingWish {
@@ -8,6 +9,11 @@ export interface FoundingWish {
   readonly isPatient: boolean;
 }
 
+const FOUNDING_WISH = lenientObject<FoundingWish>(
+  { expect: uint, isPatient: bool },
+  { expect: 1, isPatient: false },
+);
+
 export interface Newcomer extends FoundingWish {
   readonly nodeId: string;
   readonly memberId: string;
@@ -15,9 +21,7 @@ export interface Newcomer extends FoundingWish {
 
 export function newcomerOf({ nodeId, presence }: Peer): readonly Newcomer[] {
   if (presence === null) return [];
-  // A version that does not tell expects as many as all others, or so it is hoped.
-  const { expect = 1, isPatient = false } = (presence.extra?.["founding"] ?? {}) as Partial<FoundingWish>;
-  return [{ nodeId, memberId: presence.memberId, expect, isPatient }];
+  return [{ nodeId, memberId: presence.memberId, ...FOUNDING_WISH.read(presence.extra?.["founding"]) }];
 }
 
 /** The one with the lowest node id of those that do not wait for more nodes; one that is patient only if all of them are. */

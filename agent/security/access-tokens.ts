@@ -1,7 +1,7 @@
 import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
 import type { Clock } from "../platform/clock.ts";
+import { type Codec, json, object, text } from "../platform/codec.ts";
 import type { Logger } from "../platform/logger.ts";
-import { parseJsonObject } from "../platform/text.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
@@ -22,6 +22,9 @@ interface RecordedAccess {
   /** See `hashOfAccessToken`. */
   readonly hash: string;
 }
+
+/** The role may be one that only a later release knows: see `isEnough`. */
+const ACCESS_BODY = json(object({ role: text as Codec<Role>, hash: text }));
 
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 type StoredObject = Awaited<ReturnType<ObjectsService["list"]>>["objects"][number];
@@ -82,7 +85,7 @@ export class AccessTokens {
         "too-many-tokens",
         `Too many access tokens (limit ${TOKENS_MAX}). Revoke some first.`,
       );
-    const body = Buffer.from(JSON.stringify({ role, hash: hashOfAccessToken(token) }));
+    const body = ACCESS_BODY.encode({ role, hash: hashOfAccessToken(token) });
     const taken = new TrivetError(
       "name-taken",
       `An access token named ${name} already exists. Revoke it first.`,
@@ -119,7 +122,7 @@ function keyOf(name: string): Parameters<ObjectsService["get"]>[0] {
 
 /** A record that cannot be read matches no token. It is still listed, so that it can be revoked. */
 function accessOf({ name, body }: StoredObject): RecordedAccess {
-  return { role: "reader", hash: "", ...parseJsonObject(body), name };
+  return { name, ...(ACCESS_BODY.tryDecode(body) ?? { role: "reader", hash: "" }) };
 }
 
 /**

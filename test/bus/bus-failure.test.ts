@@ -1,5 +1,5 @@
 import t from "tap";
-import { decodePresence, encodePresence } from "../../agent/bus/presence.ts";
+import { PRESENCE } from "../../agent/bus/presence.ts";
 import { presenceTopic } from "../../agent/bus/topics.ts";
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { until } from "../cluster/until.ts";
@@ -80,11 +80,11 @@ t.test("a node killed with SIGKILL", async (t) => {
     };
     const events: string[] = [];
     const stop = a.onPeer((event) => events.push(event.kind));
-    await client.publishAsync(presenceTopic(CLUSTER, F), encodePresence(late), { qos: 1, retain: true });
+    await client.publishAsync(presenceTopic(CLUSTER, F), PRESENCE.encode(late), { qos: 1, retain: true });
     // What is retained is what a latecomer hears, so the node itself must put it right.
-    let retained: ReturnType<typeof decodePresence> = null;
+    let retained: ReturnType<typeof PRESENCE.tryDecode> = null;
     client.on("message", (_topic, payload) => {
-      retained = decodePresence(payload);
+      retained = PRESENCE.tryDecode(payload);
     });
     await client.subscribeAsync(presenceTopic(CLUSTER, F));
     await eventually("the node has put it right", () => retained?.up === true && retained.session === 2);
@@ -108,7 +108,7 @@ t.test("a node killed with SIGKILL", async (t) => {
       body: presenceOf("f", null),
     };
     const up = nextPeerEvent(a, (event) => event.kind === "up" && event.nodeId === F);
-    await client.publishAsync(presenceTopic(CLUSTER, F), encodePresence(early), { qos: 1, retain: false });
+    await client.publishAsync(presenceTopic(CLUSTER, F), PRESENCE.encode(early), { qos: 1, retain: false });
     await up;
     stop();
     t.strictSame(kinds, ["down 2", "up 3"]);

@@ -8,7 +8,7 @@ import { ReplayGuard, ReplayWindow } from "../../agent/bus/datagrams/replay-wind
 import { type Envelope, EnvelopeCodec } from "../../agent/bus/envelope.ts";
 import { decodePublish, encodePublish, FrameFilter } from "../../agent/bus/mqtt-frames.ts";
 import { parseHubUrl } from "../../agent/bus/open-hub-client.ts";
-import { decodePresence, encodePresence, SESSIONS, withSeenAddress } from "../../agent/bus/presence.ts";
+import { PRESENCE, SESSIONS, withSeenAddress } from "../../agent/bus/presence.ts";
 import {
   decodeReply,
   decodeRequest,
@@ -249,16 +249,16 @@ t.test("presence", async (t) => {
   const about = { nodeId: nodeIdOf("a"), session: 3, revision: 4, connection: 5 };
   const message = { ...about, up: true, body: presenceOf("a", null) };
 
-  await t.test("decodePresence() returns what encodePresence() was given", async (t) => {
-    t.strictSame(decodePresence(encodePresence(message)), message);
+  await t.test("PRESENCE.tryDecode() returns what PRESENCE.encode() was given", async (t) => {
+    t.strictSame(PRESENCE.tryDecode(PRESENCE.encode(message)), message);
     const extra = { ...message, body: { ...message.body, extra: { score: [1, 2] } } };
-    t.strictSame(decodePresence(encodePresence(extra)), extra);
-    t.strictSame(decodePresence(encodePresence({ ...message, up: false, body: null }))?.body, null);
+    t.strictSame(PRESENCE.tryDecode(PRESENCE.encode(extra)), extra);
+    t.strictSame(PRESENCE.tryDecode(PRESENCE.encode({ ...message, up: false, body: null }))?.body, null);
   });
 
-  await t.test("decodePresence() refuses a wrong field", async (t) => {
+  await t.test("PRESENCE.tryDecode() refuses a wrong field", async (t) => {
     const wrong: Record<string, unknown>[] = [
-      { v: 2 },
+      { format: 2 },
       { nodeId: "A".repeat(32) },
       { session: -1 },
       { session: 1.5 },
@@ -275,19 +275,19 @@ t.test("presence", async (t) => {
     ];
     for (const over of wrong) {
       t.equal(
-        decodePresence(Buffer.from(JSON.stringify({ v: 1, ...message, ...over }))),
+        PRESENCE.tryDecode(Buffer.from(JSON.stringify({ format: 1, ...message, ...over }))),
         null,
         JSON.stringify(over),
       );
     }
   });
 
-  await t.test("decodePresence() never throws, whatever the bytes", async () => {
-    fc.assert(fc.property(fc.uint8Array(), (garbage) => decodePresence(garbage) === null));
-    fc.assert(fc.property(fc.json(), (text) => decodePresence(Buffer.from(text)) === null));
+  await t.test("PRESENCE.tryDecode() never throws, whatever the bytes", async () => {
+    fc.assert(fc.property(fc.uint8Array(), (garbage) => PRESENCE.tryDecode(garbage) === null));
+    fc.assert(fc.property(fc.json(), (text) => PRESENCE.tryDecode(Buffer.from(text)) === null));
     fc.assert(
       fc.property(fc.object(), (body) => {
-        decodePresence(Buffer.from(JSON.stringify({ v: 1, ...message, body })));
+        PRESENCE.tryDecode(Buffer.from(JSON.stringify({ format: 1, ...message, body })));
         return true;
       }),
     );

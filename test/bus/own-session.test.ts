@@ -2,7 +2,7 @@ import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
 import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
 import { OwnSession } from "../../agent/bus/mesh/own-session.ts";
-import { encodePresence, isNewerSession, type PresenceMessage, SESSIONS } from "../../agent/bus/presence.ts";
+import { isNewerSession, PRESENCE, type PresenceMessage, SESSIONS } from "../../agent/bus/presence.ts";
 import { presenceTopic } from "../../agent/bus/topics.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { until } from "../cluster/until.ts";
@@ -71,7 +71,7 @@ t.test("a node that another agent has spoken as is heard again", { timeout: 60_0
       up: true,
       body: presenceOf("a", null),
     };
-    await client.publishAsync(presenceTopic(CLUSTER, A), encodePresence(old), { qos: 1, retain: true });
+    await client.publishAsync(presenceTopic(CLUSTER, A), PRESENCE.encode(old), { qos: 1, retain: true });
     client.end(true);
     const next = await openBus("a", { seeds: [urlOf(b)] });
     next.handle("who", () => Buffer.from("a"));

@@ -2,7 +2,7 @@ import { randomBytes } from "node:crypto";
 import t from "tap";
 import { Bus } from "../../agent/bus/bus.ts";
 import { PresenceProbes } from "../../agent/bus/mesh/presence-probes.ts";
-import { encodePresence } from "../../agent/bus/presence.ts";
+import { PRESENCE } from "../../agent/bus/presence.ts";
 import { ringOf } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic, presenceTopic } from "../../agent/bus/topics.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
@@ -77,7 +77,7 @@ t.test("nodes that a site broker remembers", async (t) => {
         body: presenceOf("c", null),
       };
       const say = () =>
-        client.publishAsync(presenceTopic(CLUSTER, C), encodePresence(word), { qos: 1, retain: true });
+        client.publishAsync(presenceTopic(CLUSTER, C), PRESENCE.encode(word), { qos: 1, retain: true });
       await say();
       const b = await openBus("b", onSite);
       const a = await openBus("a", onSite);

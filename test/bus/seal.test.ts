@@ -2,7 +2,7 @@ import fc from "fast-check";
 import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
 import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
-import { encodePresence, type PresenceMessage } from "../../agent/bus/presence.ts";
+import { PRESENCE, type PresenceMessage } from "../../agent/bus/presence.ts";
 import { ClusterSeal } from "../../agent/bus/seal/cluster-seal.ts";
 import {
   type KeyRing,
@@ -292,7 +292,7 @@ t.test("ClusterSeal with several cluster keys", async (t) => {
   await t.test("hears of who needs no key to say it that a connection ends, and nothing else", async (t) => {
     const { identity, nodeId } = identityOf("5");
     const sign = (message: PresenceMessage): Buffer => {
-      const plain = encodePresence(message);
+      const plain = PRESENCE.encode(message);
       const proof = [publicKeyOf(identity), signAs(identity, `farewell ${CLUSTER}`, [plain])];
       return Buffer.concat([Buffer.from([SIGNED_WILL]), ...proof, plain]);
     };

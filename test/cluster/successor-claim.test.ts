@@ -26,7 +26,7 @@ t.test(
     bus.announce({
       ...{ name: "old tale", version: "1", memberId: `${nodeId}.00000001`, api: null, broker: null },
       ...{ clusterId: successorOf(cluster.id ?? "", random), role: "voter" },
-      ...{ raft: { term: 9, commit: 9, leader: nodeId }, extra: { cluster: { isBlank: false } } },
+      ...{ raft: { term: 9, commit: 9, leader: nodeId }, extra: { cluster: { isBlank: false, size: 1 } } },
     });
     await agent.untilStatus("it has heard of that", ({ cluster: { problems } }) =>
       problems.join().includes("old tale"),

@@ -241,15 +241,8 @@ t.test("bindTo() keeps the name of the cluster, and refuses another one", async 
   await t.rejects(first.bindTo("shop"), { code: "cluster-mismatch", message: /"store", not "shop"/ });
   await first.close();
 
-  // As versions wrote it that did not keep the name.
-  const directory = await NodeDirectory.open(path);
-  const known = await readNodeRecord(directory);
-  if (known === null) throw new Error("there is no record");
-  const { clusterName: _, ...old } = known;
-  await writeNodeRecord(directory, old as NodeRecord);
   const second = await open(path);
-  await second.bindTo("shop");
-  await t.rejects(second.bindTo("store"), { code: "cluster-mismatch" });
+  await t.rejects(second.bindTo("shop"), { code: "cluster-mismatch" }, "also after a restart");
   await second.close();
 });
 

@@ -11,7 +11,7 @@ import {
   addTrouble,
   beginService,
   NEW_SERVICE,
-  parseServiceHistory,
+  SERVICE_HISTORY,
   ServiceRecord,
   summaryOf,
 } from "../../agent/placement/measure/service-record.ts";
@@ -86,17 +86,18 @@ t.test("troubles are forgotten after 30 days of running", async (t) => {
   t.match(summaryOf(later), { uncleanRestarts: 1, lostLinks: 2 });
   const end = { ...later, runMs: 30 * DAY_MS };
   t.strictSame(summaryOf(end), { uncleanRestarts: 0, lostLinks: 2, runningMs: 30 * DAY_MS });
-  t.strictSame(parseServiceHistory(JSON.stringify(end)), end);
+  t.strictSame(SERVICE_HISTORY.decode(SERVICE_HISTORY.encode(end)), end);
 });
 
-t.test("parseServiceHistory() takes whatever is in the file", async (t) => {
+t.test("SERVICE_HISTORY takes whatever is in the file", async (t) => {
+  const read = (text: string) => SERVICE_HISTORY.tryDecode(Buffer.from(text));
   const isSafe = (text: string): boolean => {
-    const found = parseServiceHistory(text);
+    const found = read(text);
     return found === null || Number.isFinite(summaryOf(found).runningMs + summaryOf(found).uncleanRestarts);
   };
   t.doesNotThrow(() => fc.assert(fc.property(fc.oneof(fc.string(), fc.json()), isSafe)));
-  t.equal(parseServiceHistory('{"runMs":-1,"isRunning":true,"days":[]}'), null);
-  t.match(parseServiceHistory('{"runMs":1,"isRunning":true,"days":[null,{"day":0}]}'), { days: [] });
+  t.equal(read('{"runMs":-1,"isRunning":true,"days":[]}'), null);
+  t.match(read('{"runMs":1,"isRunning":true,"days":[null,{"day":0}]}'), { days: [] });
 });
 
 t.test("LostLinks counts when this node was cut off, not when others went", async (t) => {

@@ -7,9 +7,14 @@ import {
   type Codec,
   int,
   int64,
+  json,
+  lenientList,
+  lenientObject,
   list,
+  literal,
   mapOf,
   nullable,
+  object,
   oneOf,
   optional,
   struct,
@@ -17,7 +22,9 @@ import {
   uint,
   union,
   where,
+  withFormat,
 } from "../../agent/platform/codec.ts";
+import { checksummedJson } from "../../agent/platform/files/checksummed-json.ts";
 import { RAW } from "./raw-cbor.ts";
 
 /** A codec, and the values that it takes. */
@@ -128,4 +135,41 @@ t.test("bytes do not keep a large buffer alive", async (t) => {
   const encoded = bytes.encode(Uint8Array.of(1, 2));
   packet.set(encoded);
   t.not(bytes.decode(packet.subarray(0, encoded.length)).buffer, packet.buffer);
+});
+
+interface Box {
+  readonly role: "voter" | "spare";
+  readonly note?: string;
+}
+
+const box = object<Box>({ role: literal(["voter", "spare"]), note: optional(text) });
+
+t.test("json() stores fields and literals by name, and ignores unknown fields", async (t) => {
+  const codec = json(withFormat(1, box));
+  t.equal(codec.encode({ role: "spare" }).toString(), '{"format":1,"role":"spare"}');
+  t.strictSame(codec.decode(Buffer.from('{"role":"voter","new":1,"format":1}')), { role: "voter" });
+  for (const wrong of [
+    "{",
+    "null",
+    "[]",
+    '{"format":1}',
+    '{"format":1,"role":0}',
+    '{"format":2,"role":"voter"}',
+  ])
+    t.throws(() => codec.decode(Buffer.from(wrong)), MALFORMED, wrong);
+});
+
+t.test("lenient codecs keep the valid parts of any value", async (t) => {
+  const defaults = { size: 1, ids: [] };
+  const codec = lenientObject({ size: uint, ids: lenientList(text) }, defaults);
+  t.strictSame(codec.read({ size: -1, ids: ["a", 7, "b"] }), { size: 1, ids: ["a", "b"] });
+  for (const wire of [undefined, null, 7, [], { ids: {} }]) t.strictSame(codec.read(wire), defaults);
+  t.throws(() => codec.write({ size: -1, ids: [] }), MALFORMED, "writing stays strict");
+});
+
+t.test("checksummedJson() detects a change that leaves the record valid", async (t) => {
+  const codec = checksummedJson(1, box);
+  const file = codec.encode({ role: "voter" });
+  t.strictSame(codec.decode(file), { role: "voter" });
+  t.equal(codec.tryDecode(Buffer.from(file.toString().replace("voter", "spare"))), null);
 });

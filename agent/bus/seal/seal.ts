@@ -9,7 +9,7 @@ import type { Clock } from "../../platform/clock.ts";
 import { derive } from "../../platform/identity-key.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { BusCounters } from "../bus-counters.ts";
-import { decodePresence, encodePresence, isPlainPresence, type PresenceMessage } from "../presence.ts";
+import { isPlainPresence, PRESENCE, type PresenceMessage } from "../presence.ts";
 
 /**
  * Why something that arrived was not opened:
@@ -61,7 +61,9 @@ export const DIRECT_DATAGRAM = 6;
 
 /** The last word of a node, also where it cannot be opened, or needs not to be. */
 export function isWill(payload: Buffer): boolean {
-  return payload[0] === SIGNED_WILL || (isPlainPresence(payload) && decodePresence(payload)?.up === false);
+  return (
+    payload[0] === SIGNED_WILL || (isPlainPresence(payload) && PRESENCE.tryDecode(payload)?.up === false)
+  );
 }
 
 /** All is said openly: for agents that hear each other on one machine only. */
@@ -77,12 +79,12 @@ export class NoSeal implements Seal {
   }
 
   sealPresence(message: PresenceMessage): Buffer {
-    return encodePresence(message);
+    return PRESENCE.encode(message);
   }
 
   openPresence(_nodeId: string, packet: Buffer): PresenceMessage | SealFault {
     if (packet[0] === SEALED_PRESENCE || packet[0] === SIGNED_WILL) return "sealed";
-    return decodePresence(packet) ?? "malformed";
+    return PRESENCE.tryDecode(packet) ?? "malformed";
   }
 
   publicKeyOf(): null {

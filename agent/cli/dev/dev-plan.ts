@@ -3,7 +3,7 @@ import { mkdir, readFile, rename, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { join } from "node:path";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
-import { parseJsonObject } from "../../platform/text.ts";
+import { json, list, object, text, uint, where } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { requestApi } from "../api-client.ts";
 import { parseStatus } from "../format-status.ts";
@@ -15,6 +15,11 @@ export interface DevNodePlan {
   readonly mqtt: number;
   readonly etcd: number;
 }
+
+const port = where(uint, "a port", (number) => number > 0 && number < 65_536);
+const PLAN_FILE_BODY = json(
+  object({ nodes: list(object<DevNodePlan>({ name: text, http: port, mqtt: port, etcd: port })) }),
+);
 
 interface DevPlan {
   readonly nodes: readonly DevNodePlan[];
@@ -74,14 +79,14 @@ export function describeCount(nodes: number): string {
 }
 
 async function readPlan(path: string): Promise<readonly DevNodePlan[] | undefined> {
-  let text: string;
+  let bytes: Buffer;
   try {
-    text = await readFile(path, "utf8");
+    bytes = await readFile(path);
   } catch (error) {
     if (error instanceof Error && "code" in error && error.code === "ENOENT") return undefined;
     throw new TrivetError("dev-unreadable", `Cannot read ${path}: ${String(error)}.`, { cause: error });
   }
-  const nodes = parsePlan(text);
+  const nodes = PLAN_FILE_BODY.tryDecode(bytes)?.nodes;
   if (nodes === undefined) {
     throw new TrivetError(
       "dev-unreadable",
@@ -89,20 +94,6 @@ async function readPlan(path: string): Promise<readonly DevNodePlan[] | undefine
     );
   }
   return nodes;
-}
-
-function parsePlan(text: string): readonly DevNodePlan[] | undefined {
-  const { nodes } = parseJsonObject(text) ?? {};
-  return Array.isArray(nodes) && nodes.every(isNodePlan) ? nodes : undefined;
-}
-
-function isNodePlan(value: unknown): value is DevNodePlan {
-  const { name, http, mqtt, etcd }: Partial<DevNodePlan> = Object(value);
-  return typeof name === "string" && [http, mqtt, etcd].every(isPort);
-}
-
-function isPort(value: unknown): value is number {
-  return typeof value === "number" && Number.isInteger(value) && value > 0 && value < 65_536;
 }
 
 /** Whole or not at all: a torn file would orphan the data. */

@@ -1,5 +1,6 @@
 import type { Outage, Takeovers } from "../../failover/lease.ts";
 import type { PodId } from "../../failover/records.ts";
+import { bool, lenientList, lenientObject, list, literal, text, uint } from "../../platform/codec.ts";
 import { MetricsText, type Sample } from "../../platform/metrics-text.ts";
 import { CONTROLLERS, PROGRAMS } from "../box-spec.ts";
 import type { BoxReport, BoxState, KubernetesReport } from "../report.ts";
@@ -24,19 +25,20 @@ const PODS_SHOWN = 5;
 const NO_KUBERNETES =
   "Kubernetes is not running on this box. Install the package trivet-kubernetes, or set `kubernetes: off`.";
 
-/** Reads what another agent has told. One of another release may have told something else. */
-export function parseBoxState(told: unknown): BoxState {
-  if (told === undefined) return { ...NOTHING_RUNS, troubles: [NO_KUBERNETES] };
-  const { running, hasControllers, isReady, pods, troubles }: Record<string, unknown> = {
-    ...(typeof told === "object" && told),
-  };
-  return {
-    running: PROGRAMS.filter((name) => Array.isArray(running) && running.includes(name)),
-    hasControllers: hasControllers === true,
-    isReady: isReady === true,
-    pods: Number(pods) || 0,
-    troubles: Array.isArray(troubles) ? troubles.map(String) : [],
-  };
+const BOX_STATE = lenientObject<BoxState>(
+  {
+    running: lenientList(literal(PROGRAMS)),
+    hasControllers: bool,
+    isReady: bool,
+    pods: uint,
+    troubles: list(text),
+  },
+  NOTHING_RUNS,
+);
+
+/** Reads the `kubernetes` part of another agent's presence. It never throws. */
+export function parseBoxState(announced: unknown): BoxState {
+  return announced === undefined ? { ...NOTHING_RUNS, troubles: [NO_KUBERNETES] } : BOX_STATE.read(announced);
 }
 
 /** The node ids of the boxes whose API server is ready, in order. */

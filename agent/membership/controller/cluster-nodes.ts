@@ -1,6 +1,6 @@
 import type { Clock, Timer } from "../../platform/clock.ts";
+import { bool, int, json, lenientObject, text } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
-import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectListOptions, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { revokeNode, silencingOf } from "../../security/keys/join-tokens.ts";
@@ -30,7 +30,11 @@ type ObjectKey = Parameters<ObjectsService["get"]>[0];
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 type StoredObject = Awaited<ReturnType<ObjectsService["list"]>>["objects"][number];
 
-type NodeChange = Partial<Pick<ClusterNode, "name" | "seenDay" | "isLeaving">>;
+type NodeBody = Pick<ClusterNode, "name" | "seenDay" | "isLeaving">;
+
+/** A node with an unreadable record still belongs to the cluster. */
+const UNKNOWN_NODE: NodeBody = { name: "", seenDay: 0, isLeaving: false };
+const NODE_BODY = json(lenientObject<NodeBody>({ name: text, seenDay: int, isLeaving: bool }, UNKNOWN_NODE));
 
 /** Which nodes belong to the cluster. Kept in the replicated store, so that every leader knows the same. */
 export class ClusterNodes {
@@ -67,7 +71,7 @@ export class ClusterNodes {
   }
 
   /** Rejects with `conflict` if the record was changed since `node` was read, and as `ObjectsService.write` does. */
-  async change(node: ClusterNode, change: NodeChange): Promise<void> {
+  async change(node: ClusterNode, change: Partial<NodeBody>): Promise<void> {
     await this.#write([putOf({ ...node, ...change })]);
   }
 
@@ -106,21 +110,12 @@ function keyOf(nodeId: string): ObjectKey {
   return { kind: NODE_KIND, namespace: NAMESPACE, name: nodeId };
 }
 
-function putOf({ nodeId, revision, name, seenDay, isLeaving }: ClusterNode): ObjectWrite {
-  const body = Buffer.from(JSON.stringify({ name, seenDay, ...(isLeaving && { isLeaving }) }));
-  return { kind: "put", key: keyOf(nodeId), body, revision };
+function putOf(node: ClusterNode): ObjectWrite {
+  return { kind: "put", key: keyOf(node.nodeId), body: NODE_BODY.encode(node), revision: node.revision };
 }
 
-/** Anyone who may write objects could have written this one: what is not as it should be counts as not said. */
 function nodeOf({ name: nodeId, revision, body }: StoredObject): ClusterNode {
-  const { name, seenDay, isLeaving } = parseJsonObject(body) ?? {};
-  return {
-    nodeId,
-    revision,
-    name: typeof name === "string" ? name : "",
-    seenDay: typeof seenDay === "number" && Number.isSafeInteger(seenDay) ? seenDay : 0,
-    isLeaving: isLeaving === true,
-  };
+  return { nodeId, revision, ...(NODE_BODY.tryDecode(body) ?? UNKNOWN_NODE) };
 }
 
 /** Nodes seldom come and go, and nothing but the search for lost ones depends on it. */

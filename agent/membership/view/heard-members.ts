@@ -1,5 +1,6 @@
 import type { Bus } from "../../bus/bus.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
+import { list, nullable, object, text, where, withDefault } from "../../platform/codec.ts";
 import type { CopyHolder } from "../../replica/client/copy-client.ts";
 import type { Leader } from "../../replica/member/leadership.ts";
 import { isMemberId, nodeIdOf } from "../../replica/member-id.ts";
@@ -47,10 +48,12 @@ export function lastHeardMembers(peers: Peers, clusterId: string): PresentMember
   return null;
 }
 
+const memberIds = list(where(text, "a member ID", isMemberId));
+const MEMBERS = withDefault(nullable(object<Members>({ voters: memberIds, learners: memberIds })), null);
+
 function membersToldBy(peer: Peer | undefined): PresentMembers | null {
-  const members = peer?.presence?.extra?.["members"];
-  if (!isMembers(members)) return null;
-  return { voters: members.voters, outgoing: [], learners: members.learners };
+  const members = MEMBERS.read(peer?.presence?.extra?.["members"]);
+  return members && { outgoing: [], ...members };
 }
 
 /** The other nodes that have a copy of the data; first those whose id follows `nodeId`, so that each node has another order. */
@@ -72,12 +75,6 @@ function isOf(
   clusterId: string,
 ): peer is Peer & { readonly presence: NonNullable<Peer["presence"]> } {
   return peer?.up === true && peer.presence?.clusterId === clusterId;
-}
-
-function isMembers(value: unknown): value is Members {
-  if (typeof value !== "object" || value === null) return false;
-  const { voters, learners } = value as Partial<Record<string, unknown>>;
-  return [voters, learners].every((list) => Array.isArray(list) && list.every(isMemberId));
 }
 
 /**

@@ -1,7 +1,7 @@
 import type { Clock } from "../../platform/clock.ts";
+import { bool, float, json, lenientList, object, uint, where } from "../../platform/codec.ts";
 import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
 import { type Directory, systemErrorCode } from "../../platform/files/directory.ts";
-import { parseJsonObject } from "../../platform/text.ts";
 
 const FILE = "service.json";
 /** Six small writes a day. A crash loses what is newer, which is little of a month. */
@@ -28,7 +28,7 @@ export class ServiceRecord {
 
   static async open(directory: () => Promise<Directory>, clock: Clock): Promise<ServiceRecord> {
     const found = await unlessDiskFails(async () => readWholeFile(await directory(), FILE));
-    const history = parseServiceHistory(found?.toString("utf8") ?? "") ?? NEW_SERVICE;
+    const history = (found && SERVICE_HISTORY.tryDecode(found)) ?? NEW_SERVICE;
     const record = new ServiceRecord(directory, clock, beginService(history));
     await record.#write();
     return record;
@@ -64,7 +64,7 @@ export class ServiceRecord {
   async #write(): Promise<void> {
     this.#count();
     this.#writtenMs = this.#clock.nowMs();
-    const bytes = Buffer.from(`${JSON.stringify(this.#history)}\n`);
+    const bytes = SERVICE_HISTORY.encode(this.#history);
     await unlessDiskFails(async () => replaceWholeFile(await this.#directory(), FILE, bytes));
   }
 }
@@ -100,6 +100,14 @@ interface ServiceHistory {
   /** Oldest first; days on which all went well are left out. */
   readonly days: readonly ServiceDay[];
 }
+
+export const SERVICE_HISTORY = json(
+  object<ServiceHistory>({
+    runMs: where(float, "a duration", (ms) => ms >= 0),
+    isRunning: bool,
+    days: lenientList(object<ServiceDay>({ day: uint, unclean: uint, lostLinks: uint })),
+  }),
+);
 
 export const NEW_SERVICE: ServiceHistory = { runMs: 0, isRunning: false, days: [] };
 
@@ -139,29 +147,10 @@ export function summaryOf(history: ServiceHistory): {
   };
 }
 
-/** Null if it is none. */
-export function parseServiceHistory(text: string): ServiceHistory | null {
-  const { runMs, isRunning, days } = parseJsonObject(text) ?? {};
-  if (!isCount(runMs) || typeof isRunning !== "boolean" || !Array.isArray(days)) return null;
-  return { runMs, isRunning, days: days.filter(isServiceDay).slice(-DAYS_MAX) };
-}
-
 function dayOf({ runMs }: ServiceHistory): number {
   return Math.floor(runMs / DAY_MS);
 }
 
 function isRecent(day: number, today: number): boolean {
   return day > today - DAYS_MAX;
-}
-
-function isServiceDay(value: unknown): value is ServiceDay {
-  return isRecord(value) && isCount(value["day"]) && isCount(value["unclean"]) && isCount(value["lostLinks"]);
-}
-
-function isRecord(value: unknown): value is Readonly<Record<string, unknown>> {
-  return typeof value === "object" && value !== null;
-}
-
-function isCount(value: unknown): value is number {
-  return typeof value === "number" && Number.isFinite(value) && value >= 0;
 }

@@ -1,5 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { type ClusterKey, type KeyRing, keyIdOf } from "../../bus/seal/seal.ts";
+import { lenientObject, uint } from "../../platform/codec.ts";
 import { type Directory, systemErrorCode } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
@@ -7,13 +8,16 @@ import { type KeptKeys, keysAtStart, type RecordPlace, readKeptKeys, writeKeptKe
 import type { KeyRecord, RecordedKey } from "./key-record.ts";
 import { unwrapKey } from "./wrapped-key.ts";
 
-/** What a node tells the others of its keys. */
+/** The state of a node's keys, as announced in its presence. */
 export interface KeyReport {
-  /** Number of the newest that it has. */
+  /** The number of the node's newest key. */
   readonly newest: number;
-  /** Number of the one that it seals with. */
+  /** The number of the key that the node encrypts with. */
   readonly inUse: number;
 }
+
+/** A node that reports no keys has none. */
+export const KEY_REPORT = lenientObject<KeyReport>({ newest: uint, inUse: uint }, { newest: 0, inUse: 0 });
 
 /**
  * The cluster keys of this node, which it keeps on its disk. Where that is full, it goes on with them all the same: a start without them

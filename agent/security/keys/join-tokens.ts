@@ -1,9 +1,9 @@
 import type { KeyObject } from "node:crypto";
 import type { Clock } from "../../platform/clock.ts";
+import { float, json, list, nullable, object, text, uint } from "../../platform/codec.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
-import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
+import { type ObjectFound, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { KEY_RECORD, KEY_RECORD_BODY, withoutNode } from "./key-record.ts";
 
 /** Objects of this kind say which join tokens are good: `token//ID`, with a body of JSON. */
@@ -29,6 +29,14 @@ export interface RecordedToken {
   /** Of the object. */
   readonly revision: number;
 }
+
+type TokenBody = Omit<RecordedToken, "id" | "revision">;
+
+const TOKEN_BODY = json(
+  object<TokenBody>({ uses: uint, usedBy: list(text), ttlMs: float, expiresMs: nullable(float) }),
+);
+/** An unreadable record counts as used up and expired, so the leader deletes it. */
+const UNREADABLE: TokenBody = { uses: 0, usedBy: [], ttlMs: 0, expiresMs: null };
 
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 
@@ -121,17 +129,11 @@ function deletionOf({ id, revision }: Pick<RecordedToken, "id" | "revision">): O
 
 function putOf({ id, revision, ...body }: RecordedToken): ObjectWrite {
   const key = { kind: TOKEN_KIND, namespace: NAMESPACE, name: id };
-  return { kind: "put", key, body: Buffer.from(JSON.stringify(body)), revision };
+  return { kind: "put", key, body: TOKEN_BODY.encode(body), revision };
 }
 
-/** A record that cannot be read counts as used up and expired, so the leader deletes it. */
-function tokenOf(object: {
-  readonly name: string;
-  readonly body: Uint8Array;
-  readonly revision: number;
-}): RecordedToken {
-  const { name: id, revision, body } = object;
-  return { uses: 0, usedBy: [], ttlMs: 0, expiresMs: null, ...parseJsonObject(body), id, revision };
+function tokenOf({ name: id, revision, body }: NonNullable<ObjectFound["object"]>): RecordedToken {
+  return { id, revision, ...(TOKEN_BODY.tryDecode(body) ?? UNREADABLE) };
 }
 
 function unknownToken(wanted: string, count: number): TrivetError {

@@ -1,44 +1,67 @@
 import { createHash } from "node:crypto";
 import { type KeyRing, keyIdOf, ringOf } from "../../bus/seal/seal.ts";
+import { convert, list, literal, nullable, object, text, uint } from "../../platform/codec.ts";
 import { keepTwice, readKept } from "../../platform/files/atomic-file.ts";
+import { checksummedJson } from "../../platform/files/checksummed-json.ts";
 import type { Directory } from "../../platform/files/directory.ts";
-import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 export const KEYS_FILE = "keys.json";
-const FORMAT = 1;
 
 /**
- * Where a node has its cluster keys from:
+ * The source of a node's cluster keys:
  *
- * - `file`: the key file that it was started with;
- * - `operator`: a key file that has changed since: it holds until the cluster has recorded it, whatever was recorded before;
+ * - `file`: the key file that the node was started with;
+ * - `operator`: a key file that has changed since. Its key overrides the cluster's record until the cluster has recorded that key;
  * - `record`: the replicated state;
- * - `grant`: another node, which the node has asked for them.
+ * - `grant`: another node, on request.
  */
-type Origin = "file" | "operator" | "record" | "grant";
+const ORIGINS = ["file", "operator", "record", "grant"] as const;
 
-/** Which record, and of which cluster: the revision of the object. */
+/** Identifies a version of the key record: its cluster, and the revision of its object. */
 export interface RecordPlace {
   readonly clusterId: string;
   readonly revision: number;
 }
 
-/** What a node keeps of the cluster keys, so that it speaks with the right one after a start. */
+/** The cluster keys as a node stores them, so that it uses the right one after a restart. */
 export interface KeptKeys {
   readonly ring: KeyRing;
-  readonly origin: Origin;
-  /** SHA-256 of the key that the key file had last, in hex: one that has not changed is not obeyed twice. Null if there was none. */
+  readonly origin: (typeof ORIGINS)[number];
+  /** The SHA-256 of the key file's last key, in hex, so that an unchanged file is not applied twice. Null if there was no file. */
   readonly fileDigest: string | null;
   /** The newest record that this node has read in the replicated state; null if none. */
   readonly record: RecordPlace | null;
-  /** The record that another node has told of, until one is read that is not older; else null. */
+  /** The record from which another node has granted the keys. Null once this node has read that record or a newer one. */
   readonly granted: RecordPlace | null;
-  /** Nodes that belonged to the cluster then: they are believed when they tell of newer keys. */
+  /** The cluster's nodes at that time. This node accepts newer keys from them. */
   readonly trusted: readonly string[];
 }
 
-/** What holds at a start, after what was kept and what the key file says. Null if there is no key at all. Pure. */
+const hex = convert<Uint8Array, string>(
+  text,
+  (bytes) => Buffer.from(bytes).toString("hex"),
+  (digits) => Buffer.from(digits, "hex"),
+);
+const place = nullable(object<RecordPlace>({ clusterId: text, revision: uint }));
+
+const KEPT_KEYS = checksummedJson(
+  1,
+  object<KeptKeys>({
+    ring: object<KeyRing>({
+      keys: list(object({ number: uint, secret: hex })),
+      inUse: uint,
+      shutOut: list(text),
+    }),
+    origin: literal(ORIGINS),
+    fileDigest: nullable(text),
+    record: place,
+    granted: place,
+    trusted: list(text),
+  }),
+);
+
+/** Combines the stored keys with the key file at startup. Null if there is no key at all. */
 export function keysAtStart(kept: KeptKeys | null, fileKey: Uint8Array | null): KeptKeys | null {
   if (fileKey === null) return kept;
   const fileDigest = createHash("sha256").update(fileKey).digest("hex");
@@ -60,29 +83,15 @@ export function readKeptKeys(directory: Directory): Promise<KeptKeys | null> {
 
 /** Durable when it resolves. */
 export async function writeKeptKeys(directory: Directory, kept: KeptKeys): Promise<void> {
-  const keys = kept.ring.keys.map(({ number, secret }) => [number, Buffer.from(secret).toString("hex")]);
-  const body = JSON.stringify({ ...kept, ring: { ...kept.ring, keys } });
-  const file = { format: FORMAT, sha256: checksumOf(body), body };
-  await keepTwice(directory, KEYS_FILE, Buffer.from(`${JSON.stringify(file)}\n`));
+  await keepTwice(directory, KEYS_FILE, KEPT_KEYS.encode(kept));
 }
 
 /** `path` is for the message. Throws `keys-unreadable`. */
 export function parseKeptKeys(bytes: Uint8Array, path: string): KeptKeys {
-  const { format, sha256, body } = parseJsonObject(bytes) ?? {};
-  if (format === FORMAT && typeof body === "string" && checksumOf(body) === sha256) {
-    // With its checksum, it is what `writeKeptKeys` wrote.
-    const kept = JSON.parse(body);
-    const keys = kept.ring.keys.map(([number, secret]: [number, string]) => {
-      return { number, secret: Buffer.from(secret, "hex") };
-    });
-    return { ...kept, ring: { ...kept.ring, keys } };
-  }
+  const kept = KEPT_KEYS.tryDecode(bytes);
+  if (kept !== null) return kept;
   throw new TrivetError(
     "keys-unreadable",
     `${path} and its backup are corrupt or from another version. Run \`trivet key show\` on another node, and start this node with that key (--key FILE).`,
   );
-}
-
-function checksumOf(body: string): string {
-  return createHash("sha256").update(body).digest("hex");
 }

@@ -4,12 +4,11 @@ import { nodeIdOfKey } from "../../platform/identity-key.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
-import type { ClusterKeys } from "./cluster-keys.ts";
+import { type ClusterKeys, KEY_REPORT } from "./cluster-keys.ts";
 import { encodeJoinToken, type JoinToken, newTokenKey } from "./join-token.ts";
 import { JoinTokens, type RecordedToken } from "./join-tokens.ts";
 import { KEY_RECORD, KEY_RECORD_BODY } from "./key-record.ts";
 import { encodeGrant, type ReceivedKeyRequest, readKeyRequest } from "./key-request.ts";
-import { readKeyReport } from "./key-rotation.ts";
 import { KeyFollower, type KeyFollowerOptions, KeySeeker } from "./key-seeker.ts";
 
 const TIMEOUT_MS = 5_000;
@@ -63,7 +62,7 @@ export class KeyKeeper {
     const { inUse, keys: all } = keys.ring;
     const isLacking = (nodeId: string): boolean => {
       const peer = bus.peers().get(nodeId);
-      return peer?.up !== true || readKeyReport(peer.presence?.extra?.["keys"]).inUse !== inUse;
+      return peer?.up !== true || KEY_REPORT.read(peer.presence?.extra?.["keys"]).inUse !== inUse;
     };
     const others = keys.trusted.filter((nodeId) => nodeId !== keys.nodeId);
     return { inUse, isChanging: all.length > 1, lacking: others.filter(isLacking) };

@@ -5,7 +5,7 @@ import type { Logger } from "../../platform/logger.ts";
 import { systemRandom } from "../../platform/random.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
-import { type ClusterKeys, idOf, type KeyReport } from "./cluster-keys.ts";
+import { type ClusterKeys, idOf, KEY_REPORT, type KeyReport } from "./cluster-keys.ts";
 import { JoinTokens } from "./join-tokens.ts";
 import {
   isOpenToOutcasts,
@@ -96,18 +96,8 @@ export class KeyRotation {
   /** Null for this node, and one that is not up. */
   #reportOf(nodeId: string): KeyReport | null {
     const peer = this.#options.bus.peers().get(nodeId);
-    return peer?.up === true ? readKeyReport(peer.presence?.extra?.["keys"]) : null;
+    return peer?.up === true ? KEY_REPORT.read(peer.presence?.extra?.["keys"]) : null;
   }
-}
-
-/** Who says nothing has nothing. */
-export function readKeyReport(told: unknown): KeyReport {
-  const { newest, inUse } = typeof told === "object" && told !== null ? (told as Partial<KeyReport>) : {};
-  return { newest: numberOf(newest), inUse: numberOf(inUse) };
-}
-
-function numberOf(value: unknown): number {
-  return typeof value === "number" ? value : 0;
 }
 
 function keyChanging(): TrivetError {

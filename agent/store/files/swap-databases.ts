@@ -1,6 +1,6 @@
+import { json, literal, object, uint, withFormat } from "../../platform/codec.ts";
 import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
 import type { Directory } from "../../platform/files/directory.ts";
-import { parseJsonObject } from "../../platform/text.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { SNAPSHOT_FILES, sumsName } from "../data/snapshot.ts";
 import type { LogPosition } from "../data/types.ts";
@@ -67,17 +67,18 @@ const INSTALL_PHASES = ["swapping", "swapped"] as const;
 
 interface InstallMarker {
   readonly phase: (typeof INSTALL_PHASES)[number];
-  /** Of the snapshot. */
+  /** The snapshot's position in the log. */
   readonly position: LogPosition;
 }
 
-const FORMAT = 1;
+const position = object<LogPosition>({ index: uint, term: uint });
+const MARKER = json(withFormat(1, object<InstallMarker>({ phase: literal(INSTALL_PHASES), position })));
 
 /** Null if no snapshot was installed lately. Rejects with `store-damaged` if it cannot be read. */
 export async function readInstallMarker(directory: Directory): Promise<InstallMarker | null> {
   const bytes = await readWholeFile(directory, INSTALL_MARKER);
   if (bytes === null) return null;
-  const marker = parseMarker(bytes.toString());
+  const marker = MARKER.tryDecode(bytes);
   if (marker !== null) return marker;
   // It is written whole or not at all, so this is damage, and it is unknown which databases the files are.
   throw new TrivetError(
@@ -88,8 +89,7 @@ export async function readInstallMarker(directory: Directory): Promise<InstallMa
 
 /** Durable when it resolves. Rejected: the old marker or the new one is there. */
 function writeInstallMarker(directory: Directory, marker: InstallMarker): Promise<void> {
-  const text = `${JSON.stringify({ format: FORMAT, ...marker })}\n`;
-  return replaceWholeFile(directory, INSTALL_MARKER, Buffer.from(text));
+  return replaceWholeFile(directory, INSTALL_MARKER, MARKER.encode(marker));
 }
 
 /** Durable when it resolves. Idempotent. */
@@ -97,20 +97,4 @@ export async function removeInstallMarker(directory: Directory): Promise<void> {
   if (!(await directory.list()).includes(INSTALL_MARKER)) return;
   await directory.remove(INSTALL_MARKER);
   await directory.sync();
-}
-
-function parseMarker(text: string): InstallMarker | null {
-  const { format, phase, position } = parseJsonObject(text) ?? {};
-  const { index, term } = fieldsOf(position);
-  const known = INSTALL_PHASES.find((each) => each === phase);
-  if (format !== FORMAT || known === undefined || !isCount(index) || !isCount(term)) return null;
-  return { phase: known, position: { index, term } };
-}
-
-function fieldsOf(value: unknown): Readonly<Record<string, unknown>> {
-  return typeof value === "object" && value !== null ? { ...value } : {};
-}
-
-function isCount(value: unknown): value is number {
-  return typeof value === "number" && Number.isSafeInteger(value) && value >= 0;
 }
