@@ -1,5 +1,6 @@
 import { parseArgs } from "node:util";
 import { ConfigError, didYouMean } from "../config/config-error.ts";
+import { errorTraits } from "../platform/errors.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 
 /** What a command may touch of its process. */
@@ -206,31 +207,11 @@ export const EXIT_CODE = {
   wrongConfiguration: 78,
 } as const;
 
-/** What stands in the way of a start until somebody changes the settings, the directory or the other program. */
-const CONFIGURATION_CODES: readonly string[] = [
-  "address-unavailable",
-  "cluster-mismatch",
-  "data-locked",
-  "data-unreadable",
-  "identity-mismatch",
-  "identity-unreadable",
-  "keys-unreadable",
-  "log-behind-store",
-  "log-corrupt",
-  "log-lost",
-  "log-unproven",
-  "log-version",
-  "port-in-use",
-  "port-not-permitted",
-  "socket-unavailable",
-  "store-damaged",
-];
-
 export function exitCodeOf(error: unknown): number {
   // The agent is the first to look at the values of some flags.
   if (error instanceof UsageError || isTrivetError(error, "bad-parameter")) return EXIT_CODE.wrongUsage;
   if (error instanceof ConfigError) return EXIT_CODE.wrongConfiguration;
-  if (isTrivetError(error) && CONFIGURATION_CODES.includes(error.code)) return EXIT_CODE.wrongConfiguration;
+  if (isTrivetError(error) && errorTraits(error.code).blocksStart) return EXIT_CODE.wrongConfiguration;
   return EXIT_CODE.failed;
 }
 

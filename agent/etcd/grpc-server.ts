@@ -7,23 +7,19 @@ import {
 import type { Socket } from "node:net";
 import { Budget } from "../platform/budget.ts";
 import { type Clock, nextTurn } from "../platform/clock.ts";
+import { GRPC_STATUS } from "../platform/errors.ts";
 import type { Logger } from "../platform/logger.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
 import { Turnstile } from "../replica/waiters.ts";
 import { Backlog } from "./backlog.ts";
 import { CallStream, type Hold } from "./call-stream.ts";
 import {
-  CANCELLED,
   type GrpcCall,
   GrpcError,
   type GrpcMethods,
-  INVALID_ARGUMENT,
-  OK,
   type StreamingMethod,
   statusOf,
   timeoutIn,
-  UNIMPLEMENTED,
-  UNKNOWN,
   type UnaryMethod,
 } from "./grpc.ts";
 
@@ -116,13 +112,13 @@ export class GrpcServer {
     const path = String(metadata[":path"]);
     try {
       const method = methods.get(path);
-      if (method === undefined) throw new GrpcError(UNIMPLEMENTED, `unknown method ${path}`);
+      if (method === undefined) throw new GrpcError(GRPC_STATUS.unimplemented, `unknown method ${path}`);
       if ("stream" in method) await this.#runStreaming(method.stream, stream, call);
       else await stream.send(await this.#runUnary(method.unary, stream, call, connection));
-      stream.end({ status: OK, message: "" });
+      stream.end({ status: GRPC_STATUS.ok, message: "" });
     } catch (error) {
       const end = statusOf(error);
-      if (end.status === UNKNOWN && !raw.closed)
+      if (end.status === GRPC_STATUS.unknown && !raw.closed)
         logger.log("error", "An etcd request failed.", { method: path, reason: error });
       stream.end(end);
     }
@@ -136,13 +132,13 @@ export class GrpcServer {
     { hold, running }: Connection,
   ): Promise<Uint8Array> {
     const request = await hold(CALL_BYTES, stream.receive(REQUEST_BYTES_MAX));
-    if (request === null) throw new GrpcError(INVALID_ARGUMENT, "the request has no message");
+    if (request === null) throw new GrpcError(GRPC_STATUS.invalidArgument, "the request has no message");
     stream.stopReceiving();
     return this.#unaryCalls.run((claim) => {
       // The log and the bus each make a copy.
       claim(CALL_BYTES + 3 * request.byteLength);
       return running.run(() => {
-        if (!stream.isOpen) throw new GrpcError(CANCELLED, "the client cancelled the request");
+        if (!stream.isOpen) throw new GrpcError(GRPC_STATUS.cancelled, "the client cancelled the request");
         return method(request, call);
       });
     });

@@ -1,18 +1,8 @@
 import type { IncomingHttpHeaders } from "node:http2";
+import { errorTraits, GRPC_STATUS } from "../platform/errors.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
-import { KV_ERRORS } from "../store/data/kv-error.ts";
 
 /** What a gRPC method is, and the status that its failures become. */
-
-/** The status codes that this server gives by itself. */
-export const OK = 0;
-export const CANCELLED = 1;
-export const UNKNOWN = 2;
-export const INVALID_ARGUMENT = 3;
-const RESOURCE_EXHAUSTED = 8;
-const FAILED_PRECONDITION = 9;
-export const UNIMPLEMENTED = 12;
-export const UNAVAILABLE = 14;
 
 export interface GrpcStatus {
   readonly status: number;
@@ -72,35 +62,9 @@ export function timeoutIn(header: unknown): number | null {
   return amount === undefined ? null : Number(amount) * (UNITS_MS[unit] ?? 0);
 }
 
-/** Refusals of the cluster in etcd's words, which its clients know. */
-const REFUSALS: Readonly<Record<string, readonly [status: number, text: string]>> = {
-  ...KV_ERRORS,
-  "no-leader": [UNAVAILABLE, "etcdserver: no leader"],
-  "no-cluster": [UNAVAILABLE, "etcdserver: no leader"],
-  "not-serving": [UNAVAILABLE, "etcdserver: server stopped"],
-  stopping: [UNAVAILABLE, "etcdserver: server stopped"],
-  "store-closed": [UNAVAILABLE, "etcdserver: server stopped"],
-  "store-stuck": [UNAVAILABLE, "etcdserver: unhealthy cluster"],
-  "store-damaged": [UNAVAILABLE, "etcdserver: server stopped"],
-  "store-failed": [UNAVAILABLE, "etcdserver: server stopped"],
-  damaged: [UNAVAILABLE, "etcdserver: server stopped"],
-  timeout: [UNAVAILABLE, "etcdserver: request timed out"],
-  "query-timeout": [UNAVAILABLE, "etcdserver: request timed out"],
-  // It may have been done.
-  "outcome-unknown": [UNAVAILABLE, "etcdserver: request timed out"],
-  "answer-too-large": [UNAVAILABLE, "etcdserver: request timed out"],
-  overloaded: [RESOURCE_EXHAUSTED, "etcdserver: too many requests"],
-  "store-busy": [RESOURCE_EXHAUSTED, "etcdserver: too many requests"],
-  "disk-full": [RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"],
-};
-
 export function statusOf(error: unknown): GrpcStatus {
   if (error instanceof GrpcError) return { status: error.status, message: error.message };
-  if (isTrivetError(error)) {
-    const [status, message] = REFUSALS[error.code] ?? [];
-    if (status !== undefined && message !== undefined) return { status, message };
-    const own = error.code === "malformed-protobuf" ? INVALID_ARGUMENT : FAILED_PRECONDITION;
-    return { status: own, message: error.message };
-  }
-  return { status: UNKNOWN, message: messageOf(error) };
+  if (!isTrivetError(error)) return { status: GRPC_STATUS.unknown, message: messageOf(error) };
+  const [status, message = error.message] = errorTraits(error.code).grpc ?? [GRPC_STATUS.failedPrecondition];
+  return { status, message };
 }

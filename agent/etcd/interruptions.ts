@@ -1,6 +1,7 @@
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Clock, Timer } from "../platform/clock.ts";
-import { type GrpcCall, GrpcError, UNAVAILABLE } from "./grpc.ts";
+import { GRPC_STATUS } from "../platform/errors.ts";
+import { type GrpcCall, GrpcError } from "./grpc.ts";
 
 /** As in etcd: an ordinary election ends no stream. */
 const ELECTIONS_MAX = 3;
@@ -46,7 +47,8 @@ export class Interruptions {
 
   stop(): void {
     this.#timer?.cancel();
-    for (const end of this.#calls.values()) end(new GrpcError(UNAVAILABLE, "etcdserver: server stopped"));
+    for (const end of this.#calls.values())
+      end(new GrpcError(GRPC_STATUS.unavailable, "etcdserver: server stopped"));
   }
 }
 
@@ -55,5 +57,5 @@ function needsLeader({ metadata }: GrpcCall): boolean {
 }
 
 function noLeader(): GrpcError {
-  return new GrpcError(UNAVAILABLE, "etcdserver: no leader");
+  return new GrpcError(GRPC_STATUS.unavailable, "etcdserver: no leader");
 }

@@ -23,7 +23,7 @@ const SMALL_PAGE_BYTES = 2 * 1024;
 /** In the answer to a progress request, and in the refusal of a watch. */
 const NO_WATCH = -1;
 const TIMEOUT_MS = 10_000;
-const [, COMPACTED] = KV_ERRORS["kv-compacted"];
+const COMPACTED = KV_ERRORS["kv-compacted"];
 
 interface WatchOptions {
   readonly kv: KvService;

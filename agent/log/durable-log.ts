@@ -1,20 +1,13 @@
 import type { Directory } from "../platform/files/directory.ts";
 import { invariant } from "../platform/invariant.ts";
 import type { Logger } from "../platform/logger.ts";
-import { isTrivetError } from "../platform/trivet-error.ts";
+import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { type HardState, INITIAL_HARD_STATE, type LogPosition } from "../raft/types.ts";
 import { type EncodedRecord, encodeRecord } from "./batch-encoder.ts";
 import { GroupCommit } from "./group-commit.ts";
 import { type FoundLog, findLog, mendLog } from "./log-recovery.ts";
 import { hardStateViolation, LogState } from "./log-state.ts";
-import {
-  diskError,
-  LOG_START,
-  type LogBatch,
-  type LogContent,
-  logError,
-  type RecoveredLog,
-} from "./log-types.ts";
+import { diskError, LOG_START, type LogBatch, type LogContent, type RecoveredLog } from "./log-types.ts";
 import { type LogItem, LogWriter } from "./log-writer.ts";
 import { SegmentPool } from "./segment-pool.ts";
 import { SEGMENT_BYTES_MIN, type SegmentSet } from "./segment-set.ts";
@@ -244,7 +237,8 @@ export class DurableLog {
   #checkOpen(): void {
     const { failure } = this.#writer;
     if (failure !== undefined) throw failure;
-    if (this.#closing !== undefined) throw logError("log-closed", "The Raft log is closed. Open it again.");
+    if (this.#closing !== undefined)
+      throw new TrivetError("log-closed", "The Raft log is closed. Open it again.");
   }
 }
 

@@ -1,4 +1,4 @@
-import { logError } from "./log-types.ts";
+import { TrivetError } from "../platform/trivet-error.ts";
 
 interface Waiting<T> {
   readonly item: T;
@@ -46,7 +46,7 @@ export class GroupCommit<T> {
     else this.#isFull ||= this.#queuedBytes + bytes > this.#queueBytesMax;
     if (!this.#isFull) return;
     const state = `${this.#queuedBytes} bytes are queued, and the limit is ${this.#queueBytesMax}`;
-    throw logError("log-busy", `The Raft log's write queue is full: ${state}. Try again later.`);
+    throw new TrivetError("log-busy", `The Raft log's write queue is full: ${state}. Try again later.`);
   }
 
   /** Settles as the group does that the item goes out with. */

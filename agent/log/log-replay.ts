@@ -1,9 +1,9 @@
-import { messageOf } from "../platform/trivet-error.ts";
+import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Entry } from "../raft/types.ts";
 import type { SoundBatch, SoundFrame } from "./batch-reader.ts";
 import { LOG_FORMAT, type LogRecord, recordOfFrame, type SegmentRecord } from "./log-record.ts";
 import { LogState } from "./log-state.ts";
-import { logCorrupt, logError, segmentName } from "./log-types.ts";
+import { logCorrupt, segmentName } from "./log-types.ts";
 import type { Segment, SegmentSet } from "./segment-set.ts";
 
 /**
@@ -63,7 +63,10 @@ export class LogReplay {
   #takeHead(head: SegmentRecord, segment: Segment, place: Place): void {
     if (head.format !== LOG_FORMAT) {
       const found = `${nameOf(place)} has format ${head.format}, but this release reads format ${LOG_FORMAT}`;
-      throw logError("log-version", `The Raft log cannot be read: ${found}. Run the release that wrote it.`);
+      throw new TrivetError(
+        "log-version",
+        `The Raft log cannot be read: ${found}. Run the release that wrote it.`,
+      );
     }
     if (head.number !== segment.number) {
       throw corruptAt(place, `expected segment ${segment.number}, found segment ${head.number}`);

@@ -38,23 +38,12 @@ export interface RecoveredLog extends LogContent {
   readonly tornBytes: number;
 }
 
-/** The codes of the errors of the log. `log-corrupt` alone means that what is on the disk cannot be used. */
-const LOG_ERRORS = [
-  "log-corrupt",
-  "log-version",
-  "log-failed",
-  "log-full",
-  "log-busy",
-  "log-closed",
-] as const;
-type LogErrorCode = (typeof LOG_ERRORS)[number];
-
-/** Something was acknowledged and is not there any more, or was never what it should be. */
+/** Acknowledged data is missing or malformed. This is the only error of the log that makes its files unusable. */
 export function logCorrupt(where: string, what: string, cause?: unknown): TrivetError {
   const next =
     "This node has stopped voting. The cluster keeps running if a quorum remains. " +
     "Keep the data directory: it may be the last replica.";
-  return logError("log-corrupt", `The Raft log is corrupt in ${where}: ${what}. ${next}`, cause);
+  return new TrivetError("log-corrupt", `The Raft log is corrupt in ${where}: ${what}. ${next}`, { cause });
 }
 
 /**
@@ -65,7 +54,7 @@ export function diskError(doing: string, error: unknown): Error {
   if (error instanceof TrivetError || error instanceof InvariantError) return error;
   if (isDiskFullError(error)) {
     const next = "Nothing was written. Free some space, and writes will resume";
-    return logError("log-full", `${doing} failed: disk full. ${next}.`, error);
+    return new TrivetError("log-full", `${doing} failed: disk full. ${next}.`, { cause: error });
   }
   return logFailed(doing, error);
 }
@@ -73,11 +62,7 @@ export function diskError(doing: string, error: unknown): Error {
 /** A write or sync has failed: what the disk holds is unknown until it is read again. */
 export function logFailed(doing: string, error: unknown): TrivetError {
   const next = "The log is no longer writable. Stop the agent, check the disk, then restart";
-  return logError("log-failed", `${doing} failed: ${messageOf(error)}. ${next}.`, error);
-}
-
-export function logError(code: LogErrorCode, message: string, cause?: unknown): TrivetError {
-  return new TrivetError(code, message, cause === undefined ? undefined : { cause });
+  return new TrivetError("log-failed", `${doing} failed: ${messageOf(error)}. ${next}.`, { cause: error });
 }
 
 const NAME = /^(\d{10})\.log$/;

@@ -1,5 +1,5 @@
 /**
- * Every error code, and what it means to the caller. Callers read these traits and keep no lists of codes.
+ * Every error code, and what it means to the caller. Callers read these traits instead of keeping lists of codes.
  *
  * Codes are stable, because clients and scripts match on them. If you are unsure about a new code, make it `FAILED`, which promises
  * nothing. A wrong `not-done` or `refused` can make a client apply a write twice.
@@ -7,13 +7,13 @@
 export interface ErrorTraits {
   /**
    * What became of this attempt. It says nothing about earlier attempts of the same write.
-   * - `refused`: nothing was changed, and the same request would fail again.
+   * - `refused`: nothing was changed, because the request itself was rejected.
    * - `not-done`: nothing was changed, and the same request may succeed later.
    * - `unknown`: a write may have been applied. Only its session makes a retry safe.
    */
   readonly outcome: "refused" | "not-done" | "unknown";
   /**
-   * Which retry can help. Absent if none can.
+   * Which retry can help. If this is absent, the agent does not retry.
    * - `resend`: the request or its response did not get through.
    * - `other-node`: this node cannot serve now, but another one may.
    * - `later`: the cluster cannot serve now.
@@ -71,7 +71,7 @@ function etcdRefused(status: number): ErrorTraits {
   return { ...refused(500), grpc: [status] };
 }
 
-const ERRORS = {
+export const ERRORS = {
   // The request did not reach a node that can execute it.
   "no-route": MISDIRECTED,
   "not-leader": MISDIRECTED,
@@ -224,13 +224,13 @@ const ERRORS = {
   "member-active": FAILED,
   "member-retired": FAILED,
   "members-fixed": refused(409),
-  "no-cluster": { ...refused(409), grpc: NO_LEADER },
+  "no-cluster": { outcome: "not-done", http: 409, grpc: NO_LEADER },
   "no-copy": FAILED,
   "no-quorum": FAILED,
   "no-vote": FAILED,
   "node-alive": refused(409),
   "not-a-member": FAILED,
-  "not-elected": refused(409),
+  "not-elected": { ...FAILED, http: 409 },
   "not-this-member": FAILED,
   promised: FAILED,
   "release-too-old": refused(409),
@@ -306,7 +306,7 @@ const ERRORS = {
   "kubernetes-host": FAILED,
   "no-fence": FAILED,
   "no-memory-cgroup": FAILED,
-  "not-drained": refused(409),
+  "not-drained": { ...FAILED, http: 409 },
   "not-installed": FAILED,
   "pods-remain": FAILED,
   "too-many-boxes": FAILED,
@@ -353,6 +353,6 @@ export function parseErrorCode(text: string): ErrorCode {
   return Object.hasOwn(ERRORS, text) ? (text as ErrorCode) : "internal";
 }
 
-export function traitsOf(code: ErrorCode): ErrorTraits {
+export function errorTraits(code: ErrorCode): ErrorTraits {
   return ERRORS[code];
 }

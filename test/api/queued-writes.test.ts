@@ -99,6 +99,18 @@ t.test("QueuedWrites lets no write suffer for another that is refused", async (t
   t.match(log, [/Dropped queued writes.*for ever/]);
 });
 
+t.test("QueuedWrites never repeats a batch with a new session if it may have been applied", async (t) => {
+  for (const code of ["answer-too-large", "session-stale", "malformed-message", "internal"] as const) {
+    const tries: string[] = [];
+    const { add } = start(t, (sql) => {
+      tries.push(sql.join());
+      if (sql.includes("b")) throw new TrivetError(code, "No result.");
+    });
+    await Promise.all([add("a"), add("b"), add("c")]);
+    t.strictSame(tries, ["a", "b,c"], code);
+  }
+});
+
 t.test("QueuedWrites takes another session for one that has expired, but not in doubt", async (t) => {
   const ends: (ErrorCode | null)[] = ["session-expired", null, "timeout", "session-expired", null];
   const tries: unknown[] = [];

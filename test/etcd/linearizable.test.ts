@@ -1,6 +1,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
 import { HEADER_ONLY } from "../../agent/etcd/messages.ts";
+import { errorTraits } from "../../agent/platform/errors.ts";
 import { ALL_KEYS } from "../../agent/store/data/kv.ts";
 import { KV_ERRORS, type KvErrorCode } from "../../agent/store/data/kv-error.ts";
 import { COMPACTION_REQUEST, KV_EVENT } from "../../agent/store/data/kv-messages.ts";
@@ -142,8 +143,9 @@ async function send(client: EtcdClient, { method, request }: KvInput): Promise<K
   } catch (error) {
     const status = (error as Error).message;
     if (status === "cut" || status.startsWith("14 ")) return null;
-    const [code] = Object.entries(KV_ERRORS).find(([, known]) => known.join(" ") === status) ?? [];
+    const codes = Object.keys(KV_ERRORS) as KvErrorCode[];
+    const code = codes.find((known) => `${errorTraits(known).grpc?.[0]} ${KV_ERRORS[known]}` === status);
     if (code === undefined) throw error;
-    return code as KvErrorCode;
+    return code;
   }
 }

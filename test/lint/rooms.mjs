@@ -102,6 +102,11 @@ const WRAPPED = { "cbor-x": "platform/codec.ts" };
 
 const SIDE_BY_SIDE_MAX = 20;
 
+const ERROR_TABLE = readFileSync("agent/platform/errors.ts", "utf8").split("const ERRORS = {")[1];
+const ERROR_CODES = new Set(Array.from(ERROR_TABLE.matchAll(/^ {2}"?([a-z-]+)"?: /gm), ([, code]) => code));
+/** An array of two or more words, or a call that ends with four or more. A `catch` may name up to three codes that it handles. */
+const WORD_LIST = /\[\s*(?:"[a-z-]+",?\s*){2,}\]|(?:"[a-z-]+",?\s*){4,}\)/g;
+
 const faults = [];
 const files = readdirSync("agent", { recursive: true })
   .map((file) => file.replaceAll("\\", "/"))
@@ -109,6 +114,11 @@ const files = readdirSync("agent", { recursive: true })
 const counts = new Map();
 for (const file of files) {
   counts.set(dirname(file), (counts.get(dirname(file)) ?? 0) + 1);
+  const source = readFileSync(join("agent", file), "utf8");
+  for (const codes of errorListsIn(source))
+    faults.push(
+      `agent/${file} lists the error codes ${codes.join(", ")}: use a trait in platform/errors.ts.`,
+    );
   // It puts all of them together.
   if (file === "agent.ts") continue;
   const home = folderOf(file);
@@ -116,7 +126,7 @@ for (const file of files) {
     faults.push(`agent/${file} is in no folder that test/lint/rooms.mjs knows.`);
     continue;
   }
-  for (const [, stated, loaded] of readFileSync(join("agent", file), "utf8").matchAll(IMPORT)) {
+  for (const [, stated, loaded] of source.matchAll(IMPORT)) {
     const name = stated ?? loaded;
     const target = name.startsWith(".") ? normalize(join(dirname(file), name)).replaceAll("\\", "/") : null;
     const isAllowed = target === null ? mayUse(home, file, name) : mayImport(home, file, target);
@@ -127,6 +137,11 @@ for (const [folder, count] of counts)
   if (count > SIDE_BY_SIDE_MAX) faults.push(`agent/${folder} has ${count} files side by side: make rooms.`);
 for (const fault of faults) console.error(fault);
 process.exitCode = faults.length > 0 ? 1 : 0;
+
+function errorListsIn(source) {
+  const lists = Array.from(source.matchAll(WORD_LIST), ([list]) => list.match(/[a-z-]+/g));
+  return lists.filter((words) => words.every((word) => ERROR_CODES.has(word)));
+}
 
 /** The longest that fits: `security/keys` goes before `security`. */
 function folderOf(file) {

@@ -8,7 +8,7 @@ import { LogTime } from "../../agent/replica/consensus/log-time.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
 import { committedPosition } from "../../agent/replica/member/index-reads.ts";
 import { Proposals } from "../../agent/replica/member/proposals.ts";
-import { isAnswerLost, isNothingDone, toSqlError } from "../../agent/replica/sql-errors.ts";
+import { isAnswerLost, isMisdirected, toSqlError } from "../../agent/replica/sql-errors.ts";
 import { Waiters } from "../../agent/replica/waiters.ts";
 import { COMMAND } from "../../agent/store/command.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
@@ -270,17 +270,17 @@ t.test("toSqlError() promises that nothing was done only where that is certain",
     return error instanceof TrivetError ? error.code : error;
   };
   for (const code of ["not-leader", "no-route", "stopping", "unknown-method"] as const) {
-    t.ok(isNothingDone(new TrivetError(code, "...")));
+    t.ok(isMisdirected(new TrivetError(code, "...")));
     t.equal(told(code), "no-leader");
   }
   for (const code of ["peer-down", "request-timeout", "request-aborted", "bus-closed"] as const) {
     t.ok(isAnswerLost(new TrivetError(code, "...")));
-    t.notOk(isNothingDone(new TrivetError(code, "...")));
+    t.notOk(isMisdirected(new TrivetError(code, "...")));
     t.equal(told(code), "outcome-unknown");
   }
   for (const code of ["busy", "too-many-requests", "overloaded"] as const) t.equal(told(code), "overloaded");
   t.equal(told("too-large"), "too-large");
-  t.notOk(isNothingDone(new RangeError("not-leader")));
+  t.notOk(isMisdirected(new RangeError("not-leader")));
 });
 
 t.test("committedPosition() names the base where a read was overtaken by the log's end", async (t) => {

@@ -1,4 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
+import { errorTraits } from "../../platform/errors.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { standsAlone } from "../../replica/services/write-plan.ts";
@@ -14,15 +15,6 @@ const BATCH_BYTES = 256 * 1024;
 
 const TRY_MS = 10_000;
 const RETRY_MS = 250;
-/** Nobody knows whether they were carried out, but their session does. */
-const UNKNOWN = ["outcome-unknown", "timeout"];
-/** To be tried again: they were not carried out now, and may be later. */
-const PASSING = [
-  ...["no-leader", "overloaded", "store-busy", "store-stuck", "disk-full", "stopping", "damaged"],
-  ...UNKNOWN,
-];
-/** Nothing was done for the sake of one of them, perhaps: the others are not to suffer for it. */
-const REFUSED_TOGETHER = ["too-large", "too-expensive", "query-failed"];
 
 interface QueuedWrite {
   readonly statements: readonly SqlStatement[];
@@ -137,7 +129,8 @@ export class QueuedWrites {
         batch.some(({ isTransaction }) => isTransaction),
       );
     } catch (error) {
-      if (batch.length > 1 && isTrivetError(error) && REFUSED_TOGETHER.includes(error.code)) {
+      // One write may have caused the refusal, and must not take the others with it.
+      if (batch.length > 1 && isTrivetError(error) && errorTraits(error.code).outcome === "refused") {
         for (const write of batch) await this.#carryOut([write]);
         return;
       }
@@ -163,15 +156,16 @@ export class QueuedWrites {
         this.#tellFailures(results, transaction);
         return;
       } catch (error) {
-        const code = isTrivetError(error) ? error.code : "";
+        const code = isTrivetError(error) ? error.code : "internal";
+        const { outcome, retry } = errorTraits(code);
         const isExpired = code === "session-expired" && !isDoubtful;
-        if (!(isExpired || PASSING.includes(code)) || this.#isEnding()) {
-          // Whoever comes next must not be taken for a repetition of this one.
+        if ((retry === undefined && !isExpired) || this.#isEnding()) {
+          // The next batch must not be mistaken for a retry of this one.
           this.#session = null;
           throw isDoubtful ? notKnown(error) : error;
         }
         if (isExpired) this.#session = null;
-        isDoubtful ||= this.#session !== null && UNKNOWN.includes(code);
+        isDoubtful ||= this.#session !== null && outcome === "unknown";
         await new Promise<void>((resolve) => this.#clock.setTimer(RETRY_MS, resolve));
       }
     }
@@ -189,7 +183,7 @@ export class QueuedWrites {
   }
 }
 
-/** What a later try ended with says nothing of those before it. */
+/** The error of a later attempt says nothing about the earlier attempts. */
 function notKnown(cause: unknown): TrivetError {
   const message = `The queued writes may or may not have been applied: ${messageOf(cause)}`;
   return new TrivetError("outcome-unknown", message, { cause });

@@ -3,6 +3,7 @@ import { readdir, readFile } from "node:fs/promises";
 import { createServer, type IncomingMessage, type Server, type ServerResponse } from "node:http";
 import { join } from "node:path";
 import { PassThrough, type Readable } from "node:stream";
+import { errorTraits } from "../../platform/errors.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import type { SystemFiles } from "../../platform/files/system-files.ts";
 import { claimedUser, type Logger } from "../../platform/logger.ts";
@@ -17,20 +18,6 @@ const ID_BYTES = 8;
 const CONNECTIONS_MAX = 16;
 /** Who has begun to send an artifact goes on. */
 const QUIET_MS_MAX = 60_000;
-
-/** HTTP status of what a request can end with. Anything else is a failure of ours: 500. */
-const STATUS: Readonly<Record<string, number>> = {
-  "artifact-unusable": 400,
-  "artifact-untrusted": 403,
-  "not-found": 404,
-  "installation-running": 409,
-  "wrong-board": 422,
-  "no-install-hook": 422,
-  "hook-unusable": 422,
-  "signing-key-unusable": 422,
-  stopping: 503,
-  "no-room": 507,
-};
 
 /**
  * What programs of this box may ask of the installer, as HTTP over its socket: `POST /artifact` with an artifact, answered once its files are
@@ -81,7 +68,7 @@ export function createInstallerServer(options: {
       .then(
         (answer) => send(response, 200, answer),
         (error: unknown) => {
-          const status = isTrivetError(error) ? (STATUS[error.code] ?? 500) : 500;
+          const status = isTrivetError(error) ? errorTraits(error.code).http : 500;
           if (status === 500) logger.log("error", "Internal error in the installer.", { error });
           const known = isTrivetError(error)
             ? error

@@ -1,6 +1,7 @@
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
 import { bool } from "../../platform/codec.ts";
+import type { ErrorCode } from "../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Leadership } from "../../replica/member/leadership.ts";
 import { retryConflict } from "../../replica/objects-service.ts";
@@ -23,8 +24,6 @@ import { type ClusterPlanner, plannerOf } from "./cluster-planner.ts";
 const LEAVE = "cluster/leave";
 
 const RETRY_MS = 500;
-/** To ask again would change nothing. */
-const FINAL: readonly string[] = ["last-node", "members-fixed"];
 
 interface LeaveTarget extends AskedLeader {
   /** Resolves with true once nothing in the cluster relies on the node any more. Rejects if nobody could take over what it has. */
@@ -67,7 +66,7 @@ async function releaseHere({ planner, nodeId }: LeaverOptions): Promise<boolean>
   try {
     return await plannerOf(planner).release(nodeId);
   } catch (error) {
-    if (!isTrivetError(error) || FINAL.includes(error.code)) throw error;
+    if (!isTrivetError(error) || isFinal(error.code)) throw error;
     return false;
   }
 }
@@ -76,10 +75,15 @@ async function askToLeave(options: LeaverOptions): Promise<boolean> {
   const answer = await askLeaders(options, LEAVE, options.memberId);
   if (answer.kind === "refused") {
     const { code, reason } = answer;
-    if (code !== null && FINAL.includes(code)) throw new TrivetError(code, reason);
+    if (code !== null && isFinal(code)) throw new TrivetError(code, reason);
     return false;
   }
   return bool.decode(answer.body);
+}
+
+/** True if the leader will never let this node go. Every other refusal may pass. */
+function isFinal(code: ErrorCode): boolean {
+  return code === "last-node" || code === "members-fixed";
 }
 
 /** Fewer digits of an id name a node only by accident. */

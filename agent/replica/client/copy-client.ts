@@ -1,8 +1,9 @@
 import { type Clock, pause } from "../../platform/clock.ts";
+import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Deadline } from "../deadline.ts";
 import type { RequestOptions, Send, Transport } from "../ports.ts";
-import { isAnswerLost, isOfOneNode, overloaded, stopping } from "../sql-errors.ts";
+import { isAnswerLost, overloaded, stopping } from "../sql-errors.ts";
 
 /** Another node with a copy of the data. */
 export interface CopyHolder {
@@ -74,7 +75,8 @@ export class CopyClient {
         if (!isTrivetError(error)) throw error;
         if (error.code === "bus-closed") throw stopping(error);
         if (error.code === "too-many-requests") throw overloaded(error);
-        if (!isOfOneNode(error)) throw error;
+        const { retry } = errorTraits(error.code);
+        if (retry !== "resend" && retry !== "other-node") throw error;
         if (isAnswerLost(error)) silenceMs *= 2;
         refused.add(nodeId);
         refusal = error;

@@ -15,9 +15,6 @@ import type { Waiters } from "../waiters.ts";
 /** After leadership was handed over: longer than a message takes, and than the others take to hear of it. */
 const LINGER_MS = 300;
 
-/** How the waits of a hand-over may end: nobody took over, the answers did not come, this member stops. */
-const HAND_OVER_ENDS: readonly string[] = ["no-leader", "timeout", "stopping"];
-
 /**
  * Voters that lost the leader campaign one after the other, each after this part of an election timeout: so the next one hears of a vote first,
  * also where that takes long, and does not split it.
@@ -151,7 +148,8 @@ export class Leadership {
       await waiters.until(() => !isAnswering(), deadline.remainingMs, writeTimeout);
       logger.log("info", "Leadership transferred.");
     } catch (error) {
-      if (!isTrivetError(error) || !HAND_OVER_ENDS.includes(error.code)) throw error;
+      // No node took over, the proposals were not answered in time, or this member is stopping.
+      if (!isTrivetError(error, "no-leader", "timeout", "stopping")) throw error;
       if (this.#successors().length > 0) {
         logger.log("warn", "Leadership transfer timed out.", { reason: error.message });
       } else {

@@ -1,3 +1,4 @@
+import { errorTraits, parseErrorCode } from "../../platform/errors.ts";
 import { widenTypes } from "../../store/data/column-types.ts";
 import { STATEMENTS_MAX } from "../../store/data/limits.ts";
 import { errorResult } from "../../store/data/statement-error.ts";
@@ -23,12 +24,6 @@ interface WritePlan {
   /** The answers to all statements, from those to `accepted`. */
   complete(answers: CommandResult): CommandResult;
 }
-
-/**
- * Refusals that end the whole request, for what stands behind such a statement counts on it: a table that was to be kept aside, a
- * safety switch. Others leave the rest alone, unless it is a transaction.
- */
-const ENDING = ["attach", "pragma", "temporary-object", "transaction-control"];
 
 const ENDING_WORDS =
   /\b(?:attach|begin|commit|detach|drop|end|pragma|release|rename|rollback|savepoint|temp|temporary)\b/i;
@@ -84,7 +79,8 @@ export function planWrite(
     return refusalOf(check) ?? (check.ok ? check.answer : null);
   });
   const mayEnd = (answer: StatementResult | null): boolean =>
-    answer?.kind === "error" && (transaction || ENDING.includes(answer.code));
+    answer?.kind === "error" &&
+    (transaction || errorTraits(parseErrorCode(answer.code)).failsRequest === true);
   const end = answers.findIndex(mayEnd);
   const isAccepted = (_: unknown, nth: number): boolean => end < 0 && answers[nth] === null;
   return {

@@ -10,6 +10,7 @@ import {
 } from "../../store/data/snapshot.ts";
 import { isStoreEnded } from "../../store/store.ts";
 import type { Transport } from "../ports.ts";
+import { isAnswerLost, isOverloaded } from "../sql-errors.ts";
 import {
   decodePiece,
   type OpenedSnapshot,
@@ -25,17 +26,6 @@ const WINDOW_PIECES = 4;
 const PATIENCE_MS = 3_000;
 const RETRY_MIN_MS = 50;
 const RETRY_MAX_MS = 1_000;
-
-/** What passes by itself: the link was lost, or the piece was. */
-const PASSING = [
-  "no-route",
-  "request-timeout",
-  "peer-down",
-  "busy",
-  "too-many-requests",
-  "piece-damaged",
-  "malformed-message",
-];
 
 interface SnapshotDownloadOptions {
   readonly source: string;
@@ -150,13 +140,21 @@ export class SnapshotDownload {
         const options = { timeoutMs: silenceMs(), signal };
         return decodePiece(await askSource(transport, source, SNAPSHOT_READ, body, options), piece.length);
       } catch (error) {
-        const isPassing = isTrivetError(error) && PASSING.includes(error.code);
-        if (!isPassing || signal.aborted || clock.nowMs() >= giveUpMs) throw error;
+        if (!isTransient(error) || signal.aborted || clock.nowMs() >= giveUpMs) throw error;
         // mark: replica: a piece of a snapshot is asked for again
         await pause(clock, backoff.nextMs(), signal);
       }
     }
   }
+}
+
+/** True if the same source may deliver the chunk on the next attempt: the link was down or busy, or the chunk was lost or damaged. */
+function isTransient(error: unknown): boolean {
+  return (
+    isAnswerLost(error) ||
+    isOverloaded(error) ||
+    isTrivetError(error, "no-route", "piece-damaged", "malformed-message")
+  );
 }
 
 function* piecesOf({ files }: SnapshotManifest): Generator<Piece, undefined> {

@@ -8,7 +8,7 @@ import { deflateRaw } from "node:zlib";
 import type { Clock } from "../../platform/clock.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { LOAD_PIECE_BYTES_MAX } from "../data/limits.ts";
 import type { LoadCommand } from "../data/types.ts";
 import { runFileThread } from "../files/file-thread.ts";
@@ -104,13 +104,10 @@ async function verifyChecksum(path: string): Promise<void> {
   });
 }
 
-/** Codes that say more than that something in the database is not taken. */
-const OWN_CODES = ["not-a-database", "too-expensive", "load-superseded"];
-
 const HOW_TO_MEND =
   " List these rows with: sqlite3 FILE 'PRAGMA foreign_key_check'. Delete them or add the missing rows, then load the file again.";
 
-/** What a load ended with, to its client an error of the request. */
+/** Turns the error result of a load into the error that its client gets. */
 export function loadRefused({
   code,
   message,
@@ -119,10 +116,11 @@ export function loadRefused({
   readonly message: string;
 }): TrivetError {
   const hint = code === "constraint" && message.includes(" references a missing row ") ? HOW_TO_MEND : "";
-  return new TrivetError(
-    OWN_CODES.includes(code) ? parseErrorCode(code) : "not-loadable",
-    `The database was not loaded, and nothing was changed. ${message}${hint}`,
-  );
+  const text = `The database was not loaded, and nothing was changed. ${message}${hint}`;
+  const error = new TrivetError(parseErrorCode(code), text);
+  // Any other code is about one statement or row of the file.
+  const isAboutLoad = isTrivetError(error, "not-a-database", "too-expensive", "load-superseded");
+  return isAboutLoad ? error : new TrivetError("not-loadable", text);
 }
 
 /** What a client could not write, no client can load. */
