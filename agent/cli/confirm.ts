@@ -8,7 +8,7 @@ const STATUS_TIMEOUT_MS = 3_000;
 
 export const YES_FLAG: FlagSpec = { name: "yes", doc: "skip the confirmation prompt" };
 
-/** Has a person on a terminal type the name of the cluster that `what` will happen to. Rejects with `not-confirmed` for anything else. */
+/** Has a person on a terminal type the name of the cluster that `what` will happen to. Rejects with `command-failed` for anything else. */
 export async function confirmCluster(
   what: string,
   apis: readonly ApiAddress[],
@@ -25,7 +25,7 @@ export async function confirmCluster(
   try {
     const typed = await prompt.question(`${what}\nType the cluster name (${name}) to continue: `);
     if (typed.trim() !== name)
-      throw new TrivetError("not-confirmed", "The name does not match. Nothing was changed.");
+      throw new TrivetError("command-failed", "The name does not match. Nothing was changed.");
   } finally {
     prompt.close();
   }

@@ -28,7 +28,7 @@ export interface AskedLeader {
 export function readAsked(from: string, body: Uint8Array, asked: AskedLeader): string {
   const { clusterId, memberId, term } = REQUEST.decode(body);
   if (clusterId !== asked.clusterId)
-    throw new TrivetError("foreign-cluster", "This node belongs to a different cluster with the same name.");
+    throw new TrivetError("other-cluster", "This node belongs to a different cluster with the same name.");
   if (nodeIdOf(memberId) !== from)
     throw new TrivetError("not-this-member", "A node cannot send this request on behalf of another node.");
   if (!asked.leadsIn(term)) throw notLeader();

@@ -13,7 +13,7 @@ export function memberIdOf(nodeId: string, incarnation: string): MemberId {
   return memberId;
 }
 
-/** Throws `malformed-member-id` for a text that is none. */
+/** Throws `malformed-message` for a text that is none. */
 export function parseMemberId(text: string): MemberId {
   splitMemberId(text);
   return text;
@@ -36,7 +36,7 @@ function splitMemberId(member: MemberId): { readonly nodeId: string; readonly in
   const [, nodeId, incarnation] = MEMBER_ID.exec(member) ?? [];
   if (nodeId === undefined || incarnation === undefined) {
     throw new TrivetError(
-      "malformed-member-id",
+      "malformed-message",
       `Invalid member ID "${member}": expected <32 hex digits>.<8 hex digits>.`,
     );
   }

@@ -210,6 +210,6 @@ t.test("a snapshot manifest is rejected if its receiver could not continue from 
 
 t.test("memberIdOf() takes only what nodeIdOf() can take apart", async (t) => {
   t.equal(nodeIdOf(from), A);
-  t.throws(() => memberIdOf("short", "00000001"), { code: "malformed-member-id" });
-  t.throws(() => nodeIdOf("x.y"), { code: "malformed-member-id" });
+  t.throws(() => memberIdOf("short", "00000001"), { code: "malformed-message" });
+  t.throws(() => nodeIdOf("x.y"), { code: "malformed-message" });
 });

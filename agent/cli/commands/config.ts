@@ -57,7 +57,8 @@ const show: Command = {
   async run(given, io) {
     const request = { path: "/settings", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
     const { text, status } = await requestApi(apisForAdmin(given, io.env), request);
-    if (status !== 200) throw new TrivetError("refused", `Cannot get the agent's settings: ${text.trim()}`);
+    if (status !== 200)
+      throw new TrivetError("command-failed", `Cannot get the agent's settings: ${text.trim()}`);
     const settings = JSON.parse(text) as readonly SettingShown[];
     const titles = ["SETTING", "VALUE", ...(given.has("origin") ? ["SET BY"] : [])];
     const rows = settings.map(({ name, value, source }) => [

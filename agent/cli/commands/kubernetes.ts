@@ -183,7 +183,7 @@ export const kubernetesHostCommand: Command = {
   },
 };
 
-/** What the root program has last made of this box. Rejects with `no-kubernetes`. */
+/** What the root program has last made of this box. Rejects with `command-failed`. */
 async function readSpec(): Promise<BoxSpec> {
   try {
     return parseBoxSpec(JSON.parse(await readFile(SPEC_FILE, "utf8")));
@@ -192,6 +192,6 @@ async function readSpec(): Promise<BoxSpec> {
       systemErrorCode(cause) === "EACCES"
         ? "Permission denied: run this as root, or use a kubeconfig. Root can create one with: trivet kubeconfig --user NAME"
         : "Kubernetes is not running on this box. Check that the trivet-kubernetes package is installed, and see `trivet status`.";
-    throw new TrivetError("no-kubernetes", message, { cause });
+    throw new TrivetError("command-failed", message, { cause });
   }
 }

@@ -74,7 +74,7 @@ function goalOf(text: string | undefined): Goal | null {
   throw new UsageError(`--wait: found ${JSON.stringify(text)}, but it must be leader, ha or kubernetes`);
 }
 
-/** Rejects with `not-there` when the time is over. */
+/** Rejects with `command-failed` when the time is over. */
 async function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: number): Promise<void> {
   const endMs = performance.now() + timeoutMs;
   for (;;) {
@@ -84,7 +84,7 @@ async function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: numbe
     if (performance.now() >= endMs) {
       const now = status === null ? messageOf(found) : describe(goal, status);
       throw new TrivetError(
-        "not-there",
+        "command-failed",
         `Timed out after ${Math.round(timeoutMs / 1_000)} s waiting for ${GOALS[goal]}. ${now}`,
       );
     }

@@ -33,16 +33,16 @@ export class DevBoxes {
   readonly #relays: ChildProcess[] = [];
   #forwarding = "1";
 
-  /** Rejects with `dev-incomplete` if this machine lacks something, and with `dev-running`. */
+  /** Rejects with `command-failed` if this machine lacks something, or if another such cluster is running. */
   static async open(plans: readonly DevNodePlan[], directory: string): Promise<DevBoxes> {
     const missing = missingForBoxes();
-    if (missing.length > 0) throw new TrivetError("dev-incomplete", missing.join("\n"));
+    if (missing.length > 0) throw new TrivetError("command-failed", missing.join("\n"));
     const namespaces =
       (await runTool("ip", ["netns", "list"])).match(new RegExp(`^${NAME}-\\d+`, "gm")) ?? [];
     for (const namespace of namespaces)
       if ((await runTool("ip", ["netns", "pids", namespace])) !== "")
         throw new TrivetError(
-          "dev-running",
+          "command-failed",
           "`trivet dev --kubernetes` is already running on this machine. Stop it first.",
         );
     // One that was killed has left these.

@@ -37,8 +37,8 @@ const [CLUSTERS, PORTS_A_CLUSTER] = [200, 10];
 
 /**
  * Who runs where: as remembered in `dev.json` in the data directory, else new. A remembered port that another
- * program has taken meanwhile is replaced (a node is its key, not its address). Rejects with `dev-mismatch` if the
- * data belongs to another number of nodes, `dev-running` if they run already, `dev-unreadable`.
+ * program has taken meanwhile is replaced (a node is its key, not its address). Rejects with `command-failed` if the
+ * data belongs to another number of nodes, if they are already running, or if the saved plan is unreadable.
  *
  * `site`: one of several clusters that may start at the same moment, when none can see which ports the others take; null: the only one.
  */
@@ -48,7 +48,7 @@ export async function loadDevPlan(directory: string, count: number, site: string
   const remembered = await readPlan(path);
   if (remembered !== undefined && remembered.length !== count) {
     throw new TrivetError(
-      "dev-mismatch",
+      "command-failed",
       `${directory} holds a cluster of ${describeCount(remembered.length)}, not ${count}. ` +
         `Use --nodes ${remembered.length}, or create a new cluster with --data DIR.`,
     );
@@ -84,12 +84,12 @@ async function readPlan(path: string): Promise<readonly DevNodePlan[] | undefine
     bytes = await readFile(path);
   } catch (error) {
     if (error instanceof Error && "code" in error && error.code === "ENOENT") return undefined;
-    throw new TrivetError("dev-unreadable", `Cannot read ${path}: ${String(error)}.`, { cause: error });
+    throw new TrivetError("command-failed", `Cannot read ${path}: ${String(error)}.`, { cause: error });
   }
   const nodes = PLAN_FILE_BODY.tryDecode(bytes)?.nodes;
   if (nodes === undefined) {
     throw new TrivetError(
-      "dev-unreadable",
+      "command-failed",
       `${path} is corrupt. Restore it, or use another directory with --data DIR.`,
     );
   }
@@ -150,7 +150,7 @@ function offsetOf(site: string): number {
 async function refuseIfRunning(node: DevNodePlan, directory: string): Promise<void> {
   if ((await isFree(node.http)) || !(await isTrivetNode(node))) return;
   throw new TrivetError(
-    "dev-running",
+    "command-failed",
     `${node.name} in ${directory} is already running on port ${node.http}. Stop the other \`trivet dev\`, or use --data DIR.`,
   );
 }

@@ -150,7 +150,7 @@ async function superviseNodes(
   // Kept before it is overwritten by the stop.
   const reason = failed?.view.reason;
   await Promise.all(nodes.map((node) => node.stop(STOP_DEADLINE_MS)));
-  if (failed) throw new TrivetError("node-failed", `${failed.view.name} cannot start: ${reason}`);
+  if (failed) throw new TrivetError("command-failed", `${failed.view.name} cannot start: ${reason}`);
   return EXIT_CODE.done;
 }
 

@@ -44,7 +44,7 @@ export async function writeReport(
   };
   await replaceFileAt(path, `${JSON.stringify(report, clean, 2)}\n`, 0o600).catch((cause: unknown) => {
     const message = `Cannot write the report to ${path} (${systemErrorCode(cause)}). Choose another file.`;
-    throw new TrivetError("not-writable", message, { cause });
+    throw new TrivetError("command-failed", message, { cause });
   });
 }
 

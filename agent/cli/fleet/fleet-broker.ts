@@ -116,7 +116,7 @@ export class FleetBroker {
 
   /**
    * Resolves when the document has been read back from the broker: in MQTT 3.1.1, a broker also acknowledges what it drops. Rejects with
-   * `not-published` if the broker does not hold it, and with `broker-unreachable` if nothing was sent.
+   * `command-failed` if the broker does not hold it, and with `broker-unreachable` if nothing was sent.
    */
   async publish(site: string, document: Uint8Array): Promise<void> {
     const topic = this.#topicOf(site);
@@ -126,11 +126,11 @@ export class FleetBroker {
       .then(() => this.retained(site))
       .catch((cause: unknown) => {
         const message = `Lost the connection to ${this.#url}. The document may not have been published.\n${advice}`;
-        throw new TrivetError("not-published", message, { cause });
+        throw new TrivetError("command-failed", message, { cause });
       });
     if (kept?.equals(document)) return;
     const message = `The broker ${this.#url} dropped the document, or another client overwrote it.\n${advice}`;
-    throw new TrivetError("not-published", message);
+    throw new TrivetError("command-failed", message);
   }
 
   /**
@@ -262,7 +262,7 @@ function inParts<T>(all: readonly T[], size: number): readonly (readonly T[])[] 
 }
 
 function reportIn(bytes: Buffer, key: KeyObject): FleetReport | null {
-  const unusable = (fault: string): TrivetError => new TrivetError("report-unusable", fault);
+  const unusable = (fault: string): TrivetError => new TrivetError("command-failed", fault);
   return parseReport(openJson("report", bytes, [key], unusable).content);
 }
 

@@ -68,7 +68,7 @@ export async function writeFleet(fleet: Fleet): Promise<void> {
 
 /**
  * Runs a command that changes files in the operator's folder, after any other such command there has ended. The kernel releases the lock
- * of a process that is killed. Rejects with `folder-locked` after a while.
+ * of a process that is killed. Rejects with `command-failed` after a while.
  */
 export async function exclusively<T>(command: () => Promise<T>): Promise<T> {
   for (
@@ -84,7 +84,7 @@ export async function exclusively<T>(command: () => Promise<T>): Promise<T> {
     if (lock) return command().finally(() => lock.release());
   }
   throw new TrivetError(
-    "folder-locked",
+    "command-failed",
     "Another trivet fleet command is still running in this directory. Nothing was changed. Try again later.",
   );
 }

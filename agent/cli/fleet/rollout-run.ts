@@ -51,7 +51,7 @@ export interface Outcome {
  * Publishes the steps of a rollout for as long as the sites do well. The broker's document and the sites' reports say how far the
  * rollout is, so it can be killed and started again. One run may span several connections.
  *
- * `run` and `undo` reject with `conflict` if somebody has published another document, with `rollout-stalled` if there is no site to judge by,
+ * `run` and `undo` reject with `conflict` if somebody has published another document, with `command-failed` if there is no site to judge by,
  * and as `FleetBroker` does.
  */
 export class RolloutRun {
@@ -248,7 +248,7 @@ function bytesOf({ document }: RolloutStep): Buffer {
 
 function stalled(why: string): TrivetError {
   return new TrivetError(
-    "rollout-stalled",
+    "command-failed",
     `${why}, so the rollout has stopped.\nRun it again when the sites are online, exclude them with --skip, or run trivet fleet undo.`,
   );
 }

@@ -57,7 +57,7 @@ export async function importRows({ path, table, client, onRead }: ImportOptions)
     await send();
     return done;
   } catch (error) {
-    const code = error instanceof TrivetError ? error.code : "import-failed";
+    const code = error instanceof TrivetError ? error.code : "command-failed";
     throw new TrivetError(
       code,
       `Import failed after inserting ${done} rows into ${table}: ${messageOf(error)}`,

@@ -154,7 +154,7 @@ async function killContainers(): Promise<void> {
       });
     await delay(KILL_ROUND_MS);
   }
-  throw new TrivetError("pods-remain", `Cannot kill some pods (${messageOf(failure)}). Reboot this box.`);
+  throw new TrivetError("kubernetes-host", `Cannot kill some pods (${messageOf(failure)}). Reboot this box.`);
 }
 
 function contentOf(file: ProgramFile, { secret, certificates }: BoxSpec): string {
@@ -171,12 +171,12 @@ function contentOf(file: ProgramFile, { secret, certificates }: BoxSpec): string
   return [cert, ...(file.certificate.names ? certificates.crossSigned : []), key].join("");
 }
 
-/** Rejects with `no-memory-cgroup`. The firmware of a Raspberry Pi turns it off, and the kubelet does not start without it. */
+/** Rejects with `kubernetes-host`. The firmware of a Raspberry Pi turns it off, and the kubelet does not start without it. */
 export async function requireMemoryCgroup(): Promise<void> {
   const controllers = await unlessMissing(readFile("/sys/fs/cgroup/cgroup.controllers", "utf8"));
   if (controllers === null ? existsSync("/sys/fs/cgroup/memory") : /\bmemory\b/.test(controllers)) return;
   throw new TrivetError(
-    "no-memory-cgroup",
+    "kubernetes-host",
     "The kernel's memory cgroup is disabled. Add cgroup_enable=memory to the kernel's command line (/boot/firmware/cmdline.txt on a Raspberry Pi), and reboot.",
   );
 }

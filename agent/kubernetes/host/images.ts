@@ -97,7 +97,7 @@ export async function keepImages(names: unknown): Promise<readonly Image[]> {
     .map((image) => ({ ...image, isArchived: archived.includes(image.name) }));
 }
 
-/** See `HostVerbs`. It throws `bad-request` or `tool-failed`. The export ends when nobody reads on. */
+/** See `HostVerbs`. It throws `bad-request` or `kubernetes-host`. The export ends when nobody reads on. */
 export async function* exportImage(name: unknown): AsyncIterable<Buffer> {
   if (typeof name !== "string" || !/^\w[\w.:/@-]*$/.test(name))
     throw new TrivetError("bad-request", "Invalid image name.");
@@ -113,7 +113,7 @@ export async function* exportImage(name: unknown): AsyncIterable<Buffer> {
     await ended;
   }
   const [[code], complaint] = await ended;
-  if (code !== 0) throw new TrivetError("tool-failed", `ctr failed: ${complaint.trim()}`);
+  if (code !== 0) throw new TrivetError("kubernetes-host", `ctr failed: ${complaint.trim()}`);
 }
 
 /** See `HostVerbs`. */

@@ -16,14 +16,17 @@ export function findTool(name: string): string | null {
   return directories.map((directory) => join(directory, name)).find(isExecutable) ?? null;
 }
 
-/** As `findTool`, but throws `not-installed`. */
+/** As `findTool`, but throws `kubernetes-host`. */
 export function pathOfTool(name: string): string {
   const path = findTool(name);
   if (path !== null) return path;
-  throw new TrivetError("not-installed", `${name} is not installed. Install the package trivet-kubernetes.`);
+  throw new TrivetError(
+    "kubernetes-host",
+    `${name} is not installed. Install the package trivet-kubernetes.`,
+  );
 }
 
-/** Resolves with what the program prints. Rejects with `not-installed`, or with `tool-failed` and the program's complaint. */
+/** Resolves with what the program prints. Rejects with `kubernetes-host` if the program is missing or fails. */
 export async function runTool(
   name: string,
   args: readonly string[],
@@ -40,7 +43,7 @@ export async function runTool(
   if (ran.status === "fulfilled") return ran.value.stdout;
   const isUnread = fed.status === "rejected" && !/EPIPE|PREMATURE/.test(fed.reason.code);
   const reason = isUnread ? messageOf(fed.reason) : ran.reason.stderr?.trim() || messageOf(ran.reason);
-  throw new TrivetError("tool-failed", `${name} failed: ${reason}`, { cause: ran.reason });
+  throw new TrivetError("kubernetes-host", `${name} failed: ${reason}`, { cause: ran.reason });
 }
 
 function isExecutable(path: string): boolean {

@@ -144,14 +144,11 @@ export class Recovery {
     const { data, lifecycle, clock } = this.#options;
     const { clusterId, term, index } = REQUEST.decode(body);
     if (clusterId !== data.clusterId)
-      throw new TrivetError(
-        "foreign-cluster",
-        "This node belongs to a different cluster with the same name.",
-      );
+      throw new TrivetError("other-cluster", "This node belongs to a different cluster with the same name.");
     if (this.#isRunning) throw recovering();
     const { member, damage } = lifecycle;
     if (member === null && damage === null)
-      throw new TrivetError("not-ready", "This node is starting and has not loaded its data yet.");
+      throw new TrivetError("not-serving", "This node is starting and has not loaded its data yet.");
     const own = damage === null ? member?.leftCopy : undefined;
     const hasMore = own?.isUsable === true && isBeyond(own, { term, index });
     if (!hasMore) this.#promiseEndMs = clock.nowMs() + PROMISE_MS;
