@@ -11,7 +11,7 @@ const LOCAL = "http://127.0.0.1:4001";
 
 /** `a1` knows `a2` by its broker at `host`. */
 function statusWithLink(host: string): AgentStatus {
-  const link = { url: `mqtts://${host}:8883`, nodeId: "a2", up: true, reason: "" };
+  const link = { url: `mqtts://${host}:8883`, nodeId: "a2", up: true, reason: "", code: null };
   return { ...sampleStatus(), links: [link] };
 }
 

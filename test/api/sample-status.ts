@@ -60,8 +60,14 @@ export function sampleStatus(): AgentStatus {
       },
     ],
     links: [
-      { url: "mqtt://127.0.0.1:18831", nodeId: "a1", up: true, reason: "" },
-      { url: "mqtt://127.0.0.1:18832", nodeId: null, up: false, reason: "connection refused" },
+      { url: "mqtt://127.0.0.1:18831", nodeId: "a1", up: true, reason: "", code: null },
+      {
+        url: "mqtt://127.0.0.1:18832",
+        nodeId: null,
+        up: false,
+        reason: "connection refused",
+        code: "disconnected",
+      },
     ],
   };
 }

@@ -1,5 +1,6 @@
+import { once } from "node:events";
 import { createRequire } from "node:module";
-import { createServer } from "node:net";
+import { type AddressInfo, createServer } from "node:net";
 import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
 import { CBOR_HEAD_BYTES_MAX, CborWriter } from "../../agent/bus/cbor-fields.ts";
@@ -349,6 +350,22 @@ t.test("routes and hubs", async (t) => {
     t.match(link(b, "bad")?.reason, /not a valid mqtt/);
     t.match(link(b, "mqtt://0.0.0.0:1883")?.reason, /not a valid mqtt/);
   });
+
+  await t.test(
+    "a link to a broker that accepts the connection and stays silent is unresponsive",
+    async (t) => {
+      const silent = createServer((socket) => socket.resume()).listen(0, "127.0.0.1");
+      await once(silent, "listening");
+      const url = `mqtt://127.0.0.1:${(silent.address() as AddressInfo).port}`;
+      const a = await openBus("a", { listen: null, seeds: [url] });
+      t.teardown(async () => {
+        await a.close();
+        silent.close();
+      });
+      t.equal(a.links()[0]?.code, "disconnected");
+      await eventually("timed out", () => a.links()[0]?.code === "unresponsive");
+    },
+  );
 
   await t.test("a link to our own broker under another name is recognised", async (t) => {
     const probe = createServer().listen(0, "127.0.0.1");

@@ -33,8 +33,10 @@ t.test("judgeProbes() forgives one lost probe, but no latency above a heartbeat"
 
 t.test("judgeDownLink() does not blame the key for a broker that is silent", async (t) => {
   const url = "mqtts://10.0.0.2:8883";
-  t.match(judgeDownLink({ url, reason: "connack timeout" }), { text: /frozen or overloaded/ });
-  t.match(judgeDownLink({ url, reason: "Connection refused: Not authorized" }), { text: /cluster key/ });
+  t.match(judgeDownLink({ url, code: "unresponsive", reason: "connack timeout" }), {
+    text: /frozen or overloaded/,
+  });
+  t.match(judgeDownLink({ url, code: "disconnected", reason: "Not authorized" }), { text: /cluster key/ });
 });
 
 t.test("judgeMulticast() does not take silence for success", async (t) => {

@@ -412,6 +412,7 @@ t.test("statusOf() says that no broker is there, where this node has none of its
     nodeId: null,
     up: false,
     reason: "refused",
+    code: "disconnected" as const,
   }));
   const healthWith = (given: Partial<StatusInput>, broker: string | null = null): string =>
     describeHealth(statusOf({ ...rest, node: { ...node, broker }, links, ...given }).cluster);

@@ -61,6 +61,8 @@ export interface LinkStatus {
   /** Whose embedded broker it is; null for a site broker, or while unknown. */
   readonly nodeId: string | null;
   readonly up: boolean;
-  /** Why it is down; empty if it is up. */
+  /** Why the link is down, for people. Empty if it is up. */
   readonly reason: string;
+  /** Why the link is down, for programs. Null if it is up. `unresponsive` means that the broker did not respond in time. */
+  readonly code: "unresponsive" | "disconnected" | null;
 }

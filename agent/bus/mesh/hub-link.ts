@@ -1,11 +1,12 @@
 import type { Socket } from "node:net";
 import type { ISubscriptionMap, MqttClient } from "mqtt";
 import type { Clock, Timer } from "../../platform/clock.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
 import type { Random } from "../../platform/random.ts";
 import { ForeignNodeError, type TlsClient } from "../../tls/tls-client.ts";
 import { Backoff } from "../backoff.ts";
 import type { BusLimits } from "../bus-limits.ts";
-import type { Route } from "../datagrams/choose-routes.ts";
+import type { LinkStatus, Route } from "../datagrams/choose-routes.ts";
 import { encodePublish } from "../mqtt-frames.ts";
 import { endOf, type HubAddress, type HubLogin, openHubClient, parseHubUrl } from "../open-hub-client.ts";
 import type { Session } from "../presence.ts";
@@ -56,7 +57,23 @@ interface HubLinkOptions {
 /** After this long on one connection, raised timeouts are halved. */
 const RELAX_MS = 10 * 60_000;
 
-const NOT_TRIED = "not connected yet";
+/** Why a link is down. */
+type LinkFault = Pick<LinkStatus, "code" | "reason">;
+
+const NO_FAULT: LinkFault = { code: null, reason: "" };
+const NOT_TRIED = disconnected("not connected yet");
+
+function disconnected(reason: string): LinkFault {
+  return { code: "disconnected", reason };
+}
+
+function faultOf(error: Error): LinkFault {
+  const reason = error.message || String(error);
+  // The package `mqtt` gives its two timeouts no code.
+  const isTimeout =
+    reason === "connack timeout" || reason === "Keepalive timeout" || systemErrorCode(error) === "ETIMEDOUT";
+  return { code: isTimeout ? "unresponsive" : "disconnected", reason };
+}
 
 /**
  * A connection to one hub, made again whenever it ends. Each attempt has its own `MqttClient`: nothing that one
@@ -77,7 +94,7 @@ export class HubLink implements Route {
   #socket: Socket | null = null;
   #probe: HubProbe | null = null;
   #timer: Timer | null = null;
-  #reason = NOT_TRIED;
+  #fault = NOT_TRIED;
   #nodeId: string | null = null;
   #foreignNode: string | null = null;
   #upSinceMs = 0;
@@ -94,16 +111,16 @@ export class HubLink implements Route {
     const late = { afterMs: limits.reconnectLateAfterMs, maxMs: limits.reconnectLateMs };
     this.#backoff = new Backoff(limits.reconnectMinMs, limits.reconnectMaxMs, random, late);
     this.#timeouts = new LinkTimeouts(limits);
-    if (this.#address === null) this.#reason = "not a valid mqtt:// or mqtts:// URL";
+    if (this.#address === null) this.#fault = disconnected("not a valid mqtt:// or mqtts:// URL");
   }
 
   get up(): boolean {
     return this.#state === "up";
   }
 
-  /** Why it is not up; empty if it is. */
-  get reason(): string {
-    return this.up ? "" : this.#reason;
+  get status(): LinkStatus {
+    const { url, nodeId, up } = this;
+    return { url, nodeId, up, ...(up ? NO_FAULT : this.#fault) };
   }
 
   /**
@@ -161,7 +178,7 @@ export class HubLink implements Route {
     if (client === null || this.#state !== "up") return;
     const { cluster, nodeId, owner, limits } = this.#options;
     if (this.#unacked >= limits.presenceUnackedMax) {
-      this.#noteReason(client, "the broker is not acknowledging messages");
+      this.#noteFault(client, { code: "unresponsive", reason: "the broker is not acknowledging messages" });
       void this.#end(false);
       return;
     }
@@ -177,7 +194,7 @@ export class HubLink implements Route {
     if (this.#state === "closed" || this.#state === "parked") return;
     const wasUp = this.up;
     this.#state = "parked";
-    this.#reason = reason;
+    this.#fault = disconnected(reason);
     this.#schedule(retryAfterMs);
     void this.#end(true);
     this.#options.owner.linkDown(this, wasUp);
@@ -187,7 +204,7 @@ export class HubLink implements Route {
   renew(): void {
     if (this.#state !== "up" && this.#state !== "connecting") return;
     this.#state = "waiting";
-    this.#reason = "reconnecting";
+    this.#fault = disconnected("reconnecting");
     void this.#end(true);
     this.#options.owner.linkDown(this, false);
     this.start();
@@ -196,7 +213,7 @@ export class HubLink implements Route {
   /** Ends the connection as a broken cable does, so that its will speaks; then it is made again. */
   break(reason: string): void {
     if (this.#client === null) return;
-    this.#noteReason(this.#client, reason);
+    this.#noteFault(this.#client, disconnected(reason));
     void this.#end(false);
   }
 
@@ -217,7 +234,7 @@ export class HubLink implements Route {
     if (farewell) this.publishPresence("down");
     this.#timer?.cancel();
     this.#state = "closed";
-    this.#reason = "closed";
+    this.#fault = disconnected("closed");
     await this.#end(farewell);
   }
 
@@ -264,7 +281,7 @@ export class HubLink implements Route {
     });
     client.on("error", (error) => {
       if (error instanceof ForeignNodeError) this.#foreignNode = error.nodeId;
-      this.#noteReason(client, error.message || String(error));
+      this.#noteFault(client, faultOf(error));
     });
     client.on("close", () => this.#ended(client, attempt.wasAccepted, clock.nowMs() - attempt.startMs));
   }
@@ -288,7 +305,7 @@ export class HubLink implements Route {
     const { clock, owner, cluster } = this.#options;
     this.#timer?.cancel();
     this.#state = "up";
-    this.#reason = "";
+    this.#fault = NO_FAULT;
     this.#upSinceMs = clock.nowMs();
     // The keepalive is fixed for the life of a connection [MQTT-3.1.2-23], so it takes a new one to shorten it again.
     if (this.#timeouts.isRaised)
@@ -313,7 +330,10 @@ export class HubLink implements Route {
         granted?.();
         return;
       }
-      this.#noteReason(client, error?.message ?? `the broker rejected the subscription to ${refused?.topic}`);
+      this.#noteFault(
+        client,
+        disconnected(error?.message ?? `the broker rejected the subscription to ${refused?.topic}`),
+      );
       void this.#end(false);
     });
   }
@@ -322,9 +342,9 @@ export class HubLink implements Route {
   #giveUp(client: MqttClient): void {
     const { login, nodeId } = this.#options;
     const known = login === null ? "" : `, and whether its ACL allows the user ${login.user || nodeId}`;
-    this.#noteReason(
+    this.#noteFault(
       client,
-      `the broker accepts messages but delivers none: check whether it is overloaded${known}`,
+      disconnected(`the broker accepts messages but delivers none: check whether it is overloaded${known}`),
     );
     void this.#end(false);
   }
@@ -346,10 +366,10 @@ export class HubLink implements Route {
     }
   }
 
-  #noteReason(client: MqttClient, reason: string): void {
+  #noteFault(client: MqttClient, fault: LinkFault): void {
     if (this.#client !== client) return;
-    // What `mqtt` complains of after we ended the connection explains nothing.
-    if (this.#state === "connecting" || this.#state === "up") this.#reason = reason;
+    // Errors that `mqtt` reports after this node ended the connection explain nothing.
+    if (this.#state === "connecting" || this.#state === "up") this.#fault = fault;
   }
 
   #ended(client: MqttClient, wasAccepted: boolean, lastedMs: number): void {
@@ -360,9 +380,11 @@ export class HubLink implements Route {
     if (this.#state === "closed" || this.#state === "parked") return;
     this.#state = "waiting";
     this.#timeouts.failed({ wasAccepted, lastedMs });
-    if (this.#reason === "") this.#reason = "the broker closed the connection";
-    if (this.#reason === NOT_TRIED)
-      this.#reason = "the broker closed the connection without responding (use mqtts:// if it requires TLS)";
+    if (this.#fault === NO_FAULT) this.#fault = disconnected("the broker closed the connection");
+    if (this.#fault === NOT_TRIED)
+      this.#fault = disconnected(
+        "the broker closed the connection without responding (use mqtts:// if it requires TLS)",
+      );
     const { clock, limits, owner } = this.#options;
     // A hub that takes us and throws us out at once must not be asked ten times a second.
     if (wasUp && clock.nowMs() - this.#upSinceMs > limits.reconnectMaxMs) this.#backoff.reset();

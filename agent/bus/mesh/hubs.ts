@@ -102,7 +102,7 @@ export class Hubs implements HubLinkOwner {
   }
 
   status(): readonly LinkStatus[] {
-    return [...this.#links.values()].map(({ url, nodeId, up, reason }) => ({ url, nodeId, up, reason }));
+    return [...this.#links.values()].map((link) => link.status);
   }
 
   /** Puts our presence, as it is now, on every hub. */
@@ -251,7 +251,7 @@ export class Hubs implements HubLinkOwner {
   linkDown(link: HubLink, wasUp: boolean): void {
     const { logger, pathLost } = this.#options;
     if (wasUp && !link.parked) {
-      logger.log("info", "Lost the connection to a broker.", { url: link.url, reason: link.reason });
+      logger.log("info", "Lost the connection to a broker.", { url: link.url, reason: link.status.reason });
     }
     pathLost(link.path);
     this.#heard.forgetHub(link.url);

@@ -1,5 +1,5 @@
 import type { Settings } from "../../config/settings.ts";
-import type { AgentScore } from "../../membership/view/agent-status.ts";
+import type { AgentScore, LinkStatus } from "../../membership/view/agent-status.ts";
 import { describeHealth, NO_CLUSTER_KEY } from "../../membership/view/health.ts";
 import { type Measures, NOTHING_MEASURED } from "../../placement/measure/measures.ts";
 import { describeBytes } from "../../placement/score.ts";
@@ -135,9 +135,10 @@ export function judgeMulticast(expected: readonly string[], heard: ReadonlySet<s
 }
 
 /** For a link that is down although its port accepts connections. The kernel accepts them for a frozen process, too. */
-export function judgeDownLink({ url, reason }: { readonly url: string; readonly reason: string }): Finding {
-  const advice = /timeout|timed out|not acknowledging/i.test(reason)
-    ? "The broker is frozen or overloaded. Run `trivet doctor` on that box."
-    : "Check the cluster key or the broker login.";
+export function judgeDownLink({ url, code, reason }: Pick<LinkStatus, "url" | "code" | "reason">): Finding {
+  const advice =
+    code === "unresponsive"
+      ? "The broker is frozen or overloaded. Run `trivet doctor` on that box."
+      : "Check the cluster key or the broker login.";
   return problem(`${url} is reachable, but the link is down (${reason}). ${advice}`);
 }
