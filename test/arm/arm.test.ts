@@ -26,7 +26,7 @@ const skip =
         "qemu-aarch64-static": "qemu-user-static",
         "qemu-arm-static": "qemu-user-static",
       })) ?? false)
-    : "npm run test:arm runs it";
+    : "npm test -- arm runs it";
 
 /** As many agents as there are ports for, each with two, that know each other's brokers. */
 async function startBoxes(t: Test, arch: keyof typeof EMULATORS, size: number): Promise<TestCluster> {

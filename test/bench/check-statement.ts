@@ -3,7 +3,7 @@ import { checkStatement } from "../../agent/store/sql/sql-check.ts";
 import { tokenizeSql } from "../../agent/store/sql/tokenize-sql.ts";
 
 /**
- * `npm run bench:check`: what the check of one statement takes of the main thread, in CPU time. Texts of many small tokens are the
+ * `npm run bench -- check`: what the check of one statement takes of the main thread, in CPU time. Texts of many small tokens are the
  * worst. Next to it how often the characters could be looked at meanwhile: that can be compared between runs and boxes.
  */
 const ROUNDS = 5;

@@ -13,7 +13,7 @@ import { memoryOf } from "./process-memory.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
 /**
- * `npm run bench:etcd`: three agents and three members of etcd get the same requests from the same gRPC client. The agents have a cluster key, so
+ * `npm run bench -- etcd`: three agents and three members of etcd get the same requests from the same gRPC client. The agents have a cluster key, so
  * they encrypt what they send each other; etcd's members do not.
  *
  *     --minutes N    how long the load of an idle Kubernetes is measured (default 5); 0 leaves it out

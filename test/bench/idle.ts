@@ -11,12 +11,12 @@ import { HostClient } from "../network/host-client.ts";
 import { VirtualNetwork } from "../network/virtual-network.ts";
 
 /**
- * `npm run bench:idle`: what three agents with a cluster key cost while nobody uses them. Each agent has a network namespace of its own,
+ * `npm run bench -- idle`: what three agents with a cluster key cost while nobody uses them. Each agent has a network namespace of its own,
  * so the kernel counts its IP packets, with TLS, headers and acknowledgements.
  *
  * Each `--beside` starts one more cluster in the same run. It names a bundle, and may add flags for its agents:
  *
- *     npm run bench:idle -- --beside ../before/dist/trivet.mjs --beside "dist/trivet.mjs --idle-heartbeat-ms 30000"
+ *     npm run bench -- idle --beside ../before/dist/trivet.mjs --beside "dist/trivet.mjs --idle-heartbeat-ms 30000"
  */
 const { values } = parseArgs({
   options: {

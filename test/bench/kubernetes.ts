@@ -5,7 +5,7 @@ import { parseArgs } from "node:util";
 import { type Box, kubernetesObstacle, Shop } from "../kubernetes/shop.ts";
 
 /**
- * `npm run bench:kubernetes`: what three boxes with Kubernetes and no pod cost, by process. The root program is left out, since under systemd
+ * `npm run bench -- kubernetes`: what three boxes with Kubernetes and no pod cost, by process. The root program is left out, since under systemd
  * it ends when it is idle. The boxes share their programs' pages here, so memory is given as anonymous and as mapped from files.
  */
 const { values } = parseArgs({

@@ -7,7 +7,7 @@ import { TestCluster } from "../cluster/test-cluster.ts";
 import { cpuMsOf, memoryOf } from "./process-memory.ts";
 
 /**
- * `npm run bench:memory`: what an agent of three takes when it idles, after a load, and while 200 clients do not read what they have
+ * `npm run bench -- memory`: what an agent of three takes when it idles, after a load, and while 200 clients do not read what they have
  * asked for; beside a bare Node, and one with an idle thread. Memory does not depend on how busy the machine is, but on when V8
  * collects garbage: longer runs (`--idle 300 --load 120`) tell more.
  */

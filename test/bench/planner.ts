@@ -3,7 +3,7 @@ import type { PlannerInput } from "../../agent/placement/plan/plan-types.ts";
 import { PlanWorld } from "../placement/plan-world.ts";
 
 /**
- * `npm run bench:planner`: what one plan takes of the leader's main thread, in CPU time: of a cluster at rest, and of one in which half
+ * `npm run bench -- planner`: what one plan takes of the leader's main thread, in CPU time: of a cluster at rest, and of one in which half
  * of the spares would be better than any voter. The goal is under 5 ms for a thousand nodes.
  */
 const ROUNDS = 7;

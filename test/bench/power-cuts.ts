@@ -9,7 +9,7 @@ import { listOf } from "../kubernetes/workloads.ts";
 import { median } from "./compare.ts";
 
 /**
- * `npm run bench:failover`: the box with the site address loses its power, again and again. Every third time it also leads. It has a pod of
+ * `npm run bench -- failover`: the box with the site address loses its power, again and again. Every third time it also leads. It has a pod of
  * a Deployment, of a StatefulSet, and of the till. Exits with 1 if a goal is missed, or a sale is lost or doubled.
  *
  * `--alone`: one cut of a follower, with Kubernetes' default timeouts and without the agent's news.

@@ -9,7 +9,7 @@ import { Watcher } from "../cluster/watcher.ts";
 import { memoryOf } from "./process-memory.ts";
 
 /**
- * `npm run soak -- --minutes 600`: three agents do what a shop does all day, and nothing of it may grow without end: memory, open
+ * `npm run bench -- soak --minutes 600`: three agents do what a shop does all day, and nothing of it may grow without end: memory, open
  * files, the data directory, the log. Prints a line each minute; exit code 1 if anything is beyond its ceiling, or a write was lost.
  */
 const { values } = parseArgs({ options: { minutes: { type: "string", default: "60" } } });

@@ -16,7 +16,7 @@ const WRITE_EVERY_MS = 500;
 
 const PROGRAM = ["--import", fileURLToPath(new URL("slow-sync.js", import.meta.url)), BUNDLE, "agent"];
 
-const skip = IS_LONG ? false : "takes some minutes: npm run test:long";
+const skip = IS_LONG ? false : "takes some minutes: npm test -- long";
 
 t.test("a voter whose disk becomes slow gives its vote to a better box", { skip }, async (t) => {
   const agents = await plugIn(t, 4, { program: PROGRAM });

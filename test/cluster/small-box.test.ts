@@ -58,7 +58,7 @@ t.test("an agent with 256 MB", { skip, timeout: 900_000 }, async (t) => {
 
   await t.test(
     "restores its own backup, whose index it could not sort",
-    { skip: !IS_LONG && "npm run test:long runs it" },
+    { skip: !IS_LONG && "npm test -- long runs it" },
     async (t) => {
       await agent.execute(["CREATE TABLE t (key TEXT)", "CREATE INDEX by_key ON t (key)"]);
       for (let mib = 0; mib < INDEX_MIB; mib += 5) {

@@ -13,7 +13,7 @@ import { until } from "./until.ts";
 
 /**
  * Every cut starts an agent, so `npm test` takes some of them, odd and even, in headers and in payloads (the tests of
- * the log take every byte); `npm run test:cuts` takes all.
+ * the log take every byte); `npm test -- cuts` takes all.
  */
 const IS_EVERY_CUT = process.env["TRIVET_EVERY_CUT"] === "1";
 const CUT_STRIDE = 29;

@@ -10,7 +10,7 @@ const RUN_MS = 100;
 const WAITS_MS = [3_100, 4_300, 4_900];
 const WRITES = 10;
 
-const skip = IS_LONG ? false : "npm run test:long runs it";
+const skip = IS_LONG ? false : "npm test -- long runs it";
 
 async function starve(agent: AgentProcess, waitMs: number, signal: AbortSignal): Promise<void> {
   while (!signal.aborted) {

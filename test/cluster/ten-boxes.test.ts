@@ -62,7 +62,7 @@ class Boxes {
   }
 }
 
-const skip = IS_LONG ? false : "takes some minutes: npm run test:long";
+const skip = IS_LONG ? false : "takes some minutes: npm test -- long";
 
 t.test("ten boxes plugged in at once, then lost one after the other", { skip }, async (t) => {
   const agents = await plugIn(t, 10);

@@ -5,7 +5,7 @@ import { baseOf, makeBase } from "./debian-base.ts";
 
 /** The hook that installs Debian packages, with the real dpkg and apt of a fresh Debian that reaches no mirror. */
 const HOOK = fileURLToPath(new URL("../../../firmware-hooks/debian-packages", import.meta.url));
-const skip = !process.env["TRIVET_HOSTS"] && "npm run test:hosts runs it";
+const skip = !process.env["TRIVET_HOSTS"] && "npm test -- hosts runs it";
 
 const ENTER = `mount -t tmpfs none "$1"; cd "$1"; mkdir upper work root
 mount -t overlay none -o lowerdir="$2",upperdir=upper,workdir=work root

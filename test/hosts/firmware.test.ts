@@ -12,7 +12,7 @@ const VERSION_FILE = "/usr/share/till/version";
 
 const skip = process.env["TRIVET_HOSTS"]
   ? ((await DebianHosts.obstacle("trixie")) ?? false)
-  : "npm run test:hosts runs it";
+  : "npm test -- hosts runs it";
 
 /** For a shell: `package NAME VERSION [CONTROL-LINE]`, with a postinst from standard input; `artifact NAME VERSION FILE...`. */
 const MAKE = `set -e

@@ -17,7 +17,7 @@ const SIZE = Number(process.env["TRIVET_HOSTS"] ?? 0);
 const OUTAGE_MS = 15_000;
 const run = promisify(execFile);
 
-const skip = SIZE > 0 ? ((await DebianHosts.obstacle("trixie")) ?? false) : "npm run test:hosts runs it";
+const skip = SIZE > 0 ? ((await DebianHosts.obstacle("trixie")) ?? false) : "npm test -- hosts runs it";
 
 /** The same package with a newer version. */
 async function newerPackage(path: string, directory: string): Promise<string> {

@@ -8,7 +8,7 @@ import { needPrograms } from "../network/need-programs.ts";
 
 const skip = process.env["TRIVET_HOSTS"]
   ? ((await needPrograms({ lintian: "lintian" })) ?? false)
-  : "npm run test:hosts runs it";
+  : "npm test -- hosts runs it";
 
 t.test("the Debian package is as Debian wants it", { skip, timeout: 300_000 }, async (t) => {
   const dist = dirname(BUNDLE);

@@ -21,7 +21,7 @@ const THROTTLE = "/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device";
 const run = promisify(execFile);
 
 async function obstacle(): Promise<string | false> {
-  if (process.env["TRIVET_HOSTS"] === undefined) return "npm run test:hosts runs it";
+  if (process.env["TRIVET_HOSTS"] === undefined) return "npm test -- hosts runs it";
   if (!existsSync(THROTTLE)) return "this kernel cannot throttle a disk";
   return (await needPrograms({ sqlite3: "sqlite3" })) ?? (await DebianHosts.obstacle("trixie")) ?? false;
 }

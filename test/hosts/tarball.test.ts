@@ -21,7 +21,7 @@ const run = promisify(execFile);
 
 const skip = process.env["TRIVET_HOSTS"]
   ? ((await DebianHosts.obstacle("bookworm")) ?? false)
-  : "npm run test:hosts runs it";
+  : "npm test -- hosts runs it";
 
 /** As the README says it. */
 async function install(host: DebianHost, tarball: string): Promise<void> {

@@ -23,7 +23,7 @@ const PROGRAMS = {
 };
 
 const isAsked = process.env["TRIVET_IMAGE"] === "1";
-const skip = isAsked ? ((await VirtualNetwork.obstacle()) ?? false) : "npm run test:image runs it";
+const skip = isAsked ? ((await VirtualNetwork.obstacle()) ?? false) : "npm test -- image runs it";
 
 /** What tells a box from all others, and is to outlive a power cut; `agent` is one of its cluster. */
 async function identityOf(box: EmulatedBox, agent: AgentProcess): Promise<ReadonlyMap<string, unknown>> {

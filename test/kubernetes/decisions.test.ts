@@ -31,7 +31,7 @@ import { successorOf } from "../../agent/membership/cluster-merge.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
-/** What the agent decides about Kubernetes, without any Kubernetes. `npm run test:kubernetes` has the real one. */
+/** What the agent decides about Kubernetes, without any Kubernetes. `npm test -- kubernetes` has the real one. */
 
 const [A, B, C] = ["a", "b", "c"].map((digit) => digit.repeat(32)) as [string, string, string];
 const newSecret = (): string => secretOf(randomBytes(32));

@@ -46,9 +46,9 @@ export async function kubernetesObstacle(): Promise<string | null> {
   return obstacle ?? (missingForBoxes().join(" ") || null);
 }
 
-/** For tap's `skip`: these tests take minutes and both cores, so only `npm run test:kubernetes` runs them. Then they must not be skipped. */
+/** For tap's `skip`: these tests take minutes and both cores, so only `npm test -- kubernetes` runs them. Then they must not be skipped. */
 export async function unlessAsked(): Promise<string | false> {
-  if (!process.env["TRIVET_TEST_KUBERNETES"]) return "npm run test:kubernetes runs it";
+  if (!process.env["TRIVET_TEST_KUBERNETES"]) return "npm test -- kubernetes runs it";
   const obstacle = await kubernetesObstacle();
   if (obstacle !== null) throw new Error(obstacle);
   return false;

@@ -8,7 +8,7 @@ import { startVirtualCluster } from "./virtual-cluster.ts";
 import { bothWays, type Faults, VirtualNetwork } from "./virtual-network.ts";
 
 const SIZE = 3;
-/** `npm run test:network` asks for more. */
+/** `npm test -- network` asks for more. */
 const LONG_ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 0);
 const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
 /** A fault lasts until so many writes have been acknowledged through each node that a quorum can reach. */

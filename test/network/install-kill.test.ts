@@ -8,7 +8,7 @@ import type { AgentProcess } from "../cluster/agent-process.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
 import { until } from "../cluster/until.ts";
 
-/** `npm run test:network` asks for more. */
+/** `npm test -- network` asks for more. */
 const LONG_ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 0);
 const RETAIN_BYTES = 64 * 1024;
 const ROW_BYTES = 24 * 1024;

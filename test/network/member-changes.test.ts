@@ -8,7 +8,7 @@ import { RecordedClients } from "./recorded-clients.ts";
 
 /** Three voters and a learner. */
 const SIZE = 4;
-/** `npm run test:network` asks for more. */
+/** `npm test -- network` asks for more. */
 const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
 const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
 const WRITES = 5;

@@ -8,7 +8,7 @@ import { startVirtualCluster } from "./virtual-cluster.ts";
 import { bothWays, VirtualNetwork } from "./virtual-network.ts";
 
 const SIZE = 5;
-/** `npm run test:network` asks for more. */
+/** `npm test -- network` asks for more. */
 const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
 const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
 const DEADLINE_MS = 30_000;

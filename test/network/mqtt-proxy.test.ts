@@ -13,7 +13,7 @@ import { RecordedClients } from "./recorded-clients.ts";
 import { SiteBroker } from "./site-broker.ts";
 
 const SIZE = 3;
-/** `npm run test:network` asks for more. */
+/** `npm test -- network` asks for more. */
 const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
 const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
 const WRITES_PER_STEP = 15;

@@ -4,7 +4,7 @@ import type { PlacementPolicy } from "../../agent/placement/plan/plan-types.ts";
 import { checkStep, crowding, isVoluntary } from "./plan-rules.ts";
 import { nameOf, PlanWorld } from "./plan-world.ts";
 
-/** `npm run test:planner` runs a hundred thousand. */
+/** `npm test -- planner` runs a hundred thousand. */
 const RUNS = Number(process.env["TRIVET_PLANNER_RUNS"] ?? 2_000);
 
 /** Short, so that a cluster comes to rest within some hundred looks at it. */

@@ -16,7 +16,7 @@ const DEADLINE_MS = 120_000;
 const skip =
   process.env["TRIVET_WINE"] === "1"
     ? ((await needPrograms({ wine: "wine", "/usr/lib/wine/wine64": "wine64" })) ?? false)
-    : "npm run test:wine runs it";
+    : "npm test -- wine runs it";
 
 t.test("three nodes under Wine", { skip, timeout: 900_000 }, async (t) => {
   const prefix = mkdtempSync(join(tmpdir(), "trivet-wine-"));

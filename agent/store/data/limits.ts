@@ -9,7 +9,7 @@ export const REQUEST_BYTES_MAX = 2 * 1024 * 1024;
 
 /**
  * Tokens (words, values, signs) in the SQL of one request. They are what a check costs, on the main thread, where a heartbeat waits
- * behind it: 10 to 30 ms at the limit on a PC (`npm run bench:check`). Rows of values with as many take 3/4 of a megabyte.
+ * behind it: 10 to 30 ms at the limit on a PC (`npm run bench -- check`). Rows of values with as many take 3/4 of a megabyte.
  */
 export const TOKENS_MAX = 256 * 1024;
 
