@@ -1,4 +1,4 @@
-import { ORIGINS } from "../fleet/document/desired-state.ts";
+import { ORIGINS } from "../config/origins.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import { decodeTimeZone, lookUpTimeZone, TIME_ZONE_KEY, UTC } from "../store/data/time-zone.ts";

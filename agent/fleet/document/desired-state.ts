@@ -1,4 +1,5 @@
 import { createHash } from "node:crypto";
+import type { Origin } from "../../config/origins.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import {
   type FleetDocument,
@@ -9,10 +10,6 @@ import {
   type Rule,
   type Wanted,
 } from "./fleet-document.ts";
-
-/** Where a wish is from, for people. */
-export const ORIGINS = ["fleet", "fleet rule", "site", "site rule"] as const;
-export type Origin = (typeof ORIGINS)[number];
 
 export interface SiteDocuments {
   /** Null while there is none. */
