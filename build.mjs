@@ -9,10 +9,11 @@ import { build } from "esbuild";
 const OUT_DIR = "dist";
 /** What every agent loads. */
 const LOADED_BYTES_MAX = 1_050_000;
-/** Loaded by agents that look for others by multicast DNS, go to their fleet by WebSocket, serve etcd or Kubernetes, make backups, or have a site address; and by whoever types another command than `trivet agent`. */
+/** An agent loads these only if it uses them: multicast DNS, a fleet, etcd, backups, failover, Kubernetes. It never loads the other commands. */
 const ON_DEMAND = [
   "agent/discovery/mdns.ts",
   "agent/cli/commands.ts",
+  "agent/fleet/site/fleet-site.ts",
   "agent/fleet/web-socket.ts",
   "agent/etcd/start-etcd-server.ts",
   "agent/membership/lifecycle/scheduled-backups.ts",

@@ -1,13 +1,14 @@
 import { isSecretKind } from "../membership/own-kinds.ts";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
+import type { Services } from "../membership/view/service.ts";
 import type { Rank } from "../security/access-tokens.ts";
-import type { ApiRequest } from "./http/api-request.ts";
+import { type ApiRequest, readBody } from "./http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "./http/error-response.ts";
 import { QueryString } from "./http/query-string.ts";
 import { type Admit, type Handler, Router } from "./http/router.ts";
 import { readinessOf } from "./routes/agent-metrics.ts";
 import type { BackupHandler, KeySpaceAccess } from "./routes/backup-handler.ts";
-import type { AccessHandler, ClusterHandler, FleetHandler, KeyHandler } from "./routes/cluster-handler.ts";
+import type { AccessHandler, ClusterHandler, KeyHandler } from "./routes/cluster-handler.ts";
 import type { LoadHandler, LoadKind } from "./routes/load-handler.ts";
 import type { ObjectHandler } from "./routes/object-handler.ts";
 import { redirectToLeader } from "./routes/redirect-to-leader.ts";
@@ -30,18 +31,16 @@ export function createRouter(parts: {
   readonly cluster: ClusterHandler;
   readonly keys: KeyHandler;
   readonly access: AccessHandler | null;
-  readonly fleet: FleetHandler | null;
   readonly backups: BackupHandler;
   readonly loads: LoadHandler;
   /** Who may back up and restore etcd's key space, which holds Kubernetes' Secrets. */
   readonly keySpaceRank: Rank;
   readonly status: () => AgentStatus;
-  readonly kubernetes: () => object | null;
-  readonly failover: () => object | null;
+  readonly services: Services;
   readonly score: () => AgentScore;
   readonly settings: () => readonly object[];
 }): Router {
-  const { sql, objects, cluster, keys, access, fleet, backups, loads, status, score, settings } = parts;
+  const { sql, objects, cluster, keys, access, services, backups, loads, status, score, settings } = parts;
   const router = new Router();
   const orLeader = (handle: Handler): Handler => {
     return (request, admit) => redirectToLeader(request, status) ?? handle(request, admit);
@@ -92,7 +91,12 @@ export function createRouter(parts: {
   const change = { GET: "reader", PUT: "writer", DELETE: "writer" } as const;
   const one = ofKind(async (request, admit) => {
     const answer = await objects.one(request);
-    return fleet === null ? answer : fleet.unseal(request, answer, () => admit("local"));
+    const kind = request.target.segments[1] ?? "";
+    const unsealed = answer.body instanceof Uint8Array ? services.unseal(kind, answer.body) : null;
+    if (unsealed === null) return answer;
+    // The store has secrets only sealed, so no other route can show them.
+    admit("local");
+    return { ...answer, body: unsealed };
   });
   router.route("/objects/:kind/:namespace/:name", change, one);
 
@@ -107,22 +111,17 @@ export function createRouter(parts: {
     router.route("/cluster/access/:name", revoke, async (request) => json(await access.revoke(request)));
   }
 
-  const monitor = { GET: "monitor" } as const;
-  if (fleet !== null) {
-    router.route("/fleet", monitor, async () => json(`${JSON.stringify({ report: fleet.report })}\n`));
-    router.route("/fleet/join", { POST: "admin" }, async (request) => json(await fleet.join(request)));
-  }
+  for (const { path, ranks, bodyBytesMax, handle } of services.routes)
+    router.route(path, ranks, async ({ incoming }) => {
+      const body = bodyBytesMax ? await readBody(incoming, bodyBytesMax, () => undefined) : new Uint8Array();
+      return json(`${JSON.stringify(await handle(body))}\n`);
+    });
 
+  const monitor = { GET: "monitor" } as const;
   router.route("/status", monitor, (request) => {
     new QueryString(request.target.query).refuse("key", "request the full status and read the field from it");
     const now = status();
-    return told(request, {
-      ...now,
-      ...rqliteStatusOf(now),
-      fleet: fleet?.report ?? null,
-      kubernetes: parts.kubernetes(),
-      failover: parts.failover(),
-    });
+    return told(request, { ...now, ...rqliteStatusOf(now), ...services.status() });
   });
   router.route("/nodes", monitor, (request) => told(request, nodesOf(status(), request)));
   router.route("/leader", monitor, (request) => told(request, leaderOf(status(), request)));

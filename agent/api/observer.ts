@@ -1,11 +1,9 @@
 import { gunzipSync } from "node:zlib";
-import type { FailoverReport } from "../failover/report.ts";
-import type { FleetReport } from "../fleet/site/fleet-report.ts";
-import type { KubernetesReport } from "../kubernetes/report.ts";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
 import { localApisOf } from "../membership/view/api-along.ts";
 import type { Journal, JournalEvent } from "../membership/view/journal.ts";
 import type { NodeInSight } from "../membership/view/nodes-in-sight.ts";
+import type { Services } from "../membership/view/service.ts";
 import type { Budget } from "../platform/budget.ts";
 import type { Clock } from "../platform/clock.ts";
 import { readProcessUsage } from "../platform/files/system-files.ts";
@@ -27,12 +25,7 @@ export interface ObserverSources {
   readonly journal: Pick<Journal, "events" | "leaderChanges">;
   readonly bus: () => AgentFigures["bus"];
   readonly disk: () => Promise<AgentFigures["disk"]>;
-  readonly backups?: () => AgentFigures["backups"];
-  /** Null if the site belongs to no fleet. */
-  readonly fleet?: () => FleetReport | null;
-  /** Null where it is off. `metrics` is Prometheus' text. */
-  readonly kubernetes?: () => { readonly report: KubernetesReport; readonly metrics: string } | null;
-  readonly failover?: () => FailoverReport | null;
+  readonly services: Pick<Services, "status" | "metrics">;
   /** The dashboard, packed by gzip. */
   readonly page: () => Promise<Uint8Array>;
   readonly clock: Clock;
@@ -84,35 +77,38 @@ export class Observer {
   }
 
   async #overview(): Promise<Overview> {
-    const { status, score, journal, fleet, kubernetes, failover } = this.#sources;
+    const { status, score, journal, services } = this.#sources;
     const nodes = await this.#sources.nodes();
     const history = this.#history.samples;
     const now = status();
     return {
-      ...{ status: now, localApis: localApisOf(now), score: score(), nodes, events: journal.events, history },
-      fleet: fleet?.() ?? null,
-      kubernetes: kubernetes?.()?.report ?? null,
-      failover: failover?.() ?? null,
+      status: now,
+      localApis: localApisOf(now),
+      score: score(),
+      nodes,
+      events: journal.events,
+      history,
+      ...services.status(),
     };
   }
 
   async #metrics(
     api: Pick<AgentFigures, "requests" | "requestsRunning" | "bodyBytes" | "unsentBytes">,
   ): Promise<string> {
-    const { status, score, journal, bus, disk, backups, kubernetes, clock } = this.#sources;
+    const { status, score, journal, bus, disk, services, clock } = this.#sources;
     const [usage, found] = await Promise.all([readProcessUsage(), disk()]);
-    const own = metricsOf({
+    return metricsOf({
       ...api,
-      ...{
-        status: status(),
-        score: score(),
-        leaderChanges: journal.leaderChanges,
-        bus: bus(),
-        sql: this.#times,
-      },
-      ...{ disk: found, backups: backups?.() ?? null, usage, wallMs: clock.wallMs() },
+      status: status(),
+      score: score(),
+      leaderChanges: journal.leaderChanges,
+      bus: bus(),
+      sql: this.#times,
+      disk: found,
+      services,
+      usage,
+      wallMs: clock.wallMs(),
     });
-    return own + (kubernetes?.()?.metrics ?? "");
   }
 }
 
@@ -177,7 +173,7 @@ function dashboardPage({ incoming }: ApiRequest, packed: Uint8Array): Answer {
   return { status: 200, headers: { ...HEADERS, "content-encoding": "gzip" }, body: packed };
 }
 
-/** What `/overview` answers: all that the dashboard shows, as one node sees it. Nothing in it is secret. */
+/** The response of `/overview`, to which each service adds its status. It has all that the dashboard shows, and no secrets. */
 export interface Overview {
   readonly status: AgentStatus;
   /** See `localApisOf`. */
@@ -188,9 +184,4 @@ export interface Overview {
   readonly events: readonly JournalEvent[];
   /** Of the last ten minutes. */
   readonly history: readonly HistorySample[];
-  /** What the site tells the operator of its fleet; null if it belongs to none. */
-  readonly fleet: FleetReport | null;
-  /** Null where it is off. */
-  readonly kubernetes: KubernetesReport | null;
-  readonly failover: FailoverReport | null;
 }

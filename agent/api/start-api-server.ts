@@ -2,6 +2,7 @@ import type { KeyObject } from "node:crypto";
 import { createServer, type Server, ServerResponse } from "node:http";
 import { isIPv6 } from "node:net";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
+import { Services } from "../membership/view/service.ts";
 import { Budget } from "../platform/budget.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { Scratch } from "../platform/files/scratch-directory.ts";
@@ -25,14 +26,7 @@ import { SideDoors } from "./http/side-doors.ts";
 import { UnsentAnswers } from "./http/unsent-answers.ts";
 import type { Observer } from "./observer.ts";
 import { BackupHandler } from "./routes/backup-handler.ts";
-import {
-  AccessHandler,
-  type ClusterControl,
-  ClusterHandler,
-  type FleetControl,
-  FleetHandler,
-  KeyHandler,
-} from "./routes/cluster-handler.ts";
+import { AccessHandler, type ClusterControl, ClusterHandler, KeyHandler } from "./routes/cluster-handler.ts";
 import { LoadHandler, takesLongBody } from "./routes/load-handler.ts";
 import { ObjectHandler } from "./routes/object-handler.ts";
 import { QueuedWrites } from "./routes/queued-writes.ts";
@@ -90,11 +84,7 @@ export async function startApiServer(options: {
   } | null;
   /** Left out: there are no access tokens. */
   readonly access?: AccessTokens;
-  /** The site in its fleet. */
-  readonly fleet?: FleetControl | null;
-  /** Null where it is off. */
-  readonly kubernetes?: () => object | null;
-  readonly failover?: () => object | null;
+  readonly services?: Services;
   /** What a request on `listen` may do without a token; by default `writer`. */
   readonly loopbackRank?: Rank;
   /** The origins of web pages that may use the API; by default none. */
@@ -146,14 +136,12 @@ export async function startApiServer(options: {
     cluster: new ClusterHandler(options.control, limits),
     keys: new KeyHandler(keys),
     access: access && new AccessHandler(access),
-    fleet: options.fleet ? new FleetHandler(options.fleet) : null,
     backups: new BackupHandler(options),
     loads: new LoadHandler({ ...options, pace }),
     keySpaceRank: options.isEtcdOpen ? "local" : "admin",
     sql: new SqlHandler({ sql: options.sql, queue, limits, budget, unsent, clock }),
     status,
-    kubernetes: options.kubernetes ?? (() => null),
-    failover: options.failover ?? (() => null),
+    services: options.services ?? new Services(),
     score,
     settings: options.settings ?? (() => []),
   });

@@ -1,4 +1,4 @@
-import type { Overview } from "../api/observer.ts";
+import type { Overview } from "./use-overview.ts";
 
 /** Everything that is wrong, from all parts of the agent, one problem a line. Hidden while there is none. */
 export function Attention({ overview }: { readonly overview: Overview }): preact.JSX.Element | null {

@@ -1,7 +1,7 @@
-import type { Overview } from "../api/observer.ts";
 import { apiAlong } from "../membership/view/api-along.ts";
 import { type NodeInSight, partOf } from "../membership/view/nodes-in-sight.ts";
 import { describeBytes } from "../placement/score.ts";
+import type { Overview } from "./use-overview.ts";
 
 /** Every box of the cluster, with its role and what it runs. */
 export function Boxes({ overview }: { readonly overview: Overview }): preact.JSX.Element {

@@ -4,7 +4,7 @@ import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report
 export function Kubernetes({
   report,
 }: {
-  readonly report: KubernetesReport | null;
+  readonly report: KubernetesReport | undefined;
 }): preact.JSX.Element | null {
   if (!report) return null;
   return (

@@ -1,12 +1,12 @@
 import { render } from "preact";
 import { useEffect } from "preact/hooks";
-import type { Overview } from "../api/observer.ts";
 import { Attention } from "./attention.tsx";
 import { Boxes } from "./boxes.tsx";
 import { Chart } from "./chart.tsx";
 import { Kubernetes } from "./kubernetes.tsx";
 import { OwnScore } from "./own-score.tsx";
 import { SqlBox } from "./sql-box.tsx";
+import type { Overview } from "./use-overview.ts";
 import { useOverview } from "./use-overview.ts";
 
 /** Writes per second. */

@@ -1,4 +1,4 @@
-import type { Overview } from "../api/observer.ts";
+import type { Overview } from "./use-overview.ts";
 
 /** How well this box suits the datastore, and what would improve it. Collapsed, because none of it is urgent. */
 export function OwnScore({ overview: { score } }: { readonly overview: Overview }): preact.JSX.Element {

@@ -1,8 +1,18 @@
 import { useEffect, useState } from "preact/hooks";
-import type { Overview } from "../api/observer.ts";
+import type { Overview as CoreOverview } from "../api/observer.ts";
+import type { FailoverReport } from "../failover/report.ts";
+import type { FleetReport } from "../fleet/site/fleet-report.ts";
+import type { KubernetesReport } from "../kubernetes/report.ts";
 
 const LOOK_MS = 1_000;
 const TIMEOUT_MS = 5_000;
+
+/** The response of `/overview`. A service adds its field only while it runs. */
+export interface Overview extends CoreOverview {
+  readonly fleet?: FleetReport | null;
+  readonly kubernetes?: KubernetesReport;
+  readonly failover?: FailoverReport;
+}
 
 interface View {
   /** The last answer; null until the first. */

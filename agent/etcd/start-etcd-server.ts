@@ -1,5 +1,6 @@
 import { createServer, type Server } from "node:http";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
+import type { Service } from "../membership/view/service.ts";
 import type { ListenAddress } from "../platform/listen.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { KvService } from "../replica/kv-service.ts";
@@ -9,11 +10,9 @@ import { Interruptions } from "./interruptions.ts";
 import { type EtcdTls, Listeners, SILENCE_MS } from "./listeners.ts";
 import { ETCD_VERSION } from "./maintenance.ts";
 
-export interface EtcdServer {
-  /** Null if it has only a unix socket. */
-  readonly url: string | null;
-  /** To be called whenever the cluster, the term or the leader changes. */
-  look(status: AgentStatus): void;
+export interface EtcdServer extends Service {
+  /** The URL is null if the server has only a unix socket. */
+  readonly urls: { readonly etcd: string | null };
   /** Ends all streams, and lets other calls finish. */
   close(): Promise<void>;
 }
@@ -39,7 +38,7 @@ export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdS
     onHttp1: (socket) => http.emit("connection", socket),
     ...{ clock, logger },
   });
-  const look = (status: AgentStatus): void => {
+  const onStatus = (status: AgentStatus): void => {
     recent = status;
     interruptions.look(status.raft);
   };
@@ -50,7 +49,7 @@ export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdS
   };
   try {
     if (socketPath !== null) await listeners.openSocket(socketPath);
-    return { url: listen && (await listeners.openPort(listen, tls)), look, close };
+    return { urls: { etcd: listen && (await listeners.openPort(listen, tls)) }, onStatus, close };
   } catch (error) {
     await close();
     throw error;

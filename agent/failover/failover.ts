@@ -3,6 +3,7 @@ import type { Bus } from "../bus/bus.ts";
 import type { KubernetesMode } from "../config/kubernetes-mode.ts";
 import type { Settings } from "../config/settings.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
+import type { Service } from "../membership/view/service.ts";
 import { type Clock, pauseAtMost, type Timer } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
@@ -25,19 +26,20 @@ export interface FailoverOptions {
   readonly nodeId: string;
   readonly settings: Pick<Settings, "name" | "siteAddress" | "electionTimeoutMs">;
   readonly kubernetesMode: KubernetesMode;
-  /** Null where it does not run. */
-  readonly kubernetes: () => {
-    readonly pods: LocalPods | null;
-    readonly state: { readonly isReady: boolean };
-    /** A mark has come or gone. */
-    lookSoon(): void;
-  } | null;
   readonly clusterId: () => string | null;
   readonly status: () => AgentStatus;
   readonly objects: ObjectsService;
   readonly bus: Pick<Bus, "peers">;
   readonly clock: Clock;
   readonly logger: Logger;
+}
+
+/** This box's Kubernetes, as far as failover needs it. */
+interface LocalKubernetes {
+  readonly pods: LocalPods | null;
+  presence(): { readonly isReady: boolean };
+  /** Called when a box is marked as out of service, or its mark is removed. */
+  lookSoon(): void;
 }
 
 const BOXES_MAX = 1_000;
@@ -65,7 +67,7 @@ const VOTES: Partial<Record<KubernetesMode, string>> = {
  * The site address moves at once, without a takeover's wait. Two boxes may have it until the former one's lease ends. That costs requests
  * and no data, since each write goes through consensus.
  */
-export class Failover {
+export class Failover implements Service {
   readonly takeovers: Takeovers;
   readonly lease: Lease;
   readonly #options: FailoverOptions;
@@ -75,6 +77,7 @@ export class Failover {
   readonly #renewing: Promise<void>;
   readonly #startMs: number;
   readonly #reunion = new Reunion();
+  #kubernetes: LocalKubernetes | null = null;
   #wake = new AbortController();
   #ownRevision = 0;
   #obstacle: string | null = null;
@@ -87,7 +90,7 @@ export class Failover {
 
   constructor(options: FailoverOptions) {
     this.#options = options;
-    const { settings, objects: store, kubernetes, clock } = options;
+    const { settings, objects: store, clock } = options;
     const leaseMs = Math.max(LEASE_MS, 3 * settings.electionTimeoutMs);
     const hasKubernetes = options.kubernetesMode === "on";
     this.#startMs = clock.nowMs();
@@ -97,7 +100,7 @@ export class Failover {
     this.takeovers = new Takeovers(store, clock);
     this.lease = new Lease({
       ...{ ...options, hasKubernetes, store, fence: this.#fence, siteAddress: this.#address },
-      pods: () => kubernetes()?.pods ?? null,
+      pods: () => this.#kubernetes?.pods ?? null,
     });
     this.#records = new ObjectMirror({ ...options, kind: RECORD_KIND, limit: BOXES_MAX, read: parseRecord });
     this.#records.onChanged(() => this.#follow());
@@ -105,8 +108,12 @@ export class Failover {
     this.#renewing = hasLease ? this.#keepLease(leaseMs) : Promise.resolve();
   }
 
-  /** What the other boxes are told. */
-  get word(): FailoverWord {
+  /** Called once, on a box that runs Kubernetes. */
+  attach(kubernetes: LocalKubernetes): void {
+    this.#kubernetes = kubernetes;
+  }
+
+  presence(): FailoverWord {
     const { kubernetesMode, clock } = this.#options;
     const obstacle = clock.nowMs() >= this.#startMs + PATIENCE_MS ? this.#obstacle : null;
     const troubles = [
@@ -129,7 +136,7 @@ export class Failover {
     };
   }
 
-  get report(): FailoverReport {
+  status(): FailoverReport {
     const { nodeId: self, bus, status } = this.#options;
     const now = status();
     const boxes = [self, ...bus.peers().keys()].flatMap((nodeId) => {
@@ -161,8 +168,11 @@ export class Failover {
     };
   }
 
-  /** To be called whenever the leader may have changed. */
-  look(status: AgentStatus): void {
+  problems(): readonly string[] {
+    return this.status().troubles;
+  }
+
+  onStatus(status: AgentStatus): void {
     const { leader, electionTimeoutMs } = status.raft;
     this.#reunion.note(leader?.nodeId ?? null, electionTimeoutMs, this.#options.clock.nowMs());
     if (this.#round === null && this.#isJudge(status)) this.#judge(new Judge(knockAtKubelet));
@@ -250,9 +260,9 @@ export class Failover {
   }
 
   #follow(): void {
-    const { nodeId, kubernetes } = this.#options;
+    const { nodeId } = this.#options;
     this.takeovers.see(this.#all);
-    kubernetes()?.lookSoon();
+    this.#kubernetes?.lookSoon();
     const revision = this.#all.get(nodeId)?.revision ?? 0;
     if (revision !== this.#ownRevision) this.#wake.abort();
     this.#ownRevision = revision;
@@ -300,7 +310,7 @@ export class Failover {
   }
 
   #sightingOf(nodeId: string, { members }: AgentStatus): Sighting {
-    const { nodeId: self, bus, kubernetes } = this.#options;
+    const { nodeId: self, bus } = this.#options;
     // Only a leader has these, and only of boxes with data. They tell of a silence long before the connections do.
     const fed = members.flatMap((member) => (member.nodeId === nodeId && member.replication) || []);
     const isUp = nodeId === self || bus.peers().get(nodeId)?.up === true;
@@ -311,12 +321,14 @@ export class Failover {
       agent: isSilent ? "silent" : isLate ? "late" : "heard",
       word: this.#wordOf(nodeId),
       isReady:
-        (nodeId === self ? kubernetes()?.state : this.#extraOf(nodeId, "kubernetes"))?.["isReady"] === true,
+        (nodeId === self ? this.#kubernetes?.presence() : this.#extraOf(nodeId, "kubernetes"))?.[
+          "isReady"
+        ] === true,
     };
   }
 
   #wordOf(nodeId: string): FailoverWord | null {
-    if (nodeId === this.#options.nodeId) return this.word;
+    if (nodeId === this.#options.nodeId) return this.presence();
     const told = this.#extraOf(nodeId, "failover");
     return told && FAILOVER_WORD.read(told);
   }

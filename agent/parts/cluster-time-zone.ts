@@ -1,4 +1,6 @@
 import { ORIGINS } from "../config/origins.ts";
+import type { AgentStatus } from "../membership/view/agent-status.ts";
+import type { Service } from "../membership/view/service.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import { decodeTimeZone, lookUpTimeZone, TIME_ZONE_KEY, UTC } from "../store/data/time-zone.ts";
@@ -16,7 +18,7 @@ interface ClusterTimeZoneOptions {
  * Writes the cluster's time zone. A new cluster takes the zone of one of its first boxes. After that, only the setting `time-zone` changes it,
  * and newer tzdata updates its offsets. A node writes once for each start and each new setting, so nodes that disagree do not fight.
  */
-export class ClusterTimeZone {
+export class ClusterTimeZone implements Service {
   readonly #options: ClusterTimeZoneOptions;
   /** The cluster and the setting of the last attempt, unless it failed. */
   #attempted: string | null = null;
@@ -25,8 +27,7 @@ export class ClusterTimeZone {
     this.#options = options;
   }
 
-  /** Call this regularly, and when the node enters a cluster. */
-  reconcile(clusterId: string | null): void {
+  onStatus({ cluster: { id: clusterId } }: AgentStatus): void {
     const { live, logger } = this.#options;
     const attempt = `${clusterId} ${live.settings.timeZone} ${live.isFollowing}`;
     if (clusterId === null || attempt === this.#attempted) return;

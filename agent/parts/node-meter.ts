@@ -1,54 +1,61 @@
+import { realpath } from "node:fs/promises";
 import { join } from "node:path";
 import type { Bus } from "../bus/bus.ts";
 import { RemoteError } from "../bus/requests/request-client.ts";
-import type { Settings } from "../config/settings.ts";
-import type { SyncTimes } from "../placement/measure/measure-syncs.ts";
 import type { Neighbours } from "../placement/measure/measures.ts";
 import { Meter } from "../placement/measure/meter.ts";
 import { ScoreCard } from "../placement/score-note.ts";
-import type { Clock } from "../platform/clock.ts";
+import { diskSpaceAt } from "../platform/files/disk-space.ts";
 import { NodeDirectory } from "../platform/files/node-directory.ts";
 import { systemFilesAt } from "../platform/files/system-files.ts";
-import type { Logger } from "../platform/logger.ts";
-import type { Random } from "../platform/random.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
-import type { DiskWatch } from "../replica/snapshot/disk-watch.ts";
+import { DiskWatch } from "../replica/snapshot/disk-watch.ts";
+import type { AgentContext } from "./agent-context.ts";
+import type { OwnData } from "./node-data.ts";
+import type { Network } from "./node-network.ts";
 
-/** In the data directory. */
+/** The meter's folder in the data directory. */
 const DIRECTORY = "measure";
 
-/** Begins to measure this box. */
-export function startMeter(options: {
-  readonly settings: Settings;
-  /** Absolute. */
-  readonly dataPath: string;
-  readonly syncTimes: SyncTimes;
-  readonly bus: Bus;
+export interface MeasuredBox {
   readonly diskWatch: DiskWatch;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
-  readonly onFailed: (error: unknown) => void;
-}): { readonly meter: Meter; readonly scoreCard: ScoreCard } {
-  const { settings, dataPath, bus, diskWatch, clock } = options;
+  readonly scoreCard: ScoreCard;
+}
+
+/** Starts to watch the free space, and to measure this box for its score. */
+export async function measureBox(
+  agent: AgentContext,
+  { data, syncTimes }: OwnData,
+  { bus }: Network,
+): Promise<MeasuredBox> {
+  const { settings, opened, clock } = agent;
+  const watermarkBytes = settings.diskWatermarkBytes;
+  const diskWatch = new DiskWatch({ ...agent, space: diskSpaceAt(data.path), watermarkBytes });
+  opened.add("disk watch", { close: async () => diskWatch.stop() });
+  await diskWatch.start();
+  // A service's directory may be a link, but the kernel lists mounts by their real paths.
+  const dataPath = await realpath(data.path);
   const meter = new Meter({
-    ...options,
+    ...agent,
+    dataPath,
+    syncTimes,
     files: systemFilesAt(""),
     directory: () => NodeDirectory.open(join(dataPath, DIRECTORY)),
     freeBytes: () => diskWatch.freeBytes,
     neighbours: neighboursOn(bus),
   });
   meter.start();
-  const scoreCard = new ScoreCard({ measures: () => meter.measures, policy: settings, clock });
-  return { meter, scoreCard };
+  // A failed start, such as on a port that is taken, does not count against the box.
+  opened.add("meter", { close: () => meter.stop(!agent.hasCrashed()) });
+  return { diskWatch, scoreCard: new ScoreCard({ measures: () => meter.measures, policy: settings, clock }) };
 }
 
 const METHOD = "echo";
-/** Slower is as bad as a round trip can be. */
+/** A slower round trip gets the worst score anyway. */
 const TIMEOUT_MS = 2_000;
 const NOTHING = new Uint8Array();
 
-/** The other nodes that the bus reaches; and this one answers them. */
+/** Lets the meter time round trips to the other nodes, and answers their echo requests. */
 function neighboursOn(bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">): Neighbours {
   bus.handle(METHOD, () => NOTHING);
   return {

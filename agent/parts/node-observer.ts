@@ -1,54 +1,51 @@
 import { readdir, readFile, stat } from "node:fs/promises";
 import { join } from "node:path";
-import { Observer, type ObserverSources } from "../api/observer.ts";
+import { Observer } from "../api/observer.ts";
 import type { Bus } from "../bus/bus.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
-import type { Journal } from "../membership/view/journal.ts";
+import { Journal } from "../membership/view/journal.ts";
 import { answerLags, findLags, nodesInSight } from "../membership/view/nodes-in-sight.ts";
+import type { Services } from "../membership/view/service.ts";
 import type { ScoreCard } from "../placement/score-note.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { DiskWatch } from "../replica/snapshot/disk-watch.ts";
 
-/** In the data directory: what grows. */
+/** The entries of the data directory that grow. */
 const FILES = ["app.db", "app.db-wal", "state.db", "state.db-wal", "raft"] as const;
 
 interface NodeObserverOptions {
-  readonly membership: Pick<Membership, "status" | "score">;
+  readonly membership: Pick<Membership, "status" | "score" | "names">;
   readonly scoreCard: Pick<ScoreCard, "note">;
-  readonly journal: Journal;
-  readonly dataPath: string;
+  readonly data: { readonly path: string };
   readonly bus: Bus;
   readonly diskWatch: DiskWatch;
-  /** See `nodesInSight`. */
-  readonly recorded: () => ReadonlySet<string> | null;
-  readonly backups: NonNullable<ObserverSources["backups"]>;
-  readonly fleet: NonNullable<ObserverSources["fleet"]>;
-  readonly kubernetes: NonNullable<ObserverSources["kubernetes"]>;
-  readonly failover: NonNullable<ObserverSources["failover"]>;
+  readonly services: Services;
   readonly clock: Clock;
 }
 
-/** Brings together what there is to be seen of a node. */
+/** Collects the data for `/metrics` and the dashboard. */
 export function observeNode(options: NodeObserverOptions): Observer {
-  const { membership, scoreCard, journal, dataPath, bus, diskWatch, recorded, clock } = options;
-  const { backups, fleet, kubernetes, failover } = options;
+  const { membership, scoreCard, data, bus, diskWatch, services, clock } = options;
+  const journal = new Journal(clock);
+  services.add("journal", { onStatus: (status) => journal.look(status) });
   answerLags(bus, () => membership.status());
   return new Observer({
     status: () => membership.status(),
     score: () => membership.score(),
     nodes: async () => {
       const lags = await findLags(bus, membership.status());
-      return nodesInSight(membership.status(), bus.peers(), scoreCard.note, lags, recorded());
+      const recorded = membership.names.size > 0 ? new Set(membership.names.keys()) : null;
+      return nodesInSight(membership.status(), bus.peers(), scoreCard.note, lags, recorded);
     },
     journal,
     bus: () => ({ ...bus.counters() }),
     disk: async () => {
       const freeBytes = await diskWatch.look();
-      // A disk that hangs answers this in time, and nothing else.
-      return { freeBytes, files: freeBytes === null ? {} : await sizesIn(dataPath) };
+      // If the disk hangs, only `diskWatch` returns in time.
+      return { freeBytes, files: freeBytes === null ? {} : await sizesIn(data.path) };
     },
-    ...{ backups, fleet, kubernetes, failover },
-    // Each time: most agents are never looked at.
+    services,
+    // The page is read for each request, since most agents never get one.
     page: () => readFile(new URL("./dashboard.html.gz", import.meta.url)),
     clock,
   });
@@ -59,7 +56,7 @@ async function sizesIn(dataPath: string): Promise<Readonly<Record<string, number
   return Object.fromEntries(FILES.map((file, nth) => [file, sizes[nth] ?? 0]));
 }
 
-/** What a file, or all files in a directory, have; bytes, 0 where there is none. Directories in it do not count. */
+/** The bytes in a file, or in the files directly inside a directory; 0 if the path does not exist. */
 async function sizeOf(path: string): Promise<number> {
   const names = await readdir(path).catch(() => null);
   if (names === null) return fileSize(path);
@@ -67,7 +64,7 @@ async function sizeOf(path: string): Promise<number> {
   return sizes.reduce((sum, size) => sum + size, 0);
 }
 
-/** A file may go while it is looked for. */
+/** A file may be deleted after its directory was read. */
 async function fileSize(path: string): Promise<number> {
   const found = await stat(path).catch(() => null);
   return found?.isFile() ? found.size : 0;

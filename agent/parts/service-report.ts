@@ -1,4 +1,5 @@
 import type { AgentStatus } from "../membership/view/agent-status.ts";
+import type { Service } from "../membership/view/service.ts";
 import type { Clock, Timer } from "../platform/clock.ts";
 import type { ServiceManager } from "../platform/service-manager.ts";
 
@@ -10,7 +11,7 @@ const FEEDS = 3;
  * consensus has given just now, and while the database gets on with what it was given; a disk or a network that fails is no reason to
  * start again.
  */
-export class ServiceReport {
+export class ServiceReport implements Service {
   readonly #manager: ServiceManager;
   readonly #clock: Clock;
   #told = "";
@@ -39,8 +40,7 @@ export class ServiceReport {
     wait();
   }
 
-  /** To be called all the time. */
-  look(status: AgentStatus): void {
+  onStatus(status: AgentStatus): void {
     this.#timer?.cancel();
     const text = summaryOf(status);
     const { watchdogMs } = this.#manager;

@@ -1,40 +1,24 @@
-import type { Observer } from "../api/observer.ts";
+import { join } from "node:path";
 import { type ApiServer, startApiServer } from "../api/start-api-server.ts";
-import type { Bus } from "../bus/bus.ts";
 import type { KubernetesMode } from "../config/kubernetes-mode.ts";
 import { isLoopbackHost } from "../config/setting-kind.ts";
-import type { Settings } from "../config/settings.ts";
-import type { Discovery } from "../discovery/discovery.ts";
-import type { EtcdServer } from "../etcd/start-etcd-server.ts";
 import type { Failover } from "../failover/failover.ts";
-import { FleetSite } from "../fleet/site/fleet-site.ts";
-import { ETCD_SOCKET } from "../kubernetes/installation.ts";
-import type { KubernetesBox } from "../kubernetes/node/kubernetes-box.ts";
-import type { DataDirectory } from "../membership/data/data-directory.ts";
+import { FleetService } from "../fleet/site/fleet-service.ts";
+import { ETCD_SOCKET, findKubernetesMode } from "../kubernetes/installation.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
-import type { ScheduledBackups } from "../membership/lifecycle/scheduled-backups.ts";
-import { systemClock as clock } from "../platform/clock.ts";
-import type { NodeDirectory } from "../platform/files/node-directory.ts";
-import type { ScratchDirectory } from "../platform/files/scratch-directory.ts";
-import type { Logger } from "../platform/logger.ts";
-import { systemRandom as random } from "../platform/random.ts";
-import type { ServiceManager } from "../platform/service-manager.ts";
-import type { AccessTokens } from "../security/access-tokens.ts";
-import type { ClusterKeys } from "../security/keys/cluster-keys.ts";
-import type { NodeCertificate } from "../tls/node-certificate.ts";
+import type { AgentStatus } from "../membership/view/agent-status.ts";
+import type { Service } from "../membership/view/service.ts";
+import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
+import { reserveBytes } from "../replica/disk-state.ts";
+import type { ObjectsService } from "../replica/objects-service.ts";
+import { AccessTokens } from "../security/access-tokens.ts";
+import type { AgentContext } from "./agent-context.ts";
 import { apiCertificate } from "./api-certificate.ts";
-import type { LiveSettings } from "./live-settings.ts";
-
-/** What serves others, once the node takes part in its cluster. Each ends before those above it. A new one is one line here. */
-export const SERVICES: readonly ((node: RunningNode) => Promise<Service | null>)[] = [
-  followFleet,
-  serveApi,
-  serveEtcd,
-  runFailover,
-  runKubernetes,
-  retireKubernetes,
-  makeBackups,
-];
+import { ClusterTimeZone } from "./cluster-time-zone.ts";
+import type { OwnData } from "./node-data.ts";
+import type { MeasuredBox } from "./node-meter.ts";
+import type { Network } from "./node-network.ts";
+import { observeNode } from "./node-observer.ts";
 
 /**
  * Every 5 s, the progress of an API server's 57 watches costs its idle box a quarter of its CPU. It needs that only once between two
@@ -42,57 +26,98 @@ export const SERVICES: readonly ((node: RunningNode) => Promise<Service | null>)
  */
 const KUBERNETES_PROGRESS_MS = 60_000;
 
-interface Service {
-  /** As in "The API could not be closed cleanly." */
-  readonly name: string;
-  close(): Promise<void>;
+interface CoreParts extends AgentContext, OwnData, Network, MeasuredBox {
+  readonly membership: Membership;
 }
 
-/** What services are made of. */
-export interface RunningNode {
-  readonly settings: Settings;
-  readonly live: LiveSettings;
-  /** Null if no service manager has started this process. */
-  readonly manager: ServiceManager | null;
-  readonly logger: Logger;
-  readonly data: DataDirectory;
-  readonly directory: NodeDirectory;
-  /** Null: nothing is sealed. */
-  readonly keys: ClusterKeys | null;
-  readonly certificate: NodeCertificate | null;
-  readonly bus: Bus;
-  readonly discovery: Discovery;
-  readonly membership: Membership;
-  readonly observer: Observer;
-  readonly access: AccessTokens;
+/** A service can take this as its options, and declare only the fields that it needs. */
+interface ServiceContext extends CoreParts {
+  readonly nodeId: string;
+  readonly clusterId: () => string | null;
+  readonly status: () => AgentStatus;
+  readonly objects: ObjectsService;
   readonly scratch: ScratchDirectory;
   readonly kubernetesMode: KubernetesMode;
-  /** Null until they run. */
-  api: ApiServer | null;
-  etcd: EtcdServer | null;
-  backups: ScheduledBackups | null;
-  fleet: FleetSite | null;
-  failover: Failover | null;
-  kubernetes: KubernetesBox | null;
 }
 
-/** What the operator of many sites wants of this one. */
-async function followFleet(node: RunningNode): Promise<Service> {
-  const { settings, live, data, directory, membership, logger } = node;
-  const fleet = new FleetSite({
-    ...{ objects: membership.objects, clusterId: () => data.clusterId, nodeName: settings.name },
+type RunningService = Service & { close(): Promise<void> };
+
+/**
+ * Starts the services in order. They are closed in the opposite order. A service that this box does not use is null, and its code is not
+ * loaded. The names are keys in presence and in `/status`.
+ */
+export async function startServices(core: CoreParts): Promise<void> {
+  const node = await contextFor(core);
+  const add = <Started extends RunningService | null>(name: string, service: Started): Started => {
+    if (service !== null) node.services.add(name, node.opened.add(`${name} service`, service));
+    return service;
+  };
+  add("fleet", followFleet(node));
+  const api = add("api", await serveApi(node));
+  add("etcd", await serveEtcd(node));
+  const failover = add("failover", await runFailover(node));
+  add("kubernetes", await runKubernetes(node, api, failover));
+  add("kubernetes cleanup", await retireKubernetes(node));
+  add("backups", await makeBackups(node));
+  node.services.add("time zone", new ClusterTimeZone(node));
+}
+
+async function contextFor(core: CoreParts): Promise<ServiceContext> {
+  const { settings, data, membership } = core;
+  return {
+    ...core,
+    nodeId: data.identity.nodeId,
+    clusterId: () => data.clusterId,
+    status: () => membership.status(),
+    objects: membership.objects,
+    kubernetesMode: await findKubernetesMode(core),
+    scratch: await ScratchDirectory.open(
+      join(data.path, "scratch"),
+      reserveBytes(settings.diskWatermarkBytes),
+    ),
+  };
+}
+
+function followFleet(node: ServiceContext): RunningService {
+  const { settings, live, directory, membership, services } = node;
+  return new FleetService({
+    ...node,
+    nodeName: settings.name,
     apply: (wanted) => live.follow(Object.fromEntries(wanted), directory),
     overridden: () => live.overridden,
     appDirectory: settings.appDirectory,
     siteFile: settings.siteFile,
     keepaliveS: () => settings.fleetKeepaliveS,
-    ...{ clock, random, logger },
+    names: () => membership.names,
+    serviceProblems: () => services.problems(),
   });
-  node.fleet = fleet;
-  return { name: "fleet connection", close: () => fleet.close() };
 }
 
-async function serveEtcd(node: RunningNode): Promise<Service | null> {
+async function serveApi(node: ServiceContext): Promise<ApiServer & Service> {
+  const { settings, live, certificate, membership, opened } = node;
+  const observer = observeNode(node);
+  const api = await startApiServer({
+    ...node,
+    listen: settings.http,
+    socketPath: settings.socket,
+    network: settings.https && { listen: settings.https, certificate: apiCertificate(settings, certificate) },
+    access: opened.add("access tokens", new AccessTokens(node)),
+    observer,
+    loopbackRank: settings.httpTokens === "on" ? "anyone" : settings.httpAdmin === "on" ? "local" : "writer",
+    origins: settings.httpOrigins,
+    identity: node.data.identity.privateKey,
+    isEtcdOpen: settings.etcd !== null && isLoopbackHost(settings.etcd.host),
+    sql: observer.timed(membership.sql),
+    database: membership.database,
+    control: membership,
+    score: () => membership.score(),
+    limits: settings,
+    settings: () => live.describe(),
+  });
+  return { ...api, urls: { api: api.url, https: api.networkUrl } };
+}
+
+async function serveEtcd(node: ServiceContext): Promise<RunningService | null> {
   const { settings, certificate, membership, logger } = node;
   const { etcd: listen } = settings;
   const isDatastore = node.kubernetesMode === "on" && settings.kubernetesDatastore.length === 0;
@@ -103,100 +128,63 @@ async function serveEtcd(node: RunningNode): Promise<Service | null> {
     node: certificate,
     certificate: apiCertificate({ ...settings, httpsCert: null, httpsKey: null }, certificate),
   };
-  const status = () => membership.status();
   const server = await startEtcdServer({
-    ...{ listen, socketPath, tls, kv: membership.kv, status, clock, random, logger },
-    ...{ database: membership.database, scratch: node.scratch },
+    ...node,
+    listen,
+    socketPath,
+    tls,
+    kv: membership.kv,
+    database: membership.database,
     ...(isDatastore && { progressMs: KUBERNETES_PROGRESS_MS }),
   });
-  node.etcd = server;
-  logger.log("info", "Serving the etcd API.", { url: server.url, socket: socketPath });
-  return { name: "etcd API", close: () => server.close() };
+  logger.log("info", "Serving the etcd API.", { url: server.urls.etcd, socket: socketPath });
+  return server;
 }
 
-async function runFailover(node: RunningNode): Promise<Service | null> {
-  const { settings, data, membership, kubernetesMode: mode } = node;
+async function runFailover(node: ServiceContext): Promise<Failover | null> {
+  const { settings, kubernetesMode: mode } = node;
   if (settings.siteAddress === null && (mode === "off" || mode === "absent")) return null;
   const { Failover } = await import("../failover/failover.ts");
-  const failover = new Failover({
-    ...{ ...node, nodeId: data.identity.nodeId, objects: membership.objects, clock },
-    clusterId: () => data.clusterId,
-    status: () => membership.status(),
-    kubernetes: () => node.kubernetes,
-  });
-  node.failover = failover;
-  return { name: "failover", close: () => failover.close() };
+  return new Failover(node);
 }
 
-async function runKubernetes(node: RunningNode): Promise<Service | null> {
-  const { data, membership, discovery, api, failover } = node;
-  if (node.kubernetesMode !== "on" || api === null || failover === null) return null;
+async function runKubernetes(
+  node: ServiceContext,
+  api: ApiServer,
+  failover: Failover | null,
+): Promise<RunningService | null> {
+  if (node.kubernetesMode !== "on" || failover === null) return null;
   const { KubernetesBox } = await import("../kubernetes/node/kubernetes-box.ts");
   const box = new KubernetesBox({
-    ...{
-      ...node,
-      identity: data.identity,
-      objects: membership.objects,
-      serveSql: api.openNetwork,
-      failover,
-      clock,
-    },
-    clusterId: () => data.clusterId,
-    status: () => membership.status(),
-    announceName: (name) => discovery.announceName(name),
+    ...node,
+    identity: node.data.identity,
+    failover,
+    serveSql: api.openNetwork,
+    announceName: (name) => node.discovery.announceName(name),
   });
-  node.kubernetes = box;
-  return { name: "Kubernetes supervisor", close: () => box.close() };
+  failover.attach(box);
+  return box;
 }
 
-async function retireKubernetes(node: RunningNode): Promise<Service | null> {
+async function retireKubernetes(node: ServiceContext): Promise<RunningService | null> {
   if (node.manager === null || (node.kubernetesMode !== "off" && node.kubernetesMode !== "vote")) return null;
   const { retireBox } = await import("../kubernetes/node/retire-box.ts");
-  const { data, membership, logger } = node;
   const stopping = new AbortController();
-  void retireBox(
-    { nodeId: data.identity.nodeId, objects: membership.objects, clock, logger },
-    stopping.signal,
-  );
-  return { name: "Kubernetes cleanup", close: async () => stopping.abort() };
+  void retireBox(node, stopping.signal);
+  return { close: async () => stopping.abort() };
 }
 
-async function serveApi(node: RunningNode): Promise<Service> {
-  const { settings, live, certificate, membership, observer, access, logger } = node;
-  const api = await startApiServer({
-    listen: settings.http,
-    socketPath: settings.socket,
-    network: settings.https && { listen: settings.https, certificate: apiCertificate(settings, certificate) },
-    ...{ access, observer, fleet: node.fleet, logger, clock },
-    loopbackRank: settings.httpTokens === "on" ? "anyone" : settings.httpAdmin === "on" ? "local" : "writer",
-    origins: settings.httpOrigins,
-    identity: node.data.identity.privateKey,
-    isEtcdOpen: settings.etcd !== null && isLoopbackHost(settings.etcd.host),
-    sql: observer.timed(membership.sql),
-    objects: membership.objects,
-    database: membership.database,
-    scratch: node.scratch,
-    control: membership,
-    status: () => membership.status(),
-    kubernetes: () => node.kubernetes?.report ?? null,
-    failover: () => node.failover?.report ?? null,
-    score: () => membership.score(),
-    limits: settings,
-    settings: () => live.describe(),
-  });
-  node.api = api;
-  return { name: "API", close: () => api.close() };
-}
-
-async function makeBackups(node: RunningNode): Promise<Service | null> {
-  const { settings, membership, logger } = node;
+async function makeBackups(node: ServiceContext): Promise<RunningService | null> {
+  const { settings, membership } = node;
   const { backupDirectory: directory, cluster, name } = settings;
   if (directory === null) return null;
   const { ScheduledBackups } = await import("../membership/lifecycle/scheduled-backups.ts");
-  const backups = new ScheduledBackups({
-    ...{ database: membership.database, directory, schedule: settings, clock, logger },
-    prefix: `${cluster}-${name}`,
+  const prefix = `${cluster}-${name}`;
+  return new ScheduledBackups({
+    ...node,
+    database: membership.database,
+    directory,
+    prefix,
+    schedule: settings,
   });
-  node.backups = backups;
-  return { name: "scheduled backups", close: async () => backups.stop() };
 }

@@ -4,9 +4,9 @@ import type { Test } from "tap";
 import type { ReadingPace } from "../../agent/api/http/answer-deadline.ts";
 import type { ApiLimits } from "../../agent/api/http/request-limits.ts";
 import type { Observer } from "../../agent/api/observer.ts";
-import type { FleetControl } from "../../agent/api/routes/cluster-handler.ts";
 import { type ApiTimeouts, startApiServer } from "../../agent/api/start-api-server.ts";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import { Services } from "../../agent/membership/view/service.ts";
 import { type Clock, systemClock } from "../../agent/platform/clock.ts";
 import { createLineLogger } from "../../agent/platform/logger.ts";
 import type { ObjectsService } from "../../agent/replica/objects-service.ts";
@@ -55,7 +55,7 @@ export async function start(
     readonly port?: number;
     readonly socketPath?: string;
     readonly access?: AccessTokens;
-    readonly fleet?: FleetControl;
+    readonly services?: Services;
     readonly loopbackRank?: Rank;
     readonly origins?: readonly string[];
     /** The API is on the network, too, if there is one. */
@@ -72,7 +72,7 @@ export async function start(
     listen: { host: "127.0.0.1", port: options.port ?? 0 },
     ...(options.socketPath ? { socketPath: options.socketPath } : {}),
     ...(options.access ? { access: options.access } : {}),
-    fleet: options.fleet ?? null,
+    services: options.services ?? new Services(),
     loopbackRank: options.loopbackRank ?? "writer",
     origins: options.origins ?? [],
     network: options.certificate

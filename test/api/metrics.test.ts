@@ -71,8 +71,7 @@ t.test("/metrics has help, a type and a unit for everything, by Prometheus' conv
   t.equal(figure("trivet_raft_unapplied_entries"), 1);
   t.equal(figure("trivet_bus_datagrams_dropped_total", 'reason="old-session"'), 3);
   t.equal(figure("trivet_data_bytes", 'file="app.db"'), 4_096);
-  t.equal(figure("trivet_backup_last_success_timestamp_seconds"), 1);
-  t.equal(figure("trivet_backup_failures_total"), 2);
+  t.equal(figure("trivet_sample_total"), 2, "a service adds its own");
   const startedMs = 1_000 * (figure("process_start_time_seconds") ?? 0);
   t.ok(Math.abs(Date.now() - process.uptime() * 1_000 - startedMs) < 1_500, "the start is a point in time");
 });

@@ -3,7 +3,10 @@ import { Socket } from "node:net";
 import { t } from "tap";
 import { parseRequestTarget } from "../../agent/api/http/api-request.ts";
 import { Router } from "../../agent/api/http/router.ts";
+import { FleetService } from "../../agent/fleet/site/fleet-service.ts";
+import { Services } from "../../agent/membership/view/service.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
+import { systemRandom as random } from "../../agent/platform/random.ts";
 import { AccessTokens, ROLES } from "../../agent/security/access-tokens.ts";
 import { until } from "../cluster/until.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
@@ -47,13 +50,24 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
   const logger = { log: () => undefined };
   const access = new AccessTokens({ objects, clusterId: () => "one", clock, logger });
   t.teardown(() => access.close());
-  const fleet = {
-    report: null,
-    join: async () => "",
-    linkFault: async () => null,
-    unseal: () => null,
-  };
-  const parts = { access, objects, fleet, observer: sampleObserver(), loopbackRank: "anyone" } as const;
+  const fleet = new FleetService({
+    objects,
+    clusterId: () => "one",
+    nodeName: "n1",
+    apply: async () => [],
+    appDirectory: null,
+    siteFile: null,
+    bus: { peers: () => new Map() },
+    names: () => new Map(),
+    serviceProblems: () => [],
+    clock,
+    random,
+    logger,
+  });
+  t.teardown(() => fleet.close());
+  const services = new Services();
+  services.add("fleet", fleet);
+  const parts = { access, objects, services, observer: sampleObserver(), loopbackRank: "anyone" } as const;
   const { url, port } = await start(t, parts);
   const tokens = await Promise.all(
     ROLES.map(async (role) => [role, await access.create(role, role)] as const),

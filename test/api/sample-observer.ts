@@ -13,7 +13,7 @@ export function sampleObserver(): Observer {
     page: async () => gzipSync("<p>page</p>"),
     bus: () => ({ sent: 5, received: 4, detoured: 0, droppedOldSession: 3 }),
     disk: async () => ({ freeBytes: 7_000, files: { "app.db": 4_096 } }),
-    backups: () => ({ newestMs: 1_000, failures: 2, fault: null }),
+    services: { status: () => ({}), metrics: (text) => text.counter("trivet_sample_total", "Samples.", 2) },
     clock: systemClock,
   });
 }

@@ -39,27 +39,14 @@ const FOLDERS = {
   },
   membership: {
     rooms: [".", "data", "view", "controller", "lifecycle"],
-    folders: ["security/keys", "replica", "placement", "bus", "platform"],
+    folders: ["security/keys", "security/access-tokens.ts", "replica", "placement", "bus", "platform"],
     packages: ["node:crypto", "node:net", "node:path", "node:fs/promises"],
   },
   api: {
     rooms: ["http", "routes", "."],
     folders: [
-      ...[
-        "security/access-tokens.ts",
-        "security/keys/operator-token.ts",
-        "security/credentials.ts",
-        "fleet/site/fleet-report.ts",
-      ],
-      ...[
-        "config/duration.ts",
-        "kubernetes/report.ts",
-        "failover/report.ts",
-        "replica",
-        "membership",
-        "tls/certificate-pair.ts",
-        "platform",
-      ],
+      ...["security/access-tokens.ts", "security/keys/operator-token.ts", "security/credentials.ts"],
+      ...["config/duration.ts", "tls/certificate-pair.ts", "replica", "membership", "platform"],
     ],
     packages: ["node:crypto", "node:events", "node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
   },
@@ -84,7 +71,7 @@ const FOLDERS = {
     rooms: [".", "artifact", "firmware", "document", "broker-stream.ts", "sealed-value.ts", "site"],
     folders: [
       ...["config", "replica", "bus/mqtt-frames.ts", "tls", "security/keys/wrapped-key.ts"],
-      "platform",
+      ...["bus/bus.ts", "membership", "platform"],
     ],
     packages: ["node:*", "modern-tar", "mqtt", "ws"],
   },

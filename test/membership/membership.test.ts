@@ -5,6 +5,7 @@ import { t } from "tap";
 import { Bus } from "../../agent/bus/bus.ts";
 import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
 import { Membership } from "../../agent/membership/lifecycle/membership.ts";
+import { Services } from "../../agent/membership/view/service.ts";
 import { NodeStorage } from "../../agent/parts/node-storage.ts";
 import { NO_NOTE } from "../../agent/placement/score-note.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
@@ -48,7 +49,8 @@ for (const { expect, state, listenersMin } of [
     const space = { freeBytes: async () => 0 };
     const membership = new Membership({
       upgradeDelayMs: 3_600_000,
-      node: { version: "1", name: "a", broker: null, api: () => null, https: () => null, etcd: () => null },
+      node: { version: "1", name: "a", broker: null },
+      services: new Services(),
       token: null,
       ...{ clusterName: "one", expect, placement: "auto" as const, hasSeeds: false, logRetainBytes: 1 << 20 },
       timing: { heartbeatMs: 150, electionMs: 900, electionMaxMs: 900 },

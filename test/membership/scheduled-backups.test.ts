@@ -2,6 +2,7 @@ import { readdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import t, { type Test } from "tap";
 import { ScheduledBackups } from "../../agent/membership/lifecycle/scheduled-backups.ts";
+import { MetricsText } from "../../agent/platform/metrics-text.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
@@ -25,7 +26,7 @@ async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
     ...{ directory, clock, prefix: "shop-n1", schedule: { backupIntervalS: HOUR_S, backupKeep: keep } },
     logger: { log: (_level, message) => node.log.push(message) },
   });
-  t.teardown(() => backups.stop());
+  t.teardown(() => backups.close());
   return { node, backups };
 }
 
@@ -47,7 +48,7 @@ t.test("ScheduledBackups makes one each time it is due, and keeps the newest", a
     const expected = [...names.map((stamp) => `shop-n1-${stamp}.db`), "shop-n2-19700101T000000Z.db"];
     t.strictSame((await readdir(directory)).sort(), expected);
   }
-  backups.stop();
+  await backups.close();
   t.equal(clock.timers, 0);
 });
 
@@ -81,6 +82,7 @@ t.test("ScheduledBackups tries again after a failure, and removes nothing for it
   t.match(node.log, [/Backup failed/]);
   const fault = /latest backup is .*19700101T000000Z\.db\. the disk is tired/;
   t.match(backups.report, { newestMs: 0, failures: 1, fault });
+  t.match(backups.troubles(), [{ code: "backup-failed", text: fault }]);
   t.ok((await readdir(directory)).includes("shop-n1-19700101T000000Z.db"));
   node.content = "data";
   clock.advance(HOUR_MS / 12);
@@ -88,6 +90,11 @@ t.test("ScheduledBackups tries again after a failure, and removes nothing for it
   const left = (await readdir(directory)).filter((name) => name.endsWith(".db"));
   t.strictSame(left, ["shop-n1-19700101T010500Z.db"]);
   t.strictSame(backups.report, { newestMs: HOUR_MS + HOUR_MS / 12, failures: 1, fault: null });
+  t.strictSame(backups.troubles(), []);
+  const metrics = new MetricsText();
+  backups.metrics(metrics);
+  t.match(metrics.toString(), /^trivet_backup_last_success_timestamp_seconds 3900$/m);
+  t.match(metrics.toString(), /^trivet_backup_failures_total 1$/m);
 });
 
 t.test(
@@ -100,7 +107,7 @@ t.test(
       ...{ directory: t.testdir({ "n-19700101T000000Z.db": "" }), clock, prefix: "n" },
       ...{ schedule: { backupIntervalS: 24 * HOUR_S, backupKeep: 1 }, logger: { log: () => undefined } },
     });
-    t.teardown(() => backups.stop());
+    t.teardown(() => backups.close());
     await asleep(clock);
     t.equal(clock.nextTimerMs, HOUR_MS, "it may be set to the next day at any time");
     t.equal(backups.report.newestMs, 0);
@@ -125,7 +132,7 @@ t.test("ScheduledBackups notices a disk that hangs, and no fault where the node 
       },
       logger: { log: () => undefined },
     });
-    t.teardown(() => backups.stop());
+    t.teardown(() => backups.close());
     return backups;
   };
   const hanging = start(() => new Promise(() => undefined));

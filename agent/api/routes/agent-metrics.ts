@@ -1,5 +1,5 @@
-import type { BackupReport } from "../../membership/lifecycle/scheduled-backups.ts";
 import { type AgentScore, type AgentStatus, RAFT_ROLES } from "../../membership/view/agent-status.ts";
+import type { Services } from "../../membership/view/service.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { ProcessUsage } from "../../platform/files/system-files.ts";
 import { DurationHistogram, MetricsText, type Sample } from "../../platform/metrics-text.ts";
@@ -25,8 +25,7 @@ export interface AgentFigures {
     /** In the data directory, bytes each. */
     readonly files: Readonly<Record<string, number>>;
   };
-  /** Null where none are scheduled. */
-  readonly backups: BackupReport | null;
+  readonly services: Pick<Services, "metrics">;
   readonly usage: ProcessUsage;
   readonly wallMs: number;
 }
@@ -41,6 +40,7 @@ export function metricsOf(figures: AgentFigures): string {
   describeBus(text, figures);
   describeDisk(text, figures);
   describeProcess(text, figures);
+  figures.services.metrics(text);
   return text.toString();
 }
 
@@ -172,23 +172,11 @@ function describeBus(text: MetricsText, { bus, status }: AgentFigures): void {
   );
 }
 
-function describeDisk(text: MetricsText, { status, disk, backups }: AgentFigures): void {
+function describeDisk(text: MetricsText, { status, disk }: AgentFigures): void {
   const sizes = Object.entries(disk.files).map(([file, bytes]): Sample => [{ file }, bytes]);
   text.gauge("trivet_data_bytes", "Size of the files in the data directory.", sizes);
   text.gauge("trivet_disk_free_bytes", "Free space on the data directory's file system.", disk.freeBytes);
   text.gauge("trivet_etcd_bytes", "Size of the etcd data that counts toward etcd-quota.", status.etcd.bytes);
-  // A node without data has none, and needs none.
-  const newestMs = backups && (backups.newestMs ?? (backups.fault === null ? null : 0));
-  text.gauge(
-    "trivet_backup_last_success_timestamp_seconds",
-    "Unix time of this node's latest scheduled backup, or 0 if there is none.",
-    newestMs === null ? null : newestMs / 1_000,
-  );
-  text.counter(
-    "trivet_backup_failures_total",
-    "Number of failed scheduled backups on this node.",
-    backups?.failures ?? null,
-  );
 }
 
 /** By the names that Prometheus' own clients have for them, where there are such. */

@@ -1,8 +1,7 @@
 import { HISTORIES, type History, type Recovered } from "../../membership/lifecycle/recovery.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type AccessTokens, ROLES } from "../../security/access-tokens.ts";
-import { type ApiRequest, readBody } from "../http/api-request.ts";
-import type { Answer } from "../http/error-response.ts";
+import type { ApiRequest } from "../http/api-request.ts";
 import type { KeyControl } from "../http/gate.ts";
 import { QueryString } from "../http/query-string.ts";
 import type { ApiLimits } from "../http/request-limits.ts";
@@ -147,48 +146,5 @@ export class KeyHandler {
       "no-cluster-key",
       "This cluster has no cluster key, so key rotation and join tokens are unavailable. Start its nodes with --key FILE.",
     );
-  }
-}
-
-/** A part of `FleetSite`. */
-export interface FleetControl {
-  readonly report: object | null;
-  join(enrolment: string): Promise<string>;
-  linkFault(joinId: string): Promise<string | null>;
-  unseal(kind: string, body: Uint8Array): string | null;
-}
-
-export const ENROLMENT_BYTES_MAX = 64 * 1024;
-
-/** The site in its fleet, over HTTP. */
-export class FleetHandler {
-  readonly #fleet: FleetControl;
-
-  constructor(fleet: FleetControl) {
-    this.#fleet = fleet;
-  }
-
-  /** What `GET /fleet` and `GET /status` tell of it. */
-  get report(): FleetControl["report"] {
-    return this.#fleet.report;
-  }
-
-  /**
-   * Takes the answer to a request for one object. If that is an app with sealed values, it calls `admit`, which may throw, and opens them. The
-   * store has them sealed, so this is the only way in which the API shows them.
-   */
-  unseal({ target }: ApiRequest, answer: Answer, admit: () => void): Answer {
-    if (!(answer.body instanceof Uint8Array)) return answer;
-    const body = this.#fleet.unseal(target.segments[1] ?? "", answer.body);
-    if (body === null) return answer;
-    admit();
-    return { ...answer, body };
-  }
-
-  /** `POST /fleet/join`, with what `trivet fleet enrol` has written. `fault` says why the broker does not serve the site; null if it does. */
-  async join({ incoming }: ApiRequest): Promise<string> {
-    const body = await readBody(incoming, ENROLMENT_BYTES_MAX, () => undefined);
-    const joinId = await this.#fleet.join(Buffer.from(body).toString());
-    return `${writeJson({ joined: true, fault: await this.#fleet.linkFault(joinId) })}\n`;
   }
 }

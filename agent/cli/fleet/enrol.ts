@@ -1,9 +1,9 @@
 import { generateKeyPairSync, randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import { rm, writeFile } from "node:fs/promises";
-import { ENROLMENT_BYTES_MAX } from "../../api/routes/cluster-handler.ts";
 import { plainName } from "../../config/setting-kind.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
+import { ENROLMENT_BYTES_MAX } from "../../fleet/site/fleet-objects.ts";
 import { readAuthorities } from "../agent-settings.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { type Fleet, knownFleet, knownSite, readFleet, toText, writeFleet } from "./fleet-file.ts";

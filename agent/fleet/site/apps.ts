@@ -6,9 +6,8 @@ import { desiredState, type SiteDocuments } from "../document/desired-state.ts";
 import { refused } from "../document/fleet-document.ts";
 import { openSealedValues } from "../sealed-value.ts";
 import type { Enrolment } from "./enrolment.ts";
+import { APP_KIND } from "./fleet-objects.ts";
 
-/** Objects `fleet-app//NAME` are for programs. Their sealed values are stored sealed. */
-export const APP_KIND = "fleet-app";
 /** Of a site, whatever documents and rules they are from. */
 const APPS_MAX = 100;
 /** In one entry of the log: the store takes no more. */

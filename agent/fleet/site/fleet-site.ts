@@ -1,9 +1,10 @@
 import { readFile } from "node:fs/promises";
 import type { Clock, Timer } from "../../platform/clock.ts";
+import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { parseJsonObject } from "../../platform/text.ts";
-import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import {
@@ -16,8 +17,9 @@ import { DOCUMENT_BYTES_MAX, type JsonObject } from "../document/fleet-document.
 import { idOfKey, signJson } from "../signature.ts";
 import { admit, type DocumentName, type Documents, type Known, knownFrom } from "./admission.ts";
 import { AppHealth, type OutdatedHealth } from "./app-health.ts";
-import { APP_KIND, appTexts, storeApps, unsealApp, writeAppFiles } from "./apps.ts";
+import { appTexts, storeApps, unsealApp, writeAppFiles } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
+import { ENROLMENT, FLEET_KIND, FLEET_OBJECTS_MAX } from "./fleet-objects.ts";
 import {
   digestOf,
   type FleetNote,
@@ -28,14 +30,11 @@ import {
 } from "./fleet-report.ts";
 import { LinkHolder } from "./link-holder.ts";
 import { QuorumAlarm } from "./quorum-alarm.ts";
+import { type SiteView, siteHealthOf } from "./site-health.ts";
 import { Uplink } from "./uplink.ts";
 
-/** Objects `fleet//enrolment`, `fleet//fleet` and `fleet//site`: the last two as the operator signed them. */
-const KIND = "fleet";
-const ENROLMENT = "enrolment";
 /** `fleet//outdated-health` holds an `OutdatedHealth`, and is written together with the documents. */
 const OUTDATED = "outdated-health";
-const OBJECTS_MAX = 10;
 const JOIN_ID_BYTES = 8;
 const TIMEOUT_MS = 10_000;
 /** While the cluster takes no writes. */
@@ -52,7 +51,7 @@ const RESTART = "takes effect when the agent restarts";
 
 type BrokerPlace = Pick<Enrolment, "broker" | "authorities">;
 
-interface FleetSiteOptions {
+export interface FleetSiteOptions {
   readonly objects: Pick<ObjectsService, "list" | "changes" | "write">;
   readonly clusterId: () => string | null;
   readonly nodeName: string;
@@ -110,8 +109,17 @@ export class FleetSite {
     this.#options = options;
     this.#holder = new LinkHolder(options);
     this.#alarm = new QuorumAlarm(options.clock);
-    this.#mirror = new ObjectMirror({ ...options, kind: KIND, limit: OBJECTS_MAX, read: (object) => object });
+    this.#mirror = new ObjectMirror({
+      ...options,
+      kind: FLEET_KIND,
+      limit: FLEET_OBJECTS_MAX,
+      read: (object) => object,
+    });
     this.#mirror.onChanged(this.#apply);
+  }
+
+  get isEnrolled(): boolean {
+    return this.#known !== null;
   }
 
   /** For the others; null if this node has not heard of a fleet. */
@@ -176,15 +184,17 @@ export class FleetSite {
     return `timed out after ${LINK_TIMEOUT_MS / 1_000} s`;
   }
 
-  /** The body of an object with its sealed values opened; null unless it is an app that has some. Throws `busy`, and as `unsealApp` does. */
-  unseal(kind: string, body: Uint8Array): string | null {
-    const text = kind === APP_KIND ? Buffer.from(body).toString() : "";
-    if (!text.includes('"sealed"')) return null;
-    if (this.#known !== null) return unsealApp(text, this.#known.enrolment);
-    throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
+  /** Calls `unsealApp` with the key of this site, which must be enrolled. */
+  unseal(text: string): string | null {
+    invariant(this.#known !== null, "only an enrolled site has a key");
+    return unsealApp(text, this.#known.enrolment);
   }
 
-  /** Whenever something of it may have changed. */
+  onStatus(view: SiteView): void {
+    this.look(siteHealthOf(view, this.word));
+  }
+
+  /** Reconciles the uplink, the apps and the report with the site's current health. */
   look(health: SiteHealth): void {
     this.#health = health;
     const { siteFile, clusterId } = this.#options;
@@ -436,7 +446,7 @@ export class FleetSite {
     revisionOf = (name: string): number | null => this.#mirror.all?.get(name)?.revision ?? 0,
   ): Promise<void> {
     const writes = Object.entries(bodies).map(([name, body]) => {
-      const key = { kind: KIND, namespace: "", name };
+      const key = { kind: FLEET_KIND, namespace: "", name };
       return { kind: "put", key, body, revision: revisionOf(name) } as const;
     });
     if (writes.length > 0) await this.#options.objects.write(writes, { timeoutMs: TIMEOUT_MS });

@@ -1,7 +1,7 @@
 import type { Outage, Takeovers } from "../../failover/lease.ts";
 import type { PodId } from "../../failover/records.ts";
 import { bool, lenientList, lenientObject, list, literal, text, uint } from "../../platform/codec.ts";
-import { MetricsText, type Sample } from "../../platform/metrics-text.ts";
+import type { MetricsText, Sample } from "../../platform/metrics-text.ts";
 import { CONTROLLERS, PROGRAMS } from "../box-spec.ts";
 import type { BoxReport, BoxState, KubernetesReport } from "../report.ts";
 import type { LocalVolume } from "./local-path.ts";
@@ -121,9 +121,8 @@ function troublesOf({ name, isUp, out, troubles, volumes }: BoxReport): readonly
   ];
 }
 
-/** Prometheus' text, about this box. `report` has the counts of the whole cluster. */
-export function metricsOf(own: BoxState, { boxes, troubles }: KubernetesReport): string {
-  const text = new MetricsText();
+/** Adds the metrics of this box, and the counts of the whole cluster. */
+export function addMetrics(text: MetricsText, own: BoxState, { boxes, troubles }: KubernetesReport): void {
   const programs = PROGRAMS.map((program): Sample => [{ program }, Number(own.running.includes(program))]);
   text.gauge("trivet_kubernetes_program_up", "1 if the Kubernetes component is ready on this box.", programs);
   text.gauge("trivet_kubernetes_node_ready", "1 if this box can run pods.", Number(own.isReady));
@@ -136,5 +135,4 @@ export function metricsOf(own: BoxState, { boxes, troubles }: KubernetesReport):
     "Number of Kubernetes problems across all boxes.",
     troubles.length,
   );
-  return text.toString();
 }

@@ -5,9 +5,11 @@ import type { Settings } from "../../config/settings.ts";
 import type { Failover } from "../../failover/failover.ts";
 import type { LocalPods } from "../../failover/lease.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
+import type { Service } from "../../membership/view/service.ts";
 import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
 import type { ListenAddress } from "../../platform/listen.ts";
 import type { Logger } from "../../platform/logger.ts";
+import type { MetricsText } from "../../platform/metrics-text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
@@ -22,8 +24,8 @@ import { Chores } from "./chores.ts";
 import { freeLeases, keepCluster } from "./cluster-keeper.ts";
 import { SQL_NAMES } from "./cluster-objects.ts";
 import {
+  addMetrics,
   type BoxStates,
-  metricsOf,
   NOTHING_RUNS,
   parseBoxState,
   reportOf,
@@ -88,7 +90,7 @@ const TROUBLE_LENGTH_MAX = 400;
  * The programs and the pods go on when the agent stops, for as long as its lease lasts (`failover/lease.ts`). Then the kubelet and the
  * exclusive pods end.
  */
-export class KubernetesBox {
+export class KubernetesBox implements Service {
   readonly #options: KubernetesBoxOptions;
   readonly #chores: Chores;
   readonly #secrets: KnownSecrets;
@@ -133,12 +135,11 @@ export class KubernetesBox {
     lookSoon();
   }
 
-  /** What the other boxes are told. */
-  get state(): BoxState {
+  presence(): BoxState {
     return this.#state;
   }
 
-  get report(): KubernetesReport {
+  status(): KubernetesReport {
     const self = { nodeId: this.#options.identity.nodeId, troubles: this.#state.troubles };
     const volumes = this.#local?.storage.volumes ?? [];
     return reportOf(
@@ -166,9 +167,13 @@ export class KubernetesBox {
     );
   }
 
-  /** Prometheus' text. */
-  get metrics(): string {
-    return metricsOf(this.#state, this.report);
+  metrics(text: MetricsText): void {
+    addMetrics(text, this.#state, this.status());
+  }
+
+  problems(): readonly string[] {
+    const { isWell, troubles, health } = this.status();
+    return isWell ? [] : [`Kubernetes: ${troubles[0] ?? health}`];
   }
 
   /**

@@ -23,13 +23,13 @@ import { everyoneOf, incarnationsOf } from "../member-sets.ts";
 import type { AgentScore, AgentStatus } from "../view/agent-status.ts";
 import { describeHealth } from "../view/health.ts";
 import { presenceOf, resourcesOf } from "../view/presence-body.ts";
+import type { Services } from "../view/service.ts";
 import { statusOf } from "../view/status.ts";
 import { type Trouble, troublesOf } from "../view/trouble.ts";
 import type { Member } from "./member.ts";
 import { NodeLifecycle, type NodeLifecycleOptions } from "./node-lifecycle.ts";
 import { OtherClusters } from "./other-clusters.ts";
 import { type History, type Recovered, Recovery } from "./recovery.ts";
-import type { BackupReport } from "./scheduled-backups.ts";
 
 /** How often this node tells the others its state, at most; the bus sends only what has changed. */
 const LOOK_MS = 1_000;
@@ -42,15 +42,7 @@ const SILENCE_MS_MAX = 5_000;
 const SILENCE_LOOK_MS = 50;
 
 interface MembershipOptions extends Omit<NodeLifecycleOptions, "nodeName" | "scoreCard"> {
-  readonly node: {
-    readonly version: string;
-    readonly name: string;
-    readonly broker: string | null;
-    /** Known once the API listens. */
-    readonly api: () => string | null;
-    readonly https: () => string | null;
-    readonly etcd: () => string | null;
-  };
+  readonly node: Pick<AgentStatus["node"], "name" | "broker"> & { readonly version: string };
   readonly clusterName: string;
   /** That this node was started with; null if there is none. */
   readonly token: JoinToken | null;
@@ -58,21 +50,10 @@ interface MembershipOptions extends Omit<NodeLifecycleOptions, "nodeName" | "sco
   readonly scoreCard: Pick<ScoreCard, "report" | "note">;
   /** URLs at which others reach the broker of this node. */
   readonly brokers: () => readonly string[];
-  /** Null where none are scheduled. */
-  readonly backups?: () => BackupReport | null;
   /** The node has left its cluster for good: the agent has nothing to do any more. */
   readonly onLeft: () => void;
-  /** What this node tells the others of its fleet; null if there is none. */
-  readonly fleet?: () => object | null;
-  /** The same of failover. */
-  readonly failover?: () => object | null;
-  /** Null where Kubernetes is off. `state` is told to the others; `leaveWith` moves the box's pods away before it leaves. */
-  readonly kubernetes?: () => {
-    readonly state: object;
-    leaveWith(leave: () => Promise<void>): Promise<void>;
-  } | null;
-  /** Hears how things stand, whenever the others are told, too. */
-  readonly onStatus?: (status: AgentStatus, troubles: readonly Trouble[]) => void;
+  /** Services may be added until `start`. */
+  readonly services: Services;
 }
 
 /** This node in its cluster, as the API and the others see it: what it is, what it serves, and what an operator may ask of it. */
@@ -136,9 +117,9 @@ export class Membership {
 
   /** From what is known here and now: never waits. */
   status(): AgentStatus {
-    const { node, clusterName, expect, data, bus } = this.#options;
+    const { node, clusterName, expect, data, bus, services } = this.#options;
     return statusOf({
-      node: { ...node, api: node.api(), https: node.https(), etcd: node.etcd() },
+      node: { ...node, ...services.urls },
       identity: { id: data.identity.nodeId, memberId: data.memberId },
       uptimeMs: this.#lifecycle.upMs,
       clusterName,
@@ -157,7 +138,11 @@ export class Membership {
     });
   }
 
-  /** Takes what the cluster calls its nodes, by node id: those that are gone cannot say it themselves. */
+  /** The names of the nodes that the cluster has recorded, by node id. A node that is gone cannot announce its name. Empty until they are read. */
+  get names(): ReadonlyMap<string, string> {
+    return this.#names;
+  }
+
   setNames(names: ReadonlyMap<string, string>): void {
     this.#names = names;
   }
@@ -246,7 +231,7 @@ export class Membership {
   }
 
   async #leave(): Promise<void> {
-    const { data, bus, clock, random, logger, onLeft } = this.#options;
+    const { data, bus, clock, random, logger, services, onLeft } = this.#options;
     const { nodeId } = data.identity;
     const { clusterId, memberId } = data;
     const member = this.#present;
@@ -268,7 +253,7 @@ export class Membership {
           logger.log("info", message, { cluster: clusterId, quarantine });
         },
       );
-    await (this.#options.kubernetes?.()?.leaveWith(leave) ?? leave());
+    await services.leaveWith(leave);
     onLeft();
   }
 
@@ -366,28 +351,26 @@ export class Membership {
 
   /** Returns the status that was told. */
   #announce(): AgentStatus {
-    const { bus, scoreCard, data, keys } = this.#options;
+    const { bus, scoreCard, data, keys, services } = this.#options;
     const told = {
       placement: scoreCard.note,
       cluster: this.#present?.openCluster ?? null,
       isAbsent: data.clusterId !== null && this.#present === null,
       keys: keys?.report ?? null,
       founding: this.#lifecycle.foundingWish,
-      fleet: this.#options.fleet?.() ?? null,
-      failover: this.#options.failover?.() ?? null,
-      kubernetes: this.#options.kubernetes?.()?.state ?? null,
+      services: services.presence(),
     };
     const status = this.status();
     const troubles = this.#troubles();
-    this.#options.onStatus?.(status, troubles);
+    services.onStatus(status, troubles);
     bus.announce(presenceOf(status, troubles, told));
     return status;
   }
 
   #troubles(): readonly Trouble[] {
-    const { data, diskWatch, bus, backups } = this.#options;
+    const { data, diskWatch, bus, services } = this.#options;
     const { member, damage } = this.#lifecycle;
-    return troublesOf({
+    const own = troublesOf({
       rival: bus.rival,
       damage,
       isRejoining: data.isRejoining,
@@ -395,8 +378,8 @@ export class Membership {
       replica: member?.replica.status() ?? null,
       time: member?.time ?? null,
       exceededQuota: member?.exceededQuota ?? null,
-      backupFault: backups?.()?.fault ?? null,
     });
+    return [...own, ...services.troubles()];
   }
 }
 

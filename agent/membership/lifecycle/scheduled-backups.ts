@@ -4,8 +4,11 @@ import { type Clock, parseTimeStamp, type Timer, timeStampOf } from "../../platf
 import { syncDirectory, systemErrorCode } from "../../platform/files/directory.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import type { Logger } from "../../platform/logger.ts";
+import type { MetricsText } from "../../platform/metrics-text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { DatabaseService } from "../../replica/sql-service.ts";
+import type { Service } from "../view/service.ts";
+import type { Trouble } from "../view/trouble.ts";
 
 /** After one that failed, the next is tried so soon. */
 const RETRY_MS = 5 * 60_000;
@@ -22,8 +25,7 @@ const SLEEP_MS_MAX = 3_600_000;
 const WHOLE = /^(\d{8}T\d{6}Z)\.db$/;
 const PARTIAL = /^(\d{8}T\d{6}Z)\.db\.part/;
 
-/** How it stands, for metrics and `troublesOf`. */
-export interface BackupReport {
+interface BackupReport {
   /** When the newest file was made; null while there is none, or this node has no data. */
   readonly newestMs: number | null;
   /** Tries that have failed since the start. */
@@ -52,7 +54,7 @@ interface ScheduledBackupsOptions {
  * A backup every so often: `<prefix>-20261219T180501Z.db`. A file is there under its name once it is whole, checked and durable, and only
  * then the oldest ones go. The names tell when the next one is due, over restarts, too.
  */
-export class ScheduledBackups {
+export class ScheduledBackups implements Service {
   readonly #options: ScheduledBackupsOptions;
   #timer: Timer | null = null;
   #isStopped = false;
@@ -89,8 +91,29 @@ export class ScheduledBackups {
     return { newestMs: this.#hasData ? this.#newestMs : null, failures: this.#failures, fault };
   }
 
-  /** What is being written is given up: the next start removes it. */
-  stop(): void {
+  troubles(): readonly Trouble[] {
+    const { fault } = this.report;
+    return fault === null ? [] : [{ code: "backup-failed", text: `No recent backup: ${fault}` }];
+  }
+
+  metrics(text: MetricsText): void {
+    const report = this.report;
+    // A node without data has no backup, and needs none.
+    const newestMs = report.newestMs ?? (report.fault === null ? null : 0);
+    text.gauge(
+      "trivet_backup_last_success_timestamp_seconds",
+      "Unix time of this node's latest scheduled backup, or 0 if there is none.",
+      newestMs === null ? null : newestMs / 1_000,
+    );
+    text.counter(
+      "trivet_backup_failures_total",
+      "Number of failed scheduled backups on this node.",
+      report.failures,
+    );
+  }
+
+  /** Abandons a backup that is being written. The next start removes it. */
+  async close(): Promise<void> {
     this.#isStopped = true;
     this.#timer?.cancel();
   }

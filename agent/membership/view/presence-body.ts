@@ -17,12 +17,8 @@ interface PresenceExtras {
   readonly isAbsent?: boolean;
   readonly keys: KeyReport | null;
   readonly founding?: FoundingWish | null;
-  /** `FleetSite.word` */
-  readonly fleet?: object | null;
-  /** `KubernetesBox.state` */
-  readonly kubernetes?: object | null;
-  /** `Failover.word` */
-  readonly failover?: object | null;
+  /** See `Services.presence`. */
+  readonly services?: Readonly<Record<string, object>>;
 }
 
 /** The `FORMAT` that the node has announced; 0 if it has announced none. */
@@ -54,9 +50,10 @@ export function presenceOf(
   told: PresenceExtras = { placement: null, cluster: null, keys: null },
 ): PresenceBody {
   const codes = troubles.map(({ code }) => code);
-  const { placement, cluster, isAbsent = false, keys, founding, fleet, kubernetes, failover } = told;
+  const { placement, cluster, isAbsent = false, keys, founding, services } = told;
   const silent = members.filter(({ replication }) => replication?.isSilent).map(({ memberId }) => memberId);
   const extra = {
+    ...services,
     format: FORMAT,
     sqlMemoryBytes: SQL_MEMORY_BYTES,
     ...(node.https && { https: node.https }),
@@ -67,9 +64,6 @@ export function presenceOf(
     ...(cluster && { cluster }),
     ...(keys && { keys }),
     ...(founding && { founding }),
-    ...(fleet && { fleet }),
-    ...(kubernetes && { kubernetes }),
-    ...(failover && { failover }),
     // Who holds no data knows the members by this alone: see `heardMembers`.
     ...(raft.role === "leader" && { members: memberIdsOf(members) }),
   };

@@ -88,11 +88,9 @@ export function troublesOf(state: {
   readonly disk: Pick<DiskWatch, "state" | "freeBytes" | "watermarkBytes">;
   readonly replica: ReplicaStatus | null;
   readonly time?: ClockState | null;
-  /** See `BackupReport`. */
-  readonly backupFault?: string | null;
   readonly exceededQuota?: ExceededQuota | null;
 }): readonly Trouble[] {
-  const { rival, damage, isRejoining, disk, replica, time, backupFault = null } = state;
+  const { rival, damage, isRejoining, disk, replica, time } = state;
   const troubles: Trouble[] = [];
   if (rival !== null) {
     const text = `Another agent has this node's identity key: ${describeRival(rival)}. Stop the duplicate, and empty its data directory, including identity.key.`;
@@ -118,8 +116,6 @@ export function troublesOf(state: {
     troubles.push({ code: "disk-critical", text });
   }
   if (time) troubles.push(...timeTroublesOf(time));
-  if (backupFault !== null)
-    troubles.push({ code: "backup-failed", text: `No recent backup: ${backupFault}` });
   if (state.exceededQuota) {
     const { bytes, quotaBytes } = state.exceededQuota;
     const text = `etcd quota exceeded (${describeRoom(bytes)} of ${describeRoom(quotaBytes)}): new data is rejected. Delete keys and compact, or raise etcd-quota on all nodes.`;

@@ -7,6 +7,7 @@ import { logLost } from "../../../agent/membership/data/data-directory-errors.ts
 import type { MemberStorage, Storage, StoreOwner } from "../../../agent/membership/data/open-storage.ts";
 import { Membership } from "../../../agent/membership/lifecycle/membership.ts";
 import type { AgentStatus } from "../../../agent/membership/view/agent-status.ts";
+import { Services } from "../../../agent/membership/view/service.ts";
 import { NO_NOTE } from "../../../agent/placement/score-note.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
@@ -217,14 +218,8 @@ class FoundingProcess implements MemberStorage {
     const note = { ...NO_NOTE, score: 50 };
     this.#membership = new Membership({
       upgradeDelayMs: 3_600_000,
-      node: {
-        version: "1",
-        name: `n${number}`,
-        broker: null,
-        api: () => null,
-        https: () => null,
-        etcd: () => null,
-      },
+      node: { version: "1", name: `n${number}`, broker: null },
+      services: new Services(),
       ...{ clusterName: "shop", token: null, expect, placement: "auto", hasSeeds: true, timing: TIMING },
       ...{ logRetainBytes: 100_000, storage: this, clock, random, logger, onFailed, keys: null },
       // They are all that it asks for here.

@@ -1,36 +1,41 @@
-import type { Bus } from "../bus/bus.ts";
-import { parseWord, type SiteHealth } from "../fleet/site/fleet-report.ts";
-import type { AgentStatus } from "../membership/view/agent-status.ts";
-import { TROUBLES, type Trouble, troubleCodesOf } from "../membership/view/trouble.ts";
-import type { RunningNode } from "./services.ts";
+import type { Bus } from "../../bus/bus.ts";
+import type { AgentStatus } from "../../membership/view/agent-status.ts";
+import { TROUBLES, type Trouble, troubleCodesOf } from "../../membership/view/trouble.ts";
+import { type FleetWord, parseWord, type SiteHealth } from "./fleet-report.ts";
 
-interface SiteView {
+export interface SiteView {
   readonly status: AgentStatus;
   /** The troubles of this node. */
   readonly troubles: readonly Trouble[];
   readonly peers: ReturnType<Bus["peers"]>;
-  /** The names of the nodes that the cluster has recorded, by id. A dead box stays here after it has lost its vote. */
-  readonly recorded: ReadonlyMap<string, string> | null;
-  readonly services: Pick<RunningNode, "fleet" | "failover" | "kubernetes">;
+  /** See `Membership.names`. A dead box stays here after it has lost its vote. */
+  readonly names: () => ReadonlyMap<string, string>;
+  /** See `Service.problems`. */
+  readonly serviceProblems: () => readonly string[];
 }
 
 /** The site as this node sees it. The other nodes announce their part with their presence. */
-export function siteHealthOf(view: SiteView): SiteHealth {
+export function siteHealthOf(view: SiteView, own: FleetWord | null): SiteHealth {
   const { version, node, cluster, raft } = view.status;
   const others = [...view.peers].flatMap(([nodeId, { up, presence }]) =>
     up && presence?.clusterId === cluster.id ? [[nodeId, parseWord(presence.extra?.["fleet"])] as const] : [],
   );
   const { voters, failuresTolerated: tolerates } = cluster;
-  const own = view.services.fleet?.word ?? null;
   const words = new Map([[node.id, own] as const, ...others]);
   const outage = outageOf(view.status);
   const problems = [
     ...(outage === null ? [] : [outage.problem]),
-    ...(own === null ? [] : [...nodeProblemsOf(view, words), ...serviceProblemsOf(view.services)]),
+    ...(own === null ? [] : [...nodeProblemsOf(view, words), ...view.serviceProblems()]),
   ];
   return {
-    ...{ nodeId: node.id, leader: raft.leader?.nodeId ?? null, voters, tolerates, agent: version },
-    ...{ health: outage?.health ?? (problems.length > 0 ? "degraded" : "ok"), problems, words },
+    nodeId: node.id,
+    leader: raft.leader?.nodeId ?? null,
+    voters,
+    tolerates,
+    agent: version,
+    health: outage?.health ?? (problems.length > 0 ? "degraded" : "ok"),
+    problems,
+    words,
   };
 }
 
@@ -43,11 +48,12 @@ function outageOf({ cluster, raft, unready }: AgentStatus) {
   return { health: "no writes", problem } as const;
 }
 
-function nodeProblemsOf({ status, troubles, peers, recorded }: SiteView, up: SiteHealth["words"]): string[] {
+function nodeProblemsOf({ status, troubles, peers, names }: SiteView, up: SiteHealth["words"]): string[] {
+  const recorded = names();
   const members = new Map(status.members.map((member) => [member.nodeId, member]));
   const nameOf = (id: string): string =>
-    peers.get(id)?.presence?.name || recorded?.get(id) || members.get(id)?.name || id.slice(0, 8);
-  const known = new Set([...members.keys(), ...(recorded?.keys() ?? [])]);
+    peers.get(id)?.presence?.name || recorded.get(id) || members.get(id)?.name || id.slice(0, 8);
+  const known = new Set([...members.keys(), ...recorded.keys()]);
   const lost = [...known].filter((id) => !(members.get(id)?.reachable ?? up.has(id)));
   const troubled = [...peers.values()].filter(({ nodeId }) => up.has(nodeId));
   return [
@@ -56,13 +62,5 @@ function nodeProblemsOf({ status, troubles, peers, recorded }: SiteView, up: Sit
     ...troubled.flatMap((peer) =>
       troubleCodesOf(peer).map((code) => `${nameOf(peer.nodeId)} ${TROUBLES[code]}`),
     ),
-  ];
-}
-
-function serviceProblemsOf({ failover, kubernetes }: SiteView["services"]): readonly string[] {
-  const report = kubernetes?.report;
-  return [
-    ...(failover?.report.troubles ?? []),
-    ...(report?.isWell === false ? [`Kubernetes: ${report.troubles[0] ?? report.health}`] : []),
   ];
 }

@@ -1,0 +1,9 @@
+/** The kind of `fleet//enrolment`, and of the documents `fleet//fleet` and `fleet//site`, which are stored as the operator signed them. */
+export const FLEET_KIND = "fleet";
+export const FLEET_OBJECTS_MAX = 10;
+
+export const ENROLMENT = "enrolment";
+export const ENROLMENT_BYTES_MAX = 64 * 1024;
+
+/** Programs read their configuration from `fleet-app//NAME`. Sealed values are stored sealed. */
+export const APP_KIND = "fleet-app";

@@ -1,0 +1,94 @@
+import type { Bus } from "../../bus/bus.ts";
+import type { AgentStatus } from "../../membership/view/agent-status.ts";
+import type { Service, ServiceRoute } from "../../membership/view/service.ts";
+import type { Trouble } from "../../membership/view/trouble.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { ObjectMirror } from "../../replica/object-mirror.ts";
+import { stopping } from "../../replica/sql-errors.ts";
+import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_KIND, FLEET_OBJECTS_MAX } from "./fleet-objects.ts";
+import type { FleetReport, FleetWord } from "./fleet-report.ts";
+import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
+import type { SiteView } from "./site-health.ts";
+
+interface FleetServiceOptions extends FleetSiteOptions, Pick<SiteView, "names" | "serviceProblems"> {
+  readonly bus: Pick<Bus, "peers">;
+}
+
+/**
+ * The only part of the fleet's code that every agent loads. It loads `FleetSite` when the store has an enrolment, when the box has a site
+ * file, or when an operator enrols the site through this node.
+ */
+export class FleetService implements Service {
+  readonly routes: readonly ServiceRoute[] = [
+    { path: "/fleet", ranks: { GET: "monitor" }, handle: () => ({ report: this.status() }) },
+    {
+      path: "/fleet/join",
+      ranks: { POST: "admin" },
+      bodyBytesMax: ENROLMENT_BYTES_MAX,
+      handle: (body) => this.#join(Buffer.from(body).toString()),
+    },
+  ];
+  readonly #options: FleetServiceOptions;
+  /** Watches for an enrolment until `#site` takes over. */
+  readonly #mirror: ObjectMirror<true>;
+  #site: FleetSite | null = null;
+  #isClosed = false;
+
+  constructor(options: FleetServiceOptions) {
+    this.#options = options;
+    const { siteFile, logger } = options;
+    this.#mirror = new ObjectMirror({
+      ...options,
+      kind: FLEET_KIND,
+      limit: FLEET_OBJECTS_MAX,
+      read: () => true,
+    });
+    this.#mirror.onChanged(() => {
+      if (siteFile === null && !this.#mirror.all?.has(ENROLMENT)) return;
+      this.#load().catch((reason: unknown) => {
+        if (!this.#isClosed) logger.log("error", "Cannot start the fleet service.", { reason });
+      });
+    });
+  }
+
+  presence(): FleetWord | null {
+    return this.#site?.word ?? null;
+  }
+
+  status(): FleetReport | null {
+    return this.#site?.report ?? null;
+  }
+
+  onStatus(status: AgentStatus, troubles: readonly Trouble[]): void {
+    const { bus, names, serviceProblems } = this.#options;
+    this.#site?.onStatus({ status, troubles, peers: bus.peers(), names, serviceProblems });
+  }
+
+  /** Throws `busy` until this node has read the enrolment, and as `unsealApp` does. */
+  unseal(kind: string, body: Uint8Array): string | null {
+    const text = kind === APP_KIND ? Buffer.from(body).toString() : "";
+    if (!text.includes('"sealed"')) return null;
+    if (this.#site?.isEnrolled) return this.#site.unseal(text);
+    throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
+  }
+
+  async close(): Promise<void> {
+    this.#isClosed = true;
+    this.#mirror.close();
+    await this.#site?.close();
+  }
+
+  /** Takes a site file from `trivet fleet enrol`. `fault` says why the broker does not serve the site; it is null if the broker does. */
+  async #join(siteFile: string): Promise<{ readonly joined: true; readonly fault: string | null }> {
+    const site = await this.#load();
+    return { joined: true, fault: await site.linkFault(await site.join(siteFile)) };
+  }
+
+  async #load(): Promise<FleetSite> {
+    const { FleetSite } = await import("./fleet-site.ts");
+    if (this.#isClosed) throw stopping();
+    this.#mirror.close();
+    this.#site ??= new FleetSite(this.#options);
+    return this.#site;
+  }
+}

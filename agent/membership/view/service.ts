@@ -1,0 +1,110 @@
+import type { MetricsText } from "../../platform/metrics-text.ts";
+import type { Rank } from "../../security/access-tokens.ts";
+import type { AgentStatus } from "./agent-status.ts";
+import type { Trouble } from "./trouble.ts";
+
+/**
+ * A part of the agent that the core does not know by name, such as fleet, failover or Kubernetes. A service implements only the members that
+ * it needs. The methods that describe it answer from memory, and are called about once a second.
+ */
+export interface Service {
+  /** The base URLs that the service listens on, for `AgentStatus.node`. */
+  readonly urls?: Partial<NodeUrls>;
+  /** Plain JSON that the other nodes find in `presence.extra`, under the service's name. Null publishes nothing. */
+  presence?(): object | null;
+  /** Plain JSON for `/status` and `/overview`, under the service's name. It must not hold secrets. */
+  status?(): object | null;
+  /** Adds the service's metrics to `/metrics`. */
+  metrics?(text: MetricsText): void;
+  /** Conditions of this node. They are shown and announced together with those of the core. */
+  troubles?(): readonly Trouble[];
+  /** Problems anywhere in the site, a sentence each, for the operator of its fleet. */
+  problems?(): readonly string[];
+  /** Receives this node's status and conditions each second, and at once when the node enters or leaves a cluster. */
+  onStatus?(status: AgentStatus, troubles: readonly Trouble[]): void;
+  /** Wraps this node's departure from the cluster. The service either calls `leave`, or rejects to keep the node in. */
+  leaveWith?(leave: () => Promise<void>): Promise<void>;
+  /** The API reads these once, so a service that has routes must be added before the API starts. */
+  readonly routes?: readonly ServiceRoute[];
+  /** Returns the body of a stored object with its secrets decrypted, or null if the body has no secrets of this service. */
+  unseal?(kind: string, body: Uint8Array): string | null;
+}
+
+type NodeUrls = Pick<AgentStatus["node"], "api" | "https" | "etcd">;
+
+/** An HTTP endpoint that responds with JSON. */
+export interface ServiceRoute {
+  readonly path: string;
+  /** The role that a client needs, by HTTP method. */
+  readonly ranks: Readonly<Record<string, Rank>>;
+  /** Without this limit, the request's body is not read and `handle` gets an empty one. */
+  readonly bodyBytesMax?: number;
+  /** A `TrivetError` becomes an error response. */
+  handle(body: Uint8Array): object | Promise<object>;
+}
+
+/** The running services. Each member combines the members of that name in `Service`, in the order in which the services were added. */
+export class Services {
+  readonly #byName = new Map<string, Service>();
+
+  add(name: string, service: Service): void {
+    this.#byName.set(name, service);
+  }
+
+  get urls(): NodeUrls {
+    return Object.assign({ api: null, https: null, etcd: null }, ...this.#all.map(({ urls }) => urls));
+  }
+
+  presence(): Readonly<Record<string, object>> {
+    const fields: Record<string, object> = {};
+    for (const [name, service] of this.#byName) {
+      const presence = service.presence?.();
+      if (presence) fields[name] = presence;
+    }
+    return fields;
+  }
+
+  status(): Readonly<Record<string, object | null>> {
+    const fields: Record<string, object | null> = {};
+    for (const [name, service] of this.#byName) if (service.status) fields[name] = service.status();
+    return fields;
+  }
+
+  metrics(text: MetricsText): void {
+    for (const service of this.#all) service.metrics?.(text);
+  }
+
+  troubles(): readonly Trouble[] {
+    return this.#all.flatMap((service) => service.troubles?.() ?? []);
+  }
+
+  problems(): readonly string[] {
+    return this.#all.flatMap((service) => service.problems?.() ?? []);
+  }
+
+  onStatus(status: AgentStatus, troubles: readonly Trouble[]): void {
+    for (const service of this.#all) service.onStatus?.(status, troubles);
+  }
+
+  /** The service that was added last is the outermost: it prepares first, and cleans up last. */
+  leaveWith(leave: () => Promise<void>): Promise<void> {
+    const wrap = (inner: typeof leave, service: Service) => () => service.leaveWith?.(inner) ?? inner();
+    return this.#all.reduce(wrap, leave)();
+  }
+
+  get routes(): readonly ServiceRoute[] {
+    return this.#all.flatMap(({ routes = [] }) => routes);
+  }
+
+  unseal(kind: string, body: Uint8Array): string | null {
+    for (const service of this.#byName.values()) {
+      const unsealed = service.unseal?.(kind, body) ?? null;
+      if (unsealed !== null) return unsealed;
+    }
+    return null;
+  }
+
+  get #all(): readonly Service[] {
+    return [...this.#byName.values()];
+  }
+}

@@ -1,0 +1,40 @@
+import type { Settings } from "../config/settings.ts";
+import type { Services } from "../membership/view/service.ts";
+import type { Clock } from "../platform/clock.ts";
+import type { Logger } from "../platform/logger.ts";
+import type { Random } from "../platform/random.ts";
+import type { ServiceManager } from "../platform/service-manager.ts";
+import type { JoinToken } from "../security/keys/join-token.ts";
+import type { LiveSettings } from "./live-settings.ts";
+import type { OpenedParts } from "./opened-parts.ts";
+
+export interface AgentOptions {
+  /** Some settings may change while the agent runs. */
+  readonly settings: Settings;
+  readonly live: LiveSettings;
+  /** These two are the contents of the files that the settings name. */
+  readonly clusterKey: Uint8Array | null;
+  readonly siteAuthorities: string | null;
+  /** A node needs the token if it has no cluster key, or an outdated one. */
+  readonly token: JoinToken | null;
+  /** Null if no service manager has started this process. */
+  readonly manager: ServiceManager | null;
+  readonly logger: Logger;
+  /** The agent fills this map for the logger. Its keys are node ids. */
+  readonly nodeNames: Map<string, string>;
+  readonly signal: AbortSignal;
+}
+
+/** Every part of an agent is started with this context. */
+export interface AgentContext extends AgentOptions {
+  readonly clock: Clock;
+  readonly random: Random;
+  readonly opened: OpenedParts;
+  readonly services: Services;
+  /** Stops the agent with an error. */
+  readonly onFailed: (error: unknown) => void;
+  /** Stops the agent cleanly, because the node has left its cluster. */
+  readonly onLeft: () => void;
+  /** True if the agent is stopping for an error that came after its start was complete. */
+  readonly hasCrashed: () => boolean;
+}
