@@ -159,7 +159,6 @@ export const ERRORS = {
   "planner-statistics": BAD_STATEMENT,
   pragma: FAILS_REQUEST,
   "pragma-function": BAD_STATEMENT,
-  "probes-failed": BAD_STATEMENT,
   "query-failed": refused(422),
   "query-only": BAD_STATEMENT,
   "read-only": BAD_STATEMENT,

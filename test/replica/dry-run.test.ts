@@ -1,13 +1,10 @@
 import { t } from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { acceptDraft } from "../../agent/replica/command-draft.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
-import { DryRunRules } from "../../agent/replica/member/dry-run-rules.ts";
-import { COMMAND } from "../../agent/store/command.ts";
+import { isSchemaFinal } from "../../agent/replica/member/dry-run-rules.ts";
 import { TOKENS_MAX } from "../../agent/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
-import { NO_TRAITS } from "../../agent/store/sql/request-check.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 /** Writes that may take for ever, on the leader of a real trio: what is tried out must be what is applied. */
@@ -52,7 +49,7 @@ t.test(
     const before = execute("INSERT INTO todo VALUES (2)");
     const walk = t.rejects(execute(WALK), {
       code: "too-expensive",
-      message: /was not applied.*blocking other writes for 1000 ms/,
+      message: /was not applied.*blocking other writes for 1\d{3} ms/,
     });
     const after = execute("INSERT INTO other VALUES (1)");
     t.match(await Promise.all([before, after]), [[changed(1)], [changed(1)]]);
@@ -125,91 +122,47 @@ t.test("writes whose text is short and whose work is not are refused on the lead
   t.match(await execute("DELETE FROM parent"), [changed(20_001)]);
 });
 
-t.test("in a large database, what is found by its key passes, and the rest is tried out", async (t) => {
-  const { replica, store } = leader;
-  const appliedIndex = (): number => store.applied.index;
-  const rules = new DryRunRules({ consensus: replica, store, appliedIndex });
-  /** For how long at most; 0 if it is not. */
-  const triedOutMs = (...texts: readonly string[]): number => {
-    const sent = { kind: "sql", session: null, transaction: false, statements: sql(...texts) } as const;
-    const draft = acceptDraft(sent);
-    if (draft.kind !== "sql" || !rules.mustBeTried(draft)) return 0;
-    return rules.limitsOf(draft).timeoutMs;
-  };
-  const [keyed, all] = ["UPDATE files SET n = n + 1 WHERE id = 3", "UPDATE files SET n = n + 1"];
-  const index = "CREATE INDEX files_n ON files (n)";
+t.test("in a large database, only a write that changes too many pages is refused", async (t) => {
   await execute("CREATE TABLE files (id INTEGER PRIMARY KEY, n, body)");
-  t.strictSame(
-    [keyed, all, index].map((text) => triedOutMs(text)),
-    [0, 0, 0],
-  );
-  // Each is too large for one request with another.
   for (let id = 1; id <= 5; id++) await execute(`INSERT INTO files VALUES (${id}, 0, zeroblob(15000000))`);
-  t.strictSame(
-    [keyed, all, index].map((text) => triedOutMs(text)),
-    [0, 5_000, 60_000],
-  );
-  t.equal(triedOutMs(index, "INSERT INTO files VALUES (6, 0, '')"), 5_000, "which is more than an index");
-  t.match(await execute(keyed), [changed(1)]);
-  t.match(await execute(all), [changed(5)], "numbers of the same length are written where they stand");
-  t.match(await execute(index), [{ kind: "changed" }]);
-  const [trigger, other] = [
-    "TRIGGER log AFTER INSERT ON other BEGIN SELECT 1; END",
-    "INDEX other_a ON other (a)",
-  ];
-  await execute(`CREATE ${trigger}`);
-  t.equal(triedOutMs(`CREATE ${other}`), 60_000, "whatever triggers there are");
-  t.equal(triedOutMs("INSERT INTO other VALUES (9)", `CREATE ${other}`), 5_000);
-  await execute("DROP TRIGGER log");
+  t.match(await execute("UPDATE files SET n = n + 1"), [changed(5)], "numbers are overwritten in place");
+  t.match(await execute("CREATE INDEX files_n ON files (n)"), [{ kind: "changed" }]);
   await t.rejects(execute("UPDATE files SET body = body || 'x'"), { code: "too-expensive" });
   t.match(await execute("DELETE FROM files WHERE id > 1"), [changed(4)]);
 });
 
-t.test("a new leader holds plain writes back for what it has inherited, and for nothing else", async (t) => {
+t.test(
+  "an endless write in a batch is the only one that fails, and the others keep their order",
+  async (t) => {
+    await execute("DELETE FROM todo", "CREATE TABLE trail (a)", "INSERT INTO trail VALUES ('')");
+    const append = (letter: string) => execute(`UPDATE trail SET a = a || '${letter}'`);
+    const before = [append("a"), append("b"), execute("INSERT INTO todo SELECT 1")];
+    const endless = t.rejects(execute(WALK), { code: "too-expensive", message: /blocking other writes/ });
+    const after = [append("c"), append("d")];
+    t.match(await Promise.all([...before, ...after]), Array(5).fill([changed(1)]));
+    await endless;
+    t.equal(await countOf("trail WHERE a = 'abcd'"), 1);
+  },
+);
+
+t.test("a write that times out in the queue is never applied", async (t) => {
+  const endless = t.rejects(execute(WALK), { code: "too-expensive" });
+  const hasty = leader.sql.execute(sql("UPDATE trail SET a = 'hasty'"), { ...OPTIONS, timeoutMs: 200 });
+  const patient = execute("UPDATE trail SET a = a || 'e'");
+  await t.rejects(hasty, { code: "store-busy", message: /timed out and was not applied/ });
+  await Promise.all([endless, patient]);
+  t.equal(await countOf("trail WHERE a = 'abcde'"), 1);
+});
+
+t.test("a new leader trusts its schema once it has applied the entries of the previous one", async (t) => {
   const trio = await ServiceTrio.start(t);
-  const { replica, store, sql: service } = trio.get(1);
+  const { replica, sql: service } = trio.get(1);
   await service.execute(sql("CREATE TABLE line (n)"), OPTIONS);
   const inherited = trio.get(0).replica.raft.lastIndex;
   await trio.get(0).replica.leadership.handOver(OPTIONS.timeoutMs, replica.raft.id);
-  const statements = sql("INSERT INTO line VALUES (1)");
-  await service.execute(statements, OPTIONS);
-  const draft = acceptDraft({ kind: "sql", session: null, transaction: false, statements });
-  const waitsAt = (applied: number): boolean =>
-    draft.kind === "sql" &&
-    new DryRunRules({ consensus: replica, store, appliedIndex: () => applied }).mustBeTried(draft);
-  t.equal(waitsAt(inherited - 1), true, "an entry of the leader before may bring a trigger");
-  t.equal(waitsAt(inherited), false, "its own first entry brings none");
-});
-
-t.test("in a large database, a write by an index has probes in place of a dry run", async (t) => {
-  const trio = await ServiceTrio.start(t);
-  const { replica, sql: service } = trio.get(0);
-  const execute = (...texts: readonly string[]) => service.execute(sql(...texts), OPTIONS);
-  await execute("CREATE TABLE line (sale, n, body)", "CREATE INDEX by_sale ON line (sale)");
-  for (let row = 0; row < 5; row++) await execute("INSERT INTO line VALUES (0, 0, zeroblob(15000000))");
-  await execute(`INSERT INTO line (sale, n) VALUES (1, 0), (1, 0), ${Array(300).fill("(2, 0)").join()}`);
-  const count = (sale: number): string => `UPDATE line SET n = n + 1 WHERE sale = ${sale}`;
-  /** For each entry that it takes, whether that has probes. */
-  const probed = async (write: () => Promise<unknown>): Promise<readonly boolean[]> => {
-    const from = replica.raft.lastIndex + 1;
-    await write();
-    const entries = replica.raft.entries(from, replica.raft.lastIndex, Number.POSITIVE_INFINITY);
-    return entries.map((entry) => entry.kind === "command" && "probes" in COMMAND.decode(entry.command));
-  };
-  t.same(await probed(() => execute(count(1))), [true]);
-
-  const { sql: follower } = trio.get(1);
-  const session = { id: await follower.openSession(OPTIONS), sequence: 1 };
-  const many = async (): Promise<unknown> =>
-    t.match(await follower.execute(sql(count(2)), { ...OPTIONS, session }), [changed(300)]);
-  t.same(await probed(many), [true, false], "if they fail, the write is tried out and proposed again");
-  await many();
-  await t.rejects(execute("UPDATE line SET body = body || 'x' WHERE sale = 0"), { code: "too-expensive" });
-  for (const nth of [0, 1, 2]) {
-    const sums = sql("SELECT sum(n), max(length(body)) FROM line");
-    const found = await trio.get(nth).sql.query(sums, { level: "linearizable", timeoutMs: 20_000 });
-    t.match(found, [{ values: [[302, 15_000_000]] }]);
-  }
+  await service.execute(sql("INSERT INTO line VALUES (1)"), OPTIONS);
+  t.notOk(isSchemaFinal(replica.raft, inherited - 1, 0), "an inherited entry may create a trigger");
+  t.ok(isSchemaFinal(replica.raft, inherited, 0), "the leader's own first entry does not");
 });
 
 t.test("a write of a session that was done is answered, whatever it would cost now", async (t) => {
@@ -245,7 +198,7 @@ t.test("the leader does not take another node's word for what a write may do", a
   const { lastIndex } = leader.replica.raft;
   const send = (...texts: readonly string[]): Promise<unknown> => {
     const statements = sql(...texts);
-    const draft = { kind: "sql", session: null, transaction: false, statements, traits: NO_TRAITS } as const;
+    const draft = { kind: "sql", session: null, transaction: false, statements, traits: [] } as const;
     return access.write(draft, new Deadline(systemClock, OPTIONS.timeoutMs));
   };
   await t.rejects(send("INSERT INTO other VALUES (4)", "COMMIT"), { code: "transaction-control" });

@@ -10,19 +10,18 @@ import { ServiceTrio } from "./service-trio.ts";
 const OPTIONS = { transaction: false, timeoutMs: 20_000 } as const;
 const faultyWorker = new URL("../store/faulty-worker.js", import.meta.url);
 
-/** Has to be tried out, because its text does not tell how long it takes. */
-const WALK =
-  "INSERT INTO t WITH RECURSIVE w (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM w WHERE i < (SELECT 9 + count(*) FROM t)) SELECT max(i) FROM w";
+/** Too large for the page cache, so its dry run writes to the disk. */
+const LARGE = "INSERT INTO t (a, b) VALUES (10, zeroblob(9000000))";
 
-t.test("a write that the leader tries out when its store fails is done by the next one", async (t) => {
+t.test("if the disk of the leader fails during a dry run, the next leader runs the write", async (t) => {
   const trio = await ServiceTrio.start(t, { faultyWorker });
   const [leader, follower] = [trio.get(0), trio.get(1)];
   const execute = (sql: string) => follower.sql.execute([{ sql, parameters: [] }], OPTIONS);
-  await execute("CREATE TABLE t (a)");
+  await execute("CREATE TABLE t (a, b)");
 
   await writeFile(join(leader.directory, "faults"), "writeSync EIO");
-  t.match(await execute("INSERT INTO t VALUES (1)"), [{ kind: "changed" }], "the log has it");
-  t.match(await execute(WALK), [{ kind: "changed", rowsAffected: 1 }]);
+  t.match(await execute("INSERT INTO t (a) VALUES (1)"), [{ kind: "changed" }], "the log has it");
+  t.match(await execute(LARGE), [{ kind: "changed", rowsAffected: 1 }]);
 
   const read = { sql: "SELECT a FROM t ORDER BY a", parameters: [] };
   const rows = await follower.sql.query([read], { level: "linearizable", timeoutMs: 20_000 });
@@ -48,7 +47,7 @@ t.test("a leader without room says so, also where its store waits for the same r
   leader.replica.proposer.refuseWrites(() => new TrivetError("disk-full", "Nothing was done: no room."));
   const answers = [
     leader.sql.execute(insert, { ...OPTIONS, session }),
-    leader.sql.execute([{ sql: WALK, parameters: [] }], OPTIONS),
+    leader.sql.execute([{ sql: "UPDATE t SET a = 2", parameters: [] }], OPTIONS),
   ];
   await Promise.all(answers.map((answer) => t.rejects(answer, { code: "disk-full" })));
 

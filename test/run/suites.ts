@@ -47,7 +47,6 @@ export const SLOW_FILES = [
   "store/snapshot",
   "store/stall-timer",
   "store/whole-database",
-  "store/write-bound",
 ];
 /** These files start before all others, so that no suite ends with one of them running alone. */
 export const LONGEST_FILES = ["cluster/life"];

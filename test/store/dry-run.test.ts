@@ -1,15 +1,25 @@
+import { stat } from "node:fs/promises";
+import { join } from "node:path";
 import t from "tap";
-import type { SqlStatement } from "../../agent/store/data/types.ts";
-import { checkStatement } from "../../agent/store/sql/sql-check.ts";
-import { IS_LONG } from "../platform/long-form.ts";
-import { ENDLESS_WRITE, entry, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
+import type { SqlCommand, SqlStatement } from "../../agent/store/data/types.ts";
+import type { DryRunResult } from "../../agent/store/store.ts";
+import {
+  ENDLESS,
+  ENDLESS_WRITE,
+  entry,
+  PATIENT_MS,
+  StoreNode,
+  sessionEntry,
+  sqlCommand,
+  statement,
+} from "./store-node.ts";
 
 // Every restart starts a thread, which takes its time on a busy machine.
 t.setTimeout(300_000);
 
-const PATIENT = { transaction: false, timeoutMs: PATIENT_MS, timeMs: 0 } as const;
+const MIB = 1024 * 1024;
 const SHORT_MS = 300;
-const SHORT = { ...PATIENT, timeoutMs: SHORT_MS } as const;
+const SHORT = { timeoutMs: SHORT_MS } as const;
 
 function write(...sql: readonly string[]): readonly SqlStatement[] {
   return sql.map((each) => statement(each));
@@ -24,7 +34,7 @@ t.test("dryRun() of an endless write", async (t) => {
     const applied = [2, 3].map((index) =>
       node.store.apply([entry(index, [`INSERT INTO t VALUES (${index})`])]),
     );
-    const dryRunResult = t.rejects(node.store.dryRun([ENDLESS_WRITE], SHORT), {
+    const dryRunResult = t.rejects(node.dryRun([ENDLESS_WRITE], SHORT), {
       code: "too-expensive",
       message: /write timed out after 300 ms and was not applied.*Simplify.*smaller writes/,
     });
@@ -54,30 +64,27 @@ t.test("dryRun() of an endless write", async (t) => {
     ];
     for (const sql of before) {
       const statements = [...write(sql), ENDLESS_WRITE];
-      await t.rejects(node.store.dryRun(statements, SHORT), { code: "too-expensive" }, sql);
+      await t.rejects(node.dryRun(statements, SHORT), { code: "too-expensive" }, sql);
       await node.rows("SELECT 1");
     }
     const inTransaction = [...write("INSERT INTO missing VALUES (1)"), ENDLESS_WRITE];
-    await t.resolves(
-      node.store.dryRun(inTransaction, { ...PATIENT, transaction: true }),
-      "ends at its first error",
-    );
+    await t.resolves(node.dryRun(inTransaction, { transaction: true }), "ends at its first error");
   });
 
   t.test("is found with the time of the command", async (t) => {
     const atZero = statement(
       "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c WHERE unixepoch('now') = 0) SELECT count(*) FROM c",
     );
-    await t.rejects(node.store.dryRun([atZero], SHORT), { code: "too-expensive" });
+    await t.rejects(node.dryRun([atZero], SHORT), { code: "too-expensive" });
     await node.rows("SELECT 1");
-    await t.resolves(node.store.dryRun([atZero], { ...PATIENT, timeMs: 1_000 }));
+    await t.resolves(node.dryRun([atZero], { timeMs: 1_000 }));
   });
 
   t.test("that takes too much memory takes only itself along", async (t) => {
     const greedy = statement(
       "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 40) SELECT count(DISTINCT randomblob(x + 9000000)) FROM c",
     );
-    await t.rejects(node.store.dryRun([greedy], PATIENT), {
+    await t.rejects(node.dryRun([greedy]), {
       code: "query-failed",
       message: /^The write.* out of memory/,
     });
@@ -88,8 +95,8 @@ t.test("dryRun() of an endless write", async (t) => {
     const slow = node.execute([
       "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 400000) SELECT x FROM c",
     ]);
-    const options = { ...PATIENT, timeoutMs: 0.0625 };
-    await t.rejects(node.store.dryRun([ENDLESS_WRITE], options), {
+    const options = { timeoutMs: 0.0625 };
+    await t.rejects(node.dryRun([ENDLESS_WRITE], options), {
       code: "store-busy",
       message: /after 0 ms waiting/,
     });
@@ -143,15 +150,15 @@ t.test("dryRun() leaves no trace", async (t) => {
   for (const sql of schema) t.same(await node.execute([sql]), await never.execute([sql]), sql);
   const before = await node.dump();
   for (const transaction of [false, true, false]) {
-    await node.store.dryRun(transaction ? dryRunResult.slice(0, -1) : dryRunResult, {
-      ...PATIENT,
+    await node.dryRun(transaction ? dryRunResult.slice(0, -1) : dryRunResult, {
       transaction,
     });
     t.same(await node.dump(), before);
   }
-  t.equal(node.store.triggerCost, "none", "the trigger was never there");
+  t.ok(node.store.schema.plainTables.has("p"));
+  t.notOk(node.store.schema.plainTables.has("u"), "the table was never there");
   for (const sql of after) {
-    await node.store.dryRun(write(sql), PATIENT);
+    await node.dryRun(write(sql));
     const result = await node.execute([sql]);
     t.same(result, await never.execute([sql]), sql);
     t.not(result[0]?.kind, "error", sql);
@@ -174,95 +181,84 @@ t.test("dryRun() of ANALYZE does not change the plan, and so the order, of the n
   const byPb = { values: [[7], [6], [5], [4]] };
   t.match(await node.executeOne(select), byPb);
   const shifted = write("UPDATE p SET a = x, b = 1", "ANALYZE");
-  await node.store.dryRun(shifted, { ...PATIENT, transaction: true });
+  await node.dryRun(shifted, { transaction: true });
   t.match(await node.executeOne(select), byPb);
 });
 
-t.test("dryRun() of nothing ends at once, but not in a store that is closed", async (t) => {
+t.test("dryRun() of a batch", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  await t.resolves(node.store.dryRun([], PATIENT));
-  await node.store.close();
-  await t.rejects(node.store.dryRun([], PATIENT), { code: "store-closed" });
+  await node.execute(["CREATE TABLE t (a)"]);
+  await node.applyNext(sessionEntry);
+  const id = node.store.applied.index;
+  const command = (sql: string | SqlStatement, sequence?: number) =>
+    sqlCommand(0, [sql], false, sequence === undefined ? null : { id, sequence });
+  const insert = command("INSERT INTO t VALUES (1)");
+  /** A batch also ends once it has run for a while, so a starved thread may stop before `expected`. */
+  const untilEnd = async (
+    batch: readonly SqlCommand[],
+    expected: number,
+    options = {},
+  ): Promise<DryRunResult> => {
+    for (let attempt = 1; ; attempt++) {
+      const result = await node.dryRunBatch(batch, options);
+      if (result.error !== null || result.passed >= expected || attempt === 20) return result;
+    }
+  };
+
+  t.test("runs each command on the changes of the earlier ones, and names the one that fails", async (t) => {
+    const endlessAfterInsert = command(
+      "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x FROM c WHERE EXISTS (SELECT 1 FROM t)) SELECT count(*) FROM c",
+    );
+    t.strictSame(await untilEnd([endlessAfterInsert, insert], 2), { passed: 2, error: null });
+    t.match(await untilEnd([insert, insert, endlessAfterInsert, insert], 3, { blockedMs: () => 9_000 }), {
+      passed: 2,
+      error: { code: "too-expensive", message: /blocking other writes/ },
+    });
+    t.same(await node.rows("SELECT count(*) FROM t"), [[0]]);
+  });
+
+  t.test("ends after a command that is large or changes the schema", async (t) => {
+    for (const sql of ["INSERT INTO t VALUES (zeroblob(9000000))", "CREATE TABLE u (a)"])
+      t.strictSame(await untilEnd([insert, command(sql), insert], 2), { passed: 2, error: null }, sql);
+  });
+
+  t.test("ends before the second command of a session", async (t) => {
+    const batch = [command("INSERT INTO t VALUES (2)", 2), insert, command("INSERT INTO t VALUES (1)", 1)];
+    t.strictSame(await untilEnd(batch, 2), { passed: 2, error: null });
+  });
+
+  t.test("skips a command that its session has answered", async (t) => {
+    const hasAnswer = (sequence: number) =>
+      node.store.hasAnswer({ id, sequence }, 0, { timeoutMs: PATIENT_MS });
+    await node.applyNext((index) => entry(index, ["INSERT INTO t VALUES (1)"], false, { id, sequence: 1 }));
+    t.strictSame([await hasAnswer(1), await hasAnswer(2)], [true, false]);
+    t.strictSame(await node.dryRunBatch([command(ENDLESS_WRITE, 1)]), { passed: 1, error: null });
+  });
+
+  t.test("writes nothing to disk, and keeps the uncommitted entries", async (t) => {
+    await node.store.checkpoint();
+    await node.execute(["INSERT INTO t VALUES (2)"]);
+    await node.dryRun(["DELETE FROM t"]);
+    t.same(await node.rows("SELECT a FROM t"), [[1], [2]]);
+    t.equal((await stat(join(node.directory, "app.db-wal"))).size, 0);
+  });
+
+  t.test("fails in a closed store", async (t) => {
+    await node.store.close();
+    t.match(await node.dryRunBatch([insert]), { passed: 0, error: { code: "store-closed" } });
+  });
 });
 
-t.test("triggerCost tells of what a write brings about besides its text, once it is applied", async (t) => {
+t.test("dryRun() waits for an endless query no longer than an entry would", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  const steps = [
-    ["CREATE TABLE t (a)", "none"],
-    ["CREATE VIEW v AS SELECT a FROM t", "none"],
-    ["CREATE VIRTUAL TABLE f USING fts5 (a, tokenize = 'porter')", "none"],
-    ["CREATE TRIGGER g AFTER INSERT ON t BEGIN DELETE FROM t; END", "of-any-write"],
-    ["INSERT INTO t VALUES (1)", "of-any-write"],
-    ["DROP TRIGGER g", "none"],
-    ["CREATE VIRTUAL TABLE x USING fts5 (a, content = 'v')", "of-any-write"],
-    ["DROP TABLE x", "none"],
-    ["CREATE TABLE c (a CHECK (length(a) < 9), b DEFAULT (hex(randomblob(16))))", "none"],
-    ["CREATE TABLE d (a, b, c AS (instr(a, b)))", "of-any-write"],
-    ["DROP TABLE d", "none"],
-    ["CREATE INDEX i ON t (replace(a, 1, 2))", "of-any-write"],
-    ["DROP INDEX i", "none"],
-    [`CREATE INDEX i ON t (${"a || ".repeat(16)} a)`, "none"],
-    ["DROP INDEX i", "none"],
-    [`CREATE INDEX i ON t (${"a || ".repeat(17)} a)`, "of-any-write"],
-    ["DROP INDEX i", "none"],
-    ["CREATE TABLE orphan (a REFERENCES nowhere)", "none"],
-    ['CREATE TABLE "a ""parent" (a INTEGER PRIMARY KEY)', "none"],
-    ['CREATE TABLE child (a INTEGER REFERENCES "a ""parent" ON DELETE CASCADE)', "of-removals"],
-    ["CREATE INDEX i ON child (a)", "none"],
-    ["DROP INDEX i", "of-removals"],
-    ["DROP TABLE child", "none"],
-    // An index on text finds no integer.
-    ['CREATE TABLE child (a TEXT UNIQUE REFERENCES "a ""parent")', "of-removals"],
-    ["DROP TABLE child", "none"],
-    ["CREATE TABLE tree (a INTEGER PRIMARY KEY, up INTEGER REFERENCES tree)", "of-removals"],
-    ["CREATE INDEX i ON tree (up)", "none"],
-    ["DROP INDEX i", "of-removals"],
-    ["CREATE TABLE u (a UNIQUE ON CONFLICT REPLACE)", "of-any-write"],
-    ["DROP TABLE tree", "none"],
-    ["CREATE VIRTUAL TABLE x USING fts5 (a, CONT=v)", "of-any-write"],
-  ] as const;
-  for (const [sql, triggerCost] of steps) {
-    t.not((await node.execute([sql]))[0]?.kind, "error", sql);
-    t.equal(node.store.triggerCost, triggerCost, sql);
-    // A start reads the whole schema anew: what it could miss is work that there is.
-    if (triggerCost === "none" && !IS_LONG) continue;
-    await node.reopen();
-    t.equal(node.store.triggerCost, triggerCost, `${sql}, opened again`);
-  }
-});
-
-/** One pass over what they are given, and answers in proportion to it. What is not named here must be tried out. */
-const PROPORTIONATE = new Set(
-  [
-    "-> ->> abs acos acosh asin asinh atan atan2 atanh ceil ceiling changes char coalesce concat cos cosh",
-    "current_date current_time current_timestamp date datetime degrees exp floor if ifnull iif json",
-    "json_array_length json_error_position json_extract json_type json_valid jsonb jsonb_extract julianday",
-    "last_insert_rowid length likelihood likely ln log log10 log2 lower max min mod nullif octet_length pi pow",
-    "power radians random round sign sin sinh sqlite_log sqrt strftime substr substring subtype tan tanh time",
-    "timediff trunc typeof unicode unistr unixepoch unlikely upper",
-    // Only where rows come from a SELECT, which is tried out anyway.
-    "avg bm25 count cume_dist dense_rank first_value group_concat highlight json_group_array json_group_object",
-    "jsonb_group_array jsonb_group_object lag last_value lead nth_value ntile",
-    "percent_rank rank row_number snippet string_agg sum total fts5 fts5_get_locale fts5_insttoken",
-  ]
-    .join(" ")
-    .split(" "),
-);
-
-t.test("every function of this SQLite is proportionate, refused or tried out", async (t) => {
-  const node = await StoreNode.create();
-  t.teardown(() => node.remove());
-  const names = (await node.rows("SELECT DISTINCT name FROM pragma_function_list")).map(([name]) =>
-    String(name),
-  );
-  t.ok(names.length > 100, `${names.length} functions`);
-  for (const name of names) {
-    if (PROPORTIONATE.has(name)) continue;
-    const check = checkStatement(`INSERT INTO t VALUES (${name}(a, b, c))`);
-    t.ok(!check.ok || check.passes === Number.POSITIVE_INFINITY, name);
-  }
+  const query = t.rejects(node.rows(ENDLESS.sql), {
+    code: "query-timeout",
+    message: /blocking other writes/,
+  });
+  await t.resolves(node.dryRun(["CREATE TABLE t (a)"]));
+  await query;
 });
 
 t.test("dryRun() of expressions that cost far more than their text", async (t) => {
@@ -270,15 +266,88 @@ t.test("dryRun() of expressions that cost far more than their text", async (t) =
   t.teardown(() => node.remove());
   await node.execute(["CREATE TABLE t (a)"]);
   const slow = "INSERT INTO t VALUES (instr(hex(zeroblob(8000000)), hex(zeroblob(4000000)) || '1'))";
-  t.match(checkStatement(slow), { ok: true, passes: Number.POSITIVE_INFINITY });
-  await t.rejects(node.store.dryRun([statement(slow)], SHORT), { code: "too-expensive" });
+  await t.rejects(node.dryRun([statement(slow)], SHORT), { code: "too-expensive" });
   const columns = Array.from({ length: 40 }, (_, nth) => `c${nth}`);
   await node.execute([`CREATE TABLE wide (${columns.join(", ")})`]);
   const large = `INSERT INTO wide VALUES (${columns.map(() => "hex(zeroblob(8000000))").join(", ")})`;
-  t.match(checkStatement(large), { ok: true, passes: Number.POSITIVE_INFINITY });
-  await t.rejects(node.store.dryRun([statement(large)], PATIENT), {
+  await t.rejects(node.dryRun([statement(large)]), {
     code: "query-failed",
     message: /out of memory/,
   });
   t.same(await node.rows("SELECT count(*) FROM t"), [[0]], "the store goes on");
+});
+
+t.test("dryRun() ends what writes more than it may, and the store goes on as if it never was", async (t) => {
+  const store = await StoreNode.create();
+  t.teardown(() => store.remove());
+  await store.execute([
+    "CREATE TABLE t (id INTEGER PRIMARY KEY, b, n)",
+    "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 2000) SELECT x, x, 0 FROM c",
+  ]);
+  const before = await store.dump();
+  const tooMuch = {
+    code: "too-expensive",
+    message: /not applied: it would write more than 64 MiB to disk. Change fewer rows per request/,
+  };
+  const text = "x".repeat(MIB);
+  await t.rejects(store.dryRun([statement("UPDATE t SET b = ?", [text])]), tooMuch);
+  t.same(await store.dump(), before);
+  const log = await stat(join(store.directory, "app.db-wal"));
+  t.ok(log.size < 16 * MIB, `the write-ahead log keeps ${log.size} bytes of it`);
+
+  const some = statement("UPDATE t SET b = ? WHERE id <= 30", [text]);
+  await t.resolves(store.dryRun([some]));
+  await t.rejects(store.dryRun([some], { bytesMax: 16 * MIB }), {
+    ...tooMuch,
+    message: /write more than 16 MiB/,
+  });
+  t.match(await store.execute([some, "UPDATE t SET b = 0"]), [{ rowsAffected: 30 }, { rowsAffected: 2000 }]);
+  t.match(await store.queryOne("PRAGMA integrity_check"), { values: [["ok"]] });
+});
+
+t.test("dryRun() counts what is rewritten again and again", async (t) => {
+  const store = await StoreNode.create();
+  t.teardown(() => store.remove());
+  await store.execute([
+    "CREATE TABLE t (id INTEGER PRIMARY KEY, b, n)",
+    "INSERT INTO t VALUES (1, zeroblob(16000000), 0)",
+  ]);
+  // Of the same length it would be changed where it stands.
+  const rows = Array.from({ length: 2000 }, (_, nth) => `(1, 0, '${"x".repeat(nth % 2)}')`).join(",");
+  const upsert = statement(`INSERT INTO t VALUES ${rows} ON CONFLICT (id) DO UPDATE SET n = excluded.n`);
+  await t.rejects(store.dryRun([upsert]), { code: "too-expensive", message: /64 MiB/ });
+});
+
+t.test("apply() commits what has spilled much, and keeps the write-ahead log short", async (t) => {
+  const store = await StoreNode.create();
+  t.teardown(() => store.remove());
+  await store.execute(["CREATE TABLE t (b)"]);
+  const large = Array.from({ length: 60 }, (_, nth) =>
+    entry(nth + 2, ["INSERT INTO t VALUES (zeroblob(8000000))"]),
+  );
+  let longest = 0;
+  for (const each of large) {
+    await store.store.apply([each]);
+    longest = Math.max(longest, (await stat(join(store.directory, "app.db-wal"))).size);
+  }
+  t.ok(longest < 48 * MIB, `${longest} bytes`);
+});
+
+t.test("a CREATE or DROP that does nothing does not have the schema read again", async (t) => {
+  const node = await StoreNode.create();
+  t.teardown(() => node.remove());
+  let index = 0;
+  const isReadAfter = async (...statements: readonly string[]): Promise<boolean> => {
+    const { schema } = node.store;
+    await node.store.apply([entry(++index, statements)]);
+    return node.store.schema !== schema;
+  };
+  for (const sql of [
+    "CREATE TABLE IF NOT EXISTS t (a)",
+    "CREATE INDEX IF NOT EXISTS i ON t (a)",
+    "DROP TABLE IF EXISTS t",
+  ])
+    t.strictSame([await isReadAfter(sql), await isReadAfter(sql)], [true, false], sql);
+  t.ok(await isReadAfter("DROP TABLE IF EXISTS t", "CREATE TABLE t (a)"));
+  t.ok(await isReadAfter("ANALYZE"));
 });

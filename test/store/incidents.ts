@@ -2,7 +2,7 @@ import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { COMMAND } from "../../agent/store/command.ts";
 import type { CommandResult, StoreEntry } from "../../agent/store/data/types.ts";
 import { planQuery } from "../../agent/store/sql/request-check.ts";
-import { ENDLESS, PATIENT_MS, type StoreNode } from "./store-node.ts";
+import { ENDLESS, type StoreNode } from "./store-node.ts";
 
 /** What happens to a node between entries; the outcome must not depend on it. */
 export type Incident = "nothing" | "reopen" | "checkpoint" | "kill" | "dryRun";
@@ -35,14 +35,14 @@ export async function applyInBatches(
   return results;
 }
 
-/** What comes next, or would come if something was left out: in order, and the last one first. */
+/** Dry runs of the next commands: in order, and in reverse. */
 async function dryRun(node: StoreNode, next: readonly StoreEntry[]): Promise<void> {
-  for (const { command } of [...next, ...next.toReversed()]) {
-    if (command === null) continue;
-    const decoded = COMMAND.decode(command);
-    if (decoded.kind !== "sql") continue;
-    const { statements, ...options } = decoded;
-    await node.store.dryRun(statements, { ...options, timeoutMs: PATIENT_MS });
+  const commands = next.flatMap(({ command }) => (command === null ? [] : COMMAND.decode(command)));
+  const batch = commands.filter((command) => command.kind === "sql");
+  for (let rest = [...batch, ...batch.toReversed()]; rest.length > 0; ) {
+    const { passed, error } = await node.dryRunBatch(rest);
+    if (error !== null) throw error;
+    rest = rest.slice(passed);
   }
 }
 

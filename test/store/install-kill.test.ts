@@ -7,7 +7,7 @@ import { fileURLToPath } from "node:url";
 import t from "tap";
 import { IS_LONG } from "../platform/long-form.ts";
 import { readSnapshot } from "./copy-snapshot.ts";
-import { entry, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
+import { entry, StoreNode } from "./store-node.ts";
 
 const script = fileURLToPath(new URL("./install-child.js", import.meta.url));
 /** `install-crash.test.ts` goes through every call; in `npm test` each fourth one stands for its neighbours here. */
@@ -36,9 +36,8 @@ t.test(
       await writeFile(join(root, name), await readSnapshot(snapshot, name));
     await snapshot.close();
     await target.store.apply(log.slice(0, 10));
-    // Commits them: from now on nothing is written, so a copy of the open files is what a killed process leaves.
-    const dryRun = { transaction: false, timeoutMs: PATIENT_MS, timeMs: 0 };
-    await target.store.dryRun([statement("SELECT 1")], dryRun);
+    // From now on nothing is written, so a copy of the open files is what a killed process leaves.
+    await target.commit();
     const old = join(root, "old");
     await cp(target.directory, old, { recursive: true });
 

@@ -3,7 +3,7 @@ import { join } from "node:path";
 import t, { type Test } from "tap";
 import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
 import { checkStatement } from "../../agent/store/sql/sql-check.ts";
-import { entry, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
+import { entry, StoreNode, statement } from "./store-node.ts";
 
 // Every restart starts a thread.
 t.setTimeout(300_000);
@@ -123,17 +123,12 @@ t.test("a lost transaction costs a worker, and no entry is lost or done twice", 
 t.test("dryRun() refuses what would cost every node a worker", async (t) => {
   const node = await createNode(t);
   await node.execute([...EXHAUSTED, "CREATE TABLE u (a)"]);
-  const dryRun = (...statements: readonly SqlStatement[]) =>
-    node.store.dryRun(statements, { transaction: false, timeoutMs: PATIENT_MS, timeMs: 0 });
-  t.match(
-    checkStatement(LOSES.sql),
-    { ok: true, passes: Number.POSITIVE_INFINITY },
-    "so it is always tried out",
-  );
+  const dryRun = (...statements: readonly SqlStatement[]) => node.dryRun(statements);
+  t.match(checkStatement(LOSES.sql), { traits: { insert: null } }, "such a statement gets a dry run");
   const create = statement("CREATE TABLE w (a)");
   await t.rejects(dryRun(create, LOSES), { code: "too-expensive", message: /out of rowids/ });
   await t.resolves(dryRun(create, statement(INTO_FULL), statement("INSERT INTO u VALUES (1)")));
   t.same(await node.rows("SELECT count(*) FROM u"), [[0]]);
   t.match(await node.execute([INTO_FULL, "CREATE TABLE w (a)"]), [FAILED, { kind: "changed" }]);
-  t.equal(await countWorkers(node), 1);
+  t.equal(await countWorkers(node), 2, "only the dry run has cost one");
 });

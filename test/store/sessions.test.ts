@@ -3,7 +3,15 @@ import { SESSION_ANSWER_BYTES_MAX, SESSION_TTL_MS, SESSIONS_MAX } from "../../ag
 import type { CommandResult, SessionGuard } from "../../agent/store/data/types.ts";
 import { killWorker } from "./incidents.ts";
 import { getObject } from "./read-objects.ts";
-import { commandEntry, entry, objectsEntry, StoreNode, sessionEntry, timeOf } from "./store-node.ts";
+import {
+  commandEntry,
+  entry,
+  objectsEntry,
+  StoreNode,
+  sessionEntry,
+  sqlCommand,
+  timeOf,
+} from "./store-node.ts";
 
 // Some restarts start threads, which takes its time on a busy machine.
 t.setTimeout(300_000);
@@ -96,8 +104,7 @@ t.test("commands of a session", async (t) => {
   });
 
   t.test("dryRun() takes no sequence", async (t) => {
-    const statements = [{ sql: "INSERT INTO t VALUES (50, 50)", parameters: [] }];
-    await node.store.dryRun(statements, { transaction: false, timeoutMs: 10_000, timeMs: 0 });
+    await node.dryRunBatch([sqlCommand(0, ["INSERT INTO t VALUES (50, 50)"], false, { id, sequence: 50 })]);
     t.match(await execute(node, { id, sequence: 50 }, "INSERT INTO t VALUES (50, 50)"), [
       { kind: "changed" },
     ]);

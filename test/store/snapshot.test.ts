@@ -12,7 +12,7 @@ import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import type { ApplyJob, StoreJob } from "../../agent/store/worker/store-jobs.ts";
 import { interceptedDirectory } from "../platform/intercepted-directory.ts";
 import { copySnapshot, sha256, transfer } from "./copy-snapshot.ts";
-import { configurationEntry, ENDLESS, entry, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
+import { configurationEntry, ENDLESS, entry, StoreNode } from "./store-node.ts";
 
 const BIG = "INSERT INTO t SELECT hex(randomblob(400)) FROM (VALUES (1), (2), (3), (4), (5), (6), (7), (8))";
 const GONE = { code: "snapshot-gone" };
@@ -23,11 +23,6 @@ async function createNode(t: Test, rows = 20): Promise<StoreNode> {
   await node.execute(["CREATE TABLE t (a)"]);
   for (let nth = 0; nth < rows; nth += 1) await node.execute([BIG]);
   return node;
-}
-
-/** A dry run commits first what is applied, and is answered after the report of it. */
-async function commit({ store }: StoreNode): Promise<void> {
-  await store.dryRun([statement("SELECT 1")], { transaction: false, timeoutMs: PATIENT_MS, timeMs: 1 });
 }
 
 async function hashes(node: StoreNode): Promise<SnapshotManifest["files"]> {
@@ -84,7 +79,7 @@ t.test("openSnapshot()", async (t) => {
     const receiver = await other.store.receiveSnapshot(snapshot);
     await copySnapshot(snapshot, receiver, async () => {
       await node.execute([BIG]);
-      await commit(node);
+      await node.commit();
     });
     t.ok(node.store.applied.index > position.index + 10, `writes went on to ${node.store.applied.index}`);
     t.same(await node.store.checkpoint(), position, "a checkpoint waits");
@@ -130,7 +125,7 @@ t.test("openSnapshot()", async (t) => {
     const large = `INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT ${PINNED_WAL_FRAMES_MIN / 16}) SELECT zeroblob(4000) FROM c`;
     const writeLarge = async () => {
       await node.execute([large]);
-      await commit(node);
+      await node.commit();
     };
     await writeLarge();
     t.equal((await snapshot.read("app.db", 0, 100)).byteLength, 100);

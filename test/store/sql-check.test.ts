@@ -1,6 +1,5 @@
 import t from "tap";
 import { TOKENS_MAX } from "../../agent/store/data/limits.ts";
-import { traitsOf } from "../../agent/store/sql/request-check.ts";
 import { checkStatement } from "../../agent/store/sql/sql-check.ts";
 
 const TRIGGER =
@@ -184,93 +183,6 @@ t.test("checkStatement() tells what holds for the statements behind it", async (
 t.test("checkStatement() passes everything else on, and tells what only reads", async (t) => {
   for (const sql of ACCEPTED.reads) t.match(checkStatement(sql), { ok: true, isReadOnly: true }, sql);
   for (const sql of ACCEPTED.writes) t.match(checkStatement(sql), { ok: true, isReadOnly: false }, sql);
-});
-
-/** `part` so often, with || between. */
-function joined(part: string, count: number): string {
-  return Array.from({ length: count }, () => part).join(" || ");
-}
-
-const BOUNDED = [
-  "INSERT INTO t VALUES (1), (2)",
-  "INSERT INTO t VALUES ('SELECT') ON CONFLICT DO UPDATE SET a = excluded.a RETURNING *",
-  "REPLACE INTO t (a) VALUES (?)",
-  'INSERT INTO "select" ("from", [in]) VALUES (1, 2) -- SELECT',
-  "UPDATE t SET a = a + 1 WHERE b IN (1, 2) AND c NOT IN (3)",
-  "DELETE FROM t",
-  "delete from t where a like '%x%'",
-  "INSERT INTO t VALUES (lower(hex(randomblob(16))), trim(?), hex(?1), quote(a), zeroblob(1024))",
-  "INSERT INTO t VALUES (?1, :a, ?1) ON CONFLICT DO UPDATE SET a = ?1, b = :a || b, c = coalesce(c, 0) + 1",
-  "CREATE TABLE t (a VARCHAR (20) PRIMARY KEY, b CHECK (length(b) < 9), c DEFAULT (hex(randomblob(8))))",
-  "CREATE TABLE t (a CHECK (a IN (1, 2)))",
-  `UPDATE t SET a = ${joined("a", 16)}`,
-  `UPDATE t SET a = b || ${joined("'x'", 15)}`,
-  `UPDATE t SET a = ${joined("'x'", 900)} WHERE b = ?`,
-  `DELETE FROM t WHERE a IN (${"'x', ".repeat(9999)} 1)`,
-  `INSERT INTO t VALUES (${joined("'line' || char(10)", 90)})`,
-  `INSERT INTO t VALUES ${"(NULL, 1), ".repeat(9999)} (NULL, 1)`,
-  "CREATE INDEX i ON t (a)",
-  "CREATE VIRTUAL TABLE f USING fts5 (a)",
-  "ALTER TABLE t DROP COLUMN a",
-  "DROP TABLE t",
-  "ANALYZE",
-  "REINDEX",
-  "PRAGMA user_version = 5",
-  "VALUES (1), (2)",
-  "EXPLAIN SELECT 1",
-  "NONSENSE",
-  TRIGGER,
-].map((sql) => [sql, true] as const);
-const UNBOUNDED = [
-  "SELECT 1",
-  "INSERT INTO t SELECT * FROM t",
-  "INSERT INTO t VALUES ((SELECT 1))",
-  "INSERT INTO t VALUES (/**/(sElEcT 1))",
-  "WITH c (x) AS (VALUES (1)) INSERT INTO t VALUES (1)",
-  "WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c) DELETE FROM t WHERE a IN c",
-  "UPDATE t SET a = 1 FROM u",
-  "UPDATE t SET a = (SELECT max(a) FROM t)",
-  "DELETE FROM t WHERE a IN endless_view",
-  "DELETE FROM t WHERE a NOT IN main.endless_view",
-  "DELETE FROM t WHERE a IN json_each('[1]')",
-  'DELETE FROM t WHERE a IN "endless view"',
-  "DELETE FROM t WHERE ?1in endless_view",
-  "DELETE FROM t WHERE EXISTS (SELECT 1)",
-  "DELETE FROM t RETURNING (SELECT 1)",
-  "INSERT INTO t VALUES (instr(?, ?))",
-  "INSERT INTO t VALUES (REPLACE (a, b, c), 1)",
-  "INSERT INTO t VALUES (zeroblob(16000000))",
-  "INSERT INTO t VALUES (randomblob(?))",
-  "INSERT INTO t VALUES (hex(hex(a)))",
-  "INSERT INTO t VALUES (hex(randomblob(16) || a))",
-  'INSERT INTO t VALUES (quote("quote"(a)))',
-  "INSERT INTO t VALUES (trim(a, b))",
-  "INSERT INTO t VALUES (printf('%1000000d', 1))",
-  "UPDATE t SET a = json_set(a, '$.b', 1)",
-  "DELETE FROM t WHERE a LIKE b",
-  "DELETE FROM t WHERE a LIKE '%' || ?",
-  `DELETE FROM t WHERE a GLOB '${"*a".repeat(40)}'`,
-  `INSERT INTO t VALUES ${"(?1),".repeat(17)} (1)`,
-  `INSERT INTO t VALUES ${"(:large),".repeat(17)} (1)`,
-  `INSERT INTO t VALUES (${Array.from({ length: 17 }, (_, nth) => `?${"0".repeat(nth)}1`).join(", ")})`,
-  `UPDATE t SET a = ${joined("a", 17)}`,
-  `UPDATE t SET a = ${joined("a", 900)}`,
-  `UPDATE t SET a = ${joined("'' || a", 10)}`,
-  `UPDATE t SET a = b || ${joined("'x'", 900)}`,
-  `DELETE FROM t WHERE ${joined("(a)", 17)} = 'x'`,
-  `UPDATE t SET a = a IN (${"a + 1, ".repeat(9999)} 1)`,
-  `INSERT INTO t VALUES (${joined("?", 1100)})`,
-  `INSERT INTO t VALUES (1) ON CONFLICT DO UPDATE SET a = ${joined("a", 17)}`,
-  "CREATE TABLE t (a CHECK (a LIKE b))",
-  "CREATE INDEX i ON t (instr(a, b))",
-  "CREATE TABLE u AS SELECT 1",
-  "CREATE TRIGGER g AFTER INSERT ON t BEGIN SELECT 1; END",
-].map((sql) => [sql, false] as const);
-
-t.test("checkStatement() tells whose work is bounded by its text and one pass", async (t) => {
-  for (const [sql, isBounded] of [...BOUNDED, ...UNBOUNDED]) {
-    t.equal(traitsOf([checkStatement(sql)], [{ sql, parameters: [] }]).isBounded, isBounded, sql);
-  }
 });
 
 t.test("checkStatement() takes time in proportion to the text", async (t) => {

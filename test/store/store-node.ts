@@ -4,11 +4,13 @@ import { join } from "node:path";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { Logger } from "../../agent/platform/logger.ts";
 import { COMMAND } from "../../agent/store/command.ts";
+import { QUERY_MEMORY_MAX, WRITTEN_BYTES_MAX } from "../../agent/store/data/limits.ts";
 import type { ObjectWrite } from "../../agent/store/data/objects.ts";
 import type {
   Command,
   CommandResult,
   SessionGuard,
+  SqlCommand,
   SqlStatement,
   SqlValue,
   StatementResult,
@@ -16,7 +18,7 @@ import type {
 } from "../../agent/store/data/types.ts";
 import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { quoteName } from "../../agent/store/sql/sql-tokens.ts";
-import type { Store } from "../../agent/store/store.ts";
+import type { DryRunLimit, DryRunOptions, DryRunResult, Store } from "../../agent/store/store.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import "./keep-sqlite.ts";
 
@@ -39,21 +41,26 @@ export function statement(sql: string, parameters: SqlStatement["parameters"] = 
   return { sql, parameters };
 }
 
-/** The entry at `index`: its time and seed follow from it, as if one leader had proposed them all. */
-export function entry(
+/** The entry at `index`, with an SQL command. */
+export function entry(...command: Parameters<typeof sqlCommand>): StoreEntry {
+  return commandEntry(command[0], sqlCommand(...command));
+}
+
+/** The time and seed follow from `index`, as if one leader had proposed all commands. */
+export function sqlCommand(
   index: number,
   statements: readonly (string | SqlStatement)[],
   transaction = false,
   session: SessionGuard | null = null,
-): StoreEntry {
-  return commandEntry(index, {
+): SqlCommand {
+  return {
     kind: "sql",
     timeMs: timeOf(index),
     session,
     seed: Uint8Array.from({ length: 16 }, (_, at) => (index * 31 + at * 7) & 0xff),
     transaction,
     statements: statements.map((each) => (typeof each === "string" ? statement(each) : each)),
-  });
+  };
 }
 
 export function sessionEntry(index: number): StoreEntry {
@@ -86,6 +93,10 @@ export function timeOf(index: number): number {
 export function logOf(...commands: readonly (string | readonly string[])[]): StoreEntry[] {
   return commands.map((sql, nth) => entry(nth + 1, typeof sql === "string" ? [sql] : sql));
 }
+
+type DryRunSettings = DryRunLimit & Pick<DryRunOptions, "timeoutMs" | "blockedMs">;
+type Tried = DryRunSettings & Pick<SqlCommand, "transaction" | "timeMs">;
+const DEFAULT_LIMIT = { bytesMax: WRITTEN_BYTES_MAX, mayGrow: true, memoryBytesMax: QUERY_MEMORY_MAX };
 
 /** A store on real files, that can be closed and opened again. */
 export class StoreNode {
@@ -144,6 +155,25 @@ export class StoreNode {
   async applyNext(create: (index: number) => StoreEntry): Promise<CommandResult> {
     const [result = []] = await this.store.apply([create(this.store.applied.index + 1)]);
     return result;
+  }
+
+  /** The dry run of one command. Rejects if it does not pass. */
+  async dryRun(statements: readonly (string | SqlStatement)[], options: Partial<Tried> = {}): Promise<void> {
+    const { transaction = false, timeMs = 0, ...limits } = options;
+    const { error } = await this.dryRunBatch([{ ...sqlCommand(0, statements, transaction), timeMs }], limits);
+    if (error !== null) throw error;
+  }
+
+  dryRunBatch(commands: readonly SqlCommand[], options: Partial<DryRunSettings> = {}): Promise<DryRunResult> {
+    const { timeoutMs = PATIENT_MS, blockedMs = () => 0, ...limit } = options;
+    return this.store.dryRun(commands, { timeoutMs, blockedMs, limit: { ...DEFAULT_LIMIT, ...limit } });
+  }
+
+  /** Commits what is applied, without a checkpoint. A dry run that changes the schema has that effect. */
+  async commit(): Promise<void> {
+    await this.dryRun(["CREATE TABLE rolled_back (a)"]);
+    // The worker commits after it has answered.
+    await this.rows("SELECT 1");
   }
 
   /** The result of one statement of its own. */

@@ -11,7 +11,7 @@ import { tokenizeSql } from "../../agent/store/sql/tokenize-sql.ts";
 import { prepareLoad, readPieces } from "../../agent/store/worker/load-pieces.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { transfer } from "./copy-snapshot.ts";
-import { commandEntry, PATIENT_MS, StoreNode, sessionEntry, statement, timeOf } from "./store-node.ts";
+import { commandEntry, StoreNode, sessionEntry, statement, timeOf } from "./store-node.ts";
 
 /** One of each kind that a schema may have, and values that are easily changed on their way. */
 const EVERYTHING = [
@@ -230,8 +230,7 @@ t.test("vacuum() gives free pages back, and the checksums follow", async (t) => 
 
 t.test("dryRun() refuses a write that must not grow the database, and does", async (t) => {
   const node = await createNode(t, ["CREATE TABLE t AS SELECT zeroblob(100000) AS a"]);
-  const options = { transaction: false, timeoutMs: PATIENT_MS, timeMs: 0, mayGrow: false };
-  const dryRun = (sql: string) => node.store.dryRun([statement(sql)], options);
+  const dryRun = (sql: string) => node.dryRun([sql], { mayGrow: false });
   await t.rejects(dryRun("UPDATE t SET a = zeroblob(200000)"), { code: "disk-full" });
   for (const sql of ["UPDATE t SET a = NULL", "DELETE FROM t", "DROP TABLE t"])
     await t.resolves(dryRun(sql), sql);
@@ -242,11 +241,10 @@ t.test("dryRun() takes no more memory than the smallest member has", async (t) =
   const sorted =
     "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 400) SELECT zeroblob(100000) || i FROM n ORDER BY 1";
   const write = [statement(`CREATE TABLE t AS ${sorted}`)];
-  const options = { transaction: false, timeoutMs: PATIENT_MS, timeMs: 0 };
-  await t.rejects(node.store.dryRun(write, { ...options, memoryBytesMax: 32 * 2 ** 20 }), {
+  await t.rejects(node.dryRun(write, { memoryBytesMax: 32 * 2 ** 20 }), {
     code: "query-failed",
   });
-  await t.resolves(node.store.dryRun(write, options));
+  await t.resolves(node.dryRun(write));
 });
 
 t.test("backUp() leaves nothing where it fails", async (t) => {

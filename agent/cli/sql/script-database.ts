@@ -70,7 +70,7 @@ export class ScriptDatabase {
     if (!check.ok || check.answer !== null) return;
     const found = switchOf(sql);
     if (found?.name === "foreign_keys") this.#areKeysOff ||= !found.isOn;
-    else if (this.#areKeysOff || isOfDump(sql, check)) this.#carryOut(check.sql);
+    else if (this.#areKeysOff || isOfDump(check)) this.#carryOut(check.sql);
     else throw needsKeys(sql);
   }
 

@@ -60,14 +60,8 @@ export class LocalDatastore implements Datastore {
     switch (kind) {
       case "revision":
         return { kind, revision: store[question.space].revision };
-      case "tables": {
-        const { tables } = store.data;
-        // `write-plan.ts` compares the names in lower case.
-        const actingOnDelete = [...tables].flatMap(([name, { actsOnDelete }]) =>
-          actsOnDelete ? name.toLowerCase() : [],
-        );
-        return { kind, actingOnDelete, hasSequences: tables.has("sqlite_sequence") };
-      }
+      case "tables":
+        return { kind, actingOnDelete: store.schema.actingOnDelete, hasSequences: store.schema.hasSequences };
       case "files":
         await question.use(store);
         return { kind };

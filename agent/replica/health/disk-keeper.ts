@@ -5,7 +5,7 @@ import type { MemberId } from "../../raft/types.ts";
 import type { CommandDraft } from "../command-draft.ts";
 import { isBehind } from "../consensus/apply-lag.ts";
 import { describeRoom } from "../disk-state.ts";
-import { WHOLE_DRY_RUN_MS } from "../member/dry-run-rules.ts";
+import { INDIVISIBLE_DRY_RUN_MS } from "../member/dry-run-rules.ts";
 import type { Leadership } from "../member/leadership.ts";
 import type { Proposer } from "../member/proposer.ts";
 import type { Replica } from "../member/replica.ts";
@@ -178,7 +178,7 @@ function successorAmong(
 }
 
 /** Longer than an entry may take that is long by right, such as an index over a large table: then writes wait for it. */
-const REFUSED_MS = 1.25 * WHOLE_DRY_RUN_MS;
+const REFUSED_MS = 1.25 * INDIVISIBLE_DRY_RUN_MS;
 
 interface StoreProgressKeeperOptions {
   readonly replica: Pick<Replica, "applyingTo"> & {

@@ -63,7 +63,7 @@ export class SpaceGuard {
   mayFreeSpace(draft: CommandDraft): boolean {
     switch (draft.kind) {
       case "sql":
-        return draft.traits.mayRemove;
+        return draft.traits.some(({ mayRemove }) => mayRemove);
       case "objects":
         return draft.writes.every(({ kind }) => kind !== "put");
       case "kv":

@@ -1,90 +1,52 @@
-import { APPLY_PATIENCE_MS, WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
-import type { LogPosition, SqlStatement } from "../../store/data/types.ts";
+import { PAGE_BYTES, WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
+import { parameterBytes } from "../../store/data/result-budget.ts";
 import { hasSwitch } from "../../store/sql/sql-switches.ts";
-import { mayWriteMuch, probesOf } from "../../store/sql/write-bound.ts";
 import type { Store } from "../../store/store.ts";
-import type { CommandDraft } from "../command-draft.ts";
+import type { SqlDraft } from "../command-draft.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 
-/** What a write may take on the leader when it is tried out; on a slower node it takes longer, but it ends. */
+/** The timeout of a dry run. A write that passes may take longer on a slower node, but it ends. */
 export const DRY_RUN_MS = 5_000;
+/** The timeout for an indivisible write, such as an index on a large table. Other writes wait that long, too. */
+export const INDIVISIBLE_DRY_RUN_MS = 60_000;
+
+/** A new row changes one page of each B-tree, and may split off another. */
+const PAGES_PER_ROW = 2;
+
+/** True for a schema change that a client cannot split. That includes rebuilding a table with foreign keys off. */
+export function isIndivisible(draft: SqlDraft): boolean {
+  const { traits } = draft;
+  if (!traits.some(({ mayChangeSchema }) => mayChangeSchema)) return false;
+  return traits.every(({ isIndivisible }) => isIndivisible) || hasSwitch(draft);
+}
+
 /**
- * The same for an index over a large table and the like, which cannot be done in pieces: as long as its client waits for it, and so long
- * do the others.
+ * The most bytes that a write can put on disk, if it only inserts constants into plain tables. Such a write needs no dry run, because its
+ * time and memory are in proportion to its size. Infinite for any other write.
  */
-export const WHOLE_DRY_RUN_MS = 60_000;
-
-export type SqlDraft = Extract<CommandDraft, { kind: "sql" }>;
-
-/** Of a write that is tried out. */
-interface DryRunLimits {
-  readonly timeoutMs: number;
-  /** How long others wait for it. */
-  readonly patienceMs: number;
-  /** What it may write. */
-  readonly bytesMax: number;
+export function insertedBytesMax(
+  { statements, traits }: SqlDraft,
+  { schema, dataBytes }: Pick<Store, "schema" | "dataBytes">,
+): number {
+  let [changedPages, newBytes] = [0, 0];
+  for (const [nth, { sql, parameters }] of statements.entries()) {
+    const { insert = null, table: name = null } = traits[nth] ?? {};
+    const table = name === null ? undefined : schema.plainTables.get(name);
+    if (insert === null || table === undefined) return Number.POSITIVE_INFINITY;
+    const givenBytes = Buffer.byteLength(sql) + insert.parameterUses * parameterBytes(parameters);
+    changedPages += table.copies * insert.rows * PAGES_PER_ROW;
+    newBytes += table.copies * (givenBytes + insert.rows * table.defaultBytes);
+  }
+  return Math.min(dataBytes, changedPages * PAGE_BYTES) + newBytes;
 }
 
-interface DryRunRulesOptions {
-  readonly consensus: { readonly raft: Pick<Consensus["raft"], "term" | "lastIndex" | "termAt"> };
-  readonly store: Pick<Store, "data" | "triggerCost">;
-  readonly appliedIndex: () => number;
+/** True if no unapplied entry can change the schema: the leader's last schema change is applied, and so are all entries of earlier leaders. */
+export function isSchemaFinal(raft: Consensus["raft"], appliedIndex: number, schemaIndex: number): boolean {
+  const next = appliedIndex + 1;
+  return next > raft.lastIndex || (next > schemaIndex && raft.termAt(next) === raft.term);
 }
 
-/** Which writes the leader tries out before they enter the log, since they may take for ever, and how far they may go then. */
-export class DryRunRules {
-  readonly #options: DryRunRulesOptions;
-  /** Until this one is applied, the store cannot say what a plain write may run besides. */
-  #lastOfSchema: LogPosition = { index: 0, term: 0 };
-
-  constructor(options: DryRunRulesOptions) {
-    this.#options = options;
-  }
-
-  /** As far as is known now: once more is applied, it may be plain after all. */
-  mustBeTried(draft: SqlDraft): boolean {
-    const { isBounded, writes } = draft.traits;
-    return !isBounded || mayWriteMuch(writes, this.#options.store.data) || this.#mayHaveTriggerCost(draft);
-  }
-
-  /** What spares a write the dry run that `mustBeTried` asks for: see `SqlCommand.probes`. Null if nothing does. */
-  probesOf(draft: SqlDraft): readonly SqlStatement[] | null {
-    if (!draft.traits.isBounded || this.#mayHaveTriggerCost(draft)) return null;
-    return probesOf(draft.traits.writes, this.#options.store.data);
-  }
-
-  limitsOf(draft: SqlDraft): DryRunLimits {
-    const { isBounded, mayChangeSchema, writes } = draft.traits;
-    // An index runs no trigger, and checks no foreign key.
-    const isIndex = writes.every(({ shape }) => shape.reach === "all");
-    // A table that is made anew with foreign keys off cannot be filled piece by piece either.
-    const isPlain = isBounded && (isIndex || !this.#hasTriggerCost(draft));
-    const isWhole = mayChangeSchema && (isPlain || hasSwitch(draft));
-    if (!isWhole)
-      return { timeoutMs: DRY_RUN_MS, patienceMs: APPLY_PATIENCE_MS, bytesMax: WRITTEN_BYTES_MAX };
-    // Who has the file has room for it once more: a copy from another node takes as much.
-    const bytesMax = Math.max(WRITTEN_BYTES_MAX, this.#options.store.data.bytes);
-    return { timeoutMs: WHOLE_DRY_RUN_MS, patienceMs: WHOLE_DRY_RUN_MS, bytesMax };
-  }
-
-  /** To be called for each write that has entered the log. */
-  entered(draft: CommandDraft, position: LogPosition): void {
-    const bringsDatabase = draft.kind === "load" && draft.piece === null;
-    const mayChange = bringsDatabase || (draft.kind === "sql" && draft.traits.mayChangeSchema);
-    if (mayChange) this.#lastOfSchema = position;
-  }
-
-  #mayHaveTriggerCost(draft: SqlDraft): boolean {
-    const { raft } = this.#options.consensus;
-    const next = this.#options.appliedIndex() + 1;
-    // What the leaders before this one have put into the log may change the schema, too.
-    const hasInherited = next <= raft.lastIndex && raft.termAt(next) !== raft.term;
-    const hasOwn = this.#lastOfSchema.term === raft.term && next <= this.#lastOfSchema.index;
-    return hasInherited || hasOwn || this.#hasTriggerCost(draft);
-  }
-
-  #hasTriggerCost({ traits }: SqlDraft): boolean {
-    const { triggerCost } = this.#options.store;
-    return triggerCost === "of-any-write" || (triggerCost === "of-removals" && traits.mayRemove);
-  }
+/** An indivisible write may rewrite the whole database. Every node needs that much free space for a snapshot anyway. */
+export function writtenBytesMax(draft: SqlDraft, { dataBytes }: Pick<Store, "dataBytes">): number {
+  return Math.max(WRITTEN_BYTES_MAX, isIndivisible(draft) ? dataBytes : 0);
 }

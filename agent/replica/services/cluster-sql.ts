@@ -26,7 +26,7 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       const plan = planWrite(statements, checks, { isAsked, ...known });
       const { accepted, transaction } = plan;
       if (accepted.length === 0) return plan.complete([]);
-      const traits = traitsOf(plan.checks, accepted);
+      const traits = traitsOf(plan.checks);
       const result = await datastore.write(
         { kind: "sql", session, transaction, statements: accepted, traits },
         deadline,

@@ -115,7 +115,7 @@ function goesAsItIs(check: SqlCheck, statement: SqlStatement | undefined): boole
 
 /** As each dump of a database does that has had a table with AUTOINCREMENT, though it may have none any more. */
 function clearsSequences(check: SqlCheck): boolean {
-  return check.ok && check.writes.reach === "deleted" && check.writes.table === "sqlite_sequence";
+  return check.ok && check.traits.verb === "DELETE" && check.traits.table === "sqlite_sequence";
 }
 
 function makesSequences(statements: readonly SqlStatement[]): boolean {
@@ -198,7 +198,7 @@ function findRelaxed(
   let [from, to, lastDrop] = [statements.length, -1, -1];
   for (const [nth, { sql }] of statements.entries()) {
     const check = checks[nth];
-    if (!check?.ok || !check.mayChangeSchema) continue;
+    if (!check?.ok || !check.traits.mayChangeSchema) continue;
     const { verb, tokens, isExplain } = readSqlShape(sql, TOKENS_OF_NAMING);
     if (isExplain) continue;
     const name = tokens.text(tokens.length - 1).toLowerCase();
@@ -229,22 +229,17 @@ function madeTable(tokens: SqlTokens): string {
 /** Makes tables with foreign keys, perhaps in the place of others, puts rows in, and takes none away. */
 function isDump(statements: readonly SqlStatement[], checks: readonly SqlCheck[]): boolean {
   const hasKeys = (check: SqlCheck, nth: number): boolean =>
-    check.ok && check.mayChangeSchema && /\breferences\b/i.test(statements[nth]?.sql ?? "");
+    check.ok && check.traits.mayChangeSchema && /\breferences\b/i.test(statements[nth]?.sql ?? "");
   const first = checks.findIndex(hasKeys);
-  const isFilled = checks.some((check, nth) => nth > first && check.ok && check.writes.rows > 0);
-  return (
-    first >= 0 &&
-    isFilled &&
-    statements.length + 2 <= STATEMENTS_MAX &&
-    checks.every((check, nth) => isOfDump(statements[nth]?.sql ?? "", check))
-  );
+  const isFilled = checks.some((check, nth) => nth > first && check.ok && check.traits.verb === "INSERT");
+  return first >= 0 && isFilled && statements.length + 2 <= STATEMENTS_MAX && checks.every(isOfDump);
 }
 
 /** True if a statement takes no rows away, nor changes any: then foreign keys may as well be checked once, at the end. */
-export function isOfDump(sql: string, check: SqlCheck): boolean {
-  if (!check.ok || readSqlShape(sql, 2).verb === "DROP") return true;
-  const { reach, table } = check.writes;
-  return reach === "none" || (reach === "all" && !check.mayRemove) || table === "sqlite_sequence";
+export function isOfDump(check: SqlCheck): boolean {
+  if (!check.ok) return true;
+  const { verb, mayRemove, table } = check.traits;
+  return !mayRemove || verb === "DROP" || table === "sqlite_sequence";
 }
 
 /** As many as DROP TABLE and ALTER TABLE ... RENAME TO have, and more. */

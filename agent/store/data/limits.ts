@@ -57,8 +57,6 @@ export interface ResultLimits {
 export const QUERY_RESULT_LIMITS: ResultLimits = { rows: 100_000, bytes: 8 * 1024 * 1024 };
 /** Of a command: many are answered at once. The same on all nodes for ever: it decides results. */
 export const COMMAND_RESULT_LIMITS: ResultLimits = { rows: 10_000, bytes: 1024 * 1024 };
-/** Of all `SqlCommand.probes` of a command. The same on all nodes for ever: it decides results. */
-export const PROBE_LIMITS: ResultLimits = { rows: 256, bytes: 256 * 1024 };
 /** Results of commands that gather in the worker before they are sent. */
 export const RESULT_MESSAGE_BYTES_MAX = 1024 * 1024;
 
@@ -73,8 +71,6 @@ export const QUERY_MEMORY_MAX = fitToMemory(256 * 1024 * 1024);
  * write-ahead log, and memory for the pages as they were. A little more than what is written shows, for some pages are never spilled.
  */
 export const WRITTEN_BYTES_MAX = 64 * 1024 * 1024;
-/** What may be rewritten again and again by one entry that is not tried out: some seconds of copying in memory. */
-export const REWRITTEN_BYTES_MAX = 4 * 1024 * 1024 * 1024;
 /** What entries may spill before they are committed together, so that the write-ahead log keeps near `WAL_FRAMES_MAX`. */
 export const COMMIT_WRITTEN_BYTES_MAX = 16 * 1024 * 1024;
 

@@ -65,6 +65,11 @@ export class SqliteError extends Error {
     return this.resultCode === SQLITE_CORRUPT_VTAB;
   }
 
+  /** True if reading or writing a file failed. */
+  get isIoError(): boolean {
+    return this.primaryCode === SQLITE_IOERR && this.resultCode !== SQLITE_IOERR_NOMEM;
+  }
+
   /** True if the file is not a sound database. */
   get isDamage(): boolean {
     if (this.isBrokenIndex) return false;
@@ -75,6 +80,7 @@ export class SqliteError extends Error {
 export const SQLITE_OK = 0;
 export const SQLITE_ERROR = 1;
 export const SQLITE_NOMEM = 7;
+const SQLITE_IOERR = 10;
 export const SQLITE_CORRUPT = 11;
 export const SQLITE_FULL = 13;
 export const SQLITE_TOOBIG = 18;
@@ -86,6 +92,7 @@ export const SQLITE_ROW = 100;
 export const SQLITE_DONE = 101;
 /** Extended. */
 const SQLITE_CORRUPT_VTAB = 267;
+const SQLITE_IOERR_NOMEM = 3082;
 
 /**
  * An allow-list: a code not known here stops the store, which is safe. SQLITE_FULL is among them because a full

@@ -1,6 +1,6 @@
 import { LruCache } from "../../platform/lru-cache.ts";
 import { STATEMENT_CACHE_BYTES_MAX, STATEMENT_CACHE_COUNT_MAX } from "../data/limits.ts";
-import { readSqlShape } from "../sql/sql-shape.ts";
+import { changesSchema, readSqlShape } from "../sql/sql-shape.ts";
 import type { EngineInternals } from "./engine-internals.ts";
 import type { PreparedStatement } from "./prepared-statement.ts";
 import type { SqliteConnection } from "./sqlite-connection.ts";
@@ -14,9 +14,6 @@ export interface CachedStatement {
 
 /** The store writes only to reserved tables, which a user may not name. So within one file, no text that writes rows has both authors. */
 type Author = "user" | "store";
-
-/** After these SQLite compiles every statement again, when it is used next. */
-const SCHEMA_VERBS: ReadonlySet<string> = new Set(["CREATE", "DROP", "ALTER", "ANALYZE", "REINDEX"]);
 
 /** Longer texts are compiled for one use: they are bulk loads with their values inside, never to come again. */
 const CACHED_TEXT_MAX = 16 * 1024;
@@ -73,9 +70,4 @@ export class StatementCache {
     if (sql.length <= CACHED_TEXT_MAX) this.#statements.set(sql, statement, sql.length);
     return statement;
   }
-}
-
-/** True if a statement with this verb may change the schema or the planner's statistics. */
-export function changesSchema(verb: string): boolean {
-  return SCHEMA_VERBS.has(verb);
 }

@@ -1,6 +1,5 @@
 import { isUtf8 } from "node:buffer";
 import fs, { closeSync, openSync, renameSync, writeFileSync } from "node:fs";
-import { refillOf } from "../apply/schema-traits.ts";
 import { SqliteError, toErrorResult } from "../data/statement-error.ts";
 import type { SqlValue } from "../data/types.ts";
 import { requireSound } from "../engine/database-check.ts";
@@ -179,4 +178,16 @@ function literalOf(value: SqlValue): string {
   const bytes = Buffer.from(value.buffer, value.byteOffset, value.byteLength);
   const isPlain = isUtf8(bytes) && !bytes.includes(0) && !bytes.includes(CARRIAGE_RETURN);
   return isPlain ? quoteText(bytes.toString()) : `CAST(X'${bytes.toString("hex")}' AS TEXT)`;
+}
+
+/**
+ * How to refill the virtual table that `sql` creates: by inserting its rows, or by the FTS5 command `rebuild`. Null if neither works, as for
+ * a contentless index, or a table that only shows the rows of another.
+ */
+function refillOf(sql: string): "rows" | "rebuild" | null {
+  if (!/\bfts5\s*\(/i.test(sql)) return null;
+  // FTS5 accepts any prefix of the option `content`.
+  const content = sql.split(/[(,]\s*c\w*\s*=\s*/i)[1];
+  if (content === undefined) return "rows";
+  return /^(?:''|"")/.test(content) ? null : "rebuild";
 }

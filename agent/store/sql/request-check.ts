@@ -1,12 +1,11 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { REQUEST_BYTES_MAX, STATEMENTS_MAX, TOKENS_MAX } from "../data/limits.ts";
-import { parameterBytes, requestBytes } from "../data/result-budget.ts";
+import { requestBytes } from "../data/result-budget.ts";
 import { errorResult } from "../data/statement-error.ts";
 import type { CommandResult, SqlStatement, StatementResult } from "../data/types.ts";
 import { checkStatement, type SqlCheck, TOO_MANY_TOKENS } from "./sql-check.ts";
-import { PASSES_MAX } from "./sql-costs.ts";
 import { COUNTED_VERBS, readSqlShape } from "./sql-shape.ts";
-import type { Write } from "./write-bound.ts";
+import type { WriteTraits } from "./write-traits.ts";
 
 /**
  * What the check of each statement says. Throws `too-large` if the request breaks a bound, and `wrong-shape` for a misplaced `expect`.
@@ -46,48 +45,9 @@ function tooLarge(message: string): TrivetError {
   return new TrivetError("too-large", message);
 }
 
-/** What an entry with some statements may do. */
-export interface EntryTraits {
-  /** False if their work together is not plainly bounded: then `Store.dryRun` should try them before they are proposed. */
-  readonly isBounded: boolean;
-  /** True if rows may leave a table, or their keys may change. */
-  readonly mayRemove: boolean;
-  /** True if one may bring what makes others do more than their text shows: see `Store.triggerCost`. */
-  readonly mayChangeSchema: boolean;
-  /** Of each statement that is carried out: see `mayWriteMuch`. */
-  readonly writes: readonly Write[];
-}
-
-/** Of an entry without statements. */
-export const NO_TRAITS: EntryTraits = {
-  isBounded: true,
-  mayRemove: false,
-  mayChangeSchema: false,
-  writes: [],
-};
-
-/** `checks` are those of `statements`, which are all that it has. */
-export function traitsOf(checks: readonly SqlCheck[], statements: readonly SqlStatement[]): EntryTraits {
-  const passes = checks.reduce((sum, check) => sum + (check.ok ? check.passes : Number.POSITIVE_INFINITY), 0);
-  const writes: Write[] = [];
-  for (const [nth, { parameters }] of statements.entries()) {
-    const check = checks[nth];
-    if (check?.ok)
-      writes.push({ shape: check.writes, parameters, parameterBytes: parameterBytes(parameters) });
-  }
-  return {
-    isBounded: passes <= PASSES_MAX && !writesBehindChange(checks),
-    mayRemove: checks.some((check) => check.ok && check.mayRemove),
-    mayChangeSchema: checks.some((check) => check.ok && check.mayChangeSchema),
-    writes,
-  };
-}
-
-/** Then nobody can know before what they bring about besides their text. */
-function writesBehindChange(checks: readonly SqlCheck[]): boolean {
-  const change = checks.findIndex((check) => check.ok && check.mayChangeSchema);
-  if (change < 0) return false;
-  return checks.slice(change).some((check) => check.ok && !check.isReadOnly && !check.mayChangeSchema);
+/** The traits of each statement that passed its check. */
+export function traitsOf(checks: readonly SqlCheck[]): readonly WriteTraits[] {
+  return checks.filter((check) => check.ok).map(({ traits }) => traits);
 }
 
 /** A query request: what SQLite is asked, and the answers that are certain before. */

@@ -11,10 +11,9 @@ import {
   isPragmaOfOneNode,
   queryOfTableList,
 } from "./pragma-check.ts";
-import { countPasses, mayChangeSchema, mayRemove } from "./sql-costs.ts";
-import { FRAME, mayHoldQuotedText, readSqlShape, type SqlShape } from "./sql-shape.ts";
+import { FRAME, readSqlShape, type SqlShape } from "./sql-shape.ts";
 import type { SqlTokens } from "./sql-tokens.ts";
-import { readWriteShape, type WriteShape } from "./sql-writes.ts";
+import { readWriteTraits, type WriteTraits } from "./write-traits.ts";
 
 /**
  * What may become part of the log: SQL that does the same on every node, and that leaves alone what keeps the
@@ -42,12 +41,7 @@ type SqlVerdict =
       readonly isOfOneNode: boolean;
       /** True if it changes what the statements behind it do, see `SqlSwitch`: then its request is one transaction. */
       readonly isSwitch: boolean;
-      /** See `countPasses`. */
-      readonly passes: number;
-      readonly mayRemove: boolean;
-      /** True if it may bring what makes others do more than their text shows: see `Store.triggerCost`. */
-      readonly mayChangeSchema: boolean;
-      readonly writes: WriteShape;
+      readonly traits: WriteTraits;
     }
   | {
       readonly ok: false;
@@ -121,11 +115,7 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
     isNonsense: !reads && !WRITES.has(shape.verb),
     isOfOneNode,
     isSwitch,
-    // What follows a switch is checked as a whole, and a trigger is tried out to see whether it can work.
-    passes: isSwitch || mayHoldQuotedText(sql) ? Number.POSITIVE_INFINITY : countPasses(shape),
-    mayRemove: mayRemove(shape),
-    mayChangeSchema: mayChangeSchema(shape),
-    writes: readWriteShape(shape, sql.length),
+    traits: readWriteTraits(shape),
   };
 }
 

@@ -20,7 +20,14 @@ export interface SqlShape {
 /** Verbs after which sqlite3_changes() refers to this statement, and not to an earlier one. */
 export const COUNTED_VERBS: ReadonlySet<string> = new Set(["INSERT", "REPLACE", "UPDATE", "DELETE"]);
 
-/** Of no more than the first `countMax` tokens. */
+const SCHEMA_VERBS: ReadonlySet<string> = new Set(["CREATE", "DROP", "ALTER", "ANALYZE", "REINDEX"]);
+
+/** True if a statement with this verb may change the schema or the planner's statistics. */
+export function changesSchema(verb: string): boolean {
+  return SCHEMA_VERBS.has(verb);
+}
+
+/** Reads at most `countMax` tokens. */
 export function readSqlShape(sql: string, countMax?: number): SqlShape {
   const all = tokenizeSql(sql, countMax);
   const rest = all.slice(skipSemicolons(all, 0));

@@ -88,15 +88,13 @@ export class JobQueue {
     return jobs;
   }
 
-  /** All else goes before questions, which then see more, never less; but nothing is left behind by the end. */
+  /** Queries go after other jobs, so they see newer data. Closing goes last. */
   #takeNext(mayQueryBegin: boolean): StoreJob | undefined {
-    const first = this.#waiting.findIndex(({ kind }) => kind !== "question" && kind !== "close");
-    if (first >= 0) return this.#waiting.splice(first, 1)[0];
-    if (mayQueryBegin || this.#waiting.at(-1)?.kind === "close") return this.#waiting.shift();
-    const dryRun = this.#waiting.findIndex(
-      (job) => job.kind === "question" && job.question.kind === "dryRun",
+    const first = this.#waiting.findIndex((job) =>
+      job.kind === "question" ? job.question.kind === "dryRun" : job.kind !== "close",
     );
-    return dryRun < 0 ? undefined : this.#waiting.splice(dryRun, 1)[0];
+    if (first >= 0) return this.#waiting.splice(first, 1)[0];
+    return mayQueryBegin || this.#waiting.at(-1)?.kind === "close" ? this.#waiting.shift() : undefined;
   }
 }
 

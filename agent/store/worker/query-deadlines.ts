@@ -1,6 +1,7 @@
 import type { Clock, Timer } from "../../platform/clock.ts";
 import type { TrivetError } from "../../platform/trivet-error.ts";
 import { APPLY_PATIENCE_MS, HOLD_UP_MS_MIN, HOLD_UP_SHARE, SLOW_QUESTION_MS } from "../data/limits.ts";
+import type { DryRunOptions, StoreQueryOptions } from "../store.ts";
 import type { Question } from "../worker-protocol.ts";
 import type { JobQueue } from "./job-queue.ts";
 import {
@@ -13,12 +14,14 @@ import {
 } from "./store-jobs.ts";
 import type { WorkerKeeper } from "./worker-keeper.ts";
 
-/** What may end a question before its time. */
-export interface QuestionEnds {
-  /** Others have waited for it for `APPLY_PATIENCE_MS`. */
-  readonly othersWait?: AbortSignal | undefined;
-  /** Nobody waits for its answer any more. */
-  readonly unwanted?: AbortSignal | undefined;
+/** `blockedMs` marks a dry run. */
+export type QuestionOptions = StoreQueryOptions & Partial<Pick<DryRunOptions, "blockedMs">>;
+
+/** Writes that wait for the worker: a batch of entries, or a dry run. */
+interface Wait {
+  readonly sinceMs: number;
+  /** See `DryRunOptions`. */
+  readonly blockedMs: (() => number) | undefined;
 }
 
 /**
@@ -32,8 +35,7 @@ export class QueryDeadlines {
   readonly #stall: StallTimer;
   readonly #onResume: () => void;
   readonly #allowance: HoldUpAllowance;
-  /** Since when each batch of entries waits, the oldest first. */
-  readonly #waits = new Set<{ readonly sinceMs: number }>();
+  readonly #waits = new Set<Wait>();
   /** While no query may begin. */
   #pause: Timer | null = null;
 
@@ -64,16 +66,17 @@ export class QueryDeadlines {
     return this.#pause === null;
   }
 
-  /** The job of a question that has `timeoutMs` from now on, and less if one of `ends` is aborted. */
+  /** Creates the job of a question, and starts its timeout. */
   begin(
     question: Question,
-    timeoutMs: number,
     settling: Pick<QuestionJob, "resolve" | "reject">,
-    { othersWait, unwanted }: QuestionEnds = {},
+    { timeoutMs, unwanted, blockedMs }: QuestionOptions,
   ): QuestionJob {
     const timer = this.#clock.setTimer(timeoutMs, () => this.#onDeadline(job, timeoutMs));
+    const wait = blockedMs && this.holdUp(blockedMs);
     const cancel = (): void => {
       timer.cancel();
+      wait?.cancel();
       unwanted?.removeEventListener("abort", onUnwanted);
     };
     const job: QuestionJob = {
@@ -84,7 +87,6 @@ export class QueryDeadlines {
       isSettled: false,
       ...settling,
     };
-    othersWait?.addEventListener("abort", () => this.#onOthersWait(job, APPLY_PATIENCE_MS), { once: true });
     const onUnwanted = (): void => {
       // What is nearly done costs less than another thread.
       if (!job.isSettled) this.#clock.setTimer(SLOW_QUESTION_MS, () => this.#onDeadline(job, timeoutMs));
@@ -94,9 +96,9 @@ export class QueryDeadlines {
     return job;
   }
 
-  /** Entries wait from now on, until this is cancelled: what holds them up for too long is ended. */
-  holdUp(): Timer {
-    const wait = { sinceMs: this.#clock.nowMs() };
+  /** Writes wait for the worker until the timer is cancelled. A question that blocks them for too long is ended. */
+  holdUp(blockedMs?: () => number): Timer {
+    const wait = { sinceMs: this.#clock.nowMs(), blockedMs };
     this.#waits.add(wait);
     const look = (): void => {
       timer = this.#clock.setTimer(Math.max(SLOW_QUESTION_MS, this.#endHolder()), look);
@@ -113,7 +115,7 @@ export class QueryDeadlines {
 
   /** A question has come to its end by itself, after `ranMs`. */
   ended({ question }: QuestionJob, ranMs: number): void {
-    if (question.kind !== "dryRun" && ranMs >= SLOW_QUESTION_MS) this.#charge(this.#heldMs(ranMs));
+    if (question.kind !== "dryRun" && ranMs >= SLOW_QUESTION_MS) this.#charge(this.#heldMs(question, ranMs));
   }
 
   /** The thread ended by itself, busy with job `id`. True if that is the fault of a question. */
@@ -129,19 +131,21 @@ export class QueryDeadlines {
     const job = this.#jobs.sent(this.#keeper.runningJob);
     if (job?.kind !== "question") return APPLY_PATIENCE_MS;
     const { runningMs } = this.#keeper;
-    const heldMs = this.#heldMs(runningMs);
+    const heldMs = this.#heldMs(job.question, runningMs);
     const isQuery = job.question.kind !== "dryRun";
     const leftMs = (isQuery ? this.#allowance.leftMs(this.#clock.nowMs()) : APPLY_PATIENCE_MS) - heldMs;
     if (leftMs > 0 || runningMs < SLOW_QUESTION_MS) return leftMs;
     if (isQuery) this.#charge(heldMs);
-    this.#onOthersWait(job, heldMs);
+    const [ifRunning, otherwise] = [heldUpWrites(job.question, heldMs), waitedTooLong(job.question, heldMs)];
+    this.#giveUp(job, { ifRunning, else: otherwise });
     return APPLY_PATIENCE_MS;
   }
 
-  /** For how much of the last `ranMs` entries have waited. */
-  #heldMs(ranMs: number): number {
-    const [oldest] = this.#waits;
-    return oldest === undefined ? 0 : Math.min(ranMs, this.#clock.nowMs() - oldest.sinceMs);
+  /** For how much of the last `ranMs` writes have waited for the running question. A dry run does not wait for itself. */
+  #heldMs({ kind }: Question, ranMs: number): number {
+    const waitedMs = ({ sinceMs, blockedMs }: Wait): number =>
+      kind === "dryRun" && blockedMs !== undefined ? blockedMs() : this.#clock.nowMs() - sinceMs;
+    return Math.min(ranMs, Math.max(0, ...[...this.#waits].map(waitedMs)));
   }
 
   #charge(heldMs: number): void {
@@ -161,12 +165,6 @@ export class QueryDeadlines {
       ifRunning: ranTooLong(question, timeoutMs),
       else: waitedTooLong(question, timeoutMs),
     });
-  }
-
-  #onOthersWait(job: QuestionJob, waitedMs: number): void {
-    const { question } = job;
-    const ifRunning = heldUpWrites(question, waitedMs);
-    this.#giveUp(job, { ifRunning, else: waitedTooLong(question, waitedMs) });
   }
 
   #giveUp(job: QuestionJob, errors: { readonly ifRunning: TrivetError; readonly else: TrivetError }): void {

@@ -157,17 +157,6 @@ export function heldUpWrites({ kind }: Question, patienceMs: number): TrivetErro
       );
 }
 
-/** It was tried out, and would have written more than `bytesMax`. */
-export function wroteTooMuch(bytesMax: number): TrivetError {
-  const limit = `${Number((bytesMax / MIB).toFixed(1))} MiB`;
-  return new TrivetError(
-    "too-expensive",
-    `The request was not applied: it would write more than ${limit} to disk. Change fewer rows per request, for example with WHERE rowid IN (SELECT rowid FROM ... LIMIT 1000).`,
-  );
-}
-
-const MIB = 1024 * 1024;
-
 /** SQLite, or its thread, could not carry it out. */
 function couldNotRun({ kind }: Question, reason: string): TrivetError {
   const subject = kind !== "dryRun" ? "query" : "write";

@@ -11,15 +11,8 @@ import type { Answer, Question, WorkerReport } from "../worker-protocol.ts";
 import { DamageAlarm } from "./damage-alarm.ts";
 import { FileReplacement } from "./file-replacement.ts";
 import { JobQueue } from "./job-queue.ts";
-import { QueryDeadlines, type QuestionEnds, StallTimer } from "./query-deadlines.ts";
-import {
-  rejectBroken,
-  rejectJob,
-  type StoreJob,
-  sendJob,
-  settleQuestion,
-  wroteTooMuch,
-} from "./store-jobs.ts";
+import { QueryDeadlines, type QuestionOptions, StallTimer } from "./query-deadlines.ts";
+import { rejectBroken, rejectJob, type StoreJob, sendJob, settleQuestion } from "./store-jobs.ts";
 import { StoreView } from "./store-view.ts";
 import { UncommittedEntries } from "./uncommitted-entries.ts";
 import { WorkerKeeper, WorkerRenewal } from "./worker-keeper.ts";
@@ -130,8 +123,8 @@ export class StoreWorkerProxy {
   }
 
   /** Rejects as the errors of `store-jobs.ts` say. */
-  ask(question: Question, timeoutMs: number, ends?: QuestionEnds): Promise<Answer> {
-    return this.#enqueue((settling) => this.#questions.begin(question, timeoutMs, settling, ends));
+  ask(question: Question, options: QuestionOptions): Promise<Answer> {
+    return this.#enqueue((settling) => this.#questions.begin(question, settling, options));
   }
 
   /** See `StateMachine.checkpoint`. */
@@ -298,9 +291,9 @@ export class StoreWorkerProxy {
         rejectBroken(this.#jobs.take(report.job, "question"), report.message);
         this.#keeper.restart();
         break;
-      case "wrote-too-much":
-        // mark: store: a write that was tried out would have written too much
-        rejectJob(this.#jobs.take(report.job, "question"), wroteTooMuch(report.bytesMax));
+      case "dry-run-aborted":
+        // mark: store: a dry run was aborted
+        rejectJob(this.#jobs.take(report.job, "question"), new TrivetError("too-expensive", report.message));
         this.#keeper.restart();
         break;
       case "transaction-lost":

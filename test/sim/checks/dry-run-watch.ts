@@ -1,32 +1,36 @@
 import { COMMAND } from "../../../agent/store/command.ts";
-import type { StoreEntry } from "../../../agent/store/data/types.ts";
+import type { SqlCommand, StoreEntry } from "../../../agent/store/data/types.ts";
 import { check } from "./violation.ts";
 
-/** What a member has tried out must be applied to the data that it was tried on: no other command may come between. */
+/** Checks that a command is applied to the data of its dry run: after the same command, with none in between. */
 export class DryRunWatch {
-  /** The last command before each dry run, by the seed that was tried. */
-  readonly #before = new Map<string, number>();
-  #lastCommand = 0;
+  /** The predecessor of each command that passed, by their IDs. */
+  readonly #predecessors = new Map<string, string>();
+  #lastApplied = "";
 
-  dryRunResult(seed: Uint8Array): void {
-    this.#before.set(Buffer.from(seed).toString("hex"), this.#lastCommand);
+  passed(batch: readonly SqlCommand[]): void {
+    const ids = batch.map(idOf);
+    for (const [nth, id] of ids.entries()) this.#predecessors.set(id, ids[nth - 1] ?? this.#lastApplied);
   }
 
   applied({ index, command }: StoreEntry): void {
     if (command === null) return;
     const decoded = COMMAND.decode(command);
-    const before =
-      decoded.kind === "sql" ? this.#before.get(Buffer.from(decoded.seed).toString("hex")) : undefined;
-    const last = this.#lastCommand;
+    const id = decoded.kind === "sql" ? idOf(decoded) : `entry ${index}`;
+    const [expected, actual] = [this.#predecessors.get(id), this.#lastApplied];
     check(
-      before === undefined || before === last,
-      () => `entry ${index} was tried out behind entry ${before}, and is applied behind ${last}`,
+      expected === undefined || expected === actual,
+      () => `entry ${index} had its dry run after ${expected}, and is applied after ${actual}`,
     );
-    this.#lastCommand = index;
+    this.#lastApplied = id;
   }
 
-  /** Another copy has taken the place of the data: entries were skipped. */
+  /** A snapshot has replaced the data, so entries were skipped. */
   installed(): void {
-    this.#before.clear();
+    this.#predecessors.clear();
   }
+}
+
+function idOf({ seed }: SqlCommand): string {
+  return Buffer.from(seed).toString("hex");
 }

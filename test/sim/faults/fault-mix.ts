@@ -89,8 +89,8 @@ export interface FaultMix {
     readonly applyMs: number;
     readonly checkpointEveryMs: number;
     readonly snapshotBytesMin: number;
-    /** Every write is tried out before it goes into the log. */
-    readonly hasTriggerCost: boolean;
+    /** See `ModelStoreOptions`. */
+    readonly plainTables: readonly string[];
   };
   readonly raftLimits: RaftLimits;
   readonly logRetainBytes: number;
@@ -178,7 +178,7 @@ export function drawFaultMix(random: SimRandom, streamOf: (purpose: string) => S
       writeBytesMax,
     },
     store: {
-      hasTriggerCost: streamOf("hidden work").isTrue(0.2),
+      plainTables: ["put", "cas"].filter((table) => !streamOf(`trigger on ${table}`).isTrue(0.25)),
       applyMs: random.magnitude(0.05, 20),
       checkpointEveryMs: random.magnitude(500, 10_000),
       snapshotBytesMin: random.pick([0, 0, 300_000]),

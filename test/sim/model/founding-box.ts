@@ -315,7 +315,7 @@ class FoundingProcess implements MemberStorage {
     files.recoverInstall();
     const nothing = (): void => undefined;
     return new ModelStore({
-      ...{ files, snapshotBytesMin: 0, hasTriggerCost: false, onInstalled: nothing, onApplied: nothing },
+      ...{ files, snapshotBytesMin: 0, plainTables: [], onInstalled: nothing, onApplied: nothing },
       space: { stage: nothing, unstage: nothing },
       results: new WrongResults({ number, random, rate: 0, mayErr: () => false }),
       readOver: async () => undefined,

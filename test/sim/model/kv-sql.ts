@@ -1,10 +1,12 @@
 import type { SqlStatement, SqlValue } from "../../../agent/store/data/types.ts";
 
-/** The few statements that clients send and that the model of the store understands. */
+/**
+ * The few statements that the model of the store understands. The writes look like plain inserts, so that the model's schema decides
+ * which of them need a dry run.
+ */
 const GET = "SELECT value FROM kv WHERE key = ?";
-const PUT =
-  "INSERT INTO kv (key, value) VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value";
-const CAS = "UPDATE kv SET value = ? WHERE key = ? AND value IS ?";
+const PUT = "INSERT INTO put (key, value) VALUES (?, ?)";
+const CAS = "INSERT INTO cas (value, key, expected) VALUES (?, ?, ?)";
 
 export type KvOperation =
   | { readonly kind: "get"; readonly key: string }

@@ -13,20 +13,21 @@ import type {
   CommandResult,
   LogPosition,
   ResultDigest,
-  SqlStatement,
+  SessionGuard,
+  SqlCommand,
   StateAnswer,
   StateQuestion,
   StoredConfiguration,
   StoreEntry,
 } from "../../../agent/store/data/types.ts";
 import type { QueryPlan } from "../../../agent/store/sql/request-check.ts";
-import type { DataTraits } from "../../../agent/store/sql/write-bound.ts";
 import type {
   ChangeListener,
   DryRunOptions,
   DryRunResult,
+  SchemaTraits,
   Store,
-  TriggerCost,
+  StoreQueryOptions,
 } from "../../../agent/store/store.ts";
 import { askKv, kvChangeOf, kvViewOf } from "../../store/kv-model-answers.ts";
 import { DryRunWatch } from "../checks/dry-run-watch.ts";
@@ -43,8 +44,8 @@ export interface ModelStoreOptions {
   readonly files: ModelFiles;
   /** At least so large are the files of a snapshot. */
   readonly snapshotBytesMin: number;
-  /** Every write is tried out first. */
-  readonly hasTriggerCost: boolean;
+  /** Writes to these tables (see `kv-sql.ts`) need no dry run. */
+  readonly plainTables: readonly string[];
   readonly work: ModelWork;
   /** What a snapshot on its way here takes up. */
   readonly space: Pick<SimDiskSpace, "stage" | "unstage">;
@@ -74,6 +75,8 @@ export class ModelStore implements Store {
     this.#files = options.files;
     this.#work = options.work;
     this.#views = this.#look();
+    const plainTables = new Map(options.plainTables.map((name) => [name, { copies: 1, defaultBytes: 0 }]));
+    this.schema = { plainTables, actingOnDelete: [], hasSequences: false, hasVirtualTable: false };
     this.#applied = earlier(options.files.app.position, options.files.state.position);
   }
 
@@ -85,12 +88,8 @@ export class ModelStore implements Store {
     return later(this.#files.app.position, this.#files.state.position);
   }
 
-  get triggerCost(): TriggerCost {
-    return this.#options.hasTriggerCost ? "of-any-write" : "none";
-  }
-
-  /** Nothing that a write could make much of. */
-  readonly data: DataTraits = { bytes: 0, tables: new Map() };
+  readonly schema: SchemaTraits;
+  readonly dataBytes = 0;
 
   apply(entries: readonly StoreEntry[]): Promise<readonly CommandResult[]> {
     return this.#work.do("change", () => {
@@ -138,16 +137,23 @@ export class ModelStore implements Store {
     return this.#work.do("question", read, timeoutMs);
   }
 
-  dryRun(
-    _statements: readonly SqlStatement[],
-    { session = null, timeMs, seed, timeoutMs }: DryRunOptions,
-  ): Promise<DryRunResult> {
-    const dryRun = () => {
-      if (seed !== undefined) this.#dryRuns.dryRunResult(seed);
-      const isAnswered = session !== null && this.#files.app.hasAnswer(session, timeMs);
-      return isAnswered ? "answered" : "tried-out";
+  /** The seeds of the commands decide where a batch ends early, and where it fails. */
+  dryRun(commands: readonly SqlCommand[], { timeoutMs }: DryRunOptions): Promise<DryRunResult> {
+    const dryRun = (): DryRunResult => {
+      const end = commands.findIndex(({ seed }, nth) => nth > 0 && (seed[0] ?? 0) < 32);
+      const passed = end < 0 ? commands.length : end;
+      this.#dryRuns.passed(commands.slice(0, passed));
+      const fails = (commands[passed]?.seed[0] ?? 255) < 8;
+      return {
+        passed,
+        error: fails ? new TrivetError("store-busy", "The model has failed a dry run.") : null,
+      };
     };
-    return this.#work.do("question", dryRun, timeoutMs);
+    return this.#work.do("question", dryRun, timeoutMs).catch((error: unknown) => ({ passed: 0, error }));
+  }
+
+  hasAnswer(session: SessionGuard, timeMs: number, { timeoutMs }: StoreQueryOptions): Promise<boolean> {
+    return this.#work.do("question", () => this.#files.app.hasAnswer(session, timeMs), timeoutMs);
   }
 
   async checkpoint(): Promise<LogPosition> {

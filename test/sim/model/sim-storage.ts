@@ -200,7 +200,7 @@ export class SimStorage implements DamagedData {
     return new ModelStore({
       ...{ files, space },
       snapshotBytesMin: mix.store.snapshotBytesMin,
-      hasTriggerCost: mix.store.hasTriggerCost,
+      plainTables: mix.store.plainTables,
       results: machine.results,
       work: this.#openWork(),
       readOver: (onProgress) => this.#readOver(onProgress),

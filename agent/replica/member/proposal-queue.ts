@@ -1,0 +1,76 @@
+import type { Clock, Timer } from "../../platform/clock.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import type { Deadline } from "../deadline.ts";
+
+interface Waiting<Result> {
+  readonly sinceMs: number;
+  readonly timer: Timer;
+  readonly resolve: (result: Result) => void;
+  readonly reject: (error: unknown) => void;
+}
+
+/** Requests that wait to enter the leader's log, in order of arrival. Each leaves the queue at its deadline. */
+export class ProposalQueue<Request extends { readonly deadline: Deadline }, Result> {
+  readonly #clock: Clock;
+  readonly #waiting = new Map<Request, Waiting<Result>>();
+
+  constructor(clock: Clock) {
+    this.#clock = clock;
+  }
+
+  get size(): number {
+    return this.#waiting.size;
+  }
+
+  /** Oldest first. The iterator also yields requests that arrive later. */
+  requests(): IterableIterator<Request> {
+    return this.#waiting.keys();
+  }
+
+  /** How long the oldest request other than `except` has waited, in milliseconds. 0 if there is none. */
+  waitedMs(except: Request): number {
+    for (const [request, { sinceMs }] of this.#waiting)
+      if (request !== except) return this.#clock.nowMs() - sinceMs;
+    return 0;
+  }
+
+  /** Settles through `settle` or `reject`. Rejects with `store-busy` at the request's deadline. */
+  add(request: Request): Promise<Result> {
+    return new Promise((resolve, reject) => {
+      const timer = this.#clock.setTimer(request.deadline.remainingMs, () =>
+        this.reject(request, timedOut()),
+      );
+      this.#waiting.set(request, { sinceMs: this.#clock.nowMs(), timer, resolve, reject });
+    });
+  }
+
+  /** Settles the request with the outcome of `enter`. Returns false if that throws, or if the request has already left the queue. */
+  settle(request: Request, enter: () => Result): boolean {
+    const waiting = this.#take(request);
+    try {
+      waiting?.resolve(enter());
+      return waiting !== undefined;
+    } catch (error) {
+      waiting?.reject(error);
+      return false;
+    }
+  }
+
+  reject(request: Request, error: unknown): void {
+    this.#take(request)?.reject(error);
+  }
+
+  #take(request: Request): Waiting<Result> | undefined {
+    const waiting = this.#waiting.get(request);
+    waiting?.timer.cancel();
+    this.#waiting.delete(request);
+    return waiting;
+  }
+}
+
+export function timedOut(): TrivetError {
+  return new TrivetError(
+    "store-busy",
+    "The write timed out and was not applied. Increase the timeout, or try again later.",
+  );
+}

@@ -1,0 +1,82 @@
+import { COUNTED_VERBS, changesSchema, type SqlShape } from "./sql-shape.ts";
+import type { SqlTokens } from "./sql-tokens.ts";
+
+/** What a statement may do, as far as its text shows. */
+export interface WriteTraits {
+  readonly verb: SqlShape["verb"];
+  /** The table whose rows it writes, in lower case. Null if there is none, if its name has a schema, or after WITH. */
+  readonly table: string | null;
+  /** True if the statement may delete or change existing rows. */
+  readonly mayRemove: boolean;
+  readonly mayChangeSchema: boolean;
+  /** True for a schema change that runs no query, such as CREATE INDEX. A client cannot split it into smaller writes. */
+  readonly isIndivisible: boolean;
+  /** Set for `INSERT ... VALUES` of nothing but literals and parameters. */
+  readonly insert: PlainInsert | null;
+}
+
+export interface PlainInsert {
+  readonly rows: number;
+  /** An upper bound on how often the statement uses any one parameter. */
+  readonly parameterUses: number;
+}
+
+export function readWriteTraits({ verb, tokens }: SqlShape): WriteTraits {
+  // INSERT OR IGNORE INTO t, DELETE FROM t, UPDATE t
+  const tableAt = (verb === "UPDATE" ? 1 : 2) + (tokens.keyword(1) === "OR" ? 2 : 0);
+  const hasTable = COUNTED_VERBS.has(tokens.keyword(0)) && !tokens.isOperator(tableAt + 1, ".");
+  const mayRemove = verb === "INSERT" ? overwrites(tokens) : REMOVING_VERBS.includes(verb);
+  const mayChangeSchema = changesSchema(verb);
+  const createsFromQuery = verb === "CREATE" && tokens.keyword(1) === "TABLE" && hasQuery(tokens);
+  return {
+    verb,
+    table: hasTable ? asciiLowerCase(tokens.text(tableAt)) : null,
+    mayRemove,
+    mayChangeSchema,
+    isIndivisible: mayChangeSchema && !createsFromQuery,
+    insert: hasTable && !mayRemove ? readPlainInsert(tokens.slice(tableAt + 1)) : null,
+  };
+}
+
+const REMOVING_VERBS: readonly string[] = ["DELETE", "DROP", "REPLACE", "UPDATE"];
+
+/** True for INSERT OR REPLACE, and for an upsert. */
+function overwrites(tokens: SqlTokens): boolean {
+  const isReplace = (at: number): boolean =>
+    tokens.keyword(at) === "OR" && tokens.keyword(at + 1) === "REPLACE";
+  return tokens.findIndex((at) => tokens.keyword(at) === "UPDATE" || isReplace(at)) >= 0;
+}
+
+function hasQuery(tokens: SqlTokens): boolean {
+  return tokens.findIndex((at) => tokens.keyword(at) === "SELECT" || tokens.keyword(at) === "VALUES") >= 0;
+}
+
+/** SQLite treats Ü and ü as different names. */
+function asciiLowerCase(name: string): string {
+  return name.replace(/[A-Z]+/g, (capitals) => capitals.toLowerCase());
+}
+
+/** `tokens` start after the table's name. */
+function readPlainInsert(tokens: SqlTokens): PlainInsert | null {
+  const valuesAt = tokens.isOperator(0, "(") ? tokens.findIndex((at) => tokens.isOperator(at, ")")) + 1 : 0;
+  if (tokens.keyword(valuesAt) !== "VALUES") return null;
+  let [rows, namedParameters] = [0, 0];
+  for (let at = valuesAt + 1; at < tokens.length; at++) {
+    if (tokens.isOperator(at, "(")) rows += 1;
+    else if (tokens.isParameter(at)) namedParameters += tokens.text(at) === "?" ? 0 : 1;
+    else if (!isPartOfConstant(tokens, at)) return null;
+  }
+  return { rows, parameterUses: Math.max(1, namedParameters) };
+}
+
+function isPartOfConstant(tokens: SqlTokens, at: number): boolean {
+  const endsValue = (next: number): boolean => tokens.isOperator(next, ",") || tokens.isOperator(next, ")");
+  // A word at the end of a value, such as NULL, is neither a function nor an operator.
+  if (tokens.isName(at)) return endsValue(at + 1);
+  return (
+    tokens.kind(at) !== "operator" ||
+    endsValue(at) ||
+    tokens.isOperator(at, "-") ||
+    tokens.isOperator(at, ".")
+  );
+}
