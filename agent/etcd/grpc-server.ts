@@ -5,12 +5,12 @@ import {
   type ServerHttp2Stream,
 } from "node:http2";
 import type { Socket } from "node:net";
+import { Semaphore } from "../platform/async/semaphore.ts";
 import { Budget } from "../platform/budget.ts";
 import { type Clock, nextTurn } from "../platform/clock.ts";
 import { GRPC_STATUS } from "../platform/errors.ts";
 import type { Logger } from "../platform/logger.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
-import { Turnstile } from "../replica/waiters.ts";
 import { Backlog } from "./backlog.ts";
 import { CallStream, type Hold } from "./call-stream.ts";
 import {
@@ -48,7 +48,7 @@ interface GrpcServerOptions {
 interface Connection {
   readonly origin: string;
   readonly hold: Hold;
-  readonly running: Turnstile;
+  readonly running: Semaphore;
 }
 
 /**
@@ -81,7 +81,7 @@ export class GrpcServer {
       socket.destroy();
     };
     const hold: Hold = (bytes, wait) => this.#backlog.hold(bytes, wait, evict);
-    const connection = { origin, hold, running: new Turnstile(RUNNING_MAX) };
+    const connection = { origin, hold, running: new Semaphore(RUNNING_MAX) };
     this.#http2.once("session", (session) => {
       this.#sessions.add(session);
       socket.on("close", () => this.#sessions.delete(session));

@@ -1,10 +1,10 @@
+import { Semaphore } from "../platform/async/semaphore.ts";
 import type { Clock } from "../platform/clock.ts";
 import { invariant } from "../platform/invariant.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { Deadline } from "../replica/deadline.ts";
 import type { KvService, KvWritten } from "../replica/kv-service.ts";
 import { readTimeout } from "../replica/sql-errors.ts";
-import { Turnstile } from "../replica/waiters.ts";
 import { REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
 import { KvError } from "../store/data/kv-error.ts";
 import { RANGE_REQUEST, RANGE_RESPONSE } from "../store/data/kv-messages.ts";
@@ -25,7 +25,7 @@ export function rangeReader(
   kv: KvService,
   clock: Clock,
 ): (request: Uint8Array, timeoutMs: number, call: GrpcCall) => Promise<KvWritten> {
-  const large = new Turnstile(1);
+  const large = new Semaphore(1);
   return (request, timeoutMs, call) => {
     const deadline = new Deadline(clock, timeoutMs);
     const isSerializable = RANGE_REQUEST.decode(request, REQUEST_FIELDS_MAX).serializable;

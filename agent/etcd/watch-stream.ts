@@ -1,9 +1,9 @@
+import { Semaphore } from "../platform/async/semaphore.ts";
 import { Budget } from "../platform/budget.ts";
 import { type Clock, nextTurn } from "../platform/clock.ts";
 import type { Integer } from "../platform/protobuf.ts";
 import type { KvChanges, KvService } from "../replica/kv-service.ts";
 import type { ReadLevel } from "../replica/sql-service.ts";
-import { Turnstile } from "../replica/waiters.ts";
 import { changeBytes, isOpen, REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
 import { KV_ERRORS } from "../store/data/kv-error.ts";
 import type { GrpcCall, MessageStream, StreamingMethod } from "./grpc.ts";
@@ -36,13 +36,13 @@ interface WatchOptions {
 interface Shared extends WatchOptions, Pick<GrpcCall, "untilRoom"> {
   readonly budget: Budget;
   /** One large page is encoded in each turn of the event loop: a large value with many watchers must delay no heartbeat. */
-  readonly largePages: Turnstile;
+  readonly largePages: Semaphore;
 }
 
 /** etcd's Watch. */
 export function watchMethod(options: WatchOptions): StreamingMethod {
   const budget = new Budget({ requestsMax: Infinity, bytesMax: WATCHES_BYTES_MAX });
-  const shared = { ...options, budget, largePages: new Turnstile(1) };
+  const shared = { ...options, budget, largePages: new Semaphore(1) };
   return (stream, { signal, untilRoom }) => new WatchStream({ ...shared, untilRoom }, stream).run(signal);
 }
 
@@ -54,7 +54,7 @@ class WatchStream {
   readonly #shared: Shared;
   readonly #stream: MessageStream;
   readonly #watches = new Map<Integer, Watch>();
-  readonly #turns = new Turnstile(1);
+  readonly #turns = new Semaphore(1);
   #lastId = 0;
   /** The highest revision in any header so far. */
   #toldRevision = 0;

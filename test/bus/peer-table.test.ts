@@ -1,6 +1,5 @@
 import fc from "fast-check";
 import t from "tap";
-import { Backoff } from "../../agent/bus/backoff.ts";
 import { FragmentAssembler, FragmentSender } from "../../agent/bus/datagrams/fragment-assembler.ts";
 import type { Envelope } from "../../agent/bus/envelope.ts";
 import { Announcer } from "../../agent/bus/mesh/announcer.ts";
@@ -8,6 +7,7 @@ import { wantedHubs } from "../../agent/bus/mesh/hubs.ts";
 import { OWN_HUB, type PeerEvent, PeerTable } from "../../agent/bus/mesh/peer-table.ts";
 import { UnheardNodes } from "../../agent/bus/mesh/unheard-nodes.ts";
 import { OWN_CONNECTION, type PresenceMessage } from "../../agent/bus/presence.ts";
+import { Backoff } from "../../agent/platform/async/retry.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
 

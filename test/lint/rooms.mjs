@@ -6,7 +6,7 @@ import { dirname, join, normalize } from "node:path";
  * `.` is the folder itself. A file that is named stands for itself.
  */
 const FOLDERS = {
-  platform: { rooms: [".", "files"], packages: ["node:*"] },
+  platform: { rooms: [".", "async", "files"], packages: ["node:*"] },
   config: { packages: ["node:net", "node:path", "js-yaml"] },
   raft: { folders: ["platform/invariant.ts"] },
   log: { folders: ["raft/types.ts", "platform"], packages: ["node:zlib"] },

@@ -1,6 +1,6 @@
 import { t } from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { CheckTurns } from "../../agent/replica/waiters.ts";
+import { CheckTurns } from "../../agent/replica/check-turns.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { ServiceTrio } from "./service-trio.ts";
 

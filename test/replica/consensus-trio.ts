@@ -1,12 +1,12 @@
 import { type Test, t } from "tap";
 import { DurableLog } from "../../agent/log/durable-log.ts";
+import { Waiters } from "../../agent/platform/async/waiters.ts";
 import { NO_CONFIGURATION } from "../../agent/raft/types.ts";
 import { Consensus } from "../../agent/replica/consensus/consensus.ts";
 import { foundCluster } from "../../agent/replica/consensus/found-cluster.ts";
 import { Leadership } from "../../agent/replica/member/leadership.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import type { ReplicaFault } from "../../agent/replica/snapshot-request.ts";
-import { Waiters } from "../../agent/replica/waiters.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { chanceFrom } from "../raft/chance.ts";

@@ -17,7 +17,7 @@ const [a, b, z] = [A, B, Z].map((node) => memberIdOf(node, "00000001")) as [stri
 const filesOf = (text: string) => ({ "app.db": Buffer.from(text), "state.db": Buffer.from(text) });
 
 /** Where calls wait until they are let go on, all at once. */
-class Turnstile {
+class Semaphore {
   #waiting: (() => void)[] = [];
 
   get isReached(): boolean {
@@ -38,8 +38,8 @@ class Turnstile {
  * `damage` is what was found in the own one.
  */
 function startKeeper(turnstiles: {
-  readonly hold?: Turnstile;
-  readonly install?: Turnstile;
+  readonly hold?: Semaphore;
+  readonly install?: Semaphore;
   readonly damage?: string;
   readonly refusing?: Set<string>;
   readonly refusal?: ErrorCode;
@@ -131,7 +131,7 @@ function startKeeper(turnstiles: {
 t.test(
   "SnapshotManager installs for a copy that was found to differ meanwhile only what will do",
   async (t) => {
-    const hold = new Turnstile();
+    const hold = new Semaphore();
     const { keeper, copy, installed, failures, run } = startKeeper({ hold });
     // Its log begins behind ours, though another one leads by now: any copy of it will do.
     keeper.needed(a);
@@ -153,7 +153,7 @@ t.test(
 t.test(
   "SnapshotManager fetches once more where a copy is found to differ while another one is installed",
   async (t) => {
-    const install = new Turnstile();
+    const install = new Semaphore();
     const { keeper, installed, failures, applier, run } = startKeeper({ install });
     keeper.needed(a);
     await run(() => install.isReached);
@@ -178,7 +178,7 @@ const DAMAGE = "app.db: page 4 of 9 is not what was written";
 t.test(
   "SnapshotManager replaces a copy with a damaged page by one of any member that has a whole one",
   async (t) => {
-    const install = new Turnstile();
+    const install = new Semaphore();
     const refusing = new Set([B]);
     const { keeper, installed, failures, applier, run } = startKeeper({ install, damage: DAMAGE, refusing });
     t.notOk(keeper.isWhole);
@@ -233,7 +233,7 @@ t.test(
 t.test(
   "SnapshotManager finds a copy to differ whose damaged page is being replaced: only the leader's will do",
   async (t) => {
-    const install = new Turnstile();
+    const install = new Semaphore();
     const refusing = new Set([B]);
     const { keeper, installed, failures, run } = startKeeper({ install, damage: DAMAGE, refusing });
     keeper.progressed();

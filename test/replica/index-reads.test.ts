@@ -1,6 +1,6 @@
 import { t } from "tap";
+import { Waiters } from "../../agent/platform/async/waiters.ts";
 import { IndexReads } from "../../agent/replica/member/index-reads.ts";
-import { Waiters } from "../../agent/replica/waiters.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 /** A member that has started with a log up to entry 9, all of term 2, of which 7 are known to be committed, and has applied none. */

@@ -1,4 +1,5 @@
 import { t } from "tap";
+import { Waiters } from "../../agent/platform/async/waiters.ts";
 import type { Clock } from "../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../agent/platform/errors.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
@@ -9,7 +10,6 @@ import { Deadline } from "../../agent/replica/deadline.ts";
 import { committedPosition } from "../../agent/replica/member/index-reads.ts";
 import { Proposals } from "../../agent/replica/member/proposals.ts";
 import { isAnswerLost, isMisdirected, toSqlError } from "../../agent/replica/sql-errors.ts";
-import { Waiters } from "../../agent/replica/waiters.ts";
 import { COMMAND } from "../../agent/store/command.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 

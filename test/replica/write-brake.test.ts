@@ -1,8 +1,8 @@
 import t from "tap";
+import { Waiters } from "../../agent/platform/async/waiters.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
 import { Backpressure } from "../../agent/replica/member/backpressure.ts";
-import { Waiters } from "../../agent/replica/waiters.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 /** A log with room for so many writes. */

@@ -1,10 +1,10 @@
 import type { Socket } from "node:net";
 import type { ISubscriptionMap, MqttClient } from "mqtt";
+import { Backoff } from "../../platform/async/retry.ts";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import type { Random } from "../../platform/random.ts";
 import { ForeignNodeError, type TlsClient } from "../../tls/tls-client.ts";
-import { Backoff } from "../backoff.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import type { LinkStatus, Route } from "../datagrams/choose-routes.ts";
 import { encodePublish } from "../mqtt-frames.ts";

@@ -1,6 +1,6 @@
+import { Backoff } from "../../platform/async/retry.ts";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import type { Random } from "../../platform/random.ts";
-import { Backoff } from "../backoff.ts";
 import type { Claim } from "./peer-table.ts";
 
 /** A question may be lost, or come before the node has heard of this one. */

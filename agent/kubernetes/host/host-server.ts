@@ -1,9 +1,9 @@
 import { createServer, type IncomingMessage, type Server, type ServerResponse } from "node:http";
 import { json } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
+import { Semaphore } from "../../platform/async/semaphore.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { Turnstile } from "../../replica/waiters.ts";
 import { parseBoxSpec, parseVolumeName } from "../box-spec.ts";
 import { type HostVerbs, IMPORT_MS } from "../host-client.ts";
 import type { Host } from "./host.ts";
@@ -16,10 +16,10 @@ const CONNECTIONS_MAX = 128;
 /** Serves `HostVerbs` by HTTP: `POST /VERB`, with JSON or an archive each way. The answer to a failure is its reason, as text. */
 export function createHostServer(host: Host, logger: Logger): { server: Server; isBusy: () => boolean } {
   // A long import or deletion holds up no change of a route.
-  const [box, images, volumes] = [new Turnstile(1), new Turnstile(1), new Turnstile(1)];
+  const [box, images, volumes] = [new Semaphore(1), new Semaphore(1), new Semaphore(1)];
   type Handler = (request: IncomingMessage, response: ServerResponse) => Promise<unknown>;
   const inTurn =
-    (turns: Turnstile, work: (argument: unknown) => Promise<unknown>): Handler =>
+    (turns: Semaphore, work: (argument: unknown) => Promise<unknown>): Handler =>
     async (request) => {
       const argument = await argumentOf(request);
       return turns.run(() => work(argument));

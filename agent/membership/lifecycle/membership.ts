@@ -1,4 +1,5 @@
 import type { ScoreCard } from "../../placement/score-note.ts";
+import { Waiters } from "../../platform/async/waiters.ts";
 import { atTick, pause, type Timer } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { routedDatastore, type Servers } from "../../replica/datastore.ts";
@@ -9,7 +10,6 @@ import { clusterDatabase } from "../../replica/services/cluster-database.ts";
 import { servicesOf } from "../../replica/services/services.ts";
 import { stopping } from "../../replica/sql-errors.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
-import { Waiters } from "../../replica/waiters.ts";
 import type { JoinToken } from "../../security/keys/join-token.ts";
 import { KeyKeeper } from "../../security/keys/key-keeper.ts";
 import { isOtherThan, successorInSight } from "../cluster-merge.ts";

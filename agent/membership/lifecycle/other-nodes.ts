@@ -1,4 +1,5 @@
 import type { Bus } from "../../bus/bus.ts";
+import { Waiters } from "../../platform/async/waiters.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { CopyClient, type CopyHolder } from "../../replica/client/copy-client.ts";
 import { LeaderClient, type LeaderSight } from "../../replica/client/leader-client.ts";
@@ -6,7 +7,6 @@ import { RemoteDatastore } from "../../replica/client/remote-datastore.ts";
 import type { Leader } from "../../replica/member/leadership.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { noLeader, stopping } from "../../replica/sql-errors.ts";
-import { Waiters } from "../../replica/waiters.ts";
 import { copyHolders, type HeardMembers, heardLeader, heardMembers } from "../view/heard-members.ts";
 
 interface OtherNodesOptions {

@@ -1,3 +1,4 @@
+import { Semaphore } from "../../platform/async/semaphore.ts";
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import {
@@ -14,7 +15,6 @@ import type { Spaces } from "../../store/store.ts";
 import { noChanges, type WatchOptions } from "../datastore.ts";
 import type { KvChanges } from "../kv-service.ts";
 import { stopping } from "../sql-errors.ts";
-import { Turnstile } from "../waiters.ts";
 
 export interface FeedLimits {
   /** The newest changes stay in memory up to this size. */
@@ -63,7 +63,7 @@ export class ChangeFeed {
   readonly #options: ChangeFeedOptions;
   readonly #limits: FeedLimits;
   readonly #watchers = new Set<Watcher>();
-  readonly #turnstile = new Turnstile(READERS_MAX);
+  readonly #turnstile = new Semaphore(READERS_MAX);
   /** The pages that are being read. One serves all watchers that are at the same place. */
   readonly #reading = new Map<string, Promise<KvChanges | null>>();
   readonly #stopListening: () => void;

@@ -1,6 +1,7 @@
 import type { Clock } from "../../platform/clock.ts";
 import { POSITION } from "../../store/data/codecs.ts";
 import type { CommandResult, LogPosition } from "../../store/data/types.ts";
+import { CheckTurns } from "../check-turns.ts";
 import { acceptDraft, BARRIER, type CommandDraft, PROPOSAL } from "../command-draft.ts";
 import { Deadline } from "../deadline.ts";
 import { APPLIED } from "../member/proposals.ts";
@@ -8,7 +9,6 @@ import type { Replica } from "../member/replica.ts";
 import type { Transport } from "../ports.ts";
 import { notLeader, outcomeUnknown } from "../sql-errors.ts";
 import type { ReadLevel } from "../sql-service.ts";
-import { CheckTurns } from "../waiters.ts";
 import { LeaderClient, PROPOSE } from "./leader-client.ts";
 
 /** Asks the leader for the index that a linearizable read must wait for. */

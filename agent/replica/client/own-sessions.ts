@@ -1,8 +1,8 @@
+import { Semaphore } from "../../platform/async/semaphore.ts";
 import { isTrivetError, type TrivetError } from "../../platform/trivet-error.ts";
 import type { SessionGuard } from "../../store/data/types.ts";
 import type { Deadline } from "../deadline.ts";
 import { noLeader, overloaded, writeTimeout } from "../sql-errors.ts";
-import { Turnstile } from "../waiters.ts";
 
 /** A session does one write at a time. All nodes together have `SESSIONS_MAX`, those of their clients included. */
 const AT_ONCE = 64;
@@ -20,7 +20,7 @@ type Used<T> = "expired" | { readonly answer: T };
  */
 export class OwnSessions {
   readonly #open: (deadline: Deadline) => Promise<number>;
-  readonly #turnstile = new Turnstile(AT_ONCE);
+  readonly #turnstile = new Semaphore(AT_ONCE);
   /** The last used one is last, and next: as few as possible stay in use. */
   #free: OwnSession[] = [];
 

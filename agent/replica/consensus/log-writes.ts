@@ -1,4 +1,4 @@
-import { Backoff } from "../../bus/backoff.ts";
+import { Backoff } from "../../platform/async/retry.ts";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";

@@ -1,6 +1,6 @@
+import type { Waiters } from "../../platform/async/waiters.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Deadline } from "../deadline.ts";
-import type { Waiters } from "../waiters.ts";
 
 /**
  * What the log must not outgrow: a snapshot that is being sent, which is of no use without what comes behind it (see

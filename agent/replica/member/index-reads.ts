@@ -1,3 +1,4 @@
+import type { Waiters } from "../../platform/async/waiters.ts";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -5,7 +6,6 @@ import type { LogPosition } from "../../store/data/types.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
 import { notLeader, overloaded, stopping } from "../sql-errors.ts";
-import type { Waiters } from "../waiters.ts";
 
 /** Reads that wait for their index at once. */
 const WAITING_MAX = 4096;

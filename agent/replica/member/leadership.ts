@@ -1,3 +1,4 @@
+import type { Waiters } from "../../platform/async/waiters.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
@@ -10,7 +11,6 @@ import { Deadline } from "../deadline.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
 import { noLeader, stopping, writeTimeout } from "../sql-errors.ts";
-import type { Waiters } from "../waiters.ts";
 
 /** After leadership was handed over: longer than a message takes, and than the others take to hear of it. */
 const LINGER_MS = 300;

@@ -1,3 +1,4 @@
+import type { Waiters } from "../../platform/async/waiters.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type ConfigurationTarget, isSameSet } from "../../raft/configuration-change.ts";
@@ -7,7 +8,6 @@ import type { LogPosition } from "../../store/data/types.ts";
 import type { AppliedMembership } from "../consensus/applier.ts";
 import { Deadline } from "../deadline.ts";
 import { notLeader, overloaded } from "../sql-errors.ts";
-import type { Waiters } from "../waiters.ts";
 
 interface MemberChangesOptions {
   readonly clock: Clock;

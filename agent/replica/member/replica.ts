@@ -1,3 +1,4 @@
+import { Waiters } from "../../platform/async/waiters.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -20,7 +21,6 @@ import type { ReplicaLog, Transport } from "../ports.ts";
 import { CopyRoom, type CopyRoomOptions } from "../snapshot/copy-room.ts";
 import { SnapshotManager } from "../snapshot/snapshot-manager.ts";
 import { stopping } from "../sql-errors.ts";
-import { Waiters } from "../waiters.ts";
 import type { Brake } from "./backpressure.ts";
 import { IndexReads } from "./index-reads.ts";
 import { Leadership } from "./leadership.ts";

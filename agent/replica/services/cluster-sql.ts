@@ -1,10 +1,10 @@
 import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { checkRequest, traitsOf } from "../../store/sql/request-check.ts";
+import { CheckTurns } from "../check-turns.ts";
 import type { Datastore } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
 import type { SqlService } from "../sql-service.ts";
-import { CheckTurns } from "../waiters.ts";
 import { planWrite, type WriteContext } from "./write-plan.ts";
 
 type KnownTables = Pick<WriteContext, "actsOnDelete" | "hasSequences">;

@@ -1,4 +1,4 @@
-import { Backoff } from "../../bus/backoff.ts";
+import { Backoff } from "../../platform/async/retry.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";

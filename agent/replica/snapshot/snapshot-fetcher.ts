@@ -1,4 +1,4 @@
-import { Backoff } from "../../bus/backoff.ts";
+import { Backoff } from "../../platform/async/retry.ts";
 import { type Clock, pause, type Timer } from "../../platform/clock.ts";
 import { text } from "../../platform/codec.ts";
 import { isDiskFullError } from "../../platform/files/directory.ts";

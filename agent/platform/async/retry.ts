@@ -1,4 +1,4 @@
-import type { Random } from "../platform/random.ts";
+import type { Random } from "../random.ts";
 
 /**
  * Waits between attempts that double from `minMs` to `maxMs`, each shortened by up to half at random. Once there was `late.afterMs` of them,
