@@ -1,8 +1,29 @@
+import { pause } from "../clock.ts";
 import type { Random } from "../random.ts";
+import type { Scope } from "./scope.ts";
+
+/** An attempt returns this to be tried again. */
+export const AGAIN = Symbol("again");
 
 /**
- * Waits between attempts that double from `minMs` to `maxMs`, each shortened by up to half at random. Once there was `late.afterMs` of them,
- * they are up to `late.maxMs`.
+ * Calls `attempt` until it returns something other than `AGAIN`, and resolves with that. `backoff` gives the waits in between; a number is a
+ * fixed wait in milliseconds. Rejects if an attempt does, or with the signal's reason if the signal aborts before the next attempt.
+ */
+export async function retry<T>(
+  { clock, signal }: Pick<Scope, "clock" | "signal">,
+  backoff: Backoff | number,
+  attempt: () => Promise<T | typeof AGAIN>,
+): Promise<T> {
+  for (;;) {
+    const result = await attempt();
+    if (result !== AGAIN) return result;
+    await pause(clock, typeof backoff === "number" ? backoff : backoff.nextMs(), signal);
+  }
+}
+
+/**
+ * Waits that double from `minMs` to `maxMs`, each shortened by up to half at random. Once the waits add up to `late.afterMs`, they grow up to
+ * `late.maxMs`.
  */
 export class Backoff {
   readonly #minMs: number;
@@ -24,7 +45,7 @@ export class Backoff {
     this.#late = late;
   }
 
-  /** `atMostMs`: where this time something shorter is right. */
+  /** `atMostMs` limits this one wait. */
   nextMs(atMostMs = Number.POSITIVE_INFINITY): number {
     const maxMs = this.#waitedMs < this.#late.afterMs ? this.#maxMs : this.#late.maxMs;
     const longestMs = Math.min(maxMs, atMostMs, this.#minMs * 2 ** Math.min(this.#attempts, 30));
@@ -34,7 +55,7 @@ export class Backoff {
     return ms;
   }
 
-  /** The next wait is the shortest again. */
+  /** Starts again with the shortest wait. */
   reset(): void {
     this.#attempts = 0;
     this.#waitedMs = 0;

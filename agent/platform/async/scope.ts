@@ -1,0 +1,211 @@
+import { setMaxListeners } from "node:events";
+import type { Clock, Timer } from "../clock.ts";
+import { TrivetError } from "../trivet-error.ts";
+
+/** Periodic tasks run on the whole seconds of the monotonic clock, so that an idle process wakes up once for all of them. */
+const TICK_MS = 1_000;
+
+/** A one-shot timer that can be set again. It never fires after its scope has closed. */
+export interface Timeout {
+  /** True from `set` until just before the callback, or until it is cancelled. */
+  readonly isSet: boolean;
+  /** Calls `callback` after `delayMs`, in place of the pending callback. */
+  set(delayMs: number, callback: () => void): void;
+  /** Works like `set`, but does nothing if the pending callback is due no later. */
+  setIfSooner(delayMs: number, callback: () => void): void;
+  cancel(): void;
+}
+
+/** One run of a periodic task. It may return the milliseconds until the next run, in place of the usual interval. */
+// biome-ignore lint/suspicious/noConfusingVoidType: most tasks return nothing.
+type Run = () => void | number | Promise<void | number>;
+
+export interface Task {
+  /** Starts the next run in the next turn of the event loop, or after the present run. Calls before it starts count as one. */
+  wake(): void;
+  /** Resolves when the present run, if any, has ended. Never rejects. */
+  idle(): Promise<void>;
+}
+
+/**
+ * The lifetime of a part. A part registers its timers, tasks and cleanups with the scope that it is given, and needs no `stop` method.
+ * Only the code that created a scope closes it.
+ *
+ * `close` aborts `signal` and cancels the scope's own timers and tasks. Then it runs the cleanups and closes the children, the newest first,
+ * and waits for each. A child keeps running until its turn, so parts that must stop in order each get a child.
+ *
+ * A closed scope may still be used: its timers and tasks never run, its cleanups run at once, and its children are closed from the start.
+ */
+export class Scope {
+  readonly clock: Clock;
+  readonly #onFailed: (error: unknown) => void;
+  readonly #controller = new AbortController();
+  readonly #pending = new Set<Timeout>();
+  /** Cleanups and open children, the oldest first. */
+  readonly #cleanups: (() => unknown)[] = [];
+  #leaveParent: (() => void) | null = null;
+  /** Null unless `close` is waiting for a cleanup. */
+  #closing: Promise<void> | null = null;
+
+  /** `onFailed` gets the errors of tasks and cleanups. It must not throw. */
+  constructor(clock: Clock, onFailed: (error: unknown) => void) {
+    this.clock = clock;
+    this.#onFailed = onFailed;
+    // Every request of a part listens to the signal, so many listeners are no sign of a leak.
+    setMaxListeners(0, this.signal);
+  }
+
+  /** Aborts when `close` begins. The reason is a `stopping` error. */
+  get signal(): AbortSignal {
+    return this.#controller.signal;
+  }
+
+  /** True from the beginning of `close`. */
+  get isClosed(): boolean {
+    return this.signal.aborted;
+  }
+
+  /** Returns a scope that closes with this one at the latest. This scope forgets a child that has closed. */
+  child(onFailed = this.#onFailed): Scope {
+    const child = new Scope(this.clock, onFailed);
+    const close = () => child.#close();
+    this.defer(close);
+    child.#leaveParent = () => {
+      const index = this.#cleanups.indexOf(close);
+      if (index >= 0) this.#cleanups.splice(index, 1);
+    };
+    return child;
+  }
+
+  /** Calls `cleanup` on close, and waits for it if it returns a promise. An error goes to `onFailed`, and the other cleanups still run. */
+  defer(cleanup: () => unknown): void {
+    if (this.isClosed) void this.#clean(cleanup);
+    else this.#cleanups.push(cleanup);
+  }
+
+  /** Lets `work` run in the background. Its error goes to `onFailed`, unless the scope has closed, which usually is the cause. */
+  spawn(work: Promise<unknown>): void {
+    work.catch((error: unknown) => this.#fail(error));
+  }
+
+  /** Returns a timer that is not set yet. The scope holds it only while it is set. */
+  timeout(): Timeout {
+    let timer: Timer | null = null;
+    let dueMs = 0;
+    const timeout: Timeout = {
+      get isSet() {
+        return timer !== null;
+      },
+      set: (delayMs, callback) => {
+        timeout.cancel();
+        if (this.isClosed) return;
+        this.#pending.add(timeout);
+        dueMs = this.clock.nowMs() + delayMs;
+        timer = this.clock.setTimer(delayMs, () => {
+          timeout.cancel();
+          callback();
+        });
+      },
+      setIfSooner: (delayMs, callback) => {
+        if (timer === null || this.clock.nowMs() + delayMs < dueMs) timeout.set(delayMs, callback);
+      },
+      cancel: () => {
+        timer?.cancel();
+        timer = null;
+        this.#pending.delete(timeout);
+      },
+    };
+    return timeout;
+  }
+
+  /**
+   * Calls `run` after `firstMs`, and again `intervalMs` after each run has ended, so runs never overlap. A wait of a second or more is rounded
+   * to the nearest tick: use `timeout` where half a second matters.
+   *
+   * An error is handled as in `spawn`, and the task goes on. `close` does not wait for a run, unless `Task.idle` is deferred.
+   */
+  every(intervalMs: number, run: Run, { firstMs = intervalMs } = {}): Task {
+    const next = this.timeout();
+    let running: Promise<void> | null = null;
+    let isWoken = false;
+    const startSoon = (): void => {
+      next.cancel();
+      this.clock.defer(start);
+    };
+    const end = (delayMs: unknown): void => {
+      running = null;
+      if (isWoken) startSoon();
+      else next.set(this.#aligned(typeof delayMs === "number" ? delayMs : intervalMs), start);
+    };
+    const fail = (error: unknown): void => {
+      this.#fail(error);
+      end(intervalMs);
+    };
+    const start = (): void => {
+      if (this.isClosed) return;
+      isWoken = false;
+      running = SETTLED;
+      try {
+        const result = run();
+        if (result instanceof Promise) running = result.then(end, fail);
+        else end(result);
+      } catch (error) {
+        fail(error);
+      }
+    };
+    end(firstMs);
+    return {
+      wake: () => {
+        if (!isWoken && running === null) startSoon();
+        isWoken = true;
+      },
+      idle: () => running ?? SETTLED,
+    };
+  }
+
+  /** Resolves when all cleanups have ended, and never rejects. Up to the first cleanup that returns a promise, it works synchronously. */
+  async close(): Promise<void> {
+    await this.#close();
+  }
+
+  #close(): Promise<void> | null {
+    if (this.isClosed) return this.#closing;
+    this.#controller.abort(new TrivetError("stopping", "The node is stopping."));
+    for (const timeout of this.#pending) timeout.cancel();
+    this.#closing = this.#unwind();
+    return this.#closing;
+  }
+
+  /** Returns null if no cleanup had to be waited for. */
+  #unwind(): Promise<void> | null {
+    for (let cleanup = this.#cleanups.pop(); cleanup !== undefined; cleanup = this.#cleanups.pop()) {
+      const cleaning = this.#clean(cleanup);
+      if (cleaning !== null) return cleaning.then(() => this.#unwind() ?? undefined);
+    }
+    this.#closing = null;
+    this.#leaveParent?.();
+    return null;
+  }
+
+  #clean(cleanup: () => unknown): Promise<unknown> | null {
+    try {
+      const result = cleanup();
+      if (result instanceof Promise) return result.catch(this.#onFailed);
+    } catch (error) {
+      this.#onFailed(error);
+    }
+    return null;
+  }
+
+  #fail(error: unknown): void {
+    if (!this.isClosed) this.#onFailed(error);
+  }
+
+  #aligned(delayMs: number): number {
+    if (delayMs < TICK_MS) return delayMs;
+    const nowMs = this.clock.nowMs();
+    return Math.round((nowMs + delayMs) / TICK_MS) * TICK_MS - nowMs;
+  }
+}
+
+const SETTLED = Promise.resolve();
