@@ -6,12 +6,12 @@ import { quoteText } from "../sql/sql-tokens.ts";
 import { SqliteConnection } from "./sqlite-connection.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
 
-/** How FTS5 begins or ends all of its own: of an index that disagrees with itself, see `SqliteError.isBrokenIndex`. */
+/** Matches the messages of FTS5, which report an inconsistent index rather than a damaged file. See `SqliteError.isBrokenIndex`. */
 const FULL_TEXT_COMPLAINT = /\bfts5\b/i;
 
 /**
- * True if the last process that had the database was cut off (a clean end leaves no write-ahead log), or nothing is known of its
- * pages (`!isInformed`); and it is small enough to be checked before it is served.
+ * True if the database needs a check before use and is small enough for one. It needs a check if the last process crashed (a clean shutdown
+ * leaves no WAL), or if it has no page checksums (`!isInformed`).
  */
 export function isCheckedAtOpen(path: string, isInformed: boolean): boolean {
   const bytes = statSync(path, { throwIfNoEntry: false })?.size ?? 0;
@@ -19,9 +19,9 @@ export function isCheckedAtOpen(path: string, isInformed: boolean): boolean {
   return (walBytes > 0 || !isInformed) && bytes + walBytes <= CHECKED_AT_OPEN_BYTES_MAX;
 }
 
-/** Throws a `SqliteError` that `isDamage` unless every page of the database is what it should be. Reads the whole file. */
+/** Reads the whole file, and throws a `SqliteError` with `isDamage` if any page is corrupt. */
 export function requireSound(connection: SqliteConnection): void {
-  // What the user's CHECK constraints say about rows is no question of damage.
+  // A row that violates a user's CHECK constraint is not corruption.
   connection.run("PRAGMA ignore_check_constraints = ON");
   try {
     for (const complaint of quickCheck(connection)) {
@@ -29,7 +29,7 @@ export function requireSound(connection: SqliteConnection): void {
       throw new SqliteError(SQLITE_CORRUPT, `database disk image is malformed: ${complaint}`);
     }
   } catch (error) {
-    // Of the user's making: the check cannot be made, and nothing follows from that.
+    // The user's schema made the check fail, which is no evidence of corruption.
     if (!(error instanceof SqliteError) || error.isEnvironmental) throw error;
     // mark: store: a database could not be checked because of what the user has made in it
   } finally {
@@ -47,8 +47,8 @@ function* quickCheck(connection: SqliteConnection): Generator<string, void, unde
 }
 
 /**
- * The position in a database of ours that is not in use, with all of it checked. Throws a `SqliteError`; null if the
- * database is sound and not one of ours.
+ * Checks a whole database that is not in use, and returns its applied position. Returns null if the database is intact but is not a Trivet
+ * database. Throws `SqliteError`.
  */
 export function readCheckedPosition(wasm: SqliteWasm, path: string): LogPosition | null {
   const connection = new SqliteConnection(wasm, path, "read-only");
@@ -64,13 +64,15 @@ export function readCheckedPosition(wasm: SqliteWasm, path: string): LogPosition
   }
 }
 
-/** In an order that is the same on every node, for the first one that fails is named. PRAGMA foreign_key_check of all goes by what is in memory. */
+/**
+ * The error names the first table that fails, so the order must be deterministic. A plain PRAGMA foreign_key_check uses in-memory order.
+ */
 const CHILDREN = `SELECT DISTINCT t.name FROM sqlite_schema AS t, pragma_foreign_key_list(t.name)
   WHERE t.type = 'table' ORDER BY t.name`;
 
 /**
- * Throws a `StatementError` that names a row whose foreign key refers to a row that is not there. Reads all of the tables that have keys.
- * SQLite cannot check a key that refers to columns that are not unique: such a table is refused, unless `skipsUncheckable`.
+ * Scans all tables that have foreign keys, and throws a `StatementError` that names the first row whose parent is missing.
+ * SQLite cannot check a key that references non-unique columns. Such a table is rejected unless `skipsUncheckable` is set.
  */
 export function requireParents(connection: SqliteConnection, { skipsUncheckable = false } = {}): void {
   for (const [table = ""] of connection.readRows(CHILDREN)) {

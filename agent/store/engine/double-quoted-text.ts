@@ -4,12 +4,12 @@ import type { SqliteConnection } from "./sqlite-connection.ts";
 
 const PROGRAMS =
   "SELECT type, name FROM sqlite_schema WHERE type IN ('view', 'trigger') ORDER BY length(name) DESC";
-/** SQLite looks through all views and triggers when a table gets another name, and says which one it does not understand. */
+/** Renaming a table makes SQLite resolve all views and triggers, and report the first one that is invalid. */
 const PROBE = ["CREATE TABLE _trivet_probe (a)", "ALTER TABLE _trivet_probe RENAME TO _trivet_probed"];
 
 /**
- * Throws a `StatementError` for a view or trigger with a text in double quotes. Most SQLite programs take it for a text where there is no such
- * column; this one does not, and then every write that runs the trigger fails. One that is broken otherwise was so before.
+ * Throws a `StatementError` if a view or trigger has a double-quoted string. Most SQLite builds accept one if no column has that name. This
+ * build does not, so every write that fires the trigger would fail. Other errors are ignored, because they are not specific to it.
  */
 export function refuseDoubleQuotedText(connection: SqliteConnection): void {
   const programs = connection.readRows(PROGRAMS);

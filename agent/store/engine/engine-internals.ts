@@ -6,49 +6,48 @@ import { SqliteConnection } from "./sqlite-connection.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
 
 /**
- * Six things that determinism needs and that the build does not export, read and written where they stand in
- * SQLite's memory. Each is found by known values, and each is proved by an experiment before it is used, at every
- * start: with a build that differs the store refuses to open instead of guessing.
+ * Access to six SQLite internals that determinism needs and that the build does not export. They are read and written directly in SQLite's
+ * memory. At every start, each is located by known values and verified by a test, so the store refuses to open with an incompatible build.
  *
- * - How much has been drawn from SQLite's own random generator (random.c: ChaCha20, its state begins with the
- *   constant "expand 32-byte k"). random() and randomblob() are replaced, so that a draw of 8 bytes means that
- *   SQLite chose a rowid at random, which it does once a table holds the largest one.
- * - Violations of deferred foreign keys that wait for COMMIT (`sqlite3.nDeferredCons`). One SQLite transaction
- *   holds many entries, so each entry must answer for its own.
- * - What last_insert_rowid() and changes() answer (`sqlite3.lastRowid`, `sqlite3.nChange`). They must not depend on what a node did before.
- * - Run-time limits (`sqlite3.aLimit`): the longest value, and no ATTACH.
- * - SQLITE_DBCONFIG_DEFENSIVE (`sqlite3.flags`): the user's SQL cannot write the tables that a full-text index is made of.
- *   What it keeps of them in memory would no longer be what they hold, and a node that was started again would differ.
- * - That a statement has a journal of its own (`Vdbe.usesStmtJournal`). SQLite spares one where it thinks that no error needs it,
- *   and ends the whole transaction, which holds entries of others, when an AUTOINCREMENT table has no rowid left.
+ * - The number of bytes drawn from SQLite's random generator (random.c: ChaCha20, whose state begins with "expand 32-byte k"). Since
+ *   random() and randomblob() are replaced, a draw of 8 bytes means that SQLite chose a random rowid. It does so once a table holds the
+ *   largest rowid.
+ * - The number of deferred foreign key violations (`sqlite3.nDeferredCons`). One SQLite transaction holds many entries, so each entry must
+ *   be checked without waiting for COMMIT.
+ * - The values of last_insert_rowid() and changes() (`sqlite3.lastRowid`, `sqlite3.nChange`), which must not depend on a node's history.
+ * - The run-time limits (`sqlite3.aLimit`), which cap the length of a value and forbid ATTACH.
+ * - SQLITE_DBCONFIG_DEFENSIVE (`sqlite3.flags`), which keeps user SQL from writing the shadow tables of a full-text index. Such a write
+ *   would make the index's in-memory cache stale, and a restarted node would diverge.
+ * - The statement journal flag (`Vdbe.usesStmtJournal`). SQLite omits the journal if it expects no error to need one. If an AUTOINCREMENT
+ *   table then runs out of rowids, SQLite rolls back the whole transaction, including other entries.
  */
 export interface EngineInternals {
-  /** Bytes ever drawn from SQLite's generator. The write-ahead log draws 4 at a time, rowids 8. */
+  /** Returns the total number of bytes drawn from SQLite's generator. The WAL draws 4 at a time, and a random rowid draws 8. */
   drawnBytes(): number;
-  /** Deferred foreign key violations in the open transaction, also those that only PRAGMA defer_foreign_keys defers. */
+  /** Counts the deferred foreign key violations in the open transaction, including those deferred by PRAGMA defer_foreign_keys. */
   deferredViolations(connection: SqliteConnection): number;
-  /** From now on last_insert_rowid() answers `rowid`, and changes() 0. */
+  /** Sets last_insert_rowid() to `rowid` and changes() to 0. */
   resetCounters(connection: SqliteConnection, rowid: bigint): void;
-  /** Lowers the limits of a connection to ours, and makes it defensive. */
+  /** Applies the store's limits to a connection and enables defensive mode. */
   setLimits(connection: SqliteConnection): void;
   /**
-   * While `run` runs, the connection writes what it is told: into the tables that a full-text index is made of, and rows that break
-   * foreign keys and CHECK constraints. Nothing of that may wait for COMMIT before.
+   * Calls `run` with defensive mode, foreign keys and CHECK constraints turned off, so that it can write shadow tables and any row. No
+   * deferred violation may be pending.
    */
   unguarded<T>(connection: SqliteConnection, run: () => T): T;
-  /** As PRAGMA foreign_keys does it where no transaction is open. Statements that were compiled before go on as they did. */
+  /** Works like PRAGMA foreign_keys, but also inside a transaction. Statements that are already compiled are not affected. */
   switchForeignKeys(connection: SqliteConnection, areChecked: boolean): void;
   /**
-   * From now on the statement, if it fails, undoes what it did and nothing else. Until SQLite compiles it again by itself: because
-   * the schema has changed, or to choose another plan for the value of a parameter (of a LIMIT in a SELECT, for example).
+   * Gives the statement a journal, so that a failure rolls back only its own changes. The flag is lost if SQLite recompiles the statement,
+   * either after a schema change or to plan for a parameter's value (such as the LIMIT of a SELECT).
    */
   journal(statement: PreparedStatement): void;
 }
 
 const CHACHA_CONSTANT = Buffer.from("expand 32-byte k");
-/** Static data stand at the beginning of the memory. */
+/** Static data lies at the start of the WebAssembly memory. */
 const STATICS_BYTES_MAX = 1024 * 1024;
-/** struct sqlite3PrngType { u32 s[16]; u8 out[64]; u8 n; }; s[12] counts blocks, n is what is left of one. */
+/** struct sqlite3PrngType { u32 s[16]; u8 out[64]; u8 n; }. s[12] counts blocks, and n counts the unused bytes of the current block. */
 const PRNG_BLOCKS_OFFSET = 48;
 const PRNG_LEFT_OFFSET = 128;
 const PRNG_BLOCK_BYTES = 64;
@@ -57,7 +56,7 @@ const PRNG_BLOCK_BYTES = 64;
 const DEFAULT_LIMITS = [1_000_000_000, 1_000_000_000, 2000, 1000, 500, 250_000_000, 1000, 10] as const;
 const LIMIT_LENGTH = 0;
 const LIMIT_ATTACHED = 7;
-/** sqliteInt.h: SQLITE_Defensive; and the ones that a PRAGMA sets, to find the field by. */
+/** From sqliteInt.h: SQLITE_Defensive, and flags that a PRAGMA can toggle, which are used to locate the field. */
 const FLAG_DEFENSIVE = 0x10000000;
 const FLAG_FOREIGN_KEYS = 0x4000;
 const FLAG_IGNORE_CHECKS = 0x200;
@@ -69,13 +68,13 @@ const PRAGMA_FLAGS = [
   ["foreign_keys", FLAG_FOREIGN_KEYS],
   ["ignore_check_constraints", FLAG_IGNORE_CHECKS],
 ] as const;
-/** `nDeferredImmCons` stands right behind `nDeferredCons`. */
+/** `nDeferredImmCons` directly follows `nDeferredCons`. */
 const IMMEDIATE_OFFSET = 8;
-/** No field of struct sqlite3 stands further from its start. */
+/** An upper bound on the size of struct sqlite3. */
 const CONNECTION_BYTES_MAX = 1024;
 /**
- * Whether SQLite gives a statement a journal: if it may write more than one row, and may then be aborted. Several of each kind,
- * because a bit of a pointer follows them by chance, too.
+ * Sample statements, each with whether SQLite journals it. SQLite does so if a statement may write several rows and may abort.
+ * There are several of each kind, because a bit of some pointer could match a short pattern by coincidence.
  */
 const JOURNALED_STATEMENTS = [
   ["INSERT INTO lax VALUES (1)", false],
@@ -92,7 +91,7 @@ const JOURNALED_STATEMENTS = [
   ["UPDATE OR IGNORE strict SET a = 1", false],
 ] as const;
 const JOURNALED_ROUNDS = 3;
-/** Nor in struct Vdbe the bits that are sought. */
+/** An upper bound on the offset of the flags in struct Vdbe. */
 const STATEMENT_BYTES_MAX = 256;
 
 export function findEngineInternals(wasm: SqliteWasm): EngineInternals {
@@ -148,7 +147,7 @@ export function findEngineInternals(wasm: SqliteWasm): EngineInternals {
   }
 }
 
-/** On a connection whose random() is still SQLite's own. */
+/** The connection must still have SQLite's built-in random(). */
 function findDrawnBytes(connection: SqliteConnection): () => number {
   const { wasm } = connection;
   connection.run("SELECT random()");
@@ -182,7 +181,7 @@ function findLimits({ wasm, pointer }: SqliteConnection): number {
   invariant(false, "SQLite's run-time limits are not where this build of it should have them");
 }
 
-/** The one counter that follows 3, 5 and 2 violations. */
+/** Finds the only counter that reads 3, 5 and 2 as violations are added and removed. */
 function findDeferredViolations(connection: SqliteConnection): number {
   const { wasm, pointer } = connection;
   connection.run("CREATE TABLE parent (id INTEGER PRIMARY KEY)");
@@ -217,7 +216,7 @@ function findDeferredViolations(connection: SqliteConnection): number {
   return found;
 }
 
-/** The two numbers that follow the last rowid and the rows of three INSERTs. */
+/** Finds the two fields that track the last rowid and the row count across three INSERTs. */
 function findCounters(connection: SqliteConnection): EngineInternals["resetCounters"] {
   const { wasm, pointer } = connection;
   connection.run("CREATE TABLE counted (id INTEGER PRIMARY KEY)");
@@ -247,7 +246,7 @@ function findCounters(connection: SqliteConnection): EngineInternals["resetCount
   return reset;
 }
 
-/** The one word whose bits follow all of the PRAGMAs, on and off. */
+/** Finds the only word whose bits track each of `PRAGMA_FLAGS` as it is turned on and off. */
 function findFlags(connection: SqliteConnection): number {
   const { wasm, pointer } = connection;
   const candidates = new Set(Array.from({ length: CONNECTION_BYTES_MAX / 4 }, (_, word) => word * 4));
@@ -268,7 +267,7 @@ function findFlags(connection: SqliteConnection): number {
   return found;
 }
 
-/** The one bit that is set where SQLite journals a statement, and nowhere else. */
+/** Finds the only bit that is set in exactly those statements that SQLite journals. */
 function findJournal(connection: SqliteConnection): (statement: PreparedStatement) => void {
   const { wasm } = connection;
   connection.run("CREATE TABLE lax (a)");

@@ -1,24 +1,22 @@
 import { crc32 } from "node:zlib";
 
 /**
- * What stands beside a database about its pages (`PageSums` keeps it):
+ * The format of the checksum file that `PageSums` keeps next to a database. Sizes are in bytes.
  *
- *     header   magic (8), format (4), CRC of these (4), whether the database is open (1)
- *     table    state (28), the sum of each page (4), 0 for one that is not known; CRC of all of this (4)
- *     changes  number of sums (4), state (28), page (4) and sum (4) of each; CRC of all of this (4)
+ *     header   magic (8), format (4), CRC of both (4), open flag (1)
+ *     table    state (28), checksum of each page (4, or 0 if unknown), CRC of the table (4)
+ *     changes  count (4), state (28), page (4) and checksum (4) of each change, CRC of the record (4)
  *     changes  ...
+ *     state    page count (4), then the mark: frames (4), restart (4), salts (8), checksum (8), or all zeros
  *
- *     state    pages of the database (4), mark: frames (4), restart (4), salts (8), checksum (8), all zero for none
- *
- * Whether it is open is written in place, one byte for the other: that cannot be torn, and takes no room on a disk that is full.
- * All integers little-endian, as the memory of all processors that Node runs on here: a table is read and written as it stands in
- * memory. Pages count from 1, as SQLite's do. Later changes go over earlier ones. The table was written whole or not at all; what a
- * crash has cut are the last changes.
+ * The open flag is overwritten in place, because a one-byte write cannot be torn and works on a full disk.
+ * Integers are little-endian, like all supported processors, so the table is copied to and from memory directly. Pages are numbered from 1,
+ * as in SQLite. Later changes override earlier ones. The table is written atomically, so a crash can truncate only the last changes.
  */
 
-/** A write-ahead log up to one of its frames, as that frame's own checksum tells it from all others. */
+/** Identifies the contents of a WAL up to one frame, by that frame's cumulative checksum. */
 export interface WalMark {
-  /** How often it has begun anew, and its salts: SQLite takes the same salts again where the header of a new log is torn. */
+  /** The number of times the WAL has restarted. The salts alone are not unique, because SQLite reuses them if a new header is torn. */
   readonly restart: number;
   readonly salts: bigint;
   /** At least 1. */
@@ -27,37 +25,37 @@ export interface WalMark {
 }
 
 interface SumsState {
-  /** What is being moved into the file, or was the last to be; null if nothing was yet. */
+  /** The end of the WAL in the current or most recent checkpoint. Null before the first checkpoint. */
   readonly mark: WalMark | null;
-  /** Pages of the database once that is done. */
+  /** The number of pages in the database after that checkpoint. */
   readonly pageCount: number;
 }
 
 export interface SumsRecord extends SumsState {
-  /** By page, as of then. */
+  /** The checksums after the checkpoint, by page number. */
   readonly sums: ReadonlyMap<number, number>;
 }
 
-/** `foreign`: of another format. */
+/** "foreign" means that the file has another format. */
 export type DecodedSums =
   | {
       readonly kind: "sums";
-      /** An agent has the database open, or was cut off: then there is a write-ahead log, if an empty one. */
+      /** True if an agent has the database open or crashed with it open. A WAL must then exist, though it may be empty. */
       readonly isOpen: boolean;
-      /** With all changes, and the mark of the last ones. */
+      /** The table with all changes applied. `mark` comes from the last change record. */
       readonly table: SumTable;
       readonly mark: WalMark | null;
-      /** Where the table ends, and the last changes. */
+      /** The offset of the end of the table. `end` is the offset after the last change record. */
       readonly tableEnd: number;
       readonly end: number;
     }
   | { readonly kind: "foreign" }
   | { readonly kind: "damaged" };
 
-/** The file as it is read, since it may be large. */
+/** Reads the checksum file in parts, because it may be large. */
 interface SumsSource {
   readonly bytes: number;
-  /** Fills `into` with what stands from `offset` on, all of it within `bytes`. */
+  /** Fills `into` from `offset`. The range must lie within `bytes`. */
   read(into: Uint8Array, offset: number): void;
 }
 
@@ -65,24 +63,24 @@ const MAGIC = "trivetps";
 const FORMAT = 3;
 export const IS_OPEN_AT = 16;
 const HEADER_BYTES = IS_OPEN_AT + 1;
-/** No flipped bit makes one of the other. */
+/** A flipped bit cannot turn one value into the other. */
 const [CLOSED, OPEN] = [0x00, 0xff];
 const STATE_BYTES = 28;
 const CRC_BYTES = 4;
 const SUM_BYTES = 4;
 const CHANGES_BYTES = 4 + STATE_BYTES;
 const CHANGE_BYTES = 8;
-/** Of a table, read or written at a time. */
+/** The number of checksums that are read or written at a time. */
 const PIECE_SUMS = 64 * 1024;
 
-/** Never 0, which stands for a page that nothing is known of. Finds every single flipped bit, and all but one in 2^32 of other changes. */
+/** Never returns 0, which means "unknown". Detects every single-bit error, and all but one in 2^32 of other changes. */
 export function sumOf(page: Uint8Array): number {
   return crc32(page) || 1;
 }
 
 /**
- * All of a file, piece by piece, of a database with these sums (0: not known), which nobody has open if nothing else is said. The pieces
- * are no copies: `sums` must not change before the last one is written.
+ * Yields a whole checksum file in chunks. A sum of 0 means "unknown". By default the database is marked as closed.
+ * The chunks share memory with `sums`, which must not change until the last chunk is written.
  */
 export function* encodeSums(
   sums: Uint32Array,
@@ -106,7 +104,7 @@ export function encodeIsOpen(isOpen: boolean): Buffer {
   return Buffer.of(isOpen ? OPEN : CLOSED);
 }
 
-/** What is appended for it. */
+/** Encodes a change record for appending to the file. */
 export function encodeChanges(record: SumsRecord): Buffer {
   const { sums } = record;
   const bytes = Buffer.alloc(CHANGES_BYTES + CHANGE_BYTES * sums.size + CRC_BYTES);
@@ -144,7 +142,7 @@ export function decodeSums(source: SumsSource): DecodedSums {
   }
 }
 
-/** Null if no whole one stands at `from`. */
+/** Returns null unless an intact table starts at `from`. */
 function readTable(
   source: SumsSource,
   from: number,
@@ -167,7 +165,7 @@ function readTable(
   return { table: new SumTable(sums), mark, end: crcAt + CRC_BYTES };
 }
 
-/** Null if no whole one stands at `from`. */
+/** Returns null unless an intact change record starts at `from`. */
 function readChanges(source: SumsSource, from: number): (SumsRecord & { readonly end: number }) | null {
   if (from + CHANGES_BYTES > source.bytes) return null;
   const head = readBytes(source, from, CHANGES_BYTES);
@@ -223,7 +221,7 @@ function readBytes(source: SumsSource, offset: number, length: number): Buffer {
   return bytes;
 }
 
-/** The same memory. None is empty, for which zlib need not go on from the CRC it is given. */
+/** Yields views of `sums`. No view is empty, because zlib may reset the running CRC when its input is empty. */
 function* piecesOf(sums: Uint32Array): Generator<Uint8Array, void, undefined> {
   for (let from = 0; from < sums.length; from += PIECE_SUMS) {
     const piece = sums.subarray(from, from + PIECE_SUMS);
@@ -231,13 +229,13 @@ function* piecesOf(sums: Uint32Array): Generator<Uint8Array, void, undefined> {
   }
 }
 
-/** The sums of a database's pages, 4 bytes each, in one piece: a database of 32 GiB has 8 million. */
+/** The page checksums of a database, in one typed array because a 32 GiB database has 8 million pages. */
 export class SumTable {
-  /** Has room for more than `pageCount`, and only zeros there. */
+  /** May be longer than `pageCount`. The spare capacity is all zeros. */
   #room: Uint32Array;
   #pageCount: number;
 
-  /** Takes `sums` over: by page, from 1 at position 0; 0 for what is not known. */
+  /** Takes ownership of `sums`. Page 1 is at index 0, and a sum of 0 means "unknown". */
   constructor(sums: Uint32Array = new Uint32Array(0)) {
     this.#room = sums;
     this.#pageCount = sums.length;
@@ -247,22 +245,22 @@ export class SumTable {
     return this.#pageCount;
   }
 
-  /** No copy: of use until the table changes. */
+  /** A view that is valid until the table changes. */
   get sums(): Uint32Array {
     return this.#room.subarray(0, this.#pageCount);
   }
 
-  /** 0 if it is not known. */
+  /** Returns 0 if the checksum is unknown. */
   at(page: number): number {
     return this.#room[page - 1] ?? 0;
   }
 
-  /** Of one of its pages: what lies behind them is left out. */
+  /** Ignores a page beyond `pageCount`. */
   set(page: number, sum: number): void {
     if (page <= this.#pageCount) this.#room[page - 1] = sum;
   }
 
-  /** A database grows a little at a time, at each checkpoint: not all is copied each time. */
+  /** Grows the capacity geometrically, because a database grows a little at each checkpoint. */
   resize(pageCount: number): void {
     if (pageCount > this.#room.length) {
       const room = new Uint32Array(Math.max(pageCount, Math.ceil(this.#room.length * 1.5)));

@@ -14,25 +14,21 @@ import {
   type WalMark,
 } from "./page-sums-codec.ts";
 
-/** Changes are put into the table when they have grown larger than it, and than this. */
+/** The file is compacted once the appended changes exceed both this size and the size of the table. */
 const APPENDED_BYTES_MIN = 64 * 1024;
 
-/** What became of the sums on the way: `missing` and `foreign` also after a change of versions. */
+/** The result of reading the checksum file. "missing" and "foreign" can also result from a change of version. */
 type SumsOrigin = "read" | "missing" | "foreign" | "damaged";
 
-/**
- * The sums of all pages of a database file: in memory (a thousandth of the database), and in a file beside it. What is recorded is
- * appended, and durable when `record` returns.
- */
+/** The page checksums of a database, kept in memory (0.1% of its size) and in an append-only file next to it. */
 export class PageSums {
   readonly origin: SumsOrigin;
   readonly #path: string;
   #table = new SumTable();
   #mark: WalMark | null = null;
   #isOpen = false;
-  /** Where the next record goes; 0 while there is no file to append to. */
+  /** The offset of the next record, or 0 if there is no file to append to. */
   #end = 0;
-  /** Where the table ends. */
   #tableEnd = 0;
 
   private constructor(path: string, origin: SumsOrigin) {
@@ -40,7 +36,7 @@ export class PageSums {
     this.origin = origin;
   }
 
-  /** Whatever became of the file: what it does not tell is not known. */
+  /** Starts with no checksums if the file is missing or unusable. `origin` gives the reason. */
   static open(path: string): PageSums {
     const decoded = readSums(path);
     if (decoded.kind !== "sums") return new PageSums(path, decoded.kind);
@@ -67,37 +63,37 @@ export class PageSums {
     return this.#table.pageCount;
   }
 
-  /** 0 if it is not known. */
+  /** Returns 0 if the checksum is unknown. */
   at(page: number): number {
     return this.#table.at(page);
   }
 
-  /** As they are now, in a copy: by page, from 1 at position 0; 0 for what is not known. */
+  /** Returns a copy of the checksums. Page 1 is at index 0, and a sum of 0 means "unknown". */
   toTable(): Uint32Array<ArrayBuffer> {
     return this.#table.sums.slice();
   }
 
-  /** Kept in memory only, until `save`. */
+  /** Sets a checksum in memory only. `save` persists it. */
   learn(page: number, sum: number): void {
     if (page > this.#table.pageCount) this.#table.resize(page);
     this.#table.set(page, sum);
   }
 
-  /** Durable when it returns. */
+  /** Durably sets the open flag. */
   setOpen(isOpen: boolean): void {
     this.#isOpen = isOpen;
     if (this.#end === 0) this.save();
     else this.#write((file) => writeWhole(file, encodeIsOpen(isOpen), IS_OPEN_AT));
   }
 
-  /** Nothing is known any more, durably. */
+  /** Durably discards all checksums. */
   forget(): void {
     this.#table = new SumTable();
     this.#mark = null;
     this.save();
   }
 
-  /** Takes the record in, durably. A crash leaves it out, or in. */
+  /** Durably and atomically appends a record. */
   record(record: SumsRecord): void {
     this.#take(record);
     if (this.#end === 0) {
@@ -106,7 +102,7 @@ export class PageSums {
     }
     const bytes = encodeChanges(record);
     this.#write((file) => {
-      // What a crash has left of other changes may be longer.
+      // A crash may have left a partial record that is longer than the new one.
       fs.ftruncateSync(file, this.#end);
       writeWhole(file, bytes, this.#end);
     });
@@ -119,7 +115,7 @@ export class PageSums {
     if (appended > Math.max(APPENDED_BYTES_MIN, this.#tableEnd)) this.save();
   }
 
-  /** Writes all anew, durably: a crash leaves the old file or the new one. */
+  /** Durably and atomically rewrites the whole file. */
   save(): void {
     const temporary = `${this.#path}.new`;
     const file = fs.openSync(temporary, "w", 0o600);
@@ -139,7 +135,7 @@ export class PageSums {
     this.#tableEnd = end;
   }
 
-  /** Durably, to the file that is there. */
+  /** Calls `write` on the existing file, and then syncs the file. */
   #write(write: (file: number) => void): void {
     const file = fs.openSync(this.#path, "r+");
     try {
@@ -157,7 +153,7 @@ export class PageSums {
   }
 }
 
-/** What the disk does not give is damaged. */
+/** An unreadable file counts as damaged. */
 function readSums(path: string): DecodedSums | { readonly kind: "missing" } {
   try {
     const file = fs.openSync(path, "r");

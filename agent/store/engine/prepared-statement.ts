@@ -10,17 +10,17 @@ import {
 import type { SqlParameter, SqlParameters, SqlValue } from "../data/types.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
 
-/** What a statement needs of its connection. */
+/** The part of a connection that a statement uses. */
 interface StatementOwner {
   readonly wasm: SqliteWasm;
-  /** The error that SQLite reports for its last call, which returned `code`. */
+  /** Returns the error for SQLite's last call, which returned `code`. */
   error(code: number): Error;
 }
 
 const WRONG_PARAMETERS = "wrong-parameters";
-/** sqlite3_bind_*: SQLite copies the value before it returns. */
+/** SQLITE_TRANSIENT: SQLite copies the bound value before it returns. */
 const TRANSIENT = -1;
-/** It stays where it is for as long as it is bound. */
+/** SQLITE_STATIC: the caller keeps the value in place for as long as it is bound. */
 const STATIC = 0;
 const TYPE_INTEGER = 1;
 const TYPE_FLOAT = 2;
@@ -29,14 +29,14 @@ const TYPE_BLOB = 4;
 const TYPE_NAMES: readonly (string | undefined)[] = [undefined, "integer", "real", "text", "blob"];
 
 /**
- * One compiled statement. Use: `bind`, `step` until it answers false, `reset`; then again, or `finalize`. A
- * statement that is neither at its end nor reset keeps its transaction from ending.
+ * A compiled statement. Call `bind`, then `step` until it returns false, then `reset`. After that, reuse it or call `finalize`.
+ * A transaction cannot end while one of its statements is neither finished nor reset.
  */
 export class PreparedStatement {
-  /** The SQL text behind the statement. */
+  /** The SQL text that follows the statement. */
   readonly tail: string;
   readonly parameterCount: number;
-  /** 0 for a statement that gives no rows. Changes with the schema: ask after a step. */
+  /** 0 if the statement returns no rows. Read this after a step, because a schema change can alter it. */
   get columnCount(): number {
     return this.#owner.wasm.api._sqlite3_column_count(this.pointer);
   }
@@ -58,8 +58,8 @@ export class PreparedStatement {
   }
 
   /**
-   * Binds all parameters to the values of the row that `source` stands at, as they are and where they are: until its next step, or
-   * `reset`. Both belong to one module.
+   * Binds all parameters to the current row of `source`, without converting or copying the values. The bindings are valid until `source`
+   * steps or resets. Both statements must belong to the same WebAssembly module.
    */
   bindRowOf(source: PreparedStatement): void {
     for (let column = 0; column < this.parameterCount; column++) {
@@ -68,7 +68,7 @@ export class PreparedStatement {
     }
   }
 
-  /** True if there is a row to read. False at the end: the statement has been carried out. */
+  /** Returns true if a row is available, and false once the statement has finished. */
   step(): boolean {
     const code = this.#owner.wasm.api._sqlite3_step(this.pointer);
     if (code === SQLITE_ROW) return true;
@@ -76,7 +76,7 @@ export class PreparedStatement {
     throw this.#owner.error(code);
   }
 
-  /** Carries it out and drops its rows. */
+  /** Runs the statement and discards its rows. */
   runToEnd(): void {
     try {
       while (this.step());
@@ -85,7 +85,7 @@ export class PreparedStatement {
     }
   }
 
-  /** Ready to be used again. An error that `step` has thrown already is not thrown again. */
+  /** Prepares the statement for reuse. Does not rethrow an error that `step` has thrown. */
   reset(): void {
     this.#owner.wasm.api._sqlite3_reset(this.pointer);
     this.#owner.wasm.api._sqlite3_clear_bindings(this.pointer);
@@ -109,7 +109,7 @@ export class PreparedStatement {
     return TYPE_NAMES[this.#owner.wasm.api._sqlite3_column_type(this.pointer, column)] ?? "null";
   }
 
-  /** A value of the current row. Integers beyond 2^53 are BigInt; text is read to its length, through any NUL. */
+  /** Reads a value of the current row. Integers beyond 2^53 become BigInt, and text may contain NUL. */
   readColumn(column: number): SqlValue {
     const { api, memory } = this.#owner.wasm;
     switch (api._sqlite3_column_type(this.pointer, column)) {
@@ -175,7 +175,7 @@ export class PreparedStatement {
         return api._sqlite3_bind_text(this.pointer, position, text, size, STATIC);
       }
       case TYPE_BLOB: {
-        // An empty one is nowhere, which would stand for NULL.
+        // An empty blob has a null pointer, which would bind NULL, so use any valid pointer instead.
         const blob = api._sqlite3_column_blob(source, column) || this.pointer;
         const size = api._sqlite3_column_bytes(source, column);
         return api._sqlite3_bind_blob(this.pointer, position, blob, size, STATIC);
@@ -217,7 +217,7 @@ export class PreparedStatement {
     return code;
   }
 
-  /** Never the null pointer, which SQLite would take as NULL instead of an empty value. */
+  /** Never returns a null pointer, which SQLite would bind as NULL instead of an empty value. */
   #copyIn(bytes: Uint8Array): number {
     const pointer = this.#owner.wasm.api._malloc(bytes.byteLength + 1);
     if (pointer === 0) throw new SqliteError(SQLITE_NOMEM, "out of memory");
@@ -225,7 +225,7 @@ export class PreparedStatement {
     return pointer;
   }
 
-  /** sqlite3_bind_parameter_count is not exported: the first position out of range tells. */
+  /** The build does not export sqlite3_bind_parameter_count, so this binds positions until one is out of range. */
   #countParameters(): number {
     let position = 1;
     while (this.#owner.wasm.api._sqlite3_bind_null(this.pointer, position) === SQLITE_OK) position += 1;
@@ -237,7 +237,6 @@ function isPositional(parameters: SqlParameters): parameters is readonly SqlPara
   return Array.isArray(parameters);
 }
 
-/** A number if no digit is lost, else the BigInt. */
 export function toNumberIfExact(value: bigint): number | bigint {
   const number = Number(value);
   return Number.isSafeInteger(number) ? number : value;

@@ -3,13 +3,13 @@ import { VALUE_BYTES_MAX } from "../data/limits.ts";
 import { SQLITE_NOMEM, SQLITE_TOOBIG, SqliteError } from "../data/statement-error.ts";
 import type { SqliteConnection } from "./sqlite-connection.ts";
 
-/** sqlite3_result_*: SQLite copies the value before it returns. */
+/** SQLITE_TRANSIENT: SQLite copies the result before it returns. */
 const TRANSIENT = -1;
 
 /**
- * Replaces SQLite's random() and randomblob() on a connection, in defaults, triggers and ORDER BY too, by ones that
- * draw from `entropy()`. They answer like SQLite's: random() any 64-bit integer but the smallest (its absolute value
- * would overflow); randomblob(n) n bytes, at least 1.
+ * Replaces random() and randomblob() on a connection with versions that draw from `entropy()`, also in defaults, triggers and ORDER BY.
+ * As in SQLite, random() returns any 64-bit integer except the smallest, whose absolute value would overflow, and randomblob(n) returns n
+ * bytes but at least 1.
  */
 export function registerRandomFunctions(connection: SqliteConnection, entropy: () => Entropy): void {
   const { api, memory } = connection.wasm;
@@ -31,21 +31,21 @@ export function registerRandomFunctions(connection: SqliteConnection, entropy: (
 
 const SMALLEST = -(2n ** 63n);
 
-/** Where random() and randomblob() draw from. */
+/** The source of bytes for random() and randomblob(). */
 export interface Entropy {
-  /** `length` bytes, the caller's to keep. */
+  /** Returns `length` bytes in a buffer that the caller owns. */
   draw(length: number): Uint8Array;
 }
 
-/** The operating system's generator: for queries, whose answers stay on one node. */
+/** The operating system's generator. Queries use it, because their results are not replicated. */
 export const systemEntropy: Entropy = { draw: (length) => randomBytes(length) };
 
-/** Key stream made at a time: most statements need 8 bytes. */
+/** The minimum amount of key stream to generate at a time. Most statements need only 8 bytes. */
 const CHUNK_BYTES = 512;
 
 /**
- * The same bytes on every node: the AES-128 key stream in counter mode under `seed` (16 bytes) as the key, counter
- * from 0 (NIST SP 800-38A 6.5). Part of what a log entry means, so it never changes.
+ * Returns a deterministic source: the AES-128-CTR key stream with `seed` (16 bytes) as the key and the counter starting at 0 (NIST SP
+ * 800-38A 6.5). Log entries depend on this algorithm, so it must never change.
  */
 export function createSeededEntropy(seed: Uint8Array): Entropy {
   let cipher: ReturnType<typeof createCipheriv> | undefined;

@@ -3,35 +3,35 @@ import { systemErrorCode } from "../../platform/files/directory.ts";
 import { PAGE_BYTES } from "../data/limits.ts";
 import { sumOf, type WalMark } from "./page-sums-codec.ts";
 
-/** SQLite's write-ahead log (its file format document, section 4): a header, and frames of a header and a page each. */
+/** A WAL is a header followed by frames, each of which is a frame header and a page (SQLite's file format document, section 4). */
 const HEADER_BYTES = 32;
 const FRAME_HEADER_BYTES = 24;
 const FRAME_BYTES = FRAME_HEADER_BYTES + PAGE_BYTES;
-/** Checksums over little-endian words, as the build makes them. */
+/** This magic number selects checksums over little-endian words, which this build uses. */
 const MAGIC = 0x377f0682;
 const FRAMES_PER_READ = 64;
 
-/** What a write-ahead log holds that checks out, up to a commit. */
+/** The valid contents of a WAL, up to its last commit. */
 export interface WalContent {
-  /** Of its last commit; null if it has none. */
+  /** The mark of the last commit, or null if there is none. */
   readonly end: WalMark | null;
-  /** Pages of the database as of then. */
+  /** The number of pages in the database at that commit. */
   readonly pageCount: number;
-  /** Of the newest frame of each page. */
+  /** The checksum of the newest frame of each page. */
   readonly sums: ReadonlyMap<number, number>;
-  /** The same as of the mark that was asked for; null if it does not go as far. */
+  /** The value of `sums` at the requested mark, or null if the WAL does not reach that mark. */
   readonly atMark: ReadonlyMap<number, number> | null;
 }
 
-/** True if the mark is one of the write-ahead log that the file holds now, however much of it is there. */
+/** True if the mark belongs to the WAL that is now in the file. Compares only the header, so the WAL may end before the mark. */
 export function isOfWal(path: string, mark: WalMark): boolean {
   const header = withFile(path, null, readHeader);
   return header?.restart === mark.restart && header.salts === mark.salts;
 }
 
 /**
- * Reads a write-ahead log up to its first frame that does not check out, and no further than `framesMax`. SQLite itself looks at the
- * checksums only when it opens one: what flips in it after that goes into the database unseen.
+ * Reads at most `framesMax` frames, stopping at the first invalid one. SQLite verifies the checksums only when it opens a WAL, so it would
+ * copy any later corruption into the database unnoticed.
  */
 export function readWal(path: string, framesMax: number, mark: WalMark | null): WalContent {
   const sums = new Map<number, number>();
@@ -85,7 +85,7 @@ function* framesOf(file: number, framesMax: number): Generator<Frame, void, unde
   }
 }
 
-/** Null if there is none that checks out. */
+/** Returns null if the header is missing or invalid. */
 function readHeader(
   file: number,
 ): (Pick<WalMark, "restart" | "salts"> & { readonly checksum: WalChecksum }) | null {
@@ -98,7 +98,7 @@ function readHeader(
   return { restart: header.readUInt32BE(12), salts: header.readBigUInt64BE(16), checksum };
 }
 
-/** SQLite's: cumulative from the header on, so that it speaks for all that was before. */
+/** SQLite's WAL checksum. It is cumulative, so each value covers the header and all earlier frames. */
 class WalChecksum {
   #first = 0;
   #second = 0;
@@ -121,7 +121,7 @@ class WalChecksum {
   }
 }
 
-/** The checksum stands for the header as well. */
+/** The checksum covers the header, so the salts need no comparison. */
 function isSameMark(one: WalMark, other: WalMark | null): boolean {
   return one.frames === other?.frames && one.checksum === other.checksum;
 }

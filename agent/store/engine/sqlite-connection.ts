@@ -2,13 +2,13 @@ import { SQLITE_NOMEM, SQLITE_OK, SqliteError } from "../data/statement-error.ts
 import { PreparedStatement } from "./prepared-statement.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
 
-/** From sqlite3.h; the last one asks for extended result codes. */
+/** Flags from sqlite3.h. The last one enables extended result codes. */
 const OPEN_READONLY = 0x1;
 const OPEN_READWRITE = 0x2;
 const OPEN_CREATE = 0x4;
 const OPEN_URI = 0x40;
 const OPEN_EXRESCODE = 0x02000000;
-/** sqlite3_create_function_v2: UTF-8, and harmless enough for defaults and triggers. */
+/** SQLITE_UTF8 | SQLITE_INNOCUOUS. An innocuous function may be used in defaults and triggers. */
 const UTF8_INNOCUOUS = 0x1 | 0x200000;
 
 /** One open database. Every method throws `SqliteError`. */
@@ -16,17 +16,17 @@ export class SqliteConnection {
   readonly wasm: SqliteWasm;
   /** The C object `sqlite3`. */
   readonly pointer: number;
-  /** Two pointers for results by reference. */
+  /** Memory for two pointer-sized out parameters. */
   readonly #out: number;
   #thrownInFunction: unknown;
 
-  /** `read-only`: of a file that nobody writes; takes no lock, leaves nothing beside it and does not look there. */
+  /** "read-only" requires that the file does not change. That mode takes no lock, and neither creates nor reads a journal or WAL. */
   constructor(wasm: SqliteWasm, path: string, mode: "read-write" | "read-only" = "read-write") {
     this.wasm = wasm;
     const { api } = wasm;
     this.#out = api._malloc(8);
     const isWritten = mode === "read-write";
-    // Not `pathToFileURL`: this build would take the `/C:/` of a Windows URL for a path.
+    // `pathToFileURL` does not work here, because this build would treat the `/C:/` of a Windows URL as a path.
     const name = this.#allocateText(isWritten ? path : `file:${encodeURIComponent(path)}?immutable=1`);
     const flags = isWritten ? OPEN_READWRITE | OPEN_CREATE : OPEN_READONLY | OPEN_URI;
     const code = api._sqlite3_open_v2(name, this.#out, flags | OPEN_EXRESCODE, 0);
@@ -35,7 +35,7 @@ export class SqliteConnection {
     if (code !== SQLITE_OK) throw this.error(code);
   }
 
-  /** True between BEGIN and its end. SQLite itself ends a transaction after some errors. */
+  /** True while a transaction is open. SQLite rolls a transaction back automatically after some errors. */
   get inTransaction(): boolean {
     return this.wasm.api._sqlite3_get_autocommit(this.pointer) === 0;
   }
@@ -50,8 +50,8 @@ export class SqliteConnection {
   }
 
   /**
-   * Compiles the first statement in `sql`; the text after it is `tail` of the result. Null if there is none, such
-   * as in a comment. `sql` must not contain NUL.
+   * Compiles the first statement in `sql`, and puts the remaining text in the result's `tail`. Returns null if there is no statement, for
+   * example in a comment. `sql` must not contain NUL.
    */
   prepare(sql: string): PreparedStatement | null {
     const { api } = this.wasm;
@@ -78,7 +78,7 @@ export class SqliteConnection {
     }
   }
 
-  /** The first column of the first row; undefined without a row. */
+  /** Returns the first column of the first row, or undefined if there are no rows. */
   readValue(sql: string): ReturnType<PreparedStatement["readColumn"]> | undefined {
     const statement = this.prepare(sql);
     try {
@@ -88,14 +88,14 @@ export class SqliteConnection {
     }
   }
 
-  /** All rows of a query of our own about the schema, as text; NULL is "". */
+  /** Returns all rows of an internal schema query as text. NULL becomes "". */
   readRows(sql: string): readonly (readonly string[])[] {
     return Array.from(this.eachRow(sql), (row) =>
       Array.from({ length: row.columnCount }, (_, column) => String(row.readColumn(column) ?? "")),
     );
   }
 
-  /** Steps through a query without parameters. A row can be read until the next one is asked for. */
+  /** Iterates over a query without parameters. Each row is valid until the next iteration. */
   *eachRow(sql: string): Generator<PreparedStatement, void, undefined> {
     const statement = this.prepare(sql);
     try {
@@ -120,8 +120,8 @@ export class SqliteConnection {
   }
 
   /**
-   * Registers a scalar SQL function; it takes the place of a built-in one of that name and arity. What `call` throws
-   * is thrown again by the step that called it: nothing may unwind through C.
+   * Registers a scalar SQL function, replacing any built-in with the same name and arity. An exception must not unwind through C, so an
+   * error from `call` is caught and then rethrown by `step`.
    */
   registerFunction(
     name: string,
@@ -167,7 +167,7 @@ export class SqliteConnection {
     return new SqliteError(code, this.readText(this.wasm.api._sqlite3_errmsg(this.pointer)));
   }
 
-  /** The NUL-terminated text at `pointer`. */
+  /** Reads the NUL-terminated text at `pointer`. */
   readText(pointer: number): string {
     const memory = this.wasm.memory();
     return memory.toString("utf8", pointer, memory.indexOf(0, pointer));
@@ -184,17 +184,17 @@ export class SqliteConnection {
   }
 }
 
-/** Opens a database without a journal. If `use` fails or is cut off, the file must be thrown away. */
+/** Opens a database without a journal. If `use` fails or is interrupted, the file must be discarded. */
 export function withDraft<T>(wasm: SqliteWasm, path: string, use: (draft: SqliteConnection) => T): T {
   return closeAfter(new SqliteConnection(wasm, path), (draft) => {
-    // Exclusive first: else a database with a write-ahead log cannot be opened here.
+    // Exclusive mode must come first, because this build cannot otherwise open a database in WAL mode.
     for (const pragma of ["locking_mode = EXCLUSIVE", "journal_mode = OFF", "synchronous = OFF"])
       draft.run(`PRAGMA ${pragma}`);
     return use(draft);
   });
 }
 
-/** Opens a database that nobody writes. */
+/** Opens a database read-only. The file must not change during `use`. */
 export function withReadOnly<T>(wasm: SqliteWasm, path: string, use: (source: SqliteConnection) => T): T {
   return closeAfter(new SqliteConnection(wasm, path, "read-only"), use);
 }

@@ -3,8 +3,8 @@ import { invariant } from "../../platform/invariant.ts";
 import { offsetAt, type TimeZone, UTC } from "../data/time-zone.ts";
 
 /**
- * The C interface of SQLite as the `node-sqlite3-wasm` build exports it; pointers are numbers. The package's own
- * classes are not used: they give rows by column name, cut text at NUL and hide the error codes.
+ * SQLite's C interface as `node-sqlite3-wasm` exports it. Pointers are numbers. The package's own classes are not used, because they key
+ * rows by column name, truncate text at NUL and hide the error codes.
  */
 interface SqliteApi {
   _malloc(size: number): number;
@@ -49,24 +49,24 @@ interface SqliteApi {
   _sqlite3_result_int64(context: number, value: bigint): void;
   _sqlite3_result_blob(context: number, blob: number, size: number, free: number): void;
   _sqlite3_result_error(context: number, message: number, size: number): void;
-  /** Makes a JavaScript function callable from C; `signature` is emscripten's (`viii`: three ints, no result). */
+  /** Makes a JavaScript function callable from C. `signature` uses Emscripten's notation: `viii` is three ints and no result. */
   addFunction(callback: (...args: number[]) => void, signature: string): number;
 }
 
 export interface SqliteWasm {
   readonly api: SqliteApi;
-  /** The module's memory as it is now: growing replaces it, so never keep it across a call of `api`. */
+  /** Returns the module's current memory. Do not keep the buffer across a call to `api`, because growing the memory replaces it. */
   memory(): Buffer;
-  /** How large it may grow from now on; beyond it SQLite is out of memory. It never shrinks. */
+  /** Limits further growth of the memory. At the limit SQLite reports "out of memory". The memory never shrinks. */
   setMemoryLimit(bytes: number): void;
   readonly writes: DiskWrites;
-  /** For the `localtime` and `utc` modifiers on all connections of this thread. UTC at first, whatever the zone of the process. */
+  /** The zone for the `localtime` and `utc` modifiers on all connections of this thread. Defaults to UTC, not to the process's zone. */
   timeZone: TimeZone;
 }
 
 /**
- * Loads the module into this thread. The package keeps its memory and its stack to itself, so they are caught
- * where they are made: at the `WebAssembly.Instance` of the load. Once a thread, before anything else imports the package.
+ * Loads the module into this thread. The package does not expose its memory and stack, so this intercepts its `WebAssembly.Instance`.
+ * Call this once per thread, before anything else imports the package.
  */
 export async function loadSqliteWasm(): Promise<SqliteWasm> {
   const Instance = WebAssembly.Instance;
@@ -169,17 +169,14 @@ function isSqliteApi(value: unknown): value is SqliteApi {
 
 /** Enough for every depth that SQLite itself permits (expressions, views, triggers), several times over. */
 const STACK_BYTES = 4 * 1024 * 1024;
-/** C wants its stack aligned. */
+/** The C ABI requires an aligned stack. */
 const STACK_ALIGNMENT = 16;
 
 /**
- * Gives the module a larger C stack.
- *
- * The build has 64 KiB without a guard: a few hundred nested calls in one statement (`abs(abs(...` or a view on a
- * view on a view) run off its end into SQLite's own data. On every node alike, so that no replica would be left.
- * The stack is a place in memory like any other, so it is moved while nothing is on it.
- *
- * `exports` are those of the module's instance, with names that emscripten made short; they are checked first.
+ * Gives the module a larger C stack. The build's own stack is 64 KiB and has no guard, so a few hundred nested calls in one statement
+ * (`abs(abs(...` or deeply nested views) overflow into SQLite's data. That would corrupt every replica at once.
+ * The stack is ordinary memory, so it can be moved while it is empty. Emscripten minifies the names in `exports`, so the stack functions
+ * are verified first.
  */
 function enlargeStack(exports: Readonly<Record<string, unknown>>, malloc: (size: number) => number): void {
   const setPointer = requireFunction(exports, "ua");
@@ -208,23 +205,23 @@ function requireFunction(
   return (...parameters) => Reflect.apply(value, undefined, parameters);
 }
 
-/** What SQLite writes to its files in this thread, counted; pages of a transaction are written before its end once they are too many to keep. */
+/** Counts and limits SQLite's file writes in this thread. A transaction writes before it commits if its pages overflow the cache. */
 interface DiskWrites {
-  /** So far. */
+  /** The total written so far. */
   readonly bytes: number;
-  /** True from the write on that would go beyond the limit, until another limit is set. */
+  /** True once a write has hit the limit. `limit` resets it. */
   readonly isExceeded: boolean;
-  /** From now on; beyond it every write fails, which SQLite takes for a broken disk. */
+  /** Allows `bytes` more bytes. After that every write fails, and SQLite reports an I/O error. */
   limit(bytes: number): void;
 }
 
 /**
- * A thread syncs after it has written this much. Otherwise one sync at the end of a large transaction could take minutes on an SD card,
- * without a sign of progress, and the Raft log would wait behind it.
+ * A thread syncs after writing this many bytes. Otherwise the single sync after a large transaction could take minutes on an SD card,
+ * showing no progress and blocking the Raft log.
  */
 const UNSYNCED_BYTES_MAX = 16 * 1024 * 1024;
 
-/** The build writes with the module's own `writeSync`, so it is counted there. Once a thread. */
+/** The build writes through `fs.writeSync`, so this wraps that function. Call this once per thread. */
 function countDiskWrites(): DiskWrites {
   const { writeSync } = fs;
   let [bytes, left, isExceeded] = [0, Number.POSITIVE_INFINITY, false];

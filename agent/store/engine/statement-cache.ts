@@ -5,27 +5,25 @@ import type { EngineInternals } from "./engine-internals.ts";
 import type { PreparedStatement } from "./prepared-statement.ts";
 import type { SqliteConnection } from "./sqlite-connection.ts";
 
-/** A compiled statement with what the runner must know about it. */
 export interface CachedStatement {
   readonly prepared: PreparedStatement;
-  /** `verb` of its `SqlShape`. */
+  /** The `verb` of the statement's `SqlShape`. */
   readonly verb: string;
 }
 
-/** The store writes only to reserved tables, which a user may not name. So within one file, no text that writes rows has both authors. */
+/** The store writes only reserved tables, which users cannot name. So the two authors never share a cached statement that writes rows. */
 type Author = "user" | "store";
 
-/** Longer texts are compiled for one use: they are bulk loads with their values inside, never to come again. */
+/** Longer texts are not cached, because they are bulk loads with inline values and will not be repeated. */
 const CACHED_TEXT_MAX = 16 * 1024;
 
 /**
- * Compiled statements by their text: compiling costs ten times the running of a small one. Each of a user's has a journal
- * (`EngineInternals.journal`), so that one that fails does not take the transaction along.
+ * Caches compiled statements by their text, because compiling a small statement costs ten times as much as running it.
  *
- * The store's own statements get none: their errors end the transaction anyway. Within a savepoint, the end of such a journal takes time
- * in proportion to all that the savepoint holds, so many small statements would take quadratic time.
- *
- * SQLite would compile a statement again by itself when the schema has changed, but without that: they are forgotten here.
+ * A user's statement gets a journal (`EngineInternals.journal`), so that its failure does not roll back the transaction. The store's own
+ * statements get none, because their errors end the transaction anyway. Also, closing a journal inside a savepoint takes time proportional
+ * to the savepoint's size, so many small statements would take quadratic time.
+ * A schema change clears the cache, because SQLite would otherwise recompile the statements without the journal.
  */
 export class StatementCache {
   readonly #connection: SqliteConnection;
@@ -57,7 +55,7 @@ export class StatementCache {
     }
   }
 
-  /** Finalizes all. To be called when a change of the schema is undone, too. */
+  /** Finalizes all statements. Also call this after rolling back a schema change. */
   clear(): void {
     this.#statements.clear();
   }

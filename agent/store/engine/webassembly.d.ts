@@ -2,7 +2,7 @@
 declare namespace WebAssembly {
   class Memory {
     readonly buffer: ArrayBuffer;
-    /** By 64 KiB pages; throws if that cannot be. */
+    /** Grows by `pages` of 64 KiB each. Throws if the memory cannot grow. */
     grow(pages: number): number;
   }
   class Module {}

@@ -1,7 +1,7 @@
 import type { SqlTokens } from "./sql-tokens.ts";
 import { tokenizeSql } from "./tokenize-sql.ts";
 
-/** Where clients look up what tables there are, with the column that has the table's name. */
+/** Maps each of SQLite's catalog tables to the column that holds the table name. */
 const LISTS: ReadonlyMap<string, string> = new Map([
   ["sqlite_master", "tbl_name"],
   ["sqlite_schema", "tbl_name"],
@@ -12,17 +12,15 @@ const LISTS: ReadonlyMap<string, string> = new Map([
   ["pragma_table_list", "name"],
 ]);
 
-/** Words that follow a table and are no other name for it. */
+/** Keywords that can follow a table name and are not an alias. */
 const NO_ALIAS =
   /^(?:cross|except|full|group|having|indexed|inner|intersect|join|left|limit|natural|not|on|order|outer|right|union|using|where|window)$/i;
 
 /**
- * A query that does the same as `sql` and finds no reserved tables in SQLite's lists:
- *
+ * Rewrites a query so that SQLite's catalog tables omit the reserved tables:
  *     FROM sqlite_schema AS s
  *     FROM (sqlite_schema AS s CROSS JOIN (SELECT DISTINCT tbl_name FROM sqlite_schema WHERE ...) USING (tbl_name))
- *
- * Names, rowids, the columns of `*` and the order of rows are those of the list itself. SQLite allows no view in its place.
+ * The join preserves names, rowids, the columns of `*` and the row order. SQLite does not let a view replace a catalog table.
  */
 export function hideReserved(sql: string): string {
   const tokens = tokenizeSql(sql);
@@ -35,7 +33,7 @@ export function hideReserved(sql: string): string {
     const end = findEnd(tokens, at + 1);
     const table = writtenIn(tokens, start, end);
     const list = writtenIn(tokens, start, at + 1);
-    // The pattern is in two pieces, because a node that checks the statement again refuses the reserved prefix.
+    // The pattern is split in two because another node may check the rewritten statement, and would reject the reserved prefix.
     const visible = `SELECT DISTINCT ${column} FROM ${list} WHERE ${column} NOT GLOB '_trivet' || '_*'`;
     text += `${writtenIn(tokens, done, start)} (${table} CROSS JOIN (${visible}) USING (${column})) `;
     done = end;
@@ -48,18 +46,18 @@ function writtenIn(tokens: SqlTokens, start: number, end: number): string {
   return start < end ? tokens.slice(start, end).written(end - start) : "";
 }
 
-/** True if the name at `at` stands where a query reads a table, all of it. */
+/** True if the name at `at` is a reference to a whole table. */
 function isTable(tokens: SqlTokens, at: number): boolean {
   if (tokens.isOperator(at + 1, ".")) return false;
-  // A function that is told a name finds nothing else.
+  // A table-valued function with an argument returns only the table that the argument names.
   if (tokens.isOperator(at + 1, "(") && !tokens.isOperator(at + 2, ")")) return false;
   const before = tokens.isOperator(at - 1, ".") ? at - 3 : at - 1;
   if (tokens.keyword(before) === "FROM" || isWord(tokens, before, "JOIN")) return true;
-  // In a list of tables, but not of values.
+  // After a comma or a parenthesis, an identifier may be a table, but a string is a value.
   return tokens.isName(at) && (tokens.isOperator(before, ",") || tokens.isOperator(before, "("));
 }
 
-/** Behind what belongs to a table whose name ends before `at`: `() AS alias NOT INDEXED`. */
+/** Skips the optional `() AS alias NOT INDEXED` that starts at `at`, and returns the index of the next token. */
 function findEnd(tokens: SqlTokens, at: number): number {
   let end = tokens.isOperator(at, "(") ? at + 2 : at;
   const isName = tokens.isName(end) || tokens.kind(end) === "string";

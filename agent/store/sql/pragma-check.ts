@@ -3,8 +3,8 @@ import { readBoolean, readSwitch, type SqlSwitch, SWITCHES } from "./sql-switche
 import { quoteText, type SqlTokens } from "./sql-tokens.ts";
 
 /**
- * Settings of a connection or of a file, of which each node has its own. Most clients send some when they connect. One that could change
- * no result is taken, and nothing happens. Its answer is SQLite's: nothing, or a row.
+ * Settings of a node's own connection or file, which most clients send when they connect. A setting that cannot change any result is
+ * accepted and ignored, with the response that SQLite would give. For the settings in this list, that response has no rows.
  */
 const SILENT: readonly string[] = [
   "auto_vacuum",
@@ -22,7 +22,7 @@ const SILENT: readonly string[] = [
   "temp_store",
 ];
 
-/** They answer with the number that is set. */
+/** Ignored settings that echo the requested number. */
 const NUMBERS: readonly string[] = [
   "analysis_limit",
   "busy_timeout",
@@ -34,13 +34,13 @@ const NUMBERS: readonly string[] = [
   "wal_autocheckpoint",
 ];
 
-/** They answer with what is in force. */
+/** Ignored settings that return the mode in effect. */
 const MODES: ReadonlyMap<string, string> = new Map([
   ["journal_mode", "wal"],
   ["locking_mode", "exclusive"],
 ]);
 
-/** These change results, or somebody relies on them: only the position that they are in is taken. */
+/** Flags that affect results or that the store relies on. A client may set them only to their current value. */
 const POSITIONS: ReadonlyMap<string, boolean> = new Map([
   ["case_sensitive_like", false],
   ["count_changes", false],
@@ -54,17 +54,17 @@ const POSITIONS: ReadonlyMap<string, boolean> = new Map([
   ["writable_schema", false],
 ]);
 
-/** Every node does these by itself. */
+/** Maintenance that every node performs automatically. */
 const ACTIONS: ReadonlySet<string> = new Set(["incremental_vacuum", "optimize", "shrink_memory"]);
 
-/** Those that can be asked for. */
+/** All settings that a client may read. */
 const SETTINGS: ReadonlySet<string> = new Set([...SILENT, ...NUMBERS, ...MODES.keys(), ...POSITIONS.keys()]);
 
-/** The answer to a PRAGMA that SQLite is not to get; null for any other. `value`: null if it only asks. */
+/** Returns the result of a PRAGMA that is emulated, or null if it is not. `value` is null if the PRAGMA only reads. */
 function answerSetting(name: string, value: string | null): StatementResult | null {
   if (ACTIONS.has(name)) return NOTHING_CHANGED;
   if (name === "wal_checkpoint") return rowOf({ busy: 0, log: 0, checkpointed: 0 });
-  // This build of SQLite has no other, and cannot tell.
+  // This build of SQLite supports only UTF-8 and cannot report its encoding.
   if (name === "encoding" && value === null) return rowOf({ encoding: "UTF-8" });
   if (value === null) return null;
   const mode = MODES.get(name);
@@ -82,7 +82,7 @@ function rowOf(row: Readonly<Record<string, SqlValue>>): StatementResult {
   return { kind: "rows", columns: Object.keys(row), types, values: [values] };
 }
 
-/** PRAGMAs that tell about the schema or the data, and change nothing whatever their argument. */
+/** PRAGMAs that describe the schema or the data. They are read-only with any argument. */
 const READING: ReadonlySet<string> = new Set([
   "collation_list",
   "compile_options",
@@ -102,7 +102,7 @@ const READING: ReadonlySet<string> = new Set([
   "table_xinfo",
 ]);
 
-/** Readable; setting them would change one connection only, or a file that exists already. */
+/** PRAGMAs that can be read but not set, because setting them would affect only one node's connection or existing file. */
 const READABLE: ReadonlySet<string> = new Set([
   "data_version",
   "freelist_count",
@@ -111,10 +111,10 @@ const READABLE: ReadonlySet<string> = new Set([
   "schema_version",
 ]);
 
-/** Numbers in the file's header that migration tools keep: part of the transaction, so they are replicated. */
+/** Numbers in the file header that migration tools use. They are transactional, so they can be replicated. */
 const SETTABLE: ReadonlySet<string> = new Set(["application_id", "user_version"]);
 
-/** About one node's file or program, which differ from node to node: no input for data, and no entry of the log. */
+/** PRAGMAs whose results depend on the node's file or SQLite build. They must not feed a write or enter the log. */
 const OF_ONE_NODE: ReadonlySet<string> = new Set([
   "collation_list",
   "compile_options",
@@ -131,36 +131,36 @@ const OF_ONE_NODE: ReadonlySet<string> = new Set([
   "schema_version",
 ]);
 
-/** Settings that every node has had from its first version on. */
+/** Settings that have the same value on every node. */
 const SAME_EVERYWHERE: ReadonlySet<string> = new Set(["encoding", "journal_mode", "page_size"]);
 
-/** `switches`: it changes what the statements behind it do, see `SqlSwitch`. */
+/** "switches" means that the PRAGMA affects the later statements of its request. See `SqlSwitch`. */
 type PragmaUse = "reads" | "writes" | "switches" | "refused";
 
-/** What `PRAGMA [schema.]name [= value | (value)]` does; `tokens` begin with PRAGMA. */
+/** Classifies `PRAGMA [schema.]name [= value | (value)]`. `tokens` start with PRAGMA. */
 export function classifyPragma(tokens: SqlTokens): PragmaUse {
   const name = nameOf(tokens);
   if (SWITCHES.includes(name)) return argumentOf(tokens) === null ? "reads" : useOf(readSwitch(tokens));
   if (READING.has(name) || answerPragma(tokens) !== null) return "reads";
   const isReadable = READABLE.has(name) || SETTINGS.has(name) || SETTABLE.has(name);
   if (argumentOf(tokens) === null) return isReadable ? "reads" : "refused";
-  // The connection's own temporary database is on one node only, and gone when it starts again.
+  // The temp database exists on only one node and is lost when that node restarts.
   const isInMain = !hasSchema(tokens) || tokens.text(1).toLowerCase() === "main";
   return SETTABLE.has(name) && isInMain ? "writes" : "refused";
 }
 
-/** What is usual changes nothing. */
+/** Setting a PRAGMA to its default changes nothing, so it counts as a read. */
 function useOf(found: SqlSwitch | null): PragmaUse {
   if (found === null) return "refused";
   return found.isUsual ? "reads" : "switches";
 }
 
-/** The answer to a setting that is taken without effect: SQLite is not asked. Null for any other PRAGMA. */
+/** Returns the result of a PRAGMA that is accepted and ignored, without calling SQLite. Returns null for any other PRAGMA. */
 export function answerPragma(tokens: SqlTokens): StatementResult | null {
   return answerSetting(nameOf(tokens), argumentOf(tokens));
 }
 
-/** `PRAGMA table_list` as a query, from which reserved tables can be left out; null for any other. */
+/** Rewrites `PRAGMA table_list` as a query, so that reserved tables can be filtered out. Returns null for any other PRAGMA. */
 export function queryOfTableList(tokens: SqlTokens): string | null {
   if (nameOf(tokens) !== "table_list") return null;
   const argument = argumentOf(tokens);
@@ -169,7 +169,7 @@ export function queryOfTableList(tokens: SqlTokens): string | null {
   return `SELECT * FROM pragma_table_list${table}${schema}`;
 }
 
-/** True if the answer is that of one node alone; `tokens` begin with PRAGMA. */
+/** True if the result can differ between nodes. `tokens` start with PRAGMA. */
 export function isPragmaOfOneNode(tokens: SqlTokens): boolean {
   return isOfOneNode(nameOf(tokens)) && answerPragma(tokens) === null;
 }
@@ -190,7 +190,7 @@ function nameOf(tokens: SqlTokens): string {
   return tokens.text(nameIndex(tokens)).toLowerCase();
 }
 
-/** What stands behind `=` or in parentheses; null if nothing does. */
+/** Returns the argument after `=` or in parentheses, or null if there is none. */
 function argumentOf(tokens: SqlTokens): string | null {
   const start = nameIndex(tokens) + 1;
   if (tokens.length <= start) return null;
@@ -200,15 +200,15 @@ function argumentOf(tokens: SqlTokens): string | null {
   return argument;
 }
 
-/** True if the table-valued function `pragma_<name>` may stand in a statement that writes (or only reads). */
+/** True if a statement may use the table-valued function `pragma_<name>`. Read-only statements may use more of them. */
 export function isPragmaFunctionAllowed(name: string, statementReads: boolean): boolean {
-  // `pragma_list` is a PRAGMA, and no function.
+  // `pragma_list` is the name of a PRAGMA, not of a function.
   if (name === "list") return true;
   if (isOfOneNode(name)) return statementReads;
   return [READING, READABLE, SETTINGS, SETTABLE, new Set(SWITCHES)].some((names) => names.has(name));
 }
 
-/** For the message of a refusal. */
+/** The supported PRAGMAs, formatted for error messages. */
 export const ALLOWED_PRAGMAS: string = [...READING, ...READABLE, ...SETTINGS, ...SETTABLE, ...SWITCHES]
   .sort()
   .join(", ");

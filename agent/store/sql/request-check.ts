@@ -8,8 +8,8 @@ import { COUNTED_VERBS, readSqlShape } from "./sql-shape.ts";
 import type { WriteTraits } from "./write-traits.ts";
 
 /**
- * What the check of each statement says. Throws `too-large` if the request breaks a bound, and `wrong-shape` for a misplaced `expect`.
- * It is the main thread's largest piece of work for a long text: done once for each node that a request comes to, and passed on from there.
+ * Checks each statement. Throws `too-large` if the request exceeds a limit, and `wrong-shape` for a misplaced `expect`.
+ * For long SQL this is the main thread's most expensive step, so each node runs it once per request and passes the result along.
  */
 export function checkRequest(statements: readonly SqlStatement[]): readonly SqlCheck[] {
   if (statements.length > STATEMENTS_MAX) {
@@ -45,22 +45,21 @@ function tooLarge(message: string): TrivetError {
   return new TrivetError("too-large", message);
 }
 
-/** The traits of each statement that passed its check. */
+/** Returns the traits of the statements that passed the check. */
 export function traitsOf(checks: readonly SqlCheck[]): readonly WriteTraits[] {
   return checks.filter((check) => check.ok).map(({ traits }) => traits);
 }
 
-/** A query request: what SQLite is asked, and the answers that are certain before. */
+/** A query request, split into the statements that SQLite must run and those whose results are already known. */
 export interface QueryPlan {
   readonly asked: readonly SqlStatement[];
-  /** The answers to all statements, from those of SQLite to `asked`. */
+  /** Merges SQLite's results for `asked` with the known results, in request order. */
   complete(answers: CommandResult): CommandResult;
 }
 
 /**
- * Sorts out the statements that a query may not have. That is decided by their text, because SQLite's own
- * `query_only` would have every statement compiled again each time it is switched. Throws `too-large`. As much work for the
- * main thread as the check of a write.
+ * Filters out the statements that are not allowed in a query. The decision uses the SQL text, because toggling SQLite's `query_only` would
+ * recompile every statement. Costs the main thread as much as checking a write. Throws `too-large`.
  */
 export function planQuery(statements: readonly SqlStatement[]): QueryPlan {
   const checks = checkRequest(statements);
@@ -68,7 +67,7 @@ export function planQuery(statements: readonly SqlStatement[]): QueryPlan {
   const asked: SqlStatement[] = [];
   for (const [at, { parameters }] of statements.entries()) {
     const check = checks[at];
-    // So SQLite only compiles it, should it make sense to it after all.
+    // EXPLAIN keeps SQLite from running an unrecognized statement if it turns out to be valid.
     if (known[at] === null && check?.ok)
       asked.push({ sql: check.isNonsense ? `EXPLAIN ${check.sql}` : check.sql, parameters });
   }

@@ -16,30 +16,28 @@ import type { SqlTokens } from "./sql-tokens.ts";
 import { readWriteTraits, type WriteTraits } from "./write-traits.ts";
 
 /**
- * What may become part of the log: SQL that does the same on every node, and that leaves alone what keeps the
- * nodes the same. Checked before a statement is proposed, never when it is applied: two versions of this file must
- * not make two versions of the data.
- *
- * Only the refused is named here. Everything else, nonsense included, goes to SQLite, whose error is the answer.
+ * Says whether a statement may enter the log. The SQL must be deterministic and must not touch the replication state.
+ * The check runs before a statement is proposed and never when it is applied, so that different versions of this file cannot make replicas
+ * diverge. It is a deny list: everything else, including invalid SQL, goes to SQLite, which reports its own errors.
  */
 export type SqlCheck = SqlVerdict & {
-  /** Of the text; no more than `TOKENS_MAX` and one are counted. */
+  /** The number of tokens in the text, capped at `TOKENS_MAX + 1`. */
   readonly tokenCount: number;
 };
 
 type SqlVerdict =
   | {
       readonly ok: true;
-      /** What SQLite gets: the text, or one that finds no reserved tables. */
+      /** The SQL to run: the original text, or a rewrite that hides the reserved tables. */
       readonly sql: string;
-      /** Certain without SQLite, which must not get it: of a setting that is taken without effect. Else null. */
+      /** The result of an ignored PRAGMA, which must not reach SQLite. Null for any other statement. */
       readonly answer: StatementResult | null;
       readonly isReadOnly: boolean;
-      /** True if nothing that SQLite knows begins so: it will say what is wrong. */
+      /** True if the statement starts with no known verb. SQLite will report the syntax error. */
       readonly isNonsense: boolean;
-      /** True if its answer tells of one node's file or program: it may be asked, and must not become an entry. */
+      /** True if the result depends on the node's file or SQLite build. Such a statement may be a query but must not enter the log. */
       readonly isOfOneNode: boolean;
-      /** True if it changes what the statements behind it do, see `SqlSwitch`: then its request is one transaction. */
+      /** True if the statement affects later ones (see `SqlSwitch`). Its request then runs as one transaction. */
       readonly isSwitch: boolean;
       readonly traits: WriteTraits;
     }
@@ -47,7 +45,7 @@ type SqlVerdict =
       readonly ok: false;
       readonly code: ErrorCode;
       readonly message: string;
-      /** Of BEGIN and COMMIT, which a request may have around its statements. */
+      /** Set for BEGIN and COMMIT, which may enclose the statements of a request. */
       readonly frame?: "begin" | "end";
     };
 
@@ -55,19 +53,19 @@ export const TOO_MANY_TOKENS = `The request exceeds the limit of ${TOKENS_MAX} S
 
 type Refusal = Extract<SqlVerdict, { readonly ok: false }>;
 
-/** Names that begin so are ours, in any letter case. */
+/** Names with this prefix are reserved for the store, regardless of case. */
 const RESERVED_PREFIX = "_trivet_";
 
 /**
- * Answers to recent statements: most clients send the same few texts again and again. Longer ones are not kept, for they are bulk loads
- * with their values inside; whoever needs an answer twice passes it on.
+ * Recent checks are cached because most clients repeat a few statements. Longer texts are bulk loads with inline values and are not cached,
+ * so a caller that needs such a check twice must keep the result.
  */
 const CACHED_LENGTH_MAX = 4096;
 const CACHE_COUNT_MAX = 512;
 const CACHE_LENGTH_MAX = 128 * CACHED_LENGTH_MAX;
 const recent = new LruCache<SqlCheck>({ countMax: CACHE_COUNT_MAX, sizeMax: CACHE_LENGTH_MAX });
 
-/** A function of `sql` alone. */
+/** The result depends only on `sql`. */
 export function checkStatement(sql: string): SqlCheck {
   if (sql.length > CACHED_LENGTH_MAX) return checkText(sql);
   const known = recent.get(sql);
@@ -77,7 +75,7 @@ export function checkStatement(sql: string): SqlCheck {
   return check;
 }
 
-/** What every word that `checkTokens` refuses contains: most texts have none, and are spared the closer look. */
+/** Matches every word that `checkTokens` can reject. Most statements do not match and skip that slower check. */
 const SUSPECT = /_trivet_|sqlite_|dbstat|pragma_|total_changes|fts5_|load_extension|rollback/i;
 
 function checkText(sql: string): SqlCheck {
@@ -121,7 +119,7 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
 
 function hideIn(sql: string, { verb, tokens }: SqlShape): string {
   const query = verb === "PRAGMA" ? queryOfTableList(tokens) : sql;
-  // No other PRAGMA lists tables, and the name of one is no place for a query.
+  // Only `table_list` lists tables. Other PRAGMAs stay unchanged, because a subquery is not valid in them.
   if (query === null) return sql;
   return SUSPECT.test(query) ? hideReserved(query) : query;
 }
@@ -130,7 +128,7 @@ function readsOnly({ verb, tokens }: SqlShape): boolean {
   return verb === "SELECT" || verb === "VALUES" || (verb === "PRAGMA" && classifyPragma(tokens) === "reads");
 }
 
-/** What else may be carried out. */
+/** The supported verbs that write. */
 const WRITES: ReadonlySet<string> = new Set([
   "ALTER",
   "ANALYZE",
@@ -169,7 +167,7 @@ function checkVerb({ verb, tokens, isExplain }: SqlShape): Refusal | null {
     return refuse("vacuum", "VACUUM is not supported: each node reclaims unused space automatically.");
   }
   const use = verb === "PRAGMA" ? classifyPragma(tokens) : "reads";
-  // SQLite switches while it compiles, also what is only to be explained.
+  // SQLite applies these PRAGMAs at compile time, even under EXPLAIN.
   if (use === "refused" || (use === "switches" && isExplain)) {
     return refuse("pragma", `This PRAGMA is not supported or cannot be set. Supported: ${ALLOWED_PRAGMAS}.`);
   }
@@ -182,7 +180,7 @@ function checkVerb({ verb, tokens, isExplain }: SqlShape): Refusal | null {
   return null;
 }
 
-/** CREATE TEMP ..., or CREATE ... temp.name: it would belong to a connection, so a restarted node had it not. */
+/** Detects CREATE TEMP ... and CREATE ... temp.name. Such an object belongs to the connection, so a node would lose it on restart. */
 function createsTemporary(tokens: SqlTokens): boolean {
   if (["TEMP", "TEMPORARY"].includes(tokens.keyword(1))) return true;
   const kindAt = tokens.findIndex((at) => CREATED_KINDS.has(tokens.keyword(at)));
@@ -192,7 +190,7 @@ function createsTemporary(tokens: SqlTokens): boolean {
 const CREATED_KINDS: ReadonlySet<string> = new Set(["TABLE", "VIEW", "INDEX", "TRIGGER"]);
 
 function checkTokens({ tokens }: SqlShape, reads: boolean): Refusal | null {
-  // Without these words no table is read, and text names none.
+  // A statement without FROM or IN reads no table, so its strings cannot be table names.
   const mayRead = tokens.findIndex((at) => ["FROM", "IN"].includes(tokens.keyword(at))) >= 0;
   for (let at = 0; at < tokens.length; at++) {
     const isText = !mayRead && tokens.kind(at) === "string" && /^pragma_/i.test(tokens.text(at));
@@ -204,7 +202,7 @@ function checkTokens({ tokens }: SqlShape, reads: boolean): Refusal | null {
 
 function checkWord(tokens: SqlTokens, at: number, reads: boolean): Refusal | null {
   if (tokens.keyword(at) !== "") return null;
-  // SQLite takes text in '' as a name where only a name fits, so it is checked like one.
+  // SQLite treats a string as an identifier where only an identifier is valid, so strings are checked too.
   if (!tokens.isName(at) && tokens.kind(at) !== "string") return null;
   const name = tokens.text(at).toLowerCase();
   const isCall = tokens.isName(at) && tokens.isOperator(at + 1, "(");
@@ -239,14 +237,14 @@ function checkName(name: string, reads: boolean): Refusal | null {
   return null;
 }
 
-/** Functions whose answer depends on more than the replicated data. */
+/** Functions whose results depend on more than the replicated data. */
 const REFUSED_FUNCTIONS: ReadonlyMap<string, string> = new Map([
   ["total_changes", "the count differs between nodes"],
   ["fts5_locale", "the result contains a random tag that differs between nodes"],
   ["load_extension", "SQLite extensions are disabled"],
 ]);
 
-/** Functions whose answer depends on the program, which is not the same everywhere while the nodes are updated. */
+/** Functions whose results depend on the SQLite build, which differs between nodes during a rolling upgrade. */
 const OF_THE_PROGRAM =
   /^(?:sqlite_version|sqlite_source_id|sqlite_compileoption_get|sqlite_compileoption_used|fts5_source_id)$/;
 
@@ -258,7 +256,7 @@ function checkCall(name: string, reads: boolean): Refusal | null {
   return reason === undefined ? null : refuse("refused-function", `${name}() is not supported: ${reason}.`);
 }
 
-/** OR ROLLBACK, ON CONFLICT ROLLBACK and RAISE(ROLLBACK, ...) end the SQLite transaction, which others share. */
+/** OR ROLLBACK, ON CONFLICT ROLLBACK and RAISE(ROLLBACK, ...) would end the SQLite transaction, which other requests share. */
 function checkConflict(tokens: SqlTokens, at: number): Refusal | null {
   if (tokens.keyword(at) !== "ROLLBACK") return null;
   const isRaise = tokens.isOperator(at - 1, "(") && tokens.keyword(at - 2) === "RAISE";

@@ -1,19 +1,16 @@
 import type { Keyword, SqlTokens } from "./sql-tokens.ts";
 import { tokenizeSql } from "./tokenize-sql.ts";
 
-/** What the tokens of a statement tell about it, without knowing the schema. */
+/** The properties of a statement that follow from its tokens, without the schema. */
 export interface SqlShape {
-  /** Of the first statement in the text, without EXPLAIN and without the `;`. */
+  /** The tokens of the first statement, without EXPLAIN and the final `;`. */
   readonly tokens: SqlTokens;
-  /** Of the whole text. */
+  /** The number of tokens in the whole text. */
   readonly tokenCount: number;
   /** True if another statement follows. */
   readonly hasSecond: boolean;
   readonly isExplain: boolean;
-  /**
-   * The keyword that says what is done: that behind the common table expressions of WITH, REPLACE for itself; "" if it begins
-   * with something else.
-   */
+  /** The main keyword, after any WITH clause. REPLACE is a verb of its own. Empty if the statement starts with no known keyword. */
   readonly verb: Keyword | "";
 }
 
@@ -43,7 +40,7 @@ export function readSqlShape(sql: string, countMax?: number): SqlShape {
   };
 }
 
-/** The statements in a text, as they are written, without the `;` between them. */
+/** Splits a text into its statements, verbatim and without the separating `;`. */
 export function statementsIn(all: SqlTokens): readonly string[] {
   const statements: string[] = [];
   for (let rest = all; ; ) {
@@ -55,12 +52,12 @@ export function statementsIn(all: SqlTokens): readonly string[] {
   }
 }
 
-/** What stands around the statements of a transaction. */
+/** The verbs that begin and commit a transaction. */
 export const FRAME: readonly string[] = ["BEGIN", "COMMIT", "END"];
 
 /**
- * True for what a dump says of the planner's statistics, such as `INSERT INTO sqlite_stat1 ...` and `ANALYZE sqlite_schema`. They are of no use
- * to another database: ANALYZE makes them anew.
+ * True for the statements of a dump that restore planner statistics, such as `INSERT INTO sqlite_stat1 ...` and `ANALYZE sqlite_schema`.
+ * Another database does not need them, because ANALYZE rebuilds the statistics.
  */
 export function isOfStatistics(sql: string): boolean {
   if (!/\bsqlite_(?:stat\d|schema|master)\b/i.test(sql)) return false;
@@ -96,15 +93,15 @@ function findVerb(tokens: SqlTokens): Keyword | "" {
   return first;
 }
 
-/** How many tokens EXPLAIN or EXPLAIN QUERY PLAN takes; 0 without it. */
+/** Returns the number of tokens in a leading EXPLAIN or EXPLAIN QUERY PLAN, or 0. */
 function explainLength(tokens: SqlTokens): number {
   if (tokens.keyword(0) !== "EXPLAIN") return 0;
   return tokens.keyword(1) === "QUERY" && tokens.keyword(2) === "PLAN" ? 3 : 1;
 }
 
 /**
- * Where the first statement ends: at its `;`. The body of CREATE TRIGGER has `;` inside, and ends with an END that
- * stands right after one (the rule of sqlite3_complete).
+ * Returns the index of the `;` that ends the first statement. The body of CREATE TRIGGER contains semicolons, and ends at an END that
+ * directly follows one. This is the rule of sqlite3_complete.
  */
 function findEnd(tokens: SqlTokens, start: number): number {
   let isInBody = false;
@@ -124,7 +121,7 @@ function isCreateTrigger(tokens: SqlTokens, start: number): boolean {
   return tokens.keyword(start + (second === "TEMP" || second === "TEMPORARY" ? 2 : 1)) === "TRIGGER";
 }
 
-/** True for a statement that makes a view or trigger, and has something in double quotes. */
+/** True if the statement creates a view or trigger and contains a double quote. */
 export function mayHoldQuotedText(sql: string): boolean {
   const isCreate = sql.includes('"') && readSqlShape(sql, 2).verb === "CREATE";
   return isCreate && /^[^"]*\b(?:trigger|view)\b/i.test(sql);

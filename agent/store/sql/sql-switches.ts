@@ -3,8 +3,8 @@ import { readSqlShape } from "./sql-shape.ts";
 import type { SqlTokens } from "./sql-tokens.ts";
 
 /**
- * PRAGMAs that change what the statements behind them do, with how they are otherwise. Each holds up to the end of its request, which is one
- * transaction then, and no other request knows of it: all of them share one connection.
+ * The PRAGMAs that affect later statements, with their defaults. All requests share one connection, so such a PRAGMA is scoped: it lasts
+ * until the end of its request, which runs as one transaction.
  */
 const USUALLY_ON: ReadonlyMap<string, boolean> = new Map([
   ["defer_foreign_keys", false],
@@ -19,19 +19,19 @@ export const SWITCHES: readonly string[] = [...USUALLY_ON.keys()];
 export interface SqlSwitch {
   readonly name: string;
   readonly isOn: boolean;
-  /** True if it brings back what holds without it. */
+  /** True if the value is the default. */
   readonly isUsual: boolean;
 }
 
 const ON = /^(?:on|yes|true|1)$/i;
 const OFF = /^(?:off|no|false|0)$/i;
 
-/** As SQLite reads the value of a PRAGMA; null for another one. */
+/** Parses a boolean PRAGMA value as SQLite does. Returns null for any other value. */
 export function readBoolean(value: string): boolean | null {
   return ON.test(value) ? true : OFF.test(value) ? false : null;
 }
 
-/** `tokens` begin with PRAGMA. Null for one that is no switch, only asks how one is, or has another value. */
+/** Parses `tokens`, which start with PRAGMA. Returns null unless they set a scoped PRAGMA to a boolean. */
 export function readSwitch(tokens: SqlTokens): SqlSwitch | null {
   const nameAt = tokens.isOperator(2, ".") ? 3 : 1;
   const name = tokens.text(nameAt).toLowerCase();
@@ -41,10 +41,10 @@ export function readSwitch(tokens: SqlTokens): SqlSwitch | null {
   return { name, isOn, isUsual: isOn === usual };
 }
 
-/** No more is needed to read a switch. */
+/** A scoped PRAGMA has at most this many tokens. */
 const TOKENS_OF_SWITCH = 8;
 
-/** What `sql` switches; null if it does something else. */
+/** Returns the scoped PRAGMA that `sql` sets, or null for any other statement. */
 export function switchOf(sql: string): SqlSwitch | null {
   if (!/\bpragma\b/i.test(sql)) return null;
   const { verb, isExplain, tokens } = readSqlShape(sql, TOKENS_OF_SWITCH);

@@ -3,21 +3,18 @@ type SqlTokenKind =
   | "word"
   /** Identifier in "", [] or ``. */
   | "name"
-  /** Text in ''. SQLite takes it as an identifier where only that fits. */
+  /** A string in ''. SQLite treats it as an identifier where only an identifier is valid. */
   | "string"
   /** A number or a blob. */
   | "literal"
-  /** With its prefix: ? : @ # $ */
+  /** A parameter, including its prefix: ? : @ # $ */
   | "parameter"
   /** One character of punctuation. */
   | "operator"
-  /** A quote that is not closed, with all that follows: SQLite takes the statement for an error. */
+  /** An unclosed quote and the rest of the text. SQLite rejects the statement. */
   | "illegal";
 
-/**
- * What a token is, in one byte: the code of an operator's character, one of these, or `TAG_KEYWORD` and the index of the
- * keyword.
- */
+/** A token's tag is one byte: an operator's character code, one of these constants, or `TAG_KEYWORD` plus the keyword's index. */
 export const TAG_WORD = 0x80;
 export const TAG_NAME = 0x81;
 export const TAG_STRING = 0x82;
@@ -26,15 +23,15 @@ export const TAG_PARAMETER = 0x84;
 export const TAG_ILLEGAL = 0x85;
 export const TAG_KEYWORD = 0x90;
 
-/** An element for each token: a text of megabytes has hundreds of thousands, for which objects would take twenty times as long. */
+/** Parallel arrays with one element per token. Large texts have hundreds of thousands of tokens, and objects would be 20 times slower. */
 export interface TokenColumns {
   readonly tags: Uint8Array;
-  /** Offsets in the text; quotes and prefixes are part of a token. */
+  /** Offsets in the text. A token includes its quotes and its prefix. */
   readonly starts: Uint32Array;
   readonly ends: Uint32Array;
 }
 
-/** The tokens of a text, or some that follow one another in it. Beyond their ends there is nothing of any kind. */
+/** A contiguous range of the tokens of a text. An index outside the range is allowed and matches no kind of token. */
 export class SqlTokens {
   readonly length: number;
   readonly #sql: string;
@@ -67,7 +64,7 @@ export class SqlTokens {
     }
   }
 
-  /** "" for all but the words in `KEYWORDS`. */
+  /** Returns "" unless the token is in `KEYWORDS`. */
   keyword(at: number): Keyword | "" {
     const tag = this.#tag(at);
     return tag < TAG_KEYWORD ? "" : (KEYWORDS[tag - TAG_KEYWORD] ?? "");
@@ -81,13 +78,13 @@ export class SqlTokens {
     return this.#tag(at) === TAG_PARAMETER;
   }
 
-  /** True if it can name something, wherever it stands; text in '' can only where nothing else fits. */
+  /** True if the token can be an identifier in any position. False for strings, which are identifiers only in some positions. */
   isName(at: number): boolean {
     const tag = this.#tag(at);
     return tag === TAG_WORD || tag === TAG_NAME || tag >= TAG_KEYWORD;
   }
 
-  /** Quotes removed and doubled quotes undone; everything else as written. */
+  /** Returns the token's text. Names and strings are unquoted and unescaped. */
   text(at: number): string {
     const tag = this.#tag(at);
     if (tag < 0) return "";
@@ -99,7 +96,7 @@ export class SqlTokens {
     return quote !== "[" && inner.includes(quote) ? inner.replaceAll(quote + quote, quote) : inner;
   }
 
-  /** The first `count` tokens with all that stands between them. */
+  /** Returns the source text of the first `count` tokens, including the white space and comments between them. */
   written(count: number): string {
     const { starts, ends } = this.#columns;
     return this.#sql.slice(starts[this.#first], ends[this.#first + count - 1]);
@@ -109,7 +106,7 @@ export class SqlTokens {
     return new SqlTokens(this.#sql, this.#columns, this.#first + from, Math.max(0, to - from));
   }
 
-  /** -1 if there is none. */
+  /** Returns -1 if no token matches. */
   findIndex(isSo: (at: number) => boolean): number {
     for (let at = 0; at < this.length; at++) if (isSo(at)) return at;
     return -1;
@@ -120,7 +117,7 @@ export class SqlTokens {
   }
 }
 
-/** The keywords of SQL that anything here asks for; all others are words like any other. */
+/** The SQL keywords that the checks need. All other keywords are treated as plain words. */
 const KEYWORDS = [
   "ALTER",
   "ANALYZE",
@@ -162,19 +159,19 @@ const KEYWORDS = [
 ] as const;
 export type Keyword = (typeof KEYWORDS)[number];
 
-/** Set in the code of a small ASCII letter, clear in that of its capital. */
+/** The bit that distinguishes a lowercase ASCII letter from its capital. */
 const SMALL = 0x20;
-/** The low bits of a letter tell which one it is, small or capital. */
+/** A letter's code modulo this number identifies the letter regardless of case. */
 const LETTERS = 32;
 
-/** Indexes in `KEYWORDS` by length and first letter: most words of a text are in none of these, and need no closer look. */
+/** Indexes into `KEYWORDS`, bucketed by length and first letter. Most words hit an empty bucket and need no comparison. */
 const SIMILAR: (readonly number[] | undefined)[] = [];
 for (const [nth, word] of KEYWORDS.entries()) {
   const slot = slotOf(word, 0, word.length);
   SIMILAR[slot] = [...(SIMILAR[slot] ?? []), nth];
 }
 
-/** The index in `KEYWORDS` of the word from `start` to `end`, in any letter case; -1 if it is none. Cuts nothing out of the text. */
+/** Returns the index in `KEYWORDS` of the word from `start` to `end`, ignoring case, or -1. Allocates no substring. */
 export function findKeyword(sql: string, start: number, end: number): number {
   const similar = SIMILAR[slotOf(sql, start, end)];
   if (similar === undefined) return -1;
@@ -185,7 +182,7 @@ function slotOf(text: string, start: number, end: number): number {
   return (end - start) * LETTERS + (text.charCodeAt(start) % LETTERS);
 }
 
-/** SQLite folds ASCII letters only; words have nothing else whose code differs from a letter's by this bit alone. */
+/** SQLite folds only ASCII letters. Clearing the case bit is safe, because it turns no other word character into a letter. */
 function isSame(keyword: string, sql: string, start: number): boolean {
   for (let at = 0; at < keyword.length; at++) {
     if ((sql.charCodeAt(start + at) & ~SMALL) !== keyword.charCodeAt(at)) return false;
@@ -193,12 +190,12 @@ function isSame(keyword: string, sql: string, start: number): boolean {
   return true;
 }
 
-/** As SQL writes a name, whatever is in it. */
+/** Quotes any string as an SQL identifier. */
 export function quoteName(name: string): string {
   return `"${name.replaceAll('"', '""')}"`;
 }
 
-/** As SQL writes a text, whatever is in it but NUL. */
+/** Quotes a string as an SQL literal. The string must not contain NUL. */
 export function quoteText(text: string): string {
   return `'${text.replaceAll("'", "''")}'`;
 }

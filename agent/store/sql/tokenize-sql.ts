@@ -12,13 +12,11 @@ import {
 } from "./sql-tokens.ts";
 
 /**
- * Cuts SQL into tokens by SQLite's own rules (tokenize.c), as far as a check before execution needs them, and passes over white
- * space and comments. No more than the first `countMax`.
- *
- * Written by hand, and with nothing allocated for a token: it runs on the main thread over texts of megabytes.
+ * Returns the first `countMax` tokens of `sql`, skipping white space and comments. Follows SQLite's tokenize.c as far as the checks need.
+ * The tokenizer is hand-written and allocates nothing per token, because it runs on the main thread over megabytes of text.
  */
 export function tokenizeSql(sql: string, countMax = Infinity): SqlTokens {
-  // As many as there can be; what is not used of it takes no memory.
+  // Allocate for the worst case. Unused pages take no physical memory.
   const capacity = Math.min(sql.length, countMax);
   const columns: TokenColumns = {
     tags: new Uint8Array(capacity),
@@ -37,9 +35,9 @@ const CLASS_BLANK = 1;
 const CLASS_WORD_START = 2;
 const CLASS_DIGIT = 3;
 const CLASS_QUOTE = 4;
-/** Begins a parameter with a name: : @ # $ */
+/** Starts a named parameter: : @ # $ */
 const CLASS_NAMED = 5;
-/** Begins a parameter with a number, or with nothing: ? */
+/** Starts a numbered or anonymous parameter: ? */
 const CLASS_NUMBERED = 6;
 /** Punctuation that may begin a comment: - / */
 const CLASS_COMMENT = 7;
@@ -57,7 +55,7 @@ CLASSES["?".charCodeAt(0)] = CLASS_NUMBERED;
 for (const beginning of "-/") CLASSES[beginning.charCodeAt(0)] = CLASS_COMMENT;
 const APOSTROPHE = "'".charCodeAt(0);
 const DOLLAR = "$".charCodeAt(0);
-/** Where no word goes on, SQLite takes a byte order mark for white space; every other character beyond ASCII is a letter. */
+/** SQLite treats a byte order mark outside a word as white space. Every other non-ASCII character is a letter. */
 const BYTE_ORDER_MARK = 0xfeff;
 
 function classAt(sql: string, at: number): number {
@@ -79,16 +77,16 @@ function skipBlank(sql: string, start: number): number {
   return at;
 }
 
-/** An open comment takes the rest of the text. */
+/** An unterminated comment extends to the end of the text. */
 function endAfter(sql: string, terminator: string, from: number): number {
   const found = sql.indexOf(terminator, from);
   return found < 0 ? sql.length : found + terminator.length;
 }
 
-/** What ends nowhere in the text. */
+/** Returned instead of an offset if the closing quote is missing. */
 const UNCLOSED = -1;
 
-/** Puts the token that begins at `start` into place `nth`; returns its end. */
+/** Stores the token that begins at `start` at index `nth`, and returns its end offset. */
 function putToken({ tags, starts, ends }: TokenColumns, nth: number, sql: string, start: number): number {
   const kind = classAt(sql, start);
   const isWord = kind === CLASS_WORD_START && !isBlob(sql, start);
@@ -133,7 +131,7 @@ function isBlob(sql: string, start: number): boolean {
   return sql.charCodeAt(start + 1) === APOSTROPHE && (sql[start] === "x" || sql[start] === "X");
 }
 
-/** Behind the letters, digits, _ and $ from `start` on. */
+/** Returns the offset after the run of letters, digits, _ and $ that begins at `start`. */
 function findWordEnd(sql: string, start: number): number {
   let end = start;
   for (; end < sql.length; end++) {
@@ -145,14 +143,14 @@ function findWordEnd(sql: string, start: number): number {
   return end;
 }
 
-/** Whatever follows is no part of the parameter: `?1in` is two tokens. */
+/** A numbered parameter ends with its last digit, so `?1in` is two tokens. */
 function findDigitsEnd(sql: string, start: number): number {
   let end = start;
   while (classAt(sql, end) === CLASS_DIGIT) end += 1;
   return end;
 }
 
-/** A doubled quote stands for itself, but not in []. */
+/** A doubled quote is an escaped quote, except in []. */
 function findQuoteEnd(sql: string, start: number): number {
   const quote = sql.charAt(start);
   if (quote === "[") return findClose(sql, "]", start + 1);
@@ -161,7 +159,7 @@ function findQuoteEnd(sql: string, start: number): number {
   return end;
 }
 
-/** Behind the next `closing`. */
+/** Returns the offset after the next `closing`. */
 function findClose(sql: string, closing: string, from: number): number {
   const found = sql.indexOf(closing, from);
   return found < 0 ? UNCLOSED : found + 1;

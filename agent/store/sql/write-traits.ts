@@ -1,17 +1,17 @@
 import { COUNTED_VERBS, changesSchema, type SqlShape } from "./sql-shape.ts";
 import type { SqlTokens } from "./sql-tokens.ts";
 
-/** What a statement may do, as far as its text shows. */
+/** The possible effects of a statement, derived from its text alone. */
 export interface WriteTraits {
   readonly verb: SqlShape["verb"];
-  /** The table whose rows it writes, in lower case. Null if there is none, if its name has a schema, or after WITH. */
+  /** The target table, in lower case. Null if there is none, if the name has a schema, or if the statement starts with WITH. */
   readonly table: string | null;
   /** True if the statement may delete or change existing rows. */
   readonly mayRemove: boolean;
   readonly mayChangeSchema: boolean;
   /** True for a schema change that runs no query, such as CREATE INDEX. A client cannot split it into smaller writes. */
   readonly isIndivisible: boolean;
-  /** Set for `INSERT ... VALUES` of nothing but literals and parameters. */
+  /** Set for an `INSERT ... VALUES` that contains only literals and parameters. */
   readonly insert: PlainInsert | null;
 }
 
