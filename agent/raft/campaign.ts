@@ -4,14 +4,14 @@ import { blocksQuorum, hasQuorum, votersOf } from "./quorum.ts";
 import type { Role, Transitions } from "./role.ts";
 import type { MemberId } from "./types.ts";
 
-/** The least wait after a vote that may be split, as a share of the election timeout. */
+/** The minimum wait after a possibly split vote, as a fraction of the election timeout. */
 const SPLIT_VOTE_SHARE = 0.1;
 
 /**
- * Asking for votes, first without and then with a new term: pre-candidate (Raft thesis 9.6) and candidate (Raft 5.2).
+ * The pre-candidate (Raft thesis 9.6) and candidate (Raft 5.2) roles. Only the candidate raises its term.
  *
- * Answers are kept by member, so that a doubled one counts once. Requests are repeated to those who have not
- * answered: the network loses datagrams, and a voter that still protected the old leader may have changed its mind.
+ * Responses are stored per member, so a duplicate counts once. Requests are resent to voters that have not responded: the network
+ * loses datagrams, and a voter that ignored the request to protect the old leader may accept it now.
  */
 export class Campaign implements Role {
   readonly kind: "pre-candidate" | "candidate";
@@ -51,7 +51,7 @@ export class Campaign implements Role {
   tick(): void {
     if (this.#core.nowMs >= this.#endMs) {
       // mark: raft: an election is not decided in time
-      // Split vote or no quorum in reach: from the start, with a fresh random timeout.
+      // The vote was split or no quorum is reachable. Start over with a new random timeout.
       if (this.#core.mayCampaign) this.#transitions.becomePreCandidate();
       else this.#transitions.becomeFollower(null);
       return;
@@ -61,13 +61,13 @@ export class Campaign implements Role {
   }
 
   flush(): void {
-    // Requests leave when they are made.
+    // A campaign sends its requests immediately, so there is nothing to flush.
   }
 
   step(message: Message): void {
     switch (message.kind) {
       case "pre-vote-response":
-        // A grant echoes the term that it was asked about: one of an earlier campaign says nothing.
+        // A grant echoes the requested term. Ignore grants from an earlier campaign.
         if (this.kind !== "pre-candidate" || (message.granted && message.term !== this.#core.term + 1))
           return;
         this.#core.freshTerm = Math.max(this.#core.freshTerm, message.freshTerm);
@@ -85,13 +85,14 @@ export class Campaign implements Role {
         if (this.kind === "candidate" && this.#core.id < message.from) this.#rivals.add(message.from);
         return;
       default:
-      // Answers to an earlier role of this member: of no use any more.
+      // Ignore responses to requests that this member sent in an earlier role.
     }
   }
 
   /**
-   * Two candidates of one term may split the vote. The one with the lower id tries again soon, and the other waits as usual. The rival's
-   * refusal has shown how long a vote takes here. The other voters get twice as long, or the next try would unseat the one they elect.
+   * Shortens the timeout, because two candidates in one term may split the vote. The candidate with the lower id retries early
+   * and the other waits as usual. The rival's rejection shows how long a vote takes. The other voters get twice that time, so
+   * that the retry does not depose a leader they are about to elect.
    */
   #endSoon(): void {
     const { nowMs, timing } = this.#core;
@@ -99,14 +100,14 @@ export class Campaign implements Role {
     this.#endMs = Math.min(this.#endMs, nowMs + waitMs);
   }
 
-  /** Once in a campaign, since the network may double a vote. */
+  /** Backs off at most once per campaign, since the network may duplicate a vote. */
   #backOff(): void {
     if (!this.#hasBackedOff) this.#core.pace.backOff();
     this.#hasBackedOff = true;
   }
 
   #count(member: MemberId, granted: boolean): void {
-    // The first answer stands; the network may have doubled it.
+    // Only the first response counts. The network may duplicate it.
     if (this.#answers.has(member)) return;
     this.#answers.set(member, granted);
     const { configuration } = this.#core;
@@ -124,7 +125,7 @@ export class Campaign implements Role {
     for (const to of votersOf(core.configuration)) {
       if (this.#answers.has(to)) continue;
       if (this.kind === "pre-candidate") {
-        // Nothing durable is promised, so it may leave at once, the own answer included.
+        // A pre-vote promises nothing durable, so these messages need not wait for the disk.
         const term = core.term + 1;
         core.outbox.send(
           to === core.id
@@ -132,8 +133,8 @@ export class Campaign implements Role {
             : { kind: "pre-vote-request", from: core.id, to, term, lastIndex, lastTerm },
         );
       } else {
-        // Held until the own vote is durable. The log need not be: a crash ends the candidacy, and what it takes of the log this
-        // member has acknowledged to nobody.
+        // Wait until this member's own vote is durable. The log need not be durable: a crash ends the candidacy, and loses only
+        // entries that this member has never acknowledged.
         const { term } = core;
         core.outbox.sendAfterHardState(
           to === core.id

@@ -7,27 +7,26 @@ import {
 } from "./types.ts";
 
 /**
- * One configuration after the other (Raft 6).
+ * Membership changes by joint consensus, one at a time (Raft 6).
  *
- *     old  --changeConfiguration-->  joint (both sets decide)  --committed: leaves by itself-->  new
+ *     old  --changeConfiguration-->  joint (both sets decide)  --automatically, once committed-->  new
  *
- * A change of learners alone moves no majority and takes one entry.
+ * A change that affects only learners does not alter any majority, so it takes a single entry.
  */
 
-/** Who is to vote and to listen. */
 export interface ConfigurationTarget {
   readonly voters: readonly MemberId[];
   readonly learners: readonly MemberId[];
 }
 
-/** More would not fit into one datagram. */
+/** A larger configuration would not fit into one datagram. */
 const MEMBERS_MAX = 256;
 
 export function isJoint(configuration: Configuration): boolean {
   return configuration.outgoing.length > 0;
 }
 
-/** The next entry on the way from `current`, which is not joint, to `target`; or why there is none. */
+/** Returns the next configuration on the way from `current` to `target`, or the reason for a refusal. `current` must not be joint. */
 export function planChange(
   current: Configuration,
   target: ConfigurationTarget,
@@ -44,23 +43,22 @@ export function planChange(
   return isSameSet(current.learners, learners) ? "unchanged" : { voters, outgoing: [], learners };
 }
 
-/** The configuration that a joint one leads to. */
 export function leaveJoint({ voters, learners }: Configuration): Configuration {
   return { voters, outgoing: [], learners };
 }
 
-/** Of lists without repetitions. */
+/** Neither list may contain duplicates. */
 export function isSameSet(one: readonly MemberId[], other: readonly MemberId[]): boolean {
   return one.length === other.length && one.every((member) => other.includes(member));
 }
 
 /**
- * Which configuration is in force: the last one in the log, committed or not (Raft 6). Older ones are kept to fall back
- * to when a new leader cuts the log.
+ * Tracks the active configuration, which is the last one in the log, committed or not (Raft 6). Older configurations are kept as
+ * a fallback in case a new leader truncates the log.
  *
- *     base (applied)   [ configuration, configuration ]   the last one is in force
+ *     base (applied)   [ configuration, configuration ]   the last one is active
  *
- * `base` is the last one that the state machine has applied, and is never taken back; it outlives its entry.
+ * `base` has been applied by the state machine, so it is never rolled back. It outlives its log entry.
  */
 export class ConfigurationHistory {
   #base: PlacedConfiguration;
@@ -74,18 +72,18 @@ export class ConfigurationHistory {
     return this.#newest.configuration;
   }
 
-  /** The one that was in force before the current one, and is again if that is rolled back. */
+  /** The configuration that becomes active again if the current one is rolled back. */
   get previous(): Configuration {
     if (this.#later.length === 0) return EMPTY_CONFIGURATION;
     return (this.#later.at(-2) ?? this.#base).configuration;
   }
 
-  /** Where the current configuration stands; 0 if there is none. */
+  /** The log index of the current configuration, or 0 if there is none. */
   get index(): number {
     return this.#newest.index;
   }
 
-  /** To be called with every entry that enters the log. Those that the state machine has applied already say nothing new. */
+  /** Call with every entry that is appended to the log. Entries that the state machine has already applied are ignored. */
   append(entries: readonly Entry[]): void {
     for (const { index, ...entry } of entries) {
       if (!("configuration" in entry) || index <= this.#base.index) continue;
@@ -93,24 +91,24 @@ export class ConfigurationHistory {
     }
   }
 
-  /** To be called when the log forgets `from` and everything behind it. */
+  /** Call when the log drops the entries from index `from` onwards. */
   truncate(from: number): void {
     this.#later = this.#later.filter(({ index }) => index < from);
   }
 
-  /** To be called when the log forgets the entries up to `index`, which are applied: the last of them stays. */
+  /** Call when the log drops the applied entries up to `index`. The last configuration among them becomes the base. */
   compact(index: number): void {
     this.#base = this.#later.findLast((placed) => placed.index <= index) ?? this.#base;
     this.#later = this.#later.filter((placed) => placed.index > index);
   }
 
-  /** A snapshot of `index` came, whose last configuration is `base`, and the log goes on behind it: so does its history. */
+  /** Call when a snapshot at `index` is installed and the log keeps its later entries. `base` is the snapshot's last configuration. */
   rebase(index: number, base: PlacedConfiguration): void {
     this.compact(index);
     if (base.index > this.#base.index) this.#base = base;
   }
 
-  /** A snapshot came in place of the log: what the log said was perhaps never committed. */
+  /** Call when a snapshot replaces the whole log. The log's configurations are dropped, since they may never have been committed. */
   replace(base: PlacedConfiguration): void {
     this.#base = base;
     this.#later = [];

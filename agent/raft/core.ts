@@ -19,33 +19,33 @@ import type {
 
 export interface RaftOptions {
   readonly id: MemberId;
-  /** As configured; what is in force follows what is measured. */
+  /** The configured timing. `Pace` adjusts it to measured latencies. */
   readonly timing: Timing;
   readonly limits: RaftLimits;
-  /** A float in [0, 1): the only source of chance. */
+  /** Returns a float in [0, 1). This is the only source of randomness. */
   readonly random: () => number;
-  /** See `Core.freshTerm`. Tests that count terms take 0. */
+  /** See `Core.freshTerm`. Tests that count terms pass 0. */
   readonly termLeapMax: number;
-  /** What the durable log holds. */
+  /** `base`, `entries` and `hardState` are the contents of the durable log. */
   readonly base: LogPosition;
   readonly entries: readonly Entry[];
   readonly hardState: HardState;
-  /** The last one that the state machine has applied: the log may have forgotten its entry. */
+  /** The last configuration that the state machine has applied. Its entry may have been compacted. */
   readonly configuration: PlacedConfiguration;
 }
 
-/** What the state machine holds since it was replaced, durably. */
+/** Describes a snapshot that has durably replaced the state machine. */
 export interface RestoredSnapshot extends LogPosition {
   /** The last configuration up to `index`. */
   readonly configuration: PlacedConfiguration;
 }
 
 /**
- * The state that outlives a role: term, vote, log, configuration, what waits to be sent. Every role works on the
- * same core and owns nothing that another role needs.
+ * The state that all roles share: term, vote, log, configuration and outgoing messages. A role keeps no state that another role
+ * needs.
  *
- *     log.base <= commit <= log.lastIndex   a breach of this is data loss
- *     persisted          <= log.lastIndex   entries up to here are durable on this member (`Durability`)
+ *     log.base <= commit <= log.lastIndex   a violation means data loss
+ *     persisted          <= log.lastIndex   entries up to `persisted` are durable on this member (`Durability`)
  */
 export class Core {
   readonly id: MemberId;
@@ -61,20 +61,20 @@ export class Core {
   #vote: MemberId | null;
   #commit: number;
   readonly #durability: Durability;
-  /** Committed as others say, and not in the log yet. */
+  /** An entry that another member reported as committed but that is not in this log yet. */
   #committedAhead: LogPosition | null = null;
-  /** The newest entry that a leader has told to be committed; it may be far ahead of the log. */
+  /** The highest commit index that a leader has reported. It may be far ahead of the log. */
   #toldCommit = 0;
   /**
-   * In a term before this one a voter may have voted, and its disk may have lost that, though it had confirmed it. The next campaign leaps
-   * there: else one term could have two leaders, and nobody could tell their entries apart.
+   * The minimum term of the next campaign. In any lower term, a voter may have cast a vote that its disk lost despite a
+   * successful sync. Reusing such a term could elect two leaders whose entries are indistinguishable.
    */
   freshTerm: number;
-  /** Who told this member, since it was asked last, that it needs a snapshot. */
+  /** The leader that has asked this member to fetch a snapshot since the last `takeEffects`. */
   snapshotFrom: MemberId | null = null;
-  /** In this term a leader did not have what is committed here, and nobody has since been heard of who has. */
+  /** The term whose leader lacked entries that this member has committed. Reset to null once a leader has those entries. */
   forkedTerm: number | null = null;
-  /** A snapshot that the durable log has not been told of. */
+  /** The position of an installed snapshot that has not been passed to the durable log yet. */
   #restored: LogPosition | null = null;
 
   constructor(options: RaftOptions) {
@@ -89,7 +89,7 @@ export class Core {
     this.#vote = options.hardState.vote;
     this.freshTerm = this.#term + 1 + Math.floor(options.termLeapMax * options.random());
     invariant(this.#term >= this.log.lastTerm, "the hard state is older than the log");
-    // A commit index is written after the entries that it speaks of are durable (`takeWrite`).
+    // `takeWrite` stores a commit index only after the entries up to it are durable.
     invariant(options.hardState.commit <= this.log.lastIndex, "committed entries are missing from the log");
     invariant(options.configuration.index <= this.log.lastIndex, "the state machine is ahead of the log");
     this.#commit = Math.max(options.hardState.commit, options.base.index);
@@ -108,17 +108,17 @@ export class Core {
     return this.#commit;
   }
 
-  /** The newest entry that this member knows to be committed, be it here yet or not. */
+  /** The highest index that this member knows to be committed, even if the entry has not arrived yet. */
   get knownCommit(): number {
     return Math.max(this.#commit, this.#committedAhead?.index ?? 0, this.#toldCommit);
   }
 
-  /** Up to here the entries are durable on this member, in the log or in the state machine. */
+  /** Entries up to this index are durable on this member, in the log or in the state machine. */
   get persisted(): number {
     return this.#durability.persisted;
   }
 
-  /** Committed, and durable on this member. */
+  /** The highest index that is both committed and durable on this member. */
   get applicable(): number {
     return Math.min(this.#commit, this.persisted);
   }
@@ -127,14 +127,14 @@ export class Core {
     return this.#configurations.current;
   }
 
-  /** The entry at the commit index. */
+  /** The position of the entry at the commit index. */
   get committed(): LogPosition {
     const term = this.log.term(this.#commit);
     invariant(term !== undefined, `no term at ${this.#commit}, which is committed`);
     return { index: this.#commit, term };
   }
 
-  /** Where the configuration in force stands in the log. */
+  /** The log index of the active configuration. */
   get configurationIndex(): number {
     return this.#configurations.index;
   }
@@ -143,12 +143,12 @@ export class Core {
     return votersOf(this.configuration).has(this.id);
   }
 
-  /** In force. */
+  /** The effective timing. See `Pace`. */
   get timing(): Timing {
     return this.pace.timing;
   }
 
-  /** When the disk, if it has not taken the oldest open write by then, is taken for hanging, or full; infinity without one. */
+  /** The time at which the disk counts as stalled or full if the oldest pending write has not finished. Infinity if none is pending. */
   get diskHangsMs(): number {
     return this.#hangsMs(0);
   }
@@ -158,11 +158,13 @@ export class Core {
   }
 
   /**
-   * A campaign needs a disk to write the own vote to, and a voter. That entries wait for room is no hindrance: of those that are
-   * left, this member may be the only one whose log the others vote for. Or one that was voted out by an entry that is perhaps
-   * not committed: of those that are needed for that, it may be the only one that has it (Raft thesis 4.2.2).
+   * A member may campaign if its disk can store its vote and it is a voter. Entries that wait for free space do not prevent a
+   * campaign, because this member may be the only survivor whose log can win an election.
    *
-   * One whose history is not the others' needs the vote of another: alone, it would put an end to theirs.
+   * A member that was removed by a possibly uncommitted entry may campaign too. Among the members needed to commit that entry, it
+   * may be the only one that has it (Raft thesis 4.2.2).
+   *
+   * A forked member needs the vote of another member. If it elected itself alone, it would end the others' history.
    */
   get mayCampaign(): boolean {
     if (this.nowMs >= this.#hangsMs(this.outbox.hardStateDurableUpTo)) return false;
@@ -172,12 +174,11 @@ export class Core {
     return index > this.#commit && votersOf(previous).has(this.id);
   }
 
-  /** A fresh election timeout, drawn from [T, 2T) (Raft 5.2). */
+  /** Returns a random election timeout in [T, 2T) (Raft 5.2). */
   drawElectionMs(): number {
     return this.timing.electionMs * (1 + this.#random());
   }
 
-  /** A new term begins without a vote. */
   enterTerm(term: number): void {
     invariant(term > this.#term, `term ${term} does not follow ${this.#term}`);
     this.#term = term;
@@ -186,12 +187,12 @@ export class Core {
     this.outbox.hardStateChanged();
   }
 
-  /** True if `message`, of this term, shows that its leader lives, and does not come behind its time; see `SignsOfLife`. */
+  /** Whether `message`, which must be of the current term, is fresh evidence that the leader is alive. See `SignsOfLife`. */
   isSignOfLife(message: LeaderMessage): boolean {
     return this.#signsOfLife.take(message, this.log, this.#commit);
   }
 
-  /** Once a term (Raft 5.2). */
+  /** A member votes for at most one candidate per term (Raft 5.2). */
   voteFor(candidate: MemberId): void {
     invariant(this.#vote === null || this.#vote === candidate, `a second vote in term ${this.#term}`);
     if (this.#vote === candidate) return;
@@ -206,8 +207,8 @@ export class Core {
   }
 
   /**
-   * Takes it from anyone that an entry is committed. Entries with the same index and term are the same, and so are all
-   * before them (Log Matching, Raft 5.3): if it stands in this log, everything up to it is committed here too.
+   * Records that the entry at `position` is committed, whichever member reported it. If this log contains that entry, all entries
+   * up to it are committed here too (Log Matching, Raft 5.3).
    */
   learnCommitted(position: LogPosition): void {
     if (this.log.term(position.index) === position.term) {
@@ -219,7 +220,7 @@ export class Core {
     }
   }
 
-  /** Cuts off what a new leader does not have. Never touches a committed entry (Raft 5.4.3). */
+  /** Drops entries that conflict with a new leader's log. A committed entry is never dropped (Raft 5.4.3). */
   truncate(from: number): void {
     invariant(from > this.#commit, `entry ${from} is committed and cannot be replaced`);
     if (from <= this.configurationIndex) {
@@ -230,12 +231,12 @@ export class Core {
     this.#durability.truncated(from);
   }
 
-  /** How far the leader's commit index is. Says nothing of what stands in this log. */
+  /** Records the leader's commit index. This implies nothing about the entries in the local log. */
   heardCommit(index: number): void {
     this.#toldCommit = Math.max(this.#toldCommit, index);
   }
 
-  /** Moves the commit index forward; never back. */
+  /** Advances the commit index, which never decreases. */
   commitTo(index: number): void {
     if (index <= this.#commit) return;
     invariant(
@@ -245,7 +246,7 @@ export class Core {
     this.#commit = index;
   }
 
-  /** Forgets entries up to `base`, which the state machine holds durably. */
+  /** Drops the entries up to `base`. The state machine must hold them durably. */
   compact(base: LogPosition): void {
     if (base.index <= this.log.base.index) return;
     invariant(base.index <= this.applicable, `entry ${base.index} cannot be dropped: it is not applied`);
@@ -255,12 +256,12 @@ export class Core {
   }
 
   /**
-   * The state machine was replaced by a snapshot. True if that is news to the log, which then begins behind it; the
-   * next write carries it. The term must have been entered.
+   * Call after a snapshot has replaced the state machine and its term has been entered. Returns true if the snapshot is ahead of
+   * `applicable`. The log then starts after the snapshot, and the next write records that.
    */
   restore({ index, term, configuration }: RestoredSnapshot): boolean {
     if (index <= this.applicable) {
-      // Even then: this member may have lost its state machine, and the log does not reach back to the configuration.
+      // Still adopt the configuration: this member may have lost its state machine, and the log may no longer contain that entry.
       this.#configurations.rebase(index, configuration);
       return false;
     }
@@ -288,14 +289,14 @@ export class Core {
   }
 
   /**
-   * What the disk must hold next; null if it is up to date but for the commit index, which is worth no sync. Nor are the entries behind
-   * `releasedIndex`, for now: see `Leader.releasedIndex`.
+   * Returns the next write for the disk, or null if none is needed. A new commit index alone is not worth a sync, and neither are
+   * entries after `releasedIndex` (see `Leader.releasedIndex`).
    */
   takeWrite(releasedIndex = this.log.lastIndex): LogWrite | null {
     if (!this.#isDirty(releasedIndex)) return null;
     const { lastIndex } = this.log;
     const entries = this.log.slice(this.#durability.unstable, lastIndex);
-    // Not of what this very write makes durable: if it is torn, the commit index must not be ahead of the log.
+    // The stored commit index excludes the entries of this write. Otherwise a torn write could leave it ahead of the log.
     const commit = this.applicable;
     const hardState = { term: this.#term, vote: this.#vote, commit };
     const write = this.outbox.issueWrite({ restored: this.#restored, hardState, entries });
@@ -304,7 +305,7 @@ export class Core {
     return write;
   }
 
-  /** Writes up to `sequence` are durable. */
+  /** Records that the writes up to `sequence` are durable. */
   writesDurable(sequence: number): void {
     for (const issuedMs of this.#durability.done(sequence)) this.pace.wrote(this.nowMs - issuedMs);
     this.outbox.writesDurable(sequence);

@@ -1,18 +1,18 @@
-/** A write on its way to the disk. */
+/** A write that has been issued but is not durable yet. */
 interface OpenWrite {
   readonly sequence: number;
   readonly issuedMs: number;
-  /** The log equals the disk up to here once it is done: less than was written, if the log was cut or replaced meanwhile. */
+  /** Once the write finishes, the disk matches the log up to this index. Lowered if the log is truncated or replaced meanwhile. */
   lastIndex: number;
 }
 
 /**
- * How much of the log this member holds durably, and what is on its way there.
+ * Tracks how much of the log is durable on this member, and which writes are pending.
  *
  *     persisted < unstable <= last index + 1
  *
- * Up to `persisted` entries are durable, in the log or in the state machine; from `unstable` on they have not been handed
- * out to be written.
+ * Entries up to `persisted` are durable, in the log or in the state machine. Entries from `unstable` onwards have not been issued
+ * to the disk yet.
  */
 export class Durability {
   #persisted: number;
@@ -20,7 +20,7 @@ export class Durability {
   /** Oldest first. */
   readonly #openWrites: OpenWrite[] = [];
 
-  /** Of a log that was read from the disk and ends with `lastIndex`. */
+  /** `lastIndex` is the last index of the log that was read from disk. */
   constructor(lastIndex: number) {
     this.#persisted = lastIndex;
     this.#unstable = lastIndex + 1;
@@ -34,13 +34,13 @@ export class Durability {
     return this.#unstable;
   }
 
-  /** When the oldest write behind `sequence` was handed out that is not done; infinity if all are. */
+  /** Returns the issue time of the oldest pending write after `sequence`, or infinity if there is none. */
   oldestIssuedMs(sequence: number): number {
     const open = this.#openWrites.find((write) => write.sequence > sequence);
     return open?.issuedMs ?? Number.POSITIVE_INFINITY;
   }
 
-  /** The log has forgotten `from` and everything behind it. */
+  /** Call when the log drops the entries from index `from` onwards. */
   truncated(from: number): void {
     this.#persisted = Math.min(this.#persisted, from - 1);
     this.#unstable = Math.min(this.#unstable, from);
@@ -48,8 +48,9 @@ export class Durability {
   }
 
   /**
-   * The state machine holds everything up to `index` durably, and the log goes on behind it. What is on its way there is to be written
-   * once more, with the snapshot: the writes that bring it may wait for room which only the snapshot makes, and need not be made then.
+   * Call when a snapshot durably covers the entries up to `index` and the log keeps its later entries. Those that are not durable
+   * yet are written again together with the snapshot. The pending writes may be waiting for disk space that only the snapshot
+   * frees, and can now be skipped.
    */
   covered(index: number): void {
     this.#persisted = Math.max(this.#persisted, index);
@@ -57,20 +58,20 @@ export class Durability {
     this.#disown(this.#persisted);
   }
 
-  /** Likewise, and the log begins anew behind it. */
+  /** Call when a snapshot durably covers the entries up to `index` and the log restarts empty after it. */
   replaced(index: number): void {
     this.#persisted = index;
     this.#unstable = index + 1;
     this.#disown(index);
   }
 
-  /** A write goes out, with all that the log holds from `unstable` up to `lastIndex`. */
+  /** Records a write that contains the entries from `unstable` to `lastIndex`. */
   handedOut(sequence: number, lastIndex: number, nowMs: number): void {
     this.#unstable = lastIndex + 1;
     this.#openWrites.push({ sequence, issuedMs: nowMs, lastIndex });
   }
 
-  /** Writes up to `sequence` are done. Returns when each of them was handed out. */
+  /** Marks the writes up to `sequence` as finished and returns their issue times. */
   done(sequence: number): readonly number[] {
     const issuedMs: number[] = [];
     for (let first = this.#openWrites[0]; first && first.sequence <= sequence; first = this.#openWrites[0]) {
@@ -82,8 +83,9 @@ export class Durability {
   }
 
   /**
-   * What open writes bring behind `index` counts no more, even if the same entries come back: a write that is open as well
-   * cuts them off, and the disk may end there (the ABA problem). The write that brings them again will count.
+   * Stops pending writes from advancing `persisted` beyond `index`, even if the same entries are appended again. Another pending
+   * write truncates those entries, and a crash could leave the disk in that state (the ABA problem). Only the write that stores
+   * them again counts.
    */
   #disown(index: number): void {
     for (const write of this.#openWrites) {

@@ -1,13 +1,13 @@
 import { invariant } from "../platform/invariant.ts";
 import type { Entry, LogPosition } from "./types.ts";
 
-/** What one entry weighs besides its payload, roughly: bounds count many small entries too. */
+/** The approximate size of an entry without its payload. It makes byte limits apply to many small entries too. */
 const ENTRY_OVERHEAD_BYTES = 32;
 
-/** What a member weighs in a configuration. */
+/** The approximate size of one member in a configuration. */
 const MEMBER_BYTES = 48;
 
-/** The weight of an entry in every bound on bytes. */
+/** Returns the size that an entry counts as in all byte limits. */
 export function entryBytes(entry: Entry): number {
   switch (entry.kind) {
     case "noop":
@@ -27,8 +27,8 @@ export function entryBytes(entry: Entry): number {
  *     base          first ............ last
  *     (index,term)  [ entry, entry, entry ]
  *
- * Indexes have no gap; terms never fall. `base` is the position before the first entry: (0, 0) at the start of time,
- * later that of the last entry that was dropped because the state machine holds it.
+ * Indexes are contiguous and terms never decrease. `base` is the position before the first entry. It is (0, 0) initially, and
+ * later the position of the last compacted entry.
  */
 export class EntryLog {
   #base: LogPosition;
@@ -56,18 +56,17 @@ export class EntryLog {
     return this.#entries.at(-1)?.term ?? this.#base.term;
   }
 
-  /** The weight of what is retained. */
+  /** The total size of the retained entries. */
   get bytes(): number {
     return this.#bytes;
   }
 
-  /** The term at `index`, undefined where the log does not know it. */
+  /** Returns the term at `index`, or undefined if the index is outside the log. */
   term(index: number): number | undefined {
     if (index === this.#base.index) return this.#base.term;
     return this.#entries[index - this.#base.index - 1]?.term;
   }
 
-  /** Adds behind the last entry. */
   append(entries: readonly Entry[]): void {
     for (const entry of entries) {
       invariant(
@@ -80,15 +79,15 @@ export class EntryLog {
     }
   }
 
-  /** Forgets `from` and everything behind it. */
+  /** Drops the entries from index `from` onwards. */
   truncate(from: number): void {
     invariant(from >= this.firstIndex, `cannot truncate at ${from}, the log begins at ${this.firstIndex}`);
     this.#bytes -= weigh(this.#entries.splice(from - this.firstIndex));
   }
 
   /**
-   * Forgets everything up to `base`; where the log does not hold that position, everything. It came with a snapshot
-   * then, and what stands behind it here may be of another history (Raft figure 13, steps 6 and 7).
+   * Drops the entries up to `base`. If the log does not contain that position, drops all entries: `base` then comes from a
+   * snapshot, and later entries may belong to a different history (Raft figure 13, steps 6 and 7).
    */
   rebase(base: LogPosition): void {
     const isHeld = this.term(base.index) === base.term;
@@ -99,7 +98,7 @@ export class EntryLog {
     this.#base = base;
   }
 
-  /** Entries `from` to `to`, both included, as many as fit `bytesMax` but at least one if there is one. */
+  /** Returns the entries `from` to `to` inclusive, up to `bytesMax`. The first entry is returned even if it exceeds the limit. */
   slice(from: number, to: number, bytesMax = Number.POSITIVE_INFINITY): readonly Entry[] {
     invariant(from >= this.firstIndex, `entry ${from} is gone, the log begins at ${this.firstIndex}`);
     const start = from - this.firstIndex;
@@ -116,14 +115,14 @@ export class EntryLog {
     return this.#entries.slice(start, stop);
   }
 
-  /** True if a log that ends at (`lastTerm`, `lastIndex`) is at least as complete as this one (Raft 5.4.1). */
+  /** Whether a log that ends at (`lastTerm`, `lastIndex`) is at least as up-to-date as this log (Raft 5.4.1). */
   isCoveredBy(lastTerm: number, lastIndex: number): boolean {
     return lastTerm > this.lastTerm || (lastTerm === this.lastTerm && lastIndex >= this.lastIndex);
   }
 
   /**
-   * The highest index at or below `index` whose term is at most `term`: where a log that has `term` at `index` may agree
-   * with this one at best. Before the base if it can agree nowhere in this log.
+   * Returns the highest index at or below `index` whose term is at most `term`. A log that has `term` at `index` cannot match
+   * this log beyond that point. The result is below the base if no retained entry can match.
    */
   lastIndexWithin(index: number, term: number): number {
     let candidate = Math.min(index, this.lastIndex);

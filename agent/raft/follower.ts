@@ -5,13 +5,13 @@ import { REST_MS_MAX } from "./pace.ts";
 import type { Role, Transitions } from "./role.ts";
 import type { Entry, LogPosition, MemberId } from "./types.ts";
 
-/** Takes the leader's entries, and campaigns when it has not heard from it for an election timeout (Raft 5.2). */
+/** Accepts the leader's entries, and campaigns if the leader is silent for an election timeout (Raft 5.2). */
 export class Follower implements Role {
   readonly kind = "follower";
   readonly #core: Core;
   readonly #transitions: Transitions;
   #leader: MemberId | null;
-  /** From when the leader's silence counts: its last sign of life, or the end of the pause that came with it. */
+  /** The time from which the leader counts as silent: its last sign of life, plus any agreed pause. */
   #silentFromMs: number;
   #deadlineMs: number;
 
@@ -37,28 +37,28 @@ export class Follower implements Role {
 
   tick(): void {
     this.#postpone();
-    // The leader is forgotten even by those who may not campaign: they must not protect it from those who may.
+    // Forget the leader even if this member may not campaign, so that it does not block the campaigns of others.
     this.#leader = null;
     if (this.#core.mayCampaign) this.#transitions.becomePreCandidate();
   }
 
   flush(): void {
-    // A follower sends nothing by itself.
+    // A follower only sends responses, so there is nothing to flush.
   }
 
-  /** A vote was given away: the candidate gets a full timeout to win (Raft 5.2). */
+  /** Resets the election timer, so that the candidate has a full timeout to win (Raft 5.2). */
   voteGranted(): void {
     this.#postpone();
   }
 
-  /** No leader is believed to be there: forgets it, and campaigns after `delayMs`. Only a hint; pre-vote decides. */
+  /** Forgets the leader and campaigns within `delayMs`. A wrong guess is harmless, because the pre-vote then fails. */
   campaignWithin(delayMs: number): void {
     this.#leader = null;
     this.#silentFromMs = this.#core.nowMs;
     this.#deadlineMs = Math.min(this.#deadlineMs, this.#core.nowMs + delayMs);
   }
 
-  /** The state machine was replaced by a snapshot: the leader hears of it once the log has it too. */
+  /** Call after a snapshot has replaced the state machine. Reports the new commit index to the leader once the log write is durable. */
   restored(): void {
     if (this.#leader !== null) tellCommitted(this.#core, this.#leader, []);
   }
@@ -78,11 +78,11 @@ export class Follower implements Role {
         this.#considerSnapshot(message);
         return;
       case "timeout-now":
-        // With a disk that hangs the own vote would leave at some later time, and depose whoever leads then.
+        // With a stalled disk, the vote request would be sent at some later time and depose the leader of that moment.
         if (this.#core.isVoter && this.#core.mayCampaign) this.#transitions.becomeCandidate(true);
         return;
       default:
-      // Answers to an earlier role of this member: of no use any more.
+      // Ignore responses to requests that this member sent in an earlier role.
     }
   }
 
@@ -100,8 +100,8 @@ export class Follower implements Role {
   }
 
   /**
-   * `commit` goes no further than what this member has acknowledged to this leader (`Replicator`), and within a term it takes nothing of
-   * that back. Throws `LostEntries`.
+   * Throws `LostEntries` if `commit` is beyond the log. A heartbeat's `commit` never exceeds what this member has acknowledged to
+   * the leader (see `Replicator`), and acknowledged entries are never dropped within a term.
    */
   #assertKept(commit: number): void {
     const { lastIndex } = this.#core.log;
@@ -120,7 +120,7 @@ export class Follower implements Role {
     tellCommitted(this.#core, from, [{ index: baseIndex, term: baseTerm }]);
   }
 
-  /** True if `message` is a sign of life. The election timeout then begins anew, after `restMs`. */
+  /** Returns true if `message` is a sign of life. In that case the election timeout restarts after `restMs`. */
   #heard(message: LeaderMessage, restMs = 0): boolean {
     const { term } = this.#core;
     invariant(this.#leader === null || this.#leader === message.from, `two leaders in term ${term}`);
@@ -137,8 +137,8 @@ export class Follower implements Role {
 }
 
 /**
- * Tells the leader how far entries are committed here: its log has them, too (Raft 5.4.3), unless a disk has lost what it had confirmed.
- * `places` are of the leader's log. Where one of them goes against what is committed here, nothing is acknowledged.
+ * Reports this member's commit index to the leader. The leader's log contains those entries too (Raft 5.4.3), unless a disk has
+ * lost synced data. `places` are positions in the leader's log. If one conflicts with a committed entry, nothing is acknowledged.
  */
 function tellCommitted(core: Core, to: MemberId, places: readonly LogPosition[]): void {
   const { id, term, log, committed } = core;
@@ -153,7 +153,10 @@ function tellCommitted(core: Core, to: MemberId, places: readonly LogPosition[])
   core.sendAfterEverything({ kind: "append-response", from: id, to, term, index, hint: null, committed });
 }
 
-/** No snapshot of this leader can help: it must not count this member, nor go on without a majority that has its history. */
+/**
+ * Reports a fork that no snapshot from this leader can repair. The leader must not count this member, and must step down unless a
+ * majority shares its history.
+ */
 function tellForked(core: Core, to: MemberId): void {
   // mark: raft: a leader's snapshot does not have what is committed here
   const { id, term, committed } = core;
@@ -161,14 +164,14 @@ function tellForked(core: Core, to: MemberId): void {
   core.sendAfterEverything({ ...answer, isForked: true });
 }
 
-/** Raft 5.3, the receiver's side of AppendEntries. */
+/** Handles AppendEntries on the receiver's side (Raft 5.3). */
 function handleAppend(core: Core, request: AppendRequest): void {
   const { from: to, previousIndex, previousTerm, entries } = request;
   const answer = { kind: "append-response", from: core.id, to, term: core.term } as const;
 
   if (previousIndex < core.commit) {
     // mark: raft: an append comes late, behind what is committed
-    // Late or doubled: the next one may come from where the leader's log and this one agree.
+    // The request is late or a duplicate. The response lets the leader resume from where the two logs match.
     tellCommitted(core, to, [{ index: previousIndex, term: previousTerm }, ...entries]);
     return;
   }
@@ -182,7 +185,7 @@ function handleAppend(core: Core, request: AppendRequest): void {
     core.sendAfterEverything({ ...answer, index: previousIndex, hint, committed });
     return;
   }
-  // The leader's log has all that is committed here.
+  // The leader's log contains every entry that this member has committed.
   core.forkedTerm = null;
   const added = entriesToAdd(core, entries);
   const first = added[0];
@@ -193,21 +196,21 @@ function handleAppend(core: Core, request: AppendRequest): void {
     }
     core.append(added);
   }
-  // Only up to what this request vouches for: behind it may stand entries that another leader left.
+  // Commit only as far as this request proves a match. Later entries may be left over from another leader.
   const agreedIndex = previousIndex + entries.length;
   core.commitTo(Math.min(request.commit, agreedIndex));
   core.sendAfterEverything({ index: agreedIndex, hint: null, committed: null, ...answer });
 }
 
-/** Those behind the last one that the log has already. An overtaken request adds, and cuts, nothing. */
+/** Skips the leading entries that the log already has, so that a stale request neither appends nor truncates anything. */
 function entriesToAdd(core: Core, entries: readonly Entry[]): readonly Entry[] {
   const start = entries.findIndex((entry) => core.log.term(entry.index) !== entry.term);
   return start === -1 ? [] : entries.slice(start);
 }
 
 /**
- * This member has told its leader that it holds entries durably, and does not: its disk has lost what it had confirmed. It may have
- * forgotten a vote as well, so it must not speak any more.
+ * Thrown when this member's disk has lost entries that it acknowledged as durable. The disk may have lost a vote as well, so the
+ * member must stop sending messages.
  */
 export class LostEntries extends Error {
   override readonly name = "LostEntries";

@@ -3,10 +3,11 @@ import type { Peers } from "./peers.ts";
 import type { MemberId } from "./types.ts";
 
 /**
- * A leader hands its leadership to another voter (Raft thesis 3.10): it takes no more proposals until that one has the
- * whole log, and then tells it to campaign at once.
+ * Leadership transfer (Raft thesis 3.10). The leader stops accepting proposals, waits until the target has the whole log, and
+ * then asks the target to campaign immediately.
  *
- * Without success after an election timeout the leader goes on, unless it may not (it was voted out, its disk hangs).
+ * If the transfer has not succeeded after an election timeout, the leader resumes. It steps down instead if it was removed from
+ * the voters or its disk is stalled.
  */
 export class Handover {
   readonly #core: Core;
@@ -23,12 +24,12 @@ export class Handover {
     return this.#target !== null;
   }
 
-  /** It ends this leadership, whether anyone takes it or not. */
+  /** True if the leader steps down even when the transfer fails. */
   get isFinal(): boolean {
     return this.#isFinal;
   }
 
-  /** There is another voter, and none is being handed over to. */
+  /** True if another voter exists and no transfer is in progress. */
   get canBegin(): boolean {
     const { configuration, id } = this.#core;
     return !this.isOn && configuration.voters.some((voter) => voter !== id);
@@ -39,8 +40,9 @@ export class Handover {
   }
 
   /**
-   * To `to`, or the best voter, of the newest configuration. False if there is no such voter. One that is under way may get
-   * another target, but no more time: who asks again and again must not keep the leader from its work.
+   * Starts a transfer to `to`, or to the best voter if `to` is null. Returns false unless the target is a voter in the newest
+   * configuration. A running transfer may change its target but keeps its deadline, so that repeated requests cannot stall the
+   * leader.
    */
   begin(to: MemberId | null): boolean {
     const successors = this.#peers.successors();
@@ -52,7 +54,7 @@ export class Handover {
     return true;
   }
 
-  /** Likewise, and there is no way back. One that is under way goes on. False if there is no other voter. */
+  /** Starts a transfer, or continues the running one, and makes it final (see `isFinal`). Returns false if there is no other voter. */
   beginFinal(): boolean {
     this.#isFinal = this.isOn || this.begin(null);
     return this.#isFinal;
@@ -62,7 +64,7 @@ export class Handover {
     this.#target = null;
   }
 
-  /** `from` was heard. Once it has the whole log it is told, and again with each answer: the word may be lost. */
+  /** Call on every response. Sends `timeout-now` if `from` is the target and has the whole log. It is resent because it may be lost. */
   maybeFinish(from: MemberId): void {
     if (this.#target?.to !== from) return;
     const { id, term, log, outbox } = this.#core;

@@ -10,12 +10,12 @@ import type { Reads } from "./reads.ts";
 import type { Role, Transitions } from "./role.ts";
 import type { Configuration, Entry, MemberId } from "./types.ts";
 
-/** After a commit, followers are told within this time even when no other message carries it. */
+/** The leader announces a new commit index within this time, even if it has nothing else to send. */
 const COMMIT_NOTICE_MS = 20;
 
 type ProposeRefusal = "not-leader" | "overloaded" | "transferring";
 
-/** `change-pending`: the configuration in force is not committed yet, or joint. `unchanged`: it is the one asked for. */
+/** `change-pending`: the active configuration is joint or not yet committed. `unchanged`: it already equals the target. */
 export type ChangeRefusal = ProposeRefusal | "change-pending" | "invalid-configuration" | "unchanged";
 
 interface Proposed {
@@ -24,12 +24,12 @@ interface Proposed {
   readonly term: number;
 }
 
-/** What became of a proposal. `refused` means that nothing was done. */
+/** `refused` guarantees that nothing was appended. */
 export type ProposeResult<Refusal = ProposeRefusal> =
   | Proposed
   | { readonly kind: "refused"; readonly reason: Refusal };
 
-/** Serves the present term: replicates, commits, confirms reads, and leaves when no quorum answers. */
+/** Replicates and commits entries, confirms reads, and steps down if no quorum responds. */
 export class Leader implements Role {
   readonly kind = "leader";
   readonly protectsLeader = true;
@@ -39,24 +39,24 @@ export class Leader implements Role {
   readonly #peers: Peers;
   readonly #replicator: Replicator;
   readonly #handover: Handover;
-  /** The first entry of this term; once it is committed, so is all that stands before it (Raft 5.4.2). */
+  /** The index of the first entry of this term. Committing it also commits all earlier entries (Raft 5.4.2). */
   readonly #firstIndex: number;
-  /** Weight of the entries of this term that are not committed. */
+  /** The size of this term's uncommitted entries. */
   #uncommittedBytes = 0;
   #releasedIndex = 0;
-  /** Weight of the entries behind `releasedIndex`. */
+  /** The size of the entries after `releasedIndex`. */
   #gatheredBytes = 0;
   #heartbeatMs: number;
   #checkQuorumMs: number;
-  /** Since when a commit waits for a learner; null if none does. */
+  /** The time since which a commit has been waiting for a learner, or null if no commit is waiting. */
   #awaitsCopyMs: number | null = null;
   /** When the newest entry was appended. */
   #appendedMs = 0;
-  /** Offered with the last heartbeats; null while there is work. */
+  /** The pause offered with the last heartbeats, or null while the leader is busy. */
   #pause: Pause | null = null;
 
   constructor(core: Core, transitions: Transitions, reads: Reads) {
-    // From here on others follow what is committed here.
+    // A leader cannot be forked, because its history is now the one that the others follow.
     core.forkedTerm = null;
     this.#core = core;
     this.#transitions = transitions;
@@ -75,7 +75,7 @@ export class Leader implements Role {
   }
 
   get deadlineMs(): number {
-    // While all others rest, nobody needs a heartbeat and nobody can be missed.
+    // While all peers are quiescent, neither heartbeats nor quorum checks are due.
     const restEndMs = this.#pause === null ? 0 : Math.min(this.#pause.endMs, this.#peers.restEndMs);
     const routineMs = Math.max(restEndMs, Math.min(this.#heartbeatMs, this.#checkQuorumMs));
     return Math.min(routineMs, this.#handover.deadlineMs, this.#diskHangsMs);
@@ -90,9 +90,9 @@ export class Leader implements Role {
   }
 
   /**
-   * The commands behind this one are neither written nor sent yet. A batch costs each member far more than a command in it, so the next batch
-   * gathers until the last one is committed (like Nagle's algorithm, RFC 896). A lone command never waits, and none longer than until the
-   * next heartbeat.
+   * Commands after this index are not written or sent yet. The fixed cost of a batch is far higher than the cost of a command, so
+   * commands accumulate until the previous batch is committed (like Nagle's algorithm, RFC 896). A single command never waits,
+   * and no command waits beyond the next heartbeat.
    */
   get releasedIndex(): number {
     return this.#releasedIndex;
@@ -110,7 +110,7 @@ export class Leader implements Role {
     return this.#append({ kind: "command", index, term, command });
   }
 
-  /** One change at a time: the one before must be committed, and its joint configuration left. */
+  /** Allows one change at a time. The previous change must be committed and must have left its joint configuration. */
   changeConfiguration(target: ConfigurationTarget): ProposeResult<ChangeRefusal> {
     const { configuration, configurationIndex, commit } = this.#core;
     const isPending = commit < configurationIndex || isJoint(configuration);
@@ -121,8 +121,8 @@ export class Leader implements Role {
   }
 
   /**
-   * Hands leadership to `to`, or to the voter that is furthest of those that answer. False if there is no such voter.
-   * Proposals are refused meanwhile; after an election timeout without success they are taken again.
+   * Transfers leadership to `to`, or to the active voter with the longest matching log. Returns false if there is no such voter.
+   * Proposals are refused during the transfer, for at most one election timeout.
    */
   transferTo(to: MemberId | null): boolean {
     return this.#handover.begin(to);
@@ -157,7 +157,7 @@ export class Leader implements Role {
       this.#handover.beginFinal();
     }
     if (nowMs >= this.#heartbeatMs) {
-      // Another configuration may need fewer answers than have come.
+      // After a configuration change, the responses already received may form a quorum.
       this.#maybeCommit();
       this.#confirmReads();
       this.#sendHeartbeats();
@@ -171,7 +171,7 @@ export class Leader implements Role {
       this.#pause = null;
       this.#peers.endRest();
     }
-    // Reads wait until an entry of this term is committed: only then is the commit index known (Raft thesis 6.4).
+    // A leader knows the true commit index only after committing an entry of its own term. Reads wait for that (Raft thesis 6.4).
     if (this.#core.commit >= this.#firstIndex && this.#reads.beginRound(this.#core.commit)) {
       this.#peers.endRest();
       this.#sendHeartbeats();
@@ -197,11 +197,11 @@ export class Leader implements Role {
         invariant(false, `two leaders in term ${message.term}: ${this.#core.id} and ${message.from}`);
         return;
       default:
-      // Votes for the election that is won already.
+      // Ignore late votes. The election is already won.
     }
   }
 
-  /** The own log is durable up to `index`: the leader counts itself only now (Raft thesis 10.2.1). */
+  /** Call when the local log is durable up to `index`. Only then does the leader count itself in the quorum (Raft thesis 10.2.1). */
   persisted(index: number): void {
     const { id, log } = this.#core;
     if (this.#peers.of(id).accepted(index, log.base.index)) this.#maybeCommit();
@@ -224,7 +224,7 @@ export class Leader implements Role {
       this.#handover.maybeFinish(from);
       return;
     }
-    // Where our log has a higher term than the hint, the peer cannot agree: skip that term at once.
+    // The peer cannot match entries whose term is higher than the hint's, so skip them all at once.
     progress.rejected(index, log.lastIndexWithin(hint.index, hint.term));
   }
 
@@ -237,7 +237,7 @@ export class Leader implements Role {
     this.#replicator.maybeRetry(from, progress);
     progress.confirmedRead(readContext);
     this.#confirmReads();
-    // The request to campaign may have been lost.
+    // Resend `timeout-now`, in case it was lost.
     this.#handover.maybeFinish(from);
   }
 
@@ -255,7 +255,7 @@ export class Leader implements Role {
     this.#gatheredBytes = 0;
   }
 
-  /** It is in force at once, and decides over its own commit (Raft 6). */
+  /** The new configuration takes effect immediately, so its own quorum commits it (Raft 6). */
   #appendConfiguration(configuration: Configuration): Proposed {
     const { term, log } = this.#core;
     const result = this.#append({ kind: "configuration", index: log.lastIndex + 1, term, configuration });
@@ -263,17 +263,17 @@ export class Leader implements Role {
     return result;
   }
 
-  /** What a committed configuration asks of its leader. */
+  /** Once the configuration is committed, leaves the joint state, or transfers leadership if this leader is no longer a voter. */
   #settleConfiguration(): void {
     const { configuration, configurationIndex, commit, id } = this.#core;
     if (commit < configurationIndex) return;
     if (isJoint(configuration)) {
-      // Not while leadership is handed over: the successor, which has the whole log, would lack this entry and lose.
+      // Do not append during a transfer. The target would lack this entry and lose the election.
       if (!this.#handover.isOn) this.#appendConfiguration(leaveJoint(configuration));
     } else if (!configuration.voters.includes(id) && !this.#handover.isFinal) {
       // mark: raft: a leader that is voted out hands over
       this.#handover.beginFinal();
-      // The others hear what is committed; and from the answer of its successor, this leader that it is one no more.
+      // The heartbeats announce the commit index. The successor's response shows this leader that it has been replaced.
       this.#sendHeartbeats();
     }
   }
@@ -290,7 +290,7 @@ export class Leader implements Role {
   #maybeCommit(): void {
     const { log, term, commit, nowMs } = this.#core;
     const index = this.#committable();
-    // Entries of older terms are committed only by one of this term behind them (Raft 5.4.2, figure 8).
+    // An entry of an older term is committed only indirectly, by a later entry of this term (Raft 5.4.2, figure 8).
     if (index <= commit || log.term(index) !== term) return;
     this.#awaitsCopyMs = null;
     this.#core.commitTo(index);
@@ -312,7 +312,7 @@ export class Leader implements Role {
     this.#reads.confirmed(this.#peers.quorumReadContext(this.#reads.context));
   }
 
-  /** Null unless this leader is idle: it has appended nothing for a while, all is committed, and it does not hand over. */
+  /** Null unless the leader is idle: it has appended nothing recently, all entries are committed, and no transfer is running. */
   get #possiblePause(): Pause | null {
     const { nowMs, timing, commit, log } = this.#core;
     if (timing.rest === undefined || nowMs - this.#appendedMs < timing.rest.afterMs) return null;
@@ -324,7 +324,7 @@ export class Leader implements Role {
     return this.#uncommittedBytes > this.#core.limits.uncommittedBytesMax ? "overloaded" : null;
   }
 
-  /** When to give up on the own disk: never without anyone to hand over to. */
+  /** The time at which the leader gives up on its disk. Infinity if no transfer can begin. */
   get #diskHangsMs(): number {
     return this.#handover.canBegin ? this.#core.diskHangsMs : Number.POSITIVE_INFINITY;
   }

@@ -1,9 +1,9 @@
 import type { Entry, LogPosition, MemberId } from "./types.ts";
 
 /**
- * What members say to each other. The network may lose, delay, double and reorder any of it.
+ * The fields that all messages share. The network may lose, delay, duplicate and reorder messages.
  *
- * `term` is the sender's term, except in a pre-vote: there it is the term that the sender would campaign in.
+ * `term` is the sender's term, except in a pre-vote, where it is the term of the proposed campaign.
  */
 interface Header {
   readonly from: MemberId;
@@ -11,7 +11,7 @@ interface Header {
   readonly term: number;
 }
 
-/** Would you vote for me? Asked before the term is raised, so that a lone member cannot depose a leader (Raft thesis 9.6). */
+/** Asks for a vote without raising the term, so that an isolated member cannot depose a leader (Raft thesis 9.6). */
 export interface PreVoteRequest extends Header {
   readonly kind: "pre-vote-request";
   readonly lastIndex: number;
@@ -30,7 +30,7 @@ export interface VoteRequest extends Header {
   readonly kind: "vote-request";
   readonly lastIndex: number;
   readonly lastTerm: number;
-  /** The old leader asked for this election: do not protect it. */
+  /** True if the old leader asked for this election. Voters then do not protect that leader. */
   readonly transfer: boolean;
 }
 
@@ -50,31 +50,31 @@ export interface AppendRequest extends Header {
 
 export interface AppendResponse extends Header {
   readonly kind: "append-response";
-  /** Accepted: the logs agree, durably, up to here. Rejected: the `previousIndex` that did not fit. */
+  /** If accepted, the logs match durably up to this index. If rejected, this is the `previousIndex` that did not match. */
   readonly index: number;
-  /** Null if accepted. Else the last place where the logs may agree, so that one round skips a whole term. */
+  /** Null if accepted. Otherwise the last position at which the logs may match, which lets the leader skip a term per round trip. */
   readonly hint: LogPosition | null;
   /**
-   * Where the answer is not to what the request brings: the last entry that the sender knows to be committed. A leader that does not have
-   * it lacks what was acknowledged to clients. Otherwise null.
+   * The last entry that the sender knows to be committed, or null if this response simply accepts the request's entries. A leader
+   * that lacks this entry is missing writes that were acknowledged to clients.
    */
   readonly committed: LogPosition | null;
-  /** The sender has found that the leader does not have this entry, though the leader's own log has forgotten what would show it. */
+  /** True if the sender found that the leader lacks `committed`. The leader cannot check this itself once its log is compacted. */
   readonly isForked?: boolean;
 }
 
-/** Says that the leader lives; never waits behind entries. */
+/** Shows that the leader is alive. A heartbeat is never queued after entries. */
 export interface HeartbeatRequest extends Header {
   readonly kind: "heartbeat-request";
-  /** Never beyond what this follower is known to hold. */
+  /** The commit index, capped at this follower's match index. */
   readonly commit: number;
-  /** The newest read round of the leader (Raft thesis 6.4); grows within a term. */
+  /** The leader's newest read round (Raft thesis 6.4). It only increases within a term. */
   readonly readContext: number;
-  /** When it was sent, in whole milliseconds of the leader's own time; comes back with the answer. */
+  /** The send time in whole milliseconds on the leader's clock. The response echoes it. */
   readonly sentMs: number;
-  /** The election timeout that the leader's measurements ask for: followers wait no less. */
+  /** The election timeout derived from the leader's measurements. Followers wait at least this long. */
   readonly electionMs: number;
-  /** This follower has committed what the leader does not have; see `Progress`. */
+  /** True if the follower has committed entries that the leader lacks. See `Progress`. */
   readonly isForked: boolean;
   /** Offers a pause: if the follower agrees, the next heartbeat may take this long. See `RestTiming`. */
   readonly restMs?: number;
@@ -83,24 +83,24 @@ export interface HeartbeatRequest extends Header {
 export interface HeartbeatResponse extends Header {
   readonly kind: "heartbeat-response";
   readonly readContext: number;
-  /** Of the request that it answers. */
+  /** Echoes `sentMs` of the request. */
   readonly sentMs: number;
   /** The sender agrees to the pause that the request offers. */
   readonly isResting?: boolean;
 }
 
 /**
- * Your log ends, or leaves mine, before mine begins: fetch a snapshot (Raft 7). The data does not travel through
- * consensus; the follower fetches it, and tells with an `AppendResponse` how far it has come.
+ * Asks a follower to fetch a snapshot, because its log ends or diverges before the leader's log begins (Raft 7). The snapshot is
+ * transferred outside Raft. The follower then reports its new position with an `AppendResponse`.
  */
 export interface SnapshotRequest extends Header {
   readonly kind: "snapshot-request";
-  /** The leader's log begins behind this position, which is committed. The snapshot must reach it. */
+  /** The committed position after which the leader's log begins. The snapshot must include it. */
   readonly baseIndex: number;
   readonly baseTerm: number;
 }
 
-/** Campaign now, without a pre-vote: the sender hands over its leadership (Raft thesis 3.10). */
+/** Asks the target of a leadership transfer to campaign immediately, without a pre-vote (Raft thesis 3.10). */
 interface TimeoutNow extends Header {
   readonly kind: "timeout-now";
 }

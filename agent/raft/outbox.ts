@@ -2,14 +2,14 @@ import { invariant } from "../platform/invariant.ts";
 import type { Message } from "./messages.ts";
 import type { Entry, HardState, LogPosition } from "./types.ts";
 
-/** One batch for the durable log. Its entries replace everything from the first one's index on. */
+/** One batch for the durable log. Its entries overwrite the log from the index of the first entry onwards. */
 export interface LogWrite {
-  /** Grows by one a batch; to be given back to `Raft.persisted` once this batch is durable. */
+  /** Increases by one per batch. Pass it to `Raft.persisted` once the batch is durable. */
   readonly sequence: number;
   /**
-   * The state machine was replaced by a snapshot of this position. Before all else, the log is to forget everything up to
-   * it; where it does not hold this very position, everything. What goes on behind it and is not durable comes with this
-   * write, be it for the second time: so writes before this one that have not reached the disk are void.
+   * The position of a snapshot that has replaced the state machine. The log must first drop all entries up to it, or all its
+   * entries if it does not contain this exact position. This write repeats every later entry that is not durable yet, so earlier
+   * writes that have not reached the disk can be skipped.
    */
   readonly restored: LogPosition | null;
   readonly hardState: HardState;
@@ -17,43 +17,42 @@ export interface LogWrite {
 }
 
 /**
- * Holds every message back until the log writes that it speaks of are durable: what leaves here can never be taken
- * back by a crash.
+ * Holds each message until the log writes it depends on are durable, so that a crash cannot invalidate a message that was sent.
  *
- * A disk may hang while the others ask again and again: of two messages that wait for the same write, one that says all
- * that the other does is enough. So what is held is bounded by members, kinds and open writes.
+ * Peers keep retrying while a disk is stalled. If two messages wait for the same write and one supersedes the other, only that
+ * one is kept. The queue is therefore bounded by the number of members, message kinds and pending writes.
  *
- * Writes are numbered. `#issued` is the last one handed out, `#durable` the last one that came back; what changes
- * now goes out with write `#issued + 1`.
+ * Writes are numbered. `#issued` is the last write issued and `#durable` the last write finished. A change made now goes into
+ * write `#issued + 1`.
  */
 export class Outbox {
   #issued = 0;
   #durable = 0;
-  /** The last one whose term and vote came back: ahead of `#durable` while entries wait for room. */
+  /** The last write whose term and vote are durable. It is ahead of `#durable` while entries wait for free space. */
   #hardStateDurable = 0;
-  /** The write that carries the present term and vote. */
+  /** The write that contains the current term and vote. */
   #hardStateWrite = 0;
   #ready: Message[] = [];
-  /** In order of `after`, which never falls. */
+  /** Sorted by `after`. */
   readonly #heldForEntries: Held[] = [];
   readonly #heldForHardState: Held[] = [];
 
-  /** May leave at once: it says nothing that a crash could take back. */
+  /** Sends without waiting. Use only for messages that a crash cannot invalidate. */
   send(message: Message): void {
     this.#ready.push(message);
   }
 
-  /** Leaves once the present term and vote are durable. */
+  /** Sends once the current term and vote are durable. */
   sendAfterHardState(message: Message): void {
     this.#hold(this.#heldForHardState, this.#hardStateWrite, this.#hardStateDurable, message);
   }
 
-  /** Leaves once everything is durable that has entered the log or the hard state until now. */
+  /** Sends once all changes made so far to the log and the hard state are durable. */
   sendAfterEverything(message: Message, isDirty: boolean): void {
     this.#hold(this.#heldForEntries, isDirty ? this.#issued + 1 : this.#issued, this.#durable, message);
   }
 
-  /** The term or the vote has changed: they go out with the next write. */
+  /** Call when the term or the vote changes. The next write will store them. */
   hardStateChanged(): void {
     this.#hardStateWrite = this.#issued + 1;
   }
@@ -62,13 +61,13 @@ export class Outbox {
     return this.#hardStateWrite > this.#issued;
   }
 
-  /** Numbers a new write. */
+  /** Assigns the next sequence number to a write. */
   issueWrite(write: Omit<LogWrite, "sequence">): LogWrite {
     this.#issued++;
     return { sequence: this.#issued, ...write };
   }
 
-  /** Writes up to `sequence` are durable: lets go what waited for them. */
+  /** Marks the writes up to `sequence` as durable and releases the messages that waited for them. */
   writesDurable(sequence: number): void {
     invariant(
       sequence > this.#durable && sequence <= this.#issued,
@@ -80,8 +79,8 @@ export class Outbox {
   }
 
   /**
-   * The terms and votes of writes up to `sequence` are durable, though their entries may not be: lets go what waited for no more.
-   * A vote promises nothing of entries that were not answered for (Raft 5.2).
+   * Marks the term and vote of the writes up to `sequence` as durable, and releases the messages that waited only for those. The
+   * entries need not be durable, because a vote promises nothing about unacknowledged entries (Raft 5.2).
    */
   hardStateDurable(sequence: number): void {
     invariant(
@@ -92,12 +91,12 @@ export class Outbox {
     this.#release(this.#heldForHardState, this.#hardStateDurable);
   }
 
-  /** The terms and votes of the writes up to this one are durable. */
+  /** The sequence number of the last write whose term and vote are durable. */
   get hardStateDurableUpTo(): number {
     return this.#hardStateDurable;
   }
 
-  /** Everything that may leave now, in order. */
+  /** Removes and returns the messages that are ready to send, in order. */
   take(): Message[] {
     const messages = this.#ready;
     this.#ready = [];
@@ -129,7 +128,7 @@ interface Held {
   readonly message: Message;
 }
 
-/** True if who gets `message` need not get `other` any more. Members repeat themselves, except in these. */
+/** Whether `message` makes `other` redundant. Within a term, only append and heartbeat responses to one peer differ in what matters. */
 function covers(message: Message, other: Message): boolean {
   if (message.kind !== other.kind || message.to !== other.to) return false;
   if (message.term !== other.term) return message.term > other.term;

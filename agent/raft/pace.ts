@@ -1,32 +1,31 @@
-/** All in milliseconds. */
 export interface Timing {
   readonly heartbeatMs: number;
-  /** T: an election timeout is drawn from [T, 2T). */
+  /** The base election timeout T. Each actual timeout is drawn from [T, 2T). */
   readonly electionMs: number;
-  /** What measurement may raise T to. */
+  /** The upper limit to which measurements may raise T. */
   readonly electionMaxMs: number;
-  /** Without it, this member offers no pauses while it leads. It still agrees to those of another leader. */
+  /** If absent, this member offers no pauses as a leader. It still accepts pauses that another leader offers. */
   readonly rest?: RestTiming;
 }
 
-/** T is at least this many round trips, and this many writes to the disk. */
+/** T is at least this many round trips and at least this many disk writes. */
 const ELECTION_PER_MEASURED = 10;
 
 /**
- * T grows by no more than this from one heartbeat to the next. The heartbeat's interval grows with it, and a follower
- * that missed the news still waits by the old T: so it may miss three in a row before it loses patience.
+ * The maximum factor by which T grows between heartbeats. The heartbeat interval grows with T, but a follower that missed the
+ * update still uses the old T. This limit lets such a follower miss three heartbeats in a row without timing out.
  */
 const GROWTH_MAX = 1.25;
 
-/** Of the last writes, the median counts: a card that stalls once does not slow the cluster down for long. */
+/** The number of recent writes whose median is used, so that a single stall of an SD card does not slow the cluster for long. */
 const WRITES_KEPT = 15;
 
 /**
- * How long to wait, as far as the configuration allows and the network and the disk need.
+ * Adapts the election timeout to the speed of the network and the disk.
  *
- *     T in force = max(configured, 10 x round trip, 10 x write, announced by the leader), at most electionMaxMs
+ *     effective T = max(configured, 10 x round trip, 10 x write, announced by the leader), at most electionMaxMs
  *
- * The heartbeat's interval is in proportion.
+ * The heartbeat interval scales in proportion.
  */
 export class Pace {
   readonly #configured: Timing;
@@ -39,29 +38,29 @@ export class Pace {
     this.#timing = configured;
   }
 
-  /** In force. */
+  /** The effective timing. */
   get timing(): Timing {
     return this.#timing;
   }
 
-  /** A write has taken `ms`, from when it was handed out until it was durable. */
+  /** Records that a write took `ms` from being issued to being durable. */
   wrote(ms: number): void {
     this.#writesMs.push(ms);
     if (this.#writesMs.length > WRITES_KEPT) this.#writesMs.shift();
   }
 
-  /** The leader says what it measures. */
+  /** Adopts the election timeout that the leader has announced. */
   follow(announcedMs: number): void {
     this.#announcedMs = announcedMs;
     this.#set(this.#limit(this.#neededMs(this.#announcedMs)));
   }
 
-  /** A vote has come after its election timed out. Without a leader, nothing else shows that round trips are that slow. */
+  /** Doubles T when a vote arrives after its election has timed out. Without a leader, this is the only sign of slow round trips. */
   backOff(): void {
     this.#set(this.#limit(2 * this.#timing.electionMs));
   }
 
-  /** Before this member, which leads, sends heartbeats. `rttMs`: to its quorum, null if that is not known. */
+  /** The leader calls this before sending heartbeats. `rttMs` is the round-trip time to its quorum, or null if unknown. */
   lead(rttMs: number | null): void {
     const { electionMs } = this.#timing;
     const neededMs = this.#neededMs(rttMs === null ? electionMs : ELECTION_PER_MEASURED * rttMs);
@@ -91,25 +90,25 @@ function median(values: readonly number[]): number {
 }
 
 /**
- * An idle cluster rests: its leader sends fewer heartbeats. The leader agrees on each pause with each follower.
+ * Quiescence: the leader of an idle cluster sends fewer heartbeats. It agrees on each pause with each follower.
  *
  *     leader                                    follower
- *     heartbeat, "the next within restMs"  ->   adds restMs to its election timeout, this once
- *     sends nothing until the pause ends   <-   answer, "resting"
+ *     heartbeat, "the next within restMs"  ->   adds restMs to its election timeout, once
+ *     sends nothing until the pause ends   <-   response, "resting"
  *
- * Without that answer, the next heartbeat follows at the usual interval. So a lost message is repeated as soon as without pauses.
+ * Without that response, the next heartbeat follows at the usual interval, so a lost message is resent as quickly as usual.
  *
- * Both sides count their timeouts from the end of the pause. A silent failure is therefore noticed at most `restMs` later than usual.
- * Safety does not depend on any of this: no vote, commit or read relies on time.
+ * Both sides count their timeouts from the end of the pause. A silent failure is therefore noticed at most `restMs` later than
+ * usual. Safety is not affected, because no vote, commit or read relies on time.
  */
 export interface RestTiming {
   /** The leader offers pauses once it has appended nothing for this long. */
   readonly afterMs: number;
-  /** The longest pause between two heartbeats; a whole number, at most `REST_MS_MAX`. */
+  /** The longest pause between two heartbeats. Must be an integer of at most `REST_MS_MAX`. */
   readonly heartbeatMs: number;
 }
 
-/** A follower agrees to no longer pause. */
+/** The longest pause that a follower accepts. */
 export const REST_MS_MAX = 60_000;
 
 /** The leader's side of the agreement with one follower. */
@@ -118,14 +117,14 @@ export class Rest {
   #newest: { readonly sentMs: number; isAnswered: boolean; offered: Pause | null } | null = null;
   #endMs = 0;
 
-  /** When the last agreed pause ends, or ended. Until then the follower's silence means nothing. */
+  /** The end of the last agreed pause. Until then the follower is expected to be silent. */
   get endMs(): number {
     return this.#endMs;
   }
 
   /**
-   * A heartbeat leaves, and the leader would like `pause`. Returns it if the heartbeat may offer it: the one before was
-   * answered, and `sentMs` tells the answers to the two apart.
+   * Records an outgoing heartbeat and returns the pause that it may offer. A pause is offered only if the previous heartbeat was
+   * answered and had an earlier `sentMs`, so that the two responses can be distinguished.
    */
   sent(sentMs: number, pause: Pause | null): Pause | null {
     const mayOffer = this.#newest?.isAnswered === true && sentMs > this.#newest.sentMs;
@@ -133,7 +132,7 @@ export class Rest {
     return this.#newest.offered;
   }
 
-  /** Only an answer to the newest heartbeat counts: that one carries the present commit index and read round. */
+  /** Only a response to the newest heartbeat counts, because that heartbeat carries the current commit index and read round. */
   answered(sentMs: number, isResting: boolean): void {
     const newest = this.#newest;
     if (newest?.sentMs !== sentMs) return;
@@ -143,18 +142,18 @@ export class Rest {
     this.#endMs = newest.offered.endMs;
   }
 
-  /** Ends the pause, and withdraws an offer whose answer is still on its way. */
+  /** Ends the pause and withdraws any offer that has not been answered yet. */
   end(nowMs: number): void {
     this.#endMs = Math.min(this.#endMs, nowMs);
     if (this.#newest !== null) this.#newest.offered = null;
   }
 }
 
-/** What a leader offers with its heartbeats. */
+/** A pause that the leader offers in its heartbeats. */
 export interface Pause {
-  /** As it is announced. */
+  /** The duration announced to the follower. */
   readonly restMs: number;
-  /** In the leader's time. */
+  /** The end of the pause on the leader's clock. */
   readonly endMs: number;
 }
 

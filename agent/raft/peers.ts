@@ -6,37 +6,37 @@ import { Progress, type ProgressState } from "./progress.ts";
 import { hasQuorum, membersOf, quorumWatermark, votersOf } from "./quorum.ts";
 import type { MemberId } from "./types.ts";
 
-/** Longer than a busy box is late. */
+/** This many election timeouts is longer than any delay caused by load alone. */
 const SILENT_TIMEOUTS = 8;
 const LATE_TIMEOUTS = 0.25;
 
-/** What a leader knows of a peer, for status and for those who choose voters. */
+/** The leader's view of a peer, used for status output and for choosing voters. */
 export interface PeerStatus {
   readonly member: MemberId;
-  /** Everything up to here is durable there. */
+  /** Entries up to this index are durable on the peer. */
   readonly match: number;
   readonly next: number;
   readonly state: ProgressState;
-  /** It has answered within the last election timeout, not counting an agreed pause. */
+  /** The peer has responded within the last election timeout, not counting an agreed pause. */
   readonly isActive: boolean;
-  /** It has missed a heartbeat or two. */
+  /** The peer has missed a heartbeat or two. */
   readonly isLate?: true;
-  /** It has not answered for `SILENT_TIMEOUTS` election timeouts. */
+  /** The peer has not responded for `SILENT_TIMEOUTS` election timeouts. */
   readonly isSilent?: true;
-  /** It has agreed to a pause that has not ended yet. */
+  /** The peer has agreed to a pause that has not ended yet. */
   readonly isResting: boolean;
   readonly rttMs: number | null;
 }
 
 /**
- * Everyone who gets the log from a leader, itself included, and what a majority of them has reached.
+ * Tracks the progress of every member that the leader replicates to, including itself, and computes quorum values.
  *
- * Who is left out by a configuration still gets the log for a while, so that it learns that it is out. It counts for nothing.
+ * A removed member keeps receiving the log for a while, so that it learns of its removal. It is not part of any quorum.
  */
 export class Peers {
   readonly #core: Core;
   readonly #progress = new Map<MemberId, Progress>();
-  /** With the index of the entry that left them out, and once that is committed, when they are forgotten. */
+  /** Removed members. `index` is the entry that removed the member. `untilMs` is when to forget it, set once that entry commits. */
   readonly #departing = new Map<MemberId, { readonly index: number; readonly untilMs: number | null }>();
 
   constructor(core: Core) {
@@ -45,7 +45,7 @@ export class Peers {
     for (const member of membersOf(core.configuration)) this.#add(member, core.log.lastIndex + 1);
   }
 
-  /** To be called when another configuration is in force. */
+  /** Call when the active configuration changes. */
   followConfiguration(): void {
     const { configuration, configurationIndex, id } = this.#core;
     const members = membersOf(configuration);
@@ -59,7 +59,7 @@ export class Peers {
     }
   }
 
-  /** Forgets those that have been out for long enough to know. */
+  /** Forgets removed members that have had enough time to learn of their removal. */
   forgetDeparted(): void {
     const { commit, nowMs, timing } = this.#core;
     for (const [member, { index, untilMs }] of this.#departing) {
@@ -72,12 +72,11 @@ export class Peers {
     }
   }
 
-  /** Everyone but this member. */
   *others(): Generator<readonly [MemberId, Progress]> {
     for (const peer of this.#progress) if (peer[0] !== this.#core.id) yield peer;
   }
 
-  /** Undefined if it does not get the log from here. */
+  /** Returns undefined if the leader does not replicate to `member`. */
   find(member: MemberId): Progress | undefined {
     return this.#progress.get(member);
   }
@@ -88,14 +87,15 @@ export class Peers {
     return progress;
   }
 
-  /** A quorum holds everything up to here, durably. */
+  /** Returns the highest index that is durable on a quorum. */
   quorumMatch(): number {
     return quorumWatermark(this.#core.configuration, (voter) => this.of(voter).match);
   }
 
   /**
-   * Where one voter decides alone, its disk would be the only one with what was acknowledged last. So a learner has to hold it as well, as long
-   * as one keeps up: it has all that is committed, and answers. Infinity if none does, or several voters decide.
+   * With a single voter, the latest acknowledged writes would exist on only one disk. So a commit also waits for a learner,
+   * provided that some learner is active and has all committed entries. Returns the highest match index among such learners, or
+   * infinity if there is none or there are several voters.
    */
   secondCopyMatch(): number {
     const { configuration, commit } = this.#core;
@@ -108,7 +108,7 @@ export class Peers {
       : Math.max(...near.map((each) => this.of(each).match));
   }
 
-  /** A quorum has confirmed the read rounds up to here; `own` is the newest one. */
+  /** Returns the newest read round that a quorum has confirmed. `own` is the leader's current round. */
   quorumReadContext(own: number): number {
     return quorumWatermark(this.#core.configuration, (voter) =>
       voter === this.#core.id ? own : this.#isForked(voter) ? 0 : this.of(voter).readContext,
@@ -122,7 +122,7 @@ export class Peers {
     );
   }
 
-  /** The round trip within which a quorum answers; null if it is not known. Who is slower than that delays nobody. */
+  /** Returns the round-trip time within which a quorum responds, or null if unknown. Slower members do not delay commits. */
   quorumRttMs(): number | null {
     const slownessMs = -quorumWatermark(this.#core.configuration, (voter) => {
       if (voter === this.#core.id) return 0;
@@ -132,14 +132,14 @@ export class Peers {
     return Number.isFinite(slownessMs) ? slownessMs : null;
   }
 
-  /** It has answered within the last election timeout, not counting an agreed pause. */
+  /** Whether `member` has responded within the last `timeouts` election timeouts, not counting an agreed pause. */
   isActive(member: MemberId, timeouts = 1): boolean {
     const { nowMs, timing } = this.#core;
     const { heardMs, rest } = this.of(member);
     return nowMs - Math.max(heardMs, rest.endMs) <= timeouts * timing.electionMs;
   }
 
-  /** When the first pause ends: in the past unless all others rest, infinity if there are none. */
+  /** The earliest end of any peer's pause. It is in the past unless all peers are quiescent, and infinity if there are no peers. */
   get restEndMs(): number {
     let endMs = Number.POSITIVE_INFINITY;
     for (const [, { rest }] of this.others()) endMs = Math.min(endMs, rest.endMs);
@@ -150,7 +150,7 @@ export class Peers {
     for (const [, { rest }] of this.others()) rest.end(this.#core.nowMs);
   }
 
-  /** Other voters of the coming configuration, the one that is best suited to lead first. */
+  /** Returns the other voters of the incoming configuration, with the best successor first. */
   successors(): readonly MemberId[] {
     const { configuration, id } = this.#core;
     const rank = (voter: MemberId) => (this.isActive(voter) ? this.of(voter).match : -1);
@@ -179,7 +179,7 @@ export class Peers {
   }
 }
 
-/** What a leader sends to its peers by itself: entries, heartbeats, and the word that a snapshot is needed. */
+/** Sends the leader's requests to its peers: appends, heartbeats and snapshot requests. */
 export class Replicator {
   readonly #core: Core;
   readonly #peers: Peers;
@@ -189,14 +189,14 @@ export class Replicator {
     this.#peers = peers;
   }
 
-  /** To everyone who lacks something up to `index` what it lacks, as far as its window allows. */
+  /** Sends entries to every peer whose next index is at most `index`, as far as its in-flight window allows. */
   sendEntries(index: number): void {
     for (const [to, progress] of this.#peers.others()) {
       while (progress.next <= index && progress.canSend) this.#send(to, progress);
     }
   }
 
-  /** To everyone who does not rest. `pause` is offered to those that have the whole log. */
+  /** Sends a heartbeat to every peer that is not quiescent. Only peers that have the whole log are offered `pause`. */
   sendHeartbeats(readContext: number, pause: Pause | null): void {
     const { id, term, commit, outbox, nowMs, pace, log } = this.#core;
     pace.lead(this.#peers.quorumRttMs());
@@ -212,8 +212,8 @@ export class Replicator {
   }
 
   /**
-   * `to` answers but is behind: what it was sent may have been lost, and is noticed only now. Asks it whether the logs
-   * agree. But not with every answer: reads bring many of them, and a follower with a slow disk is not to be flooded.
+   * Resends to a peer that responds to heartbeats but lags, since an append may have been lost. Retries are rate-limited, because
+   * reads cause many heartbeat responses and a follower with a slow disk must not be flooded.
    */
   maybeRetry(to: MemberId, progress: Progress): void {
     const { log, nowMs, timing } = this.#core;

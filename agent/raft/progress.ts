@@ -2,7 +2,7 @@ import { invariant } from "../platform/invariant.ts";
 import { Rest } from "./pace.ts";
 import type { RaftLimits } from "./types.ts";
 
-/** What one more round trip weighs in the smoothed one, as in TCP (RFC 6298). */
+/** The weight of a new sample in the smoothed round-trip time, as in TCP (RFC 6298). */
 const RTT_GAIN = 1 / 8;
 
 interface ProgressOptions {
@@ -14,30 +14,30 @@ interface ProgressOptions {
 export type ProgressState = "probe" | "replicate" | "snapshot" | "forked";
 
 /**
- * What a leader knows of one peer's log.
+ * The leader's view of one peer's log.
  *
- *     match < next      everything up to match is durable there; next is the first entry to send
+ *     match < next      entries up to `match` are durable on the peer; `next` is the first entry to send
  *
- * probe: it is not known where the logs agree. One append at a time, until one is accepted.
- * replicate: they agree up to next - 1 unless a datagram was lost. Appends are pipelined within the window.
- * snapshot: what the peer needs is not in the log any more. No appends, until it has fetched a snapshot that reaches the log.
- * forked: the peer has committed what this leader does not have, so some disk has lost what it had confirmed. It holds nothing that the
- * leader writes, and counts for nothing as long as this one leads: neither for commits and reads, nor as one that the leader hears.
+ * - probe: the leader does not know where the logs match. It sends one append at a time until one is accepted.
+ * - replicate: the logs match up to next - 1, unless a datagram was lost. Appends are pipelined within the window.
+ * - snapshot: the peer needs compacted entries. It gets no appends until it has fetched a snapshot that reaches the log.
+ * - forked: the peer has committed entries that this leader lacks, so some disk has lost synced data. For the rest of this term
+ *   the peer stores none of the leader's entries and does not count for commits, reads or the quorum check.
  */
 export class Progress {
   readonly #limits: ProgressOptions["limits"];
   #match = 0;
   #next: number;
   #state: ProgressState = "probe";
-  /** In probe: an append is out and has not been answered. */
+  /** In the probe state, true while an append awaits its response. */
   #isProbeOut = false;
-  /** In replicate: the last index and weight of each append that has not been answered, oldest first. */
+  /** In the replicate state, the last index and size of each unacknowledged append, oldest first. */
   #inFlight: { readonly lastIndex: number; readonly bytes: number }[] = [];
   #inFlightBytes = 0;
   #readContext = 0;
   #retriedMs: number;
   #rttMs: number | null = null;
-  /** When the newest heartbeat that was answered had been sent. */
+  /** The send time of the newest heartbeat that has been answered. */
   #echoedMs = 0;
   heardMs: number;
   readonly rest = new Rest();
@@ -45,7 +45,7 @@ export class Progress {
   constructor(options: ProgressOptions) {
     this.#limits = options.limits;
     this.#next = options.next;
-    // A new leader gives everyone one election timeout to answer.
+    // A new leader gives every peer one election timeout to respond.
     this.heardMs = options.nowMs;
     this.#retriedMs = options.nowMs;
   }
@@ -67,7 +67,7 @@ export class Progress {
     return this.#readContext;
   }
 
-  /** The smoothed round trip of heartbeats; null before the first. */
+  /** The smoothed round-trip time of heartbeats, or null before the first response. */
   get rttMs(): number | null {
     return this.#rttMs;
   }
@@ -79,7 +79,7 @@ export class Progress {
     return this.#inFlight.length < inFlightMessagesMax && this.#inFlightBytes < inFlightBytesMax;
   }
 
-  /** An append with entries from `next` to `lastIndex` leaves. */
+  /** Records that an append with the entries from `next` to `lastIndex` was sent. */
   sent(lastIndex: number, bytes: number): void {
     invariant(lastIndex >= this.#next - 1, `sent up to ${lastIndex}, before next ${this.#next}`);
     invariant(this.#state !== "snapshot", "an append was sent to a peer that needs a snapshot");
@@ -94,8 +94,8 @@ export class Progress {
   }
 
   /**
-   * The peer holds everything up to `index`, durably; the log begins behind `baseIndex`. True if that is news. Late and
-   * doubled answers are not.
+   * Records that the entries up to `index` are durable on the peer. The leader's log begins after `baseIndex`. Returns true if
+   * `match` advanced, and false for a late or duplicate response.
    */
   accepted(index: number, baseIndex: number): boolean {
     const isNews = index > this.#match;
@@ -114,13 +114,13 @@ export class Progress {
   }
 
   /**
-   * The peer refused an append behind `rejectedIndex`; the logs may agree at `hintIndex` at best. If that is news, the peer is probed
-   * from there.
+   * Records that the peer rejected an append whose previous index was `rejectedIndex`. The logs cannot match beyond `hintIndex`.
+   * Unless the rejection is stale, the leader starts probing.
    */
   rejected(rejectedIndex: number, hintIndex: number): void {
     switch (this.#state) {
       case "replicate":
-        // What is durable there is never refused: this answer has been overtaken.
+        // The peer never rejects an index that it has acknowledged, so this response is stale.
         if (rejectedIndex <= this.#match) {
           // mark: raft: a rejection comes late
           return;
@@ -128,18 +128,18 @@ export class Progress {
         this.#restart("probe", this.#match + 1);
         return;
       case "probe":
-        // Of another probe than the one that is out.
+        // The rejection belongs to an earlier probe.
         if (rejectedIndex !== this.#next - 1) return;
         this.#restart("probe", Math.max(Math.min(rejectedIndex, hintIndex + 1), this.#match + 1));
         return;
       case "snapshot":
       case "forked":
-        // Nothing is appended there now.
+        // No appends are sent in these states.
         return;
     }
   }
 
-  /** The next entry to send is gone. */
+  /** Call when the next entry to send has been compacted. */
   becomeSnapshot(): void {
     this.#restart("snapshot", this.#match + 1);
   }
@@ -149,10 +149,7 @@ export class Progress {
     this.#restart("forked", 1);
   }
 
-  /**
-   * The peer answers, but not to its appends: one may have been lost. True, and another probe is allowed, if the last
-   * time was at least `intervalMs` ago.
-   */
+  /** Allows another probe, since an append may have been lost. Returns false if the last retry was less than `intervalMs` ago. */
   maybeRetry(nowMs: number, intervalMs: number): boolean {
     if (nowMs - this.#retriedMs < intervalMs) return false;
     this.#retriedMs = nowMs;
@@ -160,12 +157,12 @@ export class Progress {
     return true;
   }
 
-  /** Contexts only grow: an old answer, doubled by the network, must not confirm a newer round. */
+  /** Contexts only increase, so a duplicate of an old response cannot confirm a newer round. */
   confirmedRead(context: number): void {
     this.#readContext = Math.max(this.#readContext, context);
   }
 
-  /** A heartbeat that left at `sentMs` is answered. Each counts once, and none that a newer one has overtaken. */
+  /** Takes a round-trip sample from the response to the heartbeat sent at `sentMs`. Ignores duplicate and reordered responses. */
   echoed(sentMs: number, nowMs: number): void {
     if (sentMs <= this.#echoedMs || sentMs > nowMs) return;
     this.#echoedMs = sentMs;

@@ -1,23 +1,23 @@
 import type { Configuration, MemberId } from "./types.ts";
 
-/** Decisions of a configuration. While it is joint, both of its sets must agree (Raft 6). */
+/** Quorum calculations. A joint configuration needs a majority in both of its voter sets (Raft 6). */
 
-/** Every member with a vote in either set, each once. */
+/** Returns the union of both voter sets. */
 export function votersOf(configuration: Configuration): ReadonlySet<MemberId> {
   return new Set([...configuration.voters, ...configuration.outgoing]);
 }
 
-/** Everyone who gets the log, each once. */
+/** Returns all voters and learners. */
 export function membersOf(configuration: Configuration): ReadonlySet<MemberId> {
   return new Set([...configuration.voters, ...configuration.outgoing, ...configuration.learners]);
 }
 
-/** True if those who answer `true` decide. False for a configuration without voters. */
+/** Whether the members for which `agrees` is true form a quorum. False for a configuration without voters. */
 export function hasQuorum(configuration: Configuration, agrees: (member: MemberId) => boolean): boolean {
   return decidingSets(configuration).every((voters) => count(voters, agrees) >= majority(voters));
 }
 
-/** True if the others, without those who answer `true`, are too few to decide. */
+/** Whether so many members refuse that the rest cannot form a quorum. */
 export function blocksQuorum(configuration: Configuration, refuses: (member: MemberId) => boolean): boolean {
   return decidingSets(configuration).some(
     (voters) => voters.length - count(voters, refuses) < majority(voters),
@@ -25,8 +25,8 @@ export function blocksQuorum(configuration: Configuration, refuses: (member: Mem
 }
 
 /**
- * The highest value that a quorum has reached, given a monotone watermark for each voter: the commit index for
- * match indexes, the confirmed round for read contexts. Zero for a configuration without voters.
+ * Returns the highest value that a quorum has reached, given a monotonic watermark per voter. Match indexes yield the commit
+ * index, and read contexts yield the confirmed round. Returns 0 for a configuration without voters.
  */
 export function quorumWatermark(
   configuration: Configuration,
@@ -40,7 +40,7 @@ export function quorumWatermark(
   );
 }
 
-/** `voters` stands even when it is empty: a configuration without voters can decide nothing. */
+/** Includes `voters` even if it is empty, so that a configuration without voters never has a quorum. */
 function decidingSets(configuration: Configuration): readonly (readonly MemberId[])[] {
   return configuration.outgoing.length > 0
     ? [configuration.voters, configuration.outgoing]

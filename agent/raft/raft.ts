@@ -13,32 +13,33 @@ import type { Configuration, Entry, LogPosition, MemberId } from "./types.ts";
 
 const NOT_LEADER = { kind: "refused", reason: "not-leader" } as const;
 
-/** What the owner must do now. Nothing here may be skipped; the order between the fields is free. */
+/** The work that the caller must do now, like etcd's `Ready`. Every field must be handled, in any order. */
 interface Effects {
   /**
-   * To be made durable, then `persisted(sequence)`. Writes must reach the disk in the order they come; where entries have to wait,
-   * the newest term and vote may go ahead (`hardStatePersisted`), and so may a snapshot (`LogWrite.restored`).
+   * Make this write durable, then call `persisted(sequence)`. Writes must reach the disk in order. While entries are blocked, the
+   * newest term and vote may be written first (`hardStatePersisted`), and so may a snapshot (`LogWrite.restored`).
    */
   readonly write: LogWrite | null;
-  /** To be sent. Those that wait for a write come with a later call, after `persisted` or `hardStatePersisted`. */
+  /** Send these now. Messages that depend on a write are returned later, after `persisted` or `hardStatePersisted`. */
   readonly messages: readonly Message[];
   readonly reads: readonly ReadResult[];
   /**
-   * The leader says that this member needs a snapshot: one is to be fetched from it, then `restore`. It is said again with every
-   * heartbeat, so it may come while that is under way.
+   * Fetch a snapshot from this leader, then call `restore`. The leader repeats its request with every heartbeat, so this field
+   * may be set while a fetch is already running.
    */
   readonly snapshotFrom: MemberId | null;
 }
 
 /**
- * One member's consensus (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"; "thesis" is
- * Ongaro's, 2014), as a pure state machine: messages, time and completions in, effects out. It never waits, and knows
- * neither clock nor disk nor network.
+ * The Raft algorithm for one member, as a pure state machine. Its inputs are messages, time and finished writes, and its outputs
+ * are effects. It never waits and uses no clock, disk or network.
  *
  *     step / tick / propose / read / persisted   ->  takeEffects()
  *
- * The owner calls `advance` with the present time before any input, and `tick` and `takeEffects` after each batch of them:
- * so the answers that have come count before the silence of those that have not.
+ * Call `advance` with the current time before any input, and `tick` and `takeEffects` after each batch of inputs. This order
+ * ensures that responses that have arrived are counted before timeouts fire.
+ *
+ * "Raft 5.2" cites Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm". "Raft thesis" is Ongaro's, 2014.
  */
 export class Raft {
   readonly #core: Core;
@@ -70,17 +71,17 @@ export class Raft {
     return this.#core.log.lastIndex;
   }
 
-  /** The first entry that is retained; `lastIndex + 1` if none is. */
+  /** The index of the first retained entry, or `lastIndex + 1` if the log is empty. */
   get firstIndex(): number {
     return this.#core.log.firstIndex;
   }
 
-  /** The position before it: the state machine holds everything up to there. */
+  /** The position before `firstIndex`. The state machine holds all entries up to it. */
   get base(): LogPosition {
     return this.#core.log.base;
   }
 
-  /** What the retained entries weigh. */
+  /** The total size of the retained entries. */
   get logBytes(): number {
     return this.#core.log.bytes;
   }
@@ -89,7 +90,7 @@ export class Raft {
     return this.#core.commit;
   }
 
-  /** The entry there. */
+  /** The position of the entry at the commit index. */
   get committed(): LogPosition {
     return this.#core.committed;
   }
@@ -100,16 +101,16 @@ export class Raft {
   }
 
   /**
-   * Committed, and durable on this member: what may be applied. An entry that only others hold durably must not reach
-   * the database, which could then survive a crash that the own log does not.
+   * The highest index that may be applied: it is committed and also durable on this member. If an entry were applied before it is
+   * locally durable, a crash could leave the database ahead of the log.
    */
   get applicableIndex(): number {
     return this.#core.applicable;
   }
 
   /**
-   * True if this member durably holds everything up to the entry of that position, which is committed: it may know of the entry, and
-   * not yet that it is. Entries that its log has forgotten are those of others unless it is known to have forked.
+   * Whether this member durably holds all entries up to the given position. The position must be committed, though this member
+   * need not know that yet. Compacted entries are assumed to match unless this member is known to be forked.
    */
   holds({ index, term }: LogPosition): boolean {
     const { persisted, log } = this.#core;
@@ -117,14 +118,14 @@ export class Raft {
   }
 
   /**
-   * True if this member has committed entries that a leader does not have: a majority had them, and a disk has lost what it had confirmed.
-   * Nobody can tell by itself which history should go on. Until one does that has them, this member counts for nothing.
+   * True if this member has committed entries that a leader lacks. This happens only if a disk has lost synced data. Raft cannot
+   * decide which history should survive, so this member counts for no quorum until a leader has those entries.
    */
   get isForked(): boolean {
     return this.#core.forkedTerm !== null;
   }
 
-  /** The leader's log has forgotten what would show it, and its state machine does not have what is committed here. See `isForked`. */
+  /** Call when the leader's snapshot lacks entries that this member has committed. Its compacted log cannot show that. See `isForked`. */
   foundForked(): void {
     this.#core.forkedTerm = this.#core.term;
   }
@@ -133,7 +134,7 @@ export class Raft {
     return this.#core.configuration;
   }
 
-  /** Where it stands in the log; 0 if no configuration is known. */
+  /** The log index of the configuration, or 0 if none is known. */
   get configurationIndex(): number {
     return this.#core.configurationIndex;
   }
@@ -146,108 +147,109 @@ export class Raft {
     return this.#roles.leader?.isTransferring ?? false;
   }
 
-  /** Everyone else who gets the log, learners included; null unless this member leads. */
+  /** All other members, including learners. Null unless this member is the leader. */
   get peers(): readonly PeerStatus[] | null {
     return this.#roles.leader?.peers ?? null;
   }
 
-  /** What this member has proposed in its term and nobody may count on yet; 0 unless it leads. */
+  /** The size of the uncommitted entries of this leader's term, or 0 if this member is not the leader. */
   get uncommittedBytes(): number {
     return this.#roles.leader?.uncommittedBytes ?? 0;
   }
 
-  /** In force: as configured, or as slow as was measured. */
+  /** The effective timing: the configured values, raised if the measured latencies require it. */
   get timing(): Timing {
     return this.#core.timing;
   }
 
-  /** When `tick` is due at the latest, in the owner's milliseconds. */
+  /** The latest time at which `tick` must be called, on the caller's clock. */
   get deadlineMs(): number {
     return this.#roles.current.deadlineMs;
   }
 
-  /** Entries `from` to `to`, both included, as many as fit `bytesMax` but at least one if there is one. */
+  /** Returns the entries `from` to `to` inclusive, up to `bytesMax`. The first entry is returned even if it exceeds the limit. */
   entries(from: number, to: number, bytesMax: number): readonly Entry[] {
     return this.#core.log.slice(from, to, bytesMax);
   }
 
-  /** Time moves on, and nothing else happens: for inputs that may have come before a deadline that has passed. */
+  /** Advances the time without firing timeouts, so that inputs that may have arrived before a deadline are handled first. */
   advance(nowMs: number): void {
     invariant(nowMs >= this.#core.nowMs, "raft time went back");
     this.#core.nowMs = nowMs;
   }
 
-  /** Time moves on: `nowMs` is monotone. Acts if a deadline has passed. */
+  /** Advances the time and fires any timeout that is due. `nowMs` must never decrease. */
   tick(nowMs: number): void {
     this.advance(nowMs);
     if (nowMs >= this.#roles.current.deadlineMs) this.#roles.current.tick();
   }
 
-  /** Takes one message. Anything late, doubled or out of order is harmless. */
+  /** Handles one message. Late, duplicate and reordered messages are harmless. */
   step(message: Message): void {
     invariant(message.to === this.#core.id, `a message for ${message.to} came to ${this.#core.id}`);
     this.#roles.step(message);
   }
 
-  /** Appends a command to the replicated log, if this member leads. */
+  /** Appends a command to the replicated log. Only the leader accepts proposals. */
   propose(command: Uint8Array): ProposeResult {
     return this.#roles.leader?.propose(command) ?? NOT_LEADER;
   }
 
   /**
-   * Makes `target` the members, if this member leads. It is in force at once, and done when the entry of the result, and
-   * the one that leaves the joint configuration, if there is one, are committed; see `configuration`.
+   * Changes the membership to `target`. Only the leader accepts changes. A change takes effect immediately. It is complete when
+   * the returned entry is committed, along with the entry that leaves the joint configuration, if any.
    *
-   * A new voter counts from the first moment: it should have caught up as a learner before.
+   * A new voter counts towards the quorum immediately, so it should first catch up as a learner.
    */
   changeConfiguration(target: ConfigurationTarget): ProposeResult<ChangeRefusal> {
     return this.#roles.leader?.changeConfiguration(target) ?? NOT_LEADER;
   }
 
-  /** Asks for the index that a linearizable read must wait for; it comes with the effects. False: not the leader. */
+  /** Requests a read index for a linearizable read. The result arrives in `Effects.reads`. Returns false if this is not the leader. */
   read(id: number): boolean {
     if (this.#roles.leader === null) return false;
     this.#reads.add(id);
     return true;
   }
 
-  /** Hands leadership to `to`, or to the best voter. False if this member does not lead or nobody else can. */
+  /** Transfers leadership to `to`, or to the best voter. Returns false if this member is not the leader or there is no valid target. */
   transferLeadership(to: MemberId | null = null): boolean {
     return this.#roles.leader?.transferTo(to) ?? false;
   }
 
   /**
-   * A hint that `leader` is gone (its connection died). If it is the leader of this term, it is forgotten, and this
-   * member campaigns after `delayMs`. Safe when wrong: pre-vote fails while a quorum hears the leader.
+   * Hints that `leader` is gone because its connection died. If it is the current leader, this member forgets it and campaigns
+   * within `delayMs`. A wrong hint is safe, because the pre-vote fails while a quorum still hears from the leader.
    */
   leaderLost(leader: MemberId, delayMs: number): void {
     const { follower } = this.#roles;
     if (follower?.leader === leader) follower.campaignWithin(delayMs);
   }
 
-  /** A hint that `member` may have died, restarted or lost its leader. If this member leads, it ends their pause and sends a heartbeat. */
+  /** Hints that `member` may have died, restarted or lost its leader. The leader then ends that member's pause and sends a heartbeat. */
   wake(member: MemberId): void {
     this.#roles.leader?.wake(member);
   }
 
-  /** There can be no leader to disturb (a cluster of one, or a new one): do not wait for an election timeout. */
+  /** Campaigns without waiting for an election timeout. Use when no leader can exist, as in a new or single-member cluster. */
   campaignAtOnce(): void {
     this.#roles.follower?.campaignWithin(0);
   }
 
-  /** An entry that others know to be committed: ours as well, where and once it stands in the log (Raft 5.3). */
+  /** Records that another member knows this entry to be committed. It commits here as soon as the log contains it (Raft 5.3). */
   learnCommitted(position: LogPosition): void {
     this.#core.learnCommitted(position);
   }
 
-  /** Forgets the entries up to `base`, which are applied and durable in the state machine. Never goes back. */
+  /** Drops the entries up to `base`, which must be applied and durable in the state machine. An older `base` is ignored. */
   compact(base: LogPosition): void {
     this.#core.compact(base);
   }
 
   /**
-   * The state machine was replaced by a snapshot and holds it durably. False: the log has come as far already, and goes on as it
-   * is. Else it begins behind the snapshot; what it holds beyond stays if it holds the snapshot's position.
+   * Call after a snapshot has durably replaced the state machine. Returns false, and leaves the log unchanged, if
+   * `applicableIndex` has already reached the snapshot. Otherwise the log restarts after the snapshot, and keeps its later
+   * entries only if it contains the snapshot's position.
    */
   restore(snapshot: RestoredSnapshot): boolean {
     const core = this.#core;
@@ -260,7 +262,7 @@ export class Raft {
       // mark: raft: a snapshot ends a campaign
       this.#roles.becomeFollower(null);
     }
-    // A leader has all that is committed (Raft 5.4.3), until there is another one.
+    // A leader has all committed entries (Raft 5.4.3). If the snapshot does not match its log, another leader has been elected.
     const isOvertaken = isNews && core.log.term(snapshot.index) !== snapshot.term;
     if (isOvertaken && this.#roles.leader !== null) this.#roles.becomeFollower(null);
     if (!core.restore(snapshot)) return false;
@@ -268,29 +270,29 @@ export class Raft {
     return true;
   }
 
-  /** The term of an entry, undefined where the log does not know it. */
+  /** Returns the term at `index`, or undefined if the index is outside the log. */
   termAt(index: number): number | undefined {
     return this.#core.log.term(index);
   }
 
   /**
-   * Of writes up to `sequence` the terms and votes are durable, but for the entries, which have to wait: a vote need not wait with
-   * them. `persisted` follows when they are.
+   * Call when the term and vote of the writes up to `sequence` are durable but their entries are still blocked. This lets votes
+   * be sent. Call `persisted` later, when the entries are durable too.
    */
   hardStatePersisted(sequence: number): void {
     this.#core.outbox.hardStateDurable(sequence);
   }
 
-  /** Writes up to `sequence` are durable: in their order, each once. */
+  /** Call when the writes up to `sequence` are durable. `sequence` must increase with each call. */
   persisted(sequence: number): void {
     this.#core.writesDurable(sequence);
     this.#roles.leader?.persisted(this.#core.persisted);
   }
 
-  /** What all inputs since the last call ask for; each thing comes once. */
+  /** Returns the effects of all inputs since the last call. Each effect is returned once. */
   takeEffects(): Effects {
     const messages: Message[] = [];
-    // A member's own votes come back to it like anyone's, and may change its role, which sends more.
+    // A member's own votes are delivered to it like any other. They may change its role, which produces more messages.
     for (let isSettled = false; !isSettled; ) {
       this.#roles.current.flush();
       isSettled = true;

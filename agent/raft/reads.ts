@@ -1,15 +1,15 @@
 /** A linearizable read: it may be served once the store has applied `index` (Raft thesis 6.4). */
 export interface ReadResult {
   readonly id: number;
-  /** Null if leadership was lost before it was confirmed. */
+  /** Null if leadership was lost before the read was confirmed. */
   readonly index: number | null;
 }
 
 /**
- * Reads that wait for proof that this leader still led when they were asked.
+ * Queues reads until a quorum confirms that this member was still the leader when they arrived.
  *
- * All reads that come while one round is under way share the next. A round is named by a context that only grows within a
- * term; a read waits for the first round that began after it.
+ * A read waits for the first heartbeat round that starts after it, so all reads that arrive during one round share the next. Each
+ * round is identified by a context number that only increases within a term.
  */
 export class Reads {
   readonly #results: ReadResult[] = [];
@@ -17,7 +17,7 @@ export class Reads {
   #waiting: { readonly index: number; readonly ids: readonly number[] } | null = null;
   #context = 0;
 
-  /** The newest round. */
+  /** The context of the newest round. */
   get context(): number {
     return this.#context;
   }
@@ -26,7 +26,7 @@ export class Reads {
     this.#gathering.push(id);
   }
 
-  /** Starts a round for what has gathered. False if there is nothing to confirm, or a round is under way. */
+  /** Starts a round for the queued reads. Returns false if no read is queued or a round is already running. */
   beginRound(commit: number): boolean {
     if (this.#gathering.length === 0 || this.#waiting !== null) return false;
     this.#context++;
@@ -35,7 +35,7 @@ export class Reads {
     return true;
   }
 
-  /** A quorum has confirmed every round up to `context`. */
+  /** Call when a quorum has confirmed all rounds up to `context`. */
   confirmed(context: number): void {
     if (this.#waiting === null || context < this.#context) return;
     const { ids, index } = this.#waiting;
@@ -43,7 +43,7 @@ export class Reads {
     for (const id of ids) this.#results.push({ id, index });
   }
 
-  /** Leadership is over: none of them can be confirmed any more. */
+  /** Fails all pending reads. Call when leadership is lost. */
   abort(): void {
     for (const id of this.#waiting?.ids ?? []) this.#results.push({ id, index: null });
     for (const id of this.#gathering) this.#results.push({ id, index: null });

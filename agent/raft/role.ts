@@ -2,26 +2,26 @@ import type { Message } from "./messages.ts";
 import type { MemberId } from "./types.ts";
 
 /**
- * What a member is at the moment (Raft figure 4, and the pre-candidate of thesis 9.6). A role owns all state that dies with it: leaving it
- * is dropping the object.
+ * A member's current role (Raft figure 4, plus the pre-candidate of thesis 9.6). A role object owns all state that is specific to
+ * it, so leaving the role only requires dropping the object.
  */
 export interface Role {
   readonly kind: "follower" | "pre-candidate" | "candidate" | "leader";
-  /** Who leads the present term, as far as this member knows. */
+  /** The leader of the current term, if known. */
   readonly leader: MemberId | null;
-  /** True while a leader is known to live: others' campaigns are then ignored (Raft thesis 4.2.3). */
+  /** True while a leader is known to be alive. Vote requests are then ignored (Raft thesis 4.2.3). */
   readonly protectsLeader: boolean;
-  /** When `tick` has something to do, in the core's milliseconds. */
+  /** The time at which `tick` is next due, on the core's clock. */
   readonly deadlineMs: number;
-  /** The deadline has passed. */
+  /** Called when the deadline has passed. */
   tick(): void;
-  /** A message of the present term (or a pre-vote's answer) that is not a request for a vote. */
+  /** Handles a message of the current term, or a pre-vote message. `Roles` answers vote requests and shows them only to a `Campaign`. */
   step(message: Message): void;
-  /** Called before the effects are taken: sends what gathered. */
+  /** Sends any batched messages. Called before the effects are taken. */
   flush(): void;
 }
 
-/** How a role ends. After a call the role must return at once. */
+/** Role changes. A role must return immediately after calling one of these methods. */
 export interface Transitions {
   becomeFollower(leader: MemberId | null): void;
   becomePreCandidate(): void;

@@ -8,8 +8,8 @@ import type { Role, Transitions } from "./role.ts";
 import type { MemberId } from "./types.ts";
 
 /**
- * The part that this member plays at the moment, and how it passes from one to another (Raft figure 4): by itself, when
- * a role ends, or by the term of a message, which goes before all that the message says (Raft 5.1).
+ * Holds the current role and performs transitions (Raft figure 4). A transition happens when a role ends itself or when a message
+ * has a higher term. The term is checked before anything else in the message (Raft 5.1).
  */
 export class Roles {
   readonly #core: Core;
@@ -33,12 +33,11 @@ export class Roles {
     return this.#current;
   }
 
-  /** Null unless this member leads. */
   get leader(): Leader | null {
     return this.#current instanceof Leader ? this.#current : null;
   }
 
-  /** Null unless this member follows, be it nobody. */
+  /** Null unless this member is a follower, with or without a known leader. */
   get follower(): Follower | null {
     return this.#current instanceof Follower ? this.#current : null;
   }
@@ -93,14 +92,14 @@ export class Roles {
     this.#become(new Campaign(core, this.#transitions, kind, { isTransfer }));
   }
 
-  /** The sender is ahead. False if the message is to be ignored. */
+  /** Handles a message with a higher term. Returns false if the message must be ignored. */
   #meetHigherTerm(message: Message): boolean {
     switch (message.kind) {
       case "pre-vote-request":
-        // Asks about a future term and changes nothing here; ignored while the leader is known to live.
+        // A pre-vote does not change the local term. Ignore it while the leader is known to be alive.
         return !this.#current.protectsLeader;
       case "pre-vote-response":
-        // Granted: it echoes the term that we asked about. Refused: the sender's own term, which is news.
+        // A grant only echoes the requested term. A rejection carries the sender's real term, which this member must adopt.
         if (message.granted) return true;
         break;
       case "vote-request":
@@ -117,25 +116,25 @@ export class Roles {
   }
 }
 
-/** Answers that depend on no role. */
+/** The responses below do not depend on the role. */
 
 /**
- * Raft 5.2 and 5.4.1. Also given by members that do not know yet that they, or the candidate, may vote: it is the candidate's
- * configuration that counts, and its log would have brought them the same.
+ * Responds to a vote or pre-vote request (Raft 5.2 and 5.4.1). A member responds even if it does not yet know that it or the
+ * candidate is a voter, because the candidate's configuration decides that.
  *
- * True if the vote was given, which is a promise; to a pre-vote nothing is promised, and a later request is judged anew.
+ * Returns true if a real vote was granted. A pre-vote is not binding, so a later request is evaluated from scratch.
  */
 function answerVoteRequest(core: Core, request: PreVoteRequest | VoteRequest, hasLeader: boolean): boolean {
   const { from: to } = request;
   const isFree = core.vote === to || (core.vote === null && !hasLeader);
-  // A log that lacks what is committed here could only win where a disk has lost what it had confirmed.
+  // A candidate that lacks locally committed entries could only win if a disk has lost synced data.
   const isComplete =
     core.log.isCoveredBy(request.lastTerm, request.lastIndex) &&
     request.lastIndex >= core.commit &&
     request.lastTerm !== core.forkedTerm;
   if (request.kind === "pre-vote-request") {
     const granted = (request.term > core.term || isFree) && isComplete;
-    // A refusal carries the own term.
+    // A rejection carries this member's own term.
     const term = granted ? request.term : core.term;
     const { id: from, freshTerm } = core;
     core.outbox.sendAfterHardState({ kind: "pre-vote-response", from, to, term, granted, freshTerm });
@@ -147,13 +146,13 @@ function answerVoteRequest(core: Core, request: PreVoteRequest | VoteRequest, ha
   return granted;
 }
 
-/** The sender of `message` is behind. It hears of the present term if it would go on in vain otherwise. */
+/** Handles a message with a lower term. Responds with the current term if the sender would otherwise keep retrying. */
 function answerLowerTerm({ id, term, outbox }: Core, message: Message): void {
   const answer = { from: id, to: message.from, term } as const;
   switch (message.kind) {
     case "append-request":
     case "snapshot-request":
-      // A leader that was cut off must learn that it is deposed, or it would never let this member follow.
+      // A partitioned leader must learn that it has been deposed. Otherwise this member could never follow it.
       outbox.sendAfterHardState({
         ...answer,
         kind: "append-response",

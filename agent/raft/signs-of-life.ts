@@ -2,14 +2,14 @@ import type { EntryLog } from "./entry-log.ts";
 import type { LeaderMessage } from "./messages.ts";
 
 /**
- * Tells what shows that the leader of this term lives from what it has said before. The network brings datagrams late and again, also long
- * after the death of who sent them: these must not hold up the election of another one.
+ * Distinguishes fresh messages of the current leader from stale ones. The network may deliver late or duplicate datagrams long
+ * after the leader has died, and those must not delay the next election.
  *
- * A leader sends heartbeats all the time, each later by its own clock than the one before. So of the rest only what comes
- * before the first one has to count, and what brings entries.
+ * Heartbeats carry increasing timestamps, so stale ones are easy to detect. Other messages count only if they arrive before the
+ * first heartbeat or contain new entries.
  */
 export class SignsOfLife {
-  /** When the newest heartbeat was sent, in the leader's time; null before the first. */
+  /** The send time of the newest heartbeat on the leader's clock, or null before the first heartbeat. */
   #newestMs: number | null = null;
 
   termBegins(): void {
@@ -17,8 +17,8 @@ export class SignsOfLife {
   }
 
   /**
-   * `log` is this member's, `commit` its commit index. True if `message` is such a sign: once for each heartbeat and each new entry.
-   * Before the first heartbeat of the term a message that comes again counts again; a leader that died so early has sent few.
+   * Returns true once for each new heartbeat and each append with new entries. `log` and `commit` are this member's. Before the
+   * first heartbeat of a term, duplicates count too. That is harmless, because a leader that died so early has sent few messages.
    */
   take(message: LeaderMessage, log: EntryLog, commit: number): boolean {
     switch (message.kind) {
@@ -35,7 +35,7 @@ export class SignsOfLife {
       case "snapshot-request":
         return this.#newestMs === null;
       case "timeout-now":
-        // The leader gives itself up: there is nothing to hold up.
+        // The leader is stepping down, so this message cannot delay an election.
         return true;
     }
   }

@@ -1,16 +1,13 @@
-/**
- * The nouns of consensus: members, configurations, entries, hard state. Plain data, shared with the log (which
- * makes it durable) and with the replica (which sends it).
- */
+/** The data types of Raft. The log stores them and the replica sends them. */
 
-/** One incarnation of a node's Raft data. Opaque here; never used again once its log is lost. */
+/** Identifies one incarnation of a node's Raft data. The id is opaque, and is never reused after its log is lost. */
 export type MemberId = string;
 
 /**
- * Who votes and who only listens (Raft 6, joint consensus). While `outgoing` is not empty the configuration is
- * joint: every decision needs a majority of `voters` and one of `outgoing`.
+ * The voters and learners of the cluster (Raft 6). If `outgoing` is not empty, the configuration is joint, and every decision
+ * needs a majority of both `voters` and `outgoing`.
  *
- * A configuration is in force from where it stands in the log, committed or not.
+ * A configuration takes effect as soon as it is in the log, committed or not.
  */
 export interface Configuration {
   readonly voters: readonly MemberId[];
@@ -18,10 +15,10 @@ export interface Configuration {
   readonly learners: readonly MemberId[];
 }
 
-/** The configuration of a member that has not heard from a cluster yet: it may grant votes, never ask for one. */
+/** The configuration of a member that has not heard from a cluster yet. Such a member may vote but never campaigns. */
 export const EMPTY_CONFIGURATION: Configuration = { voters: [], outgoing: [], learners: [] };
 
-/** A configuration and the index of the entry that it came with. */
+/** A configuration and the index of its log entry. */
 export interface PlacedConfiguration {
   readonly index: number;
   readonly configuration: Configuration;
@@ -29,19 +26,19 @@ export interface PlacedConfiguration {
 
 export const NO_CONFIGURATION: PlacedConfiguration = { index: 0, configuration: EMPTY_CONFIGURATION };
 
-/** A place in the log: the entry at `index` was made in `term`. (0, 0) is the place before the first entry. */
+/** Identifies the entry that was created at `index` in `term`. (0, 0) is the position before the first entry. */
 export interface LogPosition {
   readonly index: number;
   readonly term: number;
 }
 
 interface EntryPosition {
-  /** From 1, without a gap. */
+  /** Indexes start at 1 and are contiguous. */
   readonly index: number;
   readonly term: number;
 }
 
-/** A leader's first entry of its term: it lets the entries of older terms commit (Raft 5.4.2). */
+/** The first entry of a leader's term. Committing it also commits the entries of older terms (Raft 5.4.2). */
 interface NoopEntry extends EntryPosition {
   readonly kind: "noop";
 }
@@ -53,38 +50,38 @@ export interface ConfigurationEntry extends EntryPosition {
 
 export interface CommandEntry extends EntryPosition {
   readonly kind: "command";
-  /** Opaque to consensus. */
+  /** Raft does not interpret these bytes. */
   readonly command: Uint8Array;
 }
 
 export type Entry = NoopEntry | ConfigurationEntry | CommandEntry;
 
-/** What a member must remember across a crash besides its entries (Raft figure 2, persistent state). */
+/** The state besides entries that must survive a crash (Raft figure 2, persistent state). */
 export interface HardState {
   readonly term: number;
-  /** Who got this member's vote in `term`. */
+  /** The candidate that this member voted for in `term`. */
   readonly vote: MemberId | null;
-  /** Known to be committed. A hint that saves time at start: it needs no sync of its own. */
+  /** An index known to be committed. It only speeds up startup, so it needs no sync of its own. */
   readonly commit: number;
 }
 
 export const INITIAL_HARD_STATE: HardState = { term: 0, vote: null, commit: 0 };
 
-/** What a leader sends, and gathers, at most. Smaller ones are slower and as safe: tests and the simulator scale them down. */
+/** Limits on sending and batching. Smaller values are slower but equally safe, so tests and the simulator scale them down. */
 export interface RaftLimits {
-  /** Of the entries in one append. One entry goes in any case. */
+  /** The maximum size of the entries in one append. A single larger entry is still sent. */
   readonly appendBytesMax: number;
-  /** How far appends may run ahead of their answers, for each peer. */
+  /** The limits on unacknowledged appends, per peer. */
   readonly inFlightMessagesMax: number;
   readonly inFlightBytesMax: number;
-  /** While one batch waits for its commit, so much gathers for the next. 0: each command leaves at once. */
+  /** The maximum size of the next batch while the previous batch awaits its commit. 0 disables batching. */
   readonly gatheredBytesMax: number;
-  /** Proposed but not committed: beyond it, proposals are refused rather than gathered without end. */
+  /** The leader refuses proposals while its uncommitted entries exceed this size. */
   readonly uncommittedBytesMax: number;
 }
 
 export const DEFAULT_RAFT_LIMITS: RaftLimits = {
-  // What fits one datagram of the bus with room for its envelope.
+  // Fits into one bus datagram together with its envelope.
   appendBytesMax: 48 * 1024,
   inFlightMessagesMax: 128,
   inFlightBytesMax: 1024 * 1024,
