@@ -12,11 +12,10 @@ const TABLES = `SELECT l.name, l.type, l.wr, s.sql FROM pragma_table_list AS l
 const ROWIDS = ["rowid", "_rowid_", "oid"];
 
 /**
- * Copies the schema and the rows of `source` into the open transaction of `target`, and returns the number of rows. The caller has
- * lifted the guards (see `EngineInternals.unguarded`). Throws `SqliteError` or `StatementError`, for example if both databases use the
- * same name: the transaction must then be rolled back.
- *
- * Values are copied within SQLite's memory, unconverted. The statistics of ANALYZE are not copied.
+ * Copies the schema and rows of `source` into the open transaction of `target`, and returns the number of rows. Call this inside
+ * `EngineInternals.unguarded`. Throws `SqliteError` or `StatementError`, for example on a name conflict, and the caller must then roll
+ * back.
+ * Values are copied within SQLite's memory without conversion. The statistics of ANALYZE are not copied.
  */
 export function addDatabase(target: SqliteConnection, source: SqliteConnection): number {
   // Indexes come before the rows, because building one afterwards sorts all of its keys in memory.
@@ -24,7 +23,7 @@ export function addDatabase(target: SqliteConnection, source: SqliteConnection):
   const tables = source.readRows(TABLES);
   let rows = 0;
   for (const [name = "", type, isWithoutRowid] of tables) {
-    // FTS5 has put the rows of an empty index there.
+    // FTS5 has already filled its shadow tables with the rows of an empty index.
     if (type === "shadow") target.run(`DELETE FROM ${quoteName(name)}`);
     if (type !== "virtual") rows += copyRows(target, source, name, isWithoutRowid === "0");
   }
@@ -38,13 +37,13 @@ export function addDatabase(target: SqliteConnection, source: SqliteConnection):
   return rows;
 }
 
-/** Creates the tables and indexes of `source` in `target`, empty. Throws a `StatementError` that quotes the statement that failed. */
+/** Creates the tables and indexes of `source` in `target`, without rows. Throws a `StatementError` that quotes the failed statement. */
 export function createTables(target: SqliteConnection, source: SqliteConnection): void {
   for (const [, type, , sql = ""] of source.readRows(TABLES)) if (type !== "shadow") make(target, sql);
   createAll(target, source, "index");
 }
 
-/** The names of the user's tables that store rows, which virtual tables do not. */
+/** Returns the names of the user's tables, except for virtual tables, which store no rows. */
 export function storedTablesOf(database: SqliteConnection): readonly string[] {
   return database.readRows(TABLES).flatMap(([name = "", type]) => (type === "virtual" ? [] : name));
 }
@@ -64,7 +63,7 @@ function make(target: SqliteConnection, sql: string): void {
   }
 }
 
-/** True if all of them know where tables with AUTOINCREMENT go on. */
+/** True if every database has `sqlite_sequence`, the table of AUTOINCREMENT counters. */
 function haveCounters(...databases: readonly SqliteConnection[]): boolean {
   const table = "SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'";
   return databases.every((each) => each.readValue(table) !== undefined);
@@ -79,7 +78,7 @@ function copyRows(
   const table = quoteName(name);
   const found = source.readRows(`SELECT name FROM pragma_table_xinfo(${quoteText(name)}) WHERE hidden = 0`);
   const names = found.map(([column = ""]) => column);
-  // A column may have its name.
+  // Use an alias for the rowid that no column shadows.
   const rowid = ROWIDS.find((each) => !names.some((column) => column.toLowerCase() === each));
   const columns = [...(hasRowid && rowid !== undefined ? [rowid] : []), ...names.map(quoteName)];
   const parameters = columns.map(() => "?");

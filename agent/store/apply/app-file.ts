@@ -12,7 +12,7 @@ import { SESSION_SCHEMA } from "./session-table.ts";
 /** Reserved tables of `app.db`. */
 export const APP_SCHEMA = [...SESSION_SCHEMA, ...LOAD_SCHEMA];
 
-/** `app.db`: the user's tables. */
+/** `app.db`, which holds the user's tables. */
 export class AppFile extends GuardedFile {
   readonly runner: CommandRunner;
   readonly #loader: DatabaseLoader;
@@ -36,7 +36,7 @@ export class AppFile extends GuardedFile {
     return this.#isSuperseded;
   }
 
-  /** This file's part of a load. */
+  /** Applies the part of a load that belongs to `app.db`. */
   load(index: number, command: LoadCommand): RanCommand {
     if (this.has(index)) return NOTHING_RAN;
     return this.carryOut(index, command, () => {

@@ -8,58 +8,58 @@ import { requireSound } from "../engine/database-check.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { type SqliteConnection, withReadOnly } from "../engine/sqlite-connection.ts";
 
-/** Pieces of databases that are on their way, in the order of their entries. They are a part of the file, so that a snapshot has them. */
+/** The chunks of unfinished loads, in log order. They are stored in the database so that snapshots include them. */
 export const LOAD_SCHEMA = [
   "CREATE TABLE IF NOT EXISTS _trivet_load (id INTEGER PRIMARY KEY, session INTEGER NOT NULL, piece BLOB NOT NULL) STRICT",
 ] as const;
 
-/** The file in which the pieces are put together. */
+/** The file in which the chunks are assembled. */
 export const LOAD_NAME = "load.db";
 
-/** A node sends the next piece within a minute, or gives up. */
+/** A sender gives up if it cannot deliver the next chunk within a minute, so a load that is idle for this long is dead. */
 const ABANDONED_AFTER_MS = 10 * 60_000;
 
 const SUPERSEDED = errorResult("load-superseded", "Another load started before this one finished.");
 
-/** Takes a sound database into the file, and returns the number of its rows. Throws `SqliteError` or `StatementError`. */
+/** Loads a verified database into the file and returns its number of rows. Throws `SqliteError` or `StatementError`. */
 type TakeDatabase = (source: SqliteConnection, command: LoadCommand) => number;
 
 /**
- * Takes in whole databases. One comes as pieces in many entries, each within the bounds of an entry; and the entry after the last piece
- * takes it in, atomically: until then, and after any failure, the old data is there.
+ * Loads whole databases. A database arrives in chunks, one per log entry, and a final entry loads it atomically. The old data stays in
+ * place until then, and after any failure.
  */
 export class DatabaseLoader {
   readonly #file: DatabaseFile;
   readonly #take: TakeDatabase;
   readonly #path: string;
-  /** Undefined after a change. */
+  /** A cache, which every change resets to undefined. */
   #waitingBytes: number | undefined;
 
-  /** `path`: of a file that is there only while a database is put together. */
+  /** `path` is the temporary file in which a database is assembled. */
   constructor(file: DatabaseFile, path: string, take: TakeDatabase) {
     this.#file = file;
     this.#take = take;
     this.#path = path;
-    // Of a process that was cut off.
+    // Remove the file that a crash may have left.
     rmSync(path, { force: true });
   }
 
-  /** The size of the pieces in the file. */
+  /** The total size of the stored chunks. */
   get waitingBytes(): number {
     this.#waitingBytes ??= Number(this.#file.readNumber("SELECT total(length(piece)) FROM _trivet_load"));
     return this.#waitingBytes;
   }
 
   /**
-   * In the file's open transaction, which holds nothing else where `command` ends the pieces: it is rolled back if they cannot be loaded.
-   * `rowsAffected` is the number of rows for the end. For the first piece, it is the bytes of earlier loads that were dropped.
+   * Runs in the file's open transaction. The final command needs a transaction of its own, because a failed load rolls it back.
+   * `rowsAffected` is the number of loaded rows for the final command. For the first chunk, it is the bytes dropped from earlier loads.
    */
   run(command: LoadCommand, index: number): StatementResult {
     const { session, piece, keysPiece } = command;
     this.#waitingBytes = undefined;
-    // A load into both files must end in both or in neither, so a load into one file must not supersede it. The sign keeps the two apart.
+    // A two-file load must finish in both files or in neither, so a one-file load must not cancel it. The sign distinguishes the two.
     const owner = keysPiece === undefined ? session.id : -session.id;
-    // One at a time: what an earlier try has left on its way would take its room on every node.
+    // Allow one load at a time, because the chunks of an earlier attempt would waste space on every node.
     let droppedBytes = 0;
     if (piece !== null && session.sequence === 1) {
       const earlier = `FROM _trivet_load WHERE sign(session) = ${Math.sign(owner)}`;
@@ -77,7 +77,7 @@ export class DatabaseLoader {
     } catch (error) {
       const result = toErrorResult(error);
       this.#file.statements.clear();
-      // SQLite ends it by itself after some errors.
+      // SQLite rolls back automatically after some errors.
       if (this.#file.connection.inTransaction) this.#file.run("ROLLBACK");
       this.#file.begin();
       this.#file.run("DELETE FROM _trivet_load WHERE session = ?", [owner]);
@@ -87,7 +87,7 @@ export class DatabaseLoader {
     }
   }
 
-  /** Drops the pieces of interrupted loads. `timeMs` is the time of the entry that is being applied. */
+  /** Drops the chunks of interrupted loads. `timeMs` is the time of the entry that is being applied. */
   forgetAbandoned(timeMs: number): void {
     this.#waitingBytes = undefined;
     this.#file.run(
@@ -105,7 +105,7 @@ export class DatabaseLoader {
     return hasBegun;
   }
 
-  /** False if all pieces are empty. */
+  /** Writes the chunks to the temporary file. Returns false if all of them are empty. */
   #assemble(session: number): boolean {
     const output = openSync(this.#path, "w", 0o600);
     try {
@@ -135,7 +135,7 @@ export function requireDatabase(source: SqliteConnection): void {
   withForeign(() => requireSound(source));
 }
 
-/** Throws a `StatementError` where `use` finds damage: in what others have sent, that says nothing about this node's own databases. */
+/** Converts corruption that `use` finds to a `StatementError`. A corrupt upload does not mean that this node's databases are corrupt. */
 export function withForeign(use: () => void): void {
   try {
     use();

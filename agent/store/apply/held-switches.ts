@@ -5,8 +5,8 @@ import type { EngineInternals } from "../engine/engine-internals.ts";
 import { type SqlSwitch, SWITCHES } from "../sql/sql-switches.ts";
 
 /**
- * What the PRAGMAs of one command hold switched. SQLite itself would pass over PRAGMA foreign_keys here, for a transaction is always open. Where keys
- * were not checked row by row, all of them are checked before anything relies on them again.
+ * The scoped PRAGMAs that one command has set. PRAGMA foreign_keys is emulated, because SQLite ignores it inside a transaction and one is
+ * always open. If foreign keys were turned off or deferred, all of them are verified before they are enforced again.
  */
 export class HeldSwitches {
   readonly #file: DatabaseFile;
@@ -18,35 +18,35 @@ export class HeldSwitches {
     this.#internals = internals;
   }
 
-  /** Throws a `StatementError` if foreign keys are to be checked again, and one is broken. */
+  /** Throws a `StatementError` if the PRAGMA re-enables foreign key checks while a key is violated. */
   switch({ name, isOn, isUsual }: SqlSwitch): void {
     const isOfKeys = name.endsWith("foreign_keys");
     if (isOfKeys && isUsual) this.#requireKeys();
     this.#set(name, isOn);
   }
 
-  /** The same at the end of the command. What it has made must work by itself, too. */
+  /** Ends the command. Throws a `StatementError` if a foreign key is violated, or if a view or trigger has a double-quoted string. */
   end(hasChangedSchema: boolean): void {
     this.#requireKeys();
     this.release();
     if (hasChangedSchema) refuseDoubleQuotedText(this.#file.connection);
   }
 
-  /** Everything is as usual again, whatever became of the command. */
+  /** Restores the defaults, whether or not the command succeeded. */
   release(): void {
     for (const name of SWITCHES) this.#set(name, name === "foreign_keys");
   }
 
   #requireKeys(): void {
     const { connection } = this.#file;
-    // What was deferred may have been mended by a table that took another's place, which SQLite does not count.
+    // SQLite's counter misses deferred violations that were fixed by replacing a table, so check the rows themselves.
     const isDoubtful = this.#areKeysOff || this.#internals.deferredViolations(connection) > 0;
     if (isDoubtful) requireParents(connection);
   }
 
   #set(name: string, isOn: boolean): void {
     const { connection, statements } = this.#file;
-    // They were compiled for what held before.
+    // The cached statements were compiled for the previous setting.
     statements.clear();
     if (name === "foreign_keys") {
       this.#internals.switchForeignKeys(connection, isOn);

@@ -10,21 +10,20 @@ import { quoteName } from "../sql/sql-tokens.ts";
 import { storedTablesOf } from "./add-database.ts";
 
 /**
- * A restore replaces `app.db` as a file, so it needs no memory for sorting, and writes each page once:
+ * A restore replaces `app.db` as a file, so it needs no memory for sorting and writes each page once. It has three steps:
+ * 1. Stage: the database that arrived through the log becomes `restored.db`.
+ * 2. Adopt: `restored.db` gets the reserved tables of `app.db`, and the state machine switches to it.
+ * 3. Swap: after the next commit, `restored.db` is renamed to `app.db`.
  *
- *     stage    the database that came through the log becomes `restored.db`
- *     adopt    it gets the reserved tables of `app.db`, and the state machine continues on it
- *     swap     after the next commit, it is renamed to `app.db`
- *
- * The rename is the commit point. After a crash before it, the old `app.db` still has the pieces, and the log repeats the entry.
+ * The rename is the commit point. After an earlier crash, the old `app.db` still has the chunks, and the log replays the entry.
  */
 export const RESTORED_NAME = "restored.db";
 
 const RESERVED_TABLES = "SELECT name, sql FROM sqlite_schema WHERE name GLOB '_trivet_*' ORDER BY rowid";
 
 /**
- * Moves the sound database at `path`, which `source` has open, to `restored.db`. Returns the number of its rows. Throws a `StatementError`
- * for a file that `tryLoad` has not prepared: no node could open it as `app.db`.
+ * Moves the verified database at `path`, which `source` has open, to `restored.db`, and returns its number of rows.
+ * Throws a `StatementError` if `tryLoad` has not prepared the file, because no node could open it as `app.db`.
  */
 export function stageRestored(source: SqliteConnection, path: string, directory: string): number {
   if (source.readValue("PRAGMA page_size") !== PAGE_BYTES || source.readRows(RESERVED_TABLES).length > 0)
@@ -36,7 +35,7 @@ export function stageRestored(source: SqliteConnection, path: string, directory:
   return counts.reduce((rows: number, count) => rows + Number(count), 0);
 }
 
-/** Copies the reserved tables of `app`, as its open transaction has them, into `restored.db`. */
+/** Copies the reserved tables of `app`, including uncommitted changes, into `restored.db`. */
 export function copyReservedTables(app: DatabaseFile, directory: string): void {
   const { connection } = app;
   app.writeMeta("digest", app.digest.hash);
@@ -48,10 +47,10 @@ export function copyReservedTables(app: DatabaseFile, directory: string): void {
   });
 }
 
-/** Renames `restored.db` to `app.db`, durably. Both are closed and checkpointed. */
+/** Durably renames `restored.db` to `app.db`. Both must be checkpointed and closed. */
 export function swapRestored(directory: string): void {
   const [restored, app] = [join(directory, RESTORED_NAME), join(directory, "app.db")];
-  // Missing page checksums are rebuilt, but those of the other file would look like damage.
+  // Missing page checksums are simply rebuilt, but the old file's checksums would make the new file seem corrupt.
   rmSync(sumsName(app), { force: true });
   syncDirectoryNow(directory);
   renameSync(restored, app);

@@ -8,15 +8,12 @@ import type { CachedStatement } from "../engine/statement-cache.ts";
 import { COUNTED_VERBS, readSqlShape } from "../sql/sql-shape.ts";
 
 interface RanStatement {
-  /** `verb` of its `SqlShape`. */
+  /** The `verb` of the statement's `SqlShape`. */
   readonly verb: string;
   readonly result: StatementResult;
 }
 
-/**
- * Carries out one statement on `file` to its end. Throws `SqliteError` or `StatementError`; whoever calls it decides
- * what is then undone.
- */
+/** Runs one statement to completion. Throws `SqliteError` or `StatementError`, and the caller decides what to roll back. */
 export function runStatement(
   file: DatabaseFile,
   statement: SqlStatement,
@@ -46,7 +43,7 @@ function requireExpected({ expect }: SqlStatement, changes: number): void {
   );
 }
 
-/** SQLite compiles the first statement and passes over the rest without a word. */
+/** SQLite would compile the first statement and silently ignore the rest. */
 function requireSingle({ prepared }: CachedStatement): void {
   if (prepared.tail === "" || readSqlShape(prepared.tail).tokens.length === 0) return;
   throw new StatementError(

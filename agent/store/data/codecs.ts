@@ -21,15 +21,15 @@ import type {
   StatementResult,
 } from "./types.ts";
 
-/** The store's types that are part of both commands and messages. */
+/** Codecs for the store's types that appear in both commands and messages. */
 
 export const POSITION = struct<LogPosition>({ index: uint, term: uint });
 
 export const OBJECT_KEY = struct<ObjectKey>({ kind: text, namespace: text, name: text });
 
 /**
- * An array (by position) or a map (by name). Values keep their SQL type. A number that is an integer within 2^53 (1.0 and -0 too) is an
- * INTEGER, unless it is wrapped as an `SqlReal`. Every other number is a REAL, except NaN, which SQLite takes for NULL. Text may contain NUL.
+ * Parameters are an array (by position) or a map (by name), and keep their SQL types. A safe integer, including 1.0 and -0, is an INTEGER
+ * unless it is wrapped as an `SqlReal`. Any other number is a REAL, except NaN, which SQLite treats as NULL. Text may contain NUL.
  */
 const parameters = convert<SqlParameters, SqlParameters>(
   checked("parameters that are null, numbers, 64-bit integers, text or blobs", areParameters),
@@ -39,10 +39,10 @@ const parameters = convert<SqlParameters, SqlParameters>(
 
 export const STATEMENTS = list(struct<SqlStatement>({ sql: text, parameters, expect: optional(uint) }));
 
-/** A row is checked in place, because a result may have many. */
+/** Rows are validated without copying, because a result may have many. */
 const row = checked<readonly SqlValue[]>("a row", (value) => Array.isArray(value) && value.every(isSqlValue));
 
-/** These bytes go into the digest that nodes compare, and into the database as a session's last response. */
+/** The encoded results feed the digest that nodes compare, and are stored as a session's last response. */
 export const RESULTS = list(
   union<StatementResult>({
     rows: { columns: list(text), types: list(text), values: list(row) },

@@ -1,8 +1,8 @@
 import type { SqlValue, StatementResult } from "./types.ts";
 
 /**
- * The type of a column is that of its first value, unless others have another: clients make all values of a column what its type says. rqlite's
- * makes 2 of the 2.5 in a column of integers, and a DECIMAL column has 5 as integer and 2.5 as real.
+ * A column gets the type of its first value, and is widened if later values differ, because clients convert every value to the column's
+ * type. For example, a DECIMAL column stores 5 as an integer and 2.5 as a real, and rqlite's client would truncate the 2.5 to 2.
  */
 
 const NUMERIC: ReadonlySet<string> = new Set(["integer", "real", "numeric"]);
@@ -11,14 +11,14 @@ export function isNumeric(type: string): boolean {
   return NUMERIC.has(type);
 }
 
-/** The type of a column of numbers that has `value`, too. */
+/** Widens a numeric column type so that it also covers `value`. */
 export function widen(type: string, value: SqlValue): string {
   if (typeof value === "string") return "text";
   if (value instanceof Uint8Array) return "blob";
   return type === "integer" && typeof value === "number" && !Number.isInteger(value) ? "numeric" : type;
 }
 
-/** The same for what a write returned, which stands in the log with the types of its first values. */
+/** Widens the column types of a write's result, which may reflect only the first value of each column. */
 export function widenTypes(result: StatementResult): StatementResult {
   if (result.kind !== "rows" || !result.types.some(isNumeric)) return result;
   const types = [...result.types];

@@ -23,7 +23,7 @@ export const KV_ERRORS = {
 
 export type KvErrorCode = keyof typeof KV_ERRORS;
 
-/** The key space refused a request. */
+/** The key space rejected a request. */
 export class KvError extends Error {
   override readonly name = "KvError";
   readonly code: KvErrorCode;

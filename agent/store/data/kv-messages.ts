@@ -9,11 +9,9 @@ import {
   repeated,
 } from "../../platform/protobuf.ts";
 
-/**
- * What etcd's clients ask of the key space, and how it answers, as etcd 3.6 has it (api/etcdserverpb/rpc.proto and api/mvccpb/kv.proto).
- */
+/** The protobuf messages of the key space, as in etcd 3.6 (api/etcdserverpb/rpc.proto and api/mvccpb/kv.proto). */
 
-/** Of an answer within that of a transaction. The others get theirs from the node that gives them, which alone knows all of it. */
+/** The header of a response nested in a transaction. The responding node adds the top-level header, because only it knows all fields. */
 interface InnerHeader {
   readonly revision: Integer;
 }
@@ -42,7 +40,7 @@ export const KEY_VALUE: Message<KeyValue> = message<KeyValue>({
   lease: int(6),
 });
 
-/** An empty end stands for the one key, a single 0 for all from it on. */
+/** An empty `rangeEnd` selects only `key`. A single zero byte selects all keys from `key` on. */
 export interface KeyRange {
   readonly key: Uint8Array;
   readonly rangeEnd: Uint8Array;
@@ -50,11 +48,11 @@ export interface KeyRange {
 
 export interface RangeRequest extends KeyRange {
   readonly limit: Integer;
-  /** 0: the present one. */
+  /** 0 means the current revision. */
   readonly revision: Integer;
-  /** 2 descends, everything else ascends. */
+  /** 2 means descending. Any other value means ascending. */
   readonly sortOrder: Integer;
-  /** By the key (0), its version (1), its first (2) or last change (3), or the value (4). */
+  /** Sort by key (0), version (1), create revision (2), mod revision (3) or value (4). */
   readonly sortTarget: Integer;
   readonly serializable: boolean;
   readonly keysOnly: boolean;
@@ -166,7 +164,7 @@ const COMPARE: Message<Compare> = message<Compare>({
   rangeEnd: bytes(64),
 });
 
-/** One of them. */
+/** Only one field is set. */
 export interface RequestOp {
   readonly range: RangeRequest | null;
   readonly put: PutRequest | null;
@@ -193,7 +191,7 @@ export const TXN_REQUEST: Message<TxnRequest> = message<TxnRequest>({
   failure: repeated(nested(3, () => REQUEST_OP)),
 });
 
-/** The one that belongs to the request. */
+/** Only the field that matches the request is set. */
 export interface ResponseOp {
   readonly range: RangeResponse | null;
   readonly put: PutResponse | null;
@@ -227,7 +225,7 @@ export const COMPACTION_REQUEST: Message<CompactionRequest> = message<Compaction
   revision: int(1),
 });
 
-/** `type`: 0 for a put, 1 for a delete, of which `kv` has the key and the revision only. */
+/** `type` is 0 for a put and 1 for a delete. For a delete, `kv` has only the key and the revision. */
 export interface KvEvent {
   readonly type: Integer;
   readonly kv: KeyValue | null;
@@ -241,9 +239,9 @@ export const KV_EVENT: Message<KvEvent> = message<KvEvent>({
 });
 
 export interface LeaseGrantRequest {
-  /** Seconds. */
+  /** In seconds. */
   readonly ttl: Integer;
-  /** 0: the cluster chooses one. */
+  /** 0 lets the cluster choose an id. */
   readonly id: Integer;
 }
 
@@ -262,7 +260,7 @@ export const LEASE_GRANT_RESPONSE: Message<LeaseGrantResponse> = message<LeaseGr
   ttl: int(3),
 });
 
-/** Also of `LeaseKeepAliveRequest` and `LeaseTimeToLiveRequest`, as far as the id goes. */
+/** Also decodes the id of a `LeaseKeepAliveRequest` or a `LeaseTimeToLiveRequest`. */
 export interface LeaseRequest {
   readonly id: Integer;
 }

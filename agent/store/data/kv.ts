@@ -15,11 +15,11 @@ import {
 } from "./kv-messages.ts";
 import { EVENT_BYTES } from "./limits.ts";
 
-/** The key space of etcd's clients: plain data, and what may become part of the log. */
+/** The data types of etcd's key space, and the checks that a request must pass before it enters the log. */
 
 /**
- * What changes it, with the protobuf request that it has in etcd. `lease-expire` is the cluster's own, and asks for nothing: the leases whose
- * time has come are ended. So is `raise-revision`: see `recoverCluster`. Their places in this list are in the log, so they stay.
+ * The write methods, each of which carries etcd's protobuf request. Two are internal and have no request: `lease-expire` ends the expired
+ * leases, and `raise-revision` serves `recoverCluster`. The log stores indexes into this list, so the order must not change.
  */
 export const KV_METHODS = [
   "put",
@@ -40,38 +40,38 @@ export type Space = (typeof SPACES)[number];
 
 export const ALL_KEYS: KeyRange = { key: new Uint8Array(1), rangeEnd: new Uint8Array(1) };
 
-/** How far a space is, as of the last entry that was applied. */
+/** The revisions of an MVCC store as of the last applied entry. */
 export interface SpaceView {
   readonly revision: number;
-  /** States and changes before this revision are gone. */
+  /** The history before this revision has been discarded. */
   readonly compactedRevision: number;
 }
 
-/** What some entries have changed, in log order. */
+/** The changes that a run of entries made, in log order. */
 export type Changes = Readonly<Record<Space, readonly KvChange[]>>;
 export const NO_CHANGES: Changes = { objects: [], kv: [] };
 
 export interface KvView extends SpaceView {
-  /** The room that the key space takes, with its history. 0 if it was never written to. It may differ a little from node to node. */
+  /** The size of the key space and its history, or 0 if it was never written. May differ slightly between nodes. */
   readonly bytes: number;
-  /** The size of `state.db`, with its free pages. */
+  /** The size of `state.db`, including free pages. */
   readonly fileBytes: number;
-  /** Compacted changes still take room. Each request frees some of it. */
+  /** True while compacted changes still use space. Each write frees some of it. */
   readonly hasGarbage: boolean;
-  /** When the next lease ends, by the time of the log; null if there is none. */
+  /** The log time at which the next lease expires, or null if there are no leases. */
   readonly leaseEndMs: number | null;
 }
 
-/** A change of one key, as a watch tells of it. */
+/** A change to one key, as a watch reports it. */
 export interface KvChange {
-  /** Those of one request share it; each request that changes something has the next one. */
+  /** All changes of one request share a revision. Each request that changes something gets a new one. */
   readonly revision: number;
   readonly key: Uint8Array;
-  /** A `KV_EVENT`, always with what was there before. */
+  /** An encoded `KV_EVENT`, which always includes the previous value. */
   readonly event: Uint8Array;
 }
 
-/** `kv` is null for a deletion, `prevKv` for a new key. The change shares no memory with its arguments. */
+/** `kv` is null for a deletion, and `prevKv` is null for a new key. The result shares no memory with the arguments. */
 export function changeOf(
   revision: number,
   key: Uint8Array,
@@ -92,22 +92,22 @@ export function changeOf(
 
 const NO_BYTES = new Uint8Array(0);
 
-/** About what a change takes in memory. */
+/** Estimates the memory that a change uses. */
 export function changeBytes({ event }: KvChange): number {
   return event.byteLength + EVENT_BYTES;
 }
 
-/** A page of changes ends with the revision in which it reaches one of these. */
+/** A page of changes ends with the revision that reaches either limit. */
 export interface PageLimits {
   readonly limit: number;
-  /** By `changeBytes`. */
+  /** Measured with `changeBytes`. */
   readonly bytesMax: number;
 }
 
-/** Gathers changes in their order, and never cuts a revision. */
+/** Collects changes in order, without splitting a revision across pages. */
 export class ChangePage {
   readonly changes: KvChange[] = [];
-  /** The last revision in the page, once a later change was refused. */
+  /** The last revision in the page. Null until `add` has rejected a change. */
   cutAfter: number | null = null;
   readonly #limits: PageLimits;
   #bytes = 0;
@@ -116,7 +116,7 @@ export class ChangePage {
     this.#limits = limits;
   }
 
-  /** False if the page is full. */
+  /** Returns false if the page is full. */
   add(change: KvChange): boolean {
     const last = this.changes.at(-1)?.revision ?? change.revision;
     const isFull = this.changes.length >= this.#limits.limit || this.#bytes >= this.#limits.bytesMax;
@@ -131,15 +131,15 @@ export class ChangePage {
 }
 
 export interface KvPage {
-  /** Oldest first. Those of one revision stay together. */
+  /** Oldest first. A revision is never split across pages. */
   readonly changes: readonly KvChange[];
-  /** Everything up to it is seen with them. */
+  /** The page is complete up to and including this revision. */
   readonly revision: number;
-  /** What was before it is gone. */
+  /** The history before this revision has been discarded. */
   readonly compactedRevision: number;
 }
 
-/** Asks for a `KvPage` of the changes from `revision` on, that one included. */
+/** Requests a `KvPage` of the changes at and after `revision`. */
 export interface HistoryQuestion {
   readonly kind: "history";
   readonly space: Space;
@@ -148,41 +148,41 @@ export interface HistoryQuestion {
   readonly limits: PageLimits;
 }
 
-/** What can be asked of the key space, and changes nothing. */
+/** A read request for the key space. */
 export type KvQuestion =
-  /** `request` is a `RANGE_REQUEST`. If it neither sorts nor filters, it ends with `more` once its keys and values reach `pageBytes`. */
+  /** `request` is a `RANGE_REQUEST`. Unless it sorts or filters, the response stops with `more` at `pageBytes` of keys and values. */
   | { readonly kind: "kv-range"; readonly request: Uint8Array; readonly pageBytes?: number | undefined }
-  /** Adds one page of the keys at revision `at` to a CRC-32, from key `from` on. */
+  /** Adds one page of keys, starting at `from` and read at revision `at`, to a running CRC-32. */
   | { readonly kind: "kv-hash"; readonly at: number; readonly from: Uint8Array; readonly hash: number }
-  /** `id` 0: of all leases, without their keys. */
+  /** An `id` of 0 lists all leases, without their keys. */
   | { readonly kind: "kv-leases"; readonly id: number | bigint };
 
 export interface KvLease {
   readonly id: number | bigint;
-  /** As it was granted, seconds. */
+  /** The granted time to live, in seconds. */
   readonly ttl: number;
-  /** By the time of the log, milliseconds since 1970. */
+  /** In log time, as milliseconds since 1970. */
   readonly expiresMs: number;
-  /** It was kept alive at least once. */
+  /** True if the lease has had at least one keep-alive. */
   readonly isKept?: boolean;
   readonly keys: readonly Uint8Array[];
 }
 
-/** Its `kind` is that of the question. `revision`: the present one of the key space. */
+/** `kind` matches the request, and `revision` is the current revision of the key space. */
 export type KvAnswer =
   | { readonly kind: "kv-range"; readonly revision: number; readonly answer: Uint8Array }
-  /** `next`: the first key of the next page; null after the last one. */
+  /** `next` is the first key of the next page, or null after the last page. */
   | (SpaceView & { readonly kind: "kv-hash"; readonly hash: number; readonly next: Uint8Array | null })
   | { readonly kind: "kv-leases"; readonly revision: number; readonly leases: readonly KvLease[] };
 
-/** As many as etcd takes by default. */
+/** This limit and the next are etcd's defaults. */
 const OPERATIONS_MAX = 128;
 const REQUEST_BYTES_MAX = 1.5 * 1024 * 1024;
 /** Enough for a transaction with all its operations. 1.5 MiB of empty fields would block the main thread for seconds. */
 export const REQUEST_FIELDS_MAX = 4_096;
 const TTL_S_MAX = 9_000_000_000;
 
-/** Throws a `KvError`, or `malformed-protobuf`, for what may not become part of the log. */
+/** Throws a `KvError` or `malformed-protobuf` if the request must not enter the log. */
 export function checkKvRequest(method: KvMethod, request: Uint8Array): void {
   if (request.byteLength > REQUEST_BYTES_MAX) throw new KvError("kv-too-large");
   switch (method) {
@@ -222,7 +222,7 @@ function checkPut({ key, value, lease, ignoreValue, ignoreLease }: PutRequest): 
   if (ignoreLease && lease !== 0) throw new KvError("kv-lease-given");
 }
 
-/** What a part of a transaction writes: no key twice, since nobody could say which write was the last. */
+/** The keys that part of a transaction writes. No key may be written twice, because both writes would have the same revision. */
 interface Written {
   readonly puts: Set<string>;
   readonly deletes: KeyRange[];
@@ -267,7 +267,7 @@ function add(all: Written, more: Written): void {
   all.deletes.push(...more.deletes);
 }
 
-/** Each byte is a character: keys are no text. */
+/** Converts with one character per byte, because a key need not be valid UTF-8. */
 export function textOf(key: Uint8Array): string {
   return Buffer.from(key.buffer, key.byteOffset, key.byteLength).toString("latin1");
 }
@@ -277,7 +277,7 @@ export function isWithin(key: Uint8Array, { key: first, rangeEnd }: KeyRange): b
   return Buffer.compare(key, first) >= 0 && (isOpen(rangeEnd) || Buffer.compare(key, rangeEnd) < 0);
 }
 
-/** A single 0 at the end of a range: it has none. */
+/** True if the range has no upper bound, which etcd writes as a single zero byte. */
 export function isOpen(rangeEnd: Uint8Array): boolean {
   return rangeEnd.byteLength === 1 && rangeEnd[0] === 0;
 }

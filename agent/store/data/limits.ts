@@ -1,166 +1,164 @@
-/** Every bound of the store in one place. Sizes in bytes, times in milliseconds. */
+/** All limits of the store. Sizes are in bytes and times in milliseconds. */
 
 import { fitToMemory } from "../../platform/memory-limit.ts";
 
 /** Statements in one command or query request. */
 export const STATEMENTS_MAX = 4096;
-/** SQL text and parameters of one command or query request together. */
+/** The total size of the SQL and parameters in one command or query request. */
 export const REQUEST_BYTES_MAX = 2 * 1024 * 1024;
 
 /**
- * Tokens (words, values, signs) in the SQL of one request. They are what a check costs, on the main thread, where a heartbeat waits
- * behind it: 10 to 30 ms at the limit on a PC (`npm run bench -- check`). Rows of values with as many take 3/4 of a megabyte.
+ * SQL tokens in one request. Checking them blocks the main thread and delays heartbeats, by 10 to 30 ms at this limit on a PC (`npm run
+ * bench -- check`). This many tokens in a VALUES list take about 750 KB.
  */
 export const TOKENS_MAX = 256 * 1024;
 
-/** What a piece of a database that is loaded has, before it is packed. */
+/** The uncompressed size of one chunk of a database load. */
 export const LOAD_PIECE_BYTES_MAX = 512 * 1024;
 
-/** Writes of objects in one command. */
+/** Object writes in one command. */
 export const OBJECT_WRITES_MAX = 128;
-/** Of each of the three parts of an object's key, and of the body of one object. */
+/** The size of each of the three parts of an object's key. */
 export const OBJECT_NAME_BYTES_MAX = 256;
 export const OBJECT_BODY_BYTES_MAX = 1024 * 1024;
 
 /**
- * Client sessions in one file. One more takes the place of the least recently used. These and the two below decide results,
- * so they are the same on all nodes for ever.
+ * Client sessions in one file. A new session beyond this evicts the least recently used one.
+ * This limit and the next two affect results, so they must never change.
  */
 export const SESSIONS_MAX = 4096;
-/** From the last use of a session, in the time of the log: a box that was cut off for a day can still repeat itself. */
+/** Measured in log time from a session's last use. A node that was disconnected for a day can still retry safely. */
 export const SESSION_TTL_MS = 24 * 3_600_000;
-/** A session's last answer beyond this is not kept. */
+/** A session does not keep a response that is larger than this. */
 export const SESSION_ANSWER_BYTES_MAX = 4096;
 
-/** Changes of objects that can be read again; beyond either of these the oldest go. They decide what is kept on all nodes. */
+/** The oldest object changes are dropped when the history exceeds either limit. The limits must be the same on all nodes. */
 export const HISTORY_EVENTS_MAX = 10_000;
 export const HISTORY_BYTES_MAX = 16 * 1024 * 1024;
-/** Objects or events in one answer. */
+/** Objects or events in one response. */
 export const OBJECTS_READ_MAX = 10_000;
-/** What an event is taken to weigh besides its body, where its names are not looked at. */
+/** The assumed overhead of an event besides its body, for estimates that do not measure its key. */
 export const EVENT_BYTES = 256;
-/** Bytes of bodies in one list: more than one body may have. */
+/** The total size of the bodies in one list. It is larger than the limit for a single body. */
 export const OBJECTS_READ_BYTES_MAX = 4 * 1024 * 1024;
 
 /**
- * The longest text, blob or row. SQLite's own limit is 1 GB, which a small box does not have: one statement
- * could then end every replica. The same on all nodes for ever: it decides results.
+ * The largest text, blob or row. With SQLite's default of 1 GB, one statement could crash every replica on small devices.
+ * This limit affects results, so it must never change.
  */
 export const VALUE_BYTES_MAX = 16 * 1024 * 1024;
-/** What the results of one request may take together. */
+/** Limits on the combined results of one request. */
 export interface ResultLimits {
   readonly rows: number;
   readonly bytes: number;
 }
 
-/** Of a query. */
 export const QUERY_RESULT_LIMITS: ResultLimits = { rows: 100_000, bytes: 8 * 1024 * 1024 };
-/** Of a command: many are answered at once. The same on all nodes for ever: it decides results. */
+/** Lower than for queries, because many command results are in memory at once. These limits affect results, so they must never change. */
 export const COMMAND_RESULT_LIMITS: ResultLimits = { rows: 10_000, bytes: 1024 * 1024 };
-/** Results of commands that gather in the worker before they are sent. */
+/** The worker sends its buffered command results once they reach this size. */
 export const RESULT_MESSAGE_BYTES_MAX = 1024 * 1024;
 
 /**
- * SQLite's whole memory while a query or a dry run runs: one that sorts or groups too much fails, and not the box. Entries have no
- * such limit, because one box must not fail where another does not.
+ * SQLite's total memory during a query or dry run, so that a huge sort fails instead of exhausting the device's memory.
+ * Applying an entry has no such limit, because it must not fail on one node and succeed on another.
  */
 export const QUERY_MEMORY_MAX = fitToMemory(256 * 1024 * 1024);
 
 /**
- * What one entry may write to the disk when it is tried out, in pages of the user's file: every node needs as much room for its
- * write-ahead log, and memory for the pages as they were. A little more than what is written shows, for some pages are never spilled.
+ * The most that one entry may write to `app.db` in its dry run. Every node needs that much disk space for its WAL, and memory for the
+ * original pages. The real amount is slightly higher than the measured one, because some pages never leave the cache.
  */
 export const WRITTEN_BYTES_MAX = 64 * 1024 * 1024;
-/** What entries may spill before they are committed together, so that the write-ahead log keeps near `WAL_FRAMES_MAX`. */
+/** Commit once the open transaction has spilled this much to disk, so that the WAL stays near `WAL_FRAMES_MAX`. */
 export const COMMIT_WRITTEN_BYTES_MAX = 16 * 1024 * 1024;
 
-/** Prepared statements kept, and the length of their texts together. */
+/** The number of cached prepared statements, and the total length of their SQL. */
 export const STATEMENT_CACHE_COUNT_MAX = 256;
 export const STATEMENT_CACHE_BYTES_MAX = 1024 * 1024;
 
 /**
- * A SQLite transaction stays open over many entries, because the Raft log is what makes them durable: each page
- * is then written once for many entries. It is committed when one of these is reached. They also bound what is
- * kept for a new worker and what is applied again after a crash.
+ * A SQLite transaction spans many entries, so that each page is written once for all of them. The Raft log provides durability meanwhile.
+ * The transaction commits when it reaches either limit. The limits also bound the replay after a crash or a worker restart.
  */
 export const COMMIT_ENTRIES_MAX = 4096;
 export const COMMIT_BYTES_MAX = 1024 * 1024;
-/** Less is enough unless it came within this time. Under load, more frequent commits would write the same pages more often. */
+/** Also commit at this size, but only after `COMMIT_DELAY_MS_MIN`. Under load, frequent commits would rewrite the same pages. */
 export const COMMIT_BYTES = 256 * 1024;
 export const COMMIT_DELAY_MS_MIN = 1_000;
 export const COMMIT_DELAY_MS = 60_000;
-/** The time that applying them took: a new worker takes as long again, while writes wait. */
+/** Commit once the uncommitted entries took this long to apply, because writes must wait while a new worker replays them. */
 export const COMMIT_WORK_MS_MAX = 500;
 
-/** Of SQLite's files: this build makes them so. */
+/** The page size that this build of SQLite uses. */
 export const PAGE_BYTES = 4096;
-/** Frames in a write-ahead log after which a commit is followed by a checkpoint: 4 MiB of 4 KiB pages. */
+/** A commit triggers a checkpoint once the WAL has more frames than this (4 MiB). */
 export const WAL_FRAMES_MAX = 1024;
-/** The same while a snapshot is read, when checkpoints wait: 64 MiB, or as much as the file has. Then the snapshot is ended. */
+/** Checkpoints pause while a snapshot is read. The snapshot is aborted if the WAL outgrows both this (64 MiB) and the database. */
 export const PINNED_WAL_FRAMES_MIN = 16_384;
 
-/** A database up to here is checked as a whole when the last process was cut off: under a second on a fast box. */
+/** After a crash, a database up to this size gets a full check. That takes under a second on a fast device. */
 export const CHECKED_AT_OPEN_BYTES_MAX = 64 * 1024 * 1024;
-/** Free pages that one step of a vacuum returns. It needs about as much free space for the write-ahead log. */
+/** Pages freed by one vacuum step. The step needs about as much disk space for the WAL. */
 export const VACUUM_STEP_PAGES = 256;
 
-/** The timeout for checking, copying or restoring a database of this size. It allows for a card that gives 256 KB a second. */
+/** Returns the timeout for checking, copying or restoring a database of this size. It allows for an SD card as slow as 256 KB/s. */
 export function fileTimeoutMs(bytes: number): number {
   return 10 * 60_000 + Math.ceil(bytes / 256);
 }
 
-/** From the moment a snapshot is to take the place of the databases until the thread that has them open is ended anyway. */
+/** When a snapshot is about to replace the databases, the worker gets this long to close them before it is terminated. */
 export const REPLACE_PATIENCE_MS = 5_000;
 
 /**
- * Databases are looked through for pages that have changed by themselves: from a moment after the start as fast as this allows, 2.5 MiB
- * a second, which a slow card gives on the side; and from then on all of it once in a period. A slice, of 256 KiB, holds up others.
+ * Scrubbing verifies the page checksums. The first pass begins shortly after startup and reads 2.5 MiB/s, which a slow SD card can spare.
+ * Each later pass takes one period. Other work waits while a slice (256 KiB) is read.
  */
 export const SCRUB_SLICE_PAGES = 64;
 export const SCRUB_DELAY_MS = 5_000;
 export const SCRUB_PAUSE_MS = 100;
 export const SCRUB_PERIOD_MS = 24 * 3_600_000;
-/** What is found of damage is said in the log no more often. */
+/** The minimum interval between log messages about corruption. */
 export const DAMAGE_LOG_MS = 60_000;
-/** Databases in which a copy for others met damage are read for that again after so long: until then the answer is known. */
+/** After a snapshot hits corruption, further snapshot requests are rejected for this long without rereading the databases. */
 export const SNAPSHOT_REFUSAL_MS = 3_600_000;
 
 /** Entries and command bytes in one message to the worker. */
 export const SLICE_ENTRIES_MAX = 256;
 export const SLICE_BYTES_MAX = 1024 * 1024;
-/** Messages sent to the worker and not answered: enough to keep it busy. */
+/** Jobs sent to the worker and not yet finished. This is enough to keep it busy. */
 export const JOBS_IN_FLIGHT_MAX = 16;
 
-/** Of answers that the main thread has not taken yet. While there are more, the worker begins no other question. */
+/** The worker starts no new query while the main thread has more than this in unread responses. */
 export const UNTAKEN_BYTES_MAX = 1024 * 1024;
 
-/** Queries and dry runs waiting or running; one more is refused with `store-busy`. */
+/** Queries and dry runs that are queued or running. Further ones are rejected with `store-busy`. */
 export const QUERIES_MAX = 1024;
-/** Entries and command bytes waiting to be applied; more is refused with `store-busy`. */
+/** Entries and command bytes waiting to be applied. Further entries are rejected with `store-busy`. */
 export const APPLY_ENTRIES_MAX = 65_536;
 export const APPLY_BYTES_MAX = 64 * 1024 * 1024;
 
-/** A worker that ends by itself is started again this often in this time; then the store has failed. */
+/** The store fails if its worker crashes more often than this within the window. */
 export const WORKER_RESTARTS_MAX = 3;
 export const WORKER_RESTARTS_WINDOW_MS = 10 * 60_000;
 /**
- * SQLite's memory only grows: what a large sort took, an idle worker keeps. Beyond this (it takes about 25 MiB for small
- * statements) an idle one makes room for a new one, but not again and again.
+ * SQLite's memory never shrinks, so the worker keeps whatever a large sort allocated. An idle worker above this size is replaced, at most
+ * once per window. Small statements need about 25 MiB.
  */
 export const WORKER_MEMORY_MAX = 64 * 1024 * 1024;
 export const WORKER_RENEWALS_WINDOW_MS = 60_000;
-/** A full disk is tried again this often. */
+/** The retry interval while the disk is full. */
 export const ROOM_RETRY_MS = 1_000;
-/** From `close` until what waits is done; then the worker is ended, and the Raft log repeats what it had not committed. */
+/** How long `close` waits for pending work before it terminates the worker. The Raft log replays anything uncommitted. */
 export const CLOSE_TIMEOUT_MS = 5_000;
 /**
- * How long entries wait behind a dry run, or a query, that runs: writes are acknowledged when they are applied, so that one slow
- * reader would hold up everyone's. Then it is ended, and they go first.
+ * How long entries wait for a running query or dry run before it is cancelled. Writes are acknowledged only once they are applied, so one
+ * slow reader would otherwise block all writers.
  */
 export const APPLY_PATIENCE_MS = 1_000;
-/** What they wait for queries is a tenth of the time at most, so that a program that asks one after the other does not stop them. */
+/** The largest share of time for which queries may block writes, so that back-to-back queries cannot starve them. */
 export const HOLD_UP_SHARE = 0.1;
-/** Once all of that is used up, no query begins until they may wait for so long again. */
+/** Once queries have used up their share, no query starts until this much of it has built up again. */
 export const HOLD_UP_MS_MIN = 200;
-/** What runs for less is not counted, nor ended: many small queries and writes take turns anyway. */
+/** A faster query is neither charged nor cancelled, because short queries and writes interleave well anyway. */
 export const SLOW_QUESTION_MS = 50;

@@ -4,11 +4,11 @@ import { type KeyRange, type KeyValue, KV_EVENT } from "./kv-messages.ts";
 import type { ObjectEvent, ObjectKey, StoredObject } from "./objects.ts";
 
 /**
- * Objects as keys and values of an MVCC store. The key is kind, namespace and name, with a NUL between them: a name may contain a slash,
- * and NUL sorts first. The value is the uid, then the body.
+ * Maps objects to the keys and values of an MVCC store. The key is the kind, namespace and name, separated by NUL because a name may
+ * contain a slash and NUL sorts first. The value is the uid followed by the body.
  */
 
-/** A UUID as text. */
+/** The length of a UUID in text form. */
 export const UID_BYTES = 36;
 
 export function encodeObjectKey({ kind, namespace, name }: ObjectKey): Uint8Array {
@@ -26,7 +26,7 @@ export function decodeObject({ key, value, modRevision, createRevision }: KeyVal
   return { kind, namespace, name, uid, revision, createdRevision, body: value.subarray(UID_BYTES) };
 }
 
-/** The smallest range that holds all objects with these parts. */
+/** Returns the smallest key range that contains all matching objects. */
 export function rangeOfObjects({ kind, namespace, name }: Partial<ObjectKey>): KeyRange {
   if (kind === undefined) return ALL_KEYS;
   if (namespace !== undefined && name !== undefined)

@@ -5,7 +5,7 @@ import {
   REQUEST_BYTES_MAX,
 } from "./limits.ts";
 
-/** The cluster's objects: small bodies with a name and a revision. Plain data. */
+/** Identifies a cluster object, which is a small named body with a revision. */
 
 export interface ObjectKey {
   readonly kind: string;
@@ -15,12 +15,12 @@ export interface ObjectKey {
 }
 
 /**
- * On the state before the command: null for none, 0 if there must be no such object, "any" if there must be one, else its
- * current revision.
+ * A condition on the state before the command. A positive number is the revision that the object must have. 0 requires that the object does
+ * not exist, "any" requires that it does, and null sets no condition.
  */
 export type ObjectPrecondition = number | "any" | null;
 
-/** `revision` is a precondition, but for `compact`. */
+/** `revision` is a precondition, except in `compact`. */
 export type ObjectWrite =
   | {
       readonly kind: "put";
@@ -29,22 +29,22 @@ export type ObjectWrite =
       readonly revision: ObjectPrecondition;
     }
   | { readonly kind: "delete"; readonly key: ObjectKey; readonly revision: ObjectPrecondition }
-  /** Nothing but the precondition. */
+  /** Checks the precondition and writes nothing. */
   | {
       readonly kind: "require";
       readonly key: ObjectKey;
       readonly revision: Exclude<ObjectPrecondition, null>;
     }
-  /** Drops the history up to `revision`, itself included. Objects stay. */
+  /** Drops the history up to and including `revision`. The objects are not affected. */
   | { readonly kind: "compact"; readonly revision: number };
 
-/** All of an object but its body, which may be large. */
+/** An object without its body, which may be large. */
 export interface ObjectHead extends ObjectKey {
-  /** Of this object alone, for ever: another one of the same name has another. */
+  /** Never reused. An object that is deleted and recreated gets a new uid. */
   readonly uid: string;
-  /** Log index of its last change. */
+  /** The log index of the object's last change. */
   readonly revision: number;
-  /** Log index of its first. */
+  /** The log index at which the object was created. */
   readonly createdRevision: number;
 }
 
@@ -53,35 +53,35 @@ export interface StoredObject extends ObjectHead {
 }
 
 /**
- * `revision` is the log index of the change; those of one command share it, and of a deletion the object has it, too. That carries no
- * body: a small command could otherwise make an event of any size.
+ * `revision` is the log index of the change, so all events of one command share it. A deleted object also carries that revision.
+ * A delete event has no body, because a small command could otherwise produce events of any size.
  */
 export type ObjectEvent =
   | { readonly revision: number; readonly type: "put"; readonly object: StoredObject }
   | { readonly revision: number; readonly type: "delete"; readonly object: ObjectHead };
 
 export interface ObjectList {
-  /** Everything up to this log index is seen, nothing after it. */
+  /** The list reflects exactly the entries up to this log index. */
   readonly revision: number;
-  /** By namespace, then by name, as their UTF-8 bytes compare. */
+  /** Sorted by namespace and then by name, in UTF-8 byte order. */
   readonly objects: readonly StoredObject[];
-  /** False if there may be more after the last one. */
+  /** False if more objects may follow. */
   readonly isComplete: boolean;
 }
 
-/** What can be asked of the objects, as plain data. */
+/** A read request for objects. */
 export type ObjectQuestion =
   | { readonly kind: "get-object"; readonly key: ObjectKey }
   | { readonly kind: "list-objects"; readonly range: ObjectRange; readonly limit: number };
 
-/** Objects of one kind: of a namespace, or of all; behind one, or all. */
+/** Selects the objects of one kind, optionally only in one namespace and only after a given key. */
 export interface ObjectRange {
   readonly kind: string;
   readonly namespace: string | null;
   readonly after: { readonly namespace: string; readonly name: string } | null;
 }
 
-/** Its `kind` is that of the question. */
+/** `kind` matches the request. */
 export type ObjectAnswer =
   | { readonly kind: "get-object"; readonly revision: number; readonly object: StoredObject | null }
   | (ObjectList & { readonly kind: "list-objects" });
@@ -91,8 +91,8 @@ type ObjectCheck =
   | { readonly ok: false; readonly code: "too-large" | "invalid-object"; readonly message: string };
 
 /**
- * What may become part of the log: writes within their bounds. Checked before a command is proposed, never when it is
- * applied, where any writes that can be decoded have their result.
+ * Checks that the writes are within the limits. Runs before a command is proposed and never when it is applied: any committed command that
+ * can be decoded must produce a result.
  */
 export function checkObjectWrites(writes: readonly ObjectWrite[]): ObjectCheck {
   if (writes.length > OBJECT_WRITES_MAX) {
@@ -144,7 +144,7 @@ function checkKey(key: ObjectKey): ObjectCheck | null {
   return null;
 }
 
-/** JSON, because no two keys have the same. */
+/** Uses JSON so that different keys always give different strings. */
 function nameOf({ kind, namespace, name }: ObjectKey): string {
   return JSON.stringify([kind, namespace, name]);
 }

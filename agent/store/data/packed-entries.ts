@@ -2,13 +2,13 @@ import { SLICE_BYTES_MAX, SLICE_ENTRIES_MAX } from "./limits.ts";
 import type { StoreEntry } from "./types.ts";
 
 /**
- * Entries in one buffer that moves to the worker instead of being copied there. (A copied `Uint8Array` takes the
- * whole buffer under it along, and that of an entry may be a segment of the log.)
+ * Entries packed into one buffer that is transferred to the worker. Cloning a `Uint8Array` instead would copy its whole underlying buffer,
+ * which may be an entire log segment.
  */
 export interface PackedEntries {
-  /** Index, term, and length of the command and of the configuration (-1 for none) of each entry. */
+  /** Four numbers per entry: index, term, command length and configuration length. A length of -1 means absent. */
   readonly positions: Float64Array<ArrayBuffer>;
-  /** The command and the configuration of each entry, one after another. */
+  /** The commands and configurations of all entries, concatenated. */
   readonly contents: Uint8Array<ArrayBuffer>;
 }
 
@@ -57,7 +57,7 @@ export function* unpackEntries({
   }
 }
 
-/** `entries` in pieces for one message each; an entry larger than the limit makes a piece of its own. */
+/** Splits `entries` into slices that fit one message each. An oversized entry gets a slice of its own. */
 export function sliceEntries(entries: readonly StoreEntry[]): readonly (readonly StoreEntry[])[] {
   const slices: StoreEntry[][] = [];
   let slice: StoreEntry[] = [];
@@ -76,7 +76,7 @@ export function sliceEntries(entries: readonly StoreEntry[]): readonly (readonly
   return slices;
 }
 
-/** Bytes of their commands and configurations together. */
+/** Returns the total size of the entries' commands and configurations. */
 export function entryBytes(entries: readonly StoreEntry[]): number {
   let bytes = 0;
   for (const { command, configuration } of entries) {

@@ -2,7 +2,7 @@ import type { ResultLimits } from "./limits.ts";
 import { StatementError } from "./statement-error.ts";
 import type { SqlParameter, SqlParameters, SqlStatement, SqlValue } from "./types.ts";
 
-/** What the results of one request may still take. Beyond it: `StatementError` `result-too-large`. */
+/** Tracks the size of one request's results. Throws a `StatementError` `result-too-large` once they exceed a limit. */
 export class ResultBudget {
   readonly #limits: ResultLimits;
   #rows = 0;
@@ -34,13 +34,13 @@ function refuse(limit: string): never {
   );
 }
 
-/** Bytes of a value as all limits count them: its text (UTF-8) or blob, 8 for a number or NULL. */
+/** Returns the size that limits count for a value: the bytes of a UTF-8 text or blob, and 8 for a number or NULL. */
 export function valueBytes(value: SqlParameter): number {
   if (typeof value === "string") return Buffer.byteLength(value);
   return value instanceof Uint8Array ? value.byteLength : 8;
 }
 
-/** Bytes of SQL and parameters together. */
+/** Returns the total size of the SQL and the parameters. */
 export function requestBytes(statements: readonly SqlStatement[]): number {
   return statements.reduce(
     (sum, { sql, parameters }) => sum + Buffer.byteLength(sql) + parameterBytes(parameters),

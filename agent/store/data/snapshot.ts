@@ -2,31 +2,31 @@ import { systemErrorCode } from "../../platform/files/directory.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { LogPosition, StoredConfiguration } from "./types.ts";
 
-/** Copies of the whole state, from one node to another: the ports on both sides, and what both know of it. */
+/** The files of a snapshot, which transfers the whole state from one node to another. */
 
 export const SNAPSHOT_FILES = ["app.db", "state.db"] as const;
 export type SnapshotFileName = (typeof SNAPSHOT_FILES)[number];
 
-/** Where the sums of a database's pages are kept (`PageSums`): beside it. Takes names, and paths. */
+/** Returns the name or path of a database's page checksum file (see `PageSums`). */
 export function sumsName(database: string): string {
   return `${database}-sums`;
 }
 
-/** What a snapshot is: both database files as they were after the entry at `position`. */
+/** Describes a snapshot: both database files as they were after the entry at `position`. */
 export interface SnapshotManifest {
   readonly position: LogPosition;
   readonly configuration: StoredConfiguration | null;
-  /** Where the newest terms began in the log (`TermRecord`). */
+  /** The first log position of each recent term (see `TermRecord`). */
   readonly terms: readonly LogPosition[];
   readonly files: readonly {
     readonly name: SnapshotFileName;
     readonly bytes: number;
-    /** Hex. */
+    /** In hexadecimal. */
     readonly sha256: string;
   }[];
 }
 
-/** True if the entry of that position is known not to be part of what the databases were made of. */
+/** True if the entry at the given position is known not to be in the snapshot's history. */
 export function contradicts(
   { position, terms }: Pick<SnapshotManifest, "position" | "terms">,
   { index, term }: LogPosition,
@@ -34,76 +34,75 @@ export function contradicts(
   const [first] = terms;
   if (first === undefined || index === 0 || index > position.index) return false;
   const last = terms.findLast((start) => start.index <= index);
-  // Terms never fall: what stands before the first one is of the same or an earlier one.
+  // Terms never decrease, so an entry before the first recorded term cannot have a higher term.
   return last === undefined ? term > first.term : term !== last.term;
 }
 
-/** Of both files. */
+/** Returns the total size of both files. */
 export function bytesOf({ files }: Pick<SnapshotManifest, "files">): number {
   return files.reduce((sum, { bytes }) => sum + bytes, 0);
 }
 
 /**
- * A snapshot to read from. While one is open checkpoints wait, but not for ever: when the write-ahead logs have become
- * too long, when this node installs a snapshot itself, or at `close`, it ends, and reads reject with `snapshot-gone`.
+ * A snapshot that is open for reading, during which checkpoints pause. It ends at `close`, when a WAL grows too long, or when this node
+ * installs a snapshot itself. After that, reads reject with `snapshot-gone`.
  */
 export interface StoreSnapshot extends SnapshotManifest {
-  /** Fewer bytes than `length` only where the file ends. Rejects with `snapshot-failed` if the disk does. */
+  /** Returns fewer than `length` bytes only at the end of the file. Rejects with `snapshot-failed` on a disk error. */
   read(name: SnapshotFileName, offset: number, length: number): Promise<Uint8Array>;
   /** Idempotent. */
   close(): Promise<void>;
 }
 
-/** Takes in a snapshot of another node. */
+/** Receives a snapshot from another node. */
 export interface SnapshotReceiver {
   /**
-   * In any order, also again; `bytes` must not change until it resolves. Rejects with `snapshot-corrupt` outside of the
-   * file, with `snapshot-failed` if the disk refuses (its error is the cause), with `snapshot-gone` after `install`.
+   * Writes may come in any order and may repeat. `bytes` must not change until the promise resolves. Rejects with `snapshot-corrupt` if the
+   * range is outside the file, `snapshot-failed` on a disk error (see `cause`), and `snapshot-gone` after `install`.
    */
   write(name: SnapshotFileName, offset: number, bytes: Uint8Array): Promise<void>;
   /**
-   * Checks the files, replaces the store's by them durably, and reopens: then `Store.applied` is the snapshot's position,
-   * which may be behind what it was. Queries that come meanwhile wait. Entries that wait and are in the snapshot are
-   * answered without results, entries that follow it go on, and others are rejected with `store-replaced`.
-   *
-   * Rejects with `snapshot-corrupt` or `snapshot-failed`, and nothing has changed, or once and for all with
-   * `store-failed`: then the next start finds the old state or the new one.
+   * Verifies the files, durably replaces the store's databases with them, and reopens the store. `Store.applied` becomes the snapshot's
+   * position, which may be lower than before. Queries wait meanwhile. Pending entries that the snapshot includes resolve without results,
+   * those that continue from it are applied, and all others are rejected with `store-replaced`.
+   * After `snapshot-corrupt` or `snapshot-failed`, nothing has changed. `store-failed` is fatal, and the next start finds either the old
+   * state or the new one.
    */
   install(): Promise<void>;
-  /** Idempotent; of no effect while it is being installed and after. */
+  /** Idempotent. Has no effect once `install` has started. */
   discard(): Promise<void>;
 }
 
-/** Joins `Store`: snapshots out and in. */
+/** The part of `Store` that sends and receives snapshots. */
 export interface SnapshotStore {
   /**
-   * Of everything applied so far, or the one that another reader has open already: look at its position. Takes as long as
-   * hashing the files does, which `onProgress` is told of. Rejects with `snapshot-gone` if it ended meanwhile, with `snapshot-failed` if the disk fails, with
-   * `snapshot-not-level` while a file is ahead of the other (`Store.newest`).
+   * Opens a snapshot of everything applied so far. If one is already open, it is shared, so check its position. Hashes the files first,
+   * calling `onProgress` as it goes. Rejects with `snapshot-gone` if the snapshot ends meanwhile, `snapshot-failed` on a disk error, and
+   * `snapshot-not-level` while one file is ahead of the other (see `Store.newest`).
    */
   openSnapshot(onProgress?: () => void): Promise<StoreSnapshot>;
-  /** One at a time: rejects with `store-busy` while another one is being received. Nothing is kept over a restart. */
+  /** Rejects with `store-busy` while another snapshot is being received. A partial transfer does not survive a restart. */
   receiveSnapshot(manifest: SnapshotManifest): Promise<SnapshotReceiver>;
-  /** Position of a snapshot that was installed and that the log may not know of yet: `finishInstall` was not called since. */
+  /** The position of an installed snapshot that the log may not reflect yet. `finishInstall` clears it. */
   readonly pendingInstall: LogPosition | null;
-  /** The log agrees with the snapshot, durably. Idempotent, and of no effect while another one is being installed. */
+  /** Call this once the log durably reflects the snapshot. Idempotent. Has no effect while another snapshot is being installed. */
   finishInstall(): Promise<void>;
 }
 
-/** What the database files hold while they are pinned. */
+/** The state of the database files while they are pinned. */
 export interface PinnedState {
-  /** In both files. */
+  /** The last entry that both files contain. */
   readonly position: LogPosition;
-  /** In one of them: another one only after a crash. */
+  /** The last entry that either file contains. Differs from `position` only after a crash. */
   readonly newest: LogPosition;
   readonly configuration: StoredConfiguration | null;
   /** See `SnapshotManifest`. */
   readonly terms: readonly LogPosition[];
-  /** Of their pages: see `PageSums.toTable`. */
+  /** The page checksums of each file. See `PageSums.toTable`. */
   readonly sums: Readonly<Record<SnapshotFileName, Uint32Array<ArrayBuffer>>>;
 }
 
-/** Why a snapshot could not be given or taken; the store itself goes on. */
+/** This error and the following ones fail only the snapshot. The store keeps running. */
 
 export function snapshotGone(reason: string): TrivetError {
   return new TrivetError(
@@ -112,7 +111,7 @@ export function snapshotGone(reason: string): TrivetError {
   );
 }
 
-/** Whoever installed it would have a membership, or rows, of entries that its log does not hold. */
+/** Such a snapshot would give its receiver a membership or rows from entries that are not in the receiver's log. */
 export function snapshotNotLevel({ index }: LogPosition): TrivetError {
   return new TrivetError(
     "snapshot-not-level",
@@ -127,7 +126,7 @@ export function snapshotCorrupt(found: string): TrivetError {
   );
 }
 
-/** The disk refused. Its code (ENOSPC, EIO, ...) is that of `cause`. */
+/** Wraps a disk error. `cause` has the system's code, such as ENOSPC or EIO. */
 export function snapshotFailed(action: string, cause: unknown): TrivetError {
   if (cause instanceof TrivetError) return cause;
   const code = systemErrorCode(cause) ?? messageOf(cause);

@@ -1,7 +1,7 @@
 import type { ErrorCode } from "../../platform/errors.ts";
 import type { StatementResult } from "./types.ts";
 
-/** A statement failed for a reason that is ours, not SQLite's, and the same on every node. */
+/** The store itself rejected a statement, for a reason that is the same on every node. */
 export class StatementError extends Error {
   override readonly name = "StatementError";
   readonly code: ErrorCode;
@@ -12,7 +12,7 @@ export class StatementError extends Error {
   }
 }
 
-/** An error result that this node made. A decoded result has its code as text, so that it encodes to the same bytes again. */
+/** An error result created on this node. A decoded result has a plain string as its code, so that it re-encodes to the same bytes. */
 export type ErrorResult = StatementResult & { readonly kind: "error"; readonly code: ErrorCode };
 
 export function errorResult(code: ErrorCode, message: string): ErrorResult {
@@ -21,10 +21,7 @@ export function errorResult(code: ErrorCode, message: string): ErrorResult {
 
 const BROKEN_INDEX = "A full-text index is inconsistent. Repair it with the FTS5 'rebuild' command.";
 
-/**
- * What was thrown as the statement's result, if every node would answer so; throws it again if it tells about this
- * box only (or is a bug).
- */
+/** Converts a deterministic error to the statement's result. Rethrows an error that is local to this node or is a bug. */
 export function toErrorResult(error: unknown): ErrorResult {
   if (error instanceof StatementError) return errorResult(error.code, error.message);
   if (error instanceof SqliteError && !error.isEnvironmental) {
@@ -34,10 +31,9 @@ export function toErrorResult(error: unknown): ErrorResult {
 }
 
 /**
- * What SQLite reports (sqlite3.h, result codes; extended codes are on). `resultCode` is the extended one.
- *
- * Two kinds that must never be mixed up: an error that every replica gets (constraint, syntax, a value that is
- * too big) is a result; one that only this box gets (its disk, its memory) must stop the store.
+ * An error from SQLite. `resultCode` is the extended result code from sqlite3.h.
+ * Two kinds must never be confused. An error that every replica gets (constraint, syntax, oversized value) is a result. An error that only
+ * this node gets (disk, memory) must stop the store.
  */
 export class SqliteError extends Error {
   override readonly name = "SqliteError";
@@ -52,14 +48,14 @@ export class SqliteError extends Error {
     return this.resultCode & 0xff;
   }
 
-  /** True if it says nothing about the statement, only about this box now. */
+  /** True if the error comes from this node's environment rather than from the statement. */
   get isEnvironmental(): boolean {
     return !this.isBrokenIndex && !DETERMINISTIC_CODES.has(this.primaryCode);
   }
 
   /**
-   * A full-text index disagrees with itself or with its content. The user's SQL can bring that about (a `delete` of what
-   * was never there), on every node alike; its words tell how far an index was read, which is not the same on all.
+   * True if a full-text index is inconsistent. User SQL can cause this deterministically, for example with a `delete` of a row that was
+   * never indexed. SQLite's message is not deterministic, because it says how far the index was read.
    */
   get isBrokenIndex(): boolean {
     return this.resultCode === SQLITE_CORRUPT_VTAB;
@@ -70,7 +66,7 @@ export class SqliteError extends Error {
     return this.primaryCode === SQLITE_IOERR && this.resultCode !== SQLITE_IOERR_NOMEM;
   }
 
-  /** True if the file is not a sound database. */
+  /** True if the file is corrupt or is not a database. */
   get isDamage(): boolean {
     if (this.isBrokenIndex) return false;
     return this.primaryCode === SQLITE_CORRUPT || this.primaryCode === SQLITE_NOTADB;
@@ -90,13 +86,13 @@ const SQLITE_RANGE = 25;
 const SQLITE_NOTADB = 26;
 export const SQLITE_ROW = 100;
 export const SQLITE_DONE = 101;
-/** Extended. */
+/** Extended result codes. */
 const SQLITE_CORRUPT_VTAB = 267;
 const SQLITE_IOERR_NOMEM = 3082;
 
 /**
- * An allow-list: a code not known here stops the store, which is safe. SQLITE_FULL is among them because a full
- * disk shows as SQLITE_IOERR with this build; FULL is an AUTOINCREMENT table at its largest rowid.
+ * This is an allowlist, so an unknown code safely stops the store. SQLITE_FULL is included because it means that an AUTOINCREMENT table has
+ * run out of rowids. This build reports a full disk as SQLITE_IOERR.
  */
 const DETERMINISTIC_CODES: ReadonlySet<number> = new Set([
   SQLITE_ERROR,
@@ -107,7 +103,7 @@ const DETERMINISTIC_CODES: ReadonlySet<number> = new Set([
   SQLITE_RANGE,
 ]);
 
-/** The stable code of a deterministic error in a `StatementResult`. */
+/** Maps a deterministic error to its stable code in a `StatementResult`. */
 function resultCodeName(error: SqliteError): ErrorCode {
   if (error.isBrokenIndex) return "broken-index";
   switch (error.primaryCode) {

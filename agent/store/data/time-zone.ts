@@ -7,11 +7,11 @@ import type { ObjectKey } from "./objects.ts";
 export interface TimeZone {
   /** An IANA name, such as `Europe/Berlin`. */
   readonly name: string;
-  /** The zone that the cluster returns to once its fleet sets none. */
+  /** The zone to return to when the fleet no longer sets one. */
   readonly ownName?: string;
   /** The release of tzdata that the offsets are from, such as `2025c`. */
   readonly tzdata: string;
-  /** In order: a Unix time, and the offset east of UTC from then on, both in seconds. */
+  /** The transitions in ascending order. Each has a Unix time and the offset east of UTC from then on, both in seconds. */
   readonly offsets: readonly (readonly [sinceS: number, offsetS: number])[];
 }
 
@@ -21,12 +21,12 @@ export const UTC: TimeZone = { name: "UTC", tzdata: "", offsets: [] };
 
 /** SQLite only asks for 1970 to January 2038. It maps every other year into that range. */
 const END_S = 2 ** 31;
-/** No offset in tzdata lasts for less than this. */
+/** No offset in tzdata lasts for a shorter time than this. */
 const STEP_S = 6 * 86_400;
 
 /** Reads a zone from this node's tzdata. Throws a `RangeError` for an unknown name. */
 export function lookUpTimeZone(name: string): TimeZone {
-  // Intl maps 8 MB of locale data into the process.
+  // Avoid Intl if possible, because it maps 8 MB of locale data into the process.
   if (name === UTC.name) return UTC;
   const format = new Intl.DateTimeFormat("en", { timeZone: name, timeZoneName: "longOffset" });
   const offsetOf = (timeS: number): number => {
@@ -50,7 +50,7 @@ export function lookUpTimeZone(name: string): TimeZone {
   return { name, tzdata: process.versions["tz"] ?? "", offsets };
 }
 
-/** Seconds east of UTC at a Unix time in seconds. */
+/** Returns the offset east of UTC at a Unix time, both in seconds. */
 export function offsetAt({ offsets }: TimeZone, timeS: number): number {
   return offsets.findLast(([sinceS]) => sinceS <= timeS)?.[1] ?? 0;
 }

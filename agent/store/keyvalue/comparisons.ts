@@ -2,12 +2,12 @@ import type { Integer } from "../../platform/protobuf.ts";
 import { KvError } from "../data/kv-error.ts";
 import type { Compare, KeyValue, RangeRequest } from "../data/kv-messages.ts";
 
-/** How etcd's requests sort, filter and compare keys. */
+/** Sorting, filtering and comparing keys for etcd's requests. */
 
-/** `RangeRequest.sortOrder`; all others are ascending. */
+/** The `RangeRequest.sortOrder` for descending order. Any other value means ascending. */
 export const DESCENDING = 2;
 
-/** By `RangeRequest.sortTarget`. */
+/** Indexed by `RangeRequest.sortTarget`. */
 const SORTED_BY: readonly ((kv: KeyValue) => Uint8Array | Integer)[] = [
   ({ key }) => key,
   ({ version }) => version,
@@ -45,7 +45,7 @@ export function fits(request: RangeRequest, { modRevision, createRevision }: Key
 
 export const TARGET_VALUE = 3;
 
-/** `Compare.target`: what of a key is compared with what. */
+/** Indexed by `Compare.target`. Each function returns the actual and the expected value. */
 const COMPARED: readonly ((
   compare: Compare,
   kv: KeyValue | null,
@@ -56,7 +56,7 @@ const COMPARED: readonly ((
   ({ value }, kv) => [kv?.value ?? new Uint8Array(0), value],
   ({ lease }, kv) => [kv?.lease ?? 0, lease],
 ];
-/** `Compare.result`: equal, greater, less, not equal. */
+/** Indexed by `Compare.result`: equal, greater, less, not equal. */
 const COMPARISONS: readonly ((order: number) => boolean)[] = [
   (order) => order === 0,
   (order) => order > 0,

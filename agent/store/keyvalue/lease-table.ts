@@ -17,12 +17,12 @@ export const LEASE_SCHEMA = [
 /** The order of the index `_trivet_kv_lease`. Row ids are the same on all nodes. */
 export const BY_LEASE = "lease, id";
 
-/** The keys of a lease. `lease <> 0` tells SQLite that the partial index has them all. */
+/** Selects the keys of a lease. `lease <> 0` lets SQLite use the partial index. */
 export function whereLeased(id: Integer): Where {
   return ["lease = ? AND lease <> 0", [id]];
 }
 
-/** The keys of all leases that have ended by `timeMs`. */
+/** Selects the keys of all leases that have expired by `timeMs`. */
 export function whereExpired(timeMs: number): Where {
   return ["lease IN (SELECT id FROM _trivet_lease WHERE expires_ms <= ?) AND lease <> 0", [timeMs]];
 }
@@ -30,21 +30,21 @@ export function whereExpired(timeMs: number): Where {
 /** The leases of etcd's clients, without their keys. */
 export class LeaseTable {
   readonly #file: DatabaseFile;
-  /** Undefined after a change. */
+  /** A cache, which every change resets to undefined. */
   #firstEndMs: number | null | undefined;
 
   constructor(file: DatabaseFile) {
     this.#file = file;
   }
 
-  /** When the next lease ends; null if there is none. */
+  /** The time at which the next lease expires, or null if there are no leases. */
   get firstEndMs(): number | null {
     if (this.#firstEndMs === undefined)
       this.#firstEndMs = this.#file.readNumber("SELECT min(expires_ms) FROM _trivet_lease");
     return this.#firstEndMs;
   }
 
-  /** Null if there is no such lease, 0 if it has ended. */
+  /** Returns null if the lease does not exist, and 0 if it has expired. */
   ttlOf(id: Integer): number | null {
     return this.#file.readNumber("SELECT ttl FROM _trivet_lease WHERE id = ?", [id]);
   }
@@ -53,7 +53,7 @@ export class LeaseTable {
     return (this.ttlOf(id) ?? 0) > 0;
   }
 
-  /** Of those that are alive. `id` 0 stands for all. */
+  /** Lists live leases. An `id` of 0 lists all of them. */
   list(id: Integer): readonly Omit<KvLease, "keys">[] {
     const leases: Omit<KvLease, "keys">[] = [];
     const [where, parameters] = id === 0 ? ["ORDER BY id", []] : ["AND id = ?", [id]];
@@ -97,7 +97,7 @@ export class LeaseTable {
     this.#change("DELETE FROM _trivet_lease", []);
   }
 
-  /** Removes the leases that have ended and have no keys left. */
+  /** Removes the expired leases that have no keys left. */
   removeExpired(timeMs: number): void {
     this.#change(
       "DELETE FROM _trivet_lease WHERE expires_ms <= ? AND NOT EXISTS (SELECT 1 FROM _trivet_kv WHERE lease = _trivet_lease.id AND lease <> 0)",
@@ -105,7 +105,7 @@ export class LeaseTable {
     );
   }
 
-  /** Ends for good the leases whose time has come. Else a late keep-alive could keep one that has lost some keys, such as its lock. */
+  /** Marks due leases as expired. Otherwise a late keep-alive could revive a lease that has already lost some keys, such as a lock. */
   endExpired(timeMs: number): void {
     this.#file.run("UPDATE _trivet_lease SET ttl = 0 WHERE expires_ms <= ? AND ttl > 0", [timeMs]);
   }

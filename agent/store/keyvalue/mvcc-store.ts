@@ -8,13 +8,13 @@ import type { DatabaseFile } from "../engine/database-file.ts";
 import type { PreparedStatement } from "../engine/prepared-statement.ts";
 
 /**
- * Keys and values with their history (multi-version concurrency control, as in etcd). Two tables hold them:
+ * Returns the schema of a store of keys and values with history (multi-version concurrency control, as in etcd):
  *
- *     _trivet_NAME        the present, one row for each key
- *     _trivet_NAME_log    one row for each change, with what the key was before
+ *     _trivet_NAME        the current state, one row per key
+ *     _trivet_NAME_log    one row per change, including the key's previous state
  *
- * In the log, `id` is the revision times 2^20, plus the place of the change in its revision. A deletion has no `value`. A new key has no
- * `prev_revision`. So the state at revision R is the present with the log after R undone, and compaction deletes one stretch of ids.
+ * A log row's `id` is the revision times 2^20, plus the change's position in that revision. A deletion has no `value`, and a new key has no
+ * `prev_revision`. The state at revision R is the current state with all later changes undone. Compaction deletes one range of ids.
  */
 export function mvccSchema(name: string): readonly string[] {
   return [
@@ -30,18 +30,18 @@ const FIRST_ID = `(? << ${PLACE_BITS})`;
 export const FIRST_REVISION = 1;
 /** Compacted changes are deleted in slices, so that no write waits long. */
 const SWEPT: PageLimits = { limit: 1_000, bytesMax: 4 * 1024 * 1024 };
-/** One page of the history looks at no more revisions, however few of them concern its keys. */
+/** One page of history scans at most this many revisions, even if few of them match its keys. */
 const SEARCHED_REVISIONS_MAX = 20_000;
 const NO_BYTES = new Uint8Array(0);
 
-/** Asks a database file for the revision of its store `name`. */
+/** Returns the SQL that reads the current revision of the store `name`. */
 export function revisionQuery(name: string): string {
   const logged = `SELECT max(id) >> ${PLACE_BITS} FROM _trivet_${name}_log`;
   const noted = `SELECT value FROM _trivet_meta WHERE key = '${name}_revision'`;
   return `SELECT max(ifnull((${logged}), 0), ifnull((${noted}), ${FIRST_REVISION}))`;
 }
 
-/** A condition in SQL on the columns of the present table. */
+/** An SQL condition on the columns of the current-state table. */
 export type Where = readonly [sql: string, parameters: readonly SqlValue[]];
 
 export function whereIn({ key, rangeEnd }: KeyRange): Where {
@@ -50,15 +50,15 @@ export function whereIn({ key, rangeEnd }: KeyRange): Where {
 }
 
 export interface ScanOptions {
-  /** Reads the state at this revision, which must not be compacted. The condition may name the key only then. */
+  /** Reads the state at this revision, which must not be compacted. The condition may then refer only to the key. */
   readonly at?: number | undefined;
-  /** Values are cut to this length. */
+  /** Values are truncated to this length. */
   readonly valueBytesMax?: number | undefined;
-  /** What follows ORDER BY, for the present state only. Unless an index has this order, SQLite sorts all that fits in memory. */
+  /** The ORDER BY clause, used only for the current state. Without a matching index, SQLite sorts all matching rows in memory. */
   readonly order?: string | undefined;
 }
 
-/** One MVCC store in a database file. It is a function of the Raft log alone, so it is the same on every node. */
+/** One MVCC store in a database file. Its contents depend only on the Raft log, so they are the same on every node. */
 export class MvccStore {
   readonly #file: DatabaseFile;
   readonly #name: string;
@@ -67,13 +67,13 @@ export class MvccStore {
   #revision: number;
   #compacted: number;
   #hasGarbage: boolean;
-  /** Undefined after a compaction. */
+  /** A cache, which every compaction resets to undefined. */
   #lingeringBytes: number | undefined;
-  /** The revision and the changes of the write that runs. */
+  /** The revision and the changes of the write in progress. */
   #writing = 0;
   #changes: KvChange[] = [];
 
-  /** The file has the tables of `mvccSchema(name)`. */
+  /** The file must already have the tables of `mvccSchema(name)`. */
   constructor(file: DatabaseFile, name: string) {
     this.#file = file;
     this.#name = name;
@@ -84,17 +84,17 @@ export class MvccStore {
     this.#hasGarbage = (this.nextRevision(0) ?? this.#compacted) < this.#compacted;
   }
 
-  /** The revision of the last change, be it one of the write that runs. */
+  /** The revision of the latest change, including changes of the write in progress. */
   get revision(): number {
     return this.#changes.length > 0 ? this.#writing : this.#revision;
   }
 
-  /** States and changes before this revision cannot be read any more. */
+  /** The history before this revision can no longer be read. */
   get compactedRevision(): number {
     return this.#compacted;
   }
 
-  /** About the room of the changes at `compactedRevision`. A watch may still begin there, so they stay until the next compaction. */
+  /** The approximate size of the changes at `compactedRevision`. They stay until the next compaction, because a watch may start there. */
   get lingeringBytes(): number {
     this.#lingeringBytes ??= Number(
       this.#file.readNumber(
@@ -110,7 +110,7 @@ export class MvccStore {
     return this.#hasGarbage;
   }
 
-  /** Runs `change`, whose puts and deletes all get `revision`. If it throws, the caller rolls the file back. */
+  /** Runs `change` and assigns `revision` to all its puts and deletes. If `change` throws, the caller must roll back the file. */
   write<T>(revision: number, change: () => T): readonly [T, readonly KvChange[]] {
     this.#writing = revision;
     try {
@@ -122,7 +122,7 @@ export class MvccStore {
     }
   }
 
-  /** Within `write`. `before` is what `find` gave for the key. The history keeps it as it is given. */
+  /** Call this inside `write`. `before` is the result of `find` for the key, and is stored in the history as given. */
   put(key: Uint8Array, value: Uint8Array, lease: Integer, before: KeyValue | null): void {
     const modRevision = this.#writing;
     const createRevision = before?.createRevision ?? modRevision;
@@ -134,7 +134,7 @@ export class MvccStore {
     this.#record(key, { key, createRevision, modRevision, version, value, lease }, before);
   }
 
-  /** Within `write`; see `put`. */
+  /** Call this inside `write`. See `put` for `before`. */
   delete(before: KeyValue): void {
     this.#file.run(`DELETE FROM ${this.#table} WHERE key = ?`, [before.key]);
     this.#record(before.key, null, before);
@@ -149,7 +149,7 @@ export class MvccStore {
     return found;
   }
 
-  /** Visits keys in their order, until `visit` returns false. */
+  /** Visits the matching keys in order, until `visit` returns false. */
   scan(
     [where, parameters]: Where,
     { at, valueBytesMax, order = "key" }: ScanOptions,
@@ -160,7 +160,7 @@ export class MvccStore {
       this.#file.read(`${present} ORDER BY ${order}`, parameters, (row) => visit(readKv(row, 1)));
       return;
     }
-    // Of a key's changes after `at`, only the first has a predecessor that is not after it. SQLite sorts these, so their values stay out.
+    // Only a key's first change after `at` has `prev_revision <= at`. SQLite sorts these rows, so their values are read separately.
     const undone = `SELECT key, ${columns("prev_", 0)}, id FROM ${this.#log} WHERE ${where} AND id >= ${FIRST_ID} AND prev_revision <= ?`;
     const sql = `${present} AND revision <= ? UNION ALL ${undone} ORDER BY key`;
     const whole = `SELECT key, ${columns("prev_", valueBytesMax)} FROM ${this.#log} WHERE id = ?`;
@@ -176,14 +176,14 @@ export class MvccStore {
     });
   }
 
-  /** What `scan` and `count` go through to undo all changes after revision `at`, in bytes. It stops counting somewhere beyond `bytesMax`. */
+  /** Returns the bytes that `scan` and `count` must read to undo all changes after `at`. May stop counting beyond `bytesMax`. */
   undoBytes(at: number, bytesMax: number): number {
     const each = `SELECT max(length(key) + ifnull(length(value), 0), ${EVENT_BYTES}) AS bytes FROM ${this.#log} WHERE id >= ${FIRST_ID} LIMIT ?`;
     const rowsMax = Math.floor(bytesMax / EVENT_BYTES) + 1;
     return this.#file.readNumber(`SELECT total(bytes) FROM (${each})`, [at + 1, rowsMax]) ?? 0;
   }
 
-  /** How many keys `scan` would visit. */
+  /** Returns the number of keys that `scan` would visit. */
   count([where, parameters]: Where, at?: number): number {
     const present =
       this.#file.readNumber(`SELECT count(*) FROM ${this.#table} WHERE ${where}`, parameters) ?? 0;
@@ -192,7 +192,7 @@ export class MvccStore {
     return present - (this.#file.readNumber(added, [...parameters, at + 1]) ?? 0);
   }
 
-  /** The changes of these keys from revision `from` on. A page may be empty although later ones are not. */
+  /** Returns a page of the changes in `range`, starting at revision `from`. An empty page does not mean that later pages are empty. */
   history(range: KeyRange, from: number, limits: PageLimits): KvPage {
     const compactedRevision = this.#compacted;
     const first = from > this.#revision ? null : this.nextRevision(Math.max(from, compactedRevision));
@@ -211,7 +211,7 @@ export class MvccStore {
     return { changes: page.changes, revision: page.cutAfter ?? last, compactedRevision };
   }
 
-  /** The first revision from `from` on that has a change in the log; null if there is none. */
+  /** Returns the first revision at or after `from` that has a logged change, or null. */
   nextRevision(from: number): number | null {
     return this.#file.readNumber(
       `SELECT min(id) >> ${PLACE_BITS} FROM ${this.#log} WHERE id >= ${FIRST_ID}`,
@@ -219,7 +219,7 @@ export class MvccStore {
     );
   }
 
-  /** The number of changes from revision `from` to `to`, both included, and the bytes of the values that they wrote. */
+  /** Counts the changes from revision `from` to `to` inclusive, and the bytes of the values that they wrote. */
   weigh(from: number, to: number): { readonly changes: number; readonly bytes: number } {
     let weight = { changes: 0, bytes: 0 };
     const sql = `SELECT count(*), total(length(value)) FROM ${this.#log} WHERE id >= ${FIRST_ID} AND id < ${FIRST_ID}`;
@@ -230,23 +230,23 @@ export class MvccStore {
     return weight;
   }
 
-  /** Gives up the history before `revision`, which is after `compactedRevision`. `sweep` frees its room. */
+  /** Discards the history before `revision`, which must be greater than `compactedRevision`. `sweep` frees the space later. */
   compact(revision: number): void {
     this.#file.writeMeta(`${this.#name}_compacted`, revision);
-    // The log may soon hold nothing that tells the revision.
+    // Save the revision, because the sweep may leave no log row to derive it from.
     if (revision >= this.#revision) this.#file.writeMeta(`${this.#name}_revision`, this.#revision);
     this.#compacted = revision;
     this.#lingeringBytes = undefined;
     this.#hasGarbage = true;
   }
 
-  /** Goes on at a later revision, without a change. Everything before it counts as compacted. */
+  /** Jumps to a later revision without making a change. All earlier history counts as compacted. */
   skipTo(revision: number): void {
     this.#revision = revision;
     this.compact(revision);
   }
 
-  /** Replaces all keys, drops the history, and goes on as `skipTo` does. Returns the number of keys. If it throws, the caller rolls back. */
+  /** Replaces all keys, drops the history and jumps to `revision`. Returns the number of keys. On error, the caller must roll back. */
   replace(kvs: Iterable<KeyValue>, revision: number): number {
     for (const table of [this.#table, this.#log]) this.#file.run(`DELETE FROM ${table}`);
     const insert = `INSERT INTO ${this.#table} (key, revision, created, version, lease, value) VALUES (?, ?, ?, ?, ?, ?)`;
@@ -259,7 +259,7 @@ export class MvccStore {
     return count;
   }
 
-  /** Deletes one slice of the compacted changes. No answer depends on it. It must not be rolled back. */
+  /** Deletes one slice of the compacted changes. This affects no result, but must not be rolled back. */
   sweep(): void {
     if (!this.#hasGarbage) return;
     this.#hasGarbage = false;
@@ -291,14 +291,14 @@ export class MvccStore {
   }
 }
 
-/** The columns that `readKv` takes. */
+/** Returns the column list that `readKv` expects. */
 function columns(prefix: "" | "prev_", valueBytesMax?: number): string {
   const head = `${prefix}revision, ${prefix}created, ${prefix}version, ${prefix}lease`;
   if (valueBytesMax === undefined) return `${head}, ${prefix}value`;
   return valueBytesMax === 0 ? `${head}, NULL` : `${head}, substr(${prefix}value, 1, ${valueBytesMax})`;
 }
 
-/** The key is the row's first column. The `columns` begin at `first`. */
+/** Reads the key from column 0, and the `columns` starting at index `first`. */
 export function readKv(row: PreparedStatement, first: number): KeyValue {
   return {
     key: row.readColumn(0) as Uint8Array,

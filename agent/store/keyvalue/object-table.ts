@@ -30,8 +30,8 @@ import { MvccStore, mvccSchema, whereIn } from "./mvcc-store.ts";
 export const OBJECT_SCHEMA = mvccSchema("object");
 
 /**
- * The cluster's objects, as a view of an MVCC store (see `object-codec`). Their revisions are log indexes. Their history compacts itself at
- * its bounds. Of what an object was before a change it keeps only the uid: else a small deletion could make an event of any size.
+ * Stores the cluster's objects in an MVCC store (see `object-codec`). Revisions are log indexes, and the history is compacted automatically
+ * at its limits. The history keeps only the uid of a previous value, because a small delete could otherwise produce a huge event.
  */
 export class ObjectTable {
   readonly #store: MvccStore;
@@ -48,7 +48,7 @@ export class ObjectTable {
     return this.#store.compactedRevision;
   }
 
-  /** In the file's open transaction: all writes of the command, or none if a precondition does not hold. */
+  /** Applies all writes in the file's open transaction, or none if a precondition fails. */
   write({ writes, timeMs }: ObjectsCommand, index: number): KvOutcome {
     for (const write of writes) {
       const conflict = this.#conflictOf(write);
@@ -69,7 +69,7 @@ export class ObjectTable {
     return found && decodeObject(found);
   }
 
-  /** In order; `isComplete` is false if there are more. */
+  /** Lists objects in key order. `isComplete` is false if more follow. */
   list(
     { kind, namespace, after }: ObjectRange,
     limit: number,
@@ -82,7 +82,7 @@ export class ObjectTable {
       after && encodeObjectKey({ kind, namespace: namespace ?? after.namespace, name: `${after.name}\0` });
     this.#store.scan(whereIn({ ...all, key: next ?? all.key }), {}, (kv) => {
       const object = decodeObject(kv);
-      // A kind with a NUL in it names a part of another kind, which its reader may have no right to see.
+      // A kind that contains NUL would select objects of another kind, which the reader may not be authorized to see.
       if (object.kind !== kind) return false;
       isComplete = objects.length < Math.min(limit, OBJECTS_READ_MAX) && bytes < OBJECTS_READ_BYTES_MAX;
       if (isComplete) objects.push(object);
@@ -92,7 +92,7 @@ export class ObjectTable {
     return { objects, isComplete };
   }
 
-  /** See `MvccStore.history`. The last page reaches to `index`, the last entry that the file has. */
+  /** See `MvccStore.history`. The last page extends to `index`, the file's last applied entry. */
   history(range: KeyRange, from: number, limits: PageLimits, index: number): KvPage {
     const page = this.#store.history(range, from, limits);
     return page.revision < this.#store.revision ? page : { ...page, revision: index };
@@ -102,7 +102,7 @@ export class ObjectTable {
     return this.#store.find(encodeObjectKey(key), { valueBytesMax: UID_BYTES });
   }
 
-  /** Why the precondition of `write` does not hold; null if it does. */
+  /** Returns an error message if the precondition of `write` fails, and null otherwise. */
   #conflictOf(write: ObjectWrite): string | null {
     if (write.kind === "compact" || write.revision === null) return null;
     const found = Number(this.#head(write.key)?.modRevision ?? 0);
@@ -114,7 +114,7 @@ export class ObjectTable {
     return `Conflict: object ${JSON.stringify([kind, namespace, name])} ${state}, but ${wanted}. Nothing was written. Read the object again before you retry.`;
   }
 
-  /** Returns the uid of the object that it puts. */
+  /** Returns the object's uid for a put, and null otherwise. */
   #writeOne(write: ObjectWrite, { index, nth, timeMs }: EntryPosition): string | null {
     switch (write.kind) {
       case "put": {
@@ -131,14 +131,14 @@ export class ObjectTable {
       case "require":
         return null;
       case "compact":
-        // Never what this command writes: nobody could have seen it.
+        // Never compact this command's own changes, because no watcher has seen them yet.
         // mark: store: history compacted by a command
         this.#forget(Math.min(write.revision, index - 1));
         return null;
     }
   }
 
-  /** The newest revision stays, whatever it weighs: nobody could have seen it. */
+  /** Always keeps the newest revision, however large, because no watcher has seen it yet. */
   #keepBounds(newest: number): void {
     while (this.#changes > HISTORY_EVENTS_MAX || this.#bytes > HISTORY_BYTES_MAX) {
       const oldest = this.#store.nextRevision(this.compactedRevision) ?? newest;
@@ -148,7 +148,7 @@ export class ObjectTable {
     }
   }
 
-  /** Gives up the history up to `revision`, that one included. */
+  /** Discards the history up to and including `revision`. */
   #forget(revision: number): void {
     if (revision < this.compactedRevision) return;
     this.#count(this.compactedRevision, revision, -1);
@@ -162,7 +162,7 @@ export class ObjectTable {
   }
 }
 
-/** Of one write: its entry, and its place in it. */
+/** Locates a write by its entry and its position in that entry. */
 interface EntryPosition {
   readonly index: number;
   readonly nth: number;
@@ -177,8 +177,8 @@ function wantedBy(revision: Exclude<ObjectPrecondition, null>): string {
 }
 
 /**
- * The uid of an object that the put at position `nth` of the entry at `index` creates: the same on every node, of no other
- * object in this log, and because of the time hardly of one in another. A UUID of version 8 (RFC 9562 5.8) over SHA-256.
+ * Returns the uid for an object created by write `nth` of the entry at `index`: a version 8 UUID (RFC 9562 5.8) based on SHA-256.
+ * The uid is deterministic and unique within this log. The timestamp makes a collision with another log unlikely.
  */
 function createObjectUid(index: number, nth: number, timeMs: number): string {
   const bytes = Buffer.from(hash("sha256", `object ${index} ${nth} ${timeMs}`).slice(0, 32), "hex");

@@ -4,12 +4,12 @@ import { StatementError } from "../data/statement-error.ts";
 import type { SqliteConnection } from "../engine/sqlite-connection.ts";
 import { readKv, revisionQuery } from "./mvcc-store.ts";
 
-/** Half of what the MVCC store can count to. */
+/** Half of the largest revision that the MVCC store supports. */
 const REVISION_MAX = 2 ** 42;
 
 /**
- * The key space in a backup: the present keys and the leases, without the history. Backups outlive releases, so these tables never change.
- * `_trivet_etcd` has one row. Its `has_sql` is 0 if the backup was made without the user's tables.
+ * A backup holds the current keys and leases, but no history. Backups outlive releases, so these tables must never change.
+ * `_trivet_etcd` has one row, whose `has_sql` is 0 if the backup omits the user's tables.
  */
 const TABLES = {
   _trivet_etcd: [`revision INTEGER CHECK (revision BETWEEN 1 AND ${REVISION_MAX})`, "has_sql INTEGER"],
@@ -26,7 +26,7 @@ const TABLES = {
 type Table = keyof typeof TABLES;
 const NAMES = Object.keys(TABLES) as readonly Table[];
 
-/** A condition on the rows of `sqlite_schema`. */
+/** An SQL condition that selects these tables in `sqlite_schema`. */
 export const IS_SAVED_TABLE = `name IN (${NAMES.map((name) => `'${name}'`)})`;
 
 const IS_CONSISTENT = `SELECT count(*) = 1 AND NOT EXISTS (SELECT 1 FROM _trivet_etcd_keys
@@ -37,7 +37,7 @@ const IS_CONSISTENT = `SELECT count(*) = 1 AND NOT EXISTS (SELECT 1 FROM _trivet
 export function saveKeySpace(backup: SqliteConnection, source: SqliteConnection, hasSql: boolean): void {
   const queries: Record<Table, string> = {
     _trivet_etcd: `SELECT (${revisionQuery("kv")}), 0`,
-    // A lease that has ended, and still has keys, comes back for one second.
+    // An expired lease that still has keys is restored with a TTL of one second.
     _trivet_etcd_leases: "SELECT id, max(ttl, 1) FROM _trivet_lease",
     _trivet_etcd_keys: "SELECT key, revision, created, version, lease, value FROM _trivet_kv ORDER BY key",
   };
@@ -49,7 +49,7 @@ export function hasSavedKeySpace(backup: SqliteConnection): boolean {
   return backup.readValue(`SELECT 1 FROM sqlite_schema WHERE ${IS_SAVED_TABLE}`) !== undefined;
 }
 
-/** Reads the key space of a backup. Everything throws `SqliteError`. */
+/** Reads the key space of a backup. Every method may throw `SqliteError`. */
 export class SavedKeySpace {
   readonly #backup: SqliteConnection;
 
@@ -65,7 +65,7 @@ export class SavedKeySpace {
     return this.#backup.readValue("SELECT has_sql FROM _trivet_etcd") !== 0;
   }
 
-  /** Copies it into an empty database, and checks every row: anybody may have edited the file. Also throws `StatementError`. */
+  /** Copies the key space into an empty database. Validates every row, because the file may have been edited. Throws `StatementError`. */
   copyTo(target: SqliteConnection): void {
     fill(target, this.#backup, selectAll);
     if (target.readValue(IS_CONSISTENT) === 1) return;
