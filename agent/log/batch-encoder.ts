@@ -1,11 +1,11 @@
 import { frameOfRecord, type LogRecord } from "./log-record.ts";
 import { type FrameContent, frameBytes, writeFrame } from "./record-frame.ts";
 
-/** A record whose payload is encoded already, so that its size is known. */
+/** A record with its payload already encoded, so that its size is known. */
 export interface EncodedRecord {
   readonly record: LogRecord;
   readonly frame: FrameContent;
-  /** On disk, with header and padding. */
+  /** The size on disk, including the header and padding. */
   readonly bytes: number;
 }
 
@@ -14,18 +14,18 @@ export function encodeRecord(record: LogRecord): EncodedRecord {
   return { record, frame, bytes: frameBytes(frame.payload.length) };
 }
 
-/** Gathers the records of a batch into one piece of memory, which it uses again for the next batch. */
+/** Encodes the records of a batch into one buffer, which is reused for the next batch. */
 export class BatchEncoder {
   readonly #keepBytes: number;
   #buffer: Buffer;
 
-  /** Keeps up to `keepBytes` between batches; a larger batch gets memory of its own. */
+  /** Retains a buffer of up to `keepBytes`. A larger batch gets a temporary buffer. */
   constructor(keepBytes: number) {
     this.#keepBytes = keepBytes;
     this.#buffer = Buffer.allocUnsafeSlow(16 * 1024);
   }
 
-  /** The bytes of the batch. Valid until the next call. */
+  /** The returned bytes are valid until the next call. */
   encode(
     records: readonly EncodedRecord[],
     { segment, sequence }: { readonly segment: number; readonly sequence: number },

@@ -8,17 +8,17 @@ import {
 } from "./record-frame.ts";
 
 interface PlacedFrame {
-  /** In the segment, bytes. */
+  /** The byte offset in the segment. */
   readonly offset: number;
   readonly header: FrameHeader;
 }
 
 export interface SoundFrame extends PlacedFrame {
-  /** In place: valid as long as the image is. */
+  /** A view into the segment image, not a copy. */
   readonly payload: Buffer;
 }
 
-/** All records of one batch, each of them sound. */
+/** A complete batch whose records all have valid checksums. */
 export interface SoundBatch {
   readonly kind: "batch";
   readonly sequence: number;
@@ -29,12 +29,12 @@ export interface SoundBatch {
 
 interface NoBatch {
   readonly kind: "none";
-  /** Where it went wrong, and how. */
+  /** The offset at which reading failed. `found` describes the problem. */
   readonly offset: number;
   readonly found: string;
 }
 
-/** The batch that begins at `offset` of the image of a segment file. */
+/** Reads the batch that starts at `offset` in the image of a segment file. */
 export function readBatch(image: Buffer, segment: number, offset: number): SoundBatch | NoBatch {
   const frames: SoundFrame[] = [];
   for (let at = offset; ; ) {
@@ -54,15 +54,15 @@ export function readBatch(image: Buffer, segment: number, offset: number): Sound
 }
 
 /**
- * Every sound header from `offset` on, whatever lies between them. Only headers count: they carry the sequence of their
- * batch, which is what there is to know about a record that is out of place.
+ * Yields every valid header from `offset` on, skipping any garbage between them. Payloads are not checked, because recovery needs only the
+ * batch sequence of a stray record.
  */
 export function* findFrames(image: Buffer, segment: number, offset: number): Generator<PlacedFrame> {
   let at = findFrameMagic(image, alignFrame(offset));
   while (at !== -1) {
     const header = readFrameHeader(image, at, segment);
     if (header !== undefined) yield { offset: at, header };
-    // The inside of a payload is the user's, and may look like anything.
+    // Skip the payload, because user data could resemble a header.
     at = findFrameMagic(image, header === undefined ? at + 1 : at + frameBytes(header.payloadLength));
   }
 }

@@ -12,25 +12,25 @@ import { type LogItem, LogWriter } from "./log-writer.ts";
 import { SegmentPool } from "./segment-pool.ts";
 import { SEGMENT_BYTES_MIN, type SegmentSet } from "./segment-set.ts";
 
-/** Default size of a segment file. The log takes about the retained entries, rounded up, and two more. */
+/** The default size of a segment file. The log uses enough segments for the retained entries, plus about two spare ones. */
 export const SEGMENT_BYTES = 4 * 1024 * 1024;
-/** A group of appends ends before it exceeds this; also the memory that is kept for writing. */
+/** The maximum size of a group commit. It also determines the size of the retained write buffer. */
 const GROUP_BYTES_MAX = 1024 * 1024;
-/** What may wait behind the write that is under way. */
+/** The most data that may be queued while a write is in progress. */
 const QUEUE_BYTES_MAX = 64 * 1024 * 1024;
-/** What one call counts for besides its entries, so that empty ones are bounded too. */
+/** The overhead charged for each call, so that empty calls also count against the queue limit. */
 const ITEM_BYTES = 256;
 /**
- * Kept free at the end of each segment for what a full disk needs (see `LogWriter`): a base, and before it the terms and votes of some
- * hundred elections.
+ * Space reserved at the end of each segment for use on a full disk (see `LogWriter`). It holds the terms and votes of several hundred
+ * elections, followed by a base record.
  */
 const RESERVED_BYTES = 64 * 1024;
 
 interface DurableLogOptions {
-  /** Of its own. */
+  /** A directory that only the log uses. */
   readonly directory: Directory;
   readonly logger: Logger;
-  /** A multiple of 8, at least 4096; for the files made from now on. */
+  /** Must be a multiple of 8 and at least 4096. Applies only to new files. */
   readonly segmentBytes?: number;
 }
 
@@ -39,22 +39,22 @@ interface OpenedLog {
   readonly recovered: RecoveredLog;
 }
 
-/** A log that was read. Nothing of it has been changed. */
+/** A log that has been read but not modified. */
 export interface UnopenedLog {
   readonly content: LogContent;
-  /** It was closed in good order: where nothing written since is lost altogether, its end is all there. */
+  /** True if the log ends with a clean close. Its tail is then complete, unless later writes were lost without a trace. */
   readonly wasClosed: boolean;
-  /** Mends what the last process left unfinished. To be called once at most, while the directory is as it was read. */
+  /** Repairs the remains of the previous process and opens the log. Call this at most once, and before the directory changes. */
   readonly open: () => Promise<OpenedLog>;
 }
 
 /**
- * The entries and the hard state of one member, durable: what `append()` and `compact()` have resolved survives kill -9
- * and power loss, and is either found whole at the next start or found to be damaged.
- *
- * Errors: `log-failed` (a write or sync failed; every later call rejects, the owner exits), `log-full` (no space for a
- * new segment; nothing of the call was written, nor of those behind it, and later ones may succeed), `log-busy` (too
- * much waits), `log-closed`. Calls that break the rules of Raft are bugs: `InvariantError`.
+ * Durably stores one member's entries and hard state. Once `append()` or `compact()` resolves, the data survives kill -9 and power loss.
+ * The next start either finds it intact or detects the corruption. A call that violates Raft's rules throws `InvariantError`. Other errors:
+ * - `log-failed`: a write or sync failed. Every later call rejects, and the owner must exit.
+ * - `log-full`: there is no space for a new segment. Neither this call nor those queued after it were written, but new calls may succeed.
+ * - `log-busy`: the queue is full.
+ * - `log-closed`: the log has been closed.
  */
 export class DurableLog {
   readonly #writer: LogWriter;
@@ -62,7 +62,7 @@ export class DurableLog {
   readonly #segments: SegmentSet;
   readonly #pool: SegmentPool;
   readonly #state: LogState;
-  /** As the last call left it: ahead of the disk while something is under way. */
+  /** The hard state after the latest call. It is ahead of the disk while a write is pending. */
   #hardState: HardState;
   #closing: Promise<void> | undefined;
 
@@ -82,16 +82,17 @@ export class DurableLog {
       groupBytesMax: GROUP_BYTES_MAX,
       queueBytesMax: QUEUE_BYTES_MAX,
       onFailed: () => {
-        // What was not written is not known: it must not go out with a later batch, nor pass for written.
+        // Discard the unwritten hard state, so that it is neither included in a later batch nor assumed to be durable.
         this.#hardState = this.#state.hardState;
       },
     });
   }
 
   /**
-   * Reads the log, or makes an empty one. What it returns is durable, also if the process before died between a write
-   * and its sync. `log-corrupt`: something durable is damaged or missing, nothing was changed; `log-version`: another
-   * version of Trivet wrote it; `log-full`, `log-failed`: the disk.
+   * Opens the log, or creates an empty one. The returned content is durable, even if the previous process died between a write and its
+   * sync.
+   * Rejects with `log-corrupt` if durable data is damaged or missing (nothing is changed), `log-version` if the format differs, and
+   * `log-full` or `log-failed` on a disk error.
    */
   static async open(options: DurableLogOptions): Promise<OpenedLog> {
     const { open } = await DurableLog.read(options);
@@ -99,8 +100,8 @@ export class DurableLog {
   }
 
   /**
-   * The first half of `open`: for who knows more of the log than the log does. It may have lost its end, which opening it would cut
-   * for good.
+   * The read-only first half of `open`. It lets a caller with outside knowledge check whether the log has lost its tail, before opening the
+   * log makes that loss permanent.
    */
   static async read(options: DurableLogOptions): Promise<UnopenedLog> {
     const { directory, segmentBytes = SEGMENT_BYTES } = options;
@@ -160,28 +161,26 @@ export class DurableLog {
     }
   }
 
-  /** Files of the log, those that wait to be used or removed included. */
+  /** The number of segment files, including spare and obsolete ones. */
   get segments(): number {
     return this.#segments.count + this.#pool.count;
   }
 
-  /** Space that they take. */
+  /** The total size of those files. */
   get bytes(): number {
     return this.#segments.bytes + this.#pool.bytes;
   }
 
   /**
-   * Resolves when the batch is durable, all of it at once; earlier calls have resolved by then. Calls that come while
-   * a sync is under way share the next one. With a base, the segments without any needed entry are removed or put by after that.
-   *
-   * A batch that changes nothing but `commit` is not worth a sync: it goes out with the next batch that is, and
-   * resolves when the calls before it have.
+   * Writes the batch atomically and resolves once it is durable. Calls resolve in order, and those made during a sync share the next one.
+   * If the batch has a base, obsolete segments are removed or recycled afterwards.
+   * A batch that changes only `commit` is not worth a sync. It resolves when the earlier calls do, and is written with the next batch.
    */
   async append(batch: LogBatch): Promise<void> {
     this.#checkOpen();
     const { base = null, entries, hardState = this.#hardState } = batch;
     const now = this.#hardState;
-    // Whether `commit` is behind the last entry shows when the entries before it are written.
+    // `commit` is checked against the last entry later, when the entries are written.
     const violation = hardStateViolation(now, hardState, Number.POSITIVE_INFINITY);
     invariant(violation === undefined, `A hard state cannot go into the log: ${violation}`);
     const isHint =
@@ -190,13 +189,13 @@ export class DurableLog {
     if (!isHint) this.#group.checkRoom(bytesOf(records) + ITEM_BYTES);
     this.#hardState = hardState;
     await (isHint ? this.#group.afterLast() : this.#submit(records, base ?? undefined));
-    // Not waited for: what is durable behind this call would have to wait with it.
+    // Reclaim in the background, because waiting here would delay later calls that are already durable.
     if (base !== null) this.#reclaim();
   }
 
   /**
-   * Appends nothing but a base: term, vote and what is behind it stay. The little room that it needs is kept for it. Resolves when the
-   * segments without any needed entry are removed or put by, too.
+   * Appends only a base, keeping the term, the vote and all later entries. Works on a full disk, because space is reserved for it.
+   * Resolves once the obsolete segments have also been removed or recycled.
    */
   async compact(base: LogPosition): Promise<void> {
     const commit = Math.max(this.#hardState.commit, base.index);
@@ -204,9 +203,7 @@ export class DurableLog {
     await this.#pool.settle();
   }
 
-  /**
-   * Writes what waits, and that the log was closed in good order, which it goes without on a full disk; releases the files. Idempotent.
-   */
+  /** Flushes pending writes, records a clean close unless the disk is full, and releases the files. Idempotent. */
   close(): Promise<void> {
     this.#closing ??= this.#close();
     return this.#closing;
@@ -217,7 +214,7 @@ export class DurableLog {
       if (this.#writer.failure === undefined)
         await this.#submit([encodeRecord({ kind: "closed" })], undefined);
     } catch (error) {
-      // Then it looks as after a crash, and that is all.
+      // Without the record, the next start simply recovers as it would after a crash.
       if (!isTrivetError(error, "log-full")) throw error;
     } finally {
       await this.#pool.settle();

@@ -8,10 +8,8 @@ interface Waiting<T> {
 }
 
 /**
- * A queue in front of something slow that takes many items as easily as one: while it works, the next items gather and
- * go out together, in order.
- *
- * If one group fails, all that wait behind it fail with it: they build on it.
+ * Batches items for a slow operation whose cost barely depends on their number. Items that arrive during a commit form the next group, in
+ * order. If a group fails, all queued items fail too, because they depend on it.
  */
 export class GroupCommit<T> {
   readonly #commit: (items: readonly T[]) => Promise<void>;
@@ -20,18 +18,18 @@ export class GroupCommit<T> {
   readonly #onFailed: () => void;
   #queue: Waiting<T>[] = [];
   #queuedBytes = 0;
-  /** Something was turned away: so is all that comes behind it, until what waits has gone out. */
+  /** Set once an item is rejected. All later items are then rejected too, until the queue has drained. */
   #isFull = false;
   #last: Promise<void> | undefined;
   #running: Promise<void> | undefined;
 
-  /** `commit` is never called again before it has settled. */
+  /** Calls to `commit` never overlap. */
   constructor(options: {
     readonly commit: (items: readonly T[]) => Promise<void>;
-    /** A group ends before it exceeds this, unless one item alone does. */
+    /** The maximum size of a group. A larger item forms a group of its own. */
     readonly groupBytesMax: number;
     readonly queueBytesMax: number;
-    /** A group has failed and nothing waits any more: what was submitted is void. Called before it is rejected. */
+    /** Called after a group has failed and the queue has been dropped, but before the promises are rejected. */
     readonly onFailed: () => void;
   }) {
     this.#commit = options.commit;
@@ -40,7 +38,7 @@ export class GroupCommit<T> {
     this.#onFailed = options.onFailed;
   }
 
-  /** Throws `log-busy` if too much waits for an item of `bytes` to be taken now: what comes later must not get ahead of it. */
+  /** Throws `log-busy` if `bytes` do not fit in the queue. It keeps throwing until the queue drains, so that no later item overtakes. */
   checkRoom(bytes: number): void {
     if (this.#queue.length === 0) this.#isFull = false;
     else this.#isFull ||= this.#queuedBytes + bytes > this.#queueBytesMax;
@@ -49,7 +47,7 @@ export class GroupCommit<T> {
     throw new TrivetError("log-busy", `The Raft log's write queue is full: ${state}. Try again later.`);
   }
 
-  /** Settles as the group does that the item goes out with. */
+  /** Settles with the outcome of the item's group. */
   submit(item: T, bytes: number): Promise<void> {
     this.#last = new Promise((resolve, reject) => {
       this.#queue.push({ item, bytes, resolve, reject });
@@ -59,13 +57,13 @@ export class GroupCommit<T> {
     return this.#last;
   }
 
-  /** Settles as the last item that was submitted; resolved if nothing waits. */
+  /** Settles with the last submitted item, or resolves immediately if nothing is pending. */
   afterLast(): Promise<void> {
     return this.#last ?? Promise.resolve();
   }
 
   async #run(): Promise<void> {
-    // What is submitted in the same turn goes out together.
+    // Yield once, so that items submitted in the same tick join the same group.
     await Promise.resolve();
     while (this.#queue.length > 0) {
       const group = this.#takeGroup();

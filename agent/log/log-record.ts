@@ -3,13 +3,10 @@ import { invariant } from "../platform/invariant.ts";
 import type { Configuration, Entry, HardState, LogPosition } from "../raft/types.ts";
 import { type FrameContent, readUint53, writeUint53 } from "./record-frame.ts";
 
-/** The version of everything in this folder that reaches the disk. */
+/** The version of the log's on-disk format. */
 export const LOG_FORMAT = 2;
 
-/**
- * What the stream says, record by record. An entry whose index is not behind the last one replaces it and all that
- * follow it.
- */
+/** One record in the log's stream. An entry with an existing index replaces that entry and all later ones. */
 export type LogRecord = Entry | HardStateRecord | BaseRecord | SegmentRecord | ClosedRecord;
 
 interface HardStateRecord {
@@ -17,30 +14,29 @@ interface HardStateRecord {
   readonly hardState: HardState;
 }
 
-/** Entries up to `base` are not needed any more; after a `reset` none of the later ones either (a snapshot came). */
+/** Entries up to `base` are obsolete. A `reset`, which follows a snapshot install, discards all later entries too. */
 interface BaseRecord {
   readonly kind: "base" | "reset";
   readonly base: LogPosition;
 }
 
 /**
- * The first record of every segment, part of the first batch in it: all that the stream has said before, but for the
- * entries, so that older segments can be removed. The header and the first 8 bytes of its payload (format, number)
- * stay as they are in all versions of the format.
+ * The first record in every segment, written with its first batch. It repeats all state except the entries, so that older segments can be
+ * removed. Its frame header and first 8 payload bytes (format and number) must stay the same in every version of the format.
  */
 export interface SegmentRecord {
   readonly kind: "segment";
   readonly format: number;
   readonly number: number;
-  /** Size of its file, which never shrinks. */
+  /** The size of the segment file, which never shrinks. */
   readonly bytes: number;
-  /** The last entry so far. */
+  /** The last entry before this segment. */
   readonly last: LogPosition;
   readonly base: LogPosition;
   readonly hardState: HardState;
 }
 
-/** The log was closed in good order: everything before it was durable. */
+/** Marks a clean close. Everything before it was durable. */
 interface ClosedRecord {
   readonly kind: "closed";
 }
@@ -60,7 +56,7 @@ const KIND_OF_TYPE: ReadonlyMap<number, LogRecord["kind"]> = new Map(
   (Object.keys(TYPES) as LogRecord["kind"][]).map((kind) => [TYPES[kind], kind]),
 );
 
-/** Raft messages and the store's membership record hold a configuration in the same form. */
+/** Raft messages and the store's membership record use this codec too. */
 export const CONFIGURATION = struct<Configuration>({
   voters: list(text),
   outgoing: list(text),
@@ -68,12 +64,12 @@ export const CONFIGURATION = struct<Configuration>({
 });
 
 const EMPTY = new Uint8Array(0);
-/** Payload of a segment's head without the vote. */
+/** The size of a segment record's payload, excluding the vote. */
 export const SEGMENT_FIXED_BYTES = 48;
-/** Longest id of a member that a vote may name, in UTF-8. */
+/** The longest member id that a vote can hold, in UTF-8 bytes. */
 export const VOTE_BYTES_MAX = 256;
 
-/** How a record looks in a frame. A command's payload is the command itself, not a copy. */
+/** Converts a record to a frame. A command's payload is not copied. */
 export function frameOfRecord(record: LogRecord): FrameContent {
   const type = TYPES[record.kind];
   switch (record.kind) {
@@ -102,7 +98,7 @@ export function frameOfRecord(record: LogRecord): FrameContent {
   }
 }
 
-/** The record in a sound frame; undefined if its content makes no sense. Copies what it keeps of the payload. */
+/** Decodes a frame whose checksums are valid. Returns undefined if the content is invalid. The record shares no memory with the frame. */
 export function recordOfFrame(frame: FrameContent & { readonly payload: Buffer }): LogRecord | undefined {
   const kind = KIND_OF_TYPE.get(frame.type);
   const { index, term, payload } = frame;
@@ -129,7 +125,7 @@ export function recordOfFrame(frame: FrameContent & { readonly payload: Buffer }
   }
 }
 
-/** An empty payload is no vote. */
+/** An empty payload means no vote. */
 function encodeVote(vote: string | null): Uint8Array {
   invariant(vote !== "", "A vote for a member without an id");
   const payload = vote === null ? EMPTY : Buffer.from(vote, "utf8");
@@ -159,7 +155,7 @@ function decodeSegment(last: LogPosition, payload: Buffer): SegmentRecord | unde
   const format = payload.readUInt32LE(0);
   const number = payload.readUInt32LE(4);
   const none = { index: 0, term: 0 };
-  // Of another format only these two fields are known.
+  // In another format, only `format` and `number` can be interpreted.
   if (format !== LOG_FORMAT || payload.length < SEGMENT_FIXED_BYTES) {
     return {
       kind: "segment",

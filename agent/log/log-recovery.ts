@@ -18,75 +18,72 @@ import type { OpenSegment } from "./segment-pool.ts";
 import { SEGMENT_BYTES_MIN, type Segment, SegmentSet } from "./segment-set.ts";
 
 /**
- * Reads the log at start, changes nothing, and tells a torn tail from damage.
+ * Recovery reads the log at startup without modifying it, and distinguishes a torn tail from corruption. It relies on these guarantees:
  *
- * What the writer guarantees:
- *  W1  Batches carry the sequences 1, 2, 3, ... A batch is one write, whole in one segment.
- *  W2  Batch n + 1 is written only after the sync of batch n has succeeded. So whatever shows that batch n + 1 was ever
- *      begun proves that all of batch n was durable, whether or not it was acknowledged yet.
- *  W3  A segment begins with a head that repeats the state, in the first batch written to it. It gets its number only
- *      when its file is whole and durable, and the numbers become durable in their order: so a missing number is
- *      damage, unless the segments before the gap are not needed any more and were being removed. The head says how long
- *      the file was then, and it never shrinks: so a shorter one is damage too.
- *  W4  What the start cuts it wipes durably before anything is written: at any time at most one incomplete batch is on
- *      the disk, and its sequence is the next one. Where the disk fails to take that, the kernel may not know it; so
- *      what was wiped shows, and the next start wipes it again.
- *  W5  No header validates in a segment of another number. What is left in a file that is used again is as good as zeros.
- *  W6  An overwritten sector has the old or the new content after a power cut; sectors that were not written are left
- *      alone (what SQLite calls powersafe overwrite).
+ * - W1: Batches are numbered 1, 2, 3, ... Each batch is a single write within a single segment.
+ * - W2: Batch n + 1 is written only after batch n has been synced. Any trace of batch n + 1 therefore proves that all of batch n was
+ *   durable, whether or not it was acknowledged.
+ * - W3: A segment's first batch starts with a record that repeats the state. A file gets its number only once it is complete and durable,
+ *   and numbers become durable in order. A missing number is therefore corruption, unless the segments before the gap were obsolete and
+ *   being removed. The first record also holds the file's size, which never shrinks, so a shorter file is corruption too.
+ * - W4: Recovery durably wipes a torn batch before any new write. The disk therefore holds at most one incomplete batch, which has the next
+ *   sequence number. A wipe can fail without the kernel knowing, so it leaves a recognizable pattern that the next start wipes again.
+ * - W5: A header is valid only in the segment number that it was written for. Old data in a recycled file is equivalent to zeros.
+ * - W6: After a power cut, an overwritten sector has its old or its new content, and other sectors are unchanged (SQLite calls this
+ *   powersafe overwrite).
  *
- * So let batch n be the last of an unbroken series of complete batches, and look at every header behind it, in the
- * rest of its segment and in all later ones, whatever stands in between (a lost header leaves no length to follow):
- *  - none: the log ends there. Files of higher numbers were prepared and never used.
- *  - only of batch n + 1: a torn tail, nothing of it was ever acknowledged. It is to be cut. This covers a tear in the
- *    middle with later sectors present, a tear in the first batch of a segment, and a crash during an earlier cut.
- *  - of any later batch: batch n + 1 was durable by W2 and is damaged. By W4, neither can an older one be there.
+ * Let batch n end the unbroken series of complete batches. Recovery searches the rest of its segment and all later segments for headers, at
+ * every offset because a lost header leaves no length to follow. There are three cases:
  *
- * What cannot be told apart: damage to the last batch of all from a torn one, and the loss of every header behind some
- * batch (a disk that has gone back in time) from a log that ends there. No log can by itself (Alagappan et al.,
- * Protocol-Aware Recovery, FAST 2018); only the databases, where they are further, tell of it (`assertOneHistory`). A log that is closed in good
- * order ends with a batch that says only that, so the batch before it is not the last one. And a torn batch that lost the
- * header of a payload is searched inside that payload: a copy of a segment in there could be taken for damage, never for
- * content.
+ * - There are no headers. The log ends at batch n, and any later files were preallocated but never used.
+ * - All headers belong to batch n + 1. This is a torn tail that was never acknowledged, and it is wiped. The case covers a tear in the
+ *   middle with later sectors present, a tear in a segment's first batch, and a crash during an earlier wipe.
+ * - A header belongs to a later batch. By W2, batch n + 1 was durable, so it is corrupt. By W4, an older batch here is also corruption.
+ *
+ * No log can detect two faults by itself (Alagappan et al., Protocol-Aware Recovery, FAST 2018). Corruption of the very last batch looks
+ * like a torn write, and a disk that loses all batches after some point looks like a shorter log. Only the databases can reveal these, if
+ * they are ahead of the log (`assertOneHistory`). A clean close appends a batch of its own, so that the last real batch is protected.
+ * If a torn batch has lost a header, its payload is searched too. A copy of a segment inside that payload could be mistaken for corruption,
+ * but never for valid entries.
  */
 export interface FoundLog {
-  /** Undefined if no batch was ever completed: a log that is new, or whose making was cut short. */
+  /** Undefined if no batch was ever completed, because the log is new or its creation was interrupted. */
   readonly state: LogState | undefined;
   readonly entries: readonly Entry[];
-  /** It was closed in good order, and nothing shows that it was written to since. */
+  /** True if the log ends with a clean close and shows no trace of a later write. */
   readonly isClosed: boolean;
   readonly segments: SegmentSet;
   readonly tail: LogTail | undefined;
   readonly torn: TornBatch | undefined;
-  /** What an earlier start has wiped behind the last complete batch. */
+  /** The ranges after the last complete batch that an earlier start wiped. */
   readonly wiped: readonly TornBatch[];
-  /** Files with a higher number than all that are in use, in order: nothing in them counts. */
+  /** The spare segments after the last one in use, in order. Their contents are ignored. */
   readonly prepared: readonly Segment[];
-  /** Files that are no part of the log (any more). */
+  /** Files that do not belong to the log and can be removed. */
   readonly leftovers: readonly string[];
 }
 
-/** The last complete batch, which the next one follows. */
+/** The last complete batch. The next batch is appended after it. */
 interface LogTail {
   readonly segment: Segment;
   readonly sequence: number;
   readonly offset: number;
   readonly end: number;
-  /** Of the whole segment, as it was read. */
+  /** The contents of the whole segment. */
   readonly image: Buffer;
 }
 
-/** Where the remains of an incomplete batch are: nothing that counts is between `from` and `to`. */
+/** The byte range of an incomplete batch. It contains no valid data. */
 interface TornBatch {
   readonly segment: Segment;
   readonly from: number;
   readonly to: number;
 }
 
-/** What is wiped is full of them: no record begins so, and a file is made of zeros. */
+/** The fill byte for wiped ranges. It differs from the first byte of a record and from the zeros of a new file. */
 const WIPED = 0xff;
 
-/** Throws `log-corrupt`, or `log-version` for a log of another version of the format. */
+/** Throws `log-corrupt`, or `log-version` if the log has another format. */
 export async function findLog(directory: Directory): Promise<FoundLog> {
   const names = await directory.list();
   const { run, leftovers } = lastRun(names);
@@ -105,10 +102,10 @@ class Reading {
   readonly #first: number;
   #tail: LogTail | undefined;
   #torn: TornBatch | undefined;
-  /** Behind the last complete batch. */
+  /** The wiped ranges after the last complete batch. */
   #wiped: TornBatch[] = [];
   #unused: Segment[] = [];
-  /** What stood where the batches of the last segment ended. */
+  /** Describes the data at which the most recent segment's batches ended, for error messages. */
   #ended = "a different batch";
 
   constructor(firstSegment: number) {
@@ -155,7 +152,7 @@ class Reading {
     };
   }
 
-  /** Looks behind the last complete batch of a segment, which ends at `end`. */
+  /** Checks the headers after a segment's last complete batch, which ends at `end`. */
   #judgeRest(image: Buffer, segment: Segment, end: number): void {
     for (const { offset, header } of findFrames(image, segment.number, end)) {
       const isElsewhere = this.#torn !== undefined && this.#torn.segment !== segment;
@@ -174,7 +171,7 @@ class Reading {
     if (to > end) this.#wiped.push({ segment, from: end, to });
   }
 
-  /** A used segment follows: everything before it was used, and nothing before it is torn. */
+  /** Throws if an unused or torn segment precedes `segment`, which is in use. */
   #checkUnused(segment: Segment): void {
     const hole = this.#unused[0] ?? this.#torn?.segment;
     if (hole === undefined) return;
@@ -183,13 +180,13 @@ class Reading {
     throw logCorrupt(segmentName(hole.number), found);
   }
 
-  /** A log whose first segments were removed begins with any batch, a complete one. */
+  /** If the oldest segments were removed, the log may start with any sequence number. */
   #isNext(sequence: number): boolean {
     if (this.#tail !== undefined) return sequence === this.#tail.sequence + 1;
     return this.#first === 1 ? sequence === 1 : true;
   }
 
-  /** The next batch is not where it must be, `found` is, and batch `sequence` stands at `offset` of `segment`. */
+  /** Builds the error for a missing batch. `found` describes the data in its place, and the other arguments locate a stray batch. */
   #outOfPlace(sequence: number, segment: Segment, offset: number, found: string): Error {
     const { number, end, expected } = this.#tail
       ? { number: this.#tail.segment.number, end: this.#tail.end, expected: this.#tail.sequence + 1 }
@@ -203,7 +200,7 @@ class Reading {
   }
 }
 
-/** Also of a segment whose first batch is torn: the record that says how long its file is comes first in it. */
+/** Throws if the file is truncated. This works even if the first batch is torn, because the size is in that batch's first record. */
 function assertWhole(image: Buffer, { number, bytes }: Segment): void {
   const header = readFrameHeader(image, 0, number);
   const payload = header && readFramePayload(image, 0, header);
@@ -216,7 +213,7 @@ function assertWhole(image: Buffer, { number, bytes }: Segment): void {
   );
 }
 
-/** The segments of the highest numbers without a gap; what is before a gap was being removed (W3). */
+/** Returns the last run of consecutive segment numbers. Segments before a gap were being removed (W3). */
 function lastRun(names: readonly string[]): {
   readonly run: readonly number[];
   readonly leftovers: readonly string[];
@@ -247,8 +244,8 @@ async function readSegment(directory: Directory, number: number): Promise<Buffer
 }
 
 /**
- * Brings the disk to what was found, before anything is written or said because of it. Every step can be cut short and
- * is taken again at the next start.
+ * Makes the disk match the recovered state. This must finish before the node writes or sends anything based on that state.
+ * Every step is safe to interrupt, because the next start repeats it.
  */
 export async function mendLog(
   directory: Directory,
@@ -270,7 +267,7 @@ export async function mendLog(
   return { tail: found.tail && (await confirm(directory, found.tail)), tornBytes };
 }
 
-/** Overwrites the remains of a torn batch: behind newer batches they would look like damage. */
+/** Overwrites the remains of a torn batch, which would be mistaken for corruption once newer batches precede them. */
 async function cut(directory: Directory, logger: Logger, torn: TornBatch): Promise<number> {
   const { segment, from, to } = torn;
   const bytes = to - from;
@@ -295,9 +292,8 @@ async function wipe(directory: Directory, { segment, from, to }: TornBatch): Pro
 }
 
 /**
- * Writes the last batch again and syncs it. The process before may have died between its write and its sync, or of a
- * failed sync, after which the kernel takes pages for clean that never reached the disk: the batch can be read now and
- * be gone after a power cut.
+ * Rewrites and syncs the last batch, which may be readable without being durable. The previous process may have died before its sync, or
+ * after a failed sync, when the kernel marks pages as clean although they never reached the disk.
  */
 async function confirm(
   directory: Directory,

@@ -7,17 +7,17 @@ import { logCorrupt, segmentName } from "./log-types.ts";
 import type { Segment, SegmentSet } from "./segment-set.ts";
 
 /**
- * Follows the stream, batch by batch, and keeps what it says: the state, and the entries behind the base. It may begin
- * with any segment; whether what came before was needed is known at the end (`finish()`).
+ * Replays batches to rebuild the state and the entries after the base. Replay may start at any segment, and `finish()` verifies that no
+ * earlier segment was needed.
  */
 export class LogReplay {
   readonly #segments: SegmentSet;
   #state: LogState | undefined;
   #isClosed = false;
-  /** Without a gap; `#entries[0]` may stand at or before the base until `finish()`. */
+  /** Consecutive entries. Until `finish()`, they may start at or before the base. */
   #entries: Entry[] = [];
 
-  /** Notes in `segments` what is in which. */
+  /** Records in `segments` which entries each segment holds. */
   constructor(segments: SegmentSet) {
     this.#segments = segments;
   }
@@ -26,12 +26,12 @@ export class LogReplay {
     return this.#state;
   }
 
-  /** The last record is that the log was closed in good order. */
+  /** True if the last record marks a clean close. */
   get isClosed(): boolean {
     return this.#isClosed;
   }
 
-  /** Takes the next batch of the stream; `isFirst` if it is the first one in its segment. */
+  /** Replays the next batch. `isFirst` is true for the first batch of a segment. */
   take(batch: SoundBatch, segment: Segment, isFirst: boolean): void {
     for (const frame of batch.frames) {
       const place: Place = { segment: segment.number, offset: frame.offset };
@@ -46,7 +46,7 @@ export class LogReplay {
     }
   }
 
-  /** The entries behind the base, all of them. */
+  /** Returns all entries after the base. Throws `log-corrupt` if some are missing. */
   finish(firstSegment: number): readonly Entry[] {
     const state = this.#state;
     if (state === undefined) return [];

@@ -3,23 +3,22 @@ import type { HardState, LogPosition } from "../raft/types.ts";
 import { LOG_FORMAT, type LogRecord, type SegmentRecord } from "./log-record.ts";
 import type { Segment } from "./segment-set.ts";
 
-/** Entries of one term, from the index `from` up to the next run or the last entry. */
+/** A run of entries with the same term, from index `from` up to the next run or the last entry. */
 interface TermRun {
   readonly from: number;
   readonly term: number;
 }
 
 /**
- * What the stream of records has said so far, but for what is in the entries. The writer and the replay go through
- * the same rules: what the one may never write, the other takes for damage.
- *
- * base.index <= last.index, base.index <= commit <= last.index; terms never fall along the log.
+ * The state that the records so far describe, without the contents of the entries. The writer and the replay share these rules, so the
+ * replay treats any record that the writer could not have written as corruption.
+ * Invariants: base.index <= commit <= last.index, and terms never decrease along the log.
  */
 export class LogState {
   #base: LogPosition;
   #last: LogPosition;
   #hardState: HardState;
-  /** Ascending, without two neighbours of one term; may begin behind the base after a start in mid-stream. */
+  /** In ascending order, with different terms in adjacent runs. May start after the base if the replay began mid-stream. */
   #runs: TermRun[];
 
   constructor(from: Pick<SegmentRecord, "base" | "last" | "hardState">) {
@@ -33,7 +32,7 @@ export class LogState {
     return this.#base;
   }
 
-  /** The last entry; the base if there is none. */
+  /** The last entry, or the base if there are no entries. */
   get last(): LogPosition {
     return this.#last;
   }
@@ -42,20 +41,20 @@ export class LogState {
     return this.#hardState;
   }
 
-  /** The term of a kept entry or of the base; undefined for any other index. */
+  /** Returns the term of a retained entry or of the base, and undefined for any other index. */
   termAt(index: number): number | undefined {
     if (index === this.#base.index) return this.#base.term;
     if (index < this.#base.index || index > this.#last.index) return undefined;
     return this.#runs.findLast((run) => run.from <= index)?.term;
   }
 
-  /** What a segment that begins here has to repeat. */
+  /** Returns the record that starts a new segment at this point. */
   segmentRecord({ number, bytes }: Segment): SegmentRecord {
     const { base, last, hardState } = this;
     return { kind: "segment", format: LOG_FORMAT, number, bytes, base, last, hardState };
   }
 
-  /** Why `record` cannot be the next one; undefined if it can. */
+  /** Returns the reason why `record` cannot come next, or undefined if it can. */
   violation(record: LogRecord): string | undefined {
     switch (record.kind) {
       case "noop":
@@ -78,7 +77,7 @@ export class LogState {
     }
   }
 
-  /** Takes in a record that violates nothing. */
+  /** The record must be valid (see `violation`). */
   apply(record: LogRecord): void {
     const violation = this.violation(record);
     invariant(violation === undefined, `A record cannot go into the log: ${violation}`);
@@ -110,7 +109,7 @@ export class LogState {
 
   #setBase(base: LogPosition): void {
     this.#base = base;
-    // What the state machine holds is committed.
+    // Everything that the state machine has applied is committed.
     this.#hardState = { ...this.#hardState, commit: Math.max(this.#hardState.commit, base.index) };
     const kept = this.#runs.findLastIndex((run) => run.from <= base.index + 1);
     if (kept > 0) this.#runs = this.#runs.slice(kept);
@@ -135,7 +134,7 @@ export class LogState {
   }
 }
 
-/** Why `next` cannot follow `now` in a log that ends with `lastIndex`: Raft figure 2, persistent state. */
+/** Returns the reason why `next` cannot follow `now` in a log that ends at `lastIndex` (Raft figure 2, persistent state). */
 export function hardStateViolation(now: HardState, next: HardState, lastIndex: number): string | undefined {
   if (next.term < now.term) return `the term decreases from ${now.term} to ${next.term}`;
   if (next.term === now.term && now.vote !== null && next.vote !== now.vote) {
@@ -162,7 +161,7 @@ function isSameState(state: LogState, record: SegmentRecord): boolean {
   );
 }
 
-/** Without what belongs to entries from `index` on. */
+/** Removes the runs that start at or after `index`. */
 function cutRuns(runs: TermRun[], index: number): TermRun[] {
   const last = runs.at(-1);
   if (last === undefined || last.from < index) return runs;

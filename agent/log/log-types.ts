@@ -3,38 +3,38 @@ import { InvariantError } from "../platform/invariant.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Entry, HardState, LogPosition } from "../raft/types.ts";
 
-/** Before the first entry. */
+/** The position before the first entry. */
 export const LOG_START: LogPosition = { index: 0, term: 0 };
 
-/** What becomes durable together. */
+/** Changes that become durable atomically. */
 export interface LogBatch {
   /**
-   * Everything up to it is in the state machine, durably: before all else, it is forgotten. Where the log has no entry of its term at
-   * its index, the state machine came as a snapshot (Raft figure 13, step 7): all entries are forgotten. A base that is not ahead of
-   * the present one changes nothing.
+   * The state machine durably holds everything up to this position, so the log drops those entries before it applies the rest of the batch.
+   * If the log has no entry with this index and term, a snapshot was installed and all entries are dropped (Raft figure 13, step 7).
+   * A base that is not ahead of the current one is ignored.
    */
   readonly base?: LogPosition | null;
   readonly hardState?: HardState;
   /**
-   * Without a gap among themselves and behind what is there. If the first one's index is not behind the last entry,
-   * everything from it on is replaced (Raft 5.3: a conflict). May be empty.
+   * Consecutive entries that leave no gap after the existing ones. If the first index already exists, the entries from that index on are
+   * replaced (a conflict, Raft 5.3). May be empty.
    */
   readonly entries: readonly Entry[];
 }
 
-/** What is on the disk. */
+/** The contents of the log on disk. */
 export interface LogContent {
-  /** Before the first kept entry: everything up to it is in the state machine. */
+  /** The position before the first retained entry. The state machine holds everything up to it. */
   readonly base: LogPosition;
-  /** From `base.index + 1`, without a gap. */
+  /** Consecutive entries starting at `base.index + 1`. */
   readonly entries: readonly Entry[];
   /** `commit` is a lower bound, never below `base.index`. */
   readonly hardState: HardState;
 }
 
-/** What a log goes on from. */
+/** The contents of the log after recovery. */
 export interface RecoveredLog extends LogContent {
-  /** Bytes of an incomplete last batch that were cut: the process died before they were acknowledged. */
+  /** The size of the incomplete last batch that was discarded. That batch was never acknowledged. */
   readonly tornBytes: number;
 }
 
@@ -47,8 +47,8 @@ export function logCorrupt(where: string, what: string, cause?: unknown): Trivet
 }
 
 /**
- * The error for what went wrong with the disk `doing` something (a gerund, which begins a sentence): `log-full` if there
- * was no space, else `log-failed`. An error of ours is passed on as it is.
+ * Wraps a disk error as `log-full` if the disk is full, and as `log-failed` otherwise. Trivet's own errors are returned unchanged.
+ * `doing` starts the message, for example "Opening the Raft log".
  */
 export function diskError(doing: string, error: unknown): Error {
   if (error instanceof TrivetError || error instanceof InvariantError) return error;
@@ -59,7 +59,7 @@ export function diskError(doing: string, error: unknown): Error {
   return logFailed(doing, error);
 }
 
-/** A write or sync has failed: what the disk holds is unknown until it is read again. */
+/** A write or sync has failed, so the contents of the disk are unknown until the log is read again. */
 export function logFailed(doing: string, error: unknown): TrivetError {
   const next = "The log is no longer writable. Stop the agent, check the disk, then restart";
   return new TrivetError("log-failed", `${doing} failed: ${messageOf(error)}. ${next}.`, { cause: error });
@@ -67,15 +67,15 @@ export function logFailed(doing: string, error: unknown): TrivetError {
 
 const NAME = /^(\d{10})\.log$/;
 
-/** A segment that is being made: not one yet, whatever is in it. */
+/** The name of a segment file while it is being created. Recovery ignores its contents. */
 export const UNFINISHED_SEGMENT_NAME = "next.tmp";
 
-/** `number` from 1, below 2^32. */
+/** `number` is at least 1 and below 2^32. */
 export function segmentName(number: number): string {
   return `${String(number).padStart(10, "0")}.log`;
 }
 
-/** The number of the segment in this file; undefined if the file is none. */
+/** Returns the segment number in a file name, or undefined if the file is not a segment. */
 export function parseSegmentName(name: string): number | undefined {
   const digits = NAME.exec(name)?.[1];
   return digits === undefined ? undefined : Number(digits);

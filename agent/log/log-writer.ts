@@ -10,22 +10,21 @@ import { frameBytes } from "./record-frame.ts";
 import type { OpenSegment, SegmentPool } from "./segment-pool.ts";
 import type { SegmentSet } from "./segment-set.ts";
 
-/** What is appended to the stream in one piece. */
+/** The data of one append. */
 export interface LogItem {
   readonly records: readonly EncodedRecord[];
-  /** Of the records, on disk. */
+  /** The size of the records on disk. */
   readonly bytes: number;
-  /** The log forgets what is up to here; goes before the records. */
+  /** The log drops the entries up to this position. It is written before the records. */
   readonly base: LogPosition | undefined;
-  /** As it is to be known after this item; written only if it has changed. */
+  /** The hard state after this item. It is written only if it has changed. */
   readonly hardState: HardState;
 }
 
 /**
- * The write end of the stream: one write and one sync for all that it is given at once, in a segment that has room.
- *
- * The end of each segment is kept for what is small and helps when the disk is full. Entries leave it alone and need a new segment
- * instead; and all but a base leave the very last of it alone: that frees segments, however many elections were held before.
+ * Appends to the log, with one write and one sync per group of items.
+ * The end of each segment is reserved for the small records that a node needs on a full disk. Entries never use this reserve, and start a
+ * new segment instead. Only a base may use its last part, so that compaction can free segments after any number of elections.
  */
 export class LogWriter {
   readonly #state: LogState;
@@ -43,11 +42,11 @@ export class LogWriter {
     readonly segments: SegmentSet;
     readonly pool: SegmentPool;
     readonly reservedBytes: number;
-    /** Memory kept between batches. */
+    /** The size of the buffer that is retained between batches. */
     readonly bufferBytes: number;
-    /** Where the next batch goes; undefined if it begins a segment. */
+    /** The position of the next batch, or undefined if it starts a new segment. */
     readonly tail: { readonly segment: OpenSegment; readonly offset: number } | undefined;
-    /** Of the last batch; 0 if there is none. */
+    /** The sequence number of the last batch, or 0 if there is none. */
     readonly sequence: number;
   }) {
     this.#state = options.state;
@@ -60,14 +59,14 @@ export class LogWriter {
     this.#sequence = options.sequence;
   }
 
-  /** Why nothing can be written any more. */
+  /** The error that made the log unwritable, if any. */
   get failure(): Error | undefined {
     return this.#failure;
   }
 
   /**
-   * Makes the items durable, all or none. `log-full`: none was written, a later call may succeed. Anything else: the
-   * end of the log is unknown, every later call rejects.
+   * Makes the items durable atomically. After `log-full`, nothing was written and a later call may succeed. After any other error, the end
+   * of the log is unknown and every later call rejects.
    */
   async commit(items: readonly LogItem[]): Promise<void> {
     if (this.#failure !== undefined) throw this.#failure;
@@ -89,7 +88,7 @@ export class LogWriter {
     }
   }
 
-  /** Nothing may be under way. */
+  /** No `commit` may be in progress. */
   async close(): Promise<void> {
     try {
       await this.#segment?.file.close();
@@ -113,14 +112,14 @@ export class LogWriter {
     return next;
   }
 
-  /** How much must stay free behind them in their segment. */
+  /** Returns the number of bytes that must stay free in the segment after these items. */
   #leftAlone(items: readonly LogItem[]): number {
     if (items.some(hasEntries)) return this.#reservedBytes;
     if (items.some(({ base }) => base !== undefined)) return 0;
     return Math.min(BASE_BATCH_BYTES_MAX, this.#reservedBytes / 2);
   }
 
-  /** In the order of the stream, taken into the state. */
+  /** Returns the records in stream order, and applies them to the state. */
   #recordsOf(items: readonly LogItem[], segment: OpenSegment): readonly EncodedRecord[] {
     const written: EncodedRecord[] = [];
     const add = (encoded: EncodedRecord): void => {

@@ -2,19 +2,19 @@ import { crc32 } from "node:zlib";
 import { invariant } from "../platform/invariant.ts";
 
 /**
- * The bytes of one record: a header and a payload, each with its own CRC-32, so that the length in a sound header can
- * be trusted although the payload is damaged. All numbers are little-endian, frames begin at multiples of 8.
+ * A frame is one record on disk. The header and the payload have separate CRC-32s, so the length in a valid header can be trusted even if
+ * the payload is corrupt. Numbers are little-endian, and frames are aligned to 8 bytes.
  *
- *     0  u32  magic "TVL1"              24  u64  index
- *     4  u8   type                      32  u64  term
- *     5  u8   flags: 1 = last of batch  40  u32  CRC of the payload and its padding
- *     6  u16  zero                      44  u32  CRC of bytes 0 to 43, seeded with the segment number
- *     8  u32  payload length            48       payload, padded with zeros to a multiple of 8
- *    12  u32  position in the batch
- *    16  u64  sequence of the batch
+ *    0  u32  magic "TVL1"              24  u64  index
+ *    4  u8   type                      32  u64  term
+ *    5  u8   flags: 1 = last of batch  40  u32  CRC of the payload and its padding
+ *    6  u16  zero                      44  u32  CRC of bytes 0 to 43, seeded with the segment number
+ *    8  u32  payload length            48       payload, padded with zeros to a multiple of 8
+ *   12  u32  position in the batch
+ *   16  u64  sequence of the batch
  *
- * For one length, CRC-32 maps its seed one to one: a header that was written for another segment number never
- * validates. So a segment file can be used again without being wiped.
+ * For a fixed input, different seeds always give different CRCs, so a header written for another segment number is never valid.
+ * A segment file can therefore be recycled without being wiped.
  */
 export const FRAME_HEADER_BYTES = 48;
 const ALIGNMENT = 8;
@@ -24,12 +24,12 @@ const MAGIC = Buffer.from("TVL1", "latin1");
 const MAGIC_NUMBER = MAGIC.readUInt32LE(0);
 const UINT32_END = 2 ** 32;
 
-/** Longest payload of one record. The header could say more; a segment is read into one buffer. */
+/** The largest payload of one record. The header could encode more, but a segment must fit into one buffer. */
 export const PAYLOAD_BYTES_MAX = 64 * 1024 * 1024;
-/** Segment numbers are below this: they seed a 32-bit checksum. */
+/** Segment numbers must be below this, because they seed a 32-bit checksum. */
 export const SEGMENT_NUMBER_END = UINT32_END;
 
-/** What a frame says without regard to what it means. */
+/** The uninterpreted fields of a frame. */
 export interface FrameContent {
   readonly type: number;
   readonly index: number;
@@ -37,7 +37,7 @@ export interface FrameContent {
   readonly payload: Uint8Array;
 }
 
-/** Where a frame stands: in which batch, at which place of it. */
+/** Locates a frame by its segment, its batch and its position in the batch. */
 export interface FramePlace {
   readonly segment: number;
   readonly sequence: number;
@@ -54,12 +54,12 @@ export interface FrameHeader extends Omit<FramePlace, "segment"> {
   readonly payloadCrc: number;
 }
 
-/** Bytes of a whole frame on disk; a multiple of 8. */
+/** Returns the size of a whole frame on disk, which is a multiple of 8. */
 export function frameBytes(payloadLength: number): number {
   return FRAME_HEADER_BYTES + Math.ceil(payloadLength / ALIGNMENT) * ALIGNMENT;
 }
 
-/** Writes the frame at `offset` of `target`, which has room for it; returns the offset behind it. */
+/** Writes the frame at `offset` and returns its end offset. `target` must be large enough. */
 export function writeFrame(target: Buffer, offset: number, content: FrameContent, place: FramePlace): number {
   const { payload } = content;
   invariant(payload.length <= PAYLOAD_BYTES_MAX, `A log record of ${payload.length} bytes is too long`);
@@ -83,7 +83,7 @@ export function writeFrame(target: Buffer, offset: number, content: FrameContent
   return end;
 }
 
-/** The header at `offset`, or undefined if no sound header of this segment stands there. */
+/** Returns the header at `offset`, or undefined if there is no valid header for this segment. */
 export function readFrameHeader(image: Buffer, offset: number, segment: number): FrameHeader | undefined {
   if (offset + FRAME_HEADER_BYTES > image.length) return undefined;
   if (image.readUInt32LE(offset) !== MAGIC_NUMBER) return undefined;
@@ -100,7 +100,7 @@ export function readFrameHeader(image: Buffer, offset: number, segment: number):
   };
 }
 
-/** The payload behind a sound header at `offset`, in place; undefined if it is cut off or damaged. */
+/** Returns a view of the payload after the valid header at `offset`, or undefined if the payload is truncated or corrupt. */
 export function readFramePayload(image: Buffer, offset: number, header: FrameHeader): Buffer | undefined {
   const payloadAt = offset + FRAME_HEADER_BYTES;
   const end = offset + frameBytes(header.payloadLength);
@@ -108,14 +108,14 @@ export function readFramePayload(image: Buffer, offset: number, header: FrameHea
   return image.subarray(payloadAt, payloadAt + header.payloadLength);
 }
 
-/** The next offset, from `offset` on, where a frame's magic stands; -1 if there is none. */
+/** Returns the next aligned offset, at or after `offset`, that holds the frame magic. Returns -1 if there is none. */
 export function findFrameMagic(image: Buffer, offset: number): number {
   let found = image.indexOf(MAGIC, offset);
   while (found % ALIGNMENT !== 0 && found !== -1) found = image.indexOf(MAGIC, found + 1);
   return found;
 }
 
-/** Where the first frame at or behind `offset` may begin. */
+/** Rounds `offset` up to the frame alignment. */
 export function alignFrame(offset: number): number {
   return Math.ceil(offset / ALIGNMENT) * ALIGNMENT;
 }
@@ -124,14 +124,13 @@ function headerCrc(bytes: Buffer, offset: number, segment: number): number {
   return crc32(bytes.subarray(offset, offset + HEADER_CRC_AT), segment);
 }
 
-/** Writes a whole number of 0 to 2^53 - 1 as a u64. */
+/** Writes an integer from 0 to 2^53 - 1 as a u64. */
 export function writeUint53(target: Buffer, offset: number, value: number): void {
   invariant(Number.isSafeInteger(value) && value >= 0, `${value} is not a whole number below 2^53`);
   target.writeUInt32LE(value % UINT32_END, offset);
   target.writeUInt32LE(Math.floor(value / UINT32_END), offset + 4);
 }
 
-/** Reads what `writeUint53` wrote. */
 export function readUint53(source: Buffer, offset: number): number {
   return source.readUInt32LE(offset) + source.readUInt32LE(offset + 4) * UINT32_END;
 }

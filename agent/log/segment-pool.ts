@@ -5,33 +5,31 @@ import { messageOf } from "../platform/trivet-error.ts";
 import { diskError, segmentName, UNFINISHED_SEGMENT_NAME } from "./log-types.ts";
 import type { Segment } from "./segment-set.ts";
 
-/** One is needed next, another saves the removal and the writing of zeros that would follow soon. */
+/** One spare segment is needed next. Keeping a second avoids removing a file only to zero-fill a new one soon after. */
 const PREPARED_MAX = 2;
-/** How much is written between two syncs: the log's own syncs wait behind it on the same disk. */
+/** Sync after filling this much, because the log's own syncs have to wait for these writes on the same disk. */
 const FILL_BYTES = 256 * 1024;
 /**
- * How much one write fills. Linux caches what one write brings as one unit (a large folio) and accounts all of it for
- * each later write into it: with larger ones, iotop and cgroups would show a hundred times what reaches the disk.
+ * The size of each fill write. Linux caches a large write as one large folio, and then charges the whole folio for every later write to it.
+ * With larger writes, iotop and cgroups would report a hundred times the real disk traffic.
  */
 const FILL_PAGE_BYTES = 4096;
 
-/** A segment that the writer has taken to write to. */
+/** A segment that is open for writing. */
 export interface OpenSegment extends Segment {
   readonly file: DiskFile;
 }
 
 /**
- * Segment files before and after their use. A file gets the next number when its blocks are allocated and its content,
- * zeros or the remains of another segment, is durable; each number is durable before the next one is given.
- *
- * One thing at a time: whatever is asked for waits for what was begun before.
+ * Preallocates, recycles and removes segment files. A file gets the next number only once its blocks are allocated and its content (zeros
+ * or an old segment's data) is durable. Each number is durable before the next one is assigned. Operations run one at a time, in order.
  */
 export class SegmentPool {
   readonly #directory: Directory;
   readonly #failures: FailureNotes;
   readonly #segmentBytes: number;
   readonly #prepared: Segment[];
-  /** Hold nothing any more and are still there: the disk has refused to rename or remove them. Oldest first. */
+  /** Obsolete segments that have not been renamed or removed yet, for example because of a disk error. Oldest first. */
   readonly #unneeded: Segment[] = [];
   #nextNumber: number;
   #isPreparing = false;
@@ -42,7 +40,7 @@ export class SegmentPool {
     readonly logger: Logger;
     readonly segmentBytes: number;
     readonly prepared: readonly Segment[];
-    /** The first number that no file has. */
+    /** The next unused segment number. */
     readonly nextNumber: number;
   }) {
     this.#directory = options.directory;
@@ -52,17 +50,17 @@ export class SegmentPool {
     this.#nextNumber = options.nextNumber;
   }
 
-  /** Files that wait to be used, or to be removed. */
+  /** The number of spare and obsolete files. */
   get count(): number {
     return this.#prepared.length + this.#unneeded.length;
   }
 
-  /** Of these files. */
+  /** The total size of those files. */
   get bytes(): number {
     return [...this.#prepared, ...this.#unneeded].reduce((sum, segment) => sum + segment.bytes, 0);
   }
 
-  /** Makes the next segment in the background, if there is none. A failure is logged: `take()` tries again. */
+  /** Preallocates a segment in the background if there is no spare one. A failure is only logged, because `take()` retries. */
   prepare(): void {
     if (this.#prepared.length > 0 || this.#isPreparing) return;
     this.#isPreparing = true;
@@ -76,12 +74,12 @@ export class SegmentPool {
   }
 
   /**
-   * The next segment, with room for `bytes`. Rejects with `log-full` if there is no space for it, with `log-failed`
-   * for any other failure; a later call may do better.
+   * Opens the next segment, with space for at least `bytes`. Rejects with `log-full` if the disk is full, and with `log-failed` for any
+   * other error. A later call may succeed.
    */
   async take(bytes: number): Promise<OpenSegment> {
     const taken = this.#work.then(() => this.#take(bytes));
-    // Its failure is told to the caller, and to nobody who waits behind it.
+    // Only the caller sees a failure. Operations queued after this one still run.
     this.#work = taken.then(
       () => undefined,
       () => undefined,
@@ -96,7 +94,7 @@ export class SegmentPool {
       invariant(next !== undefined, "A segment was made, and is not there");
       const file = await this.#directory.open(segmentName(next.number));
       try {
-        // What another process has made longer may be there in memory only, after a sync that failed.
+        // If an earlier process extended the file and its sync failed, the extension may exist only in memory. Write it again.
         const whole = Math.min(next.bytes, this.#segmentBytes);
         const size = await fillWithZeros(file, whole, Math.max(bytes, next.bytes, this.#segmentBytes));
         this.#prepared.shift();
@@ -110,12 +108,12 @@ export class SegmentPool {
     }
   }
 
-  /** In the background: uses segments that hold nothing any more again, or removes their files. A failure is logged; the next call tries again. */
+  /** Recycles or removes obsolete segments in the background. A failure is logged, and the next call retries. */
   reclaim(segments: readonly Segment[]): void {
     this.#unneeded.push(...segments);
     if (this.#unneeded.length === 0) return;
     this.#inBackground("remove obsolete segments", async () => {
-      // A file of which only the sync has failed has its new name already.
+      // If an earlier attempt failed only at the sync, the file has already been renamed.
       const names = new Set(await this.#directory.list());
       for (let first = this.#unneeded[0]; first !== undefined; first = this.#unneeded[0]) {
         if (names.has(segmentName(first.number))) await this.#reclaim(first);
@@ -125,7 +123,7 @@ export class SegmentPool {
     });
   }
 
-  /** Resolves when nothing is under way. */
+  /** Resolves once the queued operations have finished. */
   async settle(): Promise<void> {
     await this.#work;
   }
@@ -153,7 +151,7 @@ export class SegmentPool {
       }
     } catch (error) {
       // mark: log: a segment could not be made
-      // Half a segment must not hold space that others lack.
+      // Remove the partial segment, because its disk space may be needed elsewhere.
       const next = "The next segment will overwrite the unfinished one.";
       await this.#failures.note("remove an unfinished segment", next, () => this.#removeUnfinished());
       throw error;
@@ -165,12 +163,12 @@ export class SegmentPool {
     try {
       await this.#directory.remove(UNFINISHED_SEGMENT_NAME);
     } catch (error) {
-      // Not even that could be made.
+      // The file is missing if creating it failed.
       if (systemErrorCode(error) !== "ENOENT") throw error;
     }
   }
 
-  /** Gives the file the next number, durably. */
+  /** Durably renames the file to the next segment number. */
   async #give(name: string, bytes: number): Promise<void> {
     const number = this.#nextNumber;
     await this.#directory.rename(name, segmentName(number));
@@ -180,7 +178,7 @@ export class SegmentPool {
   }
 }
 
-/** Makes `file` at least `wanted` bytes long, durably, with zeros from `size` on; returns its size. */
+/** Durably extends `file` with zeros from `size` to at least `wanted` bytes, and returns the new size. */
 async function fillWithZeros(file: DiskFile, size: number, wanted: number): Promise<number> {
   if (size >= wanted) return size;
   const zeros = Buffer.alloc(FILL_PAGE_BYTES);
@@ -193,25 +191,22 @@ async function fillWithZeros(file: DiskFile, size: number, wanted: number): Prom
   return wanted;
 }
 
-/**
- * Tells the operator of work in the background that fails: once for each reason however often it is tried again, and once more when it has
- * been done after all.
- */
+/** Logs failures of background work once per cause, however often the work is retried. Logs again when the work succeeds. */
 class FailureNotes {
   readonly #logger: Logger;
-  /** What has failed and was not done since, with the reason that was told last. */
+  /** Maps each failing task to the last logged cause. */
   readonly #told = new Map<string, string>();
 
   constructor(logger: Logger) {
     this.#logger = logger;
   }
 
-  /** Runs `work`, which does `what` ("remove a file"). Never rejects; `next` says what becomes of a failure. */
+  /** Runs `work` and never rejects. `what` names the task ("remove a file"), and `next` describes the consequence of a failure. */
   async note(what: string, next: string, work: () => Promise<void>): Promise<void> {
     try {
       await work();
     } catch (error) {
-      // The same failure of another file is nothing new.
+      // Compare codes where possible, so that the same failure on another file is not logged again.
       const reason = systemErrorCode(error) ?? messageOf(error);
       if (this.#told.get(what) === reason) return;
       this.#told.set(what, reason);

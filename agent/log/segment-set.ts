@@ -1,7 +1,7 @@
 import { invariant } from "../platform/invariant.ts";
 import type { LogRecord } from "./log-record.ts";
 
-/** No segment file is ever shorter. */
+/** The minimum size of a segment file. */
 export const SEGMENT_BYTES_MIN = 4096;
 
 export interface Segment {
@@ -11,11 +11,11 @@ export interface Segment {
 }
 
 interface LiveSegment extends Segment {
-  /** The highest index of an entry in it that no later record has replaced or dropped; 0 if there is none. */
+  /** The highest index among the segment's entries that have not been replaced or dropped, or 0 if there are none. */
   lastIndex: number;
 }
 
-/** Which segments still hold something. Oldest first; the last one is being written. */
+/** Tracks the segments in use, oldest first. The last one is being written. */
 export class SegmentSet {
   readonly #segments: LiveSegment[] = [];
 
@@ -23,17 +23,17 @@ export class SegmentSet {
     return this.#segments.length;
   }
 
-  /** Size of all the files together. */
+  /** The total size of the files. */
   get bytes(): number {
     return this.#segments.reduce((sum, segment) => sum + segment.bytes, 0);
   }
 
-  /** From now on records go to this segment. */
+  /** Makes this segment the one that receives new records. */
   add({ number, bytes }: Segment): void {
     this.#segments.push({ number, bytes, lastIndex: 0 });
   }
 
-  /** A record of the stream, going to the newest segment. */
+  /** Accounts for a record in the newest segment. */
   note(record: LogRecord): void {
     switch (record.kind) {
       case "noop":
@@ -56,14 +56,14 @@ export class SegmentSet {
     }
   }
 
-  /** Removes and returns the segments in front that hold no entry behind `baseIndex`; never the newest one. */
+  /** Removes and returns the leading segments that have no entry after `baseIndex`. Always keeps the newest segment. */
   takeUnneeded(baseIndex: number): readonly Segment[] {
     const needed = this.#segments.findIndex((segment) => segment.lastIndex > baseIndex);
     const end = needed === -1 ? this.#segments.length - 1 : Math.min(needed, this.#segments.length - 1);
     return this.#segments.splice(0, Math.max(0, end));
   }
 
-  /** From the newest back: where the highest index is below, no older segment has a higher one. */
+  /** Walks backward and stops at the first segment that ends before `index`, because older segments end even earlier. */
   #dropFrom(index: number): void {
     for (let at = this.#segments.length - 1; at >= 0; at -= 1) {
       const segment = this.#segments[at];
