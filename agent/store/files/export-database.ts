@@ -9,30 +9,30 @@ import { saveKeySpace } from "../keyvalue/saved-key-space.ts";
 import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 import type { BackupFormat } from "../store.ts";
 
-/** The job of a thread that makes a backup from database files that nobody changes meanwhile. */
+/** A job that creates a backup in a separate thread. The source files must not change while it runs. */
 export interface ExportOptions {
   readonly kind: "export";
-  /** An `app.db`; null to leave the user's tables out. */
+  /** The path of an `app.db`, or null to omit the user's tables. */
   readonly sqlPath: string | null;
-  /** A `state.db`, or a backup of its key space; null to leave the key space out. */
+  /** The path of a `state.db` or of a backup of its key space, or null to omit the key space. */
   readonly keysPath: string | null;
   readonly path: string;
-  /** A temporary file, which may be left if the job fails. */
+  /** A temporary file, which may remain if the job fails. */
   readonly draftPath: string;
   readonly format: BackupFormat;
 }
 
-/** Null, or SQLite's error. */
+/** SQLite's error message, or null on success. */
 export type ExportAnswer = string | null;
 
-/** Makes one file that any SQLite can open, without deleted rows or Trivet's own tables. The file is checked, but not durable yet. */
+/** Writes one file that any SQLite can open, without deleted rows or Trivet's own tables. The file is verified but not synced. */
 export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): ExportAnswer {
   const { sqlPath, keysPath, path, draftPath, format } = options;
   try {
     if (sqlPath === null) createEmpty(path);
     else withReadOnly(wasm, sqlPath, (source) => copyUserData(source, path));
     if (format === "database" && withDraft(wasm, path, mergeFullText)) {
-      // Merging leaves bytes of the old segments between the cells of a page.
+      // Copy again, because merging leaves bytes of the old segments between the cells of a page.
       withReadOnly(wasm, path, (merged) => copyUserData(merged, draftPath));
       renameSync(draftPath, path);
     }
@@ -51,14 +51,14 @@ export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): Export
 }
 
 /**
- * Writes the user's part of `source` to a new file. VACUUM leaves free pages behind, and copies an index in
- * its order, so it needs no memory for sorting. Throws `SqliteError`.
+ * Writes the user's data in `source` to a new file. VACUUM omits free pages and copies each index in order, so it needs no memory for
+ * sorting. Throws `SqliteError`.
  */
 export function copyUserData(source: SqliteConnection, path: string): void {
   createEmpty(path);
   source.run(`VACUUM INTO ${quoteText(path)}`);
   withDraft(source.wasm, path, (copy) => {
-    // The reserved tables hold the answers that clients got, and the samples of ANALYZE may be of deleted rows.
+    // Overwrite the dropped data: the reserved tables hold clients' responses, and ANALYZE's samples may include deleted rows.
     copy.run("PRAGMA secure_delete = ON");
     const reserved = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '_trivet_*'";
     for (const [name = ""] of copy.readRows(reserved)) copy.run(`DROP TABLE ${quoteName(name)}`);
@@ -67,7 +67,7 @@ export function copyUserData(source: SqliteConnection, path: string): void {
   });
 }
 
-/** A full-text index keeps the words of deleted rows until its segments are merged. Returns false if there is no such index. */
+/** Merges the segments of all full-text indexes, which purges the words of deleted rows. Returns false if there is no such index. */
 function mergeFullText(backup: SqliteConnection): boolean {
   const indexes = backup.readRows("SELECT name FROM pragma_table_list WHERE type = 'virtual'");
   for (const [name = ""] of indexes) {
@@ -75,31 +75,31 @@ function mergeFullText(backup: SqliteConnection): boolean {
     try {
       backup.run(`INSERT INTO ${quoteName(name)} (${quoteName(name)}) VALUES ('optimize')`);
     } catch (error) {
-      // This rethrows a failure of the disk. An index that the user's SQL has broken is saved as it is.
+      // This rethrows a disk error. An index that the user's SQL has broken is saved unchanged.
       toErrorResult(error);
     }
   }
   return indexes.length > 0;
 }
 
-/** SQLite would create a file that everybody may read. */
+/** Creates the file with owner-only access, because SQLite would make it world-readable. */
 function createEmpty(path: string): void {
   writeFileSync(path, "", { mode: 0o600 });
 }
 
-/** Characters that are gathered before they are written. */
+/** The number of characters to buffer before writing. */
 const GATHERED_MAX = 64 * 1024;
 
 const CARRIAGE_RETURN = 0x0d;
 
-/** The user's tables with their kind and SQL. A full-text index comes last, and has tables of its own, which come with it. */
+/** The user's tables with their type and SQL. Full-text indexes come last, and their shadow tables are omitted. */
 const TABLES = `SELECT l.name, l.type, s.sql FROM pragma_table_list AS l
   JOIN sqlite_schema AS s ON s.name = l.name AND s.type = 'table'
   WHERE l.schema = 'main' AND l.type <> 'shadow' AND l.name NOT GLOB 'sqlite_*' ORDER BY l.type = 'virtual', s.rowid`;
 const REST = `SELECT sql FROM sqlite_schema
   WHERE type <> 'table' AND sql IS NOT NULL ORDER BY type = 'trigger', rowid`;
 
-/** Writes the SQL that makes the database anew, as `sqlite3 .dump` does. Throws `SqliteError`, or the system's error. */
+/** Writes the SQL that recreates the database, like `sqlite3 .dump`. Throws `SqliteError` or a system error. */
 function dumpDatabase(connection: SqliteConnection, path: string): void {
   const file = openSync(path, "w", 0o600);
   let gathered = "";
@@ -122,7 +122,7 @@ function dumpDatabase(connection: SqliteConnection, path: string): void {
 function* statementsOf(connection: SqliteConnection): Generator<string, void, undefined> {
   yield "PRAGMA foreign_keys=OFF";
   yield "BEGIN TRANSACTION";
-  // Programs know by them which migrations are done. `sqlite3 .dump` forgets them.
+  // Migration tools keep their state in these values, which `sqlite3 .dump` omits.
   for (const name of ["application_id", "user_version"]) {
     const value = connection.readValue(`PRAGMA ${name}`);
     if (value !== 0) yield `PRAGMA ${name}=${value}`;
@@ -134,7 +134,7 @@ function* statementsOf(connection: SqliteConnection): Generator<string, void, un
     if (refill === "rows") yield* rowsOf(connection, name, isIndex);
     if (refill === "rebuild") yield `INSERT INTO ${quoteName(name)}(${quoteName(name)}) VALUES('rebuild')`;
   }
-  // `sqlite_sequence` stays when the last such table goes, and a new database has none.
+  // `sqlite_sequence` outlives the last AUTOINCREMENT table, but would then not exist in the restored database.
   const hasCounted = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND sql LIKE '%AUTOINCREMENT%'";
   if (connection.readValue(hasCounted) !== undefined) {
     yield "DELETE FROM sqlite_sequence";
@@ -144,7 +144,7 @@ function* statementsOf(connection: SqliteConnection): Generator<string, void, un
   yield "COMMIT";
 }
 
-/** `isIndex`: of full text, where the rowid means something. */
+/** `isIndex` is true for a full-text index, whose rowids must be preserved. */
 function* rowsOf(
   connection: SqliteConnection,
   table: string,
@@ -153,10 +153,10 @@ function* rowsOf(
   const all = connection.readRows(`SELECT name, hidden FROM pragma_table_xinfo(${quoteText(table)})`);
   const found = all.filter(([, hidden]) => hidden === "0");
   const columns = [...(isIndex ? ["rowid"] : []), ...found.map(([name = ""]) => quoteName(name))];
-  // Names for each row would be half of the text.
+  // Omit the column names if possible, because they would double the size of the dump.
   const names = isIndex || found.length < all.length ? `(${columns.join(",")})` : "";
   const into = `INSERT INTO ${quoteName(table)}${names} VALUES(`;
-  // Texts as their bytes, whatever these are; all else as SQL writes it.
+  // Read text as raw bytes, which may not be valid UTF-8, and all other values as SQL literals.
   const values = columns.map(
     (name) => `iif(typeof(${name}) = 'text', CAST(${name} AS BLOB), quote(${name}))`,
   );
@@ -170,8 +170,8 @@ function* rowsOf(
 }
 
 /**
- * SQL ends at a NUL, what is not UTF-8 is changed by most that it passes through, and the sqlite3 program takes a carriage return at the end of a line
- * away: such a text is told by its bytes.
+ * Writes a text as a hex literal if quoting would not preserve it. SQL ends at a NUL, most tools alter invalid UTF-8, and the sqlite3 shell
+ * strips a carriage return at the end of a line.
  */
 function literalOf(value: SqlValue): string {
   if (!(value instanceof Uint8Array)) return String(value);
@@ -181,8 +181,8 @@ function literalOf(value: SqlValue): string {
 }
 
 /**
- * How to refill the virtual table that `sql` creates: by inserting its rows, or by the FTS5 command `rebuild`. Null if neither works, as for
- * a contentless index, or a table that only shows the rows of another.
+ * Returns how to refill the virtual table that `sql` creates: by inserting its rows, or with the FTS5 command `rebuild`. Returns null if
+ * neither works, as for a contentless index or a table that only exposes another table's rows.
  */
 function refillOf(sql: string): "rows" | "rebuild" | null {
   if (!/\bfts5\s*\(/i.test(sql)) return null;

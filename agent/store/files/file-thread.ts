@@ -10,12 +10,12 @@ import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import type { ExportOptions } from "./export-database.ts";
 import type { TryLoadOptions } from "./try-load.ts";
 
-/** What is to be done with database files that nobody has open. */
+/** A job on database files that are not in use. */
 export type FileJob = CheckOptions | ExportOptions | TryLoadOptions;
 
 /**
- * Does `job` in a thread of its own: the store goes on meanwhile. `url` as of the store's worker, whose entry serves both. Rejects with
- * `snapshot-failed` if the thread does not answer.
+ * Runs `job` in a new thread, so that the store keeps running. `url` is the store worker's entry point, which also handles these jobs.
+ * Rejects with `snapshot-failed` if the thread exits without a response.
  */
 export async function runFileThread<Answer>(url: URL, clock: Clock, job: FileJob): Promise<Answer> {
   let bytes = 0;
@@ -28,7 +28,7 @@ export async function runFileThread<Answer>(url: URL, clock: Clock, job: FileJob
     worker.on("error", (error) => {
       cause = error;
     });
-    // Comes after every message; then the promise is settled and this changes nothing.
+    // "exit" comes after all messages, so this rejection has no effect if the thread has responded.
     worker.on("exit", () => {
       timer.cancel();
       const message = "The database file worker exited unexpectedly.";
@@ -42,25 +42,25 @@ function inputsOf(job: FileJob): readonly string[] {
   return job.kind === "check" ? job.paths : [job.path];
 }
 
-/** Checks database files that nobody has open, as `runFileThread` does it. */
+/** Verifies database files that are not in use, by calling `runFileThread`. */
 export type FileChecker = (paths: readonly string[]) => Promise<CheckAnswer>;
 
 export function createFileChecker(url: URL, clock: Clock): FileChecker {
   return (paths) => runFileThread(url, clock, { kind: "check", paths });
 }
 
-/** For a worker that only looks at database files which nobody has open, and ends. */
+/** A job that only verifies database files. */
 interface CheckOptions {
   readonly kind: "check";
   readonly paths: readonly string[];
 }
 
-/** The first problem that was found; or the position of all files. */
+/** The common position of all files, or the first problem found. */
 export type CheckAnswer =
   | { readonly kind: "sound"; readonly position: LogPosition }
   | { readonly kind: "unsound"; readonly problem: string };
 
-/** Runs in the worker: it takes as long as reading all of the files does. */
+/** Runs in the job's thread, because it reads all the files completely. */
 export function checkFiles(wasm: SqliteWasm, { paths }: CheckOptions): CheckAnswer {
   let common: LogPosition | undefined;
   for (const path of paths) {

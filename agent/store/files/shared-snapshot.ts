@@ -12,27 +12,27 @@ import {
 } from "../data/snapshot.ts";
 import { sumOf } from "../engine/page-sums-codec.ts";
 
-/** Holds the database files as they are, from a checkpoint on: what is written meanwhile stays in the write-ahead logs. */
+/** Checkpoints the database files and then keeps them unchanged. New writes stay in the WALs until `unpin`. */
 export interface DatabasePin {
   pin(): Promise<PinnedState>;
-  /** Called once after every `pin` that resolved, when nothing is read any more. */
+  /** Called once for every `pin` that resolved, after the last read. */
   unpin(): void;
 }
 
 interface OpeningWatch {
-  /** Ends the opening, and the snapshot. */
+  /** Aborts the opening, or ends the snapshot once it is open. */
   readonly signal: AbortSignal;
-  /** Called as it gets on. */
+  /** Called repeatedly while the files are hashed. */
   readonly onProgress: () => void;
-  /** A file is not what was written: it is not opened. */
+  /** Called if a file is corrupt. The snapshot is then not opened. */
   readonly onDamage: (found: string) => void;
 }
 
 type ManifestFile = SnapshotManifest["files"][number];
 
 /**
- * The pinned database files and what is in them, until `signal` ends it. Whatever a read has got when that happens is not
- * handed out: from then on the files may change.
+ * The pinned database files and their manifest, valid until `signal` aborts. A read that is in progress at that moment rejects, because the
+ * files may have changed.
  */
 export class SharedSnapshot {
   readonly manifest: SnapshotManifest;
@@ -84,7 +84,7 @@ export class SharedSnapshot {
     }
   }
 
-  /** Fewer bytes than `length` only where the file ends. */
+  /** Returns fewer than `length` bytes only at the end of the file. */
   async read(name: SnapshotFileName, offset: number, length: number): Promise<Uint8Array> {
     this.#signal.throwIfAborted();
     const file = this.#files.get(name);
@@ -100,7 +100,7 @@ export class SharedSnapshot {
   }
 }
 
-/** What is not what was written is told of, and goes to nobody. */
+/** Hashes a file and verifies its page checksums. Reports corruption and rejects, so that a corrupt file is never sent. */
 async function describe(
   name: SnapshotFileName,
   file: DiskFile,
@@ -124,25 +124,25 @@ async function describe(
   return { name, bytes, sha256 };
 }
 
-/** They were only read, so an error says nothing that anybody needs to know. */
+/** Ignores errors, because the files were only read. */
 async function closeAll(files: Iterable<DiskFile>): Promise<void> {
   await Promise.allSettled([...files].map((file) => file.close()));
 }
 
-/** Read and hashed at a time: some milliseconds on a small box, and then others have their turn. */
+/** Hashing one chunk blocks the event loop for a few milliseconds on a small device. */
 const CHUNK_PAGES = 32;
 const CHUNK_BYTES = CHUNK_PAGES * PAGE_BYTES;
 
 interface HashWatch {
   readonly signal?: AbortSignal;
   readonly onProgress?: () => void;
-  /** Called for each page, from 1 on, with its sum. What it throws ends the hashing. */
+  /** Called with each page's number (from 1) and checksum. Throwing stops the hashing. */
   readonly onPage?: (page: number, sum: number) => void;
 }
 
 /**
- * The SHA-256 of the first `bytes` bytes, in hex; null if the file is shorter. Between the pieces it tells `onProgress`, checks `signal`,
- * and rejects with its reason.
+ * Returns the hex SHA-256 of the first `bytes` bytes, or null if the file is shorter. Calls `onProgress` after each chunk, and rejects with
+ * the reason of `signal` if it aborts.
  */
 export async function hashFile(
   file: DiskFile,

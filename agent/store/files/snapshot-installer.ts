@@ -17,21 +17,21 @@ import { installStaged, removeInstallMarker } from "./swap-databases.ts";
 interface SnapshotInstallerOptions {
   readonly directory: Directory;
   readonly check: FileChecker;
-  /** Runs `swap` while nobody has the databases open; rejects once and for all if that rejects. */
+  /** Runs `swap` while the databases are closed. If `swap` rejects, the store fails permanently. */
   readonly replaceFiles: (swap: () => Promise<void>) => Promise<void>;
-  /** What `recoverInstall` has found. */
+  /** The result of `recoverInstall`. */
   readonly pendingInstall: LogPosition | null;
 }
 
 /**
- * Takes in the snapshots of other nodes, one at a time: staged, sealed (durable, and with the announced hash), checked as
- * databases, and only then put in the place of this node's. What goes wrong before that changes nothing.
+ * Installs snapshots from other nodes, one at a time. A snapshot is staged, sealed (synced and checked against its hash) and verified by
+ * SQLite before it replaces this node's databases. A failure before the replacement changes nothing.
  */
 export class SnapshotInstaller {
   readonly #options: SnapshotInstallerOptions;
-  /** True from `receive` until what it gave is installed or discarded. */
+  /** True from `receive` until that snapshot is installed or discarded. */
   #isReceiving = false;
-  /** What it gave, while it is neither. */
+  /** The receiver of the snapshot in progress. */
   #receiver: SnapshotReceiver | undefined;
   #isClosed = false;
   #isReplacing = false;
@@ -48,7 +48,7 @@ export class SnapshotInstaller {
     return this.#pendingInstall;
   }
 
-  /** Rejects with `store-busy` while another one is being received. */
+  /** Rejects with `store-busy` while another snapshot is being received. */
   async receive(manifest: SnapshotManifest): Promise<SnapshotReceiver> {
     if (this.#isReceiving) {
       throw new TrivetError("store-busy", "Another snapshot is being received. Discard it first.");
@@ -69,17 +69,14 @@ export class SnapshotInstaller {
     }
   }
 
-  /** Idempotent. Of no effect while another snapshot takes its place, whose marker must stay. */
+  /** Idempotent. Has no effect while another snapshot is replacing the databases, because that snapshot's marker must stay. */
   async finishInstall(): Promise<void> {
     if (this.#isReplacing) return;
     this.#finishing = this.#finish();
     await this.#finishing;
   }
 
-  /**
-   * Lets go of the files of a snapshot that is being received, and removes them; rejects if the disk does not. One that is
-   * being installed goes on.
-   */
+  /** Discards any snapshot that is being received, and rejects if its files cannot be removed. An install in progress continues. */
   async close(): Promise<void> {
     this.#isClosed = true;
     await this.#receiver?.discard();
@@ -141,10 +138,10 @@ export class SnapshotInstaller {
     );
   }
 
-  /** From here on there is no way back: a failure ends the store, and the next start finds out what the disk has. */
+  /** This step cannot be undone. A failure stops the store, and the next start recovers from the state on disk. */
   async #replace(position: LogPosition): Promise<void> {
     this.#isReplacing = true;
-    // It removes a marker, and must not remove the one that is written now.
+    // Wait for a pending `finishInstall`, which could otherwise remove the new marker.
     await Promise.allSettled([this.#finishing]);
     await this.#options.replaceFiles(() => installStaged(this.#options.directory, position));
     this.#pendingInstall = position;

@@ -8,27 +8,26 @@ interface SnapshotSourceOptions {
   readonly directory: Directory;
   readonly pin: DatabasePin;
   readonly clock: Clock;
-  /** A file is not what was written. */
+  /** Called if a database file is corrupt. */
   readonly reportDamage: (found: string) => void;
 }
 
 interface Sharing {
   readonly snapshot: Promise<SharedSnapshot>;
   readonly ending: AbortController;
-  /** Who waits for it, and is to hear how it gets on. */
+  /** The progress callbacks of the callers that are waiting for the snapshot to open. */
   readonly listeners: Set<() => void>;
   readers: number;
 }
 
 /**
- * The snapshots that others read from this node. All that are open at a time are one, because there is one pair of
- * files: the first reader pins it, the last one lets go. So a later reader may get a position that is some time old, and
- * has to look at it.
+ * Serves snapshots to other nodes. Concurrent readers share one snapshot, because there is only one pair of files. The first reader pins
+ * the files and the last one releases them. A later reader may therefore get an older position, and must check it.
  */
 export class SnapshotSource {
   readonly #options: SnapshotSourceOptions;
   #sharing: Sharing | undefined;
-  /** The damage that a snapshot has met, so that not each peer that asks has all be read again. */
+  /** Remembers corruption that a snapshot found, so that each new request does not reread the files. */
   #refusal: { readonly found: string; readonly untilMs: number } | undefined;
 
   constructor(options: SnapshotSourceOptions) {
@@ -36,8 +35,9 @@ export class SnapshotSource {
   }
 
   /**
-   * Rejects with `snapshot-gone` if it is ended meanwhile, with `snapshot-failed` if the files cannot be read or are not what was
-   * written. `onProgress` is called as they are read.
+   * Rejects with `snapshot-gone` if the snapshot ends while it is opening, and with `snapshot-failed` if the files are unreadable or
+   * corrupt.
+   * Calls `onProgress` while the files are read.
    */
   async open(onProgress: () => void): Promise<StoreSnapshot> {
     this.#requireSound();
@@ -55,7 +55,7 @@ export class SnapshotSource {
     }
   }
 
-  /** For all readers, at once: what they have not got yet they do not get. The next one finds out for itself what the files are. */
+  /** Ends the snapshot for all readers immediately. Also forgets any known corruption, so the next `open` verifies the files again. */
   end(reason: string): void {
     this.#refusal = undefined;
     if (this.#sharing !== undefined) this.#end(this.#sharing, reason);

@@ -12,14 +12,14 @@ import { encodeSums } from "../engine/page-sums-codec.ts";
 import { hashFile } from "./shared-snapshot.ts";
 
 /**
- * Where a database waits until it is whole. Beside the one it replaces, because a rename is atomic within a directory
- * (see `Directory`), not between two.
+ * Returns the name under which a database is staged. It is in the same directory as the file that it replaces, because `Directory`
+ * guarantees an atomic rename only there.
  */
 export function stagedName(name: SnapshotFileName): string {
   return `snapshot-${name}`;
 }
 
-/** Not durable, and it need not be: nothing counts as staged without the install marker. */
+/** The removal need not be durable, because staged files are ignored without the install marker. */
 export async function removeStaged(directory: Directory): Promise<void> {
   const names = await directory.list();
   for (const name of SNAPSHOT_FILES.map(stagedName)) {
@@ -33,7 +33,7 @@ interface StagedFile {
   readonly sha256: string;
 }
 
-/** The files of a snapshot while they come in. Closed once and for all by `seal` or `discard`. */
+/** The files of an incoming snapshot. `seal` and `discard` close them permanently. */
 export class SnapshotStaging {
   readonly #directory: Directory;
   readonly #files: ReadonlyMap<SnapshotFileName, StagedFile>;
@@ -45,7 +45,7 @@ export class SnapshotStaging {
     this.#files = files;
   }
 
-  /** What was staged before goes. Rejects with `snapshot-corrupt` for a manifest that is not one of a snapshot. */
+  /** Removes any previously staged files. Rejects with `snapshot-corrupt` if the manifest is invalid. */
   static async begin(directory: Directory, manifest: SnapshotManifest): Promise<SnapshotStaging> {
     const isWhole = SNAPSHOT_FILES.every((name) => manifest.files.some((file) => file.name === name));
     if (!isWhole || manifest.files.length !== SNAPSHOT_FILES.length) {
@@ -69,7 +69,7 @@ export class SnapshotStaging {
     return this.#isOpen;
   }
 
-  /** `bytes` must not change until it resolves. Pieces may come in any order and again. */
+  /** Chunks may come in any order and may repeat. `bytes` must not change until the promise resolves. */
   async write(name: SnapshotFileName, offset: number, bytes: Uint8Array): Promise<void> {
     const staged = this.#get(name);
     if (!Number.isSafeInteger(offset) || offset < 0 || offset + bytes.byteLength > staged.bytes) {
@@ -84,10 +84,7 @@ export class SnapshotStaging {
     }
   }
 
-  /**
-   * Makes the files durable and reads them back: rejects with `snapshot-corrupt` if they are not what was announced. The sums of their
-   * pages are then those of what was sent.
-   */
+  /** Syncs the files, reads them back and saves their page checksums. Rejects with `snapshot-corrupt` if they do not match the manifest. */
   async seal(): Promise<void> {
     this.#requireOpen();
     this.#isOpen = false;
@@ -103,7 +100,7 @@ export class SnapshotStaging {
     }
   }
 
-  /** Idempotent; also after `seal`, unless the files have been installed. */
+  /** Idempotent. May also be called after `seal`, unless the files have been installed. */
   async discard(): Promise<void> {
     if (this.#isOpen) {
       this.#isOpen = false;
@@ -129,7 +126,7 @@ export class SnapshotStaging {
   }
 }
 
-/** Resolves with the sums of its pages. */
+/** Verifies a staged file against the manifest, and returns its page checksums. */
 async function requireSame(
   name: SnapshotFileName,
   { file, bytes, sha256 }: StagedFile,
@@ -146,7 +143,7 @@ async function requireSame(
   throw snapshotCorrupt(`the SHA-256 of ${name} does not match the manifest`);
 }
 
-/** All but its name. */
+/** Syncs the file's contents, but not its directory entry. */
 async function writeDurably(directory: Directory, name: string, pieces: Iterable<Uint8Array>): Promise<void> {
   const file = await directory.open(name);
   let offset = 0;

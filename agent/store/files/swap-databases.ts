@@ -6,13 +6,12 @@ import { SNAPSHOT_FILES, sumsName } from "../data/snapshot.ts";
 import type { LogPosition } from "../data/types.ts";
 import { removeStaged, stagedName } from "./snapshot-staging.ts";
 
-/** What SQLite keeps beside a database: of no use to another one, and ruinous (a write-ahead log names no database). */
+/** SQLite's auxiliary files. They would corrupt a replacement database, because a WAL does not identify the database that it belongs to. */
 const COMPANIONS = ["-wal", "-shm", "-journal"] as const;
 
 /**
- * Puts the staged snapshot in the place of the databases, which nobody has open. Durable when it resolves. A crash
- * leaves the old state up to the first write of the marker and the new one after it, once `recoverInstall` has run.
- * Rejected: it is unknown which, and only `recoverInstall` may go on.
+ * Durably replaces the closed databases with the staged snapshot. After a crash, `recoverInstall` yields the old state if the marker was
+ * not written yet, and the new state otherwise. If this rejects, the state is unknown and only `recoverInstall` may run next.
  */
 export async function installStaged(directory: Directory, position: LogPosition): Promise<void> {
   await writeInstallMarker(directory, { phase: "swapping", position });
@@ -21,8 +20,8 @@ export async function installStaged(directory: Directory, position: LogPosition)
 }
 
 /**
- * At the start, before anything opens the databases: brings an installation to its end that a crash has cut, and
- * clears away what was staged in vain. Resolves with the position of a snapshot that was installed and not finished.
+ * Completes an interrupted install, or removes abandoned staged files. Call this at startup, before the databases are opened.
+ * Returns the position of a snapshot that was installed but whose `finishInstall` is still pending.
  */
 export async function recoverInstall(directory: Directory): Promise<LogPosition | null> {
   const marker = await readInstallMarker(directory);
@@ -36,7 +35,7 @@ export async function recoverInstall(directory: Directory): Promise<LogPosition 
   return marker?.position ?? null;
 }
 
-/** Idempotent: a database whose staged file is gone is the new one already. */
+/** Idempotent, because a database without a staged file has already been replaced. */
 async function swapStaged(directory: Directory): Promise<void> {
   const names = await directory.list();
   const staged = SNAPSHOT_FILES.filter((name) => names.includes(stagedName(name)));
@@ -45,10 +44,10 @@ async function swapStaged(directory: Directory): Promise<void> {
       if (names.includes(name + companion)) await directory.remove(name + companion);
     }
   }
-  // Before the first rename: the new database must never stand beside the old one's write-ahead log.
+  // Sync before the first rename, so that a new database never appears next to the old one's WAL.
   await directory.sync();
   for (const name of staged) {
-    // The sums first: where they are gone, the database still says that there is something to be done.
+    // Rename the checksums first, because recovery resumes only for databases that are still staged.
     const sums = sumsName(stagedName(name));
     if (names.includes(sums)) await directory.rename(sums, sumsName(name));
     await directory.rename(stagedName(name), name);
@@ -56,12 +55,12 @@ async function swapStaged(directory: Directory): Promise<void> {
   await directory.sync();
 }
 
-/** In the data directory, while a snapshot is being installed and until the log agrees with it. */
+/** This file exists in the data directory from the start of an install until the log reflects the snapshot. */
 export const INSTALL_MARKER = "snapshot-install.json";
 
 /**
- * `swapping`: the staged files are whole and take the place of the databases, whatever happens. This is the commit
- * point. `swapped`: they have; what is staged from now on is of another snapshot.
+ * "swapping" is the commit point: the staged files are complete and will replace the databases, even after a crash.
+ * "swapped" means that the replacement is done, so any staged files belong to a later snapshot.
  */
 const INSTALL_PHASES = ["swapping", "swapped"] as const;
 
@@ -74,25 +73,25 @@ interface InstallMarker {
 const position = object<LogPosition>({ index: uint, term: uint });
 const MARKER = json(withFormat(1, object<InstallMarker>({ phase: literal(INSTALL_PHASES), position })));
 
-/** Null if no snapshot was installed lately. Rejects with `store-damaged` if it cannot be read. */
+/** Returns null if no install is pending. Rejects with `store-damaged` if the marker is invalid. */
 export async function readInstallMarker(directory: Directory): Promise<InstallMarker | null> {
   const bytes = await readWholeFile(directory, INSTALL_MARKER);
   if (bytes === null) return null;
   const marker = MARKER.tryDecode(bytes);
   if (marker !== null) return marker;
-  // It is written whole or not at all, so this is damage, and it is unknown which databases the files are.
+  // The marker is written atomically, so an invalid one means corruption. The state of the databases is then unknown.
   throw new TrivetError(
     "store-damaged",
     `${INSTALL_MARKER} in ${directory.path} is corrupt, so the databases may come from different snapshots. This node needs a new snapshot.`,
   );
 }
 
-/** Durable when it resolves. Rejected: the old marker or the new one is there. */
+/** Writes the marker durably. After a failure, either the old or the new marker is in place. */
 function writeInstallMarker(directory: Directory, marker: InstallMarker): Promise<void> {
   return replaceWholeFile(directory, INSTALL_MARKER, MARKER.encode(marker));
 }
 
-/** Durable when it resolves. Idempotent. */
+/** Removes the marker durably. Idempotent. */
 export async function removeInstallMarker(directory: Directory): Promise<void> {
   if (!(await directory.list()).includes(INSTALL_MARKER)) return;
   await directory.remove(INSTALL_MARKER);

@@ -18,29 +18,33 @@ import { quoteText } from "../sql/sql-tokens.ts";
 import type { BackupPart } from "../store.ts";
 import { copyUserData } from "./export-database.ts";
 
-/** For a worker that tries out whether a database can be loaded, and ends. */
+/** A job that checks whether a database can be loaded, and prepares it for sending. */
 export interface TryLoadOptions {
   readonly kind: "try-load";
-  /** Of the database. In its place comes what is to be sent: a new one with what is the user's in it, without free pages. */
+  /** The database. The job replaces it with a compacted copy that holds only the user's data. */
   readonly path: string;
-  /** Of a file that is there meanwhile; it may be left if this fails. */
+  /** A temporary file, which may remain if the job fails. */
   readonly draftPath: string;
-  /** Where its key space goes, as a database of its own. */
+  /** The file that receives the key space, as a separate database. */
   readonly keysPath: string;
-  /** Left out: all that it has. */
+  /** The part to load. Undefined loads all parts that the database has. */
   readonly only: BackupPart | undefined;
 }
 
-/** The statements that make its tables and the like; or why it cannot be loaded. */
+/** The statements that create the database's schema, or the reason why it cannot be loaded. */
 export type TryLoadAnswer =
   | { readonly kind: "made"; readonly schema: readonly string[]; readonly parts: readonly BackupPart[] }
   | { readonly kind: "error"; readonly code: string; readonly message: string };
 
-/** The schema without SQLite's own tables and those of an `app.db`, so that a quarantined file can be restored as it is. */
+/**
+ * Selects the schema without SQLite's tables and the reserved tables of an `app.db`, so that a quarantined file can be restored as it is.
+ */
 const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (type = 'table' AND (${IS_SAVED_TABLE}
   OR name = 'sqlite_sequence' OR name GLOB 'sqlite_stat[1-4]' OR name IN ('_trivet_meta', '_trivet_sessions', '_trivet_load')))`;
 
-/** Checks a database from outside, and rewrites it in the layout of `app.db`. Every node will use that file, so no fault may pass. */
+/**
+ * Validates an uploaded database and rewrites it in the layout of `app.db`. Every node will use the file, so the checks must be complete.
+ */
 export function tryLoad(
   wasm: SqliteWasm,
   { path, draftPath, keysPath, only }: TryLoadOptions,
@@ -53,9 +57,9 @@ export function tryLoad(
       const parts = partsOf(source).filter((part) => part === (only ?? part));
       if (parts.includes("etcd")) withDraft(wasm, keysPath, (keys) => new SavedKeySpace(source).copyTo(keys));
       if (!parts.includes("sql")) return { schema: [], parts };
-      // VACUUM would fail on the same statements, but not name them.
+      // VACUUM would fail on the same statements, but its error would not name them.
       withDraft(wasm, ":memory:", (empty) => createTables(empty, source));
-      // VACUUM ignores these on a read-only connection.
+      // VACUUM ignores these PRAGMAs on a read-only connection.
       withDraft(wasm, path, (writable) => {
         for (const pragma of [`page_size = ${PAGE_BYTES}`, "auto_vacuum = INCREMENTAL"])
           writable.run(`PRAGMA ${pragma}`);
@@ -78,10 +82,10 @@ function partsOf(source: SqliteConnection): readonly BackupPart[] {
   return new SavedKeySpace(source).hasSql ? ["sql", "etcd"] : ["etcd"];
 }
 
-/** SQLite's file format, 1.3.13: the header has the text encoding in 4 bytes here, 2 or 3 for UTF-16. */
+/** The header offset of the 4-byte text encoding, which is 2 or 3 for UTF-16 (SQLite's file format, section 1.3.13). */
 const ENCODING_AT = 56;
 
-/** This build of SQLite would take the texts for UTF-8. */
+/** This build of SQLite would misread UTF-16 text as UTF-8. */
 function refuseUtf16(path: string): void {
   const found = Buffer.alloc(4);
   const file = openSync(path, "r");
@@ -99,7 +103,7 @@ function refuseUtf16(path: string): void {
 
 function requireUsable(draft: SqliteConnection): void {
   draft.run("PRAGMA ignore_check_constraints = ON");
-  // An index that disagrees with its table would stop every node at the first write that meets it.
+  // An index that does not match its table would stop every node at the first write that touches it.
   for (const table of storedTablesOf(draft)) {
     const problem = draft.readValue(`PRAGMA integrity_check(${quoteText(table)})`);
     if (problem !== "ok")
@@ -114,9 +118,9 @@ function requireUsable(draft: SqliteConnection): void {
       "not-loadable",
       `A row in ${oversized} exceeds the limit of ${VALUE_BYTES_MAX / 2 ** 20} MiB.`,
     );
-  // CREATE TABLE accepts a key that cannot be checked, so Trivet's own backups can have one.
+  // CREATE TABLE accepts a foreign key that cannot be checked, so even Trivet's own backups can contain one.
   requireParents(draft, { skipsUncheckable: true });
-  // The next check rolls its changes back.
+  // The next check needs a journal to roll back its changes.
   draft.run("PRAGMA journal_mode = MEMORY");
   refuseDoubleQuotedText(draft);
 }

@@ -6,15 +6,15 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { ExportAnswer, ExportOptions } from "./export-database.ts";
 
 interface WriteBackupOptions extends Omit<ExportOptions, "kind" | "draftPath"> {
-  /** About how much space the job needs. */
+  /** The approximate disk space that the job needs. */
   readonly bytes: number;
-  /** The free space that must remain on its disk. */
+  /** The space that must remain free on the backup's disk. */
   readonly leaveBytes: number;
 }
 
 /**
- * Writes a backup, durably except for its name. `run` runs the job in another thread. Rejects with `no-backup-room` or `backup-failed`,
- * and then leaves no file.
+ * Writes and syncs a backup, but does not sync its directory entry. `run` runs the job in another thread.
+ * Rejects with `no-backup-room` or `backup-failed`, and then leaves no file.
  */
 export async function writeBackup(
   { bytes, leaveBytes, ...job }: WriteBackupOptions,
