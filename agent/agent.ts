@@ -1,12 +1,13 @@
 import { Services } from "./membership/view/service.ts";
 import type { AgentContext, AgentOptions } from "./parts/agent-context.ts";
+import { Failure } from "./parts/failure.ts";
 import { openData } from "./parts/node-data.ts";
 import { openMembership } from "./parts/node-membership.ts";
 import { measureBox } from "./parts/node-meter.ts";
 import { openNetwork } from "./parts/node-network.ts";
-import { Failure, OpenedParts } from "./parts/opened-parts.ts";
 import { ServiceReport } from "./parts/service-report.ts";
 import { startServices } from "./parts/services.ts";
+import { Scope } from "./platform/async/scope.ts";
 import { systemClock as clock } from "./platform/clock.ts";
 import { waitForRoom } from "./platform/files/disk-space.ts";
 import { systemRandom as random } from "./platform/random.ts";
@@ -30,10 +31,15 @@ async function openParts(agent: AgentContext) {
 export async function runAgent(options: AgentOptions): Promise<void> {
   const { settings, manager, logger, signal } = options;
   const failure = new Failure();
-  const opened = new OpenedParts(logger);
+  const onFailed = (error: unknown): void => failure.fail(failedRunning(error));
+  const opened: Scope = new Scope(clock, (error) => {
+    if (opened.isClosed)
+      logger.log("error", "A part of the agent failed during shutdown.", { reason: error });
+    onFailed(error);
+  });
   const services = new Services();
   const left = new AbortController();
-  const report = manager && new ServiceReport(manager, clock);
+  const report = manager && new ServiceReport(manager, opened);
   if (report !== null) services.add("systemd", report);
   let isServing = false;
   try {
@@ -45,7 +51,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
       random,
       opened,
       services,
-      onFailed: (error) => failure.fail(failedRunning(error)),
+      onFailed,
       onLeft: () => left.abort("the node has left its cluster"),
       hasCrashed: () => isServing && failure.hasHappened,
     });
@@ -71,10 +77,10 @@ export async function runAgent(options: AgentOptions): Promise<void> {
     await membership.handOver();
   } catch (error) {
     // A stop that interrupts the start is not a failure either.
-    const isStop = signal.aborted && (opened.isEmpty || isTrivetError(error, "stopping"));
+    const isStop = signal.aborted && (error === signal.reason || isTrivetError(error, "stopping"));
     if (!isStop) failure.fail(error);
   }
-  failure.fail(await opened.closeAll());
+  await opened.close();
   failure.throwIfAny();
 }
 

@@ -3,6 +3,7 @@ import { createServer, type Server, ServerResponse } from "node:http";
 import { isIPv6 } from "node:net";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
 import { Services } from "../membership/view/service.ts";
+import type { Scope } from "../platform/async/scope.ts";
 import { Budget } from "../platform/budget.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { Scratch } from "../platform/files/scratch-directory.ts";
@@ -40,8 +41,6 @@ export interface ApiServer {
   readonly networkUrl: string | null;
   /** Serves one more address as it serves the network. Rejects as `SideDoors.openNetwork` does. */
   openNetwork: SideDoors["openNetwork"];
-  /** Takes no new connections, lets running requests end, cuts what is left after 3 s. Idempotent. */
-  close(): Promise<void>;
 }
 
 /** Through each door: whoever fills one leaves the others open. */
@@ -106,6 +105,8 @@ export async function startApiServer(options: {
   /** All settings of the agent, and what has set each. */
   readonly settings?: () => readonly object[];
   readonly logger: Logger;
+  /** On close, the server takes no new connections, lets running requests end, and cuts the rest after 3 s. */
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly timeouts?: ApiTimeouts;
   readonly pace?: ReadingPace;
@@ -113,7 +114,7 @@ export async function startApiServer(options: {
   readonly isHot?: ((url: string) => boolean) | undefined;
 }): Promise<ApiServer> {
   const { listen, status, score, limits, logger, clock, timeouts = TIMEOUTS, pace = READING_PACE } = options;
-  const { access = null, loopbackRank = "writer", identity = null, isHot = isHotRoute } = options;
+  const { scope, access = null, loopbackRank = "writer", identity = null, isHot = isHotRoute } = options;
   const { keys } = options.control;
   const budget = new Budget({ requestsMax: REQUESTS_MAX, bytesMax: BODY_BYTES_TOTAL_MAX });
   const unsent = new UnsentAnswers();
@@ -121,7 +122,7 @@ export async function startApiServer(options: {
   const server = createServer({ ...timeouts, maxHeaderSize: HEADER_BYTES_MAX, requireHostHeader: false });
   server.setTimeout(limits.requestTimeoutMsMax + SILENCE_MS);
 
-  const doors = new SideDoors({ http: server, clock, logger });
+  const doors = new SideDoors({ http: server, scope, logger });
   const newRoom = (): ConnectionRoom =>
     new ConnectionRoom(CONNECTIONS_MAX, () => Array.from(unsent.running, ({ socket }) => socket));
   const rooms = { loopback: newRoom(), socket: newRoom(), network: newRoom() };
@@ -199,28 +200,19 @@ export async function startApiServer(options: {
   });
   server.on("connect", (_incoming, socket) => refuseTunnel(socket, unsent.answerOn(socket)));
 
-  let closed: Promise<void> | undefined;
-  const stop = (): Promise<void> => {
+  scope.defer(async () => {
     watches.stop();
-    closed ??= close({ server, doors, plain }, unsent.running, clock).then(() =>
-      queue.close(CLOSE_DEADLINE_MS),
-    );
-    return closed;
+    await close({ server, doors, plain }, unsent.running, clock);
+    await queue.close(CLOSE_DEADLINE_MS);
+  });
+  const { socketPath, network } = options;
+  if (socketPath) await doors.openSocket(socketPath);
+  const networkPort = network && (await doors.openNetwork(network.listen, network.certificate));
+  return {
+    url: `http://${authorityOf(listen.host, port)}`,
+    networkUrl: network && networkPort ? `https://${authorityOf(network.listen.host, networkPort)}` : null,
+    openNetwork: (...door) => doors.openNetwork(...door),
   };
-  try {
-    const { socketPath, network } = options;
-    if (socketPath) await doors.openSocket(socketPath);
-    const networkPort = network && (await doors.openNetwork(network.listen, network.certificate));
-    return {
-      url: `http://${authorityOf(listen.host, port)}`,
-      networkUrl: network && networkPort ? `https://${authorityOf(network.listen.host, networkPort)}` : null,
-      openNetwork: (...door) => doors.openNetwork(...door),
-      close: stop,
-    };
-  } catch (error) {
-    await stop();
-    throw error;
-  }
 }
 
 function authorityOf(host: string, port: number): string {

@@ -1,13 +1,14 @@
 import { lookup } from "node:dns/promises";
 import { networkInterfaces } from "node:os";
-import { atTick, type Clock, type Timer } from "../platform/clock.ts";
+import type { Scope } from "../platform/async/scope.ts";
+import type { Clock } from "../platform/clock.ts";
 import type { Directory } from "../platform/files/directory.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { Random } from "../platform/random.ts";
 import { KnownBrokers } from "./known-brokers.ts";
 import type { Mdns, MdnsOptions } from "./mdns.ts";
 
-const LOOK_MS = 2_000;
+const TICK_MS = 2_000;
 /**
  * A node that sees nobody begins to ask anew so often: the others may have come within reach behind a switch, where neither side notices,
  * and the questions of one search become as rare as one an hour.
@@ -34,6 +35,7 @@ interface DiscoveryOptions {
   readonly bus: Surroundings;
   /** Where `peers.json` is. */
   readonly directory: Directory;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -53,10 +55,10 @@ export class Discovery {
   /** This node sees no other one. */
   #isAlone = true;
   #searchedMs: number;
-  #timer: Timer | null = null;
 
   static async open(options: DiscoveryOptions): Promise<Discovery> {
     const known = await KnownBrokers.open(options);
+    options.scope.defer(() => known.written());
     const listen = await listenAddress(options);
     let createMdns = (_onChange: () => void): Mdns | null => null;
     if (listen !== null) {
@@ -66,7 +68,7 @@ export class Discovery {
     }
     const discovery = new Discovery(options, known, createMdns);
     await discovery.#mdns?.start();
-    discovery.#look();
+    options.scope.every(TICK_MS, () => discovery.#tick(), "now");
     return discovery;
   }
 
@@ -99,12 +101,7 @@ export class Discovery {
     this.#mdns?.announceName(name);
   }
 
-  async close(): Promise<void> {
-    this.#timer?.cancel();
-    await Promise.all([this.#mdns?.close(), this.#known.close()]);
-  }
-
-  #look(): void {
+  #tick(): void {
     const up = [...this.#bus.peers()].filter(([, peer]) => peer.up);
     const wasAlone = this.#isAlone;
     this.#isAlone = up.length === 0;
@@ -112,7 +109,6 @@ export class Discovery {
     const brokers = up.map(([nodeId, { presence }]) => [nodeId, presence?.broker ?? ""] as const);
     this.#known.note(new Map(brokers.filter(([, url]) => url !== "")));
     this.#offer();
-    this.#timer = atTick(this.#clock, LOOK_MS, () => this.#look());
   }
 
   #search(): void {

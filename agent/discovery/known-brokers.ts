@@ -75,7 +75,7 @@ export class KnownBrokers {
   }
 
   /** Resolves when nothing is being written any more. */
-  close(): Promise<void> {
+  written(): Promise<void> {
     return this.#writing;
   }
 

@@ -1,5 +1,6 @@
 import type { networkInterfaces } from "node:os";
-import { atTick, type Clock, type Timer } from "../platform/clock.ts";
+import type { Scope, Timeout } from "../platform/async/scope.ts";
+import { type Clock, pauseAtMost } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { Random } from "../platform/random.ts";
 import {
@@ -34,6 +35,7 @@ export interface MdnsOptions {
   readonly interfaces: typeof networkInterfaces;
   /** `finds` has changed. */
   readonly onChange: () => void;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -47,32 +49,28 @@ export class Mdns {
   readonly #options: MdnsOptions;
   readonly #finds: Finds;
   readonly #sockets: LinkSockets;
-  readonly #timers: { house?: Timer; question?: Timer; answer?: Timer } = {};
+  readonly #nextQuestion: Timeout;
+  readonly #nextAnswer: Timeout;
   #questionIntervalMs = QUESTION_INTERVAL_MS_MIN;
   #answeredMs = Number.NEGATIVE_INFINITY;
   /** A new announcement is made twice, since one may be lost (RFC 6762 8.3). */
   #isNews = false;
   #hostName: string | null = null;
   #isBlind = false;
-  #isClosed = false;
 
   constructor(options: MdnsOptions) {
     this.#options = options;
     this.#finds = new Finds(options.clock);
     this.#sockets = new LinkSockets(options.logger, (bytes, link) => this.#receive(bytes, link));
+    this.#nextQuestion = options.scope.timeout();
+    this.#nextAnswer = options.scope.timeout();
+    options.scope.defer(() => this.#sayGoodbye());
   }
 
   /** Resolves when it listens, wherever that is possible. */
   async start(): Promise<void> {
-    const { clock } = this.#options;
-    const hasNewLinks = await this.#sockets.use(this.#links());
-    if (this.#isClosed) return;
-    if (hasNewLinks) {
-      this.#isNews = true;
-      this.#answerSoon();
-      this.askAnew();
-    }
-    this.#timers.house = atTick(clock, HOUSEKEEPING_MS, () => void this.start());
+    await this.#followLinks();
+    this.#options.scope.every(HOUSEKEEPING_MS, () => this.#followLinks());
   }
 
   /** The brokers of other nodes of this cluster, the newest first. */
@@ -83,8 +81,7 @@ export class Mdns {
   /** Asks who is there, soon, and then more and more rarely. */
   askAnew(): void {
     this.#questionIntervalMs = QUESTION_INTERVAL_MS_MIN;
-    this.#timers.question?.cancel();
-    this.#timers.question = this.#options.clock.setTimer(this.#jitterMs(), () => this.#ask());
+    this.#nextQuestion.set(this.#jitterMs(), () => this.#ask());
   }
 
   /** From now on it answers for `NAME.local` as well. No other box of the cluster may have this name, which is in lower case. */
@@ -94,15 +91,18 @@ export class Mdns {
     this.#answerSoon();
   }
 
-  /** Takes back what it has announced. */
-  async close(): Promise<void> {
-    this.#isClosed = true;
-    for (const timer of Object.values(this.#timers)) timer.cancel();
-    const deadline = new Promise<void>((resolve) => {
-      this.#timers.house = this.#options.clock.setTimer(GOODBYE_MS_MAX, resolve);
-    });
-    await Promise.race([this.#announce(true), deadline]);
-    this.#timers.house?.cancel();
+  async #followLinks(): Promise<void> {
+    const hasNewLinks = await this.#sockets.use(this.#links());
+    if (!hasNewLinks) return;
+    this.#isNews = true;
+    this.#answerSoon();
+    this.askAnew();
+  }
+
+  async #sayGoodbye(): Promise<void> {
+    const sent = new AbortController();
+    await Promise.race([this.#announce(true), pauseAtMost(this.#options.clock, GOODBYE_MS_MAX, sent.signal)]);
+    sent.abort();
     this.#sockets.close();
   }
 
@@ -121,13 +121,13 @@ export class Mdns {
 
   #ask(): void {
     void this.#sockets.send(encodeQuestion);
-    this.#timers.question = this.#options.clock.setTimer(this.#questionIntervalMs, () => this.#ask());
+    this.#nextQuestion.set(this.#questionIntervalMs, () => this.#ask());
     this.#questionIntervalMs = Math.min(2 * this.#questionIntervalMs, QUESTION_INTERVAL_MS_MAX);
   }
 
   #receive(bytes: Buffer, link: BrokerLink): void {
-    if (this.#isClosed) return;
-    const { nodeId, cluster, onChange } = this.#options;
+    const { nodeId, cluster, scope, onChange } = this.#options;
+    if (scope.isClosed) return;
     const message = decodeMessage(bytes);
     if (message?.kind === "question" || (this.#hostName !== null && asksFor(bytes, this.#hostName)))
       this.#answerSoon();
@@ -137,11 +137,10 @@ export class Mdns {
 
   /** However many ask, one answer serves them all. */
   #answerSoon(): void {
-    if (this.#timers.answer !== undefined) return;
+    if (this.#nextAnswer.isSet) return;
     const { clock } = this.#options;
     const restMs = this.#answeredMs + ANSWER_INTERVAL_MS - clock.nowMs();
-    this.#timers.answer = clock.setTimer(Math.max(restMs, this.#jitterMs()), () => {
-      delete this.#timers.answer;
+    this.#nextAnswer.set(Math.max(restMs, this.#jitterMs()), () => {
       this.#answeredMs = clock.nowMs();
       void this.#announce(false);
       if (this.#isNews) this.#answerSoon();

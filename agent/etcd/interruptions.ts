@@ -1,5 +1,5 @@
 import type { AgentStatus } from "../membership/view/agent-status.ts";
-import type { Clock, Timer } from "../platform/clock.ts";
+import type { Scope, Timeout } from "../platform/async/scope.ts";
 import { GRPC_STATUS } from "../platform/errors.ts";
 import { type GrpcCall, GrpcError } from "./grpc.ts";
 
@@ -13,13 +13,16 @@ const ELECTION_MS_DEFAULT = 1_000;
  * end when it has had no leader for a while: a watch on a node that is cut off would just stay silent.
  */
 export class Interruptions {
-  readonly #clock: Clock;
+  readonly #grace: Timeout;
   readonly #calls = new Map<GrpcCall, (error: GrpcError) => void>();
-  #timer: Timer | null = null;
   #isLeaderless = false;
 
-  constructor(clock: Clock) {
-    this.#clock = clock;
+  constructor(scope: Scope) {
+    this.#grace = scope.timeout();
+    scope.defer(() => {
+      for (const end of this.#calls.values())
+        end(new GrpcError(GRPC_STATUS.unavailable, "etcdserver: server stopped"));
+    });
   }
 
   /** Rejects when the call is to end. */
@@ -34,21 +37,15 @@ export class Interruptions {
   /** To be called whenever the leader changes. */
   look({ leader, electionTimeoutMs }: AgentStatus["raft"]): void {
     if (leader !== null) {
-      this.#timer?.cancel();
-      this.#timer = null;
+      this.#grace.cancel();
       this.#isLeaderless = false;
       return;
     }
-    this.#timer ??= this.#clock.setTimer(ELECTIONS_MAX * (electionTimeoutMs || ELECTION_MS_DEFAULT), () => {
+    if (this.#grace.isSet || this.#isLeaderless) return;
+    this.#grace.set(ELECTIONS_MAX * (electionTimeoutMs || ELECTION_MS_DEFAULT), () => {
       this.#isLeaderless = true;
       for (const [call, end] of this.#calls) if (needsLeader(call)) end(noLeader());
     });
-  }
-
-  stop(): void {
-    this.#timer?.cancel();
-    for (const end of this.#calls.values())
-      end(new GrpcError(GRPC_STATUS.unavailable, "etcdserver: server stopped"));
   }
 }
 

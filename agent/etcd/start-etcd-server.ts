@@ -1,6 +1,7 @@
 import { createServer, type Server } from "node:http";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
+import type { Scope } from "../platform/async/scope.ts";
 import type { ListenAddress } from "../platform/listen.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { KvService } from "../replica/kv-service.ts";
@@ -13,8 +14,6 @@ import { ETCD_VERSION } from "./maintenance.ts";
 export interface EtcdServer extends Service {
   /** The URL is null if the server has only a unix socket. */
   readonly urls: { readonly etcd: string | null };
-  /** Ends all streams, and lets other calls finish. */
-  close(): Promise<void>;
 }
 
 interface EtcdServerOptions extends Omit<EtcdApiOptions, "recentStatus"> {
@@ -22,15 +21,19 @@ interface EtcdServerOptions extends Omit<EtcdApiOptions, "recentStatus"> {
   readonly socketPath: string | null;
   /** Null without a cluster key. */
   readonly tls: EtcdTls | null;
+  /** On close, all streams end, and other calls may finish. */
+  readonly scope: Scope;
   readonly logger: Logger;
 }
 
 /** Serves the etcd v3 API: gRPC, and `/health` and `/version` by HTTP/1.1. Rejects as `listenOn` and `listenOnPath` do. */
 export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdServer> {
-  const { listen, socketPath, tls, kv, clock, logger } = options;
+  const { listen, socketPath, tls, kv, scope, clock, logger } = options;
   let recent = options.status();
   const methods = etcdMethods({ ...options, recentStatus: () => recent });
-  const interruptions = new Interruptions(clock);
+  // The listeners close last: they wait for the connections that the other two cleanups end.
+  scope.defer(() => listeners.close());
+  const interruptions = new Interruptions(scope);
   const grpc = new GrpcServer({ methods, interruption: (call) => interruptions.of(call), clock, logger });
   const http = createProbeServer(kv);
   const listeners = new Listeners({
@@ -42,18 +45,9 @@ export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdS
     recent = status;
     interruptions.look(status.raft);
   };
-  const close = (): Promise<void> => {
-    grpc.drain();
-    interruptions.stop();
-    return listeners.close();
-  };
-  try {
-    if (socketPath !== null) await listeners.openSocket(socketPath);
-    return { urls: { etcd: listen && (await listeners.openPort(listen, tls)) }, onStatus, close };
-  } catch (error) {
-    await close();
-    throw error;
-  }
+  scope.defer(() => grpc.drain());
+  if (socketPath !== null) await listeners.openSocket(socketPath);
+  return { urls: { etcd: listen && (await listeners.openPort(listen, tls)) }, onStatus };
 }
 
 /** One request for each connection, so the bound of connections bounds these, too. */

@@ -4,7 +4,8 @@ import type { KubernetesMode } from "../config/kubernetes-mode.ts";
 import type { Settings } from "../config/settings.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
-import { type Clock, pauseAtMost, type Timer } from "../platform/clock.ts";
+import type { Scope, Timeout } from "../platform/async/scope.ts";
+import { type Clock, pauseAtMost } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
@@ -30,6 +31,7 @@ export interface FailoverOptions {
   readonly status: () => AgentStatus;
   readonly objects: ObjectsService;
   readonly bus: Pick<Bus, "peers">;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
 }
@@ -73,8 +75,8 @@ export class Failover implements Service {
   readonly #options: FailoverOptions;
   readonly #fence: Fence;
   readonly #records: ObjectMirror<StoredRecord>;
-  readonly #stopping = new AbortController();
-  readonly #renewing: Promise<void>;
+  /** Set while this box judges. */
+  readonly #nextRound: Timeout;
   readonly #startMs: number;
   readonly #reunion = new Reunion();
   #kubernetes: LocalKubernetes | null = null;
@@ -84,15 +86,14 @@ export class Failover implements Service {
   #fault: string | null = null;
   #addressState: FailoverWord["addressState"] = null;
   #failedMs = 0;
-  /** Null unless this box judges. */
-  #round: Timer | null = null;
   #isWriting = false;
 
   constructor(options: FailoverOptions) {
     this.#options = options;
-    const { settings, objects: store, clock } = options;
+    const { settings, objects: store, scope, clock } = options;
     const leaseMs = Math.max(LEASE_MS, 3 * settings.electionTimeoutMs);
     const hasKubernetes = options.kubernetesMode === "on";
+    this.#nextRound = scope.timeout();
     this.#startMs = clock.nowMs();
     this.#fence = systemFence(settings.siteAddress, () =>
       options.status().members.flatMap(({ host }) => host ?? []),
@@ -104,8 +105,12 @@ export class Failover implements Service {
     });
     this.#records = new ObjectMirror({ ...options, kind: RECORD_KIND, limit: BOXES_MAX, read: parseRecord });
     this.#records.onChanged(() => this.#follow());
-    const hasLease = hasKubernetes || this.#address !== null;
-    this.#renewing = hasLease ? this.#keepLease(leaseMs) : Promise.resolve();
+    if (!hasKubernetes && this.#address === null) return;
+    const renewing = this.#keepLease(leaseMs);
+    scope.defer(() => {
+      this.renewSoon();
+      return renewing;
+    });
   }
 
   /** Called once, on a box that runs Kubernetes. */
@@ -175,21 +180,12 @@ export class Failover implements Service {
   onStatus(status: AgentStatus): void {
     const { leader, electionTimeoutMs } = status.raft;
     this.#reunion.note(leader?.nodeId ?? null, electionTimeoutMs, this.#options.clock.nowMs());
-    if (this.#round === null && this.#isJudge(status)) this.#judge(new Judge(knockAtKubelet));
+    if (!this.#nextRound.isSet && this.#isJudge(status)) this.#judge(new Judge(knockAtKubelet));
   }
 
   /** To be called when `LocalPods.spared` has changed. The fence learns of it only with a lease. */
   renewSoon(): void {
     this.#wake.abort();
-  }
-
-  /** Gives the site address up. The pods get a longer lease, in which the next agent can start. */
-  async close(): Promise<void> {
-    this.#stopping.abort();
-    this.#wake.abort();
-    this.#round?.cancel();
-    this.#records.close();
-    await this.#renewing;
   }
 
   get #address(): string | null {
@@ -200,9 +196,10 @@ export class Failover implements Service {
     return this.#records.all ?? new Map();
   }
 
+  /** When the scope closes, gives the site address up. The pods get a longer lease, in which the next agent can start. */
   async #keepLease(leaseMs: number): Promise<void> {
-    const { clock, logger } = this.#options;
-    while (!this.#stopping.signal.aborted) {
+    const { scope, clock, logger } = this.#options;
+    while (!scope.isClosed) {
       this.#wake = new AbortController();
       const dueMs = clock.nowMs() + RENEWAL * leaseMs;
       const isRenewed = await this.#renew(leaseMs);
@@ -272,7 +269,7 @@ export class Failover implements Service {
   #isJudge(status: AgentStatus): boolean {
     const { nodeId: self, bus } = this.#options;
     const leader = status.raft.leader?.nodeId;
-    if (leader === undefined || this.#stopping.signal.aborted) return false;
+    if (leader === undefined || this.#options.scope.isClosed) return false;
     if (this.#wordOf(leader) !== null) return leader === self;
     return [...bus.peers().values()].every(({ nodeId, up }) => nodeId > self || !up || !this.#wordOf(nodeId));
   }
@@ -280,14 +277,13 @@ export class Failover implements Service {
   #judge(judge: Judge): void {
     const { clock } = this.#options;
     const status = this.#options.status();
-    this.#round = null;
     if (!this.#isJudge(status)) return;
     const intervalMs = status.raft.electionTimeoutMs / ROUNDS;
     const sightingOf = (nodeId: string): Sighting => this.#sightingOf(nodeId, status);
     const isAwaited = (nodeId: string): boolean => this.#reunion.awaits(nodeId, clock.nowMs());
     const changes = judge.round(this.#all, sightingOf, intervalMs, isAwaited);
     if (changes.length > 0 && !this.#isWriting) void this.#write(changes);
-    this.#round = clock.setTimer(intervalMs, () => this.#judge(judge));
+    this.#nextRound.set(intervalMs, () => this.#judge(judge));
   }
 
   async #write(changes: readonly RecordChange[]): Promise<void> {

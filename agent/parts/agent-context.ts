@@ -1,12 +1,12 @@
 import type { Settings } from "../config/settings.ts";
 import type { Services } from "../membership/view/service.ts";
+import type { Scope } from "../platform/async/scope.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { Random } from "../platform/random.ts";
 import type { ServiceManager } from "../platform/service-manager.ts";
 import type { JoinToken } from "../security/keys/join-token.ts";
 import type { LiveSettings } from "./live-settings.ts";
-import type { OpenedParts } from "./opened-parts.ts";
 
 export interface AgentOptions {
   /** Some settings may change while the agent runs. */
@@ -29,7 +29,8 @@ export interface AgentOptions {
 export interface AgentContext extends AgentOptions {
   readonly clock: Clock;
   readonly random: Random;
-  readonly opened: OpenedParts;
+  /** Each part takes a child of this scope, so the parts stop one after another, the newest first. */
+  readonly opened: Scope;
   readonly services: Services;
   /** Stops the agent with an error. */
   readonly onFailed: (error: unknown) => void;

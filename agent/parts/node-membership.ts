@@ -52,16 +52,15 @@ export function openMembership(
     onFailed,
     onLeft,
   });
-  opened.add("membership", { close: async () => membership.stop() });
+  opened.defer(() => membership.stop());
 
   const nodes = new ClusterNodes(membership.objects);
   const members = () => membership.status().members;
-  const stopWatching = watchClusterNodes({ nodes, members, clock, logger }, (names) => {
+  watchClusterNodes({ nodes, members, scope: opened.child(), logger }, (names) => {
     for (const [nodeId, name] of names) if (name !== "") nodeNames.set(nodeId, name);
     discovery.setMembers(new Set(names.keys()));
     membership.setNames(names);
   });
-  opened.add("node list watcher", { close: async () => stopWatching() });
   return membership;
 }
 

@@ -31,12 +31,13 @@ export async function measureBox(
   const { settings, opened, clock } = agent;
   const watermarkBytes = settings.diskWatermarkBytes;
   const diskWatch = new DiskWatch({ ...agent, space: diskSpaceAt(data.path), watermarkBytes });
-  opened.add("disk watch", { close: async () => diskWatch.stop() });
+  opened.defer(() => diskWatch.stop());
   await diskWatch.start();
   // A service's directory may be a link, but the kernel lists mounts by their real paths.
   const dataPath = await realpath(data.path);
   const meter = new Meter({
     ...agent,
+    scope: opened.child(),
     dataPath,
     syncTimes,
     files: systemFilesAt(""),
@@ -45,8 +46,6 @@ export async function measureBox(
     neighbours: neighboursOn(bus),
   });
   meter.start();
-  // A failed start, such as on a port that is taken, does not count against the box.
-  opened.add("meter", { close: () => meter.stop(!agent.hasCrashed()) });
   return { diskWatch, scoreCard: new ScoreCard({ measures: () => meter.measures, policy: settings, clock }) };
 }
 

@@ -24,8 +24,8 @@ export async function openNetwork(agent: AgentContext, { data, directory, keys }
   const { nodeId, privateKey: identity } = data.identity;
   const lifeMs = 1_000 * settings.certificateLifeS;
   const certificate =
-    keys && new NodeCertificate({ privateKey: identity, cluster, ring: keys.ring, clock, lifeMs });
-  if (certificate !== null) opened.add("certificate", certificate);
+    keys &&
+    new NodeCertificate({ privateKey: identity, cluster, ring: keys.ring, scope: opened.child(), lifeMs });
   const bus = await Bus.open({
     cluster,
     nodeId,
@@ -47,12 +47,20 @@ export async function openNetwork(agent: AgentContext, { data, directory, keys }
     random,
     logger,
   });
-  opened.add("bus", bus);
+  opened.defer(() => bus.close());
   bus.onPeer(({ nodeId, peer }) => {
     const name = plainName.parse(peer.presence?.name);
     if (name !== undefined && nodeNames.size < NODE_NAMES_MAX) nodeNames.set(nodeId, name);
   });
   const { discovery: mode } = settings;
-  const discovery = await Discovery.open({ mode, directory, nodeId, cluster, bus, clock, random, logger });
-  return { certificate, bus, discovery: opened.add("discovery", discovery) };
+  const discovery = await Discovery.open({
+    ...agent,
+    mode,
+    directory,
+    nodeId,
+    cluster,
+    bus,
+    scope: opened.child(),
+  });
+  return { certificate, bus, discovery };
 }

@@ -1,6 +1,7 @@
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
-import type { Clock, Timer } from "../platform/clock.ts";
+import type { Scope } from "../platform/async/scope.ts";
+import type { Clock } from "../platform/clock.ts";
 import type { ServiceManager } from "../platform/service-manager.ts";
 
 /** So often within the time that the watchdog allows: one that gets lost does no harm. */
@@ -14,13 +15,15 @@ const FEEDS = 3;
 export class ServiceReport implements Service {
   readonly #manager: ServiceManager;
   readonly #clock: Clock;
+  /** Feeds the watchdog until the first status. */
+  readonly #starting: Scope;
   #told = "";
   #fedMs = Number.NEGATIVE_INFINITY;
-  #timer: Timer | null = null;
 
-  constructor(manager: ServiceManager, clock: Clock) {
+  constructor(manager: ServiceManager, scope: Scope) {
     this.#manager = manager;
-    this.#clock = clock;
+    this.#clock = scope.clock;
+    this.#starting = scope.child();
   }
 
   /**
@@ -30,18 +33,12 @@ export class ServiceReport implements Service {
   started(): void {
     const { watchdogMs } = this.#manager;
     this.#manager.tell({ READY: 1, STATUS: "starting", WATCHDOG: 1 });
-    const feed = (): void => {
-      this.#manager.tell({ WATCHDOG: 1 });
-      wait();
-    };
-    const wait = (): void => {
-      if (watchdogMs !== null) this.#timer = this.#clock.setTimer(watchdogMs / FEEDS, feed);
-    };
-    wait();
+    if (watchdogMs !== null)
+      this.#starting.every(watchdogMs / FEEDS, () => this.#manager.tell({ WATCHDOG: 1 }));
   }
 
   onStatus(status: AgentStatus): void {
-    this.#timer?.cancel();
+    void this.#starting.close();
     const text = summaryOf(status);
     const { watchdogMs } = this.#manager;
     const nowMs = this.#clock.nowMs();
@@ -54,7 +51,7 @@ export class ServiceReport implements Service {
   }
 
   stopping(): void {
-    this.#timer?.cancel();
+    void this.#starting.close();
     this.#manager.tell({ STOPPING: 1, STATUS: "stopping" });
   }
 }

@@ -8,6 +8,7 @@ import { ETCD_SOCKET, findKubernetesMode } from "../kubernetes/installation.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
+import type { Scope } from "../platform/async/scope.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
 import { reserveBytes } from "../replica/disk-state.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
@@ -32,6 +33,8 @@ interface CoreParts extends AgentContext, OwnData, Network, MeasuredBox {
 
 /** A service can take this as its options, and declare only the fields that it needs. */
 interface ServiceContext extends CoreParts {
+  /** Each service has its own. */
+  readonly scope: Scope;
   readonly nodeId: string;
   readonly clusterId: () => string | null;
   readonly status: () => AgentStatus;
@@ -40,29 +43,31 @@ interface ServiceContext extends CoreParts {
   readonly kubernetesMode: KubernetesMode;
 }
 
-type RunningService = Service & { close(): Promise<void> };
-
 /**
  * Starts the services in order. They are closed in the opposite order. A service that this box does not use is null, and its code is not
  * loaded. The names are keys in presence and in `/status`.
  */
 export async function startServices(core: CoreParts): Promise<void> {
   const node = await contextFor(core);
-  const add = <Started extends RunningService | null>(name: string, service: Started): Started => {
-    if (service !== null) node.services.add(name, node.opened.add(`${name} service`, service));
+  const add = async <Started extends Service | null>(
+    name: string,
+    start: (context: ServiceContext) => Started | Promise<Started>,
+  ): Promise<Started> => {
+    const service = await start({ ...node, scope: node.opened.child() });
+    if (service !== null) node.services.add(name, service);
     return service;
   };
-  add("fleet", followFleet(node));
-  const api = add("api", await serveApi(node));
-  add("etcd", await serveEtcd(node));
-  const failover = add("failover", await runFailover(node));
-  add("kubernetes", await runKubernetes(node, api, failover));
-  add("kubernetes cleanup", await retireKubernetes(node));
-  add("backups", await makeBackups(node));
+  await add("fleet", followFleet);
+  const api = await add("api", serveApi);
+  await add("etcd", serveEtcd);
+  const failover = await add("failover", runFailover);
+  await add("kubernetes", (context) => runKubernetes(context, api, failover));
+  await add("kubernetes cleanup", retireKubernetes);
+  await add("backups", makeBackups);
   node.services.add("time zone", new ClusterTimeZone(node));
 }
 
-async function contextFor(core: CoreParts): Promise<ServiceContext> {
+async function contextFor(core: CoreParts): Promise<Omit<ServiceContext, "scope">> {
   const { settings, data, membership } = core;
   return {
     ...core,
@@ -78,7 +83,7 @@ async function contextFor(core: CoreParts): Promise<ServiceContext> {
   };
 }
 
-function followFleet(node: ServiceContext): RunningService {
+function followFleet(node: ServiceContext): Service {
   const { settings, live, directory, membership, services } = node;
   return new FleetService({
     ...node,
@@ -94,14 +99,14 @@ function followFleet(node: ServiceContext): RunningService {
 }
 
 async function serveApi(node: ServiceContext): Promise<ApiServer & Service> {
-  const { settings, live, certificate, membership, opened } = node;
+  const { settings, live, certificate, membership, scope } = node;
   const observer = observeNode(node);
   const api = await startApiServer({
     ...node,
     listen: settings.http,
     socketPath: settings.socket,
     network: settings.https && { listen: settings.https, certificate: apiCertificate(settings, certificate) },
-    access: opened.add("access tokens", new AccessTokens(node)),
+    access: new AccessTokens({ ...node, scope: scope.child() }),
     observer,
     loopbackRank: settings.httpTokens === "on" ? "anyone" : settings.httpAdmin === "on" ? "local" : "writer",
     origins: settings.httpOrigins,
@@ -117,7 +122,7 @@ async function serveApi(node: ServiceContext): Promise<ApiServer & Service> {
   return { ...api, urls: { api: api.url, https: api.networkUrl } };
 }
 
-async function serveEtcd(node: ServiceContext): Promise<RunningService | null> {
+async function serveEtcd(node: ServiceContext): Promise<Service | null> {
   const { settings, certificate, membership, logger } = node;
   const { etcd: listen } = settings;
   const isDatastore = node.kubernetesMode === "on" && settings.kubernetesDatastore.length === 0;
@@ -152,7 +157,7 @@ async function runKubernetes(
   node: ServiceContext,
   api: ApiServer,
   failover: Failover | null,
-): Promise<RunningService | null> {
+): Promise<Service | null> {
   if (node.kubernetesMode !== "on" || failover === null) return null;
   const { KubernetesBox } = await import("../kubernetes/node/kubernetes-box.ts");
   const box = new KubernetesBox({
@@ -166,15 +171,14 @@ async function runKubernetes(
   return box;
 }
 
-async function retireKubernetes(node: ServiceContext): Promise<RunningService | null> {
+async function retireKubernetes(node: ServiceContext): Promise<null> {
   if (node.manager === null || (node.kubernetesMode !== "off" && node.kubernetesMode !== "vote")) return null;
   const { retireBox } = await import("../kubernetes/node/retire-box.ts");
-  const stopping = new AbortController();
-  void retireBox(node, stopping.signal);
-  return { close: async () => stopping.abort() };
+  node.scope.spawn(retireBox(node));
+  return null;
 }
 
-async function makeBackups(node: ServiceContext): Promise<RunningService | null> {
+async function makeBackups(node: ServiceContext): Promise<Service | null> {
   const { settings, membership } = node;
   const { backupDirectory: directory, cluster, name } = settings;
   if (directory === null) return null;

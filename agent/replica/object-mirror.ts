@@ -1,4 +1,4 @@
-import type { Clock, Timer } from "../platform/clock.ts";
+import type { Scope } from "../platform/async/scope.ts";
 import type { Logger } from "../platform/logger.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 import type { StoredObject } from "../store/data/objects.ts";
@@ -18,7 +18,7 @@ interface ObjectMirrorOptions<T> {
   readonly objects: Pick<ObjectsService, "list" | "changes">;
   /** Of the cluster that this node belongs to now. */
   readonly clusterId: () => string | null;
-  readonly clock: Clock;
+  readonly scope: Scope;
   readonly logger: Logger;
 }
 
@@ -28,14 +28,12 @@ interface ObjectMirrorOptions<T> {
  */
 export class ObjectMirror<T> {
   readonly #options: ObjectMirrorOptions<T>;
-  readonly #stopping = new AbortController();
   #known: { readonly clusterId: string | null; readonly byName: Map<string, T> } | null = null;
   #onChanged: () => void = () => undefined;
-  #timer: Timer | null = null;
 
   constructor(options: ObjectMirrorOptions<T>) {
     this.#options = options;
-    void this.#run();
+    options.scope.every(RETRY_MS, () => this.#run(), "now");
   }
 
   /** By name. Null while this node does not know them, or those of the cluster that it belongs to now. */
@@ -49,13 +47,8 @@ export class ObjectMirror<T> {
     this.#onChanged = listener;
   }
 
-  close(): void {
-    this.#stopping.abort();
-    this.#timer?.cancel();
-  }
-
   async #run(): Promise<void> {
-    const { kind, clock, logger } = this.#options;
+    const { kind, logger } = this.#options;
     try {
       await this.#follow();
     } catch (reason) {
@@ -63,13 +56,12 @@ export class ObjectMirror<T> {
       const level = isTrivetError(reason) ? "debug" : "error";
       logger.log(level, "Failed to watch cluster objects. Will retry.", { kind, reason });
     }
-    if (!this.#stopping.signal.aborted) this.#timer = clock.setTimer(RETRY_MS, () => void this.#run());
   }
 
   /** Until this node belongs to another cluster, whose revisions are others. */
   async #follow(): Promise<void> {
     const { kind, limit, read, objects, clusterId: presentId } = this.#options;
-    const { signal } = this.#stopping;
+    const { signal } = this.#options.scope;
     const clusterId = presentId();
     const where = { kind, namespace: "", limit };
     const found = await objects.list({ ...where, level: "applied", timeoutMs: TIMEOUT_MS });

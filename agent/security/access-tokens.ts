@@ -1,5 +1,5 @@
 import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
-import type { Clock } from "../platform/clock.ts";
+import type { Scope } from "../platform/async/scope.ts";
 import { type Codec, json, object, text } from "../platform/codec.ts";
 import type { Logger } from "../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
@@ -33,7 +33,7 @@ interface AccessTokensOptions {
   readonly objects: Pick<ObjectsService, "list" | "write" | "changes">;
   /** Of the cluster that this node belongs to now. */
   readonly clusterId: () => string | null;
-  readonly clock: Clock;
+  readonly scope: Scope;
   readonly logger: Logger;
 }
 
@@ -101,10 +101,6 @@ export class AccessTokens {
       `There is no access token named ${JSON.stringify(name)}.`,
     );
     await this.#write({ kind: "delete", key: keyOf(name), revision: "any" }, unknown);
-  }
-
-  async close(): Promise<void> {
-    this.#mirror.close();
   }
 
   async #write(write: ObjectWrite, conflict: TrivetError): Promise<void> {

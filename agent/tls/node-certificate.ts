@@ -1,13 +1,13 @@
 import type { KeyObject, X509Certificate } from "node:crypto";
 import type { SecureContextOptions } from "node:tls";
-import type { Clock, Timer } from "../platform/clock.ts";
+import type { Scope, Timeout } from "../platform/async/scope.ts";
 import { invariant } from "../platform/invariant.ts";
 import { Authority } from "./authority.ts";
 
 /** The clocks of those who look at the dates may be behind by so much. */
 const BACKDATED_MS = 24 * 3_600_000;
-/** How often it looks whether the certificate is due: the wall clock may jump, as it does when a board without one hears the time. */
-const LOOK_MS = 60_000;
+/** The wall clock may jump, as it does when a board without a battery learns the time, so the expiry is checked this often. */
+const CHECK_MS = 60_000;
 
 /** The cluster keys that are good now, and the number of the one in use: see `KeyRing` of the bus. */
 interface AuthorityRing {
@@ -22,7 +22,7 @@ export interface NodeCertificateOptions {
   /** The key in use signs, all are trusted: while one is replaced, nodes have the old one and the new one. */
   readonly ring: AuthorityRing;
   readonly lifeMs: number;
-  readonly clock: Clock;
+  readonly scope: Scope;
 }
 
 /**
@@ -31,6 +31,7 @@ export interface NodeCertificateOptions {
  */
 export class NodeCertificate {
   readonly #options: NodeCertificateOptions;
+  readonly #nextCheck: Timeout;
   readonly #listeners = new Set<() => void>();
   #authorities: readonly { readonly number: number; readonly authority: Authority }[] = [];
   #clientAuthorities: readonly Authority[] = [];
@@ -38,10 +39,10 @@ export class NodeCertificate {
   #inUse = 0;
   #credentials: SecureContextOptions = {};
   #issuedMs = 0;
-  #timer: Timer | null = null;
 
   constructor(options: NodeCertificateOptions) {
     this.#options = options;
+    this.#nextCheck = options.scope.timeout();
     this.useRing(options.ring);
   }
 
@@ -95,11 +96,6 @@ export class NodeCertificate {
     return this.#signer.issueFor(publicKey, names, this.#valid);
   }
 
-  async close(): Promise<void> {
-    this.#timer?.cancel();
-    this.#listeners.clear();
-  }
-
   get #signer(): Authority {
     const signer = this.#authorities.find(({ number }) => number === this.#inUse)?.authority;
     invariant(signer !== undefined, "there is no cluster key to sign a certificate with");
@@ -111,23 +107,22 @@ export class NodeCertificate {
   }
 
   #renew(): void {
-    const { privateKey, clock } = this.#options;
-    this.#issuedMs = clock.wallMs();
+    const { privateKey, scope } = this.#options;
+    this.#issuedMs = scope.clock.wallMs();
     this.#credentials = {
       key: privateKey.export({ type: "pkcs8", format: "pem" }),
       cert: this.#signer.issue(privateKey, this.#valid),
       ca: this.#authorities.map(({ authority }) => authority.certificate),
     };
     for (const listener of this.#listeners) listener();
-    this.#look();
+    this.#renewIfDue();
   }
 
-  #look(): void {
-    this.#timer?.cancel();
-    const { lifeMs, clock } = this.#options;
-    const ageMs = clock.wallMs() - this.#issuedMs;
+  #renewIfDue(): void {
+    const { lifeMs, scope } = this.#options;
+    const ageMs = scope.clock.wallMs() - this.#issuedMs;
     const leftMs = (2 / 3) * lifeMs - ageMs;
     if (ageMs < 0 || leftMs <= 0) this.#renew();
-    else this.#timer = clock.setTimer(Math.min(leftMs, LOOK_MS), () => this.#look());
+    else this.#nextCheck.set(Math.min(leftMs, CHECK_MS), () => this.#renewIfDue());
   }
 }

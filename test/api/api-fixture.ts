@@ -13,6 +13,7 @@ import type { ObjectsService } from "../../agent/replica/objects-service.ts";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
 import type { AccessTokens, Rank } from "../../agent/security/access-tokens.ts";
 import type { CertificatePair } from "../../agent/tls/certificate-pair.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { MemorySqlService } from "./memory-sql-service.ts";
 import { noControl } from "./no-control.ts";
 import { noDatabase } from "./no-database.ts";
@@ -68,7 +69,13 @@ export async function start(
   const log: string[] = [];
   const sql = new MemorySqlService();
   const { observer } = options;
+  const scope = testScope(options.clock);
+  t.teardown(async () => {
+    await scope.close();
+    sql.close();
+  });
   const server = await startApiServer({
+    scope,
     listen: { host: "127.0.0.1", port: options.port ?? 0 },
     ...(options.socketPath ? { socketPath: options.socketPath } : {}),
     ...(options.access ? { access: options.access } : {}),
@@ -92,12 +99,8 @@ export async function start(
     ...(options.timeouts ? { timeouts: options.timeouts } : {}),
     ...(options.pace ? { pace: options.pace } : {}),
   });
-  t.teardown(async () => {
-    await server.close();
-    sql.close();
-  });
   const { url, networkUrl } = server;
-  return { url, port: Number(new URL(url).port), networkUrl, log, sql, close: () => server.close() };
+  return { url, port: Number(new URL(url).port), networkUrl, log, sql, close: () => scope.close() };
 }
 
 export async function post(

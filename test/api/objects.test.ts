@@ -5,6 +5,7 @@ import { text as readText } from "node:stream/consumers";
 import { t } from "tap";
 import { startApiServer } from "../../agent/api/start-api-server.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
+import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
 import { noControl } from "./no-control.ts";
 import { noDatabase } from "./no-database.ts";
@@ -13,7 +14,9 @@ import { sampleStatus } from "./sample-status.ts";
 
 const trio = await ServiceTrio.start(t);
 const { sql, objects } = trio.get(0);
+const scope = scopeFor(t);
 const server = await startApiServer({
+  scope,
   ...noDatabase,
   control: noControl,
   listen: { host: "127.0.0.1", port: 0 },
@@ -30,7 +33,6 @@ const server = await startApiServer({
   logger: { log: () => undefined },
   clock,
 });
-t.teardown(() => server.close());
 
 interface Answer {
   readonly status: number;
@@ -214,7 +216,7 @@ t.test("a watch is a stream of lines, goes on where it ended, and ends with the 
   });
   const resumed = await watch(`/objects/color/-/a?watch&from=${body.revision}`, new AbortController().signal);
   t.match(await resumed.take(1), [{ revision: gone.body.revision, events: [{ type: "delete" }] }]);
-  await server.close();
+  await scope.close();
   t.strictSame(await resumed.take(1), [], "the end, without an error");
 });
 

@@ -9,6 +9,7 @@ import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { AccessTokens, ROLES } from "../../agent/security/access-tokens.ts";
 import { until } from "../cluster/until.ts";
+import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
 import { start, statusOf, talk } from "./api-fixture.ts";
 import { sampleObserver } from "./sample-observer.ts";
@@ -48,9 +49,10 @@ const RANKS = ["anyone", ...ROLES] as const;
 t.test("a route is open to who has the role for it, and to nobody else", async (t) => {
   const { objects } = (await ServiceTrio.start(t)).get(0);
   const logger = { log: () => undefined };
-  const access = new AccessTokens({ objects, clusterId: () => "one", clock, logger });
-  t.teardown(() => access.close());
+  const scope = scopeFor(t, clock);
+  const access = new AccessTokens({ objects, clusterId: () => "one", scope, logger });
   const fleet = new FleetService({
+    scope,
     objects,
     clusterId: () => "one",
     nodeName: "n1",
@@ -64,7 +66,6 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
     random,
     logger,
   });
-  t.teardown(() => fleet.close());
   const services = new Services();
   services.add("fleet", fleet);
   const parts = { access, objects, services, observer: sampleObserver(), loopbackRank: "anyone" } as const;

@@ -15,6 +15,7 @@ import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 import { Mosquitto } from "../network/mosquitto.ts";
 import { selfSigned } from "../network/self-signed.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 /**
  * What a fleet costs its broker: so many sites, each with the uplink of an agent, in this process, against one Mosquitto as `configs/` has
@@ -69,7 +70,11 @@ function enter(site: string, url: string): void {
     uplink.tell(signJson("report", report, [identity]));
   };
   const uplink = new Uplink({
-    ...{ enrolment, clock, random, logger },
+    enrolment,
+    scope: testScope(clock),
+    clock,
+    random,
+    logger,
     onDocuments: ({ fleet }) => {
       if (fleet !== undefined) versions.set(site, openDocument(fleet, enrolment.operators).content.version);
       tell();

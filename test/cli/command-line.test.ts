@@ -15,12 +15,15 @@ import { noDatabase } from "../api/no-database.ts";
 import { noObjects } from "../api/no-objects.ts";
 import { sampleScore } from "../api/sample-score.ts";
 import { sampleStatus } from "../api/sample-status.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { runTrivet } from "./run-trivet.ts";
 
 /** An API over a database in memory, or over `sql`. */
 async function startApi(t: Test, sql?: SqlService): Promise<string> {
   const memory = new MemorySqlService();
+  const scope = testScope();
   const server = await startApiServer({
+    scope,
     listen: { host: "127.0.0.1", port: 0 },
     loopbackRank: "local",
     sql: sql ?? memory,
@@ -43,7 +46,7 @@ async function startApi(t: Test, sql?: SqlService): Promise<string> {
     clock: systemClock,
   });
   t.teardown(async () => {
-    await server.close();
+    await scope.close();
     memory.close();
   });
   return server.url;

@@ -3,6 +3,7 @@ import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
 import { ServiceReport } from "../../agent/parts/service-report.ts";
 import type { ServiceState } from "../../agent/platform/service-manager.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 const health = "HA: yes, 3 of 3 voters";
 
@@ -14,7 +15,7 @@ t.test("ServiceReport feeds the watchdog while the agent gets on, and no longer"
   const clock = new ManualClock();
   const told: ServiceState[] = [];
   const manager = { watchdogMs: 60_000, tell: (state: ServiceState) => void told.push(state) };
-  const report = new ServiceReport(manager, clock);
+  const report = new ServiceReport(manager, testScope(clock));
   const news = (): readonly ServiceState[] => told.splice(0);
 
   report.started();

@@ -1,11 +1,13 @@
 import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
 import { Discovery } from "../../agent/discovery/discovery.ts";
+import type { Scope } from "../../agent/platform/async/scope.ts";
 import { readWholeFile, replaceWholeFile } from "../../agent/platform/files/atomic-file.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { eventually, meshed, nodeIdOf, openBus, quietLogger, urlOf } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
+import { scopeFor, testScope } from "../platform/test-scope.ts";
 
 const LOOK_MS = 2_000;
 
@@ -17,13 +19,14 @@ t.test("Discovery tries where the others were while it sees nobody", async (t) =
   await replaceWholeFile(directory, "peers.json", Buffer.from(JSON.stringify(known)));
   const clock = new ManualClock();
   const options = { mode: "off", cluster: "test", clock, random: systemRandom, logger: quietLogger } as const;
-  const open = (bus: Bus, directory: MemoryDirectory) =>
-    Discovery.open({ ...options, nodeId: nodeIdOf("a"), bus, directory });
+  const open = (bus: Bus, directory: MemoryDirectory, scope: Scope) =>
+    Discovery.open({ ...options, nodeId: nodeIdOf("a"), bus, directory, scope });
   const fresh = new MemoryDirectory();
-  const other = await open(b, fresh);
+  const otherScope = testScope(clock);
+  const other = await open(b, fresh, otherScope);
   t.notOk(other.mayFind);
-  const discovery = await open(a, directory);
-  t.teardown(() => Promise.all([discovery.close(), a.close(), b.close()]));
+  const discovery = await open(a, directory, scopeFor(t, clock));
+  t.teardown(() => Promise.all([a.close(), b.close()]));
   const isTried = (url: string) => a.links().some((link) => link.url === url);
 
   t.ok(discovery.mayFind);
@@ -36,7 +39,7 @@ t.test("Discovery tries where the others were while it sees nobody", async (t) =
   discovery.setMembers(new Set([nodeIdOf("a"), nodeIdOf("c")]));
   t.ok(isTried(gone), "a node of the cluster is looked for, whoever else is there");
   clock.advance(LOOK_MS);
-  await other.close();
+  await otherScope.close();
   t.match(String(await readWholeFile(fresh, "peers.json")), urlOf(a), "the next start knows");
 
   await b.close();

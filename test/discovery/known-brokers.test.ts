@@ -25,7 +25,7 @@ t.test("KnownBrokers writes rarely, and only what has changed", async (t) => {
   const known = await open();
   const note = async (...brokers: readonly Broker[]) => {
     known.note(up(...brokers));
-    await known.close();
+    await known.written();
     return directory.count("rename");
   };
   t.equal(await note(), 0);
@@ -89,12 +89,12 @@ t.test("a damaged peers.json is replaced, and one that cannot be written is no f
   directory.onCall = ({ operation }) => (operation === "write" ? "ENOSPC" : undefined);
   for (let round = 0; round < 3; round++) {
     known.note(up(["a", 1]));
-    await known.close();
+    await known.written();
     clock.advance(300_000);
   }
   t.strictSame(lines, ["Failed to write peers.json."], "said once");
   directory.onCall = undefined;
   known.note(up(["a", 1]));
-  await known.close();
+  await known.written();
   t.match(String(await readWholeFile(directory, "peers.json")), /127\.0\.0\.1:1"/);
 });

@@ -10,14 +10,17 @@ import { systemRandom } from "../../agent/platform/random.ts";
 import { nodeIdOf, quietLogger } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { hear, openLoopback, say, withoutMulticast } from "./loopback-multicast.ts";
 
 const skip = await withoutMulticast();
 /** Others may talk there, too. */
 const cluster = randomUUID();
 
-async function startMdns(digit: string, over: Partial<MdnsOptions> = {}): Promise<Mdns> {
+async function startMdns(digit: string, over: Partial<MdnsOptions> = {}) {
+  const scope = testScope(over.clock);
   const mdns = new Mdns({
+    scope,
     nodeId: nodeIdOf(digit),
     cluster,
     scheme: "mqtt",
@@ -31,7 +34,7 @@ async function startMdns(digit: string, over: Partial<MdnsOptions> = {}): Promis
     ...over,
   });
   await mdns.start();
-  return mdns;
+  return Object.assign(mdns, { close: () => scope.close() });
 }
 
 const portsFoundBy = (mdns: Mdns) => mdns.finds.map(({ url }) => new URL(url).port).sort();

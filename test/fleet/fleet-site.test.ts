@@ -12,6 +12,7 @@ import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
+import { scopeFor } from "../platform/test-scope.ts";
 import { AUTHORITY, CERTIFICATE_PROGRAMS, issue, SERVER } from "./certificates.ts";
 
 const WAIT_MS = 30_000;
@@ -74,11 +75,11 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
   t.teardown(() => client.endAsync());
   const objects = new Objects();
   const site = new FleetSite({
+    scope: scopeFor(t, clock),
     ...{ objects, clusterId: () => "c", nodeName: "n1", apply, appDirectory: null, siteFile: null, clock },
     random: { float: () => 0, bytes: (length) => new Uint8Array(length) },
     logger: { log: () => undefined },
   });
-  t.teardown(() => site.close());
   const enrolment = {
     ...{ ...PLACE, broker: mosquitto.url },
     operators: [operator.publicKey.export({ type: "spki", format: "pem" })],

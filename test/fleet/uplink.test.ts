@@ -21,6 +21,7 @@ import { until } from "../cluster/until.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { selfSigned } from "../network/self-signed.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { AUTHORITY, CERTIFICATE_PROGRAMS, CRL, type Issued, issue, SERVER } from "./certificates.ts";
 
 const WAIT_MS = 30_000;
@@ -40,6 +41,7 @@ function start(
     ...{ authorities: null, certificate: null, proxy: null, ...access },
   };
   const uplink = new Uplink({
+    scope: testScope(clock),
     ...{ enrolment, clock, random: { float: () => 0, bytes: (length) => new Uint8Array(length) } },
     logger: { log: () => undefined },
     onDocuments: (found) =>

@@ -6,6 +6,7 @@ import { MetricsText } from "../../agent/platform/metrics-text.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { scopeFor } from "../platform/test-scope.ts";
 
 const HOUR_S = 3_600;
 const HOUR_MS = 3_600_000;
@@ -13,7 +14,9 @@ const HOUR_MS = 3_600_000;
 /** A node that writes `content` for its data, or fails if there is none. */
 async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
   const node = { content: "data" as string | null, log: [] as string[] };
+  const scope = scopeFor(t, clock);
   const backups = new ScheduledBackups({
+    scope,
     database: {
       async backUp(path) {
         await writeFile(path, node.content ?? "half of it").catch((error: unknown) => {
@@ -26,8 +29,7 @@ async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
     ...{ directory, clock, prefix: "shop-n1", schedule: { backupIntervalS: HOUR_S, backupKeep: keep } },
     logger: { log: (_level, message) => node.log.push(message) },
   });
-  t.teardown(() => backups.close());
-  return { node, backups };
+  return { node, backups, scope };
 }
 
 const asleep = (clock: ManualClock): Promise<true> =>
@@ -36,7 +38,7 @@ const asleep = (clock: ManualClock): Promise<true> =>
 t.test("ScheduledBackups makes one each time it is due, and keeps the newest", async (t) => {
   const clock = new ManualClock();
   const directory = join(t.testdir(), "new");
-  const { backups } = await start(t, clock, directory);
+  const { scope } = await start(t, clock, directory);
   await asleep(clock);
   await writeFile(join(directory, "shop-n2-19700101T000000Z.db"), "of another node");
   for (const names of [
@@ -48,7 +50,7 @@ t.test("ScheduledBackups makes one each time it is due, and keeps the newest", a
     const expected = [...names.map((stamp) => `shop-n1-${stamp}.db`), "shop-n2-19700101T000000Z.db"];
     t.strictSame((await readdir(directory)).sort(), expected);
   }
-  await backups.close();
+  await scope.close();
   t.equal(clock.timers, 0);
 });
 
@@ -103,11 +105,11 @@ t.test(
     const clock = new ManualClock();
     clock.jump(9 * HOUR_MS);
     const backups = new ScheduledBackups({
+      scope: scopeFor(t, clock),
       database: { backUp: () => Promise.reject(new TrivetError("not-serving", "It has no data.")) },
       ...{ directory: t.testdir({ "n-19700101T000000Z.db": "" }), clock, prefix: "n" },
       ...{ schedule: { backupIntervalS: 24 * HOUR_S, backupKeep: 1 }, logger: { log: () => undefined } },
     });
-    t.teardown(() => backups.close());
     await asleep(clock);
     t.equal(clock.nextTimerMs, HOUR_MS, "it may be set to the next day at any time");
     t.equal(backups.report.newestMs, 0);
@@ -123,6 +125,7 @@ t.test("ScheduledBackups notices a disk that hangs, and no fault where the node 
   const directory = t.testdir();
   const start = (backUp: () => Promise<void>) => {
     const backups = new ScheduledBackups({
+      scope: scopeFor(t, clock),
       ...{
         database: { backUp },
         directory,
@@ -132,7 +135,6 @@ t.test("ScheduledBackups notices a disk that hangs, and no fault where the node 
       },
       logger: { log: () => undefined },
     });
-    t.teardown(() => backups.close());
     return backups;
   };
   const hanging = start(() => new Promise(() => undefined));

@@ -3,6 +3,7 @@ import { type ClusterNode, watchClusterNodes } from "../../agent/membership/cont
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { quietLogger } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 const nodeOf = (nodeId: string): ClusterNode => {
   return { nodeId, name: `name of ${nodeId}`, seenDay: 1, isLeaving: false, revision: 1 };
@@ -18,10 +19,9 @@ t.test(
       return recorded;
     };
     const told: string[] = [];
-    const options = { nodes: { list }, members: () => [{ nodeId: "a" }], clock, logger: quietLogger };
-    const stop = watchClusterNodes(options, (names) =>
-      told.push([...names].map((each) => each.join(":")).join(" ")),
-    );
+    const scope = testScope(clock);
+    const options = { nodes: { list }, members: () => [{ nodeId: "a" }], scope, logger: quietLogger };
+    watchClusterNodes(options, (names) => told.push([...names].map((each) => each.join(":")).join(" ")));
     /** Lets the reading end that is under way. */
     const afterMs = async (ms: number) => {
       clock.advance(ms);
@@ -36,7 +36,7 @@ t.test(
     recorded = [];
     t.strictSame(await afterMs(5_000), ["a:"], "the members are known without records");
     t.strictSame(await afterMs(5_000), [], "it is read once a minute");
-    stop();
+    await scope.close();
     t.equal(clock.timers, 0);
   },
 );

@@ -24,6 +24,7 @@ import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";
 import { noControl } from "../api/no-control.ts";
 import { noDatabase } from "../api/no-database.ts";
 import { sampleScore } from "../api/sample-score.ts";
+import { testScope } from "../platform/test-scope.ts";
 import type { Order, OrderAnswer } from "./member-orders.ts";
 
 /**
@@ -160,6 +161,7 @@ bus.announce(presenceOf(status(), []));
 setInterval(() => bus.announce(presenceOf(status(), [])), ANNOUNCE_MS);
 const [sql, objects] = [services.sql, services.objects];
 await startApiServer({
+  scope: testScope(),
   listen: settings.http,
   sql,
   objects,

@@ -9,19 +9,17 @@ import type { Directory } from "../../agent/platform/files/directory.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { SimRandom } from "../sim/model/sim-random.ts";
 import { pass, SlowDisk } from "./slow-disk.ts";
 
 const HOUR_MS = 3_600_000;
 
-function onFailed(error: unknown): void {
-  t.fail("failed", { error });
-}
-
 function probeOn(directory: Directory, clock: ManualClock) {
   const times = new SyncTimes(clock);
-  const probe = new DiskProbe({ directory: async () => directory, times, clock, onFailed });
-  return { times, probe };
+  const scope = testScope(clock);
+  const probe = new DiskProbe({ directory: async () => directory, times, scope, clock });
+  return { times, probe, scope };
 }
 
 t.test("RunningP95 finds the value that 19 of 20 stay below, and keeps to it", async (t) => {
@@ -61,7 +59,7 @@ t.test("RunningP95 shrugs at one outlier, and believes five", async (t) => {
 t.test("DiskProbe writes next to nothing, and shows a disk that became slow within 90 s", async (t) => {
   const clock = new ManualClock();
   const disk = new SlowDisk(clock, 2);
-  const { times, probe } = probeOn(disk, clock);
+  const { times, probe, scope } = probeOn(disk, clock);
   probe.start();
   await pass(clock, 10 * 60_000);
   t.equal(Math.round(times.p95Ms ?? 0), 2);
@@ -78,27 +76,27 @@ t.test("DiskProbe writes next to nothing, and shows a disk that became slow with
   disk.syncMs = 2;
   await pass(clock, 3 * HOUR_MS);
   t.ok((times.p95Ms ?? 1_000) < 4, `${times.p95Ms} ms, three hours after it was well again`);
-  await probe.stop();
+  await scope.close();
   t.equal(clock.timers, 0);
 });
 
 t.test("DiskProbe begins anew once the box has come to rest after its start", async (t) => {
   const clock = new ManualClock();
   const disk = new SlowDisk(clock, 300);
-  const { times, probe } = probeOn(disk, clock);
+  const { times, probe, scope } = probeOn(disk, clock);
   probe.start();
   await pass(clock, 30_000);
   t.equal(Math.round(times.p95Ms ?? 0), 300);
   disk.syncMs = 3;
   await pass(clock, 5 * 60_000);
   t.equal(Math.round(times.p95Ms ?? 0), 3);
-  await probe.stop();
+  await scope.close();
 });
 
 t.test("while the log writes, the disk is not probed: its own syncs tell", async (t) => {
   const clock = new ManualClock();
   const disk = new SlowDisk(clock, 5);
-  const { times, probe } = probeOn(disk, clock);
+  const { times, probe, scope } = probeOn(disk, clock);
   probe.start();
   await pass(clock, 5 * 60_000);
 
@@ -125,13 +123,13 @@ t.test("while the log writes, the disk is not probed: its own syncs tell", async
   disk.syncMs = 900;
   await write(1_000_000, 20);
   t.ok((times.p95Ms ?? 0) < 100, "how long a megabyte takes says nothing of a sync");
-  await probe.stop();
+  await scope.close();
 });
 
 t.test("a disk that hangs is slow before it answers, and a failed one says how", async (t) => {
   const clock = new ManualClock();
   const disk = new SlowDisk(clock, 1);
-  const { times, probe } = probeOn(disk, clock);
+  const { times, probe, scope } = probeOn(disk, clock);
   probe.start();
   await pass(clock, 5 * 60_000);
   disk.syncMs = HOUR_MS;
@@ -151,7 +149,7 @@ t.test("a disk that hangs is slow before it answers, and a failed one says how",
   disk.onCall = undefined;
   await pass(clock, 120_000);
   t.equal(probe.fault, null);
-  await probe.stop();
+  await scope.close();
 });
 
 t.test("DiskProbe measures this machine's disk", async (t) => {
@@ -159,12 +157,13 @@ t.test("DiskProbe measures this machine's disk", async (t) => {
   t.teardown(() => rm(path, { recursive: true, force: true }));
   const times = new SyncTimes(systemClock);
   const directory = () => NodeDirectory.open(join(path, "measure"));
-  const probe = new DiskProbe({ directory, times, clock: systemClock, onFailed });
+  const scope = testScope();
+  const probe = new DiskProbe({ directory, times, scope, clock: systemClock });
   probe.start();
   await until("the first measure", 30_000, async () => times.p95Ms);
   t.ok((times.p95Ms ?? 0) > 0, `${times.p95Ms} ms`);
   t.equal(probe.fault, null);
-  await probe.stop();
+  await scope.close();
   t.strictSame(await readdir(join(path, "measure")), ["probe"]);
   t.equal((await stat(join(path, "measure", "probe"))).size, 4_096);
 });

@@ -5,6 +5,7 @@ import { Meter } from "../../agent/placement/measure/meter.ts";
 import { NO_NOTE, ScoreCard } from "../../agent/placement/score-note.ts";
 import type { SystemFiles } from "../../agent/platform/files/system-files.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { SimRandom } from "../sim/model/sim-random.ts";
 import { PI_4 } from "./boards.ts";
 import { pass, SlowDisk } from "./slow-disk.ts";
@@ -44,10 +45,12 @@ function measured(t: Test, echo?: Neighbours["echo"]) {
     },
     echo: echo ?? (() => new Promise((resolve) => void clock.setTimer(4, () => resolve(true)))),
   };
+  const scope = testScope(clock, (error) => t.fail("failed", { error }));
   const meter = new Meter({
     ...{ files, dataPath: "/data", directory: async () => disk, freeBytes: () => 20 * GIB, neighbours },
     ...{ clock, random: new SimRandom(1), syncTimes: new SyncTimes(clock), logger: { log: () => undefined } },
-    onFailed: (error) => t.fail("failed", { error }),
+    scope,
+    hasCrashed: () => false,
   });
   const card = new ScoreCard({
     ...{ measures: () => meter.measures, clock },
@@ -64,7 +67,7 @@ function measured(t: Test, echo?: Neighbours["echo"]) {
     changed();
   };
   const stop = async (): Promise<void> => {
-    const stopped = meter.stop(true);
+    const stopped = scope.close();
     await pass(clock, 1_000);
     await stopped;
   };
@@ -128,7 +131,7 @@ t.test("what happens to a box shows in its note", async (t) => {
   await stop();
 });
 
-t.test("stop() waits for nobody who does not answer", async (t) => {
+t.test("Meter stops without waiting for a node that does not respond", async (t) => {
   let asked = 0;
   const { clock, meter, stop } = measured(t, (_, signal) => {
     asked += 1;

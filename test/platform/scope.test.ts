@@ -109,9 +109,10 @@ t.test("every() runs tasks that began at different times on the same tick", asyn
 
 t.test("every() waits firstMs, then as long as a run returns, or else the interval", async (t) => {
   const { scope, clock, events } = setUp();
-  scope.every(100, () => (events.push(clock.nowMs()) === 1 ? 7 : undefined), { firstMs: 5 });
+  scope.every(100, () => (events.push(clock.nowMs()) === 1 ? 7 : undefined), 5);
   clock.advance(200);
-  t.strictSame(events, [5, 12, 112]);
+  scope.every(100, () => void events.push("now"), "now");
+  t.strictSame(events, [5, 12, 112, "now"]);
 });
 
 t.test("wake() starts one run soon, and never during another", async (t) => {

@@ -1,9 +1,17 @@
+import type { Test } from "tap";
 import { Scope } from "../../agent/platform/async/scope.ts";
 import { type Clock, systemClock } from "../../agent/platform/clock.ts";
 
 /** A scope for a part under test. By default, an error of a task or a cleanup is uncaught, which fails the test. */
 export function testScope(clock: Clock = systemClock, onFailed: (error: unknown) => void = raise): Scope {
   return new Scope(clock, onFailed);
+}
+
+/** A `testScope` that closes when the test ends. */
+export function scopeFor(t: Pick<Test, "teardown">, clock: Clock = systemClock): Scope {
+  const scope = testScope(clock);
+  t.teardown(() => scope.close());
+  return scope;
 }
 
 function raise(error: unknown): void {

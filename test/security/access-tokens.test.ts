@@ -3,6 +3,7 @@ import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { AccessTokens } from "../../agent/security/access-tokens.ts";
 import { until } from "../cluster/until.ts";
+import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "../replica/service-trio.ts";
 
 const DEADLINE_MS = 30_000;
@@ -12,9 +13,7 @@ t.test("AccessTokens knows on every node which tokens are good", async (t) => {
   const trio = await ServiceTrio.start(t);
   let clusterId = "one";
   const [first, second] = [trio.get(0), trio.get(1)].map(({ objects }) => {
-    const tokens = new AccessTokens({ objects, clusterId: () => clusterId, clock, logger });
-    t.teardown(() => tokens.close());
-    return tokens;
+    return new AccessTokens({ objects, clusterId: () => clusterId, scope: scopeFor(t, clock), logger });
   });
   if (first === undefined || second === undefined) throw new Error("there are no nodes");
   const untilRole = (token: string, wanted: string | null): Promise<unknown> =>

@@ -9,6 +9,7 @@ import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { Authority } from "../../agent/tls/authority.ts";
 import { NodeCertificate } from "../../agent/tls/node-certificate.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 const run = promisify(execFile);
 const KEY = Buffer.from(Array.from({ length: 32 }, (_, nth) => nth));
@@ -103,26 +104,31 @@ t.test("NodeCertificate", async (t) => {
   const open = (lifeMs: number) => {
     const clock = new SetClock();
     clock.set(Date.UTC(2026, 0));
+    const scope = testScope(clock);
     const certificate = new NodeCertificate({
-      ...{ privateKey, cluster: CLUSTER, ring: ringOf(KEY), lifeMs, clock },
+      privateKey,
+      cluster: CLUSTER,
+      ring: ringOf(KEY),
+      lifeMs,
+      scope,
     });
     let renewals = 0;
     certificate.onRenewed(() => {
       renewals += 1;
     });
     const shown = () => read(String(certificate.credentials.cert));
-    return { clock, certificate, shown, renewals: () => renewals };
+    return { clock, scope, certificate, shown, renewals: () => renewals };
   };
 
   await t.test("is renewed after two thirds of its life", async (t) => {
-    const { clock, certificate, shown, renewals } = open(90 * DAY_MS);
+    const { clock, scope, shown, renewals } = open(90 * DAY_MS);
     t.equal(Date.parse(shown().validTo), Date.UTC(2026, 0) + 90 * DAY_MS);
     clock.advance(60 * DAY_MS - 1);
     t.equal(renewals(), 0);
     clock.advance(1);
     t.equal(renewals(), 1);
     t.equal(Date.parse(shown().validTo), Date.UTC(2026, 0) + 150 * DAY_MS);
-    await certificate.close();
+    await scope.close();
     t.equal(clock.timers, 0);
   });
 

@@ -13,6 +13,7 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import type { NodeCertificate } from "../../agent/tls/node-certificate.ts";
 import { signCertificate } from "../../agent/tls/sign-certificate.ts";
 import { CLUSTER, eventually, meshed, openBus, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { nodeWithCertificate } from "./node-with-certificate.ts";
 
 const KEY = Buffer.alloc(32, 7);
@@ -187,7 +188,9 @@ t.test("a node knows its own broker by another name, without TLS too", async (t)
 
 t.test("nodes whose clocks are years apart meet", async (t) => {
   const at = (aheadMs: number): Member =>
-    nodeWithCertificate(KEY, { clock: { ...systemClock, wallMs: () => systemClock.wallMs() + aheadMs } });
+    nodeWithCertificate(KEY, {
+      scope: testScope({ ...systemClock, wallMs: () => systemClock.wallMs() + aheadMs }),
+    });
   const a = await openBus("a", at(-50 * YEAR_MS));
   const b = await openBus("b", { ...at(0), seeds: [urlOf(a)] });
   const c = await openBus("c", { ...at(3 * YEAR_MS), seeds: [urlOf(a)] });

@@ -1,11 +1,11 @@
 import { generateKeyPairSync } from "node:crypto";
 import type { BusOptions } from "../../agent/bus/bus.ts";
 import { ringOf } from "../../agent/bus/seal/seal.ts";
-import { systemClock } from "../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { NodeCertificate, type NodeCertificateOptions } from "../../agent/tls/node-certificate.ts";
 import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { CLUSTER } from "../bus/bus-fixture.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 /** What makes a bus one of a node with an identity of its own and a certificate of the cluster with this key. */
 export function nodeWithCertificate(clusterKey: Uint8Array, over: Partial<NodeCertificateOptions> = {}) {
@@ -15,7 +15,7 @@ export function nodeWithCertificate(clusterKey: Uint8Array, over: Partial<NodeCe
     cluster: CLUSTER,
     ring: ringOf(clusterKey),
     lifeMs: 3_600_000,
-    clock: systemClock,
+    scope: testScope(),
     ...over,
   });
   const tls = new TlsClient({ certificate, siteAuthorities: null });

@@ -1,7 +1,7 @@
 import type { Server as HttpServer } from "node:http";
 import { createServer, type Server, type Socket } from "node:net";
 import { createServer as createTlsServer } from "node:tls";
-import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
 import { type ListenAddress, listenOn, listenOnPath } from "../../platform/listen.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
@@ -21,17 +21,16 @@ const WIRES_MAX = 2_000;
  */
 export class SideDoors {
   readonly #http: HttpServer;
-  readonly #clock: Clock;
+  readonly #scope: Scope;
   readonly #logger: Logger;
   readonly #doors = new WeakMap<Socket, Door>();
   readonly #servers: Server[] = [];
   /** Connections of the network, below TLS. */
   readonly #wires = new Set<Socket>();
-  #timer: Timer | null = null;
 
-  constructor(parts: { readonly http: HttpServer; readonly clock: Clock; readonly logger: Logger }) {
+  constructor(parts: { readonly http: HttpServer; readonly scope: Scope; readonly logger: Logger }) {
     this.#http = parts.http;
-    this.#clock = parts.clock;
+    this.#scope = parts.scope;
     this.#logger = parts.logger;
   }
 
@@ -86,22 +85,19 @@ export class SideDoors {
             },
           );
       });
-      if (server.listening) this.#timer = atTick(this.#clock, LOOK_MS, look);
     };
     // The database is worth more than this door: no agent ends for a file that was cut off.
     await look();
     server.maxConnections = WIRES_MAX;
     const port = await listenOn(this.#add(server), listen, "--https");
-    this.#timer = atTick(this.#clock, LOOK_MS, look);
+    this.#scope.every(LOOK_MS, look);
     return port;
   }
 
   /** Takes no new connections. Resolves once all that came through the doors have ended. */
   async close(): Promise<void> {
     const open = this.#servers.filter((server) => server.listening);
-    const closed = open.map((server) => new Promise((resolve) => server.close(resolve)));
-    this.#timer?.cancel();
-    await Promise.all(closed);
+    await Promise.all(open.map((server) => new Promise((resolve) => server.close(resolve))));
   }
 
   /** Ends those that the HTTP server knows nothing of: they have not agreed on TLS yet. */

@@ -46,10 +46,6 @@ export class AppHealth {
       revisions.filter(([app, revision]) => isChanged(app) || outdated[app] === revision),
     );
   }
-
-  close(): void {
-    this.#mirror.close();
-  }
 }
 
 /** Null if the app is healthy. */

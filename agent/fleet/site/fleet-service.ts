@@ -2,6 +2,7 @@ import type { Bus } from "../../bus/bus.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import type { Service, ServiceRoute } from "../../membership/view/service.ts";
 import type { Trouble } from "../../membership/view/trouble.ts";
+import type { Scope } from "../../platform/async/scope.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import { stopping } from "../../replica/sql-errors.ts";
@@ -30,23 +31,24 @@ export class FleetService implements Service {
   ];
   readonly #options: FleetServiceOptions;
   /** Watches for an enrolment until `#site` takes over. */
-  readonly #mirror: ObjectMirror<true>;
+  readonly #watching: Scope;
   #site: FleetSite | null = null;
-  #isClosed = false;
 
   constructor(options: FleetServiceOptions) {
     this.#options = options;
-    const { siteFile, logger } = options;
-    this.#mirror = new ObjectMirror({
+    const { siteFile, scope, logger } = options;
+    this.#watching = scope.child();
+    const mirror = new ObjectMirror({
       ...options,
+      scope: this.#watching,
       kind: FLEET_KIND,
       limit: FLEET_OBJECTS_MAX,
       read: () => true,
     });
-    this.#mirror.onChanged(() => {
-      if (siteFile === null && !this.#mirror.all?.has(ENROLMENT)) return;
+    mirror.onChanged(() => {
+      if (siteFile === null && !mirror.all?.has(ENROLMENT)) return;
       this.#load().catch((reason: unknown) => {
-        if (!this.#isClosed) logger.log("error", "Cannot start the fleet service.", { reason });
+        if (!scope.isClosed) logger.log("error", "Cannot start the fleet service.", { reason });
       });
     });
   }
@@ -72,12 +74,6 @@ export class FleetService implements Service {
     throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
   }
 
-  async close(): Promise<void> {
-    this.#isClosed = true;
-    this.#mirror.close();
-    await this.#site?.close();
-  }
-
   /** Takes a site file from `trivet fleet enrol`. `fault` says why the broker does not serve the site; it is null if the broker does. */
   async #join(siteFile: string): Promise<{ readonly joined: true; readonly fault: string | null }> {
     const site = await this.#load();
@@ -86,8 +82,8 @@ export class FleetService implements Service {
 
   async #load(): Promise<FleetSite> {
     const { FleetSite } = await import("./fleet-site.ts");
-    if (this.#isClosed) throw stopping();
-    this.#mirror.close();
+    if (this.#options.scope.isClosed) throw stopping();
+    void this.#watching.close();
     this.#site ??= new FleetSite(this.#options);
     return this.#site;
   }

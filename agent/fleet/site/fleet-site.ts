@@ -1,5 +1,6 @@
 import { readFile } from "node:fs/promises";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
@@ -65,6 +66,7 @@ export interface FleetSiteOptions {
   readonly siteFile: string | null;
   /** The setting `fleet-keepalive`, which may change; left out: its default. */
   readonly keepaliveS?: () => number;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -93,6 +95,7 @@ export class FleetSite {
   #fileReadFor: string | null = null;
   readonly #holder: LinkHolder;
   readonly #alarm: QuorumAlarm;
+  readonly #requestedReport: Timeout;
   /** Null until the site belongs to a fleet. */
   #appHealth: AppHealth | null = null;
   #uplink: Uplink | null = null;
@@ -103,7 +106,6 @@ export class FleetSite {
   readonly #refused = new Map<string, Pick<FleetNote, "why" | "digest">>();
   #told = "";
   #toldMs = Number.NEGATIVE_INFINITY;
-  #timer: Timer | null = null;
 
   constructor(options: FleetSiteOptions) {
     this.#options = options;
@@ -116,6 +118,8 @@ export class FleetSite {
       read: (object) => object,
     });
     this.#mirror.onChanged(this.#apply);
+    this.#requestedReport = options.scope.timeout();
+    options.scope.defer(() => this.#disconnect());
   }
 
   get isEnrolled(): boolean {
@@ -208,10 +212,7 @@ export class FleetSite {
     this.#tell();
   }
 
-  async close(): Promise<void> {
-    this.#mirror.close();
-    this.#appHealth?.close();
-    this.#timer?.cancel();
+  async #disconnect(): Promise<void> {
     const isOver = this.#health?.words.size === 1;
     await Promise.all([this.#uplink?.close(isOver), this.#nextUplink?.close(isOver), this.#alarm.close()]);
     this.#uplink = null;
@@ -349,9 +350,13 @@ export class FleetSite {
   }
 
   #connect({ enrolment }: Known, next: BrokerPlace | null): Uplink {
-    const { clock, random, logger } = this.#options;
+    const { scope, clock, random, logger } = this.#options;
     return new Uplink({
-      ...{ enrolment: { ...enrolment, ...next }, clock, random, logger },
+      enrolment: { ...enrolment, ...next },
+      scope,
+      clock,
+      random,
+      logger,
       keepaliveS: this.#options.keepaliveS?.(),
       onDocuments: (documents) => {
         this.#offered = { ...this.#offered, ...documents };
@@ -365,10 +370,7 @@ export class FleetSite {
       },
       onTooLarge: () =>
         this.#noteFault(SOME_DOCUMENT, `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`),
-      onAsked: (withinMs) => {
-        this.#timer?.cancel();
-        this.#timer = clock.setTimer(random.float() * withinMs, () => this.#tell(true));
-      },
+      onAsked: (withinMs) => this.#requestedReport.set(random.float() * withinMs, () => this.#tell(true)),
     });
   }
 

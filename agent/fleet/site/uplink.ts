@@ -1,6 +1,7 @@
 import type { Duplex } from "node:stream";
 import { MqttClient } from "mqtt";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { describeLinkFault, prepareBrokerStream } from "../broker-stream.ts";
@@ -52,6 +53,7 @@ interface UplinkOptions {
   readonly onTooLarge: () => void;
   /** The operator wants to hear from all sites within so many milliseconds. */
   readonly onAsked: (withinMs: number) => void;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -61,11 +63,12 @@ interface UplinkOptions {
 export class Uplink {
   readonly #options: UplinkOptions;
   readonly #topics: ReturnType<typeof topicsOf>;
-  readonly #closing = new AbortController();
+  readonly #scope: Scope;
+  /** The next attempt to connect, or to subscribe. */
+  readonly #retry: Timeout;
+  readonly #settling: Timeout;
   readonly keepalive: Keepalive;
   #client: MqttClient | null = null;
-  #timer: Timer | null = null;
-  #settled: Timer | null = null;
   #losses = 0;
   #connectedMs: number | null = null;
   #shortCount = 0;
@@ -78,6 +81,9 @@ export class Uplink {
 
   constructor(options: UplinkOptions) {
     this.#options = options;
+    this.#scope = options.scope.child();
+    this.#retry = this.#scope.timeout();
+    this.#settling = this.#scope.timeout();
     this.#topics = topicsOf(options.enrolment);
     this.keepalive = new Keepalive(options.clock, options.keepaliveS);
     this.#connect();
@@ -115,9 +121,7 @@ export class Uplink {
 
   /** `isOver`: no other node of the site goes on with it. */
   async close(isOver: boolean): Promise<void> {
-    this.#closing.abort();
-    this.#timer?.cancel();
-    this.#settled?.cancel();
+    void this.#scope.close();
     const client = this.#client;
     if (client === null) return;
     if (isOver && client.connected) this.#leave("online", "offline");
@@ -138,9 +142,9 @@ export class Uplink {
   #connect(): void {
     this.#isReaching = false;
     const { enrolment, onTooLarge } = this.#options;
-    prepareBrokerStream(enrolment, onTooLarge, this.#closing.signal).then(
+    prepareBrokerStream(enrolment, onTooLarge, this.#scope.signal).then(
       (open) => {
-        if (this.#closing.signal.aborted)
+        if (this.#scope.isClosed)
           open()
             .on("error", () => undefined)
             .destroy();
@@ -180,7 +184,7 @@ export class Uplink {
     });
     client.on("connect", () => {
       // A client that has ended throws when it is used.
-      if (this.#closing.signal.aborted) return;
+      if (this.#scope.isClosed) return;
       this.#isReaching = true;
       this.#connectedMs = clock.nowMs();
       this.#fault = null;
@@ -198,11 +202,9 @@ export class Uplink {
   }
 
   #comeBack(reason: unknown): void {
-    if (this.#closing.signal.aborted) return;
+    if (this.#scope.isClosed) return;
     const { enrolment, clock, random, logger } = this.#options;
-    this.#timer?.cancel();
-    this.#settled?.cancel();
-    this.#settled = null;
+    this.#settling.cancel();
     const lastedMs = this.#connectedMs === null ? null : clock.nowMs() - this.#connectedMs;
     this.#connectedMs = null;
     const idleCut = this.keepalive.ended(lastedMs);
@@ -220,11 +222,10 @@ export class Uplink {
       ...{ broker: enrolment.broker, reason: this.#fault, retryS: Math.ceil(waitMs / 1_000) },
     });
     if (isContested) this.#shortCount = 0;
-    this.#timer = clock.setTimer(waitMs, () => this.#connect());
+    this.#retry.set(waitMs, () => this.#connect());
   }
 
   #subscribe(client: MqttClient): void {
-    const { clock } = this.#options;
     const { fleet, site, online, ask, askSite } = this.#topics;
     let isRefused = false;
     client.subscribe([fleet, site, online, ask, askSite], { qos: 1 }, (error, granted) => {
@@ -235,8 +236,7 @@ export class Uplink {
     this.#leave("online", "online");
     if (this.#report !== null) this.#leave("status", this.#report);
     this.#isHeard = false;
-    this.#settled = clock.setTimer(SETTLE_MS, () => {
-      this.#settled = null;
+    this.#settling.set(SETTLE_MS, () => {
       if (!this.#isHeard) this.#isNotServed(client, "the broker's ACL does not allow this site to publish");
       else if (!isRefused) this.#fault = null;
       this.#losses = 0;
@@ -246,10 +246,9 @@ export class Uplink {
 
   /** The connection stays, and nothing tells the site when the list is put right. */
   #isNotServed(client: MqttClient, reason: string): void {
-    if (this.#client !== client || this.#closing.signal.aborted) return;
+    if (this.#client !== client || this.#scope.isClosed) return;
     this.#fault = reason;
-    this.#timer?.cancel();
-    this.#timer = this.#options.clock.setTimer(UNSERVED_MS, () => this.#subscribe(client));
+    this.#retry.set(UNSERVED_MS, () => this.#subscribe(client));
     this.#options.logger.log("warn", "The fleet broker denied this site access to its topics.", { reason });
   }
 
@@ -259,7 +258,7 @@ export class Uplink {
       // Brokers lose things: an empty topic asks for nothing.
       if (payload.length === 0) return;
       this.#documents = { ...this.#documents, [topic === fleet ? "fleet" : "site"]: payload };
-      if (this.#settled === null) this.#hand();
+      if (!this.#settling.isSet) this.#hand();
     } else if (topic === online) {
       this.#isHeard = true;
       // The will of the connection before this one came late.

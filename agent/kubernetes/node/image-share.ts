@@ -3,7 +3,8 @@ import { statfs } from "node:fs/promises";
 import { Readable } from "node:stream";
 import { isDeepStrictEqual } from "node:util";
 import type { Bus } from "../../bus/bus.ts";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -61,6 +62,7 @@ interface ImageShareOptions {
   readonly bus: Pick<Bus, "request" | "handle">;
   readonly chores: Chores;
   readonly onChange: () => void;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
 }
@@ -75,13 +77,12 @@ interface Export {
   readonly transfer: string;
   readonly stream: Promise<Readable>;
   last: { readonly offset: number; readonly piece: Promise<Buffer> } | null;
-  timer: Timer | null;
+  readonly idle: Timeout;
 }
 
 export class ImageShare {
   readonly #options: ImageShareOptions;
   readonly #offers: ObjectMirror<readonly Image[]>;
-  readonly #closing = new AbortController();
   /** By the node id of the receiver, which fetches one at a time. */
   readonly #exports = new Map<string, Export>();
   #held: readonly Image[] = [];
@@ -103,10 +104,13 @@ export class ImageShare {
       },
     });
     this.#offers.onChanged(options.onChange);
-    const stop = options.bus.handle(METHOD, (from, body) =>
-      this.#serve(from, JSON.parse(Buffer.from(body).toString())),
+    const { scope, bus } = options;
+    scope.defer(
+      bus.handle(METHOD, (from, body) => this.#serve(from, JSON.parse(Buffer.from(body).toString()))),
     );
-    this.#closing.signal.addEventListener("abort", stop);
+    scope.defer(() => {
+      for (const from of this.#exports.keys()) this.#endExport(from);
+    });
   }
 
   /** This box's archives that have another image under a name than another box's, a sentence each. */
@@ -162,12 +166,6 @@ export class ImageShare {
       if (!isListed || !isDue || this.#isFetching || sources.length === 0) chores.keep(name);
       else chores.ensure(name, image.digest, () => this.#fetch(image, sources));
     }
-  }
-
-  close(): void {
-    this.#closing.abort();
-    this.#offers.close();
-    for (const from of this.#exports.keys()) this.#endExport(from);
   }
 
   async #list(): Promise<void> {
@@ -230,7 +228,7 @@ export class ImageShare {
   }
 
   async #ask(source: string, question: Question): Promise<Uint8Array> {
-    const options = { timeoutMs: TIMEOUT_MS, signal: this.#closing.signal };
+    const options = { timeoutMs: TIMEOUT_MS, signal: this.#options.scope.signal };
     for (let tries = 1; ; tries++) {
       try {
         return await this.#options.bus.request(
@@ -249,13 +247,17 @@ export class ImageShare {
     if (offset === 0 && this.#exports.get(from)?.transfer !== transfer) {
       if (!this.#has(name, digest)) throw new TrivetError("not-found", "no reachable box has the image.");
       this.#endExport(from);
-      this.#exports.set(from, { transfer, stream: openHost("export-image", name), last: null, timer: null });
+      this.#exports.set(from, {
+        transfer,
+        stream: openHost("export-image", name),
+        last: null,
+        idle: this.#options.scope.timeout(),
+      });
     }
     const running = this.#exports.get(from);
     if (running?.transfer !== transfer || offset < (running.last?.offset ?? 0))
       throw new TrivetError("not-found", "the other box aborted the transfer.");
-    running.timer?.cancel();
-    running.timer = this.#options.clock.setTimer(IDLE_MS, () => this.#endExport(from));
+    running.idle.set(IDLE_MS, () => this.#endExport(from));
     if (running.last?.offset !== offset) running.last = { offset, piece: running.stream.then(nextPiece) };
     return running.last.piece;
   }
@@ -263,7 +265,7 @@ export class ImageShare {
   #endExport(from: string): void {
     const running = this.#exports.get(from);
     this.#exports.delete(from);
-    running?.timer?.cancel();
+    running?.idle.cancel();
     // If it has failed, the receiver was told.
     running?.stream.then(
       (stream) => stream.destroy(),

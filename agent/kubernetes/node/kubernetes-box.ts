@@ -6,7 +6,8 @@ import type { Failover } from "../../failover/failover.ts";
 import type { LocalPods } from "../../failover/lease.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import type { Service } from "../../membership/view/service.ts";
-import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import type { Scope, Task } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { ListenAddress } from "../../platform/listen.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
@@ -63,6 +64,7 @@ export interface KubernetesBoxOptions {
   readonly serveSql: (listen: ListenAddress, certificate: () => Promise<CertificatePair>) => Promise<unknown>;
   /** Has multicast DNS answer for `NAME.local`. */
   readonly announceName: (name: string) => void;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
 }
@@ -99,7 +101,9 @@ export class KubernetesBox implements Service {
   readonly #rosters: ObjectMirror<Roster>;
   readonly #members: ObjectMirror<true>;
   readonly #images: ImageShare;
-  readonly #stopListening: () => void;
+  /** Closes early if the box leaves its cluster. */
+  readonly #scope: Scope;
+  readonly #rounds: Task;
   /** An address is served until the agent ends. A box gets another one only if it was out of the cluster. */
   readonly #sqlAddresses = new Set<string>();
   #sqlCertificate: CertificatePair = { cert: "", key: "" };
@@ -111,27 +115,41 @@ export class KubernetesBox implements Service {
   #state = NOTHING_RUNS;
   /** `leaving`: the others may take it out at any moment, and it must not put itself back. */
   #leave: "draining" | "leaving" | null = null;
-  #isLookDue = false;
-  #isClosed = false;
-  #timer: Timer | null = null;
 
   constructor(options: KubernetesBoxOptions) {
     this.#options = options;
     const { identity, keys, bus, clock, logger } = options;
+    const scope = options.scope.child();
+    this.#scope = scope;
+    this.#rounds = scope.every(BUSY_MS, () => this.#look());
     const lookSoon = (): void => this.lookSoon();
     this.#chores = new Chores(clock, logger, lookSoon);
     this.#secrets = new KnownSecrets(identity.privateKey, keys);
     const { kind } = ROSTER_KEY;
-    this.#rosters = new ObjectMirror({ ...options, kind, limit: 1, read: ({ body }) => parseRoster(body) });
-    this.#members = new ObjectMirror({ ...options, kind: "node", limit: MEMBERS_MAX, read: () => true });
+    this.#rosters = new ObjectMirror({
+      ...options,
+      scope,
+      kind,
+      limit: 1,
+      read: ({ body }) => parseRoster(body),
+    });
+    this.#members = new ObjectMirror({
+      ...options,
+      scope,
+      kind: "node",
+      limit: MEMBERS_MAX,
+      read: () => true,
+    });
     for (const mirror of [this.#rosters, this.#members]) mirror.onChanged(lookSoon);
     this.#images = new ImageShare({
       ...options,
+      scope,
       nodeId: identity.nodeId,
       chores: this.#chores,
       onChange: lookSoon,
     });
-    this.#stopListening = bus.onPeer(lookSoon);
+    scope.defer(bus.onPeer(lookSoon));
+    scope.defer(() => this.#local?.client.close());
     lookSoon();
   }
 
@@ -194,7 +212,7 @@ export class KubernetesBox implements Service {
     } finally {
       this.#leave = null;
     }
-    await this.close();
+    await this.#scope.close();
     await askHost("stop", null).catch((reason: unknown) =>
       logger.log("error", "Cannot stop Kubernetes. Reboot this box.", { reason }),
     );
@@ -202,22 +220,7 @@ export class KubernetesBox implements Service {
 
   /** One round serves all events of a turn. */
   lookSoon(): void {
-    if (this.#isLookDue) return;
-    this.#isLookDue = true;
-    this.#options.clock.defer(() => {
-      this.#isLookDue = false;
-      if (!this.#isClosed) this.#look();
-    });
-  }
-
-  async close(): Promise<void> {
-    this.#isClosed = true;
-    this.#timer?.cancel();
-    this.#stopListening();
-    this.#rosters.close();
-    this.#members.close();
-    this.#images.close();
-    this.#local?.client.close();
+    this.#rounds.wake();
   }
 
   /** Null while it is not known. */
@@ -239,7 +242,8 @@ export class KubernetesBox implements Service {
     return states;
   }
 
-  #look(): void {
+  /** Returns the time until the next round. */
+  #look(): number {
     const chores = this.#chores;
     const surroundings = this.#surroundings;
     chores.ensure("read the network configuration", null, () => surroundings.readNetwork(), READ_MS);
@@ -264,10 +268,9 @@ export class KubernetesBox implements Service {
     ];
     const shown = troubles.slice(0, TROUBLES_MAX).map((sentence) => sentence.slice(0, TROUBLE_LENGTH_MAX));
     this.#state = { ...state, troubles: shown };
-    this.#timer?.cancel();
     const isCalm =
       this.#local?.isCalm === true && !chores.hasFailures && !this.#options.failover.takeovers.isWaiting;
-    this.#timer = atTick(this.#options.clock, isCalm ? CALM_MS : BUSY_MS, () => this.#look());
+    return isCalm ? CALM_MS : BUSY_MS;
   }
 
   /** Keeps this box's entry in the roster right. Returns what its programs should run with; null while that is not settled. */

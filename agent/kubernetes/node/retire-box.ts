@@ -1,5 +1,6 @@
 import { existsSync } from "node:fs";
-import { type Clock, pauseAtMost } from "../../platform/clock.ts";
+import { AGAIN, retry } from "../../platform/async/retry.ts";
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { askHost } from "../host-client.ts";
@@ -8,27 +9,18 @@ import { changeRoster, withRetired } from "./roster.ts";
 
 const RETRY_MS = 10_000;
 
-/**
- * For a box whose Kubernetes was turned off: stops what may still run, and then has its Node deleted. It tries until that is done, or
- * `signal` is aborted.
- */
-export async function retireBox(
-  {
-    nodeId,
-    objects,
-    clock,
-    logger,
-  }: {
-    readonly nodeId: string;
-    readonly objects: ObjectsService;
-    readonly clock: Clock;
-    readonly logger: Logger;
-  },
-  signal: AbortSignal,
-): Promise<void> {
-  // Where the package was removed, that has stopped all.
+interface RetireBoxOptions {
+  readonly nodeId: string;
+  readonly objects: ObjectsService;
+  readonly scope: Scope;
+  readonly logger: Logger;
+}
+
+/** Stops what still runs on a box whose Kubernetes was turned off, and then has its Node deleted. Rejects only if the scope closes first. */
+export function retireBox({ nodeId, objects, scope, logger }: RetireBoxOptions): Promise<void> {
+  // Removing the package has stopped all programs.
   let hasStopped = !existsSync(HOST_SOCKET);
-  for (; !signal.aborted; await pauseAtMost(clock, RETRY_MS, signal)) {
+  return retry(scope, RETRY_MS, async () => {
     try {
       if (!hasStopped) await askHost("stop", null);
       hasStopped = true;
@@ -37,6 +29,7 @@ export async function retireBox(
       logger.log(hasStopped ? "debug" : "warn", "Cannot remove this box from Kubernetes yet. Retrying.", {
         reason,
       });
+      return AGAIN;
     }
-  }
+  });
 }

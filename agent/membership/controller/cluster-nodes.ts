@@ -1,4 +1,4 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
 import { bool, int, json, lenientObject, text } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
@@ -127,20 +127,18 @@ interface WatchClusterNodesOptions {
   readonly nodes: Pick<ClusterNodes, "list">;
   /** Those that have a copy of the data. Where the members stay as they were founded, the cluster has no records of its nodes. */
   readonly members: () => readonly Pick<MemberStatus, "nodeId">[];
-  readonly clock: Clock;
+  readonly scope: Scope;
   readonly logger: Logger;
 }
 
 /**
  * Calls `tell` with the nodes that belong to this one's cluster, again and again, with a quorum or without: their names by their ids, empty
- * where the cluster has recorded none. Returns what ends that.
+ * where the cluster has recorded none.
  */
 export function watchClusterNodes(
-  { nodes, members, clock, logger }: WatchClusterNodesOptions,
+  { nodes, members, scope, logger }: WatchClusterNodesOptions,
   tell: (names: ReadonlyMap<string, string>) => void,
-): () => void {
-  let timer: Timer | null = null;
-  let isStopped = false;
+): void {
   const read = async (): Promise<ReadonlyMap<string, string>> => {
     try {
       const recorded = (await nodes.list()).map(({ nodeId, name }) => [nodeId, name] as const);
@@ -151,16 +149,12 @@ export function watchClusterNodes(
       return new Map();
     }
   };
-  const look = async (): Promise<void> => {
+  const refresh = async (): Promise<number> => {
     const names = await read();
-    if (isStopped) return;
-    // Where nothing is known now, what was told before still holds.
-    if (names.size > 0) tell(names);
-    timer = clock.setTimer(names.size > 0 ? READ_MS : RETRY_MS, () => void look());
+    // If nothing could be read, the last report still holds.
+    if (names.size === 0 || scope.isClosed) return RETRY_MS;
+    tell(names);
+    return READ_MS;
   };
-  void look();
-  return () => {
-    isStopped = true;
-    timer?.cancel();
-  };
+  scope.every(READ_MS, refresh, "now");
 }

@@ -1,6 +1,7 @@
 import { readdir, rename, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import { type Clock, parseTimeStamp, type Timer, timeStampOf } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import { type Clock, parseTimeStamp, timeStampOf } from "../../platform/clock.ts";
 import { syncDirectory, systemErrorCode } from "../../platform/files/directory.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -46,6 +47,7 @@ interface ScheduledBackupsOptions {
     /** How many files are kept, the newest. */
     readonly backupKeep: number;
   };
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
 }
@@ -56,8 +58,6 @@ interface ScheduledBackupsOptions {
  */
 export class ScheduledBackups implements Service {
   readonly #options: ScheduledBackupsOptions;
-  #timer: Timer | null = null;
-  #isStopped = false;
   #newestMs: number | null = null;
   #failures = 0;
   /** False while a backup was due last and this node had none to give. */
@@ -70,7 +70,8 @@ export class ScheduledBackups implements Service {
   constructor(options: ScheduledBackupsOptions) {
     this.#options = options;
     this.#soundMs = options.clock.nowMs();
-    void this.#run();
+    // A stop abandons a backup that is being written. The next start removes it.
+    options.scope.every(SLEEP_MS_MAX, () => this.#run(), "now");
   }
 
   get report(): BackupReport {
@@ -112,21 +113,13 @@ export class ScheduledBackups implements Service {
     );
   }
 
-  /** Abandons a backup that is being written. The next start removes it. */
-  async close(): Promise<void> {
-    this.#isStopped = true;
-    this.#timer?.cancel();
-  }
-
-  async #run(): Promise<void> {
-    const waitMs = await this.#maybeBackUp().catch((error) => this.#waitAfter(error));
-    if (this.#isStopped) return;
-    const { clock } = this.#options;
-    this.#timer = clock.setTimer(Math.min(waitMs, SLEEP_MS_MAX), () => void this.#run());
+  /** Resolves with the time until the next run. */
+  async #run(): Promise<number> {
+    return Math.min(await this.#maybeBackUp().catch((error) => this.#waitAfter(error)), SLEEP_MS_MAX);
   }
 
   async #waitAfter(error: unknown): Promise<number> {
-    const { directory, logger } = this.#options;
+    const { directory, scope, logger } = this.#options;
     if (isTrivetError(error, "not-serving")) {
       this.#nothingIsDue();
       this.#hasData = false;
@@ -138,7 +131,7 @@ export class ScheduledBackups implements Service {
     const advice = adviceOn(directory, code);
     const reason = advice ?? messageOf(error);
     this.#failures += 1;
-    if (!this.#isStopped && reason !== this.#reason)
+    if (!scope.isClosed && reason !== this.#reason)
       logger.log("error", "Backup failed. Will retry.", { directory, reason });
     this.#reason = reason;
     return advice === null ? RETRY_MS : REFUSED_RETRY_MS;

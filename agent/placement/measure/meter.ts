@@ -1,4 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import type { SystemFiles } from "../../platform/files/system-files.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -11,14 +12,14 @@ import { DiskProbe } from "./probe-disk.ts";
 import { LostLinks, measureRoundTrip } from "./probe-network.ts";
 import { ServiceRecord } from "./service-record.ts";
 
-const LOOK_MS = 60_000;
+const ROUND_MS = 60_000;
 /** The start of an agent needs the box for itself. */
 const FIRST_MS = 2_000;
 /** After that, until there is something to compare with and the others have been met. */
-const EARLY_LOOK_MS = 5_000;
-const EARLY_LOOKS = 6;
-/** After the early looks, round trips are measured at one look in so many: they cost traffic, and seldom change. */
-const ROUND_TRIP_LOOKS = 5;
+const EARLY_ROUND_MS = 5_000;
+const EARLY_ROUNDS = 6;
+/** After the early rounds, round trips are measured in one round of so many: they cost traffic, and seldom change. */
+const ROUND_TRIP_ROUNDS = 5;
 /** Of the newest round trip in the mean. */
 const ROUND_TRIP_SHARE = 0.3;
 
@@ -32,13 +33,14 @@ interface MeterOptions {
   /** As somebody else has found it lately; null if it is not known. */
   readonly freeBytes: () => number | null;
   readonly neighbours: Neighbours;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
   /** Fed by what the log writes. */
   readonly syncTimes: SyncTimes;
-  /** What cannot fail did: the agent must stop. A disk or a kernel that does not answer is no failure, but unknown. */
-  readonly onFailed: (error: unknown) => void;
+  /** True if the agent is stopping for an error, which counts against the box. A failed start, such as on a port that is taken, does not. */
+  readonly hasCrashed: () => boolean;
 }
 
 /**
@@ -56,11 +58,7 @@ export class Meter {
   #record: ServiceRecord | null = null;
   #machineName: string | null = null;
   #naming: Promise<void> = Promise.resolve();
-  #looks = 0;
-  #timer: Timer | null = null;
-  #running: Promise<unknown> = Promise.resolve();
-  #stopListening: (() => void) | null = null;
-  readonly #stopping = new AbortController();
+  #rounds = 0;
 
   constructor(options: MeterOptions) {
     this.#options = options;
@@ -68,15 +66,20 @@ export class Meter {
     this.#probe = new DiskProbe({ ...options, times: options.syncTimes });
   }
 
-  /** Nobody has to wait for it. */
+  /** Measures in the background. A disk or a kernel that does not respond is not an error: its measures stay unknown. */
   start(): void {
-    const { neighbours, clock, onFailed } = this.#options;
+    const { neighbours, scope, clock, hasCrashed } = this.#options;
     const look = (): void => {
       if (this.#lostLinks.look(neighbours.reachable(), clock.nowMs())) this.#record?.lostLink();
     };
     look();
-    this.#stopListening = neighbours.onChange(look);
-    this.#running = this.#begin().catch(onFailed);
+    const begun = this.#begin();
+    scope.spawn(begun);
+    scope.defer(async () => {
+      await Promise.allSettled([begun, this.#naming]);
+      await this.#record?.close(!hasCrashed());
+    });
+    scope.defer(neighbours.onChange(look));
   }
 
   /** As far as is known by now. */
@@ -94,43 +97,32 @@ export class Meter {
     };
   }
 
-  /** `isClean`: the agent was told to stop, and nothing had failed; else this end counts as a failure. */
-  async stop(isClean: boolean): Promise<void> {
-    this.#stopping.abort();
-    this.#stopListening?.();
-    this.#timer?.cancel();
-    await Promise.all([this.#running, this.#naming, this.#probe.stop()]);
-    await this.#record?.close(isClean);
-  }
-
   async #begin(): Promise<void> {
-    const { directory, clock } = this.#options;
+    const { directory, scope, clock } = this.#options;
     this.#record = await ServiceRecord.open(directory, clock);
-    if (this.#stopping.signal.aborted) return;
     this.#probe.start();
-    this.#wait(FIRST_MS);
+    const task = scope.every(ROUND_MS, () => this.#measure(), FIRST_MS);
+    scope.defer(task.idle);
   }
 
-  #wait(ms: number): void {
-    const { clock, onFailed } = this.#options;
-    if (this.#stopping.signal.aborted) return;
-    this.#timer = clock.setTimer(ms, () => {
-      this.#running = this.#look().catch(onFailed);
-    });
-  }
-
-  async #look(): Promise<void> {
-    const { signal } = this.#stopping;
-    if (this.#looks === 0)
+  /** Resolves with the time until the next round. */
+  async #measure(): Promise<number> {
+    const { scope } = this.#options;
+    const { signal } = scope;
+    if (this.#rounds === 0) {
       this.#naming = nameMachine({ ...this.#options, signal }).then((name) => {
         this.#machineName = name;
-      }, this.#options.onFailed);
+      });
+      scope.spawn(this.#naming);
+    }
     await this.#machine.look();
     const isDue =
-      this.#looks <= EARLY_LOOKS || this.#looks % ROUND_TRIP_LOOKS === 0 || this.#roundTrip.value === null;
+      this.#rounds <= EARLY_ROUNDS ||
+      this.#rounds % ROUND_TRIP_ROUNDS === 0 ||
+      this.#roundTrip.value === null;
     if (isDue && !signal.aborted) this.#roundTrip.add(await measureRoundTrip({ ...this.#options, signal }));
     await this.#record?.keep();
-    this.#looks += 1;
-    this.#wait(this.#looks <= EARLY_LOOKS ? EARLY_LOOK_MS : LOOK_MS);
+    this.#rounds += 1;
+    return this.#rounds <= EARLY_ROUNDS ? EARLY_ROUND_MS : ROUND_MS;
   }
 }

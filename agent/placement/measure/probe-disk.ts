@@ -1,4 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { type Directory, type DiskFile, systemErrorCode } from "../../platform/files/directory.ts";
 import type { SyncTimes } from "./measure-syncs.ts";
 import type { FileSystemState } from "./measures.ts";
@@ -20,8 +21,8 @@ interface DiskProbeOptions {
   /** On the disk of the data, of its own. Asked again until it is there. */
   readonly directory: () => Promise<Directory>;
   readonly times: SyncTimes;
+  readonly scope: Scope;
   readonly clock: Clock;
-  readonly onFailed: (error: unknown) => void;
 }
 
 /**
@@ -34,12 +35,9 @@ export class DiskProbe {
   readonly #options: DiskProbeOptions;
   readonly #block = Buffer.alloc(BLOCK_BYTES);
   #file: DiskFile | null = null;
-  #timer: Timer | null = null;
-  #isStopped = false;
   #rounds = 0;
   #again = 0;
   #fault: FileSystemState | null = null;
-  #running: Promise<void> = Promise.resolve();
 
   constructor(options: DiskProbeOptions) {
     this.#options = options;
@@ -53,22 +51,11 @@ export class DiskProbe {
   }
 
   start(): void {
-    this.#wait(FIRST_MS);
-  }
-
-  /** Resolves when nothing is under way any more. */
-  async stop(): Promise<void> {
-    this.#isStopped = true;
-    this.#timer?.cancel();
-    await this.#running;
-    await this.#file?.close();
-    this.#file = null;
-  }
-
-  #wait(ms: number): void {
-    if (this.#isStopped) return;
-    this.#timer = this.#options.clock.setTimer(ms, () => {
-      this.#running = this.#probeIfIdle().then((waitMs) => this.#wait(waitMs), this.#options.onFailed);
+    const { scope } = this.#options;
+    const task = scope.every(EVERY_MS, () => this.#probeIfIdle(), FIRST_MS);
+    scope.defer(async () => {
+      await task.idle();
+      await this.#file?.close();
     });
   }
 

@@ -119,12 +119,12 @@ export class Scope {
   }
 
   /**
-   * Calls `run` after `firstMs`, and again `intervalMs` after each run has ended, so runs never overlap. A wait of a second or more is rounded
-   * to the nearest tick: use `timeout` where half a second matters.
+   * Calls `run` after `firstMs` ("now": before it returns), and again `intervalMs` after each run has ended, so runs never overlap. A wait of
+   * a second or more is rounded to the nearest tick: use `timeout` where half a second matters.
    *
    * An error is handled as in `spawn`, and the task goes on. `close` does not wait for a run, unless `Task.idle` is deferred.
    */
-  every(intervalMs: number, run: Run, { firstMs = intervalMs } = {}): Task {
+  every(intervalMs: number, run: Run, firstMs: number | "now" = intervalMs): Task {
     const next = this.timeout();
     let running: Promise<void> | null = null;
     let isWoken = false;
@@ -153,7 +153,8 @@ export class Scope {
         fail(error);
       }
     };
-    end(firstMs);
+    if (firstMs === "now") start();
+    else end(firstMs);
     return {
       wake: () => {
         if (!isWoken && running === null) startSoon();
