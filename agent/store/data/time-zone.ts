@@ -1,8 +1,8 @@
 import type { ObjectKey } from "./objects.ts";
 
 /**
- * The cluster's time zone, which SQLite's `localtime` and `utc` modifiers use. Nodes differ in their tzdata and their `TZ`, so one node looks
- * the offsets up and writes them to the log as an object. All nodes then convert times by that table alone.
+ * The cluster's time zone, which SQLite's `localtime` and `utc` modifiers use. Nodes differ in their tzdata and their `TZ`, so one node
+ * computes the offsets and writes them to the log as an object. All nodes then convert times using only that table.
  */
 export interface TimeZone {
   /** An IANA name, such as `Europe/Berlin`. */
