@@ -13,18 +13,18 @@ interface PlacedFrame {
   readonly header: FrameHeader;
 }
 
-export interface SoundFrame extends PlacedFrame {
+export interface ValidFrame extends PlacedFrame {
   /** A view into the segment image, not a copy. */
   readonly payload: Buffer;
 }
 
 /** A complete batch whose records all have valid checksums. */
-export interface SoundBatch {
+export interface ValidBatch {
   readonly kind: "batch";
   readonly sequence: number;
   readonly offset: number;
   readonly end: number;
-  readonly frames: readonly SoundFrame[];
+  readonly frames: readonly ValidFrame[];
 }
 
 interface NoBatch {
@@ -35,8 +35,8 @@ interface NoBatch {
 }
 
 /** Reads the batch that starts at `offset` in the image of a segment file. */
-export function readBatch(image: Buffer, segment: number, offset: number): SoundBatch | NoBatch {
-  const frames: SoundFrame[] = [];
+export function readBatch(image: Buffer, segment: number, offset: number): ValidBatch | NoBatch {
+  const frames: ValidFrame[] = [];
   for (let at = offset; ; ) {
     const none = (found: string): NoBatch => ({ kind: "none", offset: at, found });
     const header = readFrameHeader(image, at, segment);

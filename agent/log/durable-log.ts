@@ -5,7 +5,7 @@ import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { type HardState, INITIAL_HARD_STATE, type LogPosition } from "../raft/types.ts";
 import { type EncodedRecord, encodeRecord } from "./batch-encoder.ts";
 import { GroupCommit } from "./group-commit.ts";
-import { type FoundLog, findLog, mendLog } from "./log-recovery.ts";
+import { type FoundLog, findLog, repairLog } from "./log-recovery.ts";
 import { hardStateViolation, LogState } from "./log-state.ts";
 import { diskError, LOG_START, type LogBatch, type LogContent, type RecoveredLog } from "./log-types.ts";
 import { type LogItem, LogWriter } from "./log-writer.ts";
@@ -131,7 +131,7 @@ export class DurableLog {
   ): Promise<OpenedLog> {
     const { directory, logger, segmentBytes } = options;
     try {
-      const { tail, tornBytes } = await mendLog(directory, logger, found);
+      const { tail, tornBytes } = await repairLog(directory, logger, found);
       const { segments, entries } = found;
       const newest = found.prepared.at(-1) ?? found.tail?.segment;
       const pool = new SegmentPool({
@@ -186,7 +186,7 @@ export class DurableLog {
     const isHint =
       base === null && entries.length === 0 && hardState.term === now.term && hardState.vote === now.vote;
     const records = entries.map(encodeRecord);
-    if (!isHint) this.#group.checkRoom(bytesOf(records) + ITEM_BYTES);
+    if (!isHint) this.#group.checkCapacity(bytesOf(records) + ITEM_BYTES);
     this.#hardState = hardState;
     await (isHint ? this.#group.afterLast() : this.#submit(records, base ?? undefined));
     // Reclaim in the background, because waiting here would delay later calls that are already durable.

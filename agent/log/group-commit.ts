@@ -39,7 +39,7 @@ export class GroupCommit<T> {
   }
 
   /** Throws `log-busy` if `bytes` do not fit in the queue. It keeps throwing until the queue drains, so that no later item overtakes. */
-  checkRoom(bytes: number): void {
+  checkCapacity(bytes: number): void {
     if (this.#queue.length === 0) this.#isFull = false;
     else this.#isFull ||= this.#queuedBytes + bytes > this.#queueBytesMax;
     if (!this.#isFull) return;

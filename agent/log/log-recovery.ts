@@ -120,7 +120,7 @@ class Reading {
       const batch = readBatch(image, number, end);
       if (batch.kind === "none") {
         this.#ended = batch.found;
-        this.#judgeRest(image, segment, end);
+        this.#checkRemainder(image, segment, end);
         this.#noteWiped(image, segment, end);
         break;
       }
@@ -153,7 +153,7 @@ class Reading {
   }
 
   /** Checks the headers after a segment's last complete batch, which ends at `end`. */
-  #judgeRest(image: Buffer, segment: Segment, end: number): void {
+  #checkRemainder(image: Buffer, segment: Segment, end: number): void {
     for (const { offset, header } of findFrames(image, segment.number, end)) {
       const isElsewhere = this.#torn !== undefined && this.#torn.segment !== segment;
       if (!this.#isNext(header.sequence) || isElsewhere) {
@@ -247,7 +247,7 @@ async function readSegment(directory: Directory, number: number): Promise<Buffer
  * Makes the disk match the recovered state. This must finish before the node writes or sends anything based on that state.
  * Every step is safe to interrupt, because the next start repeats it.
  */
-export async function mendLog(
+export async function repairLog(
   directory: Directory,
   logger: Logger,
   found: FoundLog,

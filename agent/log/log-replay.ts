@@ -1,6 +1,6 @@
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Entry } from "../raft/types.ts";
-import type { SoundBatch, SoundFrame } from "./batch-reader.ts";
+import type { ValidBatch, ValidFrame } from "./batch-reader.ts";
 import { LOG_FORMAT, type LogRecord, recordOfFrame, type SegmentRecord } from "./log-record.ts";
 import { LogState } from "./log-state.ts";
 import { logCorrupt, segmentName } from "./log-types.ts";
@@ -32,7 +32,7 @@ export class LogReplay {
   }
 
   /** Replays the next batch. `isFirst` is true for the first batch of a segment. */
-  take(batch: SoundBatch, segment: Segment, isFirst: boolean): void {
+  take(batch: ValidBatch, segment: Segment, isFirst: boolean): void {
     for (const frame of batch.frames) {
       const place: Place = { segment: segment.number, offset: frame.offset };
       const record = decode(frame, place);
@@ -107,7 +107,7 @@ function corruptAt(place: Place, what: string, cause?: unknown): Error {
   return logCorrupt(nameOf(place), what, cause);
 }
 
-function decode(frame: SoundFrame, place: Place): LogRecord {
+function decode(frame: ValidFrame, place: Place): LogRecord {
   const { header, payload } = frame;
   let cause: unknown;
   try {

@@ -103,7 +103,7 @@ export class LogWriter {
   async #segmentFor(items: readonly LogItem[]): Promise<OpenSegment> {
     const bytes = bytesMaxOf(items);
     const current = this.#segment;
-    if (current !== undefined && this.#offset + bytes + this.#leftAlone(items) <= current.bytes)
+    if (current !== undefined && this.#offset + bytes + this.#reserveFor(items) <= current.bytes)
       return current;
     const next = await this.#pool.take(HEAD_BYTES_MAX + bytes + this.#reservedBytes);
     this.#segment = next;
@@ -113,7 +113,7 @@ export class LogWriter {
   }
 
   /** Returns the number of bytes that must stay free in the segment after these items. */
-  #leftAlone(items: readonly LogItem[]): number {
+  #reserveFor(items: readonly LogItem[]): number {
     if (items.some(hasEntries)) return this.#reservedBytes;
     if (items.some(({ base }) => base !== undefined)) return 0;
     return Math.min(BASE_BATCH_BYTES_MAX, this.#reservedBytes / 2);

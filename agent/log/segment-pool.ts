@@ -26,7 +26,7 @@ export interface OpenSegment extends Segment {
  */
 export class SegmentPool {
   readonly #directory: Directory;
-  readonly #failures: FailureNotes;
+  readonly #failures: FailureLogger;
   readonly #segmentBytes: number;
   readonly #prepared: Segment[];
   /** Obsolete segments that have not been renamed or removed yet, for example because of a disk error. Oldest first. */
@@ -44,7 +44,7 @@ export class SegmentPool {
     readonly nextNumber: number;
   }) {
     this.#directory = options.directory;
-    this.#failures = new FailureNotes(options.logger);
+    this.#failures = new FailureLogger(options.logger);
     this.#segmentBytes = options.segmentBytes;
     this.#prepared = [...options.prepared];
     this.#nextNumber = options.nextNumber;
@@ -138,7 +138,7 @@ export class SegmentPool {
     const isUsable = segment.bytes === this.#segmentBytes && this.#prepared.length < PREPARED_MAX;
     if (!isUsable) return await this.#directory.remove(name);
     // mark: log: a segment is used again
-    await this.#give(name, segment.bytes);
+    await this.#assignNumber(name, segment.bytes);
   }
 
   async #make(): Promise<void> {
@@ -156,7 +156,7 @@ export class SegmentPool {
       await this.#failures.note("remove an unfinished segment", next, () => this.#removeUnfinished());
       throw error;
     }
-    await this.#give(UNFINISHED_SEGMENT_NAME, this.#segmentBytes);
+    await this.#assignNumber(UNFINISHED_SEGMENT_NAME, this.#segmentBytes);
   }
 
   async #removeUnfinished(): Promise<void> {
@@ -169,7 +169,7 @@ export class SegmentPool {
   }
 
   /** Durably renames the file to the next segment number. */
-  async #give(name: string, bytes: number): Promise<void> {
+  async #assignNumber(name: string, bytes: number): Promise<void> {
     const number = this.#nextNumber;
     await this.#directory.rename(name, segmentName(number));
     await this.#directory.sync();
@@ -192,10 +192,10 @@ async function fillWithZeros(file: DiskFile, size: number, wanted: number): Prom
 }
 
 /** Logs failures of background work once per cause, however often the work is retried. Logs again when the work succeeds. */
-class FailureNotes {
+class FailureLogger {
   readonly #logger: Logger;
   /** Maps each failing task to the last logged cause. */
-  readonly #told = new Map<string, string>();
+  readonly #logged = new Map<string, string>();
 
   constructor(logger: Logger) {
     this.#logger = logger;
@@ -208,11 +208,11 @@ class FailureNotes {
     } catch (error) {
       // Compare codes where possible, so that the same failure on another file is not logged again.
       const reason = systemErrorCode(error) ?? messageOf(error);
-      if (this.#told.get(what) === reason) return;
-      this.#told.set(what, reason);
+      if (this.#logged.get(what) === reason) return;
+      this.#logged.set(what, reason);
       this.#logger.log("warn", `Raft log: failed to ${what}. ${next}`, { error });
       return;
     }
-    if (this.#told.delete(what)) this.#logger.log("info", `The Raft log can ${what} again.`);
+    if (this.#logged.delete(what)) this.#logger.log("info", `The Raft log can ${what} again.`);
   }
 }

@@ -10,7 +10,7 @@ import {
   RANGE_RESPONSE,
 } from "../../agent/store/data/kv-messages.ts";
 import type { StoreEntry } from "../../agent/store/data/types.ts";
-import { withDraft } from "../../agent/store/engine/sqlite-connection.ts";
+import { withUnjournaled } from "../../agent/store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
 import type { BackupPart } from "../../agent/store/store.ts";
 import { cleanUpLoad, prepareLoad, readParts } from "../../agent/store/worker/load-pieces.ts";
@@ -175,7 +175,7 @@ await t.test("prepareLoad() refuses a key space that was edited into nonsense", 
     "UPDATE _trivet_etcd SET revision = 1 << 50",
   ]) {
     await copyFile(backup, path);
-    withDraft(wasm, path, (draft) => {
+    withUnjournaled(wasm, path, (draft) => {
       draft.run("PRAGMA ignore_check_constraints = ON");
       draft.run(sql);
     });

@@ -3,7 +3,7 @@ import { joinInserts } from "../../replica/split-script.ts";
 import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../store/data/limits.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import { FRAME, isOfStatistics, readSqlShape, type SqlShape } from "../../store/sql/sql-shape.ts";
-import { readSwitch, type SqlSwitch, switchOf } from "../../store/sql/sql-switches.ts";
+import { readScopedPragma, type ScopedPragma, switchOf } from "../../store/sql/sql-switches.ts";
 
 const HOW_TO_LOAD =
   "To load the database file instead of a dump, run `trivet restore old.db`. This replaces all existing data.";
@@ -117,7 +117,7 @@ export class SqlScript {
         "PRAGMA writable_schema is not supported. Dumps use it to create virtual tables (FTS5).";
       throw new TrivetError("pragma", `${message}\n${HOW_TO_LOAD}`);
     }
-    const found = readSwitch(tokens);
+    const found = readScopedPragma(tokens);
     if (found === null) return this.#add(sql);
     if (found.name === "foreign_keys")
       return this.#begunAt === null ? this.#switchKeys(sql, found) : this.#add(sql);
@@ -127,7 +127,7 @@ export class SqlScript {
     return this.#collected === null ? null : this.#add(sql);
   }
 
-  #switchKeys(sql: string, { isOn }: SqlSwitch): SqlRequest | null {
+  #switchKeys(sql: string, { isOn }: ScopedPragma): SqlRequest | null {
     if (isOn && !this.#areKeysOff) return null;
     this.#open();
     if (isOn) {

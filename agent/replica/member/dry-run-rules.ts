@@ -1,6 +1,6 @@
 import { PAGE_BYTES, WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
 import { parameterBytes } from "../../store/data/result-budget.ts";
-import { hasSwitch } from "../../store/sql/sql-switches.ts";
+import { hasScopedPragma } from "../../store/sql/sql-switches.ts";
 import type { Store } from "../../store/store.ts";
 import type { SqlDraft } from "../command-draft.ts";
 import type { Consensus } from "../consensus/consensus.ts";
@@ -17,7 +17,7 @@ const PAGES_PER_ROW = 2;
 export function isIndivisible(draft: SqlDraft): boolean {
   const { traits } = draft;
   if (!traits.some(({ mayChangeSchema }) => mayChangeSchema)) return false;
-  return traits.every(({ isIndivisible }) => isIndivisible) || hasSwitch(draft);
+  return traits.every(({ isIndivisible }) => isIndivisible) || hasScopedPragma(draft);
 }
 
 /**

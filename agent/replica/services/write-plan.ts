@@ -16,7 +16,7 @@ import { refusalOf } from "../command-draft.ts";
 
 /** A request that writes: what is to become an entry of the log, and the answers that are certain before. */
 interface WritePlan {
-  /** All or nothing: its client asks for that, or it has BEGIN and COMMIT in it, an `expect`, or a PRAGMA that switches something (`SqlSwitch`). */
+  /** All or nothing: its client asks for that, or it has BEGIN and COMMIT in it, an `expect`, or a PRAGMA that switches something (`ScopedPragma`). */
   readonly transaction: boolean;
   readonly accepted: readonly SqlStatement[];
   /** Of `accepted`. */

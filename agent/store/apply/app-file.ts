@@ -5,7 +5,7 @@ import type { EngineInternals } from "../engine/engine-internals.ts";
 import { addDatabase } from "./add-database.ts";
 import { CommandRunner } from "./command-runner.ts";
 import { DatabaseLoader, LOAD_NAME, LOAD_SCHEMA } from "./database-loader.ts";
-import { GuardedFile } from "./guarded-file.ts";
+import { ReplicatedDatabase } from "./replicated-database.ts";
 import { stageRestored } from "./restored-file.ts";
 import { SESSION_SCHEMA } from "./session-table.ts";
 
@@ -13,7 +13,7 @@ import { SESSION_SCHEMA } from "./session-table.ts";
 export const APP_SCHEMA = [...SESSION_SCHEMA, ...LOAD_SCHEMA];
 
 /** `app.db`, which holds the user's tables. */
-export class AppFile extends GuardedFile {
+export class AppFile extends ReplicatedDatabase {
   readonly runner: CommandRunner;
   readonly #loader: DatabaseLoader;
   #isSuperseded = false;
@@ -39,7 +39,7 @@ export class AppFile extends GuardedFile {
   /** Applies the part of a load that belongs to `app.db`. */
   load(index: number, command: LoadCommand): RanCommand {
     if (this.has(index)) return NOTHING_RAN;
-    return this.carryOut(index, command, () => {
+    return this.execute(index, command, () => {
       const result = this.#loader.run(command, index);
       if (command.piece === null) this.runner.noteSchemaChange();
       return { results: [result] };

@@ -4,7 +4,7 @@ import { invariant } from "../../platform/invariant.ts";
 import { LOAD_PIECE_BYTES_MAX } from "../data/limits.ts";
 import { errorResult, SqliteError, StatementError, toErrorResult } from "../data/statement-error.ts";
 import { type LoadCommand, NOTHING_CHANGED, type StatementResult } from "../data/types.ts";
-import { requireSound } from "../engine/database-check.ts";
+import { requireIntact } from "../engine/database-check.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { type SqliteConnection, withReadOnly } from "../engine/sqlite-connection.ts";
 
@@ -132,11 +132,11 @@ export class DatabaseLoader {
 }
 
 export function requireDatabase(source: SqliteConnection): void {
-  withForeign(() => requireSound(source));
+  withUntrustedFile(() => requireIntact(source));
 }
 
 /** Converts corruption that `use` finds to a `StatementError`. A corrupt upload does not mean that this node's databases are corrupt. */
-export function withForeign(use: () => void): void {
+export function withUntrustedFile(use: () => void): void {
   try {
     use();
   } catch (error) {

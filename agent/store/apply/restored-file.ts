@@ -5,7 +5,7 @@ import { PAGE_BYTES } from "../data/limits.ts";
 import { sumsName } from "../data/snapshot.ts";
 import { StatementError } from "../data/statement-error.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
-import { type SqliteConnection, withDraft } from "../engine/sqlite-connection.ts";
+import { type SqliteConnection, withUnjournaled } from "../engine/sqlite-connection.ts";
 import { quoteName } from "../sql/sql-tokens.ts";
 import { storedTablesOf } from "./add-database.ts";
 
@@ -39,7 +39,7 @@ export function stageRestored(source: SqliteConnection, path: string, directory:
 export function copyReservedTables(app: DatabaseFile, directory: string): void {
   const { connection } = app;
   app.writeMeta("digest", app.digest.hash);
-  withDraft(connection.wasm, join(directory, RESTORED_NAME), (restored) => {
+  withUnjournaled(connection.wasm, join(directory, RESTORED_NAME), (restored) => {
     for (const [name, sql = ""] of connection.readRows(RESERVED_TABLES)) {
       restored.run(sql);
       restored.insertRows(name ?? "", connection.eachRow(`SELECT * FROM ${name}`));

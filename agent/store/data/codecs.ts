@@ -72,8 +72,10 @@ function areParameters(value: unknown): boolean {
 
 /** Replaces lone surrogates, as `text` does. */
 function wellFormed(given: SqlParameters): SqlParameters {
-  const mend = (value: SqlParameter): SqlParameter =>
+  const repair = (value: SqlParameter): SqlParameter =>
     typeof value === "string" ? value.toWellFormed() : value;
-  if (Array.isArray(given)) return given.map(mend);
-  return Object.fromEntries(Object.entries(given).map(([name, value]) => [name.toWellFormed(), mend(value)]));
+  if (Array.isArray(given)) return given.map(repair);
+  return Object.fromEntries(
+    Object.entries(given).map(([name, value]) => [name.toWellFormed(), repair(value)]),
+  );
 }

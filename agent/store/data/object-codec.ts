@@ -37,9 +37,9 @@ export function rangeOfObjects({ kind, namespace, name }: Partial<ObjectKey>): K
 
 export function decodeObjectEvent({ revision, event }: KvChange): ObjectEvent {
   const { type, kv, prevKv } = KV_EVENT.decode(event);
-  const told = type === 0 ? kv : prevKv;
-  invariant(told !== null, "a change has its key");
-  const object = decodeObject(told);
+  const stored = type === 0 ? kv : prevKv;
+  invariant(stored !== null, "a change has its key");
+  const object = decodeObject(stored);
   if (type === 0) return { revision, type: "put", object };
   const { body: _, ...head } = object;
   return { revision, type: "delete", object: { ...head, revision } };

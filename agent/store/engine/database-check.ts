@@ -7,26 +7,26 @@ import { SqliteConnection } from "./sqlite-connection.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
 
 /** Matches the messages of FTS5, which report an inconsistent index rather than a damaged file. See `SqliteError.isBrokenIndex`. */
-const FULL_TEXT_COMPLAINT = /\bfts5\b/i;
+const FULL_TEXT_ERROR = /\bfts5\b/i;
 
 /**
  * True if the database needs a check before use and is small enough for one. It needs a check if the last process crashed (a clean shutdown
- * leaves no WAL), or if it has no page checksums (`!isInformed`).
+ * leaves no WAL), or if it has no page checksums (`!hasChecksums`).
  */
-export function isCheckedAtOpen(path: string, isInformed: boolean): boolean {
+export function isCheckedAtOpen(path: string, hasChecksums: boolean): boolean {
   const bytes = statSync(path, { throwIfNoEntry: false })?.size ?? 0;
   const walBytes = statSync(`${path}-wal`, { throwIfNoEntry: false })?.size ?? 0;
-  return (walBytes > 0 || !isInformed) && bytes + walBytes <= CHECKED_AT_OPEN_BYTES_MAX;
+  return (walBytes > 0 || !hasChecksums) && bytes + walBytes <= CHECKED_AT_OPEN_BYTES_MAX;
 }
 
 /** Reads the whole file, and throws a `SqliteError` with `isDamage` if any page is corrupt. */
-export function requireSound(connection: SqliteConnection): void {
+export function requireIntact(connection: SqliteConnection): void {
   // A row that violates a user's CHECK constraint is not corruption.
   connection.run("PRAGMA ignore_check_constraints = ON");
   try {
-    for (const complaint of quickCheck(connection)) {
-      if (complaint === "ok" || FULL_TEXT_COMPLAINT.test(complaint)) continue;
-      throw new SqliteError(SQLITE_CORRUPT, `database disk image is malformed: ${complaint}`);
+    for (const problem of quickCheck(connection)) {
+      if (problem === "ok" || FULL_TEXT_ERROR.test(problem)) continue;
+      throw new SqliteError(SQLITE_CORRUPT, `database disk image is malformed: ${problem}`);
     }
   } catch (error) {
     // The user's schema made the check fail, which is no evidence of corruption.
@@ -53,7 +53,7 @@ function* quickCheck(connection: SqliteConnection): Generator<string, void, unde
 export function readCheckedPosition(wasm: SqliteWasm, path: string): LogPosition | null {
   const connection = new SqliteConnection(wasm, path, "read-only");
   try {
-    requireSound(connection);
+    requireIntact(connection);
     const hasMeta = "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name = '_trivet_meta'";
     if (connection.readValue(hasMeta) !== 1) return null;
     const index = connection.readValue("SELECT value FROM _trivet_meta WHERE key = 'applied_index'");

@@ -17,12 +17,12 @@ export function refuseDoubleQuotedText(connection: SqliteConnection): void {
   connection.run("SAVEPOINT probe");
   try {
     for (;;) {
-      const complaint = findComplaint(connection);
+      const problem = findSchemaError(connection);
       const isIn = ([type, name]: readonly string[]): boolean =>
-        complaint?.startsWith(`error in ${type} ${name}: `) ?? false;
+        problem?.startsWith(`error in ${type} ${name}: `) ?? false;
       const [type, name = ""] = programs.find(isIn) ?? [];
-      if (complaint === null || type === undefined) return;
-      const [, text] = /no such column: (".*") - should this be a string literal/s.exec(complaint) ?? [];
+      if (problem === null || type === undefined) return;
+      const [, text] = /no such column: (".*") - should this be a string literal/s.exec(problem) ?? [];
       if (text !== undefined) throw refusal(`${type} ${quoteName(name)}`, text);
       connection.run(`DROP ${type} IF EXISTS ${quoteName(name)}`);
     }
@@ -32,7 +32,7 @@ export function refuseDoubleQuotedText(connection: SqliteConnection): void {
   }
 }
 
-function findComplaint(connection: SqliteConnection): string | null {
+function findSchemaError(connection: SqliteConnection): string | null {
   connection.run("SAVEPOINT rename");
   try {
     for (const sql of PROBE) connection.run(sql);

@@ -232,12 +232,12 @@ function* piecesOf(sums: Uint32Array): Generator<Uint8Array, void, undefined> {
 /** The page checksums of a database, in one typed array because a 32 GiB database has 8 million pages. */
 export class SumTable {
   /** May be longer than `pageCount`. The spare capacity is all zeros. */
-  #room: Uint32Array;
+  #buffer: Uint32Array;
   #pageCount: number;
 
   /** Takes ownership of `sums`. Page 1 is at index 0, and a sum of 0 means "unknown". */
   constructor(sums: Uint32Array = new Uint32Array(0)) {
-    this.#room = sums;
+    this.#buffer = sums;
     this.#pageCount = sums.length;
   }
 
@@ -247,27 +247,27 @@ export class SumTable {
 
   /** A view that is valid until the table changes. */
   get sums(): Uint32Array {
-    return this.#room.subarray(0, this.#pageCount);
+    return this.#buffer.subarray(0, this.#pageCount);
   }
 
   /** Returns 0 if the checksum is unknown. */
   at(page: number): number {
-    return this.#room[page - 1] ?? 0;
+    return this.#buffer[page - 1] ?? 0;
   }
 
   /** Ignores a page beyond `pageCount`. */
   set(page: number, sum: number): void {
-    if (page <= this.#pageCount) this.#room[page - 1] = sum;
+    if (page <= this.#pageCount) this.#buffer[page - 1] = sum;
   }
 
   /** Grows the capacity geometrically, because a database grows a little at each checkpoint. */
   resize(pageCount: number): void {
-    if (pageCount > this.#room.length) {
-      const room = new Uint32Array(Math.max(pageCount, Math.ceil(this.#room.length * 1.5)));
-      room.set(this.#room);
-      this.#room = room;
+    if (pageCount > this.#buffer.length) {
+      const buffer = new Uint32Array(Math.max(pageCount, Math.ceil(this.#buffer.length * 1.5)));
+      buffer.set(this.#buffer);
+      this.#buffer = buffer;
     }
-    if (pageCount < this.#pageCount) this.#room.fill(0, pageCount, this.#pageCount);
+    if (pageCount < this.#pageCount) this.#buffer.fill(0, pageCount, this.#pageCount);
     this.#pageCount = pageCount;
   }
 }

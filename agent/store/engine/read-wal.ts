@@ -24,7 +24,7 @@ export interface WalContent {
 }
 
 /** True if the mark belongs to the WAL that is now in the file. Compares only the header, so the WAL may end before the mark. */
-export function isOfWal(path: string, mark: WalMark): boolean {
+export function belongsToWal(path: string, mark: WalMark): boolean {
   const header = withFile(path, null, readHeader);
   return header?.restart === mark.restart && header.salts === mark.salts;
 }

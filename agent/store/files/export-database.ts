@@ -2,8 +2,8 @@ import { isUtf8 } from "node:buffer";
 import fs, { closeSync, openSync, renameSync, writeFileSync } from "node:fs";
 import { SqliteError, toErrorResult } from "../data/statement-error.ts";
 import type { SqlValue } from "../data/types.ts";
-import { requireSound } from "../engine/database-check.ts";
-import { type SqliteConnection, withDraft, withReadOnly } from "../engine/sqlite-connection.ts";
+import { requireIntact } from "../engine/database-check.ts";
+import { type SqliteConnection, withReadOnly, withUnjournaled } from "../engine/sqlite-connection.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { saveKeySpace } from "../keyvalue/saved-key-space.ts";
 import { quoteName, quoteText } from "../sql/sql-tokens.ts";
@@ -31,15 +31,15 @@ export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): Export
   try {
     if (sqlPath === null) createEmpty(path);
     else withReadOnly(wasm, sqlPath, (source) => copyUserData(source, path));
-    if (format === "database" && withDraft(wasm, path, mergeFullText)) {
+    if (format === "database" && withUnjournaled(wasm, path, mergeFullText)) {
       // Copy again, because merging leaves bytes of the old segments between the cells of a page.
       withReadOnly(wasm, path, (merged) => copyUserData(merged, draftPath));
       renameSync(draftPath, path);
     }
-    withDraft(wasm, path, (backup) => {
+    withUnjournaled(wasm, path, (backup) => {
       if (keysPath !== null)
         withReadOnly(wasm, keysPath, (keys) => saveKeySpace(backup, keys, sqlPath !== null));
-      requireSound(backup);
+      requireIntact(backup);
       if (format === "sql") dumpDatabase(backup, draftPath);
     });
     if (format === "sql") renameSync(draftPath, path);
@@ -57,7 +57,7 @@ export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): Export
 export function copyUserData(source: SqliteConnection, path: string): void {
   createEmpty(path);
   source.run(`VACUUM INTO ${quoteText(path)}`);
-  withDraft(source.wasm, path, (copy) => {
+  withUnjournaled(source.wasm, path, (copy) => {
     // Overwrite the dropped data: the reserved tables hold clients' responses, and ANALYZE's samples may include deleted rows.
     copy.run("PRAGMA secure_delete = ON");
     const reserved = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '_trivet_*'";

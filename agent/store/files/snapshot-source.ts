@@ -40,7 +40,7 @@ export class SnapshotSource {
    * Calls `onProgress` while the files are read.
    */
   async open(onProgress: () => void): Promise<StoreSnapshot> {
-    this.#requireSound();
+    this.#requireIntact();
     this.#sharing ??= this.#share();
     const sharing = this.#sharing;
     sharing.readers += 1;
@@ -89,7 +89,7 @@ export class SnapshotSource {
     reportDamage(found);
   }
 
-  #requireSound(): void {
+  #requireIntact(): void {
     if (this.#refusal === undefined) return;
     const { found, untilMs } = this.#refusal;
     // mark: store: a snapshot was refused for damage that is known

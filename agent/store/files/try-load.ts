@@ -11,7 +11,7 @@ import {
 } from "../data/statement-error.ts";
 import { requireParents } from "../engine/database-check.ts";
 import { refuseDoubleQuotedText } from "../engine/double-quoted-text.ts";
-import { type SqliteConnection, withDraft, withReadOnly } from "../engine/sqlite-connection.ts";
+import { type SqliteConnection, withReadOnly, withUnjournaled } from "../engine/sqlite-connection.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { hasSavedKeySpace, IS_SAVED_TABLE, SavedKeySpace } from "../keyvalue/saved-key-space.ts";
 import { quoteText } from "../sql/sql-tokens.ts";
@@ -55,17 +55,18 @@ export function tryLoad(
     const made = withReadOnly(wasm, path, (source) => {
       requireDatabase(source);
       const parts = partsOf(source).filter((part) => part === (only ?? part));
-      if (parts.includes("etcd")) withDraft(wasm, keysPath, (keys) => new SavedKeySpace(source).copyTo(keys));
+      if (parts.includes("etcd"))
+        withUnjournaled(wasm, keysPath, (keys) => new SavedKeySpace(source).copyTo(keys));
       if (!parts.includes("sql")) return { schema: [], parts };
       // VACUUM would fail on the same statements, but its error would not name them.
-      withDraft(wasm, ":memory:", (empty) => createTables(empty, source));
+      withUnjournaled(wasm, ":memory:", (empty) => createTables(empty, source));
       // VACUUM ignores these PRAGMAs on a read-only connection.
-      withDraft(wasm, path, (writable) => {
+      withUnjournaled(wasm, path, (writable) => {
         for (const pragma of [`page_size = ${PAGE_BYTES}`, "auto_vacuum = INCREMENTAL"])
           writable.run(`PRAGMA ${pragma}`);
         copyUserData(writable, draftPath);
       });
-      withDraft(wasm, draftPath, requireUsable);
+      withUnjournaled(wasm, draftPath, requireUsable);
       return { schema: source.readRows(SCHEMA).map(([sql = ""]) => sql), parts };
     });
     // Windows cannot replace a file that is still open.

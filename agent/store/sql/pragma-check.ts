@@ -1,5 +1,5 @@
 import { NOTHING_CHANGED, type SqlValue, type StatementResult } from "../data/types.ts";
-import { readBoolean, readSwitch, type SqlSwitch, SWITCHES } from "./sql-switches.ts";
+import { readBoolean, readScopedPragma, SCOPED_PRAGMAS, type ScopedPragma } from "./sql-switches.ts";
 import { quoteText, type SqlTokens } from "./sql-tokens.ts";
 
 /**
@@ -41,7 +41,7 @@ const MODES: ReadonlyMap<string, string> = new Map([
 ]);
 
 /** Flags that affect results or that the store relies on. A client may set them only to their current value. */
-const POSITIONS: ReadonlyMap<string, boolean> = new Map([
+const FIXED_FLAGS: ReadonlyMap<string, boolean> = new Map([
   ["case_sensitive_like", false],
   ["count_changes", false],
   ["empty_result_callbacks", false],
@@ -58,7 +58,12 @@ const POSITIONS: ReadonlyMap<string, boolean> = new Map([
 const ACTIONS: ReadonlySet<string> = new Set(["incremental_vacuum", "optimize", "shrink_memory"]);
 
 /** All settings that a client may read. */
-const SETTINGS: ReadonlySet<string> = new Set([...SILENT, ...NUMBERS, ...MODES.keys(), ...POSITIONS.keys()]);
+const SETTINGS: ReadonlySet<string> = new Set([
+  ...SILENT,
+  ...NUMBERS,
+  ...MODES.keys(),
+  ...FIXED_FLAGS.keys(),
+]);
 
 /** Returns the result of a PRAGMA that is emulated, or null if it is not. `value` is null if the PRAGMA only reads. */
 function answerSetting(name: string, value: string | null): StatementResult | null {
@@ -71,9 +76,9 @@ function answerSetting(name: string, value: string | null): StatementResult | nu
   if (mode !== undefined) return rowOf({ [name]: mode });
   if (NUMBERS.includes(name))
     return rowOf({ [name === "busy_timeout" ? "timeout" : name]: Number.parseInt(value, 10) || 0 });
-  const position = POSITIONS.get(name);
-  const isTaken = SILENT.includes(name) || (position !== undefined && readBoolean(value) === position);
-  return isTaken ? NOTHING_CHANGED : null;
+  const position = FIXED_FLAGS.get(name);
+  const isAccepted = SILENT.includes(name) || (position !== undefined && readBoolean(value) === position);
+  return isAccepted ? NOTHING_CHANGED : null;
 }
 
 function rowOf(row: Readonly<Record<string, SqlValue>>): StatementResult {
@@ -115,7 +120,7 @@ const READABLE: ReadonlySet<string> = new Set([
 const SETTABLE: ReadonlySet<string> = new Set(["application_id", "user_version"]);
 
 /** PRAGMAs whose results depend on the node's file or SQLite build. They must not feed a write or enter the log. */
-const OF_ONE_NODE: ReadonlySet<string> = new Set([
+const NODE_LOCAL: ReadonlySet<string> = new Set([
   "collation_list",
   "compile_options",
   "data_version",
@@ -134,13 +139,14 @@ const OF_ONE_NODE: ReadonlySet<string> = new Set([
 /** Settings that have the same value on every node. */
 const SAME_EVERYWHERE: ReadonlySet<string> = new Set(["encoding", "journal_mode", "page_size"]);
 
-/** "switches" means that the PRAGMA affects the later statements of its request. See `SqlSwitch`. */
+/** "switches" means that the PRAGMA affects the later statements of its request. See `ScopedPragma`. */
 type PragmaUse = "reads" | "writes" | "switches" | "refused";
 
 /** Classifies `PRAGMA [schema.]name [= value | (value)]`. `tokens` start with PRAGMA. */
 export function classifyPragma(tokens: SqlTokens): PragmaUse {
   const name = nameOf(tokens);
-  if (SWITCHES.includes(name)) return argumentOf(tokens) === null ? "reads" : useOf(readSwitch(tokens));
+  if (SCOPED_PRAGMAS.includes(name))
+    return argumentOf(tokens) === null ? "reads" : useOf(readScopedPragma(tokens));
   if (READING.has(name) || answerPragma(tokens) !== null) return "reads";
   const isReadable = READABLE.has(name) || SETTINGS.has(name) || SETTABLE.has(name);
   if (argumentOf(tokens) === null) return isReadable ? "reads" : "refused";
@@ -150,7 +156,7 @@ export function classifyPragma(tokens: SqlTokens): PragmaUse {
 }
 
 /** Setting a PRAGMA to its default changes nothing, so it counts as a read. */
-function useOf(found: SqlSwitch | null): PragmaUse {
+function useOf(found: ScopedPragma | null): PragmaUse {
   if (found === null) return "refused";
   return found.isUsual ? "reads" : "switches";
 }
@@ -170,12 +176,12 @@ export function queryOfTableList(tokens: SqlTokens): string | null {
 }
 
 /** True if the result can differ between nodes. `tokens` start with PRAGMA. */
-export function isPragmaOfOneNode(tokens: SqlTokens): boolean {
-  return isOfOneNode(nameOf(tokens)) && answerPragma(tokens) === null;
+export function isPragmaNodeLocal(tokens: SqlTokens): boolean {
+  return isNodeLocal(nameOf(tokens)) && answerPragma(tokens) === null;
 }
 
-function isOfOneNode(name: string): boolean {
-  return OF_ONE_NODE.has(name) || (SETTINGS.has(name) && !SAME_EVERYWHERE.has(name));
+function isNodeLocal(name: string): boolean {
+  return NODE_LOCAL.has(name) || (SETTINGS.has(name) && !SAME_EVERYWHERE.has(name));
 }
 
 function hasSchema(tokens: SqlTokens): boolean {
@@ -204,11 +210,11 @@ function argumentOf(tokens: SqlTokens): string | null {
 export function isPragmaFunctionAllowed(name: string, statementReads: boolean): boolean {
   // `pragma_list` is the name of a PRAGMA, not of a function.
   if (name === "list") return true;
-  if (isOfOneNode(name)) return statementReads;
-  return [READING, READABLE, SETTINGS, SETTABLE, new Set(SWITCHES)].some((names) => names.has(name));
+  if (isNodeLocal(name)) return statementReads;
+  return [READING, READABLE, SETTINGS, SETTABLE, new Set(SCOPED_PRAGMAS)].some((names) => names.has(name));
 }
 
 /** The supported PRAGMAs, formatted for error messages. */
-export const ALLOWED_PRAGMAS: string = [...READING, ...READABLE, ...SETTINGS, ...SETTABLE, ...SWITCHES]
+export const ALLOWED_PRAGMAS: string = [...READING, ...READABLE, ...SETTINGS, ...SETTABLE, ...SCOPED_PRAGMAS]
   .sort()
   .join(", ");

@@ -69,7 +69,7 @@ export function planQuery(statements: readonly SqlStatement[]): QueryPlan {
     const check = checks[at];
     // EXPLAIN keeps SQLite from running an unrecognized statement if it turns out to be valid.
     if (known[at] === null && check?.ok)
-      asked.push({ sql: check.isNonsense ? `EXPLAIN ${check.sql}` : check.sql, parameters });
+      asked.push({ sql: check.isUnrecognized ? `EXPLAIN ${check.sql}` : check.sql, parameters });
   }
   return {
     asked,
@@ -83,7 +83,7 @@ export function planQuery(statements: readonly SqlStatement[]): QueryPlan {
 function knownAnswer(check: SqlCheck): StatementResult | null {
   if (!check.ok) return errorResult(check.code, check.message);
   if (check.answer !== null) return check.answer;
-  if (check.isReadOnly || check.isNonsense) return null;
+  if (check.isReadOnly || check.isUnrecognized) return null;
   return errorResult(
     "read-only",
     "The statement is not a plain SELECT and might write. Send it to /db/execute.",

@@ -8,7 +8,7 @@ import {
   answerPragma,
   classifyPragma,
   isPragmaFunctionAllowed,
-  isPragmaOfOneNode,
+  isPragmaNodeLocal,
   queryOfTableList,
 } from "./pragma-check.ts";
 import { FRAME, readSqlShape, type SqlShape } from "./sql-shape.ts";
@@ -34,10 +34,10 @@ type SqlVerdict =
       readonly answer: StatementResult | null;
       readonly isReadOnly: boolean;
       /** True if the statement starts with no known verb. SQLite will report the syntax error. */
-      readonly isNonsense: boolean;
+      readonly isUnrecognized: boolean;
       /** True if the result depends on the node's file or SQLite build. Such a statement may be a query but must not enter the log. */
       readonly isOfOneNode: boolean;
-      /** True if the statement affects later ones (see `SqlSwitch`). Its request then runs as one transaction. */
+      /** True if the statement affects later ones (see `ScopedPragma`). Its request then runs as one transaction. */
       readonly isSwitch: boolean;
       readonly traits: WriteTraits;
     }
@@ -102,7 +102,7 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
   if (refusal !== null) return refusal;
   const isOfOneNode =
     shape.isExplain ||
-    (shape.verb === "PRAGMA" && isPragmaOfOneNode(shape.tokens)) ||
+    (shape.verb === "PRAGMA" && isPragmaNodeLocal(shape.tokens)) ||
     (reads && isSuspect && checkTokens(shape, false) !== null);
   const isSwitch = shape.verb === "PRAGMA" && classifyPragma(shape.tokens) === "switches";
   return {
@@ -110,7 +110,7 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
     sql: reads && !shape.isExplain ? hideIn(sql, shape) : sql,
     answer: shape.verb === "PRAGMA" ? answerPragma(shape.tokens) : null,
     isReadOnly: reads,
-    isNonsense: !reads && !WRITES.has(shape.verb),
+    isUnrecognized: !reads && !WRITES.has(shape.verb),
     isOfOneNode,
     isSwitch,
     traits: readWriteTraits(shape),
@@ -245,12 +245,12 @@ const REFUSED_FUNCTIONS: ReadonlyMap<string, string> = new Map([
 ]);
 
 /** Functions whose results depend on the SQLite build, which differs between nodes during a rolling upgrade. */
-const OF_THE_PROGRAM =
+const BUILD_DEPENDENT =
   /^(?:sqlite_version|sqlite_source_id|sqlite_compileoption_get|sqlite_compileoption_used|fts5_source_id)$/;
 
 function checkCall(name: string, reads: boolean): Refusal | null {
-  const isOfProgram = !reads && OF_THE_PROGRAM.test(name);
-  const reason = isOfProgram
+  const isBuildDependent = !reads && BUILD_DEPENDENT.test(name);
+  const reason = isBuildDependent
     ? "the result can differ between nodes, so only reads may use it"
     : REFUSED_FUNCTIONS.get(name);
   return reason === undefined ? null : refuse("refused-function", `${name}() is not supported: ${reason}.`);

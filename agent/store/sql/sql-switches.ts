@@ -6,7 +6,7 @@ import type { SqlTokens } from "./sql-tokens.ts";
  * The PRAGMAs that affect later statements, with their defaults. All requests share one connection, so such a PRAGMA is scoped: it lasts
  * until the end of its request, which runs as one transaction.
  */
-const USUALLY_ON: ReadonlyMap<string, boolean> = new Map([
+const DEFAULTS: ReadonlyMap<string, boolean> = new Map([
   ["defer_foreign_keys", false],
   ["foreign_keys", true],
   ["ignore_check_constraints", false],
@@ -14,9 +14,9 @@ const USUALLY_ON: ReadonlyMap<string, boolean> = new Map([
   ["recursive_triggers", false],
 ]);
 
-export const SWITCHES: readonly string[] = [...USUALLY_ON.keys()];
+export const SCOPED_PRAGMAS: readonly string[] = [...DEFAULTS.keys()];
 
-export interface SqlSwitch {
+export interface ScopedPragma {
   readonly name: string;
   readonly isOn: boolean;
   /** True if the value is the default. */
@@ -32,27 +32,27 @@ export function readBoolean(value: string): boolean | null {
 }
 
 /** Parses `tokens`, which start with PRAGMA. Returns null unless they set a scoped PRAGMA to a boolean. */
-export function readSwitch(tokens: SqlTokens): SqlSwitch | null {
+export function readScopedPragma(tokens: SqlTokens): ScopedPragma | null {
   const nameAt = tokens.isOperator(2, ".") ? 3 : 1;
   const name = tokens.text(nameAt).toLowerCase();
   const isOn = readBoolean(tokens.text(nameAt + 2));
-  const usual = USUALLY_ON.get(name);
+  const usual = DEFAULTS.get(name);
   if (usual === undefined || isOn === null) return null;
   return { name, isOn, isUsual: isOn === usual };
 }
 
 /** A scoped PRAGMA has at most this many tokens. */
-const TOKENS_OF_SWITCH = 8;
+const SCOPED_PRAGMA_TOKENS_MAX = 8;
 
 /** Returns the scoped PRAGMA that `sql` sets, or null for any other statement. */
-export function switchOf(sql: string): SqlSwitch | null {
+export function switchOf(sql: string): ScopedPragma | null {
   if (!/\bpragma\b/i.test(sql)) return null;
-  const { verb, isExplain, tokens } = readSqlShape(sql, TOKENS_OF_SWITCH);
-  return verb === "PRAGMA" && !isExplain ? readSwitch(tokens) : null;
+  const { verb, isExplain, tokens } = readSqlShape(sql, SCOPED_PRAGMA_TOKENS_MAX);
+  return verb === "PRAGMA" && !isExplain ? readScopedPragma(tokens) : null;
 }
 
 /** True if a command has a PRAGMA that changes how its other statements run. */
-export function hasSwitch({
+export function hasScopedPragma({
   transaction,
   statements,
 }: Pick<SqlCommand, "transaction" | "statements">): boolean {

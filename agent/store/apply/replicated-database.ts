@@ -14,7 +14,7 @@ export interface Outcome {
  * One of the two databases, as a self-contained part of the state machine. It deduplicates commands by session, executes them and adds
  * their results to its running hash, all in the file's single transaction.
  */
-export class GuardedFile {
+export class ReplicatedDatabase {
   readonly file: DatabaseFile;
   readonly #sessions: SessionTable;
 
@@ -47,7 +47,7 @@ export class GuardedFile {
   }
 
   /** Calls `run` unless the session already determines the response. Errors from `run` propagate. */
-  carryOut(
+  execute(
     index: number,
     { session, timeMs }: { readonly session: SessionGuard | null; readonly timeMs: number },
     run: () => Outcome,

@@ -2,13 +2,13 @@ import { requireParents } from "../engine/database-check.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { refuseDoubleQuotedText } from "../engine/double-quoted-text.ts";
 import type { EngineInternals } from "../engine/engine-internals.ts";
-import { type SqlSwitch, SWITCHES } from "../sql/sql-switches.ts";
+import { SCOPED_PRAGMAS, type ScopedPragma } from "../sql/sql-switches.ts";
 
 /**
  * The scoped PRAGMAs that one command has set. PRAGMA foreign_keys is emulated, because SQLite ignores it inside a transaction and one is
  * always open. If foreign keys were turned off or deferred, all of them are verified before they are enforced again.
  */
-export class HeldSwitches {
+export class PragmaScope {
   readonly #file: DatabaseFile;
   readonly #internals: EngineInternals;
   #areKeysOff = false;
@@ -19,9 +19,9 @@ export class HeldSwitches {
   }
 
   /** Throws a `StatementError` if the PRAGMA re-enables foreign key checks while a key is violated. */
-  switch({ name, isOn, isUsual }: SqlSwitch): void {
-    const isOfKeys = name.endsWith("foreign_keys");
-    if (isOfKeys && isUsual) this.#requireKeys();
+  switch({ name, isOn, isUsual }: ScopedPragma): void {
+    const affectsKeys = name.endsWith("foreign_keys");
+    if (affectsKeys && isUsual) this.#requireKeys();
     this.#set(name, isOn);
   }
 
@@ -34,14 +34,14 @@ export class HeldSwitches {
 
   /** Restores the defaults, whether or not the command succeeded. */
   release(): void {
-    for (const name of SWITCHES) this.#set(name, name === "foreign_keys");
+    for (const name of SCOPED_PRAGMAS) this.#set(name, name === "foreign_keys");
   }
 
   #requireKeys(): void {
     const { connection } = this.#file;
     // SQLite's counter misses deferred violations that were fixed by replacing a table, so check the rows themselves.
-    const isDoubtful = this.#areKeysOff || this.#internals.deferredViolations(connection) > 0;
-    if (isDoubtful) requireParents(connection);
+    const mayBeViolated = this.#areKeysOff || this.#internals.deferredViolations(connection) > 0;
+    if (mayBeViolated) requireParents(connection);
   }
 
   #set(name: string, isOn: boolean): void {
