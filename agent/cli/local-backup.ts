@@ -4,8 +4,8 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import type { Readable } from "node:stream";
 import { systemClock } from "../platform/clock.ts";
+import { writeBackup } from "../store/backup/write-backup.ts";
 import { runFileThread } from "../store/files/file-thread.ts";
-import { writeBackup } from "../store/files/write-backup.ts";
 import { storeWorkerUrl } from "../store/worker/worker-link.ts";
 import { removeAtEnd } from "./remove-at-end.ts";
 

@@ -11,7 +11,7 @@ const FOLDERS = {
   raft: { folders: ["platform/invariant.ts"] },
   log: { folders: ["raft/types.ts", "platform"], packages: ["node:zlib"] },
   store: {
-    rooms: ["data", "sql", "engine", ".", "keyvalue", "apply", "files", "worker"],
+    rooms: ["data", "sql", "engine", ".", "keyvalue", "backup", "apply", "files", "worker"],
     folders: ["platform"],
     packages: ["node:*", "node-sqlite3-wasm"],
   },

@@ -1,12 +1,12 @@
 import { join } from "node:path";
+import { addDatabase } from "../backup/add-database.ts";
+import { DatabaseLoader, LOAD_NAME, LOAD_SCHEMA } from "../backup/database-loader.ts";
+import { stageRestored } from "../backup/restored-file.ts";
 import { type LoadCommand, NOTHING_RAN, type RanCommand } from "../data/types.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import type { EngineInternals } from "../engine/engine-internals.ts";
-import { addDatabase } from "./add-database.ts";
 import { CommandRunner } from "./command-runner.ts";
-import { DatabaseLoader, LOAD_NAME, LOAD_SCHEMA } from "./database-loader.ts";
 import { ReplicatedDatabase } from "./replicated-database.ts";
-import { stageRestored } from "./restored-file.ts";
 import { SESSION_SCHEMA } from "./session-table.ts";
 
 /** Reserved tables of `app.db`. */

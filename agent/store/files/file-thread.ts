@@ -2,13 +2,13 @@ import { stat } from "node:fs/promises";
 import { Worker } from "node:worker_threads";
 import type { Clock } from "../../platform/clock.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { ExportOptions } from "../backup/export-database.ts";
+import type { TryLoadOptions } from "../backup/try-load.ts";
 import { fileTimeoutMs } from "../data/limits.ts";
 import { SqliteError } from "../data/statement-error.ts";
 import type { LogPosition } from "../data/types.ts";
 import { readCheckedPosition } from "../engine/database-check.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
-import type { ExportOptions } from "./export-database.ts";
-import type { TryLoadOptions } from "./try-load.ts";
 
 /** A job on database files that are not in use. */
 export type FileJob = CheckOptions | ExportOptions | TryLoadOptions;

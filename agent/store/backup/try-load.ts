@@ -1,6 +1,4 @@
 import { closeSync, openSync, readSync, renameSync } from "node:fs";
-import { createTables, storedTablesOf } from "../apply/add-database.ts";
-import { requireDatabase } from "../apply/database-loader.ts";
 import { PAGE_BYTES, QUERY_MEMORY_MAX, VALUE_BYTES_MAX } from "../data/limits.ts";
 import {
   errorResult,
@@ -16,6 +14,8 @@ import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { hasSavedKeySpace, IS_SAVED_TABLE, SavedKeySpace } from "../keyvalue/saved-key-space.ts";
 import { quoteText } from "../sql/sql-tokens.ts";
 import type { BackupPart } from "../store.ts";
+import { createTables, storedTablesOf } from "./add-database.ts";
+import { requireDatabase } from "./database-loader.ts";
 import { copyUserData } from "./export-database.ts";
 
 /** A job that checks whether a database can be loaded, and prepares it for sending. */
