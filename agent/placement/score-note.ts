@@ -2,17 +2,17 @@ import type { Clock } from "../platform/clock.ts";
 import type { Measures } from "./measure/measures.ts";
 import { describeBytes, type Score, scoreOf } from "./score.ts";
 
-/** What a node tells the others of its worth, with its presence: all that the planner needs to know of a box, and what it is. */
+/** The part of a node's presence that the planner uses: its score, its eligibility and a description of the machine. */
 export interface ScoreNote {
   /** See `Measures`. */
   readonly machine: string | null;
-  /** 0 to 100, whole; null while it has not been measured. */
+  /** An integer from 0 to 100, or null until the node has been measured. */
   readonly score: number | null;
-  /** Why the node must not vote, by the codes of `OBSTACLES` or of a later version; empty if it may. */
+  /** The reasons why the node must not vote, as keys of `OBSTACLES` or codes from a later version. Empty if it may vote. */
   readonly ineligible: readonly string[];
-  /** As its operator set them, such as `{ domain: "rack-2" }`. */
+  /** Labels set by the operator, such as `{ domain: "rack-2" }`. */
   readonly labels: Readonly<Record<string, string>>;
-  /** About so much room is left for the data; null if the node does not say. */
+  /** The approximate free space on the data disk, or null if not reported. */
   readonly freeBytes: number | null;
 }
 
@@ -23,7 +23,7 @@ const LABELS_MAX = 16;
 const TEXT_MAX = 63;
 const MACHINE_MAX = 200;
 
-/** Reads what came with a presence, whatever it is. */
+/** Parses the note from a presence. Invalid fields are replaced by defaults. */
 export function parseScoreNote(value: unknown): ScoreNote {
   if (!isRecord(value)) return NO_NOTE;
   const { machine, score, ineligible, labels, freeBytes } = value;
@@ -43,7 +43,7 @@ export function parseScoreNote(value: unknown): ScoreNote {
   };
 }
 
-/** Follows the node's name. */
+/** Returns a phrase to print after the node's name. */
 export function describeObstacle(code: string): string {
   return Object.hasOwn(OBSTACLES, code)
     ? OBSTACLES[code as ObstacleCode]
@@ -54,7 +54,7 @@ function isRecord(value: unknown): value is Readonly<Record<string, unknown>> {
   return typeof value === "object" && value !== null && !Array.isArray(value);
 }
 
-/** Why a box must not vote, however good its score is. Others hear of it by these words, which follow the node's name. */
+/** The reasons why a box must not vote, regardless of its score. Each text is printed after the node's name. */
 const OBSTACLES = {
   "voter-never": "is configured never to vote",
   "memory-low": "is low on memory",
@@ -66,24 +66,24 @@ export type ObstacleCode = keyof typeof OBSTACLES;
 
 export interface Obstacle {
   readonly code: ObstacleCode;
-  /** For a person at this node: what was found, and what to do. */
+  /** A message for the local operator that states the problem and the remedy. */
   readonly text: string;
 }
 
-/** What the operator says of the box. */
+/** The operator's settings that affect whether this box may vote. */
 export interface VoterPolicy {
   readonly voter: "auto" | "never";
-  /** Below it the node takes no writes; 0: nobody looks. */
+  /** The node rejects writes when its free space is below this. 0 disables the check. */
   readonly diskWatermarkBytes: number;
 }
 
 const MEMORY_BYTES_MIN = 64 * 1024 ** 2;
-/** A voter must have room left when the watermark is still far. */
+/** A voter needs this many times the disk watermark in free space. */
 const WATERMARKS_MIN = 2;
-/** What was too little must become so much more before it is enough, so that a box at the edge does not come and go. */
+/** Hysteresis: an obstacle clears only at this multiple of its threshold, so that a box near the limit does not flap. */
 const RETURN = 1.5;
 
-/** Pure. `before`: what it found the last time. */
+/** Returns the reasons why this box must not vote. `before` holds the codes from the previous call. */
 export function obstaclesOf(
   measures: Measures,
   { voter, diskWatermarkBytes }: VoterPolicy,
@@ -114,11 +114,11 @@ export function obstaclesOf(
   return found;
 }
 
-/** The others need not know sooner. */
+/** The minimum interval between updates of the note. */
 const NOTE_MS = 5_000;
-/** A score that changes by less is no news: each is a message to every hub. */
+/** Smaller score changes are not announced, because each announcement is a message to every broker. */
 const NEWS = 2;
-/** And so is free space. */
+/** Free space is announced only when it changes by more than this fraction. */
 const NEWS_SHARE = 0.1;
 
 export interface ScoreReport extends Score {
@@ -129,11 +129,11 @@ export interface ScoreReport extends Score {
   readonly labels: ScoreNote["labels"];
 }
 
-/** What this node knows and tells of its own worth. */
+/** Computes this node's score and the note that announces it to other nodes. */
 export class ScoreCard {
   readonly #options: {
     readonly measures: () => Measures;
-    /** Read each time, as it may change. */
+    /** Read on every use, because the settings can change at runtime. */
     readonly policy: VoterPolicy & Pick<ScoreNote, "labels">;
     readonly clock: Clock;
   };
@@ -150,7 +150,6 @@ export class ScoreCard {
     this.#note = { ...NO_NOTE, labels: options.policy.labels };
   }
 
-  /** As of now. */
   get report(): ScoreReport {
     const { measures, policy } = this.#options;
     const found = measures();
@@ -165,7 +164,7 @@ export class ScoreCard {
     };
   }
 
-  /** For the others: the same until there is news. */
+  /** The note for other nodes. Its values stay the same until they change significantly. */
   get note(): ScoreNote {
     const { clock, policy } = this.#options;
     if (clock.nowMs() - this.#notedMs < NOTE_MS) return this.#note;

@@ -1,46 +1,46 @@
 import type { Measures } from "./measure/measures.ts";
 
 /**
- * How good a home for the data a box is.
+ * Rates how suitable a box is for storing the data.
  *
- *     mark of a figure      on its logarithmic scale, 0.05 to 1
+ *     mark of a figure      its position on a logarithmic scale, 0.05 to 1
  *     mark of a dimension   the product of its figures' marks
- *     score                 100 x the geometric mean of the dimensions, by their weights
+ *     score                 100 x the weighted geometric mean of the dimensions
  *
- * So one bad leg sinks the box. A dimension that is not known (the network of a box without others) is left out, and the
- * weights of the rest count in proportion.
+ * One bad dimension therefore pulls the whole score down. An unknown dimension, such as the network of a box without peers, is
+ * left out, and the remaining weights are scaled up.
  */
 export interface Score {
-  /** 0 to 100. Null until the disk has been measured: it counts most, and a guess would move data. */
+  /** 0 to 100. Null until the disk has been measured, because the disk matters most and a wrong guess would move data. */
   readonly score: number | null;
   readonly dimensions: readonly DimensionScore[];
 }
 
 interface DimensionScore {
   readonly name: DimensionName;
-  /** Share of the score; those of the known dimensions sum up to 1. 0 if it is not known. */
+  /** The dimension's share of the score, or 0 if it is unknown. The weights sum to 1. */
   readonly weight: number;
-  /** Null if it is not known. */
+  /** Null if unknown. */
   readonly mark: number | null;
   readonly figures: readonly FigureScore[];
 }
 
 interface FigureScore {
   readonly name: string;
-  /** Milliseconds, bytes, or as `FIGURES` has it; null if it is not known. */
+  /** The measured value in the figure's unit (see `FIGURES`), or null if unknown. */
   readonly value: number | null;
-  /** The value for a person, and where its scale begins and ends. */
+  /** `shown`, `worst` and `best` are the value and the two ends of its scale, formatted for display. */
   readonly shown: string;
   readonly worst: string;
   readonly best: string;
   readonly mark: number | null;
-  /** How many points the score would be higher if this figure were as good as its scale goes. */
+  /** The points that the score would gain if this figure reached the best end of its scale. */
   readonly gain: number;
-  /** What would raise it; null if nothing would. */
+  /** How to improve the figure, or null if it is unknown or already at its best. */
   readonly advice: string | null;
 }
 
-/** Pure: the same measures always give the same score. */
+/** A pure function of `measures`. */
 export function scoreOf(measures: Measures): Score {
   const names = Object.keys(DIMENSION_WEIGHTS) as DimensionName[];
   const marks = FIGURES.map((figure) => {
@@ -81,48 +81,47 @@ export function scoreOf(measures: Measures): Score {
   return { score, dimensions };
 }
 
-/** The mark of a figure that is as bad as its scale goes. Not 0: that would make all others worthless, and noise beside it loud. */
+/** The lowest mark. A mark of 0 would make all other figures irrelevant, and marks near 0 would amplify noise. */
 const MARK_MIN = 0.05;
 
-/** A logarithmic scale: each doubling of a figure counts the same. */
+/** A logarithmic scale, on which each doubling of a value changes the mark equally. */
 interface Scale {
-  /** From here on the mark is `least`. May be above `best` or below. */
+  /** Values at or beyond this get the mark `least`. It may be above or below `best`. */
   readonly worst: number;
-  /** From here on the mark is 1. */
+  /** Values at or beyond this get the mark 1. */
   readonly best: number;
   readonly least: number;
 }
 
-/** From `least` to 1; never NaN. */
+/** Returns a mark from `least` to 1, never NaN. */
 function markOn({ worst, best, least }: Scale, value: number): number {
   const share = Math.log(value / worst) / Math.log(best / worst);
-  // Zero and less have no logarithm: they are at one end or beyond.
+  // Values of zero or less have no logarithm. They lie beyond the low end of the scale.
   if (!(value > 0)) return best < worst ? 1 : least;
   return least + (1 - least) * Math.min(1, Math.max(0, share));
 }
 
-/** More digits would only be noise to whoever reads them. */
 function rounded<T extends number | null>(value: T, digits: number): T {
   return (value === null ? null : Number(value.toFixed(digits))) as T;
 }
 
-/** They sum up to 1. */
+/** The weights sum to 1. */
 const DIMENSION_WEIGHTS = { disk: 0.35, uptime: 0.3, cpu: 0.2, network: 0.15 } as const;
 type DimensionName = keyof typeof DIMENSION_WEIGHTS;
 
-/** One measure, and how it counts. */
+/** Defines how one measurement contributes to the score. */
 interface FigureKind {
   readonly dimension: DimensionName;
   readonly name: string;
-  /** The dimension is not known without it. Any other figure only takes away from the mark, and nothing while it is unknown. */
+  /** A dimension is unknown without its main figure. Other figures can only lower the mark, and are ignored while unknown. */
   readonly isMain: boolean;
   readonly scale: Scale;
   readonly valueOf: (measures: Measures) => number | null;
-  /** A value, for a person. */
+  /** Formats a value for display. */
   readonly describe: (value: number) => string;
-  /** What the value was made from, where that says more. */
+  /** Replaces `describe` if the measurements behind the value are more informative. */
   readonly explain?: (measures: Measures) => string;
-  /** What would raise the mark, as a sentence. */
+  /** A sentence that explains how to raise the mark. */
   readonly advice: string;
 }
 
@@ -131,12 +130,12 @@ const GIB = 1024 ** 3;
 const HOUR_MS = 3_600_000;
 const DAY_MS = 24 * HOUR_MS;
 
-/** How long a box counts as having run before it was first seen: it is not taken for a bad one, and has not proven itself. */
+/** The uptime credited to a new box, so that it starts with neither a bad nor a perfect mark. */
 const CREDIT_MS = 3 * DAY_MS;
-/** A lost link is a nuisance, an unclean end a failure. */
+/** A lost link counts as this fraction of a crash. */
 const LOST_LINK_WEIGHT = 0.2;
 
-/** Its state as a number on a scale like the others. */
+/** Maps each file system state to a number, so that it can be scored like the other figures. */
 const FILE_SYSTEM_VALUES = { sound: 1, errors: 0.1, "read-only": MARK_MIN, failing: MARK_MIN } as const;
 
 const FIGURES: readonly FigureKind[] = [
@@ -235,7 +234,7 @@ const FIGURES: readonly FigureKind[] = [
   },
 ];
 
-/** How long it runs between two failures, milliseconds: as if one more were due. So one in a month is nearly none, and one a day is many. */
+/** Estimates the mean time between failures, counting one extra failure so that a box without any has a finite value. */
 function betweenFailuresMs({ runningMs, uncleanRestarts, lostLinks }: Measures): number | null {
   if (runningMs === null) return null;
   return (CREDIT_MS + runningMs) / (1 + (uncleanRestarts ?? 0) + LOST_LINK_WEIGHT * (lostLinks ?? 0));
@@ -251,13 +250,13 @@ function describeService(measures: Measures): string {
 
 const MINUTE_MS = 60_000;
 
-/** `0.24 ms`, `17 ms`, `2.5 s`: what a person can compare. */
+/** Formats a latency, such as `0.24 ms`, `17 ms` or `2.5 s`. */
 export function describeMs(ms: number): string {
   if (ms >= 1_000) return `${trim(ms / 1_000)} s`;
   return `${trim(ms)} ms`;
 }
 
-/** `50 s`, `40 min`, `7 h`, `12 days`. */
+/** Formats a time span, such as `50 s`, `40 min`, `7 h` or `12 days`. */
 export function describeSpan(ms: number): string {
   if (ms >= 2 * DAY_MS) return `${trim(ms / DAY_MS)} days`;
   if (ms >= HOUR_MS) return `${trim(ms / HOUR_MS)} h`;
@@ -276,7 +275,7 @@ function describeShare(share: number): string {
   return `${Math.round(100 * share)} %`;
 }
 
-/** Two digits that count, and no others. */
+/** Rounds to two significant digits, or to an integer from 10 upwards. */
 function trim(value: number): string {
   return value >= 10 ? String(Math.round(value)) : String(Number(value.toPrecision(2)));
 }

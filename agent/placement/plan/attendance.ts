@@ -1,14 +1,14 @@
-/** How faithful another node is, as this one sees it. */
+/** Another node's availability, as observed by this node. */
 interface Attendance {
-  /** Without a break until now, milliseconds; 0 while it is away. */
+  /** How long the node has been online without interruption. 0 while it is offline. */
   readonly presentMs: number;
-  /** The same of its absence. */
+  /** How long the node has been offline. 0 while it is online. */
   readonly awayMs: number;
-  /** How often it came back in the last hour, at most 32: a box that comes and goes is no home for a vote, however good it is. */
+  /** How often the node came back online in the last hour, at most 32. A flapping node should not vote, whatever its score. */
   readonly returns: number;
 }
 
-/** For so long it counts that a node has been away. */
+/** How long an absence counts against a node. */
 export const REMEMBERED_MS = 3_600_000;
 const RETURNS_MAX = 32;
 
@@ -18,21 +18,21 @@ interface Entry {
   readonly returnsMs: readonly number[];
 }
 
-/** Who has been here for how long. Every node keeps it, since any may have to plan next. */
+/** Tracks how long each node has been online or offline. Every node does this, because any node may become the next leader. */
 export class AttendanceList {
   readonly #entries = new Map<string, Entry>();
 
-  /** To be told whenever a node comes or goes; what is repeated changes nothing. */
+  /** Call whenever a node comes online or goes offline. Repeated calls with the same state are ignored. */
   note(nodeId: string, isUp: boolean, nowMs: number): void {
     const before = this.#entries.get(nodeId);
-    // Who has never been here has not gone: its first coming is no return.
+    // A node's first appearance does not count as a return.
     if (before === undefined ? !isUp : before.isUp === isUp) return;
     const isReturn = before !== undefined && isUp;
     const returnsMs = [...(before?.returnsMs ?? []), ...(isReturn ? [nowMs] : [])].slice(-RETURNS_MAX);
     this.#entries.set(nodeId, { isUp, sinceMs: nowMs, returnsMs });
   }
 
-  /** Of a node that was never there: always away. */
+  /** A node that has never been seen counts as offline forever. */
   of(nodeId: string, nowMs: number): Attendance {
     const entry = this.#entries.get(nodeId);
     if (entry === undefined) return { presentMs: 0, awayMs: Number.POSITIVE_INFINITY, returns: 0 };
@@ -41,7 +41,7 @@ export class AttendanceList {
     return { presentMs: entry.isUp ? ms : 0, awayMs: entry.isUp ? 0 : ms, returns };
   }
 
-  /** Those that `isKnown` does not name any more. */
+  /** Drops the nodes for which `isKnown` returns false. */
   forget(isKnown: (nodeId: string) => boolean): void {
     for (const nodeId of this.#entries.keys()) if (!isKnown(nodeId)) this.#entries.delete(nodeId);
   }

@@ -4,26 +4,27 @@ import { type Candidate, isStandby, mayJoin, mayVote, type Roster } from "./rost
 import { countDomains, type DomainCounts, keepsSpread, reliefOf } from "./spread.ts";
 
 /**
- * What would be better, though nothing is wrong as it is:
+ * An optional change that improves a placement that already works.
  *
- *     vote    a standby takes the place of a voter
- *     copy    a spare becomes one more standby; once that is too many, the worst goes (see `chooseStandbys`)
- *     lead    another voter leads
+ *     vote    a standby replaces a voter
+ *     copy    a spare becomes a standby; if that makes too many, the worst is dropped (see `chooseStandbys`)
+ *     lead    another voter becomes the leader
  *
- * Each makes the spread better, or leaves it and makes the scores clearly better. So there is no way back, and no circle.
+ * Each change either improves the spread over failure domains, or keeps it and clearly improves the scores. Changes therefore
+ * never undo each other or form a cycle.
  */
 export interface Improvement {
   readonly kind: "vote" | "copy" | "lead";
   readonly present: Candidate;
   readonly next: Candidate;
-  /** Not 0 if the domain of `present` holds a majority of the votes, which it need not; see `reliefOf`. */
+  /** Positive if the change reduces an avoidable majority of voters in the domain of `present`. See `reliefOf`. */
   readonly relief: number;
 }
 
-/** Below it all are equally bad, so that a percentage of next to nothing is nothing. */
+/** Scores below this count as equally bad, because a percentage margin on a tiny score is meaningless. */
 const SCORE_FLOOR = 10;
 
-/** `hasRoom`: there are no more copies than enough. */
+/** `hasRoom` is true if there are no surplus replicas. */
 export function findImprovements(
   roster: Roster,
   leader: string,
@@ -37,10 +38,10 @@ export function findImprovements(
   const counts = countDomains(roster.voters);
   const votes = (present: Candidate, next: Candidate) =>
     findImprovement("vote", present, next, counts, roster.voters.length, policy);
-  // Who is to give its vote up anyway does not need somebody better for that.
+  // An ineligible voter loses its vote anyway, so it is not considered here.
   const eligible = voters.filter(({ ineligible }) => ineligible === null);
   const found = pairs(eligible, standbys, votes);
-  // The leader gives its vote away only if no other voter could: that would cost a moment without writes.
+  // Replace the leader only if no other voter can be replaced, because a leader change briefly blocks writes.
   const others = found.filter(({ present }) => present.memberId !== leader);
   const swaps = (others.length > 0 ? others : found).filter(({ next }) => mayVote(next));
   const leads = pairs(
@@ -52,7 +53,7 @@ export function findImprovements(
 
   const spares = roster.spares.filter((each) => mayJoin(each) && each.probationMs === 0);
   const copies = countDomains([...voters, ...standbys]);
-  // A spare is of use for the spread only where no standby would do.
+  // Use a spare to improve the spread only if no standby can.
   const reliefs = found.some(({ relief }) => relief > 0) ? [] : pairs(eligible, spares, votes);
   return [
     ...swaps,
@@ -102,7 +103,7 @@ function improvement(
   return { kind, present, next, relief };
 }
 
-/** Never true of a score that is not there. */
+/** False if either score is unknown. */
 function isClearlyBetter(
   present: Candidate,
   next: Candidate,
@@ -113,21 +114,21 @@ function isClearlyBetter(
 }
 
 /**
- * An improvement is due once it has been one for `swapAfterMs`: all that time somebody was better than `present`, and `next` was
- * better than somebody. Which pair it was may change with the noise of the scores.
+ * An improvement is due once two conditions have held for `swapAfterMs`: some node was better than `present`, and `next` was
+ * better than some node. The exact pair may vary during that time, because scores are noisy.
  */
 interface DueImprovement {
   readonly improvement: Improvement;
-  /** 0 if it is due now. */
+  /** 0 if the improvement is due now. */
   readonly dueInMs: number;
 }
 
-/** Names of the two conditions. */
+/** Returns the names of the two conditions that must hold. See `DueImprovement`. */
 export function conditionsOf({ kind, present, next }: Improvement): readonly [string, string] {
   return [`${kind}: ${present.nodeId} is outdone`, `${kind}: ${next.nodeId} outdoes`];
 }
 
-/** The one that is due first; of several the one for the spread, and then the greatest. Null if there is none. */
+/** Returns the improvement that is due first, or null. Ties go to the better spread, then to the larger gain in score. */
 export function chooseImprovement(
   improvements: readonly Improvement[],
   held: HeldSince,
@@ -145,7 +146,7 @@ export function chooseImprovement(
   return best;
 }
 
-/** Says what is waited for, or why it is done. */
+/** Describes a pending or due improvement and its reason. */
 export function explainImprovement({ improvement, dueInMs }: DueImprovement): string {
   const { kind, present, next, relief } = improvement;
   const scores = `score ${Math.round(next.score ?? 0)} vs ${Math.round(present.score ?? 0)}`;
@@ -167,17 +168,17 @@ function gainOf({ present, next }: Improvement): number {
   return (next.score ?? 0) - (present.score ?? 0);
 }
 
-/** Conditions by a name of their own, and since when each has held without a break. */
+/** Maps the name of each condition to the time since which it has held continuously. */
 type HeldSince = Readonly<Record<string, number>>;
 
-/** The conditions that hold now: those that did before keep their time, the others begin. */
+/** Returns the start times of the conditions in `holding`. A condition that is not in `before` starts at `nowMs`. */
 export function holdOn(before: HeldSince, holding: Iterable<string>, nowMs: number): HeldSince {
   const held: Record<string, number> = {};
   for (const condition of holding) held[condition] = before[condition] ?? nowMs;
   return held;
 }
 
-/** 0 for a condition that does not hold. */
+/** Returns how long `condition` has held, or 0 if it does not hold. */
 export function heldMs(held: HeldSince, condition: string, nowMs: number): number {
   return nowMs - (held[condition] ?? nowMs);
 }

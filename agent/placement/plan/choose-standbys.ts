@@ -3,17 +3,17 @@ import type { PlacementPolicy } from "./plan-types.ts";
 import { type Candidate, isStandby, mayJoin, type Roster } from "./roster.ts";
 import { compareScores, pickSpread } from "./spread.ts";
 
-/** However often nodes come and go, no more are listed; far more than are ever wanted, and few enough for one datagram. */
+/** Caps the list when nodes keep joining and failing. It is far more than needed, but still fits into one datagram. */
 const STANDBYS_MAX = 16;
 
 interface StandbyChoice {
-  /** Who is to listen now: who is lacking has joined, who is gone for good has left. */
+  /** The standbys to configure now. Missing replicas have been added and permanently lost members removed. */
   readonly standbys: readonly Candidate[];
-  /** Who would be enough; fewer than `standbys` where there are more copies than anyone needs. */
+  /** The standbys that are sufficient. This is a subset of `standbys` if there are surplus replicas. */
   readonly enough: readonly Candidate[];
 }
 
-/** Decides who holds a copy beside the voters. */
+/** Chooses the nodes that hold a replica in addition to the voters. */
 export function chooseStandbys(roster: Roster, policy: PlacementPolicy): StandbyChoice {
   const members = roster.standbys.filter(({ isOver }) => !isOver);
   const useful = members.filter((each) => isStandby(each, policy.shrinkMs));
@@ -28,7 +28,7 @@ export function chooseStandbys(roster: Roster, policy: PlacementPolicy): Standby
   const room = Math.max(0, STANDBYS_MAX - useful.length - joining.length);
   const standbys = [...useful, ...useless.slice(0, room), ...joining];
 
-  // Who is away keeps its place as long as nobody else needs it: when it comes back, it lacks little.
+  // An offline standby stays until another node needs its place, because it can catch up quickly when it returns.
   const kept = Math.max(0, wanted, copiesWanted(countEligible(roster), policy) - roster.voters.length);
   const best = pickSpread(useful, kept, voters, compareScores);
   const forked = useless.filter(({ isForked }) => isForked);
@@ -39,13 +39,13 @@ export function chooseStandbys(roster: Roster, policy: PlacementPolicy): Standby
   return { standbys, enough: useful.length < wanted ? standbys : [...best, ...forked, ...others] };
 }
 
-/** Of voters and standbys together: one standby more than the voters that may fail. */
+/** Returns the target number of voters plus standbys. There is one more standby than the number of voters that may fail. */
 function copiesWanted(able: number, policy: PlacementPolicy): number {
   const voters = votersWanted(able, policy);
   return voters + (voters - 1) / 2 + 1;
 }
 
-/** Alive or not. */
+/** Counts offline nodes too. */
 function countEligible({ voters, standbys, spares }: Roster): number {
   return [...voters, ...standbys, ...spares].filter(
     ({ isOver, ineligible }) => !isOver && ineligible === null,
@@ -56,14 +56,14 @@ function hasSecondCopy({ voters, standbys }: Roster, { shrinkMs }: PlacementPoli
   return [...voters, ...standbys].filter(({ isOver, lostMs }) => !isOver && lostMs < shrinkMs).length > 1;
 }
 
-/** A copy on a node that may never vote, or comes and goes, is better than none. */
+/** Picks a fallback spare. A second replica on an ineligible or flapping node is better than none. */
 function anySpare({ spares }: Roster): readonly Candidate[] {
   const there = spares.filter(({ memberId, lostMs, isOver }) => memberId !== null && lostMs === 0 && !isOver);
   const eligible = there.filter(({ ineligible }) => ineligible === null);
   return pickSpread(eligible.length > 0 ? eligible : there, 1, [], compareScores);
 }
 
-/** Who may have what nobody else has, then who has been away for the shortest time. */
+/** Sorts forked nodes first, since they may hold unique data, and unfit nodes last. Otherwise the shorter absence comes first. */
 function compareLoss(one: Candidate, other: Candidate): number {
   if (one.isForked !== other.isForked) return one.isForked ? -1 : 1;
   if (one.isUnfit !== other.isUnfit) return one.isUnfit ? 1 : -1;

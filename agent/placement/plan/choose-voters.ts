@@ -2,20 +2,25 @@ import type { PlacementPolicy } from "./plan-types.ts";
 import { type Candidate, hasSoundMajority, isSound, mayVote, type Roster } from "./roster.ts";
 import { compareScores, pickSpread } from "./spread.ts";
 
-/** Of `shrinkMs`, where the next loss would stop the cluster: it has to be over before that one comes, if they come `shrinkMs` apart. */
+/**
+ * The fraction of `shrinkMs` to wait if one more failure would cost the quorum. The voter set must finish shrinking in time when
+ * failures are `shrinkMs` apart.
+ */
 const URGENT_SHARE = 0.75;
 
 const VOTERS_MAX = 5;
 
 /**
- * Who has to vote, whoever would be better. Seats go to
+ * Chooses the voters needed for availability. Swaps for a better score are left to `findImprovements`. The order of preference
+ * is:
  *
- *     1. the voters that are there           2. standbys that may vote        3. voters that are silent, for a while
+ *     1. reachable voters        2. standbys that may vote        3. unreachable voters, for a limited time
  *
- * An even number of voters survives no more losses than one less, and is stopped by more of them: so of four one listens, and of two.
- * The one that listens can take the place of the next that is lost, and then the cluster survives one more.
+ * The number of voters is always odd. An even number tolerates no more failures than one voter fewer, and has more voters that
+ * can fail. So with two or four nodes, one is a standby. It can replace the next failed voter, which lets the cluster survive one
+ * more failure.
  *
- * Returns the voters of the roster if nothing is to be done, or nothing can be.
+ * Returns the current voters if no change is needed or possible.
  */
 export function chooseVoters(roster: Roster, leader: string, policy: PlacementPolicy): readonly Candidate[] {
   const { voters } = roster;
@@ -26,7 +31,7 @@ export function chooseVoters(roster: Roster, leader: string, policy: PlacementPo
   const delayMs = shrinkDelayMs(voters, policy);
   const awaited = fit.filter(({ lostMs }) => lostMs >= policy.graceMs && lostMs < delayMs);
 
-  // Who is silent, or is to give up its vote soon, keeps a seat and is no reason for more of them.
+  // A voter that is unreachable or about to lose its vote keeps its seat, but does not justify adding seats.
   const able = present.filter(({ ineligible }) => ineligible === null || !isReplaceable);
   const most = votersMax(policy);
   const seatsKept = Math.min(most, voters.length, present.length + entitled.length + awaited.length);
@@ -35,18 +40,18 @@ export function chooseVoters(roster: Roster, leader: string, policy: PlacementPo
   const kept = present.length <= count ? present : keepBest(present, count, leader);
   const joined = pickSpread(entitled, count - kept.length, kept, compareScores);
   const next = [...kept, ...joined, ...leastSilent(awaited, count - kept.length - joined.length)];
-  // They decide over the change already, together with those of before.
+  // The change is committed by joint consensus, so the new voters need a healthy majority too.
   return hasSoundMajority(next) ? next : voters;
 }
 
-/** A voter that is silent for so long loses its place, although nobody can take it. */
+/** Returns how long a voter may be unreachable before it loses its vote even without a replacement. */
 export function shrinkDelayMs(voters: readonly Candidate[], { graceMs, shrinkMs }: PlacementPolicy): number {
   const present = voters.filter(({ lostMs }) => lostMs < graceMs).length;
   const isUrgent = present - 1 <= voters.length / 2;
   return Math.max(graceMs, isUrgent ? shrinkMs * URGENT_SHARE : shrinkMs);
 }
 
-/** How many are to vote where so many could. */
+/** Returns the target number of voters when `able` nodes could vote. */
 export function votersWanted(able: number, policy: PlacementPolicy): number {
   return oddUpTo(Math.min(votersMax(policy), able));
 }
@@ -59,7 +64,7 @@ function oddUpTo(count: number): number {
   return Math.max(1, count % 2 === 1 ? count : count - 1);
 }
 
-/** The leader stays, as long as it is fit: to change it would cost a moment without writes. Then those that hold a majority up. */
+/** Keeps the leader if it is in `present`, because a leader change briefly blocks writes. Then prefers healthy, eligible voters. */
 function keepBest(present: readonly Candidate[], count: number, leader: string): readonly Candidate[] {
   const kept = present.filter(({ memberId }) => memberId === leader);
   const isGood = (each: Candidate) => isSound(each) && each.ineligible === null;

@@ -2,11 +2,11 @@ import { shrinkDelayMs } from "./choose-voters.ts";
 import type { PlacementPolicy } from "./plan-types.ts";
 import type { Candidate, Roster } from "./roster.ts";
 
-/** Says why votes move: who takes whose place, who gets a new one, who gives one up. */
+/** Describes a change of voters: which nodes are replaced, promoted or demoted, and why. */
 export function explainVoters(before: readonly Candidate[], after: readonly Candidate[]): string {
   const left = before.filter((each) => !after.includes(each));
   const joined = after.filter((each) => !before.includes(each));
-  // Who is gone is replaced; who only made the number even gives its vote up.
+  // Pair the new voters with faulty ones first. A healthy voter is only demoted to keep the number odd.
   left.sort((one, other) => Number(describeFault(one) === null) - Number(describeFault(other) === null));
   const parts = joined.slice(0, left.length).map((next, nth) => {
     const fault = left.slice(nth, nth + 1).map((each) => withFault(each));
@@ -19,7 +19,7 @@ export function explainVoters(before: readonly Candidate[], after: readonly Cand
   return `${parts.join("; ")} (voters now: ${describeNames(after)})`;
 }
 
-/** Says why copies come and go. */
+/** Describes a change of standbys and its reasons. */
 export function explainStandbys(before: readonly Candidate[], after: readonly Candidate[]): string {
   const joined = after.filter((each) => !before.includes(each));
   const left = before.filter((each) => !after.includes(each));
@@ -47,10 +47,10 @@ function withFault(candidate: Candidate): string {
   return fault === null ? candidate.name : `${candidate.name}, ${fault}`;
 }
 
-/** Of each kind; the others are counted. */
+/** The number of nodes listed per kind of problem. Further nodes are only counted. */
 const NODES_MAX = 3;
 
-/** What is not as it should be, and what is done about it when; one sentence each. */
+/** Returns one sentence for each open problem, including when the planner will act on it. */
 export function explainWaiting(roster: Roster, policy: PlacementPolicy): readonly string[] {
   const { voters, standbys, spares } = roster;
   const delayMs = shrinkDelayMs(voters, policy);
@@ -92,10 +92,10 @@ function each(
   return more > 0 ? [...told, `the same applies to ${more} more`] : told;
 }
 
-/** More names than that tell an operator nothing. */
+/** A longer list of names would not help an operator. */
 const NAMES_MAX = 7;
 
-/** `7 s`, `3 min 20 s`, `2 h 5 min`: rounded up, so that what is left never reads as nothing. */
+/** Formats a time, such as `7 s`, `3 min 20 s` or `2 h 5 min`. Seconds are rounded up, so remaining time never shows as zero. */
 export function describeTime(timeMs: number): string {
   const seconds = Math.ceil(timeMs / 1_000);
   if (seconds < 60) return `${seconds} s`;
@@ -118,17 +118,17 @@ function describeScored({ name, score }: Candidate): string {
   return score === null ? name : `${name} (score ${Math.round(score)})`;
 }
 
-/** The verb's form for so many subjects. */
+/** Chooses the singular or plural form of a verb. */
 export function verb(candidates: readonly Candidate[], one: string, many: string): string {
   return candidates.length === 1 ? one : many;
 }
 
-/** Why it does not count, to follow its name. */
+/** Returns a phrase that follows the node's name and explains why the node is unavailable. */
 function describeLoss({ lostMs, isForked }: Candidate): string {
   return `has ${isForked ? "had a diverged log" : "been unreachable"} for ${describeTime(lostMs)}`;
 }
 
-/** What is wrong with it, to follow its name; null if nothing is. */
+/** Returns a clause that follows the node's name and states its fault, or null if it has none. */
 function describeFault(candidate: Candidate): string | null {
   const { isOver, lostMs, isUnfit, ineligible } = candidate;
   if (isOver) {

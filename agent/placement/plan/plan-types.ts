@@ -1,60 +1,59 @@
 /**
- * What the planner looks at, and what it answers. All of it is plain data; times are of the leader's monotonic clock.
+ * The planner's input and output, as plain data. Times are on the leader's monotonic clock.
  *
- *     voter    votes, and has all data                         a Raft voter
- *     standby  has all data, to take a voter's place at once   a Raft learner
- *     spare    has none                                        no member
+ *     voter    votes and has all data                            a Raft voter
+ *     standby  has all data and can replace a voter immediately  a Raft learner
+ *     spare    has no data                                       not a Raft member
  */
 
-/** A node that belongs to the cluster, alive or not. */
+/** A node that belongs to the cluster, online or not. */
 export interface PlannedNode {
   readonly nodeId: string;
-  /** What an operator calls it. */
   readonly name: string;
-  /** Its present incarnation. Null while it has none that may join: an id that left the configuration never comes back. */
+  /** The id of the node's current incarnation, or null if it has none that may join. A removed id is never reused. */
   readonly memberId: string | null;
-  /** An earlier incarnation that the configuration still names. What that one held is lost. */
+  /** An earlier incarnation that is still in the configuration. Its data is lost. */
   readonly formerMemberId: string | null;
-  /** Since it last counted: it is silent on every path, or `isForked`. 0 while it does. */
+  /** How long the node has been unreachable on all paths, or forked. 0 if it is neither. */
   readonly lostMs: number;
-  /** It has committed entries that the leader does not have. It may be the only one that has them: until a person decides, it keeps its data. */
+  /** The node has committed entries that the leader lacks. It may be their only holder, so it keeps its data until an operator decides. */
   readonly isForked: boolean;
-  /** Since it started, or was last cut off, by its own record: a new leader has none. */
+  /** The time since the node started or last reconnected. The node reports this itself, because a new leader has no history. */
   readonly presentMs: number;
-  /** How often it started again or was cut off within the last hour, by its own record. */
+  /** The number of restarts and disconnections in the last hour, as reported by the node. */
   readonly absences: number;
-  /** It holds all that is committed, or lags by no more than a moment. */
+  /** The node has all committed entries, or lags only briefly. */
   readonly isCaughtUp: boolean;
-  /** 0 to 100; null while it is not measured. */
+  /** 0 to 100, or null until the node has been measured. */
   readonly score: number | null;
-  /** False for one that would give leadership back at once: its clock is wrong, or its copy is not whole. */
+  /** False if the node would give up leadership immediately, because its clock is wrong or its replica is incomplete. */
   readonly mayLead: boolean;
-  /** Why it is to have no vote, as "its operator said voter: never". Null if it may have one. */
+  /** The reason why the node must not vote, as text for the operator. Null if it may vote. */
   readonly ineligible: string | null;
-  /** Its operator takes it out of the cluster: it is to have no role, at once. */
+  /** The operator is removing the node from the cluster, so it must lose its role immediately. */
   readonly isLeaving: boolean;
-  /** What fails together has the same label, such as "rack-2". A node without one fails alone. */
+  /** The failure domain, such as "rack-2". A node without one is its own domain. */
   readonly domain: string | null;
 }
 
-/** The newest configuration; while it is joint, the one that it leads to. Member ids. */
+/** The member ids of the newest configuration. For a joint configuration, these are the incoming members. */
 interface PlannedConfiguration {
   readonly voters: readonly string[];
   readonly learners: readonly string[];
-  /** It is joint, or not committed yet. */
+  /** The configuration is joint or not yet committed. */
   readonly isChanging: boolean;
 }
 
 export interface PlacementPolicy {
-  /** At most so many voters; `auto` is 5. */
+  /** The maximum number of voters. `auto` means 5. */
   readonly voters: "auto" | 1 | 3 | 5 | 7;
-  /** A voter that is silent for so long gives its place to a standby. */
+  /** A voter that is unreachable for this long is replaced by a standby. */
   readonly graceMs: number;
-  /** Without a standby, its place is given up after so long. */
+  /** If there is no standby, an unreachable voter loses its vote after this long. */
   readonly shrinkMs: number;
-  /** A node has to be better by so much to be worth a change. */
+  /** A node's score must be higher by this margin to justify a swap. */
   readonly swapMarginPercent: number;
-  /** For so long; and no two such changes come closer to one another. */
+  /** The margin must hold for this long. This is also the minimum interval between two swaps. */
   readonly swapAfterMs: number;
 }
 
@@ -70,34 +69,34 @@ export interface PlannerInput {
   readonly nowMs: number;
   readonly nodes: readonly PlannedNode[];
   readonly configuration: PlannedConfiguration;
-  /** Member id of the leader, on which this runs. */
+  /** The member id of the leader, which runs the planner. */
   readonly leader: string;
-  /** The leader hears a majority of the voters. */
+  /** The leader can reach a majority of the voters. */
   readonly seesQuorum: boolean;
   readonly policy: PlacementPolicy;
-  /** Of the plan before; null for a new leader. That only delays changes that could as well not be. */
+  /** The memory from the previous plan, or null for a new leader. Losing it only delays optional changes. */
   readonly memory: PlannerMemory | null;
 }
 
 export interface PlannerMemory {
-  /** Since the last change that was made for the better only, or since this leader began. */
+  /** The time of the last optional improvement, or the start of this leadership. */
   readonly calmSinceMs: number;
-  /** Since when conditions have held without a break. */
+  /** The time since which each condition has held continuously. */
   readonly heldSinceMs: Readonly<Record<string, number>>;
-  /** By node id, of those that were away within the last hour. */
+  /** The nodes that were offline within the last hour, by node id. */
   readonly absences: Readonly<Record<string, AbsenceRecord>>;
 }
 
 export interface AbsenceRecord {
   readonly isAway: boolean;
-  /** When it came back, the newest last. */
+  /** The times at which the node came back online, oldest first. */
   readonly returnsMs: readonly number[];
 }
 
 export type PlanStep =
   | {
       readonly kind: "change-members";
-      /** Member ids: all who are to vote, and all who are to listen. One joint change. */
+      /** `voters` and `learners` are the complete new lists of member ids. They are applied in one joint change. */
       readonly voters: readonly string[];
       readonly learners: readonly string[];
       readonly why: string;
@@ -105,10 +104,10 @@ export type PlanStep =
   | { readonly kind: "transfer-leadership"; readonly to: string; readonly why: string };
 
 export interface Plan {
-  /** Null if all is as it should be, or has to wait. */
+  /** Null if nothing needs to be done yet. */
   readonly step: PlanStep | null;
-  /** For the next call. */
+  /** Pass this to the next call. */
   readonly memory: PlannerMemory;
-  /** For an operator, never empty: why the step is done; or why there is none, and what is waited for. */
+  /** Text for the operator that explains the step, or why there is none. Never empty. */
   readonly decision: readonly string[];
 }

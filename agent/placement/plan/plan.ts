@@ -22,20 +22,20 @@ import {
 } from "./roster.ts";
 
 /**
- * Decides which nodes vote, stand by and lead: at most one step at a time, the most urgent first.
+ * Chooses the voters, the standbys and the leader. Returns at most one step, in this order of urgency:
  *
- *     1. votes         the dead are replaced, or given up; living nodes get theirs      at once, see `chooseVoters`
- *     2. copies        who is lacking as a standby gets one                             at once, see `chooseStandbys`
- *     3. room          copies that nobody needs go                                      after a while
- *     4. improvements  better nodes take the place of worse ones                        after a while, and seldom
+ *     1. voters        replace or drop failed voters, promote standbys   immediately, see `chooseVoters`
+ *     2. standbys      add missing standbys                              immediately, see `chooseStandbys`
+ *     3. surplus       drop replicas that are not needed                 after a delay
+ *     4. improvements  replace nodes with better ones                    after a delay, and rarely
  *
- * Pure: the same input gives the same plan. The leader calls it about once a second, and does the step.
+ * This is a pure function. The leader calls it about once a second and executes the step.
  */
 export function plan(input: PlannerInput): Plan {
   const { nowMs, policy, leader } = input;
   const memory = input.memory ?? { calmSinceMs: nowMs, heldSinceMs: {}, absences: {} };
   if (!input.seesQuorum) {
-    // What this leader cannot see may have changed: whatever is not urgent starts from new.
+    // Without a quorum the leader's view may be stale, so restart the delays of all optional changes.
     const blind = { ...memory, calmSinceMs: nowMs, heldSinceMs: {} };
     return idle("roles cannot change: a majority of the voters is unreachable", blind);
   }
@@ -74,7 +74,7 @@ export function plan(input: PlannerInput): Plan {
   return { step, memory: { ...next, calmSinceMs: nowMs }, decision: [why] };
 }
 
-/** The condition that there are more copies than enough. */
+/** The name of the condition "there are more replicas than needed". */
 const SURPLUS = "surplus";
 
 function ineligibility(memberId: string): string {
@@ -88,15 +88,15 @@ function ineligibleMembers({ nodes, configuration }: PlannerInput): readonly str
   );
 }
 
-/** Why nothing can be done now, whatever is to be done; null if something can. */
+/** Returns the reason why no step is possible now, or null if one is. */
 function idleReason({ nodes, configuration, leader }: PlannerInput, roster: Roster): string | null {
-  // Else every voter that is not listed yet would be taken for one that has left.
+  // With an incomplete node list, every missing voter would appear to have left the cluster.
   if (!nodes.some(({ memberId }) => memberId === leader))
     return "waiting for the leader to appear in the node list";
   if (configuration.isChanging) return "a membership change is in progress";
   if (!configuration.voters.includes(leader))
     return "the leader is no longer a voter and is transferring leadership";
-  // They decide over every change.
+  // Every change needs a majority of the current voters.
   return hasSoundMajority(roster.voters)
     ? null
     : "roles cannot change until a majority of the voters has caught up";
@@ -109,7 +109,7 @@ function idle(reason: string, memory: PlannerMemory): Plan {
 function changeVoters(roster: Roster, voters: readonly Candidate[]): PlanStep | null {
   const { voters: before, standbys } = roster;
   if (isSame(before, voters)) return null;
-  // Who gives up its vote has a copy still, and is the first to get a vote back.
+  // A demoted voter becomes a standby, since it still has a replica and can be promoted again quickly.
   const listening = [...standbys, ...before].filter((each) => !each.isOver && !voters.includes(each));
   return changeMembers(voters, listening, explainVoters(before, voters));
 }
@@ -130,7 +130,7 @@ function improve(roster: Roster, { kind, present, next }: Improvement, why: stri
   }
 }
 
-/** No vote is moved for the better only while any other voter is missing, or behind. */
+/** An optional swap of voters must wait while any other voter is unreachable or lagging. */
 function isHarmless({ voters }: Roster, { kind, present }: Improvement): boolean {
   return kind !== "vote" || voters.every((voter) => voter === present || isSound(voter));
 }
@@ -158,7 +158,7 @@ function isSame(one: readonly Candidate[], other: readonly Candidate[]): boolean
 
 function describeRest({ voters, standbys }: Roster): string {
   const vote = `${describeNames(voters)} ${verb(voters, "is the only voter", "are voters")}`;
-  // Who is away can take nobody's place.
+  // An offline standby cannot replace a voter, so it is not listed.
   const present = standbys.filter(({ lostMs }) => lostMs === 0);
   if (present.length === 0) return vote;
   return `${vote}, ${describeNames(present)} ${verb(present, "is a standby", "are standbys")}`;

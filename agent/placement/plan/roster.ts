@@ -1,26 +1,26 @@
 import { REMEMBERED_MS } from "./attendance.ts";
 import type { AbsenceRecord, PlannedNode, PlannerInput } from "./plan-types.ts";
 
-/** A node in its role, or what is left of one: what the rules of the planner decide about. */
+/** The unit that the planner's rules work on: a node, or a member whose node or data is gone. */
 export interface Candidate {
-  /** Null for a spare that has none yet. */
+  /** Null for a spare that has no member id yet. */
   readonly memberId: string | null;
   readonly nodeId: string;
   readonly name: string;
-  /** How long its copy has been of no use: 0 while it is alive, infinite if it is gone for good. */
+  /** How long the replica has been unavailable. 0 while it is available, and infinite if its node has left the cluster. */
   readonly lostMs: number;
-  /** As `PlannedNode.isForked`. */
+  /** See `PlannedNode.isForked`. */
   readonly isForked: boolean;
-  /** This incarnation is over, or its node is leaving: it is to leave the configuration, and never to come back. */
+  /** This incarnation has ended or its node is leaving. It must be removed from the configuration permanently. */
   readonly isOver: boolean;
   readonly isCaughtUp: boolean;
-  /** As `PlannedNode.mayLead`. */
+  /** See `PlannedNode.mayLead`. */
   readonly mayLead: boolean;
   readonly score: number | null;
   readonly ineligible: string | null;
-  /** Ineligible for so long that it is to lose its role. */
+  /** The node has been ineligible for long enough to lose its role. */
   readonly isUnfit: boolean;
-  /** How much longer it has to stay before it may vote; see `probationLeftMs`. */
+  /** How much longer the node must stay online before it may vote. See `probationLeftMs`. */
   readonly probationMs: number;
   readonly domain: string;
 }
@@ -31,7 +31,7 @@ export interface Roster {
   readonly spares: readonly Candidate[];
 }
 
-/** Puts every node and every member into its role. `isUnfit` tells of a member that is ineligible whether it has been for long. */
+/** Groups all nodes and members by role. `isUnfit` returns whether an ineligible member has been so for too long. */
 export function rosterOf(
   { nodes, configuration, leader, nowMs }: Omit<PlannerInput, "memory">,
   absences: Readonly<Record<string, AbsenceRecord>>,
@@ -47,7 +47,7 @@ export function rosterOf(
       memberId,
       nodeId: node.nodeId,
       name: node.name,
-      // Whatever the clocks of its parts say, the leader hears itself.
+      // The leader is always reachable from itself, whatever its timestamps say.
       lostMs: memberId === leader ? 0 : node.lostMs,
       isForked: node.isForked,
       isOver: node.isLeaving,
@@ -71,7 +71,7 @@ export function rosterOf(
   };
 }
 
-/** Its node is there with an empty log since it started: so long the copy has been lost at least. */
+/** Describes a node's former incarnation. Its replica has been lost at least since the node started with an empty log. */
 function formerOf(present: Candidate, memberId: string, { lostMs, presentMs }: PlannedNode): Candidate {
   return {
     ...present,
@@ -83,7 +83,7 @@ function formerOf(present: Candidate, memberId: string, { lostMs, presentMs }: P
   };
 }
 
-/** Of a node that does not belong to the cluster any more. */
+/** Describes a member whose node no longer belongs to the cluster. */
 function goneMember(memberId: string): Candidate {
   return {
     memberId,
@@ -102,33 +102,32 @@ function goneMember(memberId: string): Candidate {
   };
 }
 
-/** The prefixes keep a node apart from a label that happens to read like its id. */
+/** The prefixes prevent a collision between a node id and an identical label. */
 function domainOf({ domain, nodeId }: PlannedNode): string {
   return domain === null ? `node ${nodeId}` : `domain ${domain}`;
 }
 
-/** It is there, and has all data: it counts for a majority at once. */
+/** Whether the node is online and caught up, and so can contribute to a majority immediately. */
 export function isSound({ lostMs, isCaughtUp }: Candidate): boolean {
   return lostMs === 0 && isCaughtUp;
 }
 
-/** A copy is begun while a node has to stay for so much longer before it may vote, at most. */
+/** A node may start replicating when at most this much of its probation is left. */
 const COPY_AHEAD_MS = 30_000;
-/** More than that, so that a standby which was away twice is still one. */
+/** Larger than `COPY_AHEAD_MS`, so that a standby keeps its role after two absences. */
 const STANDBY_PROBATION_MS_MAX = 60_000;
 
-/** It may get a copy, to vote soon. */
+/** Whether the node may become a standby, with the aim of voting soon. */
 export function mayJoin({ memberId, lostMs, ineligible, probationMs }: Candidate): boolean {
   return memberId !== null && lostMs === 0 && ineligible === null && probationMs <= COPY_AHEAD_MS;
 }
 
-/** It counts as a standby, also while it copies or is away for a short time. Everyone who may join does. */
+/** Whether the node counts as a standby, even if it is catching up or briefly offline. True for every node that may join. */
 export function isStandby(candidate: Candidate, shrinkMs: number): boolean {
   const { isOver, isUnfit, isForked, lostMs, probationMs } = candidate;
   return !isOver && !isUnfit && !isForked && lostMs < shrinkMs && probationMs <= STANDBY_PROBATION_MS_MAX;
 }
 
-/** It may become a voter now. */
 export function mayVote(candidate: Candidate): boolean {
   return mayJoin(candidate) && candidate.isCaughtUp && candidate.probationMs === 0;
 }
@@ -138,18 +137,18 @@ export function hasSoundMajority(voters: readonly Candidate[]): boolean {
 }
 
 /**
- * Who comes and goes gets no vote: a node has to stay for a while first, twice as long with each absence of the last hour.
+ * The base probation, which keeps flapping nodes from voting. It doubles with each further absence in the last hour.
  *
- * Boxes that start together must not wait for that. So one that was never away needs half the age of the leader only: at the start
- * of a cluster that is over at once, and later a newcomer stays for half a minute.
+ * Boxes that start together must not wait that long, so a node without absences needs at most half the leader's uptime. In a new
+ * cluster that is almost no time. Later, a new node waits half a minute.
  */
 const STAY_MS = 30_000;
-/** With so many it has to stay for longer than they are remembered. */
+/** With this many returns, the probation already lasts as long as absences are remembered. */
 const RETURNS_MAX = 8;
 
 const NEVER_AWAY: AbsenceRecord = { isAway: false, returnsMs: [] };
 
-/** The records after a look at the nodes; those without anything to remember have none. */
+/** Returns the absence records, updated from the current state of `nodes`. Nodes without recent absences have no record. */
 export function recordAbsences(
   before: Readonly<Record<string, AbsenceRecord>>,
   nodes: readonly PlannedNode[],
@@ -168,7 +167,7 @@ export function recordAbsences(
   return records;
 }
 
-/** How much longer a node has to stay before it may vote. What it tells and what this leader saw count, whichever is worse. */
+/** Returns how much longer a node must stay online before it may vote. Uses the worse of its own report and the leader's record. */
 function probationLeftMs(
   node: Pick<PlannedNode, "presentMs" | "absences">,
   seen: AbsenceRecord | undefined,

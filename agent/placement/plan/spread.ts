@@ -1,6 +1,6 @@
 import type { Candidate } from "./roster.ts";
 
-/** How many of them are in each failure domain. */
+/** The number of candidates in each failure domain. */
 export type DomainCounts = ReadonlyMap<string, number>;
 
 export function countDomains(candidates: readonly Candidate[]): DomainCounts {
@@ -10,8 +10,8 @@ export function countDomains(candidates: readonly Candidate[]): DomainCounts {
 }
 
 /**
- * The `count` best of `from` to have beside `beside`: each time one of the domain that has the fewest yet, and of those the one that
- * `compare` puts first. No other choice of as many is spread better.
+ * Picks `count` candidates from `from` to add to `beside`, spread as evenly as possible over failure domains. Each pick comes
+ * from the domain with the fewest members so far, and `compare` breaks ties.
  */
 export function pickSpread(
   from: readonly Candidate[],
@@ -36,7 +36,7 @@ export function pickSpread(
   return picked;
 }
 
-/** The domain counts do not get more uneven if `next` takes the place of `present`. */
+/** Whether replacing `present` with `next` leaves the domains at least as balanced as before. */
 export function keepsSpread(counts: DomainCounts, present: Candidate, next: Candidate): boolean {
   return (
     present.domain === next.domain || (counts.get(next.domain) ?? 0) + 1 <= (counts.get(present.domain) ?? 0)
@@ -44,8 +44,8 @@ export function keepsSpread(counts: DomainCounts, present: Candidate, next: Cand
 }
 
 /**
- * By how many voters the domain of `present` would be ahead of that of `next` no more, if that one took its place: 0 unless the domain
- * of `present` holds a majority of the voters, and would not be followed by another one that is as large.
+ * Measures how much replacing `present` with `next` relieves a domain that holds a majority of the voters. Returns that domain's
+ * lead over the domain of `next`, minus one. Returns 0 if it holds no majority, or if the swap would only move the majority.
  */
 export function reliefOf(counts: DomainCounts, voters: number, present: Candidate, next: Candidate): number {
   const held = counts.get(present.domain) ?? 0;
@@ -53,7 +53,7 @@ export function reliefOf(counts: DomainCounts, voters: number, present: Candidat
   return isCrowded ? Math.max(0, held - (counts.get(next.domain) ?? 0) - 1) : 0;
 }
 
-/** The higher score first, those without one last; among equals the order of their ids, so that all runs agree. */
+/** Sorts by descending score, with unknown scores last. Node ids break ties, so that the order is deterministic. */
 export function compareScores(one: Candidate, other: Candidate): number {
   const difference = (other.score ?? -1) - (one.score ?? -1);
   return difference !== 0 ? difference : one.nodeId < other.nodeId ? -1 : 1;
