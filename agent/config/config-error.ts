@@ -1,16 +1,14 @@
-/** One thing that is wrong with the configuration. */
 export interface ConfigProblem {
-  /** The setting's name, or what stood in its place. */
+  /** The name of the setting, or the unknown key that was given. */
   readonly setting: string;
-  /** Where it came from, as the operator wrote it: `--http`, `TRIVET_HTTP`, `http in /etc/trivet.yaml`. */
+  /** Where the operator set the value: `--http`, `TRIVET_HTTP`, `http in /etc/trivet.yaml`. */
   readonly source: string;
-  /** What was found there. */
   readonly found: string;
-  /** What is allowed, or what to do. */
+  /** A description of the valid values, or of the remedy. */
   readonly allowed: string;
 }
 
-/** The configuration cannot be used. Carries every problem at once, so that one run shows them all. */
+/** An invalid configuration. The error lists all problems, so that a single run shows them all. */
 export class ConfigError extends Error {
   override readonly name = "ConfigError";
   readonly problems: readonly ConfigProblem[];
@@ -21,18 +19,17 @@ export class ConfigError extends Error {
   }
 }
 
-/** One line for a person. */
 function formatProblem({ source, found, allowed }: ConfigProblem): string {
   return `${source}: found ${found}, but ${allowed}`;
 }
 
-/** `; did you mean "data"?` for the nearest of `known`, or an empty string if none is near. */
+/** Returns a suffix such as `; did you mean "data"?`, or an empty string if no word in `known` is close. */
 export function didYouMean(found: string, known: readonly string[]): string {
   const nearest = nearestWord(found, known);
   return nearest === undefined ? "" : `; did you mean "${nearest}"?`;
 }
 
-/** The one of `known` that is at most two typing errors away, and less than half of the word. */
+/** Returns the closest word in `known`. Its edit distance must be at most 2 and less than half its length. */
 export function nearestWord(found: string, known: readonly string[]): string | undefined {
   if (found.length > 64) return undefined;
   const ranked = known

@@ -18,7 +18,7 @@ const DURATION = /^\+?(?:(?:\d+(?:\.\d*)?|\.\d+)(?:ns|us|\u00b5s|\u03bcs|ms|s|m|
  */
 export function parseDuration(text: string, bareUnit?: DurationUnit): number | undefined {
   if (text === "0") return 0;
-  // Also 0x10 and 1e3, which are numbers in YAML.
+  // Also accepts 0x10 and 1e3, which are numbers in YAML.
   const bare = /\d/.test(text) ? Number(text) : Number.NaN;
   const withUnit = bareUnit !== undefined && bare >= 0 ? `${bare}${bareUnit}` : text;
   if (!DURATION.test(withUnit)) return undefined;

@@ -3,36 +3,35 @@ import { ConfigError, type ConfigProblem, didYouMean } from "./config-error.ts";
 import { isLoopbackHost } from "./setting-kind.ts";
 import { type Machine, SETTINGS, type Setting, type Settings, variableOf } from "./settings.ts";
 
-/** Where settings come from. */
 export interface SettingsInput {
-  /** As given on the command line, by setting name without dashes; `config` names the YAML file. */
+  /** The command-line flags, keyed by name without the leading dashes. `config` names the YAML file. */
   readonly flags: Readonly<Record<string, string | readonly string[] | undefined>>;
   readonly env: Readonly<Record<string, string | undefined>>;
-  /** Throws what `fs.readFileSync` throws. */
+  /** Throws the same errors as `fs.readFileSync`. */
   readonly readFile: (path: string) => string;
   readonly machine: Machine;
-  /** What the operator of the fleet wants: the box's own word goes before it. */
+  /** Settings from the fleet operator. Local settings take precedence over them. */
   readonly remote?: RemoteSettings;
 }
 
-/** By the names of the file; `origin` is the part of the fleet's documents that says so. */
+/** Uses the same keys as the YAML file. `origin` names the part of the fleet's documents that set the value. */
 export type RemoteSettings = Readonly<Record<string, { readonly value: unknown; readonly origin: string }>>;
 
 export interface SettingsFound {
   readonly settings: Settings;
-  /** What has set each of them, by their keys in `Settings`: `--http`, `TRIVET_HTTP`, `http in /etc/trivet.yaml`, `fleet rule`, `default`. */
+  /** The source of each key of `Settings`: `--http`, `TRIVET_HTTP`, `http in /etc/trivet.yaml`, `fleet rule` or `default`. */
   readonly sources: ReadonlyMap<string, string>;
 }
 
-/** One value as found, and where. */
+/** A raw value and its source. */
 interface Finding {
   readonly source: string;
   readonly value: unknown;
 }
 
 /**
- * Reads, merges and checks all settings: a flag wins over a `TRIVET_*` variable, a variable over the YAML file,
- * the file over the default. An empty variable counts as not set. Throws a `ConfigError` with every problem.
+ * Reads, merges and validates all settings. The precedence is: flag, `TRIVET_*` variable, YAML file, fleet, default. An empty
+ * variable counts as unset. Throws a `ConfigError` that lists every problem.
  */
 export function loadSettings(input: SettingsInput): SettingsFound {
   const problems: ConfigProblem[] = [];
@@ -80,7 +79,7 @@ export function loadSettings(input: SettingsInput): SettingsFound {
   });
   if (problems.length > 0) throw new ConfigError(problems);
 
-  // Every entry went through its kind's `parse` or its default, which the table ties to the type.
+  // The cast is safe, because every value came from its setting's `parse` or default, and both are typed in the table.
   const settings = Object.fromEntries(entries) as Settings;
   const hasKeys = input.machine.hasKeys?.(settings.data) === true;
   const conflicts = findConflicts(settings, hasKeys, (key) => {
@@ -91,7 +90,7 @@ export function loadSettings(input: SettingsInput): SettingsFound {
   return { settings, sources };
 }
 
-/** What no setting can see by itself. */
+/** Checks the constraints that involve more than one setting. */
 function findConflicts(
   settings: Settings,
   hasKeys: boolean,
@@ -116,7 +115,7 @@ function findConflicts(
     report(key, `${settings[key]}`, `request-timeout-max-ms allows at most ${settings.requestTimeoutMsMax}`);
   }
 
-  // Nobody is trusted by position: what is neither sealed nor authenticated stays on this machine.
+  // The local network is not trusted. Traffic that is neither encrypted nor authenticated must stay on this machine.
   const unsealed =
     "only loopback addresses (127.0.0.1, [::1], localhost) are allowed without a cluster key. Create one with `trivet key` and pass it with --key, or use a join token";
   const open = "the address must be loopback (127.0.0.1, [::1], localhost). For network access, use --https";
@@ -148,7 +147,7 @@ function textFlag(flag: string | readonly string[] | undefined): string | undefi
 
 const QUOTE_LENGTH_MAX = 100;
 
-/** People see it, and logs keep it: what stands before an @ may be a password. */
+/** Quotes a value for messages and logs. Text before an @ is hidden, because it may be a password. */
 function quote(found: unknown): string {
   const text = (JSON.stringify(found) ?? String(found)).replace(/[^"]*@/g, "...@");
   return text.length <= QUOTE_LENGTH_MAX ? text : `${text.slice(0, QUOTE_LENGTH_MAX)}...`;
@@ -156,7 +155,7 @@ function quote(found: unknown): string {
 
 const FILE_LENGTH_MAX = 256 * 1024;
 
-/** Reads a YAML mapping of setting names to values, which are text as it stands there: 08 is no 8. Adds to `problems` whatever is wrong with the file itself. */
+/** Reads a YAML mapping of setting names to values. Scalars stay strings, so 08 does not become 8. Errors are added to `problems`. */
 function readSettingsFile(
   path: string,
   readFile: (path: string) => string,
@@ -179,7 +178,7 @@ function readSettingsFile(
 
   let documents: readonly unknown[];
   try {
-    // Aliases are of no use in a flat mapping, and can be nested into a file that explodes.
+    // A flat mapping needs no aliases, and nested aliases can expand exponentially.
     documents = loadAll(text, { maxAliases: 0, schema: FAILSAFE_SCHEMA });
   } catch (error) {
     return fail(faultOf(error), "the config file must be valid YAML 1.2, without aliases");

@@ -2,15 +2,15 @@ import { isIPv4, isIPv6 } from "node:net";
 import { resolve } from "node:path";
 import { formatDuration, parseDuration, UNIT_MS } from "./duration.ts";
 
-/** How one setting is read. Values are text; variables have lists as text, too, and YAML has maps. */
+/** Defines how a setting is parsed. Input is a string, or a list or map from YAML. Environment variables give lists as strings. */
 export interface SettingKind<T> {
-  /** What stands for the value in the help: `HOST:PORT`. */
+  /** The placeholder for the value in the help, such as `HOST:PORT`. */
   readonly placeholder: string;
-  /** Completes "found x, but it must be ...". */
+  /** Completes the error message "found x, but ...". */
   readonly allowed: string;
   /** True if the flag may be given several times; `parse` then gets an array. */
   readonly isList: boolean;
-  /** Undefined if `found` is not allowed. */
+  /** Returns undefined if `found` is invalid. */
   parse(found: unknown): T | undefined;
   /** How the help shows a default, if the bare value would be unclear. */
   format?(value: T): string;
@@ -27,7 +27,7 @@ export function integer(range: {
     allowed: `the value must be a whole number of ${range.unit} from ${range.min} to ${range.max}`,
     isList: false,
     parse(found) {
-      // Also 0x10 and 1e3, which are numbers in YAML.
+      // Also accepts 0x10 and 1e3, which are numbers in YAML.
       const value = typeof found === "string" && /\d/.test(found) ? Number(found) : found;
       if (typeof value !== "number" || !Number.isInteger(value)) return undefined;
       return value >= range.min && value <= range.max ? value : undefined;
@@ -49,7 +49,7 @@ export function duration(range: {
     isList: false,
     format,
     parse(found) {
-      // A fleet's document has numbers, too.
+      // Values from a fleet document may be numbers.
       const durationMs = parseDuration(typeof found === "object" ? "" : String(found), unit);
       return durationMs === undefined ? undefined : integer(range).parse(durationMs / UNIT_MS[unit]);
     },
@@ -71,17 +71,16 @@ export const directory: SettingKind<string> = {
   placeholder: "DIR",
   allowed: "the value must be a directory path",
   isList: false,
-  // YAML has these for nothing at all.
+  // In YAML, `null`, `~` and an empty value all mean null.
   parse: (found) =>
     typeof found === "string" && !/^(?:null|~)?$/i.test(found) && !found.includes("\0")
       ? resolve(found)
       : undefined,
 };
 
-/** As `directory`; null: none. */
 export const optionalDirectory: SettingKind<string | null> = directory;
 
-/** A file, its path made absolute from the working directory; null: none. */
+/** A file path, made absolute from the working directory. Null if unset. */
 export const optionalFile: SettingKind<string | null> = {
   placeholder: "FILE",
   allowed: "the value must be a file path",
@@ -89,12 +88,12 @@ export const optionalFile: SettingKind<string | null> = {
   parse: directory.parse,
 };
 
-/** YAML 1.1 readers take a bare `off` for false, and so do people. */
+/** Accepts `false` too, because YAML 1.1 tools and many users treat it as a synonym of `off`. */
 function isOff(found: unknown): boolean {
   return typeof found === "string" && /^(?:off|false)$/i.test(found);
 }
 
-/** A file, its path made absolute, or `off`: null. */
+/** A path, made absolute. `off` yields null. */
 export const optionalPath: SettingKind<string | null> = {
   placeholder: "PATH|off",
   allowed: 'the value must be a path or "off"',
@@ -102,7 +101,7 @@ export const optionalPath: SettingKind<string | null> = {
   parse: (found) => (isOff(found) ? null : directory.parse(found)),
 };
 
-/** Letters, digits, dashes and underscores; null: none. */
+/** Letters, digits, dashes and underscores. Null if unset. */
 export const optionalWord: SettingKind<string | null> = {
   placeholder: "WORD",
   allowed: "the value must contain only letters, digits, dashes and underscores",
@@ -110,13 +109,13 @@ export const optionalWord: SettingKind<string | null> = {
   parse: (found) => (typeof found === "string" && /^[A-Za-z0-9_-]+$/.test(found) ? found : undefined),
 };
 
-/** The IANA name of a time zone that this node's tzdata has; null: none. */
+/** An IANA time zone name that exists in this node's tzdata. Null if unset. */
 export const optionalTimeZone: SettingKind<string | null> = {
   placeholder: "ZONE",
   allowed: "the value must be a time zone name, such as Europe/Berlin or UTC",
   isList: false,
   parse(found) {
-    // Only newer versions of Node take an offset such as +02:00.
+    // Reject offsets such as +02:00, which only newer versions of Node accept.
     if (typeof found !== "string" || !/^[A-Za-z]/.test(found)) return undefined;
     try {
       new Intl.DateTimeFormat("en", { timeZone: found });
@@ -127,7 +126,7 @@ export const optionalTimeZone: SettingKind<string | null> = {
   },
 };
 
-/** A name that may stand in an MQTT topic, a file name and a DNS label list without quoting. */
+/** A name that needs no quoting in an MQTT topic, a file name or a DNS name. */
 export const plainName: SettingKind<string> = {
   placeholder: "NAME",
   allowed:
@@ -137,7 +136,6 @@ export const plainName: SettingKind<string> = {
     typeof found === "string" && /^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$/.test(found) ? found : undefined,
 };
 
-/** An address to listen on. */
 export const listenAddress: SettingKind<HostPort> = {
   placeholder: "HOST:PORT",
   allowed:
@@ -146,7 +144,7 @@ export const listenAddress: SettingKind<HostPort> = {
   parse: (found) => (typeof found === "string" ? parseHostPort(found) : undefined),
 };
 
-/** An address to listen on, or `off`: null. */
+/** `off` yields null. */
 export const optionalListenAddress: SettingKind<HostPort | null> = {
   placeholder: "HOST:PORT|off",
   allowed: `${listenAddress.allowed}, or "off"`,
@@ -160,7 +158,7 @@ export interface NetworkAddress {
   readonly prefix: number;
 }
 
-/** Such as `192.168.1.50/24`, or `off`: null. */
+/** An address such as `192.168.1.50/24`. `off` yields null. */
 export const optionalNetworkAddress: SettingKind<NetworkAddress | null> = {
   placeholder: "ADDRESS/BITS|off",
   allowed: 'the value must be an IPv4 host address with a prefix length, such as 192.168.1.50/24, or "off"',
@@ -174,15 +172,15 @@ export const optionalNetworkAddress: SettingKind<NetworkAddress | null> = {
   },
 };
 
-/** A broker to meet others on. */
+/** An MQTT broker through which this node reaches other nodes. */
 export interface BrokerPeer {
-  /** `mqtt://HOST:PORT`: may be shown to everybody. */
+  /** `mqtt://HOST:PORT`. It contains no credentials, so it is safe to display. */
   readonly url: string;
-  /** Null: it takes anybody. */
+  /** Null for anonymous access. */
   readonly login: { readonly user: string; readonly password: string } | null;
 }
 
-/** URLs of MQTT brokers, at most `countMax`; of several with one address the first counts. */
+/** At most `countMax` MQTT broker URLs. If an address appears twice, the first entry wins. */
 export function brokerPeers(countMax: number): SettingKind<readonly BrokerPeer[]> {
   return {
     placeholder: "MQTT-URL",
@@ -216,7 +214,7 @@ export function webOrigins(countMax: number): SettingKind<readonly string[]> {
   };
 }
 
-/** The items of a list, or of a comma-separated text. Undefined for anything else, and for more than `countMax` items. */
+/** Returns the items of an array or a comma-separated string. Returns undefined for other values or more than `countMax` items. */
 function listIn(found: unknown, countMax: number): readonly unknown[] | undefined {
   const list = typeof found === "string" ? found.split(",").map((part) => part.trim()) : found;
   return Array.isArray(list) && list.length <= countMax ? list : undefined;
@@ -240,7 +238,7 @@ export function httpUrls(countMax: number): SettingKind<readonly string[]> {
 const LABEL_KEY = /^[a-z][a-z0-9-]{0,62}$/;
 const LABEL_VALUE = /^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$/;
 
-/** What an operator says of a node, at most `countMax` words with a value each. As text `KEY=VALUE`, in YAML a map. */
+/** At most `countMax` node labels, given as `KEY=VALUE` strings or as a YAML map. */
 export function labels(countMax: number): SettingKind<Readonly<Record<string, string>>> {
   return {
     placeholder: "KEY=VALUE",
@@ -278,13 +276,13 @@ function parseBrokerPeer(found: unknown): BrokerPeer | undefined {
   try {
     return { url, login: { user: decodeURIComponent(user), password: decodeURIComponent(password) } };
   } catch (error) {
-    // A % without two hexadecimal digits.
+    // The login contains an invalid percent escape.
     if (error instanceof URIError) return undefined;
     throw error;
   }
 }
 
-/** Where to listen or connect: `host` without brackets, `port` 0..65535 (0: any free one, when listening). */
+/** `host` has no brackets. `port` is 0 to 65535, where 0 lets a listener pick a free port. */
 export interface HostPort {
   readonly host: string;
   readonly port: number;
@@ -298,7 +296,7 @@ export function parseHostPort(text: string): HostPort | undefined {
   if (digits === undefined || port > 65_535) return undefined;
   if (ipv6 !== undefined) return isIPv6(ipv6) ? { host: ipv6, port } : undefined;
   if (name === undefined) return undefined;
-  // All digits and dots can only be meant as an IPv4 address: `1.2.3` or `999.1.1.1` is a typing error.
+  // A name of only digits and dots must be an IPv4 address, so `1.2.3` and `999.1.1.1` are typos.
   if (/^[\d.]+$/.test(name) && !isIPv4(name)) return undefined;
   return { host: name.toLowerCase(), port };
 }
@@ -308,10 +306,10 @@ export function formatHostPort({ host, port }: HostPort): string {
   return `${isIPv6(host) ? `[${host}]` : host}:${port}`;
 }
 
-/** True if only this machine can reach it: 127.0.0.0/8 (RFC 1122 3.2.1.3), ::1 (RFC 4291 2.5.3), localhost (RFC 6761 6.3). */
+/** Whether `host` is loopback: 127.0.0.0/8 (RFC 1122 3.2.1.3), ::1 (RFC 4291 2.5.3) or localhost (RFC 6761 6.3). */
 export function isLoopbackHost(host: string): boolean {
   if (isIPv4(host)) return host.startsWith("127.");
-  // One address has many spellings; the URL parser knows them all.
+  // The URL parser normalizes the many spellings of an IPv6 address.
   if (isIPv6(host)) return new URL(`http://[${host}]`).hostname === "[::1]";
   return host.toLowerCase() === "localhost";
 }

@@ -23,43 +23,43 @@ import {
 } from "./setting-kind.ts";
 
 /**
- * Every setting of the agent, once: its name, range, unit, default and documentation. The flag `--NAME`, the
- * variable `TRIVET_NAME` (upper case, `_` for `-`) and the key in the YAML file follow from the name.
+ * Defines one agent setting: its name, range, unit, default and help text. The flag `--NAME`, the variable `TRIVET_NAME` (upper
+ * case, `_` for `-`) and the YAML key are derived from the name.
  */
 export interface Setting<T> {
   readonly name: string;
-  /** The key in the YAML file, where that reads better than the name. */
+  /** The key in the YAML file, if it differs from the name. */
   readonly fileKey?: string;
   readonly kind: SettingKind<T>;
   readonly defaultOf: (machine: Machine) => T;
   /** One line of help, without the range and the default. */
   readonly doc: string;
   /**
-   * Whether the operator of a fleet can set it from afar, and if that holds at once or from the next start on. Left out: only on the box. That
-   * is for all that could cut it off, or keep the next document out.
+   * If present, a fleet operator can change the setting remotely, with effect immediately or after a restart. Omit it for any
+   * setting that could disconnect the box or block the next fleet document.
    */
   readonly remote?: "live" | "restart";
 }
 
-/** Each ping is some 100 bytes on a metered link. AWS IoT Core allows 1,200 seconds at most. */
+/** Each ping costs about 100 bytes, which matters on a metered link. AWS IoT Core allows at most 1,200 seconds. */
 export const FLEET_KEEPALIVE_S = { min: 5, default: 300, max: 1_200 } as const;
 
-/** What a default may depend on. */
+/** The facts about this machine that defaults may depend on. */
 export interface Machine {
   readonly hostname: string;
-  /** Path of the cluster key that the service manager has passed to this process; left out if it has not. */
+  /** The path of the cluster key, if the service manager passed one to this process. */
   readonly keyCredential?: string;
-  /** The same of a join token. */
+  /** The path of the join token, if the service manager passed one. */
   readonly tokenCredential?: string;
   readonly siteCredential?: string;
-  /** A service of this machine that has the cluster key, or is to get it: then it is there to meet the others. */
+  /** True for a system service that has or will obtain a cluster key. Such an agent listens on the network by default. */
   readonly isNetworked?: boolean;
-  /** Where the service manager wants sockets; left out if it has not said. */
+  /** The directory for sockets, if the service manager provides one. */
   readonly runtimeDirectory?: string;
-  /** What the data of this node, or its join token, says. */
+  /** `cluster` and `brokers` come from this node's existing data or its join token. */
   readonly cluster?: string;
   readonly brokers?: readonly string[];
-  /** True if there are cluster keys in this data directory already. */
+  /** Whether the data directory already contains cluster keys. */
   readonly hasKeys?: (dataPath: string) => boolean;
 }
 
@@ -243,7 +243,7 @@ export const SETTINGS = {
   },
   discovery: {
     name: "discovery",
-    // There may be many agents on one machine that are to know nothing of each other.
+    // Off by default outside a service, because one machine may run many unrelated agents.
     kind: choice(["mdns", "off"]),
     defaultOf: ({ isNetworked = false }): "mdns" | "off" => (isNetworked ? "mdns" : "off"),
     doc: "how to find other nodes. `mdns` searches the networks that the embedded broker listens on (systemd default with a cluster key: mdns)",
@@ -314,7 +314,7 @@ export const SETTINGS = {
   bodyBytesMax: {
     name: "body-limit",
     remote: "live",
-    // Below 10 MB at most: a body is one Raft entry, and an entry must stay small against the retained log.
+    // The maximum is below 10 MB, because a body becomes one Raft entry, which must be small relative to the retained log.
     kind: integer({ min: 1024, max: 8 * MIB, unit: "bytes" }),
     defaultOf: () => 4 * MIB,
     doc: "maximum size of a request body",
@@ -385,7 +385,7 @@ export const SETTINGS = {
 
 type SettingTable = typeof SETTINGS;
 
-/** What the agent runs with: every setting, checked. */
+/** The validated values of all settings. */
 export type Settings = {
   readonly [Key in keyof SettingTable]: SettingTable[Key] extends {
     readonly kind: SettingKind<infer T>;
@@ -398,7 +398,7 @@ export function variableOf(name: string): string {
   return `TRIVET_${name.toUpperCase().replaceAll("-", "_")}`;
 }
 
-/** A host name may hold what a node name may not. */
+/** Replaces the characters that are valid in a host name but not in a node name. */
 function nameFrom(hostname: string): string {
   const plain = hostname.replace(/[^A-Za-z0-9._-]/g, "-").replace(/^[^A-Za-z0-9]+/, "");
   return plain.slice(0, 63) || "node";
