@@ -2,7 +2,9 @@ import { connect } from "node:net";
 import { MqttClient } from "mqtt";
 import { t } from "tap";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
-import { Mosquitto, withoutMosquitto } from "./mosquitto.ts";
+import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
+import { needPrograms } from "../network/need-programs.ts";
+import { freePorts } from "./free-ports.ts";
 import { plugIn } from "./plug-in.ts";
 import { until } from "./until.ts";
 
@@ -29,9 +31,10 @@ async function untilKept(url: string, count: number): Promise<void> {
 
 t.test(
   "nodes that a site broker remembers from before a power cut are not there",
-  { skip: (await withoutMosquitto()) ?? false },
+  { skip: (await needPrograms(MOSQUITTO)) ?? false },
   async (t) => {
-    const site = await Mosquitto.open();
+    const [port = 0] = await freePorts(1);
+    const site = await Mosquitto.start({ port, users: null, isPersistent: true });
     t.teardown(() => site.end());
     const [first, second, third, fresh] = await plugIn(t, 4, { args: ["--peer", site.url] });
     if (!first || !second || !third || !fresh) throw new Error("four agents");

@@ -12,38 +12,47 @@ import { until } from "../cluster/until.ts";
 const run = promisify(execFile);
 const CONFIGS = fileURLToPath(new URL("../../../configs/", import.meta.url));
 const START_MS = 10_000;
+const PERSISTENCE = `persistence true
+persistence_location DIR/
+autosave_on_changes true
+autosave_interval 1
+`;
 
-/** What the tests need, with its Debian package. */
+/** The programs that the fixture needs, each with its Debian package. */
 export const MOSQUITTO = { mosquitto: "mosquitto", mosquitto_passwd: "mosquitto" } as const;
 
 export interface MosquittoOptions {
   readonly port: number;
   readonly address?: string;
-  /** The command that starts another one where the broker is to run. */
+  /** The command prefix that runs a program on the broker's host. */
   readonly enter?: readonly string[];
-  /** Which files of `configs/`, without `.conf` and `.acl`. */
+  /** The name of the `.conf` and `.acl` files in `configs/`. */
   readonly config?: "mosquitto" | "fleet-mosquitto";
-  /** Files beside them, by name. */
+  /** More files for the same directory, by name. */
   readonly files?: Readonly<Record<string, string>>;
-  /** Lines behind those of the file, where `DIR/` is where the files are. */
+  /** Lines to append to the configuration. `DIR/` stands for the directory of the files. */
   readonly more?: string;
-  /** Passwords by user name. Null: anybody is let in, and may do everything. */
+  /** Passwords by user name. Null: every client may connect and do everything. */
   readonly users: Readonly<Record<string, string>> | null;
+  /** Saves each retained message at once, and keeps them all over a restart. Not for `fleet-mosquitto`. */
+  readonly isPersistent?: boolean;
 }
 
-/** A real Mosquitto with the files of `configs/`, but for where it listens and where the files are. */
+/** A real Mosquitto with the configuration in `configs/`. Only its address and its paths differ. */
 export class Mosquitto {
   readonly url: string;
   readonly #directory: string;
   readonly #passwords: string;
   readonly #enter: readonly string[];
+  readonly #isPersistent: boolean;
   readonly lines: string[] = [];
   #child: ChildProcess | null = null;
 
   /** Resolves when it listens. */
   static async start(options: MosquittoOptions): Promise<Mosquitto> {
-    const { port, address = "127.0.0.1", enter = LEASH, users, config = "mosquitto" } = options;
-    const { files = {}, more = "" } = options;
+    const { port, address = "127.0.0.1", users, config = "mosquitto" } = options;
+    const { files = {} } = options;
+    const more = (options.isPersistent ? PERSISTENCE : "") + (options.more ?? "");
     const directory = await mkdtemp(join(tmpdir(), "trivet-mosquitto-"));
     const [conf, acl] = await Promise.all(
       ["conf", "acl"].map((end) => readFile(join(CONFIGS, `${config}.${end}`), "utf8")),
@@ -52,7 +61,7 @@ export class Mosquitto {
       .replace(/^listener .*$/m, `listener ${port} ${address}`)
       .replace("/var/lib/mosquitto/", `${directory}/`)
       .replaceAll("/etc/mosquitto/", `${directory}/`)
-      // Started by root it would become another user, and slip its leash (prctl(2), PR_SET_PDEATHSIG).
+      // Started by root, Mosquitto would change its user, and then outlive this process (prctl(2), PR_SET_PDEATHSIG).
       .concat("\nuser root\n", more.replaceAll("DIR/", `${directory}/`));
     const open = here.replace("allow_anonymous false", "allow_anonymous true").replace(/^\w+_file .*$/gm, "");
     await writeFile(join(directory, "mosquitto.conf"), users === null ? open : here);
@@ -60,18 +69,19 @@ export class Mosquitto {
     for (const [name, text] of Object.entries(files)) await writeFile(join(directory, name), text);
     const [, passwords = ""] = /^password_file .*\/(.*)$/m.exec(here) ?? [];
     const scheme = here.includes("\ncertfile ") ? "mqtts" : "mqtt";
-    const broker = new Mosquitto(`${scheme}://${address}:${port}`, directory, passwords, enter);
+    const broker = new Mosquitto(`${scheme}://${address}:${port}`, directory, passwords, options);
     await writeFile(broker.#passwords, "");
     await broker.#addUsers(users ?? {});
     await broker.start();
     return broker;
   }
 
-  private constructor(url: string, directory: string, passwords: string, enter: readonly string[]) {
+  private constructor(url: string, directory: string, passwords: string, options: MosquittoOptions) {
     this.#passwords = join(directory, passwords);
     this.url = url;
     this.#directory = directory;
-    this.#enter = enter;
+    this.#enter = options.enter ?? LEASH;
+    this.#isPersistent = options.isPersistent ?? false;
   }
 
   get pid(): number {
@@ -80,13 +90,15 @@ export class Mosquitto {
     return pid;
   }
 
-  /** Starts the broker without any retained messages, and resolves when it listens. */
+  /** Starts the broker, without any retained messages unless it is persistent. Resolves when it listens. */
   async start(): Promise<void> {
     // A fleet's broker saves its retained messages once a minute, so its state would depend on when it was killed.
-    await rm(join(this.#directory, "mosquitto.db"), { force: true });
+    if (!this.#isPersistent) await rm(join(this.#directory, "mosquitto.db"), { force: true });
     const command = [...this.#enter, "mosquitto", "-c", join(this.#directory, "mosquitto.conf")];
     const [program = "", ...args] = command;
-    const child = spawn(program, args, { stdio: ["ignore", "ignore", "pipe"] });
+    // Debian installs it in a directory that only root has on its PATH.
+    const env = { ...process.env, PATH: `${process.env["PATH"]}:/usr/sbin` };
+    const child = spawn(program, args, { env, stdio: ["ignore", "ignore", "pipe"] });
     this.#child = child;
     const known = this.lines.length;
     createInterface({ input: child.stderr }).on("line", (line) => this.lines.push(line));
@@ -98,13 +110,13 @@ export class Mosquitto {
     });
   }
 
-  /** While it runs, as the administrator of a site does it. Replaces the password of a known user. */
+  /** Adds users to the running broker, or replaces their passwords. */
   async letIn(users: Readonly<Record<string, string>>): Promise<void> {
     await this.#addUsers(users);
     this.signal("SIGHUP");
   }
 
-  /** `SIGSTOP` leaves it with open connections, on which nothing comes. */
+  /** After `SIGSTOP`, the connections stay open and silent. */
   signal(signal: NodeJS.Signals): void {
     this.#child?.kill(signal);
   }
@@ -131,7 +143,7 @@ export class Mosquitto {
         .map(([user, password]) => `${user}:${password}\n`)
         .join(""),
     );
-    // All at once: it hashes what is there.
+    // One call hashes all passwords in the file.
     await run("mosquitto_passwd", ["-U", plain]);
     const others = (await readFile(this.#passwords, "utf8"))
       .split("\n")

@@ -1,5 +1,4 @@
-import { execFileSync, spawn, spawnSync } from "node:child_process";
-import { once } from "node:events";
+import { execFileSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
@@ -8,11 +7,12 @@ import { Authority } from "../../agent/tls/authority.ts";
 import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { CLUSTER, eventually, openBus } from "../bus/bus-fixture.ts";
 import { freePorts } from "../cluster/free-ports.ts";
+import { Mosquitto } from "../network/mosquitto.ts";
+import { missingPrograms } from "../network/need-programs.ts";
 import { nodeWithCertificate } from "./node-with-certificate.ts";
 
 const KEY = Buffer.alloc(32, 7);
-const env = { ...process.env, PATH: `${process.env["PATH"]}:/usr/sbin` };
-const skip = spawnSync("mosquitto", ["-h"], { env }).error ? "mosquitto is not installed" : false;
+const skip = (await missingPrograms(["mosquitto"])).length > 0 && "mosquitto is not installed";
 
 const meetAt = (bus: Bus) =>
   eventually("it sees another node", () => [...bus.peers().values()].some(({ up }) => up));
@@ -20,18 +20,18 @@ const meetAt = (bus: Bus) =>
 t.test("Mosquitto as a site broker with TLS", { skip }, async (t) => {
   const directory = t.testdir();
   const file = (name: string): string => join(directory, name);
-  const [tls = 0] = await freePorts(1);
+  const [plain = 0, tls = 0] = await freePorts(2);
   // `trivet authority --key FILE` prints the same.
   writeFileSync(file("trivet.pem"), new Authority(KEY, CLUSTER).certificate);
   const names = ["-subj", "/CN=site", "-addext", "subjectAltName=DNS:localhost", "-days", "2"];
   const files = ["-keyout", file("site.key"), "-out", file("site.pem")];
   const curve = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"];
   execFileSync("openssl", ["req", "-x509", ...curve, ...names, ...files], { stdio: "ignore" });
-  writeFileSync(
-    file("mosquitto.conf"),
-    `
-set_tcp_nodelay true
-
+  const siteAuthorities = readFileSync(file("site.pem"), "utf8");
+  const mosquitto = await Mosquitto.start({
+    port: plain,
+    users: {},
+    more: `
 # Lets in the nodes of one cluster and nobody else, each by the node id in its certificate.
 listener ${tls} 127.0.0.1
 cafile ${file("trivet.pem")}
@@ -40,17 +40,9 @@ keyfile ${file("site.key")}
 require_certificate true
 use_identity_as_username true
 `,
-  );
-  // As root it would become a user that may not read these files.
-  const user = process.getuid?.() === 0 ? "user root\n" : "";
-  writeFileSync(file("mosquitto.conf"), user + readFileSync(file("mosquitto.conf"), "utf8"));
-  const mosquitto = spawn("mosquitto", ["-c", file("mosquitto.conf")], { env, stdio: "ignore" });
-  t.teardown(async () => {
-    mosquitto.kill();
-    await once(mosquitto, "exit");
   });
+  t.teardown(() => mosquitto.end());
 
-  const siteAuthorities = readFileSync(file("site.pem"), "utf8");
   const open = (digit: string, seed: string, clusterKey: Uint8Array = KEY): Promise<Bus> => {
     const node = nodeWithCertificate(clusterKey);
     const client = new TlsClient({ certificate: node.certificate, siteAuthorities });
