@@ -34,8 +34,10 @@ export class TrivetContender implements Contender {
     const cluster = await TestCluster.start(
       3,
       (name) => ["--key", key, "--etcd", `127.0.0.1:${ports[Number(name.slice(1)) - 1]}`],
-      async (directory) => {
-        key = await newKeyFile(directory);
+      {
+        prepare: async (directory) => {
+          key = await newKeyFile(directory);
+        },
       },
     );
     const [first] = cluster.agents;

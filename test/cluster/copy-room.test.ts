@@ -34,9 +34,11 @@ t.test(
     });
     // With a small log no log makes the databases anew.
     const args = ["--disk-watermark", String(WATERMARK), "--log-retain", String(64 * 1024)];
-    cluster = await TestCluster.start(3, args, async (directory) => {
-      for (const [nth, volume] of volumes.entries())
-        await symlink(volume.path, join(directory, `n${nth + 1}`));
+    cluster = await TestCluster.start(3, args, {
+      prepare: async (directory) => {
+        for (const [nth, volume] of volumes.entries())
+          await symlink(volume.path, join(directory, `n${nth + 1}`));
+      },
     });
     const { agents } = cluster;
     const whole = agents[2];

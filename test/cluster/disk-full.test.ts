@@ -34,8 +34,11 @@ async function start(
     for (const volume of volumes) await volume.end();
   });
   for (let nth = 0; nth < small; nth++) volumes.push(await Volume.create(VOLUME_MIB));
-  cluster = await TestCluster.start(3, ["--disk-watermark", String(WATERMARK)], async (directory) => {
-    for (const [nth, volume] of volumes.entries()) await symlink(volume.path, join(directory, `n${nth + 1}`));
+  cluster = await TestCluster.start(3, ["--disk-watermark", String(WATERMARK)], {
+    prepare: async (directory) => {
+      for (const [nth, volume] of volumes.entries())
+        await symlink(volume.path, join(directory, `n${nth + 1}`));
+    },
   });
   await cluster.agents[0]?.execute(["CREATE TABLE kept (id INTEGER NOT NULL)"]);
   return { cluster, volumes };

@@ -2,16 +2,30 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
+import { type AgentPlace, HERE } from "./agent-place.ts";
 import { AgentProcess } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";
 import { until } from "./until.ts";
 
-/** Of the URLs of the brokers that agents with these arguments have. */
+export const DEFAULT_PORTS = { http: 4001, mqtt: 1883, mqtts: 8883 } as const;
+
+export interface ClusterOptions {
+  /** The host of each agent, such as a network namespace. By default, all agents run on loopback. */
+  readonly places?: readonly AgentPlace[];
+  /** False: the agents run no brokers, so their arguments must name one. */
+  readonly hasBrokers?: boolean;
+  /** Whether agent `nth` gets the broker of agent `other` as a `--peer`. By default, each agent gets all others. */
+  readonly knows?: (nth: number, other: number) => boolean;
+  /** Runs before the agents start. Agent `n1` will keep its data in `directory/n1`. */
+  readonly prepare?: (directory: string) => Promise<void>;
+}
+
+/** The URL scheme of the broker of an agent with these arguments. */
 export function schemeOf(args: readonly string[]): "mqtt" | "mqtts" {
   return args.includes("--key") && !args.includes("--mqtt-tls") ? "mqtts" : "mqtt";
 }
 
-/** Several real agents on loopback that found one cluster together. */
+/** Real agents, on loopback or on hosts of their own, that found one cluster together. */
 export class TestCluster {
   readonly directory: string;
   readonly agents: readonly AgentProcess[];
@@ -22,35 +36,34 @@ export class TestCluster {
   }
 
   /**
-   * Starts `size` agents with `args`, by their names if it is a function; resolves when they have a leader that all of them follow. `prepare` is given the directory before, in
-   * which agent `n1` has its data in `n1`.
+   * Starts the agents `n1`, `n2`, ... with `args`, which may depend on the agent's name and index. Resolves when they all follow one
+   * leader.
    */
   static async start(
     size: number,
-    args: readonly string[] | ((name: string) => readonly string[]) = [],
-    prepare: (directory: string) => Promise<void> = async () => undefined,
+    args: readonly string[] | ((name: string, nth: number) => readonly string[]) = [],
+    { places, hasBrokers = true, knows = () => true, prepare }: ClusterOptions = {},
   ): Promise<TestCluster> {
     const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
-    await prepare(directory);
-    const ports = await freePorts(2 * size);
-    const mqttPorts = ports.slice(size);
+    await prepare?.(directory);
     const argsOf = typeof args === "function" ? args : () => args;
-    const scheme = schemeOf(argsOf("n1"));
-    const agents = Array.from({ length: size }, (_, nth) => {
-      const peers = mqttPorts
-        .filter((_, other) => other !== nth)
-        .map((port) => `${scheme}://127.0.0.1:${port}`);
+    const scheme = schemeOf(argsOf("n1", 0));
+    // An agent with a host of its own can use the default ports.
+    const ports = places === undefined ? await freePorts(2 * size) : [];
+    const nodes = Array.from({ length: size }, (_, nth) => ({
+      name: `n${nth + 1}`,
+      place: places?.[nth] ?? HERE,
+      http: ports[nth] ?? DEFAULT_PORTS.http,
+      mqtt: hasBrokers ? (ports[size + nth] ?? DEFAULT_PORTS[scheme]) : null,
+    }));
+    const agents = nodes.map((node, nth) => {
+      const peers = nodes
+        .filter((_, other) => hasBrokers && other !== nth && knows(nth, other))
+        .flatMap(({ place, mqtt }) => ["--peer", `${scheme}://${place.address}:${mqtt}`]);
       return new AgentProcess({
-        name: `n${nth + 1}`,
-        directory: join(directory, `n${nth + 1}`),
-        http: ports[nth] ?? 0,
-        mqtt: mqttPorts[nth] ?? 0,
-        args: [
-          "--bootstrap-expect",
-          String(size),
-          ...peers.flatMap((peer) => ["--peer", peer]),
-          ...argsOf(`n${nth + 1}`),
-        ],
+        ...node,
+        directory: join(directory, node.name),
+        args: ["--bootstrap-expect", String(size), ...peers, ...argsOf(node.name, nth)],
       });
     });
     return TestCluster.startAll(directory, agents);

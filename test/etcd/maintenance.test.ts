@@ -28,8 +28,10 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
       ? ["--etcd", second, "--http-admin", "on"]
       : ["--socket", file("api.sock"), "--backup-dir", file("daily")];
   };
-  const cluster = await TestCluster.start(3, argsOf, async (made) => {
-    directory = made;
+  const cluster = await TestCluster.start(3, argsOf, {
+    prepare: async (made) => {
+      directory = made;
+    },
   });
   t.teardown(() => cluster.end());
   const [n1, n2, n3] = cluster.agents;

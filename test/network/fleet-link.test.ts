@@ -36,7 +36,7 @@ t.test(
       3,
       ["--site-file", join(desk, "0421.site")],
       // The agents know each other, and need no broker between them.
-      { siteBrokerCount: 1, isTold: (_, other) => other !== broker },
+      { siteBrokerCount: 1, knows: (_, other) => other !== broker },
     );
     const leader = await cluster.untilLed();
     await until("it is linked", WAIT_MS, async () =>

@@ -22,7 +22,7 @@ const HALVES = [
 const cuts = HALVES[0].flatMap((one) => HALVES[1].flatMap((other) => bothWays(one, other)));
 
 async function openHalves(test: Test) {
-  const { network, cluster } = await startVirtualCluster(test, 5, [], { isTold: (_, other) => other === 0 });
+  const { network, cluster } = await startVirtualCluster(test, 5, [], { knows: (_, other) => other === 0 });
   const [first, ...others] = cluster.agents;
   if (first === undefined) throw new Error("five agents");
   test.match(await first.execute(["CREATE TABLE t (x)"]), { status: 200 });

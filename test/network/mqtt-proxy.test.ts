@@ -1,10 +1,6 @@
-import { mkdtemp } from "node:fs/promises";
-import { tmpdir } from "node:os";
-import { join } from "node:path";
 import fc from "fast-check";
 import { t } from "tap";
-import { AgentProcess } from "../cluster/agent-process.ts";
-import { freePorts } from "../cluster/free-ports.ts";
+import type { AgentProcess } from "../cluster/agent-process.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
 import { checkKept } from "./check-kept.ts";
 import { MqttPackets, publishedTopic } from "./mqtt-packets.ts";
@@ -56,15 +52,9 @@ t.test(
     t.teardown(() => broker.close());
     const proxy = await MqttProxy.open({ brokerPort: broker.port, seed: SEED });
     t.teardown(() => proxy.close());
-    const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
-    const ports = await freePorts(SIZE);
-    // Without brokers of their own all they have is the one behind the proxy.
-    const agents = ports.map((http, nth) => {
-      const name = `n${nth + 1}`;
-      const args = ["--bootstrap-expect", String(SIZE), "--peer", proxy.url];
-      return new AgentProcess({ name, directory: join(directory, name), http, mqtt: null, args });
-    });
-    const cluster = await TestCluster.startAll(directory, agents);
+    // The only broker is the one behind the proxy.
+    const cluster = await TestCluster.start(SIZE, ["--peer", proxy.url], { hasBrokers: false });
+    const { agents } = cluster;
     t.teardown(() => cluster.end());
     const workload = await RecordedClients.start(cluster, { perAgent: 3, seed: SEED });
     t.teardown(() => workload.stop());

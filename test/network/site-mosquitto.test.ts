@@ -117,17 +117,12 @@ t.test(
   "agents that have no brokers but two Mosquittos",
   { skip: missing ?? false, timeout: 120_000 },
   async (t) => {
-    const [one = 0, other = 0, ...apis] = await freePorts(5);
-    const brokers = await Promise.all([one, other].map((port) => Mosquitto.start({ port, users: null })));
+    const ports = await freePorts(2);
+    const brokers = await Promise.all(ports.map((port) => Mosquitto.start({ port, users: null })));
     t.teardown(() => Promise.all(brokers.map((broker) => broker.end())));
-    const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
     const peers = brokers.flatMap(({ url }) => ["--peer", url]);
-    const agents = apis.map((http, nth) => {
-      const name = `n${nth + 1}`;
-      const args = ["--bootstrap-expect", "3", ...peers];
-      return new AgentProcess({ name, directory: join(directory, name), http, mqtt: null, args });
-    });
-    const cluster = await TestCluster.startAll(directory, agents);
+    const cluster = await TestCluster.start(3, peers, { hasBrokers: false });
+    const { agents } = cluster;
     t.teardown(() => cluster.end());
     await agents[0]?.execute([CREATE_PULSE]);
     const [first, second] = brokers;

@@ -1,11 +1,6 @@
-import { mkdtemp } from "node:fs/promises";
-import { tmpdir } from "node:os";
-import { join } from "node:path";
 import { connectAsync } from "mqtt";
 import { t } from "tap";
 import { presenceTopic } from "../../agent/bus/topics.ts";
-import { AgentProcess } from "../cluster/agent-process.ts";
-import { freePorts } from "../cluster/free-ports.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
 import { SiteBroker } from "./site-broker.ts";
 
@@ -17,13 +12,8 @@ t.test("what a stranger leaves on a broker of the site", { timeout: 120_000 }, a
   const broker = await SiteBroker.open();
   t.teardown(() => broker.close());
   const url = `mqtt://127.0.0.1:${broker.port}`;
-  const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
-  const agents = (await freePorts(3)).map((http, nth) => {
-    const name = `n${nth + 1}`;
-    const args = ["--bootstrap-expect", "3", "--peer", url];
-    return new AgentProcess({ name, directory: join(directory, name), http, mqtt: null, args });
-  });
-  const cluster = await TestCluster.startAll(directory, agents);
+  const cluster = await TestCluster.start(3, ["--peer", url], { hasBrokers: false });
+  const { agents } = cluster;
   t.teardown(() => cluster.end());
   await agents[0]?.execute(["CREATE TABLE t (x)"]);
   const statuses = await Promise.all(agents.map((agent) => agent.status()));
