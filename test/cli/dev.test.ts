@@ -43,6 +43,7 @@ class DevProcess {
   /** Removes lines up to the first that matches, and resolves with what it captured. */
   async line(pattern: RegExp): Promise<RegExpExecArray> {
     const deadline = AbortSignal.timeout(DEADLINE_MS);
+    deadline.addEventListener("abort", () => this.#wake());
     for (;;) {
       for (let line = this.#lines.shift(); line !== undefined; line = this.#lines.shift()) {
         const match = pattern.exec(line);
@@ -53,7 +54,6 @@ class DevProcess {
       }
       await new Promise<void>((resolve) => {
         this.#wake = resolve;
-        deadline.addEventListener("abort", () => resolve(), { once: true });
       });
     }
   }
