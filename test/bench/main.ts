@@ -26,6 +26,10 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
     about: "the time until pods are ready elsewhere after a power cut",
     scripts: ["power-cuts.js"],
   },
+  broker: {
+    about: "the time until writes resume when a site's broker returns",
+    scripts: ["broker-return.js"],
+  },
   memory: { about: "memory, when idle and after load", scripts: ["memory.js"] },
   idle: { about: "CPU, wake-ups and traffic of three idle agents", scripts: ["idle.js"] },
   fleet: { about: "10,000 sites and their broker", scripts: ["fleet.js"] },
