@@ -49,7 +49,7 @@ export const SLOW_FILES = [
   "store/whole-database",
 ];
 /** These files start before all others, so that no suite ends with one of them running alone. */
-export const LONGEST_FILES = ["cluster/life"];
+export const LONGEST_FILES = ["cluster/life", "sim/sim", "store/kv", "store/whole-database"];
 
 const BUILD = "npm run --silent build -- --quiet";
 const DEB = "npm run --silent deb";

@@ -17,8 +17,8 @@ const QUICK_MUTATIONS = [
   "a read is never settled",
 ];
 
-/** Many more are what `npm run sim` is for, which CI calls, too. */
-const SEEDS = IS_LONG ? 1_000 : 100;
+/** A sample: `.ci/run` runs the first 400 seeds. */
+const SEEDS = IS_LONG ? 1_000 : 20;
 
 // On a busy machine they take minutes.
 t.setTimeout(1_200_000);
