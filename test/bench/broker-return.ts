@@ -32,7 +32,12 @@ async function measureReturn(broker: Mosquitto): Promise<number> {
   const { agents } = cluster;
   await Promise.all(brokers.map((each) => each.kill()));
   await Promise.all(
-    agents.map((agent) => agent.untilStatus("no leader", ({ raft }) => raft.leader === null)),
+    agents.map((agent) =>
+      agent.untilStatus(
+        "no leader, no broker",
+        ({ raft, links }) => raft.leader === null && !links.some(({ up }) => up),
+      ),
+    ),
   );
   await broker.start();
   const startMs = performance.now();
