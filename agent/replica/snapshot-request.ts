@@ -3,28 +3,31 @@ import type { Configuration, MemberId } from "../raft/types.ts";
 import { nodeIdOf } from "./member-id.ts";
 
 /**
- * Why this member's copy is of no use: the log cannot complete it (`empty`), it differs from the others' (`diverged`), its databases
- * are damaged and it was given up (`damaged`), some of it is not what was written, and a whole one is on its way (`doubtful`), or it holds
- * what was committed and the leader does not have (`forked`, see `Raft.isForked`). Then no copy takes its place by itself.
+ * Why this member's replica is out of service:
+ *
+ *     empty      the log does not reach back to the replica's last entry
+ *     diverged   its results differ from the other members'
+ *     doubtful   it has a corrupt page, and an intact snapshot is being downloaded
+ *     damaged    its databases have failed, and the agent must reopen them
+ *     forked     it has committed entries that the leader lacks (`Raft.isForked`); only an operator may replace it
  */
 export type ReplicaFault = "empty" | "diverged" | "damaged" | "doubtful" | "forked";
 
-/** Why another member's copy is needed. Which one will do, and whether it is needed still, is asked again and again. */
+/** Why a member needs a snapshot. The reason decides which sources and which snapshots are acceptable. */
 export type SnapshotRequest =
-  /** The log of `leader` begins behind the end of this member's, which had committed up to `commitIndex` when it was said. */
+  /** The log of `leader` starts after this member's last entry. `commitIndex` is this member's, when the leader said so. */
   | { readonly reason: "behind"; readonly leader: MemberId; readonly commitIndex: number }
   | { readonly reason: "empty" }
-  /** `judge`: who is known to have the right one, as said when it was found out. Null: the leader has. */
+  /** `judge` had the correct state when the divergence was found. */
   | { readonly reason: "diverged"; readonly judge: MemberId | null }
-  /** Some of it is not what was written. Any member's will do that is whole: others give none. */
   | { readonly reason: "doubtful" };
 
-/** Where the member stands that wants it. */
+/** The current state of the member that needs a snapshot. */
 export interface RequestingMember {
   readonly id: MemberId;
   readonly leader: MemberId | null;
   readonly configuration: Configuration;
-  /** Where its log begins. */
+  /** The log starts after this index. */
   readonly baseIndex: number;
   readonly commitIndex: number;
   readonly appliedIndex: number;
@@ -33,43 +36,48 @@ export interface RequestingMember {
   readonly hasDamage: boolean;
 }
 
-/** False once the log brings the copy up to date after all: a new leader may have what the old one had not. */
-export function isNeeded(
-  want: SnapshotRequest,
-  { commitIndex, fault, hasDamage }: RequestingMember,
-): boolean {
-  if (fault === "forked") return false;
-  switch (want.reason) {
+/** False once the member has recovered without a snapshot. For example, a new leader may have entries that the old one had dropped. */
+export function isNeeded(request: SnapshotRequest, member: RequestingMember): boolean {
+  if (member.fault === "forked") return false;
+  switch (request.reason) {
     case "behind":
-      return commitIndex <= want.commitIndex;
+      return member.commitIndex <= request.commitIndex;
     case "doubtful":
-      return hasDamage;
+      return member.hasDamage;
     case "empty":
     case "diverged":
-      return fault !== null;
+      return member.fault !== null;
   }
 }
 
-/** An older snapshot is of no use. */
-export function minIndexOf(want: SnapshotRequest, { baseIndex, appliedIndex }: RequestingMember): number {
-  if (want.reason === "behind") return appliedIndex + 1;
-  // Never back behind what reads have been promised: one may wait for the store already.
-  return Math.max(baseIndex, appliedIndex);
+/** The lowest log index that an acceptable snapshot may have. */
+export function minIndexOf(
+  { reason }: SnapshotRequest,
+  member: Pick<RequestingMember, "baseIndex" | "appliedIndex">,
+): number {
+  if (reason === "behind") return member.appliedIndex + 1;
+  // Reads may have seen everything that is applied, so the replica must not go back.
+  return Math.max(member.baseIndex, member.appliedIndex);
 }
 
-/** Nodes that may have one, the leader first. What is diverged is replaced by the leader's only: else it may get another wrong one. */
-export function sourcesOf(want: SnapshotRequest, member: RequestingMember): readonly string[] {
-  const leader = want.reason === "behind" ? want.leader : member.leader;
-  const others = want.reason === "diverged" ? judgesOf(want, member) : membersOf(member.configuration);
+/** The nodes to ask, with the leader first. A diverged replica is replaced only by the leader's, because any other may be wrong too. */
+export function sourcesOf(request: SnapshotRequest, member: RequestingMember): readonly string[] {
+  const leader = request.reason === "behind" ? request.leader : member.leader;
+  const others =
+    request.reason === "diverged" ? judgesOf(request.judge, member) : membersOf(member.configuration);
   const nodes = [...(leader === null ? [] : [leader]), ...others].map(nodeIdOf);
-  // This node may be among the members under an earlier id, too.
+  // This node may also be a member under an earlier ID.
   return [...new Set(nodes)].filter((node) => node !== nodeIdOf(member.id));
 }
 
-/** Where the member leads itself: the others may all have left since. */
-function judgesOf(
-  { judge }: Extract<SnapshotRequest, { readonly reason: "diverged" }>,
-  { id, leader }: RequestingMember,
-): readonly MemberId[] {
+/** A diverged leader asks its judge, even if the judge has left the cluster since. */
+function judgesOf(judge: MemberId | null, { id, leader }: RequestingMember): readonly MemberId[] {
   return leader === id && judge !== null ? [judge] : [];
+}
+
+/** The source to try after `failures` failed attempts: the first source every other time, and the rest in turn, since they may be down. */
+export function chooseSource(sources: readonly string[], failures: number): string | undefined {
+  const others = sources.length - 1;
+  if (failures % 2 === 0 || others <= 0) return sources[0];
+  return sources[1 + (((failures - 1) / 2) % others)];
 }

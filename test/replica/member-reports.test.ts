@@ -51,7 +51,7 @@ class ReportingMember {
           this.successor = to;
         },
       },
-      copy: {
+      snapshots: {
         quarantine: (fault) => {
           if (fault === "diverged") this.fault = fault;
         },

@@ -224,7 +224,7 @@ t.test("a watch has no gap where a snapshot takes the place of the node's copy",
   // Now it waits for what comes next.
   await new Promise((resolve) => setImmediate(resolve));
   const installed = new Promise<void>((resolve) => node.replica.onInstalled(resolve));
-  node.replica.copy.quarantine("diverged");
+  node.replica.snapshots.quarantine("diverged");
   const read = node.objects.get(key("copy"), { level: "none", timeoutMs });
   await t.rejects(read, { code: "not-serving" }, "not even what may be of any age");
   await t.rejects(watchUntil(node, "after", { from }), { code: "not-serving" });

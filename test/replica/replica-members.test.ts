@@ -7,7 +7,7 @@ testMembers(
     await members.write("a", 1, 20);
     const { replica } = members.get("a");
     t.equal(replica.status().role, "leader");
-    replica.copy.quarantine("diverged");
+    replica.snapshots.quarantine("diverged");
     t.equal(replica.leadership.leader, null, "nobody is sent there");
     await members.until("a has a copy", () => replica.status().copyFault === null);
     t.not(replica.status().role, "leader");
@@ -18,7 +18,7 @@ testMembers(
 
 testMembers("two members without a copy do not give leadership back and forth", async (t, members) => {
   await members.write("a", 1, 20);
-  for (const letter of ["a", "b"]) members.get(letter).replica.copy.quarantine("diverged");
+  for (const letter of ["a", "b"]) members.get(letter).replica.snapshots.quarantine("diverged");
   await members.until("both have the copy of the third", () =>
     ["a", "b"].every((letter) => members.get(letter).replica.status().copyFault === null),
   );
@@ -31,13 +31,13 @@ testMembers("a member that is put out of use gives no more of its copy", async (
   const [source, { replica }] = [members.get("a").replica, members.get("c")];
   members.network.alterAnswer = (method, body) => {
     if (method !== "snapshot/read" || source.status().copyFault !== null) return body;
-    t.ok(source.copy.heldPosition, "it has begun to send");
-    source.copy.pauseFetching();
-    source.copy.quarantine("diverged");
-    t.equal(source.copy.heldPosition, null);
+    t.ok(source.snapshots.server.heldIndex, "it has begun to send");
+    source.snapshots.pauseFetching();
+    source.snapshots.quarantine("diverged");
+    t.equal(source.snapshots.server.heldIndex, null);
     return body;
   };
-  replica.copy.quarantine("diverged");
+  replica.snapshots.quarantine("diverged");
   await members.until("c has a copy", () => replica.status().copyFault === null);
   t.equal(source.status().copyFault, "diverged");
   const opened = members.network.delivered.get("snapshot/open") ?? 0;

@@ -59,7 +59,7 @@ testMembers(
     members.network.heal();
     await members.until("c has a snapshot", () => installations === 1);
     const { pendingInstall } = store;
-    replica.copy.quarantine("diverged");
+    replica.snapshots.quarantine("diverged");
     // Nothing was written meanwhile: it ends where the first one did.
     await members.until("c has another", () => installations === 2 && replica.status().copyFault === null);
     // Behind whatever the store was told.
@@ -170,7 +170,7 @@ testMembers(
     let [mayFetch, written] = [false, 0];
     members.network.alterAnswer = (method, body) =>
       method === "snapshot/open" && !mayFetch ? new Uint8Array(0) : body;
-    replica.copy.quarantine("diverged");
+    replica.snapshots.quarantine("diverged");
     const leader = members.get("a").replica;
     // The leader forgets soon what it has written: who falls behind now would wait for a snapshot, with a log that is not full.
     for (let id = 1; replica.status().logBytes <= 4 * RETAIN_BYTES; id++) {
@@ -267,7 +267,7 @@ testMembers(
 testMembers("a member without a copy votes, though entries wait before its vote", async (t, members) => {
   const { replica } = members.get("c");
   members.network.alterAnswer = (method, body) => (method === "snapshot/open" ? new Uint8Array(0) : body);
-  replica.copy.quarantine("diverged");
+  replica.snapshots.quarantine("diverged");
   const leader = members.get("a").replica;
   for (let id = 1; replica.status().logBytes <= 4 * RETAIN_BYTES; id++) {
     await members.write("a", id, 1, 30_000);

@@ -9,7 +9,6 @@ import {
   RETIRED_MAX,
 } from "../../agent/replica/consensus/membership-record.ts";
 import type { LogPosition } from "../../agent/store/data/types.ts";
-import { ManualClock } from "../platform/manual-clock.ts";
 
 /** Entries of 132 bytes each, from `first` to `last`. */
 class SomeLog {
@@ -61,14 +60,13 @@ function retentionOf(
     snapshot: LogPosition | null;
     applied?: number;
     mayDrop?: boolean;
-    sentFraction?: number | null;
+    waitsForReceiver?: boolean;
     needed?: number;
     onCheckpoint?: () => void;
   },
 ) {
   const compacted: number[] = [];
   const failures: unknown[] = [];
-  const clock = new ManualClock();
   let checkpoints = 0;
   const retention = new LogRetention({
     retainBytes: 132 * 50,
@@ -80,17 +78,16 @@ function retentionOf(
       state.onCheckpoint?.();
       return { index: state.durable, term: 2 };
     },
-    heldPosition: () => state.snapshot,
-    sentFraction: () => state.sentFraction ?? null,
+    heldIndex: () => state.snapshot?.index ?? null,
+    waitsForReceiver: () => state.waitsForReceiver ?? false,
     neededFrom: () => state.needed ?? Number.POSITIVE_INFINITY,
-    endSnapshot: async () => {
+    endSnapshot: () => {
       state.snapshot = null;
     },
     compact: async (base) => {
       compacted.push(base.index);
       log.firstIndex = base.index + 1;
     },
-    clock,
     logger: { log: () => undefined },
     onFailed: (error) => failures.push(error),
   });
@@ -98,7 +95,7 @@ function retentionOf(
     retention.maybeRun();
     await new Promise((resolve) => setImmediate(resolve));
   };
-  return { retention, clock, run, compacted, failures, checkpoints: () => checkpoints };
+  return { retention, run, compacted, failures, checkpoints: () => checkpoints };
 }
 
 t.test("LogRetention drops down to half, so that it has rest for a while", async (t) => {
@@ -156,7 +153,6 @@ t.test("LogRetention keeps the log behind a snapshot that is being sent, but not
   const held = retentionOf(new SomeLog(1, 150), state);
   await held.run();
   t.strictSame(held.compacted, [10], "what the snapshot holds may go");
-  t.equal(held.checkpoints(), 0);
   const long = retentionOf(new SomeLog(11, 300), state);
   await long.run();
   t.equal(state.snapshot, null, "the snapshot was ended");
@@ -167,75 +163,38 @@ t.test("LogRetention keeps what a follower still comes up by, but not without en
   const following = retentionOf(new SomeLog(1, 150), { durable: 150, snapshot: null, needed: 40 });
   await following.run();
   t.strictSame(following.compacted, [40]);
-  const far = retentionOf(new SomeLog(1, 201), { durable: 201, snapshot: null, needed: 40 });
+  const near = retentionOf(new SomeLog(1, 240), { durable: 240, snapshot: null, needed: 40 });
+  await near.run();
+  t.strictSame(near.compacted, [40], "the log is full, but the needed entries fit in it");
+  const far = retentionOf(new SomeLog(1, 241), { durable: 241, snapshot: null, needed: 40 });
   await far.run();
-  t.strictSame(far.compacted, [176]);
+  t.strictSame(far.compacted, [216]);
 });
 
-/** A log of which 200 entries are the bound, and a snapshot before it that is being sent. */
-function sending(first: { readonly entries: number; readonly fraction: number | null }) {
-  const log = new SomeLog(1, first.entries);
-  const snapshot: LogPosition | null = { index: 0, term: 2 };
-  const state = { durable: 0, snapshot, sentFraction: first.fraction };
-  const parts = retentionOf(log, state);
-  parts.retention.maybeRun();
-  const isOutrunAt = (entries: number, fraction: number | null): boolean => {
-    Object.assign(log, { lastIndex: entries });
-    Object.assign(state, { sentFraction: fraction });
-    return parts.retention.isOutrun;
-  };
-  return { ...parts, log, state, isOutrunAt };
-}
+t.test(
+  "LogRetention keeps a full log for a receiver that writes wait for, and cuts it as that catches up",
+  async (t) => {
+    const state = { durable: 201, snapshot: { index: 0, term: 2 }, waitsForReceiver: true };
+    const { retention, run, compacted, checkpoints } = retentionOf(new SomeLog(1, 201), state);
+    await run();
+    t.ok(retention.isFull);
+    t.equal(checkpoints(), 0);
+    state.snapshot = { index: 30, term: 2 };
+    await run();
+    t.strictSame(compacted, [30]);
+  },
+);
 
-t.test("LogRetention is outrun where the log would reach its bound before a snapshot is sent", async (t) => {
-  const { isOutrunAt } = sending({ entries: 10, fraction: 0 });
-  t.notOk(isOutrunAt(100, 0));
-  t.ok(isOutrunAt(101, 0), "half of the bound");
-  t.notOk(isOutrunAt(140, 0.5));
-  t.ok(isOutrunAt(141, 0.5));
-  t.notOk(isOutrunAt(180, 1));
-  t.ok(isOutrunAt(181, 1), "something is left for the installation");
-  t.notOk(isOutrunAt(199, null), "nobody takes it any more");
-});
-
-t.test("LogRetention counts from where the log stands when a snapshot is begun", async (t) => {
-  const { isOutrunAt } = sending({ entries: 150, fraction: 0 });
-  t.notOk(isOutrunAt(150, 0));
-  t.ok(isOutrunAt(151, 0));
-  t.notOk(isOutrunAt(170, 0.5));
-  t.ok(isOutrunAt(171, 0.5));
-  // Another one begins to read it.
-  t.notOk(isOutrunAt(172, 0));
-  t.ok(isOutrunAt(173, 0));
-  t.notOk(isOutrunAt(183, 0.5));
-  t.ok(isOutrunAt(184, 0.5));
-});
-
-t.test("LogRetention ends a snapshot that holds the log above its bound, though nothing grows", async (t) => {
-  const { run, log, state, compacted } = sending({ entries: 198, fraction: 0.1 });
-  await run();
-  Object.assign(log, { lastIndex: 201 });
-  Object.assign(state, { durable: 201 });
-  await run();
-  t.equal(state.snapshot, null);
-  t.strictSame(compacted, [176]);
-});
-
-t.test("LogRetention lets writes go on however slowly a snapshot is sent, and ends it then", async (t) => {
-  const { retention, clock, run, log, state } = sending({ entries: 10, fraction: 0 });
-  const hourMs = 3_600_000;
-  let [wroteMs, standMs] = [0, 0];
-  for (; state.snapshot !== null && clock.nowMs() < hourMs; clock.advance(100)) {
-    state.sentFraction = clock.nowMs() / hourMs;
-    // As many as it lets pass.
-    for (; !retention.isOutrun && state.snapshot !== null && log.lastIndex <= 201; wroteMs = clock.nowMs())
-      log.lastIndex += 1;
-    standMs = Math.max(standMs, clock.nowMs() - wroteMs);
-    if (clock.nowMs() % 1_000 === 0) await run();
+t.test("LogRetention cuts a full log once its receiver stalls or leaves, though nothing grows", async (t) => {
+  for (const change of [{ waitsForReceiver: false }, { snapshot: null }]) {
+    const state = { durable: 201, snapshot: { index: 0, term: 2 }, waitsForReceiver: true };
+    const { run, compacted } = retentionOf(new SomeLog(1, 201), state);
+    await run();
+    Object.assign(state, change);
+    await run();
+    t.equal(state.snapshot, null);
+    t.strictSame(compacted, [176]);
   }
-  t.ok(standMs < 10_000, `no write for ${standMs} ms`);
-  t.equal(state.snapshot, null, "it would have taken an hour");
-  t.ok(clock.nowMs() > 400_000, `but it had some minutes: ${clock.nowMs()} ms`);
 });
 
 t.test("nextRecord() remembers who left, and forgets nobody's id too soon", async (t) => {

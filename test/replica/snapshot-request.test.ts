@@ -1,6 +1,7 @@
 import { t } from "tap";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import {
+  chooseSource,
   isNeeded,
   minIndexOf,
   type RequestingMember,
@@ -66,4 +67,14 @@ t.test("a node is not asked for what it has lost itself", async (t) => {
   const id = memberIdOf(C, "00000002");
   const configuration = { ...MEMBER.configuration, learners: [id] };
   t.strictSame(sourcesOf({ reason: "empty" }, { ...MEMBER, id, configuration }), [B, A]);
+});
+
+t.test("chooseSource() returns to the leader after each other source", async (t) => {
+  const attempts = [0, 1, 2, 3, 4, 5];
+  t.strictSame(
+    attempts.map((failures) => chooseSource([A, B, C], failures)),
+    [A, B, A, C, A, B],
+  );
+  t.equal(chooseSource([A], 1), A);
+  t.equal(chooseSource([], 1), undefined);
 });

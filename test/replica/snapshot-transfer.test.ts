@@ -1,678 +1,182 @@
-import { type Test, t } from "tap";
-import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { memberIdOf } from "../../agent/replica/member-id.ts";
-import { SnapshotFetcher } from "../../agent/replica/snapshot/snapshot-fetcher.ts";
-import { SnapshotServer } from "../../agent/replica/snapshot/snapshot-server.ts";
+import { text } from "../../agent/platform/codec.ts";
+import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import {
   OPEN_REQUEST,
+  OPEN_RESPONSE,
   PIECE_BYTES_MAX,
   PIECE_REQUEST,
+  SNAPSHOT_CLOSE,
   SNAPSHOT_OPEN,
+  SNAPSHOT_READ,
 } from "../../agent/replica/snapshot/snapshot-wire.ts";
-import {
-  isNeeded,
-  type RequestingMember,
-  type SnapshotRequest,
-} from "../../agent/replica/snapshot-request.ts";
-import { snapshotFailed } from "../../agent/store/data/snapshot.ts";
-import { ManualClock } from "../platform/manual-clock.ts";
-import { systemError } from "../platform/memory-directory.ts";
-import { RAW } from "../platform/raw-cbor.ts";
-import { chanceFrom } from "../raft/chance.ts";
-import { MemoryNetwork } from "./memory-network.ts";
-import { MemorySnapshots } from "./memory-snapshots.ts";
+import { MemberSet, RETAIN_BYTES, testMembers } from "./member-set.ts";
 
-/** Nodes: two that have a snapshot, one that needs one, and one more. */
-const [A, B, Z, Y] = ["a", "b", "f", "e"].map((letter) => letter.repeat(32)) as [
-  string,
-  string,
-  string,
-  string,
-];
-const APP_BYTES = 20 * PIECE_BYTES_MAX + 77;
+/** Snapshot transfers between real replicas, with faults that the simulator meets only by chance. "a" leads at the start. */
 
-function content(bytes: number, seed: number): Uint8Array {
-  return Uint8Array.from({ length: bytes }, (_, nth) => (nth * 31 + seed * 7 + (nth >> 8)) & 255);
+const BOUND_BYTES = 4 * RETAIN_BYTES;
+/** Each row is smaller than the retained log. Together they make a snapshot of about 40 chunks. */
+const [ROWS, ROW_BYTES] = [100, 20_000];
+
+/** Sends a request to "a" from a node that runs no replica. */
+function request(members: MemberSet, from: string, method: string, body: Uint8Array): Promise<Uint8Array> {
+  const options = { timeoutMs: 10_000, signal: new AbortController().signal };
+  return members.network.transportOf(from.repeat(32)).request("a".repeat(32), method, body, options);
 }
 
-const FILES = [0, 1, 2, 3].map((seed) => ({
-  "app.db": content(APP_BYTES, seed),
-  "state.db": content(100, seed + 1),
-}));
-
-/** Nobody changes them: who receives them makes files of his own. */
-function filesOf(seed: number): MemorySnapshots["files"] {
-  const files = FILES[seed];
-  if (files === undefined) throw new Error(`no files for ${seed}`);
-  return { ...files };
+async function open(members: MemberSet, from: string, minIndex = 0, clusterId = "one"): Promise<string> {
+  const body = OPEN_REQUEST.encode({ clusterId, minIndex });
+  return OPEN_RESPONSE.decode(await request(members, from, SNAPSHOT_OPEN, body)).id;
 }
 
-/** Members on `A` and `B` that have a snapshot, and one on `Z` that needs one. Time passes only in `run`. */
-class Scene {
-  readonly clock = new ManualClock();
-  readonly network = new MemoryNetwork(this.clock);
-  readonly stores = new Map([
-    [A, new MemorySnapshots(50, filesOf(1))],
-    [B, new MemorySnapshots(60, filesOf(2))],
-  ]);
-  readonly servers = new Map<string, SnapshotServer>();
-  readonly receiver = new MemorySnapshots(3, { "app.db": new Uint8Array(0), "state.db": new Uint8Array(0) });
-  readonly fetcher: SnapshotFetcher;
-  readonly failures: unknown[] = [];
-  /** Whom it may ask: the leader first. */
-  sources: readonly string[] = [A];
-  minIndex = 0;
-  isNeeded = true;
-  /** What was wanted last came whole, and was installed unless it was not needed any more. */
-  isSettled = false;
-  /** What there is on the disk for a snapshot, and how often that was asked. */
-  roomBytes = Number.POSITIVE_INFINITY;
-  looks = 0;
-  onOpened = (): void => undefined;
-  /** Nodes whose copies are not to be given away. */
-  readonly outOfUse = new Set<string>();
-
-  constructor() {
-    const { clock, network } = this;
-    const random = { float: chanceFrom(1).float, bytes: (length: number) => new Uint8Array(length).fill(7) };
-    const common = { clusterId: "one", clock, random, logger: { log: () => undefined } };
-    for (const [node, store] of this.stores) {
-      const transport = network.transportOf(node);
-      const server = new SnapshotServer({
-        ...common,
-        store,
-        transport,
-        baseIndex: () => 0,
-        assertServing: () => {
-          if (this.outOfUse.has(node)) throw new TrivetError("not-serving", "its copy is out of use");
-        },
-      });
-      this.servers.set(node, server);
-    }
-    this.fetcher = new SnapshotFetcher({
-      ...common,
-      store: this.receiver,
-      transport: network.transportOf(Z),
-      room: {
-        lackFor: async (bytes) => {
-          this.looks += 1;
-          return Math.max(0, bytes - this.roomBytes);
-        },
-      },
-      member: () => this.#member(),
-      silenceMs: () => 2_000,
-      onRefused: async () => undefined,
-      ...{ onOpened: async () => this.onOpened(), onIdle: () => undefined },
-      install: async (receiver, _manifest, want) => {
-        await (isNeeded(want, this.#member()) ? receiver.install() : receiver.discard());
-        this.isSettled = true;
-      },
-      onFailed: (error) => this.failures.push(error),
-    });
-  }
-
-  #member(): RequestingMember {
-    const [leader = null, ...others] = this.sources.map((node) => memberIdOf(node, "00000001"));
-    return {
-      ...{ id: memberIdOf(Z, "00000001"), leader },
-      configuration: { voters: others, outgoing: [], learners: [] },
-      ...{ baseIndex: this.minIndex, commitIndex: 3, appliedIndex: 3 },
-      ...{ fault: this.isNeeded ? "empty" : null, hasDamage: false },
-    };
-  }
-
-  want(want: SnapshotRequest = { reason: "empty" }): void {
-    this.isSettled = false;
-    this.fetcher.want(want);
-  }
-
-  pieces(): number {
-    return this.network.delivered.get("snapshot/read") ?? 0;
-  }
-
-  async run(isDone: () => boolean, msMax = 120_000): Promise<void> {
-    for (let passed = 0; passed < msMax && !isDone(); passed++) {
-      this.clock.advance(1);
-      for (let turn = 0; turn < 8; turn++) await Promise.resolve();
-    }
-  }
-
-  /** A long time in which little happens. */
-  async pass(ms: number): Promise<void> {
-    for (let passed = 0; passed < ms; passed += 50) {
-      this.clock.advance(50);
-      for (let turn = 0; turn < 8; turn++) await Promise.resolve();
-    }
-  }
-
-  async stop(): Promise<void> {
-    this.fetcher.stop();
-    for (const server of this.servers.values()) await server.stop();
-  }
-}
-
-function testScene(name: string, play: (t: Test, scene: Scene) => Promise<void>): void {
-  t.test(name, async (t) => {
-    const scene = new Scene();
-    await play(t, scene);
-    t.strictSame(scene.failures, []);
-    await scene.stop();
-  });
-}
-
-testScene("a snapshot arrives whole, and its source closes it at once", async (t, scene) => {
-  scene.want();
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 50);
-  t.strictSame(scene.receiver.files, scene.stores.get(A)?.files);
-  t.equal(scene.pieces(), 22, "every piece was asked for once");
-  await scene.run(() => false, 5);
-  t.equal(scene.stores.get(A)?.closed, 1);
-  await scene.pass(3_100);
-  t.equal(scene.servers.get(A)?.heldPosition, null, "the log need not be kept for it any more");
-});
-
-testScene("a snapshot has a few readers at once, whether it is open already or not", async (t, scene) => {
-  const open = async (nodes: readonly string[]): Promise<readonly string[]> => {
-    const { signal } = new AbortController();
-    const ended = nodes.map((node) =>
-      scene.network
-        .transportOf(node)
-        .request(A, SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId: "one", minIndex: 0 }), {
-          timeoutMs: 100,
-          signal,
-        })
-        .then(
-          () => "opened",
-          (error: TrivetError) => error.code,
-        ),
-    );
-    await scene.run(() => false, 10);
-    return Promise.all(ended);
-  };
-  const nodes = ["1", "2", "3", "4", "5"].map((digit) => digit.repeat(32));
-  t.strictSame(await open(nodes), ["opened", "opened", "opened", "opened", "busy"], "they wait together");
-  t.equal(scene.stores.get(A)?.opened, 1);
-  t.strictSame(await open(nodes.slice(3)), ["opened", "busy"], "who reads it may ask again");
-});
-
-testScene("a snapshot that the log has overtaken is fetched no further", async (t, scene) => {
-  scene.want();
-  await scene.run(() => (scene.fetcher.progress?.receivedBytes ?? 0) > 0);
-  scene.fetcher.reconsider();
-  const before = scene.pieces();
-  await scene.run(() => scene.pieces() > before);
-  t.ok(scene.fetcher.progress, "it goes on while it is needed");
-  scene.isNeeded = false;
-  scene.fetcher.reconsider();
-  await scene.run(() => scene.receiver.discarded === 1);
-  t.equal(scene.fetcher.progress, null);
-  t.ok(scene.pieces() < 22, `${scene.pieces()} pieces were asked for`);
-  t.equal(scene.receiver.index, 3, "nothing was installed");
-  await scene.run(() => false, 5);
-  t.equal(scene.stores.get(A)?.closed, 1, "its source was told");
-  scene.isNeeded = true;
-  scene.want();
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 50, "the next one is fetched whole");
-});
-
-for (const method of ["snapshot/open", "snapshot/read"]) {
-  testScene(`a source whose store has failed at ${method} ends nobody but itself`, async (t, scene) => {
-    const store = scene.stores.get(A);
-    if (store === undefined) throw new Error("A has a store");
-    const fail = () => Promise.reject(new TrivetError("store-failed", "its disk"));
-    const snapshot = await store.openSnapshot();
-    store.openSnapshot = method === "snapshot/open" ? fail : async () => ({ ...snapshot, read: fail });
-    scene.sources = [A, B];
-    scene.want();
-    await scene.run(() => scene.isSettled);
-    t.equal(scene.receiver.index, 60, "the other one's was fetched");
-  });
-}
-
-testScene("a source that is put out of use while it opens a snapshot gives none of it", async (t, scene) => {
-  const store = scene.stores.get(A);
-  if (store === undefined) throw new Error("A has a store");
-  const open = store.openSnapshot.bind(store);
-  store.openSnapshot = async () => {
-    const snapshot = await open();
-    scene.outOfUse.add(A);
-    return snapshot;
-  };
-  scene.sources = [A, B];
-  scene.want();
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 60, "the other one's was fetched");
-  t.strictSame([store.opened, store.closed], [1, 1]);
-  t.equal(scene.servers.get(A)?.heldPosition, null);
-});
-
-testScene("no more pieces are on their way than the window has", async (t, scene) => {
-  scene.want();
-  await scene.run(() => scene.fetcher.progress !== null);
-  scene.network.cut(A, Z);
-  await scene.run(() => false, 100);
-  t.ok(scene.pieces() <= 4, `${scene.pieces()} pieces were asked for without an answer`);
-});
-
-testScene("a piece that was damaged on its way is asked for again", async (t, scene) => {
-  let damaged = 0;
-  scene.network.alterAnswer = (method, body) => {
-    if (method !== "snapshot/read" || damaged === 3) return body;
-    damaged += 1;
-    const [checksum, bytes] = RAW.decode(body) as [number, Uint8Array];
-    return RAW.encode([checksum, Uint8Array.from(bytes, (byte, nth) => (nth === 9 ? byte ^ 1 : byte))]);
-  };
-  scene.want();
-  await scene.run(() => scene.isSettled);
-  t.equal(damaged, 3);
-  t.equal(scene.pieces(), 25);
-  t.strictSame(scene.receiver.files, scene.stores.get(A)?.files);
-});
-
-testScene("a link that is lost for long: the download goes on where it ended", async (t, scene) => {
-  scene.want();
-  await scene.run(() => (scene.fetcher.progress?.receivedBytes ?? 0) > APP_BYTES / 2);
-  const before = scene.pieces();
-  scene.network.cut(A, Z);
-  await scene.pass(12_000);
-  scene.network.heal();
-  await scene.run(() => scene.isSettled);
-  t.strictSame(scene.receiver.files, scene.stores.get(A)?.files);
-  t.equal(scene.stores.get(A)?.opened, 1, "the source kept it open");
-  t.equal(scene.receiver.discarded, 0, "nothing was thrown away");
-  t.ok(scene.pieces() - before < 40, `${scene.pieces() - before} pieces after the cut, retries included`);
-});
-
-testScene("another leader in the middle: the old source goes on as long as it answers", async (t, scene) => {
-  scene.want();
-  await scene.run(() => (scene.fetcher.progress?.receivedBytes ?? 0) > 0);
-  scene.sources = [B, A];
-  scene.want();
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 50);
-  t.equal(scene.stores.get(B)?.opened, 0);
-});
-
-testScene("the source dies in the middle: the new leader's snapshot is fetched instead", async (t, scene) => {
-  scene.want();
-  await scene.run(() => (scene.fetcher.progress?.receivedBytes ?? 0) > APP_BYTES / 2);
-  scene.network.cut(A, Z);
-  scene.network.cut(Z, A);
-  scene.sources = [B, A];
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 60);
-  t.strictSame(scene.receiver.files, scene.stores.get(B)?.files);
-  t.equal(scene.receiver.discarded, 1);
-  await scene.pass(70_000);
-  t.equal(scene.servers.get(A)?.heldPosition, null, "the old source closes what nobody reads");
-});
-
-for (const { what, isCut } of [
-  {
-    what: "while it sends",
-    isCut: ({ fetcher }: Scene) => (fetcher.progress?.receivedBytes ?? 0) > APP_BYTES / 2,
-  },
-  { what: "before it has opened anything", isCut: () => true },
-])
-  testScene(`a source falls silent ${what}: a new leader's snapshot is fetched at once`, async (t, scene) => {
-    scene.want();
-    await scene.run(() => isCut(scene));
-    scene.network.cut(A, Z);
-    scene.network.cut(Z, A);
-    await scene.pass(1_000);
-    scene.sources = [B, A];
-    // As with each of its heartbeats.
-    scene.fetcher.reconsider();
-    const startMs = scene.clock.nowMs();
-    await scene.run(() => scene.isSettled);
-    t.equal(scene.receiver.index, 60);
-    t.ok(scene.clock.nowMs() - startMs < 1_000, `after ${scene.clock.nowMs() - startMs} ms`);
-  });
-
-for (const { what, discarded, isDue } of [
-  {
-    what: "on its way",
-    discarded: 1,
-    isDue: ({ fetcher }: Scene) => (fetcher.progress?.receivedBytes ?? 0) > APP_BYTES / 2,
-  },
-  { what: "being opened", discarded: 0, isDue: () => true },
-])
-  testScene(
-    `a snapshot ${what} does not replace a copy that was found to differ meanwhile`,
-    async (t, scene) => {
-      scene.want({ reason: "behind", leader: memberIdOf(A, "00000001"), commitIndex: 3 });
-      await scene.run(() => isDue(scene));
-      // Only the leader's will do for that.
-      scene.sources = [B];
-      scene.want({ reason: "diverged", judge: null });
-      await scene.run(() => scene.isSettled);
-      t.equal(scene.receiver.index, 60, "the leader's copy is installed");
-      t.equal(scene.receiver.discarded, discarded);
-    },
+function readByte(members: MemberSet, from: string, id: string, offset = 0): Promise<Uint8Array> {
+  return request(
+    members,
+    from,
+    SNAPSHOT_READ,
+    PIECE_REQUEST.encode({ id, name: "app.db", offset, length: 1 }),
   );
-
-testScene("sources that are silent hold up a snapshot for some seconds only", async (t, scene) => {
-  const [leader, voter] = [A, Y];
-  for (const node of [leader, voter]) scene.network.cut(Z, node);
-  scene.sources = [leader, voter, B];
-  scene.want();
-  await scene.run(() => scene.isSettled, 15_000);
-  t.equal(scene.receiver.index, 60, "the last one's was fetched");
-});
-
-testScene("the leader is asked again before all the others, which may be silent", async (t, scene) => {
-  const others = ["1", "2", "3", "4"].map((digit) => digit.repeat(32));
-  const cut = (nodes: readonly string[]): void => {
-    for (const node of nodes) scene.network.cut(Z, node);
-  };
-  cut([A, ...others]);
-  scene.sources = [A, ...others];
-  scene.want();
-  await scene.pass(4_000);
-  scene.network.heal();
-  cut(others);
-  await scene.run(() => scene.isSettled, 6_000);
-  t.equal(scene.receiver.index, 50);
-});
-
-testScene("a source that takes its time to open is not left while nobody else leads", async (t, scene) => {
-  scene.sources = [B, A];
-  scene.network.cut(B, Z);
-  const store = scene.stores.get(A);
-  if (store === undefined) throw new Error("a store");
-  const open = store.openSnapshot.bind(store);
-  // Tried second, it needs four seconds: as for the checksums of a large database.
-  store.openSnapshot = (...args) =>
-    new Promise((resolve, reject) => scene.clock.setTimer(4_000, () => open(...args).then(resolve, reject)));
-  scene.want();
-  for (let passed = 0; passed < 10_500; passed += 150) {
-    scene.fetcher.reconsider();
-    await scene.pass(150);
-  }
-  t.equal(scene.receiver.index, 50);
-});
-
-/** The opening takes so long, and gets on every second; with `stopsMs`, until then. */
-function openSlowly({ clock, stores }: Scene, node: string, ms: number, stopsMs = ms): void {
-  const store = stores.get(node);
-  if (store === undefined) throw new Error("a store");
-  const open = store.openSnapshot.bind(store);
-  store.openSnapshot = (onProgress) =>
-    new Promise((resolve, reject) => {
-      for (let atMs = 1_000; atMs < stopsMs; atMs += 1_000) clock.setTimer(atMs, () => onProgress?.());
-      clock.setTimer(ms, () => open().then(resolve, reject));
-    });
 }
 
-testScene("a source that is at work on the checksums of a large database is waited for", async (t, scene) => {
-  openSlowly(scene, A, 120_000);
-  scene.sources = [A, B];
-  scene.want();
-  await scene.pass(60_000);
-  // Another one leads meanwhile: that the source works shows that it is not cut off.
-  scene.sources = [B, A];
-  for (let passed = 0; passed < 70_000; passed += 150) {
-    scene.fetcher.reconsider();
-    await scene.pass(150);
-  }
-  t.equal(scene.receiver.index, 50);
-  t.equal(scene.network.delivered.get(SNAPSHOT_OPEN), 1, "it was asked once");
-});
+/** Writes `ROWS` rows that "c" misses, and resolves when "c" is in the middle of a slow download. */
+async function startDownload(members: MemberSet): Promise<void> {
+  members.cutOff("c");
+  await members.write("a", 1, ROWS, ROW_BYTES);
+  members.network.answerMs = (method) => (method === SNAPSHOT_READ ? 60 : 1);
+  members.network.heal();
+  const { replica } = members.get("c");
+  await members.until(
+    "c has some chunks",
+    () => (replica.status().snapshot?.receivedBytes ?? 0) > 4 * PIECE_BYTES_MAX,
+  );
+}
 
-testScene("a source that gets no further with a snapshot is left for another one", async (t, scene) => {
-  openSlowly(scene, A, 600_000, 20_000);
-  scene.sources = [A, B];
-  scene.want();
-  await scene.pass(48_000);
-  t.equal(scene.receiver.index, 3);
-  await scene.pass(10_000);
-  t.equal(scene.receiver.index, 60);
-});
-
-testScene("a source that ends its snapshot: another one is opened, from the beginning", async (t, scene) => {
-  const store = scene.stores.get(A);
-  if (store === undefined) throw new Error("a store");
-  scene.want();
-  await scene.run(() => (scene.fetcher.progress?.receivedBytes ?? 0) > APP_BYTES / 2);
-  store.isGone = true;
-  await scene.run(() => scene.receiver.discarded > 0);
-  store.isGone = false;
-  store.index = 70;
-  store.files = filesOf(3);
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 70);
-  t.strictSame(scene.receiver.files, filesOf(3));
-});
-
-testScene("a snapshot that is too old, and one of another cluster, are refused", async (t, scene) => {
-  const signal = new AbortController().signal;
-  const ask = (clusterId: string, minIndex: number): Promise<string> =>
-    scene.network
-      .transportOf(Z)
-      .request(A, SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId, minIndex }), { timeoutMs: 50, signal })
-      .then(
-        () => "opened",
-        (error: { readonly code: string }) => error.code,
-      );
-  const answers = Promise.all([ask("two", 0), ask("one", 51), ask("one", 50)]);
-  await scene.run(() => false, 20);
-  t.strictSame(await answers, ["other-cluster", "snapshot-too-old", "opened"]);
-});
-
-testScene("who is too far behind for one source goes to the next", async (t, scene) => {
-  scene.sources = [A, B];
-  scene.minIndex = 55;
-  scene.want();
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 60);
-});
-
-testScene("two receivers share one snapshot; it is closed after the last", async (t, scene) => {
-  const transport = scene.network.transportOf(Y);
-  const { signal } = new AbortController();
-  const open = transport.request(A, SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId: "one", minIndex: 0 }), {
-    timeoutMs: 50,
-    signal,
+function untilInstalled(members: MemberSet, letter: string): Promise<true> {
+  return members.until(`${letter} has a snapshot`, () => {
+    const { appliedIndex, copyFault } = members.get(letter).replica.status();
+    return appliedIndex > ROWS && copyFault === null;
   });
-  scene.want();
-  await scene.run(() => scene.isSettled);
-  await open;
-  t.equal(scene.stores.get(A)?.opened, 1);
-  t.equal(scene.servers.get(A)?.heldPosition?.index, 50, "y has not said that it is done");
-  await scene.pass(31_000);
-  t.equal(scene.servers.get(A)?.heldPosition, null, "and was forgotten");
+}
+
+testMembers("a source serves one receiver at a time, and refuses unusable requests", async (t, members) => {
+  await t.rejects(open(members, "e", 0, "two"), { code: "other-cluster" });
+  await t.rejects(open(members, "e", 1_000), { code: "snapshot-too-old" });
+  const id = await open(members, "e");
+  t.equal(await open(members, "e"), id, "a repeated request gets the same snapshot");
+  await t.rejects(open(members, "f"), { code: "busy" });
+  await t.rejects(readByte(members, "f", id), { code: "snapshot-gone" });
+  await request(members, "e", SNAPSHOT_CLOSE, text.encode(id));
+  t.not(await open(members, "f"), id, "the next receiver is served at once");
 });
 
-testScene("a reader that has gone holds up nobody who needs a newer snapshot", async (t, scene) => {
-  const transport = scene.network.transportOf(Y);
-  const { signal } = new AbortController();
-  const open = transport.request(A, SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId: "one", minIndex: 0 }), {
-    timeoutMs: 50,
-    signal,
+testMembers("several waiting members all catch up while clients write at full speed", async (t, members) => {
+  await members.write("a", 1, ROWS, ROW_BYTES);
+  members.network.answerMs = (method) => (method === SNAPSHOT_READ ? 100 : 1);
+  const letters = ["d", "e", "f"];
+  for (const letter of letters) await members.start(letter);
+  const { replica: leader } = members.get("a");
+  const learners = letters.map(MemberSet.memberId);
+  await leader.members.change({ voters: ["a", "b", "c"].map(MemberSet.memberId), learners }, 10_000);
+  let [written, logBytesMax, isDone] = [ROWS, 0, false];
+  leader.onApplied(() => {
+    logBytesMax = Math.max(logBytesMax, leader.status().logBytes);
   });
-  await scene.run(() => false, 100);
-  await open;
-  const store = scene.stores.get(A);
-  if (store === undefined) throw new Error("a has a store");
-  store.index = 70;
-  scene.minIndex = 65;
-  const startMs = scene.clock.nowMs();
-  scene.want();
-  await scene.run(() => false, 4_000);
-  t.equal(scene.fetcher.progress, null, "y may be reading");
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 70);
-  const tookMs = scene.clock.nowMs() - startMs;
-  t.ok(tookMs < 10_000, `${tookMs} ms`);
+  const writing = (async () => {
+    for (; !isDone; written += 8) {
+      await members.write("a", written + 1, 8, 8_000);
+    }
+  })();
+  const following = (): number =>
+    (leader.status().peers ?? []).filter(({ member, match }) => learners.includes(member) && match > ROWS)
+      .length;
+  for (const count of [1, 2, 3]) await members.until(`${count} follow the log`, () => following() >= count);
+  isDone = true;
+  await writing;
+  t.ok(logBytesMax > BOUND_BYTES, "writes had to wait");
+  t.ok(logBytesMax < BOUND_BYTES + 8 * 9_000, `the log reached ${logBytesMax} bytes`);
+  for (const letter of letters) t.equal((await members.ids(letter, "linearizable")).length, written);
 });
 
-testScene("a snapshot that is not needed any more is discarded, not installed", async (t, scene) => {
-  scene.want();
-  await scene.run(() => (scene.fetcher.progress?.receivedBytes ?? 0) > 0);
-  scene.isNeeded = false;
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 3);
-  t.equal(scene.receiver.discarded, 1);
-});
-
-testScene("a want that comes while the download of another one is discarded is met", async (t, scene) => {
-  const { receiver } = scene;
-  const receive = receiver.receiveSnapshot.bind(receiver);
-  receiver.receiveSnapshot = async (manifest) => {
-    const first = await receive(manifest);
-    receiver.receiveSnapshot = receive;
-    const discard = async (): Promise<void> => {
-      scene.isNeeded = true;
-      scene.want();
-      await first.discard();
-    };
-    return { ...first, discard };
-  };
-  scene.want();
-  await scene.run(() => (scene.fetcher.progress?.receivedBytes ?? 0) > 0);
-  scene.isNeeded = false;
-  scene.network.cut(A, Z);
-  await scene.run(() => scene.receiver.discarded === 1);
-  scene.network.heal();
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 50);
-});
-
-testScene("a node that did not open it reads nothing", async (t, scene) => {
-  scene.want();
-  await scene.run(() => (scene.fetcher.progress?.receivedBytes ?? 0) > 0);
-  const { signal } = new AbortController();
-  const id = "07".repeat(8);
-  const read = scene.network
-    .transportOf(Y)
-    .request(A, "snapshot/read", PIECE_REQUEST.encode({ id, name: "app.db", offset: 0, length: 10 }), {
-      timeoutMs: 50,
-      signal,
-    });
-  const refused = t.rejects(read, { code: "snapshot-gone" });
-  await scene.run(() => false, 5);
-  await refused;
-});
-
-testScene(
-  "a snapshot on its way is let go of when the disk becomes full, and begins anew once there is room",
-  async (t, scene) => {
-    scene.want();
-    await scene.run(() => (scene.fetcher.progress?.receivedBytes ?? 0) > APP_BYTES / 2);
-    scene.fetcher.pause();
-    await scene.run(() => scene.receiver.discarded === 1, 100);
-    t.equal(scene.receiver.discarded, 1, "that makes room");
-    t.equal(scene.fetcher.progress, null);
-    await scene.run(() => scene.stores.get(A)?.closed === 1, 100);
-    t.equal(scene.stores.get(A)?.closed, 1, "its source knows");
-    const pieces = scene.pieces();
-    await scene.pass(20_000);
-    t.equal(scene.pieces(), pieces, "nothing more was asked for");
-    scene.fetcher.resume();
-    await scene.run(() => scene.isSettled);
-    t.strictSame(scene.receiver.files, scene.stores.get(A)?.files);
+testMembers(
+  "a receiver that makes no progress holds up writes for a few seconds only",
+  async (t, members) => {
+    const id = await open(members, "e");
+    const { replica: leader } = members.get("a");
+    let row = 1;
+    for (; leader.status().logBytes <= BOUND_BYTES; row++) {
+      await members.write("a", row, 1, ROW_BYTES);
+      await readByte(members, "e", id, row);
+    }
+    const { lastIndex } = leader.status();
+    t.not(await members.tryWrite("a", row, 10, 100), "done");
+    t.equal(leader.status().lastIndex, lastIndex, "the write waited outside the log");
+    // The receiver stays alive, but asks for the same chunk again and again.
+    const reading = (async () => {
+      for (;;) await readByte(members, "e", id);
+    })().catch((error: unknown) => isTrivetError(error, "snapshot-gone"));
+    t.equal(await members.tryWrite("a", row, 10, 15_000), "done");
+    t.ok(await reading, "the transfer was ended");
   },
 );
 
-testScene(
-  "a snapshot whose link was lost is let go of, too, when the disk becomes full",
-  async (t, scene) => {
-    scene.want();
-    await scene.run(() => (scene.fetcher.progress?.receivedBytes ?? 0) > APP_BYTES / 2);
-    scene.network.cut(A, Z);
-    await scene.pass(5_000);
-    t.equal(scene.receiver.discarded, 0);
-    scene.fetcher.pause();
-    await scene.pass(4_000);
-    t.equal(scene.receiver.discarded, 1);
-  },
-);
-
-testScene("on a full disk no snapshot is opened", async (t, scene) => {
-  scene.fetcher.pause();
-  scene.want();
-  await scene.pass(5_000);
-  t.equal(scene.stores.get(A)?.opened, 0);
-  scene.fetcher.resume();
-  await scene.run(() => scene.isSettled);
-  t.equal(scene.receiver.index, 50);
+testMembers("a dead receiver holds up the next one for a few seconds only", async (t, members) => {
+  await members.write("a", 1, ROWS, 100);
+  const id = await open(members, "e");
+  // A diverged member accepts only the leader as its source.
+  members.get("c").replica.snapshots.quarantine("diverged");
+  await untilInstalled(members, "c");
+  await t.rejects(readByte(members, "e", id), { code: "snapshot-gone" });
 });
 
-testScene("a snapshot larger than the room is not fetched before there is more", async (t, scene) => {
-  scene.roomBytes = APP_BYTES;
-  scene.want();
-  await scene.pass(60_000);
-  t.equal(scene.pieces(), 0);
-  t.equal(scene.fetcher.lackBytes, 100, "it tells how much more it needs");
-  t.equal(scene.stores.get(A)?.opened, 1, "its source is asked once");
-  t.equal(scene.stores.get(A)?.closed, 1, "and need not keep it open");
-  t.ok(scene.looks > 10, "it looks again and again");
-  scene.roomBytes += 100;
-  await scene.run(() => scene.isSettled, 5_000);
-  t.equal(scene.receiver.index, 50);
-  await scene.run(() => false, 5);
-  t.equal(scene.fetcher.lackBytes, 0);
+testMembers(
+  "a download survives corrupt chunks and a lost link without starting again",
+  async (t, members) => {
+    await startDownload(members);
+    const { network } = members;
+    network.delivered.clear();
+    let corrupted = 0;
+    network.alterAnswer = (method, body) =>
+      method === SNAPSHOT_READ && corrupted++ < 3
+        ? body.map((byte, at) => (at === 100 ? byte ^ 1 : byte))
+        : body;
+    await members.until("chunks were corrupted", () => corrupted >= 3);
+    network.cut("a".repeat(32), "c".repeat(32));
+    const reads = network.delivered.get(SNAPSHOT_READ) ?? 0;
+    await members.until("c has timed out", () => (network.delivered.get(SNAPSHOT_READ) ?? 0) > reads + 8);
+    network.heal();
+    await untilInstalled(members, "c");
+    t.equal(network.delivered.get(SNAPSHOT_OPEN), undefined);
+    t.equal((await members.ids("c", "linearizable")).length, ROWS);
+  },
+);
+
+testMembers("a receiver leaves a silent source for the new leader", async (t, members) => {
+  await startDownload(members);
+  members.cutOff("a");
+  // `until` gives up before the download would time out.
+  await untilInstalled(members, "c");
+  t.equal((await members.ids("c", "linearizable")).length, ROWS);
 });
 
-testScene(
-  "a disk that refuses a piece of a snapshot for lack of room has it back at once",
-  async (t, scene) => {
-    const { receiver } = scene;
-    const receive = receiver.receiveSnapshot.bind(receiver);
-    let isFull = true;
-    receiver.receiveSnapshot = async (manifest) => {
-      const received = await receive(manifest);
-      const write: typeof received.write = async (name, offset, bytes) => {
-        if (isFull && offset > APP_BYTES / 2)
-          throw snapshotFailed("written", systemError("ENOSPC", "write", name));
-        await received.write(name, offset, bytes);
-      };
-      return { ...received, write };
-    };
-    scene.want();
-    await scene.run(() => receiver.discarded === 1, 5_000);
-    t.equal(receiver.discarded, 1);
-    scene.roomBytes = 0;
-    await scene.run(() => false, 5_000);
-    t.ok(receiver.discarded < 5, "and is not filled over and over");
-    [isFull, scene.roomBytes] = [false, APP_BYTES + 100];
-    await scene.run(() => scene.isSettled);
-    t.equal(receiver.index, 50);
-  },
-);
+testMembers("a replica that diverges during a download gets a new snapshot", async (t, members) => {
+  await startDownload(members);
+  members.network.delivered.clear();
+  members.get("c").replica.snapshots.quarantine("diverged");
+  await untilInstalled(members, "c");
+  t.ok(members.network.delivered.has(SNAPSHOT_OPEN));
+});
 
-testScene(
-  "a source is told at once that a snapshot is of no use that could not be received",
-  async (t, scene) => {
-    const { receiver } = scene;
-    const receive = receiver.receiveSnapshot.bind(receiver);
-    receiver.receiveSnapshot = () => Promise.reject(new TrivetError("store-busy", "another one comes"));
-    scene.want();
-    await scene.run(() => scene.stores.get(A)?.closed === 1, 1_000);
-    t.equal(scene.stores.get(A)?.closed, 1);
-    receiver.receiveSnapshot = receive;
-    await scene.run(() => scene.isSettled);
-    t.equal(receiver.index, 50);
-  },
-);
-
-testScene(
-  "a source is told at once of a snapshot behind which a second one is not given",
-  async (t, scene) => {
-    const [store] = scene.stores.values();
-    if (store === undefined) throw new Error("a store");
-    scene.onOpened = () => {
-      // What was applied meanwhile is not in it.
-      scene.minIndex = 55;
-      scene.outOfUse.add(A);
-    };
-    scene.want();
-    await scene.run(() => store.closed === 1, 1_000);
-    t.equal(store.closed, 1);
-    scene.sources = [B];
-    await scene.run(() => scene.isSettled);
-    t.equal(scene.receiver.index, 60);
+testMembers(
+  "a full disk cancels a download and frees its source, until there is space",
+  async (t, members) => {
+    await startDownload(members);
+    const { replica } = members.get("c");
+    replica.pauseStoring();
+    await members.until("the sources are free", () =>
+      ["a", "b"].every((letter) => members.get(letter).replica.snapshots.server.heldIndex === null),
+    );
+    t.equal(replica.status().snapshot, null);
+    t.ok(replica.status().appliedIndex < ROWS);
+    replica.resumeStoring();
+    await untilInstalled(members, "c");
   },
 );

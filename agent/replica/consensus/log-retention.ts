@@ -1,36 +1,32 @@
-import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Entry } from "../../raft/types.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 
 /**
- * How much more than wanted the log may hold: for a snapshot that is being sent, since who gets it needs what comes behind it; for who
- * comes up by the log; and while the own copy is out of use, or slower than the others'.
+ * The log may exceed its retained size by this factor while its entries are still needed: by the receiver of a snapshot, by a follower
+ * that is catching up, or by this member's replica if that is slow or out of service.
  */
 const HELD_FACTOR = 4;
 
-/** What a log may weigh of which `retainBytes` are wanted. */
+/** The log's bound in bytes, for the setting `retainBytes`. */
 export function boundOf(retainBytes: number): number {
   return HELD_FACTOR * retainBytes;
 }
 
-/** After a run that freed nothing, the log grows by this part of what is retained before the next one. */
+/** After a run that freed nothing, the next one waits until the log has grown by `retainBytes` divided by this. */
 const RETRY_FRACTION = 8;
 
 interface RetainedLog {
   readonly firstIndex: number;
-  /** Weight of the retained entries. */
   readonly logBytes: number;
   readonly lastIndex: number;
-  /** Committed and durable here. */
+  /** Entries up to this index are committed, and durable on this member. */
   readonly applicableIndex: number;
-  /** Entries `from` to `to`, as many as fit, at least one if there is one. */
+  /** Returns the entries `from` to `to` that fit in `bytesMax`, but at least one if there is one. */
   entries(from: number, to: number, bytesMax: number): readonly Entry[];
 }
 
-/**
- * Where the log may begin so that about `keepBytes` stay, dropping nothing behind `upTo`. Null: nothing is to be dropped.
- */
+/** The last entry to drop so that about `keepBytes` remain, but no entry after `upTo`. Null if there is nothing to drop. */
 export function chooseBase(log: RetainedLog, keepBytes: number, upTo: number): LogPosition | null {
   const surplusBytes = log.logBytes - keepBytes;
   if (surplusBytes <= 0 || upTo < log.firstIndex) return null;
@@ -42,55 +38,49 @@ interface LogRetentionOptions {
   readonly retainBytes: number;
   readonly log: () => RetainedLog;
   readonly appliedIndex: () => number;
-  /** False while the log is all that knows something, because the database does not hold it or cannot be trusted. */
+  /** False while the log is the only record of something, because the database lacks it or cannot be trusted. */
   readonly mayDrop: () => boolean;
-  /** Makes what is applied durable; resolves with how far that goes. */
+  /** Resolves with the last entry that is durable in the database. While a snapshot is open, that is the snapshot's last entry. */
   readonly checkpoint: () => Promise<LogPosition>;
-  /** Of a snapshot that is or was just sent, if there is one: it was durable when it was opened, and checkpoints wait for its end. */
-  readonly heldPosition: () => LogPosition | null;
-  /** How much of it is sent, from 0 to 1; null if nobody takes it. */
-  readonly sentFraction: () => number | null;
-  /** Behind this, others need the log to come up by it; infinity if nobody does. */
+  /** The receiver of a snapshot needs the entries after this index. Null if there is no receiver. */
+  readonly heldIndex: () => number | null;
+  /** True if writes wait for that receiver while the log is full. If not, a full log calls `endSnapshot`. */
+  readonly waitsForReceiver: () => boolean;
+  readonly endSnapshot: () => void;
+  /** Followers that are catching up need the entries after this index. Infinity if there are none. */
   readonly neededFrom: () => number;
-  /** Ends it: checkpoints go on. */
-  readonly endSnapshot: () => Promise<void>;
-  /** Forgets the entries up to `base`, in memory, and on disk once there is room to say so. */
+  /** Drops the entries up to `base`: from memory at once, and from the disk when it has space to record that. */
   readonly compact: (base: LogPosition) => Promise<void>;
-  readonly clock: Clock;
   readonly logger: Logger;
   readonly onFailed: (error: unknown) => void;
 }
 
 /**
- * Keeps the log within its bytes: once it is above, half of it is dropped, so that this is rare. Only what is durable in the
- * database goes, and while a snapshot is being sent nothing that its receiver will need behind it, within a bound.
+ * Keeps the log near `retainBytes`. Above that size it cuts the log to half, so that runs are rare. It drops only entries that are durable
+ * in the database. Up to `boundOf`, it also keeps the entries that other members still need.
  */
 export class LogRetention {
   readonly #options: LogRetentionOptions;
-  /** See `boundOf`. */
   readonly #boundBytes: number;
-  readonly #allowance: LogAllowance;
   #isRunning = false;
   #isStopped = false;
+  /** The next run starts when the log is larger than this. */
   #thresholdBytes: number;
-  /** Once this is applied, a run is worth it again, though the log has not grown. Null: only growth makes it so. */
+  /** If not null, the next run also starts when this entry is applied. */
   #retryIndex: number | null = null;
 
   constructor(options: LogRetentionOptions) {
     this.#options = options;
     this.#thresholdBytes = options.retainBytes;
     this.#boundBytes = boundOf(options.retainBytes);
-    this.#allowance = new LogAllowance({ boundBytes: this.#boundBytes, clock: options.clock });
   }
 
-  /** To be called when the log may have grown or more may have been applied. Starts at most one run at a time. */
+  /** Call this when the log may have grown or more entries were applied. Runs never overlap. */
   maybeRun(): void {
-    this.#followSending();
-    if (this.#isRunning || this.#isStopped || !this.#options.mayDrop() || !this.#isWorthIt()) return;
+    if (this.#isRunning || this.#isStopped || !this.#options.mayDrop() || !this.#isDue()) return;
     this.#isRunning = true;
     this.#run()
       .catch((error: unknown) => {
-        // Closing: nothing is to be done any more.
         if (!this.#isStopped) this.#options.onFailed(error);
       })
       .finally(() => {
@@ -99,130 +89,60 @@ export class LogRetention {
   }
 
   /**
-   * True once the log is as large as it may become while nothing can be dropped, because the copy is out of use or has not taken up
-   * what is committed. Then it takes no more entries: to drop what no copy here holds would leave it on fewer members than have vouched
-   * for it. So this member is counted for what it holds only, and what its copy takes up, or a fresh copy, makes room.
+   * True while the log is above its bound. If the replica cannot apply the entries, the member must then refuse new ones: dropping
+   * unapplied entries would leave them on fewer members than acknowledged them.
    */
   get isFull(): boolean {
     return this.#options.log().logBytes > this.#boundBytes;
-  }
-
-  /** True while a snapshot is being sent and the log has grown faster than that goes on. Then writes are to wait: see `LogAllowance`. */
-  get isOutrun(): boolean {
-    this.#followSending();
-    return this.#options.log().logBytes > this.#allowance.bytes;
   }
 
   stop(): void {
     this.#isStopped = true;
   }
 
-  #followSending(): void {
-    const { log, sentFraction } = this.#options;
-    this.#allowance.follow(log().logBytes, sentFraction());
-  }
-
-  #isWorthIt(): boolean {
-    const { retainBytes, log, appliedIndex, heldPosition } = this.#options;
+  #isDue(): boolean {
+    const { retainBytes, log, appliedIndex, heldIndex } = this.#options;
     if (log().logBytes > this.#thresholdBytes) return true;
-    // Whoever reads it, writes must not wait for long because of what they cannot have any more.
-    if (this.isFull && heldPosition() !== null) return true;
+    // Writes may be waiting, so the log will not grow to the threshold.
+    if (this.isFull && heldIndex() !== null) return true;
     return this.#retryIndex !== null && appliedIndex() >= this.#retryIndex && log().logBytes > retainBytes;
   }
 
   async #run(): Promise<void> {
-    const { retainBytes, log, appliedIndex, compact } = this.#options;
-    // Until this run has freed something, another one is worth it only when there is more to free.
-    const { logBytes, lastIndex } = log();
-    this.#thresholdBytes = logBytes + retainBytes / RETRY_FRACTION;
+    const { retainBytes, log, appliedIndex, heldIndex, checkpoint, compact } = this.#options;
+    const { logBytes, firstIndex, lastIndex } = log();
+    this.#maybeEndSnapshot();
+    const held = heldIndex();
+    // A transfer can end at any time, and must not leave a full log that waits for more writes.
+    const thresholdBytesMax = held === null ? Number.POSITIVE_INFINITY : this.#boundBytes;
+    this.#thresholdBytes = Math.min(logBytes + retainBytes / RETRY_FRACTION, thresholdBytesMax);
     this.#retryIndex = appliedIndex() < lastIndex ? lastIndex : null;
-    const durable = await this.#durable();
-    // The copy may have been put out of use meanwhile.
+    if (held !== null && held < firstIndex) return;
+    const durable = await checkpoint();
+    // The replica may have left service during the checkpoint.
     if (this.#isStopped || !this.#options.mayDrop()) return;
     const now = log();
-    const isHeld = now.logBytes <= this.#boundBytes;
-    const needed = isHeld ? this.#options.neededFrom() : Number.POSITIVE_INFINITY;
+    const needed = Math.min(heldIndex() ?? Number.POSITIVE_INFINITY, this.#neededByFollowers(now));
     const base = chooseBase(now, retainBytes / 2, Math.min(durable.index, now.applicableIndex, needed));
     if (base === null) return;
     this.#thresholdBytes = retainBytes;
     await compact(base);
   }
 
-  /** How far the database is durable; while a snapshot is open, as far as that goes. */
-  async #durable(): Promise<LogPosition> {
-    const { log, heldPosition, endSnapshot, checkpoint, logger } = this.#options;
-    const held = heldPosition();
-    if (held !== null) {
-      const { logBytes } = log();
-      if (logBytes <= this.#boundBytes) return held;
-      // mark: replica: a snapshot was ended, the log behind it grew too large
-      const message = "Aborted an outgoing snapshot: the Raft log grew too large during the transfer.";
-      logger.log("warn", message, { index: held.index, logBytes });
-      await endSnapshot();
-    }
-    return checkpoint();
-  }
-}
-
-/** Of the bound, what the log may take before writes are slowed. */
-const FREE_SHARE = 0.5;
-/** Of what is left then, what it may take by the end of the sending; the rest is for the time in which the receiver installs it. */
-const SENT_SHARE = 0.8;
-/** In so much time, the log may always grow by its bound: a sending that would have to slow writes further is not worth that. */
-const FLOOR_MS = 900_000;
-
-interface Beginning {
-  readonly logBytes: number;
-  readonly fraction: number;
-  readonly ms: number;
-}
-
-/**
- * How large the log may be while a snapshot is being sent. The snapshot is of no use without what comes behind it, so the log has to
- * last, within its bound, until the end of the sending.
- *
- *     bound  |                     beyond it, the snapshot is ended
- *            |          ___---     as fast as the sending gets on
- *     half   |____---              for nothing, while it is being opened
- *            +-----------------    sent
- *
- * It counts from where the log stands at the beginning. However slow the sending is, writes never stand still: they may fill the log in
- * `FLOOR_MS`, and where that is sooner than the end, the snapshot is outrun.
- */
-class LogAllowance {
-  readonly #boundBytes: number;
-  readonly #clock: Clock;
-  /** Null: nothing is being sent. */
-  #begin: Beginning | null = null;
-  #fraction = 0;
-
-  constructor(options: { readonly boundBytes: number; readonly clock: Clock }) {
-    this.#boundBytes = options.boundBytes;
-    this.#clock = options.clock;
+  #maybeEndSnapshot(): void {
+    const { log, heldIndex, waitsForReceiver, endSnapshot, logger } = this.#options;
+    const index = heldIndex();
+    if (index === null || !this.isFull || waitsForReceiver()) return;
+    // mark: replica: a full log ends a snapshot transfer
+    const message = "Aborted an outgoing snapshot: the Raft log grew too large during the transfer.";
+    logger.log("warn", message, { index, logBytes: log().logBytes });
+    endSnapshot();
   }
 
-  /** The log has `logBytes` now, and of the snapshot `fraction` is sent, from 0 to 1; null if nobody takes it. To be called often. */
-  follow(logBytes: number, fraction: number | null): void {
-    if (fraction === null) {
-      this.#begin = null;
-      return;
-    }
-    // Less than before: it is another one, or somebody else has begun to read.
-    if (this.#begin === null || fraction < this.#fraction) {
-      this.#begin = { logBytes, fraction, ms: this.#clock.nowMs() };
-    }
-    this.#fraction = fraction;
-  }
-
-  /** Infinity while nothing is being sent. */
-  get bytes(): number {
-    const begin = this.#begin;
-    if (begin === null) return Number.POSITIVE_INFINITY;
-    const free = Math.max(begin.logBytes, FREE_SHARE * this.#boundBytes);
-    const left = 1 - begin.fraction;
-    const progress = left > 0 ? (this.#fraction - begin.fraction) / left : 1;
-    const bySending = SENT_SHARE * progress * Math.max(0, this.#boundBytes - free);
-    const byTime = (this.#boundBytes * (this.#clock.nowMs() - begin.ms)) / FLOOR_MS;
-    return free + Math.max(bySending, byTime);
+  /** Followers are ignored if the entries that they need exceed the bound. They then get a snapshot. */
+  #neededByFollowers(log: RetainedLog): number {
+    const needed = this.#options.neededFrom();
+    const surplus = chooseBase(log, this.#boundBytes, log.lastIndex);
+    return surplus !== null && surplus.index > needed ? Number.POSITIVE_INFINITY : needed;
   }
 }

@@ -31,7 +31,7 @@ const UNDECIDED_MS = 10_000;
 interface MemberReportsOptions {
   readonly replica: Pick<Replica, "status" | "onApplied" | "onInstalled"> & {
     readonly leadership: Pick<Leadership, "present" | "isLeader" | "leadsIn" | "yieldTo">;
-    readonly copy: Pick<SnapshotManager, "quarantine">;
+    readonly snapshots: Pick<SnapshotManager, "quarantine">;
   };
   readonly digest: () => ResultDigest;
   readonly disk: () => DiskState;
@@ -209,7 +209,7 @@ export class MemberReports {
             member: replica.status().memberId,
           },
         );
-        replica.copy.quarantine("diverged", judgement.successor);
+        replica.snapshots.quarantine("diverged", judgement.successor);
         replica.leadership.yieldTo(judgement.successor);
         return "unknown";
       case "odd-members":
@@ -275,7 +275,7 @@ export class MemberReports {
       "Replica diverged: this node's results differ from the leader's for the same log entry.",
       { leader },
     );
-    replica.copy.quarantine("diverged", leader);
+    replica.snapshots.quarantine("diverged", leader);
   }
 
   /**

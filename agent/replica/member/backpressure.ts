@@ -3,39 +3,34 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Deadline } from "../deadline.ts";
 
 /**
- * What the log must not outgrow: a snapshot that is being sent, which is of no use without what comes behind it (see
- * `LogRetention.isOutrun`); the own database, which has to take up what is committed before the log may drop it; and the majority, which
- * has to store what it commits.
+ * Why the log cannot take more writes: the receiver of a snapshot still needs its entries, the leader's database has not applied them, or
+ * a quorum has not stored them.
  */
 export type Brake = "snapshot" | "database" | "majority";
 
 interface BackpressureOptions {
-  /** Why writes are to wait now; null if they need not. */
+  /** Returns why writes must wait now, or null. */
   readonly brake: () => Brake | null;
   readonly waiters: Waiters;
 }
 
-/**
- * Has writes wait before they enter a log that grows faster than it may: so they go on as fast as that allows. One after the other,
- * since each that has gone on may be one too many for the next.
- */
+/** Holds writes back while the log is full. It releases them one at a time, because each one may fill the log again. */
 export class Backpressure {
   readonly #options: BackpressureOptions;
-  /** Tells each of those that wait that it is the first. In the order of arrival. */
+  /** One callback per waiting write, in order of arrival. It is called when that write is first in line. */
   readonly #queue = new Set<() => void>();
 
   constructor(options: BackpressureOptions) {
     this.#options = options;
   }
 
-  /** How many wait. */
   get waiting(): number {
     return this.#queue.size;
   }
 
   /**
-   * Calls `act`, which puts a write into the log before it returns, once a write may go on; also if it need not wait any more because
-   * `isOver`. Rejects with `store-busy` at the deadline, and then has not called it.
+   * Calls `act` once the log can take a write, or once `isOver` returns true. `act` must append the write before it returns. At the
+   * deadline, rejects with `store-busy` without calling `act`.
    */
   pass<T>(act: () => Promise<T>, deadline: Deadline, isOver: () => boolean): Promise<T> {
     const mayGo = (): boolean => this.#options.brake() === null || isOver();
@@ -68,12 +63,12 @@ export class Backpressure {
 }
 
 const WHY: Readonly<Record<Brake, string>> = {
-  snapshot: "Writes are throttled while a snapshot is sent to another node",
+  snapshot: "The Raft log is full until another node has received a snapshot",
   database: "The leader's database is still applying earlier writes",
   majority: "A quorum has not yet stored earlier writes",
 };
 
-/** Null: it was let go just now, as its time was over. */
+/** `brake` is null if it was released just as the write timed out. */
 function tooLong(brake: Brake | null): TrivetError {
   const why = brake === null ? "Writes were throttled" : WHY[brake];
   return new TrivetError("store-busy", `The write timed out and was not applied. ${why}. Try again later.`);

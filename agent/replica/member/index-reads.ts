@@ -4,7 +4,7 @@ import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 import type { Consensus } from "../consensus/consensus.ts";
-import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
+import type { ReplicaState } from "../snapshot/replica-state.ts";
 import { notLeader, overloaded, stopping } from "../sql-errors.ts";
 
 /** Reads that wait for their index at once. */
@@ -14,7 +14,7 @@ const LEADER_PATIENCE_MS = 30_000;
 
 interface IndexReadsOptions {
   readonly consensus: Pick<Consensus, "raft" | "read" | "learnCommitted">;
-  readonly copy: Pick<SnapshotManager, "fault" | "assertServing">;
+  readonly copy: Pick<ReplicaState, "fault" | "assertServing">;
   readonly appliedIndex: () => number;
   /** See `Applier.hurry`. */
   readonly hurry: (index: number) => void;

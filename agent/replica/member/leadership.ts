@@ -9,7 +9,7 @@ import type { MemberId } from "../../raft/types.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import { Deadline } from "../deadline.ts";
 import { nodeIdOf } from "../member-id.ts";
-import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
+import type { ReplicaState } from "../snapshot/replica-state.ts";
 import { noLeader, stopping, writeTimeout } from "../sql-errors.ts";
 
 /** After leadership was handed over: longer than a message takes, and than the others take to hear of it. */
@@ -32,7 +32,7 @@ interface LeadershipOptions {
     leaderLost(leader: MemberId, delayMs: number): void;
     wake(member: MemberId): void;
   };
-  readonly copy: Pick<SnapshotManager, "fault">;
+  readonly copy: Pick<ReplicaState, "fault">;
   /** True while commands that were proposed here wait for their answer. */
   readonly isAnswering: () => boolean;
   readonly waiters: Waiters;

@@ -6,7 +6,7 @@ import type { Applier } from "../consensus/applier.ts";
 import type { ApplyLag } from "../consensus/apply-lag.ts";
 import type { Consensus } from "../consensus/consensus.ts";
 import type { EntryWait } from "../consensus/log-writes.ts";
-import type { SnapshotProgress } from "../snapshot/snapshot-fetcher.ts";
+import type { SnapshotProgress } from "../snapshot/snapshot-download.ts";
 import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
 import type { ReplicaFault } from "../snapshot-request.ts";
 
@@ -69,10 +69,10 @@ export function replicaStatusOf(parts: {
   readonly consensus: Pick<Consensus, "raft" | "entryWait">;
   readonly applier: Applier;
   readonly lag: ApplyLag;
-  readonly copy: SnapshotManager;
+  readonly snapshots: SnapshotManager;
   readonly store: Pick<Store, "silentMs" | "hungMs" | "toleratedDamage">;
 }): ReplicaStatus {
-  const { consensus, applier, lag, copy, store } = parts;
+  const { consensus, applier, lag, snapshots, store } = parts;
   const { raft, entryWait } = consensus;
   const { id, role, term, leader, isVoter, configuration } = raft;
   const { firstIndex, lastIndex, logBytes, commitIndex, timing, peers } = raft;
@@ -87,9 +87,9 @@ export function replicaStatusOf(parts: {
     entryWait,
     ...configuration,
     ...{ timing, peers },
-    snapshot: copy.progress,
-    copyLackBytes: copy.lackBytes,
-    copyFault: copy.fault,
+    snapshot: snapshots.progress,
+    copyLackBytes: snapshots.lackBytes,
+    copyFault: snapshots.state.fault,
     copyDamage: store.toleratedDamage,
   };
 }

@@ -18,8 +18,8 @@ import { boundOf, LogRetention } from "../consensus/log-retention.ts";
 import { LogTime } from "../consensus/log-time.ts";
 import { placedConfiguration } from "../consensus/membership-record.ts";
 import type { ReplicaLog, Transport } from "../ports.ts";
-import { CopyRoom, type CopyRoomOptions } from "../snapshot/copy-room.ts";
-import { SnapshotManager } from "../snapshot/snapshot-manager.ts";
+import type { ReplicaState } from "../snapshot/replica-state.ts";
+import { SnapshotManager, type SnapshotManagerOptions } from "../snapshot/snapshot-manager.ts";
 import { stopping } from "../sql-errors.ts";
 import type { Brake } from "./backpressure.ts";
 import { IndexReads } from "./index-reads.ts";
@@ -41,7 +41,7 @@ export interface ReplicaOptions {
   readonly entryRefusal: () => string | null;
   readonly store: Store;
   /** Where all of this is. */
-  readonly disk: CopyRoomOptions["disk"];
+  readonly disk: SnapshotManagerOptions["disk"];
   /** Above it, about half of the log is dropped; who needs more than what is left gets a snapshot. */
   readonly logRetainBytes: number;
   readonly transport: Transport;
@@ -69,7 +69,8 @@ export class Replica {
   readonly proposer: Proposer;
   readonly reads: IndexReads;
   readonly members: MemberChanges;
-  readonly copy: SnapshotManager;
+  readonly snapshots: SnapshotManager;
+  readonly copy: ReplicaState;
   readonly logTime: LogTime;
   readonly #options: ReplicaOptions;
   readonly #consensus: Consensus;
@@ -99,7 +100,7 @@ export class Replica {
       recovered: { ...recovered, hardState: { ...recovered.hardState, commit } },
       configuration: placedConfiguration(store.configuration),
       onProgress: (changes) => this.#onProgress(changes),
-      onSnapshotNeeded: (leader) => this.copy.needed(leader),
+      onSnapshotNeeded: (leader) => this.snapshots.needed(leader),
       onRestored: (position) => this.copy.logRestored(position),
       onRead: (id, index) => this.reads.answered(id, index),
       onFailed,
@@ -113,20 +114,20 @@ export class Replica {
       onBatch: () => this.#onBatch(),
     });
     this.#applier = applier;
-    const copy = new SnapshotManager({
+    const snapshots = new SnapshotManager({
       ...options,
-      ...{ raft, applier, onFailed },
-      room: new CopyRoom({
-        disk: options.disk,
-        logBytes: () => raft().logBytes,
-        logBytesMax: boundOf(options.logRetainBytes),
-      }),
+      raft,
+      applier,
+      onFailed,
+      logBytesMax: boundOf(options.logRetainBytes),
       restore: (snapshot) => this.#restore(snapshot),
       onForked: () => consensus.foundForked(),
       onInstalled: () => {
         for (const listener of this.#installedListeners) listener();
       },
     });
+    this.snapshots = snapshots;
+    const copy = snapshots.state;
     this.copy = copy;
     const appliedIndex = (): number => applier.appliedIndex;
     this.#retention = new LogRetention({
@@ -137,10 +138,10 @@ export class Replica {
       // Before the membership is in the store, the log is all that knows it; without a copy, of everything.
       mayDrop: () => copy.fault === null && store.configuration !== null,
       checkpoint: () => store.checkpoint(),
-      heldPosition: () => copy.heldPosition,
-      sentFraction: () => copy.sentFraction,
+      heldIndex: () => snapshots.server.heldIndex,
+      waitsForReceiver: () => this.#waitsForReceiver,
       neededFrom: () => followedFrom(raft().peers),
-      endSnapshot: () => copy.endSending(),
+      endSnapshot: () => snapshots.server.end("the Raft log grew too large"),
       compact: (base) => consensus.compact(base),
       onFailed,
     });
@@ -164,12 +165,12 @@ export class Replica {
       membership: () => applier.membership,
     });
     // The database was emptied, or is a copy from long ago: the log does not reach back to its end.
-    if (store.applied.index < recovered.base.index) copy.quarantine("empty");
+    if (store.applied.index < recovered.base.index) snapshots.quarantine("empty");
   }
 
   status(): ReplicaStatus {
     return replicaStatusOf({
-      ...{ consensus: this.#consensus, applier: this.#applier, lag: this.#lag, copy: this.copy },
+      ...{ consensus: this.#consensus, applier: this.#applier, lag: this.#lag, snapshots: this.snapshots },
       store: this.#options.store,
     });
   }
@@ -220,12 +221,12 @@ export class Replica {
   /** Stores nothing more until `resumeStoring`: applies no entry, and gives up a snapshot on its way. What is applied can be read. */
   pauseStoring(): void {
     void this.#applier.hold("disk");
-    this.copy.pauseFetching();
+    this.snapshots.pauseFetching();
   }
 
   resumeStoring(): void {
     this.#applier.release("disk");
-    this.copy.resumeFetching();
+    this.snapshots.resumeFetching();
   }
 
   /**
@@ -236,7 +237,7 @@ export class Replica {
     this.#applier.stop();
     this.proposer.stop();
     this.#retention.stop();
-    this.copy.abandon();
+    this.snapshots.abandon();
   }
 
   /** Takes and does nothing any more. Reads that wait get `stopping`, writes `outcome-unknown`. */
@@ -246,7 +247,7 @@ export class Replica {
     this.#consensus.stop();
     this.#applier.stop();
     this.#retention.stop();
-    this.copy.stop();
+    this.snapshots.stop();
     this.proposer.stop();
     this.leadership.stop();
     this.#waiters.fail(stopping());
@@ -260,7 +261,7 @@ export class Replica {
 
   #onProgress({ committed, role }: StepChanges): void {
     const { raft } = this.#consensus;
-    this.copy.setForked(raft.isForked);
+    this.snapshots.setForked(raft.isForked);
     // A leader without a copy looks for a successor at each step: any answer may bring one.
     if (role || this.copy.fault !== null) {
       this.leadership.progressed();
@@ -271,7 +272,7 @@ export class Replica {
       this.#applier.advance(raft.applicableIndex);
     }
     this.#noteLag();
-    this.copy.progressed();
+    this.snapshots.progressed();
     this.#retention.maybeRun();
     this.#waiters.changed();
   }
@@ -293,9 +294,14 @@ export class Replica {
       // mark: replica: writes wait for the leader's slow database
       return "database";
     }
-    if (!this.#retention.isOutrun) return null;
-    // mark: replica: writes are slowed for a snapshot that is being sent
+    if (!this.#retention.isFull || !this.#waitsForReceiver) return null;
+    // mark: replica: writes wait for the receiver of a snapshot
     return "snapshot";
+  }
+
+  /** Only the leader can hold writes back. On any other member, a full log ends the transfer. */
+  get #waitsForReceiver(): boolean {
+    return this.#consensus.raft.role === "leader" && this.snapshots.server.isActive;
   }
 
   /** Who leads need not take up more than it can apply: it proposes no faster (`#backpressure`). */

@@ -1,41 +1,63 @@
 import { Backoff } from "../../platform/async/retry.ts";
-import { type Clock, pause } from "../../platform/clock.ts";
+import { type Clock, pause, type Timer } from "../../platform/clock.ts";
+import { text } from "../../platform/codec.ts";
+import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import type { Raft } from "../../raft/raft.ts";
 import {
   bytesOf,
   type SnapshotFileName,
   type SnapshotManifest,
   type SnapshotReceiver,
 } from "../../store/data/snapshot.ts";
+import type { LogPosition } from "../../store/data/types.ts";
 import { isStoreEnded } from "../../store/store.ts";
-import type { Transport } from "../ports.ts";
+import type { RequestOptions, Transport } from "../ports.ts";
 import { isAnswerLost, isOverloaded } from "../sql-errors.ts";
 import {
   decodePiece,
+  OPEN_REQUEST,
+  OPEN_RESPONSE,
   type OpenedSnapshot,
   PIECE_BYTES_MAX,
   PIECE_REQUEST,
+  requestTimeoutMs,
+  SNAPSHOT_CLOSE,
+  SNAPSHOT_INSTALLING,
+  SNAPSHOT_OPEN,
   SNAPSHOT_READ,
 } from "./snapshot-wire.ts";
 
-/** Pieces on their way at once: enough to fill a link, and little enough that a heartbeat never waits long behind them. */
+/** Chunks in flight: enough to fill a link, and few enough that a heartbeat does not wait long after them. */
 const WINDOW_PIECES = 4;
-
-/** How long one piece is asked for before the download is interrupted. */
-const PATIENCE_MS = 3_000;
 const RETRY_MIN_MS = 50;
 const RETRY_MAX_MS = 1_000;
 
-interface SnapshotDownloadOptions {
+/** To open a snapshot, the source checksums both databases. The receiver waits as long as the source reports that it is working. */
+const OPEN_TIMEOUT_MS = 3_600_000;
+/** The source may be silent for this many request timeouts while it opens a snapshot. */
+const OPEN_SILENT_TIMEOUTS = 1.5;
+
+const NOTICE_TIMEOUT_MS = 1_000;
+/** The interval of `SNAPSHOT_INSTALLING`. Several may be lost before the source considers the receiver stalled. */
+const INSTALLING_MS = 1_000;
+
+export interface SnapshotProgress {
+  /** The sender's node ID. */
   readonly source: string;
-  readonly opened: OpenedSnapshot;
-  readonly receiver: SnapshotReceiver;
+  readonly position: LogPosition;
+  readonly receivedBytes: number;
+  readonly totalBytes: number;
+}
+
+interface SnapshotDownloadOptions {
+  readonly clusterId: string;
   readonly transport: Transport;
   readonly clock: Clock;
   readonly random: Random;
-  /** The timeout of the request for one piece. */
-  readonly silenceMs: () => number;
+  readonly logger: Logger;
+  readonly raft: () => Pick<Raft, "timing">;
 }
 
 interface Piece {
@@ -44,107 +66,153 @@ interface Piece {
   readonly length: number;
 }
 
-/**
- * One snapshot of one source on its way here, piece by piece. What fails is asked for again; a download that was interrupted goes on
- * where it ended while the source keeps the snapshot open.
- */
+/** The client of one `SnapshotServer`, for one attempt: `open`, `receive`, `whileInstalling`, and always `close`. */
 export class SnapshotDownload {
+  readonly source: string;
   readonly #options: SnapshotDownloadOptions;
-  readonly #pieces: Iterator<Piece>;
-  /** Taken, and not received. */
-  readonly #returned: Piece[] = [];
-  readonly totalBytes: number;
-  #receivedBytes = 0;
-  #receivedMs: number;
+  readonly #aborted = new AbortController();
+  #opened: OpenedSnapshot | null = null;
+  #progress: SnapshotProgress | null = null;
+  #heardMs: number;
 
-  constructor(options: SnapshotDownloadOptions) {
+  constructor(source: string, options: SnapshotDownloadOptions) {
+    this.source = source;
     this.#options = options;
-    this.#receivedMs = options.clock.nowMs();
-    this.#pieces = piecesOf(options.opened.manifest);
-    this.totalBytes = bytesOf(options.opened.manifest);
+    this.#heardMs = options.clock.nowMs();
   }
 
-  get source(): string {
-    return this.#options.source;
+  /** Null unless chunks are being received. */
+  get progress(): SnapshotProgress | null {
+    return this.#progress;
   }
 
-  get opened(): OpenedSnapshot {
-    return this.#options.opened;
+  /** Milliseconds since the source last sent a chunk or reported that it is working. */
+  get silentMs(): number {
+    return this.#options.clock.nowMs() - this.#heardMs;
   }
 
-  get receiver(): SnapshotReceiver {
-    return this.#options.receiver;
+  /** Makes `open` and `receive` reject with `reason`. */
+  abort(reason: unknown): void {
+    this.#aborted.abort(reason);
   }
 
-  get receivedBytes(): number {
-    return this.#receivedBytes;
+  /** Asks for a snapshot that includes entry `minIndex`. Rejects with `busy` or `snapshot-too-old`, among others. */
+  async open(minIndex: number): Promise<OpenedSnapshot> {
+    const { clusterId, raft } = this.#options;
+    const response = await this.#request(SNAPSHOT_OPEN, OPEN_REQUEST.encode({ clusterId, minIndex }), {
+      timeoutMs: OPEN_TIMEOUT_MS,
+      silenceMs: OPEN_SILENT_TIMEOUTS * requestTimeoutMs(raft().timing),
+      onWorking: () => this.#heard(),
+    });
+    this.#opened = OPEN_RESPONSE.decode(response);
+    return this.#opened;
   }
 
-  /** Since the last piece came. */
-  get stalledMs(): number {
-    return this.#options.clock.nowMs() - this.#receivedMs;
-  }
-
-  /**
-   * Resolves once every piece is written. Rejects with what ended it: `snapshot-gone` and the like of the source, what the
-   * receiver's disk says, or the reason of `signal`.
-   */
-  async run(signal: AbortSignal): Promise<void> {
-    const ended = new AbortController();
-    const end = (): void => ended.abort(signal.reason);
-    if (signal.aborted) end();
-    signal.addEventListener("abort", end, { once: true });
-    try {
-      const workers = Array.from({ length: WINDOW_PIECES }, () =>
-        this.#work(ended.signal).catch((error: unknown) => {
-          // The first failure ends all; those that it ends say no more than that.
-          ended.abort(error);
-        }),
-      );
-      await Promise.all(workers);
-    } finally {
-      signal.removeEventListener("abort", end);
-    }
-    ended.signal.throwIfAborted();
-  }
-
-  async #work(signal: AbortSignal): Promise<void> {
-    for (let piece = this.#take(); piece !== null; piece = this.#take()) {
-      try {
-        const bytes = await this.#fetch(piece, signal);
-        await this.#options.receiver.write(piece.name, piece.offset, bytes);
-        this.#receivedBytes += piece.length;
-        this.#receivedMs = this.#options.clock.nowMs();
-      } catch (error) {
-        this.#returned.push(piece);
-        throw error;
+  /** Writes every chunk to `receiver`. A lost or corrupt chunk is requested again for `retryMs`, which bridges a link that drops. */
+  async receive(
+    { id, manifest }: OpenedSnapshot,
+    receiver: SnapshotReceiver,
+    retryMs: number,
+  ): Promise<void> {
+    const { source } = this;
+    const { position } = manifest;
+    const totalBytes = bytesOf(manifest);
+    let receivedBytes = 0;
+    this.#progress = { source, position, receivedBytes, totalBytes };
+    // The workers share one iterator, so each chunk is taken once.
+    const pieces = piecesOf(manifest);
+    const work = async (): Promise<void> => {
+      for (const piece of pieces) {
+        await receiver.write(piece.name, piece.offset, await this.#read(id, piece, retryMs));
+        receivedBytes += piece.length;
+        this.#progress = { source, position, receivedBytes, totalBytes };
       }
-    }
+    };
+    // The first failure stops all workers. They must have ended before the caller discards `receiver`.
+    await Promise.all(
+      Array.from({ length: WINDOW_PIECES }, () => work().catch((error) => this.abort(error))),
+    );
+    this.#progress = null;
+    this.#aborted.signal.throwIfAborted();
   }
 
-  #take(): Piece | null {
-    const returned = this.#returned.pop();
-    if (returned !== undefined) return returned;
-    const { value, done } = this.#pieces.next();
-    return done === true ? null : value;
+  /** Waits for `installation`, and meanwhile keeps the source from dropping the log entries after the snapshot. */
+  async whileInstalling(installation: Promise<void>): Promise<void> {
+    let timer: Timer | undefined;
+    const announce = (): void => {
+      void this.#notify(SNAPSHOT_INSTALLING);
+      timer = this.#options.clock.setTimer(INSTALLING_MS, announce);
+    };
+    announce();
+    await installation.finally(() => timer?.cancel());
   }
 
-  async #fetch(piece: Piece, signal: AbortSignal): Promise<Uint8Array> {
-    const { source, opened, transport, clock, random, silenceMs } = this.#options;
-    const body = PIECE_REQUEST.encode({ id: opened.id, ...piece });
+  /** Frees the source for other receivers. Never rejects. */
+  close(): Promise<void> {
+    const closed = this.#notify(SNAPSHOT_CLOSE);
+    this.#opened = null;
+    return closed;
+  }
+
+  async #read(id: string, piece: Piece, retryMs: number): Promise<Uint8Array> {
+    const { clock, random, raft } = this.#options;
+    const body = PIECE_REQUEST.encode({ id, ...piece });
     const backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, random);
-    const giveUpMs = clock.nowMs() + PATIENCE_MS;
+    const giveUpMs = clock.nowMs() + retryMs;
     for (;;) {
-      signal.throwIfAborted();
       try {
-        const options = { timeoutMs: silenceMs(), signal };
-        return decodePiece(await askSource(transport, source, SNAPSHOT_READ, body, options), piece.length);
+        const timeoutMs = requestTimeoutMs(raft().timing);
+        return decodePiece(await this.#request(SNAPSHOT_READ, body, { timeoutMs }), piece.length);
       } catch (error) {
-        if (!isTransient(error) || signal.aborted || clock.nowMs() >= giveUpMs) throw error;
-        // mark: replica: a piece of a snapshot is asked for again
-        await pause(clock, backoff.nextMs(), signal);
+        if (!isTransient(error) || clock.nowMs() >= giveUpMs) throw error;
+        // mark: replica: a chunk of a snapshot is requested again
+        await pause(clock, backoff.nextMs(), this.#aborted.signal);
       }
     }
+  }
+
+  async #request(
+    method: string,
+    body: Uint8Array,
+    options: Omit<RequestOptions, "signal">,
+  ): Promise<Uint8Array> {
+    const { signal } = this.#aborted;
+    try {
+      const response = await this.#options.transport.request(this.source, method, body, {
+        signal,
+        ...options,
+      });
+      this.#heard();
+      return response;
+    } catch (error) {
+      signal.throwIfAborted();
+      if (!isStoreEnded(error)) throw error;
+      // The error's own code would stop this node, although only the source's store has failed.
+      // mark: replica: the store of a snapshot's source has ended
+      const message = `The source node's database stopped during the snapshot transfer: ${error.message}`;
+      throw new TrivetError("source-failed", message, { cause: error });
+    }
+  }
+
+  /** Best effort: if the notice is lost, the source times out. */
+  async #notify(method: string): Promise<void> {
+    if (this.#opened === null) return;
+    const { transport, logger } = this.#options;
+    // An aborted download must still be closed, so this request has its own signal.
+    const options = { timeoutMs: NOTICE_TIMEOUT_MS, signal: new AbortController().signal };
+    await transport
+      .request(this.source, method, text.encode(this.#opened.id), options)
+      .catch((reason: unknown) => {
+        logger.log("debug", "Failed to notify the node sending the snapshot.", {
+          from: this.source,
+          method,
+          reason,
+        });
+      });
+  }
+
+  #heard(): void {
+    this.#heardMs = this.#options.clock.nowMs();
   }
 }
 
@@ -162,28 +230,5 @@ function* piecesOf({ files }: SnapshotManifest): Generator<Piece, undefined> {
     for (let offset = 0; offset < bytes; offset += PIECE_BYTES_MAX) {
       yield { name, offset, length: Math.min(PIECE_BYTES_MAX, bytes - offset) };
     }
-  }
-}
-
-/**
- * Asks the source of a snapshot. That its store has ended says nothing of this node's, which must not end with it: then it rejects with
- * `source-failed`.
- */
-export async function askSource(
-  transport: Pick<Transport, "request">,
-  ...question: Parameters<Transport["request"]>
-): Promise<Uint8Array> {
-  try {
-    return await transport.request(...question);
-  } catch (error) {
-    if (!isStoreEnded(error)) throw error;
-    // mark: replica: the store of a snapshot's source has ended
-    throw new TrivetError(
-      "source-failed",
-      `The source node's database stopped during the snapshot transfer: ${error.message}`,
-      {
-        cause: error,
-      },
-    );
   }
 }

@@ -1,408 +1,345 @@
-import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
-import { TrivetError } from "../../platform/trivet-error.ts";
-import type { RestoredSnapshot } from "../../raft/core.ts";
-import type { Configuration, MemberId } from "../../raft/types.ts";
-import {
-  contradicts,
-  type SnapshotManifest,
-  type SnapshotReceiver,
-  type SnapshotStore,
-} from "../../store/data/snapshot.ts";
-import type { LogPosition } from "../../store/data/types.ts";
-import type { Store } from "../../store/store.ts";
-import { placedConfiguration } from "../consensus/membership-record.ts";
+import { Backoff } from "../../platform/async/retry.ts";
+import { pause } from "../../platform/clock.ts";
+import { isDiskFullError } from "../../platform/files/directory.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import type { MemberId } from "../../raft/types.ts";
+import { bytesOf, contradicts, type SnapshotReceiver } from "../../store/data/snapshot.ts";
+import { isStoreEnded } from "../../store/store.ts";
+import { describeLack, reserveBytes } from "../disk-state.ts";
 import { nodeIdOf } from "../member-id.ts";
-import type { Transport } from "../ports.ts";
 import {
+  chooseSource,
+  isNeeded,
   minIndexOf,
   type ReplicaFault,
   type RequestingMember,
   type SnapshotRequest,
+  sourcesOf,
 } from "../snapshot-request.ts";
-import type { CopyRoom } from "./copy-room.ts";
-import { SnapshotFetcher, type SnapshotProgress } from "./snapshot-fetcher.ts";
-import { SnapshotServer } from "./snapshot-server.ts";
+import type { DiskWatch } from "./disk-watch.ts";
+import { ReplicaState, type ReplicaStateOptions } from "./replica-state.ts";
+import { SnapshotDownload, type SnapshotProgress } from "./snapshot-download.ts";
+import { SnapshotServer, type SnapshotServerOptions } from "./snapshot-server.ts";
+import { IDLE_MS, type OpenedSnapshot } from "./snapshot-wire.ts";
 
-interface SnapshotManagerOptions {
-  readonly clusterId: string;
-  readonly store: SnapshotStore & Pick<Store, "toleratedDamage">;
-  readonly transport: Transport;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
-  readonly raft: () => {
-    readonly id: MemberId;
-    readonly leader: MemberId | null;
-    readonly configuration: Configuration;
-    readonly commitIndex: number;
-    readonly committed: LogPosition;
-    readonly base: LogPosition;
-    readonly timing: { readonly electionMs: number };
-  };
-  readonly room: Pick<CopyRoom, "lackFor">;
-  /** What feeds the store. */
-  readonly applier: {
-    readonly appliedIndex: number;
-    hold(holder: "copy"): Promise<void>;
-    release(holder: "copy"): void;
-  };
-  /** The store was replaced: consensus goes on from there. True if its log must follow, which `logRestored` will tell. */
-  readonly restore: (snapshot: RestoredSnapshot) => boolean;
-  /** After the store was replaced and before anything is applied to it. */
-  readonly onInstalled: (position: LogPosition) => void;
-  /** The leader's copy does not have what is committed here. */
+/** The pause between attempts. */
+const RETRY_MIN_MS = 100;
+const RETRY_MAX_MS = 3_000;
+/** How long a chunk is retried if there is an alternative: a better source, or a replica that can go back into service. */
+const SHORT_RETRY_MS = 3_000;
+/** After a change of leader, a source that is silent for this long is abandoned. It may be cut off with the old leader. */
+const SILENT_MS = 1_000;
+/** A replica with a corrupt page may wait for days until another node is repaired, so only its first failures are logged. */
+const LOGGED_FAILURES = 8;
+
+export interface SnapshotManagerOptions
+  extends ReplicaStateOptions,
+    Pick<SnapshotServerOptions, "clusterId" | "transport" | "clock" | "random"> {
+  readonly disk: Pick<DiskWatch, "look" | "watermarkBytes">;
+  /** The size that the log may reach while the replica applies nothing. */
+  readonly logBytesMax: number;
+  /** Called if the leader's snapshot lacks entries that this member has committed. */
   readonly onForked: () => void;
-  readonly onFailed: (error: unknown) => void;
 }
 
-const WHY_NOT_SERVING: Readonly<Record<ReplicaFault, string>> = {
-  empty: "is incomplete and is waiting for a snapshot",
-  diverged: "has diverged and is waiting for a snapshot",
-  damaged: "is corrupt and is waiting for a snapshot",
-  doubtful: "has a corrupt page and is waiting for a snapshot",
-  forked: "conflicts with the leader's log (run `trivet status` on this node)",
-};
-
-/** A source may be silent for this long, or for as long as consensus tolerates: twice the election timeout, which adapts to slow boxes. */
-const SILENCE_MS_MIN = 2_000;
-
-/** A source has no whole copy to give, either. */
-const COPY_DAMAGED = "copy-damaged";
-
-type CopyState =
-  | { readonly kind: "sound" }
-  /** Sound as well, and installed: the log may not stand on it yet, which the store's word is kept for. */
-  | { readonly kind: "installed" }
-  /** Out of use. The store's word of an earlier installation stays, until another one is finished or the agent starts again. */
-  | { readonly kind: "faulty"; readonly fault: ReplicaFault };
+interface Attempt {
+  readonly request: SnapshotRequest;
+  readonly download: SnapshotDownload;
+  /** The first of `sourcesOf` when the attempt began. */
+  readonly preferred: string | undefined;
+}
 
 /**
- * Keeps this member's copy of the data: gives it to others, and replaces it by another member's where the log cannot bring it up to
- * date, or it must not be trusted.
+ * Replaces this member's replica with a snapshot if it is too far behind or cannot be trusted, and sends snapshots to other members.
  *
- *     fetch -> hold the applier -> install -> consensus.restore -> release -> the log is durable -> finishInstall
- *
- * A crash anywhere leaves the old copy, or the new one with the store's word that the log has to follow (`alignLog`).
- *
- * A copy with a page that is not what was written is served as long as nobody has a better one, and given to nobody. The member stays
- * the voter that it is: what its log has promised, the page does not touch.
- *
- *     sound -> doubtful, once another member has a whole one open and there is room for it -> installed; or sound again, if that does
- *     not come
+ * A replica with a corrupt page is never sent to others, but stays in service until an intact snapshot is open and fits on the disk. It
+ * returns to service if that download fails. The member keeps its vote, because the page does not affect its log.
  */
 export class SnapshotManager {
+  readonly state: ReplicaState;
+  readonly server: SnapshotServer;
   readonly #options: SnapshotManagerOptions;
-  readonly #server: SnapshotServer;
-  readonly #fetcher: SnapshotFetcher;
-  #state: CopyState = { kind: "sound" };
-  /** Where the newest snapshot ends that the log is to stand on and does not durably yet; null if there is none. */
-  #logFollowsTo: number | null = null;
-  /** It was said that the copy is put out of use for a whole one, and that has not come yet. */
-  #hasToldDoubt = false;
+  readonly #stopping = new AbortController();
+  /** The newest request. `#fetch` runs exactly while this is not null. */
+  #request: SnapshotRequest | null = null;
+  #attempt: Attempt | null = null;
+  /** The size of the last snapshot that was offered. No source is asked again before that much fits on the disk. */
+  #offeredBytes: number | null = null;
+  #lackBytes = 0;
+  #hasLoggedDoubt = false;
   #isForked = false;
-  #isStopped = false;
+  #isPaused = false;
 
   constructor(options: SnapshotManagerOptions) {
     this.#options = options;
-    this.#server = new SnapshotServer({
-      ...options,
-      baseIndex: () => options.raft().base.index,
-      assertServing: () => this.#assertGiving(),
-    });
-    this.#fetcher = new SnapshotFetcher({
-      ...options,
-      member: () => this.#member(),
-      silenceMs: () => Math.max(SILENCE_MS_MIN, 2 * options.raft().timing.electionMs),
-      onOpened: async (want, manifest, source) => {
-        this.#assertOneHistory(manifest, source);
-        await this.#doubt(want);
-      },
-      onIdle: () => this.#goOn(),
-      install: (receiver, manifest, want) => this.#install(receiver, manifest, want),
-      onRefused: async ({ code }) => {
-        if (code === COPY_DAMAGED) await this.#acquit();
-      },
-    });
+    this.state = new ReplicaState(options, this.#stopping.signal);
+    this.server = new SnapshotServer({ ...options, assertIntact: () => this.state.assertIntact() });
   }
 
-  /** Null while the copy can be trusted. Else nothing may be applied to it, read from it or given to others. */
-  get fault(): ReplicaFault | null {
-    return this.#state.kind === "faulty" ? this.#state.fault : null;
-  }
-
-  /** True if it can be trusted, and all of it is what was written as far as is known. */
-  get isWhole(): boolean {
-    return this.fault === null && this.#options.store.toleratedDamage === null;
-  }
-
-  /** The snapshot that is on its way here. */
+  /** Null unless a snapshot is being downloaded. */
   get progress(): SnapshotProgress | null {
-    return this.#fetcher.progress;
+    return this.#attempt?.download.progress ?? null;
   }
 
-  /** See `SnapshotServer.heldPosition`. */
-  get heldPosition(): LogPosition | null {
-    return this.#server.heldPosition;
-  }
-
-  /** See `SnapshotServer.sentFraction`. */
-  get sentFraction(): number | null {
-    return this.#server.sentFraction;
-  }
-
-  /** Ends it; who reads it begins anew. */
-  endSending(): Promise<void> {
-    return this.#server.end();
-  }
-
-  /** See `SnapshotFetcher.lackBytes`. */
+  /** The additional free space that the needed snapshot requires; 0 if free space is not the obstacle. */
   get lackBytes(): number {
-    return this.#fetcher.lackBytes;
+    return this.#lackBytes;
   }
 
-  /** See `SnapshotFetcher.pause`. */
-  pauseFetching(): void {
-    this.#fetcher.pause();
-  }
-
-  resumeFetching(): void {
-    this.#fetcher.resume();
-  }
-
-  /** Throws `not-serving` if the copy is of no use. */
-  assertServing(): void {
-    const { fault } = this;
-    if (fault === null) return;
-    throw new TrivetError(
-      "not-serving",
-      `This node's replica ${WHY_NOT_SERVING[fault]}. Nothing was changed. Try another node.`,
-    );
-  }
-
-  /** The leader says that its log does not reach back to the end of ours. Asked again with every heartbeat. */
+  /** Call this when the leader reports that its log starts after this member's last entry. It repeats that with every heartbeat. */
   needed(leader: MemberId): void {
-    if (this.fault !== null) return;
-    const { commitIndex } = this.#options.raft();
-    this.#fetcher.want({ reason: "behind", leader, commitIndex });
+    if (this.state.fault !== null) return;
+    this.#setRequest({ reason: "behind", leader, commitIndex: this.#options.raft().commitIndex });
   }
 
-  /** The copy is not to be used any more: fetches another one, whatever it holds. `judge`: see `SnapshotRequest`. Idempotent. */
+  /** Call this after each step of consensus. */
+  progressed(): void {
+    const hasCorruptPage = this.state.isSettled && !this.state.isWhole;
+    if (hasCorruptPage && this.#request === null) this.#setRequest({ reason: "doubtful" });
+    else this.#maybeAbortAttempt();
+  }
+
+  /** Takes the replica out of service and fetches a snapshot. Idempotent. For `judge`, see `SnapshotRequest`. */
   quarantine(fault: "empty" | "diverged", judge: MemberId | null = null): void {
-    if ((this.fault !== null && this.fault !== "doubtful") || this.#isStopped) return;
-    const { logger, applier } = this.#options;
-    this.#state = { kind: "faulty", fault };
-    // mark: replica: the own copy is put out of use
-    logger.log("warn", "This node's replica is out of service. Fetching a snapshot to replace it.", {
-      fault,
-    });
-    void applier.hold("copy");
-    // Who reads it has to begin anew, at another member.
-    this.endSending().catch((reason: unknown) => this.#notClosed(reason));
-    this.#fetcher.want(fault === "empty" ? { reason: fault } : { reason: fault, judge });
+    if ((this.state.fault !== null && this.state.fault !== "doubtful") || this.#isStopped) return;
+    this.#replace(fault === "empty" ? { reason: fault } : { reason: fault, judge });
   }
 
-  /**
-   * Whether this member's history is another one than the leader's. A person has to say which one goes on: until then the copy is out of use,
-   * and no other takes its place.
-   */
+  /** While this member's history conflicts with the leader's, its replica is out of service and is not replaced: an operator must choose. */
   setForked(isForked: boolean): void {
     this.#isForked = isForked;
-    if (isForked === (this.fault === "forked") || this.fault === "damaged" || this.#isStopped) return;
+    if (isForked === (this.state.fault === "forked") || this.#isStopped) return;
     if (!isForked) {
       void this.#rejoinHistory();
       return;
     }
-    const { logger, applier } = this.#options;
     // mark: replica: a member has committed what the leader does not have
-    logger.log(
+    this.#options.logger.log(
       "error",
       "The leader lacks entries that were committed on this node: a disk lost acknowledged writes. Run `trivet recover` on this node for instructions.",
     );
-    this.#state = { kind: "faulty", fault: "forked" };
-    void applier.hold("copy");
-    this.endSending().catch((reason: unknown) => this.#notClosed(reason));
+    void this.#leaveService("forked");
   }
 
-  async #rejoinHistory(): Promise<void> {
-    const { raft, applier, logger } = this.#options;
-    // The store may be at work still with what it had when the copy was put out of use.
-    await applier.hold("copy");
-    if (this.fault !== "forked" || this.#isForked || this.#isStopped) return;
-    logger.log(
-      "warn",
-      "The leader now has all of this node's committed entries. The replica is back in service.",
+  /** For a full disk: discards a partial download, which may be what fills it. A complete one is still installed, which frees space. */
+  pauseFetching(): void {
+    this.#isPaused = true;
+    this.#attempt?.download.abort(
+      new TrivetError("no-room", "Disk full: the snapshot download will restart when there is free space."),
     );
-    if (raft().base.index <= applier.appliedIndex) {
-      this.#resume();
-      return;
-    }
-    this.#state = { kind: "sound" };
-    this.quarantine("empty");
   }
 
-  /** The databases are damaged: the copy is out of use, and stays so until the agent has opened them anew. */
+  resumeFetching(): void {
+    this.#isPaused = false;
+  }
+
+  /** For failed databases: the replica stays out of service until the agent has reopened them. */
   abandon(): void {
-    this.#state = { kind: "faulty", fault: "damaged" };
+    void this.state.leaveService("damaged");
     this.stop();
   }
 
-  /** The log stands on a snapshot of this position, durably. */
-  logRestored({ index }: LogPosition): void {
-    if (this.#logFollowsTo === null || index < this.#logFollowsTo) return;
-    this.#logFollowsTo = null;
-    this.#maybeFinish();
-  }
-
-  /** To be called when consensus has moved. */
-  progressed(): void {
-    const isDamaged = this.#state.kind === "sound" && !this.isWhole;
-    if (isDamaged && !this.#fetcher.isWanting) this.#fetcher.want({ reason: "doubtful" });
-    this.#fetcher.reconsider();
-  }
-
   stop(): void {
-    this.#isStopped = true;
-    this.#fetcher.stop();
-    this.#server.stop().catch((reason: unknown) => this.#notClosed(reason));
+    this.#stopping.abort(new Error("The replica is stopping."));
+    this.#attempt?.download.abort(this.#stopping.signal.reason);
+    this.server.stop();
   }
 
-  #assertGiving(): void {
-    this.assertServing();
-    if (this.isWhole) return;
-    // mark: replica: a copy with a damaged page is given to nobody
-    throw new TrivetError(
-      COPY_DAMAGED,
-      "This node's replica has a corrupt page. Fetch the snapshot from another node.",
-    );
+  get #isStopped(): boolean {
+    return this.#stopping.signal.aborted;
   }
 
-  /** This copy may be the only one that has what was committed: no other takes its place before a person has chosen. */
-  #assertOneHistory(manifest: SnapshotManifest, source: string): void {
+  #setRequest(request: SnapshotRequest): void {
+    const isFetching = this.#request !== null;
+    this.#request = request;
+    if (isFetching) this.#maybeAbortAttempt();
+    else
+      this.#fetch().catch((error: unknown) => {
+        if (!this.#isStopped) this.#options.onFailed(error);
+      });
+  }
+
+  /** Tries one source after another, until a snapshot is installed or none is needed any more. */
+  async #fetch(): Promise<void> {
+    const { clock, random } = this.#options;
+    const { signal } = this.#stopping;
+    const backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, random);
+    let failures = 0;
+    while (this.#request !== null && isNeeded(this.#request, this.#member())) {
+      const fits = this.#offeredBytes === null || (await this.#fits(this.#offeredBytes));
+      signal.throwIfAborted();
+      const request = this.#request;
+      const sources = sourcesOf(request, this.#member());
+      const source = chooseSource(sources, failures);
+      if (fits && !this.#isPaused && source !== undefined) {
+        const download = new SnapshotDownload(source, this.#options);
+        try {
+          await this.#fetchFrom({ request, download, preferred: sources[0] });
+          // A fault that was found during the installation needs another snapshot.
+          if (this.state.fault === null) break;
+        } catch (error) {
+          if (signal.aborted || !isTrivetError(error) || isStoreEnded(error)) throw error;
+          this.#logFailure(error, source, failures);
+          if (error.code === "copy-damaged") await this.#acquit();
+          failures = error.code === "snapshot-outdone" ? 0 : failures + 1;
+          if (failures === 0) backoff.reset();
+        }
+      }
+      await pause(clock, backoff.nextMs(), signal);
+    }
+    this.#request = null;
+    this.#offeredBytes = null;
+    this.#lackBytes = 0;
+  }
+
+  /** Resolves once a snapshot is installed. If it rejects, nothing of the download is left on the disk. */
+  async #fetchFrom(attempt: Attempt): Promise<void> {
+    const { store, logger } = this.#options;
+    const { request, download, preferred } = attempt;
+    let receiver: SnapshotReceiver | undefined;
+    this.#attempt = attempt;
+    try {
+      let opened = await this.#open(attempt);
+      if (request.reason === "doubtful") await this.#doubt();
+      // Reads may have seen the entries that were applied while the snapshot was being opened.
+      if (opened.manifest.position.index < minIndexOf(request, this.#member())) {
+        await download.close();
+        opened = await this.#open(attempt);
+      }
+      const { manifest } = opened;
+      logger.log("info", "Fetching a snapshot.", { from: download.source, index: manifest.position.index });
+      receiver = await store.receiveSnapshot(manifest);
+      const hasAlternative = request.reason === "doubtful" || download.source !== preferred;
+      await download.receive(opened, receiver, hasAlternative ? SHORT_RETRY_MS : IDLE_MS);
+      this.#attempt = null;
+      await download.whileInstalling(this.state.install(receiver, manifest, request));
+      this.#hasLoggedDoubt = false;
+    } finally {
+      this.#attempt = null;
+      if (!this.#isStopped) void download.close();
+      // A replica with a corrupt page is better than none.
+      if (this.state.fault === "doubtful") this.state.returnToService();
+      await receiver?.discard();
+    }
+  }
+
+  /** Opens a snapshot at the source, and rejects unless it fits on the disk and includes this member's history. */
+  async #open({ request, download }: Attempt): Promise<OpenedSnapshot> {
     const { raft, onForked } = this.#options;
+    const opened = await download.open(minIndexOf(request, this.#member()));
+    this.#offeredBytes = bytesOf(opened.manifest);
+    if (!(await this.#fits(this.#offeredBytes))) {
+      // mark: replica: a snapshot does not fit on the disk
+      const lack = describeLack(this.#lackBytes);
+      throw new TrivetError("no-room", `The snapshot needs ${lack} in the data directory.`);
+    }
     const { leader, committed } = raft();
-    if (!contradicts(manifest, committed)) return;
-    if (leader !== null && nodeIdOf(leader) === source) onForked();
+    if (!contradicts(opened.manifest, committed)) return opened;
+    // This replica may be the only one with those committed entries.
+    if (leader !== null && nodeIdOf(leader) === download.source) onForked();
     throw new TrivetError(
       "other-history",
       "Snapshot rejected: it conflicts with entries committed on this node.",
     );
   }
 
-  /** From here on it may take long: the others serve, and lead. */
-  async #doubt({ reason }: SnapshotRequest): Promise<void> {
-    if (reason !== "doubtful" || this.#state.kind !== "sound") return;
-    this.#state = { kind: "faulty", fault: reason };
-    // mark: replica: a copy with a damaged page is put out of use for a whole one
-    const level = this.#hasToldDoubt ? "debug" : "warn";
-    this.#options.logger.log(
-      level,
-      "This node's replica has a corrupt page. Fetching a snapshot to replace it.",
-    );
-    this.#hasToldDoubt = true;
-    await this.#options.applier.hold("copy");
+  /**
+   * Updates `lackBytes`. The snapshot must leave the watermark free, or more if the log could grow into the reserve below the watermark.
+   * The current log counts as free space, because its full size is already part of that sum. A disk that does not respond is not checked.
+   */
+  async #fits(bytes: number): Promise<boolean> {
+    const { disk, raft, logBytesMax } = this.#options;
+    const freeBytes = (await disk.look()) ?? Number.POSITIVE_INFINITY;
+    const leftBytes = Math.max(disk.watermarkBytes, reserveBytes(disk.watermarkBytes) + logBytesMax);
+    this.#lackBytes = Math.max(0, bytes + leftBytes - freeBytes - Math.min(raft().logBytes, logBytesMax));
+    return this.#lackBytes === 0;
   }
 
-  /** What this copy was found to differ from is damaged, and may be what is wrong: this one may be the only good one. */
+  #maybeAbortAttempt(): void {
+    if (this.#attempt === null || this.#request === null) return;
+    const { request, download, preferred } = this.#attempt;
+    const abort = (why: string): void => download.abort(new TrivetError("snapshot-outdone", why));
+    const member = this.#member();
+    const [best = preferred] = sourcesOf(this.#request, member);
+    if (!isNeeded(this.#request, member)) {
+      // mark: replica: the log overtakes a snapshot on its way
+      abort("The snapshot is no longer needed.");
+    } else if (this.#request.reason !== request.reason) {
+      abort("The replica now needs a snapshot for a different reason.");
+    } else if (best !== preferred && best !== download.source && download.silentMs >= SILENT_MS) {
+      // mark: replica: a silent source of a snapshot is left for a new leader
+      abort("The leader changed, and the current source is not responding.");
+    }
+  }
+
+  #logFailure({ code, cause, message: reason }: TrivetError, from: string, failures: number): void {
+    const isFull = code === "no-room" || isDiskFullError(cause);
+    const isNews = this.#request?.reason !== "doubtful" || failures < LOGGED_FAILURES;
+    const level = isFull ? "warn" : isNews ? "info" : "debug";
+    const message =
+      code === "snapshot-outdone"
+        ? "Cancelled a snapshot download."
+        : "Failed to fetch a snapshot. Will retry.";
+    this.#options.logger.log(level, message, { from, reason });
+  }
+
+  /** Takes a replica with a corrupt page out of service during the download, which may be long. Other members then serve and lead. */
+  async #doubt(): Promise<void> {
+    if (!this.state.isSettled) return;
+    // mark: replica: a replica with a corrupt page is replaced
+    const message = "This node's replica has a corrupt page. Fetching a snapshot to replace it.";
+    this.#options.logger.log(this.#hasLoggedDoubt ? "debug" : "warn", message);
+    this.#hasLoggedDoubt = true;
+    await this.#leaveService("doubtful");
+  }
+
+  /** The replica that this one differs from is corrupt, so this one may be the only correct one. */
   async #acquit(): Promise<void> {
     const { raft, applier, logger } = this.#options;
-    // The store may be at work still with what it had when the copy was put out of use.
-    if (this.fault === "diverged") await applier.hold("copy");
-    if (this.fault !== "diverged" || this.#isStopped || raft().base.index > applier.appliedIndex) return;
-    // mark: replica: a copy is used again, as the one that it differs from is damaged
+    // The store may still be applying its last batch.
+    if (this.state.fault === "diverged") await applier.hold("copy");
+    if (this.state.fault !== "diverged" || this.#isStopped || raft().base.index > applier.appliedIndex)
+      return;
+    // mark: replica: a diverged replica returns to service, because the other one is corrupt
     logger.log(
       "warn",
       "This node's replica is back in service: the mismatch was with another node's corrupt replica.",
     );
-    this.#resume();
+    this.state.returnToService();
   }
 
-  #resume(): void {
-    // If it was installed, and put out of use before the log stood on it, that is yet to come.
-    this.#state = { kind: "installed" };
-    this.#options.applier.release("copy");
-    this.#maybeFinish();
+  async #rejoinHistory(): Promise<void> {
+    const { raft, applier, logger } = this.#options;
+    // The store may still be applying its last batch.
+    await applier.hold("copy");
+    if (this.state.fault !== "forked" || this.#isForked || this.#isStopped) return;
+    logger.log(
+      "warn",
+      "The leader now has all of this node's committed entries. The replica is back in service.",
+    );
+    if (raft().base.index <= applier.appliedIndex) this.state.returnToService();
+    else this.#replace({ reason: "empty" });
   }
 
-  /** A copy with a damaged page is better than none. */
-  #goOn(): void {
-    if (this.fault !== "doubtful") return;
-    this.#state = { kind: "sound" };
-    this.#options.applier.release("copy");
+  #replace(request: Extract<SnapshotRequest, { readonly reason: "empty" | "diverged" }>): void {
+    // mark: replica: a replica is taken out of service
+    const message = "This node's replica is out of service. Fetching a snapshot to replace it.";
+    this.#options.logger.log("warn", message, { fault: request.reason });
+    void this.#leaveService(request.reason);
+    this.#setRequest(request);
   }
 
-  #notClosed(reason: unknown): void {
-    this.#options.logger.log("debug", "A snapshot could not be closed.", { reason });
+  #leaveService(fault: ReplicaFault): Promise<void> {
+    this.server.end("the source node's replica is out of service");
+    return this.state.leaveService(fault);
   }
 
   #member(): RequestingMember {
-    const { raft, applier } = this.#options;
+    const { raft, applier, store } = this.#options;
     const { id, leader, configuration, base, commitIndex } = raft();
     const { appliedIndex } = applier;
-    const { fault } = this;
-    const hasDamage = this.#options.store.toleratedDamage !== null;
+    const { fault } = this.state;
+    const hasDamage = store.toleratedDamage !== null;
     return { id, leader, configuration, baseIndex: base.index, commitIndex, appliedIndex, fault, hasDamage };
-  }
-
-  async #install(
-    receiver: SnapshotReceiver,
-    manifest: SnapshotManifest,
-    want: SnapshotRequest,
-  ): Promise<void> {
-    const { applier, restore, onInstalled, logger } = this.#options;
-    await applier.hold("copy");
-    try {
-      const { position } = manifest;
-      if (!this.#mends(want)) {
-        await receiver.discard();
-        throw new TrivetError(
-          "snapshot-unfit",
-          "Snapshot discarded: the replica's state changed during the transfer.",
-        );
-      }
-      // The batch that was waited for may have brought what the snapshot has. All else that may come meanwhile (the log goes on beyond it,
-      // the replica stops) may as well come during the installation, and does no harm there.
-      if (position.index < minIndexOf(want, this.#member())) {
-        await receiver.discard();
-        throw new TrivetError(
-          "snapshot-too-old",
-          `The snapshot at log entry ${position.index} is too old. Waiting for a newer one.`,
-        );
-      }
-      await receiver.install();
-      const waitsForLog = restore({
-        ...position,
-        configuration: placedConfiguration(manifest.configuration),
-      });
-      // mark: replica: a snapshot was installed
-      logger.log("info", "Snapshot installed.", { index: position.index, reason: want.reason });
-      // Where this one is no news to the log, it may still be on its way to one that was installed before, and put out of use.
-      if (waitsForLog) this.#logFollowsTo = position.index;
-      this.#hasToldDoubt = false;
-      // What was found out meanwhile, it need not mend: the fetcher goes on with that want. Where the databases were given up, the store's
-      // word stays, for whoever opens them.
-      if (this.#mends(want) && !this.#isStopped) this.#state = { kind: "installed" };
-      onInstalled(position);
-    } finally {
-      if (this.fault === null) applier.release("copy");
-    }
-    this.#maybeFinish();
-  }
-
-  /**
-   * False where the copy is out of use for another reason than the want's: what will do for one need not for the other. Any copy will do
-   * for one that is doubtful.
-   */
-  #mends(want: SnapshotRequest): boolean {
-    return this.fault === null || this.fault === "doubtful" || this.fault === want.reason;
-  }
-
-  #maybeFinish(): void {
-    if (this.#state.kind !== "installed" || this.#logFollowsTo !== null) return;
-    this.#state = { kind: "sound" };
-    this.#options.store.finishInstall().catch((error: unknown) => {
-      if (!this.#isStopped) this.#options.onFailed(error);
-    });
   }
 }

@@ -3,249 +3,264 @@ import { text } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import { bytesOf, type SnapshotStore, type StoreSnapshot } from "../../store/data/snapshot.ts";
-import type { LogPosition } from "../../store/data/types.ts";
+import type { Raft } from "../../raft/raft.ts";
+import { bytesOf, type StoreSnapshot, snapshotGone } from "../../store/data/snapshot.ts";
+import type { Store } from "../../store/store.ts";
+import { Deadline } from "../deadline.ts";
+import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
-import { SnapshotReaders } from "./snapshot-readers.ts";
 import {
   encodePiece,
+  IDLE_MS,
   OPEN_REQUEST,
   OPEN_RESPONSE,
   PIECE_REQUEST,
+  requestTimeoutMs,
   SNAPSHOT_CLOSE,
   SNAPSHOT_INSTALLING,
   SNAPSHOT_OPEN,
   SNAPSHOT_READ,
 } from "./snapshot-wire.ts";
 
-/** Who has taken all of it asks for the log behind it by then. */
-const FOLLOW_MS = 3_000;
-
-/** An opening that gets no further for so long is not waited for: the disk may hang, and another member have a better one. */
-const OPENING_MS = 30_000;
-
+/** A receiver has stalled after this many request timeouts without progress (5 s on a LAN). It can lose a chunk twice before that. */
+const STALL_TIMEOUTS = 2.5;
+/** An installation counts as progress for at most this long. */
+const INSTALL_MS_MAX = 120_000;
 const ID_BYTES = 8;
 
-interface SnapshotServerOptions {
+export interface SnapshotServerOptions {
   readonly clusterId: string;
-  readonly store: Pick<SnapshotStore, "openSnapshot">;
+  readonly store: Pick<Store, "openSnapshot" | "applied">;
   readonly transport: Transport;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
-  /** Behind which position the log begins: from an older snapshot nobody could go on here. */
-  readonly baseIndex: () => number;
-  /** Throws if this member's copy is not one to give away. */
-  readonly assertServing: () => void;
+  readonly raft: () => Pick<Raft, "base" | "commitIndex" | "peers" | "timing">;
+  /** Throws if this member's replica must not be sent to others. */
+  readonly assertIntact: () => void;
 }
 
-interface Open {
+/** One snapshot for one receiver. */
+interface Transfer {
   readonly id: string;
-  readonly snapshot: StoreSnapshot;
-  readonly readers: SnapshotReaders;
+  readonly receiver: string;
+  readonly ended: AbortController;
+  /** In `following`, the snapshot is closed, and the receiver is fetching the log entries after it. */
+  phase: "opening" | "sending" | "following";
+  /** The snapshot's last entry; a lower bound while it is being opened. */
+  index: number;
+  /** Set in `sending`. */
+  snapshot: StoreSnapshot | null;
+  /** The furthest offset that was read, over all files. Reading a chunk again is not progress. */
+  sentBytes: number;
+  installingSinceMs: number | null;
+  progressMs: number;
 }
 
 /**
- * Gives the databases to members whose log cannot bring them up to date. One snapshot is open at a time, for all who read it:
- * checkpoints wait for its end.
+ * Sends snapshots to other members, one receiver at a time. Others get `busy`, and try another source or try again.
+ *
+ * A snapshot is useless without the log entries after it, so the log keeps them (`heldIndex`). If the log reaches its bound, the leader's
+ * writes wait for the receiver (`isActive`). A receiver has these rights only while it makes progress. Once it stalls, a full log or
+ * another receiver ends its transfer. Otherwise it has `IDLE_MS` to come back and resume.
  */
 export class SnapshotServer {
   readonly #options: SnapshotServerOptions;
   readonly #stopHandling: readonly (() => void)[];
-  #open: Open | null = null;
-  #opening: Promise<Open> | null = null;
-  /** When it got further last. */
-  #openingMs = 0;
-  #timer: Timer | null = null;
-  /** The last one that was read to its end. */
-  #followed: { readonly position: LogPosition; readonly untilMs: number } | null = null;
-  #isStopped = false;
+  #transfer: Transfer | null = null;
+  /** Resolves with the snapshot of `#transfer`. */
+  #opening: Promise<StoreSnapshot> | null = null;
+  #idleTimer: Timer | null = null;
 
   constructor(options: SnapshotServerOptions) {
     this.#options = options;
     const { transport } = options;
+    const onNotice = (method: string, handle: (transfer: Transfer) => void): (() => void) =>
+      transport.handle(method, async (from, body) => {
+        const transfer = this.#find(from, text.decode(body));
+        if (transfer !== null) handle(transfer);
+        return new Uint8Array(0);
+      });
     this.#stopHandling = [
-      transport.handle(SNAPSHOT_OPEN, (from, body) => this.#answerOpen(from, body)),
-      transport.handle(SNAPSHOT_READ, (from, body) => this.#answerRead(from, body)),
-      transport.handle(SNAPSHOT_INSTALLING, async (from, body) => {
-        if (this.#open?.id === text.decode(body)) this.#open.readers.installing(from);
-        return new Uint8Array(0);
-      }),
-      transport.handle(SNAPSHOT_CLOSE, async (from, body) => {
-        await this.#readerLeft(from, text.decode(body));
-        return new Uint8Array(0);
-      }),
+      transport.handle(SNAPSHOT_OPEN, (from, body, { deadlineMs }) => this.#open(from, body, deadlineMs)),
+      transport.handle(SNAPSHOT_READ, (from, body) => this.#read(from, body)),
+      onNotice(SNAPSHOT_INSTALLING, (transfer) => this.#installing(transfer)),
+      onNotice(SNAPSHOT_CLOSE, (transfer) => this.#close(transfer)),
     ];
   }
 
-  /** The log is to be kept from here on, for who reads a snapshot or is about to go on behind it. Null if nobody is. */
-  get heldPosition(): LogPosition | null {
-    const followed = this.#followed;
-    if (this.#open !== null) return this.#open.snapshot.position;
-    if (followed === null) return null;
-    return this.#options.clock.nowMs() < followed.untilMs ? followed.position : null;
+  /** True while a receiver makes progress and has not caught up. */
+  get isActive(): boolean {
+    const transfer = this.#transfer;
+    if (transfer === null) return false;
+    if (transfer.phase === "opening") return true;
+    const { raft, clock } = this.#options;
+    const { timing, peers, commitIndex } = raft();
+    if (clock.nowMs() - transfer.progressMs >= STALL_TIMEOUTS * requestTimeoutMs(timing)) return false;
+    return transfer.phase === "sending" || (peers !== null && this.#reachedIndex(transfer) < commitIndex);
   }
 
-  /**
-   * How much of what is being sent the slowest of those has who get on with it, from 0 to 1. Null if nobody does. Who waits for an
-   * opening has nothing yet.
-   */
-  get sentFraction(): number | null {
-    if (this.#opening !== null) return 0;
-    return this.#open?.readers.sentFraction ?? null;
+  /** The receiver needs the log entries after this index. Null if there is no receiver. */
+  get heldIndex(): number | null {
+    const transfer = this.#transfer;
+    if (transfer === null || (transfer.phase === "following" && !this.isActive)) return null;
+    return this.#reachedIndex(transfer);
   }
 
-  /** Ends what is being sent; its readers must begin anew. */
-  async end(): Promise<void> {
-    const open = this.#open;
-    this.#open = null;
-    this.#followed = null;
-    this.#timer?.cancel();
-    this.#timer = null;
-    await open?.snapshot.close();
+  /** Ends the current transfer, if any. Its receiver gets `snapshot-gone` with `reason`, and must start again. */
+  end(reason: string): void {
+    const transfer = this.#transfer;
+    if (transfer === null) return;
+    this.#transfer = null;
+    this.#opening = null;
+    this.#idleTimer?.cancel();
+    transfer.ended.abort(snapshotGone(reason));
+    this.#release(transfer);
   }
 
-  async stop(): Promise<void> {
-    this.#isStopped = true;
+  stop(): void {
     for (const stop of this.#stopHandling) stop();
-    await this.end();
+    this.end("the source node is stopping");
   }
 
-  async #answerOpen(from: string, body: Uint8Array): Promise<Uint8Array> {
+  async #open(from: string, body: Uint8Array, deadlineMs: number): Promise<Uint8Array> {
+    const { raft, clock, assertIntact } = this.#options;
     const { clusterId, minIndex } = OPEN_REQUEST.decode(body);
     if (clusterId !== this.#options.clusterId)
       throw new TrivetError(
         "other-cluster",
         "Snapshot refused: the source node belongs to a different cluster.",
       );
-    this.#options.assertServing();
-    const open = await this.#openFor(from, minIndex);
-    // Also of those that have waited for its opening together.
-    if (!open.readers.mayJoin(from)) throw busy();
-    open.readers.seen(from, 0);
-    const { id, snapshot } = open;
-    return OPEN_RESPONSE.encode({ id, manifest: snapshot });
-  }
-
-  async #answerRead(from: string, body: Uint8Array): Promise<Uint8Array> {
-    const { id, name, offset, length } = PIECE_REQUEST.decode(body);
-    const open = this.#open;
-    if (open?.id !== id || !open.readers.has(from)) throw snapshotGone();
-    open.readers.seen(from, length);
+    assertIntact();
+    // A receiver that missed the response asks again, and must not cause a second pass over the databases.
+    const isRepeated = this.#transfer?.receiver === from && this.#transfer.sentBytes === 0;
+    const transfer = (isRepeated ? this.#transfer : null) ?? this.#begin(from);
     try {
-      return encodePiece(await open.snapshot.read(name, offset, length));
+      this.#opening ??= this.#openSnapshot(transfer);
+      const tooSlow = (): TrivetError => snapshotGone("it took too long to prepare");
+      const snapshot = await Deadline.at(clock, deadlineMs).race(
+        this.#opening,
+        tooSlow,
+        transfer.ended.signal,
+      );
+      assertIntact();
+      // The receiver could not continue from a snapshot that ends before this member's log starts.
+      const usefulIndex = Math.max(minIndex, raft().base.index);
+      if (transfer.index >= usefulIndex) return OPEN_RESPONSE.encode({ id: transfer.id, manifest: snapshot });
+      throw new TrivetError(
+        "snapshot-too-old",
+        `The source node is at log entry ${transfer.index}, but the snapshot must include entry ${usefulIndex}. Try the leader.`,
+      );
     } catch (error) {
-      if (isTrivetError(error, "snapshot-gone") && this.#open === open) await this.end();
+      if (this.#transfer === transfer) this.end("it could not be opened");
       throw error;
     }
   }
 
-  async #readerLeft(from: string, id: string): Promise<void> {
-    const open = this.#open;
-    if (open?.id !== id) return;
-    open.readers.left(from);
-    if (!open.readers.isEmpty) return;
-    const ended = this.end();
-    // At once: what comes behind it must not be dropped while it closes.
-    const untilMs = this.#options.clock.nowMs() + FOLLOW_MS;
-    this.#followed = { position: open.snapshot.position, untilMs };
-    await ended;
-  }
-
-  /** The open snapshot if it is new enough, else a new one if nobody else reads the old one. */
-  async #openFor(from: string, minIndex: number): Promise<Open> {
-    const usefulIndex = Math.max(minIndex, this.#options.baseIndex());
-    const open = (await this.#untilOpen()) ?? this.#open;
-    if (open !== null && open === this.#open && open.snapshot.position.index >= usefulIndex) return open;
-    if (open?.readers.isReadByOthers(from)) throw busy();
-    this.#opening ??= this.#openNew().finally(() => {
-      this.#opening = null;
-    });
-    const opened = await this.#untilOpen();
-    if (opened === null) throw snapshotGone();
-    const { index } = opened.snapshot.position;
-    if (index >= usefulIndex) return opened;
-    throw new TrivetError(
-      "snapshot-too-old",
-      `The source node is at log entry ${index}, but the snapshot must include entry ${usefulIndex}. Try the leader.`,
-    );
-  }
-
-  /** Null if none is being opened. Rejects with `snapshot-stalled` while it does not get on; it may, later. */
-  async #untilOpen(): Promise<Open | null> {
-    const { clock } = this.#options;
-    const opening = this.#opening;
-    if (opening === null) return null;
-    return await new Promise((resolve, reject) => {
-      const watch = (waitMs: number): Timer =>
-        clock.setTimer(waitMs, () => {
-          const leftMs = this.#openingMs + OPENING_MS - clock.nowMs();
-          if (leftMs > 0) timer = watch(Math.max(1, leftMs));
-          else reject(stalled());
-        });
-      let timer = watch(OPENING_MS);
-      opening.then(resolve, reject).finally(() => timer.cancel());
-    });
-  }
-
-  async #openNew(): Promise<Open> {
-    const { store, random, logger, assertServing } = this.#options;
-    await this.end();
-    const getsOn = (): void => {
-      this.#openingMs = this.#options.clock.nowMs();
+  #begin(receiver: string): Transfer {
+    const { store, random, clock } = this.#options;
+    if (this.isActive) {
+      // mark: replica: a second receiver waits for a snapshot
+      throw new TrivetError("busy", "The source node is busy sending another snapshot. Try again later.");
+    }
+    this.end("the download stalled, and another node needs a snapshot");
+    this.#transfer = {
+      id: Buffer.from(random.bytes(ID_BYTES)).toString("hex"),
+      receiver,
+      ended: new AbortController(),
+      phase: "opening",
+      index: store.applied.index,
+      snapshot: null,
+      sentBytes: 0,
+      installingSinceMs: null,
+      progressMs: clock.nowMs(),
     };
-    getsOn();
-    const snapshot = await store.openSnapshot(getsOn);
+    this.#progressed(this.#transfer);
+    return this.#transfer;
+  }
+
+  async #openSnapshot(transfer: Transfer): Promise<StoreSnapshot> {
+    const { store, logger } = this.#options;
+    const snapshot = await store.openSnapshot(() => this.#progressed(transfer));
+    transfer.snapshot = snapshot;
+    if (this.#transfer !== transfer) this.#release(transfer);
+    transfer.ended.signal.throwIfAborted();
+    transfer.phase = "sending";
+    transfer.index = snapshot.position.index;
+    this.#progressed(transfer);
+    logger.log("info", "Sending a snapshot.", {
+      to: transfer.receiver,
+      index: transfer.index,
+      bytes: bytesOf(snapshot),
+    });
+    return snapshot;
+  }
+
+  async #read(from: string, body: Uint8Array): Promise<Uint8Array> {
+    const { id, name, offset, length } = PIECE_REQUEST.decode(body);
+    const transfer = this.#find(from, id);
+    if (transfer?.snapshot == null) throw snapshotGone("the source node has closed it");
+    const { snapshot } = transfer;
+    const before = snapshot.files.slice(
+      0,
+      snapshot.files.findIndex((file) => file.name === name),
+    );
+    const endBytes = Math.min(bytesOf({ files: before }) + offset + length, bytesOf(snapshot));
+    if (endBytes > transfer.sentBytes) {
+      transfer.sentBytes = endBytes;
+      this.#progressed(transfer);
+    }
     try {
-      if (this.#isStopped) throw snapshotGone();
-      // It may have been put out of use meanwhile.
-      assertServing();
+      return encodePiece(await snapshot.read(name, offset, length));
     } catch (error) {
-      await snapshot.close();
+      if (isTrivetError(error, "snapshot-gone") && transfer.snapshot !== null) this.end("the store ended it");
       throw error;
     }
-    const id = Array.from(random.bytes(ID_BYTES), (byte) => byte.toString(16).padStart(2, "0")).join("");
-    const totalBytes = bytesOf(snapshot);
-    const open = { id, snapshot, readers: new SnapshotReaders(this.#options.clock, totalBytes) };
-    this.#open = open;
-    this.#watchIdle(open);
-    logger.log("info", "Opened a snapshot for other nodes to download.", {
-      index: snapshot.position.index,
-      bytes: totalBytes,
-    });
-    return open;
   }
 
-  /** Forgets readers that have gone without a word, and with the last one closes. */
-  #watchIdle(open: Open): void {
+  #installing(transfer: Transfer): void {
+    const nowMs = this.#options.clock.nowMs();
+    transfer.installingSinceMs ??= nowMs;
+    if (nowMs - transfer.installingSinceMs < INSTALL_MS_MAX) this.#progressed(transfer);
+  }
+
+  #close(transfer: Transfer): void {
+    if (transfer.snapshot === null || transfer.sentBytes < bytesOf(transfer.snapshot)) {
+      this.end("the receiver cancelled the download");
+      return;
+    }
+    transfer.phase = "following";
+    this.#release(transfer);
+    this.#progressed(transfer);
+  }
+
+  /** The current transfer, if it is the one with this ID and receiver, and its snapshot is open. */
+  #find(receiver: string, id: string): Transfer | null {
+    const transfer = this.#transfer;
+    return transfer?.id === id && transfer.receiver === receiver && transfer.phase === "sending"
+      ? transfer
+      : null;
+  }
+
+  /** The last entry that the receiver has, from the snapshot or from this leader's log. */
+  #reachedIndex({ receiver, index }: Transfer): number {
+    const peers = (this.#options.raft().peers ?? []).filter(({ member }) => nodeIdOf(member) === receiver);
+    return Math.max(index, ...peers.map(({ match }) => match));
+  }
+
+  #progressed(transfer: Transfer): void {
+    if (this.#transfer !== transfer) return;
     const { clock } = this.#options;
-    const { readers } = open;
-    // What is due now by a rounding is not due by the next look: never at once again.
-    this.#timer = clock.setTimer(Math.max(1, readers.idleInMs), () => {
-      readers.forgetIdle();
-      if (!readers.isEmpty) {
-        this.#watchIdle(open);
-        return;
-      }
-      // mark: replica: a snapshot that nobody reads any more was closed
-      this.end().catch((error: unknown) => {
-        this.#options.logger.log("warn", "A snapshot could not be closed.", { reason: error });
-      });
-    });
+    transfer.progressMs = clock.nowMs();
+    this.#idleTimer?.cancel();
+    this.#idleTimer = clock.setTimer(IDLE_MS, () => this.end(`it made no progress for ${IDLE_MS} ms`));
   }
-}
 
-function snapshotGone(): TrivetError {
-  return new TrivetError("snapshot-gone", "The snapshot has been closed. Request a new one.");
-}
-
-function stalled(): TrivetError {
-  return new TrivetError(
-    "snapshot-stalled",
-    `Snapshot preparation stalled for ${OPENING_MS} ms. Try another node, or try again later.`,
-  );
-}
-
-function busy(): TrivetError {
-  return new TrivetError("busy", "The source node is busy sending another snapshot. Try again later.");
+  /** Closes the transfer's snapshot, so that the store can checkpoint again. */
+  #release(transfer: Transfer): void {
+    transfer.snapshot?.close().catch((reason: unknown) => {
+      this.#options.logger.log("warn", "Failed to close a snapshot.", { reason });
+    });
+    transfer.snapshot = null;
+  }
 }

@@ -190,16 +190,31 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     name: "a member whose results differ from the leader's keeps its copy",
     stops: true,
     file: "replica/health/member-reports.ts",
-    find: 'replica.copy.quarantine("diverged", leader);',
+    find: 'replica.snapshots.quarantine("diverged", leader);',
     replace: ";",
     seeds: 100,
   },
   {
     name: "a copy that is put out of use goes on serving",
-    file: "replica/snapshot/snapshot-manager.ts",
+    file: "replica/snapshot/replica-state.ts",
     find: 'if (fault === null) return; throw new TrivetError("not-serving",',
     replace: 'return; throw new TrivetError("not-serving",',
     seeds: 300,
+  },
+  {
+    name: "a source waits for ever for a receiver that is gone",
+    stops: true,
+    file: "replica/snapshot/snapshot-server.ts",
+    find: "clock.nowMs() - transfer.progressMs >= STALL_TIMEOUTS * requestTimeoutMs(timing)",
+    replace: "false",
+    also: [
+      {
+        file: "replica/snapshot/snapshot-server.ts",
+        find: "clock.setTimer(IDLE_MS,",
+        replace: "clock.setTimer(1e9,",
+      },
+    ],
+    seeds: 200,
   },
   {
     name: "a watcher that is woken passes over the change that woke it",

@@ -1,0 +1,166 @@
+import type { Logger } from "../../platform/logger.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import type { RestoredSnapshot } from "../../raft/core.ts";
+import type { SnapshotManifest, SnapshotReceiver } from "../../store/data/snapshot.ts";
+import type { LogPosition } from "../../store/data/types.ts";
+import type { Store } from "../../store/store.ts";
+import type { Applier } from "../consensus/applier.ts";
+import type { Consensus } from "../consensus/consensus.ts";
+import { placedConfiguration } from "../consensus/membership-record.ts";
+import { minIndexOf, type ReplicaFault, type SnapshotRequest } from "../snapshot-request.ts";
+
+const WHY_NOT_SERVING: Readonly<Record<ReplicaFault, string>> = {
+  empty: "is incomplete and is waiting for a snapshot",
+  diverged: "has diverged and is waiting for a snapshot",
+  damaged: "is corrupt and is waiting for a snapshot",
+  doubtful: "has a corrupt page and is waiting for a snapshot",
+  forked: "conflicts with the leader's log (run `trivet status` on this node)",
+};
+
+export interface ReplicaStateOptions {
+  readonly store: Store;
+  readonly raft: () => Consensus["raft"];
+  readonly applier: Applier;
+  readonly logger: Logger;
+  /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten; `logRestored` reports the end of that. */
+  readonly restore: (snapshot: RestoredSnapshot) => boolean;
+  /** Called after the store was replaced, before anything is applied to it. */
+  readonly onInstalled: (position: LogPosition) => void;
+  readonly onFailed: (error: unknown) => void;
+}
+
+type State =
+  | { readonly kind: "sound" }
+  /** In service, but the store keeps its `pendingInstall` marker until the log durably starts at the snapshot. */
+  | { readonly kind: "installed" }
+  /** Out of service. An earlier marker stays until another installation finishes or the agent restarts. */
+  | { readonly kind: "faulty"; readonly fault: ReplicaFault };
+
+/**
+ * Tracks whether this member's replica is in service, and installs snapshots:
+ *
+ *     hold the applier -> install -> consensus.restore -> release -> the log is durable -> finishInstall
+ *
+ * A crash leaves either the old replica, or the new one with a marker from which `alignLog` repairs the log.
+ */
+export class ReplicaState {
+  readonly #options: ReplicaStateOptions;
+  readonly #stopping: AbortSignal;
+  #state: State = { kind: "sound" };
+  /** The index of the newest installed snapshot, until the log durably starts there. */
+  #logFollowsTo: number | null = null;
+
+  constructor(options: ReplicaStateOptions, stopping: AbortSignal) {
+    this.#options = options;
+    this.#stopping = stopping;
+  }
+
+  /** Null while the replica is in service. Otherwise nothing may be applied to it, read from it or sent to others. */
+  get fault(): ReplicaFault | null {
+    return this.#state.kind === "faulty" ? this.#state.fault : null;
+  }
+
+  /** True if the replica is in service and has no known corrupt page. */
+  get isWhole(): boolean {
+    return this.fault === null && this.#options.store.toleratedDamage === null;
+  }
+
+  /** True if the replica is in service, and no installation is unfinished. */
+  get isSettled(): boolean {
+    return this.#state.kind === "sound";
+  }
+
+  /** Throws `not-serving` if the replica is out of service. */
+  assertServing(): void {
+    const { fault } = this;
+    if (fault === null) return;
+    throw new TrivetError(
+      "not-serving",
+      `This node's replica ${WHY_NOT_SERVING[fault]}. Nothing was changed. Try another node.`,
+    );
+  }
+
+  /** Throws if the replica must not be sent to another member. */
+  assertIntact(): void {
+    this.assertServing();
+    if (this.isWhole) return;
+    // mark: replica: a replica with a corrupt page is not sent
+    throw new TrivetError(
+      "copy-damaged",
+      "This node's replica has a corrupt page. Fetch the snapshot from another node.",
+    );
+  }
+
+  /** Stops applying entries. Resolves once the store has finished its current batch. */
+  leaveService(fault: ReplicaFault): Promise<void> {
+    this.#state = { kind: "faulty", fault };
+    return this.#options.applier.hold("copy");
+  }
+
+  /** Resumes with the same replica. The store must have finished its batch. */
+  returnToService(): void {
+    // Only a settled replica becomes doubtful. Any other fault may have interrupted an installation.
+    this.#state = { kind: this.fault === "doubtful" ? "sound" : "installed" };
+    this.#options.applier.release("copy");
+    this.#maybeFinishInstall();
+  }
+
+  /** Replaces the databases with the files in `receiver`. Rejects with `snapshot-unfit` or `snapshot-too-old` without changing anything. */
+  async install(
+    receiver: SnapshotReceiver,
+    manifest: SnapshotManifest,
+    request: SnapshotRequest,
+  ): Promise<void> {
+    const { raft, applier, restore, onInstalled, logger } = this.#options;
+    const { position } = manifest;
+    // A source that was acceptable for one fault need not be acceptable for another.
+    const repairsFault = (): boolean => this.fault === null || this.fault === request.reason;
+    await applier.hold("copy");
+    try {
+      if (!repairsFault())
+        throw new TrivetError(
+          "snapshot-unfit",
+          "Snapshot discarded: the replica's state changed during the transfer.",
+        );
+      // The applier's last batch may have passed the snapshot. Later changes, such as a growing log, do not harm the installation.
+      if (
+        position.index <
+        minIndexOf(request, { baseIndex: raft().base.index, appliedIndex: applier.appliedIndex })
+      )
+        throw new TrivetError(
+          "snapshot-too-old",
+          `The snapshot at log entry ${position.index} is too old. Waiting for a newer one.`,
+        );
+      await receiver.install();
+      const waitsForLog = restore({
+        ...position,
+        configuration: placedConfiguration(manifest.configuration),
+      });
+      // mark: replica: a snapshot was installed
+      logger.log("info", "Snapshot installed.", { index: position.index, reason: request.reason });
+      // If this snapshot does not change the log, the log may still be catching up with an earlier one.
+      if (waitsForLog) this.#logFollowsTo = position.index;
+      // After a stop, the store's marker must stay for the next start.
+      if (repairsFault() && !this.#stopping.aborted) this.#state = { kind: "installed" };
+      onInstalled(position);
+    } finally {
+      if (this.fault === null) applier.release("copy");
+    }
+    this.#maybeFinishInstall();
+  }
+
+  /** Call this when the log durably starts at a snapshot's position. */
+  logRestored({ index }: LogPosition): void {
+    if (this.#logFollowsTo === null || index < this.#logFollowsTo) return;
+    this.#logFollowsTo = null;
+    this.#maybeFinishInstall();
+  }
+
+  #maybeFinishInstall(): void {
+    if (this.#state.kind !== "installed" || this.#logFollowsTo !== null) return;
+    this.#state = { kind: "sound" };
+    this.#options.store.finishInstall().catch((error: unknown) => {
+      if (!this.#stopping.aborted) this.#options.onFailed(error);
+    });
+  }
+}
