@@ -1,9 +1,9 @@
 import { t } from "tap";
 import {
-  compareDigests,
   DIGEST_STRIDE,
   type Digest,
   DigestRing,
+  digestsAgree,
   type Judgement,
   judge,
 } from "../../agent/replica/consensus/divergence.ts";
@@ -33,48 +33,52 @@ function judgeOf(
   return judge({ leader: members[0] ?? "", configuration, digests, answering, isLeaderDamaged });
 }
 
-t.test("compareDigests() goes by the newest index that both know", async (t) => {
-  t.equal(compareDigests(digestsOf("1a", "5b"), digestsOf("1a", "5b", "9c")), "same");
-  t.equal(compareDigests(digestsOf("1a", "5x"), digestsOf("1a", "5b")), "differs");
-  t.equal(compareDigests(digestsOf("1a", "6x"), digestsOf("1a", "5b")), "same");
-  t.equal(compareDigests(digestsOf("6x"), digestsOf("5b")), "unknown");
-  t.equal(compareDigests([], []), "unknown");
-  t.equal(compareDigests(digestsOf("5bb"), digestsOf("5b")), "differs", "a longer hash is another one");
+t.test("digestsAgree() goes by the newest index that both know", async (t) => {
+  t.ok(digestsAgree(digestsOf("1a", "5b"), digestsOf("1a", "5b", "9c")));
+  t.notOk(digestsAgree(digestsOf("1a", "5x"), digestsOf("1a", "5b")));
+  t.ok(digestsAgree(digestsOf("1a", "6x"), digestsOf("1a", "5b")));
+  t.notOk(digestsAgree(digestsOf("1a", "6x"), digestsOf("1a", "5b"), 2), "that index is too old");
+  t.notOk(digestsAgree(digestsOf("6x"), digestsOf("5b")));
+  t.notOk(digestsAgree([], []));
+  t.notOk(digestsAgree(digestsOf("5bb"), digestsOf("5b")), "a longer hash is another one");
 });
 
 t.test("DigestRing keeps the newest, one for each index", async (t) => {
   const ring = new DigestRing();
-  for (let index = 1; index <= 100; index++) ring.record({ index, hash: Buffer.from("a") });
-  t.equal(ring.digests.length, 64);
-  t.equal(ring.digests.at(-1)?.index, 100);
-  ring.record({ index: 100, hash: Buffer.from("b") });
-  t.same(ring.digests.at(-1), { index: 100, hash: Buffer.from("b") });
-  t.equal(ring.digests.length, 64);
+  for (let index = 1; index <= 300; index++) ring.record({ index, hash: Buffer.from("a") });
+  t.equal(ring.digests.length, 256);
+  ring.record({ index: 300, hash: Buffer.from("b") });
+  t.same(ring.reported.at(-1), { index: 300, hash: Buffer.from("b") }, "no stride is needed for a report");
+  t.equal(ring.digests.length, 256);
   ring.clear();
   t.same(ring.digests, []);
 });
 
-t.test("DigestRing tells of an entry that every other member tells of, however far it is", async (t) => {
-  const hashOf = (index: number): Uint8Array => Buffer.from(`${index}`);
-  /** Of batches that end at every `step`th entry, and at the strides. */
-  const toldAt = (last: number, step: number): readonly Digest[] => {
-    const ring = new DigestRing();
-    for (let index = 500 * DIGEST_STRIDE; index <= last; index++)
-      if (index % step === 0 || index % DIGEST_STRIDE === 0) ring.record({ index, hash: hashOf(index) });
-    return ring.told;
-  };
-  const near = toldAt(1_000 * DIGEST_STRIDE + 40, 7);
-  for (const ahead of [0.5, 1.5, 3, 10, 50, 200].map((strides) => strides * DIGEST_STRIDE)) {
-    const far = toldAt(1_000 * DIGEST_STRIDE + 40 + ahead, 11);
-    t.equal(compareDigests(near, far), "same", `${ahead} entries`);
-    t.ok(far.length <= 64 && near.length <= 64);
+t.test(
+  "DigestRing lets busy members be compared, although their batches end at different entries",
+  async (t) => {
+    /** Batches end at each stride, and at the indexes with this remainder of 7. */
+    const ringAt = (strides: number, remainder: number): DigestRing => {
+      const ring = new DigestRing();
+      for (let index = 1; index <= strides * DIGEST_STRIDE; index++)
+        if (index % 7 === remainder || index % DIGEST_STRIDE === 0)
+          ring.record({ index, hash: Buffer.from(`${index}`) });
+      return ring;
+    };
+    const { reported } = ringAt(100.5, 1);
+    t.ok(reported.length <= 64);
     t.strictSame(
-      [...far].sort((a, b) => a.index - b.index),
-      far,
+      reported.toSorted((a, b) => a.index - b.index),
+      reported,
       "oldest first",
     );
-  }
-});
+    for (const ahead of [0.25, 1.5, 10, 50, 200]) {
+      const ring = ringAt(100.5 + ahead, 2);
+      t.ok(digestsAgree(reported, ring.digests), `the leader is ${ahead} strides ahead`);
+      if (ahead <= 10) t.ok(digestsAgree(reported, ring.reported), "and so is another follower");
+    }
+  },
+);
 
 t.test("judge() goes by the oldest entry that differs, which others come to tell of", async (t) => {
   // Each tells of newer entries than the one before it: there is never one that is the newest of all.

@@ -2,9 +2,9 @@ import { hasQuorum, votersOf } from "../../raft/quorum.ts";
 import type { Configuration, MemberId } from "../../raft/types.ts";
 
 /**
- * Finds the member whose state machine went another way. Every member folds each result into a running hash;
- * after the same entry it is the same everywhere, and once it differs it never meets again. So two members were the same up to the
- * newest index where both know their hash and it is one, and went apart before the oldest where it is not.
+ * Finds the member whose state machine has diverged. Every member folds each result into a running hash. After the same entry, the hash is
+ * the same on all members, and two hashes that differ never become equal again. So two members agree up to the newest index at which
+ * their hashes are equal, and diverged at or before the oldest index at which they differ.
  */
 
 /** The running hash of a member's results after the entry at `index`. */
@@ -13,116 +13,98 @@ export interface Digest {
   readonly hash: Uint8Array;
 }
 
-type Comparison = "same" | "differs" | "unknown";
-
-/** Every member knows its hash after the multiples of this, however its entries came. */
+/** Every member ends a batch at each multiple of this, and so knows its hash there. */
 export const DIGEST_STRIDE = 1_024;
-/** Landmarks are the newest of these multiples. */
-const LANDMARK_STRIDES = [1, 4, 16, 64, 256, 1_024].map((factor) => factor * DIGEST_STRIDE);
-/** With two, members whose newest entries are no further apart than the stride have one in common. */
-const LANDMARKS_OF_STRIDE = 2;
-
-/** Enough for what a follower reports now, when the leader is some batches further. */
-const RECENT_MAX = 64;
-/** Of those, what a member tells: where little is written, they are what it has in common with others. */
-const RECENT_TOLD = 16;
+/** How many digests of each kind a member keeps. The leader can check a follower that is this many strides behind. */
+const KEPT = 256;
+/** How many digests of each kind a member reports. */
+const REPORTED = 16;
 
 /**
- * The digests that a member remembers: the newest, and landmarks further and further back. Under load the newest of two members are
- * of other entries, but some landmark is the same entry.
+ * A member's digests, of two kinds. Busy members end their batches at different entries, and are compared at the multiples of
+ * `DIGEST_STRIDE`. A quiet cluster may not reach the next multiple for days, so its members are compared at their last batches.
  */
 export class DigestRing {
   #recent: Digest[] = [];
-  #landmarks: Digest[] = [];
+  #strides: Digest[] = [];
 
   /** Oldest first. */
   get digests(): readonly Digest[] {
-    return this.#with(this.#recent);
+    return this.#newest(KEPT);
   }
 
-  /** What others are told of them, likewise. */
-  get told(): readonly Digest[] {
-    return this.#with(this.#recent.slice(-RECENT_TOLD));
+  /** The digests to send to the leader, oldest first. */
+  get reported(): readonly Digest[] {
+    return this.#newest(REPORTED);
   }
 
   record(digest: Digest): void {
-    const newest = this.#recent.at(-1);
-    if (newest?.index === digest.index) this.#recent.pop();
-    this.#recent.push(digest);
-    if (this.#recent.length > RECENT_MAX) this.#recent.shift();
-    if (digest.index % DIGEST_STRIDE !== 0) return;
-    const known = this.#landmarks.filter(({ index }) => index !== digest.index);
-    this.#landmarks = landmarksAmong([...known, digest]);
+    append(this.#recent, digest);
+    if (digest.index % DIGEST_STRIDE === 0) append(this.#strides, digest);
   }
 
-  /** What was recorded is of a state that was replaced. */
+  /** Call this when a snapshot has replaced the state. */
   clear(): void {
     this.#recent = [];
-    this.#landmarks = [];
+    this.#strides = [];
   }
 
-  #with(recent: readonly Digest[]): readonly Digest[] {
+  #newest(count: number): readonly Digest[] {
+    const recent = this.#recent.slice(-count);
     const fromIndex = recent[0]?.index ?? 0;
-    return [...this.#landmarks.filter(({ index }) => index < fromIndex), ...recent];
+    return [...this.#strides.slice(-count).filter(({ index }) => index < fromIndex), ...recent];
   }
 }
 
-/** Of `digests`, oldest first. */
-function landmarksAmong(digests: readonly Digest[]): Digest[] {
-  const kept = LANDMARK_STRIDES.flatMap((stride) =>
-    digests.filter(({ index }) => index % stride === 0).slice(-LANDMARKS_OF_STRIDE),
-  );
-  return digests.filter((digest) => kept.includes(digest));
+function append(digests: Digest[], digest: Digest): void {
+  if (digests.at(-1)?.index === digest.index) digests.pop();
+  digests.push(digest);
+  if (digests.length > KEPT) digests.shift();
 }
 
-/** Both know their hash after this entry. */
+/** An index at which two members both know their hash. */
 interface Common {
   readonly index: number;
   readonly isSame: boolean;
 }
 
-export function compareDigests(some: readonly Digest[], others: readonly Digest[]): Comparison {
-  const common = newestCommon(some, others);
-  if (common === null) return "unknown";
-  return common.isSame ? "same" : "differs";
+/** True if the hashes are equal at the newest index that both lists have, and that index is at least `minIndex`. */
+export function digestsAgree(some: readonly Digest[], others: readonly Digest[], minIndex = 0): boolean {
+  const common = allCommon(some, others).at(-1);
+  return common?.isSame === true && common.index >= minIndex;
 }
 
 /** Oldest first. */
 function allCommon(some: readonly Digest[], others: readonly Digest[]): readonly Common[] {
   return some.flatMap(({ index, hash }) => {
     const other = others.find((each) => each.index === index);
-    return other === undefined ? [] : [{ index, isSame: isEqual(hash, other.hash) }];
+    return other === undefined ? [] : [{ index, isSame: Buffer.compare(hash, other.hash) === 0 }];
   });
-}
-
-/** Null if there is none. */
-function newestCommon(some: readonly Digest[], others: readonly Digest[]): Common | null {
-  return allCommon(some, others).at(-1) ?? null;
 }
 
 interface JudgementInput {
   readonly leader: MemberId;
   readonly configuration: Configuration;
-  /** What each member, the leader too, last told of itself. */
+  /** The last reported digests of each member, including the leader. */
   readonly digests: ReadonlyMap<MemberId, readonly Digest[]>;
-  /** Members that can be expected to tell, because they answer. */
+  /** Members that respond to the leader, and so can be expected to report. */
   readonly answering: ReadonlySet<MemberId>;
-  /** The leader's copy is not what was written: what it has computed from that proves nothing. */
+  /** The leader's replica has a corrupt page, so its results prove nothing. */
   readonly isLeaderDamaged: boolean;
 }
 
 export type Judgement =
-  /** These went another way than the leader and, as far as can be asked, than the majority. */
+  /** These members differ from the leader, and no majority agrees with them. */
   | { readonly kind: "odd-members"; readonly members: readonly MemberId[] }
-  /** A majority of the voters agrees on another state than the leader's: `successor` is one of them, that answers if any does. */
+  /** A majority of the voters agrees on a state that is not the leader's. `successor` is one of them, preferably one that responds. */
   | { readonly kind: "odd-leader"; readonly successor: MemberId }
-  /** These differ from the leader, and who is right shows when others have told. */
+  /** These members differ from the leader, and more reports are needed to decide who is right. */
   | { readonly kind: "undecided"; readonly members: readonly MemberId[] };
 
 /**
- * Who is to be resynced. The majority of the voters is right; where there is none (two voters, or three that all differ),
- * the leader is: its state is what clients were answered from. A voter that does not answer is not waited for. A leader whose copy is
- * damaged is right only if another member says the same.
+ * Decides which members need a snapshot. A majority of the voters is right. Without one (two voters, or three that all differ) the leader
+ * is right, because clients were answered from its state. Voters that do not respond are not waited for. A leader with a corrupt page is
+ * right only if another member agrees with it.
  */
 export function judge(input: JudgementInput): Judgement {
   const { leader, configuration, digests, answering, isLeaderDamaged } = input;
@@ -130,18 +112,14 @@ export function judge(input: JudgementInput): Judgement {
   const isQuorum = (members: readonly MemberId[]): boolean =>
     hasQuorum(configuration, (member) => members.includes(member));
   const digestsOf = (member: MemberId): readonly Digest[] => digests.get(member) ?? [];
-  /**
-   * The oldest entry after which a member is known to differ from the leader; null if it is not. The newest one would be another with
-   * each report, and always ahead of what the others have told.
-   */
+  const commonOf = (one: MemberId, other: MemberId): readonly Common[] =>
+    allCommon(digestsOf(one), digestsOf(other));
+  // The oldest index at which a member differs from the leader. The newest would move with each report, ahead of the others' reports.
   const oddAt = (member: MemberId): number | null =>
-    allCommon(digestsOf(member), digestsOf(leader)).find(({ isSame }) => !isSame)?.index ?? null;
-  /** Two were the same after the entry at `index`. That they were before it says nothing of it: they may differ since. */
-  const agree = (one: MemberId, other: MemberId, index: number): boolean => {
-    if (one === other) return true;
-    const common = newestCommon(digestsOf(one), digestsOf(other));
-    return common?.isSame === true && common.index >= index;
-  };
+    commonOf(member, leader).find(({ isSame }) => !isSame)?.index ?? null;
+  // Agreement before `index` proves nothing, because the two may have diverged since.
+  const agree = (one: MemberId, other: MemberId, index: number): boolean =>
+    one === other || digestsAgree(digestsOf(one), digestsOf(other), index);
   const odd = [...digests.keys()].filter((member) => oddAt(member) !== null);
   if (odd.length === 0) return { kind: "odd-members", members: [] };
 
@@ -154,12 +132,12 @@ export function judge(input: JudgementInput): Judgement {
 
   const decided = odd.filter((member) => {
     const index = oddAt(member) ?? 0;
-    /** It may side with `member` yet: it has not told of that entry, or nothing of it that both have told of. */
+    // An open voter may still side with `member`: its reports do not cover that entry yet.
     const isOpen = (voter: MemberId): boolean => {
       if (voter === member || voter === leader || !answering.has(voter)) return false;
-      if ((newestCommon(digestsOf(voter), digestsOf(leader))?.index ?? -1) < index) return true;
-      const common = newestCommon(digestsOf(voter), digestsOf(member));
-      return oddAt(voter) !== null && (common === null || (common.isSame && common.index < index));
+      if ((commonOf(voter, leader).at(-1)?.index ?? -1) < index) return true;
+      const common = commonOf(voter, member).at(-1);
+      return oddAt(voter) !== null && (common === undefined || (common.isSame && common.index < index));
     };
     const others = [...digests.keys()].filter((other) => other !== member && other !== leader);
     if (isLeaderDamaged && !others.some((other) => agree(other, leader, index))) return false;
@@ -168,8 +146,4 @@ export function judge(input: JudgementInput): Judgement {
   return decided.length === 0
     ? { kind: "undecided", members: odd }
     : { kind: "odd-members", members: decided };
-}
-
-function isEqual(one: Uint8Array, other: Uint8Array): boolean {
-  return one.length === other.length && one.every((byte, at) => byte === other[at]);
 }

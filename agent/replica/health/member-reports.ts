@@ -6,7 +6,7 @@ import { membersOf } from "../../raft/quorum.ts";
 import type { MemberId } from "../../raft/types.ts";
 import type { ResultDigest } from "../../store/data/types.ts";
 import { isBehind } from "../consensus/apply-lag.ts";
-import { compareDigests, DigestRing, type Judgement, judge } from "../consensus/divergence.ts";
+import { DigestRing, digestsAgree, type Judgement, judge } from "../consensus/divergence.ts";
 import type { DiskState } from "../disk-state.ts";
 import type { Leadership } from "../member/leadership.ts";
 import type { Replica } from "../member/replica.ts";
@@ -155,7 +155,7 @@ export class MemberReports {
   #ownReport(term: number): MemberReport {
     const { replica, session, disk } = this.#options;
     const status = replica.status();
-    const digests = this.#isTrusted ? this.#ring.told : [];
+    const digests = this.#isTrusted ? this.#ring.reported : [];
     const at = { session, sentMs: this.#nowMs, copySinceMs: this.#copySinceMs };
     const store = { disk: disk(), isStuck: isStuck(status), isBehind: isBehind(status) };
     const isWhole = this.#isTrusted && status.copyDamage === null;
@@ -214,7 +214,7 @@ export class MemberReports {
         return "unknown";
       case "odd-members":
         if (!judgement.members.includes(member))
-          return compareDigests(digests, this.#ring.digests) === "same" ? "same" : "unknown";
+          return digestsAgree(digests, this.#ring.digests) ? "same" : "unknown";
         // It puts that copy out of use. Until it tells of a fresh one it has told nothing: that may side with others about newer entries.
         this.#condemned.set(member, report);
         this.#reports.set(member, { ...report, digests: [] });
