@@ -25,20 +25,19 @@ export const SETTING_FLAGS: readonly FlagSpec[] = [
   ...Object.values(SETTINGS).map(flagOf),
 ];
 
-/** What an agent goes by. */
 interface AgentSettings {
   readonly settings: Settings;
-  /** From the files that the settings name; null if there is none. */
+  /** `clusterKey` and `token` are read from where the settings point. Each is null if it is not configured or not usable. */
   readonly clusterKey: ReturnType<typeof readClusterKey> | null;
   readonly token: JoinToken | null;
-  /** What is wrong with these two, where the node does without, since it has kept the keys of its cluster. */
+  /** Errors from reading the key or token. They are not fatal, because the node already has stored cluster keys. */
   readonly faults: readonly ConfigError[];
   readonly sources: SettingsFound["sources"];
-  /** The same settings, with others of the fleet. Throws a `ConfigError` if these are not allowed. */
+  /** Reloads the settings with different values from the fleet. Throws a `ConfigError` if those are invalid. */
   readonly withRemote: (remote: RemoteSettings) => SettingsFound;
 }
 
-/** For an agent with these arguments. Throws a `ConfigError`. */
+/** Loads the agent's settings from its arguments, environment and files. Throws a `ConfigError`. */
 export async function agentSettings(given: ParsedArguments, env: CommandIo["env"]): Promise<AgentSettings> {
   const names = ["config", ...Object.values(SETTINGS).map(({ name }) => name)];
   const valueGiven = (name: string): string | readonly string[] | undefined =>
@@ -65,7 +64,7 @@ export async function agentSettings(given: ParsedArguments, env: CommandIo["env"
     }
   };
   const token = unlessKept(() => readJoinToken(first));
-  // A node without keys has met nobody yet: it goes where its token is from.
+  // A node without keys has not joined a cluster yet, so its token determines the cluster.
   const invited = hasKeys(first.data) ? undefined : token?.cluster;
   const cluster = invited ?? (await keptClusterName(first.data)) ?? token?.cluster;
   const isSealed = first.key !== null || token !== null || hasKeys(first.data);
@@ -74,7 +73,7 @@ export async function agentSettings(given: ParsedArguments, env: CommandIo["env"
     isNetworked: service.runtimeDirectory !== undefined && isSealed,
   };
   const { settings: own } = load(known);
-  // One that is left over from another cluster is not used, nor are its brokers.
+  // Ignore the brokers of a token that is left over from another cluster.
   const all = token?.cluster === own.cluster ? { ...known, brokers: token.brokers } : known;
   const withRemote = (remote: RemoteSettings): SettingsFound => load(all, remote);
   const { settings, sources } = withKept(withRemote, await readRemoteSettings(own.data));
@@ -91,7 +90,7 @@ export async function agentSettings(given: ParsedArguments, env: CommandIo["env"
   };
 }
 
-/** Those of the fleet may not fit what the box is started with now: it starts all the same. */
+/** Applies the stored fleet settings, or ignores them if they conflict with the local settings, so that the agent still starts. */
 function withKept(withRemote: AgentSettings["withRemote"], kept: RemoteSettings): SettingsFound {
   try {
     return withRemote(kept);
@@ -114,7 +113,7 @@ export function formatDefault(value: unknown): string {
   return String(value ?? "");
 }
 
-/** True for a data directory with cluster keys: such a node needs neither a key file nor a token. */
+/** Whether the data directory contains cluster keys. If so, the node needs neither a key file nor a token. */
 function hasKeys(dataPath: string): boolean {
   return namesOfKept(join(dataPath, KEYS_FILE)).some((path) => existsSync(path));
 }
@@ -124,7 +123,7 @@ function otherCluster(token: JoinToken, { cluster }: Settings): ConfigError {
   return new ConfigError([{ setting: "cluster", source: "--cluster", found: cluster, allowed }]);
 }
 
-/** What systemd passes to this service (systemd.exec(5)): of LoadCredential= what we know, and the first RuntimeDirectory=. */
+/** Returns the paths that systemd passes to this service: our LoadCredential= files and the first RuntimeDirectory= (systemd.exec(5)). */
 function serviceOf(
   env: CommandIo["env"],
 ): Pick<Machine, "keyCredential" | "tokenCredential" | "siteCredential" | "runtimeDirectory"> {
@@ -144,7 +143,7 @@ function serviceOf(
   };
 }
 
-/** The cluster key in this file. Throws a `ConfigError` if there is none, which does not show what is there instead. */
+/** Reads the cluster key from a file. Throws a `ConfigError`, which never includes the file's contents. */
 export function readClusterKey(path: string): { readonly key: Uint8Array; readonly isOpenToOthers: boolean } {
   const fail = (found: string, allowed: string, source = path): never => {
     throw new ConfigError([{ setting: "key", source, found, allowed }]);
@@ -164,7 +163,7 @@ export function readClusterKey(path: string): { readonly key: Uint8Array; readon
   }
 }
 
-/** Null if there is none. Throws a `ConfigError` that does not show what is there instead. */
+/** Returns null if no token is configured. Throws a `ConfigError`, which never includes the token. */
 function readJoinToken({ token, tokenFile }: Pick<Settings, "token" | "tokenFile">): JoinToken | null {
   if (token === null && tokenFile === null) return null;
   const [setting, source] = token === null ? ["token-file", `${tokenFile}`] : ["token", "--token"];
@@ -181,7 +180,7 @@ function readJoinToken({ token, tokenFile }: Pick<Settings, "token" | "tokenFile
   return parseJoinToken(text) ?? fail(`an invalid token (${text.trim().length} characters)`);
 }
 
-/** Of the cluster that the data in this directory belongs to; undefined if there is none, or it cannot be read, which the agent then finds. */
+/** Returns the cluster name stored in the data directory, or undefined if it is missing or unreadable. The agent reports that later. */
 export async function keptClusterName(dataPath: string): Promise<string | undefined> {
   if (!existsSync(dataPath)) return undefined;
   try {
@@ -193,7 +192,7 @@ export async function keptClusterName(dataPath: string): Promise<string | undefi
   }
 }
 
-/** The certificates in this file as PEM, without its other blocks. Throws a `ConfigError` if there is none, or one is damaged. */
+/** Returns the PEM certificates in a file, without any other blocks. Throws a `ConfigError` if there are none or one is corrupt. */
 export function readAuthorities(path: string): string {
   try {
     const certificates = parseCertificates(readFileSync(path, "latin1"));
@@ -211,7 +210,7 @@ export const CLUSTER_KEY_BYTES = 32;
 const HEX = /^[0-9a-f]{64}$/i;
 const BASE64 = /^[A-Za-z0-9+/]{43}=?$/;
 
-/** The key in the text of a key file; undefined if it is not 32 bytes as 64 hexadecimal digits or as base64 (RFC 4648, 4). */
+/** Parses a key file: 32 bytes in hex or base64 (RFC 4648, 4). Returns undefined for anything else. */
 export function parseClusterKey(text: string): Uint8Array | undefined {
   const word = text.trim();
   if (HEX.test(word)) return Buffer.from(word, "hex");

@@ -9,7 +9,7 @@ import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.
 import { type ApiAddress, socketPathOf } from "./api-flags.ts";
 
 export interface ApiAnswer {
-  /** URL of the API that answered. */
+  /** The URL of the API that responded. */
   readonly api: string;
   readonly status: number;
   readonly text: string;
@@ -18,30 +18,32 @@ export interface ApiAnswer {
 interface ApiRequest {
   /** Path and query. */
   readonly path: string;
-  /** POSTed if given. */
+  /** If present, the request is a POST. */
   readonly body?: string;
-  /** Instead of the method that follows from that. */
+  /** Overrides the default method. */
   readonly method?: "GET" | "DELETE";
-  /** For each API that is tried. */
+  /** The timeout for each API that is tried. */
   readonly timeoutMs: number;
   readonly repetition: Repetition;
-  /** Of a person who does not want to wait any longer. */
+  /** Lets the user cancel the request. */
   readonly signal?: AbortSignal | undefined;
 }
 
-/** What to do if nobody knows whether a request was done. */
+/** The retry policy for a request whose outcome is unknown. */
 export type Repetition =
-  /** It changes nothing: ask the next API. */
+  /** The request changes nothing, so try the next API. */
   | "harmless"
-  /** It is done once, however often it is sent: ask the next API; but until one answers, it may have been done. */
+  /** The request is idempotent, so try the next API. Its outcome stays unknown until some API responds. */
   | "guarded"
-  /** Give up. */
+  /** Do not retry. */
   | "forbidden";
 
 /**
- * Asks one API after the other until one answers with anything but 503 (which promises that nothing was done) or, if the
- * request is guarded, 504 (which promises nothing). Rejects with `outcome-unknown` if a request that changes something was
- * sent and its answer got lost, with `unreachable` if none answered at all, with `interrupted` once its own signal says so.
+ * Tries each API in turn and returns the first response. Moves on after a 503 (nothing was done), and for a guarded request also
+ * after a 504 (outcome unknown). Rejects with:
+ * - `outcome-unknown` if a request that changes something was sent and its response was lost
+ * - `unreachable` if no API responded
+ * - `interrupted` if `request.signal` was aborted
  */
 export async function requestApi(apis: readonly ApiAddress[], request: ApiRequest): Promise<ApiAnswer> {
   const failures: string[] = [];
@@ -58,7 +60,7 @@ export async function requestApi(apis: readonly ApiAddress[], request: ApiReques
       refusal = answer;
     } catch (cause) {
       if (request.signal?.aborted === true) throw interrupted(request);
-      // Node tells of it in several ways, by how far the request has come.
+      // Node reports a timeout with different errors, depending on how far the request got.
       const reason = signal.aborted ? "timed out" : messageOf(cause);
       if (request.repetition !== "harmless" && !isTrivetError(cause, "not-connected")) {
         lost = answerLost(api, reason, cause);
@@ -95,7 +97,7 @@ async function requestOne(api: ApiAddress, request: ApiRequest, signal: AbortSig
   return { api: api.url, status: incoming.statusCode ?? 0, text: await text(incoming) };
 }
 
-/** Somebody on the same network answers long before that. */
+/** Generous for a host on the same network. */
 const CONNECT_MS = 10_000;
 
 interface SentRequest {
@@ -103,15 +105,15 @@ interface SentRequest {
   /** Path and query. */
   readonly path: string;
   readonly headers: Readonly<Record<string, string>>;
-  /** Empty for none. With a stream, the headers must tell its length. */
+  /** Empty if there is no body. A stream requires a content-length header. */
   readonly body: string | Uint8Array | Readable;
-  /** Ends it, and the answer. */
+  /** Aborts both the request and the response. */
   readonly signal: AbortSignal;
 }
 
 /**
- * Resolves with the head of the answer; its body is yet to be read. Rejects with `not-connected` if the request has never left, else with what
- * Node says. (Its `fetch` knows no unix sockets.)
+ * Resolves once the response headers arrive. The caller must read the body. Rejects with `not-connected` if the request was never
+ * sent, and otherwise with Node's error. `fetch` is not used because it does not support Unix sockets.
  */
 export function sendRequest(api: ApiAddress, sent: SentRequest): Promise<IncomingMessage> {
   const { method, path, body, signal } = sent;
@@ -151,19 +153,19 @@ export function sendRequest(api: ApiAddress, sent: SentRequest): Promise<Incomin
 
 function notConnected(cause: Error, { authorities }: ApiAddress): TrivetError {
   const code = "code" in cause ? String(cause.code) : cause.name;
-  // OpenSSL does not know who has signed the certificate.
+  // OpenSSL does not know the certificate's issuer.
   const isStranger = /^(?:SELF_SIGNED|UNABLE_TO)_/.test(code) && authorities === null;
   const hint = isStranger ? " (pass the CA certificate with --api-ca FILE)" : "";
-  // The failures of all addresses of a host together have no message.
+  // The AggregateError for a host with several addresses has no message.
   return new TrivetError("not-connected", `${cause.message || code}${hint}`, { cause });
 }
 
-/** An agent that is well needs a small part of that. */
+/** A healthy agent responds in a fraction of this time. */
 const PROBE_MS = 1_000;
 
 /**
- * The same APIs, beginning with the first that answers now. An agent that hangs still takes requests: whoever asks it waits until the
- * deadline, and may then not know whether it was done.
+ * Reorders `apis` to start with the first API that responds now. A hung agent still accepts requests, so using it would cost a
+ * full timeout and could leave the outcome unknown.
  */
 export async function answeringFirst(apis: readonly ApiAddress[]): Promise<readonly ApiAddress[]> {
   if (apis.length < 2) return apis;
@@ -171,13 +173,13 @@ export async function answeringFirst(apis: readonly ApiAddress[]): Promise<reado
   return apis;
 }
 
-/** The same APIs, beginning at the one with this URL: those before it, which have failed, come last. */
+/** Rotates `apis` to start at `url`, so that the earlier APIs, which have failed, are tried last. */
 export function beginningAt(url: string, apis: readonly ApiAddress[]): readonly ApiAddress[] {
   const at = apis.findIndex((api) => api.url === url);
   return [...apis.slice(at), ...apis.slice(0, at)];
 }
 
-/** True if the agent tells how it is, or refuses to, in time. */
+/** Whether the agent responds to `/status` in time. An error response counts too. */
 export function isAnswering(api: ApiAddress, timeoutMs: number): Promise<boolean> {
   return requestApi([api], { path: "/status", timeoutMs, repetition: "harmless" }).then(
     () => true,
@@ -185,7 +187,7 @@ export function isAnswering(api: ApiAddress, timeoutMs: number): Promise<boolean
   );
 }
 
-/** Asks one API after the other, as long as `ask` rejects with `not-connected` or `ask-next`. */
+/** Calls `ask` with each API in turn, moving on whenever it rejects with `not-connected` or `ask-next`. */
 export async function firstApi<T>(
   apis: readonly ApiAddress[],
   ask: (api: ApiAddress) => Promise<T>,
@@ -202,10 +204,10 @@ export async function firstApi<T>(
   throw new TrivetError("unreachable", `No agent could handle the request (${failures.join("; ")}).`);
 }
 
-/** Nothing was done, whatever was asked for. */
+/** The HTTP statuses that guarantee that nothing was done. */
 const NOT_DONE = [503];
 
-/** What the `ask` of `firstApi` rejects with if an agent has refused; `passing`: with these statuses, the next agent is asked. */
+/** Converts an error response into the error for `firstApi`'s callback to throw. A status in `passing` makes it try the next agent. */
 export function refusalOf(answer: ApiAnswer, passing = NOT_DONE): TrivetError {
   const error = refusalIn(answer);
   return passing.includes(answer.status) ? new TrivetError("ask-next", error.message) : error;
@@ -213,17 +215,17 @@ export function refusalOf(answer: ApiAnswer, passing = NOT_DONE): TrivetError {
 
 type Answer = Readonly<Record<string, unknown>>;
 
-/** What an agent answered. Throws as `refusalIn` says where it has refused, or is none. */
+/** Returns the JSON body of a successful response. Otherwise throws the error from `refusalIn`. */
 export function answerIn(found: ApiAnswer): Answer {
   const answer = found.status === 200 ? parse(found.text) : null;
   if (answer === null) throw refusalIn(found);
   return answer;
 }
 
-/** What an agent refused with; `not-trivet` for what none would say. */
+/** Returns the error in an agent's response, or `not-trivet` if the response does not look like an agent's. */
 export function refusalIn({ api, text }: Pick<ApiAnswer, "api" | "text">): TrivetError {
   const { code, error } = parse(text) ?? {};
-  // A person has given flags, and knows of no query string.
+  // Drop the mention of the query string, because the user passed flags.
   if (typeof code === "string" && typeof error === "string")
     return new TrivetError(parseErrorCode(code), error.replace("Invalid query string: ", ""));
   return new TrivetError(
@@ -242,10 +244,10 @@ function parse(text: string): Answer | null {
   }
 }
 
-/** Longer than an agent takes to answer. */
+/** Longer than the agent's own timeouts. */
 const ORDER_MS = 75_000;
 
-/** Has an agent do something for an operator, once at most. Resolves with what it answers; rejects with what it refuses. */
+/** Sends an operator's request to an agent, at most once. Resolves with the response body or rejects with the agent's error. */
 export async function orderAgent(
   apis: readonly ApiAddress[],
   path: string,

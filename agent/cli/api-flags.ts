@@ -4,7 +4,7 @@ import { messageOf } from "../platform/trivet-error.ts";
 import { type CommandIo, type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
 
 export const DEFAULT_API = "http://127.0.0.1:4001";
-/** Where an agent under systemd has its socket, for its own user and root. */
+/** The socket of an agent under systemd. Only root and the agent's user can access it. */
 const SYSTEM_SOCKET = "/run/trivet/api.sock";
 
 /** For every command that talks to an agent. */
@@ -27,14 +27,14 @@ export const API_FLAG: FlagSpec = {
   ],
 };
 
-/** For what one certain agent is to do. */
+/** For commands that must run on one specific agent. */
 export const ONE_API_FLAG: FlagSpec = {
   ...API_FLAG,
   isList: false,
   doc: `URL or unix:/PATH of the target agent (TRIVET_API; default ${SYSTEM_SOCKET} if accessible, else ${DEFAULT_API})`,
 };
 
-/** At least one, in the order to try. Throws a `UsageError` that does not show what may be secret. */
+/** Returns at least one API, in the order to try them. Throws a `UsageError`, which never includes secrets. */
 export function apisOf(given: ParsedArguments, env: CommandIo["env"]): readonly ApiAddress[] {
   const tokenFile = given.text("api-token-file") ?? env["TRIVET_API_TOKEN_FILE"];
   const token = (tokenFile ? read(tokenFile, "the access token") : env["TRIVET_API_TOKEN"])?.trim() || null;
@@ -50,8 +50,8 @@ export function apisOf(given: ParsedArguments, env: CommandIo["env"]): readonly 
 }
 
 /**
- * Throws a `UsageError` for an API where others could read on the way what is secret: agents serve the network over TLS only, so that it was
- * meant, or is not theirs.
+ * Throws a `UsageError` if a secret would cross the network unencrypted. Agents serve the network only over TLS, so such a URL is
+ * either a typo or not an agent.
  */
 function assertConfidential(api: ApiAddress): void {
   const { url } = api;
@@ -59,7 +59,7 @@ function assertConfidential(api: ApiAddress): void {
   throw new UsageError(`refusing to send the access token unencrypted to ${url}: use https`);
 }
 
-/** The APIs that the user has named, if any. */
+/** Returns the API URLs from `--api` or `TRIVET_API`. May be empty. */
 export function givenUrls(given: ParsedArguments, env: CommandIo["env"]): readonly string[] {
   if (given.has("api")) return given.list("api").map((text) => parseUrl(text, "--api"));
   const fromEnv = (env["TRIVET_API"] ?? "").split(",").map((text) => text.trim());
@@ -69,7 +69,7 @@ export function givenUrls(given: ParsedArguments, env: CommandIo["env"]): readon
 function parseUrl(text: string, source: string): string {
   const url = parseApiUrl(text);
   if (url !== undefined) return url;
-  // It may have been meant to have a password in it.
+  // Hide a password that the text may contain.
   const found = JSON.stringify(text.replace(/[^/]*@/, "...@"));
   throw new UsageError(
     `${source}: found ${found}, but it must be a URL such as ${DEFAULT_API} or unix:${SYSTEM_SOCKET}`,
@@ -93,38 +93,38 @@ function mayUse(path: string): boolean {
   }
 }
 
-/** An agent's API, as a command reaches it. */
+/** The address and credentials of an agent's API. */
 export interface ApiAddress {
-  /** `http://HOST:PORT`, `https://HOST:PORT` or `unix:/PATH`: may be shown to everybody. */
+  /** `http://HOST:PORT`, `https://HOST:PORT` or `unix:/PATH`. It contains no secrets, so it is safe to display. */
   readonly url: string;
-  /** An access token, to be shown to nobody else; null: the command has none. */
+  /** The secret access token, or null if there is none. */
   readonly token: string | null;
-  /** Instead of that, what proves with each request that the command may do this. */
+  /** Creates a one-request proof of authorization, which is sent instead of `token`. */
   readonly prove?: (request: { readonly method: string; readonly path: string }) => string;
   /** If set, an agent of another cluster refuses the request. */
   readonly clusterId?: string;
-  /** Whom to trust over TLS, PEM; null: the authorities that Node knows, which are Mozilla's. */
+  /** The trusted CA certificates as PEM. Null selects Node's built-in Mozilla list. */
   readonly authorities: string | null;
 }
 
 const UNIX = "unix:";
 
-/** Undefined if the text names no API. */
+/** Returns the normalized URL, or undefined if `text` is not a valid API address. */
 function parseApiUrl(text: string): string | undefined {
-  // A path as it is: a URL would have parts of it encoded.
+  // Keep a socket path unchanged. The URL parser would percent-encode parts of it.
   if (text.startsWith(`${UNIX}/`)) return text;
   const url = URL.canParse(text) ? new URL(text) : undefined;
   if (url === undefined || !/^https?:$/.test(url.protocol)) return undefined;
-  // What else a URL may have would be lost, or shown in messages, as a password.
+  // Allow only an origin. A path would be dropped silently, and a password could leak into messages.
   return url.href === `${url.origin}/` ? url.origin : undefined;
 }
 
-/** True for one that is reached over TCP, but from this machine only. */
+/** Whether the API is a TCP port on a loopback address. */
 export function isLoopbackApi(api: Pick<ApiAddress, "url">): boolean {
   return socketPathOf(api) === null && isLoopbackHost(new URL(api.url).hostname.replace(/^\[|\]$/g, ""));
 }
 
-/** Null for one that is reached over TCP. */
+/** Returns null for a TCP address. */
 export function socketPathOf({ url }: Pick<ApiAddress, "url">): string | null {
   return url.startsWith(UNIX) ? url.slice(UNIX.length) : null;
 }

@@ -9,14 +9,14 @@ import { printable } from "./text-table.ts";
 /** `trivet dev` gives its nodes the ports after the default one. */
 const NEXT_APIS = Array.from({ length: 8 }, (_, nth) => `http://127.0.0.1:${4002 + nth}`);
 const DEFAULT_TIMEOUT_MS = 1_000;
-/** Longer, since the command fails if none of the others answers. */
+/** This timeout is longer, because the command fails if no other node responds. */
 const NEXT_TIMEOUT_MS = 5_000;
 
 /**
- * As `apisOf`, for a command that any node can serve. If the user has named no API and the default one's cluster has more nodes on this
- * machine, the command may move on to those. Each of them is tied to the cluster's id, since another cluster may take a port at any time.
+ * Like `apisOf`, but for commands that any node can serve. If the user named no API, the other local nodes of the default API's
+ * cluster are added as fallbacks. Each is bound to the cluster id, since another cluster may take over a port at any time.
  *
- * If the default API is silent, a node on a later port is used only if the default API belongs to its cluster.
+ * If the default API does not respond, a node on a later port is used only if the default API belongs to its cluster.
  */
 export async function clusterApisOf(
   given: ParsedArguments,
@@ -24,7 +24,7 @@ export async function clusterApisOf(
 ): Promise<readonly ApiAddress[]> {
   const apis = apisOf(given, env);
   const [usual] = apis;
-  // An access token is not shown to a port that its owner did not choose.
+  // Never send an access token to a port that the user did not choose.
   if (usual?.url !== DEFAULT_API || usual.token !== null || givenUrls(given, env).length > 0) return apis;
   const status = await statusAt(DEFAULT_API, DEFAULT_TIMEOUT_MS).catch(async () => {
     const other = await Promise.any(NEXT_APIS.map(findNeighbour)).catch(() => null);
@@ -44,7 +44,10 @@ async function findNeighbour(url: string): Promise<AgentStatus> {
   throw new Error(`${url} belongs to another cluster`);
 }
 
-/** A node does not know the API of node-1 if that was removed, or has been down since this node started. Then its own port tells. */
+/**
+ * Recognizes a `trivet dev` node by its name and port. This is needed when the node does not know node-1's API, because node-1
+ * was removed or has been down since this node started.
+ */
 function isUsualDev({ cluster, node, members }: AgentStatus): boolean {
   const isKnown = members.some(({ name, api }) => name === "node-1" && api !== null);
   return (

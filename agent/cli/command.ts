@@ -3,10 +3,10 @@ import { ConfigError, didYouMean } from "../config/config-error.ts";
 import { errorTraits } from "../platform/errors.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 
-/** What a command may touch of its process. */
+/** The parts of the process that a command may use. */
 export type CommandIo = Pick<NodeJS.Process, "stdin" | "stdout" | "stderr" | "env">;
 
-/** A command that only leads to others, as `trivet fleet` and `trivet` itself do. */
+/** A command that only groups subcommands, such as `trivet fleet` or `trivet` itself. */
 export interface CommandGroup {
   readonly name: string;
   /** One line for the list of commands. */
@@ -14,37 +14,36 @@ export interface CommandGroup {
   readonly subcommands: readonly (Command | CommandGroup)[];
 }
 
-/** A command that can be run. It may have subcommands, too, as `trivet key` has. They inherit nothing from it. */
+/** A runnable command. It may also have subcommands, as `trivet key` does, but they inherit nothing from it. */
 export interface Command
   extends Omit<CommandGroup, "subcommands">,
     Partial<Pick<CommandGroup, "subcommands">> {
-  /** As the help shows them: `FILE [TABLE]`. Those without brackets are required. */
+  /** The operands as shown in the help, such as `FILE [TABLE]`. Operands without brackets are required. */
   readonly operands: string;
-  /** `untouched`: all that follows the name is for another program, flags too. */
+  /** `untouched` passes all arguments, including flags, on to another program. */
   readonly operandsMax: number | "untouched";
   readonly flags: readonly FlagSpec[];
-  /** Command lines, each with what it does. */
   readonly examples: readonly { readonly line: string; readonly does: string }[];
-  /** Resolves with the exit code; rejects with an error that has one (`exitCodeOf`). */
+  /** Resolves with the exit code. If it rejects, `exitCodeOf` maps the error to an exit code. */
   run(given: ParsedArguments, io: CommandIo): Promise<number>;
 }
 
 export interface FlagSpec {
-  /** Without the dashes. */
+  /** The name without the leading dashes. */
   readonly name: string;
-  /** What stands for the value in the help; absent for a switch. */
+  /** The placeholder for the value in the help. Absent for a boolean flag. */
   readonly placeholder?: string;
   /** May be given several times. */
   readonly isList?: boolean;
   readonly isRequired?: boolean;
   readonly doc: string;
-  /** Flags that every command with this one has, too. */
+  /** Further flags that are added to every command that has this flag. */
   readonly companions?: readonly FlagSpec[];
 }
 
-/** A command line that fits its command. */
+/** A command line that has been validated against its command. */
 export interface ParsedArguments {
-  /** True if the switch was given. */
+  /** Whether the flag was given. */
   has(name: string): boolean;
   /** The last value given. */
   text(name: string): string | undefined;
@@ -55,14 +54,14 @@ export interface ParsedArguments {
   readonly operand: string;
 }
 
-/** The command that a command line names. */
+/** The command that a command line selects. */
 export interface Invocation {
   readonly command: Command | CommandGroup;
-  /** Its full name: `trivet fleet enrol`. */
+  /** The command's full name, such as `trivet fleet enrol`. */
   readonly path: string;
-  /** The arguments after that name. */
+  /** The arguments after the command's name. */
   readonly rest: readonly string[];
-  /** True if help was requested before the end of the name: `trivet help fleet enrol`, `trivet fleet --help`. */
+  /** True if help was requested in place of a subcommand, as in `trivet help fleet enrol` or `trivet fleet --help`. */
   readonly isHelp: boolean;
 }
 
@@ -72,7 +71,7 @@ export function withCompanions(flags: readonly FlagSpec[]): readonly FlagSpec[] 
   return flags.flatMap((flag) => [flag, ...(flag.companions ?? [])]);
 }
 
-/** Follows `argv` from `command` through its subcommands for as long as the words name one. */
+/** Descends from `command` into its subcommands for as long as the words of `argv` match. */
 export function findCommand(
   command: Command | CommandGroup,
   argv: readonly string[],
@@ -86,7 +85,7 @@ export function findCommand(
   return { command, path, rest: argv, isHelp: false };
 }
 
-/** Throws a `UsageError` if something else stands where the name of a subcommand belongs. */
+/** Throws a `UsageError` if a subcommand is expected but the next word is not one. */
 export function assertKnownCommand({ command, path, rest: [word] }: Invocation): void {
   if (command.subcommands === undefined || word === undefined) return;
   if (word.startsWith("-")) {
@@ -98,7 +97,7 @@ export function assertKnownCommand({ command, path, rest: [word] }: Invocation):
   throw new UsageError(`${path} has no command ${JSON.stringify(word)}${hint}`);
 }
 
-/** Parses what follows `path`, the command's full name. Throws a `UsageError` that says what is wrong or missing. */
+/** Parses the arguments after `path`, the command's full name. Throws a `UsageError` if any is invalid or missing. */
 export function parseArguments(
   command: Pick<Command, "flags" | "operands" | "operandsMax">,
   argv: readonly string[],
@@ -156,7 +155,7 @@ export function parseArguments(
   };
 }
 
-/** `--key FILE` */
+/** Formats a flag for the help, such as `--key FILE`. */
 export function formatFlag({ name, placeholder }: FlagSpec): string {
   return placeholder === undefined ? `--${name}` : `--${name} ${placeholder}`;
 }
@@ -166,7 +165,7 @@ function optionOf(spec: FlagSpec): { type: "string" | "boolean"; multiple: boole
   return { type, multiple: true, ...(spec === HELP ? { short: "h" } : {}) };
 }
 
-/** A switch has the value "". */
+/** Returns "" for a boolean flag. */
 function flagValue(
   spec: FlagSpec,
   token: {
@@ -180,7 +179,7 @@ function flagValue(
     return "";
   }
   if (token.value === undefined) throw new UsageError(`${token.rawName} needs a value: ${spec.placeholder}`);
-  // `--data --http ...` forgot the value; who means it writes `--data=--http`.
+  // In `--data --http`, the value was probably forgotten. A value that starts with a dash must be written as `--data=--http`.
   if (!token.inlineValue && /^-./.test(token.value)) {
     throw new UsageError(
       `${token.rawName} needs a value, found ${token.value} (or write ${token.rawName}=${token.value})`,
@@ -189,7 +188,7 @@ function flagValue(
   return token.value;
 }
 
-/** The command line itself is wrong. */
+/** The command line is invalid. */
 export class UsageError extends Error {
   override readonly name = "UsageError";
 }
@@ -199,16 +198,16 @@ export const EXIT_CODE = {
   done: 0,
   failed: 1,
   wrongUsage: 2,
-  /** Of `trivet status --check`: the cluster serves, and something is missing or wrong. */
+  /** From `trivet status --check`: the cluster works, but has a problem. */
   degraded: 3,
-  /** The same: nothing can be written. */
+  /** From `trivet status --check`: the cluster cannot accept writes. */
   noQuorum: 4,
   /** EX_CONFIG of sysexits.h. */
   wrongConfiguration: 78,
 } as const;
 
 export function exitCodeOf(error: unknown): number {
-  // The agent is the first to look at the values of some flags.
+  // Some flag values are validated only by the agent, which responds with `bad-parameter`.
   if (error instanceof UsageError || isTrivetError(error, "bad-parameter")) return EXIT_CODE.wrongUsage;
   if (error instanceof ConfigError) return EXIT_CODE.wrongConfiguration;
   if (isTrivetError(error) && errorTraits(error.code).blocksStart) return EXIT_CODE.wrongConfiguration;
@@ -217,7 +216,7 @@ export function exitCodeOf(error: unknown): number {
 
 export const JSON_FLAG: FlagSpec = { name: "json", doc: "print the result as JSON" };
 
-/** Prints `answer` with --json, else what it means for a person: lines without the last end. */
+/** Prints `answer` as JSON if --json was given, and `text` otherwise. Appends a newline. */
 export function printAnswer(
   given: ParsedArguments,
   { stdout }: Pick<CommandIo, "stdout">,

@@ -71,5 +71,5 @@ const MOST: CommandGroup["subcommands"] = [
     },
   },
 ];
-/** All of them, in the order of the help. */
+/** All commands, in the order in which the help lists them. */
 export const COMMANDS: CommandGroup["subcommands"] = [...MOST, completionCommand(MOST)];

@@ -8,7 +8,7 @@ const STATUS_TIMEOUT_MS = 3_000;
 
 export const YES_FLAG: FlagSpec = { name: "yes", doc: "skip the confirmation prompt" };
 
-/** Has a person on a terminal type the name of the cluster that `what` will happen to. Rejects with `command-failed` for anything else. */
+/** On a terminal, shows the warning `what` and asks the user to type the cluster name. Rejects with `command-failed` on a mismatch. */
 export async function confirmCluster(
   what: string,
   apis: readonly ApiAddress[],

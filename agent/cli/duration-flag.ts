@@ -2,20 +2,20 @@ import { type DurationUnit, formatDuration, parseDuration, UNIT_MS } from "../co
 import { type FlagSpec, type ParsedArguments, UsageError } from "./command.ts";
 
 export interface DurationFlag extends FlagSpec {
-  /** The flag's value or its default, in whole milliseconds. Throws a `UsageError` if it is no duration, or out of range. */
+  /** Returns the flag's value or its default, in whole milliseconds. Throws a `UsageError` if it is invalid or out of range. */
   readMs(given: ParsedArguments): number;
 }
 
 /** A flag that takes `60`, `60s`, `1m` and so on. */
 export function durationFlag(spec: {
   readonly name: string;
-  /** Without the default. */
+  /** The help text. The default is appended to it. */
   readonly doc: string;
-  /** As a user would type it. */
+  /** The default as a user would type it, such as `60s`. */
   readonly default: string;
   readonly minMs?: number;
   readonly maxMs?: number;
-  /** The unit of a bare number: seconds, unless the flag is named after another unit. */
+  /** The unit of a bare number. Defaults to seconds. */
   readonly bareUnit?: DurationUnit;
 }): DurationFlag {
   const { name, minMs = 1, maxMs = 365 * UNIT_MS.d, bareUnit = "s" } = spec;

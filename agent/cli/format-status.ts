@@ -16,7 +16,7 @@ export type ToldStatus = AgentStatus & {
   readonly failover?: FailoverReport | null;
 };
 
-/** What `trivet status` shows: first what matters most. */
+/** Formats the output of `trivet status`, with the most important lines first. */
 export function formatStatus(status: ToldStatus): string[] {
   const { node, cluster, raft, members, links } = status;
   const leader = raft.leader ? raft.leader.name || raft.leader.nodeId : "none";
@@ -71,7 +71,7 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
   ];
 }
 
-/** What a site has of its fleet, and what it has not; empty if it belongs to none. */
+/** Formats a site's fleet state and problems. Returns no lines if the cluster is not in a fleet. */
 export function fleetLines(report: FleetReport | null): readonly string[] {
   if (report === null) return [];
   const { site, state, seen, notes } = report;
@@ -87,7 +87,7 @@ function describeAbsence({ awayMs }: MemberStatus): string {
   return awayMs === null ? "no" : `no, for ${describeTime(awayMs)}`;
 }
 
-/** Where a person on the asked box reaches it: there, or else over the network. */
+/** Returns the member's API URL as reachable from the queried box. A local address is preferred to a network address. */
 function apiSeenFrom(status: AgentStatus, member: MemberStatus): string {
   const [here, network] = [false, true].map((isNetwork) =>
     apiAlong(member, { isNetwork, host: "127.0.0.1" }, status),
@@ -110,7 +110,7 @@ function keyLines({ cluster: { keys }, members }: AgentStatus): string[] {
   return [`key      number ${keys.inUse}${keys.isChanging ? ", rotation in progress" : ""}${lacking}`];
 }
 
-/** `3d 4h`, `2m 5s`: the two largest units. */
+/** Formats a duration in its two largest units, such as `3d 4h` or `2m 5s`. */
 function formatDuration(durationMs: number): string {
   const seconds = Math.floor(durationMs / 1000);
   const parts: readonly (readonly [number, string])[] = [
@@ -124,14 +124,14 @@ function formatDuration(durationMs: number): string {
   return shown.map(([amount, unit]) => `${amount}${unit}`).join(" ");
 }
 
-/** Reads what `/status` answered. Throws as `refusalIn` says. */
+/** Parses a `/status` response. Throws the error from `refusalIn` if it is not a status. */
 export function parseStatus(answer: ApiAnswer): AgentStatus {
   const value: unknown = answerIn(answer);
   if (isAgentStatus(value)) return value;
   throw refusalIn(answer);
 }
 
-/** The parts that tell an agent from another program; their details are the agent's word. */
+/** Checks only enough to distinguish an agent from another program. The details are trusted. */
 function isAgentStatus(value: unknown): value is AgentStatus {
   if (!isRecord(value)) return false;
   const { node, cluster, raft, members, links } = value;

@@ -3,7 +3,7 @@ import { type Command, type CommandGroup, EXIT_CODE, formatFlag, withCompanions 
 
 const WIDTH = 100;
 
-/** What `trivet help` prints. */
+/** Returns the output of `trivet help`. */
 export function helpText(commands: CommandGroup["subcommands"]): string {
   const list = commands.map(({ name, summary }) => [name, summary] as const);
   return [
@@ -19,7 +19,7 @@ export function helpText(commands: CommandGroup["subcommands"]): string {
   ].join("\n");
 }
 
-/** What `PATH --help` prints. `path` is the command's full name: `trivet fleet enrol`. */
+/** Returns the output of `--help` for one command. `path` is its full name, such as `trivet fleet enrol`. */
 export function commandHelpText(command: Command | CommandGroup, path: string): string {
   const { summary, subcommands = [] } = command;
   const { flags = [], examples = [] } = "run" in command ? command : {};
@@ -41,13 +41,13 @@ export function commandHelpText(command: Command | CommandGroup, path: string): 
     .join("\n");
 }
 
-/** `ARTIFACT --key FILE [FLAGS]` */
+/** Returns a synopsis such as `ARTIFACT --key FILE [FLAGS]`. */
 function synopsisOf({ flags, operands }: Command): string {
   const required = flags.filter(({ isRequired }) => isRequired).map(formatFlag);
   return [operands, ...required, flags.length > required.length ? "[FLAGS]" : ""].filter(Boolean).join(" ");
 }
 
-/** Two columns; what is too long for the first gets a line of its own, the second is wrapped. */
+/** Lays out two columns. An overlong term gets its own line, and the second column is wrapped. */
 function columns(rows: readonly (readonly [string, string])[]): string[] {
   const left = Math.min(32, Math.max(0, ...rows.map(([term]) => term.length))) + 2;
   return rows.flatMap(([term, text]) => {
@@ -72,7 +72,7 @@ function wrap(text: string, width: number): string[] {
   return lines;
 }
 
-/** `others`: all other commands of `trivet`. */
+/** `others` must list all other commands of `trivet`. */
 export function completionCommand(others: CommandGroup["subcommands"]): CommandGroup {
   const shell = (name: string, preamble: string): Command => ({
     name,

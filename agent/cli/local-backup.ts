@@ -11,13 +11,14 @@ import { removeAtEnd } from "./remove-at-end.ts";
 
 export interface Downloaded {
   readonly bytes: number;
-  /** The cluster has etcd's keys, and the file does not. */
+  /** True if the cluster has etcd keys that the file does not include. */
   readonly lacksKeys: boolean;
 }
 
 /**
- * Makes a backup for an agent whose disk has no space for one: downloads its database as it is, and does the agent's work beside `path`.
- * `download` saves the answer of `/db/backup` to a query string, and `save` delivers the backup.
+ * Builds a backup locally, for an agent that has no disk space to build it. Downloads the raw database and converts it in a
+ * temporary directory, next to `path` if that is safe. `download` saves the `/db/backup` response for a query string, and `save`
+ * writes the finished backup.
  */
 export async function makeBackupHere(
   download: (query: string, path: string) => Promise<Downloaded>,
@@ -48,7 +49,7 @@ export async function makeBackupHere(
   }
 }
 
-/** False if another user, such as the agent's, could swap a path in this directory for a link: SQLite opens its files by name. */
+/** False if another user, such as the agent's, could replace a file in this directory with a symlink, which SQLite would follow. */
 async function isOursAlone(directory: string): Promise<boolean> {
   const { uid, mode } = await stat(directory);
   const isShared = (mode & 0o022) !== 0 && (mode & 0o1000) === 0;

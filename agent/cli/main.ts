@@ -36,22 +36,22 @@ async function run(invocation: Invocation): Promise<number> {
   return isRequested ? EXIT_CODE.done : EXIT_CODE.wrongUsage;
 }
 
-/** `trivet ... | head` closes the pipe early: that is no failure, and nothing is left to say. */
+/** `trivet ... | head` closes the pipe early. That is not a failure, so exit quietly. */
 process.stdout.on("error", (error: NodeJS.ErrnoException) => {
   process.exit(error.code === "EPIPE" ? EXIT_CODE.done : EXIT_CODE.failed);
 });
 
-/** A timer lasts for so long at most; nobody minds when it fires. */
+/** The longest delay that Node's timers support. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
-// A command ends when it says so, also where it only waits: Node would end it silently, since the clock's timers keep no process alive.
+// Keep the process alive until the command finishes. The clock's timers are unref'd, so Node would exit silently during a wait.
 setInterval(() => undefined, TIMER_MS_MAX);
 
 const invocation = invocationOf(process.argv.slice(2));
 invocation.then(run).then(
   (code) => process.exit(code),
   async (error: unknown) => {
-    // The text may come from an agent, which must not control the terminal.
+    // The text may come from an agent, so escape any terminal control characters.
     const lines = messageOf(error).split("\n");
     process.stderr.write(lines.map((line) => `trivet: ${printable(line)}\n`).join(""));
     if (error instanceof UsageError) process.stderr.write(`trivet: try ${(await invocation).path} --help\n`);

@@ -12,25 +12,24 @@ import { operatorToken } from "../security/keys/operator-token.ts";
 import { type ApiAddress, apisOf, isLoopbackApi } from "./api-flags.ts";
 import type { CommandIo, FlagSpec, ParsedArguments } from "./command.ts";
 
-/** For commands that only who can read the agent's data may run. */
+/** For commands that require read access to the agent's data directory. */
 export const DATA_FLAG: FlagSpec = {
   name: "data",
   placeholder: "DIR",
   doc: `the agent's data directory; you need read access (TRIVET_DATA; default ${SETTINGS.data.defaultOf()})`,
 };
 
-/** The data directory that `DATA_FLAG` names. */
 export function dataOf(given: ParsedArguments, env: CommandIo["env"]): string {
   return given.text("data") ?? (env["TRIVET_DATA"] || SETTINGS.data.defaultOf());
 }
 
-/** The cluster keys of the agent with this data. Throws `no-keys` if it has none, or this user may not read them. */
+/** Reads the cluster keys from a data directory. Throws `no-keys` if there are none or this user may not read them. */
 export function keysIn(dataPath: string): KeyRing {
   const path = join(dataPath, KEYS_FILE);
   return firstSound(read(path), (bytes) => parseKeptKeys(bytes, path)).ring;
 }
 
-/** The one that the agent of this machine seals with. Throws as `keysIn`. */
+/** Returns the key that the local agent currently encrypts with. Throws the same errors as `keysIn`. */
 export function keyInUse(given: ParsedArguments, env: CommandIo["env"]): ClusterKey {
   const dataPath = dataOf(given, env);
   const { keys, inUse } = keysIn(dataPath);
@@ -40,9 +39,9 @@ export function keyInUse(given: ParsedArguments, env: CommandIo["env"]): Cluster
 }
 
 /**
- * Prepares `apis` for what only admins may do. Without an access token, a request to a loopback port proves that this user can read the agent's
- * identity key. If the user cannot, it goes without proof: `trivet dev` needs none, and any other agent says what to do. Throws `no-keys` if
- * the directory that `--data` names cannot be read.
+ * Prepares `apis` for admin requests. Without an access token, a request to a loopback port proves that this user can read the
+ * agent's identity key. If the key is unreadable, the request is sent without proof: `trivet dev` needs none, and any other agent
+ * responds with instructions. Throws `no-keys` if the directory given with `--data` cannot be read.
  */
 export function apisForAdmin(
   given: ParsedArguments,
@@ -75,7 +74,7 @@ export function readIdentity(dataPath: string): ReturnType<typeof parseIdentity>
   return firstSound(read(join(dataPath, IDENTITY_FILE)), (pem) => parseIdentity(pem, dataPath));
 }
 
-/** The file and its copy, or the one that is there. */
+/** Reads the file and its backup copy, or whichever of them exists. */
 function read(path: string): readonly Buffer[] {
   try {
     const there = namesOfKept(path).filter((each) => existsSync(each));
@@ -89,7 +88,7 @@ function read(path: string): readonly Buffer[] {
   }
 }
 
-/** Root reads these files, and the agent's user could replace one with a link to another file, or with a pipe that never ends. */
+/** Root reads these files, so guard against the agent's user replacing one with a symlink or with a FIFO that blocks forever. */
 function readWithoutFollowing(path: string): Buffer {
   const file = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK);
   try {

@@ -5,7 +5,7 @@ import type { ApiAddress } from "./api-flags.ts";
 const EVERY_MS = 250;
 const MIB = 2 ** 20;
 
-/** How much of something large has come, on one line of a terminal; elsewhere nothing is said. */
+/** Shows the progress of a large transfer on one line. Prints nothing unless stderr is a terminal. */
 export class Progress {
   readonly #stderr: NodeJS.Process["stderr"];
   readonly #what: string;
@@ -24,7 +24,7 @@ export class Progress {
     this.#stderr.write(`\r${this.#what}: ${(this.#bytes / MIB).toFixed(1)} MiB`);
   }
 
-  /** Something else goes on now, for as long as it takes. */
+  /** Replaces the byte count with a status message. */
   tell(what: string): void {
     if (this.#stderr.isTTY) this.#stderr.write(`\r\u001b[K${what}`);
   }
@@ -34,18 +34,18 @@ export class Progress {
   }
 }
 
-/** A large database is written, checked or put in its place before another byte moves. The agent has timeouts that fit its size. */
+/** No bytes flow while the agent writes, checks or installs a large database. The agent has its own timeouts, scaled to the size. */
 const STALL_MS = 24 * 3_600_000;
-/** But its agent answers meanwhile: after so long without a byte it is asked, and has as long to answer. */
+/** After this long without data, the agent is probed, and it must respond within the same time. */
 const QUIET_MS = 5_000;
 
-/** Ends what takes as long as it has to, once nothing moves any more. */
+/** Aborts a transfer of unlimited duration when it stalls or the agent stops responding. */
 export class StallSignal {
   readonly #controller = new AbortController();
   readonly #stall: NodeJS.Timeout;
   readonly #quiet: NodeJS.Timeout;
 
-  /** `api`: of the agent at the other end, which may take `stallMs` before anything moves. */
+  /** `api` is the agent at the other end. `stallMs` is the longest allowed time without data. */
   constructor(api: ApiAddress, stallMs = STALL_MS) {
     this.#stall = setTimeout(
       () => this.#controller.abort(new Error(`transfer stalled for ${stallMs / 60_000} minutes`)),
@@ -61,7 +61,7 @@ export class StallSignal {
     return this.#controller.signal;
   }
 
-  /** Lets everything through, and tells `onBytes` how much that was. */
+  /** Returns a pass-through stream that resets the timers and reports each chunk's size to `onBytes`. */
   watch(onBytes: (bytes: number) => void): Transform {
     return new Transform({
       transform: (chunk: Buffer, _encoding, done) => {

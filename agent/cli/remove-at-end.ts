@@ -1,13 +1,13 @@
 import { rmSync } from "node:fs";
 
-/** Ctrl-C, `kill`, and a terminal that is gone. */
+/** The signals for Ctrl-C, `kill` and a closed terminal. */
 const ENDS = ["SIGINT", "SIGTERM", "SIGHUP"] as const;
 
-/** Where a signal ends the process, `path` goes with it, whatever it is. Returns what takes that back. */
+/** Deletes `path` recursively if a signal terminates the process. Returns a function that cancels this. */
 export function removeAtEnd(path: string): () => void {
   const onEnd = (signal: NodeJS.Signals): void => {
     rmSync(path, { recursive: true, force: true });
-    // Nobody listens any more, so that it ends the process as it would have.
+    // Raise the signal again. The handler has been removed, so it now terminates the process.
     process.kill(process.pid, signal);
   };
   for (const signal of ENDS) process.once(signal, onEnd);

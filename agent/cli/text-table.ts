@@ -3,7 +3,7 @@ export interface TextColumn {
   readonly align: "left" | "right";
 }
 
-/** Lines of a table: titles, a rule, rows; columns as wide as they must be. Cells come from `printable`. */
+/** Returns the lines of a table: titles, a separator and the rows. Cells must already be escaped with `printable`. */
 export function drawTable(columns: readonly TextColumn[], rows: readonly (readonly string[])[]): string[] {
   const titles = columns.map(({ title }) => title);
   const widths = columns.map((_, index) => {
@@ -21,7 +21,7 @@ export function drawTable(columns: readonly TextColumn[], rows: readonly (readon
   return [drawRow(titles), widths.map((width) => "-".repeat(width)).join("  "), ...rows.map(drawRow)];
 }
 
-/** Text that neither breaks a table nor commands the terminal: control characters are shown as escapes. */
+/** Escapes control characters, so that the text can neither break a table nor control the terminal. */
 export function printable(text: string): string {
   return text.replace(/\p{Cc}|\p{Zl}|\p{Zp}|\p{Bidi_Control}/gu, (character) => {
     const short = { "\n": "\\n", "\r": "\\r", "\t": "\\t" }[character];
@@ -29,7 +29,7 @@ export function printable(text: string): string {
   });
 }
 
-/** In characters, not in cells: wide ones shift their row. */
+/** Counts code points rather than terminal cells, so wide characters misalign their row. */
 function widthOf(text: string): number {
   return [...text].length;
 }
@@ -41,8 +41,8 @@ const ERASE_TO_LINE_END = `${ESCAPE}K`;
 const ERASE_TO_SCREEN_END = `${ESCAPE}J`;
 
 /**
- * Lines that replace the ones shown before, in place and in one write, so that nothing flickers. What does not
- * fit the window is cut, since a wrapped line cannot be found again. Where there is no terminal, plain lines.
+ * Redraws a block of lines in place, with a single write to avoid flicker. Output is cut to fit the window, because wrapped lines
+ * would break the cursor movement. Without a terminal, the lines are simply printed.
  */
 export class LiveScreen {
   readonly #out: NodeJS.WriteStream;

@@ -12,15 +12,15 @@ import type { Downloaded } from "./local-backup.ts";
 import { Progress, StallSignal } from "./progress.ts";
 import { removeAtEnd } from "./remove-at-end.ts";
 
-/** What another agent may have: this one holds no data, or cannot give it now. */
+/** These statuses mean that this agent has no data or cannot serve it now, so the next agent is tried. */
 const PASSING = [502, 503, 504];
 
 interface WantedBackup {
-  /** As the SQL that makes the data, not as a database file. */
+  /** Produce an SQL dump instead of a database file. */
   readonly isSql: boolean;
-  /** What the agent has itself, whether or not a majority can be asked. */
+  /** Back up the agent's local replica, which works without a quorum. */
   readonly isOwn: boolean;
-  /** With etcd's key space. If the agent leaves that out, a warning says so. */
+  /** Include the etcd keys. A warning is printed if the agent omits them. */
   readonly hasKeys?: boolean;
 }
 
@@ -28,8 +28,8 @@ const KEYS_LEFT_OUT =
   "Warning: this backup does not include the etcd keys. To include them, omit --sql and run as an admin:\nwith an admin token, or as root or the agent's user (add --data DIR if the agent has no socket).\n";
 
 /**
- * Writes all data to `path`, or to the standard output for `-`. Resolves with the number of bytes. What is cut off leaves no file, and an older
- * one as it was.
+ * Writes a backup to `path`, or to stdout for `-`, and resolves with its size in bytes. An interrupted download leaves no partial
+ * file and does not touch an existing one.
  */
 export function fetchBackup(
   apis: readonly ApiAddress[],
@@ -57,7 +57,7 @@ export function fetchBackup(
 async function fetchTo(api: ApiAddress, query: string, path: string, io: CommandIo): Promise<Downloaded> {
   const stall = new StallSignal(api);
   const { signal } = stall;
-  // On one terminal, it would stand in the middle of what is received.
+  // On a terminal, the progress line would be mixed into the output.
   const isShown = path === "-" && io.stdout.isTTY;
   const progress = isShown ? null : new Progress(io.stderr, "received");
   let bytes = 0;
@@ -69,7 +69,7 @@ async function fetchTo(api: ApiAddress, query: string, path: string, io: Command
     const incoming = await sendRequest(api, { method: "GET", path: query, headers: {}, body: "", signal });
     const { statusCode: status = 0 } = incoming;
     if (status !== 200) throw refusalOf({ api: api.url, status, text: await text(incoming) }, PASSING);
-    // What fails ends both, and is thrown where the result is read.
+    // An error destroys both streams and is thrown by `saveAs`.
     await saveAs(
       path,
       pipe(incoming, count, () => undefined),
@@ -79,7 +79,7 @@ async function fetchTo(api: ApiAddress, query: string, path: string, io: Command
   } catch (error) {
     const isReset = error instanceof Error && "code" in error && error.code === "ECONNRESET";
     const reason = signal.aborted ? signal.reason : error;
-    // What has come out already cannot be taken back.
+    // Bytes that were already written to stdout rule out a retry.
     const mayRepeat = path !== "-" || bytes === 0;
     if (!mayRepeat || !(isReset || signal.aborted)) throw reason;
     throw new TrivetError("ask-next", messageOf(reason), { cause: error });
@@ -106,7 +106,7 @@ async function saveAs(path: string, content: Readable, io: CommandIo): Promise<v
   }
 }
 
-/** What becomes of a database that is sent: it takes the place of all data, or its tables are added to them. */
+/** Whether an uploaded database replaces all data or adds its tables to the existing data. */
 type Purpose = "replace" | "add";
 const PATHS: Readonly<Record<Purpose, string>> = { replace: "/boot", add: "/db/add" };
 const IN_DOUBT: Readonly<Record<Purpose, string>> = {
@@ -114,7 +114,7 @@ const IN_DOUBT: Readonly<Record<Purpose, string>> = {
   add: "Either all of the data was added, or none. You can safely retry: the retry fails if the tables already exist.",
 };
 
-/** Sends the SQLite file at `path`, which is taken as a whole or not at all. The answer has no `keys` where etcd's key space plays no part. */
+/** Uploads an SQLite file, which is loaded atomically. The result has no `keys` field if etcd keys are not involved. */
 export async function sendDatabase(
   apis: readonly ApiAddress[],
   sent: SentDatabase,
@@ -141,7 +141,7 @@ async function sendTo(
   const progress = new Progress(stderr, "sent");
   try {
     const count = stall.watch((bytes) => progress.add(bytes));
-    // What fails ends both, and then the request.
+    // An error destroys both streams, which fails the request.
     const body = pipe(createReadStream(path), count, (error) => {
       if (!error) progress.tell("upload complete; the nodes are loading the data");
     });

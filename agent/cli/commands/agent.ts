@@ -6,7 +6,7 @@ import { findServiceManager } from "../../platform/service-manager.ts";
 import { agentSettings, readAuthorities, SETTING_FLAGS } from "../agent-settings.ts";
 import { type Command, type CommandIo, EXIT_CODE } from "../command.ts";
 
-/** `trivet agent`: one node, in the foreground, until a signal ends it. */
+/** `trivet agent` runs one node in the foreground until a signal stops it. */
 export const agentCommand: Command = {
   name: "agent",
   summary: "run this box's agent",
@@ -35,7 +35,7 @@ export const agentCommand: Command = {
   async run(given, io) {
     const { settings, clusterKey, token, faults, sources, withRemote } = await agentSettings(given, io.env);
     const siteAuthorities = settings.peerCa === null ? null : readAuthorities(settings.peerCa);
-    // A log that nobody takes (a closed pipe, a full disk) is not worth the service: its lines are dropped.
+    // Drop log lines that cannot be written (closed pipe, full disk) rather than crash the agent.
     io.stderr.on("error", () => undefined);
     const journal = isJournal(io.env);
     const isWatched = io.stderr.isTTY === true;
@@ -60,11 +60,11 @@ export const agentCommand: Command = {
         "warn",
         "The broker password in --peer is visible to all local users. Move it to the --config file or TRIVET_PEER.",
       );
-    // Loaded here, since no other command needs a broker and a database to start.
+    // Imported lazily, so that other commands start without loading the broker and the database.
     const { runAgent } = await import("../../agent.ts");
     const files = { clusterKey: clusterKey?.key ?? null, siteAuthorities };
     const manager = findServiceManager(io.env, process.pid, logger);
-    // One of another cluster may be left over from the time before this one.
+    // The token may be left over from a previous cluster.
     const ownToken = token?.cluster === settings.cluster ? token : null;
     if (token !== null && ownToken === null)
       logger.log(
@@ -79,7 +79,7 @@ export const agentCommand: Command = {
   },
 };
 
-/** True if stderr is the journal, which then understands priorities (systemd.exec(5), $JOURNAL_STREAM). */
+/** Whether stderr is connected to the journal, which understands priority prefixes (systemd.exec(5), $JOURNAL_STREAM). */
 function isJournal(env: CommandIo["env"]): boolean {
   if (env["JOURNAL_STREAM"] === undefined) return false;
   const { dev, ino } = fstatSync(2);
@@ -87,8 +87,8 @@ function isJournal(env: CommandIo["env"]): boolean {
 }
 
 /**
- * Aborted by the first SIGTERM, SIGINT or SIGHUP, and when the parent that holds our IPC channel (`trivet dev`) sends a message or
- * exits. The second signal ends the process at once.
+ * Returns a signal that aborts on SIGTERM, SIGINT or SIGHUP, or when an IPC parent (`trivet dev`) sends a message or exits. A
+ * second process signal exits immediately.
  */
 function stopSignal(): AbortSignal {
   const controller = new AbortController();

@@ -17,7 +17,7 @@ import {
   UsageError,
 } from "../command.ts";
 
-/** Enough for all files that an artifact may have. */
+/** Enough for the maximum number of files in an artifact. */
 const OPERANDS_MAX = 66;
 
 const keygen: Command = {
@@ -109,7 +109,7 @@ const verify: Command = {
     verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [
       parseTrustedKey(read(keyPath), keyPath),
     ]);
-    // The files are checked as they are read.
+    // Reading the files verifies their checksums.
     for await (const { body } of artifact.files()) for await (const _ of body);
     return printManifest(given, io);
   },
@@ -154,7 +154,7 @@ function signed<T extends Artifact>(artifact: T, given: ParsedArguments): T {
   return { ...artifact, signatures: [...others, signature] };
 }
 
-/** Resolves with the key's id. Never replaces a key. */
+/** Creates a signing key pair and resolves with its id. Never overwrites an existing private key. */
 export async function makeKey(path: string): Promise<string> {
   const { privateKey, publicKey } = generateKeyPairSync("ed25519");
   await writeFile(path, privateKey.export({ type: "pkcs8", format: "pem" }), { flag: "wx", mode: 0o600 });

@@ -20,7 +20,7 @@ export const DAYS_FLAG = durationFlag({
   maxMs: 99_999 * UNIT_MS.d,
 });
 
-/** When a certificate ends that is made now, by `DAYS_FLAG`: wall clock, milliseconds. */
+/** Returns the expiry of a certificate issued now, according to `DAYS_FLAG`, in Unix milliseconds. */
 export function endOf(given: ParsedArguments): number {
   return systemClock.wallMs() + DAYS_FLAG.readMs(given);
 }
@@ -59,7 +59,7 @@ export const authorityCommand: Command = {
     const path = given.text("key");
     const dataPath = dataOf(given, env);
     const fileKey = path === undefined ? null : readClusterKey(path).key;
-    // While one takes the place of another, nodes may show certificates of both.
+    // During a key rotation, nodes may present certificates from either key.
     const secrets = fileKey ? [fileKey] : keysIn(dataPath).keys.map(({ secret }) => secret);
     const kept = path === undefined ? await keptClusterName(dataPath) : undefined;
     const cluster = given.text("cluster") ?? kept ?? DEFAULT_CLUSTER;
@@ -74,12 +74,12 @@ export const authorityCommand: Command = {
   },
 };
 
-/** A certificate and its new private key, PEM. */
+/** Returns a client certificate followed by its new private key, as PEM. */
 function certifyClient(authority: Authority, name: string, untilMs: number): string {
   if (plainName.parse(name) === undefined)
     throw new UsageError(`--client: found ${JSON.stringify(name)}, but it must be a name such as "till-3"`);
   const { privateKey, publicKey } = generateKeyPairSync("ec", { namedCurve: "prime256v1" });
-  // From 1970 on: a box's clock may be behind.
+  // The certificate is valid from 1970, because a box's clock may be behind.
   const valid = { fromMs: 0, untilMs };
   return (
     authority.issueToClient(publicKey, name, valid) + privateKey.export({ type: "pkcs8", format: "pem" })

@@ -23,9 +23,9 @@ import { Progress, StallSignal } from "../progress.ts";
 const SOCKET = "/run/trivet-firmware.sock";
 const ANSWER_MS = 10_000;
 const LOOK_MS = 500;
-/** Hooks of `download-enter` may take an hour each, and be tried again for half of one, before the artifact is asked for. */
+/** Each `download-enter` hook may run for an hour and be retried for half an hour before the installer reads the artifact. */
 const STALL_MS = 6 * 3_600_000;
-/** systemd starts an installer again that has failed. */
+/** How long to wait for systemd to restart a failed installer. */
 const RESTART_MS = 60_000;
 const NEVER = new AbortController().signal;
 
@@ -102,7 +102,7 @@ async function send(installer: ApiAddress, path: string, stderr: CommandIo["stde
   }
 }
 
-/** Until it has ended, or the box restarts. Says each step. */
+/** Prints each step until the installation ends or the box reboots. */
 async function follow(
   installer: ApiAddress,
   id: string,

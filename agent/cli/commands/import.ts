@@ -26,7 +26,7 @@ export const importCommand: Command = {
       timeoutMs: TIMEOUT_MS,
     });
     const progress = new Progress(io.stderr, "read");
-    // The other commands need no parser for CSV.
+    // Imported lazily, because no other command needs the CSV parser.
     const { importRows } = await import("../sql/import-rows.ts");
     const onRead = (bytes: number): void => progress.add(bytes);
     const rows = await importRows({ path, table, client, onRead }).finally(() => progress.end());

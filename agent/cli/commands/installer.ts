@@ -27,14 +27,14 @@ import {
 } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
 
-/** As `systemd/trivet-firmware.socket` names what it passes. */
+/** Must match the descriptor name in `systemd/trivet-firmware.socket`. */
 const FD_NAME = "firmware";
-/** systemd starts it again when somebody asks. */
+/** The installer exits after this idle time. systemd restarts it on the next connection. */
 const IDLE_MS = 30_000;
 const STOP_MS = 100;
 const REBOOT_MS = 60_000;
 const BOOT_ID = "proc/sys/kernel/random/boot_id";
-/** Beside the program. */
+/** The built-in hooks, which are installed next to the program. */
 const SHIPPED_HOOKS = fileURLToPath(new URL("./firmware-hooks", import.meta.url));
 const SYSTEM_FILES = systemFilesAt("");
 
@@ -112,7 +112,7 @@ export const installerCommand: Command = {
     do await pauseAtMost(clock, IDLE_MS, end);
     while (!end.aborted && !(isPassed && (await isIdle(server, installer))));
     server.close();
-    // An artifact that is on its way would hold this up for as long as its sender likes.
+    // Otherwise a slow upload could delay the shutdown indefinitely.
     server.closeAllConnections();
     while (installer.isRunning && !failed.signal.aborted) await pauseAtMost(clock, STOP_MS, failed.signal);
     failed.signal.throwIfAborted();
@@ -121,7 +121,7 @@ export const installerCommand: Command = {
   },
 };
 
-/** True if systemd has passed the socket: it starts this program whenever somebody connects. */
+/** Returns true if the socket came from systemd, which then starts this program on demand. */
 async function listen(server: Server, given: ParsedArguments, env: CommandIo["env"]): Promise<boolean> {
   const fd = passedFd(env, process.pid, FD_NAME);
   const path = given.text("socket");

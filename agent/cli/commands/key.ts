@@ -54,7 +54,7 @@ export const keyCommand: Command = {
   },
 };
 
-/** As it stands in a key file. */
+/** Returns a new random key in the format of a key file. */
 export function newClusterKey(): string {
   return Buffer.from(systemRandom.bytes(CLUSTER_KEY_BYTES)).toString("hex");
 }

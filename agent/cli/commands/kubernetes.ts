@@ -48,7 +48,7 @@ export const kubectlCommand: Command = {
     for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"] as const)
       process.on(signal, () => child.kill(signal));
     const [code, signal] = await once(child, "exit");
-    // As a shell tells of a signal.
+    // Report a signal as 128 plus its number, like a shell.
     return code ?? 128 + constants.signals[signal as NodeJS.Signals];
   },
 };
@@ -87,7 +87,7 @@ export const kubeconfigCommand: Command = {
     const untilMs = endOf(given);
     const spec = await readSpec();
     const pair = new KubernetesAuthority(spec.secret).issue({ user, group: groupOf(role), untilMs });
-    // No box can have that name.
+    // The name "site.address" cannot collide with the name of a box.
     const site =
       spec.siteAddress === null
         ? []
@@ -117,7 +117,7 @@ const importImages: Command = {
     const hidden = join(IMAGES_DIRECTORY, `.${name}`);
     try {
       await copyFile(file, hidden);
-      // A bad file must not take the place of a good one.
+      // Test the archive first, so that a bad file does not replace a good one.
       await askHost("try-image", name);
       const copy = await open(hidden);
       await copy.chmod(0o600);
@@ -138,9 +138,9 @@ export const imageCommand: CommandGroup = {
   subcommands: [importImages],
 };
 
-/** As `systemd/kubernetes/trivet-kubernetes.socket` names what it passes. */
+/** Must match the descriptor name in `systemd/kubernetes/trivet-kubernetes.socket`. */
 const FD_NAME = "kubernetes";
-/** systemd starts it again when somebody asks. */
+/** The helper exits after this idle time. systemd restarts it on the next connection. */
 const IDLE_MS = 20_000;
 
 export const kubernetesHostCommand: Command = {
@@ -183,7 +183,7 @@ export const kubernetesHostCommand: Command = {
   },
 };
 
-/** What the root program has last made of this box. Rejects with `command-failed`. */
+/** Reads the spec that the root helper last applied to this box. Rejects with `command-failed`. */
 async function readSpec(): Promise<BoxSpec> {
   try {
     return parseBoxSpec(JSON.parse(await readFile(SPEC_FILE, "utf8")));

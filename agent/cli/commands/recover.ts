@@ -4,7 +4,7 @@ import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../
 import { confirmCluster, YES_FLAG } from "../confirm.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 
-/** By `--keep`. */
+/** The confirmation warning for each value of `--keep`. */
 const WARNINGS: Readonly<Record<string, string>> = {
   "": "The cluster will be rebuilt from this node's data, without the lost voters. Writes stored only on those voters will be lost.",
   own: "The cluster will be rebuilt from this node's data. Writes stored only on other nodes will be quarantined there.",

@@ -39,7 +39,7 @@ export const restoreCommand: Command = {
     await requireFile(path).catch((error: unknown) => {
       throw new UsageError(`cannot read ${path}: ${messageOf(error)}`);
     });
-    // SQLite puts what was written last there, and it would be missing without a word.
+    // The WAL file holds the newest writes, which the restore would silently omit.
     const log = await stat(`${path}-wal`).catch(() => null);
     if (log !== null && log.size > 0) throw new UsageError(unfinished(path));
     const apis = apisForAdmin(given, io.env, await clusterApisOf(given, io));
@@ -71,7 +71,7 @@ function describe({ rows, keys }: Partial<Loaded>): string {
   return keys === undefined ? `${rows} rows` : `${rows} rows and ${keys} etcd keys`;
 }
 
-/** Once it is sent, what fails might have been done: so it is opened before. */
+/** Checks the file before the upload starts, because any later error leaves the outcome unknown. */
 async function requireFile(path: string): Promise<void> {
   const file = await open(path);
   try {

@@ -25,14 +25,14 @@ export const scoreCommand: Command = {
   },
 };
 
-/** Reads what `/score` answered. Throws as `refusalIn` says. */
+/** Parses a `/score` response. Throws the error from `refusalIn` if it is not a score. */
 function parseScore(answer: ApiAnswer): AgentScore {
   const value: unknown = answerIn(answer);
   if (isAgentScore(value)) return value;
   throw refusalIn(answer);
 }
 
-/** The parts that tell an agent from another program; their details are the agent's word. */
+/** Checks only enough to distinguish an agent from another program. The details are trusted. */
 function isAgentScore(value: unknown): value is AgentScore {
   if (typeof value !== "object" || value === null) return false;
   const { node, dimensions, obstacles } = value as Readonly<Record<string, unknown>>;
@@ -47,13 +47,13 @@ const COLUMNS: readonly TextColumn[] = [
   { title: "WORST .. BEST", align: "left" },
 ];
 
-/** What is not worth half a point is not worth the trouble. */
+/** Gains below this many points are not shown. */
 const GAIN_MIN = 0.5;
 
 type Dimension = AgentScore["dimensions"][number];
 type Figure = Dimension["figures"][number];
 
-/** What `trivet score` shows: the verdict, how it came about, and what would help most. */
+/** Formats the output of `trivet score`: the score, its breakdown and the most useful advice. */
 function formatScore(report: AgentScore): string[] {
   const { node, machine, score, mayVote, obstacles, labels, dimensions } = report;
   const points = score === null ? "not measured yet" : `${Math.round(score)} of 100`;

@@ -108,9 +108,9 @@ function printAnswers(answers: readonly SqlAnswer[], mode: SqlMode, { stdout }: 
   stdout.write(lines.map((line) => `${line}\n`).join(""));
 }
 
-/** As CSV: a table would have to know the widest value first. */
+/** Streams a result of any size as CSV. A table is not possible, because it needs the column widths in advance. */
 async function printAll(sql: string, apis: readonly ApiAddress[], io: CommandIo): Promise<void> {
-  // Most commands need no SQLite of their own.
+  // Imported lazily, because most commands do not need SQLite.
   const { queryCopy } = await import("../sql/query-copy.ts");
   let titles = 0;
   for await (const answer of queryCopy(sql, apis, io)) {

@@ -10,7 +10,7 @@ import { durationFlag } from "../duration-flag.ts";
 import { formatStatus, parseStatus, type ToldStatus } from "../format-status.ts";
 import { LiveScreen } from "../text-table.ts";
 
-/** The whole command must answer within a second, also if the first of several agents hangs. */
+/** The command must finish within a second, even if the first of several agents hangs. */
 const ANSWER_TIMEOUT_MS = 800;
 const WATCH_EVERY_MS = 1_000;
 const TIMEOUT = durationFlag({ name: "timeout", doc: "time limit for --wait", default: "60s", minMs: 0 });
@@ -74,7 +74,7 @@ function goalOf(text: string | undefined): Goal | null {
   throw new UsageError(`--wait: found ${JSON.stringify(text)}, but it must be leader, ha or kubernetes`);
 }
 
-/** Rejects with `command-failed` when the time is over. */
+/** Rejects with `command-failed` on timeout. */
 async function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: number): Promise<void> {
   const endMs = performance.now() + timeoutMs;
   for (;;) {
@@ -104,7 +104,7 @@ function isThere(goal: Goal, { raft, cluster, kubernetes }: ToldStatus): boolean
   return raft.leader !== null && cluster.failuresTolerated >= (goal === "ha" ? 1 : 0);
 }
 
-/** As planned is also a lone box, which tolerates nothing. */
+/** Returns the exit code for `--check`. A healthy single box passes, although it tolerates no failure. */
 function checkCode({ unready, cluster, members, node, kubernetes, failover }: ToldStatus): number {
   if (unready.leader !== null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;
   const isWhole =
@@ -115,7 +115,7 @@ function checkCode({ unready, cluster, members, node, kubernetes, failover }: To
   return isWhole && cluster.health.startsWith("HA: ") ? EXIT_CODE.done : EXIT_CODE.degraded;
 }
 
-/** Of the first API in the list that tells it; all are asked at once. */
+/** Queries all APIs in parallel and returns the status from the first one in the list that responds. */
 async function firstStatus(
   apis: readonly ApiAddress[],
 ): Promise<{ readonly text: string; readonly status: AgentStatus }> {

@@ -6,7 +6,7 @@ import { durationFlag } from "../duration-flag.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
 import { drawTable } from "../text-table.ts";
 
-/** Enough to tell one from the others. */
+/** Enough digits to distinguish tokens. */
 const ID_DIGITS = 8;
 
 interface ListedToken {

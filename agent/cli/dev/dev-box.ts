@@ -4,8 +4,9 @@ import { CNI_DIRECTORIES } from "../../kubernetes/host/host.ts";
 import { findTool } from "../../kubernetes/host/run-tool.ts";
 
 /**
- * A box for Kubernetes on this machine. It has its own network, processes, mounts, host name and cgroups, and its own `/run`, `/var/lib` and
- * `/var/log`. So everything in it has its usual path. Killing its first process is a power cut: the kernel ends all pods and mounts.
+ * Simulates a Kubernetes box on this machine. The box has its own network, processes, mounts, host name and cgroups, and its own
+ * `/run`, `/var/lib` and `/var/log`, so all files have their usual paths. Killing its first process simulates a power cut,
+ * because the kernel then ends all of its pods and mounts.
  */
 
 const DEBIAN_PACKAGES: Readonly<Record<string, string>> = {
@@ -18,7 +19,7 @@ const DEBIAN_PACKAGES: Readonly<Record<string, string>> = {
   unshare: "util-linux",
 };
 
-/** What this machine lacks for such boxes, each with the command that installs it. Empty if it has all. */
+/** Returns one message per missing prerequisite, with the command that installs it. */
 export function missingForBoxes(): readonly string[] {
   if (process.platform !== "linux" || process.getuid?.() !== 0)
     return ["Kubernetes needs root on Linux: run this with sudo --preserve-env=PATH."];
@@ -40,13 +41,13 @@ export function missingForBoxes(): readonly string[] {
   ];
 }
 
-/** Removes the cgroups `$1` of a box that has ended. The kernel may need a moment to end all its processes. */
+/** Removes the cgroups named `$1` after a box has ended. It retries, because the kernel may still be ending processes. */
 const CLEAN_UP = `
 for root in $(findmnt -nl -t cgroup,cgroup2 -o TARGET); do
   for try in $(seq 100); do [ ! -d "$root/$1" ] || find "$root/$1" -depth -type d -delete 2>/dev/null && break; sleep 0.1; done
 done`;
 
-/** Moves into cgroups of the box's own, and makes them its root. `$1`: their name. */
+/** Creates the box's cgroups, named `$1`, moves into them, and makes them the root of a new cgroup namespace. */
 const ENTER = `${CLEAN_UP}
 cgroup=$1; shift
 for root in $(findmnt -nl -t cgroup,cgroup2 -o TARGET); do
@@ -61,7 +62,7 @@ done
 exec unshare --cgroup sh -ec "$@"
 `;
 
-/** In version 2, a cgroup hands controllers down only if it has no process itself (cgroups(7)). Then come the other namespaces. */
+/** Moves into a child cgroup, since a v2 cgroup with processes cannot delegate controllers (cgroups(7)). Then unshares the rest. */
 const DELEGATE = `
 cgroup=$1; shift
 for root in $(findmnt -nl -t cgroup2 -o TARGET); do
@@ -72,7 +73,7 @@ done
 exec unshare --mount --uts --ipc --pid --fork --kill-child --mount-proc sh -ec "$@"
 `;
 
-/** What a box does at its boot. `$1`: the name of its cgroups, `$2`: its directory, `$3`: its name, `$4`, `$5`: Node and the bundle. */
+/** The box's boot script. `$1` is its cgroup name, `$2` its directory, `$3` its host name, `$4` Node and `$5` the bundle. */
 const BOOT = `
 cgroup=$1 directory=$2 name=$3 node=$4 trivet=$5; shift 5
 hostname "$name"
@@ -95,13 +96,13 @@ exec catatonit -- "$@"
 
 export interface DevBox {
   readonly name: string;
-  /** Its disk. `lib/` is its `/var/lib`, `log/` its `/var/log`, and `run/` its `/run`, but for the leases: they are in memory. */
+  /** The box's disk. `lib/`, `log/` and `run/` are mounted as `/var/lib`, `/var/log` and `/run`. Leases are kept in a tmpfs. */
   readonly directory: string;
-  /** The name of its network namespace, which must exist. Its cgroups have the same name. */
+  /** The name of the box's network namespace, which must exist. Its cgroups have the same name. */
   readonly namespace: string;
 }
 
-/** The command that boots the box and runs another one there. The box ends with that one, and with the process that has started it. */
+/** Returns a command prefix that boots the box and runs a command in it. The box ends when that command or the parent process ends. */
 export function bootCommand({ name, directory, namespace }: DevBox, bundle: string): readonly string[] {
   return [
     ...["setpriv", "--pdeathsig", "KILL", "nsenter", `--net=/run/netns/${namespace}`],
@@ -110,7 +111,7 @@ export function bootCommand({ name, directory, namespace }: DevBox, bundle: stri
   ];
 }
 
-/** The command that removes the cgroups of a box that has ended. */
+/** Returns the command that removes a box's cgroups after it has ended. */
 export function cleanUpCommand(namespace: string): readonly string[] {
   return ["sh", "-c", CLEAN_UP, "clean-up", namespace];
 }

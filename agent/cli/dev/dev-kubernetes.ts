@@ -11,8 +11,8 @@ import { bootCommand, cleanUpCommand, missingForBoxes } from "./dev-box.ts";
 import type { DevNodePlan } from "./dev-plan.ts";
 
 /**
- * The network of `trivet dev --kubernetes`. Each box has a network namespace. A bridge on this machine joins them, and is their router: so
- * kubectl and the node ports are in reach from here, and the boxes can pull images.
+ * The network of `trivet dev --kubernetes`. Each box has a network namespace. A bridge on this machine connects the boxes and
+ * acts as their router, so the host can reach the API servers and node ports, and the boxes can pull images.
  */
 
 const NAME = "trivet-dev";
@@ -21,7 +21,7 @@ const ROUTER = `${SUBNET}.254`;
 const FORWARDING = "/proc/sys/net/ipv4/ip_forward";
 const MQTT_PORT = 8883;
 
-/** It runs in a box's network, takes a listening socket of this machine's, and passes each connection on to the box's loopback. */
+/** Runs in a box's network namespace. It receives a listening socket from the host and forwards connections to the box's loopback. */
 const RELAY = `process.on("disconnect", process.exit).on("message", (_, server) => server.on("connection", (outer) => {
   const inner = net.connect(outer.localPort, "127.0.0.1");
   stream.pipeline(outer, inner, outer, () => outer.destroy());
@@ -33,7 +33,7 @@ export class DevBoxes {
   readonly #relays: ChildProcess[] = [];
   #forwarding = "1";
 
-  /** Rejects with `command-failed` if this machine lacks something, or if another such cluster is running. */
+  /** Rejects with `command-failed` if a prerequisite is missing or another such cluster is running. */
   static async open(plans: readonly DevNodePlan[], directory: string): Promise<DevBoxes> {
     const missing = missingForBoxes();
     if (missing.length > 0) throw new TrivetError("command-failed", missing.join("\n"));
@@ -45,7 +45,7 @@ export class DevBoxes {
           "command-failed",
           "`trivet dev --kubernetes` is already running on this machine. Stop it first.",
         );
-    // One that was killed has left these.
+    // Remove the namespaces that a killed run has left.
     await tearDown(namespaces);
     const boxes = new DevBoxes(plans, directory);
     await boxes.#setUp().catch(async (error: unknown) => {
@@ -60,7 +60,7 @@ export class DevBoxes {
     this.#directory = directory;
   }
 
-  /** For the agent in this node's box. */
+  /** Returns the flags for the agent in this node's box. */
   flagsOf(plan: DevNodePlan): readonly string[] {
     const others = this.#plans.filter((other) => other !== plan);
     return [
@@ -70,7 +70,7 @@ export class DevBoxes {
     ];
   }
 
-  /** The command that boots this node's box, and runs another one in it. */
+  /** Returns the command prefix that boots this node's box. */
   bootCommandOf(plan: DevNodePlan): readonly string[] {
     const box = {
       name: plan.name,
@@ -80,7 +80,7 @@ export class DevBoxes {
     return bootCommand(box, process.argv[1] ?? "");
   }
 
-  /** To be called when all boxes have ended. */
+  /** Call after all boxes have ended. */
   async close(): Promise<void> {
     await Promise.all(this.#relays.map((relay) => relay.kill() && once(relay, "exit")));
     await tearDown(this.#plans.map((plan) => this.#namespaceOf(plan)));

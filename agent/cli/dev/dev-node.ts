@@ -6,33 +6,33 @@ import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { readStatus } from "./dev-plan.ts";
 
 const POLL_EVERY_MS = 250;
-/** While an election is watched. */
+/** The polling interval during an election. */
 const POLL_SOON_MS = 5;
 const WATCH_MS = 5_000;
 const RESTART_MS_MIN = 250;
 const RESTART_MS_MAX = 10_000;
-/** Who lived this long starts again after the shortest wait. */
+/** A process that ran at least this long is restarted with the minimum delay. */
 const HEALTHY_MS = 10_000;
 const LOG_BYTES_MAX = 1024 * 1024;
-/** What an agent says when it ends badly: its own last word, an error in its log, a bug's exception. */
+/** Matches output that may explain a failed exit: a CLI error, an error in the log or an uncaught exception. */
 const COMPLAINT = /^(?:trivet: |(?:\S+Z )?error |\w*Error: )/;
 
 /** One node as `trivet dev` sees it. */
 export interface DevNodeView {
   readonly name: string;
   readonly api: string;
-  /** `failed`: it never served; there is no use in starting it again. */
+  /** `failed` means that the agent exited before it ever served a request, so it is not restarted. */
   readonly state: "new" | "starting" | "up" | "down" | "killed" | "failed" | "stopped";
   readonly pid: number | undefined;
-  /** Its last word about itself; undefined while it is not up. */
+  /** The latest status, or undefined if the node is down or not responding. */
   readonly status: AgentStatus | undefined;
-  /** Why it is not up; empty if it is. */
+  /** Why the node is not up. Empty if it is up. */
   readonly reason: string;
 }
 
 /**
- * Keeps one agent process running, as systemd would: started again with a growing delay when it ends by itself.
- * Its messages go to a file, its state is polled from its API.
+ * Supervises one agent process like systemd, restarting it with exponential backoff when it exits. The agent's output goes to a
+ * log file, and its state is polled from its API.
  */
 export class DevNode {
   readonly #command: readonly string[];
@@ -45,21 +45,21 @@ export class DevNode {
   #restartMs = RESTART_MS_MIN;
   #complaint = "";
   #isStopping = false;
-  /** By `killOrStart`: it stays down until somebody starts it. */
+  /** True after `killOrStart` has killed the process. It is then not restarted automatically. */
   #isKilled = false;
   #hasServed = false;
   #watchEndMs = 0;
   #timer: NodeJS.Timeout | undefined;
-  /** Ends the wait before the next question. */
+  /** Triggers the next poll immediately. */
   #wake: () => void = () => undefined;
 
   constructor(options: {
     readonly name: string;
     readonly api: string;
-    /** The program, and its arguments. */
+    /** The program followed by its arguments. */
     readonly command: readonly string[];
     readonly env: NodeJS.ProcessEnv;
-    /** Where `<name>.log` goes. */
+    /** The directory for `<name>.log`. */
     readonly directory: string;
     readonly onChange: () => void;
   }) {
@@ -75,7 +75,7 @@ export class DevNode {
     return this.#view;
   }
 
-  /** Kills it as a power cut would, or starts it if it is down. */
+  /** Kills the process with SIGKILL to simulate a power cut, or starts it if it is down. */
   killOrStart(): void {
     clearTimeout(this.#timer);
     if (this.#child === undefined) {
@@ -86,7 +86,7 @@ export class DevNode {
     this.#child.kill("SIGKILL");
   }
 
-  /** Asks it all the time for some seconds: an election takes less than the usual wait. */
+  /** Polls rapidly for a few seconds, because an election is shorter than the normal polling interval. */
   watch(): void {
     this.#watchEndMs = performance.now() + WATCH_MS;
     this.#wake();
@@ -96,8 +96,8 @@ export class DevNode {
     this.#isKilled = false;
     this.#startedMs = performance.now();
     this.#complaint = "";
-    // In a process group of its own, Ctrl-C on the terminal reaches only us: we stop the nodes. Over the IPC
-    // channel the agent notices if we die before that.
+    // The child gets its own process group, so Ctrl-C reaches only this process, which then stops the nodes. The IPC channel lets
+    // the agent notice if this process dies first.
     const [program = "", ...args] = this.#command;
     const child = spawn(program, args, {
       detached: true,
@@ -117,7 +117,7 @@ export class DevNode {
     void this.#poll(child);
   }
 
-  /** Asks it to end, kills it after `deadlineMs`. Resolves when the process is gone. */
+  /** Stops the process gracefully, and kills it after `deadlineMs`. Resolves when it has exited. */
   async stop(deadlineMs: number): Promise<void> {
     this.#isStopping = true;
     clearTimeout(this.#timer);
@@ -129,7 +129,7 @@ export class DevNode {
         if (child.pid === undefined || child.exitCode !== null || child.signalCode !== null) return;
         // On Windows, every signal kills. If the message cannot be sent, the process is already ending.
         if (process.platform === "win32") child.send("stop", () => undefined);
-        // To its process group: in a box of its own, the agent is not the first process.
+        // Signal the whole process group, because the agent is not the first process in a simulated box.
         else process.kill(-child.pid, "SIGTERM");
       });
       clearTimeout(killer);
@@ -143,7 +143,7 @@ export class DevNode {
     if (COMPLAINT.test(line)) this.#complaint = line;
   }
 
-  /** `byItself`: not by a signal. An agent that ends so before it has ever served will do it again. */
+  /** `byItself` is true unless a signal ended the process. An agent that exits by itself before it ever serves would fail again. */
   #onEnd(how: string, byItself: boolean): void {
     this.#child = undefined;
     if (this.#isStopping) return;
@@ -174,7 +174,7 @@ export class DevNode {
         this.#change({ state: "up", pid: child.pid, status, reason: "" });
       } catch {
         if (this.#child !== child || this.#isStopping) return;
-        // Not there yet, or too busy to answer: what is known of it is old news.
+        // The agent is still starting or too busy to respond, so its last status is stale.
         if (this.#view.state === "up")
           this.#change({ ...this.#view, status: undefined, reason: "is not responding" });
       }
@@ -192,7 +192,7 @@ export class DevNode {
   }
 }
 
-/** A log file that never takes more than twice `bytesMax` on disk: when it is full, it becomes `<path>.1`. */
+/** A log file that is rotated to `<path>.1` when full, so it uses at most twice `bytesMax` on disk. */
 class BoundedLogFile {
   readonly #path: string;
   readonly #bytesMax: number;

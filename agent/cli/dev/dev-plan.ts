@@ -23,24 +23,24 @@ const PLAN_FILE_BODY = json(
 
 interface DevPlan {
   readonly nodes: readonly DevNodePlan[];
-  /** What a person should know, such as a port that had to be changed. */
+  /** Messages for the user, such as that a port had to be changed. */
   readonly notices: readonly string[];
 }
 
 const FIRST_HTTP_PORT = 4001;
 const FIRST_MQTT_PORT = 18_831;
 const FIRST_ETCD_PORT = 23_791;
-/** As many ports are tried before giving up. */
 const PORTS_TRIED_MAX = 200;
-/** So many clusters have ports of their own. */
+/** Sites are hashed into this many port ranges, each of this size. */
 const [CLUSTERS, PORTS_A_CLUSTER] = [200, 10];
 
 /**
- * Who runs where: as remembered in `dev.json` in the data directory, else new. A remembered port that another
- * program has taken meanwhile is replaced (a node is its key, not its address). Rejects with `command-failed` if the
- * data belongs to another number of nodes, if they are already running, or if the saved plan is unreadable.
+ * Loads the nodes' names and ports from `dev.json` in `directory`, or creates them. A saved port that another program now uses is
+ * replaced, which is safe because nodes are identified by key. Rejects with `command-failed` if the data is for a different
+ * number of nodes, the nodes are already running, or the file is unreadable.
  *
- * `site`: one of several clusters that may start at the same moment, when none can see which ports the others take; null: the only one.
+ * `site` selects a separate port range, because clusters that start simultaneously cannot see each other's ports. Pass null for a
+ * single cluster.
  */
 export async function loadDevPlan(directory: string, count: number, site: string | null): Promise<DevPlan> {
   const path = join(directory, "dev.json");
@@ -96,14 +96,14 @@ async function readPlan(path: string): Promise<readonly DevNodePlan[] | undefine
   return nodes;
 }
 
-/** Whole or not at all: a torn file would orphan the data. */
+/** Writes atomically, because a torn file would orphan the data. */
 async function writePlan(path: string, nodes: readonly DevNodePlan[]): Promise<void> {
   const temporary = `${path}.tmp`;
   await writeFile(temporary, `${JSON.stringify({ nodes }, null, 2)}\n`, { flush: true });
   await rename(temporary, path);
 }
 
-/** Gives each the port that it wants; if another program has that, the next one that is free and nobody wants. */
+/** Returns the wanted port if it is free. Otherwise returns the next free port that no other node wants. */
 class PortPicker {
   readonly #wanted: Set<number>;
 
@@ -155,7 +155,7 @@ async function refuseIfRunning(node: DevNodePlan, directory: string): Promise<vo
   );
 }
 
-/** True if what listens there says that it is this node. */
+/** Whether the program on this node's HTTP port is an agent with this node's name. */
 async function isTrivetNode({ name, http }: DevNodePlan): Promise<boolean> {
   const status = await readStatus(`http://127.0.0.1:${http}`).catch(() => null);
   return status?.node.name === name;

@@ -16,7 +16,7 @@ const DATA_DEFAULT = ".trivet/dev";
 /** Longer than an agent's own graceful stop may take. */
 const STOP_DEADLINE_MS = 8_000;
 const EVENTS_SHOWN = 6;
-/** Where commands look for an agent by themselves. */
+/** The API that commands use by default. */
 const API_DEFAULT = "http://127.0.0.1:4001";
 
 export const devCommand: Command = {
@@ -100,7 +100,7 @@ export const devCommand: Command = {
 
 type ShowNodes = (nodes: readonly DevNode[]) => void;
 
-/** Runs the nodes until a signal comes or one of them cannot start. */
+/** Runs the nodes until a signal arrives or a node fails to start. */
 async function superviseNodes(
   plans: readonly DevNodePlan[],
   {
@@ -134,7 +134,7 @@ async function superviseNodes(
       ...(boxes?.bootCommandOf(plan) ?? []),
       ...[process.execPath, ...process.execArgv, process.argv[1] ?? "", "agent"],
       ...["--name", plan.name, "--cluster", "dev", "--key", keyFile, "--bootstrap-expect", `${plans.length}`],
-      // Clusters in other directories have the same name.
+      // Discovery is off because dev clusters in other directories have the same cluster name.
       ...["--discovery", "off", "--app-dir", join(directory, plan.name, "apps")],
       ...["--http-admin", "on"],
       ...(boxes?.flagsOf(plan) ?? loopbackFlags(plan, plans, directory)),
@@ -147,7 +147,7 @@ async function superviseNodes(
 
   const failed = await ended;
   stopReading();
-  // Kept before it is overwritten by the stop.
+  // Save the reason now, because stopping the node clears it.
   const reason = failed?.view.reason;
   await Promise.all(nodes.map((node) => node.stop(STOP_DEADLINE_MS)));
   if (failed) throw new TrivetError("command-failed", `${failed.view.name} cannot start: ${reason}`);
@@ -167,14 +167,14 @@ function loopbackFlags(plan: DevNodePlan, plans: readonly DevNodePlan[], directo
   ];
 }
 
-/** What is set for a real agent on this machine is not meant for these. */
+/** Drops the `TRIVET_*` variables, which are meant for a real agent on this machine. */
 function childEnv(env: NodeJS.ProcessEnv): NodeJS.ProcessEnv {
   return Object.fromEntries(Object.entries(env).filter(([name]) => !name.startsWith("TRIVET_")));
 }
 
 const CTRL_C = "\u0003";
 
-/** Each key as it is pressed, on a terminal. Returns how to end it. */
+/** Calls `onKey` for each key press on a terminal. Returns a function that stops reading. */
 function readKeys({ stdin, stdout }: CommandIo, onKey: (key: string) => void): () => void {
   if (!("setRawMode" in stdin) || !stdin.isTTY || !stdout.isTTY) return () => undefined;
   const onData = (keys: Buffer): void => {
@@ -201,7 +201,7 @@ function liveView(intro: readonly string[], { stdout }: CommandIo): ShowNodes {
   };
 }
 
-/** One line per change, and how to try it once all agree on a leader for the first time. */
+/** Prints one line per change. Prints `hint` the first time that all nodes agree on a leader. */
 function lineView(intro: readonly string[], hint: string, { stdout }: CommandIo): ShowNodes {
   stdout.write(
     intro
@@ -225,7 +225,7 @@ function lineView(intro: readonly string[], hint: string, { stdout }: CommandIo)
   };
 }
 
-/** How a person would start this program again from here. */
+/** Returns the command that the user would type to run this program from the current directory. */
 function startedAs(): string {
   const script = process.argv[1] ?? "";
   // npx runs it from node_modules/.bin, which is not on the user's PATH.
@@ -243,11 +243,11 @@ function nodesOf(text: string | undefined): number {
   );
 }
 
-/** The path of the cluster key of a local cluster, which is made if there is none. */
+/** Returns the path of the dev cluster's key, and creates the key if needed. */
 async function ensureDevKey(directory: string): Promise<string> {
   const path = join(directory, "cluster.key");
   if (existsSync(path)) return path;
-  // Whole or not at all: half a key would keep the cluster from its next start.
+  // Write atomically, because a partial key would prevent the next start.
   const temporary = `${path}.tmp`;
   await writeFile(temporary, `${newClusterKey()}\n`, { mode: 0o600, flush: true });
   await rename(temporary, path);
@@ -262,7 +262,6 @@ const COLUMNS: readonly TextColumn[] = [
   { title: "API AND DASHBOARD", align: "left" },
 ];
 
-/** The table that is redrawn in place. */
 function drawCluster(nodes: readonly DevNodeView[]): string[] {
   const troubles = nodes.filter(({ reason }) => reason !== "");
   return [
@@ -276,20 +275,20 @@ function drawNode({ name, state, status, api, pid }: DevNodeView): string[] {
   return [name, role, `${pid ?? "-"}`, `${status?.raft.appliedIndex ?? "-"}`, api];
 }
 
-/** What has happened to the nodes, in sentences. */
+/** A list of node and leadership events for the live view. */
 export class DevStory {
   readonly #told: { readonly time: string; readonly text: string }[] = [];
   readonly #down = new Set<string>();
   #leader: { readonly name: string; readonly term: number } | null = null;
-  /** The leader that is gone, and since when. */
+  /** The leader that died and the time of its death, until a new leader is elected. */
   #lost: { readonly name: string; readonly sinceMs: number } | null = null;
 
-  /** The newest last. */
+  /** Returns the last `count` events, oldest first. */
   lines(count: number): readonly string[] {
     return this.#told.slice(-count).map(({ time, text }) => `${time} ${text}`);
   }
 
-  /** To be called with every change. True if the leader was lost just now. */
+  /** Call on every change. Returns true if the leader has just died. */
   look(nodes: readonly DevNodeView[], nowMs: number, time: string): boolean {
     const tell = (text: string): void => void this.#told.push({ time, text });
     const lostBefore = this.#lost;
@@ -316,7 +315,7 @@ export class DevStory {
   }
 }
 
-/** One line of what a node is, for output that is not a terminal; equal lines mean that nothing changed. */
+/** Describes a node in one line for non-terminal output. The caller compares these lines to detect changes. */
 function describeNode({ name, state, status, api, pid, reason }: DevNodeView): string {
   if (state === "new" || state === "stopped") return `${name} ${state}`;
   if (state === "starting") return `${name} starting, process ${pid}, API ${api}`;
@@ -325,7 +324,7 @@ function describeNode({ name, state, status, api, pid, reason }: DevNodeView): s
   return `${name} ${status.raft.role}, term ${status.raft.term}`;
 }
 
-/** True if all nodes are up and take the same one for their leader. */
+/** Whether all nodes are up and agree on the leader. */
 function isAgreed(nodes: readonly DevNodeView[]): boolean {
   const leaders = nodes.flatMap(({ state, status }) => [
     state === "up" ? status?.raft.leader?.nodeId : undefined,

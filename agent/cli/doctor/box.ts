@@ -11,21 +11,21 @@ import type { CommandIo, ParsedArguments } from "../command.ts";
 import { parseStatus, type ToldStatus } from "../format-status.ts";
 import { apisForAdmin, dataOf, readIdentity } from "../operator-keys.ts";
 
-/** What the checks and the report share. An `Error` in place of a value says why it is not known. */
+/** The input of the checks and the report. A field holds an `Error` if its value could not be obtained. */
 export interface Box {
   readonly dataPath: string;
   readonly apiUrl: string;
-  /** What an agent would start with now. */
+  /** The settings that an agent would start with now. */
   readonly config: Awaited<ReturnType<typeof agentSettings>> | Error;
   readonly status: ToldStatus | Error;
   readonly score: AgentScore | Error;
-  /** What the agent runs with, as `trivet config show --json` prints it. */
+  /** The settings of the running agent, in the format of `trivet config show --json`. */
   readonly runningSettings: unknown;
 }
 
 const ANSWER_TIMEOUT_MS = 3_000;
 
-/** Reads the settings of this box's agent, and asks that agent about itself. Never rejects. */
+/** Reads the local agent's settings and queries its API. Never rejects. */
 export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]): Promise<Box> {
   const env = await withServiceEnv(given, shellEnv);
   const config = await agentSettings(given, env).catch(toError);
@@ -35,7 +35,7 @@ export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]
   const apiUrl = `http://${formatHostPort(settings?.http ?? SETTINGS.http.defaultOf())}`;
   const urls = settings?.socket ? [`unix:${settings.socket}`, apiUrl] : [apiUrl];
   const apis = urls.map((url) => ({ url, token: null, authorities: null }));
-  // Without a valid identity key, which the check of the keys reports, the requests go without proof.
+  // Without a valid identity key, send the requests without proof. The "keys" check reports that problem.
   const admin = await Promise.resolve()
     .then(() => apisForAdmin(given, { TRIVET_DATA: dataPath }, apis))
     .catch(() => apis);
@@ -62,7 +62,7 @@ export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]
 
 const SERVICE_CONFIG = "/etc/trivet/trivet.yaml";
 
-/** A shell lacks the environment that trivet.service gives its agent. Adds it, unless the user means another agent. */
+/** Adds the environment that trivet.service gives its agent, unless the user has selected another agent. */
 async function withServiceEnv(given: ParsedArguments, env: CommandIo["env"]): Promise<CommandIo["env"]> {
   const isOther = given.has("data") || given.has("config") || env["TRIVET_DATA"] || env["TRIVET_CONFIG"];
   if (isOther || !existsSync(SERVICE_CONFIG)) return env;

@@ -56,7 +56,7 @@ export async function runChecks(box: Box): Promise<readonly NamedFinding[]> {
   return findings;
 }
 
-/** Trivet's own errors say what is wrong and what to do. Any other error means that the check could not be made. */
+/** Trivet's own errors describe a problem and its remedy. Any other error means that the check could not run. */
 function findingsOfError(error: unknown): Finding[] {
   if (isTrivetError(error) || error instanceof ConfigError) return error.message.split("\n").map(problem);
   const hint = systemErrorCode(error) === "EACCES" ? ". Run this as root." : "";
@@ -146,7 +146,7 @@ async function checkCgroups(): Promise<Finding[]> {
   return [ok("The memory cgroup is enabled.")];
 }
 
-/** Probes the brokers that the agent links to, or would link to. Calls `onAgent` with the host of each other agent that answers. */
+/** Probes the brokers that the agent uses or would use. Calls `onAgent` with the host of each other agent that responds. */
 async function checkNetwork(box: Box, onAgent: (host: string) => void): Promise<Finding[]> {
   const { status, dataPath } = box;
   const { peers, heartbeatMs } = settingsOf(box);

@@ -6,12 +6,12 @@ import { describeBytes } from "../../placement/score.ts";
 import { obstaclesOf } from "../../placement/score-note.ts";
 import type { ToldStatus } from "../format-status.ts";
 
-/** The judgements of `trivet doctor`. All are pure: they turn what was measured into findings. */
+/** Pure functions that turn the measurements of `trivet doctor` into findings. */
 
 export interface Finding {
-  /** `skipped`: the check could not be made, or does not apply to this box. */
+  /** `skipped` means that the check could not run or does not apply to this box. */
   readonly result: "ok" | "problem" | "skipped";
-  /** What was found. A problem also says what to do, and a skipped check says why. */
+  /** The message for the user. For a problem it includes the remedy, and for a skipped check the reason. */
   readonly text: string;
 }
 
@@ -24,9 +24,9 @@ export function problemsOr(problems: readonly string[], otherwise: Finding): Fin
   return problems.length > 0 ? problems.map(problem) : [otherwise];
 }
 
-/** What `trivet status` reports as wrong, one finding each. */
+/** Returns one finding for each problem that `trivet status` reports. */
 export function judgeCluster({ cluster, members, kubernetes, failover }: ToldStatus): Finding[] {
-  // The cluster's problems name only the voters that are unreachable.
+  // `cluster.problems` lists unreachable voters but not unreachable learners.
   const lost = members.filter(({ reachable, role }) => !reachable && role === "learner");
   const problems = [
     ...(cluster.health.startsWith("HA: ") ? [] : [`${cluster.health}. See \`trivet status\`.`]),
@@ -76,13 +76,13 @@ const MODULES = ["overlay", "bridge", "br_netfilter", "veth", "nf_tables", "nf_c
 export interface Kernel {
   /** As `uname -r` prints it. */
   readonly release: string;
-  /** The names in /sys/module, which lacks some of the modules that are built in. */
+  /** The names in /sys/module. Some built-in modules are not listed there. */
   readonly loaded: readonly string[];
   /** The text of modules.dep and modules.builtin; null if this kernel has neither. */
   readonly index: string | null;
 }
 
-/** Checks what Kubernetes needs of a kernel. */
+/** Checks the kernel's version and modules against the requirements of Kubernetes. */
 export function judgeKernel({ release, loaded, index }: Kernel): Finding[] {
   const [major = 0, minor = 0] = release.split(".").map((part) => Number.parseInt(part, 10));
   if (major < MAJOR_MIN || (major === MAJOR_MIN && minor < MINOR_MIN))
@@ -98,13 +98,13 @@ export function judgeKernel({ release, loaded, index }: Kernel): Finding[] {
 export interface Probes {
   readonly url: string;
   readonly sent: number;
-  /** Each probe that was answered has one entry. */
+  /** One entry per successful probe. */
   readonly roundTripsMs: readonly number[];
   /** The system's error code, such as ECONNREFUSED, if a probe failed with one. */
   readonly error: string | null;
 }
 
-/** One lost probe may be chance. */
+/** A single lost probe is not significant. */
 const LOST_MAX = 1;
 
 export function judgeProbes({ url, sent, roundTripsMs, error }: Probes, heartbeatMs: number): Finding[] {
@@ -122,7 +122,7 @@ export function judgeProbes({ url, sent, roundTripsMs, error }: Probes, heartbea
   return problemsOr(problems, ok(`${url}: ${latency}, ${loss}.`));
 }
 
-/** Both hold IP addresses. `expected`: the other boxes on this subnet whose agents accept connections. */
+/** Both arguments hold IP addresses. `expected` lists the other boxes on this subnet whose agents accept connections. */
 export function judgeMulticast(expected: readonly string[], heard: ReadonlySet<string>): Finding[] {
   const advice =
     "Allow UDP port 5353 to 224.0.0.251 in firewalls and switches, or list the boxes in the `peer` setting.";
@@ -134,7 +134,7 @@ export function judgeMulticast(expected: readonly string[], heard: ReadonlySet<s
   );
 }
 
-/** For a link that is down although its port accepts connections. The kernel accepts them for a frozen process, too. */
+/** Explains a link that is down although its port accepts connections. The kernel accepts them even for a frozen process. */
 export function judgeDownLink({ url, code, reason }: Pick<LinkStatus, "url" | "code" | "reason">): Finding {
   const advice =
     code === "unresponsive"

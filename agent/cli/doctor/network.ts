@@ -12,8 +12,9 @@ import type { Logger } from "../../platform/logger.ts";
 import { type Finding, judgeMulticast, type Probes, skipped } from "./judge.ts";
 
 /**
- * The agents talk over TCP, which hides packet loss from them. A handshake does not: Linux resends a lost SYN or SYN-ACK only after a second
- * (RFC 6298 2.1). So a probe is a connection to a broker's port, and it is lost if it takes about that long. This needs neither root nor a key.
+ * TCP hides packet loss, except during the handshake: Linux resends a lost SYN or SYN-ACK only after one second (RFC 6298 2.1).
+ * So each probe opens a connection to a broker's port, and counts as lost if that takes almost a second. This needs neither root
+ * nor a key.
  */
 const PROBE_TIMEOUT_MS = 900;
 const PROBES = 40;
@@ -22,7 +23,7 @@ const PROBE_INTERVAL_MS = 50;
 
 export const hostIn = (url: string): string => new URL(url).hostname.replace(/^\[|\]$/g, "");
 
-/** Takes two to three seconds. `url`: `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */
+/** Takes two to three seconds. `url` is `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */
 export async function probeBroker(url: string): Promise<Probes> {
   const roundTripsMs: number[] = [];
   let error: string | null = null;
@@ -44,11 +45,11 @@ export async function probeBroker(url: string): Promise<Probes> {
   return { url, sent: PROBES, roundTripsMs, error };
 }
 
-/** An agent answers at most once a second, and an answer may be lost. */
+/** The query is repeated, because an agent responds at most once a second and a response may be lost. */
 const QUESTIONS = 4;
 const QUESTION_INTERVAL_MS = 1_000;
 
-/** Asks for the cluster's nodes as an agent does, but announces nothing. `hosts`: the boxes whose agents are known to be up. */
+/** Sends the same mDNS query as an agent, but announces nothing. `hosts` lists the boxes whose agents are known to be up. */
 export async function checkMulticast(
   { discovery, mqtt, cluster }: Settings,
   hosts: readonly string[],

@@ -10,9 +10,8 @@ import { type Box, toError } from "./box.ts";
 import type { NamedFinding } from "./checks.ts";
 
 /**
- * Two things keep secrets out of a report. It is built from sources that are meant to have none: never from key files, the environment, the
- * text of the settings file, a fleet's documents or the databases. And every string in it goes through `redact`, because an error may quote
- * its input.
+ * Two measures keep secrets out of a report. First, it never uses key files, the environment, the text of the settings file,
+ * fleet documents or the databases. Second, every string passes through `redact`, because an error may quote its input.
  */
 
 const LOG_LINES = 1_000;
@@ -30,7 +29,7 @@ export async function writeReport(
     time: new Date().toISOString(),
     versions: { trivet: VERSION, node: process.version, system: `${type()} ${release()} ${machine()}` },
     findings,
-    // A fleet's notes quote applications, which know the sealed values.
+    // Omit the fleet's notes. They quote the output of applications, which may contain decrypted secrets.
     status:
       status instanceof Error ? status : { ...status, fleet: status.fleet && { state: status.fleet.state } },
     score,
@@ -62,18 +61,18 @@ async function readLog(file: string | undefined): Promise<readonly string[]> {
 
 const REDACTED = "[redacted]";
 
-/** Removes from a message what may be secret: logins in URLs, keys, tokens, and quoted input such as SQL values. */
+/** Removes possible secrets from a message: logins in URLs, keys, tokens, and quoted input such as SQL values. */
 export function redact(text: string): string {
   return (
     text
       .replace(/:\/\/\S*@/g, `://${REDACTED}@`)
-      // Keys and tokens have at least 256 bits, in hexadecimal, base64url or base64. Node ids are shorter, and stay.
+      // Keys and tokens have at least 256 bits, in hex, base64url or base64. Node ids are shorter and are kept.
       .replace(/[A-Za-z0-9+/]{43,}=*(?![\w-])|[\w-]{43,}/g, REDACTED)
-      // The quotes of a log field, `reason="..."`, enclose a message and not input: only what that message quotes is removed.
+      // A log field such as `reason="..."` holds a message rather than input, so only quotes nested in it are redacted.
       .replace(/(=?)"((?:\\.|[^"\\])*)"?/g, (_, equals: string, inner: string) =>
         equals ? `="${inner.replace(/\\".*\\"|\\".*/, REDACTED)}"` : REDACTED,
       )
-      // Node quotes paths this way, and SQL its strings.
+      // Redact single-quoted SQL strings, but keep the paths that Node quotes in the same way.
       .replace(/(?<![\w/.'])'(?!\/).*'/g, REDACTED)
   );
 }

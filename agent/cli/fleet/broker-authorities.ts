@@ -7,8 +7,8 @@ import { knownFleet, writeFleet } from "./fleet-file.ts";
 import { wayOf } from "./with-broker.ts";
 
 /**
- * Records in `fleet.json` the authorities that a published document names for the fleet's broker: the operator's commands and sites that
- * are enrolled later need them, too. As a site does, it first connects with them. Resolves with a line for the operator, or with "".
+ * Copies the broker's CA certificates from a published document into `fleet.json`, where later commands and enrolments need them.
+ * Like a site, it first tests them with a connection. Resolves with a message for the operator, or "".
  */
 export async function followAuthorities(document: FleetDocument, given: ParsedArguments): Promise<string> {
   const fleet = knownFleet();

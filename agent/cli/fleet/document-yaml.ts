@@ -15,13 +15,13 @@ const SCHEMA = CORE_SCHEMA.withTags(mergeTag);
 const FAULTS_SHOWN = 20;
 
 /**
- * The value of an operator's YAML. A plain scalar is a number, a boolean or null only if JSON writes it the same way, since 00421, 1.10 or
- * +4912345 would otherwise reach a program changed. Throws an `Error` that lists the lines to correct.
+ * Parses an operator's YAML. A plain scalar may be a number, boolean or null only if JSON spells it the same way. Otherwise
+ * values such as 00421, 1.10 or +4912345 would be changed silently. Throws an `Error` that lists the lines to correct.
  */
 export function parseYaml(text: string): unknown {
   const value = load(text, { schema: SCHEMA });
   const faults: string[] = [];
-  // An empty scalar has no position, so it gets that of its key.
+  // An empty scalar has no position, so the position of its key is used.
   let at = 0;
   for (const event of parseEvents(text, {})) {
     if (event.type !== EVENT_ID.SCALAR) continue;
@@ -56,7 +56,7 @@ export function isYamlOf(value: unknown, text: string): boolean {
   }
 }
 
-/** Text that `parseYaml` reads as `value`. That is JSON if js-yaml spells a number in another way, such as 1.e-7. */
+/** Formats `value` so that `parseYaml` reads it back. Falls back to JSON if js-yaml spells a number differently, such as 1.e-7. */
 export function formatYaml(value: unknown): string {
   const text = dump(value);
   return isYamlOf(value, text) ? text : `${JSON.stringify(value, null, 2)}\n`;

@@ -11,14 +11,14 @@ import { brokerIn, type Io, publicPem, read, wayOf } from "./with-broker.ts";
 
 const PASSWORD_BYTES = 24;
 
-/** What a site needs in order to connect, before any of it is written. */
+/** A site's credentials, held in memory until all input has been validated. */
 interface Credentials {
   readonly site: string;
-  /** Its entry in `fleet.json`. */
+  /** The site's entry in `fleet.json`. */
   readonly entry: Fleet["sites"][string];
   /** The secret files to write, by path. */
   readonly files: Readonly<Record<string, string>>;
-  /** The file that has its broker password, if it has one. */
+  /** The file with the site's broker password, if it has one. */
   readonly passwordFile: string | undefined;
 }
 
@@ -65,8 +65,8 @@ function assertNewSites(fleet: Fleet, sites: readonly string[]): void {
 }
 
 /**
- * Replaces the key and the broker password of a site. The new ones travel in a file, as the first ones did: whatever the site can read
- * through the broker, the thief of one of its boxes can read, too.
+ * Replaces a site's key and broker password. The new credentials are delivered in a file rather than through the broker, because
+ * a stolen box can read everything that the site can.
  */
 export async function rekey(site: string, given: ParsedArguments, io: Io): Promise<number> {
   const fleet = knownFleet();
@@ -97,7 +97,7 @@ export async function rekey(site: string, given: ParsedArguments, io: Io): Promi
   return EXIT_CODE.done;
 }
 
-/** Makes a new key for the site, and a password if `isGenerated`. Throws a `UsageError` if the site could not connect with the result. */
+/** Creates a key for the site, and a password if `isGenerated`. Throws a `UsageError` if the site could not connect with them. */
 function issue(fleet: Fleet, site: string, given: ParsedArguments, isGenerated: boolean): Credentials {
   const password = isGenerated ? randomBytes(PASSWORD_BYTES).toString("base64url") : passwordIn(given);
   const { broker, login } = brokerIn(given.text("broker") ?? fleet.sites[site]?.broker ?? fleet.broker);
@@ -112,7 +112,7 @@ function issue(fleet: Fleet, site: string, given: ParsedArguments, isGenerated: 
     privateKeyEncoding: { type: "pkcs8", format: "pem" },
     publicKeyEncoding: { type: "spki", format: "pem" },
   });
-  // A key that was replaced may be stolen.
+  // Trust only the current operator key, because earlier keys may have been stolen.
   const operators = fleet.operators.slice(-1);
   const access = { broker, authorities, password, ...wayOf(given) };
   const text = toText({ fleet: fleet.fleet, site, ...access, operators, identity });
@@ -133,7 +133,7 @@ function issue(fleet: Fleet, site: string, given: ParsedArguments, isGenerated: 
   };
 }
 
-/** `fleet.json` comes last, so that it never lists a site whose credentials were not written. */
+/** Writes `fleet.json` last, so that it never lists a site whose credentials were not written. */
 async function save(fleet: Fleet, all: readonly Credentials[]): Promise<void> {
   for (const { files } of all)
     for (const [path, text] of Object.entries(files)) await writeSecret(path, text);
@@ -141,7 +141,7 @@ async function save(fleet: Fleet, all: readonly Credentials[]): Promise<void> {
   await writeFleet({ ...fleet, sites: { ...fleet.sites, ...entries } });
 }
 
-/** The flags of the first `enrol` may be repeated, but they do not change the fleet. */
+/** Later `enrol` commands may repeat the flags of the first, but must not change their values. */
 function assertSameFleet({ fleet, operators }: Fleet, given: ParsedArguments): void {
   if ((given.text("fleet") ?? fleet) !== fleet)
     throw new UsageError(
@@ -180,7 +180,7 @@ function passwordIn(given: ParsedArguments): string | null {
   );
 }
 
-/** Nobody else can read the file at any time. */
+/** Creates the file with mode 0600, so that other users can never read it. */
 async function writeSecret(path: string, text: string): Promise<void> {
   await rm(path, { force: true });
   await writeFile(path, text, { flag: "wx", mode: 0o600, flush: true });

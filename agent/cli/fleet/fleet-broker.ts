@@ -10,36 +10,36 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Fleet } from "./fleet-file.ts";
 
 const CONNECT_TIMEOUT_MS = 10_000;
-/** Brokers of clouds take no more topics in one packet. */
+/** Cloud brokers accept at most this many topics per SUBSCRIBE packet. */
 const TOPICS_A_PACKET = 8;
-/** What a broker has retained for so many must fit into its queue for one client: 1,000 messages in Mosquitto as installed. */
+/** The retained messages of this many topics must fit into the broker's per-client queue, which is 1,000 by default in Mosquitto. */
 const TOPICS_AT_ONCE = 400;
-/** For an answer to arrive, over the slowest link. */
+/** The timeout for the echo message, long enough for the slowest link. */
 const ECHO_MS = 30_000;
-/** A broker of several nodes may send what it has retained a little later. */
+/** A clustered broker may deliver retained messages slightly later. */
 const RETAINED_MS = 200;
-/** So many sites may answer in a second; the slowest link has so long. */
+/** The target rate of site responses, and the minimum time allowed for a response on the slowest link. */
 const [ANSWERS_A_SECOND, ANSWER_MS] = [1_000, 3_000];
 const LOOK_MS = 100;
 
 export interface SiteTold {
   readonly isOnline: boolean;
-  /** Just now. If not, the report is an older one. */
+  /** True if the site responded to this poll. Otherwise `report` is an older one. */
   readonly hasAnswered: boolean;
-  /** Null if there is none that the site has signed. */
+  /** Null if there is no report with a valid signature from the site. */
   readonly report: FleetReport | null;
 }
 
 interface AskOptions {
-  /** The one site to ask; by default all are asked. */
+  /** Polls only this site instead of all sites. */
   readonly only?: string | undefined;
-  /** How long the slowest site may take to answer. */
+  /** How long the slowest site may take to respond. */
   readonly timeoutMs?: number;
-  /** Is told how many of the sites that are online have answered. */
+  /** Called with the number of online sites that have responded so far. */
   readonly onProgress?: ((answered: number, online: number) => void) | undefined;
 }
 
-/** The operator's connection to the broker of his fleet. Others may write there, too: what neither he nor a site has signed is not there. */
+/** The operator's connection to the fleet's broker. Others may publish there too, so unsigned documents and reports are ignored. */
 export class FleetBroker {
   readonly #fleet: Fleet;
   readonly #client: MqttClient;
@@ -51,7 +51,7 @@ export class FleetBroker {
     this.#url = url;
   }
 
-  /** `login`: null where the broker takes anybody, or knows the operator by his certificate. Rejects with `broker-unreachable`. */
+  /** `login` is null for anonymous access or certificate authentication. Rejects with `broker-unreachable`. */
   static async open(
     fleet: Fleet,
     access: BrokerAccess,
@@ -84,12 +84,12 @@ export class FleetBroker {
       client.once("close", () => fail("the broker closed the connection"));
     });
     client.on("error", () => undefined);
-    // Or what was sent before would be waited for without end.
+    // End the client, or pending operations would wait forever.
     client.once("close", () => client.end(true));
     return new FleetBroker(fleet, client, url);
   }
 
-  /** What is published now with the current key, by site; "" stands for all of them. */
+  /** Returns the published documents that the current key has signed, by site. The site "" is the fleet-wide document. */
   async documents(sites: readonly string[]): Promise<ReadonlyMap<string, FleetDocument>> {
     const operators = this.#fleet.operators.slice(-1).map((pem) => parseTrustedKey(pem, "fleet.json"));
     const found = await this.#read(sites.map((site) => this.#topicOf(site)));
@@ -104,19 +104,18 @@ export class FleetBroker {
     );
   }
 
-  /** The ids of all sites of the fleet. */
   get sites(): readonly string[] {
     return Object.keys(this.#fleet.sites);
   }
 
-  /** The bytes that the broker holds as the document of `site`, whoever has put them there; null if there are none. */
+  /** Returns the retained bytes on the document topic of `site` without verifying them, or null if there are none. */
   async retained(site: string): Promise<Buffer | null> {
     return (await this.#read([this.#topicOf(site)])).get(this.#topicOf(site)) ?? null;
   }
 
   /**
-   * Resolves when the document has been read back from the broker: in MQTT 3.1.1, a broker also acknowledges what it drops. Rejects with
-   * `command-failed` if the broker does not hold it, and with `broker-unreachable` if nothing was sent.
+   * Publishes a document and reads it back, because an MQTT 3.1.1 broker acknowledges even the messages that it drops. Rejects
+   * with `command-failed` if the broker does not retain it, and with `broker-unreachable` if nothing was sent.
    */
   async publish(site: string, document: Uint8Array): Promise<void> {
     const topic = this.#topicOf(site);
@@ -134,8 +133,8 @@ export class FleetBroker {
   }
 
   /**
-   * Asks all sites, and resolves once all that are online have answered, or have had the time for it. A site that has not answered may
-   * still have left a report before.
+   * Polls the sites, and resolves once all online sites have responded or the time is up. A site that does not respond may still
+   * have an older, retained report.
    */
   async reports(options: AskOptions = {}): Promise<ReadonlyMap<string, SiteTold>> {
     const { fleet, sites } = this.#fleet;
@@ -185,11 +184,11 @@ export class FleetBroker {
     return site === "" ? topics.fleet : topics.site;
   }
 
-  /** What the broker has retained there. */
+  /** Returns the retained messages of `topics`. */
   async #read(topics: readonly string[]): Promise<ReadonlyMap<string, Buffer>> {
     const found = new Map<string, Buffer>();
     const take = (topic: string, payload: Buffer, { retain }: { readonly retain: boolean }): void => {
-      // A broker may pass a message on without keeping it for sites that connect later.
+      // Accept only retained messages. A broker may forward a message without keeping it for sites that connect later.
       if (retain && payload.length > 0) found.set(topic, payload);
     };
     this.#client.on("message", take);
@@ -201,7 +200,7 @@ export class FleetBroker {
     return found;
   }
 
-  /** Resolves when what the broker has retained there has arrived. */
+  /** Subscribes, and resolves once the retained messages have arrived. */
   async #subscribe(topics: readonly string[]): Promise<void> {
     const packets = inParts(topics, TOPICS_A_PACKET);
     this.#assertConnected();
@@ -215,7 +214,7 @@ export class FleetBroker {
     await delay(RETAINED_MS);
   }
 
-  /** A message to ourselves comes behind all that was under way, however slow the link is. */
+  /** Sends a message to this client and waits for it. It arrives after all messages already in flight, however slow the link is. */
   async #echo(): Promise<void> {
     const { echo } = topicsOf({ fleet: this.#fleet.fleet, site: "" });
     const nonce = randomUUID();
@@ -244,7 +243,7 @@ export class FleetBroker {
     }
   }
 
-  /** The client would keep it for another connection, which never comes. */
+  /** Without this check, the client would queue the packet for a reconnection that never happens. */
   #assertConnected(): void {
     if (!this.#client.connected) throw this.#lost(new Error("The connection is closed."));
   }

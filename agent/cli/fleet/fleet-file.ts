@@ -7,25 +7,25 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { UsageError } from "../command.ts";
 
-/** The operator's list of sites, in the working directory: nothing in it is secret. */
+/** The contents of `fleet.json`, the operator's list of sites in the working directory. It contains no secrets. */
 export interface Fleet {
   readonly fleet: string;
-  /** Of the sites, without a login. */
+  /** The default broker URL of the sites, without a login. */
   readonly broker: string;
-  /** Who signs the certificate of the broker, PEM; null: the authorities that Node knows. */
+  /** The CA certificates for the broker, as PEM. Null selects Node's built-in list. */
   readonly authorities: string | null;
-  /** Who signs documents, PEM. The last key counts; those before it are revoked. */
+  /** The public keys that sign documents, as PEM. The last key is current, and the earlier keys are revoked. */
   readonly operators: readonly string[];
-  /** By id. */
+  /** Keyed by site id. */
   readonly sites: Readonly<Record<string, EnrolledSite>>;
 }
 
 interface EnrolledSite {
-  /** The public key that signs its reports, PEM. */
+  /** The public key that verifies the site's reports, as PEM. */
   readonly key: string;
-  /** Absent if it is the broker of the fleet. */
+  /** Absent if the site uses the fleet's default broker. */
   readonly broker?: string;
-  /** The flags of `enrol` that the site needs in order to connect. Their values may be secret. */
+  /** The names of the `enrol` flags that the site needs to connect. Their values may be secret, so they are not stored. */
   readonly flags?: readonly string[];
 }
 
@@ -33,7 +33,7 @@ const FILE = "fleet.json";
 const LOCK_FILE = ".fleet.lock";
 const [LOCK_TIMEOUT_MS, LOCK_RETRY_MS] = [300_000, 50];
 
-/** Null if there is none. */
+/** Returns null if `fleet.json` does not exist. */
 export function readFleet(): Fleet | null {
   if (!existsSync(FILE)) return null;
   try {
@@ -51,7 +51,7 @@ export function knownFleet(): Fleet {
   );
 }
 
-/** Returns `site`. Throws a `UsageError` if the fleet has none of that id. */
+/** Returns `site`. Throws a `UsageError` if the fleet has no such site. */
 export function knownSite({ sites }: Fleet, site: string): string {
   if (Object.hasOwn(sites, site)) return site;
   throw new UsageError(`${FILE} has no site ${site}${didYouMean(site, Object.keys(sites))}`);
@@ -67,8 +67,8 @@ export async function writeFleet(fleet: Fleet): Promise<void> {
 }
 
 /**
- * Runs a command that changes files in the operator's folder, after any other such command there has ended. The kernel releases the lock
- * of a process that is killed. Rejects with `command-failed` after a while.
+ * Runs `command` while holding the lock on the operator's directory. The kernel releases the lock if the process is killed.
+ * Rejects with `command-failed` if the lock is not free within `LOCK_TIMEOUT_MS`.
  */
 export async function exclusively<T>(command: () => Promise<T>): Promise<T> {
   for (
@@ -89,7 +89,7 @@ export async function exclusively<T>(command: () => Promise<T>): Promise<T> {
   );
 }
 
-/** What this public key (PEM) has signed counts from now on, and nothing else: here, and for sites that are enrolled later. */
+/** Makes `pem` the only trusted signing key, both for the operator's commands and for sites that are enrolled later. */
 export async function trustOperator(fleet: Fleet, pem: string): Promise<void> {
   if (fleet.operators.includes(pem)) return;
   await writeFleet({ ...fleet, operators: [...fleet.operators, pem] });

@@ -11,19 +11,19 @@ const CHANGES_SHOWN = 20;
 const SITES_SHOWN = 3;
 const VALUE_LENGTH_MAX = 40;
 
-/** One thing that is to be another one for a site. */
+/** One value that changes for one site. */
 export interface PlannedChange {
   readonly site: string;
-  /** Null: for all its boxes. */
+  /** Null if the change applies to all boxes of the site. */
   readonly node: string | null;
-  /** `settings/log-level`, `apps/till` */
+  /** The key that changes, such as `settings/log-level` or `apps/till`. */
   readonly what: string;
-  /** Undefined: there is none. */
+  /** `before` and `after` are undefined if the key is not set. */
   readonly before: unknown;
   readonly after: unknown;
 }
 
-/** What becomes another for each site when `after` takes the place of `before`. Pure. */
+/** Returns the changes for each site when its `after` documents replace its `before` documents. */
 export function planChange(
   fleet: string,
   sites: readonly string[],
@@ -51,7 +51,7 @@ export function planChange(
   });
 }
 
-/** Only rules know of single boxes. */
+/** Returns the box names in a document. Only rules can name individual boxes. */
 function nodesIn(document: FleetDocument | null): readonly string[] {
   return (document?.rules ?? []).flatMap(({ for: { node = [] } }) => node as string | readonly string[]);
 }
@@ -68,7 +68,7 @@ function figuresOf(documents: SiteDocuments, place: Place): ReadonlyMap<string, 
   ]);
 }
 
-/** What several sites get is one line. */
+/** Formats the changes as a table. Sites with the same change share one row. */
 export function describeChanges(changes: readonly PlannedChange[], sites: number): string {
   const groups = new Map<string, { readonly cells: readonly string[]; readonly sites: string[] }>();
   for (const { site, node, what, before, after } of changes) {

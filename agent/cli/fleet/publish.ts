@@ -18,7 +18,7 @@ import { assertAcceptable, isImplausible, nextVersion, signersFor } from "./sign
 import { describeProgress, progressOf, sentDocument, sitesAt } from "./site-progress.ts";
 import { type Io, publicPem, read, sitesIn, withBroker } from "./with-broker.ts";
 
-/** Of a file that does not say which version it is made from. */
+/** The version assumed for a file that has no `version` field. */
 const UNPUBLISHED = 1;
 const REVOKED = "\nThe old key is revoked. Publish each per-site document again with the new key.";
 
@@ -55,7 +55,7 @@ export async function publish(path: string, given: ParsedArguments, io: Io): Pro
     assertAcceptable(content, signers, await ask(broker, wanted, given, fleet));
     await broker.publish(wanted.site ?? "", bytes);
     if (newKey !== null) await trustOperator(fleet, publicPem(newKey));
-    // The next change of this file is based on it.
+    // Record the version, because the next edit of this file will be based on it.
     await recordVersion(path, text, version);
     const trust = await followAuthorities(wanted, given);
     const done = `Published version ${version}, and updated \`version\` in ${path}.${isRotation ? REVOKED : ""}${trust}`;
@@ -73,7 +73,7 @@ export async function publish(path: string, given: ParsedArguments, io: Io): Pro
   });
 }
 
-/** Prints what may stand in the `apps` of a document in the place of a secret text, which comes from standard input. */
+/** Encrypts a secret from stdin for one site, and prints the value to put into a document's `apps`. */
 export async function seal(site: string, given: ParsedArguments, io: Io): Promise<number> {
   const { fleet, sites } = knownFleet();
   const key = sites[site]?.key;
@@ -88,7 +88,7 @@ export async function seal(site: string, given: ParsedArguments, io: Io): Promis
   return EXIT_CODE.done;
 }
 
-/** Writes `PATH.rollout`: what `rollout` sends, without a key. */
+/** Writes the signed steps to `PATH.rollout`, so that `rollout` can publish them without the key. */
 export async function prepare(path: string, given: ParsedArguments, io: Io): Promise<number> {
   const shares = (given.text("steps") ?? "10,50").split(",").map(Number);
   if (!shares.every((share, nth) => share > (shares[nth - 1] ?? 0) && share <= 100))
@@ -121,13 +121,13 @@ export async function prepare(path: string, given: ParsedArguments, io: Io): Pro
   });
 }
 
-/** The reports of the sites that a document is for, without those of `--skip`. */
+/** Polls the sites that a document applies to, and returns their reports, except for the sites in `--skip`. */
 async function ask(broker: FleetBroker, { site }: FleetDocument, given: ParsedArguments, fleet: Fleet) {
   const skipped = sitesIn(given, "skip", fleet);
   return [...(await broker.reports({ only: site }))].filter(([each]) => !skipped.includes(each));
 }
 
-/** Writes the version into the file, unless that would overwrite what somebody has saved since `text` was read. */
+/** Writes the version into the file. Throws `conflict` if the file has been edited since `text` was read. */
 async function recordVersion(path: string, text: string, version: number): Promise<void> {
   if (read(path) === text) return replaceFileAt(path, withVersion(text, version));
   throw new TrivetError(
@@ -136,7 +136,7 @@ async function recordVersion(path: string, text: string, version: number): Promi
   );
 }
 
-/** What a file asks for, and what that changes. */
+/** Reads the document in a file and compares it with the published documents. */
 async function compare(path: string, broker: FleetBroker, fleet: Fleet): Promise<Comparison> {
   const text = read(path);
   const wanted = documentIn(path, text);
@@ -152,7 +152,7 @@ async function compare(path: string, broker: FleetBroker, fleet: Fleet): Promise
   return { text, wanted, before, changes, shown: describeChanges(changes, sites.length) };
 }
 
-/** No site would take it, and a good document may be in its place. */
+/** Rejects a document for an unknown fleet or site. No site would accept it, and it could overwrite a valid document. */
 function assertKnown(path: string, wanted: FleetDocument, { fleet, sites }: Fleet): void {
   if (wanted.fleet !== fleet)
     throw new UsageError(`${path} is for the fleet ${wanted.fleet}, but fleet.json is for ${fleet}`);
@@ -170,7 +170,7 @@ interface Comparison {
   readonly shown: string;
 }
 
-/** Two operators do not overwrite each other. */
+/** Requires the file to be based on the published version, so that two operators do not overwrite each other's changes. */
 function assertBased(path: string, { version, site }: FleetDocument, before: FleetDocument | null): void {
   if (before !== null && before.version !== version)
     throw new TrivetError("conflict", otherVersion(path, version, before.version, site));
@@ -182,7 +182,7 @@ function otherVersion(path: string, own: number, present: number, site: string |
   return `${path} ${based}, but the broker has version ${present}. Nothing was published.\nMerge the output of ${get} into the file and set \`version: ${present}\`, or overwrite with --replace.`;
 }
 
-/** Keeps the comments, unless there is no line for it. */
+/** Sets `version` by editing one line, which keeps the comments. If that is not possible, reformats the whole file. */
 function withVersion(text: string, version: number): string {
   const line = `version: ${version}`;
   const edited = /^version:/m.test(text)
@@ -193,7 +193,7 @@ function withVersion(text: string, version: number): string {
   return parseJsonObject(text) ? `${JSON.stringify(content, null, 2)}\n` : formatYaml(content);
 }
 
-/** Throws `document-refused`, also for what sites would only not know. */
+/** Throws `document-refused` for an invalid document, and also for unknown fields that a site would merely report. */
 function documentIn(path: string, text: string): FleetDocument {
   let found: unknown;
   try {

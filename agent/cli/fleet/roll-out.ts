@@ -11,7 +11,7 @@ import { type Outcome, RolloutRun, type RunOptions } from "./rollout-run.ts";
 import { describeProgress, describeSites, sitesAt } from "./site-progress.ts";
 import { type Io, read, sitesIn, withBroker } from "./with-broker.ts";
 
-/** A rollout takes hours, and goes on after a restart of the broker. It tries so often, and gives up after an outage of an hour. */
+/** A rollout takes hours, so it must survive a broker restart. These values allow an outage of about an hour. */
 const [RETRY_MS, RETRIES_MAX] = [10_000, 360];
 
 export const SOAK = durationFlag({
@@ -26,10 +26,13 @@ export const DEADLINE = durationFlag({
   default: "15m",
 });
 
-/** Resolves with 0 if no site has failed, with 3 if fewer have than `--stop-at` allows or one is incomplete, and with 1 if the rollout was undone. */
+/**
+ * Resolves with 0 if no site has failed, and with 1 if the rollout was undone. Resolves with 3 if a site is incomplete, or if
+ * some sites have failed but no more than `--stop-at` allows.
+ */
 export async function rollOut(path: string, given: ParsedArguments, io: Io): Promise<number> {
   const run = runOf(path, given, io);
-  // A broker that was never reached is more likely misspelled than restarting.
+  // Retry only after a first successful connection. An address that never worked is more likely a typo than an outage.
   for (let retries = 0; ; retries--) {
     try {
       return await withBroker(given, io, async (broker) => {
@@ -56,7 +59,7 @@ function describeOutcome({ isUndone, sites }: Outcome): string {
   return `All sites are updated${overriding && `, but local settings override the document at ${overriding}`}.`;
 }
 
-/** Takes back a rollout that is running or has ended. `path` null: the only one in the working directory. */
+/** Reverts a running or finished rollout. If `path` is null, uses the only rollout file in the working directory. */
 export async function undo(path: string | null, given: ParsedArguments, io: Io): Promise<number> {
   const [only, ...others] =
     path === null ? readdirSync(".").filter((name) => name.endsWith(".rollout")) : [path];
@@ -98,7 +101,7 @@ function runOf(path: string, given: ParsedArguments, io: Io): RolloutRun {
   });
 }
 
-/** It is kept beside the rollout, with a version that tells it from an earlier one of the same name. */
+/** Loads and saves the run's state in `PATH.sites`. The stored version distinguishes it from an earlier rollout of the same name. */
 function memoryOf(path: string, { undo: { version } }: Rollout): Pick<RunOptions, "memory" | "save"> {
   const file = `${path}.sites`;
   const saved = existsSync(file) ? parseJsonObject(read(file)) : null;

@@ -6,21 +6,21 @@ import type { FleetBroker, SiteTold } from "./fleet-broker.ts";
 import type { Rollout, RolloutStep } from "./rollout.ts";
 import { describeProgress, progressOf, type SiteProgress, sentDocument, sitesAt } from "./site-progress.ts";
 
-/** All sites answer each poll, and some are on metered links. */
+/** Polls are rate-limited, because every site responds to each poll and some are on metered links. */
 const POLL_MS_MIN = 2_000;
 const POLLS_PER_SOAK = 60;
 const POLLS_PER_DEADLINE = 10;
 /** A site on a slow link must not count as silent. */
 const ANSWER_MS_MAX = 30_000;
-/** The soak of a step begins when this share of its new online sites has it. */
+/** A step's soak time starts when this fraction of its newly added online sites has applied it. */
 const SOAK_SHARE = 0.8;
 const UNDO_WAIT_MS = 30_000;
 const SUPERSEDED =
   "Rollout stopped: another document was published after this rollout was prepared. That document was not overwritten.";
 
-/** What the broker cannot tell a run that starts again. */
+/** The state that a restarted run cannot recover from the broker. */
 export interface RolloutMemory {
-  /** The sites that were taking part. One that a step kills at once never reports that step. */
+  /** The sites that were participating. A site that a step kills immediately never reports that step. */
   readonly participants: readonly string[];
   /** The sites that were `ok` before they got the change. */
   readonly healthy: readonly string[];
@@ -31,11 +31,11 @@ export interface RunOptions {
   readonly soakMs: number;
   /** A site that is silent or applying for this long counts as failed. */
   readonly deadlineMs: number;
-  /** The rollout is undone if more than this percentage of the sites that take part has failed. */
+  /** The rollout is undone if more than this percentage of the participating sites has failed. */
   readonly stopAt: number;
-  /** These sites get the steps too, but are not judged. */
+  /** These sites receive the steps too, but their results are ignored. */
   readonly skipped: readonly string[];
-  /** What an earlier run has saved. */
+  /** The state saved by an earlier run. */
   readonly memory: RolloutMemory;
   readonly save: (memory: RolloutMemory) => Promise<void>;
   readonly log: (line: string) => void;
@@ -43,29 +43,29 @@ export interface RunOptions {
 
 export interface Outcome {
   readonly isUndone: boolean;
-  /** How far each site is with the last document: the last step, or the undo. */
+  /** Each site's progress with the last published document, which is either the last step or the undo. */
   readonly sites: readonly SiteProgress[];
 }
 
 /**
- * Publishes the steps of a rollout for as long as the sites do well. The broker's document and the sites' reports say how far the
- * rollout is, so it can be killed and started again. One run may span several connections.
+ * Publishes the steps of a rollout as long as the sites stay healthy. Progress is derived from the broker's document and the
+ * sites' reports, so the command can be killed and restarted. One run may span several connections.
  *
- * `run` and `undo` reject with `conflict` if somebody has published another document, with `command-failed` if there is no site to judge by,
- * and as `FleetBroker` does.
+ * `run` and `undo` reject with `conflict` if another document has been published, with `command-failed` if no site is online to
+ * evaluate, and with the errors of `FleetBroker`.
  */
 export class RolloutRun {
   readonly #options: RunOptions;
-  /** The steps, and the undo as the last one. */
+  /** The steps, followed by the undo. */
   readonly #all: readonly RolloutStep[];
-  /** The sites that have answered since the last poll that judged them. */
+  /** The sites that have responded since the last poll that evaluated them. */
   readonly #answered: Set<string>;
   readonly #healthy: Set<string>;
-  /** The highest version that one of them has, unless it is skipped. */
+  /** The highest version reported in the last poll, not counting skipped sites. */
   #newestSeen = 0;
-  /** Since when each site is silent or applying. */
+  /** The time since which each site has been silent or applying. */
   readonly #waitingSinceMs = new Map<string, number>();
-  /** The version of the furthest of `#all` that the broker or a site has had; 0 before the first step. A broker may fall back behind it. */
+  /** The version of the furthest step seen on the broker or a site, or 0 before the first step. The broker may revert to an older one. */
   #reached = 0;
 
   constructor(options: RunOptions) {
@@ -77,9 +77,9 @@ export class RolloutRun {
 
   async run(broker: FleetBroker): Promise<Outcome> {
     const { rollout, soakMs, log } = this.#options;
-    // After an outage of the broker the sites need time to reconnect, so their deadlines start anew.
+    // After a broker outage the sites need time to reconnect, so restart their deadlines.
     for (const site of this.#waitingSinceMs.keys()) this.#waitingSinceMs.set(site, performance.now());
-    // A site that answers now takes part, even if the first step kills it before it can report.
+    // Poll first, so that a site counts as a participant even if the first step kills it before it can report.
     await this.#poll(broker);
     await this.#current(broker);
     let sites: readonly SiteProgress[] | null = [];
@@ -94,10 +94,10 @@ export class RolloutRun {
     return sites && this.#reached < rollout.undo.version ? { isUndone: false, sites } : this.undo(broker);
   }
 
-  /** Publishes what the sites had before the rollout, and waits a short while for those that are online. */
+  /** Republishes the content from before the rollout, and waits briefly for the online sites to apply it. */
   async undo(broker: FleetBroker): Promise<Outcome> {
     const { rollout, deadlineMs, log } = this.#options;
-    // A poll can take long, so the sites are asked only if the broker has no step.
+    // A poll can be slow, so poll only if the broker has no step.
     if ((await this.#current(broker)) === null) await this.#poll(broker);
     const current = await this.#current(broker);
     if (!current) throw new TrivetError("conflict", "Nothing to undo: this rollout has not started.");
@@ -111,7 +111,7 @@ export class RolloutRun {
     }
   }
 
-  /** Resolves when the step has soaked and no site holds it up, or when the rollout turns out to be further. Null: too many sites fail. */
+  /** Waits until the step has soaked and no site is pending, or until a later step is found. Returns null if too many sites fail. */
   async #watch(broker: FleetBroker, step: RolloutStep): Promise<readonly SiteProgress[] | null> {
     const { soakMs, deadlineMs, stopAt, log } = this.#options;
     const firstSteps = await this.#firstSteps(broker);
@@ -148,7 +148,7 @@ export class RolloutRun {
     }
   }
 
-  /** `first`: the step with which the site got the change. */
+  /** `first` is the first step that included this site. */
   #judge(site: string, told: SiteTold, step: RolloutStep, first: RolloutStep): SiteProgress {
     const { skipped, deadlineMs } = this.#options;
     if (skipped.includes(site)) return { site, stage: "skipped" };
@@ -190,7 +190,7 @@ export class RolloutRun {
     return sites;
   }
 
-  /** Only for a site that does not have the change yet. */
+  /** Call only for a site that does not have the change yet. */
   #noteHealth(site: string, { report }: SiteTold): void {
     if (report?.health === "ok") this.#healthy.add(site);
     else this.#healthy.delete(site);
@@ -201,7 +201,7 @@ export class RolloutRun {
     return this.#options.save({ participants, healthy: [...this.#healthy] });
   }
 
-  /** The first step that is for each site. */
+  /** Maps each site to the first step that includes it. */
   async #firstSteps(broker: FleetBroker): Promise<ReadonlyMap<string, RolloutStep | undefined>> {
     const { fleet, steps } = this.#options.rollout;
     const documents = await broker.documents(broker.sites);
@@ -213,9 +213,9 @@ export class RolloutRun {
     return new Map(broker.sites.map((site) => [site, steps.find((step) => isFor(site, step))]));
   }
 
-  /** The furthest step; null before the first one. Publishes it again if the broker has lost it, or has fallen back behind it. */
+  /** Returns the furthest step reached, or null before the first. Republishes that step if the broker has lost it or has an older one. */
   async #current(broker: FleetBroker, known?: RolloutStep): Promise<RolloutStep | null> {
-    // Another document may have the version of a step, so the bytes decide.
+    // Compare the bytes, because an unrelated document may have the same version as a step.
     const bytes = await broker.retained("");
     const lost = bytes === null && (known?.version ?? (await this.#awaitNewestSeen(broker)));
     const found = this.#all.find((step) => bytes?.equals(bytesOf(step)) ?? step.version === lost);

@@ -9,23 +9,23 @@ import {
 } from "../../fleet/document/fleet-document.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
-/** One document after the other, each for more sites. All are signed before the first is sent, so who sends them holds no key. */
+/** A sequence of documents, each covering more sites. All are signed in advance, so publishing them needs no key. */
 export interface Rollout {
   readonly fleet: string;
-  /** What the sites have before the first step. */
+  /** The version that the sites have before the first step. */
   readonly base: number;
   readonly steps: readonly RolloutStep[];
-  /** As before, with a version above all steps. */
+  /** The original content, with a version above all steps. */
   readonly undo: RolloutStep;
 }
 
 export interface RolloutStep {
-  /** For people: `pilots 0007, 0421`, `10 %`. */
+  /** A label for the operator, such as `pilots 0007, 0421` or `10 %`. */
   readonly whom: string;
   readonly version: number;
-  /** Who is to have it; empty: all. */
+  /** The rule conditions that select this step's sites. Empty means all sites. */
   readonly for: readonly JsonObject[];
-  /** Base64. */
+  /** The signed document in base64. */
   readonly document: string;
 }
 
@@ -33,14 +33,14 @@ interface RolloutOptions {
   readonly before: FleetDocument;
   readonly after: FleetDocument;
   readonly pilots: readonly string[];
-  /** Percent of the sites, growing. */
+  /** Increasing percentages of the sites. */
   readonly shares: readonly number[];
   readonly key: KeyObject;
-  /** Above the version of `before`. */
+  /** The version of the first step. It must be higher than the version of `before`. */
   readonly version: number;
 }
 
-/** Throws `document-refused` if the two differ in more than settings and apps. */
+/** Throws `document-refused` if `before` and `after` differ in their rules or broker. */
 export function prepareRollout({ before, after, pilots, shares, key, version }: RolloutOptions): Rollout {
   const fixedOf = ({ rules = [], broker }: FleetDocument): string => JSON.stringify([rules, broker]);
   if (fixedOf(before) !== fixedOf(after))
@@ -70,7 +70,7 @@ export function prepareRollout({ before, after, pilots, shares, key, version }: 
     return { whom, version: version + nth, for: conditions, document };
   };
   const steps = groups.map((group, nth) => {
-    // The others patch what the document itself says, as they do in the end.
+    // The step's rules come first, so that the existing rules override them, just as they will override the final document.
     const rules: readonly Rule[] = [
       ...group.for.map((each) => ({ for: each, set })),
       ...(before.rules ?? []),
@@ -85,7 +85,7 @@ export function prepareRollout({ before, after, pilots, shares, key, version }: 
   };
 }
 
-/** The JSON Merge Patch (RFC 7396) that makes `after` of `before`; `isDeep` false: members are replaced as a whole, as settings are. */
+/** Returns the JSON Merge Patch (RFC 7396) from `before` to `after`. Unless `isDeep`, members are replaced whole, as settings are. */
 function patchFrom(before: JsonObject, after: JsonObject, isDeep: boolean): JsonObject {
   const names = new Set([...Object.keys(before), ...Object.keys(after)]);
   const changed = [...names].filter((name) => JSON.stringify(before[name]) !== JSON.stringify(after[name]));
@@ -98,7 +98,7 @@ function patchFrom(before: JsonObject, after: JsonObject, isDeep: boolean): Json
   );
 }
 
-/** Null for text that `prepareRollout` has not made. */
+/** Returns null if `text` is not a rollout file. */
 export function parseRollout(text: string): Rollout | null {
   try {
     const rollout: Rollout = JSON.parse(text);

@@ -11,9 +11,9 @@ import { type Io, withBroker } from "./with-broker.ts";
 const ANSWER_TIMEOUT_MS = 3_000;
 const HIJACKED = `the site trusts a signing key that is not in fleet.json: see "A stolen key" in docs/fleet.md`;
 
-/** Worst first. A site that does not answer has `no uplink`, unless its last report says that it has no quorum. */
+/** Worst first. A site that does not respond has `no uplink`, unless its last report was `no quorum`. */
 const CONDITIONS = ["no quorum", "no writes", "no uplink", "never seen", "degraded", "ok"] as const;
-/** Worst first. A site is `behind` if the broker has other documents for it than it goes by, or if their key is revoked. */
+/** Worst first. A site is `behind` if its documents differ from those on the broker, or if their key is revoked. */
 const STATES = [
   "hijacked",
   "failed",
@@ -29,11 +29,11 @@ interface SiteStatus extends SiteTold {
   readonly site: string;
   readonly health: (typeof CONDITIONS)[number];
   readonly state: (typeof STATES)[number];
-  /** A sentence each, worst first. */
+  /** One sentence per problem, worst first. */
   readonly problems: readonly string[];
 }
 
-/** Shows all sites, or the details of `only`. Resolves with 0 if all is well, with 4 if a site takes no writes, and otherwise with 3. */
+/** Shows all sites, or the details of `only`. Resolves with 0 if all are healthy, 4 if a site cannot accept writes, and otherwise 3. */
 export async function showSites(only: string | undefined, given: ParsedArguments, io: Io): Promise<number> {
   return withBroker(given, io, async (broker, fleet) => {
     const names = only === undefined ? Object.keys(fleet.sites) : [knownSite(fleet, only)];
@@ -56,7 +56,7 @@ export async function showSites(only: string | undefined, given: ParsedArguments
   });
 }
 
-/** `published`: the versions that the broker has for this site. `keys`: the ids of the keys in fleet.json. */
+/** `published` holds the broker's document versions for this site. `keys` holds the ids of the keys in fleet.json. */
 function statusOf(
   site: string,
   told: SiteTold,
@@ -101,7 +101,7 @@ function rankOf({ health, state }: SiteStatus): number {
 
 const COLUMNS = ["SITE", "HEALTH", "STATE", "VERSION", "SITE DOC", "BOXES", "AGENT", "LAST SEEN"];
 
-/** One for each of `COLUMNS`. The time is that of the last report, by the clock of the site. */
+/** Returns one cell per entry of `COLUMNS`. The last-seen time comes from the site's own clock. */
 function cellsOf({ site, health, state, hasAnswered, report }: SiteStatus): readonly string[] {
   const lastSeen =
     report && (hasAnswered ? "now" : new Date(1_000 * report.at).toJSON()?.replace(".000", ""));
@@ -145,7 +145,7 @@ function summaryOf(sites: readonly SiteStatus[], newest: number | undefined): st
   return `${total}: ${count("health", CONDITIONS)}. Version ${newest ?? "-"}: ${count("state", STATES)}.`;
 }
 
-/** One line that is written over itself, where a person looks on. */
+/** Returns a callback that updates a progress line, or undefined if stderr is not a terminal. */
 function progressOn({ stderr }: Io): ((answered: number, online: number) => void) | undefined {
   if (!stderr.isTTY) return undefined;
   return (answered, online) => {

@@ -8,15 +8,15 @@ import { type Fleet, keyIdsOf } from "./fleet-file.ts";
 import { describeSites } from "./site-progress.ts";
 import { operatorKey, read } from "./with-broker.ts";
 
-/** A version is a time in seconds, or a little more. No clock gets here, but the thief of a key may. */
+/** A version is roughly a Unix time in seconds. No real clock reaches this value, but an attacker with a stolen key might use it. */
 const PLAUSIBLE_VERSION_MAX = 2 ** 40;
 
 /** The keys that sign a document. */
 export interface Signers {
   readonly key: KeyObject;
-  /** Replaces `key`. Null without `--new-key`. */
+  /** The key that replaces `key`, or null without `--new-key`. */
   readonly newKey: KeyObject | null;
-  /** True for the first document with `newKey`, which revokes the keys before it. */
+  /** True for the first document signed with `newKey`. That document revokes all earlier keys. */
   readonly isRotation: boolean;
 }
 
@@ -48,14 +48,14 @@ export function signersFor(given: ParsedArguments, fleet: Fleet, wanted: FleetDo
   return { key, newKey, isRotation };
 }
 
-/** True if a change of keys leaves this version behind. */
+/** Whether `version` is too high to be a timestamp. A key rotation resets such a version. */
 export function isImplausible(version: number): boolean {
   return version > PLAUSIBLE_VERSION_MAX;
 }
 
 /**
- * The time in seconds, or more if that is not above the version in the file and the highest one that is published with the current key. Throws
- * `conflict` if there is no higher version.
+ * Returns the current time in seconds, raised if necessary to exceed both `inFile` and `published`. `published` is the highest
+ * version signed with the current key. Throws `conflict` if no higher version exists.
  */
 export function nextVersion(inFile: number, published: number, isRotation: boolean): number {
   const highest = Math.max(
@@ -70,8 +70,8 @@ export function nextVersion(inFile: number, published: number, isRotation: boole
 }
 
 /**
- * Throws `conflict` if the report of a site shows that it would refuse a document of this version and with these signatures. The version is
- * never raised to fit a report: one site must not be able to use up the versions of the fleet.
+ * Throws `conflict` if a site's report shows that it would refuse this version or these signatures. The version is never raised
+ * to match a report, because a single site could then exhaust the fleet's version numbers.
  */
 export function assertAcceptable(
   { site, version }: Pick<FleetDocument, "site" | "version">,
@@ -86,7 +86,7 @@ export function assertAcceptable(
       "conflict",
       `Nothing was published, because ${describeSites(sites.map(([id]) => id))} would reject ${why}. To ignore these sites, use --skip.`,
     );
-  // A site learns a new key from the fleet's document, before it reads its own.
+  // Check only the fleet-wide document. A site learns a new key from it before reading its own document.
   const unaware = reports.filter(
     ([, { trusts }]) =>
       name === "fleet" && trusts.length > 0 && !trusts.includes(old) && !trusts.includes(current),
@@ -96,7 +96,7 @@ export function assertAcceptable(
       unaware,
       "a document signed with this key.\nAlso sign with the old key: --key OLD --new-key CURRENT",
     );
-  // As in `admit`, a version counts only while the key that has signed it is trusted.
+  // As in `admit`, a version counts only while its signing key is trusted.
   const ahead = reports.filter(
     ([, { seen, trusts, notes }]) =>
       Number(seen[name]) >= version &&

@@ -3,15 +3,15 @@ import { describeNote } from "../format-status.ts";
 import { printable } from "../text-table.ts";
 import type { SiteTold } from "./fleet-broker.ts";
 
-/** How far a site is with a document, in the order in which they are listed. */
+/** The stages of a site's progress with a document, in display order. */
 const STAGES = ["good", "failed", "applying", "silent", "incomplete", "offline", "skipped"] as const;
 const NAMES_MAX = 10;
 
 export interface SiteProgress {
   readonly site: string;
-  /** A `silent` site was taking part and has stopped answering. An `offline` site never took part. */
+  /** A `silent` site was participating and has stopped responding. An `offline` site never participated. */
   readonly stage: (typeof STAGES)[number];
-  /** Why the site is not `good`, if it says so. For a `good` site: a setting that one of its boxes overrides. */
+  /** The reported reason why the site is not `good`. For a `good` site, a setting that one of its boxes overrides. */
   readonly reason?: string | undefined;
 }
 
@@ -23,8 +23,8 @@ export function sentDocument(name: "fleet" | "site", version: number, bytes: Uin
 }
 
 /**
- * What a site has made of a document, by its answer. A site that has not answered is `offline`. One that is degraded is `applying` if it
- * `wasHealthy` before the document, which may be the cause.
+ * Derives a site's progress with a document from its report. A site that has not responded is `offline`. A degraded site counts
+ * as `applying` if it was healthy before, because the document may be the cause.
  */
 export function progressOf(
   site: string,
@@ -54,7 +54,7 @@ export function sitesAt(all: readonly SiteProgress[], ...stages: readonly SitePr
   return all.filter(({ stage }) => stages.includes(stage)).map(({ site }) => site);
 }
 
-/** `3 good, 1 failed (0421)`, followed by one line for each of the first sites that give a reason. */
+/** Returns a summary such as `3 good, 1 failed (0421)`, followed by the reasons of at most `NAMES_MAX` sites. */
 export function describeProgress(all: readonly SiteProgress[]): string {
   const counts = STAGES.flatMap((stage) => {
     const sites = sitesAt(all, stage);

@@ -49,7 +49,7 @@ export function wayOf(given: ParsedArguments): Pick<BrokerAccess, "certificate" 
 }
 
 function isProxyUrl(text: string): boolean {
-  // Such a URL has the parts that the URL of a broker has.
+  // A proxy URL has the same structure as a broker URL, so reuse that parser.
   return /^http:\/\/(?!:)/.test(text) && parseBrokerUrl(text.replace(/^http/, "mqtt")) !== undefined;
 }
 
@@ -69,7 +69,7 @@ function certificateIn(chainPath: string, keyPath: string): BrokerAccess["certif
   return { chain, key };
 }
 
-/** The sites that a flag lists, with commas between. Throws as `knownSite` does. */
+/** Parses a flag's comma-separated list of sites. Throws a `UsageError` for an unknown site. */
 export function sitesIn(given: ParsedArguments, flag: string, fleet: Fleet): readonly string[] {
   const names = given.list(flag).flatMap((list) => list.split(","));
   return names.filter(Boolean).map((site) => knownSite(fleet, site));

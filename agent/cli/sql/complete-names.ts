@@ -3,7 +3,7 @@ import type { CompleterResult } from "node:readline";
 /** The name that is being typed at the end of a text, with its opening quote if it has one. */
 const LAST_WORD = /"?[\p{L}\p{N}_$]*$/u;
 const PLAIN_NAME = /^[\p{L}_][\p{L}\p{N}_$]*$/u;
-/** The keywords that SQLite never takes for a name. */
+/** The keywords that SQLite never accepts as an unquoted name. */
 const RESERVED = new Set(
   `add all alter and as autoincrement between case check collate commit constraint create default deferrable delete distinct drop else escape
   except exists foreign from group having in index insert intersect into is isnull join limit not nothing notnull null on or order primary
@@ -13,7 +13,7 @@ const RESERVED = new Set(
 );
 const BEFORE_TABLE = /(?:\b(?:FROM|JOIN|INTO|UPDATE|TABLE)|^\.schema)\s+$/i;
 
-/** Completes the last word of `text`, whatever its case, as readline expects. `list` fetches the names that can stand there. */
+/** Completes the last word of `text`, ignoring case, in readline's format. `list` fetches the candidate names. */
 export async function completeNames(
   text: string,
   list: (what: "tables" | "tables and columns") => Promise<readonly string[]>,

@@ -4,7 +4,7 @@ import type { ApiAddress } from "../api-flags.ts";
 
 const TIMEOUT_MS = 15_000;
 
-/** The cluster's time zone. Rejects as `requestApi` does, or with the agent's error. */
+/** Rejects with the errors of `requestApi`, or with the agent's error. */
 export async function fetchTimeZone(apis: readonly ApiAddress[]): Promise<TimeZone> {
   const path = `/objects/${TIME_ZONE_KEY.kind}/-/${TIME_ZONE_KEY.name}`;
   const answer = await requestApi(apis, { path, timeoutMs: TIMEOUT_MS, repetition: "harmless" });

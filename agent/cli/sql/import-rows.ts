@@ -4,7 +4,7 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { quoteName, quoteText } from "../../store/sql/sql-tokens.ts";
 import type { SqlClient } from "./sql-client.ts";
 
-/** Far below what one request may have. */
+/** The batch limits are far below the limits of a request. */
 const BYTES_AT_ONCE = 1024 * 1024;
 const VALUES_AT_ONCE = 50_000;
 
@@ -12,18 +12,18 @@ export interface ImportOptions {
   readonly path: string;
   readonly table: string;
   readonly client: SqlClient;
-  /** Called with the bytes that have been read since the last time. */
+  /** Called with the number of bytes read since the last call. */
   readonly onRead: (bytes: number) => void;
 }
 
 /**
- * Puts the rows of a CSV file, whose first line has the names of the columns, into a table, which is made if there is none. Resolves with their
- * number. Rows go in by the thousand, each time all or none. Rejects as a write does, with how many rows were put in before.
+ * Imports a CSV file into a table, and creates the table if needed. The first line must hold the column names. Resolves with the
+ * number of rows. Rows are inserted in batches, and each batch is atomic. An error states how many rows were already inserted.
  */
 export async function importRows({ path, table, client, onRead }: ImportOptions): Promise<number> {
   const file = createReadStream(path);
   file.on("data", (piece) => onRead(piece.length));
-  // Between quotes, nothing is a text, and without them it is NULL: so `trivet sql --mode csv` writes them, too.
+  // An empty field is NULL and a quoted empty field is an empty string, as in the output of `trivet sql --mode csv`.
   const cast = (value: string, { quoting }: CastingContext): string =>
     value === "" && !quoting ? "NULL" : textOf(value);
   const rows = file.pipe(parse({ bom: true, cast, cast_date: false, skip_empty_lines: true }));

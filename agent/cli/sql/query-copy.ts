@@ -11,12 +11,11 @@ import { fetchBackup } from "../whole-database.ts";
 import { fetchTimeZone } from "./fetch-time-zone.ts";
 import type { SqlAnswer } from "./sql-mode.ts";
 
-/** So much is formatted at once. */
 const ROWS_AT_ONCE = 2_000;
 
 /**
- * Runs a query whose result no agent would keep in memory: on a copy of all data, as of now. Yields the rows in order, some thousands at a
- * time, at least one answer. Rejects as `fetchBackup` and SQLite do.
+ * Runs a query whose result is too large for an agent's memory, on a freshly downloaded backup. Yields the rows in order, in one
+ * or more batches. Rejects with the errors of `fetchBackup` and SQLite.
  */
 export async function* queryCopy(
   sql: string,
@@ -43,7 +42,7 @@ export async function* queryCopy(
   }
 }
 
-/** In the form of the API. */
+/** Reads one batch of rows in the format of the API. */
 function readSome(statement: PreparedStatement): SqlAnswer & { readonly values: readonly unknown[][] } {
   const values: unknown[][] = [];
   let types: readonly string[] = [];
@@ -56,7 +55,7 @@ function readSome(statement: PreparedStatement): SqlAnswer & { readonly values: 
   return { columns: statement.readColumnNames(), types, values };
 }
 
-/** Of a column with 2.5 and 5, the 5 must not pass for 5.0. */
+/** Merges two column types. A column with both 2.5 and 5 is `numeric`, so that 5 is not printed as 5.0. */
 function mixed(before: string, now: string): string {
   if (before === "null") return now;
   return now === "null" || now === before ? before : "numeric";

@@ -15,18 +15,16 @@ import { removeAtEnd } from "../remove-at-end.ts";
 import { sendDatabase } from "../whole-database.ts";
 import { fetchTimeZone } from "./fetch-time-zone.ts";
 
-/** Until it has been sent, nothing is there but a file of ours. */
+/** Until the upload, the transaction exists only in a local file. */
 const UNTOUCHED = "The transaction was not applied.";
 const OWN_TABLES =
   "A transaction this large cannot use existing tables.\nUse `trivet import`, or remove BEGIN, COMMIT and PRAGMA foreign_keys=OFF to run each statement separately.";
 
 /**
- * A transaction that is larger than a request may be, such as the dump of a database. What it makes is made here, in a SQLite file, and
- * then added to the cluster's data in one step:
+ * Runs a transaction that is too large for one request, such as a database dump. The statements run against a local SQLite file,
+ * which is then added to the cluster's data atomically.
  *
- *     run  run  run | send
- *
- * So it knows nothing of the tables that the cluster has.
+ * The transaction therefore cannot see the cluster's existing tables.
  */
 export class ScriptDatabase {
   readonly #directory: string;
@@ -53,7 +51,7 @@ export class ScriptDatabase {
     const directory = await mkdtemp(join(tmpdir(), "trivet-"));
     const path = join(directory, "script.db");
     const connection = new SqliteConnection(wasm, path);
-    // If anything fails, the file is removed. Foreign keys are checked when it is added.
+    // No journal is needed, because the file is deleted on any failure. Foreign keys are checked when the cluster adds the file.
     for (const pragma of ["locking_mode = EXCLUSIVE", "journal_mode = OFF", "synchronous = OFF"])
       connection.run(`PRAGMA ${pragma}`);
     connection.run("PRAGMA foreign_keys = OFF");
@@ -61,7 +59,7 @@ export class ScriptDatabase {
     return new ScriptDatabase(directory, connection, path, io);
   }
 
-  /** Throws a `TrivetError`: then it is of no more use. */
+  /** Throws a `TrivetError`, after which this database must not be used. */
   run(sql: string): void {
     this.#progress.add(Buffer.byteLength(sql));
     const check = checkStatement(sql);
@@ -74,7 +72,7 @@ export class ScriptDatabase {
     else throw needsKeys(sql);
   }
 
-  /** Resolves with the number of its rows. */
+  /** Uploads the database and resolves with its number of rows. */
   async send(apis: readonly ApiAddress[]): Promise<number> {
     this.#connection.run("COMMIT");
     this.#close();
@@ -112,7 +110,7 @@ export class ScriptDatabase {
   }
 }
 
-/** What its foreign keys do with other rows would be left out. */
+/** Other statements are refused, because foreign key actions do not run in the local file. */
 function needsKeys(sql: string): TrivetError {
   return new TrivetError(
     "too-large",

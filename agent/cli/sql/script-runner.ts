@@ -11,27 +11,30 @@ import { isBlankSql, StatementSplitter, splitStatements } from "./sql-text.ts";
 interface ScriptRunnerOptions {
   readonly io: CommandIo;
   readonly apis: readonly ApiAddress[];
-  /** Carries it out and prints what comes of it. */
+  /** Executes a request and prints its result. */
   readonly run: (request: SqlRequest) => Promise<void>;
-  /** The same for rows that each stand alone. Resolves with false if one is refused: then nothing was done. Null: always one by one. */
+  /** Executes independent INSERTs as one batch. Resolves with false if any is refused, and then none is applied. Null disables batching. */
   readonly runRows: ((statements: readonly string[]) => Promise<boolean>) | null;
-  /** Prints what became of a transaction that was too large to be a request. */
+  /** Prints the row count of a transaction that was too large for one request. */
   readonly printRows: (count: number) => void;
 }
 
-/** Carries out a script of any size, from the first statement to the first error. */
+/** Executes a script of any size and stops at the first error. */
 export class ScriptRunner {
   readonly #options: ScriptRunnerOptions;
   readonly #script: SqlScript;
-  /** Where the statement ends that is carried out; 0 where that says nothing. */
+  /** The line on which the current statement ends, or 0 if no line applies. */
   #line = 0;
-  /** A DROP TABLE waits for what comes next: if another table gets the name, both are one transaction, and rows that refer to it may stay. */
+  /**
+   * A DROP TABLE is held back until the next statement. If that is a table rename, both run in one transaction, so that rows
+   * which refer to the dropped table can stay.
+   */
   #drop: string | null = null;
-  /** INSERTs that came with the same piece of input, and are sent together. */
+  /** INSERTs from the same chunk of input, which are sent as one batch. */
   #rows: { readonly request: SqlRequest; readonly line: number }[] = [];
-  /** True once something was carried out that changes the data. */
+  /** True once any write has been applied. */
   #hasWritten = false;
-  /** Of the transaction that is too large to be a request. */
+  /** The local database for the current transaction, if that is too large for one request. */
   #database: ScriptDatabase | null = null;
 
   constructor(options: ScriptRunnerOptions) {
@@ -39,7 +42,7 @@ export class ScriptRunner {
     this.#script = new SqlScript((note) => options.io.stderr.write(`${note}\n`));
   }
 
-  /** Rejects with the first error, which names its line. What stands before it was carried out, but for its own transaction. */
+  /** Runs the script on stdin. Rejects with the first error and its line. Transactions committed before the error remain applied. */
   async runInput(): Promise<void> {
     await this.#run(async () => {
       const splitter = new StatementSplitter();
@@ -50,7 +53,7 @@ export class ScriptRunner {
           this.#line = count;
           for (const sql of splitter.take(line)) await this.#take(sql);
         }
-        // More may be long in coming.
+        // Flush now, because the next chunk of input may be slow to arrive.
         await this.#flush();
       }
       if (!isBlankSql(splitter.rest)) await this.#take(splitter.rest.trim());
@@ -82,7 +85,7 @@ export class ScriptRunner {
     }
   }
 
-  /** Null: nothing comes any more. */
+  /** `sql` is null at the end of the script. */
   async #take(sql: string | null): Promise<void> {
     const [dotCommand] = /(?<=^\s*)\.[a-z]+/.exec(sql ?? "") ?? [];
     if (dotCommand !== undefined)
@@ -111,7 +114,7 @@ export class ScriptRunner {
     try {
       await this.#runOne(request);
     } catch (error) {
-      // It has more words than a request may have.
+      // If the transaction exceeds a request's limits, run it locally and upload the result.
       if (!isTransaction || !isTrivetError(error, "too-large")) throw error;
       await this.#runLong(request);
     }
@@ -142,7 +145,7 @@ export class ScriptRunner {
   async #runLong({ statements, lines = [], part }: SqlRequest): Promise<void> {
     const { io, apis, printRows } = this.#options;
     if (this.#database === null) {
-      // Most scripts need no SQLite of their own.
+      // Imported lazily, because most scripts do not need a local SQLite.
       const { ScriptDatabase } = await import("./script-database.ts");
       this.#database = await ScriptDatabase.create(apis, io);
     }
@@ -169,8 +172,8 @@ function isRenaming(sql: string): boolean {
 }
 
 /**
- * The lines that came with each piece of input, with their ends as they are written: readline would make one kind of end of all, also within the
- * values of a statement.
+ * Yields the complete lines of each input chunk with their original line endings. readline would normalize the endings, even
+ * inside string literals.
  */
 async function* linesOf(input: CommandIo["stdin"]): AsyncGenerator<readonly string[], void> {
   let line = "";

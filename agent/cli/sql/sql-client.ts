@@ -17,24 +17,24 @@ import { isFrame, type SqlRequest } from "./sql-script.ts";
 
 const BROKEN_KEY = "FOREIGN KEY constraint failed";
 
-/** How much longer than the agent's deadline to wait for its answer. */
+/** How long to wait for a response beyond the agent's own deadline. */
 const GRACE_MS = 3_000;
 
 interface SqlClientOptions {
   readonly apis: readonly ApiAddress[];
-  /** As the API takes it; its own default if undefined. */
+  /** The read consistency level. If undefined, the API's default applies. */
   readonly level: string | undefined;
   readonly timeoutMs: number;
 }
 
-/** Runs requests on the cluster, one after the other. Writes share a session, so that one whose answer got lost is sent again and happens once. */
+/** Runs requests on the cluster one at a time. Writes use a session, so a write can be resent after a lost response and applies once. */
 export class SqlClient {
   readonly #options: SqlClientOptions;
-  /** Who answered last is first; null before the first request. */
+  /** The APIs, starting with the one that responded last. Null before the first request. */
   #apis: readonly ApiAddress[] | null = null;
   #session: number | null = null;
   #sequence = 0;
-  /** Of the request that is under way. */
+  /** The abort signal of the current request. */
   #signal: AbortSignal | undefined;
 
   constructor(options: SqlClientOptions) {
@@ -42,8 +42,8 @@ export class SqlClient {
   }
 
   /**
-   * The answers to all statements, and the text that they came in. Rejects with a `TrivetError` if the request or one of its statements
-   * failed: then nothing of a transaction was done; and with `interrupted` once `signal` says so.
+   * Resolves with the results of all statements and the raw response text. Rejects with a `TrivetError` if the request or a
+   * statement failed, in which case a transaction is rolled back. Rejects with `interrupted` if `signal` is aborted.
    */
   async run(
     request: SqlRequest,
@@ -64,8 +64,8 @@ export class SqlClient {
   }
 
   /**
-   * Carries out writes that each stand alone with one request, which is much faster. The answers to them; null if one of them was refused, or
-   * all: then nothing was done. Rejects with what leaves that open.
+   * Runs independent writes in one transaction, which is much faster than one request each. Resolves with their results, or with
+   * null if any was refused, in which case none was applied. Rejects if the outcome is unknown.
    */
   async runTogether(statements: readonly string[]): Promise<readonly SqlAnswer[] | null> {
     const answer = await this.#send({ statements, isTransaction: true });
@@ -75,7 +75,7 @@ export class SqlClient {
   }
 
   async #send({ statements, isTransaction }: SqlRequest): Promise<ApiAnswer> {
-    // What may not be sent at all is refused by the node, like anything else that is wrong.
+    // An invalid statement is sent as a write, and the node reports the error.
     const areReads = statements.every((sql) => {
       const check = checkStatement(sql);
       return check.ok && check.isReadOnly;
@@ -87,7 +87,7 @@ export class SqlClient {
     return this.#post("/db/execute", parameters, statements, "guarded");
   }
 
-  /** Parameters of the next write. */
+  /** Returns the session and sequence parameters for the next write. */
   async #guard(): Promise<Readonly<Record<string, string>>> {
     this.#session ??= await this.#openSession();
     this.#sequence++;
@@ -133,7 +133,7 @@ function failureOf(
   const nth = statements.slice(0, at + 1).filter(isCounted).length;
   const count = statements.filter(isCounted).length;
   let which = isJoined ? "A statement" : `Statement ${nth} of ${count}`;
-  // Some keys are checked only there. A row is named if it cannot be the last statement's own.
+  // Deferred foreign keys are checked at commit. The error names a row only if the last statement cannot be the cause.
   if (nth === count && error.startsWith(BROKEN_KEY))
     which = error === BROKEN_KEY ? `${which} (or the commit)` : "The commit";
   return new TrivetError(code, `${which} failed, so the transaction was rolled back: ${error}`);

@@ -1,7 +1,7 @@
 import { type JsonValue, writeJson } from "../../api/http/write-json.ts";
 import { drawTable, printable } from "../text-table.ts";
 
-/** How the rows of an answer are printed, under the names that sqlite3 gives it. */
+/** The output formats, named as in the sqlite3 shell. */
 export type SqlMode = keyof typeof MODES;
 
 const MODES = {
@@ -13,12 +13,12 @@ const MODES = {
 
 export const SQL_MODES = Object.keys(MODES) as readonly SqlMode[];
 
-/** Lines, without their ends. Not for errors. */
+/** Formats a successful result as lines without line endings. */
 export function formatAnswer(answer: SqlAnswer, mode: SqlMode): readonly string[] {
   return MODES[mode](answer);
 }
 
-/** RFC 4180 with a line of titles. As with sqlite3, NULL is an empty field, empty text is "", and a write says nothing. */
+/** RFC 4180 with a header line. As in sqlite3, NULL is an empty field, an empty string is "", and a write prints nothing. */
 function formatCsv({ columns, types = [], values = [] }: SqlAnswer): readonly string[] {
   if (columns === undefined) return [];
   const rows = values.map((row) => row.map((value, at) => formatValue(value, types[at])));
@@ -27,11 +27,11 @@ function formatCsv({ columns, types = [], values = [] }: SqlAnswer): readonly st
 
 function csvField(text: string | null): string {
   if (text === null) return "";
-  // What sqlite3 quotes: nothing, blanks, quotes, commas, and all that is not ASCII.
+  // Like sqlite3, quote empty strings and strings with whitespace, quotes, commas or non-ASCII characters.
   return /^$|[^!#-&(-+\--~]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
 }
 
-/** An array of one object for each row, with all columns in their order, also those of one name; a write says nothing. */
+/** Prints an array with one object per row. Column order and duplicate names are preserved. A write prints nothing. */
 function formatJson({ columns, types = [], values = [] }: SqlAnswer): readonly string[] {
   if (columns === undefined) return [];
   const rows = values.map((row) => {
@@ -47,7 +47,7 @@ function jsonOf(value: unknown, type: string | undefined): string {
   return isText ? writeJson(value as JsonValue) : String(formatValue(value, type));
 }
 
-/** A line for each value, and an empty one between rows. */
+/** Prints one line per value, with an empty line between rows. */
 function formatLines(answer: SqlAnswer): readonly string[] {
   const { columns, types = [], values = [] } = answer;
   if (columns === undefined) return formatResult(answer);
@@ -64,7 +64,7 @@ function formatLines(answer: SqlAnswer): readonly string[] {
 
 const LINE_TITLE_MIN = 5;
 
-/** One statement's answer, as it came over HTTP. */
+/** The result of one statement, as returned by the HTTP API. */
 export interface SqlAnswer {
   readonly error?: string;
   readonly code?: string;
@@ -74,7 +74,7 @@ export interface SqlAnswer {
   readonly rows_affected?: number | bigint;
 }
 
-/** Lines for a person: a table of rows, or what was changed. Not for errors. */
+/** Formats a successful result as a table, or as the number of affected rows. */
 function formatResult(answer: SqlAnswer): string[] {
   const { columns, types = [], values = [], rows_affected: affected = 0 } = answer;
   if (columns === undefined)
@@ -89,7 +89,7 @@ function formatResult(answer: SqlAnswer): string[] {
   return [...table, count(values.length, "row", "rows")];
 }
 
-/** As SQLite makes text of it; null for NULL. `type`: of the column's values, which alone tells 5.0 from 5. */
+/** Converts a value to text like SQLite, or returns null for NULL. The column's `type` is needed to distinguish 5.0 from 5. */
 function formatValue(value: unknown, type = ""): string | null {
   if (value === null) return null;
   const isReal =
@@ -97,7 +97,7 @@ function formatValue(value: unknown, type = ""): string | null {
   return isReal ? formatReal(Number(value)) : String(value);
 }
 
-/** With all digits that tell it from other numbers: 5.0, 1.0e+100. */
+/** Formats a real with enough digits to round-trip, such as 5.0 or 1.0e+100. */
 function formatReal(value: number): string {
   if (!Number.isFinite(value)) return value > 0 ? "Inf" : "-Inf";
   const [digits = "", exponent] = value.toExponential().split("e");

@@ -14,23 +14,23 @@ import { isBlankSql, splitStatements } from "./sql-text.ts";
 
 const PROMPT = "trivet> ";
 const PROMPT_MORE = "   ...> ";
-/** The terminal takes no input while Tab waits for the cluster. */
+/** Kept short, because the terminal accepts no input while a completion waits for the cluster. */
 const COMPLETION_TIMEOUT_MS = 2_000;
 
-/** Leaves out the tables of SQLite and of the agent. */
+/** Excludes the internal tables of SQLite and the agent. */
 const IS_USERS =
   "tbl_name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND tbl_name NOT LIKE '\\_trivet\\_%' ESCAPE '\\'";
 const TABLES = `SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND ${IS_USERS}`;
-/** Not those of views: one view of a dropped table would fail the whole query. */
+/** Excludes the columns of views, because a view of a dropped table would fail the whole query. */
 const COLUMNS = `SELECT c.name FROM sqlite_schema t, pragma_table_info(t.name) c WHERE t.type = 'table' AND ${IS_USERS}`;
 
 interface SqlPromptOptions {
   readonly io: CommandIo;
-  /** Carries it out and prints what comes of it; rejects once `signal` says that nobody waits for it. */
+  /** Executes a request and prints its result. Rejects if `signal` is aborted. */
   readonly run: (request: SqlRequest, mode: SqlMode, signal?: AbortSignal) => Promise<void>;
-  /** Resolves with the first column of what a query finds. */
+  /** Resolves with the first column of a query's result. */
   readonly list: (sql: string, signal?: AbortSignal) => Promise<readonly string[]>;
-  /** Prints the SQL that makes all data. */
+  /** Prints an SQL dump of all data. */
   readonly dump: () => Promise<void>;
   readonly mode: SqlMode;
 }
@@ -41,7 +41,7 @@ interface DotCommand {
   readonly run: (prompt: SqlPrompt, operand: string) => Promise<void> | void;
 }
 
-/** What sqlite3 has under the same names, as far as it makes sense here. */
+/** The sqlite3 shell's dot commands that make sense here. */
 const DOT_COMMANDS: Readonly<Record<string, DotCommand>> = {
   ".dump": { operand: "", does: "print all data as SQL", run: (prompt) => prompt.dump() },
   ".help": { operand: "", does: "show this list (also: help)", run: (prompt) => prompt.help() },
@@ -63,7 +63,7 @@ const DOT_COMMANDS: Readonly<Record<string, DotCommand>> = {
   ".tables": { operand: "", does: "list the tables and views", run: (prompt) => prompt.showTables() },
 };
 
-/** Other words for these commands. No SQL statement begins with one. */
+/** No SQL statement begins with one of these aliases. */
 const ALIASES: ReadonlyMap<string, string> = new Map([
   ["help", ".help"],
   ["exit", ".quit"],
@@ -71,7 +71,7 @@ const ALIASES: ReadonlyMap<string, string> = new Map([
   [".exit", ".quit"],
 ]);
 
-/** Statements typed by a person: an error is shown, and the next one may be typed. */
+/** The interactive SQL prompt. An error is printed and does not end the session. */
 export class SqlPrompt {
   readonly #options: SqlPromptOptions;
   readonly #terminal: Interface;
@@ -81,7 +81,7 @@ export class SqlPrompt {
   #mode: SqlMode;
   #pending = "";
   #hasQuit = false;
-  /** Ends the wait for the statements of a line; null while none are carried out. */
+  /** Aborts the running statements. Null while the prompt is idle. */
   #running: AbortController | null = null;
 
   constructor(options: SqlPromptOptions) {
@@ -103,7 +103,7 @@ export class SqlPrompt {
     this.#terminal.on("SIGINT", () => this.#interrupt());
   }
 
-  /** Resolves when the person has had enough. */
+  /** Resolves when the user quits. */
   async run(): Promise<void> {
     const terminal = this.#terminal;
     terminal.prompt();
@@ -173,7 +173,7 @@ export class SqlPrompt {
       const names = await this.#options
         .list(query, AbortSignal.timeout(COMPLETION_TIMEOUT_MS))
         .catch(() => []);
-      // A name must not control the terminal.
+      // Drop names that contain terminal control characters.
       return names.filter((name) => printable(name) === name);
     });
   }
@@ -193,7 +193,7 @@ export class SqlPrompt {
     this.#running = null;
   }
 
-  /** A transaction cannot span requests: its statements wait for COMMIT. */
+  /** A transaction cannot span requests, so its statements are queued until COMMIT. */
   async #run(sql: string, signal: AbortSignal): Promise<void> {
     const request = this.#script.take(sql);
     const { awaited } = this.#script;
@@ -212,7 +212,7 @@ export class SqlPrompt {
     await command.run(this, operand);
   }
 
-  /** Ctrl-C ends a statement that runs; else it forgets what was typed; or what waits; where nothing waits, it ends the prompt. */
+  /** Handles Ctrl-C with the first action that applies: abort the statement, clear the input, discard the transaction, or quit. */
   #interrupt(): void {
     if (this.#running !== null) {
       this.#options.io.stdout.write("\n");
@@ -230,7 +230,7 @@ export class SqlPrompt {
     this.#pending = "";
     this.#options.io.stdout.write(isTyping ? "\n" : "\nTransaction discarded.\n");
     terminal.setPrompt(PROMPT);
-    // Forget what stands on the line: Ctrl-U.
+    // Clear the current line by sending Ctrl-U.
     terminal.write(null, { ctrl: true, name: "u" });
     terminal.prompt();
   }
@@ -239,7 +239,7 @@ export class SqlPrompt {
     this.#options.io.stderr.write(`${messageOf(error)}\n`);
   }
 
-  /** What a history is worth: nobody is kept from working for want of it. */
+  /** Runs `act`. On an error, prints it and returns `otherwise`, because a broken history file must not block the prompt. */
   #orNote<Args extends readonly unknown[], Result>(
     otherwise: Result,
     act: (...args: Args) => Result,
@@ -263,12 +263,12 @@ function tooLongToType(): TrivetError {
 
 const LINES_MAX = 1_000;
 
-/** Where the lines typed at the prompt are kept; TRIVET_HISTORY names another file, and an empty one none. Null: nowhere. */
+/** Returns the path of the history file. TRIVET_HISTORY overrides it, and an empty value disables the history (null). */
 function historyPathOf(env: CommandIo["env"]): string | null {
   return (env["TRIVET_HISTORY"] ?? join(homedir(), ".trivet_history")) || null;
 }
 
-/** The newest first, as readline has them. Throws as the disk does. */
+/** Returns the history newest first, as readline expects. Throws file system errors. */
 function readHistory(path: string): string[] {
   try {
     return readFileSync(path, "utf8").split("\n").filter(Boolean).reverse();
@@ -278,7 +278,7 @@ function readHistory(path: string): string[] {
   }
 }
 
-/** For its owner only: what is typed may be secret. Throws as the disk does. */
+/** Only the owner can read the file, because statements may contain secrets. Throws file system errors. */
 function writeHistory(path: string, newestFirst: readonly string[]): void {
   const lines = newestFirst.slice(0, LINES_MAX).reverse();
   writeFileSync(path, lines.map((line) => `${line}\n`).join(""), { mode: 0o600 });

@@ -8,62 +8,62 @@ import { readScopedPragma, type ScopedPragma, switchOf } from "../../store/sql/s
 const HOW_TO_LOAD =
   "To load the database file instead of a dump, run `trivet restore old.db`. This replaces all existing data.";
 
-/** Statements that are carried out together: one on its own, or all of a transaction. */
+/** The statements of one request: a single statement or a whole transaction. */
 export interface SqlRequest {
   readonly statements: readonly string[];
   readonly isTransaction: boolean;
-  /** So many of them, at the start, are PRAGMAs of before that still hold. */
+  /** The number of leading statements that only repeat earlier PRAGMAs that are still in effect. */
   readonly repeated?: number;
-  /** Rows of several INSERTs are in one now. */
+  /** True if several INSERTs were merged into one statement. */
   readonly isJoined?: true;
-  /** They are more than a request may have, and a part of a transaction: `more` parts follow, up to the `last` one. */
+  /** Set if the transaction is too large for one request and is split into parts. The final part is `last`. */
   readonly part?: "more" | "last";
-  /** Of a part: the lines on which its statements end. */
+  /** For a part, the line on which each statement ends. */
   readonly lines?: readonly number[];
 }
 
 /**
- * Makes requests of the statements of a script, such as the output of `sqlite3 .dump`: what stands between BEGIN and COMMIT is one, since
- * a transaction cannot span requests. So is all from PRAGMA foreign_keys=OFF to ON, or to the end, with whatever transactions are in it.
- * What is larger than a request may be comes in parts, so that a script of any size passes through.
+ * Groups the statements of a script, such as the output of `sqlite3 .dump`, into requests. Everything from BEGIN to COMMIT is one
+ * request, because a transaction cannot span requests. So is everything from PRAGMA foreign_keys=OFF to ON, or to the end of the
+ * script, including any transactions. A group that is too large for one request is returned in parts.
  *
  *     outside -- BEGIN --> in a transaction -- COMMIT, END: one request; ROLLBACK: none --> outside
  */
 export class SqlScript {
   readonly #onNote: (note: string) => void;
-  /** Of the request that is open. */
+  /** The statements of the open request. */
   #collected: string[] | null = null;
-  /** Where they end. */
+  /** The line on which each collected statement ends. */
   #lines: number[] = [];
   #line = 0;
   #bytes = 0;
-  /** True once a part of it is on its way. */
+  /** True once a part of the open request has been returned. */
   #isLong = false;
-  /** Where in `#collected` the transaction begins that is open. */
+  /** The index in `#collected` at which the open transaction begins. */
   #begunAt: number | null = null;
   #areKeysOff = false;
-  /** Other PRAGMAs that hold, by their names: no request knows what was said in another. */
+  /** Other PRAGMAs that are in effect, by name. They are repeated in each request, because requests share no state. */
   readonly #held = new Map<string, string>();
-  /** Of `#collected`, what is there for `#held`. */
+  /** The number of statements in `#collected` that come from `#held`. */
   #repeated = 0;
-  /** True while nothing has come behind them. */
+  /** True if no statement has followed the held PRAGMAs yet. */
   #areHeldInVain = false;
   #hasNotedStatistics = false;
 
-  /** `onNote` is told what is passed over. */
+  /** `onNote` receives messages about skipped statements. */
   constructor(onNote: (note: string) => void) {
     this.#onNote = onNote;
   }
 
-  /** What ends the request that is collected; null if there is none. */
+  /** The statement that would complete the open request, or null if no request is open. */
   get awaited(): string | null {
     if (this.#begunAt !== null) return "COMMIT";
     return this.#areKeysOff ? "PRAGMA foreign_keys=ON" : null;
   }
 
   /**
-   * The request, or part of one, that this statement completes; null if there is none yet. Throws `transaction-control` and `pragma`. `line`: on
-   * which it ends.
+   * Adds a statement that ends on `line`. Returns the request or part that it completes, or null. Throws `transaction-control`
+   * and `pragma`.
    */
   take(sql: string, line = 0): SqlRequest | null {
     this.#line = line;
@@ -79,7 +79,7 @@ export class SqlScript {
         this.#endTransaction(shape.verb);
         return this.#areKeysOff ? this.#add(sql) : this.#close();
       case "ROLLBACK":
-        // ROLLBACK TO is of a savepoint, which the node refuses.
+        // ROLLBACK TO refers to a savepoint. Pass it on, and the node will refuse it.
         if (shape.tokens.findIndex((at) => shape.tokens.text(at).toUpperCase() === "TO") >= 0)
           return this.#add(sql);
         if (this.#isLong) throw rolledBack();
@@ -93,19 +93,19 @@ export class SqlScript {
     }
   }
 
-  /** To be called after the last statement: what is still to be carried out. Throws `transaction-control` if a transaction is open. */
+  /** Call after the last statement. Returns the remaining request, if any. Throws `transaction-control` if a transaction is open. */
   end(): SqlRequest | null {
     if (this.#begunAt !== null)
       throw misplaced("The input ended without COMMIT. The open transaction was not applied.");
     const left = this.#collected ?? (this.#areHeldInVain ? [...this.#held.values()] : []);
     const rest = this.#close();
     if (rest?.part !== undefined) return rest;
-    // Nothing came behind these PRAGMAs, and no other script will know of them: the node refuses that, and says why.
+    // Trailing PRAGMAs would have no effect on a later script. Send them anyway, so that the node refuses them with an explanation.
     const isInVain = left.length > 0 && left.every((sql) => switchOf(sql) !== null);
     return isInVain ? { statements: left, isTransaction: true } : rest;
   }
 
-  /** Nothing of what waits is carried out. */
+  /** Discards the queued statements. */
   forget(): void {
     this.#begunAt = null;
     this.#reset();
@@ -181,7 +181,7 @@ export class SqlScript {
     return this.#close() as SqlRequest;
   }
 
-  /** Where in `#collected` it has begun. */
+  /** Returns the index in `#collected` at which the transaction began. */
   #endTransaction(verb: string): number {
     const begunAt = this.#begunAt;
     if (begunAt === null) throw misplaced(`${verb} is not allowed outside a transaction.`);
@@ -207,7 +207,7 @@ export class SqlScript {
           ...(isJoined && { isJoined: true as const }),
         };
     this.#reset();
-    // It holds to the end of a transaction.
+    // This PRAGMA lasts only until the end of the transaction.
     this.#held.delete("defer_foreign_keys");
     return !isLong && statements.every(isFrame) ? null : request;
   }
@@ -222,7 +222,7 @@ export class SqlScript {
   }
 }
 
-/** True for what does nothing by itself: it stands around statements, or changes how they are carried out. */
+/** Whether `sql` has no effect by itself, because it is transaction control or a scoped PRAGMA. */
 export function isFrame(sql: string): boolean {
   return switchOf(sql) !== null || FRAME.includes(readSqlShape(sql, 2).verb);
 }

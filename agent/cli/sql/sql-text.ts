@@ -1,8 +1,8 @@
-/** As much of SQLite's syntax as a shell needs: where a statement ends. */
+/** Just enough of SQLite's syntax to find where a statement ends. */
 
 /**
- * What closes the texts, names and comments in which a semicolon ends nothing, by what opens them. A doubled quote closes one and opens
- * the next, which comes to the same.
+ * Maps the opening delimiter of a string, quoted name or comment to its closing delimiter. Semicolons between them are ignored. A
+ * doubled quote needs no special case, because it closes one string and opens the next.
  */
 const CLOSINGS: ReadonlyMap<string, string> = new Map([
   ["'", "'"],
@@ -14,28 +14,28 @@ const CLOSINGS: ReadonlyMap<string, string> = new Map([
 ]);
 
 interface Token {
-  /** A word in upper case, a sign, or the quote that a text begins with. */
+  /** An upper-cased word, a punctuation character, or the opening quote of a string. */
   readonly text: string;
-  /** Just behind `text`. */
+  /** The offset just after `text`. */
   readonly end: number;
 }
 
 /**
- * Finds statements in text that comes piece by piece, and looks at each piece once, however long a statement is. A trigger goes on until
- * `; END ;`, as in sqlite3_complete().
+ * Splits streamed text into statements. Each chunk is scanned once, however long a statement is. A trigger continues until `; END
+ * ;`, as in sqlite3_complete().
  */
 export class StatementSplitter {
-  /** Of the statement that has begun. */
+  /** The text of the incomplete statement. */
   #text = "";
   #tokens: string[] = [];
   readonly #open = { closing: "" };
 
-  /** What follows the last complete statement. */
+  /** The text after the last complete statement. */
   get rest(): string {
     return this.#text;
   }
 
-  /** The statements that are complete with `lines`, without their semicolons. Only the last piece may end within a line. */
+  /** Returns the statements that `lines` completes, without their semicolons. Only the final chunk may end in the middle of a line. */
   take(lines: string): readonly string[] {
     const statements: string[] = [];
     let start = 0;
@@ -54,7 +54,7 @@ export class StatementSplitter {
   }
 }
 
-/** Complete statements at the start of `text`, and what follows the last of them. */
+/** Returns the complete statements in `text` and the remaining text. */
 export function splitStatements(text: string): {
   readonly statements: readonly string[];
   readonly rest: string;
@@ -63,7 +63,7 @@ export function splitStatements(text: string): {
   return { statements: splitter.take(text), rest: splitter.rest };
 }
 
-/** True if nothing but space and comments is there. */
+/** Whether `text` contains only whitespace and comments. */
 export function isBlankSql(text: string): boolean {
   return tokensOf(text, { closing: "" }).next().done === true;
 }
@@ -79,7 +79,7 @@ function isTriggerEnd(tokens: readonly string[]): boolean {
   return tokens.at(-1) === "END" && tokens.at(-2) === ";";
 }
 
-/** `open.closing` is what closes the text or comment in which `lines` begin, and then that in which they end; empty outside of any. */
+/** `open.closing` carries state between calls. It is the delimiter of the open string or comment, or empty if none is open. */
 function* tokensOf(lines: string, open: { closing: string }): Generator<Token, void> {
   const pattern = /--|\/\*|[\p{L}_][\p{L}\p{N}_$]*|\S/gu;
   for (;;) {
