@@ -6,7 +6,7 @@ import type { Bus } from "../../agent/bus/bus.ts";
 import { CBOR_HEAD_BYTES_MAX, CborWriter } from "../../agent/bus/cbor-fields.ts";
 import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
 import { messagesIn } from "../../agent/bus/requests/message-batches.ts";
-import { decodeRequest, encodeReply } from "../../agent/bus/requests/request-codec.ts";
+import { REPLY, REQUEST } from "../../agent/bus/requests/request-codec.ts";
 import { inboxTopic } from "../../agent/bus/topics.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import {
@@ -226,14 +226,14 @@ t.test("datagrams that a Bus would not send", async (t) => {
     );
     await asked.client.subscribeAsync(inboxTopic(CLUSTER, nodeIdOf("d")));
     const answer = a.request(nodeIdOf("d"), "method", Buffer.from("q"), { timeoutMs: 5_000 });
-    const asks = decodeRequest(
+    const asks = REQUEST.tryDecode(
       messagesIn(codec.decode(await request)?.body ?? Buffer.alloc(0))[0] ?? Buffer.alloc(0),
     );
     if (asks === null) throw new Error("that was no request");
     const { asker, id } = asks;
     const other = new EnvelopeCodec({ cluster: CLUSTER, nodeId: nodeIdOf("e"), session: { current: 1 } });
     const reply = (from: EnvelopeCodec, body: string, to = asker) => {
-      const bytes = encodeReply({ kind: "result", asker: to, id, body: Buffer.from(body) });
+      const bytes = REPLY.encode({ kind: "result", asker: to, id, body: Buffer.from(body) });
       const batch = new CborWriter(bytes.length + CBOR_HEAD_BYTES_MAX).bytes(bytes).finish();
       return encodePlain(from, nodeIdOf("a"), seq++, "$reply", batch, null);
     };

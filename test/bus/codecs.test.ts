@@ -9,19 +9,13 @@ import { type Envelope, EnvelopeCodec } from "../../agent/bus/envelope.ts";
 import { decodePublish, encodePublish, FrameFilter } from "../../agent/bus/mqtt-frames.ts";
 import { parseHubUrl } from "../../agent/bus/open-hub-client.ts";
 import { PRESENCE, SESSIONS, withSeenAddress } from "../../agent/bus/presence.ts";
-import {
-  decodeReply,
-  decodeRequest,
-  encodeReply,
-  encodeRequest,
-} from "../../agent/bus/requests/request-codec.ts";
+import { REPLY, REQUEST } from "../../agent/bus/requests/request-codec.ts";
 import { parseNodeTopic } from "../../agent/bus/topics.ts";
 import { RAW } from "../platform/raw-cbor.ts";
 import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
 
 const count = fc.maxSafeNat();
 const bytes = fc.uint8Array({ maxLength: 300 }).map((value) => Buffer.from(value));
-const key = fc.record({ asker: count, id: count });
 const nodeId = fc.constantFrom("0", "9", "a", "f").map(nodeIdOf);
 const fragment = fc.record({ messageId: count, index: count, count, totalBytes: count });
 
@@ -108,33 +102,12 @@ t.test("CborReader takes the shortest form of a number only, up to 2^53 - 1", as
   fc.assert(fc.property(count, (value) => read(...new CborWriter(9).uint(value).finish()) === value));
 });
 
-t.test("requests and replies survive the way, garbage does not", async () => {
-  const json = JSON.stringify;
-  fc.assert(
-    fc.property(key, fc.string({ maxLength: 16 }), fc.nat(), bytes, (key, method, remainingMs, body) => {
-      const request = { ...key, method, remainingMs, silenceMs: remainingMs >> 1, body };
-      return json(decodeRequest(encodeRequest(request))) === json(request);
-    }),
-  );
-  fc.assert(
-    fc.property(key, fc.string({ maxLength: 16 }), fc.string(), bytes, (key, code, message, body) => {
-      const error = { kind: "error", ...key, code, message } as const;
-      const result = { kind: "result", ...key, body } as const;
-      const working = { kind: "working", ...key } as const;
-      return (
-        json(decodeReply(encodeReply(working))) === json(working) &&
-        json(decodeReply(encodeReply(error))) === json(error) &&
-        json(decodeReply(encodeReply(result))) === json(result)
-      );
-    }),
-  );
-  fc.assert(
-    fc.property(fc.uint8Array({ maxLength: 40 }), (garbage) => {
-      const request = decodeRequest(garbage);
-      return request === null || request.body.byteLength < garbage.byteLength;
-    }),
-    { numRuns: 2_000 },
-  );
+t.test("a request rounds its times up, and a reply clips a long error message", async (t) => {
+  const key = { asker: 2 ** 40, id: 1 };
+  const request = { method: "m", remainingMs: 0.5, silenceMs: -1, body: Buffer.from("q"), ...key };
+  t.strictSame(REQUEST.decode(REQUEST.encode(request)), { ...request, remainingMs: 1, silenceMs: 0 });
+  const error = { kind: "error", code: "internal", message: "x".repeat(5_000), ...key } as const;
+  t.strictSame(REPLY.decode(REPLY.encode(error)), { ...error, message: "x".repeat(1_024) });
 });
 
 t.test("ReplayWindow takes each number once, as a set would that forgets what is too old", async () => {

@@ -2,7 +2,7 @@ import type { Clock, Timer } from "../../platform/clock.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SendResult } from "../datagrams/datagrams.ts";
-import { decodeReply, encodeRequest } from "./request-codec.ts";
+import { REPLY, REQUEST } from "./request-codec.ts";
 
 export const REQUEST_KIND = "$request";
 export const REPLY_KIND = "$reply";
@@ -64,7 +64,7 @@ export class RequestClient {
       const { timeoutMs, signal, silenceMs, onWorking } = options;
       const { asker, clock, sessionOf, send } = this.#options;
       const remainingMs = timeoutMs;
-      const question = encodeRequest({ asker, id, method, remainingMs, silenceMs: silenceMs ?? 0, body });
+      const question = REQUEST.encode({ asker, id, method, remainingMs, silenceMs: silenceMs ?? 0, body });
       const sent = send(to, REQUEST_KIND, question);
       if (sent !== "sent") return reject(notSent(to, method, sent));
       const abort = () => this.#fail(id, aborted(method));
@@ -93,7 +93,7 @@ export class RequestClient {
    * one before did.
    */
   receive(from: string, body: Uint8Array, sender: number): boolean {
-    const reply = decodeReply(body);
+    const reply = REPLY.tryDecode(body);
     if (reply === null || reply.asker !== this.#options.asker) return false;
     const pending = this.#pending.get(reply.id);
     if (pending === undefined || pending.to !== from) return false;

@@ -1,24 +1,22 @@
-import { CBOR_HEAD_BYTES_MAX, CborReader, CborWriter } from "../cbor-fields.ts";
+import { bytes, convert, struct, text, uint, union, where } from "../../platform/codec.ts";
 
-/** Which request of a node: what another process of it has asked is not to be answered to this one. */
+/** Identifies a request. A response to an earlier process of the same node must not reach the current one. */
 interface RequestKey {
-  /** The process that asks, by a number that it has drawn: its session may change meanwhile. */
+  /** A random number that identifies the requesting process. Its session cannot do that, because a session may change. */
   readonly asker: number;
   /** Unique within that process. */
   readonly id: number;
 }
 
-/** CBOR array `[asker, id, method, remainingMs, silenceMs, body]`. */
 export interface RequestMessage extends RequestKey {
   readonly method: string;
-  /** How long the sender still waits when it sends this. */
+  /** The time left until the sender's deadline, when it sends the request. */
   readonly remainingMs: number;
-  /** After how long without a word the sender takes it for lost; 0: it does not ask for one before the answer. */
+  /** The sender considers the request lost after this long without any reply. 0: the sender wants no `working` replies. */
   readonly silenceMs: number;
   readonly body: Uint8Array;
 }
 
-/** CBOR array `[asker, id]` while the request is worked on, `[asker, id, body]` for a result, `[asker, id, code, message]` for an error. */
 export type ReplyMessage = RequestKey &
   (
     | { readonly kind: "working" }
@@ -26,76 +24,28 @@ export type ReplyMessage = RequestKey &
     | { readonly kind: "error"; readonly code: string; readonly message: string }
   );
 
-const METHOD_BYTES_MAX = 64;
-const CODE_BYTES_MAX = 256;
-const MESSAGE_BYTES_MAX = 4096;
+const NAME_LENGTH_MAX = 64;
+const MESSAGE_LENGTH_MAX = 1_024;
 
-export function encodeRequest(request: RequestMessage): Uint8Array {
-  const { asker, id, method, remainingMs, silenceMs, body } = request;
-  return new CborWriter(3 * method.length + body.byteLength + 7 * CBOR_HEAD_BYTES_MAX)
-    .array(6)
-    .uint(asker)
-    .uint(id)
-    .text(method)
-    .uint(Math.max(0, Math.ceil(remainingMs)))
-    .uint(Math.max(0, Math.ceil(silenceMs)))
-    .bytes(body)
-    .finish();
-}
+const key = { asker: uint, id: uint };
+const name = where(text, "a short name", ({ length }) => length <= NAME_LENGTH_MAX);
+const milliseconds = convert(
+  uint,
+  (ms: number) => Math.max(0, Math.ceil(ms)),
+  (ms) => ms,
+);
+const clip = (message: string): string => message.slice(0, MESSAGE_LENGTH_MAX);
 
-/** Null for anything else than one request. */
-export function decodeRequest(bytes: Uint8Array): RequestMessage | null {
-  const reader = new CborReader(bytes);
-  if (reader.array() !== 6) return null;
-  const request = {
-    asker: reader.uint(),
-    id: reader.uint(),
-    method: reader.text(METHOD_BYTES_MAX),
-    remainingMs: reader.uint(),
-    silenceMs: reader.uint(),
-    body: reader.bytes(),
-  };
-  return reader.done ? request : null;
-}
+export const REQUEST = struct<RequestMessage>({
+  ...key,
+  method: name,
+  remainingMs: milliseconds,
+  silenceMs: milliseconds,
+  body: bytes,
+});
 
-export function encodeReply(reply: ReplyMessage): Uint8Array {
-  if (reply.kind === "working") {
-    return new CborWriter(3 * CBOR_HEAD_BYTES_MAX).array(2).uint(reply.asker).uint(reply.id).finish();
-  }
-  if (reply.kind === "result") {
-    return new CborWriter(reply.body.byteLength + 4 * CBOR_HEAD_BYTES_MAX)
-      .array(3)
-      .uint(reply.asker)
-      .uint(reply.id)
-      .bytes(reply.body)
-      .finish();
-  }
-  const code = reply.code.slice(0, CODE_BYTES_MAX / 4);
-  const message = reply.message.slice(0, MESSAGE_BYTES_MAX / 4);
-  return new CborWriter(3 * (code.length + message.length) + 5 * CBOR_HEAD_BYTES_MAX)
-    .array(4)
-    .uint(reply.asker)
-    .uint(reply.id)
-    .text(code)
-    .text(message)
-    .finish();
-}
-
-/** Null for anything else than one reply. */
-export function decodeReply(bytes: Uint8Array): ReplyMessage | null {
-  const reader = new CborReader(bytes);
-  const fields = reader.array();
-  const key = { asker: reader.uint(), id: reader.uint() };
-  let reply: ReplyMessage;
-  if (fields === 2) reply = { kind: "working", ...key };
-  else if (fields === 3) reply = { kind: "result", ...key, body: reader.bytes() };
-  else if (fields === 4) {
-    reply = {
-      kind: "error",
-      ...key,
-      code: reader.text(CODE_BYTES_MAX),
-      message: reader.text(MESSAGE_BYTES_MAX),
-    };
-  } else return null;
-  return reader.done ? reply : null;
-}
+export const REPLY = union<ReplyMessage>({
+  working: key,
+  result: { ...key, body: bytes },
+  error: { ...key, code: name, message: convert(text, clip, clip) },
+});

@@ -4,7 +4,7 @@ import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { SendResult } from "../datagrams/datagrams.ts";
 import { REPLY_KIND } from "./request-client.ts";
-import { decodeRequest, encodeReply, type ReplyMessage, type RequestMessage } from "./request-codec.ts";
+import { REPLY, REQUEST, type ReplyMessage, type RequestMessage } from "./request-codec.ts";
 
 interface RequestContext {
   /** Fires when the sender has given up, or the bus closes. */
@@ -61,7 +61,7 @@ export class RequestServer {
 
   /** Takes the body of a request datagram. False if it is none. */
   receive(from: string, body: Uint8Array): boolean {
-    const request = decodeRequest(body);
+    const request = REQUEST.tryDecode(body);
     if (request === null) return false;
     const handler = this.#handlers.get(request.method);
     const refusal = handler === undefined ? unknownMethod(request.method) : this.#refusal(from);
@@ -152,7 +152,7 @@ export class RequestServer {
   #reply(to: string, reply: ReplyMessage): void {
     const { send, logger } = this.#options;
     try {
-      const sent = send(to, REPLY_KIND, encodeReply(reply));
+      const sent = send(to, REPLY_KIND, REPLY.encode(reply));
       if (sent !== "sent") logger.log("debug", "Failed to send a response.", { to, why: sent });
     } catch (error) {
       if (!isTrivetError(error, "too-large") || reply.kind !== "result") throw error;
