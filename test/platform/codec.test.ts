@@ -137,6 +137,13 @@ t.test("bytes do not keep a large buffer alive", async (t) => {
   t.not(bytes.decode(packet.subarray(0, encoded.length)).buffer, packet.buffer);
 });
 
+t.test("encode() does not keep the buffer of a large value", async (t) => {
+  const large = Buffer.alloc(4_000_000, 1);
+  const encoded = bytes.encode(large);
+  t.ok(uint.encode(1).buffer.byteLength < large.length);
+  t.ok(large.equals(bytes.decode(encoded)));
+});
+
 interface Box {
   readonly role: "voter" | "spare";
   readonly note?: string;
