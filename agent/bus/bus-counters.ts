@@ -8,7 +8,7 @@ export interface BusCounters {
   received: number;
   /** Neither an envelope nor presence of ours. */
   droppedMalformed: number;
-  /** Not sealed, though this node has a cluster key; sealed, though it has none; sealed with another key, or forged. */
+  /** The sender has no cluster key; this node has none; the key differs or the packet is forged. See `SEAL_FAULTS`. */
   droppedUnsealed: number;
   droppedSealed: number;
   droppedUnopened: number;

@@ -1,3 +1,4 @@
+import type { KeyObject } from "node:crypto";
 import { writeToStream } from "mqtt-packet";
 import type { Clock } from "../platform/clock.ts";
 import { invariant } from "../platform/invariant.ts";
@@ -23,8 +24,8 @@ import type { PresenceBody } from "./presence.ts";
 import { MessageBatches, messagesIn } from "./requests/message-batches.ts";
 import { REPLY_KIND, REQUEST_KIND, RequestClient, type RequestOptions } from "./requests/request-client.ts";
 import { type RequestHandler, RequestServer } from "./requests/request-server.ts";
-import { ClusterSeal, type ClusterSealOptions } from "./seal/cluster-seal.ts";
-import { type KeyRing, NoSeal, type Seal, type SealFault, SealFaults, type TlsPeer } from "./seal/seal.ts";
+import { ClusterSeal } from "./seal/cluster-seal.ts";
+import { KEYLESS_RING, type KeyRing, type SealFault, SealFaults, type TlsPeer } from "./seal/seal.ts";
 import { isClusterName, isNodeId } from "./topics.ts";
 
 /** So many numbers there are for the processes that ask. */
@@ -53,8 +54,10 @@ export interface BusOptions {
   readonly random: Random;
   readonly logger: Logger;
   readonly limits?: Partial<BusLimits>;
-  /** Who this node is, and the cluster keys; null: nothing is sealed, so that all must stay on one machine. */
-  readonly sealing?: Pick<ClusterSealOptions, "identity" | "ring"> | null;
+  /** The Ed25519 key from which `nodeId` is derived. */
+  readonly identity: KeyObject;
+  /** The cluster keys. Without them, the bus uses `KEYLESS_RING` and must stay on one machine. */
+  readonly ring?: KeyRing | undefined;
   /** For brokers that take TLS. */
   readonly tls?: TlsClient;
 }
@@ -67,14 +70,14 @@ export interface BusOptions {
  *         -- Hubs -- EmbeddedBroker    where to meet them
  *                 -- HubLink ...
  *         -- Datagrams                 at most once, best effort, on ways that work (PathHealth)
- *         -- Seal                      what brokers may not read, forge or repeat
+ *         -- ClusterSeal               what brokers may not read, forge or repeat
  *             -- RequestClient, RequestServer    by MessageBatches
  */
 export class Bus {
   readonly #clock: Clock;
   readonly #broker: EmbeddedBroker | null;
   readonly #tls: TlsClient;
-  readonly #seal: Seal;
+  readonly #seal: ClusterSeal;
   readonly #session: OwnSession;
   readonly #announcer: Announcer;
   readonly #peers: PeerTable;
@@ -124,11 +127,10 @@ export class Bus {
     this.#announcer = new Announcer(identity, limits, clock, () => this.#hubs.publishPresence());
     this.#peers = new PeerTable(limits, (event) => this.#tell(event));
     this.#health = new PathHealth(limits);
-    const { cluster, sealing = null } = options;
+    const { cluster, ring = KEYLESS_RING } = options;
     const { tls = new TlsClient({ certificate: null, siteAuthorities: null }) } = options;
     this.#tls = tls;
-    const seal =
-      sealing === null ? new NoSeal() : new ClusterSeal({ ...sealing, cluster, peersMax: limits.sendersMax });
+    const seal = new ClusterSeal({ cluster, identity: options.identity, ring, peersMax: limits.sendersMax });
     this.#seal = seal;
     this.#spokenWith = seal.inUse;
     const faults = new SealFaults({ counters, clock, logger });
@@ -275,7 +277,7 @@ export class Bus {
     return this.#hubs.unopened;
   }
 
-  /** Of the identity that a node has proved; null while it was not heard, and where nothing is sealed. */
+  /** The public key that a node has proved its identity with; null until its presence has arrived. */
   publicKeyOf(nodeId: string): Uint8Array | null {
     return this.#seal.publicKeyOf(nodeId);
   }

@@ -7,7 +7,7 @@ import { isNodeId } from "./topics.ts";
  *
  *     [version, cluster, from, to, session, seq, path, heard, kind, body, ?messageId, ?index, ?count, ?totalBytes]
  *
- * with the last four present together or not at all. With a cluster key it is sealed as a whole, unless it goes straight to its
+ * with the last four present together or not at all. It is encrypted as a whole, unless it goes straight to its
  * receiver over TLS: see `ClusterSeal`.
  */
 const ENVELOPE_VERSION = 1;
@@ -16,8 +16,6 @@ const FRAGMENT_FIELDS = 14;
 const KIND_BYTES_MAX = 32;
 const CLUSTER_BYTES_MAX = 64;
 const HEARD_MAX = 64;
-/** Head of an array of so many items more, below 24 (RFC 8949, 3.1). */
-const CBOR_ARRAY = 0x80;
 
 /** One datagram. `body` may be a view of the receive buffer: copy it to keep it. */
 export interface Envelope {
@@ -108,11 +106,6 @@ export class EnvelopeCodec {
     if (!reader.done || !isNodeId(from) || !isSession(session)) return null;
     return { cluster, from, to, session, seq, path, heard, kind, body, fragment };
   }
-}
-
-/** True if the bytes begin as an envelope that was not sealed. */
-export function isPlainEnvelope(bytes: Uint8Array): boolean {
-  return bytes[0] === CBOR_ARRAY + PLAIN_FIELDS || bytes[0] === CBOR_ARRAY + FRAGMENT_FIELDS;
 }
 
 function readFragment(reader: CborReader): Fragment {

@@ -1,17 +1,18 @@
 import type { Bus, BusOptions } from "../../agent/bus/bus.ts";
 import { ringOf } from "../../agent/bus/seal/seal.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
-import { identityOf, meshed, nodeIdOf, openBus, urlOf } from "../bus/bus-fixture.ts";
+import { meshed, nodeIdOf, openBus, presenceMessageOf, sealed, sealOf, urlOf } from "../bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../security/node-with-certificate.ts";
 
 /**
- * What the cluster key costs, and TLS between the nodes: an append and its answer between two of them in this process, over their brokers,
- * with neither, with the key, and with both.
+ * Measures an append and its answer between two nodes in this process, over their brokers, with and without TLS. It also measures the
+ * encryption of both messages alone.
  * Rounds take turns, so that what else the machine does hits both. Counted is CPU, of both nodes together.
  *
  * `OPENSSL_ia32cap=~0x200000200000000` before the command takes the CPU's AES instructions away, which many small ARM boxes have not.
  */
 const ROUNDS = 9;
+const ANSWER = Buffer.alloc(60, 1);
 const SIZES = [
   { what: "one row, 400 bytes", bytes: 400, count: 1_500 },
   { what: "a batch, 16 KiB", bytes: 16 * 1024, count: 500 },
@@ -30,8 +31,7 @@ async function openPair(ofA: NodeOptions, ofB: NodeOptions): Promise<Pair> {
   const a = await openBus("a", ofA);
   const b = await openBus("b", { ...ofB, seeds: [urlOf(a)] });
   await meshed(a, b);
-  const answer = Buffer.alloc(60, 1);
-  b.onDatagram("append", () => b.send(ofA.nodeId, "answer", answer));
+  b.onDatagram("append", () => b.send(ofA.nodeId, "answer", ANSWER));
   return {
     run: (bytes, count) => measure(a, ofB.nodeId, Buffer.alloc(bytes, 1), count),
     close: () => Promise.all([a.close(), b.close()]),
@@ -57,33 +57,41 @@ function measure(a: Bus, to: string, body: Buffer, count: number): Promise<numbe
 const median = (figures: readonly number[]): number =>
   figures.toSorted((a, b) => a - b)[Math.floor(figures.length / 2)] ?? Number.NaN;
 
+const [sender, receiver] = [sealOf("a"), sealOf("b")];
+sender.openPresence(nodeIdOf("b"), receiver.sealPresence(presenceMessageOf("b")));
+receiver.openPresence(nodeIdOf("a"), sender.sealPresence(presenceMessageOf("a")));
+
+/** Returns the microseconds of CPU that it takes to encrypt and decrypt an append and its answer. */
+function measureEncryption(bytes: number, count: number): number {
+  const messages = [Buffer.alloc(bytes, 1), ANSWER];
+  const before = process.cpuUsage();
+  for (let nth = 0; nth < count; nth++)
+    for (const plain of messages) receiver.openDatagram(sealed(sender, nodeIdOf("b"), plain));
+  const { user, system } = process.cpuUsage(before);
+  return (user + system) / count;
+}
+
 const clusterKey = systemRandom.bytes(32);
-const sealed = (digit: string): NodeOptions => {
-  const { identity, nodeId } = identityOf(digit);
-  return { nodeId, sealing: { identity, ring: ringOf(clusterKey) } };
-};
+const ring = ringOf(clusterKey);
 const pairs = {
-  plain: await openPair({ nodeId: nodeIdOf("a") }, { nodeId: nodeIdOf("b") }),
-  sealed: await openPair(sealed("a"), sealed("b")),
-  both: await openPair(nodeWithCertificate(clusterKey), nodeWithCertificate(clusterKey)),
+  tcp: await openPair({ nodeId: nodeIdOf("a"), ring }, { nodeId: nodeIdOf("b"), ring }),
+  tls: await openPair(nodeWithCertificate(clusterKey), nodeWithCertificate(clusterKey)),
 };
 for (const { what, bytes, count } of SIZES) {
-  const rounds: Readonly<Record<keyof typeof pairs, number>>[] = [];
+  const rounds: Readonly<Record<"tcp" | "encryption" | "tls", number>>[] = [];
   for (let round = 0; round < ROUNDS; round++)
     rounds.push({
-      plain: await pairs.plain.run(bytes, count),
-      sealed: await pairs.sealed.run(bytes, count),
-      both: await pairs.both.run(bytes, count),
+      tcp: await pairs.tcp.run(bytes, count),
+      encryption: measureEncryption(bytes, count),
+      tls: await pairs.tls.run(bytes, count),
     });
-  const [plainUs, sealedUs, bothUs] = (["plain", "sealed", "both"] as const).map((pair) =>
-    median(rounds.map((figures) => figures[pair]))
+  const [tcpUs, encryptionUs, tlsUs] = (["tcp", "encryption", "tls"] as const).map((figure) =>
+    median(rounds.map((figures) => figures[figure]))
       .toFixed(0)
       .padStart(5),
   );
-  const sealing = median(rounds.map(({ plain, sealed }) => sealed / plain)).toFixed(2);
-  const tls = median(rounds.map(({ sealed, both }) => both / sealed)).toFixed(2);
   process.stdout.write(
-    `${what.padEnd(28)} ${plainUs} us plain, ${sealedUs} us sealed (x ${sealing}), ${bothUs} us over TLS, too (x ${tls})\n`,
+    `${what.padEnd(28)} ${tcpUs} us over TCP, of which ${encryptionUs} us encryption; ${tlsUs} us over TLS\n`,
   );
 }
 await Promise.all(Object.values(pairs).map((pair) => pair.close()));

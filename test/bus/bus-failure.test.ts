@@ -1,5 +1,5 @@
 import t from "tap";
-import { PRESENCE } from "../../agent/bus/presence.ts";
+import type { PresenceMessage } from "../../agent/bus/presence.ts";
 import { presenceTopic } from "../../agent/bus/topics.ts";
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { until } from "../cluster/until.ts";
@@ -13,8 +13,10 @@ import {
   nextPeerEvent,
   nodeIdOf,
   openBus,
+  presenceMessageOf,
   presenceOf,
   rawClient,
+  sealOf,
   urlOf,
 } from "./bus-fixture.ts";
 
@@ -70,21 +72,16 @@ t.test("a node killed with SIGKILL", async (t) => {
 
   await t.test("is not taken down by a late will of its older session", async (t) => {
     const { client } = await rawClient(urlOf(a), { clientId: `${F}-late` });
-    const late = {
-      nodeId: F,
-      session: 1,
-      revision: 9,
-      connection: 1,
-      up: false,
-      body: presenceOf("late", null),
-    };
+    const seal = sealOf("f");
+    const late = seal.sealPresence({ ...presenceMessageOf("f"), revision: 9, up: false });
     const events: string[] = [];
     const stop = a.onPeer((event) => events.push(event.kind));
-    await client.publishAsync(presenceTopic(CLUSTER, F), PRESENCE.encode(late), { qos: 1, retain: true });
+    await client.publishAsync(presenceTopic(CLUSTER, F), late, { qos: 1, retain: true });
     // What is retained is what a latecomer hears, so the node itself must put it right.
-    let retained: ReturnType<typeof PRESENCE.tryDecode> = null;
+    let retained: PresenceMessage | null = null;
     client.on("message", (_topic, payload) => {
-      retained = PRESENCE.tryDecode(payload);
+      const opened = seal.openPresence(F, payload);
+      retained = typeof opened === "string" ? null : opened;
     });
     await client.subscribeAsync(presenceTopic(CLUSTER, F));
     await eventually("the node has put it right", () => retained?.up === true && retained.session === 2);
@@ -99,16 +96,9 @@ t.test("a node killed with SIGKILL", async (t) => {
     const kinds: string[] = [];
     const stop = a.onPeer((event) => event.nodeId === F && kinds.push(`${event.kind} ${event.peer.session}`));
     const { client } = await rawClient(urlOf(a), { clientId: `${F}-early` });
-    const early = {
-      nodeId: F,
-      session: 3,
-      revision: 1,
-      connection: 1,
-      up: true,
-      body: presenceOf("f", null),
-    };
+    const early = sealOf("f").sealPresence(presenceMessageOf("f", 3));
     const up = nextPeerEvent(a, (event) => event.kind === "up" && event.nodeId === F);
-    await client.publishAsync(presenceTopic(CLUSTER, F), PRESENCE.encode(early), { qos: 1, retain: false });
+    await client.publishAsync(presenceTopic(CLUSTER, F), early, { qos: 1, retain: false });
     await up;
     stop();
     t.strictSame(kinds, ["down 2", "up 3"]);

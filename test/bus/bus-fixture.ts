@@ -1,5 +1,5 @@
 import { type ChildProcess, spawn } from "node:child_process";
-import { createPrivateKey, type KeyObject } from "node:crypto";
+import { createPrivateKey } from "node:crypto";
 import { once } from "node:events";
 import { connect, createServer, type Server, type Socket } from "node:net";
 import { join } from "node:path";
@@ -9,8 +9,9 @@ import { type IClientOptions, MqttClient } from "mqtt";
 import { Bus, type BusOptions } from "../../agent/bus/bus.ts";
 import type { EnvelopeCodec, Fragment } from "../../agent/bus/envelope.ts";
 import type { PeerEvent } from "../../agent/bus/mesh/peer-table.ts";
-import type { PresenceBody } from "../../agent/bus/presence.ts";
-import { ringOf } from "../../agent/bus/seal/seal.ts";
+import type { PresenceBody, PresenceMessage } from "../../agent/bus/presence.ts";
+import { ClusterSeal, type ClusterSealOptions } from "../../agent/bus/seal/cluster-seal.ts";
+import { KEYLESS_RING, ringOf } from "../../agent/bus/seal/seal.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import type { Logger } from "../../agent/platform/logger.ts";
@@ -19,20 +20,50 @@ import { systemRandom } from "../../agent/platform/random.ts";
 export const CLUSTER = "test";
 export const quietLogger: Logger = { log: () => undefined };
 
-/** A node id that is easy to tell apart: one hexadecimal digit, 32 times. */
+/** A node id that is easy to tell apart: it begins with this hexadecimal digit. */
 export function nodeIdOf(digit: string): string {
-  return digit.repeat(32);
+  return identityOf(digit).nodeId;
 }
 
+const identities = new Map<string, Pick<BusOptions, "identity" | "nodeId">>();
+
 /** An identity whose node id begins with this hexadecimal digit: always the same one. */
-export function identityOf(digit: string): { readonly identity: KeyObject; readonly nodeId: string } {
+export function identityOf(digit: string): Pick<BusOptions, "identity" | "nodeId"> {
   const pkcs8 = Buffer.from("302e020100300506032b657004220420", "hex");
-  for (let seed = 0; ; seed++) {
+  for (let seed = 0; seed < 256; seed++) {
+    const known = identities.get(digit);
+    if (known !== undefined) return known;
     const key = Buffer.concat([pkcs8, Buffer.alloc(32, seed)]);
     const identity = createPrivateKey({ key, type: "pkcs8", format: "der" });
     const nodeId = nodeIdOfKey(publicKeyOf(identity));
-    if (nodeId.startsWith(digit)) return { identity, nodeId };
+    if (nodeId.startsWith(digit)) identities.set(digit, { identity, nodeId });
   }
+  throw new Error(`no node id begins with ${digit}`);
+}
+
+/** The encryption of a new process of the node `digit`, by default without a cluster key. */
+export function sealOf(digit: string, options: Partial<ClusterSealOptions> = {}): ClusterSeal {
+  const { identity } = identityOf(digit);
+  return new ClusterSeal({ identity, ring: KEYLESS_RING, cluster: CLUSTER, peersMax: 4, ...options });
+}
+
+/** The presence of a node that is up. */
+export function presenceMessageOf(digit: string, session = 1): PresenceMessage {
+  return {
+    nodeId: nodeIdOf(digit),
+    session,
+    revision: 1,
+    connection: 1,
+    up: true,
+    body: presenceOf(digit, null),
+  };
+}
+
+/** Throws unless `from` has opened the presence of `to`. */
+export function sealed(from: ClusterSeal, to: string, plain: Uint8Array | string): Buffer {
+  const packet = from.sealDatagram(to, Buffer.from(plain));
+  if (packet === null) throw new Error(`nothing is known of ${to}`);
+  return packet;
 }
 
 export function presenceOf(name: string, broker: string | null, commit = 0): PresenceBody {
@@ -64,7 +95,7 @@ export function encodePlain(
 export async function openBus(digit: string, options: Partial<BusOptions> = {}): Promise<Bus> {
   const bus = await Bus.open({
     cluster: CLUSTER,
-    nodeId: nodeIdOf(digit),
+    ...identityOf(digit),
     session: 1,
     keepSession: async () => undefined,
     listen: { host: "127.0.0.1", port: 0 },
@@ -78,14 +109,13 @@ export async function openBus(digit: string, options: Partial<BusOptions> = {}):
   return bus;
 }
 
-/** As `openBus`, for a node with a cluster key: its id is that of `identityOf`. */
+/** As `openBus`, for a node with a cluster key. */
 export function openSealedBus(
   digit: string,
   clusterKey: Uint8Array,
   options: Partial<BusOptions> = {},
 ): Promise<Bus> {
-  const { identity, nodeId } = identityOf(digit);
-  return openBus(digit, { nodeId, sealing: { identity, ring: ringOf(clusterKey) }, ...options });
+  return openBus(digit, { ring: ringOf(clusterKey), ...options });
 }
 
 /** The broker's URL of a bus that has one. */

@@ -7,7 +7,7 @@ import { CBOR_HEAD_BYTES_MAX, CborWriter } from "../../agent/bus/cbor-fields.ts"
 import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
 import { messagesIn } from "../../agent/bus/requests/message-batches.ts";
 import { REPLY, REQUEST } from "../../agent/bus/requests/request-codec.ts";
-import { inboxTopic } from "../../agent/bus/topics.ts";
+import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import {
   Cable,
@@ -18,8 +18,11 @@ import {
   nextPeerEvent,
   nodeIdOf,
   openBus,
+  presenceMessageOf,
   presenceOf,
   rawClient,
+  sealed,
+  sealOf,
   urlOf,
 } from "./bus-fixture.ts";
 
@@ -147,9 +150,23 @@ t.test("three nodes with one seed", async (t) => {
 
 t.test("datagrams that a Bus would not send", async (t) => {
   const a = await openBus("a");
-  const { client } = await rawClient(urlOf(a));
+  /** A raw client that has exchanged presence with a, so that it can encrypt any bytes for a. */
+  const meet = async (digit: string, session: number) => {
+    const [nodeId, seal] = [nodeIdOf(digit), sealOf(digit)];
+    const { client } = await rawClient(urlOf(a), { clientId: `${nodeId}-raw` });
+    client.on("message", (_topic, payload) => seal.openPresence(nodeIdOf("a"), payload));
+    await client.subscribeAsync(presenceFilter(CLUSTER));
+    client.publish(presenceTopic(CLUSTER, nodeId), seal.sealPresence(presenceMessageOf(digit, session)));
+    await eventually(
+      "they have met",
+      () => a.peers().has(nodeId) && seal.publicKeyOf(nodeIdOf("a")) !== null,
+    );
+    return { client, seal };
+  };
+  const { client, seal } = await meet("d", 5);
+  const e = await meet("e", 1);
   t.teardown(async () => {
-    client.end(true);
+    for (const each of [client, e.client]) each.end(true);
     await a.close();
   });
   const codec = new EnvelopeCodec({ cluster: CLUSTER, nodeId: nodeIdOf("d"), session: { current: 5 } });
@@ -157,12 +174,14 @@ t.test("datagrams that a Bus would not send", async (t) => {
   const received: string[] = [];
   a.onDatagram("x", (from, body) => received.push(`${from[0]} ${text(body)}`));
   let seq = 100;
+  const fromD = (plain: Buffer) => sealed(seal, nodeIdOf("a"), plain);
+  const publish = (...envelopes: readonly Buffer[]) => publishPackets(...envelopes.map(fromD));
   /** Publishes, then one good datagram: when that arrived, the others were dealt with. */
-  const publish = async (...payloads: readonly Buffer[]) => {
+  const publishPackets = async (...payloads: readonly Buffer[]) => {
     const before = a.counters();
     received.length = 0;
     for (const payload of payloads) client.publish(inbox, payload);
-    client.publish(inbox, encodePlain(codec, nodeIdOf("a"), seq++, "x", Buffer.from("end"), null));
+    client.publish(inbox, fromD(encodePlain(codec, nodeIdOf("a"), seq++, "x", Buffer.from("end"), null)));
     await eventually("the last one", () => received.includes("d end"));
     const after = a.counters();
     const dropped = Object.entries(after).filter(([name]) => name.startsWith("dropped"));
@@ -220,15 +239,16 @@ t.test("datagrams that a Bus would not send", async (t) => {
   );
 
   await t.test("a reply counts only from the node that was asked, to the process that asked", async (t) => {
-    const asked = await rawClient(urlOf(a), { clientId: `${nodeIdOf("d")}-asked` });
-    const request = new Promise<Buffer>((resolve) =>
-      asked.client.once("message", (_, body) => resolve(body)),
+    const request = new Promise<Uint8Array>((resolve) =>
+      client.on("message", (_topic, packet) => {
+        const opened = seal.openDatagram(packet);
+        const envelope = typeof opened === "string" ? null : codec.decode(opened.plain);
+        if (envelope?.kind === "$request") resolve(envelope.body);
+      }),
     );
-    await asked.client.subscribeAsync(inboxTopic(CLUSTER, nodeIdOf("d")));
+    await client.subscribeAsync(inboxTopic(CLUSTER, nodeIdOf("d")));
     const answer = a.request(nodeIdOf("d"), "method", Buffer.from("q"), { timeoutMs: 5_000 });
-    const asks = REQUEST.tryDecode(
-      messagesIn(codec.decode(await request)?.body ?? Buffer.alloc(0))[0] ?? Buffer.alloc(0),
-    );
+    const asks = REQUEST.tryDecode(messagesIn(await request)[0] ?? Buffer.alloc(0));
     if (asks === null) throw new Error("that was no request");
     const { asker, id } = asks;
     const other = new EnvelopeCodec({ cluster: CLUSTER, nodeId: nodeIdOf("e"), session: { current: 1 } });
@@ -237,15 +257,14 @@ t.test("datagrams that a Bus would not send", async (t) => {
       const batch = new CborWriter(bytes.length + CBOR_HEAD_BYTES_MAX).bytes(bytes).finish();
       return encodePlain(from, nodeIdOf("a"), seq++, "$reply", batch, null);
     };
-    const dropped = await publish(
-      reply(other, "forged"),
-      reply(codec, "to a request of the process before", asker - 1),
-      reply(codec, "true"),
-      reply(codec, "again"),
+    const dropped = await publishPackets(
+      sealed(e.seal, nodeIdOf("a"), reply(other, "forged")),
+      fromD(reply(codec, "to a request of the process before", asker - 1)),
+      fromD(reply(codec, "true")),
+      fromD(reply(codec, "again")),
     );
     t.strictSame(dropped, { droppedUnhandled: 3 });
     t.equal(text(await answer), "true");
-    asked.client.end(true);
   });
 
   await t.test(

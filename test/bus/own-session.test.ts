@@ -2,7 +2,7 @@ import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
 import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
 import { OwnSession } from "../../agent/bus/mesh/own-session.ts";
-import { isNewerSession, PRESENCE, type PresenceMessage, SESSIONS } from "../../agent/bus/presence.ts";
+import { isNewerSession, type PresenceMessage, SESSIONS } from "../../agent/bus/presence.ts";
 import { presenceTopic } from "../../agent/bus/topics.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { until } from "../cluster/until.ts";
@@ -13,9 +13,11 @@ import {
   meshed,
   nodeIdOf,
   openBus,
+  presenceMessageOf,
   presenceOf,
   quietLogger,
   rawClient,
+  sealOf,
   urlOf,
 } from "./bus-fixture.ts";
 
@@ -63,15 +65,8 @@ t.test("a node that another agent has spoken as is heard again", { timeout: 60_0
     await a.close();
     const session = b.peers().get(A)?.session ?? 0;
     const { client } = await rawClient(urlOf(b), { clientId: `${A}-old` });
-    const old = {
-      nodeId: A,
-      session: session + 1_000_000,
-      revision: 1,
-      connection: 1,
-      up: true,
-      body: presenceOf("a", null),
-    };
-    await client.publishAsync(presenceTopic(CLUSTER, A), PRESENCE.encode(old), { qos: 1, retain: true });
+    const old = sealOf("a").sealPresence(presenceMessageOf("a", session + 1_000_000));
+    await client.publishAsync(presenceTopic(CLUSTER, A), old, { qos: 1, retain: true });
     client.end(true);
     const next = await openBus("a", { seeds: [urlOf(b)] });
     next.handle("who", () => Buffer.from("a"));

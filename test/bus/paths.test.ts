@@ -7,7 +7,6 @@ import { chooseRoutes, type Route } from "../../agent/bus/datagrams/choose-route
 import { Datagrams } from "../../agent/bus/datagrams/datagrams.ts";
 import { PathConfirmations, PathHealth, type PathState } from "../../agent/bus/datagrams/path-health.ts";
 import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
-import { NoSeal } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic, presenceTopic } from "../../agent/bus/topics.ts";
 import { reaches } from "../platform/long-form.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
@@ -17,8 +16,11 @@ import {
   eventually,
   nodeIdOf,
   openBus,
+  presenceMessageOf,
   presenceOf,
   rawClient,
+  sealed,
+  sealOf,
   urlOf,
 } from "./bus-fixture.ts";
 
@@ -167,7 +169,10 @@ t.test("PathConfirmations", async (t) => {
   });
 });
 
-const openly = { seal: new NoSeal(), notOpened: () => undefined, onConfirmed: () => undefined };
+const [sealOfA, sealOfB] = [sealOf("a"), sealOf("b")];
+sealOfA.openPresence(B, sealOfB.sealPresence(presenceMessageOf("b")));
+sealOfB.openPresence(A, sealOfA.sealPresence(presenceMessageOf("a")));
+const ofA = { seal: sealOfA, notOpened: () => undefined, onConfirmed: () => undefined };
 
 t.test("Datagrams on a detour copy small ones until a way is proven; a large one goes one way", async (t) => {
   const clock = new ManualClock();
@@ -180,7 +185,7 @@ t.test("Datagrams on a detour copy small ones until a way is proven; a large one
     counters: newBusCounters(),
     routesTo: () => routes,
     health: new PathHealth(DEFAULT_BUS_LIMITS),
-    ...openly,
+    ...ofA,
   });
   t.teardown(() => datagrams.close());
   const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
@@ -195,7 +200,7 @@ t.test("Datagrams on a detour copy small ones until a way is proven; a large one
   t.strictSame(routesOf(copyBytesMax), [1, 2]);
   t.strictSame(routesOf(copyBytesMax + 1), [2]);
   const common = { to: A, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
-  datagrams.receive(peer.encode({ ...common, heard: [1] }));
+  datagrams.receive(sealed(sealOfB, A, peer.encode({ ...common, heard: [1] })));
   t.strictSame(routesOf(copyBytesMax), [1], "proven");
   t.strictSame(routesOf(copyBytesMax + 1), [1]);
 });
@@ -211,7 +216,8 @@ t.test("Datagrams do not confirm the last one of an exchange, except on a detour
           (path): Route => ({ path, send: (_, packet) => deliver(packet, path), backlogBytes: () => 0 }),
         ),
       health: new PathHealth(DEFAULT_BUS_LIMITS),
-      ...openly,
+      ...ofA,
+      seal: nodeId === A ? sealOfA : sealOfB,
     });
     datagrams.handle("x", () => undefined);
     return { datagrams, counters };
@@ -241,13 +247,13 @@ t.test("Datagrams drop nothing that counts where there is no way to confirm on",
     ...{ cluster: CLUSTER, nodeId: A, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
     routesTo: () => [],
     health: new PathHealth(DEFAULT_BUS_LIMITS),
-    ...openly,
+    ...ofA,
   });
   t.teardown(() => datagrams.close());
   datagrams.handle("y", () => undefined);
   const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
   const common = { to: A, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
-  datagrams.receive(peer.encode({ ...common, heard: [] }));
+  datagrams.receive(sealed(sealOfB, A, peer.encode({ ...common, heard: [] })));
   clock.advance(DEFAULT_BUS_LIMITS.confirmDelayMs + 1);
   t.strictSame(counters, { ...newBusCounters(), received: 1 });
 });

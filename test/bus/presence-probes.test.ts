@@ -2,7 +2,6 @@ import { randomBytes } from "node:crypto";
 import t from "tap";
 import { Bus } from "../../agent/bus/bus.ts";
 import { PresenceProbes } from "../../agent/bus/mesh/presence-probes.ts";
-import { PRESENCE } from "../../agent/bus/presence.ts";
 import { ringOf } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic, presenceTopic } from "../../agent/bus/topics.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
@@ -17,9 +16,11 @@ import {
   nodeIdOf,
   openBus,
   openSealedBus,
+  presenceMessageOf,
   presenceOf,
   quietLogger,
   rawClient,
+  sealOf,
 } from "./bus-fixture.ts";
 
 const [A, B, C] = ["a", "b", "c"].map(nodeIdOf) as [string, string, string];
@@ -44,7 +45,8 @@ t.test("nodes that a site broker remembers", async (t) => {
         session: 1,
         keepSession: async () => undefined,
         ...onSite,
-        sealing: { identity, ring: ringOf(clusterKey) },
+        identity,
+        ring: ringOf(clusterKey),
       },
       ...{ clock: systemClock, random: systemRandom, logger: quietLogger },
     });
@@ -68,19 +70,12 @@ t.test("nodes that a site broker remembers", async (t) => {
     async (t) => {
       const { client } = await rawClient(url);
       t.teardown(() => client.end(true));
-      const word = {
-        nodeId: C,
-        session: 1,
-        revision: 1,
-        connection: 1,
-        up: true,
-        body: presenceOf("c", null),
-      };
-      const say = () =>
-        client.publishAsync(presenceTopic(CLUSTER, C), PRESENCE.encode(word), { qos: 1, retain: true });
+      const packet = sealOf("c").sealPresence(presenceMessageOf("c"));
+      const say = () => client.publishAsync(presenceTopic(CLUSTER, C), packet, { qos: 1, retain: true });
       await say();
-      const b = await openBus("b", onSite);
-      const a = await openBus("a", onSite);
+      // The broker still holds the last wills of session 1.
+      const b = await openBus("b", { ...onSite, session: 2 });
+      const a = await openBus("a", { ...onSite, session: 2 });
       t.teardown(() => Promise.all([a.close(), b.close()]));
       await eventually(
         "a and b have met",

@@ -6,7 +6,6 @@ import { PRESENCE, type PresenceMessage } from "../../agent/bus/presence.ts";
 import { ClusterSeal } from "../../agent/bus/seal/cluster-seal.ts";
 import {
   type KeyRing,
-  NoSeal,
   type OpenedDatagram,
   ringOf,
   SEAL_FAULTS,
@@ -23,11 +22,13 @@ import {
   encodePlain,
   eventually,
   identityOf,
+  sealOf as keylessSealOf,
   meshed,
   openBus,
   openSealedBus,
   presenceOf,
   rawClient,
+  sealed,
   urlOf,
 } from "./bus-fixture.ts";
 
@@ -52,12 +53,6 @@ const said = (nodeId: string, over: Partial<PresenceMessage> = {}): PresenceMess
 function introduce(one: ClusterSeal, other: ClusterSeal, otherId: string, session = 1): void {
   const opened = one.openPresence(otherId, other.sealPresence(said(otherId, { session })));
   if (typeof opened === "string") throw new Error(`it does not open: ${opened}`);
-}
-
-function sealed(from: ClusterSeal, to: string, text: Uint8Array | string): Buffer {
-  const packet = from.sealDatagram(to, Buffer.from(text));
-  if (packet === null) throw new Error(`nothing is known of ${to}`);
-  return packet;
 }
 
 const textOf = (opened: OpenedDatagram | PresenceMessage | SealFault): string => {
@@ -166,18 +161,19 @@ t.test("ClusterSeal", async (t) => {
     t.equal(typeof opened === "string" ? opened : opened.from, C);
   });
 
-  await t.test("tells who seals from who does not", async (t) => {
+  await t.test("distinguishes a node without a cluster key, and accepts nothing unencrypted", async (t) => {
+    const keyless = keylessSealOf("c");
+    t.equal(textOf(b.openPresence(C, keyless.sealPresence(said(C)))), "fault: unsealed");
+    t.equal(textOf(keyless.openPresence(A, a.sealPresence(said(A)))), "fault: sealed");
+    t.equal(textOf(keyless.openDatagram(sealed(a, B, "x"))), "fault: misdirected");
     const codec = new EnvelopeCodec({ cluster: CLUSTER, nodeId: A, session: { current: 1 } });
-    const envelope = encodePlain(codec, B, 1, "x", Buffer.alloc(0), null);
-    const open = new NoSeal();
-    const presence = open.sealPresence(said(A));
-    t.equal(textOf(b.openDatagram(envelope)), "fault: unsealed");
-    t.equal(textOf(b.openPresence(A, presence)), "fault: unsealed");
-    t.equal(textOf(open.openDatagram(sealed(a, B, "x"))), "fault: sealed");
-    for (const up of [true, false])
-      t.equal(textOf(open.openPresence(A, a.sealPresence(said(A, { up })))), "fault: sealed");
-    t.equal(open.sealDatagram(B, envelope), envelope);
-    t.equal(textOf(open.openDatagram(envelope)), envelope.toString());
+    for (const seal of [b, keyless]) {
+      t.equal(
+        textOf(seal.openDatagram(encodePlain(codec, B, 1, "x", Buffer.alloc(0), null))),
+        "fault: malformed",
+      );
+      t.equal(textOf(seal.openPresence(A, PRESENCE.encode(said(A)))), "fault: malformed");
+    }
   });
 
   await t.test("speaks to the newest process of a node, whatever is repeated of earlier ones", async (t) => {

@@ -4,6 +4,7 @@ import type { AgentScore } from "../../agent/membership/view/agent-status.ts";
 import { parseScoreNote } from "../../agent/placement/score-note.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
+import { identityOf } from "../bus/bus-fixture.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
 import { TestCluster } from "./test-cluster.ts";
@@ -43,7 +44,7 @@ t.test("three agents measure their boxes, and tell one another", { timeout: 240_
     const bus = await Bus.open({
       ...{
         cluster: "trivet",
-        nodeId: "f".repeat(32),
+        ...identityOf("f"),
         session: 1,
         keepSession: async () => undefined,
         listen: null,

@@ -4,6 +4,7 @@ import { Bus } from "../../agent/bus/bus.ts";
 import { successorOf } from "../../agent/membership/cluster-merge.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
+import { identityOf } from "../bus/bus-fixture.ts";
 import { plugIn } from "./plug-in.ts";
 
 /** An agent looks around twice a second. */
@@ -17,9 +18,16 @@ t.test(
     agent.start();
     const { cluster, node } = await agent.untilStatus("it leads", ({ raft }) => raft.role === "leader");
     await agent.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]);
-    const nodeId = "0".repeat(32);
+    const { nodeId, identity } = identityOf("0");
     const bus = await Bus.open({
-      ...{ cluster: cluster.name, nodeId, session: 1, keepSession: async () => undefined, listen: null },
+      ...{
+        cluster: cluster.name,
+        nodeId,
+        identity,
+        session: 1,
+        keepSession: async () => undefined,
+        listen: null,
+      },
       ...{ seeds: [node.broker ?? ""], clock, random, logger: { log: () => undefined } },
     });
     t.teardown(() => bus.close());

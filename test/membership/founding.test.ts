@@ -6,6 +6,7 @@ import { answerNewcomers, type Founded, foundOrJoin } from "../../agent/membersh
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
+import { identityOf, nodeIdOf } from "../bus/bus-fixture.ts";
 
 const DEADLINE_MS = 20_000;
 
@@ -24,7 +25,7 @@ class Newcomer {
 
   private constructor(bus: Bus, letter: string) {
     this.bus = bus;
-    this.nodeId = letter.repeat(32);
+    this.nodeId = nodeIdOf(letter);
     this.memberId = memberIdOf(this.nodeId, "00000001");
     this.announce(null);
   }
@@ -32,7 +33,7 @@ class Newcomer {
   static async open(t: Test, letter: string, seeds: readonly Newcomer[]): Promise<Newcomer> {
     const bus = await Bus.open({
       cluster: "founding",
-      nodeId: letter.repeat(32),
+      ...identityOf(letter),
       session: 1,
       keepSession: async () => undefined,
       listen: { host: "127.0.0.1", port: 0 },
@@ -186,7 +187,7 @@ t.test("foundOrJoin(): a node that is only remembered is not named", async (t) =
 t.test("foundOrJoin(): a promise holds over a restart", async (t) => {
   const a = await Newcomer.open(t, "a", []);
   const b = await Newcomer.open(t, "b", [a]);
-  b.promisedTo = "c".repeat(32);
+  b.promisedTo = nodeIdOf("c");
   await a.untilUp([b]);
   const others = Promise.allSettled([b.found(2), a.found(2)]);
   t.equal(await a.untilTold("Cannot create the cluster yet."), "warn");

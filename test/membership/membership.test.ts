@@ -32,6 +32,7 @@ for (const { expect, state, listenersMin } of [
       ...{
         cluster: "one",
         nodeId: data.identity.nodeId,
+        identity: data.identity.privateKey,
         session: 1,
         keepSession: async () => undefined,
         listen: null,

@@ -2,31 +2,34 @@ import { copyFile, mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/pro
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { Bus } from "../../agent/bus/bus.ts";
+import { Bus, type BusOptions } from "../../agent/bus/bus.ts";
 import { exitCodeOf } from "../../agent/cli/command.ts";
 import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
 import { answerDamaged } from "../../agent/membership/data/expendable.ts";
 import { type Damage, openSoundStorage } from "../../agent/membership/data/open-storage.ts";
 import { NodeStorage } from "../../agent/parts/node-storage.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
+import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { foundCluster } from "../../agent/replica/consensus/found-cluster.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
+import { identityOf, presenceOf } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
 import { loseLastBatches } from "../log/lose-batches.ts";
 
-const LEADER = "a".repeat(32);
+const LEADER = identityOf("a").nodeId;
 const logger = { log: () => undefined };
 const BASE = { index: 1, term: 1 };
 const HARD_STATE = { term: 1, vote: null, commit: 2 };
 const LAST = { kind: "noop", index: 2, term: 1 } as const;
 
-async function openBus(t: Test, nodeId: string, seeds: readonly Bus[] = []): Promise<Bus> {
+async function openBus(t: Test, identity: BusOptions["identity"], seeds: readonly Bus[] = []): Promise<Bus> {
   const bus = await Bus.open({
     ...{
       cluster: "storage",
-      nodeId,
+      nodeId: nodeIdOfKey(publicKeyOf(identity)),
+      identity,
       session: 1,
       keepSession: async () => undefined,
       listen: { host: "127.0.0.1", port: 0 },
@@ -99,11 +102,12 @@ async function open(path: string) {
 async function reopen(t: Test, path: string) {
   const data = await DataDirectory.open(path, random, clock);
   t.teardown(() => data.close());
-  const leader = await openBus(t, LEADER);
-  const bus = await openBus(t, data.identity.nodeId, [leader]);
+  const leader = await openBus(t, identityOf("a").identity);
+  const bus = await openBus(t, data.identity.privateKey, [leader]);
   const raft = { term: 1, commit: 2, leader: LEADER };
   const known = { version: "1", clusterId: "one", api: null, broker: leader.brokerUrl, role: "voter" };
   leader.announce({ ...known, name: "leader", memberId: "", raft });
+  bus.announce(presenceOf("damaged", null));
   const state: { hasQuorum: boolean; damage: Damage | null } = { hasQuorum: false, damage: null };
   answerDamaged(leader, {
     clusterId: "one",

@@ -14,9 +14,10 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
+import { identityOf, nodeIdOf as idOf } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
 
-const [A, B, C] = ["a".repeat(32), "b".repeat(32), "c".repeat(32)] as const;
+const [A, B, C] = [idOf("a"), idOf("b"), idOf("c")] as const;
 const [a, b, c] = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001")) as [string, string, string];
 const c2 = memberIdOf(C, "00000002");
 const c3 = memberIdOf(C, "00000003");
@@ -25,7 +26,7 @@ async function openBus(t: Test, nodeId: string, seeds: readonly Bus[] = []): Pro
   const bus = await Bus.open({
     ...{
       cluster: "rejoin",
-      nodeId,
+      ...identityOf(nodeId.slice(0, 1)),
       session: 1,
       keepSession: async () => undefined,
       listen: { host: "127.0.0.1", port: 0 },
@@ -49,6 +50,7 @@ t.test(
   async (t) => {
     const leader = await openBus(t, A);
     const node = await openBus(t, C, [leader]);
+    announce(node, null);
     let members: PresentMembers = { voters: [a, b, c], outgoing: [], learners: [] };
     const active = new Set([c]);
     let leadsInTerm: number | null = null;

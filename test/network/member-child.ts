@@ -67,6 +67,7 @@ const { cluster, mqtt: listen } = settings;
 const bus = await Bus.open({
   cluster,
   nodeId,
+  identity: data.identity.privateKey,
   session: data.session,
   keepSession: (session) => data.takeSession(session),
   listen,

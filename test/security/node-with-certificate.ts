@@ -19,7 +19,12 @@ export function nodeWithCertificate(clusterKey: Uint8Array, over: Partial<NodeCe
     ...over,
   });
   const tls = new TlsClient({ certificate, siteAuthorities: null });
-  const sealing = { identity: privateKey, ring: ringOf(clusterKey) };
   const nodeId = nodeIdOfKey(publicKeyOf(privateKey));
-  return { nodeId, sealing, certificate, tls } satisfies Partial<BusOptions>;
+  return {
+    nodeId,
+    identity: privateKey,
+    ring: ringOf(clusterKey),
+    certificate,
+    tls,
+  } satisfies Partial<BusOptions>;
 }

@@ -5,7 +5,8 @@ import type { BusCounters } from "../bus-counters.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { type Envelope, EnvelopeCodec, type Fragment } from "../envelope.ts";
 import type { Session } from "../presence.ts";
-import type { OpenedDatagram, Seal, SealFault, TlsPeer } from "../seal/seal.ts";
+import type { ClusterSeal } from "../seal/cluster-seal.ts";
+import type { OpenedDatagram, SealFault, TlsPeer } from "../seal/seal.ts";
 import { inboxTopic } from "../topics.ts";
 import { type Choice, chooseRoutes, type Route } from "./choose-routes.ts";
 import { FragmentAssembler, FragmentSender } from "./fragment-assembler.ts";
@@ -26,7 +27,7 @@ interface DatagramsOptions {
   /** All ways to a node, the shortest first. */
   readonly routesTo: (nodeId: string) => Iterable<Route>;
   readonly health: PathHealth;
-  readonly seal: Seal;
+  readonly seal: ClusterSeal;
   /** What arrived cannot be opened. */
   readonly notOpened: (fault: SealFault) => void;
   /** A node says, in this session, on which of our paths it has heard us. */
@@ -229,10 +230,9 @@ export class Datagrams {
     return route?.backlogBytes(inboxTopic(this.#options.cluster, to)) ?? null;
   }
 
-  /** `sealedBy`: null where anybody could have written the envelope. */
-  #isForUs(envelope: Envelope, sealedBy: string | null): boolean {
+  #isForUs(envelope: Envelope, sealedBy: string): boolean {
     const { cluster, nodeId, counters } = this.#options;
-    const isFrom = envelope.from !== nodeId && envelope.from === (sealedBy ?? envelope.from);
+    const isFrom = envelope.from !== nodeId && envelope.from === sealedBy;
     if (envelope.cluster === cluster && envelope.to === nodeId && isFrom) return true;
     counters.droppedForeign += 1;
     return false;

@@ -2,7 +2,8 @@ import type { Clock, Timer } from "../../platform/clock.ts";
 import type { TlsClient } from "../../tls/tls-client.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import type { PresenceMessage } from "../presence.ts";
-import { isWill, type Seal, type SealFault, SIGNED_WILL } from "../seal/seal.ts";
+import type { ClusterSeal } from "../seal/cluster-seal.ts";
+import { type SealFault, SIGNED_WILL } from "../seal/seal.ts";
 import { parseNodeTopic } from "../topics.ts";
 import type { PeerTable } from "./peer-table.ts";
 import { type UnheardNode, UnheardNodes } from "./unheard-nodes.ts";
@@ -15,7 +16,7 @@ export interface HeardPresenceOptions {
   readonly limits: BusLimits;
   readonly clock: Clock;
   readonly peers: PeerTable;
-  readonly seal: Seal;
+  readonly seal: ClusterSeal;
   /** A hub may have told of nodes that it only remembers, or can be asked over now. */
   readonly onClaims: () => void;
   /** A presence message that is none, or that the peer table has no room for. */
@@ -148,8 +149,8 @@ export class HeardPresence {
     const { seal, notOpened, nodeId } = this.#options;
     const opened = seal.openPresence(subject, payload);
     if (typeof opened !== "string") return opened;
-    // Who has gone needs no key any more.
-    if (isWill(payload)) return null;
+    // A node that has gone needs no advice about keys.
+    if (payload[0] === SIGNED_WILL) return null;
     notOpened(opened, subject);
     const isOther = opened !== "malformed" && opened !== "misdirected" && subject !== nodeId;
     if (isOther)

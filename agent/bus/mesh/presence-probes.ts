@@ -81,7 +81,7 @@ export class PresenceProbes {
   }
 }
 
-/** Begins no datagram: those are sealed, or an envelope. */
+/** No datagram begins with this byte. */
 const ECHO = Buffer.from([0]);
 
 /** Pings answered in a row without a message between them, after which a hub is given up. */

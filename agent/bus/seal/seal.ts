@@ -9,24 +9,23 @@ import type { Clock } from "../../platform/clock.ts";
 import { derive } from "../../platform/identity-key.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { BusCounters } from "../bus-counters.ts";
-import { isPlainPresence, PRESENCE, type PresenceMessage } from "../presence.ts";
 
 /**
- * Why something that arrived was not opened:
+ * The reason why a packet could not be decrypted:
  *
- * - `unsealed`: whoever said it has no cluster key, and we have one;
- * - `sealed`: the other way round;
- * - `unopened`: sealed with another key, damaged on the way, or forged;
- * - `misdirected`: between two processes that do not both know each other, such as one of this node before the last start;
- * - `malformed`: none of all that.
+ * - `unsealed`: the sender has no cluster key (it uses `KEYLESS_RING`), and this node has one;
+ * - `sealed`: the sender has a cluster key, and this node has none;
+ * - `unopened`: the packet uses another cluster key, or is corrupt or forged;
+ * - `misdirected`: the packet is for a channel that this process does not have, for example one of this node's previous process;
+ * - `malformed`: the bytes are not a packet.
  */
 export const SEAL_FAULTS = ["unsealed", "sealed", "unopened", "misdirected", "malformed"] as const;
 export type SealFault = (typeof SEAL_FAULTS)[number];
 
 export interface OpenedDatagram {
   readonly plain: Buffer;
-  /** Who sealed it; null where nothing tells it but what is inside. */
-  readonly from: string | null;
+  /** The sender's node ID, as the channel proves it. */
+  readonly from: string;
 }
 
 /**
@@ -35,66 +34,12 @@ export interface OpenedDatagram {
  */
 export type TlsPeer = string | null;
 
-/** How what goes over the brokers is kept from them: `ClusterSeal` with a cluster key, `NoSeal` without one. */
-export interface Seal {
-  /** For the present process of the node `to`; null while its presence was not heard. `tlsPeer`: see `TlsPeer`. */
-  sealDatagram(to: string, plain: Buffer, tlsPeer?: TlsPeer): Buffer | null;
-  openDatagram(packet: Buffer, tlsPeer?: TlsPeer): OpenedDatagram | SealFault;
-  /** For everybody, also for those who come later. */
-  sealPresence(message: PresenceMessage): Buffer;
-  /** What is said of the node `nodeId`, and by it. */
-  openPresence(nodeId: string, packet: Buffer): PresenceMessage | SealFault;
-  /** Null while the presence of the node was not heard, and where nobody proves who he is. */
-  publicKeyOf(nodeId: string): Uint8Array | null;
-  /** From now on these cluster keys are good. */
-  setRing(ring: KeyRing): void;
-  /** Number of the cluster key that seals; 0 where nothing is sealed. */
-  readonly inUse: number;
-}
-
-/** The first byte of all that is sealed or signed. Plain datagrams and presence begin with others. */
+/** The first byte of each kind of packet. */
 export const SEALED_DATAGRAM = 1;
 export const SEALED_PRESENCE = 2;
 export const SIGNED_WILL = 3;
 /** 4 and 5 are those of `OpenQuestion`. */
 export const DIRECT_DATAGRAM = 6;
-
-/** The last word of a node, also where it cannot be opened, or needs not to be. */
-export function isWill(payload: Buffer): boolean {
-  return (
-    payload[0] === SIGNED_WILL || (isPlainPresence(payload) && PRESENCE.tryDecode(payload)?.up === false)
-  );
-}
-
-/** All is said openly: for agents that hear each other on one machine only. */
-export class NoSeal implements Seal {
-  readonly inUse = 0;
-
-  sealDatagram(_to: string, plain: Buffer): Buffer {
-    return plain;
-  }
-
-  openDatagram(packet: Buffer): OpenedDatagram | SealFault {
-    return packet[0] === SEALED_DATAGRAM ? "sealed" : { plain: packet, from: null };
-  }
-
-  sealPresence(message: PresenceMessage): Buffer {
-    return PRESENCE.encode(message);
-  }
-
-  openPresence(_nodeId: string, packet: Buffer): PresenceMessage | SealFault {
-    if (packet[0] === SEALED_PRESENCE || packet[0] === SIGNED_WILL) return "sealed";
-    return PRESENCE.tryDecode(packet) ?? "malformed";
-  }
-
-  publicKeyOf(): null {
-    return null;
-  }
-
-  setRing(): void {
-    // There is nothing to seal with.
-  }
-}
 
 export const CLUSTER_KEY_BYTES = 32;
 const ID_BYTES = 16;
@@ -120,6 +65,12 @@ export interface KeyRing {
 export function ringOf(secret: Uint8Array): KeyRing {
   return { keys: [{ number: 1, secret }], inUse: 1, shutOut: [] };
 }
+
+/**
+ * The keys of an agent that has no cluster key. This key is public, so it protects nothing, and the settings confine such an agent to
+ * loopback. It lets all agents use one protocol. A node with a cluster key never accepts it.
+ */
+export const KEYLESS_RING = ringOf(Buffer.alloc(CLUSTER_KEY_BYTES, "no cluster key "));
 
 /** Tells a key from others, and nothing about it: 16 bytes. */
 export function keyIdOf(secret: Uint8Array): Buffer {

@@ -86,7 +86,7 @@ export class ClusterNodes {
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }, ...expulsion]);
   }
 
-  /** Nobody hears the node from then on, though it may run. False where nothing is sealed. Rejects as `ObjectsService` does. */
+  /** Nobody hears the node from then on, though it may run. False without a cluster key. Rejects as `ObjectsService` does. */
   async silence(nodeId: string): Promise<boolean> {
     // The leader writes the same record when it replaces the key.
     return retryConflict(async () => {

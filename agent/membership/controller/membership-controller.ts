@@ -29,7 +29,7 @@ interface MembershipControllerOptions {
   readonly reports: () => LeaderView["reports"];
   /** Null: the members stay as they were founded. */
   readonly planner: ClusterPlanner | null;
-  /** Null: nothing is sealed. */
+  /** Null without a cluster key. */
   readonly keys: KeyRotation | null;
   /** See `ClusterEndOptions`. */
   readonly writes: ClusterEndOptions["writes"];

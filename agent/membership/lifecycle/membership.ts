@@ -69,7 +69,7 @@ export class Membership {
   readonly #waiters: Waiters;
   readonly #stopping = new AbortController();
   readonly #strangers: OtherClusters;
-  /** Null: nothing is sealed. */
+  /** Null without a cluster key. */
   readonly keys: KeyKeeper | null;
   #timer: Timer | null = null;
   #leaving: Promise<void> | null = null;

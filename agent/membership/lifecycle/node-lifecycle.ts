@@ -67,7 +67,7 @@ export interface NodeLifecycleOptions {
   /** How good a home for the data this box is. */
   readonly scoreCard: Pick<ScoreCard, "note">;
   readonly bus: Bus;
-  /** Those that `bus` seals with; null: nothing is sealed. */
+  /** Those that `bus` seals with; null without a cluster key. */
   readonly keys: ClusterKeys | null;
   readonly clock: Clock;
   readonly random: Random;

@@ -51,7 +51,7 @@ export interface StatusInput {
   readonly links: readonly LinkStatus[];
   /** See `Bus.unheard`. */
   readonly unheard: readonly UnheardNode[];
-  /** Null: nothing is sealed. */
+  /** Null without a cluster key. */
   readonly keys: KeyStatus | null;
 }
 

@@ -165,7 +165,7 @@ export async function silencingOf(
 
 /**
  * What is to be written together with the removal of a node, for good: see `silencingOf`; and no join token of before lets anybody in: it
- * may lie on that node's disk, which came with it, or has made it. Nothing where nothing is sealed. Rejects as `ObjectsService.get` does.
+ * may lie on that node's disk, which came with it, or has made it. Nothing without a cluster key. Rejects as `ObjectsService.get` does.
  */
 export async function revokeNode(
   nodeId: string,
