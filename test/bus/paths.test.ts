@@ -13,6 +13,7 @@ import { ManualClock } from "../platform/manual-clock.ts";
 import {
   Cable,
   CLUSTER,
+  encodePlain,
   eventually,
   nodeIdOf,
   openBus,
@@ -256,6 +257,34 @@ t.test("Datagrams drop nothing that counts where there is no way to confirm on",
   datagrams.receive(sealed(sealOfB, A, peer.encode({ ...common, heard: [] })));
   clock.advance(DEFAULT_BUS_LIMITS.confirmDelayMs + 1);
   t.strictSame(counters, { ...newBusCounters(), received: 1 });
+});
+
+t.test("Datagrams keep an early one until its own sender's presence arrives", async (t) => {
+  const [seal, sender] = [sealOf("a"), sealOf("b")];
+  const counters = newBusCounters();
+  const datagrams = new Datagrams({
+    ...ofA,
+    cluster: CLUSTER,
+    nodeId: A,
+    session: { current: 1 },
+    limits: DEFAULT_BUS_LIMITS,
+    clock: new ManualClock(),
+    counters,
+    seal,
+    routesTo: () => [],
+    health: new PathHealth(DEFAULT_BUS_LIMITS),
+  });
+  t.teardown(() => datagrams.close());
+  datagrams.handle("y", () => undefined);
+  sender.openPresence(A, seal.sealPresence(presenceMessageOf("a")));
+  const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
+  datagrams.receive(sealed(sender, A, encodePlain(peer, A, 0, "y", Buffer.alloc(0), null)));
+  seal.openPresence(nodeIdOf("c"), sealOf("c").sealPresence(presenceMessageOf("c")));
+  datagrams.met();
+  t.equal(counters.received, 0);
+  seal.openPresence(B, sender.sealPresence(presenceMessageOf("b")));
+  datagrams.met();
+  t.equal(counters.received, 1);
 });
 
 /** a and b, linked to each other through cables of ours, and c, which both are linked to. */

@@ -128,11 +128,12 @@ export class Datagrams {
     return true;
   }
 
-  /** The presence of a process was heard: what has come from it before can be opened now. */
+  /** Call this when a presence has arrived. Delivers the datagrams that came before it; those of other senders keep waiting. */
   met(): void {
-    for (const { packet, tlsPeer } of this.#early.take()) {
+    for (const { packet, tlsPeer, sinceMs } of this.#early.take()) {
       const opened = this.#options.seal.openDatagram(packet, tlsPeer);
-      if (typeof opened !== "string") this.#take(opened);
+      if (opened === "misdirected") this.#early.keep(packet, tlsPeer, sinceMs);
+      else if (typeof opened !== "string") this.#take(opened);
     }
   }
 
@@ -286,10 +287,10 @@ class EarlyDatagrams {
     this.#clock = clock;
   }
 
-  keep(packet: Buffer, tlsPeer: TlsPeer): void {
+  keep(packet: Buffer, tlsPeer: TlsPeer, sinceMs = this.#clock.nowMs()): void {
     if (packet.length > BYTES_MAX) return;
     // What arrived is a view of all that came with it.
-    this.#kept.push({ packet: Buffer.from(packet), tlsPeer, sinceMs: this.#clock.nowMs() });
+    this.#kept.push({ packet: Buffer.from(packet), tlsPeer, sinceMs });
     this.#bytes += packet.length;
     while (this.#kept.length > COUNT_MAX || this.#bytes > BYTES_MAX)
       this.#bytes -= this.#kept.shift()?.packet.length ?? 0;
