@@ -8,26 +8,27 @@ import {
 import { derive, nodeIdOfKey, publicKeyOf } from "../platform/identity-key.ts";
 import { type CertificateName, keyIdOf, pemOf, signCertificate } from "./sign-certificate.ts";
 
-/** Of the group of P-256 (SP 800-186, 3.2.1.3). */
+/** The order of the P-256 group (SP 800-186, 3.2.1.3). */
 const ORDER = 0xffffffff00000000ffffffffffffffffbce6faada7179e84f3b9cac2fc632551n;
 const SCALAR_BYTES = 32;
-/** 128 bits more than a scalar has: reduced, no key is noticeably likelier than another (FIPS 186-5, A.2.1). */
+/** The seed is 128 bits longer than a scalar, so that the modular reduction has negligible bias (FIPS 186-5, A.2.1). */
 const SEED_BYTES = 48;
-/** It is valid as long as the cluster key is, on boards without a clock, too; the end is the one that means none (RFC 5280 4.1.2.5). */
+/** A validity period that also works on boards without a clock. The end date means "no expiry" (RFC 5280 4.1.2.5). */
 export const ALWAYS = { fromMs: 0, untilMs: Date.UTC(9999, 11, 31, 23, 59, 59) };
 
-/** Clients' certificates are signed with a key of their own. So nothing that trusts the nodes, such as a site broker, lets a client in. */
+/** Client certificates have a separate CA, so a program that trusts the nodes, such as a site broker, does not accept clients. */
 type Purpose = "authority" | "client authority";
 
 /**
- * The certificate authority of a cluster. Its key comes from the cluster key, so that every node has it, signs its own certificate, and
- * knows those of the others; there is none to ask, to keep or to lose. Another cluster key is another authority.
+ * The cluster's certificate authority. Its key is derived from the cluster key, so every node can sign its own certificate and
+ * verify the others. There is no CA service to run and no CA key to lose. A new cluster key yields a new CA.
  *
- * So whoever has the cluster key can sign for any name. Between agents this gives him nobody's place: the id of a node comes from its
- * own key, and `nodeOf` looks at that. Other programs go by the name, and must trust all who have the cluster key.
+ * Anyone with the cluster key can therefore sign for any name. That does not allow impersonating a node to other agents, because
+ * a node id is derived from the node's own key and `nodeOf` checks this. Other programs rely on the name, so they must trust
+ * every holder of the cluster key.
  */
 export class Authority {
-  /** PEM; for programs that are to trust the nodes. Its dates and key are always the same, its signature is not. */
+  /** The CA certificate as PEM, for programs that should trust the nodes. Its dates and key are deterministic, but its signature is not. */
   readonly certificate: string;
   readonly #name: CertificateName;
   readonly #privateKey: KeyObject;
@@ -46,7 +47,7 @@ export class Authority {
     });
   }
 
-  /** A certificate, PEM, for the node with this private key. */
+  /** Issues a PEM certificate for the node with this private key. */
   issue(privateKey: KeyObject, valid: { readonly fromMs: number; readonly untilMs: number }): string {
     const subject = {
       organization: this.#name.organization,
@@ -55,7 +56,7 @@ export class Authority {
     return this.#sign({ subject, publicKey: createPublicKey(privateKey), use: "node", ...valid });
   }
 
-  /** A certificate, PEM, for a server on the machine of a node; `names` are host names and IP addresses, at least one. */
+  /** Issues a PEM server certificate for `names`, which must hold at least one host name or IP address. */
   issueFor(
     publicKey: KeyObject,
     names: readonly string[],
@@ -65,7 +66,7 @@ export class Authority {
     return this.#sign({ subject, publicKey, names, use: "node", ...valid });
   }
 
-  /** A certificate, PEM, for a client of the etcd API. */
+  /** Issues a PEM certificate for a client of the etcd API. */
   issueToClient(
     publicKey: KeyObject,
     name: string,
@@ -80,14 +81,15 @@ export class Authority {
   }
 
   /**
-   * Whose certificate this is; null if the authority has not signed it, or not for the key that is in it.
+   * Returns the id of the node that a certificate belongs to. Returns null if this CA did not sign it or its name does not match
+   * its key.
    *
-   * The dates do not count. They are for programs that know no better: a node that has no cluster key any more is kept out by the next
-   * cluster key, and a board without a clock, or with one that stood still while it was off, must be let in.
+   * Validity dates are ignored, because a board with a missing or stopped clock must still be able to connect. Access is revoked
+   * by rotating the cluster key instead. The dates exist only for other programs.
    */
   nodeOf(certificate: X509Certificate): string | null {
     const { publicKey } = certificate;
-    // Others have no node ids: cut like these, they might be taken for some node's.
+    // Node ids are defined only for Ed25519 keys. The bytes of another key type could be mistaken for a node's key.
     if (!this.hasSigned(certificate) || publicKey.asymmetricKeyType !== "ed25519") return null;
     const nodeId = nodeIdOfKey(publicKeyOf(publicKey));
     return certificate.subject.split("\n").includes(`CN=${nodeId}`) ? nodeId : null;
@@ -99,13 +101,13 @@ export class Authority {
   }
 }
 
-/** The node that a certificate of another cluster is for; null if it is none. A hint for people: anybody can make one. */
+/** Returns the node id in another cluster's certificate, or null. The id is unverified, so use it only in messages. */
 export function claimedNodeOf({ issuer, subject }: X509Certificate): string | null {
   if (!issuer.includes("CN=Trivet authority")) return null;
   return /^CN=([0-9a-f]{32})$/m.exec(subject)?.[1] ?? null;
 }
 
-/** A key on P-256, always the same for the same secret and purpose. */
+/** Derives a P-256 key deterministically from a secret and a purpose. */
 export function derivePrivateKey(secret: Uint8Array, purpose: readonly string[]): KeyObject {
   const seed = derive(secret, [], purpose, SEED_BYTES);
   const scalar = (BigInt(`0x${seed.toString("hex")}`) % (ORDER - 1n)) + 1n;

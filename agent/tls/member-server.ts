@@ -6,8 +6,8 @@ import { messageOf } from "../platform/trivet-error.ts";
 import type { NodeCertificate } from "./node-certificate.ts";
 
 /**
- * Both ends are ours. Many small ARM boxes have no AES instructions; the first of these ciphers is fast on every CPU. And the client chooses
- * the curve: with all that OpenSSL has, a stranger could ask for one that costs the server four times as much.
+ * Both ends are agents, so the parameters can be narrow. ChaCha20 comes first because many small ARM boxes have no AES
+ * instructions. The curves are restricted because an attacker could otherwise pick one that costs the server four times as much.
  */
 const PROTOCOL: SecureContextOptions = {
   minVersion: "TLSv1.3",
@@ -16,15 +16,15 @@ const PROTOCOL: SecureContextOptions = {
   honorCipherOrder: true,
 };
 
-/** The certificate of a node of this cluster. */
+/** A verified certificate of a node in this cluster. */
 export interface ShownCertificate {
   readonly nodeId: string;
   readonly certificate: X509Certificate;
 }
 
 /**
- * A server for the nodes of the cluster, each of which shows its certificate. `accept` gets the connection and that, or null: who is there
- * has none, or another cluster's, and is a guest at most. A renewed certificate is shown to those who come after it.
+ * Creates a TLS server that authenticates the cluster's nodes by certificate. `accept` receives each connection with the verified
+ * certificate, or with null if the client has none from this cluster. After a renewal, new connections get the new certificate.
  */
 export function createMemberServer(
   certificate: NodeCertificate,
@@ -37,7 +37,7 @@ export function createMemberServer(
     ...PROTOCOL,
     ...certificate.credentials,
     requestCert: true,
-    // OpenSSL would refuse a board without a clock; `nodeOf` looks at all but the dates.
+    // OpenSSL's date check would fail on a board without a clock. `nodeOf` verifies the certificate without the dates.
     rejectUnauthorized: false,
   });
   server.on("secureConnection", (socket) => {
@@ -45,7 +45,7 @@ export function createMemberServer(
     const nodeId = shown === undefined ? null : certificate.nodeOf(shown);
     accept(socket, shown === undefined || nodeId === null ? null : { nodeId, certificate: shown });
   });
-  // Node leaves those open that say nothing.
+  // Node does not close a silent connection after the handshake timeout.
   server.on("tlsClientError", (error, socket) => {
     socket.destroy();
     logger.log("debug", "TLS handshake with an MQTT client failed.", {

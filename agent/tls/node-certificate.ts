@@ -4,30 +4,30 @@ import type { Scope, Timeout } from "../platform/async/scope.ts";
 import { invariant } from "../platform/invariant.ts";
 import { Authority } from "./authority.ts";
 
-/** The clocks of those who look at the dates may be behind by so much. */
+/** Certificates are backdated by this much, in case a verifier's clock is behind. */
 const BACKDATED_MS = 24 * 3_600_000;
 /** The wall clock may jump, as it does when a board without a battery learns the time, so the expiry is checked this often. */
 const CHECK_MS = 60_000;
 
-/** The cluster keys that are good now, and the number of the one in use: see `KeyRing` of the bus. */
+/** The valid cluster keys and the number of the active key. See `KeyRing` in the bus. */
 interface AuthorityRing {
   readonly keys: readonly { readonly number: number; readonly secret: Uint8Array }[];
   readonly inUse: number;
 }
 
 export interface NodeCertificateOptions {
-  /** Of the node's identity. */
+  /** The node's identity key. */
   readonly privateKey: KeyObject;
   readonly cluster: string;
-  /** The key in use signs, all are trusted: while one is replaced, nodes have the old one and the new one. */
+  /** The active key signs, but all keys are trusted, because nodes use both the old and the new key during a rotation. */
   readonly ring: AuthorityRing;
   readonly lifeMs: number;
   readonly scope: Scope;
 }
 
 /**
- * The certificate of this node, which it signs itself: renewed after two thirds of its life, and when the wall clock says that it was made
- * in the future. It is kept in memory only.
+ * This node's certificate, which the node issues itself and keeps only in memory. It is renewed after two thirds of its lifetime,
+ * or when the wall clock jumps back to before it was issued.
  */
 export class NodeCertificate {
   readonly #options: NodeCertificateOptions;
@@ -35,7 +35,7 @@ export class NodeCertificate {
   readonly #listeners = new Set<() => void>();
   #authorities: readonly { readonly number: number; readonly authority: Authority }[] = [];
   #clientAuthorities: readonly Authority[] = [];
-  /** Number of the key that signs. */
+  /** The number of the key that signs. */
   #inUse = 0;
   #credentials: SecureContextOptions = {};
   #issuedMs = 0;
@@ -46,25 +46,25 @@ export class NodeCertificate {
     this.useRing(options.ring);
   }
 
-  /** The present certificate with its key, and the authorities of the cluster. */
+  /** The current certificate, its key, and the cluster's CA certificates. */
   get credentials(): SecureContextOptions {
     return this.#credentials;
   }
 
-  /** They sign the certificates of the etcd API's clients. A renewal follows each change of them. */
+  /** The CAs for clients of the etcd API. Any change to them is followed by a renewal. */
   get clientAuthorities(): readonly Authority[] {
     return this.#clientAuthorities;
   }
 
-  /** Calls `listener` after each renewal. Returns what ends that. */
+  /** Calls `listener` after each renewal. Returns a function that unsubscribes. */
   onRenewed(listener: () => void): () => void {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
   }
 
   /**
-   * The node that this is the certificate of; null if it is not of this cluster. If a newer key has signed it than this node's, the others
-   * have made the step that this one was about to make, and may not trust the older key any more: it makes that step, too.
+   * Returns the id of the node that a certificate belongs to, or null if it is not from this cluster. If a newer cluster key
+   * signed it, this node switches to that key too, because the other nodes may already have stopped trusting the older key.
    */
   nodeOf(certificate: X509Certificate): string | null {
     for (const { number, authority } of this.#authorities) {
@@ -79,7 +79,7 @@ export class NodeCertificate {
     return null;
   }
 
-  /** In the place of the one before. What is connected stays so. */
+  /** Replaces the key ring and renews the certificate. Existing connections stay open. */
   useRing({ keys, inUse }: AuthorityRing): void {
     const { cluster } = this.#options;
     this.#authorities = keys.map(({ number, secret }) => ({
@@ -91,7 +91,7 @@ export class NodeCertificate {
     this.#renew();
   }
 
-  /** See `Authority.issueFor`. It is valid as long as this one. */
+  /** Issues a server certificate with the same validity as the node's. See `Authority.issueFor`. */
   certify(publicKey: KeyObject, names: readonly string[]): string {
     return this.#signer.issueFor(publicKey, names, this.#valid);
   }

@@ -13,16 +13,16 @@ import { isClockSynchronized } from "../platform/clock-sync.ts";
  * that error hides a broken chain. The chain is therefore verified again here (RFC 5280, 6.1). No date is ever taken from the server.
  */
 
-/** This code did not exist earlier, whatever the clock says. */
+/** A lower bound for the current time, because this code did not exist before then. */
 const EARLIEST_MS = Date.UTC(2026, 0);
 const CHAIN_LENGTH_MAX = 8;
 const SERVER_AUTH = "1.3.6.1.5.5.7.3.1";
-/** In DER, as hex: Node exposes neither of these extensions. */
+/** Hex patterns of two DER extensions that Node does not expose. */
 const NAME_CONSTRAINTS = "0603551d1e";
 const PATH_LENGTH = /0603551d13(?:0101..)?040830060101..0201(..)/g;
 const INTERCEPTED = "a captive portal or a firewall may be intercepting the connection";
 
-/** The certificates among the blocks of this PEM text. Null if there is none, or if one is damaged: OpenSSL would skip that one silently. */
+/** Returns the certificates in a PEM text. Returns null if there are none or one is corrupt, which OpenSSL would skip silently. */
 export function parseCertificates(pem: string): readonly X509Certificate[] | null {
   const blocks = pem.split(/(?=-----BEGIN )/).filter((block) => /^-----BEGIN .*CERTIFICATE-/.test(block));
   try {
@@ -33,8 +33,9 @@ export function parseCertificates(pem: string): readonly X509Certificate[] | nul
 }
 
 /**
- * Why the server must not be trusted, as a clause; null if it may be. Call it at `secureConnect` of a socket with `rejectUnauthorized:
- * false`, and write nothing until it resolves. `authorities`: PEM, or null for those that Node knows. Never rejects.
+ * Resolves with the reason why the server must not be trusted, or with null if it is trusted. Never rejects. Call it on
+ * `secureConnect` of a socket with `rejectUnauthorized: false`, and write nothing until it resolves. `authorities` is PEM, or
+ * null for Node's built-in CAs.
  */
 export async function distrustOf(
   socket: TLSSocket,
@@ -42,7 +43,7 @@ export async function distrustOf(
   authorities: string | null,
 ): Promise<string | null> {
   if (socket.authorized) return null;
-  // Node's types say that it is an Error. It is the code of one, or its message.
+  // Node's types declare an Error, but the value is an error code or message.
   const code = String(socket.authorizationError);
   if (code === "CERT_HAS_EXPIRED")
     return "the server's certificate has expired, or this box's clock is ahead";
@@ -83,7 +84,7 @@ function isUsable({ validTo, keyUsage }: X509Certificate): boolean {
   );
 }
 
-/** `depth`: the number of authorities between `issuer` and the server. Name constraints cannot be evaluated here, so they fail. */
+/** `depth` is the number of CAs between `issuer` and the server. Name constraints cannot be evaluated here, so they cause a failure. */
 function hasIssued(issuer: X509Certificate, certificate: X509Certificate, depth: number): boolean {
   if (!issuer.ca || !certificate.checkIssued(issuer) || !certificate.verify(issuer.publicKey)) return false;
   const der = issuer.raw.toString("hex");

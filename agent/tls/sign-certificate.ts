@@ -1,10 +1,7 @@
 import { createHash, type KeyObject, randomBytes, sign } from "node:crypto";
 import { isIP, isIPv4 } from "node:net";
 
-/**
- * Writes ASN.1 in its distinguished encoding (X.690), as far as a certificate needs it. Nothing here reads any: that is for
- * OpenSSL, which Node has.
- */
+/** A minimal ASN.1 DER writer (X.690) for certificates. Parsing is left to Node's OpenSSL. */
 const TAG = {
   boolean: 0x01,
   integer: 0x02,
@@ -24,18 +21,18 @@ function sequence(...parts: readonly Uint8Array[]): Buffer {
   return element(TAG.sequence, Buffer.concat(parts));
 }
 
-/** A set of one: more would have to be sorted. */
+/** Supports only one element, because DER requires a larger set to be sorted. */
 function setOf(part: Uint8Array): Buffer {
   return element(TAG.set, part);
 }
 
-/** An integer that is not negative; `bytes` is big-endian, without needless zeros before it. */
+/** `bytes` is big-endian, without leading zeros. */
 function unsignedInteger(bytes: Uint8Array): Buffer {
   const hasSign = (bytes[0] ?? 0) >= 0x80;
   return element(TAG.integer, hasSign ? [0, ...bytes] : bytes);
 }
 
-/** The last `unusedBits` of `bytes` do not count, and are 0. */
+/** The last `unusedBits` of `bytes` are padding and must be 0. */
 function bitString(bytes: Uint8Array, unusedBits = 0): Buffer {
   return element(TAG.bitString, [unusedBits, ...bytes]);
 }
@@ -48,13 +45,13 @@ function utf8String(text: string): Buffer {
   return element(TAG.utf8String, Buffer.from(text));
 }
 
-/** `dotted`: such as `2.5.4.3`. */
+/** `dotted` has the form `2.5.4.3`. */
 function objectIdentifier(dotted: string): Buffer {
   const [first = 0, second = 0, ...rest] = dotted.split(".").map(Number);
   return element(TAG.objectIdentifier, [40 * first + second, ...rest].flatMap(base128));
 }
 
-/** A time in whole seconds, in the one of two forms that certificates take for its year (RFC 5280 4.1.2.5). */
+/** Encodes a time in whole seconds, as UTCTime or GeneralizedTime depending on the year (RFC 5280 4.1.2.5). */
 function time(wallMs: number): Buffer {
   const digits = `${new Date(wallMs).toISOString().slice(0, 19).replace(/\D/g, "")}Z`;
   const year = Number(digits.slice(0, 4));
@@ -63,7 +60,7 @@ function time(wallMs: number): Buffer {
     : element(TAG.generalizedTime, Buffer.from(digits));
 }
 
-/** What has this number in its place instead of a type of its own: whole parts inside (`explicit`), or bare bytes. */
+/** Encodes a context-specific tag. `explicit` wraps complete elements, and `implicit` wraps raw bytes. */
 function tagged(number: number, content: Uint8Array, form: "explicit" | "implicit"): Buffer {
   return element((form === "explicit" ? 0xa0 : 0x80) + number, content);
 }
@@ -77,14 +74,14 @@ function lengthOf(bytes: number): readonly number[] {
   return bytes < 0x100 ? [0x81, bytes] : [0x82, bytes >> 8, bytes & 0xff];
 }
 
-/** Seven bits in each byte, the most significant first; all but the last are marked. */
+/** Encodes seven bits per byte, most significant first. The high bit is set on all bytes but the last. */
 function base128(value: number): readonly number[] {
   const bytes = [value & 0x7f];
   for (let rest = value >>> 7; rest > 0; rest >>>= 7) bytes.unshift((rest & 0x7f) | 0x80);
   return bytes;
 }
 
-/** The two parts of a name that are used here. */
+/** The two attributes of a distinguished name that Trivet uses. */
 export interface CertificateName {
   readonly organization: string;
   readonly commonName: string;
@@ -93,12 +90,12 @@ export interface CertificateName {
 interface CertificateContent {
   readonly subject: CertificateName;
   readonly publicKey: KeyObject;
-  /** Wall clock, milliseconds. */
+  /** The validity period, in Unix milliseconds. */
   readonly fromMs: number;
   readonly untilMs: number;
-  /** `authority`: it may sign others; `chain`: also other authorities; `node`: it may speak TLS on either side; `client`: only as a client. */
+  /** `authority` may sign leaf certificates, and `chain` may also sign CAs. `node` is a TLS server and client, `client` only a client. */
   readonly use: "authority" | "chain" | "node" | "client";
-  /** Host names and IP addresses that it is for; left out, it is for none. */
+  /** The subject alternative names: host names and IP addresses. */
   readonly names?: readonly string[];
 }
 
@@ -128,12 +125,12 @@ const SERIAL_BYTES = 16;
 const KEY_ID_BYTES = 20;
 
 /**
- * An X.509 certificate (RFC 5280 4.1), DER. Every library that can make one would be a tenth of the program and more; what is hard about
- * certificates is to read and to check them, and that is done by OpenSSL.
+ * Creates an X.509 certificate in DER (RFC 5280 4.1). Any library for this would add at least a tenth to the program's size. The
+ * hard parts, parsing and verification, are left to OpenSSL.
  */
 export function signCertificate(content: CertificateContent, signer: CertificateSigner): Buffer {
   const serial = randomBytes(SERIAL_BYTES);
-  // Neither 0 nor with a leading 0.
+  // The first byte must not be 0, because DER forbids leading zeros.
   serial[0] = (serial[0] ?? 0) | 0x40;
   const toBeSigned = sequence(
     tagged(0, VERSION_3, "explicit"),
@@ -149,13 +146,13 @@ export function signCertificate(content: CertificateContent, signer: Certificate
   return sequence(toBeSigned, ECDSA_WITH_SHA256, bitString(signature));
 }
 
-/** A certificate as text (RFC 7468). */
+/** Converts a DER certificate to PEM (RFC 7468). */
 export function pemOf(der: Buffer): string {
   const lines = der.toString("base64").match(/.{1,64}/g) ?? [];
   return ["-----BEGIN CERTIFICATE-----", ...lines, "-----END CERTIFICATE-----", ""].join("\n");
 }
 
-/** Tells keys apart where names do not (RFC 7093, 2, method 4). */
+/** Returns a key identifier, which distinguishes keys whose certificates have the same name (RFC 7093, 2, method 4). */
 export function keyIdOf(publicKey: KeyObject): Buffer {
   return createHash("sha256").update(encodeKey(publicKey)).digest().subarray(0, KEY_ID_BYTES);
 }
@@ -167,7 +164,7 @@ function extensionsOf(
   const subjectKey = extension(SUBJECT_KEY, octetString(keyIdOf(publicKey)));
   const authorityKey = extension(AUTHORITY_KEY, sequence(tagged(0, keyIdOf(signer.publicKey), "implicit")));
   if (use === "authority" || use === "chain") {
-    // The number says how many authorities may stand below it.
+    // A path length of 0 forbids subordinate CAs.
     const constraints = use === "chain" ? sequence(TRUE) : sequence(TRUE, unsignedInteger(Buffer.from([0])));
     return [
       criticalExtension(BASIC_CONSTRAINTS, constraints),
@@ -187,7 +184,7 @@ function extensionsOf(
   ];
 }
 
-/** RFC 5280 4.2.1.6: dNSName is the third of its forms, iPAddress the eighth. */
+/** dNSName has tag 2 and iPAddress has tag 7 (RFC 5280 4.2.1.6). */
 function alternativeName(name: string): Buffer {
   return isIP(name) === 0 ? tagged(2, Buffer.from(name), "implicit") : tagged(7, ipBytes(name), "implicit");
 }
@@ -196,7 +193,7 @@ function extension(id: Buffer, value: Buffer): Buffer {
   return sequence(id, octetString(value));
 }
 
-/** Who does not know it must refuse the certificate. */
+/** A verifier that does not know a critical extension must reject the certificate. */
 function criticalExtension(id: Buffer, value: Buffer): Buffer {
   return sequence(id, TRUE, octetString(value));
 }
@@ -215,7 +212,7 @@ function encodeKey(publicKey: KeyObject): Buffer {
 /** The 4 or 16 bytes of an IP address. */
 export function ipBytes(address: string): Buffer {
   if (isIPv4(address)) return Buffer.from(address.split(".").map(Number));
-  // One address has many spellings; the URL parser knows them all, and gives back one (RFC 5952).
+  // The URL parser normalizes the many spellings of an IPv6 address (RFC 5952).
   const [head = "", tail = ""] = new URL(`http://[${address}]`).hostname.slice(1, -1).split("::").map(digits);
   return Buffer.from(head + tail.padStart(32 - head.length, "0"), "hex");
 }

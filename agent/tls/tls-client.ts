@@ -9,20 +9,20 @@ import { distrustOf } from "./server-trust.ts";
 const KEEP_ALIVE_MS = 10_000;
 
 /**
- * Connects to brokers that take TLS: those of other nodes, whose certificates are of this cluster, wherever they are; and site brokers, whose
- * certificates must be in order, for the host that was asked for.
+ * Connects to brokers over TLS. Another node's broker needs a certificate from this cluster, at any address. A site broker needs
+ * a valid certificate for the requested host.
  */
 export class TlsClient {
-  /** Null: the nodes of a cluster cannot know this one. */
+  /** Null if this node has no certificate, in which case other nodes cannot authenticate it. */
   readonly certificate: NodeCertificate | null;
   readonly #siteAuthorities: string | null;
   #context: SecureContext | null = null;
   readonly #nodes = new WeakMap<Socket, string>();
 
   constructor(options: {
-    /** Shown to whoever asks for it; null: this node has none. */
+    /** The client certificate, presented if the server requests one. */
     readonly certificate: NodeCertificate | null;
-    /** Who signs the certificates of site brokers, PEM; null: the authorities that Node knows, which are Mozilla's. */
+    /** The CA certificates for site brokers, as PEM. Null selects Node's built-in Mozilla list. */
     readonly siteAuthorities: string | null;
   }) {
     this.certificate = options.certificate;
@@ -33,8 +33,8 @@ export class TlsClient {
   }
 
   /**
-   * What is written to the socket leaves once the other side is known; if it is not whom it should be, the socket fails. `anyone`: for what
-   * the whole world may hear, whoever is there is taken.
+   * Opens a connection. Writes are buffered until the server has been verified, and the socket fails if verification fails. Pass
+   * `anyone` to skip the verification when sending only public data.
    */
   connect(
     address: { readonly host: string; readonly port: number },
@@ -52,10 +52,10 @@ export class TlsClient {
       socket.setNoDelay(true);
       socket.setKeepAlive(true, KEEP_ALIVE_MS);
     });
-    // Node holds it back, too, as it happens, but does not promise that.
+    // Node happens to buffer these writes too, but does not guarantee it.
     socket.cork();
     socket.once("secureConnect", () => {
-      // `getPeerX509Certificate` would take it out of the chain, which `distrustOf` needs.
+      // `getPeerX509Certificate` would remove the certificate from the chain, which `distrustOf` needs.
       const raw: Buffer | undefined = socket.getPeerCertificate().raw;
       const shown = raw && new X509Certificate(raw);
       const nodeId = shown === undefined ? null : (this.certificate?.nodeOf(shown) ?? null);
@@ -69,7 +69,7 @@ export class TlsClient {
     return socket;
   }
 
-  /** The node that has proved to be at the other end; null for others, such as a site broker. */
+  /** Returns the id of the authenticated node at the other end, or null for other servers, such as a site broker. */
   nodeBehind(socket: Socket): string | null {
     return this.#nodes.get(socket) ?? null;
   }
@@ -77,7 +77,7 @@ export class TlsClient {
   #presentContext(): SecureContext {
     const { key, cert } = this.certificate?.credentials ?? {};
     this.#context ??= createSecureContext({
-      // The first is what is offered: the cheapest. Brokers of a site may have their own mind.
+      // The first curve is the cheapest and is offered first. Site brokers may require one of the others.
       ecdhCurve: "X25519:prime256v1:secp384r1",
       ...(key === undefined || cert === undefined ? {} : { key, cert }),
       ...(this.#siteAuthorities === null ? {} : { ca: this.#siteAuthorities }),
@@ -86,7 +86,7 @@ export class TlsClient {
   }
 }
 
-/** The broker is that of a node which has another cluster key. */
+/** The broker belongs to a node that has a different cluster key. */
 export class ForeignNodeError extends TrivetError {
   readonly nodeId: string;
 
