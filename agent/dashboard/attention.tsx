@@ -1,9 +1,9 @@
 import type { Overview } from "./use-overview.ts";
 
-/** Everything that is wrong, from all parts of the agent, one problem a line. Hidden while there is none. */
+/** Lists the problems from all parts of the agent, one per line. Hidden if there are none. */
 export function Attention({ overview }: { readonly overview: Overview }): preact.JSX.Element | null {
   const { status, nodes, failover, kubernetes, fleet } = overview;
-  // The cluster's problems name only the voters that are unreachable.
+  // `cluster.problems` lists unreachable voters but not other unreachable nodes.
   const missing = nodes.filter(({ isUp, role }) => !isUp && role !== "voter");
   const problems = new Set([
     ...status.cluster.problems,

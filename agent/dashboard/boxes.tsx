@@ -3,7 +3,7 @@ import { type NodeInSight, partOf } from "../membership/view/nodes-in-sight.ts";
 import { describeBytes } from "../placement/score.ts";
 import type { Overview } from "./use-overview.ts";
 
-/** Every box of the cluster, with its role and what it runs. */
+/** A table of all boxes with their roles and duties. */
 export function Boxes({ overview }: { readonly overview: Overview }): preact.JSX.Element {
   const nodes = [...overview.nodes].sort((a, b) => nameOf(a).localeCompare(nameOf(b)));
   const hasDomains = nodes.some(({ domain }) => domain !== null);
@@ -72,14 +72,14 @@ export function Boxes({ overview }: { readonly overview: Overview }): preact.JSX
   );
 }
 
-/** `Kubernetes` lists the pods and programs. */
+/** Omits pods and Kubernetes programs, which the `Kubernetes` component lists. */
 function dutiesOf({ name, role, isUp }: NodeInSight, { failover }: Overview): readonly string[] {
   if (!isUp) return [];
   const duties = { API: true, datastore: role !== "spare", "site address": failover?.holder === name };
   return Object.entries(duties).flatMap(([duty, isHere]) => (isHere ? [duty] : []));
 }
 
-/** Leads to the page of that box, where this browser can reach it. */
+/** A box's name, linked to its dashboard if this browser can reach it. */
 function Name({
   node,
   overview,

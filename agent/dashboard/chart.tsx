@@ -3,7 +3,7 @@ import type { HistorySample } from "../api/write-history.ts";
 const [WIDTH, HEIGHT, TOP] = [600, 110, 8];
 const SPAN_MS = 600_000;
 
-/** One figure over the last ten minutes, as this node has kept it. */
+/** Charts one metric from this node's history of the last ten minutes. */
 export function Chart(props: {
   readonly title: string;
   readonly unit: string;

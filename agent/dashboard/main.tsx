@@ -9,10 +9,10 @@ import { SqlBox } from "./sql-box.tsx";
 import type { Overview } from "./use-overview.ts";
 import { useOverview } from "./use-overview.ts";
 
-/** Writes per second. */
+/** Below this many writes per second, the cluster counts as idle. */
 const LOAD_MIN = 5;
 
-/** How the cluster is, in a word, and the colour that goes with it. */
+/** The label and colour of each cluster state. */
 const STATES = {
   good: { word: "healthy", colour: "#18794e" },
   fair: { word: "degraded", colour: "#b35c00" },
@@ -90,7 +90,7 @@ function Fleet({ report }: { readonly report: Overview["fleet"] }): preact.JSX.E
   );
 }
 
-/** The charts that have something to show. An idle cluster also writes now and then, so a few writes are not load. */
+/** Shows only the charts that have data. An idle cluster also writes occasionally, so a few writes do not count as load. */
 function Load({ overview: { history, status } }: { readonly overview: Overview }): preact.JSX.Element {
   const hasLatency = history.some(({ writeMs }) => writeMs !== null);
   const hasWrites = hasLatency || history.some(({ writesPerSecond }) => (writesPerSecond ?? 0) >= LOAD_MIN);
@@ -105,7 +105,7 @@ function Load({ overview: { history, status } }: { readonly overview: Overview }
   );
 }
 
-/** The reasons for the present roles, then recent events, the newest first. */
+/** Lists the reasons for the current roles, followed by recent events, newest first. */
 function Events({ overview: { status, events } }: { readonly overview: Overview }): preact.JSX.Element {
   return (
     <section class="wide">

@@ -1,6 +1,6 @@
 import type { Overview } from "./use-overview.ts";
 
-/** How well this box suits the datastore, and what would improve it. Collapsed, because none of it is urgent. */
+/** Shows this box's score and how to improve it. The section is collapsed, because none of it is urgent. */
 export function OwnScore({ overview: { score } }: { readonly overview: Overview }): preact.JSX.Element {
   const figures = score.dimensions.flatMap((dimension) => dimension.figures);
   const advice = figures

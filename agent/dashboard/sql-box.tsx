@@ -1,7 +1,7 @@
 import { useState } from "preact/hooks";
 import { isBlankSql, splitStatements } from "../cli/sql/sql-text.ts";
 
-/** More would only make the page slow. */
+/** Showing more rows would slow the page down. */
 const ROWS_MAX = 200;
 
 interface SqlResult {
@@ -13,11 +13,11 @@ interface SqlResult {
 }
 
 const MAY_WRITE = "allow writes";
-/** The dashboard of a dead node passes its text on: see `useOverview`. */
+/** After a failover to another node, the URL fragment carries the previous text. See `useOverview`. */
 const FIRST_SQL =
   new URLSearchParams(location.hash.slice(1)).get("sql") ?? "SELECT name, sql FROM sqlite_schema";
 
-/** It only reads, unless the person says otherwise each time the page is opened. */
+/** The SQL box is read-only until the user allows writes. That choice is reset on every page load. */
 export function SqlBox(): preact.JSX.Element {
   const [sql, setSql] = useState(FIRST_SQL);
   const [mayWrite, setMayWrite] = useState(false);
@@ -94,7 +94,7 @@ function Result({ result }: { readonly result: SqlResult }): preact.JSX.Element 
   );
 }
 
-/** An answer to each statement. */
+/** Runs the statements and resolves with one result per statement. */
 async function ask(path: string, sql: string): Promise<readonly SqlResult[]> {
   const { statements, rest } = splitStatements(sql);
   const all = [...statements, rest.trim()].filter((statement) => !isBlankSql(statement));
@@ -108,7 +108,7 @@ async function ask(path: string, sql: string): Promise<readonly SqlResult[]> {
   }
 }
 
-/** SQLite's integers have 64 bits, JavaScript's numbers 53: larger ones stay the text that they came as, where the browser tells it. */
+/** A JSON reviver that keeps integers above 53 bits as their source text, if the browser provides it. SQLite's integers have 64 bits. */
 function exactly(_key: string, value: unknown, context?: { readonly source?: string }): unknown {
   const isRounded = typeof value === "number" && Number.isInteger(value) && !Number.isSafeInteger(value);
   return isRounded ? (context?.source ?? value) : value;

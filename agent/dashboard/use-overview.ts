@@ -15,13 +15,13 @@ export interface Overview extends CoreOverview {
 }
 
 interface View {
-  /** The last answer; null until the first. */
+  /** The last response, or null before the first. */
   readonly overview: Overview | null;
-  /** Why the last question had no answer; null if it had one. */
+  /** The reason why the last request failed, or null if it succeeded. */
   readonly fault: string | null;
 }
 
-/** Asks this node once a second, as long as somebody looks. If the node is silent, the page moves to another one, or else waits for it. */
+/** Polls this node once a second while the page is visible. If the node does not respond, switches to another node or keeps retrying. */
 export function useOverview(): View {
   const [view, setView] = useState<View>({ overview: null, fault: null });
   useEffect(() => {
@@ -51,13 +51,14 @@ export function useOverview(): View {
 }
 
 /**
- * Opens the dashboard of a living node of the same cluster on this machine, if there is one. The SQL box keeps its text, and nothing is sent
- * again. Over the network the page stays: another box would ask for the token anew, and the site address moves by itself.
+ * Opens the dashboard of another live node of this cluster on the same machine, if there is one. The SQL box keeps its text, but
+ * nothing is resent. Over the network the page stays, because another box would ask for the token again and the site address
+ * fails over by itself.
  */
 async function moveOn({ status, localApis }: Overview): Promise<void> {
   if (location.protocol !== "http:") return;
   const probe = async (api: string): Promise<string> => {
-    // The browser rejects the answer of another cluster.
+    // The fetch fails if the node belongs to another cluster.
     await fetch(`${api}/livez?cluster=${status.cluster.id}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
     return api;
   };
