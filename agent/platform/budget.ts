@@ -1,6 +1,6 @@
 import { TrivetError } from "./trivet-error.ts";
 
-/** Bounds what all requests together may hold at any time. */
+/** Limits the number of concurrent requests and the bytes that they hold in total. */
 export class Budget {
   readonly #requestsMax: number;
   readonly #bytesMax: number;
@@ -12,7 +12,7 @@ export class Budget {
     this.#bytesMax = limits.bytesMax;
   }
 
-  /** What is held now. */
+  /** The number of running requests. */
   get requests(): number {
     return this.#requests;
   }
@@ -21,7 +21,7 @@ export class Budget {
     return this.#bytes;
   }
 
-  /** Runs one request with a claim that it may add bytes to; everything is given back when it ends. */
+  /** Runs a request, which calls `claim` to reserve bytes until it ends. Fails with `overloaded` if a limit would be exceeded. */
   async run<T>(handle: (claim: (bytes: number) => void) => Promise<T>): Promise<T> {
     if (this.#requests >= this.#requestsMax) throw overloaded(`${this.#requestsMax} requests`);
     this.#requests++;

@@ -1,8 +1,8 @@
-/** Time as the impure parts see it. Nothing else in the agent may ask for the time or set a timer. */
+/** The agent's only source of time and timers. */
 export interface Clock {
-  /** Monotonic milliseconds since an arbitrary start; never goes back, not touched by NTP. */
+  /** Monotonic milliseconds since an arbitrary start. NTP steps do not affect this value. */
   nowMs(): number;
-  /** Wall clock in milliseconds since 1970, UTC. May jump either way. */
+  /** Unix time in milliseconds. It may jump in either direction. */
   wallMs(): number;
   /** Calls `callback` once, not before `delayMs` milliseconds have passed. */
   setTimer(delayMs: number, callback: () => void): Timer;
@@ -11,7 +11,7 @@ export interface Clock {
 }
 
 export interface Timer {
-  /** Idempotent; after it the callback is not called. */
+  /** Prevents the callback from being called. Safe to call repeatedly. */
   cancel(): void;
 }
 
@@ -20,7 +20,7 @@ export const systemClock: Clock = {
   nowMs: () => performance.now(),
   wallMs: () => Date.now(),
   setTimer(delayMs, callback) {
-    // Node cuts fractions off, and counts from a moment of its own that may be a millisecond behind: never too early.
+    // Round up and add 1 ms so that the timer never fires early. Node truncates fractions, and its loop time may lag by a millisecond.
     const timer = setTimeout(callback, Math.ceil(delayMs) + 1);
     timer.unref();
     return { cancel: () => clearTimeout(timer) };
@@ -30,19 +30,19 @@ export const systemClock: Clock = {
   },
 };
 
-/** Between two house-keeping ticks. */
+/** The interval between housekeeping ticks. */
 const TICK_MS = 1_000;
 
 /**
- * A timer for all that polls. It calls `callback` once, at the house-keeping tick that is nearest to `delayMs` (at least `TICK_MS`) from
- * now. Ticks are the whole seconds of the monotonic clock, so an idle process wakes up once for all such timers.
+ * A timer for polling. It calls `callback` once, at the housekeeping tick nearest to `delayMs` from now. `delayMs` must be at
+ * least `TICK_MS`. Ticks fall on whole seconds of the monotonic clock, so an idle process wakes up once for all such timers.
  */
 export function atTick(clock: Clock, delayMs: number, callback: () => void): Timer {
   const nowMs = clock.nowMs();
   return clock.setTimer(Math.round((nowMs + delayMs) / TICK_MS) * TICK_MS - nowMs, callback);
 }
 
-/** Resolves after `ms`; rejects with the reason of `signal` once that is aborted. */
+/** Resolves after `ms`. Rejects with the signal's reason if `signal` is aborted first. */
 export function pause(clock: Clock, ms: number, signal: AbortSignal): Promise<void> {
   return new Promise((resolve, reject) => {
     if (signal.aborted) return reject(signal.reason);
@@ -60,7 +60,7 @@ export function pause(clock: Clock, ms: number, signal: AbortSignal): Promise<vo
 
 /** Resolves after `ms`, or as soon as `signal` is aborted. */
 export function pauseAtMost(clock: Clock, ms: number, signal: AbortSignal): Promise<void> {
-  // It rejects for no other reason.
+  // `pause` rejects only on abort.
   return pause(clock, ms, signal).catch(() => undefined);
 }
 
@@ -69,12 +69,12 @@ export function nextTurn(clock: Clock): Promise<void> {
   return new Promise((resolve) => clock.defer(resolve));
 }
 
-/** `20261219T180501Z`: the wall clock in UTC as a file name has it, so that names sort by time. */
+/** Formats a UTC time for file names, such as `20261219T180501Z`. Such names sort chronologically. */
 export function timeStampOf(wallMs: number): string {
   return `${new Date(wallMs).toISOString().slice(0, 19).replaceAll(/[-:]/g, "")}Z`;
 }
 
-/** In milliseconds since 1970; NaN for what is no time stamp. */
+/** Parses the output of `timeStampOf` into Unix milliseconds. Returns NaN for invalid input. */
 export function parseTimeStamp(stamp: string): number {
   return Date.parse(stamp.replace(/^(\d{4})(\d\d)(\d\dT\d\d)(\d\d)(\d\dZ)$/, "$1-$2-$3:$4:$5"));
 }

@@ -1,8 +1,8 @@
 import { createHash, createPublicKey, hkdfSync, type KeyObject, sign, verify } from "node:crypto";
 
 /**
- * Who a node is: an Ed25519 key (RFC 8032). Its id is a part of the hash of the public key, so that whoever shows that key and signs with
- * it has proved the id. Public keys are passed around as their 32 bytes.
+ * A node's identity is an Ed25519 key (RFC 8032). The node id is a truncated hash of the public key, so a signature together with
+ * the public key proves the id. Public keys are passed as their 32 raw bytes.
  */
 const SPKI_HEAD = Buffer.from("302a300506032b6570032100", "hex");
 const NODE_ID_BYTES = 16;
@@ -10,7 +10,7 @@ const NODE_ID_BYTES = 16;
 export const PUBLIC_KEY_BYTES = 32;
 export const SIGNATURE_BYTES = 64;
 
-/** Of an Ed25519 key, private or public. */
+/** Returns the raw public key of an Ed25519 private or public key. */
 export function publicKeyOf(key: KeyObject): Buffer {
   const publicKey = key.type === "private" ? createPublicKey(key) : key;
   return publicKey.export({ type: "spki", format: "der" }).subarray(SPKI_HEAD.length);
@@ -22,12 +22,12 @@ export function nodeIdOfKey(publicKey: Uint8Array): string {
   return digest.toString("hex", 0, NODE_ID_BYTES);
 }
 
-/** `purpose`: a signature for one holds for no other. It has no NUL. */
+/** `purpose` provides domain separation: a signature is valid only for the same purpose. It must not contain NUL. */
 export function signAs(identity: KeyObject, purpose: string, parts: readonly Uint8Array[]): Buffer {
   return sign(null, signedBytes(purpose, parts), identity);
 }
 
-/** False also for bytes that are no key. */
+/** Also returns false for a malformed key or signature. */
 export function isSignedBy(
   publicKey: Uint8Array,
   signature: Uint8Array,
@@ -43,10 +43,7 @@ function signedBytes(purpose: string, parts: readonly Uint8Array[]): Buffer {
   return Buffer.concat([Buffer.from(`trivet/1 ${purpose}\0`), ...parts]);
 }
 
-/**
- * HKDF-SHA-256 (RFC 5869). What the result is bound to needs no associated data: with another salt or another word in `purpose` it is
- * another one.
- */
+/** HKDF-SHA-256 (RFC 5869). The result depends on `salts` and `purpose`, so these need not be repeated as associated data. */
 export function derive(
   secret: Uint8Array,
   salts: readonly Uint8Array[],

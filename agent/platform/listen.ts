@@ -5,7 +5,7 @@ import { messageOf, TrivetError } from "./trivet-error.ts";
 
 export interface ListenAddress {
   readonly host: string;
-  /** 0 takes any free one. */
+  /** 0 picks a free port. */
   readonly port: number;
 }
 
@@ -18,8 +18,8 @@ const REASONS: Readonly<Record<string, readonly [ErrorCode, string]>> = {
 };
 
 /**
- * Resolves with the port that was taken. Rejects with `port-in-use`, `address-unavailable`, `port-not-permitted` or `listen-failed`. `flag`
- * is where the address comes from.
+ * Resolves with the bound port. Rejects with `port-in-use`, `address-unavailable`, `port-not-permitted` or `listen-failed`. The
+ * error message suggests changing `flag`.
  */
 export function listenOn(
   server: Server,
@@ -42,14 +42,15 @@ export function listenOn(
   });
 }
 
-/** Where the kernel cuts the path of a socket (unix(7)), with the NUL behind it. */
+/** The longest socket path that the kernel accepts, not counting the final NUL (unix(7)). */
 const PATH_BYTES_MAX = 107;
-/** Leaves 0600: to connect takes the right to write. */
+/** A umask that yields mode 0600. Connecting requires write permission. */
 const OWNER_ONLY = 0o177;
 
 /**
- * Serves on a unix socket, for the user of this process and root only. Resolves when it listens. One that was left behind, as by kill -9, is
- * replaced. Rejects with `socket-unavailable` if somebody answers there, or there can be none. `flag` is where the path comes from.
+ * Listens on a Unix socket that only root and this process's user can access. A stale socket, such as one left by kill -9, is
+ * replaced. Rejects with `socket-unavailable` if the socket is in use or cannot be created. The error message suggests changing
+ * `flag`.
  */
 export async function listenOnPath(server: Server, path: string, flag = "--socket"): Promise<void> {
   try {
@@ -69,7 +70,7 @@ export async function listenOnPath(server: Server, path: string, flag = "--socke
 function listen(server: Server, path: string): Promise<void> {
   return new Promise((resolve, reject) => {
     server.once("error", reject);
-    // The file is made before this returns; for a moment later everybody could connect.
+    // `listen` creates the file synchronously, so a umask works. A later chmod would briefly let any user connect.
     const umask = process.umask(OWNER_ONLY);
     try {
       server.listen(path, () => {
@@ -88,7 +89,7 @@ async function removeIfLeft(path: string): Promise<void> {
   await rm(path, { force: true });
 }
 
-/** Only a refusal proves that nobody is there: one that is too busy may answer later. */
+/** Only ECONNREFUSED proves that the socket is stale. Any other error may come from a busy server. */
 function isAnswered(path: string): Promise<boolean> {
   return new Promise((resolve) => {
     const socket = connect(path);

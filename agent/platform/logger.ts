@@ -1,26 +1,26 @@
-/** From journald's priorities, most urgent first. `audit` comes before them, so that no `log-level` hides it. */
+/** A subset of journald's priorities, most urgent first. `audit` is first, so that no `log-level` hides it. */
 const LOG_LEVELS = ["audit", "error", "warn", "info", "debug"] as const;
 export type LogLevel = (typeof LOG_LEVELS)[number];
 
-/** Named values that go with a message; no secret may be among them. */
+/** Structured fields of a log message. They must never contain secrets. */
 export type LogFields = Readonly<Record<string, unknown>>;
 
-/** Where messages for the operator go. Passed in, never a global. */
+/** Receives messages for the operator. A logger is always passed in and is never global. */
 export interface Logger {
   log(level: LogLevel, message: string, fields?: LogFields): void;
 }
 
 /**
- * One line per message on `write`: journald's priority prefix if `journal` is set (sd-daemon(3)), else the
- * level as a word, after the time if `wallMs` tells it; then the message and `key=value` fields.
+ * Writes one line per message. A line has the time (if `wallMs` is given), the level, the message and `key=value` fields. With
+ * `journal`, the level is written as a journald priority prefix (sd-daemon(3)).
  */
 export function createLineLogger(options: {
-  /** The least urgent that is written; it may change. */
+  /** Returns the least urgent level to write. It is called for each message, so the level can change at runtime. */
   readonly level: () => LogLevel;
   readonly journal: boolean;
-  /** Wall clock, for lines that nobody else notes the time of. */
+  /** Adds timestamps, for output that nothing else timestamps. */
   readonly wallMs?: () => number;
-  /** Of nodes, by id: a line has the name in place of the id, unless two nodes share it. */
+  /** Node names by id. Ids in a line are replaced by names, unless two nodes share the name. */
   readonly nodeNames?: ReadonlyMap<string, string>;
   readonly write: (line: string) => void;
 }): Logger {
@@ -52,10 +52,10 @@ export function claimedUser(headers: Readonly<Record<string, unknown>>): LogFiel
   return typeof user === "string" ? { user: user.slice(0, 64) } : {};
 }
 
-/** What would begin another line, or tell a terminal what to do: a message may quote what came from outside. */
+/** A message may quote untrusted input, so control characters are replaced. They could forge a line or control a terminal. */
 const CONTROLS = /\p{Cc}+/gu;
 
-/** The id of a member is that of its node, and a part that is new when the node joins anew. */
+/** A member id is the node id plus a suffix that changes each time the node rejoins. */
 const NODE_OR_MEMBER = /\b([0-9a-f]{32})(?:\.[0-9a-f]{8})?\b/g;
 
 const JOURNAL_PRIORITY: Readonly<Record<LogLevel, string>> = {

@@ -1,4 +1,4 @@
-/** What is used least recently goes first. Bounded in entries and in their sizes together. */
+/** A cache that is bounded by entry count and total size, and evicts the least recently used entries. */
 export class LruCache<Value> {
   readonly #countMax: number;
   readonly #sizeMax: number;
@@ -26,7 +26,7 @@ export class LruCache<Value> {
     return entry.value;
   }
 
-  /** A value larger than the whole cache is let go at once. */
+  /** A value larger than the whole cache is evicted immediately. */
   set(key: string, value: Value, size: number): void {
     this.delete(key);
     this.#entries.set(key, { value, size });

@@ -1,7 +1,7 @@
 import { totalmem } from "node:os";
 
 const MIB = 1024 * 1024;
-/** What a busy agent takes before any request holds much. */
+/** The memory that a busy agent uses without any large requests. */
 const BASE_BYTES = 160 * MIB;
 /** From this much memory on, all bounds have their full size. */
 const AMPLE_BYTES = 512 * MIB;
@@ -11,8 +11,8 @@ const SHARE_MIN = 1 / 5;
 const LIMIT_BYTES = Math.min(totalmem(), process.constrainedMemory() || Number.POSITIVE_INFINITY);
 
 /**
- * Scales a bound on memory down for a small box, so that a request is refused before the kernel kills the agent. Not for bounds that
- * decide the result of an entry: those must be the same on all nodes.
+ * Scales a memory limit down on a small box, so that a request is refused before the kernel kills the agent. Do not use this for
+ * limits that affect the result of a log entry, because those must be equal on all nodes.
  */
 export function fitToMemory(bytesMax: number): number {
   const share = (LIMIT_BYTES - BASE_BYTES) / (AMPLE_BYTES - BASE_BYTES);

@@ -1,20 +1,19 @@
 type Labels = Readonly<Record<string, string>>;
-/** A value that is not known is left out. */
+/** A sample with a null value is omitted. */
 export type Sample = readonly [labels: Labels, value: number | null];
 
 /**
- * The text that Prometheus reads (exposition format 0.0.4). Names carry their unit last, those of counters end in `_total`
+ * Builds the Prometheus text format (0.0.4). Metric names end in their unit, and counter names end in `_total`
  * (prometheus.io/docs/practices/naming).
  */
 export class MetricsText {
   #text = "";
 
-  /** What may go up and down. */
   gauge(name: string, help: string, samples: readonly Sample[] | number | null): void {
     this.#family(name, "gauge", help, samples);
   }
 
-  /** What only grows as long as the agent runs. */
+  /** A counter only increases while the agent runs. */
   counter(name: string, help: string, samples: readonly Sample[] | number | null): void {
     this.#family(name, "counter", help, samples);
   }
@@ -57,14 +56,14 @@ function numberOf(value: number): string {
   return Number.isNaN(value) ? "NaN" : value > 0 ? "+Inf" : "-Inf";
 }
 
-/** Upper bounds, seconds: from a write on a fast disk to the longest timeout. */
+/** The upper bounds of the buckets in seconds, from a write on a fast disk to the longest timeout. */
 const DURATION_BOUNDS = [
   0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10,
 ] as const;
 
-/** How long things took, in the shape that Prometheus takes. */
+/** A Prometheus histogram of durations. */
 export class DurationHistogram {
-  /** How many took at most `DURATION_BOUNDS[n]`, and longer than the bound before; the last: longer than all. */
+  /** The count per bucket, not cumulative. The extra last bucket counts durations above all bounds. */
   readonly #buckets = new Array<number>(DURATION_BOUNDS.length + 1).fill(0);
   #sumMs = 0;
   #count = 0;
@@ -85,7 +84,7 @@ export class DurationHistogram {
     return this.#sumMs;
   }
 
-  /** How many took at most so many seconds; the last bound is infinite. */
+  /** The number of durations at or below each bound. The last bound is infinity. */
   get cumulative(): readonly (readonly [seconds: number, count: number])[] {
     let count = 0;
     return this.#buckets.map((bucket, nth) => {

@@ -1,11 +1,11 @@
 import { TrivetError } from "./trivet-error.ts";
 
 /**
- * Protocol Buffers (proto3) by tables of fields. What a table does not name is passed over, and what a message does not have is its type's
- * empty value, as the specification wants it (protobuf.dev/programming-guides/encoding).
+ * A table-driven Protocol Buffers (proto3) codec. Unknown fields are skipped, and missing fields get their type's default value
+ * (protobuf.dev/programming-guides/encoding).
  */
 
-/** A 64-bit integer: a BigInt where a number would lose digits. */
+/** A 64-bit integer. It is a BigInt if a number would lose precision. */
 export type Integer = number | bigint;
 
 type WireType = 0 | 1 | 2 | 5;
@@ -22,18 +22,18 @@ interface Field<T> {
   readonly number: number;
   readonly kind: Kind<unknown>;
   readonly isRepeated: boolean;
-  /** Only for the type: nobody reads it. */
+  /** A phantom field that only carries the type. */
   readonly as?: T;
 }
 
-/** How a message of type `T` is written. */
+/** The codec for messages of type `T`. */
 export interface Message<T> {
   encode(value: Partial<T>): Uint8Array<ArrayBuffer>;
-  /** Throws `malformed-protobuf`, also for more than `fieldsMax` fields at all depths together. */
+  /** Throws `malformed-protobuf` for invalid input, or for more than `fieldsMax` fields including nested ones. */
   decode(bytes: Uint8Array, fieldsMax?: number): T;
 }
 
-/** More than any message has that a person would write, and less than the stack takes. */
+/** Deeper than any legitimate message, but shallow enough not to overflow the stack. */
 const DEPTH_MAX = 64;
 
 const INTEGER: Kind<Integer> = {
@@ -70,7 +70,7 @@ export const bool = one(BOOLEAN);
 export const bytes = one(BLOB);
 export const text = one(TEXT);
 
-/** Null where there is none. `message` is asked for when it is needed, since messages may contain themselves. */
+/** The field is null if absent. `message` is a function so that messages can be recursive. */
 export function nested<T>(number: number, message: () => Message<T>): Field<T | null> {
   return { number, kind: kindOf(message) as Kind<unknown>, isRepeated: false };
 }
@@ -140,7 +140,7 @@ class TableMessage<T> implements Message<T> {
     return value as T;
   }
 
-  /** Numbers may come one by one, or packed. */
+  /** Repeated numbers may be packed or unpacked. */
   #readRepeated(reader: Reader, wire: number, kind: Kind<unknown>, values: unknown[]): void {
     if (wire === kind.wire) values.push(kind.read(reader));
     else if (wire === BYTES)
@@ -163,7 +163,7 @@ class Reader {
     this.#left = left;
   }
 
-  /** False at the end. */
+  /** Returns false at the end of the message. */
   nextField(): boolean {
     if (this.#at >= this.#bytes.byteLength) return false;
     this.#left.fields -= 1;
@@ -171,7 +171,7 @@ class Reader {
     return true;
   }
 
-  /** Negative ones take ten bytes. */
+  /** A negative value takes ten bytes. */
   varint(): Integer {
     let low = 0;
     for (let shift = 0; shift < 28; shift += 7) {
@@ -221,9 +221,9 @@ class Reader {
   }
 }
 
-/** Gathers the parts of a message, so that each is copied once, however deep it is nested. */
+/** Collects the parts of a message, so that each is copied only once, however deeply it is nested. */
 class Writer {
-  /** Single bytes, and runs of them. */
+  /** Each part is a single byte or an array of bytes. */
   readonly #parts: (number | ArrayLike<number>)[] = [];
   #length = 0;
 
@@ -236,7 +236,7 @@ class Writer {
     this.#put(this.#parts.length, value);
   }
 
-  /** What `write` writes, behind its length. */
+  /** Writes the output of `write` with a length prefix. */
   inner(write: () => void): void {
     const place = this.#parts.push(NO_BYTES) - 1;
     const start = this.#length;
@@ -244,7 +244,7 @@ class Writer {
     this.#put(place, encodeVarint(this.#length - start));
   }
 
-  /** In memory of its own, so that it moves to another thread without what stands beside it. */
+  /** Returns the message in its own ArrayBuffer, so that it can be transferred to another thread without unrelated data. */
   finish(): Uint8Array<ArrayBuffer> {
     const joined = new Uint8Array(this.#length);
     let end = 0;
@@ -262,7 +262,7 @@ class Writer {
   }
 }
 
-/** One byte, or several. */
+/** Returns a plain number for a one-byte encoding. */
 function encodeVarint(value: Integer): number | readonly number[] {
   if (value >= 0 && value < 0x80) return Number(value);
   const encoded: number[] = [];
@@ -277,7 +277,7 @@ function fromBigInt(value: bigint): Integer {
   return Number.isSafeInteger(number) ? number : value;
 }
 
-/** What a message need not say. */
+/** Whether `value` is a default value, which is not encoded. */
 function isEmpty(value: unknown): boolean {
   if (value instanceof Uint8Array) return value.byteLength === 0;
   return value === null || value === "" || value === false || value === 0 || value === 0n;

@@ -1,16 +1,15 @@
 import { randomBytes, randomInt } from "node:crypto";
 
-/** Chance as an input, so that one seed can replay a run. */
+/** An injectable source of randomness, so that a seed can replay a simulation. */
 export interface Random {
   /** A float in [0, 1). */
   float(): number;
-  /** `length` random bytes. */
   bytes(length: number): Uint8Array;
 }
 
-/** So much is asked for at once, since asking costs more than what comes: a write takes a few bytes each. */
+/** Random bytes are fetched in blocks, because each call has a high fixed cost and every write needs a few bytes. */
 const STOCK_BYTES = 4096;
-/** Longer ones may be keys: none of them lies about in a stock. */
+/** Longer values may be keys, so they bypass the shared buffer. */
 const SHORT_BYTES_MAX = 16;
 
 let stock = Buffer.alloc(0);

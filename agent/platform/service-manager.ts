@@ -3,26 +3,26 @@ import { write } from "node:fs";
 import type { Logger } from "./logger.ts";
 import { messageOf } from "./trivet-error.ts";
 
-/** As `OpenFile=` names it in `systemd/trivet.service`. */
+/** Must match the name in `OpenFile=` in `systemd/trivet.service`. */
 const FD_NAME = "notify";
 const PROGRAM_MS = 10_000;
 
-/** What a service tells systemd of itself, such as `READY=1` (sd_notify(3)). */
+/** The variables that a service reports to systemd, such as `READY=1` (sd_notify(3)). */
 export type ServiceState = Readonly<Record<string, string | number>>;
 
 export interface ServiceManager {
-  /** After how long without `WATCHDOG=1` the service is killed, milliseconds; null: never. */
+  /** systemd kills the service after this long without `WATCHDOG=1`. Null if the watchdog is disabled. */
   readonly watchdogMs: number | null;
-  /** Never waits. Of what is told while something else is on its way, only the newest of each name goes out. */
+  /** Never blocks. Updates made during a send are merged, and only the newest value of each variable is sent. */
   tell(state: ServiceState): void;
 }
 
-/** Takes one datagram. */
+/** Sends one datagram. */
 type Send = (text: string, done: (error: Error | null) => void) => void;
 
 /**
- * Null if nobody wants to know: this process is not of a unit with `Type=notify`. Node cannot write to systemd's socket; 253 and later opens it
- * for the service, before that a program has to do it.
+ * Returns null unless this process runs in a `Type=notify` unit. Node cannot open systemd's datagram socket. systemd 253 and
+ * later passes an open descriptor, and older versions need the `systemd-notify` program.
  */
 export function findServiceManager(
   env: Readonly<Record<string, string | undefined>>,
@@ -60,7 +60,7 @@ class Systemd implements ServiceManager {
     if (this.#isSending || entries.length === 0) return;
     this.#isSending = true;
     this.#waiting = {};
-    // A line break would begin another variable.
+    // A line break would start another variable.
     const lines = entries.map(([name, value]) => `${name}=${String(value).replaceAll("\n", " ")}`);
     this.#send(lines.join("\n"), (error) => {
       this.#isSending = false;
@@ -69,7 +69,7 @@ class Systemd implements ServiceManager {
     });
   }
 
-  /** Once for each reason: the service runs on, and systemd decides what it makes of the silence. */
+  /** Logs a failure unless it repeats the previous one. The service keeps running, and systemd decides how to react. */
   #note(error: Error | null): void {
     const failure = error === null ? "" : messageOf(error);
     if (failure !== "" && failure !== this.#failure)
@@ -78,15 +78,15 @@ class Systemd implements ServiceManager {
   }
 }
 
-/** Costs a process each time, and needs `NotifyAccess=all`. */
+/** Spawns a process for each message, and requires `NotifyAccess=all`. */
 function sendByProgram(text: string, done: (error: Error | null) => void): void {
   execFile("systemd-notify", text.split("\n"), { timeout: PROGRAM_MS }, done);
 }
 
-/** File descriptors that systemd passes begin here (sd_listen_fds(3)). */
+/** The first file descriptor that systemd passes (sd_listen_fds(3)). */
 const FIRST_FD = 3;
 
-/** The one that the unit calls `name` (`OpenFile=`, `FileDescriptorName=`); null if this process was given none. */
+/** Returns the descriptor that systemd passed as `name` (`OpenFile=`, `FileDescriptorName=`), or null if there is none. */
 export function passedFd(
   env: Readonly<Record<string, string | undefined>>,
   pid: number,

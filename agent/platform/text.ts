@@ -1,12 +1,12 @@
 import { isUtf8 } from "node:buffer";
 
-/** The text in these bytes. Throws if they are not UTF-8, where `toString` would put U+FFFD in the place of what it cannot decode. */
+/** Decodes UTF-8 strictly. Throws on invalid bytes, which `toString` would replace with U+FFFD. */
 export function decodeUtf8(bytes: Buffer): string {
   if (isUtf8(bytes)) return bytes.toString();
   throw new Error("invalid UTF-8 (convert the file, for example with iconv -f latin1 -t utf8)");
 }
 
-/** The JSON object in this text, or in these UTF-8 bytes. Null for anything else, whatever the input is. */
+/** Parses a JSON object from text or UTF-8 bytes. Returns null for any other input, and never throws. */
 export function parseJsonObject(input: string | Uint8Array): Readonly<Record<string, unknown>> | null {
   try {
     const value = JSON.parse(typeof input === "string" ? input : Buffer.from(input).toString());

@@ -5,12 +5,12 @@ import { type Directory, isMediumError } from "./directory.ts";
 
 const TEMPORARY = ".new";
 
-/** Small files that an agent cannot live without are there twice, since media lose single blocks: their names, the one that counts first. */
+/** Returns the names of a critical file and its backup copy, in that order. The copy exists because disks can lose single blocks. */
 export function namesOfKept(name: string): readonly string[] {
   return [name, `${name}.copy`];
 }
 
-/** What `parse` makes of a file that `keepTwice` wrote; null if there is none. Rejects as `firstSound` does. */
+/** Reads and parses a file written by `keepTwice`, or resolves with null if it does not exist. Rejects like `firstSound`. */
 export async function readKept<T>(
   directory: Directory,
   name: string,
@@ -24,7 +24,7 @@ export async function readKept<T>(
   return found.length === 0 ? null : firstSound(found, parse);
 }
 
-/** What `parse` makes of the first of these that it takes. It throws a `TrivetError` at a damaged one: if it takes none, the first of these. */
+/** Returns the first candidate that parses. `parse` must throw a `TrivetError` for corrupt data. If all fail, throws the first error. */
 export function firstSound<T>(found: readonly Buffer[], parse: (bytes: Buffer) => T): T {
   let first: unknown = null;
   for (const bytes of found) {
@@ -38,7 +38,7 @@ export function firstSound<T>(found: readonly Buffer[], parse: (bytes: Buffer) =
   throw first;
 }
 
-/** Both are durable when it resolves. What is there already is not written again. The copy comes first: it is never older than the file that it stands in for. */
+/** Durably writes a file and its backup copy, skipping any that is unchanged. The copy is written first, so it is never the older. */
 export async function keepTwice(directory: Directory, name: string, bytes: Uint8Array): Promise<void> {
   for (const each of namesOfKept(name).toReversed()) {
     const present = await readWholeFile(directory, each);
@@ -46,7 +46,10 @@ export async function keepTwice(directory: Directory, name: string, bytes: Uint8
   }
 }
 
-/** All of a small file; null if there is none. What the medium has lost is empty: damaged, not a reason to end. */
+/**
+ * Reads a small file, or resolves with null if it does not exist. A medium error yields an empty buffer, which callers treat as
+ * corrupt.
+ */
 export async function readWholeFile(directory: Directory, name: string): Promise<Buffer | null> {
   if (!(await directory.list()).includes(name)) return null;
   try {
@@ -61,10 +64,10 @@ export async function readWholeFile(directory: Directory, name: string): Promise
   }
 }
 
-/** Puts `bytes` in the place of a file, durably: after a power cut it is the old one or the new one, whole. */
+/** Replaces a file atomically and durably. After a power cut, the file has either the old or the new contents. */
 export async function replaceWholeFile(directory: Directory, name: string, bytes: Uint8Array): Promise<void> {
   const temporary = `${name}${TEMPORARY}`;
-  // What a crash left of an earlier try may be longer.
+  // Remove the temporary file that a crash may have left, since it may be longer than the new contents.
   if ((await directory.list()).includes(temporary)) await directory.remove(temporary);
   const file = await directory.open(temporary);
   try {
@@ -77,11 +80,11 @@ export async function replaceWholeFile(directory: Directory, name: string, bytes
   await directory.sync();
 }
 
-/** The same for a file that others read, at any path; by default with the mode that it has. Who waits for it never sees half of it. */
+/** Atomically replaces a file at any path, so that readers never see partial contents. `mode` defaults to the existing file's mode. */
 export async function replaceFileAt(path: string, text: string, mode?: number): Promise<void> {
   const present = await stat(path).catch(() => null);
   const unfinished = join(dirname(path), `.${basename(path)}${TEMPORARY}`);
-  // The text may be secret: no other user may open the file before it has its mode.
+  // The text may be secret, so create a new, private file and set its final mode afterwards.
   await rm(unfinished, { force: true });
   try {
     await writeFile(unfinished, text, { flush: true, flag: "wx", mode: 0o600 });

@@ -2,11 +2,11 @@ import fs from "node:fs";
 import { constants, open } from "node:fs/promises";
 
 /**
- * The disk as the durable parts of the agent see it: one flat directory of files. Nothing else may touch the files in
- * it while it is in use.
+ * The disk interface for the agent's durable state: one flat directory of files. Nothing else may touch these files while the
+ * directory is in use.
  *
- * Two things become durable separately (fsync(2)): what is in a file, by `DiskFile.sync()`, and which names there
- * are, by `Directory.sync()`. Until then a power cut may take or keep any part of it, in any order.
+ * File contents become durable with `DiskFile.sync()`, and file names separately with `Directory.sync()` (fsync(2)). Before that,
+ * a power cut may keep or lose any of the changes, in any order.
  *
  * Calls reject with the system's error (`code` is EIO, ENOSPC, EACCES, ...).
  */
@@ -15,54 +15,54 @@ export interface Directory {
   readonly path: string;
   /** The names of the files, sorted by code unit. */
   list(): Promise<readonly string[]>;
-  /** Opens for reading and writing; makes an empty file if there is none (its name is not durable yet). */
+  /** Opens a file for reading and writing, and creates it if needed. A new file's name is not durable until `sync`. */
   open(name: string): Promise<DiskFile>;
-  /** Atomic, replaces `to` if there is one: after a power cut either both effects are seen or none. */
+  /** Renames a file and replaces any existing `to`. The rename is atomic, even across a power cut. */
   rename(from: string, to: string): Promise<void>;
   /** Rejects with ENOENT if there is no such file. */
   remove(name: string): Promise<void>;
-  /** Names made, changed and removed by calls that have resolved are durable. */
+  /** Makes all completed creations, renames and removals durable. */
   sync(): Promise<void>;
 }
 
-/** An open file. Belongs to one user, who closes it. */
+/** An open file. It has a single owner, which must close it. */
 export interface DiskFile {
-  /** In bytes, as the calls that have resolved left it. */
+  /** The size in bytes, including all completed writes. */
   size(): Promise<number>;
-  /** A buffer of its own with `length` bytes from `offset`; fewer only where the file ends. */
+  /** Reads `length` bytes at `offset` into a new buffer. The result is shorter only at the end of the file. */
   read(offset: number, length: number): Promise<Buffer>;
   /**
-   * Writes all of `bytes`, which must not change until it resolves; grows the file (with zeros up to `offset`)
-   * where needed. Rejected: any part may have been written.
+   * Writes all of `bytes`, which must not be modified until the call resolves. Extends the file if needed, filling any gap with
+   * zeros. If the call rejects, any part may have been written.
    */
   write(offset: number, bytes: Uint8Array): Promise<void>;
   /**
-   * fdatasync(2): the writes that have resolved, and the size, are durable. After a rejection it is unknown what
-   * is, and trying again proves nothing: the kernel may have dropped the dirty pages.
+   * Makes all completed writes and the size durable (fdatasync(2)). After a failure it is unknown what is durable, and a
+   * successful retry proves nothing, because the kernel may have dropped the dirty pages.
    */
   sync(): Promise<void>;
-  /** See the function of this name. Left out where it would be no faster than the two calls. */
+  /** See the function `writeDurably`. Implement this only if it is faster than `write` followed by `sync`. */
   writeDurably?(offset: number, bytes: Uint8Array): Promise<void>;
-  /** Makes nothing durable. */
+  /** Closing does not make anything durable. */
   close(): Promise<void>;
 }
 
-/** `write`, then `sync`, but it vouches for no earlier write. The file must have the name that it was opened by. */
+/** Like `write` followed by `sync`, but earlier writes need not become durable. The file must not have been renamed since it was opened. */
 export async function writeDurably(file: DiskFile, offset: number, bytes: Uint8Array): Promise<void> {
   if (file.writeDurably !== undefined) return file.writeDurably(offset, bytes);
   await file.write(offset, bytes);
   await file.sync();
 }
 
-/** Errors of a read that say that what was written is gone: of the medium, or of the file system's own checksums. */
+/** The read errors that indicate lost data, reported by the medium or by the file system's checksums. */
 const MEDIUM_ERRORS: readonly string[] = ["EIO", "EBADMSG", "EUCLEAN"];
 
-/** What was to be read is damaged, as if it had been read and did not check out. */
+/** Whether a read failed because the data is damaged. Treat this like a checksum mismatch. */
 export function isMediumError(error: unknown): boolean {
   return MEDIUM_ERRORS.includes(systemErrorCode(error) ?? "");
 }
 
-/** There is no room, be it on the disk or for this user. */
+/** Whether the disk is full or the user's quota is exhausted. */
 export function isDiskFullError(error: unknown): boolean {
   return ["ENOSPC", "EDQUOT"].includes(systemErrorCode(error) ?? "");
 }
@@ -73,7 +73,7 @@ export function systemErrorCode(error: unknown): string | undefined {
   return typeof error.code === "string" ? error.code : undefined;
 }
 
-/** Null if what `reading` wants is not there. */
+/** Resolves with null if `reading` fails with ENOENT. */
 export function unlessMissing<T>(reading: Promise<T>): Promise<T | null> {
   return reading.catch((error: unknown) => {
     if (systemErrorCode(error) !== "ENOENT") throw error;
@@ -100,7 +100,7 @@ export async function syncDirectory(path: string): Promise<void> {
   }
 }
 
-/** Likewise, for the thread of SQLite, which waits for its disk. */
+/** A synchronous `syncDirectory`, for the SQLite thread. */
 export function syncDirectoryNow(path: string): void {
   if (!isPosix) return;
   const directory = fs.openSync(path, constants.O_RDONLY | constants.O_DIRECTORY);

@@ -5,17 +5,17 @@ import { type Clock, pause } from "../clock.ts";
 import type { Logger } from "../logger.ts";
 import { isDiskFullError } from "./directory.ts";
 
-/** How much room a file system has. */
+/** Reports the free space of a file system. */
 export interface DiskSpace {
   /** Bytes that this process could still write. Rejects with the system's error. */
   freeBytes(): Promise<number>;
 }
 
-/** Of the file system that holds `path`. */
+/** Measures the file system that contains `path`. */
 export function diskSpaceAt(path: string): DiskSpace {
   return {
     async freeBytes() {
-      // Not `bfree`: that counts what the file system keeps for itself, too.
+      // `bfree` would also count the reserved blocks.
       const { bavail, bsize } = await statfs(path);
       return bavail * bsize;
     },
@@ -23,12 +23,12 @@ export function diskSpaceAt(path: string): DiskSpace {
 }
 
 const PROBE_FILE = "room-probe";
-/** What a commit may need at once: a little more than the pages of a large row. */
+/** The space that one commit may need, which is slightly more than the pages of a large row. */
 const PROBE_BYTES = 256 * 1024;
 
 /**
- * True if the file system of `directory` has no room. SQLite says only "disk I/O error" of it, as of a disk that is broken; so
- * this tries.
+ * Tests whether the file system of `directory` is full by writing a probe file. SQLite reports the same "disk I/O error" for a
+ * full disk and a broken disk.
  */
 export function isDiskFull(directory: string): boolean {
   const path = join(directory, PROBE_FILE);
@@ -48,8 +48,8 @@ export function isDiskFull(directory: string): boolean {
 const RETRY_MS = 1_000;
 
 /**
- * Resolves when the file system of `path` has room for what every start writes (its session, its logs); rejects with the reason of
- * `signal` if that is aborted before. A power cut on a site whose disks are full must not leave agents that have given up.
+ * Waits until the file system of `path` has space for the files that every start writes (the session and the logs). Rejects with
+ * the signal's reason on abort. Waiting ensures that agents with full disks do not give up for good after a power cut.
  */
 export async function waitForRoom(
   path: string,

@@ -4,7 +4,7 @@ import { basename, dirname, join, resolve } from "node:path";
 import { invariant } from "../invariant.ts";
 import { type Directory, type DiskFile, syncDirectory, systemErrorCode } from "./directory.ts";
 
-/** Files that only the agent's user may read. */
+/** Only the agent's user may access the files. */
 const FILE_MODE = 0o600;
 const DIRECTORY_MODE = 0o700;
 
@@ -16,7 +16,7 @@ export class NodeDirectory implements Directory {
     this.path = path;
   }
 
-  /** Makes the directory, and the ones above it, durably if it is not there. */
+  /** Durably creates the directory and its parents if they do not exist. */
   static async open(path: string): Promise<NodeDirectory> {
     const absolute = resolve(path);
     await makeDurably(absolute);
@@ -33,7 +33,7 @@ export class NodeDirectory implements Directory {
 
   async open(name: string): Promise<DiskFile> {
     const path = this.#pathOf(name);
-    // Commands that root runs look into the agent's directory, too.
+    // Do not follow symlinks, because commands that run as root also open files in this directory.
     const flags = constants.O_RDWR | constants.O_CREAT | constants.O_NOFOLLOW;
     return new NodeFile(path, await open(path, flags, FILE_MODE));
   }
@@ -57,8 +57,8 @@ export class NodeDirectory implements Directory {
 }
 
 /**
- * Level by level: Node's recursive mkdir never ends where the kernel says ENOENT below a directory that is there (/proc). Several agents may
- * do this at once: what another one has made meanwhile is as good.
+ * Creates one level at a time, because Node's recursive mkdir loops forever if the kernel returns ENOENT inside an existing
+ * directory, as in /proc. Several agents may create the same directory concurrently.
  */
 async function makeDurably(path: string): Promise<void> {
   if (await isDirectory(path)) return;
@@ -81,11 +81,11 @@ async function isDirectory(path: string): Promise<boolean> {
   }
 }
 
-/** The calls of the hot path go past the handle, whose promises cost a tenth of the time of an append. */
+/** The hot path uses the raw descriptor, because `FileHandle`'s promises cost a tenth of the time of an append. */
 class NodeFile implements DiskFile {
   readonly #path: string;
   readonly #handle: FileHandle;
-  /** Opened with O_DSYNC, when it is first needed. */
+  /** A second handle with O_DSYNC, opened on first use. */
   #syncing: Promise<FileHandle> | null = null;
 
   constructor(path: string, handle: FileHandle) {
@@ -112,7 +112,7 @@ class NodeFile implements DiskFile {
     return writeAll(this.#handle, offset, bytes);
   }
 
-  /** One trip to the thread pool instead of two. Only on Linux does O_DSYNC promise all that `sync` does (open(2)): macOS spares the disk's cache. */
+  /** Uses one thread pool call instead of two. O_DSYNC equals `sync` only on Linux (open(2)). macOS does not flush the disk's cache. */
   async writeDurably(offset: number, bytes: Uint8Array): Promise<void> {
     this.#syncing ??= open(this.#path, constants.O_WRONLY | constants.O_DSYNC);
     await writeAll(await this.#syncing, offset, bytes);
@@ -126,7 +126,7 @@ class NodeFile implements DiskFile {
   }
 
   async close(): Promise<void> {
-    // If it could not be opened, the write has said so.
+    // If opening failed, `writeDurably` has already reported the error.
     const syncing = await this.#syncing?.catch(() => null);
     await Promise.all([this.#handle.close(), syncing?.close()]);
   }

@@ -3,13 +3,13 @@ import { join } from "node:path";
 import { TrivetError } from "../trivet-error.ts";
 import { diskSpaceAt } from "./disk-space.ts";
 
-/** Written before the room that is left is looked at again. */
+/** Free space is checked again after writing this many bytes. */
 const LOOK_BYTES = 1024 * 1024;
 
-/** What is public of one. */
+/** The public members of `ScratchDirectory`. */
 export type Scratch = Pick<ScratchDirectory, keyof ScratchDirectory>;
 
-/** A directory for large files that are of no use once the process has ended. */
+/** A directory for large temporary files that need not survive the process. */
 export class ScratchDirectory {
   readonly #path: string;
   readonly #leaveBytes: number;
@@ -20,28 +20,28 @@ export class ScratchDirectory {
     this.#leaveBytes = leaveBytes;
   }
 
-  /** What an earlier process has left there goes. `leaveBytes` stay free on the disk, about. */
+  /** Deletes any files left by an earlier process. Later writes keep about `leaveBytes` free on the disk. */
   static async open(path: string, leaveBytes: number): Promise<ScratchDirectory> {
     await rm(path, { recursive: true, force: true });
     return new ScratchDirectory(path, leaveBytes);
   }
 
-  /** Of a file that is not there yet. */
+  /** Returns an unused path in the directory. */
   async nextPath(): Promise<string> {
-    // Not before it is needed: a process can start without it on a disk that is full.
+    // Create the directory lazily, so that the process can start on a full disk.
     await mkdir(this.#path, { recursive: true, mode: 0o700 });
     this.#count += 1;
     return join(this.#path, String(this.#count));
   }
 
-  /** Opens a file, which takes up room until it is closed, and no longer. */
+  /** Opens and unlinks a file, so that its space is freed when the handle is closed. */
   async take(path: string): Promise<FileHandle> {
     const file = await open(path);
     await unlink(path);
     return file;
   }
 
-  /** Writes a file, and resolves with its size. Rejects with `disk-full`, or as `pieces` does: then it is not there. */
+  /** Writes a file and resolves with its size. Rejects with `disk-full` or the error from `pieces`, and then removes the file. */
   async write(path: string, pieces: AsyncIterable<Uint8Array>): Promise<number> {
     const file = await open(path, "wx", 0o600);
     let [bytes, lookAt] = [0, 0];
@@ -63,7 +63,7 @@ export class ScratchDirectory {
     }
   }
 
-  /** The beginning of a file, at most `length` bytes. */
+  /** Reads at most `length` bytes from the start of a file. */
   async read(path: string, length: number): Promise<Buffer> {
     const file = await open(path);
     try {
@@ -74,7 +74,7 @@ export class ScratchDirectory {
     }
   }
 
-  /** A file, if it is there. */
+  /** Does nothing if the file does not exist. */
   async remove(path: string): Promise<void> {
     await rm(path, { force: true });
   }

@@ -1,24 +1,24 @@
 import { readdir, readFile } from "node:fs/promises";
 import { systemErrorCode } from "./directory.ts";
 
-/** What the kernel tells of the machine in small text files (proc(5), sysfs(5)). Paths have no leading slash: `proc/meminfo`. */
+/** Reads the kernel's status files (proc(5), sysfs(5)). Paths have no leading slash, as in `proc/meminfo`. */
 export interface SystemFiles {
-  /** Without white space around it. Null: there is no such file, or it cannot be read now. */
+  /** Resolves with the trimmed contents, or with null if the file is missing or unreadable. */
   read(path: string): Promise<string | null>;
-  /** The names in a directory, sorted; empty if there is none. */
+  /** Resolves with the sorted names in a directory, or with an empty list if it is missing or unreadable. */
   list(path: string): Promise<readonly string[]>;
 }
 
-/** Those below `root`: "" is the machine's own. */
+/** Reads the files below `root`. Pass "" for the real ones. */
 export function systemFilesAt(root: string): SystemFiles {
-  // Not joined by node:path, which takes `link/..` for nothing: it is above where the link leads.
+  // node:path is not used, because it collapses `link/..`, which must resolve to the parent of the link's target.
   return {
     read: (path) => unlessRefused(async () => (await readFile(`${root}/${path}`, "utf8")).trim(), null),
     list: (path) => unlessRefused(async () => (await readdir(`${root}/${path}`)).sort(), []),
   };
 }
 
-/** Drivers answer with all kinds of errors (EINVAL, ENODATA, EAGAIN): what is behind them is not known, and that is all. */
+/** Drivers fail with many different errors (EINVAL, ENODATA, EAGAIN). All of them just mean that the value is unknown. */
 async function unlessRefused<T>(ask: () => Promise<T>, otherwise: T): Promise<T> {
   try {
     return await ask();
@@ -28,27 +28,27 @@ async function unlessRefused<T>(ask: () => Promise<T>, otherwise: T): Promise<T>
   }
 }
 
-/** What this process takes of its machine. Null is what this system does not tell. */
+/** The resource usage of this process. A field is null if the system does not report it. */
 export interface ProcessUsage {
-  /** Of all its threads, in user and system mode. */
+  /** The user and system time of all threads. */
   readonly cpuSeconds: number;
   readonly residentBytes: number;
-  /** Of the main thread. */
+  /** The heap of the main thread only. */
   readonly heapBytes: number;
   readonly uptimeMs: number;
   readonly openFiles: number | null;
-  /** What went to the disk for it, not only to the kernel's memory. */
+  /** Actual disk I/O, as opposed to reads and writes that only reach the page cache. */
   readonly diskWrittenBytes: number | null;
   readonly diskReadBytes: number | null;
 }
 
 const MICROSECONDS = 1_000_000;
 
-/** As of now. Never rejects. */
+/** Never rejects. */
 export async function readProcessUsage(): Promise<ProcessUsage> {
   const { user, system } = process.cpuUsage();
   const { rss, heapUsed } = process.memoryUsage();
-  // Not there outside of Linux, nor for a process that was made undumpable.
+  // These files are unavailable outside Linux and in a non-dumpable process.
   const [io, files] = await Promise.all([
     readFile("/proc/self/io", "utf8").catch(() => ""),
     readdir("/proc/self/fd").catch(() => null),
@@ -62,14 +62,14 @@ export async function readProcessUsage(): Promise<ProcessUsage> {
     residentBytes: rss,
     heapBytes: heapUsed,
     uptimeMs: process.uptime() * 1_000,
-    // Without the one that the list is read through.
+    // Subtract the descriptor that was used to read the list.
     openFiles: files && files.length - 1,
     diskWrittenBytes: figure("write_bytes"),
     diskReadBytes: figure("read_bytes"),
   };
 }
 
-/** `/proc/net/route` has IPv4 addresses in hexadecimal, in the byte order of the machine: little-endian on all of ours. */
+/** Converts an IPv4 address from `/proc/net/route`. It is hex in host byte order, which is little-endian on all supported machines. */
 export function addressInProc(digits: string): string {
   return Buffer.from(digits, "hex").reverse().join(".");
 }
