@@ -46,13 +46,13 @@ export function openMembership(
     diskWatch,
     scoreCard,
     services,
+    scope: opened.child(),
     clock,
     random,
     logger,
     onFailed,
     onLeft,
   });
-  opened.defer(() => membership.stop());
 
   const nodes = new ClusterNodes(membership.objects);
   const members = () => membership.status().members;

@@ -30,8 +30,12 @@ export async function measureBox(
 ): Promise<MeasuredBox> {
   const { settings, opened, clock } = agent;
   const watermarkBytes = settings.diskWatermarkBytes;
-  const diskWatch = new DiskWatch({ ...agent, space: diskSpaceAt(data.path), watermarkBytes });
-  opened.defer(() => diskWatch.stop());
+  const diskWatch = new DiskWatch({
+    ...agent,
+    scope: opened.child(),
+    space: diskSpaceAt(data.path),
+    watermarkBytes,
+  });
   await diskWatch.start();
   // A service's directory may be a link, but the kernel lists mounts by their real paths.
   const dataPath = await realpath(data.path);

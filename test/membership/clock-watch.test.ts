@@ -2,6 +2,7 @@ import { t } from "tap";
 import { ClockWatch } from "../../agent/membership/lifecycle/clock-watch.ts";
 import type { Clock } from "../../agent/platform/clock.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { MemoryNetwork } from "../replica/memory-network.ts";
 
 const HOUR_MS = 3_600_000;
@@ -26,7 +27,14 @@ class Clocks {
       };
       const others = (): readonly string[] => ids.filter((id) => id !== nodeId);
       const logger = { log: (_: string, text: string) => this.said.push(`${nodeId}: ${text}`) };
-      return new ClockWatch({ bus: this.network.transportOf(nodeId), nodeId, others, clock, logger });
+      return new ClockWatch({
+        bus: this.network.transportOf(nodeId),
+        nodeId,
+        others,
+        scope: testScope(clock),
+        clock,
+        logger,
+      });
     });
   }
 

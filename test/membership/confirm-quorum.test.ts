@@ -1,7 +1,9 @@
 import { type Test, t } from "tap";
 import { confirmQuorum } from "../../agent/membership/data/expendable.ts";
+import type { Scope } from "../../agent/platform/async/scope.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { CopyCensus } from "../../agent/replica/health/copy-census.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { MemberSet } from "../replica/member-set.ts";
 
 const TIMEOUT_MS = 8_000;
@@ -11,6 +13,7 @@ const [A, B, D] = ["a", "b", "d"].map(MemberSet.memberId) as [string, string, st
 /** Members that say what they hold; `a` leads. */
 class Confirming {
   readonly members: MemberSet;
+  readonly #scopes = new Map<string, Scope>();
   readonly #censuses = new Map<string, CopyCensus>();
 
   constructor(members: MemberSet) {
@@ -19,10 +22,15 @@ class Confirming {
 
   async start(letter: string, voters: readonly string[] | null = null): Promise<void> {
     const { memberId, replica } = await this.members.start(letter, voters);
-    this.#censuses.get(letter)?.stop();
+    await this.#scopes.get(letter)?.close();
+    const scope = testScope();
+    this.#scopes.set(letter, scope);
     const transport = this.members.network.transportOf(letter.repeat(32));
     const census = new CopyCensus({
-      ...{ memberId, transport, hasEntry: () => true },
+      memberId,
+      transport,
+      scope,
+      hasEntry: () => true,
       holds: (position) => replica.holds(position),
     });
     this.#censuses.set(letter, census);

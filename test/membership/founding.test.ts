@@ -7,6 +7,7 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { identityOf, nodeIdOf } from "../bus/bus-fixture.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 const DEADLINE_MS = 20_000;
 
@@ -20,7 +21,7 @@ class Newcomer {
   readonly #messages = new Map<string, string>();
   /** As its process before this one left it. */
   promisedTo: string | null = null;
-  readonly #stop = new AbortController();
+  readonly #scope = testScope();
   wish: FoundingWish = { expect: 1, isPatient: false };
 
   private constructor(bus: Bus, letter: string) {
@@ -64,7 +65,6 @@ class Newcomer {
       this.#told.emit(message);
     };
     const logger = { log };
-    const { signal } = this.#stop;
     const promises = { promisedTo: this.promisedTo, promiseTo: async () => undefined };
     return foundOrJoin({
       bus,
@@ -75,7 +75,7 @@ class Newcomer {
       discoveryMs: () => 0,
       clock: systemClock,
       logger,
-      signal,
+      scope: this.#scope,
     });
   }
 
@@ -99,7 +99,7 @@ class Newcomer {
   }
 
   close(): Promise<void> {
-    this.#stop.abort();
+    void this.#scope.close();
     return this.bus.close();
   }
 }

@@ -14,6 +14,7 @@ import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";
 import { sampleScore } from "../api/sample-score.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 const logger = { log: () => undefined };
 
@@ -48,14 +49,16 @@ for (const { expect, state, listenersMin } of [
     });
     const listeners = countListeners(bus);
     const space = { freeBytes: async () => 0 };
+    const scope = testScope(clock, onFailed);
     const membership = new Membership({
+      scope,
       upgradeDelayMs: 3_600_000,
       node: { version: "1", name: "a", broker: null },
       services: new Services(),
       token: null,
       ...{ clusterName: "one", expect, placement: "auto" as const, hasSeeds: false, logRetainBytes: 1 << 20 },
       timing: { heartbeatMs: 150, electionMs: 900, electionMaxMs: 900 },
-      diskWatch: new DiskWatch({ space, watermarkBytes: 0, clock, logger, onFailed }),
+      diskWatch: new DiskWatch({ space, watermarkBytes: 0, scope, clock, logger }),
       scoreCard: { report: sampleScore(), note: NO_NOTE },
       ...{ data, storage, bus, keys: null, clock, random, logger, onFailed },
       brokers: () => [],
@@ -66,7 +69,7 @@ for (const { expect, state, listenersMin } of [
     else await until("it looks for others", 10_000, async () => (listeners.size === 3 ? true : null));
     t.ok(listeners.size >= listenersMin, `${listeners.size} listeners`);
     t.ok(clock.timers > 1);
-    membership.stop();
+    void scope.close();
     if (expect > 1) await t.rejects(started, { code: "stopping" });
     // What consensus had put off for a moment has no effect.
     clock.advance(0);

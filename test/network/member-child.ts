@@ -76,12 +76,13 @@ const bus = await Bus.open({
   random,
   logger,
 });
+const scope = testScope(clock, fail);
 const diskWatch = new DiskWatch({
   space: diskSpaceAt(data.path),
   watermarkBytes: 0,
   clock,
   logger,
-  onFailed: fail,
+  scope,
 });
 let member: Member | null = null;
 let meet: (member: Member) => void;
@@ -123,6 +124,7 @@ function status(): AgentStatus {
 
 function takePart(clusterId: string, recovered: typeof opened.recovered, isFounder: boolean): void {
   member = new Member({
+    scope,
     upgradeDelayMs: 3_600_000,
     timing: {
       heartbeatMs: settings.heartbeatMs,
@@ -162,7 +164,7 @@ bus.announce(presenceOf(status(), []));
 setInterval(() => bus.announce(presenceOf(status(), [])), ANNOUNCE_MS);
 const [sql, objects] = [services.sql, services.objects];
 await startApiServer({
-  scope: testScope(),
+  scope,
   listen: settings.http,
   sql,
   objects,

@@ -1,9 +1,11 @@
 import { t } from "tap";
+import type { Scope } from "../../agent/platform/async/scope.ts";
 import type { Configuration } from "../../agent/raft/types.ts";
 import { CopyCensus } from "../../agent/replica/health/copy-census.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import type { LogPosition } from "../../agent/store/data/types.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { MemoryNetwork } from "./memory-network.ts";
 
 const POSITION = { index: 7, term: 2 };
@@ -16,6 +18,7 @@ class Group {
   readonly network = new MemoryNetwork(this.clock);
   /** Whose node is down has no census. */
   readonly #censuses = new Map<string, CopyCensus>();
+  readonly #scopes = new Map<string, Scope>();
   readonly held = new Map<string, LogPosition>();
   /** Whose log begins behind the entry. */
   readonly compacted = new Set<string>();
@@ -27,7 +30,10 @@ class Group {
   start(letter: string, incarnation: string): void {
     const memberId = memberIdOf(nodeOf(letter), incarnation);
     this.held.set(letter, POSITION);
+    const scope = testScope(this.clock);
+    this.#scopes.set(letter, scope);
     const census = new CopyCensus({
+      scope,
       memberId,
       holds: ({ index, term }) => {
         const held = this.held.get(letter);
@@ -40,7 +46,7 @@ class Group {
   }
 
   stop(letter: string): void {
-    this.#censuses.get(letter)?.stop();
+    void this.#scopes.get(letter)?.close();
   }
 
   /** What the count says, and after how many milliseconds. */

@@ -4,6 +4,7 @@ import { DamageAcceptance } from "../../agent/replica/health/damage-acceptance.t
 import type { MemberReport } from "../../agent/replica/health/report-wire.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { scopeFor } from "../platform/test-scope.ts";
 
 const memberOf = (letter: string, incarnation = "00000001") => memberIdOf(letter.repeat(32), incarnation);
 const [A, B, C] = [memberOf("a"), memberOf("b"), memberOf("c")];
@@ -19,7 +20,7 @@ class Damaged {
   accepted = 0;
 
   constructor(others: readonly string[] = [B, C]) {
-    const acceptance = new DamageAcceptance({
+    new DamageAcceptance({
       replica: {
         status: () => ({
           ...{ memberId: A, role: this.role, copyFault: null, copyDamage: this.damage, appliedIndex: 9 },
@@ -47,9 +48,8 @@ class Damaged {
       },
       clock: this.clock,
       logger: { log: () => undefined },
-      onFailed: (error) => t.fail(`${error}`),
+      scope: scopeFor(t, this.clock),
     });
-    t.teardown(() => acceptance.stop());
   }
 
   tell(member: string, isWhole: boolean): void {

@@ -7,6 +7,7 @@ import { DiskKeeper } from "../../agent/replica/health/disk-keeper.ts";
 import type { MemberReport } from "../../agent/replica/health/report-wire.ts";
 import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 type ReplicaPart = ConstructorParameters<typeof DiskKeeper>[0]["replica"];
 
@@ -26,12 +27,13 @@ class Kept {
   refusal: (draft?: CommandDraft) => TrivetError | null = () => null;
 
   constructor() {
+    const scope = testScope(this.clock, (error) => this.failures.push(error));
     this.watch = new DiskWatch({
       space: { freeBytes: async () => this.free },
       watermarkBytes: 100,
       clock: this.clock,
       logger: { log: () => undefined },
-      onFailed: (error) => this.failures.push(error),
+      scope,
     });
     const peers = [
       { member: "b", match: 5, isActive: true },
@@ -64,6 +66,7 @@ class Kept {
       resumeStoring: () => this.asked.push("release"),
     };
     new DiskKeeper({
+      scope,
       memberId: "a",
       store: { size: this.size, vacuum: async () => true },
       ...{ replica, disk: this.watch, reports: () => this.reports, clock: this.clock },

@@ -7,6 +7,7 @@ import { InvariantError } from "../../agent/platform/invariant.ts";
 import { type DiskState, diskStateOf } from "../../agent/replica/disk-state.ts";
 import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 const WATERMARK = 64_000;
 
@@ -47,6 +48,7 @@ t.test("DiskWatch tells each change, and keeps what it knows while it cannot loo
   const clock = new ManualClock();
   const lines: string[] = [];
   let free: number | Error = 70_000;
+  const scope = testScope(clock);
   const watch = new DiskWatch({
     space: {
       freeBytes: async () => {
@@ -57,7 +59,7 @@ t.test("DiskWatch tells each change, and keeps what it knows while it cannot loo
     watermarkBytes: WATERMARK,
     clock,
     logger: { log: (level, message) => lines.push(`${level} ${message}`) },
-    onFailed: (error) => t.fail("failed", { error }),
+    scope,
   });
   const told: DiskState[] = [];
   watch.onChange((state) => told.push(state));
@@ -81,17 +83,18 @@ t.test("DiskWatch tells each change, and keeps what it knows while it cannot loo
   free = 90_000;
   await look();
   t.strictSame(told, ["low", "critical", "ok"]);
-  watch.stop();
+  void scope.close();
   t.equal(clock.timers, 0);
 });
 
 t.test("DiskWatch with a watermark of 0 never looks", async (t) => {
   const clock = new ManualClock();
   const space = { freeBytes: async () => t.fail("looked") as never };
+  const scope = testScope(clock);
   const watch = new DiskWatch({
     ...{ space, watermarkBytes: 0, clock },
     logger: { log: () => undefined },
-    onFailed: (error) => t.fail("failed", { error }),
+    scope,
   });
   await watch.start();
   t.equal(watch.state, "ok");
@@ -102,12 +105,13 @@ t.test("DiskWatch goes on when a disk hangs: its room is unknown until it answer
   const clock = new ManualClock();
   const lines: string[] = [];
   const questions: ((bytes: number) => void)[] = [];
+  const scope = testScope(clock);
   const watch = new DiskWatch({
     space: { freeBytes: () => new Promise((resolve) => questions.push(resolve)) },
     watermarkBytes: WATERMARK,
     clock,
     logger: { log: (_level, message) => lines.push(message) },
-    onFailed: (error) => t.fail("failed", { error }),
+    scope,
   });
   /** Seconds in which the disk says nothing. */
   const hang = async (seconds: number): Promise<void> => {
@@ -127,7 +131,7 @@ t.test("DiskWatch goes on when a disk hangs: its room is unknown until it answer
   await hang(1);
   t.strictSame([watch.state, watch.freeBytes], ["critical", 100]);
   t.equal(questions.length, 2, "and it looks on");
-  watch.stop();
+  void scope.close();
   await new Promise((resolve) => setImmediate(resolve));
   t.equal(clock.timers, 0, "the question that is under way holds nothing");
 });
@@ -136,10 +140,11 @@ t.test("DiskWatch hides no error of its listeners", async (t) => {
   const failures: unknown[] = [];
   const clock = new ManualClock();
   let free = 70_000;
+  const scope = testScope(clock, (error) => failures.push(error));
   const watch = new DiskWatch({
     space: { freeBytes: async () => free },
     ...{ watermarkBytes: WATERMARK, clock, logger: { log: () => undefined } },
-    onFailed: (error) => failures.push(error),
+    scope,
   });
   await watch.start();
   const broken = new InvariantError("broken");
@@ -150,19 +155,20 @@ t.test("DiskWatch hides no error of its listeners", async (t) => {
   clock.advance(1_000);
   await new Promise((resolve) => setImmediate(resolve));
   t.strictSame(failures, [broken]);
-  watch.stop();
+  void scope.close();
 });
 
 t.test("DiskWatch that a listener stops looks no more", async (t) => {
   const clock = new ManualClock();
+  const scope = testScope(clock);
   const watch = new DiskWatch({
     space: { freeBytes: async () => 100 },
     watermarkBytes: WATERMARK,
     clock,
     logger: { log: () => undefined },
-    onFailed: (error) => t.fail("failed", { error }),
+    scope,
   });
-  watch.onChange(() => watch.stop());
+  watch.onChange(() => scope.close());
   await watch.start();
   t.equal(watch.state, "critical");
   t.equal(clock.timers, 0);

@@ -10,6 +10,7 @@ import {
   PUT_REQUEST,
 } from "../../agent/store/data/kv-messages.ts";
 import { until } from "../cluster/until.ts";
+import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 t.setTimeout(120_000);
@@ -60,8 +61,14 @@ t.test("the leader's work for the key space", async (t) => {
     store,
     replica: { leadership, proposer },
   } of trio.nodes) {
-    const expiry = new LeaseExpiry({ store, leadership, proposer, clock, logger: { log: () => undefined } });
-    t.teardown(() => expiry.stop());
+    new LeaseExpiry({
+      store,
+      leadership,
+      proposer,
+      scope: scopeFor(t, clock),
+      clock,
+      logger: { log: () => undefined },
+    });
   }
   const { kv, store, replica } = trio.get(0);
   const grant = (id: number, ttl: number) =>
@@ -112,8 +119,14 @@ t.test("leases end although the leader refuses some of its renewals each time", 
   };
   const { leadership } = replica;
   const logger = { log: () => undefined };
-  const expiry = new LeaseExpiry({ store, leadership, proposer: { propose }, clock: systemClock, logger });
-  t.teardown(() => expiry.stop());
+  new LeaseExpiry({
+    store,
+    leadership,
+    proposer: { propose },
+    scope: scopeFor(t),
+    clock: systemClock,
+    logger,
+  });
   await grant(4, 1);
   t.ok(await until("all have ended", 60_000, async () => store.kv.leaseEndMs === null || null));
 });

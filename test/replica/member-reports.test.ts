@@ -1,4 +1,5 @@
 import { t } from "tap";
+import type { Scope } from "../../agent/platform/async/scope.ts";
 import type { Digest } from "../../agent/replica/consensus/divergence.ts";
 import type { DiskState } from "../../agent/replica/disk-state.ts";
 import { MemberReports } from "../../agent/replica/health/member-reports.ts";
@@ -6,12 +7,14 @@ import { MEMBER_REPORT, type MemberReport, VERDICT } from "../../agent/replica/h
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { RAW } from "../platform/raw-cbor.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { MemoryNetwork } from "./memory-network.ts";
 
 type ReplicaPart = ConstructorParameters<typeof MemberReports>[0]["replica"];
 
 /** A member as far as reports see it: who leads, what it has applied, whether it was put out of use. */
 class ReportingMember {
+  readonly scope: Scope;
   readonly reports: MemberReports;
   readonly memberId: string;
   readonly lines: string[] = [];
@@ -65,7 +68,9 @@ class ReportingMember {
         return () => this.#installed.delete(listener);
       },
     };
+    this.scope = testScope(clock);
     this.reports = new MemberReports({
+      scope: this.scope,
       replica,
       digest: () => this.#digest,
       disk: () => this.disk,
@@ -422,7 +427,7 @@ t.test("a report that comes too late changes nothing, of an earlier process neit
   t.equal(known(), "critical");
   await tell({ session: 1, sentMs: 4, disk: "low" });
   t.equal(known(), "critical", "of the process before");
-  for (const member of group.members) member.reports.stop();
+  for (const member of group.members) void member.scope.close();
 });
 
 t.test("a report of another term is not taken for one of the present leadership", async (t) => {
@@ -472,7 +477,7 @@ t.test("a report is for oneself", async (t) => {
     await refused;
   }
   t.notOk(a.reports.reports.has(idOf("d")));
-  for (const member of group.members) member.reports.stop();
+  for (const member of group.members) void member.scope.close();
   t.equal(group.clock.timers, 0);
 });
 

@@ -19,6 +19,7 @@ import type { Store } from "../../agent/store/store.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { until } from "../cluster/until.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
+import { testScope } from "../platform/test-scope.ts";
 import "../store/keep-sqlite.ts";
 import { MemoryNetwork } from "./memory-network.ts";
 
@@ -92,15 +93,16 @@ export class MemberSet {
       onFailed: (error) => this.failures.push(error),
       ...{ recovered, log, store, transport, clock, random, logger },
     });
-    const leader = new LeaderAccess({ replica, transport, clock });
+    const scope = testScope(clock);
+    const leader = new LeaderAccess({ replica, transport, scope, clock });
     const member: RunningMember = {
       memberId,
       replica,
       store,
-      sql: clusterSql(new LocalDatastore({ replica, leader, store, clock }), clock),
+      sql: clusterSql(new LocalDatastore({ replica, leader, store, scope, clock }), clock),
       stop: async () => {
         this.#running.delete(letter);
-        leader.stop();
+        void scope.close();
         replica.stop();
         await store.close();
         await log.close();

@@ -248,6 +248,6 @@ t.test("objects.changes() from before the history say where to begin, and stop()
   const changes = follow(trio.get(0), { from: second, signal });
   await changes.next();
   const waiting = changes.next();
-  trio.get(0).datastore.stop();
+  void trio.get(0).scope.close();
   await t.rejects(waiting, { code: "stopping" });
 });

@@ -13,6 +13,7 @@ import { DELETE_RANGE_REQUEST, PUT_REQUEST, RANGE_REQUEST } from "../../agent/st
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { until } from "../cluster/until.ts";
 import { RAW } from "../platform/raw-cbor.ts";
+import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
 /** A node without a copy of the data, and three that have one. */
@@ -42,8 +43,7 @@ const leaders: LeaderSight = {
   wait: (isMet, timeoutMs) => leadership.wait(isMet, timeoutMs),
   onChange: (listener) => leadership.onChange(listener),
 };
-const leader = new LeaderClient({ leaders, proposer: null, transport, clock });
-t.teardown(() => leader.stop());
+const leader = new LeaderClient({ leaders, proposer: null, transport, scope: scopeFor(t, clock), clock });
 let holders = trio.nodes.map(({ nodeId }) => ({ nodeId, isSound: true }));
 const copies = new CopyClient({ holders: () => holders, transport, clock });
 const parts = { leader, copies, clock };

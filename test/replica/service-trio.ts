@@ -3,6 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import type { Test } from "tap";
 import { DurableLog } from "../../agent/log/durable-log.ts";
+import type { Scope } from "../../agent/platform/async/scope.ts";
 import { type Clock, systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
@@ -16,6 +17,7 @@ import { type Services, servicesOf } from "../../agent/replica/services/services
 import { isStoreEnded, type Store } from "../../agent/store/store.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
+import { testScope } from "../platform/test-scope.ts";
 import "../store/keep-sqlite.ts";
 import { MemoryNetwork } from "./memory-network.ts";
 
@@ -33,6 +35,8 @@ export interface ServiceNode extends Services {
   readonly directory: string;
   readonly replica: Replica;
   readonly store: Store;
+  /** The lifetime of `leader` and `datastore`. */
+  readonly scope: Scope;
   readonly leader: LeaderAccess;
   readonly datastore: LocalDatastore;
 }
@@ -75,20 +79,21 @@ export class ServiceTrio {
         isFounder: nth === 0,
         ...{ onFailed, log, store, transport, clock, random, logger },
       });
-      const leader = new LeaderAccess({ replica, transport, clock });
-      const datastore = new LocalDatastore({ replica, leader, store, clock, feedLimits });
+      const scope = testScope(clock);
+      const leader = new LeaderAccess({ replica, transport, scope, clock });
+      const datastore = new LocalDatastore({ replica, leader, store, scope, clock, feedLimits });
       trio.nodes.push({
         nodeId,
         directory,
         replica,
         store,
+        scope,
         leader,
         datastore,
         ...servicesOf(datastore, clock),
       });
       t.teardown(async () => {
-        leader.stop();
-        datastore.stop();
+        void scope.close();
         replica.stop();
         await store.close();
         await rm(directory, { recursive: true });

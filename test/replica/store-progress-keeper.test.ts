@@ -4,6 +4,7 @@ import type { DiskState } from "../../agent/replica/disk-state.ts";
 import { StoreProgressKeeper } from "../../agent/replica/health/disk-keeper.ts";
 import type { MemberReport } from "../../agent/replica/health/report-wire.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 type ReplicaPart = ConstructorParameters<typeof StoreProgressKeeper>[0]["replica"];
 
@@ -43,7 +44,7 @@ class Kept {
       },
     };
     const logger = { log: (_level: string, message: string) => this.lines.push(message) };
-    new StoreProgressKeeper({ replica, reports: () => this.reports, clock: this.clock, logger });
+    new StoreProgressKeeper({ replica, reports: () => this.reports, scope: testScope(this.clock), logger });
   }
 
   tell(

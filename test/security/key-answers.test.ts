@@ -10,6 +10,7 @@ import { nextKeyRecord } from "../../agent/security/keys/key-rotation.ts";
 import { CLUSTER, identityOf, openSealedBus, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
+import { scopeFor } from "../platform/test-scope.ts";
 
 const SECRET = Buffer.alloc(32, 1);
 const CLUSTER_ID = "c".repeat(32);
@@ -27,14 +28,13 @@ t.test("a node of the cluster gets the keys, whatever others ask in the same sec
   if (keys === null || first === null) throw new Error("there is no key");
   await keys.follow(first.record, { clusterId: CLUSTER_ID, revision: 1 });
   const bus = await openSealedBus("b", SECRET);
-  const answers = new KeyAnswers({
+  new KeyAnswers({
     ...{ cluster: CLUSTER, bus, keys, clock: new ManualClock(), logger: quietLogger },
     tokens: { redeem: async () => false },
-    onFailed: (error) => t.fail(String(error)),
+    scope: scopeFor(t),
   });
   const { client } = await rawClient(urlOf(bus), { clientId: `${asker.nodeId}-x` });
   t.teardown(async () => {
-    answers.stop();
     client.end(true);
     await bus.close();
   });

@@ -1,7 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { t } from "tap";
 import type { KeyRing } from "../../agent/bus/seal/seal.ts";
-import { systemClock } from "../../agent/platform/clock.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ClusterKeys, type KeyReport } from "../../agent/security/keys/cluster-keys.ts";
 import {
@@ -17,6 +16,7 @@ import { unwrapKey, wrapKey } from "../../agent/security/keys/wrapped-key.ts";
 import { identityOf } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
+import { scopeFor } from "../platform/test-scope.ts";
 
 const CLUSTER_ID = "c".repeat(32);
 const SECRET = Buffer.alloc(32, 1);
@@ -315,7 +315,7 @@ t.test("KeyFollower takes the record also if it was there before the node knew i
     uid: "",
     body: KEY_RECORD_BODY.encode(record.record),
   };
-  const follower = new KeyFollower({
+  new KeyFollower({
     objects: {
       // As a founder's answer comes, once there is a cluster.
       get: async () => {
@@ -328,10 +328,8 @@ t.test("KeyFollower takes the record also if it was there before the node knew i
     clusterId: () => clusterId,
     keys: node.keys,
     onRing: () => undefined,
-    clock: systemClock,
+    scope: scopeFor(t),
     logger: { log: () => undefined },
-    onFailed: (error) => t.fail("it goes on", { error }),
   });
-  t.teardown(() => follower.stop());
   await until("the record is followed", 10_000, async () => (node.keys.origin === "record" ? true : null));
 });

@@ -1,5 +1,6 @@
 import type { PlanStep } from "../../placement/plan/plan-types.ts";
-import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Leadership } from "../../replica/member/leadership.ts";
@@ -15,9 +16,9 @@ import { answerJoiners } from "./join.ts";
 import { answerLeavers } from "./leave.ts";
 import { hasCaughtUp, type LeaderView } from "./planner-view.ts";
 
-const LOOK_MS = 1_000;
+const TICK_MS = 1_000;
 /** While the log grows: one step often leads to the next. */
-const BUSY_LOOK_MS = 500;
+const BUSY_TICK_MS = 500;
 const CHANGE_TIMEOUT_MS = 10_000;
 const HAND_OVER_MS = 2_000;
 /** Less than who asks for it waits, so that it hears why not. */
@@ -37,9 +38,9 @@ interface MembershipControllerOptions {
   readonly isTooOld: (nodeId: string) => boolean;
   readonly clusterId: string;
   readonly bus: Pick<Transport, "handle"> & ClusterEndOptions["bus"];
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
-  readonly onFailed: (error: unknown) => void;
 }
 
 /**
@@ -48,17 +49,14 @@ interface MembershipControllerOptions {
  */
 export class MembershipController {
   readonly #options: MembershipControllerOptions;
-  readonly #stopAnswering: readonly (() => void)[];
-  #timer: Timer;
-  /** Where the log ended after the last look. */
+  /** Where the log ended after the last tick. */
   #lastIndex = 0;
-  #isStopped = false;
 
   constructor(options: MembershipControllerOptions) {
     this.#options = options;
-    const { replica, planner, bus, clusterId } = options;
+    const { replica, planner, bus, clusterId, scope } = options;
     const asked = { clusterId, leadsIn: (term: number) => replica.leadership.leadsIn(term) };
-    this.#stopAnswering = [
+    scope.defer(
       answerJoiners(bus, {
         ...asked,
         members: () => replica.status(),
@@ -72,43 +70,31 @@ export class MembershipController {
           await plannerOf(planner).admit(nodeId);
         },
       }),
+    );
+    scope.defer(
       answerCandidates(bus, {
         ...asked,
         leadership: replica.leadership,
         isVoter: (member) => replica.status().voters.includes(member),
       }),
-      answerLeavers(bus, { ...asked, release: (nodeId) => plannerOf(planner).release(nodeId) }),
-    ];
-    this.#timer = options.clock.setTimer(BUSY_LOOK_MS, () => this.#look());
+    );
+    scope.defer(answerLeavers(bus, { ...asked, release: (nodeId) => plannerOf(planner).release(nodeId) }));
+    scope.every(TICK_MS, () => this.#tick(), BUSY_TICK_MS);
   }
 
-  stop(): void {
-    this.#isStopped = true;
-    for (const stop of this.#stopAnswering) stop();
-    this.#timer.cancel();
-  }
-
-  #look(): void {
-    this.#step()
-      .catch((error: unknown) => {
-        // Whoever leads then looks again at what has become of it.
-        if (!isTrivetError(error)) this.#options.onFailed(error);
-        else
-          this.#options.logger.log("debug", "Failed to change the cluster membership.", {
-            reason: error.message,
-          });
-      })
-      .finally(() => {
-        if (!this.#isStopped) this.#lookAgain();
-      });
-  }
-
-  #lookAgain(): void {
-    const { replica, clock } = this.#options;
+  /** Resolves with the time until the next tick. */
+  async #tick(): Promise<number> {
+    const { replica, logger } = this.#options;
+    try {
+      await this.#step();
+    } catch (error) {
+      // The next tick, here or on another leader, starts from the state that the failed step has left.
+      if (!isTrivetError(error)) throw error;
+      logger.log("debug", "Failed to change the cluster membership.", { reason: error.message });
+    }
     const isBusy = replica.leadership.isLeader && replica.raft.lastIndex !== this.#lastIndex;
     this.#lastIndex = replica.raft.lastIndex;
-    const look = (): void => this.#look();
-    this.#timer = isBusy ? clock.setTimer(BUSY_LOOK_MS, look) : atTick(clock, LOOK_MS, look);
+    return isBusy ? BUSY_TICK_MS : TICK_MS;
   }
 
   async #step(): Promise<void> {
@@ -125,7 +111,7 @@ export class MembershipController {
       // mark: membership: a node's new member takes the place of the damaged one
     }
     const step = repair ?? (await planner?.next()) ?? null;
-    if (step !== null && !this.#isStopped) await this.#take(step);
+    if (step !== null && !this.#options.scope.isClosed) await this.#take(step);
   }
 
   /** What cannot be written, for a full disk, keeps nobody from changing the members. */

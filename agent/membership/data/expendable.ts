@@ -1,4 +1,5 @@
-import { type Clock, pause } from "../../platform/clock.ts";
+import { AGAIN, retry } from "../../platform/async/retry.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { BARRIER } from "../../replica/command-draft.ts";
 import { Deadline } from "../../replica/deadline.ts";
@@ -60,13 +61,12 @@ export async function isExpendable(options: Asker, memberId: string): Promise<bo
 
 /** Resolves once the leader has confirmed that the cluster does without the data of `memberId`. Rejects when aborted. */
 export async function untilExpendable(options: DamagedAsker, memberId: string): Promise<void> {
-  const { clock, signal, onWait } = options;
-  for (;;) {
+  await retry(options, RETRY_MS, async () => {
     const answer = await askLeaders(options, MAY_REJOIN, memberId);
-    if (answer.kind === "granted") return;
-    onWait(answer.reason);
-    await pause(clock, RETRY_MS, signal);
-  }
+    if (answer.kind === "granted") return answer;
+    options.onWait(answer.reason);
+    return AGAIN;
+  });
 }
 
 interface ConfirmingLeader {

@@ -1,13 +1,14 @@
-import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { uint } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
-import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
 
 /** Asks another node what its wall clock shows. The request carries the sender's own time. */
 const METHOD = "clock";
 const TIMEOUT_MS = 2_000;
-const LOOK_MS = 5_000;
+const TICK_MS = 5_000;
 /** Nobody has to be asked often: a node whose clock leaps notices that by itself, and its questions tell the others. */
 const ASK_MS = 300_000;
 const LEAP_MS_MIN = 1_000;
@@ -19,6 +20,7 @@ interface ClockWatchOptions {
   readonly nodeId: string;
   /** Those of the cluster that can be asked, without this one. */
   readonly others: () => readonly string[];
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
 }
@@ -40,23 +42,22 @@ interface KnownClock {
 export class ClockWatch {
   readonly #options: ClockWatchOptions;
   readonly #others = new Map<string, Asked>();
-  readonly #stopping = new AbortController();
-  readonly #stopAnswering: () => void;
-  #timer: Timer;
   /** What the wall clock here shows when the monotonic one shows 0. */
   #ownMs: number;
   #isOff = false;
 
   constructor(options: ClockWatchOptions) {
-    const { bus, clock } = options;
+    const { bus, scope, clock } = options;
     this.#options = options;
     this.#ownMs = clock.wallMs() - clock.nowMs();
-    this.#stopAnswering = bus.handle(METHOD, async (from, body) => {
-      const known = this.#others.get(from);
-      if (known !== undefined) known.aheadMs = uint.decode(body) - clock.nowMs();
-      return uint.encode(clock.wallMs());
-    });
-    this.#timer = clock.setTimer(0, () => this.#look());
+    scope.defer(
+      bus.handle(METHOD, async (from, body) => {
+        const known = this.#others.get(from);
+        if (known !== undefined) known.aheadMs = uint.decode(body) - clock.nowMs();
+        return uint.encode(clock.wallMs());
+      }),
+    );
+    scope.every(TICK_MS, () => this.#tick(), 0);
   }
 
   /** How far the node's clock is ahead of most others, or behind if it is negative. 0 if it is right, or nobody can tell. */
@@ -85,22 +86,15 @@ export class ClockWatch {
     return { clocks, agreedMs: agreeing.length > sorted.length / 2 ? middle : null };
   }
 
-  stop(): void {
-    this.#stopping.abort(new TrivetError("stopping", "The node is stopping."));
-    this.#stopAnswering();
-    this.#timer.cancel();
-  }
-
   get #known(): readonly KnownClock[] {
     return [...this.#others].flatMap(([id, { aheadMs }]) => (aheadMs === null ? [] : [{ id, aheadMs }]));
   }
 
-  #look(): void {
-    const { clock, logger } = this.#options;
-    this.#timer = atTick(clock, LOOK_MS, () => this.#look());
+  #tick(): void {
+    const { logger } = this.#options;
     const offMs = this.offMs();
     // The others may have been set, too.
-    this.#askOthers(offMs === 0 ? ASK_MS : LOOK_MS);
+    this.#askOthers(offMs === 0 ? ASK_MS : TICK_MS);
     if (this.#isOff === (offMs !== 0) || this.#known.length === 0) return;
     this.#isOff = offMs !== 0;
     if (this.#isOff)
@@ -126,15 +120,15 @@ export class ClockWatch {
     for (const nodeId of this.#others.keys()) if (!present.includes(nodeId)) this.#others.delete(nodeId);
     for (const nodeId of present) {
       const { atMs, aheadMs } = this.#others.get(nodeId) ?? NEVER_ASKED;
-      if (clock.nowMs() - atMs >= (aheadMs === null ? Math.min(ms, LOOK_MS) : ms)) void this.#ask(nodeId);
+      if (clock.nowMs() - atMs >= (aheadMs === null ? Math.min(ms, TICK_MS) : ms)) void this.#ask(nodeId);
     }
   }
 
   async #ask(nodeId: string): Promise<void> {
-    const { bus, clock } = this.#options;
+    const { bus, scope, clock } = this.#options;
     const asked: Asked = { atMs: clock.nowMs(), aheadMs: this.#others.get(nodeId)?.aheadMs ?? null };
     this.#others.set(nodeId, asked);
-    const options = { timeoutMs: TIMEOUT_MS, signal: this.#stopping.signal };
+    const options = { timeoutMs: TIMEOUT_MS, signal: scope.signal };
     try {
       const answer = await bus.request(nodeId, METHOD, uint.encode(clock.wallMs()), options);
       asked.aheadMs = uint.decode(answer) - clock.nowMs();

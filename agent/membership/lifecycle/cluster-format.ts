@@ -1,5 +1,6 @@
 import type { Bus } from "../../bus/bus.ts";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { FORMAT } from "../../platform/format.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { Deadline } from "../../replica/deadline.ts";
@@ -17,6 +18,7 @@ interface ClusterFormatOptions extends Pick<ReplicaOptions, "store" | "clusterId
   readonly bus: Pick<Bus, "peers">;
   /** How long all nodes must announce `FORMAT` first. The delay lets the last box of a rollout be downgraded, too. */
   readonly upgradeDelayMs: number;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
 }
@@ -24,12 +26,14 @@ interface ClusterFormatOptions extends Pick<ReplicaOptions, "store" | "clusterId
 /** Raises the cluster's format to `FORMAT` once all nodes know it, as etcd raises its cluster version. */
 export class ClusterFormat {
   readonly #options: ClusterFormatOptions;
+  /** Not set once the cluster has this format. */
+  readonly #nextTick: Timeout;
   /** Null while a node is unreachable or announces a lower format. */
   #agreedSinceMs: number | null = null;
-  #timer: Timer | null = null;
 
   constructor(options: ClusterFormatOptions) {
     this.#options = options;
+    this.#nextTick = options.scope.timeout();
     this.#tick();
   }
 
@@ -38,10 +42,6 @@ export class ClusterFormat {
     const { bus, store } = this.#options;
     const presence = bus.peers().get(nodeId)?.presence;
     return presence ? formatOf(presence) < store.format : false;
-  }
-
-  stop(): void {
-    this.#timer?.cancel();
   }
 
   /** An unreachable member counts against it, because it may be in the middle of a downgrade. Spares count, because they may become members. */
@@ -60,7 +60,7 @@ export class ClusterFormat {
   #tick(): void {
     const { store, replica, upgradeDelayMs, clock } = this.#options;
     if (store.format >= FORMAT) return;
-    this.#timer = clock.setTimer(Math.max(TICK_MS_MIN, upgradeDelayMs / TICKS_PER_DELAY), () => this.#tick());
+    this.#nextTick.set(Math.max(TICK_MS_MIN, upgradeDelayMs / TICKS_PER_DELAY), () => this.#tick());
     this.#agreedSinceMs = this.#doAllAgree ? (this.#agreedSinceMs ?? clock.nowMs()) : null;
     const isDue = this.#agreedSinceMs !== null && clock.nowMs() - this.#agreedSinceMs >= upgradeDelayMs;
     if (isDue && replica.leadership.isLeader) void this.#upgrade();

@@ -1,6 +1,7 @@
 import type { Bus } from "../../bus/bus.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { list, nullable, struct, text, where } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
@@ -45,7 +46,8 @@ interface FoundingOptions {
   readonly discoveryMs: () => number;
   readonly clock: Clock;
   readonly logger: Logger;
-  readonly signal: AbortSignal;
+  /** If it closes first, `foundOrJoin` rejects with `stopping`. */
+  readonly scope: Scope;
 }
 
 /**
@@ -57,73 +59,33 @@ interface FoundingOptions {
  * and begin their logs with the same entry: from then on any majority of them is the cluster, also if the founder is gone.
  */
 export function foundOrJoin(options: FoundingOptions): Promise<Founded> {
-  const { signal } = options;
-  return new Promise((resolve, reject) => {
-    const founding = new Founding(
-      options,
-      (founded) => end(() => resolve(founded)),
-      (error) => end(() => reject(error)),
-    );
-    const onAbort = (): void =>
-      end(() => reject(new TrivetError("stopping", "The node stopped before it joined a cluster.")));
-    const end = (settle: () => void): void => {
-      signal.removeEventListener("abort", onAbort);
-      founding.stop();
-      settle();
+  const scope = options.scope.child();
+  const founding = new Founding({ ...options, scope });
+  return new Promise<Founded>((resolve, reject) => {
+    scope.defer(() => reject(new TrivetError("stopping", "The node stopped before it joined a cluster.")));
+    const settle = (founded: Founded | null): void => {
+      if (founded !== null) resolve(founded);
     };
-    signal.addEventListener("abort", onAbort, { once: true });
-    if (signal.aborted) onAbort();
-    else founding.look();
-  });
+    const attempts = scope.every(LOOK_MS, () => founding.attempt().then(settle, reject), "now");
+    scope.defer(options.bus.onPeer(attempts.wake));
+  }).finally(() => scope.close());
 }
 
 class Founding {
   readonly #options: FoundingOptions;
-  readonly #done: (founded: Founded) => void;
-  readonly #failed: (error: unknown) => void;
   readonly #promise: FoundingPromise;
   readonly #startedMs: number;
-  readonly #stopListening: readonly (() => void)[];
-  #timer: Timer | null = null;
-  #isLooking = false;
-  #isStopped = false;
   #told = "";
 
-  constructor(options: FoundingOptions, done: (founded: Founded) => void, failed: (error: unknown) => void) {
+  constructor(options: FoundingOptions) {
     this.#options = options;
-    this.#done = done;
-    this.#failed = failed;
     this.#promise = new FoundingPromise(options.clock, options.promises);
     this.#startedMs = options.clock.nowMs();
-    this.#stopListening = [
-      options.bus.onPeer(() => this.look()),
-      options.bus.handle(MAY_NAME, (from, body) => this.#promiseTo(from, body)),
-    ];
+    options.scope.defer(options.bus.handle(MAY_NAME, (from, body) => this.#promiseTo(from, body)));
   }
 
-  stop(): void {
-    this.#isStopped = true;
-    for (const stop of this.#stopListening) stop();
-    this.#timer?.cancel();
-  }
-
-  /** Looks around now; at most one look at a time. */
-  look(): void {
-    if (this.#isLooking || this.#isStopped) return;
-    this.#isLooking = true;
-    this.#timer?.cancel();
-    this.#look().then(
-      (founded) => {
-        this.#isLooking = false;
-        if (this.#isStopped) return;
-        if (founded !== null) this.#done(founded);
-        else this.#timer = this.#options.clock.setTimer(LOOK_MS, () => this.look());
-      },
-      (error: unknown) => this.#failed(error),
-    );
-  }
-
-  async #look(): Promise<Founded | null> {
+  /** Resolves with null if this node has to wait. */
+  async attempt(): Promise<Founded | null> {
     const { bus, nodeId, memberId } = this.#options;
     // It would take the other one's place in its cluster, or be named in its stead.
     if (bus.rival !== null) {
@@ -183,9 +145,12 @@ class Founding {
 
   /** Null if the newcomer agrees. */
   async #mayName({ nodeId, memberId }: Newcomer): Promise<Refusal | null> {
-    const { bus, signal } = this.#options;
+    const { bus, scope } = this.#options;
     try {
-      await bus.request(nodeId, MAY_NAME, text.encode(memberId), { timeoutMs: ASK_TIMEOUT_MS, signal });
+      await bus.request(nodeId, MAY_NAME, text.encode(memberId), {
+        timeoutMs: ASK_TIMEOUT_MS,
+        signal: scope.signal,
+      });
       return null;
     } catch (error) {
       if (!isTrivetError(error)) throw error;
@@ -226,9 +191,9 @@ class Founding {
 
   /** Null if no cluster takes this node: `reasons` gets why. The key may be all that is left of a member, which the cluster knows then. */
   async #join(reasons: string[]): Promise<Founded | null> {
-    const { bus, nodeId, memberId, signal } = this.#options;
+    const { bus, nodeId, memberId, scope } = this.#options;
     for (const clusterId of clustersLed(bus.peers())) {
-      const answer = await askToJoin({ bus, nodeId, clusterId, signal }, memberId);
+      const answer = await askToJoin({ bus, nodeId, clusterId, signal: scope.signal }, memberId);
       if (answer.kind === "retired") return { kind: "retired" };
       if (answer.kind !== "refused") return { kind: "invited", clusterId, founders: null };
       reasons.push(answer.reason);
@@ -239,10 +204,13 @@ class Founding {
   async #askMember(
     nodeId: string,
   ): Promise<Omit<Founded & { kind: "invited" }, "kind"> | { readonly refusal: string }> {
-    const { bus, memberId, signal } = this.#options;
+    const { bus, memberId, scope } = this.#options;
     try {
       const body = text.encode(memberId);
-      const answer = await bus.request(nodeId, WHICH_CLUSTER, body, { timeoutMs: ASK_TIMEOUT_MS, signal });
+      const answer = await bus.request(nodeId, WHICH_CLUSTER, body, {
+        timeoutMs: ASK_TIMEOUT_MS,
+        signal: scope.signal,
+      });
       return INVITATION.decode(answer);
     } catch (error) {
       if (!isTrivetError(error)) throw error;

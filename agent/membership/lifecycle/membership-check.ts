@@ -1,9 +1,10 @@
-import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { type Asker, leadersOf } from "../ask-leaders.ts";
 import { askToJoin, type Joining } from "../controller/join.ts";
 
-const LOOK_MS = 1_000;
+const CHECK_MS = 1_000;
 /** Longer than any election takes where a leader is in sight: then the leader has nothing to say to this member. */
 const UNLED_MS = 3_000;
 /** Between two questions of a node that belongs to the cluster and has no part in its data. */
@@ -11,6 +12,7 @@ const ASSURANCE_MS = 30_000;
 
 interface MembershipCheckOptions extends Omit<Asker, "signal"> {
   readonly memberId: string;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
   /** This incarnation is to take the place of an earlier one, and does not have it yet. */
@@ -23,7 +25,6 @@ interface MembershipCheckOptions extends Omit<Asker, "signal"> {
   readonly onJoined: () => Promise<void>;
   /** This incarnation has left the cluster for good. Told once. */
   readonly onRetired: () => void;
-  readonly onFailed: (error: unknown) => void;
 }
 
 /**
@@ -32,16 +33,17 @@ interface MembershipCheckOptions extends Omit<Asker, "signal"> {
  */
 export class MembershipCheck {
   readonly #options: MembershipCheckOptions;
-  readonly #stopping = new AbortController();
+  /** Closes early if the member is retired. */
+  readonly #scope: Scope;
   /** Since when no leader has talked to this member; null while one does. */
   #unledSinceMs: number | null = null;
   #assuredMs = Number.NEGATIVE_INFINITY;
   #isTaken = false;
-  #timer: Timer;
 
   constructor(options: MembershipCheckOptions) {
     this.#options = options;
-    this.#timer = options.clock.setTimer(0, () => this.#look());
+    this.#scope = options.scope.child();
+    this.#scope.every(CHECK_MS, () => this.#maybeAsk(), 0);
   }
 
   /** For how long no leader has talked to this member. */
@@ -49,27 +51,11 @@ export class MembershipCheck {
     return this.#unledSinceMs === null ? 0 : this.#options.clock.nowMs() - this.#unledSinceMs;
   }
 
-  stop(): void {
-    this.#stopping.abort();
-    this.#timer.cancel();
-  }
-
-  #look(): void {
-    this.#maybeAsk()
-      .catch((error: unknown) => {
-        if (!this.#stopping.signal.aborted) this.#options.onFailed(error);
-      })
-      .finally(() => {
-        if (this.#stopping.signal.aborted) return;
-        this.#timer = atTick(this.#options.clock, LOOK_MS, () => this.#look());
-      });
-  }
-
   async #maybeAsk(): Promise<void> {
     const { bus, clusterId, memberId, clock, logger, isLeaving } = this.#options;
     if (!this.#isInDoubt() || isLeaving() || leadersOf(bus.peers(), clusterId).length === 0) return;
-    const answer = await askToJoin({ ...this.#options, signal: this.#stopping.signal }, memberId);
-    if (this.#stopping.signal.aborted) return;
+    const answer = await askToJoin({ ...this.#options, signal: this.#scope.signal }, memberId);
+    if (this.#scope.isClosed) return;
     if (answer.kind === "refused") logger.log("debug", "Not a member yet.", { reason: answer.reason });
     else this.#assuredMs = clock.nowMs();
     await this.#take(answer);
@@ -88,7 +74,7 @@ export class MembershipCheck {
         return onJoined();
       case "retired":
         // mark: membership: a member hears that it was put out
-        this.stop();
+        void this.#scope.close();
         onRetired();
     }
   }

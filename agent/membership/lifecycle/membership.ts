@@ -1,6 +1,6 @@
 import type { ScoreCard } from "../../placement/score-note.ts";
 import { Waiters } from "../../platform/async/waiters.ts";
-import { atTick, pause, type Timer } from "../../platform/clock.ts";
+import { pause } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { routedDatastore, type Servers } from "../../replica/datastore.ts";
 import { Deadline } from "../../replica/deadline.ts";
@@ -32,7 +32,7 @@ import { OtherClusters } from "./other-clusters.ts";
 import { type History, type Recovered, Recovery } from "./recovery.ts";
 
 /** How often this node tells the others its state, at most; the bus sends only what has changed. */
-const LOOK_MS = 1_000;
+const TICK_MS = 1_000;
 
 /** After a start: until then, who was not heard of may be there all the same. */
 const MEETING_MS = 10_000;
@@ -67,19 +67,18 @@ export class Membership {
   readonly #lifecycle: NodeLifecycle;
   readonly #recovery: Recovery;
   readonly #waiters: Waiters;
-  readonly #stopping = new AbortController();
   readonly #strangers: OtherClusters;
   /** Null without a cluster key. */
   readonly keys: KeyKeeper | null;
-  #timer: Timer | null = null;
   #leaving: Promise<void> | null = null;
   #isAskingSuccessor = false;
   #names: ReadonlyMap<string, string> = new Map();
 
   constructor(options: MembershipOptions) {
     this.#options = options;
-    const { clock, diskWatch } = options;
+    const { scope, clock, diskWatch } = options;
     this.#waiters = new Waiters(clock);
+    scope.defer(() => this.#waiters.fail(stopping()));
     const datastore = routedDatastore((deadline) => this.#servers ?? this.#whenServed(deadline));
     ({ sql: this.sql, objects: this.objects, kv: this.kv } = servicesOf(datastore, clock));
     const others = () => resourcesOf(options.bus.peers().values(), options.data.clusterId);
@@ -100,12 +99,12 @@ export class Membership {
       });
   }
 
-  /** Resumes, founds or joins; resolves when the node takes part. Rejects with `stopping` if `stop` comes first. */
+  /** Resumes, founds or joins; resolves when the node takes part. Rejects with `stopping` if the scope closes first. */
   async start(): Promise<void> {
     await this.#followHost();
     const begun = this.#lifecycle.begin();
-    // Behind it: what follows from a look may end what was begun.
-    this.#look();
+    // The first tick comes after `begin`, because a tick may end that attempt.
+    this.#options.scope.every(TICK_MS, () => this.#tick(), "now");
     await begun;
   }
 
@@ -179,7 +178,7 @@ export class Membership {
     const member = this.#present;
     if (clusterId === null || member === null) throw noCluster();
     const { leadership } = member.replica;
-    await takeLead({ bus, nodeId, clusterId, memberId, leadership, signal: this.#stopping.signal });
+    await takeLead({ bus, nodeId, clusterId, memberId, leadership, signal: this.#options.scope.signal });
   }
 
   /** See `removeNode`; rejects with `busy` while this node may not have heard of all others yet. */
@@ -192,7 +191,7 @@ export class Membership {
       // Its record would be made anew while it is heard.
       const deadline = new Deadline(clock, SILENCE_MS_MAX);
       while (bus.peers().get(nodeId)?.up === true && !deadline.hasPassed)
-        await pause(clock, SILENCE_LOOK_MS, this.#stopping.signal);
+        await pause(clock, SILENCE_LOOK_MS, this.#options.scope.signal);
       return true;
     };
     const ownNodeId = data.identity.nodeId;
@@ -221,15 +220,6 @@ export class Membership {
     return this.#recovery.run(clusterId, false);
   }
 
-  stop(): void {
-    this.#stopping.abort();
-    this.keys?.stop();
-    this.#timer?.cancel();
-    this.#waiters.fail(stopping());
-    this.#recovery.stop();
-    this.#lifecycle.stop();
-  }
-
   async #leave(): Promise<void> {
     const { data, bus, clock, random, logger, services, onLeft } = this.#options;
     const { nodeId } = data.identity;
@@ -239,7 +229,7 @@ export class Membership {
     // Before any pod is moved.
     const planner = plannerOf(member.planner);
     const { replica } = member;
-    const asker = { bus, nodeId, clusterId, memberId, clock, signal: this.#stopping.signal };
+    const asker = { bus, nodeId, clusterId, memberId, clock, signal: this.#options.scope.signal };
     const leave = (): Promise<void> =>
       this.#lifecycle.leave(
         () =>
@@ -290,7 +280,10 @@ export class Membership {
     const { nodeId } = data.identity;
     this.#isAskingSuccessor = true;
     try {
-      return await isExpendable({ bus, nodeId, clusterId, signal: this.#stopping.signal }, data.memberId);
+      return await isExpendable(
+        { bus, nodeId, clusterId, signal: this.#options.scope.signal },
+        data.memberId,
+      );
     } finally {
       this.#isAskingSuccessor = false;
     }
@@ -298,7 +291,7 @@ export class Membership {
 
   /** Null unless the node serves right now. */
   get #servers(): Servers | null {
-    return this.#lifecycle.damage === null && !this.#stopping.signal.aborted ? this.#lifecycle.servers : null;
+    return this.#lifecycle.damage === null && !this.#options.scope.isClosed ? this.#lifecycle.servers : null;
   }
 
   /** Resolves once the node belongs to a cluster. */
@@ -319,9 +312,9 @@ export class Membership {
     return servers;
   }
 
-  /** Tells what this node is, and does what follows from what the others are. */
-  #look(): void {
-    const { bus, data, clock, logger, onFailed } = this.#options;
+  /** Announces this node's state, and acts on the state of the others. */
+  #tick(): void {
+    const { bus, data, scope, clock, logger } = this.#options;
     const { raft } = this.#announce();
     this.keys?.look(raft.leader !== null);
     this.#strangers.look(bus.peers(), data.clusterId, clock.nowMs());
@@ -329,10 +322,7 @@ export class Membership {
       // The disk may be full. It is said again, and tried again, with the next round.
       logger.log("debug", "Failed to save the membership state.", { reason: error });
     });
-    this.#maybeFollow().catch((error: unknown) => {
-      if (!this.#stopping.signal.aborted) onFailed(error);
-    });
-    this.#timer = atTick(clock, LOOK_MS, () => this.#look());
+    scope.spawn(this.#maybeFollow());
   }
 
   /** What the next start must know if the log cannot be read then; and what need not be kept any more. */

@@ -1,6 +1,7 @@
 import type { Bus } from "../../bus/bus.ts";
 import { DEFAULT_PLACEMENT_POLICY } from "../../placement/plan/plan-types.ts";
 import type { ScoreCard } from "../../placement/score-note.ts";
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -69,6 +70,7 @@ export interface NodeLifecycleOptions {
   readonly bus: Bus;
   /** Those that `bus` seals with; null without a cluster key. */
   readonly keys: ClusterKeys | null;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -85,9 +87,10 @@ export class NodeLifecycle {
   /** Called when it takes part, or takes none any more. */
   readonly #onChange: () => void;
   readonly #startedMs: number;
-  readonly #stopping = new AbortController();
   /** The last try to take part. */
-  #attempt = new AbortController();
+  #attempt: Scope | null = null;
+  /** The lifetime of `#member`, `#others` and `#membershipCheck`. */
+  #memberScope: Scope | null = null;
   #begun: Promise<void> = Promise.resolve();
   #member: Member | null = null;
   #others: OtherNodes | null = null;
@@ -126,16 +129,17 @@ export class NodeLifecycle {
     return this.#damage;
   }
 
-  /** With what the node has, or finds. Resolves when it takes part. Rejects with `stopping` if `stop` comes first. */
+  /** With what the node has, or finds. Resolves when it takes part. Rejects with `stopping` if the scope closes first. */
   async begin(): Promise<void> {
-    const attempt = new AbortController();
+    const { scope } = this.#options;
+    const attempt = scope.child();
     this.#attempt = attempt;
-    this.#begun = this.#tryToBegin(AbortSignal.any([this.#stopping.signal, attempt.signal]));
+    this.#begun = this.#tryToBegin(attempt);
     try {
       await this.#begun;
     } catch (error) {
       // Whoever ended it begins again.
-      if (!attempt.signal.aborted || this.#stopping.signal.aborted) throw error;
+      if (!attempt.isClosed || scope.isClosed) throw error;
     }
   }
 
@@ -144,7 +148,7 @@ export class NodeLifecycle {
    * `change` does. Does nothing while another change is under way: what is still wrong after that one shows again.
    */
   async change(why: string, change: () => Promise<void>): Promise<void> {
-    if (this.#changing !== null || this.#stopping.signal.aborted) return;
+    if (this.#changing !== null || this.#options.scope.isClosed) return;
     this.#options.logger.log("info", why);
     const changed = this.#change(change);
     this.#changing = changed.catch(() => undefined);
@@ -157,8 +161,7 @@ export class NodeLifecycle {
       await change();
     } finally {
       this.#changing = null;
-      if (!this.#stopping.signal.aborted)
-        this.begin().catch((error) => this.#unlessStopping(error, this.#options.onFailed));
+      if (!this.#options.scope.isClosed) this.#goOn(() => this.begin());
     }
   }
 
@@ -218,28 +221,17 @@ export class NodeLifecycle {
     await this.#member?.replica.leadership.handOver(HAND_OVER_MS);
   }
 
-  /** For good, while the process ends. */
-  stop(): void {
-    this.#stopping.abort();
-    this.#stopMember();
-  }
-
   async #end(): Promise<void> {
-    this.#attempt.abort();
+    void this.#attempt?.close();
     await this.#begun.catch(() => undefined);
-    this.#stopMember();
+    void this.#memberScope?.close();
     this.#member = null;
     this.#onChange();
     await this.#options.storage.close();
   }
 
-  #stopMember(): void {
-    this.#membershipCheck?.stop();
-    this.#others?.stop();
-    this.#member?.stop();
-  }
-
-  async #tryToBegin(signal: AbortSignal): Promise<void> {
+  async #tryToBegin(attempt: Scope): Promise<void> {
+    const { signal } = attempt;
     const { storage, data, bus, clock, random, logger } = this.#options;
     let isOver = false;
     const open = async (): Promise<Storage> => {
@@ -257,7 +249,7 @@ export class NodeLifecycle {
     };
     const opened = await openSoundStorage({ open, data, bus, clock, random, logger, signal, onDamage });
     if (isOver) this.#goOn(() => this.clusterEnded());
-    else if (data.clusterId === null) await this.#findCluster(opened, signal);
+    else if (data.clusterId === null) await this.#findCluster(opened, attempt);
     else await this.#resume(opened, data.clusterId, signal);
   }
 
@@ -296,7 +288,8 @@ export class NodeLifecycle {
     return hasSeeds && expect === 1 ? DISCOVERY_MS : 0;
   }
 
-  async #findCluster({ log, store }: Storage, signal: AbortSignal): Promise<void> {
+  async #findCluster({ log, store }: Storage, attempt: Scope): Promise<void> {
+    const { signal } = attempt;
     const { data, bus, clock, logger, random } = this.#options;
     const { memberId } = data;
     this.#patienceEndMs = clock.nowMs() + PATIENT_DISCOVERY_MS;
@@ -304,7 +297,9 @@ export class NodeLifecycle {
       ...{ bus, nodeId: data.identity.nodeId, memberId, promises: data },
       wish: () => this.#wish(),
       discoveryMs: () => this.#discoveryMs,
-      ...{ clock, logger, signal },
+      scope: attempt,
+      clock,
+      logger,
     });
     if (found.kind === "retired") return this.#goOn(() => this.#retired());
     if (found.kind === "invited") {
@@ -323,34 +318,37 @@ export class NodeLifecycle {
     if (signal.aborted) return;
     const { nodeName, placement, scoreCard, data, ...parts } = this.#options;
     const self = () => ({ name: nodeName, note: scoreCard.note, upMs: this.upMs });
+    const onFailed = (error: unknown): void => this.#failed(error);
+    const scope = parts.scope.child(onFailed);
+    this.#memberScope = scope;
     this.#member = new Member({
       ...parts,
       ...storage,
+      scope,
       ...{ clusterId, memberId: data.memberId, session: data.session, isFounder },
       placement: placement === "manual" ? null : { self, policy: DEFAULT_PLACEMENT_POLICY },
-      onFailed: (error) => this.#failed(error),
+      onFailed,
       onEnded: () => this.#goOn(() => this.clusterEnded()),
     });
     const { bus, clock } = parts;
-    this.#others = new OtherNodes({ bus, clusterId, nodeId: data.identity.nodeId, clock });
+    this.#others = new OtherNodes({ bus, clusterId, nodeId: data.identity.nodeId, scope, clock });
     // Who holds no data finds the leader by what the members say.
     this.#member.replica.leadership.onChange(this.#onChange);
-    this.#membershipCheck = this.#startMembershipCheck(this.#member, clusterId);
+    this.#membershipCheck = this.#startMembershipCheck(this.#member, clusterId, scope);
     this.#damage = null;
     this.#onChange();
   }
 
-  #startMembershipCheck({ replica }: Member, clusterId: string): MembershipCheck {
+  #startMembershipCheck({ replica }: Member, clusterId: string, scope: Scope): MembershipCheck {
     const { data, bus, clock, logger } = this.#options;
     const { memberId } = data;
     return new MembershipCheck({
-      ...{ bus, nodeId: data.identity.nodeId, clusterId, memberId, clock, logger },
+      ...{ bus, nodeId: data.identity.nodeId, clusterId, memberId, scope, clock, logger },
       isReturning: () => data.isRejoining,
       isLeaving: () => this.#isLeaving,
       isLed: () => replica.status().leader !== null,
       onJoined: () => this.#tookPlace(),
       onRetired: () => this.#goOn(() => this.#retired()),
-      onFailed: (error) => this.#failed(error),
     });
   }
 
@@ -362,19 +360,20 @@ export class NodeLifecycle {
     });
   }
 
-  /** Without anybody who waits for it. */
+  /** Starts a change that no caller waits for. */
   #goOn(change: () => Promise<void>): void {
-    change().catch((error: unknown) => this.#unlessStopping(error, this.#options.onFailed));
-  }
-
-  #unlessStopping(error: unknown, tell: (error: unknown) => void): void {
-    if (!this.#stopping.signal.aborted) tell(error);
+    this.#options.scope.spawn(change());
   }
 
   async #retired(): Promise<void> {
     const { data, random, bus } = this.#options;
     const { clusterId, memberId, identity } = data;
-    const asker = { bus, nodeId: identity.nodeId, clusterId: clusterId ?? "", signal: this.#stopping.signal };
+    const asker = {
+      bus,
+      nodeId: identity.nodeId,
+      clusterId: clusterId ?? "",
+      signal: this.#options.scope.signal,
+    };
     // Whoever put it out may not have known that it had the last whole copy, or what a disk of the others has lost.
     const isWorthless =
       clusterId !== null && (await isExpendable(asker, memberId)) && (await this.#isHeldByLeader(clusterId));

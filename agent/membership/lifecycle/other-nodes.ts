@@ -1,4 +1,5 @@
 import type { Bus } from "../../bus/bus.ts";
+import type { Scope } from "../../platform/async/scope.ts";
 import { Waiters } from "../../platform/async/waiters.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { CopyClient, type CopyHolder } from "../../replica/client/copy-client.ts";
@@ -14,6 +15,7 @@ interface OtherNodesOptions {
   readonly clusterId: string;
   /** Of this node. */
   readonly nodeId: string;
+  readonly scope: Scope;
   readonly clock: Clock;
 }
 
@@ -21,16 +23,14 @@ interface OtherNodesOptions {
 export class OtherNodes {
   readonly datastore: RemoteDatastore;
   readonly #options: OtherNodesOptions;
-  readonly #leaders: HeardLeaders;
-  readonly #leader: LeaderClient;
 
   constructor(options: OtherNodesOptions) {
-    const { bus, clock } = options;
+    const { bus, scope, clock } = options;
     this.#options = options;
-    this.#leaders = new HeardLeaders(options);
-    this.#leader = new LeaderClient({ leaders: this.#leaders, proposer: null, transport: bus, clock });
+    const leaders = new HeardLeaders(options);
+    const leader = new LeaderClient({ leaders, proposer: null, transport: bus, scope, clock });
     const copies = new CopyClient({ holders: () => this.#holders, transport: bus, clock });
-    this.datastore = new RemoteDatastore({ leader: this.#leader, copies, clock });
+    this.datastore = new RemoteDatastore({ leader, copies, clock });
   }
 
   /** One of them at least has a copy of the data, and nothing is known to be wrong with it. */
@@ -42,11 +42,6 @@ export class OtherNodes {
   get members(): HeardMembers | null {
     const { bus, clusterId } = this.#options;
     return heardMembers(bus.peers(), clusterId);
-  }
-
-  stop(): void {
-    this.#leader.stop();
-    this.#leaders.stop();
   }
 
   get #holders(): readonly CopyHolder[] {
@@ -61,19 +56,15 @@ class HeardLeaders implements LeaderSight {
   readonly #look: () => Leader | null;
   readonly #waiters: Waiters;
   readonly #listeners = new Set<(leader: string) => void>();
-  readonly #stopListening: () => void;
   #present: Leader | null;
 
-  constructor(options: {
-    readonly bus: Pick<Bus, "peers" | "onPeer">;
-    readonly clusterId: string;
-    readonly clock: Clock;
-  }) {
-    const { bus, clusterId, clock } = options;
+  constructor(options: OtherNodesOptions) {
+    const { bus, clusterId, scope, clock } = options;
     this.#look = () => heardLeader(bus.peers(), clusterId);
     this.#present = this.#look();
     this.#waiters = new Waiters(clock);
-    this.#stopListening = bus.onPeer(() => this.#refresh());
+    scope.defer(() => this.#waiters.fail(stopping()));
+    scope.defer(bus.onPeer(() => this.#refresh()));
   }
 
   get present(): Leader | null {
@@ -87,12 +78,6 @@ class HeardLeaders implements LeaderSight {
   onChange(listener: (leader: string) => void): () => void {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
-  }
-
-  /** Whoever waits gets `stopping`. */
-  stop(): void {
-    this.#stopListening();
-    this.#waiters.fail(stopping());
   }
 
   #refresh(): void {

@@ -1,5 +1,6 @@
 import type { Bus } from "../../bus/bus.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
+import type { Scope } from "../../platform/async/scope.ts";
 import { type Clock, timeStampOf } from "../../platform/clock.ts";
 import { bool, struct, text, uint } from "../../platform/codec.ts";
 import type { Random } from "../../platform/random.ts";
@@ -50,25 +51,19 @@ interface RecoveryOptions {
   readonly data: DataDirectory;
   readonly lifecycle: NodeLifecycle;
   readonly diskWatch: Pick<DiskWatch, "freeBytes" | "watermarkBytes">;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
 }
 
 export class Recovery {
   readonly #options: RecoveryOptions;
-  readonly #stopping = new AbortController();
-  readonly #stopAnswering: () => void;
   #isRunning = false;
   #promiseEndMs = Number.NEGATIVE_INFINITY;
 
   constructor(options: RecoveryOptions) {
     this.#options = options;
-    this.#stopAnswering = options.bus.handle(MAY_RECOVER, (_from, body) => this.#answer(body));
-  }
-
-  stop(): void {
-    this.#stopAnswering();
-    this.#stopping.abort();
+    options.scope.defer(options.bus.handle(MAY_RECOVER, (_from, body) => this.#answer(body)));
   }
 
   /**
@@ -114,7 +109,7 @@ export class Recovery {
    */
   async giveWay(clusterId: string): Promise<Recovered> {
     const { bus, lifecycle, data, random } = this.#options;
-    const asker = { bus, nodeId: data.identity.nodeId, clusterId, signal: this.#stopping.signal };
+    const asker = { bus, nodeId: data.identity.nodeId, clusterId, signal: this.#options.scope.signal };
     if (!(await isExpendable(asker, data.memberId))) throw noOthers();
     let backup: string | null = null;
     await lifecycle.change("Replacing this node's diverged data with the other nodes' data.", async () => {
@@ -173,7 +168,7 @@ export class Recovery {
 
   async #assertNoBetter({ nodeId, presence }: Peer, body: Uint8Array): Promise<void> {
     const name = presence?.name || nodeId.slice(0, 8);
-    const options = { timeoutMs: ASK_TIMEOUT_MS, signal: this.#stopping.signal };
+    const options = { timeoutMs: ASK_TIMEOUT_MS, signal: this.#options.scope.signal };
     try {
       const hasMore = bool.decode(await this.#options.bus.request(nodeId, MAY_RECOVER, body, options));
       if (hasMore) throw betterCopy(name, presence?.api ?? null);

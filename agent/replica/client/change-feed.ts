@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
@@ -32,6 +33,7 @@ const RETRY_MS = 100;
 interface ChangeFeedOptions {
   readonly space: Space;
   readonly store: Spaces;
+  readonly scope: Scope;
   readonly clock: Clock;
   /** Throws if what the store holds must not be shown. */
   readonly assertServing: () => void;
@@ -66,28 +68,30 @@ export class ChangeFeed {
   readonly #turnstile = new Semaphore(READERS_MAX);
   /** The pages that are being read. One serves all watchers that are at the same place. */
   readonly #reading = new Map<string, Promise<KvChanges | null>>();
-  readonly #stopListening: () => void;
   /** Every change after revision `#since`, up to `#newest`. */
   #recent: { readonly key: string; readonly change: KvChange }[] = [];
   #since: number;
   #newest: number;
   #bytes = 0;
-  #isStopped = false;
 
   constructor(options: ChangeFeedOptions) {
-    const { space, store, limits = LIMITS } = options;
+    const { space, store, scope, limits = LIMITS } = options;
     this.#options = options;
     this.#limits = limits;
     this.#since = store[space].revision;
     this.#newest = this.#since;
-    this.#stopListening = store.onApplied((changes) => {
-      const { revision } = store[space];
-      if (changes === null) this.#restart(revision);
-      else if (space === "kv" && hasGap(this.#newest, changes.kv, revision)) {
-        this.#restart(revision);
-        this.wakeAll();
-      } else this.#add(changes[space], revision);
-    });
+    scope.defer(
+      store.onApplied((changes) => {
+        const { revision } = store[space];
+        if (changes === null) this.#restart(revision);
+        else if (space === "kv" && hasGap(this.#newest, changes.kv, revision)) {
+          this.#restart(revision);
+          this.wakeAll();
+        } else this.#add(changes[space], revision);
+      }),
+    );
+    // The watchers wake up to a `stopping` error.
+    scope.defer(() => this.wakeAll());
   }
 
   /** See `Datastore.watch`. */
@@ -123,15 +127,8 @@ export class ChangeFeed {
     for (const { wake } of this.#watchers) wake(this.#newest + 1);
   }
 
-  /** Every watcher gets `stopping`. */
-  stop(): void {
-    this.#isStopped = true;
-    this.#stopListening();
-    this.wakeAll();
-  }
-
   #assertServing(): void {
-    if (this.#isStopped) throw stopping();
+    if (this.#options.scope.isClosed) throw stopping();
     this.#options.assertServing();
   }
 

@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { POSITION } from "../../store/data/codecs.ts";
 import type { CommandResult, LogPosition } from "../../store/data/types.ts";
@@ -19,6 +20,7 @@ const COMMIT_INDEX = "command/commit-index";
 interface LeaderAccessOptions {
   readonly replica: Replica;
   readonly transport: Transport;
+  readonly scope: Scope;
   readonly clock: Clock;
 }
 
@@ -28,14 +30,13 @@ export class LeaderAccess {
   readonly turns: CheckTurns;
   readonly #replica: Replica;
   readonly #client: LeaderClient;
-  readonly #stopHandling: readonly (() => void)[];
 
-  constructor({ replica, transport, clock }: LeaderAccessOptions) {
+  constructor({ replica, transport, scope, clock }: LeaderAccessOptions) {
     this.#replica = replica;
     this.turns = new CheckTurns(clock);
     const { leadership: leaders, proposer } = replica;
-    this.#client = new LeaderClient({ leaders, proposer, transport, clock });
-    this.#stopHandling = [
+    this.#client = new LeaderClient({ leaders, proposer, transport, scope, clock });
+    scope.defer(
       transport.handle(PROPOSE, async (_from, body, { deadlineMs }) => {
         const { draft, term } = PROPOSAL.decode(body);
         if (draft.kind === "sql") await this.turns.wait(draft.statements);
@@ -46,12 +47,14 @@ export class LeaderAccess {
         // After that nobody hears the answer, and to wait on would hold a place that other requests of that node need.
         return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
       }),
-      transport.handle(READ_INDEX, async () => POSITION.encode(await replica.reads.readIndex())),
+    );
+    scope.defer(transport.handle(READ_INDEX, async () => POSITION.encode(await replica.reads.readIndex())));
+    scope.defer(
       transport.handle(COMMIT_INDEX, async () => {
         if (!replica.leadership.isLeader) throw notLeader();
         return POSITION.encode(replica.reads.committed);
       }),
-    ];
+    );
   }
 
   /** See `Datastore.write`. */
@@ -64,12 +67,6 @@ export class LeaderAccess {
     await this.#catchUp(level, deadline);
     // Last, and whatever the level: what a copy that was put out of use meanwhile holds may never have been true.
     this.#replica.copy.assertServing();
-  }
-
-  /** Answers the other nodes no more. */
-  stop(): void {
-    this.#client.stop();
-    for (const stop of this.#stopHandling) stop();
   }
 
   async #catchUp(level: ReadLevel, deadline: Deadline): Promise<void> {

@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { Space } from "../../store/data/kv.ts";
 import type { AnswerTo, CommandResult } from "../../store/data/types.ts";
@@ -18,6 +19,7 @@ interface LocalDatastoreOptions {
   readonly replica: Pick<Replica, "copy" | "onInstalled">;
   readonly leader: LeaderAccess;
   readonly store: Store;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly feedLimits?: FeedLimits | undefined;
 }
@@ -27,17 +29,18 @@ export class LocalDatastore implements Datastore {
   readonly #leader: LeaderAccess;
   readonly #store: Store;
   readonly #feeds: Readonly<Record<Space, ChangeFeed>>;
-  readonly #stopListening: () => void;
 
-  constructor({ replica, leader, store, clock, feedLimits: limits }: LocalDatastoreOptions) {
+  constructor({ replica, leader, store, scope, clock, feedLimits: limits }: LocalDatastoreOptions) {
     this.#leader = leader;
     this.#store = store;
     const assertServing = (): void => replica.copy.assertServing();
-    const feedOf = (space: Space) => new ChangeFeed({ space, store, clock, assertServing, limits });
+    const feedOf = (space: Space) => new ChangeFeed({ space, store, scope, clock, assertServing, limits });
     this.#feeds = { objects: feedOf("objects"), kv: feedOf("kv") };
-    this.#stopListening = replica.onInstalled(() => {
-      for (const feed of Object.values(this.#feeds)) feed.wakeAll();
-    });
+    scope.defer(
+      replica.onInstalled(() => {
+        for (const feed of Object.values(this.#feeds)) feed.wakeAll();
+      }),
+    );
   }
 
   write(command: CommandDraft, deadline: Deadline): Promise<CommandResult> {
@@ -72,11 +75,5 @@ export class LocalDatastore implements Datastore {
 
   watch({ space, range }: WatchFilter, from: number, options: WatchOptions): Promise<KvChanges> {
     return this.#feeds[space].next(range, from, options);
-  }
-
-  /** Ends every watch. */
-  stop(): void {
-    this.#stopListening();
-    for (const feed of Object.values(this.#feeds)) feed.stop();
   }
 }

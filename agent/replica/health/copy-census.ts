@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import { bool, struct, text } from "../../platform/codec.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { blocksQuorum, hasQuorum, votersOf } from "../../raft/quorum.ts";
@@ -26,6 +27,7 @@ interface CopyCensusOptions {
   /** True if the log of this member still has that very entry: so all before it is the same, too. */
   readonly hasEntry: (position: LogPosition) => boolean;
   readonly transport: Pick<Transport, "request" | "handle">;
+  readonly scope: Scope;
 }
 
 /** What is counted. */
@@ -49,20 +51,19 @@ interface CopyCount {
  */
 export class CopyCensus {
   readonly #options: CopyCensusOptions;
-  /** The counts that are under way. */
-  readonly #open = new Set<AbortController>();
-  readonly #stopListening: () => void;
 
   constructor(options: CopyCensusOptions) {
-    const { memberId, transport } = options;
+    const { memberId, transport, scope } = options;
     this.#options = options;
-    this.#stopListening = transport.handle(HOLDS, async (_from, body) => {
-      const { member, position } = HOLDS_REQUEST.decode(body);
-      // An earlier incarnation of this node may be asked: it is gone.
-      if (member !== memberId)
-        throw new TrivetError("not-this-member", "This node now has a different member ID.");
-      return HOLDS_RESPONSE.encode(this.#judge(position));
-    });
+    scope.defer(
+      transport.handle(HOLDS, async (_from, body) => {
+        const { member, position } = HOLDS_REQUEST.decode(body);
+        // An earlier incarnation of this node may be asked: it is gone.
+        if (member !== memberId)
+          throw new TrivetError("not-this-member", "This node now has a different member ID.");
+        return HOLDS_RESPONSE.encode(this.#judge(position));
+      }),
+    );
   }
 
   /** True if a quorum says now that it holds everything up to the entry. Takes no longer than that needs to be known. */
@@ -74,26 +75,19 @@ export class CopyCensus {
     const isHeld = (): boolean => hasQuorum(configuration, (voter) => answers.get(voter) === true);
     const isDecided = (): boolean =>
       isHeld() || blocksQuorum(configuration, (voter) => answers.get(voter) === false);
-    const asked = new AbortController();
-    this.#open.add(asked);
+    const asking = this.#options.scope.child();
     const ask = async (voter: MemberId): Promise<void> => {
-      const options = { timeoutMs: Math.min(ASK_TIMEOUT_MS, timeoutMs), signal: asked.signal };
+      const options = { timeoutMs: Math.min(ASK_TIMEOUT_MS, timeoutMs), signal: asking.signal };
       const { isHeld, hasEntry } = await this.#ask(voter, position, options);
       answers.set(voter, isHeld && (hasEntry || !isDoubtful));
-      if (isDecided())
-        asked.abort(new TrivetError("request-aborted", "Request cancelled: enough voters have responded."));
+      if (isDecided()) void asking.close();
     };
     try {
       if (!isDecided()) await Promise.all(voters.filter((voter) => !answers.has(voter)).map(ask));
     } finally {
-      this.#open.delete(asked);
+      void asking.close();
     }
     return isHeld();
-  }
-
-  stop(): void {
-    this.#stopListening();
-    for (const asked of this.#open) asked.abort(new TrivetError("stopping", "This node is stopping."));
   }
 
   async #ask(

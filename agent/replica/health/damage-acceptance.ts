@@ -1,4 +1,5 @@
-import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { membersOf } from "../../raft/quorum.ts";
@@ -8,7 +9,7 @@ import type { ReplicaStatus } from "../member/replica-status.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { MemberReport } from "./report-wire.ts";
 
-const LOOK_MS = 1_000;
+const TICK_MS = 1_000;
 /** Several reports of each, so that what they say is of now. */
 const HELD_MS = 10_000;
 
@@ -30,9 +31,9 @@ interface DamageAcceptanceOptions {
   /** What the others told of themselves; see `MemberReports`. */
   readonly reports: () => ReadonlyMap<MemberId, MemberReport>;
   readonly store: Pick<Store, "acceptDamage">;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
-  readonly onFailed: (error: unknown) => void;
 }
 
 /**
@@ -41,21 +42,15 @@ interface DamageAcceptanceOptions {
  */
 export class DamageAcceptance {
   readonly #options: DamageAcceptanceOptions;
-  #timer: Timer;
   #sinceMs: number | null = null;
 
   constructor(options: DamageAcceptanceOptions) {
     this.#options = options;
-    this.#timer = atTick(options.clock, LOOK_MS, () => this.#look());
+    options.scope.every(TICK_MS, () => this.#tick());
   }
 
-  stop(): void {
-    this.#timer.cancel();
-  }
-
-  #look(): void {
+  #tick(): void {
     const { clock } = this.#options;
-    this.#timer = atTick(clock, LOOK_MS, () => this.#look());
     if (!this.#isBestThereIs()) {
       this.#sinceMs = null;
       return;
@@ -85,15 +80,16 @@ export class DamageAcceptance {
   }
 
   #accept(): void {
-    const { replica, store, logger, onFailed } = this.#options;
+    const { replica, store, scope, logger } = this.#options;
     const { copyDamage: damage } = replica.status();
     // mark: replica: a damaged copy is taken for right, as no member has a better one
     logger.log("error", "No member has an intact replica. Continuing with this leader's corrupt replica.", {
       damage,
     });
-    store.acceptDamage().catch((error: unknown) => {
-      // The store has ended, or is about to: who asked for more is told.
-      if (!isTrivetError(error)) onFailed(error);
+    const accepted = store.acceptDamage().catch((error: unknown) => {
+      // A store that has ended reports that by itself.
+      if (!isTrivetError(error)) throw error;
     });
+    scope.spawn(accepted);
   }
 }

@@ -1,4 +1,5 @@
-import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { MemberId } from "../../raft/types.ts";
@@ -16,7 +17,7 @@ import type { MemberReport } from "./report-wire.ts";
 import { SpaceGuard, type SpaceGuardOptions } from "./space-guard.ts";
 
 /** How often a leader that is short of space looks for another one. */
-const LOOK_MS = 1_000;
+const TICK_MS = 1_000;
 const HAND_OVER_MS = 2_000;
 /** Where nobody takes over from a leader whose clock is wrong, it serves for so long before it asks again. */
 const KEPT_MS = 60_000;
@@ -41,8 +42,6 @@ interface DiskKeeperOptions extends SpaceGuardOptions {
 export class DiskKeeper {
   readonly #options: DiskKeeperOptions;
   readonly #space: SpaceGuard;
-  readonly #stopListening: () => void;
-  #timer: Timer;
   /** So many voters are short of space that the others are no majority: they would fill up, and could then store no DELETE. */
   #areVotersShort = false;
   #isHandingOver = false;
@@ -52,24 +51,13 @@ export class DiskKeeper {
   #keptUntilMs = Number.NEGATIVE_INFINITY;
 
   constructor(options: DiskKeeperOptions) {
-    const { replica, disk, clock } = options;
+    const { replica, disk, scope } = options;
     this.#options = options;
     this.#space = new SpaceGuard(options);
     replica.proposer.refuseWrites((draft) => this.#refusal(draft));
     replica.proposer.limitWrites(() => this.#space.limit(this.#space.isShort || this.#areVotersShort));
-    this.#stopListening = disk.onChange(() => this.#act());
-    this.#timer = clock.setTimer(0, () => this.#tick());
-  }
-
-  stop(): void {
-    this.#stopListening();
-    this.#space.stop();
-    this.#timer.cancel();
-  }
-
-  #tick(): void {
-    this.#timer = atTick(this.#options.clock, LOOK_MS, () => this.#tick());
-    this.#act();
+    scope.defer(disk.onChange(() => this.#act()));
+    scope.every(TICK_MS, () => this.#act(), 0);
   }
 
   #act(): void {
@@ -188,7 +176,7 @@ interface StoreProgressKeeperOptions {
   };
   /** What the others told of themselves; see `MemberReports`. */
   readonly reports: () => ReadonlyMap<MemberId, MemberReport>;
-  readonly clock: Clock;
+  readonly scope: Scope;
   readonly logger: Logger;
 }
 
@@ -201,7 +189,6 @@ interface StoreProgressKeeperOptions {
  */
 export class StoreProgressKeeper {
   readonly #options: StoreProgressKeeperOptions;
-  #timer: Timer;
   /** At the last look, too: the answer to a long query may be here, and not have been heard yet. */
   #wasStuck = false;
   #isStuck = false;
@@ -210,16 +197,11 @@ export class StoreProgressKeeper {
   constructor(options: StoreProgressKeeperOptions) {
     this.#options = options;
     options.replica.proposer.refuseAll(() => this.#refusal());
-    this.#timer = atTick(options.clock, LOOK_MS, () => this.#tick());
-  }
-
-  stop(): void {
-    this.#timer.cancel();
+    options.scope.every(TICK_MS, () => this.#tick());
   }
 
   #tick(): void {
-    const { replica, clock } = this.#options;
-    this.#timer = atTick(clock, LOOK_MS, () => this.#tick());
+    const { replica } = this.#options;
     const status = replica.status();
     this.#isBehind = isBehind(status);
     const isStuckNow = isStuck(status);

@@ -1,5 +1,6 @@
 import { isNewerSession } from "../../bus/presence.ts";
-import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { membersOf } from "../../raft/quorum.ts";
@@ -36,6 +37,7 @@ interface MemberReportsOptions {
   readonly digest: () => ResultDigest;
   readonly disk: () => DiskState;
   readonly transport: Transport;
+  readonly scope: Scope;
   readonly clock: Clock;
   /** Newer at each start of this node, and the same as long as this lives: it tells whose `sentMs` are compared. */
   readonly session: number;
@@ -53,8 +55,6 @@ interface MemberReportsOptions {
 export class MemberReports {
   readonly #options: MemberReportsOptions;
   readonly #ring = new DigestRing();
-  readonly #abort = new AbortController();
-  readonly #stopListening: readonly (() => void)[];
   /** What others told while this member leads, in `#term`. */
   readonly #reports = new Map<MemberId, MemberReport>();
   /** By their owners, the copies that are to be put out of use: in a report that is on its way they are trusted yet. */
@@ -62,7 +62,6 @@ export class MemberReports {
   /** Since when it has not been decided who is right; null while nobody differs, or it is. */
   #undecidedSinceMs: number | null = null;
   #term = 0;
-  #timer: Timer;
   #isReporting = false;
   /** See `MemberReport`. What is said of one copy holds for no other. */
   #copySinceMs: number;
@@ -70,34 +69,30 @@ export class MemberReports {
   #settled = "";
 
   constructor(options: MemberReportsOptions) {
-    const { replica, transport, clock } = options;
+    const { replica, transport, scope } = options;
     this.#options = options;
     this.#copySinceMs = this.#nowMs;
     this.#record();
-    this.#stopListening = [
-      replica.onApplied(() => this.#record()),
+    scope.defer(replica.onApplied(() => this.#record()));
+    scope.defer(
       replica.onInstalled(() => {
         this.#copySinceMs = this.#nowMs;
         this.#ring.clear();
         this.#record();
       }),
+    );
+    scope.defer(
       transport.handle(REPORT, async (from, body) =>
         VERDICT.encode(this.#receive(from, MEMBER_REPORT.decode(body))),
       ),
-    ];
-    this.#timer = atTick(clock, REPORT_MS, () => this.#tick());
+    );
+    scope.every(REPORT_MS, () => this.#tick());
   }
 
   /** As they told in the present term of this member's leadership; empty if it does not lead. */
   get reports(): ReadonlyMap<MemberId, MemberReport> {
     this.#followTerm();
     return this.#reports;
-  }
-
-  stop(): void {
-    this.#abort.abort(new TrivetError("stopping", "This node is stopping."));
-    this.#timer.cancel();
-    for (const stop of this.#stopListening) stop();
   }
 
   get #nowMs(): number {
@@ -111,8 +106,7 @@ export class MemberReports {
   }
 
   #tick(): void {
-    const { replica, clock } = this.#options;
-    this.#timer = atTick(clock, REPORT_MS, () => this.#tick());
+    const { replica } = this.#options;
     const { present } = replica.leadership;
     if (present === null || replica.leadership.isLeader || this.#isReporting) return;
     const { member } = present;
@@ -140,7 +134,7 @@ export class MemberReports {
   }
 
   async #report(leader: MemberId, report: MemberReport): Promise<Verdict> {
-    const options = { timeoutMs: REPORT_TIMEOUT_MS, signal: this.#abort.signal };
+    const options = { timeoutMs: REPORT_TIMEOUT_MS, signal: this.#options.scope.signal };
     const answer = this.#options.transport.request(
       nodeIdOf(leader),
       REPORT,

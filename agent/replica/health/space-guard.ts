@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import { LOAD_PIECE_BYTES_MAX, PAGE_BYTES, VACUUM_STEP_PAGES } from "../../store/data/limits.ts";
 import { isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
 import type { CommandDraft } from "../command-draft.ts";
@@ -14,6 +15,7 @@ const VACUUM_NEEDS_BYTES = 2 * VACUUM_STEP_PAGES * PAGE_BYTES;
 export interface SpaceGuardOptions {
   readonly disk: DiskWatch;
   readonly store: Pick<Store, "size" | "vacuum">;
+  readonly scope: Scope;
   readonly onFailed: (error: unknown) => void;
 }
 
@@ -26,21 +28,18 @@ export interface SpaceGuardOptions {
  */
 export class SpaceGuard {
   readonly #options: SpaceGuardOptions;
-  readonly #stopListening: () => void;
   #fileBytesAtLook: number;
   #isVacuuming = false;
 
   constructor(options: SpaceGuardOptions) {
-    const { disk, store } = options;
+    const { disk, store, scope } = options;
     this.#options = options;
     this.#fileBytesAtLook = store.size.fileBytes;
-    this.#stopListening = disk.onLook(() => {
-      this.#fileBytesAtLook = store.size.fileBytes;
-    });
-  }
-
-  stop(): void {
-    this.#stopListening();
+    scope.defer(
+      disk.onLook(() => {
+        this.#fileBytesAtLook = store.size.fileBytes;
+      }),
+    );
   }
 
   /** True if the disk is below the watermark, even with the free pages of the databases counted as free space. */

@@ -1,4 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { KvLease } from "../../store/data/kv.ts";
 import { LEASE_REQUEST } from "../../store/data/kv-messages.ts";
@@ -27,6 +28,7 @@ interface LeaseExpiryOptions {
   readonly store: Spaces;
   readonly leadership: Pick<Leadership, "isElected" | "onChange">;
   readonly proposer: Pick<Proposer, "propose">;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
 }
@@ -50,33 +52,28 @@ interface Epoch {
  */
 export class LeaseExpiry {
   readonly #options: LeaseExpiryOptions;
-  readonly #stopListening: readonly (() => void)[];
+  readonly #nextWork: Timeout;
   #epoch: Epoch;
-  #timer: Timer | null = null;
   /** The `#workMs` that the timer was set for. */
   #plannedMs: number | null = null;
   #isWorking = false;
-  #isStopped = false;
 
   constructor(options: LeaseExpiryOptions) {
-    const { store, leadership } = options;
+    const { store, leadership, scope } = options;
     this.#options = options;
+    this.#nextWork = scope.timeout();
     this.#epoch = beginEpoch(options.clock);
-    this.#stopListening = [
+    scope.defer(
       store.onApplied(() => {
         if (this.#workMs !== this.#plannedMs) this.#plan(0);
       }),
+    );
+    scope.defer(
       leadership.onChange(() => {
         this.#epoch = beginEpoch(options.clock);
         this.#plan(0);
       }),
-    ];
-  }
-
-  stop(): void {
-    this.#isStopped = true;
-    this.#timer?.cancel();
-    for (const stop of this.#stopListening) stop();
+    );
   }
 
   get #isRenewed(): boolean {
@@ -98,12 +95,12 @@ export class LeaseExpiry {
   }
 
   #plan(leastMs: number): void {
-    if (this.#isStopped || this.#isWorking) return;
-    this.#timer?.cancel();
+    if (this.#isWorking) return;
+    this.#nextWork.cancel();
     this.#plannedMs = this.#workMs;
     if (this.#plannedMs === null) return;
     const ms = this.#isRenewed ? Math.min(this.#leftMs, SLEEP_MS_MAX) : 0;
-    this.#timer = this.#options.clock.setTimer(Math.max(leastMs, ms), () => void this.#work());
+    this.#nextWork.set(Math.max(leastMs, ms), () => void this.#work());
   }
 
   async #work(): Promise<void> {

@@ -1,4 +1,5 @@
-import { atTick, type Clock, type Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import type { DiskSpace } from "../../platform/files/disk-space.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -19,10 +20,9 @@ interface DiskWatchOptions {
   readonly space: DiskSpace;
   /** 0 watches nothing: the state is always `ok`. */
   readonly watermarkBytes: number;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
-  /** A listener threw, or what cannot fail did: the agent must stop. */
-  readonly onFailed: (error: unknown) => void;
 }
 
 /** Looks at the room that is left, on and on, and tells when that changes what this node may do. */
@@ -34,8 +34,6 @@ export class DiskWatch {
   #freeBytes: number | null = null;
   /** Under way. */
   #reading: Promise<number> | null = null;
-  #timer: Timer | null = null;
-  readonly #stopping = new AbortController();
   #isUnknown = false;
 
   constructor(options: DiskWatchOptions) {
@@ -57,7 +55,8 @@ export class DiskWatch {
 
   /** Resolves after the first look, so that nothing is begun on a disk that is known to be full. */
   async start(): Promise<void> {
-    if (this.#options.watermarkBytes > 0) await this.#watch();
+    const { watermarkBytes, scope } = this.#options;
+    if (watermarkBytes > 0) scope.every(LOOK_MS, () => this.#check(), await this.#check());
   }
 
   /** Calls `listener` with each new state. Returns what ends that. */
@@ -72,18 +71,13 @@ export class DiskWatch {
     return () => this.#lookListeners.delete(listener);
   }
 
-  stop(): void {
-    this.#stopping.abort(stopped());
-    this.#timer?.cancel();
-  }
-
   /**
    * The bytes that are free now, whatever the watermark is. Null: the disk does not tell, or not in time, or nobody wants to know any
    * more.
    */
   async look(): Promise<number | null> {
     const { space, clock } = this.#options;
-    const { signal } = this.#stopping;
+    const { signal } = this.#options.scope;
     // One question at a time: each that hangs holds one of the few threads that all file calls share.
     this.#reading ??= space.freeBytes().finally(() => {
       this.#reading = null;
@@ -100,17 +94,12 @@ export class DiskWatch {
     }
   }
 
-  async #watch(): Promise<void> {
-    const { signal } = this.#stopping;
+  /** Resolves with the time until the next check. */
+  async #check(): Promise<number> {
     const freeBytes = await this.look();
-    if (signal.aborted) return;
-    if (freeBytes !== null) this.#take(freeBytes);
-    // Whoever was told may have stopped this.
-    if (signal.aborted) return;
-    const isRoomy = freeBytes !== null && freeBytes - this.watermarkBytes >= ROOMY_BYTES;
-    this.#timer = atTick(this.#options.clock, isRoomy ? ROOMY_LOOK_MS : LOOK_MS, () => {
-      this.#watch().catch((error: unknown) => this.#options.onFailed(error));
-    });
+    if (freeBytes === null || this.#options.scope.isClosed) return LOOK_MS;
+    this.#take(freeBytes);
+    return freeBytes - this.watermarkBytes >= ROOMY_BYTES ? ROOMY_LOOK_MS : LOOK_MS;
   }
 
   #take(freeBytes: number): void {
@@ -134,10 +123,6 @@ export class DiskWatch {
       reason: error,
     });
   }
-}
-
-function stopped(): TrivetError {
-  return new TrivetError("stopping", "Disk monitoring has stopped.");
 }
 
 function diskHangs(): TrivetError {

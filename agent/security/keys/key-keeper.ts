@@ -1,4 +1,5 @@
 import type { Bus } from "../../bus/bus.ts";
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { nodeIdOfKey } from "../../platform/identity-key.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -24,6 +25,7 @@ interface KeyKeeperOptions extends Omit<KeyFollowerOptions, "objects" | "onRing"
   readonly brokers: () => readonly string[];
   /** What this node tells of its keys is something else now. */
   readonly onChange: () => void;
+  readonly clock: Clock;
 }
 
 /** What `/status` tells of the cluster keys. */
@@ -40,9 +42,7 @@ export interface KeyStatus {
 export class KeyKeeper {
   readonly #tokens: JoinTokens;
   readonly #options: KeyKeeperOptions;
-  readonly #follower: KeyFollower;
   readonly #seeker: KeySeeker;
-  readonly #answers: KeyAnswers;
 
   constructor(options: KeyKeeperOptions) {
     const { bus, keys, objects, onChange } = options;
@@ -52,9 +52,9 @@ export class KeyKeeper {
     };
     this.#options = options;
     this.#tokens = new JoinTokens(objects);
-    this.#follower = new KeyFollower({ ...options, onRing });
+    new KeyFollower({ ...options, onRing });
     this.#seeker = new KeySeeker({ ...options, onRing });
-    this.#answers = new KeyAnswers({ ...options, tokens: this.#tokens });
+    new KeyAnswers({ ...options, tokens: this.#tokens });
   }
 
   get status(): KeyStatus {
@@ -114,12 +114,6 @@ export class KeyKeeper {
   revokeToken(id: string): Promise<string> {
     return this.#tokens.revoke(id);
   }
-
-  stop(): void {
-    this.#follower.stop();
-    this.#seeker.stop();
-    this.#answers.stop();
-  }
 }
 
 function notRecorded(): TrivetError {
@@ -138,34 +132,30 @@ interface KeyAnswersOptions {
   readonly bus: Pick<Bus, "onOpenQuestion" | "answerOpenly">;
   readonly keys: ClusterKeys;
   readonly tokens: Pick<JoinTokens, "redeem">;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
-  readonly onFailed: (error: unknown) => void;
 }
 
 /** Gives the cluster keys to nodes that belong to the cluster and have slept through a change of them, and to those with a join token. */
 export class KeyAnswers {
   readonly #options: KeyAnswersOptions;
-  readonly #stopListening: () => void;
   #second = 0;
   readonly #counts = new Map<string, number>();
 
   constructor(options: KeyAnswersOptions) {
     this.#options = options;
-    this.#stopListening = options.bus.onOpenQuestion((question) => {
-      this.#answer(Buffer.from(question)).catch((error: unknown) => {
-        // There may be no leader that could count the use of a token.
-        if (!isTrivetError(error)) options.onFailed(error);
-        else
-          options.logger.log("debug", "Did not send the cluster key to a node that requested it.", {
-            reason: error.message,
-          });
+    const { bus, scope, logger } = options;
+    const refuse = (error: unknown): void => {
+      // There may be no leader that could count the use of a token.
+      if (!isTrivetError(error)) throw error;
+      logger.log("debug", "Did not send the cluster key to a node that requested it.", {
+        reason: error.message,
       });
-    });
-  }
-
-  stop(): void {
-    this.#stopListening();
+    };
+    scope.defer(
+      bus.onOpenQuestion((question) => scope.spawn(this.#answer(Buffer.from(question)).catch(refuse))),
+    );
   }
 
   async #answer(question: Buffer): Promise<void> {

@@ -1,5 +1,6 @@
 import type { Bus } from "../../bus/bus.ts";
-import { type Clock, pause } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
@@ -23,9 +24,9 @@ interface KeySeekerOptions {
   readonly bus: Pick<Bus, "unopened" | "askOpenly">;
   /** The ring is another one. */
   readonly onRing: () => void;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
-  readonly onFailed: (error: unknown) => void;
 }
 
 /**
@@ -34,7 +35,6 @@ interface KeySeekerOptions {
  */
 export class KeySeeker {
   readonly #options: KeySeekerOptions;
-  readonly #stopping = new AbortController();
   #lostSinceMs: number | null = null;
   #nextMs = Number.NEGATIVE_INFINITY;
   #isSeeking = false;
@@ -43,13 +43,9 @@ export class KeySeeker {
     this.#options = options;
   }
 
-  stop(): void {
-    this.#stopping.abort();
-  }
-
   /** To be called now and then. */
   look(isLed: boolean): void {
-    const { clock, onFailed } = this.#options;
+    const { scope, clock } = this.#options;
     const nowMs = clock.nowMs();
     if (isLed || !this.#areOthersThere()) {
       this.#lostSinceMs = null;
@@ -58,12 +54,12 @@ export class KeySeeker {
     this.#lostSinceMs ??= nowMs;
     if (this.#isSeeking || nowMs - this.#lostSinceMs < PATIENCE_MS || nowMs < this.#nextMs) return;
     this.#isSeeking = true;
-    this.#seek()
-      .catch(onFailed)
-      .finally(() => {
+    scope.spawn(
+      this.#seek().finally(() => {
         this.#isSeeking = false;
         this.#nextMs = clock.nowMs() + PAUSE_MS;
-      });
+      }),
+    );
   }
 
   /** Nodes that may say what the cluster key is. */
@@ -79,7 +75,7 @@ export class KeySeeker {
 
   async #seek(): Promise<void> {
     const { cluster, keys, token, bus, logger, onRing } = this.#options;
-    const { signal } = this.#stopping;
+    const { signal } = this.#options.scope;
     const trusted = this.#trusted;
     const request = new KeyRequest({ cluster, identity: keys.identity, token: token?.key ?? null });
     const grant = await bus.askOpenly({
@@ -120,43 +116,32 @@ export interface KeyFollowerOptions {
   readonly keys: ClusterKeys;
   /** The ring is another one. */
   readonly onRing: () => void;
-  readonly clock: Clock;
+  readonly scope: Scope;
   readonly logger: Logger;
-  readonly onFailed: (error: unknown) => void;
 }
 
 /** Keeps the cluster keys of this node as the cluster has recorded them, from the copy of the data that this node has, or another's. */
 export class KeyFollower {
   readonly #options: KeyFollowerOptions;
-  readonly #stopping = new AbortController();
 
   constructor(options: KeyFollowerOptions) {
     this.#options = options;
-    this.#follow().catch((error: unknown) => {
-      if (!this.#stopping.signal.aborted) options.onFailed(error);
-    });
+    options.scope.every(RETRY_MS, () => this.#follow(), "now");
   }
 
-  stop(): void {
-    this.#stopping.abort();
-  }
-
+  /** Returns when the objects cannot be read. */
   async #follow(): Promise<void> {
-    const { objects, clock } = this.#options;
-    const { signal } = this.#stopping;
-    while (!signal.aborted) {
-      try {
-        let after = await this.#read();
-        for (let isSame = true; isSame && !signal.aborted; ) {
-          const page = await objects.changes({ after, filter: KEY_RECORD, waitMs: WAIT_MS, signal });
-          isSame = page.changes.length === 0;
-          after = page.revision;
-        }
-      } catch (error) {
-        // This node has no cluster, or a copy that shows nothing now.
-        if (!isTrivetError(error)) throw error;
-        await pause(clock, RETRY_MS, signal);
+    const { objects, scope } = this.#options;
+    const { signal } = scope;
+    try {
+      let after = await this.#read();
+      while (!signal.aborted) {
+        const page = await objects.changes({ after, filter: KEY_RECORD, waitMs: WAIT_MS, signal });
+        after = page.changes.length === 0 || signal.aborted ? page.revision : await this.#read();
       }
+    } catch (error) {
+      // This node has no cluster, or its replica is out of service.
+      if (!isTrivetError(error)) throw error;
     }
   }
 

@@ -9,6 +9,7 @@ import { Membership } from "../../../agent/membership/lifecycle/membership.ts";
 import type { AgentStatus } from "../../../agent/membership/view/agent-status.ts";
 import { Services } from "../../../agent/membership/view/service.ts";
 import { NO_NOTE } from "../../../agent/placement/score-note.ts";
+import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { assertOneHistory } from "../../../agent/replica/consensus/align-log.ts";
@@ -216,7 +217,9 @@ class FoundingProcess implements MemberStorage {
     const onFailed = (error: unknown): void => box.failed(this, error);
     const space = new SimDiskSpace(random, () => false);
     const note = { ...NO_NOTE, score: 50 };
+    const scope = new Scope(clock, onFailed);
     this.#membership = new Membership({
+      scope,
       upgradeDelayMs: 3_600_000,
       node: { version: "1", name: `n${number}`, broker: null },
       services: new Services(),
@@ -225,7 +228,7 @@ class FoundingProcess implements MemberStorage {
       // They are all that it asks for here.
       data: this.#directory as unknown as DataDirectory,
       bus: this.#bus as unknown as Bus,
-      diskWatch: new DiskWatch({ space, watermarkBytes: 0, clock, logger, onFailed }),
+      diskWatch: new DiskWatch({ space, watermarkBytes: 0, scope, clock, logger }),
       scoreCard: {
         note,
         report: { score: 50, legs: [], mayVote: true, obstacles: [], labels: {} } as never,

@@ -4,6 +4,7 @@ import { Member } from "../../../agent/membership/lifecycle/member.ts";
 import { MembershipCheck } from "../../../agent/membership/lifecycle/membership-check.ts";
 import { OtherNodes } from "../../../agent/membership/lifecycle/other-nodes.ts";
 import { incarnationsOf } from "../../../agent/membership/member-sets.ts";
+import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
 import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
@@ -56,12 +57,11 @@ export class SimProcess {
   readonly #transport: SimTransport;
   readonly #storage: SimStorage;
   readonly #stopping = new AbortController();
+  readonly #scope: Scope;
   #isAlive = true;
   #stopped: Promise<void> | null = null;
-  #diskWatch: DiskWatch | null = null;
   #member: Member | null = null;
   #others: OtherNodes | null = null;
-  #membershipCheck: MembershipCheck | null = null;
 
   /** `start`: which process of its node this is. */
   constructor(machine: Machine, start: number) {
@@ -72,6 +72,7 @@ export class SimProcess {
     this.session = session;
     const deferMs = () => around.random.float() * DEFER_MS_MAX;
     this.#clock = machine.clock.forProcess(number, this.#alive, deferMs);
+    this.#scope = new Scope(this.#clock, (error) => machine.processFailed(session, error));
     this.#startedMs = this.#clock.nowMs();
     this.#transport = this.#openTransport(start);
     this.#storage = new SimStorage({
@@ -163,10 +164,7 @@ export class SimProcess {
     try {
       this.#stopping.abort(new ProcessDied(`process ${this.session} stops`));
       await this.replica?.leadership.handOver(HAND_OVER_MS);
-      this.#membershipCheck?.stop();
-      this.#member?.stop();
-      this.#others?.stop();
-      this.#diskWatch?.stop();
+      void this.#scope.close();
       await this.#storage.close();
     } catch (error) {
       this.#machine.processFailed(this.session, error);
@@ -209,9 +207,8 @@ export class SimProcess {
     const { around, data, space } = this.#machine;
     const onFailed = (error: unknown) => this.#machine.processFailed(this.session, error);
     const { policy } = around.mix.placement;
-    const parts = { clock: this.#clock, logger: this.#logger, onFailed };
+    const parts = { scope: this.#scope, clock: this.#clock, logger: this.#logger, onFailed };
     const diskWatch = new DiskWatch({ ...parts, space, watermarkBytes: WATERMARK_BYTES });
-    this.#diskWatch = diskWatch;
     await diskWatch.start();
     // As `Membership` does: what was to run is closed by now.
     if (this.#stopping.signal.aborted) return;
@@ -277,7 +274,8 @@ export class SimProcess {
     if (replica === null) return;
     const { around, data, number } = this.#machine;
     const nodeId = this.#storage.identity.nodeId;
-    this.#membershipCheck = new MembershipCheck({
+    new MembershipCheck({
+      scope: this.#scope,
       ...{ bus: this.#transport, nodeId, clusterId: CLUSTER_ID, memberId },
       ...{ clock: this.#clock, logger: this.#logger },
       isReturning: () => data.rejoin !== null,
@@ -287,7 +285,6 @@ export class SimProcess {
         data.rejoin = null;
       },
       onRetired: () => this.#machine.memberRetired(this.session),
-      onFailed: (error) => this.#machine.processFailed(this.session, error),
     });
     const look = () => {
       const ours = incarnationsOf(replica.status(), around.nodeIds[number] ?? "");
@@ -330,6 +327,7 @@ export class SimProcess {
     };
     const bus = { onPeer, peers: () => transport.peers(), request: transport.request.bind(transport) };
     return new OtherNodes({
+      scope: this.#scope,
       bus,
       clusterId: CLUSTER_ID,
       nodeId: this.#storage.identity.nodeId,
