@@ -9,7 +9,7 @@ import { ServiceReport } from "./parts/service-report.ts";
 import { startServices } from "./parts/services.ts";
 import { Scope } from "./platform/async/scope.ts";
 import { systemClock as clock } from "./platform/clock.ts";
-import { waitForRoom } from "./platform/files/disk-space.ts";
+import { waitForFreeSpace } from "./platform/files/disk-space.ts";
 import { systemRandom as random } from "./platform/random.ts";
 import { isTrivetError, messageOf, TrivetError } from "./platform/trivet-error.ts";
 
@@ -44,7 +44,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
   let isServing = false;
   try {
     report?.started();
-    await waitForRoom(settings.data, { clock, logger, signal });
+    await waitForFreeSpace(settings.data, { clock, logger, signal });
     const { data, bus, membership } = await openParts({
       ...options,
       clock,

@@ -67,10 +67,10 @@ export async function agentSettings(given: ParsedArguments, env: CommandIo["env"
   // A node without keys has not joined a cluster yet, so its token determines the cluster.
   const invited = hasKeys(first.data) ? undefined : token?.cluster;
   const cluster = invited ?? (await keptClusterName(first.data)) ?? token?.cluster;
-  const isSealed = first.key !== null || token !== null || hasKeys(first.data);
+  const isEncrypted = first.key !== null || token !== null || hasKeys(first.data);
   const known = {
     ...(cluster && { cluster }),
-    isNetworked: service.runtimeDirectory !== undefined && isSealed,
+    isNetworked: service.runtimeDirectory !== undefined && isEncrypted,
   };
   const { settings: own } = load(known);
   // Ignore the brokers of a token that is left over from another cluster.

@@ -8,7 +8,7 @@ import { USER_HEADER } from "../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { type ApiAddress, socketPathOf } from "./api-flags.ts";
 
-export interface ApiAnswer {
+export interface ApiResponse {
   /** The URL of the API that responded. */
   readonly api: string;
   readonly status: number;
@@ -45,10 +45,10 @@ export type Repetition =
  * - `unreachable` if no API responded
  * - `interrupted` if `request.signal` was aborted
  */
-export async function requestApi(apis: readonly ApiAddress[], request: ApiRequest): Promise<ApiAnswer> {
+export async function requestApi(apis: readonly ApiAddress[], request: ApiRequest): Promise<ApiResponse> {
   const failures: string[] = [];
   const isGuarded = request.repetition === "guarded";
-  let refusal: ApiAnswer | undefined;
+  let refusal: ApiResponse | undefined;
   let lost: TrivetError | undefined;
   for (const api of apis) {
     const deadline = AbortSignal.timeout(request.timeoutMs);
@@ -90,7 +90,7 @@ function answerLost({ url }: ApiAddress, reason: string, cause?: unknown): Trive
   );
 }
 
-async function requestOne(api: ApiAddress, request: ApiRequest, signal: AbortSignal): Promise<ApiAnswer> {
+async function requestOne(api: ApiAddress, request: ApiRequest, signal: AbortSignal): Promise<ApiResponse> {
   const { path, body, method = body === undefined ? "GET" : "POST" } = request;
   const headers = { ...(body !== undefined && { "content-type": "application/json" }) };
   const incoming = await sendRequest(api, { method, path, headers, body: body ?? "", signal });
@@ -167,9 +167,9 @@ const PROBE_MS = 1_000;
  * Reorders `apis` to start with the first API that responds now. A hung agent still accepts requests, so using it would cost a
  * full timeout and could leave the outcome unknown.
  */
-export async function answeringFirst(apis: readonly ApiAddress[]): Promise<readonly ApiAddress[]> {
+export async function responsiveFirst(apis: readonly ApiAddress[]): Promise<readonly ApiAddress[]> {
   if (apis.length < 2) return apis;
-  for (const api of apis) if (await isAnswering(api, PROBE_MS)) return beginningAt(api.url, apis);
+  for (const api of apis) if (await isResponding(api, PROBE_MS)) return beginningAt(api.url, apis);
   return apis;
 }
 
@@ -180,7 +180,7 @@ export function beginningAt(url: string, apis: readonly ApiAddress[]): readonly 
 }
 
 /** Whether the agent responds to `/status` in time. An error response counts too. */
-export function isAnswering(api: ApiAddress, timeoutMs: number): Promise<boolean> {
+export function isResponding(api: ApiAddress, timeoutMs: number): Promise<boolean> {
   return requestApi([api], { path: "/status", timeoutMs, repetition: "harmless" }).then(
     () => true,
     () => false,
@@ -193,7 +193,7 @@ export async function firstApi<T>(
   ask: (api: ApiAddress) => Promise<T>,
 ): Promise<T> {
   const failures: string[] = [];
-  for (const api of await answeringFirst(apis)) {
+  for (const api of await responsiveFirst(apis)) {
     try {
       return await ask(api);
     } catch (error) {
@@ -208,22 +208,22 @@ export async function firstApi<T>(
 const NOT_DONE = [503];
 
 /** Converts an error response into the error for `firstApi`'s callback to throw. A status in `passing` makes it try the next agent. */
-export function refusalOf(answer: ApiAnswer, passing = NOT_DONE): TrivetError {
-  const error = refusalIn(answer);
+export function refusalOf(answer: ApiResponse, passing = NOT_DONE): TrivetError {
+  const error = errorFromResponse(answer);
   return passing.includes(answer.status) ? new TrivetError("ask-next", error.message) : error;
 }
 
 type Answer = Readonly<Record<string, unknown>>;
 
-/** Returns the JSON body of a successful response. Otherwise throws the error from `refusalIn`. */
-export function answerIn(found: ApiAnswer): Answer {
+/** Returns the JSON body of a successful response. Otherwise throws the error from `errorFromResponse`. */
+export function parseResponse(found: ApiResponse): Answer {
   const answer = found.status === 200 ? parse(found.text) : null;
-  if (answer === null) throw refusalIn(found);
+  if (answer === null) throw errorFromResponse(found);
   return answer;
 }
 
 /** Returns the error in an agent's response, or `not-trivet` if the response does not look like an agent's. */
-export function refusalIn({ api, text }: Pick<ApiAnswer, "api" | "text">): TrivetError {
+export function errorFromResponse({ api, text }: Pick<ApiResponse, "api" | "text">): TrivetError {
   const { code, error } = parse(text) ?? {};
   // Drop the mention of the query string, because the user passed flags.
   if (typeof code === "string" && typeof error === "string")
@@ -248,7 +248,7 @@ function parse(text: string): Answer | null {
 const ORDER_MS = 75_000;
 
 /** Sends an operator's request to an agent, at most once. Resolves with the response body or rejects with the agent's error. */
-export async function orderAgent(
+export async function callAgent(
   apis: readonly ApiAddress[],
   path: string,
   method?: ApiRequest["method"],
@@ -256,5 +256,5 @@ export async function orderAgent(
 ): Promise<Readonly<Record<string, unknown>>> {
   const how = method === undefined ? { body } : { method };
   const request = { path, ...how, timeoutMs: ORDER_MS, repetition: "forbidden" } as const;
-  return answerIn(await requestApi(await answeringFirst(apis), request));
+  return parseResponse(await requestApi(await responsiveFirst(apis), request));
 }

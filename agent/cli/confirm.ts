@@ -1,6 +1,6 @@
 import { createInterface } from "node:readline/promises";
 import { TrivetError } from "../platform/trivet-error.ts";
-import { answerIn, requestApi } from "./api-client.ts";
+import { parseResponse, requestApi } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 import type { CommandIo, FlagSpec, ParsedArguments } from "./command.ts";
 
@@ -17,7 +17,7 @@ export async function confirmCluster(
 ): Promise<void> {
   if (given.has("yes") || !stdin.isTTY || !stdout.isTTY) return;
   const request = { path: "/status", timeoutMs: STATUS_TIMEOUT_MS, repetition: "harmless" } as const;
-  const { cluster } = answerIn(await requestApi(apis, request)) as {
+  const { cluster } = parseResponse(await requestApi(apis, request)) as {
     readonly cluster?: { readonly name?: string };
   };
   const name = cluster?.name ?? "";

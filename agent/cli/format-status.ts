@@ -4,20 +4,20 @@ import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report
 import type { AgentStatus, MemberStatus } from "../membership/view/agent-status.ts";
 import { apiAlong } from "../membership/view/api-along.ts";
 import { describeTime } from "../placement/plan/explain.ts";
-import { type ApiAnswer, answerIn, refusalIn } from "./api-client.ts";
+import { type ApiResponse, errorFromResponse, parseResponse } from "./api-client.ts";
 import { drawTable, printable, type TextColumn } from "./text-table.ts";
 
 const left = (title: string): TextColumn => ({ title, align: "left" });
 
 /** The response of `/status`. An optional part of the agent adds its field only while it is loaded. */
-export type ToldStatus = AgentStatus & {
+export type StatusResponse = AgentStatus & {
   readonly fleet?: FleetReport | null;
   readonly kubernetes?: KubernetesReport | null;
   readonly failover?: FailoverReport | null;
 };
 
 /** Formats the output of `trivet status`, with the most important lines first. */
-export function formatStatus(status: ToldStatus): string[] {
+export function formatStatus(status: StatusResponse): string[] {
   const { node, cluster, raft, members, links } = status;
   const leader = raft.leader ? raft.leader.name || raft.leader.nodeId : "none";
   const failover = [...(status.failover?.notes ?? []), ...(status.failover?.troubles ?? [])];
@@ -124,11 +124,11 @@ function formatDuration(durationMs: number): string {
   return shown.map(([amount, unit]) => `${amount}${unit}`).join(" ");
 }
 
-/** Parses a `/status` response. Throws the error from `refusalIn` if it is not a status. */
-export function parseStatus(answer: ApiAnswer): AgentStatus {
-  const value: unknown = answerIn(answer);
+/** Parses a `/status` response. Throws the error from `errorFromResponse` if it is not a status. */
+export function parseStatus(answer: ApiResponse): AgentStatus {
+  const value: unknown = parseResponse(answer);
   if (isAgentStatus(value)) return value;
-  throw refusalIn(answer);
+  throw errorFromResponse(answer);
 }
 
 /** Checks only enough to distinguish an agent from another program. The details are trusted. */

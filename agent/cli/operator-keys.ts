@@ -5,7 +5,7 @@ import type { ClusterKey, KeyRing } from "../bus/seal/seal.ts";
 import { SETTINGS } from "../config/settings.ts";
 import { IDENTITY_FILE, parseIdentity } from "../membership/data/identity.ts";
 import { systemClock } from "../platform/clock.ts";
-import { firstSound, namesOfKept } from "../platform/files/atomic-file.ts";
+import { firstValid, namesOfKept } from "../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import { KEYS_FILE, parseKeptKeys } from "../security/keys/kept-keys.ts";
 import { operatorToken } from "../security/keys/operator-token.ts";
@@ -26,7 +26,7 @@ export function dataOf(given: ParsedArguments, env: CommandIo["env"]): string {
 /** Reads the cluster keys from a data directory. Throws `no-keys` if there are none or this user may not read them. */
 export function keysIn(dataPath: string): KeyRing {
   const path = join(dataPath, KEYS_FILE);
-  return firstSound(read(path), (bytes) => parseKeptKeys(bytes, path)).ring;
+  return firstValid(read(path), (bytes) => parseKeptKeys(bytes, path)).ring;
 }
 
 /** Returns the key that the local agent currently encrypts with. Throws the same errors as `keysIn`. */
@@ -71,7 +71,7 @@ function identityIn(given: ParsedArguments, env: CommandIo["env"]): KeyObject | 
 
 /** The identity of the agent that uses `dataPath`. Throws `no-keys` or `identity-unreadable`. */
 export function readIdentity(dataPath: string): ReturnType<typeof parseIdentity> {
-  return firstSound(read(join(dataPath, IDENTITY_FILE)), (pem) => parseIdentity(pem, dataPath));
+  return firstValid(read(join(dataPath, IDENTITY_FILE)), (pem) => parseIdentity(pem, dataPath));
 }
 
 /** Reads the file and its backup copy, or whichever of them exists. */

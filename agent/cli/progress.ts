@@ -1,5 +1,5 @@
 import { Transform } from "node:stream";
-import { isAnswering } from "./api-client.ts";
+import { isResponding } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 
 const EVERY_MS = 250;
@@ -25,7 +25,7 @@ export class Progress {
   }
 
   /** Replaces the byte count with a status message. */
-  tell(what: string): void {
+  show(what: string): void {
     if (this.#stderr.isTTY) this.#stderr.write(`\r\u001b[K${what}`);
   }
 
@@ -52,7 +52,7 @@ export class StallSignal {
       stallMs,
     );
     this.#quiet = setInterval(async () => {
-      if (!(await isAnswering(api, QUIET_MS)))
+      if (!(await isResponding(api, QUIET_MS)))
         this.#controller.abort(new Error("the agent stopped responding"));
     }, QUIET_MS);
   }

@@ -5,7 +5,7 @@ import { text } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Loaded, LoadRequest } from "../replica/sql-service.ts";
-import { answerIn, firstApi, refusalOf, sendRequest } from "./api-client.ts";
+import { firstApi, parseResponse, refusalOf, sendRequest } from "./api-client.ts";
 import type { ApiAddress } from "./api-flags.ts";
 import type { CommandIo } from "./command.ts";
 import type { Downloaded } from "./local-backup.ts";
@@ -143,13 +143,13 @@ async function sendTo(
     const count = stall.watch((bytes) => progress.add(bytes));
     // An error destroys both streams, which fails the request.
     const body = pipe(createReadStream(path), count, (error) => {
-      if (!error) progress.tell("upload complete; the nodes are loading the data");
+      if (!error) progress.show("upload complete; the nodes are loading the data");
     });
     const headers = { "content-type": "application/octet-stream", "content-length": String(size) };
     const incoming = await sendRequest(api, { method: "POST", path: target, headers, body, signal });
     const answer = { api: api.url, status: incoming.statusCode ?? 0, text: await text(incoming) };
     if (answer.status !== 200) throw refusalOf(answer);
-    const { results, loaded } = answerIn(answer) as {
+    const { results, loaded } = parseResponse(answer) as {
       readonly loaded?: Loaded;
       readonly results?: readonly { readonly rows_affected?: number }[];
     };

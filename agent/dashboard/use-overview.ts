@@ -4,7 +4,7 @@ import type { FailoverReport } from "../failover/report.ts";
 import type { FleetReport } from "../fleet/site/fleet-report.ts";
 import type { KubernetesReport } from "../kubernetes/report.ts";
 
-const LOOK_MS = 1_000;
+const POLL_MS = 1_000;
 const TIMEOUT_MS = 5_000;
 
 /** The response of `/overview`. A service adds its field only while it runs. */
@@ -28,7 +28,7 @@ export function useOverview(): View {
     let timer = 0;
     let isOver = false;
     let last: Overview | null = null;
-    const look = async (): Promise<void> => {
+    const poll = async (): Promise<void> => {
       if (!document.hidden) {
         try {
           last = await askNode();
@@ -39,9 +39,9 @@ export function useOverview(): View {
           if (last !== null) await moveOn(last);
         }
       }
-      if (!isOver) timer = window.setTimeout(look, LOOK_MS);
+      if (!isOver) timer = window.setTimeout(poll, POLL_MS);
     };
-    void look();
+    void poll();
     return () => {
       isOver = true;
       window.clearTimeout(timer);

@@ -32,9 +32,9 @@ export class ServiceReport implements Service {
    */
   started(): void {
     const { watchdogMs } = this.#manager;
-    this.#manager.tell({ READY: 1, STATUS: "starting", WATCHDOG: 1 });
+    this.#manager.notify({ READY: 1, STATUS: "starting", WATCHDOG: 1 });
     if (watchdogMs !== null)
-      this.#starting.every(watchdogMs / FEEDS, () => this.#manager.tell({ WATCHDOG: 1 }));
+      this.#starting.every(watchdogMs / FEEDS, () => this.#manager.notify({ WATCHDOG: 1 }));
   }
 
   onStatus(status: AgentStatus): void {
@@ -46,13 +46,13 @@ export class ServiceReport implements Service {
     const feeds = isDue && !status.raft.isStuck;
     if (feeds) this.#fedMs = nowMs;
     if (text !== this.#told || feeds)
-      this.#manager.tell({ ...(text !== this.#told && { STATUS: text }), ...(feeds && { WATCHDOG: 1 }) });
+      this.#manager.notify({ ...(text !== this.#told && { STATUS: text }), ...(feeds && { WATCHDOG: 1 }) });
     this.#told = text;
   }
 
   stopping(): void {
     void this.#starting.close();
-    this.#manager.tell({ STOPPING: 1, STATUS: "stopping" });
+    this.#manager.notify({ STOPPING: 1, STATUS: "stopping" });
   }
 }
 

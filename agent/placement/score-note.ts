@@ -81,7 +81,7 @@ const MEMORY_BYTES_MIN = 64 * 1024 ** 2;
 /** A voter needs this many times the disk watermark in free space. */
 const WATERMARKS_MIN = 2;
 /** Hysteresis: an obstacle clears only at this multiple of its threshold, so that a box near the limit does not flap. */
-const RETURN = 1.5;
+const HYSTERESIS = 1.5;
 
 /** Returns the reasons why this box must not vote. `before` holds the codes from the previous call. */
 export function obstaclesOf(
@@ -90,7 +90,8 @@ export function obstaclesOf(
   before: readonly ObstacleCode[],
 ): readonly Obstacle[] {
   const { memoryBytes, freeBytes, isOnBattery, fileSystem } = measures;
-  const needed = (code: ObstacleCode, min: number): number => (before.includes(code) ? RETURN * min : min);
+  const needed = (code: ObstacleCode, min: number): number =>
+    before.includes(code) ? HYSTERESIS * min : min;
 
   const found: Obstacle[] = [];
   if (voter === "never")
@@ -117,9 +118,9 @@ export function obstaclesOf(
 /** The minimum interval between updates of the note. */
 const NOTE_MS = 5_000;
 /** Smaller score changes are not announced, because each announcement is a message to every broker. */
-const NEWS = 2;
+const SCORE_CHANGE_MIN = 2;
 /** Free space is announced only when it changes by more than this fraction. */
-const NEWS_SHARE = 0.1;
+const FREE_SPACE_CHANGE_MIN = 0.1;
 
 export interface ScoreReport extends Score {
   readonly machine: Measures["machine"];
@@ -171,19 +172,22 @@ export class ScoreCard {
     this.#notedMs = clock.nowMs();
     const { machine, score, obstacles } = this.report;
     const { freeBytes } = this.#options.measures();
-    const { score: told, freeBytes: toldBytes } = this.#note;
-    const isNews = told === null || score === null || Math.abs(score - told) >= NEWS;
+    const { score: announced, freeBytes: announcedBytes } = this.#note;
+    const hasChanged =
+      announced === null || score === null || Math.abs(score - announced) >= SCORE_CHANGE_MIN;
     this.#note = {
       machine,
-      score: !isNews ? told : score === null ? null : Math.round(score),
+      score: !hasChanged ? announced : score === null ? null : Math.round(score),
       ineligible: obstacles.map(({ code }) => code),
       labels: policy.labels,
-      freeBytes: isFar(freeBytes, toldBytes) ? freeBytes : toldBytes,
+      freeBytes: isFar(freeBytes, announcedBytes) ? freeBytes : announcedBytes,
     };
     return this.#note;
   }
 }
 
-function isFar(bytes: number | null, told: number | null): boolean {
-  return bytes === null || told === null || Math.abs(bytes - told) > NEWS_SHARE * told;
+function isFar(bytes: number | null, announced: number | null): boolean {
+  return (
+    bytes === null || announced === null || Math.abs(bytes - announced) > FREE_SPACE_CHANGE_MIN * announced
+  );
 }

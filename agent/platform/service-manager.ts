@@ -14,7 +14,7 @@ export interface ServiceManager {
   /** systemd kills the service after this long without `WATCHDOG=1`. Null if the watchdog is disabled. */
   readonly watchdogMs: number | null;
   /** Never blocks. Updates made during a send are merged, and only the newest value of each variable is sent. */
-  tell(state: ServiceState): void;
+  notify(state: ServiceState): void;
 }
 
 /** Sends one datagram. */
@@ -50,7 +50,7 @@ class Systemd implements ServiceManager {
     this.#logger = logger;
   }
 
-  tell(state: ServiceState): void {
+  notify(state: ServiceState): void {
     this.#waiting = { ...this.#waiting, ...state };
     this.#next();
   }

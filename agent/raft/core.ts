@@ -64,7 +64,7 @@ export class Core {
   /** An entry that another member reported as committed but that is not in this log yet. */
   #committedAhead: LogPosition | null = null;
   /** The highest commit index that a leader has reported. It may be far ahead of the log. */
-  #toldCommit = 0;
+  #leaderCommit = 0;
   /**
    * The minimum term of the next campaign. In any lower term, a voter may have cast a vote that its disk lost despite a
    * successful sync. Reusing such a term could elect two leaders whose entries are indistinguishable.
@@ -110,7 +110,7 @@ export class Core {
 
   /** The highest index that this member knows to be committed, even if the entry has not arrived yet. */
   get knownCommit(): number {
-    return Math.max(this.#commit, this.#committedAhead?.index ?? 0, this.#toldCommit);
+    return Math.max(this.#commit, this.#committedAhead?.index ?? 0, this.#leaderCommit);
   }
 
   /** Entries up to this index are durable on this member, in the log or in the state machine. */
@@ -233,7 +233,7 @@ export class Core {
 
   /** Records the leader's commit index. This implies nothing about the entries in the local log. */
   heardCommit(index: number): void {
-    this.#toldCommit = Math.max(this.#toldCommit, index);
+    this.#leaderCommit = Math.max(this.#leaderCommit, index);
   }
 
   /** Advances the commit index, which never decreases. */

@@ -60,7 +60,7 @@ export class Follower implements Role {
 
   /** Call after a snapshot has replaced the state machine. Reports the new commit index to the leader once the log write is durable. */
   restored(): void {
-    if (this.#leader !== null) tellCommitted(this.#core, this.#leader, []);
+    if (this.#leader !== null) reportCommitted(this.#core, this.#leader, []);
   }
 
   step(message: Message): void {
@@ -113,11 +113,11 @@ export class Follower implements Role {
     this.#core.learnCommitted({ index: baseIndex, term: baseTerm });
     if (this.#core.commit < baseIndex) {
       this.#core.snapshotFrom = from;
-      if (this.#core.forkedTerm === this.#core.term) tellForked(this.#core, from);
+      if (this.#core.forkedTerm === this.#core.term) reportForked(this.#core, from);
       return;
     }
     // mark: raft: asked to fetch a snapshot that is not needed any more
-    tellCommitted(this.#core, from, [{ index: baseIndex, term: baseTerm }]);
+    reportCommitted(this.#core, from, [{ index: baseIndex, term: baseTerm }]);
   }
 
   /** Returns true if `message` is a sign of life. In that case the election timeout restarts after `restMs`. */
@@ -140,7 +140,7 @@ export class Follower implements Role {
  * Reports this member's commit index to the leader. The leader's log contains those entries too (Raft 5.4.3), unless a disk has
  * lost synced data. `places` are positions in the leader's log. If one conflicts with a committed entry, nothing is acknowledged.
  */
-function tellCommitted(core: Core, to: MemberId, places: readonly LogPosition[]): void {
+function reportCommitted(core: Core, to: MemberId, places: readonly LogPosition[]): void {
   const { id, term, log, committed } = core;
   const isForked = places.some(
     (place) => place.index <= committed.index && (log.term(place.index) ?? place.term) !== place.term,
@@ -157,7 +157,7 @@ function tellCommitted(core: Core, to: MemberId, places: readonly LogPosition[])
  * Reports a fork that no snapshot from this leader can repair. The leader must not count this member, and must step down unless a
  * majority shares its history.
  */
-function tellForked(core: Core, to: MemberId): void {
+function reportForked(core: Core, to: MemberId): void {
   // mark: raft: a leader's snapshot does not have what is committed here
   const { id, term, committed } = core;
   const answer = { kind: "append-response", from: id, to, term, index: 0, hint: null, committed } as const;
@@ -172,7 +172,7 @@ function handleAppend(core: Core, request: AppendRequest): void {
   if (previousIndex < core.commit) {
     // mark: raft: an append comes late, behind what is committed
     // The request is late or a duplicate. The response lets the leader resume from where the two logs match.
-    tellCommitted(core, to, [{ index: previousIndex, term: previousTerm }, ...entries]);
+    reportCommitted(core, to, [{ index: previousIndex, term: previousTerm }, ...entries]);
     return;
   }
   if (core.log.term(previousIndex) !== previousTerm) {

@@ -49,7 +49,7 @@ export class Leader implements Role {
   #heartbeatMs: number;
   #checkQuorumMs: number;
   /** The time since which a commit has been waiting for a learner, or null if no commit is waiting. */
-  #awaitsCopyMs: number | null = null;
+  #awaitsLearnerSinceMs: number | null = null;
   /** When the newest entry was appended. */
   #appendedMs = 0;
   /** The pause offered with the last heartbeats, or null while the leader is busy. */
@@ -292,7 +292,7 @@ export class Leader implements Role {
     const index = this.#committable();
     // An entry of an older term is committed only indirectly, by a later entry of this term (Raft 5.4.2, figure 8).
     if (index <= commit || log.term(index) !== term) return;
-    this.#awaitsCopyMs = null;
+    this.#awaitsLearnerSinceMs = null;
     this.#core.commitTo(index);
     const committed = log.slice(Math.max(commit + 1, this.#firstIndex), index);
     for (const entry of committed) this.#uncommittedBytes -= entryBytes(entry);
@@ -301,11 +301,11 @@ export class Leader implements Role {
 
   #committable(): number {
     const { nowMs, timing } = this.#core;
-    const [decided, copied] = [this.#peers.quorumMatch(), this.#peers.secondCopyMatch()];
+    const [decided, copied] = [this.#peers.quorumMatch(), this.#peers.secondReplicaMatch()];
     if (decided <= copied) return decided;
-    this.#awaitsCopyMs ??= nowMs;
+    this.#awaitsLearnerSinceMs ??= nowMs;
     // mark: raft: the only voter goes on without a learner whose disk hangs
-    return nowMs - this.#awaitsCopyMs < timing.electionMs ? copied : decided;
+    return nowMs - this.#awaitsLearnerSinceMs < timing.electionMs ? copied : decided;
   }
 
   #confirmReads(): void {

@@ -112,7 +112,7 @@ export interface RestTiming {
 export const REST_MS_MAX = 60_000;
 
 /** The leader's side of the agreement with one follower. */
-export class Rest {
+export class Quiescence {
   /** The newest heartbeat, and the pause that it offers. */
   #newest: { readonly sentMs: number; isAnswered: boolean; offered: Pause | null } | null = null;
   #endMs = 0;

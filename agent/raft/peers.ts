@@ -97,7 +97,7 @@ export class Peers {
    * provided that some learner is active and has all committed entries. Returns the highest match index among such learners, or
    * infinity if there is none or there are several voters.
    */
-  secondCopyMatch(): number {
+  secondReplicaMatch(): number {
     const { configuration, commit } = this.#core;
     if (votersOf(configuration).size > 1) return Number.POSITIVE_INFINITY;
     const near = configuration.learners.filter(

@@ -1,5 +1,5 @@
 import { invariant } from "../platform/invariant.ts";
-import { Rest } from "./pace.ts";
+import { Quiescence } from "./pace.ts";
 import type { RaftLimits } from "./types.ts";
 
 /** The weight of a new sample in the smoothed round-trip time, as in TCP (RFC 6298). */
@@ -40,7 +40,7 @@ export class Progress {
   /** The send time of the newest heartbeat that has been answered. */
   #echoedMs = 0;
   heardMs: number;
-  readonly rest = new Rest();
+  readonly rest = new Quiescence();
 
   constructor(options: ProgressOptions) {
     this.#limits = options.limits;
@@ -98,8 +98,8 @@ export class Progress {
    * `match` advanced, and false for a late or duplicate response.
    */
   accepted(index: number, baseIndex: number): boolean {
-    const isNews = index > this.#match;
-    if (isNews) this.#match = index;
+    const isNew = index > this.#match;
+    if (isNew) this.#match = index;
     this.#next = Math.max(this.#next, index + 1);
     while (this.#inFlight[0] !== undefined && this.#inFlight[0].lastIndex <= index) {
       this.#inFlightBytes -= this.#inFlight.shift()?.bytes ?? 0;
@@ -110,7 +110,7 @@ export class Progress {
       this.#state = "replicate";
       this.#isProbeOut = false;
     }
-    return isNews;
+    return isNew;
   }
 
   /**

@@ -253,17 +253,17 @@ export class Raft {
    */
   restore(snapshot: RestoredSnapshot): boolean {
     const core = this.#core;
-    const isNews = snapshot.index > core.applicable;
-    if (isNews && snapshot.term > core.term) {
+    const isNew = snapshot.index > core.applicable;
+    if (isNew && snapshot.term > core.term) {
       // mark: raft: a snapshot of a later term
       core.enterTerm(snapshot.term);
       this.#roles.becomeFollower(null);
-    } else if (isNews && this.#roles.isCampaigning) {
+    } else if (isNew && this.#roles.isCampaigning) {
       // mark: raft: a snapshot ends a campaign
       this.#roles.becomeFollower(null);
     }
     // A leader has all committed entries (Raft 5.4.3). If the snapshot does not match its log, another leader has been elected.
-    const isOvertaken = isNews && core.log.term(snapshot.index) !== snapshot.term;
+    const isOvertaken = isNew && core.log.term(snapshot.index) !== snapshot.term;
     if (isOvertaken && this.#roles.leader !== null) this.#roles.becomeFollower(null);
     if (!core.restore(snapshot)) return false;
     this.#roles.follower?.restored();

@@ -23,9 +23,9 @@ export class SignsOfLife {
   take(message: LeaderMessage, log: EntryLog, commit: number): boolean {
     switch (message.kind) {
       case "heartbeat-request": {
-        const isNews = this.#newestMs === null || message.sentMs > this.#newestMs;
-        if (isNews) this.#newestMs = message.sentMs;
-        return isNews;
+        const isNew = this.#newestMs === null || message.sentMs > this.#newestMs;
+        if (isNew) this.#newestMs = message.sentMs;
+        return isNew;
       }
       case "append-request": {
         const last = message.entries.at(-1);

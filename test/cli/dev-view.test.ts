@@ -1,5 +1,5 @@
 import t from "tap";
-import { DevStory } from "../../agent/cli/dev/dev.ts";
+import { DevEvents } from "../../agent/cli/dev/dev.ts";
 import type { DevNodeView } from "../../agent/cli/dev/dev-node.ts";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
 
@@ -12,10 +12,10 @@ function viewOf(name: string, role: "leader" | "follower" | null, term = 1): Dev
   };
 }
 
-t.test("DevStory tells who died, and how long the others had no leader", async (t) => {
-  const story = new DevStory();
+t.test("DevEvents tells who died, and how long the others had no leader", async (t) => {
+  const story = new DevEvents();
   const look = (nowMs: number, ...roles: readonly ("leader" | "follower" | null)[]): boolean =>
-    story.look(
+    story.update(
       roles.map((role, nth) => viewOf(`node-${nth + 1}`, role, nowMs < 200 ? 1 : 2)),
       nowMs,
       "08:14:27",

@@ -14,7 +14,7 @@ function statusOf(isStuck: boolean): AgentStatus {
 t.test("ServiceReport feeds the watchdog while the agent gets on, and no longer", async (t) => {
   const clock = new ManualClock();
   const told: ServiceState[] = [];
-  const manager = { watchdogMs: 60_000, tell: (state: ServiceState) => void told.push(state) };
+  const manager = { watchdogMs: 60_000, notify: (state: ServiceState) => void told.push(state) };
   const report = new ServiceReport(manager, testScope(clock));
   const news = (): readonly ServiceState[] => told.splice(0);
 

@@ -4,7 +4,7 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
-import type { ToldStatus } from "../../agent/cli/format-status.ts";
+import type { StatusResponse } from "../../agent/cli/format-status.ts";
 import { LEASH } from "../cluster/agent-place.ts";
 import { AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
 import { newKeyFile } from "../cluster/key-cluster.ts";
@@ -53,7 +53,7 @@ t.test("status names the box that really has the site address", { skip, timeout:
     );
   const killFence = async ({ pid }: AgentProcess): Promise<void> =>
     void process.kill(Number(await readFile(`/proc/${pid}/root/run/fence.pid`, "utf8")), "SIGKILL");
-  const reportOf = async (agent: AgentProcess) => ((await agent.status()) as ToldStatus).failover;
+  const reportOf = async (agent: AgentProcess) => ((await agent.status()) as StatusResponse).failover;
   const untilNamed = (among: readonly AgentProcess[]): Promise<AgentProcess> =>
     until("status names a holder", DEADLINE_MS, async () => {
       for (const agent of among) if ((await reportOf(agent))?.holder === agent.name) return agent;

@@ -10,7 +10,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { promisify } from "node:util";
 import type { Test } from "tap";
 import { bootCommand, cleanUpCommand, missingForBoxes } from "../../agent/cli/dev/dev-box.ts";
-import type { ToldStatus } from "../../agent/cli/format-status.ts";
+import type { StatusResponse } from "../../agent/cli/format-status.ts";
 import { CONTAINERD_SOCKET } from "../../agent/kubernetes/host/images.ts";
 import { messageOf } from "../../agent/platform/trivet-error.ts";
 import { BUNDLE } from "../cluster/agent-process.ts";
@@ -214,7 +214,7 @@ export class Box {
     return this.run([...KUBECTL, "apply", "-f", "-"], manifest);
   }
 
-  async status(): Promise<ToldStatus> {
+  async status(): Promise<StatusResponse> {
     return JSON.parse(await this.run(["curl", "-fsS", "--max-time", "10", "http://127.0.0.1:4001/status"]));
   }
 

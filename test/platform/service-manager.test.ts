@@ -19,9 +19,9 @@ t.test("findServiceManager() writes to the file that systemd has opened for the 
   };
   const manager = findServiceManager(env, pid, logger);
   t.equal(manager?.watchdogMs, 60_000);
-  manager?.tell({ READY: 1 });
-  manager?.tell({ STATUS: "leader", WATCHDOG: 1 });
-  manager?.tell({ STATUS: "two\nlines" });
+  manager?.notify({ READY: 1 });
+  manager?.notify({ STATUS: "leader", WATCHDOG: 1 });
+  manager?.notify({ STATUS: "two\nlines" });
   const heard = await until("all of it", 5_000, async () => {
     const text = await readFile(path, "utf8");
     return text.includes("lines") ? text : null;

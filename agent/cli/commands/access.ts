@@ -1,4 +1,4 @@
-import { orderAgent } from "../api-client.ts";
+import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { type Command, type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
 import { apisForAdmin, DATA_FLAG } from "../operator-keys.ts";
@@ -36,7 +36,7 @@ const create: Command = {
   ],
   async run(given, io) {
     const query = new URLSearchParams({ name: given.operand, role: given.text("role") ?? "reader" });
-    const made = await orderAgent(apisForAdmin(given, io.env), `/cluster/access?${query}`);
+    const made = await callAgent(apisForAdmin(given, io.env), `/cluster/access?${query}`);
     printAnswer(given, io, made, String(made["token"]));
     return EXIT_CODE.done;
   },
@@ -50,7 +50,7 @@ const list: Command = {
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: [],
   async run(given, io) {
-    const { tokens } = await orderAgent(apisForAdmin(given, io.env), "/cluster/access", "GET");
+    const { tokens } = await callAgent(apisForAdmin(given, io.env), "/cluster/access", "GET");
     const columns = ["NAME", "ROLE"].map((title) => ({ title, align: "left" }) as const);
     const rows = (tokens as readonly ListedAccess[]).map(({ name, role }) => [name, role]);
     printAnswer(given, io, tokens, drawTable(columns, rows).join("\n"));
@@ -67,7 +67,7 @@ const revoke: Command = {
   examples: [{ line: "trivet access revoke till-3", does: "locks out every client that uses this token" }],
   async run(given, io) {
     const path = `/cluster/access/${encodeURIComponent(given.operand)}`;
-    const answer = await orderAgent(apisForAdmin(given, io.env), path, "DELETE");
+    const answer = await callAgent(apisForAdmin(given, io.env), path, "DELETE");
     printAnswer(given, io, answer, `Revoked the access token ${answer["revoked"]}.`);
     return EXIT_CODE.done;
   },

@@ -5,7 +5,13 @@ import { text } from "node:stream/consumers";
 import { isTransaction, type Transaction } from "../../fleet/firmware/transaction.ts";
 import { pause, systemClock } from "../../platform/clock.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { type ApiAnswer, answerIn, refusalIn, requestApi, sendRequest } from "../api-client.ts";
+import {
+  type ApiResponse,
+  errorFromResponse,
+  parseResponse,
+  requestApi,
+  sendRequest,
+} from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import {
   type Command,
@@ -22,7 +28,7 @@ import { Progress, StallSignal } from "../progress.ts";
 
 const SOCKET = "/run/trivet-firmware.sock";
 const ANSWER_MS = 10_000;
-const LOOK_MS = 500;
+const POLL_MS = 500;
 /** Each `download-enter` hook may run for an hour and be retried for half an hour before the installer reads the artifact. */
 const STALL_MS = 6 * 3_600_000;
 /** How long to wait for systemd to restart a failed installer. */
@@ -64,7 +70,7 @@ const status: Command = {
   flags: [SOCKET_FLAG, JSON_FLAG],
   examples: [],
   async run(given, io) {
-    const transaction = await look(installerOf(given));
+    const transaction = await fetchTransaction(installerOf(given));
     printAnswer(given, io, transaction, describe(transaction));
     return EXIT_CODE.done;
   },
@@ -108,9 +114,9 @@ async function follow(
   id: string,
   { stderr }: Pick<CommandIo, "stderr">,
 ): Promise<Transaction> {
-  let [told, heardMs] = ["", systemClock.nowMs()];
-  for (; ; await pause(systemClock, LOOK_MS, NEVER)) {
-    const transaction = await look(installer).catch((error: unknown) => {
+  let [printedStep, heardMs] = ["", systemClock.nowMs()];
+  for (; ; await pause(systemClock, POLL_MS, NEVER)) {
+    const transaction = await fetchTransaction(installer).catch((error: unknown) => {
       if (systemClock.nowMs() - heardMs > RESTART_MS) throw error;
       return null;
     });
@@ -122,12 +128,12 @@ async function follow(
         "Another installation has started. For the result of this one, see journalctl -u trivet-firmware.",
       );
     if (["end", "reboot", "reboot-back"].includes(transaction.step)) return transaction;
-    if (transaction.step !== told) stderr.write(`${transaction.step}\n`);
-    told = transaction.step;
+    if (transaction.step !== printedStep) stderr.write(`${transaction.step}\n`);
+    printedStep = transaction.step;
   }
 }
 
-async function look(installer: ApiAddress): Promise<Transaction> {
+async function fetchTransaction(installer: ApiAddress): Promise<Transaction> {
   try {
     const answer = await requestApi([installer], {
       ...{ path: "/transaction", timeoutMs: ANSWER_MS, repetition: "harmless" },
@@ -138,9 +144,9 @@ async function look(installer: ApiAddress): Promise<Transaction> {
   }
 }
 
-function transactionIn(answer: ApiAnswer): Transaction {
-  const found = answerIn(answer);
-  if (!isTransaction(found)) throw refusalIn(answer);
+function transactionIn(answer: ApiResponse): Transaction {
+  const found = parseResponse(answer);
+  if (!isTransaction(found)) throw errorFromResponse(answer);
   return found;
 }
 

@@ -1,4 +1,4 @@
-import { orderAgent } from "../api-client.ts";
+import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import {
   type Command,
@@ -333,7 +333,7 @@ export const fleetCommand: CommandGroup = {
 };
 
 async function join(path: string, given: ParsedArguments, io: Io): Promise<number> {
-  const answer = await orderAgent(apisForAdmin(given, io.env), "/fleet/join", undefined, read(path));
+  const answer = await callAgent(apisForAdmin(given, io.env), "/fleet/join", undefined, read(path));
   const { fault } = answer;
   const text =
     fault === null

@@ -1,6 +1,6 @@
 import { systemRandom } from "../../platform/random.ts";
 import { CLUSTER_KEY_BYTES } from "../agent-settings.ts";
-import { orderAgent } from "../api-client.ts";
+import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
 import { apisForAdmin, DATA_FLAG, keyInUse } from "../operator-keys.ts";
@@ -27,7 +27,7 @@ const rotate: Command = {
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: [],
   async run(given, io) {
-    const answer = await orderAgent(apisForAdmin(given, io.env), "/cluster/key/rotate");
+    const answer = await callAgent(apisForAdmin(given, io.env), "/cluster/key/rotate");
     const text = `Rotating cluster key ${answer["replacing"]}. Run \`trivet status\` to see when it is done.`;
     printAnswer(given, io, answer, text);
     return EXIT_CODE.done;

@@ -1,6 +1,6 @@
 import { type NodeInSight, partOf } from "../../membership/view/nodes-in-sight.ts";
 import { describeBytes } from "../../placement/score.ts";
-import { answerIn, orderAgent, requestApi } from "../api-client.ts";
+import { callAgent, parseResponse, requestApi } from "../api-client.ts";
 import { API_FLAG, ONE_API_FLAG } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
@@ -30,7 +30,7 @@ export const nodesCommand: Command = {
   ],
   async run(given, io) {
     const request = { path: "/overview", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
-    const answer = answerIn(await requestApi(await clusterApisOf(given, io), request));
+    const answer = parseResponse(await requestApi(await clusterApisOf(given, io), request));
     const nodes = (answer["nodes"] ?? []) as readonly NodeInSight[];
     const rows = nodes.map((node) => {
       const known = [partOf(node), node.host ?? "-", node.domain ?? "-", node.version ?? "-"];
@@ -58,7 +58,7 @@ export const transferCommand: Command = {
   async run(given, io) {
     const apis = apisForAdmin(given, io.env);
     if (apis.length > 1) throw new UsageError("--api: specify only the new leader's address");
-    const answer = await orderAgent(apis, "/cluster/lead");
+    const answer = await callAgent(apis, "/cluster/lead");
     printAnswer(given, io, answer, "This node is now the leader.");
     return EXIT_CODE.done;
   },
@@ -74,7 +74,7 @@ export const leaveCommand: Command = {
   async run(given, io) {
     const apis = apisForAdmin(given, io.env);
     if (apis.length > 1) throw new UsageError("--api: specify only one agent, the one that should leave");
-    const answer = await orderAgent(apis, "/cluster/leave");
+    const answer = await callAgent(apis, "/cluster/leave");
     printAnswer(
       given,
       io,
@@ -107,7 +107,7 @@ export const removeCommand: Command = {
   examples: [{ line: "trivet remove shop-3", does: "removes shop-3; an id or id prefix also works" }],
   async run(given, io) {
     const node = given.operand;
-    const answer = await orderAgent(
+    const answer = await callAgent(
       apisForAdmin(given, io.env, await clusterApisOf(given, io)),
       `/cluster/remove?node=${encodeURIComponent(node)}${given.has("force") ? "&force" : ""}`,
     );

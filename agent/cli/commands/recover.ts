@@ -1,4 +1,4 @@
-import { orderAgent } from "../api-client.ts";
+import { callAgent } from "../api-client.ts";
 import { ONE_API_FLAG } from "../api-flags.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, printAnswer, UsageError } from "../command.ts";
 import { confirmCluster, YES_FLAG } from "../confirm.ts";
@@ -40,7 +40,7 @@ export const recoverCommand: Command = {
     const kept = given.text("keep");
     await confirmCluster(WARNINGS[kept ?? ""] ?? "", apis, given, io);
     const query = kept === undefined ? "" : `?keep=${encodeURIComponent(kept)}`;
-    const answer = await orderAgent(apis, `/cluster/recover${query}`);
+    const answer = await callAgent(apis, `/cluster/recover${query}`);
     const { recovered } = answer as { readonly recovered?: { readonly backup?: unknown } };
     printAnswer(
       given,

@@ -1,5 +1,5 @@
 import type { AgentScore } from "../../membership/view/agent-status.ts";
-import { type ApiAnswer, answerIn, refusalIn, requestApi } from "../api-client.ts";
+import { type ApiResponse, errorFromResponse, parseResponse, requestApi } from "../api-client.ts";
 import { API_FLAG, apisOf } from "../api-flags.ts";
 import { type Command, EXIT_CODE, JSON_FLAG } from "../command.ts";
 import { drawTable, printable, type TextColumn } from "../text-table.ts";
@@ -25,11 +25,11 @@ export const scoreCommand: Command = {
   },
 };
 
-/** Parses a `/score` response. Throws the error from `refusalIn` if it is not a score. */
-function parseScore(answer: ApiAnswer): AgentScore {
-  const value: unknown = answerIn(answer);
+/** Parses a `/score` response. Throws the error from `errorFromResponse` if it is not a score. */
+function parseScore(answer: ApiResponse): AgentScore {
+  const value: unknown = parseResponse(answer);
   if (isAgentScore(value)) return value;
-  throw refusalIn(answer);
+  throw errorFromResponse(answer);
 }
 
 /** Checks only enough to distinguish an agent from another program. The details are trusted. */

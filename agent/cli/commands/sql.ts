@@ -111,9 +111,9 @@ function printAnswers(answers: readonly SqlAnswer[], mode: SqlMode, { stdout }: 
 /** Streams a result of any size as CSV. A table is not possible, because it needs the column widths in advance. */
 async function printAll(sql: string, apis: readonly ApiAddress[], io: CommandIo): Promise<void> {
   // Imported lazily, because most commands do not need SQLite.
-  const { queryCopy } = await import("../sql/query-copy.ts");
+  const { querySnapshot } = await import("../sql/query-snapshot.ts");
   let titles = 0;
-  for await (const answer of queryCopy(sql, apis, io)) {
+  for await (const answer of querySnapshot(sql, apis, io)) {
     const lines = formatAnswer(answer, "csv").slice(titles);
     titles = 1;
     const isTaken = io.stdout.write(lines.map((line) => `${line}\n`).join(""));

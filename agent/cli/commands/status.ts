@@ -7,7 +7,7 @@ import { API_FLAG, type ApiAddress } from "../api-flags.ts";
 import { clusterApisOf } from "../cluster-apis.ts";
 import { type Command, EXIT_CODE, JSON_FLAG, UsageError } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
-import { formatStatus, parseStatus, type ToldStatus } from "../format-status.ts";
+import { formatStatus, parseStatus, type StatusResponse } from "../format-status.ts";
 import { LiveScreen } from "../text-table.ts";
 
 /** The command must finish within a second, even if the first of several agents hangs. */
@@ -79,7 +79,7 @@ async function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: numbe
   const endMs = performance.now() + timeoutMs;
   for (;;) {
     const found = await firstStatus(apis).catch((error: unknown) => error);
-    const status = found instanceof Error ? null : (found as { readonly status: ToldStatus }).status;
+    const status = found instanceof Error ? null : (found as { readonly status: StatusResponse }).status;
     if (status !== null && isThere(goal, status)) return;
     if (performance.now() >= endMs) {
       const now = status === null ? messageOf(found) : describe(goal, status);
@@ -92,20 +92,20 @@ async function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: numbe
   }
 }
 
-function describe(goal: Goal, { cluster, kubernetes }: ToldStatus): string {
+function describe(goal: Goal, { cluster, kubernetes }: StatusResponse): string {
   if (goal !== "kubernetes") return `Status: ${describeHealth(cluster)}`;
   return kubernetes
     ? [`${kubernetes.health}.`, ...kubernetes.troubles].join(" ")
     : "Kubernetes is disabled on this box.";
 }
 
-function isThere(goal: Goal, { raft, cluster, kubernetes }: ToldStatus): boolean {
+function isThere(goal: Goal, { raft, cluster, kubernetes }: StatusResponse): boolean {
   if (goal === "kubernetes") return kubernetes?.isWell === true;
   return raft.leader !== null && cluster.failuresTolerated >= (goal === "ha" ? 1 : 0);
 }
 
 /** Returns the exit code for `--check`. A healthy single box passes, although it tolerates no failure. */
-function checkCode({ unready, cluster, members, node, kubernetes, failover }: ToldStatus): number {
+function checkCode({ unready, cluster, members, node, kubernetes, failover }: StatusResponse): number {
   if (unready.leader !== null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;
   const isWhole =
     members.every(({ reachable }) => reachable) &&

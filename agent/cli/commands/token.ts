@@ -1,5 +1,5 @@
 import { UNIT_MS } from "../../config/duration.ts";
-import { orderAgent } from "../api-client.ts";
+import { callAgent } from "../api-client.ts";
 import { API_FLAG } from "../api-flags.ts";
 import { type Command, type CommandGroup, EXIT_CODE, JSON_FLAG, printAnswer } from "../command.ts";
 import { durationFlag } from "../duration-flag.ts";
@@ -40,7 +40,7 @@ const create: Command = {
   ],
   async run(given, io) {
     const query = new URLSearchParams({ uses: given.text("uses") ?? "1", ttl: `${TTL.readMs(given)}ms` });
-    const made = await orderAgent(apisForAdmin(given, io.env), `/cluster/tokens?${query}`);
+    const made = await callAgent(apisForAdmin(given, io.env), `/cluster/tokens?${query}`);
     printAnswer(given, io, made, String(made["token"]));
     return EXIT_CODE.done;
   },
@@ -54,7 +54,7 @@ const list: Command = {
   flags: [JSON_FLAG, DATA_FLAG, API_FLAG],
   examples: [],
   async run(given, io) {
-    const { tokens } = await orderAgent(apisForAdmin(given, io.env), "/cluster/tokens", "GET");
+    const { tokens } = await callAgent(apisForAdmin(given, io.env), "/cluster/tokens", "GET");
     printAnswer(given, io, tokens, drawTokens(tokens as readonly ListedToken[]).join("\n"));
     return EXIT_CODE.done;
   },
@@ -69,7 +69,7 @@ const revoke: Command = {
   examples: [{ line: "trivet token revoke 1f0c", does: "revokes the token whose id starts with 1f0c" }],
   async run(given, io) {
     const path = `/cluster/tokens/${encodeURIComponent(given.operand)}`;
-    const answer = await orderAgent(apisForAdmin(given, io.env), path, "DELETE");
+    const answer = await callAgent(apisForAdmin(given, io.env), path, "DELETE");
     const id = String(answer["revoked"]).slice(0, ID_DIGITS);
     printAnswer(given, io, answer, `Revoked the join token ${id}.`);
     return EXIT_CODE.done;

@@ -191,13 +191,13 @@ function readKeys({ stdin, stdout }: CommandIo, onKey: (key: string) => void): (
 
 function liveView(intro: readonly string[], { stdout }: CommandIo): ShowNodes {
   const screen = new LiveScreen(stdout, { isLive: true });
-  const story = new DevStory();
+  const events = new DevEvents();
   return (nodes) => {
     const views = nodes.map(({ view }) => view);
-    const hasLostLeader = story.look(views, performance.now(), new Date().toTimeString().slice(0, 8));
+    const hasLostLeader = events.update(views, performance.now(), new Date().toTimeString().slice(0, 8));
     if (hasLostLeader) for (const node of nodes) node.watch();
     const keys = `Press 1 to ${nodes.length} to kill or restart a node, Ctrl-C to quit.`;
-    screen.show([...intro, ...drawCluster(views), "", ...story.lines(EVENTS_SHOWN), "", keys]);
+    screen.show([...intro, ...drawCluster(views), "", ...events.lines(EVENTS_SHOWN), "", keys]);
   };
 }
 
@@ -276,8 +276,8 @@ function drawNode({ name, state, status, api, pid }: DevNodeView): string[] {
 }
 
 /** A list of node and leadership events for the live view. */
-export class DevStory {
-  readonly #told: { readonly time: string; readonly text: string }[] = [];
+export class DevEvents {
+  readonly #events: { readonly time: string; readonly text: string }[] = [];
   readonly #down = new Set<string>();
   #leader: { readonly name: string; readonly term: number } | null = null;
   /** The leader that died and the time of its death, until a new leader is elected. */
@@ -285,19 +285,19 @@ export class DevStory {
 
   /** Returns the last `count` events, oldest first. */
   lines(count: number): readonly string[] {
-    return this.#told.slice(-count).map(({ time, text }) => `${time} ${text}`);
+    return this.#events.slice(-count).map(({ time, text }) => `${time} ${text}`);
   }
 
   /** Call on every change. Returns true if the leader has just died. */
-  look(nodes: readonly DevNodeView[], nowMs: number, time: string): boolean {
-    const tell = (text: string): void => void this.#told.push({ time, text });
+  update(nodes: readonly DevNodeView[], nowMs: number, time: string): boolean {
+    const record = (text: string): void => void this.#events.push({ time, text });
     const lostBefore = this.#lost;
     for (const { name, state, status } of nodes) {
       if ((state === "down" || state === "killed") && !this.#down.has(name)) {
         this.#down.add(name);
         if (this.#leader?.name === name) this.#lost = { name, sinceMs: nowMs };
-        else tell(`${name} died; ${this.#leader?.name ?? "no node"} is the leader`);
-      } else if (status !== undefined && this.#down.delete(name)) tell(`${name} is back`);
+        else record(`${name} died; ${this.#leader?.name ?? "no node"} is the leader`);
+      } else if (status !== undefined && this.#down.delete(name)) record(`${name} is back`);
     }
     const leading = nodes.flatMap(({ name, status }) =>
       status?.raft.role === "leader" ? [{ name, term: status.raft.term }] : [],
@@ -307,7 +307,7 @@ export class DevStory {
       const after =
         this.#lost &&
         `${this.#lost.name} died; ${newest.name} became leader after ${Math.round(nowMs - this.#lost.sinceMs)} ms`;
-      tell(after ?? `${newest.name} is the leader`);
+      record(after ?? `${newest.name} is the leader`);
       this.#leader = newest;
       this.#lost = null;
     }

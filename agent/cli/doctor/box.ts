@@ -6,9 +6,9 @@ import { SETTINGS } from "../../config/settings.ts";
 import type { AgentScore } from "../../membership/view/agent-status.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { agentSettings } from "../agent-settings.ts";
-import { type ApiAnswer, refusalIn, requestApi } from "../api-client.ts";
+import { type ApiResponse, errorFromResponse, requestApi } from "../api-client.ts";
 import type { CommandIo, ParsedArguments } from "../command.ts";
-import { parseStatus, type ToldStatus } from "../format-status.ts";
+import { parseStatus, type StatusResponse } from "../format-status.ts";
 import { apisForAdmin, dataOf, readIdentity } from "../operator-keys.ts";
 
 /** The input of the checks and the report. A field holds an `Error` if its value could not be obtained. */
@@ -17,7 +17,7 @@ export interface Box {
   readonly apiUrl: string;
   /** The settings that an agent would start with now. */
   readonly config: Awaited<ReturnType<typeof agentSettings>> | Error;
-  readonly status: ToldStatus | Error;
+  readonly status: StatusResponse | Error;
   readonly score: AgentScore | Error;
   /** The settings of the running agent, in the format of `trivet config show --json`. */
   readonly runningSettings: unknown;
@@ -39,7 +39,7 @@ export async function readBox(given: ParsedArguments, shellEnv: CommandIo["env"]
   const admin = await Promise.resolve()
     .then(() => apisForAdmin(given, { TRIVET_DATA: dataPath }, apis))
     .catch(() => apis);
-  const ask = <T>(path: string, parse: (answer: ApiAnswer) => T): Promise<T | Error> =>
+  const ask = <T>(path: string, parse: (answer: ApiResponse) => T): Promise<T | Error> =>
     requestApi(admin, { path, timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" })
       .then(parse)
       .catch(toError);
@@ -75,8 +75,8 @@ async function withServiceEnv(given: ParsedArguments, env: CommandIo["env"]): Pr
   };
 }
 
-function parseJson<T>(answer: ApiAnswer): T {
-  if (answer.status !== 200) throw refusalIn(answer);
+function parseJson<T>(answer: ApiResponse): T {
+  if (answer.status !== 200) throw errorFromResponse(answer);
   return JSON.parse(answer.text);
 }
 

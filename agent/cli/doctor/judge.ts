@@ -4,7 +4,7 @@ import { describeHealth, NO_CLUSTER_KEY } from "../../membership/view/health.ts"
 import { type Measures, NOTHING_MEASURED } from "../../placement/measure/measures.ts";
 import { describeBytes } from "../../placement/score.ts";
 import { obstaclesOf } from "../../placement/score-note.ts";
-import type { ToldStatus } from "../format-status.ts";
+import type { StatusResponse } from "../format-status.ts";
 
 /** Pure functions that turn the measurements of `trivet doctor` into findings. */
 
@@ -25,7 +25,7 @@ export function problemsOr(problems: readonly string[], otherwise: Finding): Fin
 }
 
 /** Returns one finding for each problem that `trivet status` reports. */
-export function judgeCluster({ cluster, members, kubernetes, failover }: ToldStatus): Finding[] {
+export function judgeCluster({ cluster, members, kubernetes, failover }: StatusResponse): Finding[] {
   // `cluster.problems` lists unreachable voters but not unreachable learners.
   const lost = members.filter(({ reachable, role }) => !reachable && role === "learner");
   const problems = [

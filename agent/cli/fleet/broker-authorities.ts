@@ -4,7 +4,7 @@ import type { FleetDocument } from "../../fleet/document/fleet-document.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { ParsedArguments } from "../command.ts";
 import { knownFleet, writeFleet } from "./fleet-file.ts";
-import { wayOf } from "./with-broker.ts";
+import { connectionOptionsOf } from "./with-broker.ts";
 
 /**
  * Copies the broker's CA certificates from a published document into `fleet.json`, where later commands and enrolments need them.
@@ -15,7 +15,7 @@ export async function followAuthorities(document: FleetDocument, given: ParsedAr
   const { url, authorities = fleet.authorities } = desiredBroker({ fleet: document, site: null }) ?? {};
   if (document.site !== undefined || url !== fleet.broker || authorities === fleet.authorities) return "";
   try {
-    (await connectToBroker({ broker: url, authorities, ...wayOf(given) })).destroy();
+    (await connectToBroker({ broker: url, authorities, ...connectionOptionsOf(given) })).destroy();
   } catch (error) {
     return `\nThe new CA certificates do not work with the broker yet: ${messageOf(error)}.\nfleet.json keeps the old ones. Once the broker has its new certificate, publish again with --broker-ca FILE.`;
   }

@@ -7,7 +7,7 @@ import { ENROLMENT_BYTES_MAX } from "../../fleet/site/fleet-objects.ts";
 import { readAuthorities } from "../agent-settings.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer, UsageError } from "../command.ts";
 import { type Fleet, knownFleet, knownSite, readFleet, toText, writeFleet } from "./fleet-file.ts";
-import { brokerIn, type Io, publicPem, read, wayOf } from "./with-broker.ts";
+import { brokerIn, connectionOptionsOf, type Io, publicPem, read } from "./with-broker.ts";
 
 const PASSWORD_BYTES = 24;
 
@@ -114,7 +114,7 @@ function issue(fleet: Fleet, site: string, given: ParsedArguments, isGenerated: 
   });
   // Trust only the current operator key, because earlier keys may have been stolen.
   const operators = fleet.operators.slice(-1);
-  const access = { broker, authorities, password, ...wayOf(given) };
+  const access = { broker, authorities, password, ...connectionOptionsOf(given) };
   const text = toText({ fleet: fleet.fleet, site, ...access, operators, identity });
   if (Buffer.byteLength(text) > ENROLMENT_BYTES_MAX)
     throw new UsageError(

@@ -20,9 +20,9 @@ const ECHO_MS = 30_000;
 const RETAINED_MS = 200;
 /** The target rate of site responses, and the minimum time allowed for a response on the slowest link. */
 const [ANSWERS_A_SECOND, ANSWER_MS] = [1_000, 3_000];
-const LOOK_MS = 100;
+const POLL_MS = 100;
 
-export interface SiteTold {
+export interface PolledSite {
   readonly isOnline: boolean;
   /** True if the site responded to this poll. Otherwise `report` is an older one. */
   readonly hasAnswered: boolean;
@@ -96,7 +96,7 @@ export class FleetBroker {
     return new Map(
       sites.flatMap((site) => {
         const bytes = found.get(this.#topicOf(site));
-        const content = unlessOthers(() =>
+        const content = unlessInvalid(() =>
           bytes === undefined ? null : openDocument(bytes, operators).content,
         );
         return content === null ? [] : [[site, content] as const];
@@ -136,16 +136,16 @@ export class FleetBroker {
    * Polls the sites, and resolves once all online sites have responded or the time is up. A site that does not respond may still
    * have an older, retained report.
    */
-  async reports(options: AskOptions = {}): Promise<ReadonlyMap<string, SiteTold>> {
+  async reports(options: AskOptions = {}): Promise<ReadonlyMap<string, PolledSite>> {
     const { fleet, sites } = this.#fleet;
     const { only, timeoutMs = ANSWER_MS, onProgress = () => undefined } = options;
     const asked = only === undefined ? this.sites : [only];
     const topics = new Map(asked.map((site) => [site, topicsOf({ fleet, site })]));
-    const told = new Map<string, Buffer>();
+    const polled = new Map<string, Buffer>();
     const answered = new Set<string>();
-    const isOnline = (online: string): boolean => told.get(online)?.toString() === "online";
+    const isOnline = (online: string): boolean => polled.get(online)?.toString() === "online";
     const take = (topic: string, payload: Buffer, { retain }: { readonly retain: boolean }): void => {
-      if (payload.length > 0) told.set(topic, payload);
+      if (payload.length > 0) polled.set(topic, payload);
       if (!retain) answered.add(topic);
     };
     this.#client.on("message", take);
@@ -154,12 +154,12 @@ export class FleetBroker {
       const withinS = topics.size / ANSWERS_A_SECOND;
       const { ask, askSite } = topicsOf({ fleet, site: only ?? "" });
       await this.#send(only === undefined ? ask : askSite, String(withinS), false);
-      for (let leftMs = 1_000 * withinS + Math.max(ANSWER_MS, timeoutMs); leftMs > 0; leftMs -= LOOK_MS) {
+      for (let leftMs = 1_000 * withinS + Math.max(ANSWER_MS, timeoutMs); leftMs > 0; leftMs -= POLL_MS) {
         const online = [...topics.values()].filter((each) => isOnline(each.online));
         const count = online.filter(({ status }) => answered.has(status)).length;
         onProgress(count, online.length);
         if (count === online.length) break;
-        await delay(LOOK_MS);
+        await delay(POLL_MS);
       }
       onProgress(0, 0);
     } finally {
@@ -168,8 +168,8 @@ export class FleetBroker {
     return new Map(
       [...topics].map(([site, { status, online }]) => {
         const key = parseTrustedKey(sites[site]?.key ?? "", "fleet.json");
-        const bytes = told.get(status);
-        const report = unlessOthers(() => (bytes === undefined ? null : reportIn(bytes, key)));
+        const bytes = polled.get(status);
+        const report = unlessInvalid(() => (bytes === undefined ? null : reportIn(bytes, key)));
         return [site, { isOnline: isOnline(online), hasAnswered: answered.has(status), report }];
       }),
     );
@@ -265,7 +265,7 @@ function reportIn(bytes: Buffer, key: KeyObject): FleetReport | null {
   return parseReport(openJson("report", bytes, [key], unusable).content);
 }
 
-function unlessOthers<T>(open: () => T): T | null {
+function unlessInvalid<T>(open: () => T): T | null {
   try {
     return open();
   } catch (error) {

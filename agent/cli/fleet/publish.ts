@@ -47,8 +47,8 @@ export async function publish(path: string, given: ParsedArguments, io: Io): Pro
     const signers = signersFor(given, fleet, wanted);
     const { key, newKey, isRotation } = signers;
     const version = nextVersion(wanted.version, before?.version ?? 0, isRotation);
-    const isThiefs = isRotation && isImplausible(before?.version ?? 0);
-    if (!given.has("replace") && !isThiefs) assertBased(path, wanted, before);
+    const isStolenKeyVersion = isRotation && isImplausible(before?.version ?? 0);
+    if (!given.has("replace") && !isStolenKeyVersion) assertBased(path, wanted, before);
     const keys = newKey === null ? {} : { keys: [publicPem(newKey)] };
     const content = { ...wanted, version, ...(wanted.site === undefined && keys) };
     const bytes = signDocument(content, newKey === null ? [key] : [key, newKey]);
@@ -60,8 +60,8 @@ export async function publish(path: string, given: ParsedArguments, io: Io): Pro
     const trust = await followAuthorities(wanted, given);
     const done = `Published version ${version}, and updated \`version\` in ${path}.${isRotation ? REVOKED : ""}${trust}`;
     const sent = sentDocument(wanted.site === undefined ? "fleet" : "site", version, bytes);
-    const sites = [...(await ask(broker, wanted, given, fleet))].map(([site, told]) =>
-      progressOf(site, told, sent),
+    const sites = [...(await ask(broker, wanted, given, fleet))].map(([site, polled]) =>
+      progressOf(site, polled, sent),
     );
     printAnswer(
       given,

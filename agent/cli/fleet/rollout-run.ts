@@ -2,7 +2,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { fits } from "../../fleet/document/desired-state.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { FleetBroker, SiteTold } from "./fleet-broker.ts";
+import type { FleetBroker, PolledSite } from "./fleet-broker.ts";
 import type { Rollout, RolloutStep } from "./rollout.ts";
 import { describeProgress, progressOf, type SiteProgress, sentDocument, sitesAt } from "./site-progress.ts";
 
@@ -105,7 +105,7 @@ export class RolloutRun {
     log(`undo: version ${rollout.undo.version}`);
     const sent = sentDocument("fleet", rollout.undo.version, bytesOf(rollout.undo));
     for (const endMs = performance.now() + Math.min(deadlineMs, UNDO_WAIT_MS); ; await delay(POLL_MS_MIN)) {
-      const sites = await this.#poll(broker, (site, told) => [progressOf(site, told, sent)]);
+      const sites = await this.#poll(broker, (site, polled) => [progressOf(site, polled, sent)]);
       if (sitesAt(sites, "applying").length === 0 || performance.now() >= endMs)
         return { isUndone: true, sites };
     }
@@ -118,10 +118,10 @@ export class RolloutRun {
     const beganMs = performance.now();
     let soakEndMs = Number.POSITIVE_INFINITY;
     for (let logged = ""; ; ) {
-      const sites = await this.#poll(broker, (site, told) => {
+      const sites = await this.#poll(broker, (site, polled) => {
         const first = firstSteps.get(site) ?? step;
-        if (first.version <= step.version) return [this.#judge(site, told, step, first)];
-        this.#noteHealth(site, told);
+        if (first.version <= step.version) return [this.#judge(site, polled, step, first)];
+        this.#noteHealth(site, polled);
         return [];
       });
       if ((await this.#current(broker, step)) !== step) return sites;
@@ -149,16 +149,16 @@ export class RolloutRun {
   }
 
   /** `first` is the first step that included this site. */
-  #judge(site: string, told: SiteTold, step: RolloutStep, first: RolloutStep): SiteProgress {
+  #judge(site: string, polled: PolledSite, step: RolloutStep, first: RolloutStep): SiteProgress {
     const { skipped, deadlineMs } = this.#options;
     if (skipped.includes(site)) return { site, stage: "skipped" };
     const hasTaken = this.#all.some(
-      ({ version }) => version >= first.version && version === told.report?.seen.fleet,
+      ({ version }) => version >= first.version && version === polled.report?.seen.fleet,
     );
     const takesPart = hasTaken || this.#answered.has(site) || this.#waitingSinceMs.has(site);
     const found = progressOf(
       site,
-      told,
+      polled,
       sentDocument("fleet", step.version, bytesOf(step)),
       this.#healthy.has(site),
     );
@@ -174,16 +174,16 @@ export class RolloutRun {
     return { site, stage: "failed", reason: progress.reason ? `${overdue}: ${progress.reason}` : overdue };
   }
 
-  async #poll(broker: FleetBroker, judge?: (site: string, told: SiteTold) => readonly SiteProgress[]) {
+  async #poll(broker: FleetBroker, judge?: (site: string, polled: PolledSite) => readonly SiteProgress[]) {
     const { rollout, deadlineMs, skipped } = this.#options;
     const timeoutMs = Math.min(ANSWER_MS_MAX, deadlineMs / POLLS_PER_DEADLINE);
     const reports = [...(await broker.reports({ timeoutMs }))];
-    const sites = reports.flatMap(([site, told]) => judge?.(site, told) ?? []);
-    const answers = reports.filter(([, told]) => told.report && told.hasAnswered);
+    const sites = reports.flatMap(([site, polled]) => judge?.(site, polled) ?? []);
+    const answers = reports.filter(([, polled]) => polled.report && polled.hasAnswered);
     if (judge) this.#answered.clear();
-    for (const [site, told] of answers) {
+    for (const [site, polled] of answers) {
       this.#answered.add(site);
-      if (Number(told.report?.seen.fleet) <= rollout.base) this.#noteHealth(site, told);
+      if (Number(polled.report?.seen.fleet) <= rollout.base) this.#noteHealth(site, polled);
     }
     const seen = answers.map(([site, { report }]) => (skipped.includes(site) ? 0 : report?.seen.fleet || 0));
     this.#newestSeen = Math.max(0, ...seen);
@@ -191,7 +191,7 @@ export class RolloutRun {
   }
 
   /** Call only for a site that does not have the change yet. */
-  #noteHealth(site: string, { report }: SiteTold): void {
+  #noteHealth(site: string, { report }: PolledSite): void {
     if (report?.health === "ok") this.#healthy.add(site);
     else this.#healthy.delete(site);
   }

@@ -1,10 +1,10 @@
 import type { FleetReport } from "../../fleet/site/fleet-report.ts";
-import { answerIn, requestApi } from "../api-client.ts";
+import { parseResponse, requestApi } from "../api-client.ts";
 import { apisOf } from "../api-flags.ts";
 import { EXIT_CODE, type ParsedArguments, printAnswer } from "../command.ts";
 import { describeNote, fleetLines } from "../format-status.ts";
 import { drawTable, printable } from "../text-table.ts";
-import type { SiteTold } from "./fleet-broker.ts";
+import type { PolledSite } from "./fleet-broker.ts";
 import { keyIdsOf, knownSite } from "./fleet-file.ts";
 import { type Io, withBroker } from "./with-broker.ts";
 
@@ -25,7 +25,7 @@ const STATES = [
   "applied",
 ] as const;
 
-interface SiteStatus extends SiteTold {
+interface SiteStatus extends PolledSite {
   readonly site: string;
   readonly health: (typeof CONDITIONS)[number];
   readonly state: (typeof STATES)[number];
@@ -41,8 +41,8 @@ export async function showSites(only: string | undefined, given: ParsedArguments
     const newest = documents.get("")?.version;
     const keys = keyIdsOf(fleet);
     const sites = [...(await broker.reports({ only, onProgress: progressOn(io) }))]
-      .map(([site, told]) =>
-        statusOf(site, told, { fleet: newest, site: documents.get(site)?.version }, keys),
+      .map(([site, polled]) =>
+        statusOf(site, polled, { fleet: newest, site: documents.get(site)?.version }, keys),
       )
       .sort((one, other) => rankOf(one) - rankOf(other));
     const unwell = sites.filter(({ health, state }) => health !== "ok" || state !== "applied");
@@ -59,16 +59,16 @@ export async function showSites(only: string | undefined, given: ParsedArguments
 /** `published` holds the broker's document versions for this site. `keys` holds the ids of the keys in fleet.json. */
 function statusOf(
   site: string,
-  told: SiteTold,
+  polled: PolledSite,
   published: Record<"fleet" | "site", number | undefined>,
   keys: readonly string[],
 ): SiteStatus {
-  const { report, hasAnswered } = told;
+  const { report, hasAnswered } = polled;
   if (report === null) {
     const problem = hasAnswered
       ? "the site's report is unreadable, or is not signed with the site's key in fleet.json"
       : "the broker has no report from this site";
-    return { site, health: "never seen", state: "unknown", problems: [problem], ...told };
+    return { site, health: "never seen", state: "unknown", problems: [problem], ...polled };
   }
   const { seen, notes } = report;
   const isBehind =
@@ -85,7 +85,7 @@ function statusOf(
     ...(health === "no uplink" ? ["the site is not responding: check its network and power"] : []),
     ...(health === "degraded" && hasFailed(state) ? [...documents, ...cluster] : [...cluster, ...documents]),
   ];
-  return { site, health, state, problems, ...told };
+  return { site, health, state, problems, ...polled };
 }
 
 function hasFailed(state: SiteStatus["state"]): boolean {
@@ -156,7 +156,7 @@ function progressOn({ stderr }: Io): ((answered: number, online: number) => void
 
 export async function showOwn(given: ParsedArguments, io: Io): Promise<number> {
   const request = { path: "/fleet", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
-  const { report = null } = answerIn(await requestApi(apisOf(given, io.env), request)) as {
+  const { report = null } = parseResponse(await requestApi(apisOf(given, io.env), request)) as {
     readonly report?: FleetReport | null;
   };
   const lines = report === null ? ["This site is not part of a fleet."] : fleetLines(report);

@@ -3,7 +3,7 @@ import type { FleetDocument } from "../../fleet/document/fleet-document.ts";
 import { idOfKey, parseSigningKey, parseTrustedKey } from "../../fleet/signature.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ParsedArguments, UsageError } from "../command.ts";
-import type { SiteTold } from "./fleet-broker.ts";
+import type { PolledSite } from "./fleet-broker.ts";
 import { type Fleet, keyIdsOf } from "./fleet-file.ts";
 import { describeSites } from "./site-progress.ts";
 import { operatorKey, read } from "./with-broker.ts";
@@ -76,9 +76,9 @@ export function nextVersion(inFile: number, published: number, isRotation: boole
 export function assertAcceptable(
   { site, version }: Pick<FleetDocument, "site" | "version">,
   { key, newKey }: Signers,
-  told: readonly (readonly [string, SiteTold])[],
+  polled: readonly (readonly [string, PolledSite])[],
 ): void {
-  const reports = told.flatMap(([id, { report }]) => (report === null ? [] : [[id, report] as const]));
+  const reports = polled.flatMap(([id, { report }]) => (report === null ? [] : [[id, report] as const]));
   const name = site === undefined ? "fleet" : "site";
   const [old, current] = [idOfKey(key), idOfKey(newKey ?? key)];
   const refusal = (sites: typeof reports, why: string): TrivetError =>

@@ -1,7 +1,7 @@
 import { digestOf, isGap } from "../../fleet/site/fleet-report.ts";
 import { describeNote } from "../format-status.ts";
 import { printable } from "../text-table.ts";
-import type { SiteTold } from "./fleet-broker.ts";
+import type { PolledSite } from "./fleet-broker.ts";
 
 /** The stages of a site's progress with a document, in display order. */
 const STAGES = ["good", "failed", "applying", "silent", "incomplete", "offline", "skipped"] as const;
@@ -28,12 +28,12 @@ export function sentDocument(name: "fleet" | "site", version: number, bytes: Uin
  */
 export function progressOf(
   site: string,
-  told: SiteTold,
+  polled: PolledSite,
   sent: SentDocument,
   wasHealthy = false,
 ): SiteProgress {
-  if (told.report === null || !told.hasAnswered) return { site, stage: "offline" };
-  const { seen, state, notes, health, problems } = told.report;
+  if (polled.report === null || !polled.hasAnswered) return { site, stage: "offline" };
+  const { seen, state, notes, health, problems } = polled.report;
   // A refusal of another document says nothing about this one.
   const refusal = notes.find(
     ({ is, what, digest = sent.digest }) => is === "refused" && what === sent.name && digest === sent.digest,

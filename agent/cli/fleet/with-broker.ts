@@ -22,7 +22,7 @@ export async function withBroker(
   const { broker: address, login } = brokerIn(url);
   const caPath = given.text("broker-ca");
   const authorities = caPath === undefined ? fleet.authorities : readAuthorities(caPath);
-  const access = { broker: address, authorities, ...wayOf(given) };
+  const access = { broker: address, authorities, ...connectionOptionsOf(given) };
   const broker = await FleetBroker.open(fleet, access, login);
   try {
     return await act(broker, fleet);
@@ -37,7 +37,7 @@ export function brokerIn(url: string): BrokerUrl {
   return found;
 }
 
-export function wayOf(given: ParsedArguments): Pick<BrokerAccess, "certificate" | "proxy"> {
+export function connectionOptionsOf(given: ParsedArguments): Pick<BrokerAccess, "certificate" | "proxy"> {
   const [chain, key, proxy = null] = ["client-cert", "client-key", "proxy"].map((flag) => given.text(flag));
   if ((chain === undefined) !== (key === undefined))
     throw new UsageError("--client-cert and --client-key must be used together");

@@ -1,5 +1,5 @@
 import { decodeTimeZone, TIME_ZONE_KEY, type TimeZone, UTC } from "../../store/data/time-zone.ts";
-import { refusalIn, requestApi } from "../api-client.ts";
+import { errorFromResponse, requestApi } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
 
 const TIMEOUT_MS = 15_000;
@@ -9,6 +9,6 @@ export async function fetchTimeZone(apis: readonly ApiAddress[]): Promise<TimeZo
   const path = `/objects/${TIME_ZONE_KEY.kind}/-/${TIME_ZONE_KEY.name}`;
   const answer = await requestApi(apis, { path, timeoutMs: TIMEOUT_MS, repetition: "harmless" });
   if (answer.status === 404) return UTC;
-  if (answer.status !== 200) throw refusalIn(answer);
+  if (answer.status !== 200) throw errorFromResponse(answer);
   return decodeTimeZone(Buffer.from(answer.text));
 }

@@ -68,7 +68,7 @@ export class ScriptDatabase {
     if (!check.ok || check.answer !== null) return;
     const found = switchOf(sql);
     if (found?.name === "foreign_keys") this.#areKeysOff ||= !found.isOn;
-    else if (this.#areKeysOff || isOfDump(check)) this.#carryOut(check.sql);
+    else if (this.#areKeysOff || isOfDump(check)) this.#execute(check.sql);
     else throw needsKeys(sql);
   }
 
@@ -93,7 +93,7 @@ export class ScriptDatabase {
     this.#progress.end();
   }
 
-  #carryOut(sql: string): void {
+  #execute(sql: string): void {
     try {
       this.#connection.run(sql);
     } catch (error) {

@@ -73,7 +73,7 @@ export class ScriptRunner {
       await this.#flush();
       this.#line = 0;
       await this.#take(null);
-      await this.#carryOut(this.#script.end());
+      await this.#execute(this.#script.end());
       await this.#flush();
     } catch (error) {
       if (!isTrivetError(error)) throw error;
@@ -99,10 +99,10 @@ export class ScriptRunner {
     const isNaming = before.length > 0 && next.some(isRenaming);
     if (!isNaming && isOneByOne && next.some(isDropTable)) this.#drop = next.pop() ?? null;
     const all = isNaming ? ["BEGIN", ...before, ...next, "COMMIT"] : [...before, ...next];
-    for (const each of all) await this.#carryOut(this.#script.take(each, this.#line));
+    for (const each of all) await this.#execute(this.#script.take(each, this.#line));
   }
 
-  async #carryOut(request: SqlRequest | null): Promise<void> {
+  async #execute(request: SqlRequest | null): Promise<void> {
     if (request === null) return;
     const { statements, isTransaction, part } = request;
     if (!isTransaction && this.#options.runRows !== null && statements.every(isPlainInsert)) {

@@ -3,13 +3,13 @@ import { parseErrorCode } from "../../platform/errors.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import {
-  type ApiAnswer,
-  answerIn,
-  answeringFirst,
+  type ApiResponse,
   beginningAt,
+  errorFromResponse,
+  parseResponse,
   type Repetition,
-  refusalIn,
   requestApi,
+  responsiveFirst,
 } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import type { SqlAnswer } from "./sql-mode.ts";
@@ -54,7 +54,7 @@ export class SqlClient {
     const { status, text } = answer;
     const body = status === 200 ? parseJson(text) : null;
     if (!isResults(body) || body.results.length === 0) {
-      const refusal = refusalIn(answer);
+      const refusal = errorFromResponse(answer);
       if (refusal.code === "session-expired") this.#session = null;
       throw refusal;
     }
@@ -69,12 +69,12 @@ export class SqlClient {
    */
   async runTogether(statements: readonly string[]): Promise<readonly SqlAnswer[] | null> {
     const answer = await this.#send({ statements, isTransaction: true });
-    if (answer.status === 504) throw refusalIn(answer);
+    if (answer.status === 504) throw errorFromResponse(answer);
     const body = answer.status === 200 ? parseJson(answer.text) : null;
     return isResults(body) && body.results.every(({ error }) => error === undefined) ? body.results : null;
   }
 
-  async #send({ statements, isTransaction }: SqlRequest): Promise<ApiAnswer> {
+  async #send({ statements, isTransaction }: SqlRequest): Promise<ApiResponse> {
     // An invalid statement is sent as a write, and the node reports the error.
     const areReads = statements.every((sql) => {
       const check = checkStatement(sql);
@@ -96,8 +96,8 @@ export class SqlClient {
 
   async #openSession(): Promise<number> {
     const answer = await this.#post("/db/session", {}, [], "harmless");
-    const { session } = answerIn(answer);
-    if (typeof session !== "number") throw refusalIn(answer);
+    const { session } = parseResponse(answer);
+    if (typeof session !== "number") throw errorFromResponse(answer);
     return session;
   }
 
@@ -106,9 +106,9 @@ export class SqlClient {
     parameters: Readonly<Record<string, string>>,
     statements: readonly string[],
     repetition: Repetition,
-  ): Promise<ApiAnswer> {
+  ): Promise<ApiResponse> {
     const { timeoutMs } = this.#options;
-    const apis = this.#apis ?? (await answeringFirst(this.#options.apis));
+    const apis = this.#apis ?? (await responsiveFirst(this.#options.apis));
     const query = new URLSearchParams({ timeout: `${timeoutMs}ms`, ...parameters });
     const answer = await requestApi(apis, {
       path: `${path}?${query}`,

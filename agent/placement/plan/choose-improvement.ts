@@ -24,11 +24,11 @@ export interface Improvement {
 /** Scores below this count as equally bad, because a percentage margin on a tiny score is meaningless. */
 const SCORE_FLOOR = 10;
 
-/** `hasRoom` is true if there are no surplus replicas. */
+/** `hasNoSurplus` is true if there are no surplus replicas. */
 export function findImprovements(
   roster: Roster,
   leader: string,
-  hasRoom: boolean,
+  hasNoSurplus: boolean,
   policy: PlacementPolicy,
 ): readonly Improvement[] {
   const voters = roster.voters.filter(({ lostMs }) => lostMs === 0);
@@ -49,7 +49,7 @@ export function findImprovements(
     eligible.filter(({ isCaughtUp, mayLead }) => isCaughtUp && mayLead),
     (present, next) => (isClearlyBetter(present, next, policy) ? improvement("lead", present, next) : null),
   );
-  if (!hasRoom) return [...swaps, ...leads];
+  if (!hasNoSurplus) return [...swaps, ...leads];
 
   const spares = roster.spares.filter((each) => mayJoin(each) && each.probationMs === 0);
   const copies = countDomains([...voters, ...standbys]);
@@ -68,12 +68,12 @@ export function findImprovements(
 function pairs(
   presents: readonly Candidate[],
   nexts: readonly Candidate[],
-  judge: (present: Candidate, next: Candidate) => Improvement | null,
+  evaluate: (present: Candidate, next: Candidate) => Improvement | null,
 ): readonly Improvement[] {
   const found: Improvement[] = [];
   for (const present of presents) {
     for (const next of nexts) {
-      const better = judge(present, next);
+      const better = evaluate(present, next);
       if (better !== null) found.push(better);
     }
   }

@@ -21,15 +21,15 @@ export function chooseStandbys(roster: Roster, policy: PlacementPolicy): Standby
   const voters = roster.voters.filter(({ isUnfit, lostMs }) => !isUnfit && lostMs < policy.graceMs);
   const able = roster.spares.filter(mayJoin);
 
-  const wanted = copiesWanted(voters.length + useful.length + able.length, policy) - voters.length;
+  const wanted = replicasWanted(voters.length + useful.length + able.length, policy) - voters.length;
   const beside = [...voters, ...useful];
   const lacking = pickSpread(able, wanted - useful.length, beside, compareScores);
-  const joining = lacking.length > 0 || hasSecondCopy(roster, policy) ? lacking : anySpare(roster);
-  const room = Math.max(0, STANDBYS_MAX - useful.length - joining.length);
-  const standbys = [...useful, ...useless.slice(0, room), ...joining];
+  const joining = lacking.length > 0 || hasSecondReplica(roster, policy) ? lacking : anySpare(roster);
+  const freeSlots = Math.max(0, STANDBYS_MAX - useful.length - joining.length);
+  const standbys = [...useful, ...useless.slice(0, freeSlots), ...joining];
 
   // An offline standby stays until another node needs its place, because it can catch up quickly when it returns.
-  const kept = Math.max(0, wanted, copiesWanted(countEligible(roster), policy) - roster.voters.length);
+  const kept = Math.max(0, wanted, replicasWanted(countEligible(roster), policy) - roster.voters.length);
   const best = pickSpread(useful, kept, voters, compareScores);
   const forked = useless.filter(({ isForked }) => isForked);
   const isSpread = beside.length > 1;
@@ -40,7 +40,7 @@ export function chooseStandbys(roster: Roster, policy: PlacementPolicy): Standby
 }
 
 /** Returns the target number of voters plus standbys. There is one more standby than the number of voters that may fail. */
-function copiesWanted(able: number, policy: PlacementPolicy): number {
+function replicasWanted(able: number, policy: PlacementPolicy): number {
   const voters = votersWanted(able, policy);
   return voters + (voters - 1) / 2 + 1;
 }
@@ -52,7 +52,7 @@ function countEligible({ voters, standbys, spares }: Roster): number {
   ).length;
 }
 
-function hasSecondCopy({ voters, standbys }: Roster, { shrinkMs }: PlacementPolicy): boolean {
+function hasSecondReplica({ voters, standbys }: Roster, { shrinkMs }: PlacementPolicy): boolean {
   return [...voters, ...standbys].filter(({ isOver, lostMs }) => !isOver && lostMs < shrinkMs).length > 1;
 }
 

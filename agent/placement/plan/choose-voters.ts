@@ -1,5 +1,5 @@
 import type { PlacementPolicy } from "./plan-types.ts";
-import { type Candidate, hasSoundMajority, isSound, mayVote, type Roster } from "./roster.ts";
+import { type Candidate, hasHealthyMajority, isHealthy, mayVote, type Roster } from "./roster.ts";
 import { compareScores, pickSpread } from "./spread.ts";
 
 /**
@@ -25,7 +25,7 @@ const VOTERS_MAX = 5;
 export function chooseVoters(roster: Roster, leader: string, policy: PlacementPolicy): readonly Candidate[] {
   const { voters } = roster;
   const entitled = roster.standbys.filter(mayVote);
-  const isReplaceable = [...voters, ...entitled].some((each) => isSound(each) && each.ineligible === null);
+  const isReplaceable = [...voters, ...entitled].some((each) => isHealthy(each) && each.ineligible === null);
   const fit = voters.filter((voter) => !(voter.isUnfit && isReplaceable));
   const present = fit.filter(({ lostMs }) => lostMs < policy.graceMs);
   const delayMs = shrinkDelayMs(voters, policy);
@@ -41,7 +41,7 @@ export function chooseVoters(roster: Roster, leader: string, policy: PlacementPo
   const joined = pickSpread(entitled, count - kept.length, kept, compareScores);
   const next = [...kept, ...joined, ...leastSilent(awaited, count - kept.length - joined.length)];
   // The change is committed by joint consensus, so the new voters need a healthy majority too.
-  return hasSoundMajority(next) ? next : voters;
+  return hasHealthyMajority(next) ? next : voters;
 }
 
 /** Returns how long a voter may be unreachable before it loses its vote even without a replacement. */
@@ -67,7 +67,7 @@ function oddUpTo(count: number): number {
 /** Keeps the leader if it is in `present`, because a leader change briefly blocks writes. Then prefers healthy, eligible voters. */
 function keepBest(present: readonly Candidate[], count: number, leader: string): readonly Candidate[] {
   const kept = present.filter(({ memberId }) => memberId === leader);
-  const isGood = (each: Candidate) => isSound(each) && each.ineligible === null;
+  const isGood = (each: Candidate) => isHealthy(each) && each.ineligible === null;
   for (const group of [present.filter(isGood), present.filter((each) => !isGood(each))]) {
     const others = group.filter((each) => !kept.includes(each));
     kept.push(...pickSpread(others, count - kept.length, kept, compareScores));

@@ -88,8 +88,8 @@ function each(
   explain: (candidate: Candidate) => string,
 ): readonly string[] {
   const more = candidates.length - NODES_MAX;
-  const told = candidates.slice(0, NODES_MAX).map(explain);
-  return more > 0 ? [...told, `the same applies to ${more} more`] : told;
+  const lines = candidates.slice(0, NODES_MAX).map(explain);
+  return more > 0 ? [...lines, `the same applies to ${more} more`] : lines;
 }
 
 /** A longer list of names would not help an operator. */

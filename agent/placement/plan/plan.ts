@@ -14,8 +14,8 @@ import { describeNames, explainStandbys, explainVoters, explainWaiting, verb } f
 import type { Plan, PlannerInput, PlannerMemory, PlanStep } from "./plan-types.ts";
 import {
   type Candidate,
-  hasSoundMajority,
-  isSound,
+  hasHealthyMajority,
+  isHealthy,
   type Roster,
   recordAbsences,
   rosterOf,
@@ -49,16 +49,20 @@ export function plan(input: PlannerInput): Plan {
 
   const voters = chooseVoters(roster, leader, policy);
   const { standbys, enough } = chooseStandbys(roster, policy);
-  const hasRoom = enough.length >= standbys.length;
-  const improvements = findImprovements(roster, leader, hasRoom, policy);
-  const conditions = [...ineligible, ...(hasRoom ? [] : [SURPLUS]), ...improvements.flatMap(conditionsOf)];
+  const hasNoSurplus = enough.length >= standbys.length;
+  const improvements = findImprovements(roster, leader, hasNoSurplus, policy);
+  const conditions = [
+    ...ineligible,
+    ...(hasNoSurplus ? [] : [SURPLUS]),
+    ...improvements.flatMap(conditionsOf),
+  ];
   const heldSinceMs = holdOn(memory.heldSinceMs, conditions, nowMs);
   const next: PlannerMemory = { calmSinceMs: memory.calmSinceMs, heldSinceMs, absences };
   const reason = idleReason(input, roster);
   if (reason !== null) return idle(reason, next);
 
   const waiting = explainWaiting(roster, policy);
-  const isSurplusDue = !hasRoom && heldMs(heldSinceMs, SURPLUS, nowMs) >= policy.swapAfterMs;
+  const isSurplusDue = !hasNoSurplus && heldMs(heldSinceMs, SURPLUS, nowMs) >= policy.swapAfterMs;
   const urgent =
     changeVoters(roster, voters) ??
     changeStandbys(roster, standbys) ??
@@ -97,7 +101,7 @@ function idleReason({ nodes, configuration, leader }: PlannerInput, roster: Rost
   if (!configuration.voters.includes(leader))
     return "the leader is no longer a voter and is transferring leadership";
   // Every change needs a majority of the current voters.
-  return hasSoundMajority(roster.voters)
+  return hasHealthyMajority(roster.voters)
     ? null
     : "roles cannot change until a majority of the voters has caught up";
 }
@@ -132,7 +136,7 @@ function improve(roster: Roster, { kind, present, next }: Improvement, why: stri
 
 /** An optional swap of voters must wait while any other voter is unreachable or lagging. */
 function isHarmless({ voters }: Roster, { kind, present }: Improvement): boolean {
-  return kind !== "vote" || voters.every((voter) => voter === present || isSound(voter));
+  return kind !== "vote" || voters.every((voter) => voter === present || isHealthy(voter));
 }
 
 function changeMembers(voters: readonly Candidate[], standbys: readonly Candidate[], why: string): PlanStep {

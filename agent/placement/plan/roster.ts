@@ -108,18 +108,18 @@ function domainOf({ domain, nodeId }: PlannedNode): string {
 }
 
 /** Whether the node is online and caught up, and so can contribute to a majority immediately. */
-export function isSound({ lostMs, isCaughtUp }: Candidate): boolean {
+export function isHealthy({ lostMs, isCaughtUp }: Candidate): boolean {
   return lostMs === 0 && isCaughtUp;
 }
 
 /** A node may start replicating when at most this much of its probation is left. */
-const COPY_AHEAD_MS = 30_000;
-/** Larger than `COPY_AHEAD_MS`, so that a standby keeps its role after two absences. */
+const REPLICATE_AHEAD_MS = 30_000;
+/** Larger than `REPLICATE_AHEAD_MS`, so that a standby keeps its role after two absences. */
 const STANDBY_PROBATION_MS_MAX = 60_000;
 
 /** Whether the node may become a standby, with the aim of voting soon. */
 export function mayJoin({ memberId, lostMs, ineligible, probationMs }: Candidate): boolean {
-  return memberId !== null && lostMs === 0 && ineligible === null && probationMs <= COPY_AHEAD_MS;
+  return memberId !== null && lostMs === 0 && ineligible === null && probationMs <= REPLICATE_AHEAD_MS;
 }
 
 /** Whether the node counts as a standby, even if it is catching up or briefly offline. True for every node that may join. */
@@ -132,8 +132,8 @@ export function mayVote(candidate: Candidate): boolean {
   return mayJoin(candidate) && candidate.isCaughtUp && candidate.probationMs === 0;
 }
 
-export function hasSoundMajority(voters: readonly Candidate[]): boolean {
-  return voters.filter(isSound).length > voters.length / 2;
+export function hasHealthyMajority(voters: readonly Candidate[]): boolean {
+  return voters.filter(isHealthy).length > voters.length / 2;
 }
 
 /**

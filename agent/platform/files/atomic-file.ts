@@ -10,7 +10,7 @@ export function namesOfKept(name: string): readonly string[] {
   return [name, `${name}.copy`];
 }
 
-/** Reads and parses a file written by `keepTwice`, or resolves with null if it does not exist. Rejects like `firstSound`. */
+/** Reads and parses a file written by `keepTwice`, or resolves with null if it does not exist. Rejects like `firstValid`. */
 export async function readKept<T>(
   directory: Directory,
   name: string,
@@ -21,11 +21,11 @@ export async function readKept<T>(
     const bytes = await readWholeFile(directory, each);
     if (bytes !== null) found.push(bytes);
   }
-  return found.length === 0 ? null : firstSound(found, parse);
+  return found.length === 0 ? null : firstValid(found, parse);
 }
 
 /** Returns the first candidate that parses. `parse` must throw a `TrivetError` for corrupt data. If all fail, throws the first error. */
-export function firstSound<T>(found: readonly Buffer[], parse: (bytes: Buffer) => T): T {
+export function firstValid<T>(found: readonly Buffer[], parse: (bytes: Buffer) => T): T {
   let first: unknown = null;
   for (const bytes of found) {
     try {

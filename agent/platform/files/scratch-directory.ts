@@ -4,7 +4,7 @@ import { TrivetError } from "../trivet-error.ts";
 import { diskSpaceAt } from "./disk-space.ts";
 
 /** Free space is checked again after writing this many bytes. */
-const LOOK_BYTES = 1024 * 1024;
+const CHECK_BYTES = 1024 * 1024;
 
 /** The public members of `ScratchDirectory`. */
 export type Scratch = Pick<ScratchDirectory, keyof ScratchDirectory>;
@@ -44,12 +44,12 @@ export class ScratchDirectory {
   /** Writes a file and resolves with its size. Rejects with `disk-full` or the error from `pieces`, and then removes the file. */
   async write(path: string, pieces: AsyncIterable<Uint8Array>): Promise<number> {
     const file = await open(path, "wx", 0o600);
-    let [bytes, lookAt] = [0, 0];
+    let [bytes, checkAt] = [0, 0];
     try {
       for await (const piece of pieces) {
-        if (bytes + piece.byteLength > lookAt) {
-          await this.#requireRoom();
-          lookAt = bytes + LOOK_BYTES;
+        if (bytes + piece.byteLength > checkAt) {
+          await this.#requireFreeSpace();
+          checkAt = bytes + CHECK_BYTES;
         }
         await file.writeFile(piece);
         bytes += piece.byteLength;
@@ -79,8 +79,8 @@ export class ScratchDirectory {
     await rm(path, { force: true });
   }
 
-  async #requireRoom(): Promise<void> {
-    if ((await diskSpaceAt(this.#path).freeBytes()) >= this.#leaveBytes + LOOK_BYTES) return;
+  async #requireFreeSpace(): Promise<void> {
+    if ((await diskSpaceAt(this.#path).freeBytes()) >= this.#leaveBytes + CHECK_BYTES) return;
     throw new TrivetError(
       "disk-full",
       "Disk full: this node has no space for the upload. Nothing was changed.",

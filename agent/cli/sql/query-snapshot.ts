@@ -17,7 +17,7 @@ const ROWS_AT_ONCE = 2_000;
  * Runs a query whose result is too large for an agent's memory, on a freshly downloaded backup. Yields the rows in order, in one
  * or more batches. Rejects with the errors of `fetchBackup` and SQLite.
  */
-export async function* queryCopy(
+export async function* querySnapshot(
   sql: string,
   apis: readonly ApiAddress[],
   io: CommandIo,
