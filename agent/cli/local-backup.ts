@@ -6,7 +6,7 @@ import type { Readable } from "node:stream";
 import { systemClock } from "../platform/clock.ts";
 import { writeBackup } from "../store/backup/write-backup.ts";
 import { runFileThread } from "../store/files/file-thread.ts";
-import { storeWorkerUrl } from "../store/worker/worker-link.ts";
+import { storeWorkerUrl } from "../store/worker/worker-thread.ts";
 import { removeAtEnd } from "./remove-at-end.ts";
 
 export interface Downloaded {

@@ -270,7 +270,6 @@ export const ERRORS = {
   "log-unproven": BLOCKS_START,
   "log-version": BLOCKS_START,
   "store-failed": { ...FAILED, grpc: STOPPED },
-  "store-replaced": FAILED,
 
   // Listeners
   "address-unavailable": BLOCKS_START,

@@ -1,7 +1,7 @@
 import { t } from "tap";
 import { APPLY_PATIENCE_MS, HOLD_UP_MS_MIN, HOLD_UP_SHARE } from "../../agent/store/data/limits.ts";
 import { planQuery } from "../../agent/store/sql/request-check.ts";
-import { HoldUpAllowance } from "../../agent/store/worker/query-deadlines.ts";
+import { HoldUpAllowance } from "../../agent/store/worker/call-timeouts.ts";
 import { entry, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
 
 t.test("queries may hold up writes for a second at once, and a share of the time", async (t) => {

@@ -3,13 +3,10 @@ import { join } from "node:path";
 import t, { type Test } from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
-import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { PINNED_WAL_FRAMES_MIN } from "../../agent/store/data/limits.ts";
 import { contradicts, type SnapshotManifest } from "../../agent/store/data/snapshot.ts";
 import { planQuery } from "../../agent/store/sql/request-check.ts";
-import { rebaseJobs } from "../../agent/store/worker/job-queue.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
-import type { ApplyJob, StoreJob } from "../../agent/store/worker/store-jobs.ts";
 import { interceptedDirectory } from "../platform/intercepted-directory.ts";
 import { copySnapshot, sha256, transfer } from "./copy-snapshot.ts";
 import { configurationEntry, ENDLESS, entry, StoreNode } from "./store-node.ts";
@@ -293,58 +290,6 @@ t.test("receiveSnapshot()", async (t) => {
       t.same(await target.dump(), await source.dump());
     },
   );
-
-  t.test("install() lets entries go on that follow the snapshot", async (t) => {
-    const behind = await createNode(t, 2);
-    const snapshot = await source.store.openSnapshot();
-    const receiver = await behind.store.receiveSnapshot(snapshot);
-    await copySnapshot(snapshot, receiver);
-    await snapshot.close();
-    const last = snapshot.position.index + 5;
-    const first = behind.store.applied.index + 1;
-    const entries = Array.from({ length: last + 1 - first }, (_, nth) => entry(first + nth, [BIG]));
-    const installed = receiver.install();
-    const results = (await Promise.all(entries.map((each) => behind.store.apply([each])))).flat();
-    await installed;
-    const after = entries.slice(-5);
-    if (behind.store.applied.index === snapshot.position.index) await behind.store.apply(after);
-    t.equal(results.length, entries.length);
-    t.same(behind.store.applied.index, last);
-    await source.store.apply(after);
-    t.same(await behind.dump(), await source.dump());
-  });
-});
-
-t.test("rebaseJobs() with a snapshot of entry 10", (t) => {
-  const settled: string[] = [];
-  const apply = (name: string, indexes: readonly number[], isReplay = false): ApplyJob => ({
-    kind: "apply",
-    entries: indexes.map((index) => ({ index, term: 1, command: null })),
-    results: [],
-    isReplay,
-    resolve: (results) => settled.push(`${name} ${results.length}`),
-    reject: (error) => settled.push(`${name} ${isTrivetError(error) && error.code}`),
-  });
-  const position = { index: 10, term: 1 };
-  const checkpoint: StoreJob = {
-    kind: "checkpoint",
-    vacuumPages: 0,
-    resolve: () => undefined,
-    reject: () => undefined,
-  };
-  const [replay, covered, across, after] = [
-    apply("replay", [7], true),
-    apply("covered", [8, 9]),
-    apply("across", [10, 11]),
-    apply("after", [12]),
-  ] as const;
-  const rebased = rebaseJobs([replay, covered, checkpoint, across, after], position);
-  t.same(settled, ["covered 2"]);
-  t.same(rebased, { waiting: [checkpoint, across, after], lastTaken: 12 });
-  t.same(across.results, [[]], "entry 10 is in the snapshot");
-  t.same(rebaseJobs([apply("gap", [13])], position), { waiting: [], lastTaken: 10 });
-  t.same(settled, ["covered 2", "gap store-replaced"]);
-  t.end();
 });
 
 t.test("openSnapshot() rejects with snapshot-failed on a disk error, and holds nothing back", async (t) => {

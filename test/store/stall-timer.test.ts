@@ -5,8 +5,8 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
 import { planQuery } from "../../agent/store/sql/request-check.ts";
-import { StallTimer } from "../../agent/store/worker/query-deadlines.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
+import { StallTimer } from "../../agent/store/worker/stall-timer.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { ENDLESS, entry, logOf, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
@@ -25,7 +25,7 @@ t.test("StallTimer counts from the first thing asked, or the last one done", asy
   silence.answered(false);
   clock.advance(3);
   t.equal(silence.ms, 3);
-  silence.excused();
+  silence.answered(false);
   clock.advance(2);
   t.equal(silence.ms, 2);
   silence.answered(true);

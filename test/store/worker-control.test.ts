@@ -2,8 +2,7 @@ import { once } from "node:events";
 import { Worker } from "node:worker_threads";
 import t from "tap";
 import type { StoredObject } from "../../agent/store/data/objects.ts";
-import { WorkerControl } from "../../agent/store/worker/worker-control.ts";
-import { answerBytes } from "../../agent/store/worker-protocol.ts";
+import { answerBytes, resultBytes, WorkerControl } from "../../agent/store/worker/worker-control.ts";
 
 const CONTROL_URL = new URL("../../agent/store/worker/worker-control.js", import.meta.url);
 
@@ -37,23 +36,20 @@ t.test("a worker that waits for that can be ended", async (t) => {
   t.equal(await worker.terminate(), 1);
 });
 
-t.test("answerBytes() weighs values and bodies", async (t) => {
+t.test("resultBytes() and answerBytes() weigh values and bodies", async (t) => {
   const rows = { kind: "rows", columns: ["a", "b"], types: ["", ""] } as const;
   const values = [
     [1, "é"],
     [null, Uint8Array.of(1, 2, 3)],
   ];
   t.equal(
-    answerBytes({
-      kind: "query",
-      results: [
-        { ...rows, values },
-        { ...rows, values },
-      ],
-    }),
+    resultBytes([
+      { ...rows, values },
+      { ...rows, values },
+    ]),
     42,
   );
-  t.equal(answerBytes({ kind: "query", results: [{ kind: "error", code: "sql", message: "no" }] }), 0);
+  t.equal(resultBytes([{ kind: "error", code: "sql", message: "no" }]), 0);
 
   const key = { kind: "a", namespace: "b", name: "c", uid: "d", revision: 2, createdRevision: 1 };
   const object: StoredObject = { ...key, body: new Uint8Array(100) };

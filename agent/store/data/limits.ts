@@ -107,9 +107,6 @@ export function fileTimeoutMs(bytes: number): number {
   return 10 * 60_000 + Math.ceil(bytes / 256);
 }
 
-/** When a snapshot is about to replace the databases, the worker gets this long to close them before it is terminated. */
-export const REPLACE_PATIENCE_MS = 5_000;
-
 /**
  * Scrubbing verifies the page checksums. The first pass begins shortly after startup and reads 2.5 MiB/s, which a slow SD card can spare.
  * Each later pass takes one period. Other work waits while a slice (256 KiB) is read.
@@ -126,13 +123,13 @@ export const SNAPSHOT_REFUSAL_MS = 3_600_000;
 /** Entries and command bytes in one message to the worker. */
 export const SLICE_ENTRIES_MAX = 256;
 export const SLICE_BYTES_MAX = 1024 * 1024;
-/** Jobs sent to the worker and not yet finished. This is enough to keep it busy. */
-export const JOBS_IN_FLIGHT_MAX = 16;
+/** Calls sent to the worker and not yet finished. This is enough to keep it busy. */
+export const CALLS_IN_FLIGHT_MAX = 16;
 
 /** The worker starts no new query while the main thread has more than this in unread responses. */
 export const UNTAKEN_BYTES_MAX = 1024 * 1024;
 
-/** Queries and dry runs that are queued or running. Further ones are rejected with `store-busy`. */
+/** Queries that are queued or running. Further ones are rejected with `store-busy`. */
 export const QUERIES_MAX = 1024;
 /** Entries and command bytes waiting to be applied. Further entries are rejected with `store-busy`. */
 export const APPLY_ENTRIES_MAX = 65_536;
@@ -146,9 +143,9 @@ export const WORKER_RESTARTS_WINDOW_MS = 10 * 60_000;
  * once per window. Small statements need about 25 MiB.
  */
 export const WORKER_MEMORY_MAX = 64 * 1024 * 1024;
-export const WORKER_RENEWALS_WINDOW_MS = 60_000;
+export const WORKER_RENEWAL_INTERVAL_MS = 60_000;
 /** The retry interval while the disk is full. */
-export const ROOM_RETRY_MS = 1_000;
+export const DISK_FULL_RETRY_MS = 1_000;
 /** How long `close` waits for pending work before it terminates the worker. The Raft log replays anything uncommitted. */
 export const CLOSE_TIMEOUT_MS = 5_000;
 /**

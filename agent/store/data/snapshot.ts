@@ -63,8 +63,7 @@ export interface SnapshotReceiver {
   write(name: SnapshotFileName, offset: number, bytes: Uint8Array): Promise<void>;
   /**
    * Verifies the files, durably replaces the store's databases with them, and reopens the store. `Store.applied` becomes the snapshot's
-   * position, which may be lower than before. Queries wait meanwhile. Pending entries that the snapshot includes resolve without results,
-   * those that continue from it are applied, and all others are rejected with `store-replaced`.
+   * position, which may be lower than before. Queries wait meanwhile. No `apply` may be pending.
    * After `snapshot-corrupt` or `snapshot-failed`, nothing has changed. `store-failed` is fatal, and the next start finds either the old
    * state or the new one.
    */

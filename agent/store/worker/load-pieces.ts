@@ -15,7 +15,7 @@ import type { LoadCommand } from "../data/types.ts";
 import { runFileThread } from "../files/file-thread.ts";
 import { checkStatement } from "../sql/sql-check.ts";
 import type { BackupPart } from "../store.ts";
-import { storeWorkerUrl } from "./worker-link.ts";
+import { storeWorkerUrl } from "./worker-thread.ts";
 
 /** How often a node needs free space for a database: for its pieces, and for the whole. Rows that are copied also pass through the WAL. */
 const COPIES = { swapped: 2, copied: 4 } as const;

@@ -3,7 +3,7 @@ import { SCRUB_DELAY_MS, SCRUB_PAUSE_MS, SCRUB_PERIOD_MS, SCRUB_SLICE_PAGES } fr
 import { SNAPSHOT_FILES, type SnapshotFileName } from "../data/snapshot.ts";
 import type { ScrubbedSlice } from "../engine/page-guard.ts";
 
-interface ScrubberOptions {
+export interface ScrubberOptions {
   readonly clock: Clock;
   /** Looks at some pages from `page` on. Rejects once the store has ended. */
   readonly scrub: (name: SnapshotFileName, page: number) => Promise<ScrubbedSlice>;

@@ -1,24 +1,25 @@
-import { JOBS_IN_FLIGHT_MAX } from "../data/limits.ts";
+import { CALLS_IN_FLIGHT_MAX } from "../data/limits.ts";
+import { valueBytes } from "../data/result-budget.ts";
+import type { CommandResult, StateAnswer } from "../data/types.ts";
 
-const RUNNING_JOB = 0;
+const RUNNING_CALL = 0;
 const RUNNING_SINCE = 1;
 const UNTAKEN_BYTES = 2;
 const THREAD_ID = 3;
 const FIRST_FLAG = 4;
 
 /**
- * Memory that both threads see while the worker is busy.
+ * Memory that both threads share, so that they can communicate while the worker is busy.
  *
- * - Which job is running (0: none) and since when, and a flag for each job in flight that its caller has given up. The worker says which job it
- *   begins and then looks at the flag, the proxy sets the flag and then looks which job is running: one of them notices the other.
- * - How many bytes of answers are on their way. The worker is faster than the main thread, which makes text of them: it would make
- *   one large answer after another, and all of them would wait in memory.
+ * - The running call (0 for none), and a cancellation flag for each call in flight. The worker announces a call and then reads its flag,
+ *   and the main thread sets the flag and then reads the running call. So at least one of them notices the other.
+ * - The bytes of results in transit. The worker is faster than the main thread, so large results would otherwise pile up in memory.
  */
 export class WorkerControl {
   readonly buffer: SharedArrayBuffer;
   readonly #cells: Int32Array;
 
-  constructor(buffer: SharedArrayBuffer = new SharedArrayBuffer(4 * (FIRST_FLAG + JOBS_IN_FLIGHT_MAX))) {
+  constructor(buffer: SharedArrayBuffer = new SharedArrayBuffer(4 * (FIRST_FLAG + CALLS_IN_FLIGHT_MAX))) {
     this.buffer = buffer;
     this.#cells = new Int32Array(buffer);
   }
@@ -32,44 +33,44 @@ export class WorkerControl {
     Atomics.store(this.#cells, THREAD_ID, id);
   }
 
-  get runningJob(): number {
-    return Atomics.load(this.#cells, RUNNING_JOB);
+  get runningCall(): number {
+    return Atomics.load(this.#cells, RUNNING_CALL);
   }
 
-  /** For how long the job that is running has been. */
+  /** How long the current call has been running. */
   get runningMs(): number {
     return (uptimeMs() - Atomics.load(this.#cells, RUNNING_SINCE)) | 0;
   }
 
-  setRunningJob(job: number): void {
+  setRunningCall(id: number): void {
     Atomics.store(this.#cells, RUNNING_SINCE, uptimeMs());
-    Atomics.store(this.#cells, RUNNING_JOB, job);
+    Atomics.store(this.#cells, RUNNING_CALL, id);
   }
 
-  isCancelled(job: number): boolean {
-    return Atomics.load(this.#cells, cellOf(job)) === job;
+  isCancelled(id: number): boolean {
+    return Atomics.load(this.#cells, cellOf(id)) === id;
   }
 
-  cancel(job: number): void {
-    Atomics.store(this.#cells, cellOf(job), job);
+  cancel(id: number): void {
+    Atomics.store(this.#cells, cellOf(id), id);
   }
 
   get untakenBytes(): number {
     return Atomics.load(this.#cells, UNTAKEN_BYTES);
   }
 
-  /** The worker sends an answer. */
+  /** Called by the worker when it sends a result. */
   send(bytes: number): void {
     Atomics.add(this.#cells, UNTAKEN_BYTES, bytes);
   }
 
-  /** The proxy has got it. */
+  /** Called by the main thread when it receives the result. */
   take(bytes: number): void {
     Atomics.sub(this.#cells, UNTAKEN_BYTES, bytes);
     Atomics.notify(this.#cells, UNTAKEN_BYTES);
   }
 
-  /** Blocks the worker's thread until at most `bytesMax` are on their way. */
+  /** Blocks the worker's thread until at most `bytesMax` are in transit. */
   waitUntilTaken(bytesMax: number): void {
     for (let bytes = this.untakenBytes; bytes > bytesMax; bytes = this.untakenBytes) {
       Atomics.wait(this.#cells, UNTAKEN_BYTES, bytes);
@@ -77,13 +78,44 @@ export class WorkerControl {
   }
 }
 
-/** Jobs in flight are consecutive and at most so many, so each has its own cell. */
-function cellOf(job: number): number {
-  return FIRST_FLAG + (job % JOBS_IN_FLIGHT_MAX);
+/** The IDs of calls in flight are consecutive, so each has its own cell. */
+function cellOf(id: number): number {
+  return FIRST_FLAG + (id % CALLS_IN_FLIGHT_MAX);
 }
 
-/** By a clock that all threads share; in 32 bits, so that it begins anew every 49 days. */
+/** A clock that all threads share. It has 32 bits, and wraps every 49 days. */
 function uptimeMs(): number {
   const [seconds, nanoseconds] = process.hrtime();
   return (seconds * 1_000 + Math.floor(nanoseconds / 1_000_000)) | 0;
+}
+
+/** The bytes of the values in a result, as the result limits count them. */
+export function resultBytes(results: CommandResult): number {
+  return sum(results, (result) =>
+    result.kind === "rows" ? sum(result.values, (row) => sum(row, valueBytes)) : 0,
+  );
+}
+
+/** The bytes of the bodies, keys and events in an answer. */
+export function answerBytes(answer: StateAnswer): number {
+  switch (answer.kind) {
+    case "get-object":
+      return answer.object?.body.byteLength ?? 0;
+    case "list-objects":
+      return sum(answer.objects, ({ body }) => body.byteLength);
+    case "kv-range":
+      return answer.answer.byteLength;
+    case "history":
+      return sum(answer.changes, ({ event }) => event.byteLength);
+    case "kv-leases":
+      return sum(answer.leases, ({ keys }) => sum(keys, (key) => key.byteLength));
+    case "kv-hash":
+      return 0;
+  }
+}
+
+function sum<Part>(parts: readonly Part[], bytesOf: (part: Part) => number): number {
+  let bytes = 0;
+  for (const part of parts) bytes += bytesOf(part);
+  return bytes;
 }

@@ -15,7 +15,7 @@ import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { assertOneHistory } from "../../../agent/replica/consensus/align-log.ts";
 import { isBlank } from "../../../agent/replica/consensus/found-cluster.ts";
 import { DiskWatch } from "../../../agent/replica/snapshot/disk-watch.ts";
-import { StallTimer } from "../../../agent/store/worker/query-deadlines.ts";
+import { StallTimer } from "../../../agent/store/worker/stall-timer.ts";
 import { BusRefusals } from "../faults/bus-refusals.ts";
 import { diskFaults } from "../faults/disk-faults.ts";
 import type { FaultMix } from "../faults/fault-mix.ts";

@@ -1,6 +1,6 @@
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
-import type { StallTimer } from "../../../agent/store/worker/query-deadlines.ts";
+import type { StallTimer } from "../../../agent/store/worker/stall-timer.ts";
 
 /** What is asked of the store; it goes wrong in other ways. */
 export type WorkKind =

@@ -7,7 +7,7 @@ import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error
 import { assertOneHistory, endUnproven } from "../../../agent/replica/consensus/align-log.ts";
 import { isBlank } from "../../../agent/replica/consensus/found-cluster.ts";
 import type { LogPosition } from "../../../agent/store/data/types.ts";
-import { StallTimer } from "../../../agent/store/worker/query-deadlines.ts";
+import { StallTimer } from "../../../agent/store/worker/stall-timer.ts";
 import { check } from "../checks/violation.ts";
 import type { Machine } from "./machine.ts";
 import { ModelStore } from "./model-store.ts";

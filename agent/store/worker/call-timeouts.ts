@@ -1,0 +1,151 @@
+import type { Clock } from "../../platform/clock.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { APPLY_PATIENCE_MS, HOLD_UP_MS_MIN, HOLD_UP_SHARE, SLOW_QUESTION_MS } from "../data/limits.ts";
+import type { StoreQueryOptions } from "../store.ts";
+import { isRead } from "../worker-protocol.ts";
+import type { Call, WorkerSupervisor } from "./worker-supervisor.ts";
+
+/** Entries or a dry run that wait for the worker. */
+interface Write {
+  readonly call: Call;
+  readonly sinceMs: number;
+  /** See `DryRunOptions`. */
+  readonly blockedMs: () => number;
+}
+
+/** Cancels reads and dry runs: at their timeout, and when they block writes for too long. */
+export class CallTimeouts {
+  readonly #clock: Clock;
+  readonly #worker: WorkerSupervisor;
+  readonly #allowance: HoldUpAllowance;
+  readonly #writes = new Set<Write>();
+  #areReadsPaused = false;
+
+  constructor(clock: Clock, worker: WorkerSupervisor) {
+    this.#clock = clock;
+    this.#worker = worker;
+    this.#allowance = new HoldUpAllowance(clock.nowMs());
+  }
+
+  /** Awaits a cancellable call. Cancels it after `timeoutMs`, or soon after `unwanted` is aborted. */
+  async limit<Result>(call: Call<Result>, { timeoutMs, unwanted }: StoreQueryOptions): Promise<Result> {
+    const cancel = (): void =>
+      this.#worker.cancel(call, (wasRunning) => timedOut(call, timeoutMs, wasRunning));
+    const timer = this.#clock.setTimer(timeoutMs, cancel);
+    // Let a short query finish: cancelling it restarts the worker.
+    const cancelSoon = (): unknown => this.#clock.setTimer(SLOW_QUESTION_MS, cancel);
+    if (unwanted?.aborted === true) cancelSoon();
+    unwanted?.addEventListener("abort", cancelSoon);
+    try {
+      return await call.result;
+    } finally {
+      timer.cancel();
+      unwanted?.removeEventListener("abort", cancelSoon);
+      if (isRead(call.method) && call.ranMs >= SLOW_QUESTION_MS)
+        this.#charge(this.#blockedMs(call, call.ranMs));
+    }
+  }
+
+  /** Until `call` has returned, cancels calls that block it for too long. That includes a dry run that blocks others, by `blockedMs`. */
+  prioritize(call: Call, blockedMs: () => number = () => 0): void {
+    const write = { call, sinceMs: this.#clock.nowMs(), blockedMs };
+    const checkAfter = (ms: number) =>
+      this.#clock.setTimer(Math.max(SLOW_QUESTION_MS, ms), () => {
+        timer = checkAfter(this.#cancelBlocker());
+      });
+    let timer = checkAfter(this.#allowance.leftMs(write.sinceMs));
+    const end = (): void => {
+      timer.cancel();
+      this.#writes.delete(write);
+    };
+    this.#writes.add(write);
+    call.result.then(end, end);
+  }
+
+  /** Cancels the running call if it has blocked writes for long enough. Returns the milliseconds until the next check. */
+  #cancelBlocker(): number {
+    const { running } = this.#worker;
+    if (running === null) return APPLY_PATIENCE_MS;
+    const { call, ms } = running;
+    const blockedMs = this.#blockedMs(call, ms);
+    const allowedMs = isRead(call.method) ? this.#allowance.leftMs(this.#clock.nowMs()) : APPLY_PATIENCE_MS;
+    if (blockedMs < allowedMs || ms < SLOW_QUESTION_MS) return allowedMs - blockedMs;
+    if (isRead(call.method)) this.#charge(blockedMs);
+    this.#worker.cancel(call, () => blockedWrites(call, blockedMs));
+    return APPLY_PATIENCE_MS;
+  }
+
+  /** For how much of its `ranMs` a call has blocked writes. */
+  #blockedMs(call: Call, ranMs: number): number {
+    const waitedMs = (write: Write): number =>
+      write.call === call ? write.blockedMs() : this.#clock.nowMs() - write.sinceMs;
+    return Math.min(ranMs, Math.max(0, ...[...this.#writes].map(waitedMs)));
+  }
+
+  /** Pauses reads once they have used up their allowance. */
+  #charge(blockedMs: number): void {
+    const nowMs = this.#clock.nowMs();
+    this.#allowance.take(blockedMs, nowMs);
+    const pauseMs = this.#allowance.pauseMs(nowMs);
+    if (pauseMs === 0 || this.#areReadsPaused) return;
+    this.#pauseReads(true);
+    this.#clock.setTimer(pauseMs, () => this.#pauseReads(false));
+  }
+
+  #pauseReads(arePaused: boolean): void {
+    this.#areReadsPaused = arePaused;
+    this.#worker.pauseReads(arePaused);
+  }
+}
+
+/** A token bucket for the time that reads may block writes: `APPLY_PATIENCE_MS` at once, and `HOLD_UP_SHARE` of the time in the long run. */
+export class HoldUpAllowance {
+  #leftMs = APPLY_PATIENCE_MS;
+  #asOfMs: number;
+
+  constructor(nowMs: number) {
+    this.#asOfMs = nowMs;
+  }
+
+  leftMs(nowMs: number): number {
+    const gainedMs = (nowMs - this.#asOfMs) * HOLD_UP_SHARE;
+    this.#leftMs = Math.min(APPLY_PATIENCE_MS, this.#leftMs + gainedMs);
+    this.#asOfMs = nowMs;
+    return this.#leftMs;
+  }
+
+  take(ms: number, nowMs: number): void {
+    this.#leftMs = Math.max(0, this.leftMs(nowMs) - ms);
+  }
+
+  /** The time until a read may start; 0 if one may start now. */
+  pauseMs(nowMs: number): number {
+    return Math.max(0, HOLD_UP_MS_MIN - this.leftMs(nowMs)) / HOLD_UP_SHARE;
+  }
+}
+
+const SPLIT_IT = "Simplify it, or split it into smaller writes.";
+
+function timedOut({ method }: Call, timeoutMs: number, wasRunning: boolean): TrivetError {
+  const after = `timed out after ${Math.round(timeoutMs)} ms`;
+  if (isRead(method)) {
+    const rest = wasRunning ? ". Simplify it" : " in the queue. Try again";
+    return new TrivetError("query-timeout", `The query ${after}${rest}, or increase the timeout.`);
+  }
+  return wasRunning
+    ? new TrivetError("too-expensive", `The write ${after} and was not applied. ${SPLIT_IT}`)
+    : new TrivetError(
+        "store-busy",
+        `The write ${after} waiting to start and was not applied. Try again later.`,
+      );
+}
+
+function blockedWrites({ method }: Call, blockedMs: number): TrivetError {
+  const reason = `was cancelled after blocking other writes for ${Math.round(blockedMs)} ms`;
+  return isRead(method)
+    ? new TrivetError(
+        "query-timeout",
+        `The query ${reason}. Simplify it, or retry when there are fewer writes.`,
+      )
+    : new TrivetError("too-expensive", `The write was not applied: it ${reason}. ${SPLIT_IT}`);
+}

@@ -1,0 +1,41 @@
+import type { Clock } from "../../platform/clock.ts";
+import { APPLY_PATIENCE_MS } from "../data/limits.ts";
+
+/**
+ * Measures how long the worker has had work without making progress. A caller's timeout does not reset it: a thread that hangs in the
+ * disk cannot be terminated, so only a report from a worker shows progress.
+ */
+export class StallTimer {
+  readonly #clock: Pick<Clock, "nowMs">;
+  /** Null while there is no work. */
+  #sinceMs: number | null = null;
+  #activity = { seen: "", sinceMs: Number.NEGATIVE_INFINITY };
+
+  constructor(clock: Pick<Clock, "nowMs">) {
+    this.#clock = clock;
+  }
+
+  get ms(): number {
+    return this.#sinceMs === null ? 0 : this.#clock.nowMs() - this.#sinceMs;
+  }
+
+  /** For how much of `ms` the result of `activity` has not changed. Exact to the interval between two calls. */
+  hungMs(activity: () => string): number {
+    const { ms } = this;
+    // Most calls return sooner, and are not worth the system calls.
+    if (ms < APPLY_PATIENCE_MS) return 0;
+    const [seen, nowMs] = [activity(), this.#clock.nowMs()];
+    if (seen !== this.#activity.seen) this.#activity = { seen, sinceMs: nowMs };
+    return Math.min(ms, nowMs - this.#activity.sinceMs);
+  }
+
+  /** Records that there is work. */
+  asked(): void {
+    this.#sinceMs ??= this.#clock.nowMs();
+  }
+
+  /** Records progress. `isIdle` is true if no work is left. */
+  answered(isIdle: boolean): void {
+    this.#sinceMs = isIdle ? null : this.#clock.nowMs();
+  }
+}

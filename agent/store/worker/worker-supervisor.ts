@@ -1,0 +1,332 @@
+import { type Clock, pauseAtMost } from "../../platform/clock.ts";
+import { invariant } from "../../platform/invariant.ts";
+import type { Logger } from "../../platform/logger.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import {
+  CALLS_IN_FLIGHT_MAX,
+  CLOSE_TIMEOUT_MS,
+  DISK_FULL_RETRY_MS,
+  WORKER_RENEWAL_INTERVAL_MS,
+  WORKER_RESTARTS_MAX,
+  WORKER_RESTARTS_WINDOW_MS,
+} from "../data/limits.ts";
+import { type StoreFailure, storeFailed } from "../store.ts";
+import {
+  callFailed,
+  isCancellable,
+  isRead,
+  type Method,
+  type Recovery,
+  type WorkerEvent,
+  type WorkerMethods,
+  type WorkerReport,
+  type WorkerResponse,
+} from "../worker-protocol.ts";
+import { StallTimer } from "./stall-timer.ts";
+import { threadActivity } from "./thread-activity.ts";
+import { startWorker, type WorkerThread } from "./worker-thread.ts";
+
+interface WorkerSupervisorOptions {
+  readonly directory: string;
+  readonly workerUrl: URL;
+  readonly logger: Logger;
+  readonly clock: Clock;
+  /** Called for each new thread. */
+  readonly recovery: () => Recovery;
+  readonly onEvent: (event: WorkerEvent) => void;
+  /** Called once, if the store fails after it was open. */
+  readonly onFailed: (error: TrivetError) => void;
+}
+
+export interface Call<Result = unknown> {
+  readonly method: Method;
+  readonly result: Promise<Result>;
+  /** How long the call ran in the worker. 0 until it has returned. */
+  readonly ranMs: number;
+}
+
+interface PendingCall extends Call {
+  readonly args: readonly unknown[];
+  readonly resolve: (value: unknown) => void;
+  readonly reject: (error: TrivetError) => void;
+  ranMs: number;
+  isCancelled: boolean;
+}
+
+/**
+ * Runs calls in the database's thread, and replaces that thread whenever it ends. Callers do not notice: the next thread gets the
+ * unanswered calls. Replacing is routine, because terminating the thread is the only way to interrupt this SQLite build.
+ *
+ * A thread has no timeout for opening the files. A slow box that had to start over would never finish.
+ */
+export class WorkerSupervisor {
+  readonly #options: WorkerSupervisorOptions;
+  readonly #stall: StallTimer;
+  /** Aborted, with the error for all calls, once the store has failed or closed. */
+  readonly #end = new AbortController();
+  /** Resolves when no thread runs and none will. */
+  readonly #stopped: Promise<void>;
+  #waiting: PendingCall[] = [];
+  /** Calls that the thread has not answered, by ID. */
+  readonly #sent = new Map<number, PendingCall>();
+  #lastId = 0;
+  #areReadsPaused = false;
+  #thread: WorkerThread | null = null;
+  /** False while a thread starts or ends. */
+  #isReady = false;
+  #hasOpened = false;
+  #isDiskFull = false;
+  #swapFiles: (() => Promise<void>) | null = null;
+  #crashTimesMs: readonly number[] = [];
+  /** The memory of the current thread, if it has reported too much. Otherwise 0. */
+  #bloatBytes = 0;
+  #renewedMs = Number.NEGATIVE_INFINITY;
+
+  constructor(options: WorkerSupervisorOptions) {
+    this.#options = options;
+    this.#stall = new StallTimer(options.clock);
+    this.#stopped = this.#supervise();
+  }
+
+  /** True once the store has failed or closed. */
+  get hasEnded(): boolean {
+    return this.#end.signal.aborted;
+  }
+
+  /** The cancellable call that the worker is running, and for how long; null if there is none. */
+  get running(): { readonly call: Call; readonly ms: number } | null {
+    if (!this.#isReady || this.#thread === null) return null;
+    const { runningCall, runningMs } = this.#thread.control;
+    const call = this.#sent.get(runningCall);
+    return call !== undefined && isCancellable(call.method) && !call.isCancelled
+      ? { call, ms: runningMs }
+      : null;
+  }
+
+  /** See `Store.silentMs`. */
+  get silentMs(): number {
+    return this.running === null ? this.#stall.ms : 0;
+  }
+
+  /** See `Store.hungMs`. */
+  get hungMs(): number {
+    const activity = (): string => threadActivity(this.#thread?.control.threadId ?? 0);
+    return this.running === null ? this.#stall.hungMs(activity) : 0;
+  }
+
+  /** Queues a call. Its result rejects with the call's own error, or with `store-failed`, `store-damaged` or `store-closed`. */
+  call<Name extends Method>(
+    method: Name,
+    ...args: Parameters<WorkerMethods[Name]>
+  ): Call<ReturnType<WorkerMethods[Name]>> {
+    let settle!: Pick<PendingCall, "resolve" | "reject">;
+    const result = new Promise((resolve, reject) => {
+      settle = { resolve, reject };
+    });
+    const call = { method, args, result, ranMs: 0, isCancelled: false, ...settle };
+    if (this.hasEnded) {
+      call.reject(this.#end.signal.reason);
+    } else {
+      this.#waiting.push(call);
+      this.#stall.asked();
+      this.#send();
+    }
+    return call as Call<ReturnType<WorkerMethods[Name]>>;
+  }
+
+  /** Rejects a cancellable call, and terminates the thread if the call is running. Does nothing if the call has been answered. */
+  cancel(call: Call, errorOf: (wasRunning: boolean) => TrivetError): void {
+    const [id = 0, pending = this.#waiting.find((each) => each === call)] =
+      [...this.#sent].find(([, each]) => each === call) ?? [];
+    if (pending === undefined) return;
+    this.#waiting = this.#waiting.filter((each) => each !== call);
+    // The flag must be set before `running` is read: see `WorkerControl`.
+    if (id > 0) this.#thread?.control.cancel(id);
+    const wasRunning = this.running?.call === call;
+    pending.isCancelled = true;
+    pending.reject(errorOf(wasRunning));
+    if (!wasRunning) return;
+    // The time that the call was allowed to run is no stall.
+    this.#stall.answered(false);
+    this.#restart();
+  }
+
+  /** While reads are paused, they stay in the queue. */
+  pauseReads(arePaused: boolean): void {
+    this.#areReadsPaused = arePaused;
+    this.#send();
+  }
+
+  /** Terminates the thread, and runs `swap` before the next one opens the files. Resolves once they are open. If `swap` rejects, the store fails. */
+  replaceFiles(swap: () => Promise<void>): Promise<void> {
+    invariant(this.#swapFiles === null, "the files are being replaced already");
+    this.#swapFiles = swap;
+    this.#restart();
+    return this.call("ping").result;
+  }
+
+  /** See `Store.close`. Resolves when the thread has exited. */
+  async close(): Promise<void> {
+    if (this.hasEnded) return;
+    const closed = new TrivetError("store-closed", "The database was closed before the operation finished.");
+    // Nothing is lost by terminating the thread: the Raft log has the uncommitted entries.
+    const timer = this.#options.clock.setTimer(CLOSE_TIMEOUT_MS, () => {
+      const fields = { closeTimeoutMs: CLOSE_TIMEOUT_MS };
+      this.#options.logger.log("warn", "Timed out closing the database. Terminated its worker.", fields);
+      this.#stop(closed);
+    });
+    try {
+      await this.call("close").result;
+    } catch (error) {
+      if (error !== closed) throw error;
+    } finally {
+      timer.cancel();
+    }
+    this.#stop(closed);
+    await this.#stopped;
+  }
+
+  async #supervise(): Promise<void> {
+    const { workerUrl, directory, clock, recovery } = this.#options;
+    while (!this.hasEnded) {
+      const options = { directory, isFirst: !this.#hasOpened, ...recovery() };
+      const thread = startWorker(workerUrl, options, (report) => this.hasEnded || this.#onReport(report));
+      this.#thread = thread;
+      const crash = await thread.exited;
+      this.#isReady = false;
+      this.#bloatBytes = 0;
+      if (crash !== null && !this.hasEnded) this.#onCrash(crash, this.#sent.get(thread.control.runningCall));
+      this.#waiting.unshift(...[...this.#sent.values()].filter(({ isCancelled }) => !isCancelled));
+      this.#sent.clear();
+      // Opening the files writes to them, so the next thread finds out whether there is free space again.
+      if (this.#isDiskFull) await pauseAtMost(clock, DISK_FULL_RETRY_MS, this.#end.signal);
+      if (this.#swapFiles !== null && !this.hasEnded) await this.#swap(this.#swapFiles);
+    }
+  }
+
+  async #swap(swapFiles: () => Promise<void>): Promise<void> {
+    try {
+      await swapFiles();
+    } catch (error) {
+      // mark: store: a snapshot was cut off while it took the place of the databases
+      this.#fail("store-failed", `a snapshot could not be installed: ${messageOf(error)}`);
+    }
+    this.#swapFiles = null;
+  }
+
+  #send(): void {
+    while (this.#isReady && this.#sent.size < CALLS_IN_FLIGHT_MAX) {
+      const call = this.#takeNext();
+      if (call === undefined) return;
+      const id = ++this.#lastId;
+      this.#sent.set(id, call);
+      this.#thread?.send({ id, method: call.method, args: call.args });
+    }
+  }
+
+  /** Reads go after other calls, so they see newer data. Closing goes last, and overrides a pause. */
+  #takeNext(): PendingCall | undefined {
+    const first = this.#waiting.findIndex(({ method }) => !isRead(method) && method !== "close");
+    if (first >= 0) return this.#waiting.splice(first, 1)[0];
+    return this.#areReadsPaused && this.#waiting.at(-1)?.method !== "close"
+      ? undefined
+      : this.#waiting.shift();
+  }
+
+  #onReport(report: WorkerReport): void {
+    if (report.kind === "response") this.#onResponse(report);
+    else if (report.kind === "bloated") this.#bloatBytes = report.memoryBytes;
+    else if (report.kind === "broken") this.#restart();
+    else if (report.kind === "failed") this.#onFailure(report);
+    else this.#onEvent(report);
+    this.#send();
+    const isIdle = this.#sent.size + this.#waiting.length === 0;
+    // A thread that has only started is no progress yet: it may fail as the last one did.
+    if (report.kind !== "failed" && (report.kind !== "opened" || isIdle)) this.#stall.answered(isIdle);
+    if (isIdle && this.#isReady && this.#bloatBytes > 0) this.#maybeRenew();
+  }
+
+  #onResponse({ id, value, error, ranMs }: WorkerResponse): void {
+    const call = this.#sent.get(id);
+    invariant(call !== undefined, `a response to the unknown call ${id}`);
+    this.#sent.delete(id);
+    call.ranMs = ranMs;
+    if (error === undefined) call.resolve(value);
+    else call.reject(new TrivetError(error.code, error.message));
+  }
+
+  #onEvent(event: WorkerEvent): void {
+    // A thread that opened the old files is being terminated.
+    if (event.kind === "opened" && this.#swapFiles !== null) return;
+    this.#options.onEvent(event);
+    if (event.kind !== "opened") return;
+    const fields = { applied: event.state.applied.index };
+    if (this.#isDiskFull) this.#options.logger.log("info", "The database has resumed.", fields);
+    this.#isDiskFull = false;
+    this.#hasOpened = true;
+    this.#isReady = true;
+  }
+
+  /** A full disk fails a store that has never been open. Later, calls wait until there is free space. */
+  #onFailure({ cause, message }: Extract<WorkerReport, { kind: "failed" }>): void {
+    if (cause !== "full" || !this.#hasOpened) {
+      this.#fail(cause === "damage" ? "store-damaged" : "store-failed", message);
+      return;
+    }
+    if (!this.#isDiskFull) {
+      // mark: store: the disk is full, the database waits for room
+      this.#options.logger.log("error", "Disk full: the database is paused until there is free space.", {
+        message,
+      });
+    }
+    this.#isDiskFull = true;
+    this.#restart();
+  }
+
+  /** A crash during a cancellable call fails only that call. Other crashes fail the store if they recur. */
+  #onCrash(reason: string, running: PendingCall | undefined): void {
+    const { logger, clock } = this.#options;
+    logger.log("warn", "The database worker exited unexpectedly.", { reason });
+    if (running !== undefined && isCancellable(running.method)) {
+      this.cancel(running, () => callFailed(running.method, reason));
+      return;
+    }
+    const nowMs = clock.nowMs();
+    this.#crashTimesMs = [
+      ...this.#crashTimesMs.filter((ms) => nowMs - ms < WORKER_RESTARTS_WINDOW_MS),
+      nowMs,
+    ];
+    if (!this.#hasOpened || this.#crashTimesMs.length > WORKER_RESTARTS_MAX)
+      this.#fail("store-failed", `the worker exited: ${reason}`);
+  }
+
+  /** A WebAssembly heap never shrinks, so only a new thread releases its memory. */
+  #maybeRenew(): void {
+    const { logger, clock } = this.#options;
+    if (clock.nowMs() - this.#renewedMs < WORKER_RENEWAL_INTERVAL_MS) return;
+    this.#renewedMs = clock.nowMs();
+    // mark: store: a worker that had grown large makes room for another
+    logger.log("info", "Restarting the database worker to release memory.", {
+      memoryBytes: this.#bloatBytes,
+    });
+    this.#restart();
+  }
+
+  #restart(): void {
+    this.#isReady = false;
+    this.#thread?.terminate();
+  }
+
+  #fail(code: StoreFailure, reason: string): void {
+    const error = storeFailed(code, reason);
+    this.#options.logger.log("error", "This node's database failed.", { code, reason });
+    this.#stop(error);
+    if (this.#hasOpened) this.#options.onFailed(error);
+  }
+
+  #stop(error: TrivetError): void {
+    this.#end.abort(error);
+    this.#restart();
+    for (const call of [...this.#sent.values(), ...this.#waiting.splice(0)]) call.reject(error);
+  }
+}
