@@ -19,12 +19,12 @@ const TEXT_HEADERS = { ...JSON_HEADERS, "content-type": "text/plain; charset=utf
 
 const HOT = /^\/(?:db\/(?:execute|query|request)(?:\?|$)|objects(?:\/[^/?]+){3}(?:\?(?!.*(?:watch|%))|$))/;
 
-/** True for the request targets that take the `PlainDoor`: SQL, and one object unless it is watched. */
+/** True for the URLs that use the HTTP fast path: SQL requests, and requests for a single object that are not watches. */
 export function isHotRoute(url: string): boolean {
   return HOT.test(url);
 }
 
-/** The paths of the API, who may use them, and what answers them. `Observer` adds `/metrics`, `/overview` and the dashboard. */
+/** Builds the API's routes, each with its required role and its handler. `Observer` adds `/metrics`, `/overview` and the dashboard. */
 export function createRouter(parts: {
   readonly sql: SqlHandler;
   readonly objects: ObjectHandler;
@@ -33,7 +33,7 @@ export function createRouter(parts: {
   readonly access: AccessHandler | null;
   readonly backups: BackupHandler;
   readonly loads: LoadHandler;
-  /** Who may back up and restore etcd's key space, which holds Kubernetes' Secrets. */
+  /** The role required to back up and restore etcd's key space, which holds Kubernetes' Secrets. */
   readonly keySpaceRank: Rank;
   readonly status: () => AgentStatus;
   readonly services: Services;
@@ -53,7 +53,7 @@ export function createRouter(parts: {
     admit: () => admit(parts.keySpaceRank),
     isInUse: () => status().etcd.bytes > 0,
   });
-  // All that it shows to a reader can be queried, too.
+  // The reader role is enough: a reader can already query all the data in its backup.
   const backup = orLeader((request, admit) => backups.make(request, keySpace(admit)));
   router.route("/db/backup", read, backup);
 
@@ -64,14 +64,14 @@ export function createRouter(parts: {
   router.route("/db/request", write, unified);
   router.route("/db/session", write, async (request) => json(await sql.openSession(request)));
 
-  // What replaces all data at once, or nodes, is not for programs that write now and then.
+  // Replacing the whole database or changing the membership requires more than the writer role.
   const control = { POST: "local" } as const;
   const load = (kind: LoadKind): Handler => {
     return async (request, admit) => json(await loads.load(request, kind, keySpace(admit)));
   };
   router.route("/db/load", control, orLeader(load("any")));
   router.route("/boot", control, load("database"));
-  // It only adds tables, as SQL can: `trivet sql` sends a large dump this way.
+  // The writer role is enough, since this only adds tables, as SQL could. `trivet sql` uses it for large dumps.
   router.route("/db/add", write, load("addition"));
   router.route("/cluster/leave", control, async (request) => json(await cluster.leave(request)));
   router.route("/cluster/lead", control, async () => json(await cluster.lead()));
@@ -94,13 +94,13 @@ export function createRouter(parts: {
     const kind = request.target.segments[1] ?? "";
     const unsealed = answer.body instanceof Uint8Array ? services.unseal(kind, answer.body) : null;
     if (unsealed === null) return answer;
-    // The store has secrets only sealed, so no other route can show them.
+    // Secrets are stored encrypted, so this is the only route that can reveal them.
     admit("local");
     return { ...answer, body: unsealed };
   });
   router.route("/objects/:kind/:namespace/:name", change, one);
 
-  // What lets others in.
+  // Keys and tokens grant access to the cluster, so they require the admin role.
   const list = { GET: "admin", POST: "admin" } as const;
   const revoke = { DELETE: "admin" } as const;
   router.route("/cluster/key/rotate", { POST: "admin" }, async () => json(await keys.rotate()));
@@ -125,12 +125,12 @@ export function createRouter(parts: {
   });
   router.route("/nodes", monitor, (request) => told(request, nodesOf(status(), request)));
   router.route("/leader", monitor, (request) => told(request, leaderOf(status(), request)));
-  // Not a part of the status, which is asked for every second: what explains a score is longer than all of that.
+  // The score has its own route: `/status` is polled every second, and the score's explanation would more than double its size.
   router.route("/score", monitor, (request) => told(request, score()));
 
   router.route("/settings", { GET: "local" }, (request) => told(request, settings()));
 
-  // Who looks whether the node is well, such as a load balancer, often has no way to show a token.
+  // Health checks need no token, since a load balancer often cannot send one.
   const look = { GET: "anyone" } as const;
   router.route("/readyz", look, async ({ target }) => {
     const parameters = new QueryString(target.query);

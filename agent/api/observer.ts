@@ -16,7 +16,7 @@ import type { UnsentAnswers } from "./http/unsent-answers.ts";
 import { type AgentFigures, metricsOf, SqlTimes, timedSql } from "./routes/agent-metrics.ts";
 import { type HistorySample, WriteHistory } from "./write-history.ts";
 
-/** What it is told by the other parts, each time that somebody looks. */
+/** The observer's data sources, which it reads on each request. */
 export interface ObserverSources {
   readonly status: () => AgentStatus;
   readonly score: () => AgentScore;
@@ -26,7 +26,7 @@ export interface ObserverSources {
   readonly bus: () => AgentFigures["bus"];
   readonly disk: () => Promise<AgentFigures["disk"]>;
   readonly services: Pick<Services, "status" | "metrics">;
-  /** The dashboard, packed by gzip. */
+  /** Returns the gzipped dashboard page. */
   readonly page: () => Promise<Uint8Array>;
   readonly clock: Clock;
 }
@@ -36,7 +36,7 @@ const METRICS_HEADERS = {
   "content-type": "text/plain; version=0.0.4; charset=utf-8",
 } as const;
 
-/** For those who look after the cluster. Counts all the time, and adds up when asked. */
+/** Serves the monitoring routes. Counters are updated continuously and aggregated on request. */
 export class Observer {
   readonly #sources: ObserverSources;
   readonly #times = new SqlTimes();
@@ -50,12 +50,12 @@ export class Observer {
     });
   }
 
-  /** The service with a watch beside it. */
+  /** Wraps the SQL service so that its latency is recorded. */
   timed(sql: SqlService): SqlService {
     return timedSql(sql, this.#times, this.#sources.clock);
   }
 
-  /** Adds `/metrics`, `/overview` and the dashboard to an API. Returns what is to be told of each of its requests. */
+  /** Adds `/metrics`, `/overview` and the dashboard to the router. Returns a function to call for each request, which counts it. */
   observe(
     router: Router,
     held: { readonly budget: Budget; readonly unsent: UnsentAnswers },
@@ -112,25 +112,25 @@ export class Observer {
   }
 }
 
-/** What no route is for. */
+/** The label of requests that match no route. */
 const OTHER = "other";
-/** A path with more parts than any route is for none. */
+/** No route has this many path segments. */
 const PARTS_MAX = 8;
 
-/** Requests that were answered, by route and status: as many series as there are routes and statuses, whatever clients ask for. */
+/** Counts finished requests by route and status. The number of series is bounded, whatever paths clients request. */
 class RequestCounts {
   readonly #routes: ReadonlySet<string>;
   readonly #counts = new Map<string, Map<number, number>>();
 
-  /** `routes`: paths up to their first variable part. */
+  /** `routes` holds the route paths, each cut off before its first variable segment. */
   constructor(routes: ReadonlySet<string>) {
     this.#routes = routes;
   }
 
-  /** Counts the request once its answer was sent, or its client has gone. */
+  /** Counts the request once its response has been sent or its client has disconnected. */
   track({ url = "" }: Incoming, outgoing: Outgoing): void {
     outgoing.on("close", () => {
-      // 499, as nginx has it: the client did not wait for an answer.
+      // As in nginx, 499 means that the client disconnected before the response.
       this.#add(this.#routeOf(url), outgoing.headersSent ? outgoing.statusCode : 499);
     });
   }
@@ -160,13 +160,13 @@ class RequestCounts {
 const HEADERS = {
   ...JSON_HEADERS,
   "content-type": "text/html; charset=utf-8",
-  // The page itself says what it may load; that nobody may frame it can only be said here.
+  // The rest of the policy is in the page itself, but `frame-ancestors` works only in a header.
   "content-security-policy": "frame-ancestors 'none'",
   "referrer-policy": "no-referrer",
   vary: "accept-encoding",
 } as const;
 
-/** `GET /`: a page that gzip has packed. */
+/** Serves `GET /`. The page is stored gzipped, and is decompressed for clients that do not accept gzip. */
 function dashboardPage({ incoming }: ApiRequest, packed: Uint8Array): Answer {
   const takesPacked = /\bgzip\b/.test(String(incoming.headers["accept-encoding"] ?? ""));
   if (!takesPacked) return { status: 200, headers: HEADERS, body: gunzipSync(packed) };
@@ -180,8 +180,8 @@ export interface Overview {
   readonly localApis: readonly string[];
   readonly score: AgentScore;
   readonly nodes: readonly NodeInSight[];
-  /** The newest last. */
+  /** Oldest first. */
   readonly events: readonly JournalEvent[];
-  /** Of the last ten minutes. */
+  /** Covers the last ten minutes. */
   readonly history: readonly HistorySample[];
 }

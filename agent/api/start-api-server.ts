@@ -35,27 +35,27 @@ import { SqlHandler } from "./routes/sql-handler.ts";
 import { WatchHandler } from "./routes/watch-handler.ts";
 
 export interface ApiServer {
-  /** Base URL, with the port that was really taken: `http://127.0.0.1:4001`. */
+  /** The base URL with the port that was actually bound, such as `http://127.0.0.1:4001`. */
   readonly url: string;
-  /** The same of what the network can reach; null if there is nothing. */
+  /** The base URL of the HTTPS listener, or null if there is none. */
   readonly networkUrl: string | null;
-  /** Serves one more address as it serves the network. Rejects as `SideDoors.openNetwork` does. */
+  /** Adds another HTTPS listener. Rejects as `SideDoors.openNetwork` does. */
   openNetwork: SideDoors["openNetwork"];
 }
 
-/** Through each door: whoever fills one leaves the others open. */
+/** The limit applies to each kind of listener separately, so that flooding one leaves the others usable. */
 const CONNECTIONS_MAX = 1_000;
 const REQUESTS_MAX = 2_000;
 const BODY_BYTES_TOTAL_MAX = fitToMemory(64 * 1024 * 1024);
 const CLOSE_DEADLINE_MS = 3_000;
 
-/** How long a connection may take, milliseconds. Slow senders (slowloris) are cut, as are idle connections. */
+/** Connection timeouts in milliseconds. They close idle connections and defend against slow senders (slowloris). */
 export interface ApiTimeouts {
   readonly headersTimeout: number;
   /** For the whole request, body included. */
   readonly requestTimeout: number;
   readonly keepAliveTimeout: number;
-  /** How often the first two are looked at. */
+  /** How often `headersTimeout` and `requestTimeout` are checked. */
   readonly connectionsCheckingInterval: number;
 }
 
@@ -65,32 +65,32 @@ const TIMEOUTS: ApiTimeouts = {
   keepAliveTimeout: 15_000,
   connectionsCheckingInterval: 1_000,
 };
-/** A connection on which nothing moves for the longest request and this is dead: a client that does not read. */
+/** A connection that is inactive for the longest request timeout plus this margin is closed, since its client has stopped reading. */
 const SILENCE_MS = 30_000;
 
 /**
- * Starts the HTTP API. Rejects with `port-in-use`, `address-unavailable`, `port-not-permitted` or `listen-failed`,
- * and as `SideDoors` does. `listen.port` 0 takes any free port.
+ * Starts the HTTP API. If `listen.port` is 0, any free port is used. Rejects with `port-in-use`, `address-unavailable`,
+ * `port-not-permitted` or `listen-failed`, and as `SideDoors` does.
  */
 export async function startApiServer(options: {
   readonly listen: { readonly host: string; readonly port: number };
-  /** Of the unix socket; null: there is none. */
+  /** The path of the Unix socket, or null for none. */
   readonly socketPath?: string | null;
-  /** For other machines: over TLS only, and with an access token. `certificate` tells the present one each time it is asked. */
+  /** The listener for other machines, which requires TLS and an access token. `certificate` is polled for the current certificate. */
   readonly network?: {
     readonly listen: ListenAddress;
     readonly certificate: () => Promise<CertificatePair>;
   } | null;
-  /** Left out: there are no access tokens. */
+  /** If omitted, access tokens are disabled. */
   readonly access?: AccessTokens;
   readonly services?: Services;
-  /** What a request on `listen` may do without a token; by default `writer`. */
+  /** The role of a request on `listen` that has no token. The default is `writer`. */
   readonly loopbackRank?: Rank;
   /** The origins of web pages that may use the API; by default none. */
   readonly origins?: readonly string[];
   /** The node's private key: see `operatorToken`. */
   readonly identity?: KeyObject;
-  /** True: everybody on this machine can use the etcd API, so with the rank `local` a backup may have its keys. */
+  /** True if any local user can use the etcd API. The `local` role is then enough to back up etcd's keys. */
   readonly isEtcdOpen?: boolean;
   readonly sql: SqlService;
   readonly objects: ObjectsService;
@@ -102,15 +102,15 @@ export async function startApiServer(options: {
   /** Adds its own routes, and counts requests. */
   readonly observer?: Observer;
   readonly limits: ApiLimits;
-  /** All settings of the agent, and what has set each. */
+  /** Returns all settings of the agent, each with its source. */
   readonly settings?: () => readonly object[];
   readonly logger: Logger;
-  /** On close, the server takes no new connections, lets running requests end, and cuts the rest after 3 s. */
+  /** When the scope closes, the server stops accepting connections and gives running requests 3 s to finish. */
   readonly scope: Scope;
   readonly clock: Clock;
   readonly timeouts?: ApiTimeouts;
   readonly pace?: ReadingPace;
-  /** Which request targets may take the `PlainDoor`. */
+  /** Selects the URLs that may use the HTTP fast path. */
   readonly isHot?: ((url: string) => boolean) | undefined;
 }): Promise<ApiServer> {
   const { listen, status, score, limits, logger, clock, timeouts = TIMEOUTS, pace = READING_PACE } = options;
@@ -118,7 +118,7 @@ export async function startApiServer(options: {
   const { keys } = options.control;
   const budget = new Budget({ requestsMax: REQUESTS_MAX, bytesMax: BODY_BYTES_TOTAL_MAX });
   const unsent = new UnsentAnswers();
-  // Not by Node, which would answer without a code: `hostOf` requires it.
+  // `hostOf` checks the Host header instead of Node, whose error response would have no `code`.
   const server = createServer({ ...timeouts, maxHeaderSize: HEADER_BYTES_MAX, requireHostHeader: false });
   server.setTimeout(limits.requestTimeoutMsMax + SILENCE_MS);
 
@@ -181,7 +181,7 @@ export async function startApiServer(options: {
   server.on("request", (incoming, outgoing) => {
     turns.wait(incoming, outgoing, () => handle(incoming, outgoing));
   });
-  // Answer before a refused body is sent (RFC 9110 10.1.1); Node's default asks for it unseen.
+  // By default Node always sends 100 Continue. Send it only if the body will be accepted (RFC 9110 10.1.1).
   server.on("checkContinue", (incoming, outgoing) => {
     turns.wait(incoming, outgoing, () => {
       const length = Number(incoming.headers["content-length"] ?? 0);
@@ -224,7 +224,7 @@ async function close(
   running: Iterable<Outgoing>,
   clock: Clock,
 ): Promise<void> {
-  // Connections that are idle now are closed at once (Node 19); these must not stay open after their answer.
+  // `server.close` closes idle connections (since Node 19). Busy ones must be closed after their current response.
   for (const outgoing of running) if (!outgoing.headersSent) outgoing.setHeader("connection", "close");
   const timer = clock.setTimer(CLOSE_DEADLINE_MS, () => {
     server.closeAllConnections();

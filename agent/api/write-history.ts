@@ -4,24 +4,24 @@ const SAMPLE_MS = 5_000;
 /** Ten minutes. */
 const SAMPLES_MAX = 120;
 
-/** Null is what could not be told then. */
+/** A null field could not be measured in that interval. */
 export interface HistorySample {
   /** Wall clock, milliseconds. */
   readonly atMs: number;
-  /** Entries that the whole cluster took into its log. */
+  /** The rate of committed log entries in the whole cluster. */
   readonly writesPerSecond: number | null;
-  /** Mean of the writes through this node. */
+  /** The mean latency of the writes through this node. */
   readonly writeMs: number | null;
 }
 
 interface Figures {
   readonly commitIndex: number;
-  /** Writes that were answered since the agent began, and how long they took together. */
+  /** The number and total duration of the writes completed since the agent started. */
   readonly count: number;
   readonly sumMs: number;
 }
 
-/** How much was written in the last ten minutes: kept here, so that who looks sees what was before. */
+/** Samples the write rate and latency over the last ten minutes, so that a newly opened dashboard can show recent history. */
 export class WriteHistory {
   readonly #clock: Clock;
   readonly #look: () => Figures;
@@ -34,7 +34,7 @@ export class WriteHistory {
     this.#sample();
   }
 
-  /** The newest last. */
+  /** Oldest first. */
   get samples(): readonly HistorySample[] {
     return this.#samples;
   }
@@ -49,7 +49,7 @@ export class WriteHistory {
     const answered = now.count - before.count;
     const sample = {
       atMs: this.#clock.wallMs(),
-      // A node that begins anew counts from the beginning.
+      // The commit index goes down if the node has started over with an empty log.
       writesPerSecond: entries < 0 ? null : round((1_000 * entries) / (now.nowMs - before.nowMs)),
       writeMs: answered === 0 ? null : round((now.sumMs - before.sumMs) / answered),
     };

@@ -2,10 +2,10 @@ import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Outgoing } from "./api-request.ts";
 
-/** How much later than its deadline a request is given up here, if the service below did not answer. */
+/** How long after a request's deadline the API gives up on a service that has not responded. */
 const GRACE_MS = 1_000;
 
-/** Settles like `answer`. The service has the same deadline and answers better; this is for the day it does not. */
+/** Settles like `answer`, or rejects with `timeout`. This is a backstop: the service enforces the same deadline with a better error. */
 export function withDeadline<T>(clock: Clock, timeoutMs: number, answer: Promise<T>): Promise<T> {
   return new Promise((resolve, reject) => {
     const timer = clock.setTimer(timeoutMs + GRACE_MS, () =>
@@ -22,19 +22,19 @@ export function withDeadline<T>(clock: Clock, timeoutMs: number, answer: Promise
   });
 }
 
-/** How slowly a client may read what waits for it. */
+/** The slowest rate at which a client may read its response. */
 export interface ReadingPace {
-  /** Before it has to have read anything. */
+  /** Extra time that the client gets on top of the time that the rate allows. */
   readonly graceMs: number;
   readonly bytesPerSecondMin: number;
 }
 
-/** Slower than any network that an agent is reached over. */
+/** The minimum rate is below that of any real network. */
 export const READING_PACE: ReadingPace = { graceMs: 30_000, bytesPerSecondMin: 16 * 1024 };
 
 /**
- * Cuts the connection if the client has not taken the `bytes` of its answer in the time that this gives it. Who reads byte by byte
- * is never silent, and would keep its share of what all unsent answers may take for as long as it likes.
+ * Closes the connection if the client does not read its response of `bytes` in time. An idle timeout would not catch a client that reads
+ * byte by byte, and that client could tie up its share of the memory for unsent responses indefinitely.
  */
 export function limitReading(
   outgoing: Outgoing,

@@ -21,11 +21,11 @@ interface Parts extends SendingParts {
   readonly origins: ReadonlySet<string>;
   readonly clusterId: () => string | null;
   readonly logger: Logger;
-  /** Called once the sender is known to have a right to ask, before anything of the body is read. */
+  /** Called once the request is authorized, before its body is read. */
   readonly onAdmitted?: (() => void) | undefined;
 }
 
-/** One request from its head to the end of its answer. Never rejects: what fails is the answer. */
+/** Handles one request and sends the response. Never rejects: an error becomes an error response. */
 export async function answerRequest(incoming: Incoming, outgoing: Outgoing, parts: Parts): Promise<void> {
   if (!("body" in incoming)) outgoing.on("finish", () => discardRest(incoming, parts.clock));
   const { origin = "", "access-control-request-method": nextMethod } = incoming.headers;
@@ -59,10 +59,10 @@ async function findAnswer(
   }
 }
 
-/** A client that is still sending reads the answer only when its body is taken: for so long, then the connection ends. */
+/** Some clients read the response only after sending the whole body. The server discards the body for this long, then disconnects. */
 const DISCARD_MS = 500;
 
-/** Takes what is left of the body of a request that has been answered, so that the connection can be used again. */
+/** Discards the unread body of a request after its response, so that the connection can be reused. */
 function discardRest(incoming: IncomingMessage, clock: Clock): void {
   if (incoming.readableEnded || incoming.destroyed) return;
   const timer = clock.setTimer(DISCARD_MS, () => incoming.socket.destroySoon());
@@ -76,13 +76,13 @@ interface SendingParts {
   readonly pace: ReadingPace;
 }
 
-/** Writes an answer, in pieces no faster than the client reads. Resolves when all is handed over, or the client has gone. */
+/** Sends a response, respecting backpressure. Resolves when the socket has accepted all of it or the client has disconnected. */
 async function sendAnswer(
   outgoing: Outgoing,
   { status, headers, body, madeBytes }: Answer,
   parts: SendingParts,
 ): Promise<void> {
-  // Gone while its answer was made: no "close" will come any more that ends what is begun here.
+  // If the client has already disconnected, no "close" event would clean up what the code below sets up.
   if (outgoing.destroyed) return;
   const whole = body instanceof TextPieces ? (body.text ?? body) : body;
   if (typeof whole === "string" || whole instanceof Uint8Array) {
@@ -104,7 +104,7 @@ async function sendAnswer(
     }
   } else {
     parts.unsent.hold(outgoing, null);
-    // Else a watch: its client may read as slowly as it likes.
+    // A watch has no `madeBytes`, and its client may read as slowly as it likes.
     if (madeBytes !== undefined) limitReading(outgoing, madeBytes, parts);
     outgoing.writeHead(status, headers);
     for await (const piece of whole) await write(outgoing, piece);
@@ -112,7 +112,7 @@ async function sendAnswer(
   outgoing.end();
 }
 
-/** Resolves when there is room for more, or the client has gone. */
+/** Resolves when the socket can accept more data or the client has disconnected. */
 async function write(outgoing: Outgoing, piece: Uint8Array): Promise<void> {
   if (outgoing.destroyed || outgoing.write(piece)) return;
   await new Promise<void>((resolve) => {

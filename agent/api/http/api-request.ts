@@ -2,7 +2,6 @@ import type { IncomingHttpHeaders, IncomingMessage, OutgoingHttpHeaders } from "
 import type { Socket } from "node:net";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
-/** One request, and where its answer goes. */
 export interface ApiRequest {
   readonly incoming: Incoming;
   readonly outgoing: Outgoing;
@@ -12,7 +11,7 @@ export interface ApiRequest {
 
 export type Incoming = IncomingMessage | PlainRequest;
 
-/** A request that has come as a whole through the `PlainDoor`. It has one Host header. */
+/** A complete request from the HTTP fast path. It has exactly one Host header. */
 export interface PlainRequest {
   readonly method: string;
   readonly url: string;
@@ -21,7 +20,7 @@ export interface PlainRequest {
   readonly body: Uint8Array;
 }
 
-/** What the API uses of a `ServerResponse`. The `PlainDoor` has a lighter one. */
+/** The subset of `ServerResponse` that the API uses. The HTTP fast path has a lighter implementation. */
 export interface Outgoing {
   readonly socket: Socket | null;
   readonly statusCode: number;
@@ -33,21 +32,24 @@ export interface Outgoing {
   write(piece: Uint8Array): boolean;
   end(piece?: string | Uint8Array): void;
   destroy(): void;
-  /** "close" comes once: the answer is sent, or its client has gone. */
+  /** "close" fires once, when the response has been sent or the client has disconnected. */
   on(event: "close" | "drain" | "finish", listener: () => void): this;
   off(event: "close" | "drain", listener: () => void): this;
 }
 
-/** How a request came in: from this machine over TCP, over the unix socket, or over the network, which takes TLS. */
+/** The listener that accepted a request: TCP on the loopback interface, the Unix socket, or TLS on the network. */
 export type Door = "loopback" | "socket" | "network";
 
 /** A client that moves between nodes by itself names the id of its cluster in this header. Any other cluster refuses the request. */
 export const CLUSTER_HEADER = "trivet-cluster";
 
-/** A host and perhaps a port, as in a URL; the host may be empty (RFC 9110 7.2). */
+/** A host with an optional port, as in a URL. The host may be empty (RFC 9110 7.2). */
 const HOST = /^(?:\[[\da-f:.]+\]|[^\s[\]:/?#@\\]*)(?::\d*)?$/i;
 
-/** The host that the client means (RFC 9112 3.2); undefined if it names none, as HTTP/1.0 may. Throws `bad-request` if it names several, or nothing that could be one. */
+/**
+ * Returns the host that the request is addressed to (RFC 9112 3.2), or undefined if it names none, which HTTP/1.0 allows. Throws
+ * `bad-request` if the host is invalid or appears more than once.
+ */
 export function hostOf({ incoming, target }: ApiRequest): string | undefined {
   if (!("body" in incoming)) {
     const { host = [] } = incoming.headersDistinct;
@@ -62,34 +64,31 @@ export function hostOf({ incoming, target }: ApiRequest): string | undefined {
   return named;
 }
 
-/**
- * The target of a request (RFC 9112 3.2), read once: the router, the check of the host and the handlers all go by this, so
- * that none of them sees another path than the others.
- */
+/** The target of a request (RFC 9112 3.2). It is parsed once, so that the router, the host check and the handlers all see the same path. */
 export interface RequestTarget {
-  /** Host and port of an absolute-form target, which the Host header then gives way to (RFC 9112 3.2.2). Else null. */
+  /** The host and port of an absolute-form target, which override the Host header (RFC 9112 3.2.2). Null for other targets. */
   readonly authority: string | null;
-  /** What stands between the slashes, decoded. */
+  /** The decoded path segments. */
   readonly segments: readonly string[];
-  /** The same segments again, each encoded in the one way that there is here. */
+  /** The path in canonical encoding. */
   readonly path: string;
-  /** What stands behind the question mark, as it came. */
+  /** The raw query string, without the question mark. */
   readonly query: string;
 }
 
 const SHAPE = /^(?:https?:\/\/(?<authority>[^/?#@]+))?(?<path>\/[^?#]*)?(?:\?(?<query>[^#]*))?$/i;
 
-/** Nothing in it is to be decoded, encoded or refused. */
+/** Matches a valid target whose path needs no decoding or encoding. */
 const PLAIN_TARGET = /^((?:\/[\w-][\w.-]*)+)(?:\?([!"$-~]*))?$/;
 
-/** `text` is what stood in the request line. Throws `bad-request`, or `bad-parameter` for a path that names nothing. */
+/** Parses the target from the request line. Throws `bad-request`, or `bad-parameter` for an invalid path segment. */
 export function parseRequestTarget(text: string): RequestTarget {
   const [, plain, plainQuery = ""] = PLAIN_TARGET.exec(text) ?? [];
   if (plain !== undefined)
     return { authority: null, segments: plain.slice(1).split("/"), path: plain, query: plainQuery };
   if (!/^[!-~]*$/.test(text)) throw badTarget("special characters must be percent-encoded");
   const { authority, path, query = "" } = SHAPE.exec(text)?.groups ?? {};
-  // In the absolute form a path may be missing, and stands for the root (RFC 9110 4.2.3).
+  // An absolute-form target may omit the path, which then means the root (RFC 9110 4.2.3).
   if (path === undefined && authority === undefined) {
     throw badTarget("expected a path such as /status, or a full URL, with no #fragment");
   }
@@ -104,14 +103,14 @@ export function parseRequestTarget(text: string): RequestTarget {
 
 function decodeSegment(text: string): string {
   const segment = decodePathPart(text);
-  // Clients and proxies resolve them, encoded or not (WHATWG URL): whatever they meant here, it was another path.
+  // Clients and proxies resolve dot segments even if they are encoded (WHATWG URL), so they cannot serve as names.
   if (segment === "." || segment === "..") {
     throw new TrivetError("bad-parameter", 'The path must not contain "." or ".." segments.');
   }
   return segment;
 }
 
-/** Percent-encoded UTF-8, as in a part of a path. */
+/** Decodes percent-encoded UTF-8. Throws `bad-parameter`. */
 export function decodePathPart(text: string): string {
   try {
     return decodeURIComponent(text);
@@ -125,10 +124,10 @@ function badTarget(reason: string): TrivetError {
 }
 
 /**
- * The body of a request, at most `bytesMax` bytes of it in memory; `claim` is told of every piece and may throw.
+ * Reads a request body of at most `bytesMax` bytes into memory. `claim` is called with the size of each chunk and may throw.
  *
- * Rejects with `body-too-large` (at once where Content-Length says so), `unsupported-encoding`, `client-gone`, or
- * what `claim` threw. The rest of a refused body is left in the socket, for `discardRest`.
+ * Rejects with `body-too-large` (immediately if Content-Length is too large), `unsupported-encoding`, `client-gone`, or the error from
+ * `claim`. The rest of a rejected body stays in the socket for `discardRest`.
  */
 export async function readBody(
   incoming: Incoming,

@@ -5,22 +5,22 @@ import type { Outgoing } from "./api-request.ts";
 import { describeError, type ErrorResponse } from "./error-response.ts";
 
 /**
- * Room for so many connections. Where all of it is taken, the one that has been idle for longest goes: what one client keeps open for later
- * does not keep another out.
+ * Limits the number of connections. At the limit it closes the connection that has been idle longest, so that one client's keep-alive
+ * connections cannot lock out other clients.
  */
 export class ConnectionRoom {
   readonly #countMax: number;
   readonly #busy: () => Iterable<Socket | null>;
-  /** Who was answered last is last. */
+  /** Ordered by the time of the last response, oldest first. */
   readonly #connections = new Set<Socket>();
 
-  /** `busy`: those whose requests are being answered. */
+  /** `busy` returns the sockets that have a request in progress. */
   constructor(countMax: number, busy: () => Iterable<Socket | null>) {
     this.#countMax = countMax;
     this.#busy = busy;
   }
 
-  /** Ends `socket` if all others are busy. */
+  /** Adds a new connection, or closes it if the limit is reached and all other connections are busy. */
   letIn(socket: Socket): void {
     if (this.#connections.size >= this.#countMax) {
       const busy = new Set(this.#busy());
@@ -33,7 +33,7 @@ export class ConnectionRoom {
     socket.once("close", () => this.#connections.delete(socket));
   }
 
-  /** It is idle from now on. */
+  /** Marks the connection as the most recently used. */
   wasAnswered(socket: Socket): void {
     if (this.#connections.delete(socket)) this.#connections.add(socket);
   }
@@ -42,8 +42,8 @@ export class ConnectionRoom {
 export const HEADER_BYTES_MAX = 16 * 1024;
 
 /**
- * What is not HTTP, came too slowly or has too large headers: the parser gave up, so the connection ends. `running` is the answer
- * that has the connection: what is said here must not be taken for that, or for a part of it.
+ * Ends a connection after a parser error: invalid HTTP, a timeout or oversized headers. `running` is the response in progress on the
+ * connection, if any. The client must not mistake the error response for `running` or for a part of it.
  */
 export function refuseGarbage(error: NodeJS.ErrnoException, socket: Duplex, running?: Outgoing): void {
   if (error.code === "ECONNRESET" || !socket.writable || running?.headersSent) {
@@ -51,17 +51,14 @@ export function refuseGarbage(error: NodeJS.ErrnoException, socket: Duplex, runn
     return;
   }
   if (running instanceof ServerResponse && running.req.complete) {
-    // It came behind that request, whose answer is the last one then.
+    // The bad input came after a complete request. Let its response finish, then close the connection.
     running.setHeader("connection", "close");
     return;
   }
   sayLast(socket, garbageResponse(error.code));
 }
 
-/**
- * CONNECT: with it Node has let go of the connection, and does nothing any more for the answer that may be `running` there, nor for
- * its deadlines.
- */
+/** Rejects a CONNECT request. Node has detached the socket by now, and no longer sends the `running` response or enforces timeouts. */
 export function refuseTunnel(socket: Duplex, running?: Outgoing): void {
   socket.on("error", () => socket.destroy());
   if (running !== undefined) {

@@ -2,11 +2,11 @@ import { CLUSTER_HEADER } from "./api-request.ts";
 import type { Answer } from "./error-response.ts";
 
 /**
- * Cross-origin resource sharing (WHATWG Fetch, 3.3) for the pages of `http-origin`. Such a page has the rights of any other client. It has
- * to send a token itself: a login that the browser remembers gets it no response.
+ * Cross-origin resource sharing (WHATWG Fetch, 3.3) for the origins listed in `http-origin`. A page from such an origin has the same rights
+ * as any other client. It must send a token explicitly: credentials that the browser remembers are not accepted across origins.
  */
 
-/** The response to a preflight request. Browsers send that without credentials. */
+/** The response to a preflight request, which browsers send without credentials. */
 export const PREFLIGHT: Answer = {
   status: 200,
   headers: {

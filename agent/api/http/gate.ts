@@ -9,35 +9,35 @@ import { isOperatorToken } from "../../security/keys/operator-token.ts";
 import type { ApiRequest, Door, Incoming, Outgoing } from "./api-request.ts";
 
 interface GateOptions {
-  /** What a request on the loopback port may do without a token. */
+  /** The role of a request on the loopback port that has no token. */
   readonly loopbackRank: Rank;
-  /** Null: there are no access tokens. */
+  /** Null if access tokens are disabled. */
   readonly access: AccessTokens | null;
-  /** The node's private key: see `operatorToken`. Null: no operator token is valid. */
+  /** The node's private key, used to verify an `operatorToken`. If null, all operator tokens are rejected. */
   readonly identity: KeyObject | null;
   readonly clock: Clock;
   readonly logger: Logger;
 }
 
 interface Caller {
-  /** For the audit log. */
+  /** The caller's name in the audit log. */
   readonly who: string;
   readonly rank: Rank;
 }
 
-/** That somebody tries tokens is said so often at most. */
+/** The minimum interval between warnings about invalid tokens. */
 const TELL_MS = 60_000;
 
-/** Who may do what. */
+/** Authenticates requests, checks their roles and writes the audit log. */
 export class Gate {
   readonly #options: GateOptions;
   readonly #openTo: Readonly<Record<Door, Rank>>;
   readonly #failures: FailureLimit;
   readonly #startedMs: number;
-  /** Requests that are in the audit log. A handler may ask again after a long upload, when an operator token has expired. */
+  /** Requests already in the audit log. A handler may check one again after a long upload, when its operator token has expired. */
   readonly #audited = new WeakMap<ApiRequest, Caller>();
   #toldMs = Number.NEGATIVE_INFINITY;
-  /** What runs now because of a token, and with what. */
+  /** Requests in progress that were authorized by an access token, with the role that each requires. */
   readonly #admitted = new Map<Outgoing, { readonly token: string; readonly needed: Rank }>();
 
   constructor(options: GateOptions) {
@@ -45,7 +45,7 @@ export class Gate {
     this.#openTo = {
       network: "anyone",
       loopback: options.loopbackRank,
-      // Its file lets in nobody but the agent's user and root, who could as well read the keys of this node.
+      // Only root and the agent's user can open the socket, and they can read this node's keys anyway.
       socket: "admin",
     };
     this.#startedMs = options.clock.nowMs();
@@ -54,9 +54,12 @@ export class Gate {
   }
 
   /**
-   * Throws unless the sender has this rank: `no-token` or `wrong-token` if nobody is known to have sent it, `too-many-failures` if that
-   * happens too often, `not-operator` or `role-too-low` if who did may not; and as `AccessTokens.roleOf` does. A request that needs more
-   * than `writer` is administration, and goes into the audit log.
+   * Throws unless the caller has the `needed` role:
+   * - `no-token` or `wrong-token` if the caller is not authenticated, or `too-many-failures` after repeated wrong tokens;
+   * - `not-operator` or `role-too-low` if the caller's role is insufficient;
+   * - the errors of `AccessTokens.roleOf`.
+   *
+   * A request that needs more than `writer` is administrative and is written to the audit log.
    */
   admit(request: ApiRequest, needed: Rank): void {
     const known = this.#audited.get(request);
@@ -83,7 +86,7 @@ export class Gate {
     throw token === null ? noToken() : wrongToken();
   }
 
-  /** The first line is written before anything is done, since the agent may not live to write the second. */
+  /** Logs the request both before and after it runs, since the agent may exit before the second line. */
   #audit(request: ApiRequest, caller: Caller): void {
     const { incoming, outgoing, door } = request;
     const { logger } = this.#options;
@@ -112,7 +115,7 @@ export class Gate {
     return this.#options.access?.roleOf(token) ?? null;
   }
 
-  /** A token that was revoked ends what goes on with it: a watch would go on for ever. */
+  /** Disconnects requests whose token has been revoked. A watch would otherwise run forever. */
   #look(): void {
     for (const [outgoing, { token, needed }] of this.#admitted) {
       if (!isEnough(this.#rankOf(token) ?? "anyone", needed)) outgoing.destroy();
@@ -162,7 +165,7 @@ function notOperator(): TrivetError {
   );
 }
 
-/** What an operator may do with the keys of the cluster. */
+/** The administrative operations on the cluster key and on join tokens. */
 export interface KeyControl {
   /** Resolves with the number of the key that is about to be replaced. */
   rotate(): Promise<number>;
@@ -178,11 +181,11 @@ export interface KeyControl {
       readonly expiresMs: number | null;
     }[]
   >;
-  /** By the id, or the beginning of it. Resolves with the whole. */
+  /** Takes an id or a prefix of one, and resolves with the full id. */
   revokeToken(id: string): Promise<string>;
 }
 
-/** What a request tells of where it comes from. */
+/** The parts of a request that show where it comes from. */
 interface RequestOrigin {
   readonly door: Door;
   /** See `hostOf`. */
@@ -192,15 +195,16 @@ interface RequestOrigin {
 }
 
 /**
- * Keeps the pages of other sites away from an API that trusts whoever can reach it, or has logged in with the same browser. Such a page may
- * send requests to 127.0.0.1, and by DNS rebinding even read the answers; but the browser names that other site, in
+ * Returns a check that blocks requests from other sites' web pages by throwing `foreign-host` or `foreign-origin`. `host` is the address
+ * that the API listens on, and `origins` lists the allowed origins.
  *
- * - Host, if the page was brought to believe that this is its own site. Programs name the address that they connect to. (A node cannot know all
- *   of its names on the network; there, no certificate has the name of that site.)
- * - Origin (RFC 6454 7), with everything that could change something;
- * - Sec-Fetch-Site (W3C Fetch Metadata), with what is fetched without reading it, such as an image. Only a link may lead to the first page.
+ * The API trusts local clients, and browsers resend a login. A foreign page can send requests to 127.0.0.1, and with DNS rebinding it can
+ * even read the responses. Three headers give such a page away:
  *
- * Returns a check that throws `foreign-host` or `foreign-origin`. `host`: what the API listens on. `origins`: the pages that are allowed.
+ * - Host shows the foreign name after DNS rebinding, whereas programs send the address that they connect to. This is checked only on
+ *   loopback: a node does not know all its network names, and there the TLS certificate would not match the foreign name.
+ * - Origin (RFC 6454 7) accompanies every request that could change something.
+ * - Sec-Fetch-Site (W3C Fetch Metadata) also covers embedded resources such as images. Only a link to the dashboard is allowed.
  */
 export function createRequestGuard(
   host: string,
@@ -208,7 +212,7 @@ export function createRequestGuard(
 ): (request: RequestOrigin) => void {
   const hosts = new Set(["localhost", "127.0.0.1", "::1", host.toLowerCase()]);
   return ({ door, host, path, headers }) => {
-    // Only HTTP/1.0 has no Host, and no browser speaks it.
+    // Only HTTP/1.0 may omit Host, and no browser uses it.
     if (door === "loopback" && host !== undefined && !hosts.has(nameOf(host))) {
       const names = [...hosts].join(", ");
       throw new TrivetError(
@@ -216,7 +220,7 @@ export function createRequestGuard(
         `Host ${JSON.stringify(host)} is not allowed. Use one of: ${names}.`,
       );
     }
-    // The dashboard of another node asks there: see `useOverview`.
+    // The dashboards of other nodes probe this path. See `useOverview`.
     if (path === "/livez") return;
     const { origin, "sec-fetch-site": site = "none", "sec-fetch-dest": use } = headers;
     if (origin !== undefined && origins.has(origin)) return;

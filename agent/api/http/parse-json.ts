@@ -1,13 +1,13 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
 
 /**
- * JSON (RFC 8259) without loss: an integer that a double cannot hold but SQLite can (64 bits, signed) becomes a
- * BigInt. Everything else is as `JSON.parse` has it. `JSON.parse` does the work unless such an integer may be
- * there; errors are located by the slow path, since V8's messages differ from version to version.
+ * Parses JSON (RFC 8259) like `JSON.parse`, except that a signed 64-bit integer too large for a double becomes a BigInt. `JSON.parse` does
+ * the work unless the text may contain such an integer. The slow parser also locates syntax errors, since V8's messages vary between
+ * versions.
  *
- * Half of a surrogate pair, such as the `\ud83d` of an emoji that was cut, becomes U+FFFD: UTF-8 has nothing else for it.
+ * An escaped lone surrogate, such as the `\ud83d` of a truncated emoji, becomes U+FFFD because UTF-8 cannot represent it.
  *
- * `tellsReals`: see `JsonReal`. Throws a `TrivetError` `malformed-json` that says where.
+ * With `tellsReals`, a number such as `5.0` becomes a `JsonReal`. Throws `malformed-json` with the position of the error.
  */
 export function parseJson(json: string, tellsReals = false): unknown {
   const text = SURROGATE.test(json) ? json.replace(ESCAPES, wholeEscape) : json;
@@ -21,10 +21,10 @@ export function parseJson(json: string, tellsReals = false): unknown {
   return new JsonParser(text, tellsReals).parse();
 }
 
-/** Might be a number that is written with a fraction or an exponent and has an integer's value: it stands behind what a value follows. */
+/** Detects numbers such as `5.0` or `5e0`, which may be integers written as reals. False positives are harmless. */
 const INTEGRAL_REAL = /[:,[]\s*-?\d+(?:\.0+(?!\d)|(?:\.\d+)?[eE])/;
 
-/** A number that was written as `5.0` or `5e0`, where that is to be told from 5. */
+/** A number written as `5.0` or `5e0`, for callers that must distinguish it from the integer 5. */
 export class JsonReal {
   readonly value: number;
 
@@ -34,12 +34,12 @@ export class JsonReal {
 }
 
 const SURROGATE = /\\u[dD][89a-fA-F]/;
-/** Of both halves, of one, and any other up to its first character. */
+/** Matches an escaped surrogate pair, an escaped lone surrogate, or the first two characters of any other escape. */
 const ESCAPES =
   /\\(?:u[dD][89abAB][\da-fA-F]{2}\\u[dD][c-fC-F][\da-fA-F]{2}|u[dD][89a-fA-F][\da-fA-F]{2}|.)/gs;
 const HALF_LENGTH = 6;
 
-/** As long as before, so that errors are found where they are. */
+/** Replaces a lone surrogate. The length is unchanged, so error positions stay correct. */
 function wholeEscape(found: string): string {
   return found.length === HALF_LENGTH ? "\\ufffd" : found;
 }
@@ -47,7 +47,7 @@ function wholeEscape(found: string): string {
 const DEPTH_MAX = 100;
 const INT64_MIN = -(2n ** 63n);
 const INT64_MAX = 2n ** 63n - 1n;
-/** As many characters as the longest 64-bit integer has, sign included. */
+/** The length of the longest 64-bit integer, including its sign. */
 const INT64_LENGTH_MAX = 20;
 
 class JsonParser {

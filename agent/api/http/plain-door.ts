@@ -7,29 +7,29 @@ import type { Outgoing, PlainRequest } from "./api-request.ts";
 import { refuseGarbage } from "./connection-room.ts";
 
 /**
- * A short way past `node:http`, whose streams cost more than all the rest of a write. Every connection begins here, and stays as long as
- * its requests are entirely plain: small, one at a time, for a hot route, and written as every client writes them. At the first one that is
- * not, `node:http` gets the connection for good, with that request unread. So this parser refuses nothing, and it cannot disagree with the
- * other one about where a request ends. Both hand their requests to the same function.
+ * The HTTP fast path bypasses `node:http`, whose streams cost more than all the rest of a write. Every connection starts here and stays as
+ * long as its requests are simple: small, not pipelined, for a hot route, and conventionally formatted. The first request that is not
+ * simple is passed unread to `node:http`, which keeps the connection from then on. This parser therefore never rejects a request, and the
+ * two parsers cannot disagree about where a request ends. Both call the same request handler.
  */
 
 const HEAD_BYTES_MAX = 4 * 1024;
 const BODY_BYTES_MAX = 64 * 1024;
-/** Some clients send head and body apart. A slower one is a case for `node:http`, which has the deadlines. */
+/** How long to wait for a body that is sent separately from its head. Slower clients go to `node:http`, which enforces the timeouts. */
 const PATIENCE_MS = 100;
-/** An idle connection stays this much longer than its client was told, as in `node:http`: a request may be on its way. */
+/** An idle connection stays open this much longer than advertised, as in `node:http`, because a request may be in flight. */
 const MARGIN_MS = 1_000;
 
 const REQUEST_LINE = /(GET|POST|PUT|DELETE) (\/[!-~]*) HTTP\/1\.1\r\n/y;
 const FIELD = /([A-Za-z0-9-]+): ([!-~](?:[ -~]*[!-~])?)\r\n/y;
-/** These change how a message is framed, or what becomes of the connection (RFC 9112, 6 and 9). */
+/** Headers that affect message framing or the state of the connection (RFC 9112, 6 and 9). */
 const FRAMING = new Set(["transfer-encoding", "expect", "upgrade", "proxy-connection"]);
 const END_OF_HEAD = Buffer.from("\r\n\r\n");
 const NOTHING = Buffer.alloc(0);
 
 interface PlainDoorOptions {
   readonly server: Server;
-  /** True for a request target whose answer has a known length. */
+  /** True for URLs that may use the fast path. Their responses must have a known length. */
   readonly isHot: (url: string) => boolean;
   readonly onRequest: (request: PlainRequest, response: Outgoing) => void;
   readonly clock: Clock;
@@ -40,7 +40,7 @@ export class PlainDoor {
   readonly #connections = new Set<PlainConnection>();
   #usualFields = { second: Number.NaN, text: "" };
 
-  /** Takes all connections of the server. To be called before anybody else listens for them. */
+  /** Takes over all connections of the server. Construct this before adding any other "connection" listener. */
   constructor(options: PlainDoorOptions) {
     this.options = options;
     const { server } = options;
@@ -55,7 +55,7 @@ export class PlainDoor {
     });
   }
 
-  /** What `node:http` adds to each answer that keeps its connection. */
+  /** The headers that `node:http` adds to every keep-alive response. */
   get usualFields(): string {
     const { clock, server } = this.options;
     const second = Math.floor(clock.wallMs() / 1_000);
@@ -67,7 +67,7 @@ export class PlainDoor {
     return this.#usualFields.text;
   }
 
-  /** As `closeIdleConnections` and `closeAllConnections` of the server. */
+  /** The equivalent of the server's `closeIdleConnections` and `closeAllConnections`. */
   close(which: "idle" | "all"): void {
     for (const { socket, isIdle } of this.#connections) if (isIdle || which === "all") socket.destroy();
   }
@@ -79,16 +79,16 @@ class PlainConnection {
   readonly #onLeft: (isOpen: boolean) => void;
   #unread: Buffer = NOTHING;
   #running: PlainResponse | null = null;
-  /** Runs while the first request, or the rest of one, is awaited. */
+  /** Runs while waiting for the first request or for the rest of a partial request. */
   #patience: Timer | null = null;
 
-  /** `onLeft`: it is closed, or `node:http` is to go on with it. */
+  /** `onLeft` is called when the connection closes or is handed over to `node:http`. */
   constructor(door: PlainDoor, socket: Socket, onLeft: (isOpen: boolean) => void) {
     this.socket = socket;
     this.#door = door;
     this.#onLeft = onLeft;
     for (const [event, listener] of this.#listeners) socket.on(event, listener);
-    // "close" follows.
+    // Errors can be ignored because a "close" event always follows.
     socket.on("error", () => undefined).setTimeout(door.options.server.keepAliveTimeout + MARGIN_MS);
     this.#awaitMore();
   }
@@ -107,7 +107,7 @@ class PlainConnection {
     timeout: (): void => {
       if (this.isIdle) this.socket.destroy();
     },
-    // As `node:http` does: no answer follows the end of the client's side.
+    // Like `node:http`, send no response after the client has half-closed the connection.
     end: (): void => {
       this.#endPatience();
       if (this.#running !== null || this.isIdle) this.socket.end();
@@ -135,7 +135,7 @@ class PlainConnection {
 
   #answered(isLast: boolean): void {
     const response = this.#running;
-    // Nothing more is read from one that ends.
+    // Leaving `#running` set prevents further reads from a closing connection.
     if (isLast) this.socket.destroySoon();
     else this.#running = null;
     response?.close();
@@ -147,7 +147,7 @@ class PlainConnection {
   #awaitMore(): void {
     const { clock } = this.#door.options;
     this.#patience ??= clock.setTimer(PATIENCE_MS, () => {
-      // After a stall of this process, what has come meanwhile is read first.
+      // If the process was stalled, first read the data that arrived in the meantime.
       const patience = this.#patience;
       clock.defer(() => patience === this.#patience && this.#handOver());
     });
@@ -170,7 +170,7 @@ class PlainConnection {
   }
 }
 
-/** Null unless `bytes` are one plain request, or may become one. */
+/** Returns null unless `bytes` hold exactly one simple request, or its head and a part of its body. */
 function parseRequest(
   bytes: Buffer,
   socket: Socket,
@@ -197,7 +197,7 @@ function parseRequest(
   return missingBytes > 0 ? "incomplete" : { method, url, headers, socket, body: bytes.subarray(headBytes) };
 }
 
-/** The head leaves with the first piece of the body, in one write. */
+/** A response on the fast path. The head and the first chunk of the body go out in a single write. */
 class PlainResponse extends EventEmitter implements Outgoing {
   readonly socket: Socket;
   statusCode = 200;
@@ -252,7 +252,7 @@ class PlainResponse extends EventEmitter implements Outgoing {
     if (!this.#isClosed) this.socket.destroy();
   }
 
-  /** It is sent, or its client has gone. */
+  /** Called when the response has been sent or the client has disconnected. */
   close(): void {
     if (this.#isClosed) return;
     this.#isClosed = true;

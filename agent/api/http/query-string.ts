@@ -2,14 +2,11 @@ import { parseDuration } from "../../config/duration.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SessionGuard } from "./service-types.ts";
 
-/**
- * The parameters after `?` in a request's URL, read strictly: what cannot be decoded, stands there twice or has a
- * value that is not known is refused with `bad-parameter`, never guessed.
- */
+/** A strictly parsed query string. A parameter that is undecodable, repeated or has an invalid value throws `bad-parameter`. */
 export class QueryString {
   readonly #values: ReadonlyMap<string, string>;
 
-  /** `query` is what stood behind the question mark, as it came over the wire. */
+  /** `query` is the raw query string, without the question mark. */
   constructor(query: string) {
     const values = new Map<string, string>();
     for (const part of query.split("&")) {
@@ -26,7 +23,7 @@ export class QueryString {
     return this.#values.get(name);
   }
 
-  /** rqlite's way: being there is enough. A value that says no is honoured, too. */
+  /** As in rqlite, a flag is true if it is present. An explicit false value turns it off. */
   flag(name: string): boolean {
     const value = this.#values.get(name)?.toLowerCase();
     if (value === undefined) return false;
@@ -43,7 +40,7 @@ export class QueryString {
     return word;
   }
 
-  /** A Go duration from 1 ms to `maxMs`, in milliseconds. */
+  /** Parses a Go duration between 1 ms and `maxMs`, and returns milliseconds. */
   durationMs(name: string, otherwiseMs: number, maxMs: number): number {
     const value = this.#values.get(name);
     if (value === undefined) return otherwiseMs;
@@ -54,7 +51,7 @@ export class QueryString {
     return durationMs;
   }
 
-  /** A whole number from `min` on; undefined if it is not given. */
+  /** Parses an integer of at least `min`. Returns undefined if the parameter is absent. */
   integer(name: string, min: number): number | undefined {
     const value = this.#values.get(name);
     if (value === undefined) return undefined;
@@ -63,7 +60,7 @@ export class QueryString {
     throw badParameter(`${name} must be an integer of at least ${min}`);
   }
 
-  /** The session of a write and its place in it: both, or neither. */
+  /** Parses the session id and sequence number of a write. They must be given together. */
   session(): SessionGuard | null {
     const id = this.integer("session", 1);
     const sequence = this.integer("sequence", 1);
@@ -72,7 +69,7 @@ export class QueryString {
     throw badParameter("session and sequence must be used together");
   }
 
-  /** Refuses what this version does not do and what changes the meaning of the answer. */
+  /** Throws if the parameter is present. Use it for unsupported parameters that would change the response. */
   refuse(name: string, why: string): void {
     if (this.#values.has(name)) throw badParameter(`${name} is not supported: ${why}`);
   }

@@ -2,24 +2,23 @@ import type { Rank } from "../../security/access-tokens.ts";
 import type { ApiRequest } from "./api-request.ts";
 import { type Answer, describeError } from "./error-response.ts";
 
-/** Throws unless the sender has the rank. */
+/** Throws unless the caller has the `needed` role. */
 export type Admit = (needed: Rank) => void;
 export type Handler = (request: ApiRequest, admit: Admit) => Answer | Promise<Answer>;
 
-/** What the sender of a request needs, by its method. A method without a rank is not taken from anybody. */
+/** The role that each HTTP method requires. Methods that are not listed are not allowed. */
 type Ranks = Readonly<Partial<Record<string, Rank>>>;
 
 interface Route {
   readonly path: string;
-  /** Of `path`, as a target has them. */
   readonly segments: readonly string[];
   readonly ranks: Ranks;
   readonly handle: Handler;
 }
 
-/** Which handler a request is for. `:word` in a path stands for any part that is not empty. */
+/** Dispatches requests to handlers. `:word` in a path matches any non-empty segment. */
 export class Router {
-  /** All there are, up to their first variable part. */
+  /** The paths of all routes, each cut off before its first variable segment. */
   readonly paths = new Set<string>();
   readonly #routes: Route[] = [];
 
@@ -32,9 +31,9 @@ export class Router {
     const { segments, path } = request.target;
     const { method = "" } = request.incoming;
     const route = this.#routes.find((candidate) => matches(candidate.segments, segments));
-    // Where GET is allowed, HEAD is, too (RFC 9110 9.3.2); Node sends no content then.
+    // HEAD is allowed wherever GET is (RFC 9110 9.3.2). Node omits the body.
     const needed = route?.ranks[method === "HEAD" ? "GET" : method];
-    // What there is here is not for strangers either.
+    // The errors below list the routes and methods, so they require authorization too.
     admit(needed ?? "monitor");
     if (route === undefined) {
       return describeError(
@@ -51,7 +50,7 @@ export class Router {
   }
 }
 
-/** For requests that expect anything but 100-continue (RFC 9110 10.1.1). */
+/** Rejects a request whose Expect header is not 100-continue (RFC 9110 10.1.1). */
 export function refuseExpectation({ incoming }: ApiRequest): Answer {
   const expected = JSON.stringify(incoming.headers.expect);
   return describeError(

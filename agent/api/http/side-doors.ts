@@ -9,23 +9,21 @@ import type { CertificatePair } from "../../tls/certificate-pair.ts";
 import type { Door } from "./api-request.ts";
 
 const HANDSHAKE_MS = 10_000;
-/** How often to look for another certificate: files are replaced, and machines get other addresses. */
+/** How often to check for a new certificate. The files may be replaced, or the machine's addresses may change. */
 const LOOK_MS = 20_000;
-/** Of one address on the network, so that it takes more than one to keep all others out. */
+/** The connection limit per remote address, so that a single client cannot lock out all others. */
 const CONNECTIONS_MAX_EACH = 200;
-/** Of the network, with those that have not agreed on TLS yet. */
+/** The limit on all network connections, including those still in the TLS handshake. */
 const WIRES_MAX = 2_000;
 
-/**
- * More ways into one HTTP server. What comes through them is handed to it as a connection, which is the same to it as its own ones.
- */
+/** Additional listeners for one HTTP server: the Unix socket and TLS. The server treats their connections like its own. */
 export class SideDoors {
   readonly #http: HttpServer;
   readonly #scope: Scope;
   readonly #logger: Logger;
   readonly #doors = new WeakMap<Socket, Door>();
   readonly #servers: Server[] = [];
-  /** Connections of the network, below TLS. */
+  /** The TCP sockets underneath the TLS connections. */
   readonly #wires = new Set<Socket>();
 
   constructor(parts: { readonly http: HttpServer; readonly scope: Scope; readonly logger: Logger }) {
@@ -40,20 +38,18 @@ export class SideDoors {
 
   /** Rejects as `listenOnPath` does. */
   async openSocket(path: string): Promise<void> {
-    // A client may end its side when it has asked, and still wants the answer, as on the server's own connections.
+    // A client may half-close after sending its request and still expect the response, as on the server's own listener.
     const server = createServer({ allowHalfOpen: true }, (socket) => this.#letIn(socket, "socket"));
     await listenOnPath(this.#add(server), path);
   }
 
-  /**
-   * Resolves with the port that was taken. `certificate` tells the present one each time it is asked. Rejects as `listenOn` does.
-   */
+  /** Listens with TLS and resolves with the bound port. `certificate` is polled for the current certificate. Rejects as `listenOn` does. */
   async openNetwork(listen: ListenAddress, certificate: () => Promise<CertificatePair>): Promise<number> {
     const tls = createTlsServer({ handshakeTimeout: HANDSHAKE_MS, ALPNProtocols: ["http/1.1"] });
     tls.on("secureConnection", (socket) => this.#letIn(socket, "network"));
-    // Node leaves those open that say nothing.
+    // Node does not close a socket whose handshake has timed out.
     tls.on("tlsClientError", (_error, socket) => socket.destroy());
-    // It listens nowhere itself: who is refused must not cost a handshake.
+    // A plain TCP server accepts the connections, so that a rejected client costs no TLS handshake.
     const server = createServer({ noDelay: true }, (wire) => {
       if (this.#keep(wire)) tls.emit("connection", wire);
     });
@@ -63,14 +59,14 @@ export class SideDoors {
       const pair = await certificate();
       const next = pair.cert + pair.key;
       if (next === shown) return;
-      // TLS takes that for none, and nobody could talk to it.
+      // Node would treat an empty file as no certificate, and every handshake would fail.
       if (pair.cert === "" || pair.key === "") throw new Error("the certificate or key file is empty");
       tls.setSecureContext(pair);
       shown = next;
     };
     const look = async (): Promise<void> => {
       await show().catch((error: unknown) => {
-        // One of two files may have been replaced, and the other not yet.
+        // The certificate file may have been replaced before the key file, or vice versa.
         const reason = messageOf(error);
         if (shown !== null)
           this.#logger.log("warn", "The new HTTPS certificate is invalid. Still using the old one.", {
@@ -86,7 +82,7 @@ export class SideDoors {
           );
       });
     };
-    // The database is worth more than this door: no agent ends for a file that was cut off.
+    // An invalid certificate file is only logged: it must not take the database down.
     await look();
     server.maxConnections = WIRES_MAX;
     const port = await listenOn(this.#add(server), listen, "--https");
@@ -94,13 +90,13 @@ export class SideDoors {
     return port;
   }
 
-  /** Takes no new connections. Resolves once all that came through the doors have ended. */
+  /** Stops accepting connections. Resolves once all connections from these listeners have ended. */
   async close(): Promise<void> {
     const open = this.#servers.filter((server) => server.listening);
     await Promise.all(open.map((server) => new Promise((resolve) => server.close(resolve))));
   }
 
-  /** Ends those that the HTTP server knows nothing of: they have not agreed on TLS yet. */
+  /** Closes all network connections, including those still in the TLS handshake, which the HTTP server does not know about. */
   cut(): void {
     for (const wire of this.#wires) wire.destroy();
   }
@@ -115,7 +111,7 @@ export class SideDoors {
     this.#http.emit("connection", socket);
   }
 
-  /** False if this address has too many already. */
+  /** Tracks the connection, or closes it and returns false if its address already has too many. */
   #keep(wire: Socket): boolean {
     const { remoteAddress } = wire;
     const others = [...this.#wires].filter((other) => other.remoteAddress === remoteAddress);

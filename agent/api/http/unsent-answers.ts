@@ -4,20 +4,20 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Outgoing } from "./api-request.ts";
 import type { TextPieces } from "./write-json.ts";
 
-/** From here on nothing large is answered. */
+/** Above this many unsent bytes, large responses are dropped. */
 const BYTES_MAX = fitToMemory(64 * 1024 * 1024);
-/** Reads end earlier: clients that do not take what they have asked for must not keep others from writing. */
+/** Reads are rejected earlier, so that clients that do not read their responses cannot block writes. */
 const READ_BYTES_MAX = BYTES_MAX / 2;
-/** What any answer may have. */
+/** A response up to this size is always sent. */
 const SMALL_BYTES = 64 * 1024;
 
-/** The answers on their way, and what of them waits in memory until its client reads. */
+/** Tracks the responses in progress and the memory that they hold until their clients read them. */
 export class UnsentAnswers {
   readonly #running = new Set<Outgoing>();
-  /** Those that did not leave at once, with what is made of them and not yet given to their connections. */
+  /** The responses that could not be sent at once, each with the chunks not yet written to its socket. */
   readonly #held = new Map<Outgoing, TextPieces | null>();
 
-  /** From its turn on, until "close". */
+  /** Tracks a response from the start of its handling until "close". */
   track(outgoing: Outgoing): void {
     this.#running.add(outgoing);
     outgoing.on("close", () => {
@@ -26,17 +26,17 @@ export class UnsentAnswers {
     });
   }
 
-  /** The answer may wait for its client. `pieces` is to be sent as it; what is taken of them is not counted any more. */
+  /** Counts a response that may have to wait for its client. `pieces` is its body, and each chunk counts until it is taken. */
   hold(outgoing: Outgoing, pieces: TextPieces | null): void {
     if (this.#running.has(outgoing)) this.#held.set(outgoing, pieces);
   }
 
-  /** Those whose connections are still needed. */
+  /** The responses in progress. */
   get running(): Iterable<Outgoing> {
     return this.#running;
   }
 
-  /** The one that has this connection. */
+  /** Returns the response in progress on this socket. */
   answerOn(socket: Duplex): Outgoing | undefined {
     for (const outgoing of this.#running) if (outgoing.socket === socket) return outgoing;
     return undefined;
@@ -48,7 +48,7 @@ export class UnsentAnswers {
     return sum;
   }
 
-  /** Throws `overloaded`. To be called before a read begins, and again before its answer is made: others may have come between. */
+  /** Throws `overloaded` if too much is unsent. Call it before a read and again before building the response, as other reads may finish. */
   assertRoomForRead(): void {
     if (this.bytes < READ_BYTES_MAX) return;
     throw new TrivetError(
@@ -57,7 +57,7 @@ export class UnsentAnswers {
     );
   }
 
-  /** Throws `answer-too-large` where the answer to something that was done would be too much. */
+  /** Throws `answer-too-large` if there is no memory for the response to a request that has already been executed. */
   assertRoomForResult(bytes: number): void {
     if (bytes <= SMALL_BYTES || this.bytes < BYTES_MAX) return;
     throw new TrivetError(

@@ -1,6 +1,6 @@
 import type { Clock } from "../../platform/clock.ts";
 
-/** What `writeJson` takes: JSON's values, and BigInt. Any iterable but a string is an array, so that one may be made as it is written. */
+/** A JSON value or a BigInt. Any iterable except a string is written as an array, so that items can be generated lazily. */
 export type JsonValue =
   | null
   | boolean
@@ -10,20 +10,17 @@ export type JsonValue =
   | Iterable<JsonValue>
   | { readonly [key: string]: JsonValue | undefined };
 
-/** How long others may have to wait while a large text is written, milliseconds; the time is looked at behind so many steps. */
+/** How long writing a large text may block the event loop. The clock is checked every `STEPS_PER_LOOK` steps. */
 const TURN_MS = 10;
 const STEPS_PER_LOOK = 32;
 
-/** Takes a text part by part. */
 interface TextSink {
   add(part: string): void;
 }
 
 /**
- * JSON text of `value`, with integers of any size as exact number text. Keys whose value is undefined are left
- * out. Infinities, which SQLite has and JSON lacks, are written as SQLite's own JSON functions do: 9e999.
- *
- * `indent`: spaces per level, 0 for one line.
+ * Serializes `value` as JSON, writing integers of any size exactly and omitting keys whose value is undefined. JSON has no infinity, so it
+ * is written as 9e999, as SQLite's JSON functions do. `indent` is the number of spaces per level, or 0 for a single line.
  */
 export function writeJson(value: JsonValue, indent = 0): string {
   let text = "";
@@ -34,16 +31,13 @@ export function writeJson(value: JsonValue, indent = 0): string {
   return text;
 }
 
-/** The same, for a text that need not be in one piece. */
+/** Like `writeJson`, but writes the text to `sink` in parts. */
 export function writeJsonTo(sink: TextSink, value: JsonValue, indent = 0, level = 0): void {
   if (value === null || typeof value !== "object") sink.add(writeScalar(value));
   else for (const _ of writeSteps(sink, value, { indent, level, depth: 0 }));
 }
 
-/**
- * The same, in steps of some milliseconds: `pause` lets others have their turn between them. Only the items of the outer `depth` levels are
- * told apart; what is in them is written in one go.
- */
+/** Like `writeJsonTo`, but yields to the event loop every few milliseconds. It pauses only between items of the outer `depth` levels. */
 export async function writeJsonInTurns(
   sink: TextSink,
   value: JsonValue,
@@ -64,7 +58,7 @@ export async function writeJsonInTurns(
   }
 }
 
-/** Behind each item of the outer `depth` levels there is a step. */
+/** Writes `value`, yielding after each item of the outer `depth` levels. */
 function* writeSteps(
   sink: TextSink,
   value: Exclude<JsonValue, null | boolean | number | bigint | string>,
@@ -103,24 +97,21 @@ function isIterable(value: object): value is Iterable<JsonValue> {
   return Symbol.iterator in value;
 }
 
-/** Characters that are gathered before they become bytes. */
+/** How many characters are collected before they are encoded as one chunk. */
 const PIECE_CHARACTERS = 64 * 1024;
 
-/**
- * A long text, made from its beginning to its end, and taken in the same order. What is finished of it stands outside of the
- * JavaScript heap in as many bytes as the client gets, and what has been taken is let go.
- */
+/** A queue of chunks that holds a long text. Finished chunks are stored as UTF-8 outside the JavaScript heap, and freed once taken. */
 export class TextPieces {
   readonly #pieces: Uint8Array[] = [];
   #unfinished = "";
   #bytes = 0;
 
-  /** What was added and not taken. */
+  /** The number of bytes added and not yet taken. */
   get bytes(): number {
     return this.#bytes + Buffer.byteLength(this.#unfinished);
   }
 
-  /** What was added, where that is so short that it is sent faster as it is. */
+  /** The whole text if it is shorter than one chunk, since a short string is faster to send. Null otherwise. */
   get text(): string | null {
     return this.#pieces.length === 0 ? this.#unfinished : null;
   }
@@ -130,7 +121,7 @@ export class TextPieces {
     if (this.#unfinished.length >= PIECE_CHARACTERS) this.#finish();
   }
 
-  /** The next piece; undefined if there are no more. */
+  /** Removes and returns the next chunk, or undefined if there are no more. */
   take(): Uint8Array | undefined {
     if (this.#pieces.length === 0) this.#finish();
     const piece = this.#pieces.shift();
@@ -147,7 +138,7 @@ export class TextPieces {
   }
 }
 
-/** A list of what `map` makes of `items`, each when its turn comes: so that no more of them are there at a time than are needed. */
+/** A lazy `Array.map`: each result is computed during iteration, so the results need not all be in memory at once. */
 export function mapEach<From, To>(items: readonly From[], map: (item: From) => To): Iterable<To> {
   return {
     *[Symbol.iterator]() {

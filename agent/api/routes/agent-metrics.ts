@@ -5,24 +5,24 @@ import type { ProcessUsage } from "../../platform/files/system-files.ts";
 import { DurationHistogram, MetricsText, type Sample } from "../../platform/metrics-text.ts";
 import type { SqlService } from "../../replica/sql-service.ts";
 
-/** Everything that `/metrics` tells, as it is at one moment. */
+/** A snapshot of all the data that `/metrics` reports. */
 export interface AgentFigures {
   readonly status: AgentStatus;
   readonly score: AgentScore;
-  /** How often a node has begun to lead, as this one saw it. */
+  /** The number of leader changes that this node has seen. */
   readonly leaderChanges: number;
   readonly sql: SqlTimes;
-  /** Of this API, by route and status. */
+  /** The counts of API requests, by route and status. */
   readonly requests: readonly Sample[];
   readonly requestsRunning: number;
   readonly bodyBytes: number;
   readonly unsentBytes: number;
-  /** Of messages between agents: see `BusCounters`. */
+  /** The counts of messages between agents. See `BusCounters`. */
   readonly bus: Readonly<Record<string, number>>;
   readonly disk: {
-    /** Null while the disk does not tell. */
+    /** Null if the free space is unknown. */
     readonly freeBytes: number | null;
-    /** In the data directory, bytes each. */
+    /** The size in bytes of each file in the data directory. */
     readonly files: Readonly<Record<string, number>>;
   };
   readonly services: Pick<Services, "metrics">;
@@ -30,7 +30,7 @@ export interface AgentFigures {
   readonly wallMs: number;
 }
 
-/** Prometheus' text. Nothing in it is secret, and nothing that clients send becomes a label. */
+/** Renders the metrics in Prometheus' text format. They contain no secrets, and client input never becomes a label. */
 export function metricsOf(figures: AgentFigures): string {
   const text = new MetricsText();
   describeCluster(text, figures);
@@ -179,7 +179,7 @@ function describeDisk(text: MetricsText, { status, disk }: AgentFigures): void {
   text.gauge("trivet_etcd_bytes", "Size of the etcd data that counts toward etcd-quota.", status.etcd.bytes);
 }
 
-/** By the names that Prometheus' own clients have for them, where there are such. */
+/** Uses the standard names of Prometheus' client libraries where they exist. */
 function describeProcess(text: MetricsText, { usage, wallMs }: AgentFigures): void {
   const startedSeconds = Math.round((wallMs - usage.uptimeMs) / 1_000);
   text.counter("process_cpu_seconds_total", "CPU time of all threads.", usage.cpuSeconds);
@@ -203,15 +203,15 @@ function kebabCase(name: string): string {
   return name.replace(/(?!^)[A-Z]/g, "-$&").toLowerCase();
 }
 
-/** Whether this node serves the database, and a line for each thing that it needs. */
+/** Whether this node can serve the database, with one line of text per check. */
 interface Readiness {
   readonly isReady: boolean;
   readonly lines: readonly string[];
 }
 
 /**
- * As rqlite's `/readyz`: `[+]node ok`, `[+]leader ok`, `[+]store ok`; what is missing has a `[-]` and the reason. `behind` is why the node
- * could not catch up, null if it did, undefined if nobody asked.
+ * Formats the checks like rqlite's `/readyz`: `[+]node ok`, `[+]leader ok`, `[+]store ok`. A failed check has `[-]` and the reason.
+ * `behind` is the reason why the node could not catch up, null if it did, or undefined if the client did not ask for that check.
  */
 export function readinessOf(
   { unready: { leader, store } }: Pick<AgentStatus, "unready">,
@@ -226,7 +226,7 @@ function lineOf(what: string, obstacle: string | null): string {
   return obstacle === null ? `[+]${what} ok` : `[-]${what} ${obstacle}`;
 }
 
-/** How long requests of SQL took that this node's API was given, until their answer was there; and how many had none. */
+/** The latencies and failure counts of the SQL requests that this node's API has received. */
 export class SqlTimes {
   readonly writes = new DurationHistogram();
   readonly reads = new DurationHistogram();
@@ -234,7 +234,7 @@ export class SqlTimes {
   failedReads = 0;
 }
 
-/** The same service, with a watch beside it. */
+/** Wraps the SQL service so that it records latencies and failures in `times`. */
 export function timedSql(sql: SqlService, times: SqlTimes, clock: Clock): SqlService {
   return {
     execute: async (statements, options) => {

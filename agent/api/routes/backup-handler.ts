@@ -9,7 +9,7 @@ import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
 import type { ApiLimits } from "../http/request-limits.ts";
 
-/** Backups on their way to clients: each takes room on the disk until its client has it, or is cut off for being slow. */
+/** The maximum number of concurrent downloads. Each uses disk space until the client has read it or is disconnected for being slow. */
 const SENT_MAX = 4;
 
 const PIECE_BYTES = 256 * 1024;
@@ -21,14 +21,14 @@ interface Download {
 
 const TYPES = { database: "application/vnd.sqlite3", sql: "text/plain; charset=utf-8" } as const;
 
-/** etcd's key space, as the sender of one request meets it. */
+/** One request's access to etcd's key space. */
 export interface KeySpaceAccess {
-  /** Throws a `TrivetError` unless the sender may read and replace it. */
+  /** Throws a `TrivetError` unless the caller may read and replace the key space. */
   readonly admit: () => void;
   readonly isInUse: () => boolean;
 }
 
-/** The user's data as a file, which is made for one client at a time. */
+/** Serves backups of the user's data. Only one backup is created at a time. */
 export class BackupHandler {
   readonly #database: DatabaseService;
   readonly #scratch: Scratch;
@@ -50,19 +50,20 @@ export class BackupHandler {
   }
 
   /**
-   * `GET /db/backup`: a database, or with `fmt=sql` what makes it; with `compress` as gzip packs it. It is always vacuumed. With
-   * `noleader` it is of what this node has, which is all that is left where a majority is gone.
+   * `GET /db/backup` returns a vacuumed database, or an SQL dump with `fmt=sql`. `compress` gzips it. `noleader` backs up this node's local
+   * data, which works even without a quorum.
    *
-   * A database has etcd's key space, too, if the sender may read it and does not say `only=sql`. Else the header `trivet-left-out` says so.
+   * A database includes etcd's key space if the caller may read it and did not pass `only=sql`. Otherwise the `trivet-left-out` header
+   * reports the omission.
    *
-   * `fmt=raw` is `app.db` as it is, which needs no free space here: `trivet backup` makes a backup of it on its own disk. Only an
-   * administrator gets it, since it has deleted rows and the answers of sessions.
+   * `fmt=raw` streams `app.db` unchanged, which needs no free space on this node: `trivet backup` turns it into a backup on its own disk.
+   * It is restricted to administrators because the file contains deleted rows and the stored responses of sessions.
    */
   async make({ incoming, outgoing, target }: ApiRequest, keySpace: KeySpaceAccess): Promise<Answer> {
     const parameters = new QueryString(target.query);
     const { queryTimeoutMs, requestTimeoutMsMax } = this.#limits;
     parameters.refuse("tables", "a backup always includes all tables");
-    // A database is always in rqlite's mode `delete`: one file, and nothing beside it.
+    // rqlite's `delete` format is the same as `binary` here: a single file without a WAL.
     const fmt = parameters.choice("fmt", ["binary", "delete", "sql", "raw"], "binary");
     const part = parameters.choice("only", ["sql", "etcd", "all"], "all");
     if (fmt === "raw" || part === "etcd") keySpace.admit();
@@ -77,7 +78,7 @@ export class BackupHandler {
     if (this.#isMaking || this.#sent >= SENT_MAX) throw busy();
     this.#isMaking = true;
     try {
-      // Nothing is sent while it is made, which takes as long as the disk does: that has a deadline of its own.
+      // The socket is idle while the backup is created, which can take long and has its own deadline.
       incoming.socket.setTimeout(0);
       const { content, size } = await (fmt === "raw" ? this.#openRaw(request) : this.#makeFile(request));
       const headers = {
@@ -115,7 +116,7 @@ export class BackupHandler {
     return { content, size };
   }
 
-  /** The file is closed with the connection, whether anything was read of it or not. */
+  /** Streams the file, and closes it when the response ends, even if nothing was read. */
   #send(content: Readable, outgoing: Outgoing): AsyncIterable<Uint8Array> {
     if (outgoing.destroyed) content.destroy();
     outgoing.on("close", () => content.destroy());
@@ -126,7 +127,7 @@ export class BackupHandler {
     try {
       yield* content;
     } catch (error) {
-      // Its end is missing: the client must not take it for whole.
+      // Abort the connection, so that the client does not mistake a truncated backup for a complete one.
       if (!outgoing.destroyed)
         this.#logger.log("error", "Failed to read a backup.", { reason: messageOf(error) });
       outgoing.destroy();
@@ -145,7 +146,7 @@ function isAdmitted({ admit }: KeySpaceAccess): boolean {
 }
 
 function pack(content: Readable): Readable {
-  // What fails ends both, and is thrown where the result is read.
+  // An error destroys both streams and is thrown to the reader of the result.
   return pipeline(content, createGzip(), () => undefined);
 }
 

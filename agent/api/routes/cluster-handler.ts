@@ -7,24 +7,24 @@ import { QueryString } from "../http/query-string.ts";
 import type { ApiLimits } from "../http/request-limits.ts";
 import { writeJson } from "../http/write-json.ts";
 
-/** What an operator may do to the cluster through one of its nodes. */
+/** The administrative operations on the cluster. */
 export interface ClusterControl {
-  /** Takes this node out of the cluster, and ends the agent. Rejects with `leaving` if that is not done by then. */
+  /** Removes this node from the cluster and stops the agent. Rejects with `leaving` on timeout. */
   leave(timeoutMs: number): Promise<void>;
-  /** Has this node lead. Rejects with `not-elected`. */
+  /** Makes this node the leader. Rejects with `not-elected`. */
   lead(): Promise<void>;
-  /** Takes out one that is gone for good, by its name or id; `isForced`: also one that is there. */
+  /** Removes a permanently lost node by name or id. With `isForced`, the node may still be reachable. */
   remove(
     node: string,
     how: { readonly isForced: boolean },
   ): Promise<{ readonly nodeId: string; readonly name: string }>;
-  /** Gives up voters that are lost for good, and goes on with what this node has; or with what is `kept` of two histories. */
+  /** Abandons permanently lost voters and continues with this node's data. If the history has forked, `kept` selects the side to keep. */
   recover(kept: History | null): Promise<Recovered>;
   /** Null without a cluster key. */
   readonly keys: KeyControl | null;
 }
 
-/** What changes who belongs to the cluster, over HTTP. */
+/** Handles the routes that change the cluster's membership or leader. */
 export class ClusterHandler {
   readonly #control: ClusterControl;
   readonly #limits: ApiLimits;
@@ -46,7 +46,7 @@ export class ClusterHandler {
     return `${writeJson({ left: true })}\n`;
   }
 
-  /** `POST /cluster/recover`, with `?keep=own` or `others` where there are two histories */
+  /** `POST /cluster/recover`. If the history has forked, `?keep=own` or `?keep=others` selects the side to keep. */
   async recover({ target }: ApiRequest): Promise<string> {
     const parameters = new QueryString(target.query);
     const kept = parameters.text("keep") === undefined ? null : parameters.choice("keep", HISTORIES, "own");
@@ -60,7 +60,7 @@ export class ClusterHandler {
     return `${writeJson({ leads: true })}\n`;
   }
 
-  /** `POST /cluster/remove?node=`, with `&force` for one that is there */
+  /** `POST /cluster/remove?node=`. Add `&force` to remove a node that is still reachable. */
   async remove({ target }: ApiRequest): Promise<string> {
     const parameters = new QueryString(target.query);
     const wanted = parameters.text("node");
@@ -74,7 +74,7 @@ export class ClusterHandler {
   }
 }
 
-/** Access tokens over HTTP, for admins. */
+/** Handles the admin routes for access tokens. */
 export class AccessHandler {
   readonly #tokens: AccessTokens;
 
@@ -106,11 +106,11 @@ const HOUR_MS = 3_600_000;
 const TTL_MS_MAX = 30 * 24 * HOUR_MS;
 const USES_MAX = 1_000;
 
-/** Cluster keys and join tokens over HTTP: who has one of them is a member, so they are for admins. */
+/** Handles the routes for cluster keys and join tokens. Either one grants membership, so the routes require the admin role. */
 export class KeyHandler {
   readonly #control: KeyControl | null;
 
-  /** `control`: null without a cluster key. */
+  /** `control` is null if the cluster has no key. */
   constructor(control: KeyControl | null) {
     this.#control = control;
   }

@@ -3,7 +3,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { CommandResult, SqlValue, StatementResult } from "../http/service-types.ts";
 import { type JsonValue, mapEach, TextPieces, writeJsonInTurns } from "../http/write-json.ts";
 
-/** How a client asked for the answer. */
+/** The response format that the client requested. */
 interface ResultFormat {
   /** Rows as objects by column name instead of arrays. */
   readonly associative: boolean;
@@ -14,17 +14,17 @@ interface ResultFormat {
   readonly seconds: number | undefined;
 }
 
-/** `results`, a result, `values` or `rows`, a row: each of these is written by itself. */
+/** The nesting depth of a row: `results`, a result, `values` or `rows`, a row. Encoding can pause between items down to this depth. */
 const ROWS_DEPTH = 4;
-/** Of BLOBs that are written byte by byte: each byte becomes up to 4 characters, and with `pretty` a line. */
+/** The limit on BLOBs with `blob_array`, where each byte takes up to 4 characters, or a whole line with `pretty`. */
 const BLOB_ARRAY_BYTES_MAX = 256 * 1024;
-/** An answer of about this length is made in one piece. A value counts for `CELL_CHARACTERS` more than it has. */
+/** A response up to about this length is encoded in one step. The estimate adds `CELL_CHARACTERS` per value. */
 const PLAIN_CHARACTERS_MAX = 16 * 1024;
 const CELL_CHARACTERS = 8;
 
 /**
- * rqlite's answer: `{"results": [...]}`, one object per statement. Like rqlite's it leaves out what is zero or
- * empty, and a failed statement is `{"error": ...}`; the stable `code` beside it is ours. Rejects with `answer-too-large`.
+ * Encodes rqlite's response, `{"results": [...]}`, with one object per statement. As in rqlite, zero and empty fields are omitted and a
+ * failed statement is `{"error": ...}`. Trivet adds a stable `code` to errors. Rejects with `answer-too-large`.
  */
 export async function encodeResults(
   results: CommandResult,
@@ -44,7 +44,7 @@ type MapList = typeof mapEach;
 
 const mapAll: MapList = (items, map) => items.map(map);
 
-/** True if `JSON.stringify` writes the same text, and in no time: the results are small, and JavaScript's JSON has all their numbers. */
+/** True if `JSON.stringify` can encode the results: they are small and contain no BigInt or infinity. */
 function isPlain(results: CommandResult): boolean {
   let room = PLAIN_CHARACTERS_MAX;
   const fits = (value: SqlValue): boolean => {

@@ -19,21 +19,20 @@ import { encodeResults } from "./encode-results.ts";
 const DATABASE_HEAD = "SQLite format 3\0";
 const GZIP_HEAD = [0x1f, 0x8b];
 
-/** True if the body of a request may be as large, and take as long, as the disk and the line make it. */
+/** True for the upload routes, which are exempt from the usual limits on body size and request time. */
 export function takesLongBody({ url = "" }: IncomingMessage): boolean {
   return /^\/(?:db\/load|db\/add|boot)(?:$|\?)/.test(url);
 }
 
 /**
- * What a request brings:
- *
- *     any        a database, which takes the place of what is there, or SQL, which adds to it (`POST /db/load`)
- *     database   the same without SQL (`POST /boot`)
- *     addition   a database whose tables are added to what is there (`POST /db/add`)
+ * The kind of upload that a route accepts:
+ * - `any`: a database, which replaces the current one, or an SQL script, which is run against it (`POST /db/load`);
+ * - `database`: only a database (`POST /boot`);
+ * - `addition`: a database whose tables are added to the current one (`POST /db/add`).
  */
 export type LoadKind = "any" | "database" | "addition";
 
-/** Takes in what is in a file, all or nothing of it. One at a time. */
+/** Loads an uploaded file atomically. Only one load runs at a time. */
 export class LoadHandler {
   readonly #database: DatabaseService;
   readonly #sql: SqlService;
@@ -49,7 +48,7 @@ export class LoadHandler {
     readonly scratch: Scratch;
     readonly limits: ApiLimits;
     readonly clock: Clock;
-    /** No client may send more slowly than others may read. */
+    /** The minimum upload rate, which is the same as the minimum download rate. */
     readonly pace: ReadingPace;
   }) {
     this.#database = parts.database;
@@ -60,7 +59,9 @@ export class LoadHandler {
     this.#pace = parts.pace;
   }
 
-  /** `only=sql` or `only=etcd` takes one part of a backup. Where etcd's key space plays a part, the answer also has `loaded`: see `Loaded`. */
+  /**
+   * `only=sql` or `only=etcd` loads one part of a backup. If etcd's key space is involved, the response includes a `Loaded` as `loaded`.
+   */
   async load(
     { incoming, target }: ApiRequest,
     kind: LoadKind,
@@ -78,7 +79,7 @@ export class LoadHandler {
       path = await this.#scratch.nextPath();
       invariant(!("body" in incoming), "a load is no hot route");
       const size = await this.#scratch.write(path, this.#bodyOf(incoming));
-      // While the nodes write a database nothing is said: each step of that has a deadline of its own.
+      // The socket is idle while the nodes install the database. Each step of that has its own deadline.
       incoming.socket.setTimeout(0);
       const isDatabase = await this.#isDatabase(path);
       const { bodyBytesMax } = this.#limits;
@@ -133,13 +134,13 @@ export class LoadHandler {
   }
 }
 
-/** What was sent; unpacked if gzip has packed it. The connection stays, also if not all is taken: its client is to have an answer. */
+/** Returns the body, decompressed if it is gzipped. Stopping early leaves the connection open, so the client still gets a response. */
 async function unpack(incoming: IncomingMessage): Promise<AsyncIterable<Uint8Array>> {
   const sent = (): AsyncIterable<Uint8Array> => incoming.iterator({ destroyOnReturn: false });
   for await (const piece of sent()) {
     incoming.unshift(piece);
     if (!GZIP_HEAD.every((byte, at) => piece[at] === byte)) break;
-    // What fails ends both, and is thrown where the result is read.
+    // An error destroys both streams and is thrown to the reader of the result.
     return pipeline(Readable.from(sent(), { objectMode: false }), createGunzip(), () => undefined);
   }
   return sent();

@@ -18,7 +18,7 @@ import type { WatchHandler } from "./watch-handler.ts";
 const LIST_LIMIT = 500;
 const BYTES_HEADERS = { ...JSON_HEADERS, "content-type": "application/octet-stream" } as const;
 
-/** Cluster objects over HTTP: request in, answer out. */
+/** Handles the `/objects` routes. */
 export class ObjectHandler {
   readonly #objects: ObjectsService;
   readonly #limits: ApiLimits;
@@ -43,7 +43,7 @@ export class ObjectHandler {
     this.#watches = parts.watches;
   }
 
-  /** Of one object, `/objects/KIND/NAMESPACE/NAME`. */
+  /** Handles `/objects/KIND/NAMESPACE/NAME`. */
   async one(request: ApiRequest): Promise<Answer> {
     const parameters = new QueryString(request.target.query);
     switch (request.incoming.method) {
@@ -57,7 +57,7 @@ export class ObjectHandler {
     }
   }
 
-  /** Of those of a kind, `/objects/KIND` or `/objects/KIND/NAMESPACE`. */
+  /** Handles `/objects/KIND` and `/objects/KIND/NAMESPACE`. */
   async many(request: ApiRequest): Promise<Answer> {
     const parameters = new QueryString(request.target.query);
     return parameters.flag("watch")
@@ -65,7 +65,7 @@ export class ObjectHandler {
       : this.#list(request, parameters);
   }
 
-  /** Of all, `/objects`: they can only be watched. */
+  /** Handles `/objects`, which supports only watches. */
   async all(request: ApiRequest): Promise<Answer> {
     const parameters = new QueryString(request.target.query);
     if (parameters.flag("watch")) return this.#watches.watch(request, parameters);
@@ -157,8 +157,11 @@ function ownKind(kind: string): TrivetError {
 }
 
 /**
- * The revision that a write is bound to (RFC 9110 13.1): `If-Match: "12"` or `?revision=12`; "any" for `If-Match: *`; 0 for
- * `If-None-Match: *` or `?revision=0`, where nothing may be there yet; null if the write is bound to nothing.
+ * Returns the precondition of a write (RFC 9110 13.1):
+ * - the revision for `If-Match: "12"` or `?revision=12`;
+ * - "any" for `If-Match: *`;
+ * - 0 for `If-None-Match: *` or `?revision=0`, which means that the object must not exist;
+ * - null for an unconditional write.
  */
 function preconditionOf(headers: IncomingHttpHeaders, parameters: QueryString): ObjectPrecondition {
   const { "if-match": match, "if-none-match": noneMatch } = headers;
@@ -178,7 +181,7 @@ function preconditionOf(headers: IncomingHttpHeaders, parameters: QueryString): 
   return 0;
 }
 
-/** As `If-Match` takes it. */
+/** Formats a revision as `If-Match` expects it. */
 function etagOf(revision: number): string {
   return `"${revision}"`;
 }

@@ -4,10 +4,10 @@ import { decodePathPart, type RequestTarget } from "../http/api-request.ts";
 import type { ObjectChange, ObjectHead, ObjectKey, ObjectList, StoredObject } from "../http/service-types.ts";
 import { type JsonValue, mapEach, TextPieces, writeJson, writeJsonTo } from "../http/write-json.ts";
 
-/** How a path spells the empty namespace, which would make two slashes in a row. */
+/** Stands for the empty namespace in a path, which would otherwise contain two slashes in a row. */
 const NO_NAMESPACE = "-";
 
-/** What `/objects`, `/objects/KIND`, `/objects/KIND/NAMESPACE` or `/objects/KIND/NAMESPACE/NAME` stands for. */
+/** Parses `/objects[/KIND[/NAMESPACE[/NAME]]]` into a filter. */
 export function parseObjectPath({ segments }: RequestTarget): ObjectFilter {
   const [kind, namespace, name] = segments.slice(1);
   return {
@@ -17,14 +17,14 @@ export function parseObjectPath({ segments }: RequestTarget): ObjectFilter {
   };
 }
 
-/** Of a path down to the name. */
+/** Parses a path that includes the name. Throws `bad-parameter` for a shorter one. */
 export function parseObjectKey(target: RequestTarget): ObjectKey {
   const { kind, namespace, name } = parseObjectPath(target);
   if (kind !== undefined && namespace !== undefined && name !== undefined) return { kind, namespace, name };
   throw new TrivetError("bad-parameter", "The object path must be /objects/KIND/NAMESPACE/NAME.");
 }
 
-/** The place after which a list goes on: `NAMESPACE/NAME`, percent-encoded as in a path. */
+/** Parses a pagination cursor: `NAMESPACE/NAME`, percent-encoded as in a path. */
 export function parseAfter(text: string): { readonly namespace: string; readonly name: string } {
   const [namespace, name, ...rest] = text.split("/").map(decodePathPart);
   if (namespace === undefined || name === undefined || rest.length > 0) {
@@ -36,13 +36,13 @@ export function parseAfter(text: string): { readonly namespace: string; readonly
   return { namespace: namespace === NO_NAMESPACE ? "" : namespace, name };
 }
 
-/** What `parseAfter` takes. */
+/** The inverse of `parseAfter`. */
 function formatAfter({ namespace, name }: { readonly namespace: string; readonly name: string }): string {
   const first = namespace === "" ? NO_NAMESPACE : encodeURIComponent(namespace);
   return `${first}/${encodeURIComponent(name)}`;
 }
 
-/** `{"revision", "objects", "after"}`; `after` is there if there may be more, for the parameter of that name. */
+/** Encodes `{"revision", "objects", "after"}`. `after` is the cursor for the next page, and is present only if there may be one. */
 export function encodeObjectList(list: ObjectList, indent: number): TextPieces {
   const last = list.isComplete ? undefined : list.objects.at(-1);
   const body = {
@@ -62,7 +62,7 @@ export function encodeObjectChange({ revision, events }: ObjectChange): string {
   return `${writeJson({ revision, events: list })}\n`;
 }
 
-/** The body is base64: it may be any bytes. What was deleted has none. */
+/** The body is arbitrary bytes, so it is encoded as base64. A deleted object has no body. */
 function objectToJson(object: StoredObject | ObjectHead): JsonValue {
   const { kind, namespace, name, uid, revision, createdRevision } = object;
   const body = "body" in object ? Buffer.from(object.body).toString("base64") : undefined;

@@ -2,23 +2,24 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { JsonReal, parseJson } from "../http/parse-json.ts";
 import type { SqlParameter, SqlParameters, SqlStatement } from "../http/service-types.ts";
 
-/** More in one request is surely a mistake, and would hold up everybody else's writes. */
+/** A request with more statements is almost certainly a mistake, and would delay all other writes. */
 const STATEMENTS_MAX = 10_000;
-/** As many as SQLite takes in one statement (its SQLITE_MAX_VARIABLE_NUMBER). */
+/** SQLite's limit per statement (SQLITE_MAX_VARIABLE_NUMBER). */
 const PARAMETERS_MAX = 32_766;
-/** Names of parameters in one request. Each costs far more than a value, and all other requests wait meanwhile. */
+/** The limit on named parameters per request. Parsing a name costs far more than a value, and blocks all other requests. */
 const NAMES_MAX = 50_000;
-/** The last of the characters that JSON takes between its parts. */
+/** The highest character code that is whitespace in JSON. */
 const SPACE = 0x20;
 const OBJECT_FORM = '{"sql": "...", "parameters": [...], "expect": 1}';
 const UTF8 = new TextDecoder("utf-8", { fatal: true });
 
 /**
- * The statements of a request body in rqlite's form: an array whose items are a statement's text, or an array of
- * text and parameters: `["INSERT ... VALUES(?, ?)", 1, "a"]` or `["INSERT ... VALUES(:a)", {"a": 1}]`. An item may also be an object,
- * which rqlite does not have: `{"sql": "UPDATE ...", "parameters": [1, "a"], "expect": 1}`.
+ * Parses a request body in rqlite's format: an array whose items are an SQL string, or an array of an SQL string and its parameters, such
+ * as `["INSERT ... VALUES(?, ?)", 1, "a"]` or `["INSERT ... VALUES(:a)", {"a": 1}]`. Unlike in rqlite, an item may also be an object:
+ * `{"sql": "UPDATE ...", "parameters": [1, "a"], "expect": 1}`.
  *
- * A boolean becomes 0 or 1 (SQLite has none), an array of bytes a BLOB. `countMin` is how many there must be. Throws `malformed-json`, `wrong-shape`.
+ * A boolean becomes 0 or 1, and an array of bytes becomes a BLOB. `countMin` is the minimum number of statements. Throws `malformed-json`,
+ * `wrong-shape` or `too-large`.
  */
 export function parseStatements(body: Uint8Array, countMin = 1): readonly SqlStatement[] {
   const text = decodeUtf8(body);
@@ -43,7 +44,7 @@ function parseStatement(item: unknown, where: string): SqlStatement {
     );
   }
   const [sql, ...parameters] = item;
-  // Unused named parameters are ignored, as in rqlite. A guard must never be ignored.
+  // Unused named parameters are ignored, as in rqlite, but a misplaced `expect` must not be: the client relies on that check.
   if (parameters.some((each) => isNamed(each) && "expect" in each) && !/[:@$]expect\b/.test(sql))
     throw wrongShape(
       where,
@@ -67,7 +68,7 @@ function parseObject(item: Readonly<Record<string, unknown>>, where: string): Sq
   return { ...statement, expect };
 }
 
-/** Counted before they are made. */
+/** Counts the object keys in the raw text, so that an oversized request is rejected before it is parsed. */
 function assertFewNames(text: string): void {
   let count = 0;
   for (let at = text.indexOf(":"); at >= 0 && count <= NAMES_MAX; at = text.indexOf(":", at + 1))
@@ -79,7 +80,7 @@ function assertFewNames(text: string): void {
   );
 }
 
-/** True if the colon at `colon` stands behind a whole string of JSON, and not within one. */
+/** True if the colon at index `colon` follows an unescaped quote, and so probably ends an object key. */
 function endsName(text: string, colon: number): boolean {
   let end = colon - 1;
   while (text.charCodeAt(end) <= SPACE) end -= 1;
@@ -109,7 +110,7 @@ function parseParameters(found: readonly unknown[], where: string): SqlParameter
   );
 }
 
-/** SQLite takes `:a`, `@a` and `$a`; so does rqlite, with or without the sign. */
+/** Strips the prefix from `:a`, `@a` or `$a`. As in rqlite, the prefix is optional. */
 function bareName(name: string): string {
   return /^[:@$]/.test(name) ? name.slice(1) : name;
 }

@@ -6,10 +6,10 @@ import { standsAlone } from "../../replica/services/write-plan.ts";
 import type { SqlService } from "../../replica/sql-service.ts";
 import type { CommandResult, SqlStatement } from "../http/service-types.ts";
 
-/** Statements that wait, of all clients, and what their bodies had. */
+/** The capacity of the queue, in statements and in request body bytes. */
 const STATEMENTS_MAX = 65_536;
 const BYTES_MAX = 16 * 1024 * 1024;
-/** Of those that are carried out as one: so little that together they are of a size that a request of SQL may have, if each is. */
+/** The limits of one batch. They are small enough that combining valid requests never exceeds the size limit of an SQL request. */
 const BATCH_STATEMENTS = 1_024;
 const BATCH_BYTES = 256 * 1024;
 
@@ -18,24 +18,23 @@ const RETRY_MS = 250;
 
 interface QueuedWrite {
   readonly statements: readonly SqlStatement[];
-  /** All of them or none. */
   readonly isTransaction: boolean;
-  /** No others are carried out with them. */
+  /** True if the write must not be batched with others. */
   readonly isAlone: boolean;
   readonly bytes: number;
   readonly settle: () => void;
 }
 
 /**
- * Writes whose clients do not wait for them: carried out in the order in which they came, many as one, and once. They are in the memory of
- * this node until then, so that its end loses them. What they fail with is said in the log only.
+ * A queue of writes whose clients do not wait for the result. The writes are executed in order, in batches, and at most once. The queue is
+ * in memory, so its contents are lost if the agent dies. Errors appear only in the log.
  */
 export class QueuedWrites {
   readonly #sql: SqlService;
   readonly #clock: Clock;
   readonly #logger: Logger;
   readonly #waiting: QueuedWrite[] = [];
-  /** Of those that wait, and of those that are being carried out. */
+  /** The totals of the waiting and the running writes. */
   #statements = 0;
   #bytes = 0;
   #number = 0;
@@ -49,7 +48,10 @@ export class QueuedWrites {
     this.#logger = parts.logger;
   }
 
-  /** Throws `overloaded`. `number` only grows, also over a restart where the clock does; `done` resolves once they were carried out, or given up. */
+  /**
+   * Queues a write, or throws `overloaded`. `number` always increases, even across restarts unless the clock is set back. `done` resolves
+   * once the write has been executed or dropped.
+   */
   add(
     statements: readonly SqlStatement[],
     bytes: number,
@@ -65,7 +67,7 @@ export class QueuedWrites {
     this.#statements += statements.length;
     this.#bytes += bytes;
     this.#number = Math.max(this.#number + 1, this.#clock.wallMs() * 1_000);
-    // One by itself is a transaction in any company.
+    // A single statement is atomic in any batch.
     const isTransaction = transaction && statements.length > 1;
     const isAlone = isTransaction || standsAlone(statements);
     const done = new Promise<void>((settle) => {
@@ -75,7 +77,7 @@ export class QueuedWrites {
     return { number: this.#number, done };
   }
 
-  /** Resolves once nothing waits any more, at the latest after `timeoutMs`: what waits then is given up. */
+  /** Resolves once the queue is empty, or after `timeoutMs`. Any writes still queued then are dropped. */
   async close(timeoutMs: number): Promise<void> {
     if (this.#running === null) return;
     this.#endsMs = this.#clock.nowMs() + timeoutMs;
@@ -99,7 +101,7 @@ export class QueuedWrites {
         settle();
       }
     }
-    // Not after another turn: what comes in between would wait for the next one.
+    // Clear this synchronously: a write added after the loop ends must start a new run.
     this.#running = null;
   }
 

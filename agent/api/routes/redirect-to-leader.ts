@@ -5,12 +5,12 @@ import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";
 
 /**
- * With `redirect` a client wants to go to the leader itself. Null where this node serves the request instead: it leads, or no leader is
- * known whose API the client could reach.
+ * Redirects a request with the `redirect` parameter to the leader. Returns null if this node should serve the request itself, because it is
+ * the leader or knows no leader address that the client can reach.
  */
 export function redirectToLeader(request: ApiRequest, status: () => AgentStatus): Answer | null {
   const { target, door } = request;
-  // Who came over the socket needs no token here, and might need one there.
+  // A client on the Unix socket needs no token here, but might need one at the leader.
   if (door === "socket" || !target.query.includes("redirect")) return null;
   const parameters = new QueryString(target.query);
   if (!parameters.flag("redirect") || parameters.text("level") === "none") return null;
@@ -23,7 +23,7 @@ export function redirectToLeader(request: ApiRequest, status: () => AgentStatus)
   return { status: 301, headers: { ...JSON_HEADERS, location }, body: "" };
 }
 
-/** As `apiAlong`, for who has sent `request`. */
+/** Returns the API URL at which the sender of `request` can reach `member`. See `apiAlong`. */
 export function apiFor(member: MemberStatus, request: ApiRequest, status: AgentStatus): string | null {
   return apiAlong(member, { isNetwork: request.door === "network", host: hostOf(request) ?? "" }, status);
 }

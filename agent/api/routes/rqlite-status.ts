@@ -5,23 +5,23 @@ import type { ApiRequest } from "../http/api-request.ts";
 import { QueryString } from "../http/query-string.ts";
 import { apiFor } from "./redirect-to-leader.ts";
 
-/** What rqlite's clients look for to find the nodes and the leader, from what this node knows: nobody is asked. */
+/** A node as rqlite's clients expect it for discovery. It is built from local knowledge, without contacting other nodes. */
 
 interface RqliteNode {
   readonly id: string;
-  /** Left out, as rqlite does it, where the client could not reach it. */
+  /** Omitted if the client could not reach the node's API, as in rqlite. */
   readonly api_addr?: string;
-  /** An address of rqlite's own protocol there; nodes have none here, and are known by their id. */
+  /** In rqlite this is the Raft address. Trivet's nodes have none, so it holds the node id. */
   readonly addr: string;
   readonly voter: boolean;
   readonly reachable: boolean;
   readonly leader: boolean;
-  /** Seconds to the node and back, where this one leads. */
+  /** The round-trip time in seconds. Only the leader knows it. */
   readonly time: number;
   readonly error?: string;
 }
 
-/** `/nodes`: by id, or with `ver=2` as a list; the voters, with `nonvoters` all that hold data. */
+/** Serves `/nodes`: the voters by id, or as a list with `ver=2`. `nonvoters` adds the learners. */
 export function nodesOf(status: AgentStatus, request: ApiRequest): object {
   const parameters = new QueryString(request.target.query);
   const hasAll = parameters.flag("nonvoters");
@@ -39,7 +39,7 @@ export function leaderOf(status: AgentStatus, request: ApiRequest): RqliteNode {
   return toNode(leader, request, status);
 }
 
-/** What stands in `/status` besides our own. */
+/** Returns the fields of `/status` that exist for compatibility with rqlite. */
 export function rqliteStatusOf({ version, node, raft, members, unready }: AgentStatus): object {
   const { leader, role } = raft;
   const nodes = members.map((member) => {

@@ -15,7 +15,7 @@ import { encodeResults } from "./encode-results.ts";
 import { parseStatements } from "./parse-statements.ts";
 import type { QueuedWrites } from "./queued-writes.ts";
 
-/** SQL over HTTP in rqlite's forms: request in, text of the answer out. */
+/** Handles the SQL routes, which are compatible with rqlite. */
 export class SqlHandler {
   readonly #sql: SqlService;
   readonly #limits: ApiLimits;
@@ -41,7 +41,7 @@ export class SqlHandler {
     this.#clock = parts.clock;
   }
 
-  /** `POST /db/execute`; `POST /db/request`, which `mayRead`: then a query answers what writes nothing. */
+  /** `POST /db/execute`, or `POST /db/request` with `mayRead`. The latter runs a read-only request as a query. */
   async execute({ incoming, target }: ApiRequest, mayRead = false): Promise<TextPieces | string> {
     const parameters = sqlParameters(target.query);
     if (parameters.flag("queue") && !mayRead) return this.#enqueue(incoming, parameters);
@@ -75,14 +75,14 @@ export class SqlHandler {
     const parameters = sqlParameters(target.query);
     const level = levelOf(parameters);
     return this.#answer(parameters, this.#limits.queryTimeoutMs, async (timeoutMs, claim) => {
-      // Before the body is read, too: it would take memory in vain.
+      // Check before reading the body too, so that a rejected request uses no memory.
       this.#unsent.assertRoomForRead();
       const statements = await this.#queryStatements(incoming, parameters, claim);
       return this.#read(statements, level, timeoutMs, incoming.socket);
     });
   }
 
-  /** Waits until reads here show all that was acknowledged by now. Null, or why that did not come about in time. */
+  /** Waits until local reads reflect all acknowledged writes. Returns null on success, or the reason for the failure. */
   async catchUp(parameters: QueryString): Promise<string | null> {
     const { queryTimeoutMs, requestTimeoutMsMax } = this.#limits;
     const timeoutMs = parameters.durationMs("timeout", queryTimeoutMs, requestTimeoutMsMax);
@@ -111,7 +111,7 @@ export class SqlHandler {
     return results;
   }
 
-  /** One signal serves all queries of a connection: it costs more than a small query. */
+  /** Returns a signal that aborts on disconnect. It is cached per connection, since creating one costs more than a small query. */
   #whenGone(client: Socket): AbortSignal {
     const known = this.#gone.get(client);
     if (known !== undefined) return known;
@@ -121,7 +121,7 @@ export class SqlHandler {
     return gone.signal;
   }
 
-  /** With `wait`, answers once they were carried out, or given up; no statement at all then waits for those before it. */
+  /** Queues a write. With `wait`, responds once it has been executed or dropped. An empty request with `wait` flushes the queue. */
   #enqueue(incoming: ApiRequest["incoming"], parameters: QueryString): Promise<string> {
     const { requestTimeoutMs, requestTimeoutMsMax } = this.#limits;
     const timeoutMs = parameters.durationMs("timeout", requestTimeoutMs, requestTimeoutMsMax);
@@ -184,7 +184,7 @@ export class SqlHandler {
 }
 
 /**
- * Refuses the parameters of rqlite that would change the response and are not implemented. Its others cannot change a response here:
+ * Rejects the unimplemented rqlite parameters that would change the response. The remaining ones have no effect here and are ignored:
  * `noparse`, `norwrandom`, `norwtime`, `retries`, `freshness_strict` and `linearizable_timeout`.
  */
 function sqlParameters(query: string): QueryString {
@@ -196,7 +196,7 @@ function sqlParameters(query: string): QueryString {
   return parameters;
 }
 
-/** rqlite's limit for the time in the database; zero means none. Here it bounds the whole request. */
+/** Parses `db_timeout`, where zero means no limit. rqlite applies it to the time in the database; here it bounds the whole request. */
 function dbTimeoutMsOf(parameters: QueryString): number {
   const none = Number.MAX_SAFE_INTEGER;
   return /^0[a-z]*$/.test(parameters.text("db_timeout") ?? "0")
@@ -204,15 +204,15 @@ function dbTimeoutMsOf(parameters: QueryString): number {
     : parameters.durationMs("db_timeout", none, none);
 }
 
-/** Linearizable unless the caller asks for less: rqlite's default is weak. */
+/** The default is linearizable, unlike in rqlite, where it is weak. */
 function levelOf(parameters: QueryString): ReadLevel {
   const level = parameters.choice("level", [...READ_LEVELS, "auto"], "linearizable");
-  // What the leader knows is as fresh as any client can ask for.
+  // A weak read goes to the leader, so it satisfies any `freshness` bound.
   const isWeak = level === "auto" || (level === "none" && parameters.text("freshness") !== undefined);
   return isWeak ? "weak" : level;
 }
 
-/** `atomic` is what rqlite called it once; its clients still do. */
+/** `atomic` is rqlite's old name for `transaction`, and some clients still send it. */
 function isTransaction(parameters: QueryString): boolean {
   return parameters.flag("transaction") || parameters.flag("atomic");
 }

@@ -12,11 +12,11 @@ import type { ApiLimits } from "../http/request-limits.ts";
 import type { ObjectChange, ObjectFilter } from "../http/service-types.ts";
 import { encodeObjectChange, parseObjectPath } from "./object-path.ts";
 
-/** What a client that does not read keeps from going: the piece that it was sent last. */
+/** The size of a chunk. A client that stops reading holds one chunk in memory. */
 const WATCH_PIECE_BYTES = 64 * 1024;
-/** What may wait in memory for all clients that do not read. Beyond it, the one that has not read for longest is cut off. */
+/** The memory limit for all unread chunks. Above it, the client that has been stalled longest is disconnected. */
 const UNREAD_BYTES_MAX = 16 * 1024 * 1024;
-/** Over HTTP/1.1 each watch holds one of a door's 1,000 connections. Some must stay free for requests. */
+/** Over HTTP/1.1 each watch holds one of a listener's 1,000 connections. Some must stay free for other requests. */
 const WATCHES_MAX = 900;
 
 const NDJSON_HEADERS = { ...JSON_HEADERS, "content-type": "application/x-ndjson" } as const;
@@ -63,7 +63,7 @@ export class WatchHandler {
       this.#watches.delete(abort);
       if (this.#watches.size === 0) this.#pages.clear();
     };
-    // However it ends: its answer was sent to its end, or the client has gone.
+    // "close" fires both when the response is complete and when the client disconnects.
     outgoing.on("close", end);
     const begin = async (): Promise<readonly [ObjectWatch, Uint8Array]> => {
       const place = await this.#objects.watchFrom({ timeoutMs, ...(from === undefined ? {} : { from }) });
@@ -90,22 +90,22 @@ export class WatchHandler {
     }
   }
 
-  /** Ends all watches: their clients go on elsewhere. */
+  /** Ends all watches. Their clients resume on another node. */
   stop(): void {
     for (const watch of this.#watches) watch.abort();
   }
 }
 
 /**
- * A watch as a body; nothing is fetched ahead, so what waits for a slow client waits in the store. One that fails ends with a line
- * `{"code", "error"}`, or where it is cut off in the middle of a line, without an end; the client goes on from the last revision that
- * it saw, on any node.
+ * Streams a watch as a response body. Nothing is prefetched, so the backlog of a slow client stays in the store. On an error the stream
+ * ends with a `{"code", "error"}` line, or the connection is closed if a line is half sent. The client can then resume on any node from the
+ * last revision that it saw.
  */
 async function* watchStream(
   watch: ObjectWatch,
   first: Uint8Array,
   parts: {
-    /** Ends the connection. */
+    /** Closes the connection. */
     readonly cut: () => void;
     readonly unread: UnreadPieces;
     readonly logger: Logger;
@@ -115,7 +115,7 @@ async function* watchStream(
   try {
     for (let piece: Uint8Array | null = first; piece !== null; piece = await watch.next()) {
       parts.unread.hold(parts.cut, piece.byteLength);
-      // It goes on once the connection has room again, or has ended.
+      // The generator resumes when the socket has drained or closed.
       yield piece;
       parts.unread.release(parts.cut);
     }
@@ -127,7 +127,7 @@ async function* watchStream(
   else if (lastLine !== "") yield new TextEncoder().encode(lastLine);
 }
 
-/** The pieces that were given to connections and not yet taken, oldest first, by what cuts each connection. */
+/** Tracks the size of each connection's unread chunk, oldest first. The key is the function that closes the connection. */
 class UnreadPieces {
   readonly #held = new Map<() => void, number>();
   #bytes = 0;
@@ -148,13 +148,13 @@ class UnreadPieces {
   }
 }
 
-/** A client that nothing was told for so long hears how far this node is: so a resume never goes back far, and a dead one shows. */
+/** How often an idle watch gets the current revision. This keeps the client's resume point recent and detects dead clients. */
 const PROGRESS_MS = 10_000;
 const NEWLINE = 0x0a;
 
 /**
- * One client's watch as text, piece by piece. All that it holds is its place: an entry of the log, and how many bytes of the lines
- * behind it were taken. So a client costs no memory while it does not read, however large its line is.
+ * Produces the text of one client's watch in chunks. Its only state is a position: a log index, and the number of bytes already sent of the
+ * lines after that index. A client that stops reading therefore holds no page in memory, however long the current line is.
  */
 class ObjectWatch {
   readonly #objects: Pick<ObjectsService, "changes">;
@@ -162,7 +162,7 @@ class ObjectWatch {
   readonly #filter: ObjectFilter;
   readonly #signal: AbortSignal;
   #after: number;
-  /** Of the page behind `#after`. */
+  /** The number of bytes already sent from the page that follows `#after`. */
   #taken = 0;
   #isWithinLine = false;
   #hasBegun = false;
@@ -181,21 +181,21 @@ class ObjectWatch {
     this.#signal = parts.signal;
   }
 
-  /** True if the piece before ended in the middle of a line. */
+  /** True if the last chunk ended in the middle of a line. */
   get isWithinLine(): boolean {
     return this.#isWithinLine;
   }
 
-  /** Waits for what comes next; null once the signal is aborted. Rejects as `ObjectsService.changes` does. */
+  /** Waits for the next chunk. Returns null once the signal is aborted. Rejects as `ObjectsService.changes` does. */
   async next(): Promise<Uint8Array | null> {
     while (!this.#signal.aborted) {
       const page = this.#pages.get(this.#after, this.#filter) ?? (await this.#read());
       if (page === null) continue;
-      // A copy: a part of the page would keep all of it.
+      // Copy the bytes, since a view would keep the whole page in memory.
       const piece = Uint8Array.prototype.slice.call(page.bytes, this.#taken, this.#taken + WATCH_PIECE_BYTES);
       this.#taken += piece.length;
       if (this.#taken >= page.bytes.length) {
-        // It may be another reading of the page, that ends earlier or later; but each begins with the same lines.
+        // A page that was read again may be shorter or longer than before, but it starts with the same lines.
         this.#taken -= page.bytes.length;
         this.#after = page.end;
       }
@@ -206,9 +206,9 @@ class ObjectWatch {
     return null;
   }
 
-  /** Null if nothing may be sent any more. */
+  /** Returns null if the watch was aborted. */
   async #read(): Promise<WatchPage | null> {
-    // At once: whoever asks for what is not kept any more, or how far this node is, must not wait for the next change.
+    // The first read does not wait, so that the client gets the current revision or a compaction error immediately.
     const waitMs = this.#hasBegun ? PROGRESS_MS : 0;
     const after = this.#after;
     const { changes, revision } = await this.#objects.changes({
@@ -217,7 +217,7 @@ class ObjectWatch {
     });
     if (this.#signal.aborted) return null;
     this.#hasBegun = true;
-    // Who may see the secret ones asks for them by their kind.
+    // A watch on all kinds omits secrets. An authorized client can watch them by kind.
     const shown = this.#filter.kind === undefined ? changes.flatMap(withoutSecrets) : changes;
     if (shown.length > 0) return this.#pages.page(after, this.#filter, shown, revision);
     return { bytes: Buffer.from(encodeObjectChange({ revision, events: [] })), end: revision };
@@ -229,22 +229,22 @@ function withoutSecrets({ revision, events }: ObjectChange): readonly ObjectChan
   return shown.length > 0 ? [{ revision, events: shown }] : [];
 }
 
-/** For all watches together. A page is seldom larger than what an entry may write, in base64: 2.8 MB. */
+/** The cache size for all watches together. A page rarely exceeds 2.8 MB, the size of the largest log entry in base64. */
 const PAGES_BYTES_MAX = 8 * 1024 * 1024;
 const PAGES_MAX = 1024;
-/** What a page takes besides its text. */
+/** The estimated memory overhead of a page. */
 const PAGE_BYTES = 256;
 
 /** Whole lines of a watch, one for each log entry. */
 interface WatchPage {
   readonly bytes: Uint8Array;
-  /** The place in the log behind the last of them. */
+  /** The log position that the page ends at. */
   readonly end: number;
 }
 
 /**
- * The pages that watches are sending, one copy for all at the same place. Nobody owns them: who needs one that has gone reads the
- * changes again, and gets the same lines, for the log does not change.
+ * A cache of pages, shared by all watches at the same position. Eviction is safe: the log is immutable, so reading the changes again yields
+ * the same lines.
  */
 class WatchPages {
   readonly #pages = new LruCache<WatchPage>({ countMax: PAGES_MAX, sizeMax: PAGES_BYTES_MAX });
@@ -253,7 +253,7 @@ class WatchPages {
     return this.#pages.get(keyOf(after, filter));
   }
 
-  /** The page of these changes, which end at `end`. */
+  /** Returns the page for `changes`, which end at position `end`, and caches it. */
   page(after: number, filter: ObjectFilter, changes: readonly ObjectChange[], end: number): WatchPage {
     const known = this.get(after, filter);
     if (known?.end === end) return known;
