@@ -6,16 +6,16 @@ import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 
-/** Objects of this kind say which access tokens are good: `access//NAME`, with a body of JSON. */
+/** Each valid access token is stored as an object `access//NAME` with a JSON body. */
 const KIND = "access";
 const NAMESPACE = "";
 const TIMEOUT_MS = 5_000;
-/** Every node has them all in memory. */
+/** The number of tokens is limited because every node keeps them all in memory. */
 const TOKENS_MAX = 200;
-/** Some more, where several are made at the same moment. */
+/** Concurrent requests can create a few tokens beyond the limit. */
 const LISTED_MAX = 2 * TOKENS_MAX;
 
-/** What the cluster knows of a token: nothing that would let anybody in. */
+/** The stored form of a token. It does not contain the secret. */
 interface RecordedAccess {
   readonly name: string;
   readonly role: Role;
@@ -23,7 +23,7 @@ interface RecordedAccess {
   readonly hash: string;
 }
 
-/** The role may be one that only a later release knows: see `isEnough`. */
+/** The role is not validated, since a later release may add roles. See `isEnough`. */
 const ACCESS_BODY = json(object({ role: text as Codec<Role>, hash: text }));
 
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
@@ -31,13 +31,13 @@ type StoredObject = Awaited<ReturnType<ObjectsService["list"]>>["objects"][numbe
 
 interface AccessTokensOptions {
   readonly objects: Pick<ObjectsService, "list" | "write" | "changes">;
-  /** Of the cluster that this node belongs to now. */
+  /** Returns the id of this node's current cluster. */
   readonly clusterId: () => string | null;
   readonly scope: Scope;
   readonly logger: Logger;
 }
 
-/** The access tokens of the cluster. A request is let in or not without a question to anybody. */
+/** The cluster's access tokens. They are mirrored in memory, so authorizing a request needs no other node. */
 export class AccessTokens {
   readonly #options: AccessTokensOptions;
   readonly #mirror: ObjectMirror<RecordedAccess>;
@@ -47,7 +47,7 @@ export class AccessTokens {
     this.#mirror = new ObjectMirror({ ...options, kind: KIND, limit: LISTED_MAX, read: accessOf });
   }
 
-  /** What its bearer may do; null if it is not good. Throws `busy` while this node does not know which are. */
+  /** Returns the token's role, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
   roleOf(token: string): Role | null {
     const name = nameOfAccessToken(token);
     if (name === undefined) return null;
@@ -62,7 +62,7 @@ export class AccessTokens {
     return record !== undefined && isSameSecret(record.hash, hashOfAccessToken(token)) ? record.role : null;
   }
 
-  /** Calls `listener` when `roleOf` may say something else than before: now and then without need. */
+  /** Calls `listener` whenever the result of `roleOf` may have changed. Spurious calls are possible. */
   onChanged(listener: () => void): void {
     this.#mirror.onChanged(listener);
   }
@@ -73,7 +73,7 @@ export class AccessTokens {
     return found.objects.map(accessOf);
   }
 
-  /** Resolves with the token, which is kept nowhere. Rejects with `bad-parameter`, `name-taken` or `too-many-tokens`, too. */
+  /** Resolves with the new token, which is not stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
   async create(name: string, role: Role): Promise<string> {
     const token = newAccessToken(name);
     if (nameOfAccessToken(token) !== name) {
@@ -94,7 +94,7 @@ export class AccessTokens {
     return token;
   }
 
-  /** Rejects with `unknown-token`, too. */
+  /** Rejects with `unknown-token` or a write error. */
   async revoke(name: string): Promise<void> {
     const unknown = new TrivetError(
       "unknown-token",
@@ -122,10 +122,10 @@ function accessOf({ name, body }: StoredObject): RecordedAccess {
 }
 
 /**
- * `access.NAME.SECRET`: lets programs and people use the API. (A join token lets a box into the cluster: that is another thing.)
+ * An access token, `access.NAME.SECRET`, grants access to the API. It is unrelated to a join token, which admits a node to the cluster.
  *
- * The secret has 256 bits of chance, so that nobody finds it by trying, nor from its hash: one SHA-256 is as good as the slow hashes that
- * passwords need, and costs a small CPU nothing at each request.
+ * The secret has 256 random bits, so it cannot be guessed or recovered from its hash. A single SHA-256 is therefore as safe as a slow
+ * password hash, and cheap enough for a small CPU to compute on every request.
  */
 const SHAPE = /^access\.([A-Za-z0-9][A-Za-z0-9._-]{0,62})\.[A-Za-z0-9_-]{43}$/;
 const SECRET_BYTES = 32;
@@ -134,29 +134,29 @@ export function newAccessToken(name: string): string {
   return `access.${name}.${randomBytes(SECRET_BYTES).toString("base64url")}`;
 }
 
-/** Undefined if the text is no access token. */
+/** Returns undefined if the text is not an access token. */
 export function nameOfAccessToken(text: string): string | undefined {
   return SHAPE.exec(text)?.[1];
 }
 
-/** In hex: all that the cluster keeps of a token. */
+/** Returns the token's SHA-256 in hex. The cluster stores only this hash. */
 export function hashOfAccessToken(text: string): string {
   return createHash("sha256").update(text).digest("hex");
 }
 
-/** Takes as long however much of the two is the same. */
+/** Compares two secrets in constant time. */
 export function isSameSecret(one: string, other: string): boolean {
   const [first, second] = [Buffer.from(one), Buffer.from(other)];
   return first.length === second.length && timingSafeEqual(first, second);
 }
 
-/** What a token lets its bearer do; each may do all that those before it may. A `monitor` sees status and metrics, and no data. */
+/** The roles of access tokens. Each includes the rights of those before it. A `monitor` can read status and metrics, but no data. */
 export const ROLES = ["monitor", "reader", "writer", "admin"] as const;
 type Role = (typeof ROLES)[number];
 
 /**
- * What a request needs, and what its sender has. No token has `local`: it is the loopback port with `http-admin: on`, where everything is
- * allowed except keys and tokens.
+ * The role that a route requires or that a caller has. `local` is not available to tokens: it is the role of the loopback port with
+ * `http-admin: on`, and allows everything except managing keys and tokens.
  */
 export type Rank = "anyone" | Role | "local";
 
@@ -169,7 +169,7 @@ const HEIGHTS: Readonly<Record<Rank, number>> = {
   admin: 5,
 };
 
-/** False for a role that a later version has made and this one does not know, too. */
+/** Also returns false for an unknown role, which a later version may have created. */
 export function isEnough(has: Rank, needed: Rank): boolean {
   return HEIGHTS[has] >= HEIGHTS[needed];
 }

@@ -5,8 +5,8 @@ const BEARER = /^Bearer +([\w.~+/-]+=*) *$/i;
 const BASIC = /^Basic +([A-Za-z0-9+/]+=*) *$/i;
 
 /**
- * The token in an Authorization header: as Bearer (RFC 6750 2.1), or as the password of Basic (RFC 7617 2), with any user name, which is
- * what clients of rqlite and browsers send. Null if there is none.
+ * Extracts the token from an Authorization header, or returns null. The token is either a Bearer token (RFC 6750 2.1) or the password of
+ * Basic authentication (RFC 7617 2) with any user name. Browsers and rqlite's clients send the latter.
  */
 export function tokenIn(authorization: string | undefined): string | null {
   if (authorization === undefined) return null;
@@ -18,15 +18,14 @@ export function tokenIn(authorization: string | undefined): string | null {
   return colon < 0 ? null : login.slice(colon + 1);
 }
 
-/** So many failures an address may have at once, and another one every so often. */
+/** An address may have a burst of `FAILURES_MAX` failures, and then one every `FORGIVEN_MS`. */
 const FAILURES_MAX = 20;
 const FORGIVEN_MS = 3_000;
 const ADDRESSES_MAX = 1_000;
 
 /**
- * How often clients of one address may come with a token that is not good, until they are told to wait and the log tells of them. Nobody
- * finds a token by trying (see `newAccessToken`), so one that is good is taken all the same: others behind the same address must not be
- * able to shut its bearer out.
+ * Rate-limits invalid tokens per address. Over the limit, the client gets `too-many-failures` and a warning is logged. Valid tokens are
+ * still accepted: tokens cannot be guessed (see `newAccessToken`), and one client must not lock out others that share its address.
  */
 export class FailureLimit {
   readonly #clock: Clock;
@@ -37,7 +36,7 @@ export class FailureLimit {
     this.#clock = clock;
   }
 
-  /** Counts one. False if there were too many before it. */
+  /** Counts a failure. Returns false if the address is over the limit. */
   allows(address: string): boolean {
     const nowMs = this.#clock.nowMs();
     const forgivenMs = Math.max(this.#forgivenMs.get(address) ?? 0, nowMs) + FORGIVEN_MS;

@@ -16,12 +16,12 @@ export interface KeyReport {
   readonly inUse: number;
 }
 
-/** A node that reports no keys has none. */
+/** The default for a node that reports no keys is 0 in both fields. */
 export const KEY_REPORT = lenientObject<KeyReport>({ newest: uint, inUse: uint }, { newest: 0, inUse: 0 });
 
 /**
- * The cluster keys of this node, which it keeps on its disk. Where that is full, it goes on with them all the same: a start without them
- * costs it some seconds, in which it asks the others.
+ * This node's cluster keys, which are stored on disk. If the disk is full, the node uses new keys without storing them. After a restart it
+ * then needs a few seconds to fetch them from other nodes.
  */
 export class ClusterKeys {
   readonly identity: KeyObject;
@@ -31,13 +31,13 @@ export class ClusterKeys {
   #isWritten = true;
 
   /**
-   * Null if this node has no key yet. Where what it kept is damaged, it begins anew with the key file or the join token. Rejects with
-   * `keys-unreadable` if it has neither, or as the disk does.
+   * Loads the keys, or returns null if this node has none yet. If the stored keys are corrupt, the node starts over from the key file or
+   * the join token. Rejects with `keys-unreadable` if it has neither, or with a disk error.
    */
   static async open(options: {
     readonly directory: Directory;
     readonly identity: KeyObject;
-    /** What is in the key file; null if there is none. */
+    /** The key from the key file, or null if there is no file. */
     readonly fileKey: Uint8Array | null;
     readonly hasToken?: boolean;
   }): Promise<ClusterKeys | null> {
@@ -52,7 +52,7 @@ export class ClusterKeys {
     return new ClusterKeys(directory, identity, kept);
   }
 
-  /** For a node that has got them from a cluster that lets it in, whatever it had `before`. */
+  /** Stores the keys that a cluster has granted to this joining node. They replace the keys in `before`. */
   static async begin(
     directory: Directory,
     identity: KeyObject,
@@ -61,7 +61,7 @@ export class ClusterKeys {
     before: ClusterKeys | null,
   ): Promise<ClusterKeys> {
     const { ring, place: granted } = grant;
-    // The key file of before is no new word of an operator.
+    // Keep the digest, so that the old key file is not mistaken for a new key from the operator.
     const fileDigest = before === null ? null : before.#kept.fileDigest;
     const kept = { ring, trusted, origin: "grant", fileDigest, record: null, granted } as const;
     await writeKeptKeys(directory, kept);
@@ -88,12 +88,12 @@ export class ClusterKeys {
     return this.#kept.record;
   }
 
-  /** Id of the cluster that has let this node in by a join token, until the node has read that cluster's record; else null. */
+  /** The id of the cluster that admitted this node by join token. Null once the node has read that cluster's key record. */
   get host(): string | null {
     return this.#kept.record === null ? (this.#kept.granted?.clusterId ?? null) : null;
   }
 
-  /** False while the disk has older ones. */
+  /** False while the keys on disk are out of date. */
   get isWritten(): boolean {
     return this.#isWritten;
   }
@@ -108,8 +108,8 @@ export class ClusterKeys {
   }
 
   /**
-   * Takes the keys that the cluster has recorded. False if that changes nothing: the record is an old one, or an operator's word stands
-   * against it, or the key in use is not to be had from it.
+   * Adopts the keys in the cluster's record, and returns true if the key ring changed. The record is ignored if it is stale, if a key from
+   * the operator overrides it, or if this node cannot unwrap the key in use.
    */
   async follow(record: KeyRecord, place: RecordPlace): Promise<boolean> {
     const { record: known, granted, origin, ring: before, trusted: trustedBefore } = this.#kept;
@@ -125,13 +125,13 @@ export class ClusterKeys {
       trusted.join() !== trustedBefore.join() ||
       textOf(ring) !== textOf(before) ||
       known?.clusterId !== place.clusterId;
-    // What changes for other nodes only is read again after a start.
+    // Skip the write if the change affects only other nodes. The record is read again after a restart.
     if (isNews || !this.#isWritten) await this.#write(kept);
     this.#kept = kept;
     return textOf(ring) !== textOf(before);
   }
 
-  /** Takes keys that a trusted node has told of, until the cluster's record is read. */
+  /** Adopts keys granted by a trusted node. They apply until this node reads the cluster's record. */
   async accept(ring: KeyRing, granted: RecordPlace): Promise<void> {
     const kept = { ...this.#kept, ring, origin: "grant", granted } as const;
     await this.#write(kept);
@@ -148,7 +148,7 @@ export class ClusterKeys {
     }
   }
 
-  /** Null if this node cannot have the key in use. */
+  /** Returns null if this node cannot obtain the key in use. */
   #ringOf({ clusterId, keys: recorded, inUse, shutOut }: KeyRecord): KeyRing | null {
     const keys = recorded.flatMap((each) => this.#keyOf(each, clusterId) ?? []);
     return keys.some(({ number }) => number === inUse) ? { keys, inUse, shutOut } : null;
@@ -163,7 +163,7 @@ export class ClusterKeys {
   }
 }
 
-/** As `RecordedKey.id`. */
+/** Computes `RecordedKey.id`. */
 export function idOf(secret: Uint8Array): string {
   return keyIdOf(secret).toString("hex");
 }

@@ -1,15 +1,14 @@
 import { createPrivateKey, generateKeyPairSync, type KeyObject } from "node:crypto";
 import { CborReader, CborWriter } from "../../bus/cbor-fields.ts";
 
-/** Lets a new node into the cluster: one string, which whoever has it can use. */
+/** A bearer token that admits a new node to the cluster. It is encoded as a single string. */
 export interface JoinToken {
-  /** Name of the cluster. */
   readonly cluster: string;
-  /** Ed25519: whoever signs with it has the token. The cluster keeps its public half only. */
+  /** An Ed25519 private key. A signature with it proves possession of the token. The cluster stores only the public key's id. */
   readonly key: KeyObject;
-  /** Node ids that may answer: nobody else can bring the new node into another cluster. */
+  /** The ids of the nodes whose responses are trusted. This prevents an attacker from luring the new node into another cluster. */
   readonly members: readonly string[];
-  /** URLs where they may be met. */
+  /** The URLs of the brokers through which those nodes can be reached. */
   readonly brokers: readonly string[];
 }
 
@@ -24,7 +23,7 @@ export function newTokenKey(): KeyObject {
   return generateKeyPairSync("ed25519").privateKey;
 }
 
-/** Base64url of the CBOR array `[version, cluster, seed of the key, [node id...], [URL...]]`, with a word before it. */
+/** Encodes the token as a prefix followed by the base64url of the CBOR array `[version, cluster, key seed, [node id...], [URL...]]`. */
 export function encodeJoinToken({ cluster, key, members, brokers }: JoinToken): string {
   const [ids, urls] = [members.slice(0, LIST_MAX), brokers.slice(0, LIST_MAX)];
   const seed = key.export({ type: "pkcs8", format: "der" }).subarray(PKCS8_HEAD.length);
@@ -39,7 +38,7 @@ export function encodeJoinToken({ cluster, key, members, brokers }: JoinToken): 
   return PREFIX + writer.finish().toString("base64url");
 }
 
-/** Undefined if the text is none. */
+/** Returns undefined if the text is not a join token. */
 export function parseJoinToken(text: string): JoinToken | undefined {
   const word = text.trim();
   if (!word.startsWith(PREFIX)) return undefined;

@@ -6,27 +6,27 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectFound, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { KEY_RECORD, KEY_RECORD_BODY, withoutNode } from "./key-record.ts";
 
-/** Objects of this kind say which join tokens are good: `token//ID`, with a body of JSON. */
+/** Each valid join token is stored as an object `token//ID` with a JSON body. */
 const TOKEN_KIND = "token";
 const NAMESPACE = "";
 const TIMEOUT_MS = 5_000;
 const TOKENS_MAX = 100;
-/** Dates that are off by less are left as they are: each change is written. */
+/** An expiry date that is off by less than this is not corrected, since each correction costs a write. */
 const DATE_OFF_MS_MAX = 60_000;
-/** For so long after the start of an agent its clock may be set yet: many boards have no battery for it. */
+/** For this long after the agent starts, the wall clock may still be wrong: many boards have no battery-backed clock. */
 const JUST_STARTED_MS = 600_000;
 
-/** What the cluster knows of a token: nothing that would let anybody in. */
+/** The stored form of a token. It does not contain the secret. */
 export interface RecordedToken {
-  /** Of its public key, as node ids are made. */
+  /** Derived from the token's public key in the same way as a node id. */
   readonly id: string;
   readonly uses: number;
-  /** Ids of the nodes that have come with it. */
+  /** The ids of the nodes that have joined with this token. */
   readonly usedBy: readonly string[];
   readonly ttlMs: number;
-  /** By the leader's clock, and moved along when that is set; null until a leader has seen it. */
+  /** The expiry time on the leader's wall clock, adjusted when that clock is set. Null until a leader has seen the token. */
   readonly expiresMs: number | null;
-  /** Of the object. */
+  /** The revision of the stored object. */
   readonly revision: number;
 }
 
@@ -40,10 +40,10 @@ const UNREADABLE: TokenBody = { uses: 0, usedBy: [], ttlMs: 0, expiresMs: null }
 
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 
-/** The join tokens that are good, as the cluster has recorded them. */
+/** The cluster's valid join tokens. */
 export class JoinTokens {
   readonly #objects: Pick<ObjectsService, "get" | "list" | "write">;
-  /** When they end, by id, on the monotonic clock of this node. */
+  /** The expiry time of each token on this node's monotonic clock, by id. */
   #endsMs: ReadonlyMap<string, number> = new Map();
 
   constructor(objects: Pick<ObjectsService, "get" | "list" | "write">) {
@@ -64,7 +64,7 @@ export class JoinTokens {
     return (await this.#objects.list(where)).objects.map(tokenOf);
   }
 
-  /** `wanted`: an id, or the beginning of one. Rejects with `unknown-token`, and as `ObjectsService` does. */
+  /** `wanted` is an id or a unique prefix of one. Rejects with `unknown-token`, and as `ObjectsService` does. */
   async revoke(wanted: string): Promise<string> {
     const found = (await this.list()).filter(({ id }) => wanted !== "" && id.startsWith(wanted));
     const [token] = found;
@@ -74,7 +74,7 @@ export class JoinTokens {
   }
 
   /**
-   * True if the node may come in with the token whose public key this is; its use is counted then, but once for each node. Rejects as
+   * Returns true if the node may join with the token that has this public key, and records the use. Each node counts only once. Rejects as
    * `ObjectsService` does.
    */
   async redeem(publicKey: Uint8Array, nodeId: string): Promise<boolean> {
@@ -92,9 +92,9 @@ export class JoinTokens {
   }
 
   /**
-   * For the leader, now and then. A token ends when its time has passed, whatever happens to the wall clock: a leader looks at the date only
-   * of those that it has from another one, when it sees them for the first time, or as long as it has just started. Resolves with how many
-   * there were. Rejects as `ObjectsService` does.
+   * Deletes expired tokens. The leader calls this periodically. Expiry uses the monotonic clock, so setting the wall clock does not affect
+   * it. The stored date matters only for a token inherited from another leader: it is read when the token is first seen, and on every call
+   * while the agent has just started. Resolves with the number of tokens found. Rejects as `ObjectsService` does.
    */
   async expire(clock: Pick<Clock, "nowMs" | "wallMs">): Promise<number> {
     const tokens = await this.list("applied");
@@ -149,8 +149,8 @@ function tooManyTokens(): TrivetError {
 }
 
 /**
- * What is to be written so that nobody hears a node any more, and the leader replaces the cluster key that it knows. Null where nothing is
- * sealed. Rejects as `ObjectsService.get` does.
+ * Returns the write that makes all nodes ignore `nodeId` and makes the leader rotate the cluster key. Returns null if the cluster has no
+ * key record. Rejects as `ObjectsService.get` does.
  */
 export async function silencingOf(
   nodeId: string,
@@ -164,8 +164,8 @@ export async function silencingOf(
 }
 
 /**
- * What is to be written together with the removal of a node, for good: see `silencingOf`; and no join token of before lets anybody in: it
- * may lie on that node's disk, which came with it, or has made it. Nothing without a cluster key. Rejects as `ObjectsService.get` does.
+ * Returns the writes that accompany the permanent removal of a node: `silencingOf`, and the deletion of all join tokens. The removed node
+ * may still have a token that it joined with or created. The list is empty without a cluster key. Rejects as `ObjectsService.get` does.
  */
 export async function revokeNode(
   nodeId: string,

@@ -34,7 +34,7 @@ export interface KeptKeys {
   readonly record: RecordPlace | null;
   /** The record from which another node has granted the keys. Null once this node has read that record or a newer one. */
   readonly granted: RecordPlace | null;
-  /** The cluster's nodes at that time. This node accepts newer keys from them. */
+  /** The ids of the cluster's nodes according to the last record. This node accepts newer keys from them. */
   readonly trusted: readonly string[];
 }
 
@@ -68,7 +68,7 @@ export function keysAtStart(kept: KeptKeys | null, fileKey: Uint8Array | null): 
   if (kept === null)
     return { ring: ringOf(fileKey), origin: "file", fileDigest, record: null, granted: null, trusted: [] };
   if (kept.fileDigest === fileDigest) return kept;
-  // An operator may bring the files up to date with the key that the cluster has by now.
+  // A file that was merely updated to the cluster's current key is not an override.
   const id = keyIdOf(fileKey);
   if (kept.ring.keys.some(({ secret }) => keyIdOf(secret).equals(id))) return { ...kept, fileDigest };
   const number = 1 + Math.max(...kept.ring.keys.map((key) => key.number));
@@ -76,17 +76,17 @@ export function keysAtStart(kept: KeptKeys | null, fileKey: Uint8Array | null): 
   return { ...kept, ring, origin: "operator", fileDigest, granted: null };
 }
 
-/** Null if there are none. Rejects with `keys-unreadable` if the file and its copy are damaged. */
+/** Returns null if no keys are stored. Rejects with `keys-unreadable` if both the file and its backup are corrupt. */
 export function readKeptKeys(directory: Directory): Promise<KeptKeys | null> {
   return readKept(directory, KEYS_FILE, (bytes) => parseKeptKeys(bytes, `${directory.path}/${KEYS_FILE}`));
 }
 
-/** Durable when it resolves. */
+/** The keys are durable when the promise resolves. */
 export async function writeKeptKeys(directory: Directory, kept: KeptKeys): Promise<void> {
   await keepTwice(directory, KEYS_FILE, KEPT_KEYS.encode(kept));
 }
 
-/** `path` is for the message. Throws `keys-unreadable`. */
+/** Throws `keys-unreadable`. `path` is used only in the error message. */
 export function parseKeptKeys(bytes: Uint8Array, path: string): KeptKeys {
   const kept = KEPT_KEYS.tryDecode(bytes);
   if (kept !== null) return kept;

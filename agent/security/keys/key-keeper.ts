@@ -15,30 +15,30 @@ import { KeyFollower, type KeyFollowerOptions, KeySeeker } from "./key-seeker.ts
 const TIMEOUT_MS = 5_000;
 
 interface KeyKeeperOptions extends Omit<KeyFollowerOptions, "objects" | "onRing"> {
-  /** Name of the cluster. */
+  /** The cluster's name. */
   readonly cluster: string;
   readonly objects: ObjectsService;
   readonly bus: Bus;
   /** See `KeySeekerOptions`. */
   readonly token: JoinToken | null;
-  /** URLs at which others reach the broker of this node. */
+  /** Returns the URLs at which other nodes can reach this node's broker. */
   readonly brokers: () => readonly string[];
-  /** What this node tells of its keys is something else now. */
+  /** Called when this node's `KeyReport` has changed. */
   readonly onChange: () => void;
   readonly clock: Clock;
 }
 
-/** What `/status` tells of the cluster keys. */
+/** The state of the cluster keys, as shown in `/status`. */
 export interface KeyStatus {
-  /** Number of the one that this node seals with. */
+  /** The number of the key that this node encrypts with. */
   readonly inUse: number;
-  /** More than one are good: the key is being replaced. */
+  /** True during a key rotation, when more than one key is valid. */
   readonly isChanging: boolean;
-  /** Ids of the nodes that belong to the cluster and do not speak with it, as far as this node hears. */
+  /** The ids of the members that are unreachable or do not use that key. */
   readonly lacking: readonly string[];
 }
 
-/** The cluster keys as long as this node runs: follows the cluster's, finds them again, hands them on, and has them replaced. */
+/** Manages the cluster keys at run time: follows the key record, fetches missed keys, grants keys to other nodes and requests rotations. */
 export class KeyKeeper {
   readonly #tokens: JoinTokens;
   readonly #options: KeyKeeperOptions;
@@ -68,14 +68,14 @@ export class KeyKeeper {
     return { inUse, isChanging: all.length > 1, lacking: others.filter(isLacking) };
   }
 
-  /** To be called now and then. `isLed`: this node hears a leader. */
+  /** Call this periodically. `isLed` is true if this node is in contact with a leader. */
   look(isLed: boolean): void {
     this.#seeker.look(isLed);
   }
 
   /**
-   * Has the leader replace the cluster key. Resolves with the number of the one that is in use still. Rejects with `busy` while the cluster
-   * has not recorded its first one, and as `ObjectsService` does.
+   * Asks the leader to rotate the cluster key. Resolves with the number of the key still in use. Rejects with `busy` until the cluster has
+   * recorded its first key, and as `ObjectsService` does.
    */
   rotate(): Promise<number> {
     return retryConflict(() => this.#order());
@@ -92,7 +92,7 @@ export class KeyKeeper {
     return record.inUse;
   }
 
-  /** A join token, with which a new node gets the cluster key from one of those that this one can meet. Rejects as `JoinTokens.add` does. */
+  /** Creates a join token, with which a new node can fetch the cluster key from a current member. Rejects as `JoinTokens.add` does. */
   async createToken(
     limits: Pick<RecordedToken, "uses" | "ttlMs">,
   ): Promise<{ readonly id: string; readonly token: string }> {
@@ -105,12 +105,10 @@ export class KeyKeeper {
     return { id, token: encodeJoinToken({ cluster, key, members, brokers }) };
   }
 
-  /** See `JoinTokens`. */
   listTokens(): Promise<readonly RecordedToken[]> {
     return this.#tokens.list();
   }
 
-  /** See `JoinTokens`. */
   revokeToken(id: string): Promise<string> {
     return this.#tokens.revoke(id);
   }
@@ -123,11 +121,13 @@ function notRecorded(): TrivetError {
   );
 }
 
-/** Of each node that belongs to the cluster, and of all others together: anybody can ask, and to see who does takes a signature or two. */
+/**
+ * The rate limit for each member, and for all non-members combined. Anyone can send a request, and each costs up to two signature checks.
+ */
 const REQUESTS_PER_SECOND_MAX = 20;
 
 interface KeyAnswersOptions {
-  /** Name of the cluster. */
+  /** The cluster's name. */
   readonly cluster: string;
   readonly bus: Pick<Bus, "onOpenQuestion" | "answerOpenly">;
   readonly keys: ClusterKeys;
@@ -137,7 +137,7 @@ interface KeyAnswersOptions {
   readonly logger: Logger;
 }
 
-/** Gives the cluster keys to nodes that belong to the cluster and have slept through a change of them, and to those with a join token. */
+/** Grants the cluster keys to members that missed a key rotation and to nodes with a join token. */
 export class KeyAnswers {
   readonly #options: KeyAnswersOptions;
   #second = 0;
@@ -147,7 +147,7 @@ export class KeyAnswers {
     this.#options = options;
     const { bus, scope, logger } = options;
     const refuse = (error: unknown): void => {
-      // There may be no leader that could count the use of a token.
+      // This is expected when there is no leader to record the use of a token.
       if (!isTrivetError(error)) throw error;
       logger.log("debug", "Did not send the cluster key to a node that requested it.", {
         reason: error.message,
@@ -164,7 +164,7 @@ export class KeyAnswers {
     const request = readKeyRequest(question, to, (nodeId) => this.#hasTimeFor(nodeId));
     if (request === null || !(await this.#isEntitled(request))) return;
     const { ring, record: place, origin } = keys;
-    // What another node has told may go beyond what this one has read, and so beyond who has been put out.
+    // Pass on only keys from the record. Granted keys may be newer than this node's list of removed nodes.
     if (place === null || origin !== "record") return;
     const nodeId = nodeIdOfKey(request.publicKey);
     logger.log("info", "Sent the cluster key to a node.", { node: nodeId, byToken: request.token !== null });
@@ -174,7 +174,7 @@ export class KeyAnswers {
   async #isEntitled({ publicKey, token }: ReceivedKeyRequest): Promise<boolean> {
     const { keys, tokens } = this.#options;
     const nodeId = nodeIdOfKey(publicKey);
-    // Who belongs to the cluster uses nothing of a token that it may still have.
+    // A member does not use up a token that it may still present.
     if (keys.trusted.includes(nodeId) && !keys.ring.shutOut.includes(nodeId)) return true;
     return token !== null && tokens.redeem(token, nodeId);
   }

@@ -1,7 +1,7 @@
 import { bool, bytes, list, mapOf, struct, text, uint } from "../../platform/codec.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 
-/** Where the cluster keys stand in the replicated state, so that every node has the same, and a new leader goes on where the old one was. */
+/** The object that holds the cluster keys. It is replicated, so all nodes agree on it and a new leader can resume a rotation. */
 export const KEY_RECORD: Parameters<ObjectsService["get"]>[0] = {
   kind: "cluster",
   namespace: "",
@@ -9,47 +9,43 @@ export const KEY_RECORD: Parameters<ObjectsService["get"]>[0] = {
 };
 
 /**
- * The cluster keys that are good now. It has one, but while that is replaced:
- *
- *     keys 5      in use 5     all is well
- *     keys 5, 6   in use 5     every node gets the new one, and opens with both
- *     keys 5, 6   in use 6     every node seals with the new one
- *     keys 6      in use 6     the old one opens nothing any more
+ * The currently valid cluster keys. There is one, except during a rotation:
+ * - keys 5, in use 5: the steady state;
+ * - keys 5 and 6, in use 5: every node receives the new key and decrypts with both;
+ * - keys 5 and 6, in use 6: every node encrypts with the new key;
+ * - keys 6, in use 6: the old key is no longer accepted.
  */
 export interface KeyRecord {
-  /** That the keys are wrapped for; a cluster that was given up and goes on as another one wraps them anew. */
+  /** The cluster that the keys are wrapped for. Recovery gives the cluster a new id, and the keys are then wrapped again. */
   readonly clusterId: string;
   /** Oldest first. */
   readonly keys: readonly RecordedKey[];
   readonly inUse: number;
-  /** By node id, the public keys of those that the cluster keys are wrapped for. */
+  /** The public keys of the nodes that the cluster keys are wrapped for, by node id. */
   readonly nodes: ReadonlyMap<string, Uint8Array>;
-  /** Nodes that belong to the cluster no more, and know a key that is still good: nobody hears them. */
+  /** Removed nodes that still know a valid key. All nodes ignore their messages. */
   readonly shutOut: readonly string[];
-  /** The key is to be replaced. */
+  /** True if a rotation has been requested. */
   readonly isDue: boolean;
 }
 
 export interface RecordedKey {
   readonly number: number;
-  /** See `keyIdOf`; in hex. */
+  /** The result of `keyIdOf`, in hex. */
   readonly id: string;
-  /** By node id; see `wrapKey`. */
+  /** The key as wrapped for each node, by node id. See `wrapKey`. */
   readonly wrapped: ReadonlyMap<string, Uint8Array>;
 }
 
-/** The same after the node was put out of the cluster: from then on nobody hears it, and soon what it knows is worth nothing. */
+/** Returns the record after the removal of a node. The node is ignored from then on, and a rotation will invalidate its key. */
 export function withoutNode(record: KeyRecord, nodeId: string): KeyRecord {
-  // A key that was made since does not need to be replaced.
+  // The node is already removed and its rotation is pending. A key created since then need not be rotated again.
   if (isOpenToOutcasts(record) && record.shutOut.includes(nodeId) && !record.nodes.has(nodeId)) return record;
   const nodes = new Map([...record.nodes].filter(([known]) => known !== nodeId));
   return { ...record, nodes, shutOut: [...new Set([...record.shutOut, nodeId])], isDue: true };
 }
 
-/**
- * True while a node that was put out still knows a cluster key that is good. It is not heard itself, but with that key it could make itself
- * a new identity, of which nobody knows.
- */
+/** True while a removed node still knows a valid cluster key. The node itself is ignored, but it could use the key under a new identity. */
 export function isOpenToOutcasts({ shutOut, keys, isDue }: KeyRecord): boolean {
   return shutOut.length > 0 && (isDue || keys.length > 1);
 }

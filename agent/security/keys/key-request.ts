@@ -6,52 +6,47 @@ import type { RecordPlace } from "./kept-keys.ts";
 import { unwrapKey, wrapKey } from "./wrapped-key.ts";
 
 /**
- * How a node comes by the cluster keys that it has not:
+ * The protocol by which a node fetches the cluster keys from a node that has them:
  *
- *     node                                          one that has them
- *     request
- *       [cluster, to, public key, chance, token]    the node belongs to the cluster, or may come in with this token
- *       signed by the node, and with the token  ->
- *                                              <-   grant
- *                                                     [chance, public key, cluster id, revision, in use, [[number, wrapped key]...]]
- *                                                     signed by this one
+ * - The request is `[cluster, to, public key, nonce, token]`, signed with the node's identity and with the join token, if any.
+ * - The receiver checks that the sender is a member or has a valid token.
+ * - The grant is `[nonce, public key, cluster id, revision, in use, [[number, wrapped key]...]]`, signed with the receiver's identity.
  *
- * All can hear it, and nobody has anything of it: a grant opens for this node only, and only what it has just asked for is an answer. It is
- * believed from nodes that it knows to belong to the cluster.
+ * Eavesdropping gains nothing: only the requester can unwrap the keys, and the nonce prevents replays. The requester accepts grants only
+ * from nodes that it knows to be members.
  */
 interface KeyRequestOptions {
-  /** Name of the cluster. */
+  /** The cluster's name. */
   readonly cluster: string;
   readonly identity: KeyObject;
-  /** The key of a join token; null for a node that belongs to the cluster. */
+  /** The private key of a join token, or null for a member. */
   readonly token: KeyObject | null;
 }
 
-/** As the other node reads it. */
 export interface ReceivedKeyRequest {
   readonly publicKey: Uint8Array;
   readonly chance: Uint8Array;
-  /** Public key of the token; null if there is none. */
+  /** The token's public key, or null if the request has no token. */
   readonly token: Uint8Array | null;
 }
 
 interface Grant {
   readonly ring: KeyRing;
-  /** The record that it is from. */
+  /** The version of the key record that the keys come from. */
   readonly place: RecordPlace;
 }
 
-/** What the signatures are for. */
+/** Context strings that bind each signature to its purpose. */
 const SIGNED = "key request";
 const SIGNED_BY_TOKEN = "key request by token";
 const CHANCE_BYTES = 16;
 const TEXT_BYTES_MAX = 64;
 const KEYS_MAX = 4;
-/** Without what is of variable length. */
+/** The buffer size for encoding a message. */
 const CAPACITY = 1024;
 const NOTHING = new Uint8Array();
 
-/** One question, to be put to many. */
+/** A request with one nonce, which can be sent to several nodes. */
 export class KeyRequest {
   readonly #options: KeyRequestOptions;
   readonly #chance = randomBytes(CHANCE_BYTES);
@@ -74,7 +69,7 @@ export class KeyRequest {
     return new CborWriter(CAPACITY).bytes(body).bytes(signature).bytes(proof).finish();
   }
 
-  /** Null for what is no answer to it, or none that a node among `trusted` has given. Never throws. */
+  /** Returns null unless `answer` is a grant for this request, signed by a node in `trusted`. Never throws. */
   read(answer: Uint8Array, trusted: readonly string[]): Grant | null {
     const outer = new CborReader(answer);
     const [body, signature] = [outer.bytes(), outer.bytes()];
@@ -95,8 +90,8 @@ export class KeyRequest {
 }
 
 /**
- * Null for what is none, or was for another node or cluster, or is not signed by who it says. Never throws. It is not looked at who has
- * signed if `hasTimeFor` says false of the node that it is said to be from.
+ * Returns null if the request is malformed, is addressed to another node or cluster, or has a bad signature. Never throws. If `hasTimeFor`
+ * returns false for the claimed sender, the request is dropped before the signature check.
  */
 export function readKeyRequest(
   request: Uint8Array,
@@ -114,7 +109,7 @@ export function readKeyRequest(
   return isSignedBy(token, proof, SIGNED_BY_TOKEN, [body]) ? { publicKey, chance, token } : null;
 }
 
-/** The answer, signed by `identity`. */
+/** Encodes the response to a key request and signs it with `identity`. */
 export function encodeGrant(
   { publicKey, chance }: ReceivedKeyRequest,
   { ring, place }: Grant,

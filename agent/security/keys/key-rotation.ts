@@ -17,7 +17,7 @@ import {
 import { wrapKey } from "./wrapped-key.ts";
 
 const TIMEOUT_MS = 5_000;
-/** So long a node that is up and does not come along is waited for. It comes back by itself: see `KeySeeker`. */
+/** How long each stage of a rotation waits for a reachable node. A node that is left behind fetches the key itself: see `KeySeeker`. */
 const STAGE_MS_MAX = 30_000;
 
 interface KeyRotationOptions {
@@ -34,13 +34,13 @@ interface Found {
   readonly revision: number;
 }
 
-/** What the leader does for the cluster keys and the join tokens. */
+/** The leader's periodic work: rotating the cluster key and expiring join tokens. */
 export class KeyRotation {
   readonly #options: KeyRotationOptions;
   readonly #tokens: JoinTokens;
   #tokensSeen = { appliedIndex: 0, count: 0 };
   #read: { readonly appliedIndex: number; readonly found: Found } | null = null;
-  /** The keys that are recorded, and since when this leader knows them to be. */
+  /** The current stage of the rotation, and when this leader first saw it. */
   #stage = { text: "", sinceMs: 0 };
 
   constructor(options: KeyRotationOptions) {
@@ -49,11 +49,11 @@ export class KeyRotation {
   }
 
   /**
-   * Takes the next step, if there is one; to be called by a leader that has applied all that was committed before it. `nodeIds`: who
-   * belongs to the cluster. Rejects as `ObjectsService` does.
+   * Takes the next step, if any. Call it only on a leader that has applied all entries from earlier terms. `nodeIds` lists the cluster's
+   * members. Rejects as `ObjectsService` does.
    */
   async step(nodeIds: readonly string[], appliedIndex: number): Promise<void> {
-    // There may be new ones with each entry; those that are there get older.
+    // Check the tokens if a new log entry may have added one, or if any exist that could expire.
     const { keys, clusterId, objects, bus, clock, logger } = this.#options;
     if (this.#tokensSeen.appliedIndex !== appliedIndex || this.#tokensSeen.count > 0)
       this.#tokensSeen = { appliedIndex, count: await this.#tokens.expire(clock) };
@@ -74,7 +74,7 @@ export class KeyRotation {
     logger.log("info", `Cluster key: ${next.why}.`, { number });
   }
 
-  /** Rejects with `key-changing` while a node that nobody knows may be one that was put out, and as `ObjectsService.get` does. */
+  /** Rejects with `key-changing` while an unknown node could be a removed node under a new identity, and as `ObjectsService.get` does. */
   async requireNoOutcasts(): Promise<void> {
     const options = { level: "weak", timeoutMs: TIMEOUT_MS } as const;
     const { object } = await this.#options.objects.get(KEY_RECORD, options);
@@ -82,7 +82,7 @@ export class KeyRotation {
     if (record !== null && isOpenToOutcasts(record)) throw keyChanging();
   }
 
-  /** Costs a query, which an idle cluster need not ask twice a second. */
+  /** Reads the key record. The result is cached by applied index, so that an idle cluster does not query twice a second. */
   async #find(appliedIndex: number): Promise<Found> {
     if (this.#read?.appliedIndex === appliedIndex) return this.#read.found;
     const options = { level: "applied", timeoutMs: TIMEOUT_MS } as const;
@@ -93,7 +93,7 @@ export class KeyRotation {
     return found;
   }
 
-  /** Null for this node, and one that is not up. */
+  /** Returns null for this node and for unreachable nodes. */
   #reportOf(nodeId: string): KeyReport | null {
     const peer = this.#options.bus.peers().get(nodeId);
     return peer?.up === true ? KEY_REPORT.read(peer.presence?.extra?.["keys"]) : null;
@@ -107,20 +107,20 @@ function keyChanging(): TrivetError {
   );
 }
 
-/** What the leader knows when it looks after the cluster keys. */
+/** The leader's input to `nextKeyRecord`. */
 export interface KeysView {
   readonly clusterId: string;
   /** Null if there is none yet. */
   readonly record: KeyRecord | null;
-  /** The leader's own. */
+  /** The leader's own keys. */
   readonly ring: KeyRing;
-  /** An operator has given the leader a key that the record does not know. */
+  /** True if an operator has given the leader a key that is not in the record. */
   readonly isOperators: boolean;
-  /** Public keys of the nodes that belong to the cluster; null where this leader has not heard of it. */
+  /** The members' public keys by node id. The value is null if this leader has not seen the key. */
   readonly nodes: ReadonlyMap<string, Uint8Array | null>;
-  /** What those of them say that are up. */
+  /** The reports of the reachable members. */
   readonly reports: readonly KeyReport[];
-  /** The keys have been as they are for so long that nobody is waited for any more. */
+  /** True if the current stage has timed out, so the leader stops waiting for slow nodes. */
   readonly isOverdue: boolean;
   readonly newSecret: () => Uint8Array;
 }
@@ -131,8 +131,8 @@ interface KeyStep {
 }
 
 /**
- * The next step towards one key that all nodes of the cluster have, and nobody else; null if there is nothing to do, or something to wait
- * for. Each step stands by itself, so that another leader goes on from any of them.
+ * Returns the next step towards a single key that all members and no other nodes have. Returns null if there is nothing to do or the leader
+ * must wait. Each step is self-contained, so a new leader can resume after any of them.
  */
 export function nextKeyRecord(view: KeysView): KeyStep | null {
   const { record, ring, isOperators, isOverdue, reports } = view;
@@ -140,7 +140,7 @@ export function nextKeyRecord(view: KeysView): KeyStep | null {
   if (inUse === undefined) return null;
   if (record === null || isOperators || record.clusterId !== view.clusterId)
     return { record: firstRecord(view, inUse), why: "stored the current key" };
-  // The leader has not read it yet.
+  // Wait until the leader's own key ring has caught up with the record.
   if (!record.keys.every(({ id }) => ring.keys.some(({ secret }) => idOf(secret) === id))) return null;
   const completed = withMissing(record, view);
   if (completed !== null) return { record: completed, why: "shared the key with a node" };
@@ -152,7 +152,8 @@ export function nextKeyRecord(view: KeysView): KeyStep | null {
     return isDone("newest") ? { record: { ...record, inUse: newest }, why: "switched to the new key" } : null;
   if (record.keys.length > 1) {
     if (!isDone("inUse")) return null;
-    // Who was put out since this one was made knows it, too. And one that has been taken for a member again has no way back but a token.
+    // A node removed since the new key was created knows that key too, so it stays shut out. So does a removed node that is listed as a
+    // member again: it can return only with a join token.
     const shutOut = record.shutOut.filter((nodeId) => record.isDue || view.nodes.has(nodeId));
     return { record: { ...record, keys: record.keys.slice(-1), shutOut }, why: "retired the old key" };
   }

@@ -10,19 +10,19 @@ import type { RecordPlace } from "./kept-keys.ts";
 import { KEY_RECORD, KEY_RECORD_BODY } from "./key-record.ts";
 import { KeyRequest } from "./key-request.ts";
 
-/** Longer than an election: before that, a node may be without a leader for other reasons. */
+/** How long to go without a leader before requesting keys. It is longer than an election, during which having no leader is normal. */
 const PATIENCE_MS = 2_000;
 const HUB_TIMEOUT_MS = 2_000;
 const PAUSE_MS = 3_000;
 
 interface KeySeekerOptions {
-  /** Name of the cluster. */
+  /** The cluster's name. */
   readonly cluster: string;
   readonly keys: ClusterKeys;
-  /** That this node was started with; null if there is none. */
+  /** The join token that this node was started with, if any. */
   readonly token: JoinToken | null;
   readonly bus: Pick<Bus, "unopened" | "askOpenly">;
-  /** The ring is another one. */
+  /** Called when the key ring has changed. */
   readonly onRing: () => void;
   readonly scope: Scope;
   readonly clock: Clock;
@@ -30,8 +30,8 @@ interface KeySeekerOptions {
 }
 
 /**
- * Finds the way back for a node that has slept while the cluster key was replaced: it hears no leader, and sees nodes of its cluster that
- * speak with another key. These it asks. One that was put out meanwhile gets an answer if it has been given a join token.
+ * Fetches the current key for a node that was offline during a rotation. Such a node has no leader and sees members whose messages it
+ * cannot decrypt, so it requests the key from them. A node that was removed in the meantime gets a response only if it has a join token.
  */
 export class KeySeeker {
   readonly #options: KeySeekerOptions;
@@ -43,7 +43,7 @@ export class KeySeeker {
     this.#options = options;
   }
 
-  /** To be called now and then. */
+  /** Call this periodically. */
   look(isLed: boolean): void {
     const { scope, clock } = this.#options;
     const nowMs = clock.nowMs();
@@ -62,7 +62,7 @@ export class KeySeeker {
     );
   }
 
-  /** Nodes that may say what the cluster key is. */
+  /** The nodes from which this node accepts a cluster key. */
   get #trusted(): readonly string[] {
     const { keys, token } = this.#options;
     return [...keys.trusted, ...(token?.members ?? [])];
@@ -83,7 +83,7 @@ export class KeySeeker {
       ask: (to) => (trusted.includes(to) ? request.encode(to) : null),
       read: (answer) => {
         const found = request.read(answer, trusted);
-        // Another one that has slept, and longer, has nothing to tell.
+        // Ignore a grant from a node that is just as out of date as this one.
         return found !== null && isNewer(found.place, keys.record) ? found : null;
       },
     });
@@ -105,22 +105,22 @@ function isNewer(one: RecordPlace, other: RecordPlace | null): boolean {
 }
 
 const READ_TIMEOUT_MS = 10_000;
-/** A node without data asks another one each time. */
+/** The long-poll timeout. A node without a replica polls a different node each time. */
 const WAIT_MS = 30_000;
 const RETRY_MS = 500;
 
 export interface KeyFollowerOptions {
   readonly objects: Pick<ObjectsService, "get" | "changes">;
-  /** Null while this node belongs to none. */
+  /** Returns null while this node belongs to no cluster. */
   readonly clusterId: () => string | null;
   readonly keys: ClusterKeys;
-  /** The ring is another one. */
+  /** Called when the key ring has changed. */
   readonly onRing: () => void;
   readonly scope: Scope;
   readonly logger: Logger;
 }
 
-/** Keeps the cluster keys of this node as the cluster has recorded them, from the copy of the data that this node has, or another's. */
+/** Keeps this node's keys in sync with the key record, which it reads from the local replica or from another node. */
 export class KeyFollower {
   readonly #options: KeyFollowerOptions;
 
@@ -129,7 +129,7 @@ export class KeyFollower {
     options.scope.every(RETRY_MS, () => this.#follow(), "now");
   }
 
-  /** Returns when the objects cannot be read. */
+  /** Follows the record until a read fails. */
   async #follow(): Promise<void> {
     const { objects, scope } = this.#options;
     const { signal } = scope;
@@ -145,13 +145,13 @@ export class KeyFollower {
     }
   }
 
-  /** Resolves with the revision that everything is seen up to. */
+  /** Reads and applies the record. Resolves with the revision of the read. */
   async #read(): Promise<number> {
     const { objects, clusterId, keys, onRing, logger } = this.#options;
     const before = clusterId();
     const options = { level: "applied", timeoutMs: READ_TIMEOUT_MS } as const;
     const { object, revision } = await objects.get(KEY_RECORD, options);
-    // That has waited until the node belonged to a cluster: whose record it is, is known only if that was so before.
+    // The read may have waited for the node to join a cluster. Trust the record only if the cluster id was the same before and after.
     if (before === null || before !== clusterId())
       throw new TrivetError("no-cluster", "This node has just joined a cluster. Reloading the cluster keys.");
     const record = object && KEY_RECORD_BODY.tryDecode(object.body);

@@ -10,24 +10,24 @@ import { ClusterKeys } from "./cluster-keys.ts";
 import type { JoinToken } from "./join-token.ts";
 import { KeyRequest } from "./key-request.ts";
 
-/** The use of the token has to be written by the cluster, which may be electing. */
+/** Allows time for an election, since the cluster must commit the use of the token. */
 const HUB_TIMEOUT_MS = 5_000;
 const RETRY_MS = 2_000;
 const LOG_EVERY = 30;
-/** For a node that can do without: at a boot, the network may come up later than the agent. */
+/** How long a node that already has keys tries its token. At boot, the network may come up later than the agent. */
 const KNOWN_MS = 15_000;
 
 interface KeysByTokenOptions {
   readonly token: JoinToken;
-  /** Where the cluster may be met. */
+  /** The brokers through which the cluster may be reachable. */
   readonly brokers: readonly { readonly url: string; readonly login: HubLogin | null }[];
   readonly tls: OpenAsker["tls"];
   readonly identity: KeyObject;
-  /** Where the keys are to be kept. */
+  /** The directory in which to store the keys. */
   readonly directory: Directory;
-  /** That the node has already, of a cluster of its own; null if it has none. */
+  /** The keys that the node already has from its current cluster, or null. */
   readonly known: ClusterKeys | null;
-  /** True for the id of another cluster than that one. */
+  /** Returns true if `clusterId` is not the node's current cluster. */
   readonly isOther: (clusterId: string) => boolean;
   readonly clock: Clock;
   readonly logger: Logger;
@@ -35,9 +35,8 @@ interface KeysByTokenOptions {
 }
 
 /**
- * Gets the cluster keys for a new node with its join token, however long that takes: the token stays good until it is used or too old. A node
- * that has keys asks for a short time, and goes on with those if it gets no others: the token may be left over. Rejects with `stopping` when aborted, and
- * as the disk does.
+ * Fetches the cluster keys with a join token. A new node retries indefinitely. A node that already has keys tries only briefly and then
+ * keeps them, since its token may be a leftover. Rejects with `stopping` when aborted, or with a disk error.
  */
 export async function keysByToken(options: KeysByTokenOptions): Promise<ClusterKeys> {
   const { token, brokers, tls, identity, directory, known, isOther, clock, logger, signal } = options;
@@ -45,7 +44,7 @@ export async function keysByToken(options: KeysByTokenOptions): Promise<ClusterK
   const nodeId = nodeIdOfKey(publicKeyOf(identity));
   const knownEndMs = clock.nowMs() + KNOWN_MS;
   for (let tries = 0; !signal.aborted; tries++) {
-    // A new one each time: an answer to an earlier one may tell of a key that is gone.
+    // Use a new nonce for each attempt, since a late response to an earlier one may contain a retired key.
     const request = new KeyRequest({ cluster, identity, token: token.key });
     const answered = new AbortController();
     const ask = async ({ url, login }: (typeof brokers)[number]) => {

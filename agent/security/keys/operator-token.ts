@@ -21,7 +21,7 @@ export function operatorToken(identity: KeyObject, order: OperatorOrder, wallMs:
   return `${PREFIX}.${wallMs}.${signAs(identity, PREFIX, signedParts(order, wallMs)).toString("hex")}`;
 }
 
-/** `upMs`: how long this agent has had its port. An older token was sent to another program. */
+/** `upMs` is how long this agent has been listening. A token older than that was sent to another program and is rejected. */
 export function isOperatorToken(
   token: string,
   identity: KeyObject,
@@ -30,7 +30,7 @@ export function isOperatorToken(
 ): boolean {
   const [prefix, time, proof = ""] = token.split(".");
   const ageMs = wallMs - Number(time);
-  // Both are on one machine, and have one clock, which may be set meanwhile.
+  // The sender uses the same clock, but the clock may have been set back in the meantime.
   if (prefix !== PREFIX || !(ageMs >= -AHEAD_MS && ageMs <= Math.min(LIFE_MS, upMs))) return false;
   const signature = Buffer.from(proof, "hex");
   return isSignedBy(publicKeyOf(identity), signature, PREFIX, signedParts(order, Number(time)));

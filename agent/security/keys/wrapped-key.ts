@@ -8,14 +8,14 @@ import {
 } from "../../bus/seal/seal.ts";
 import { deriveKey, openSealed, Sealer } from "../../bus/seal/sealer.ts";
 
-/** Of a public key, and of a private one. */
+/** The length of both public and private keys. */
 const KEY_BYTES = 32;
 
 /**
- * What only one receiver can open, by its Ed25519 key: `[public key of this once (32), number (12), sealed, tag (16)]`. Bound to the receiver
- * and to `purpose`, and to nobody who made it: who hands it on has to be believed for another reason.
+ * Encrypts `plain` for the owner of an Ed25519 public key: `[ephemeral public key (32), nonce (12), ciphertext, tag (16)]`. The result is
+ * bound to the receiver and to `purpose`. It does not authenticate the sender, so the caller must do that separately.
  *
- * Null if the receiver's public key is none.
+ * Returns null if the receiver's public key is invalid.
  */
 export function sealFor(receiver: Uint8Array, purpose: readonly string[], plain: Uint8Array): Buffer | null {
   const once = newAgreementKey();
@@ -25,7 +25,7 @@ export function sealFor(receiver: Uint8Array, purpose: readonly string[], plain:
   return new Sealer().seal(deriveKey(shared, [once.publicKey, to], purpose), once.publicKey, plain);
 }
 
-/** Null if it is not for this identity, or for another purpose. */
+/** Decrypts the result of `sealFor`. Returns null if it was encrypted for another identity or purpose. */
 export function openWith(identity: KeyObject, purpose: readonly string[], sealed: Uint8Array): Buffer | null {
   const packet = Buffer.from(sealed);
   const once = packet.subarray(0, KEY_BYTES);
@@ -34,12 +34,12 @@ export function openWith(identity: KeyObject, purpose: readonly string[], sealed
   return shared && openSealed(deriveKey(shared, [once, own.publicKey], purpose), KEY_BYTES, packet);
 }
 
-/** A cluster key that only one node can open, bound to the cluster and the number of the key. Null if the receiver's public key is none. */
+/** Encrypts a cluster key for one node, bound to the cluster id and key number. Returns null if the receiver's public key is invalid. */
 export function wrapKey(key: ClusterKey, clusterId: string, receiver: Uint8Array): Buffer | null {
   return sealFor(receiver, purposeOf(clusterId, key.number), key.secret);
 }
 
-/** Null if it is not for this identity, or not this key of this cluster. */
+/** Returns null if the key was wrapped for another identity, cluster or key number. */
 export function unwrapKey(
   wrapped: Uint8Array,
   { clusterId, number }: { readonly clusterId: string; readonly number: number },
@@ -54,19 +54,19 @@ function purposeOf(clusterId: string, number: number): readonly string[] {
 }
 
 /**
- * An Ed25519 key and an X25519 key are two views of one point (RFC 7748, 4.1). So what a node's id proves is also what something can be
- * sealed for that only this node opens, and it need not be told a second key.
+ * The field prime of Curve25519. An Ed25519 key can be converted to an X25519 key (RFC 7748, 4.1), so a node's identity key also serves for
+ * encryption, and nodes need not publish a second key.
  */
 const P = 2n ** 255n - 19n;
 
-/** The private view. */
+/** Converts an Ed25519 private key to X25519. */
 function agreementKeyOfIdentity(identity: KeyObject): AgreementKey {
   const seed = identity.export({ type: "pkcs8", format: "der" }).subarray(-KEY_BYTES);
   // RFC 8032, 5.1.5.
   return agreementKeyOf(createHash("sha512").update(seed).digest().subarray(0, KEY_BYTES));
 }
 
-/** The public view of an identity's public key: u = (1 + y) / (1 - y). */
+/** Converts an Ed25519 public key to X25519: u = (1 + y) / (1 - y). */
 function agreementKeyOfPublic(publicKey: Uint8Array): Buffer {
   const bigEndian = Buffer.from(publicKey).reverse();
   const y = BigInt(`0x${bigEndian.toString("hex")}`) % 2n ** 255n;
