@@ -6,11 +6,11 @@ import { readIsOnBattery, readThrottling, type Throttling } from "./measure-powe
 import { RunningMean } from "./measure-syncs.ts";
 import type { FileSystemState, Measures } from "./measures.ts";
 
-/** A board changes its speed only when it is throttled, which shows elsewhere, too. */
+/** CPU speed is measured rarely. It changes only with throttling, which is detected separately. */
 const SPEED_MS = 600_000;
-/** Of the newest look in what is smoothed: with one a minute, half of it is from the last three. */
+/** The weight of the newest sample in the moving averages. At one sample a minute, the last three make up half of the average. */
 const SHARE = 0.2;
-/** The kernel knows better than chance: only a few looks in a row make a battery a fact, and no flicker of the mains does. */
+/** How many consecutive samples must show battery power. This filters out brief drops of the mains. */
 const BATTERY_LOOKS = 2;
 
 type MachineMeasures = Pick<
@@ -32,7 +32,7 @@ interface Look {
   readonly throttling: Throttling;
 }
 
-/** What the kernel tells of the box, from look to look: some of it are counters, and some of it is worth only a mean. */
+/** Samples the kernel's statistics about the machine. Counters are turned into rates, and noisy values are averaged. */
 export class MachineWatch {
   readonly #options: { readonly files: SystemFiles; readonly dataPath: string; readonly clock: Clock };
   readonly #speed = new RunningMean(0.5);
@@ -63,7 +63,7 @@ export class MachineWatch {
     };
   }
 
-  /** Takes some milliseconds, most of them waiting. One at a time. */
+  /** Takes one sample, which lasts a few milliseconds, mostly in I/O. Calls must not overlap. */
   async look(): Promise<void> {
     const { files, dataPath, clock } = this.#options;
     if (clock.nowMs() - this.#speedMs >= SPEED_MS) {
@@ -90,7 +90,7 @@ export class MachineWatch {
   }
 }
 
-/** Share of the time; null if the kernel does not tell. */
+/** Returns the fraction of the time that the CPU was not throttled, or null if the kernel does not report throttling. */
 function unthrottledBetween(before: Look | null, { atMs, throttling }: Look): number | null {
   const { isHeldBack, heldBackMs } = throttling;
   const beforeMs = before?.throttling.heldBackMs ?? null;
@@ -104,15 +104,14 @@ const TEXT_BYTES = 16 * 1024;
 const RUNS = 5;
 
 /**
- * How fast one thread compresses a fixed text, MB/s: whole numbers, branches and memory, as in most of what an agent does, and
- * neither a compiler that has to warm up nor instructions that only some boards have. The best of a few runs of about a millisecond: others
- * may have had the CPU in the middle of one.
+ * Measures how fast one thread compresses a fixed text, in MB/s. Like most of the agent's work, this uses integers, branches and memory. It
+ * needs no JIT warm-up and no special instructions. The result is the best of several runs of about 1 ms, since a run may be preempted.
  */
 export async function measureCpuSpeed(clock: Clock): Promise<number> {
   const text = fixedText();
   let bestMs = Number.POSITIVE_INFINITY;
   for (let run = 0; run < RUNS; run += 1) {
-    // Nothing that waits has to wait for all of them.
+    // Yield to the event loop between runs.
     await new Promise<void>((resolve) => clock.defer(resolve));
     const sinceMs = clock.nowMs();
     deflateRawSync(text, { level: 1 });
@@ -121,7 +120,7 @@ export async function measureCpuSpeed(clock: Clock): Promise<number> {
   return TEXT_BYTES / 1_000 / Math.max(0.001, bestMs);
 }
 
-/** Compresses to less than half. The same on every box, for good: another text would be another unit. */
+/** Returns a text that compresses to less than half its size. Never change it: speeds would no longer be comparable between nodes. */
 function fixedText(): Buffer {
   const text = Buffer.alloc(TEXT_BYTES);
   let state = 1;
@@ -132,16 +131,16 @@ function fixedText(): Buffer {
   return text;
 }
 
-/** What the kernel has counted since the start of the box, in its ticks or in milliseconds. */
+/** CPU time since boot, in kernel ticks or in milliseconds. */
 interface CpuTimes {
   readonly cores: number;
   readonly total: number;
   readonly idle: number;
-  /** Of this process. */
+  /** The time used by this process. */
   readonly own: number;
 }
 
-/** Null if the kernel does not tell. */
+/** Returns null if `/proc/stat` is unavailable. */
 export async function readCpuTimes(files: SystemFiles): Promise<CpuTimes | null> {
   const lines = (await files.read("proc/stat"))?.split("\n") ?? [];
   // proc(5): user nice system idle iowait irq softirq steal; guest time is in user already.
@@ -154,10 +153,7 @@ export async function readCpuTimes(files: SystemFiles): Promise<CpuTimes | null>
   return { cores, total, idle: idle + waiting, own: await readOwnTicks(files) };
 }
 
-/**
- * As Node tells it, for systems without /proc. On Linux Node also reads the clock of each core, for which some kernels make this thread wait
- * 10 ms.
- */
+/** The fallback for systems without /proc. Avoid it on Linux, where Node also reads each core's frequency, which can block for 10 ms. */
 export function askCpuTimes(): CpuTimes | null {
   const cores = cpus().map(({ times }) => times);
   if (cores.length === 0) return null;
@@ -172,8 +168,8 @@ export function askCpuTimes(): CpuTimes | null {
 }
 
 /**
- * What other programs left of the CPU between the two, 0 to 1. What this process took does not count: the node that does the work of the
- * cluster must not look worse for it, or the work would wander.
+ * Returns the fraction of the CPU that other programs left unused between two samples. This process's own use counts as unused. Otherwise
+ * the node that does the cluster's work would score worse for it, and the work would keep moving between nodes.
  */
 export function cpuLeftBetween(before: CpuTimes, after: CpuTimes): number | null {
   const total = after.total - before.total;
@@ -183,13 +179,13 @@ export function cpuLeftBetween(before: CpuTimes, after: CpuTimes): number | null
 }
 
 async function readOwnTicks(files: SystemFiles): Promise<number> {
-  // The name of the program, in brackets, may hold anything: fields are counted behind it (utime and stime are 14 and 15).
+  // The program name in parentheses may contain spaces, so split only the text after it. utime and stime are fields 14 and 15.
   const fields = (await files.read("proc/self/stat"))?.replace(/^.*\) /s, "").split(" ") ?? [];
   const ticks = Number(fields[11]) + Number(fields[12]);
   return Number.isFinite(ticks) ? ticks : 0;
 }
 
-/** What the kernel tells of the disk under the data. */
+/** The health of the disk that holds the data directory. */
 interface Medium {
   readonly fileSystem: FileSystemState | null;
   readonly lifeLeftPercent: number | null;
@@ -197,31 +193,31 @@ interface Medium {
 
 const UNKNOWN: Medium = { fileSystem: null, lifeLeftPercent: null };
 
-/** `dataPath`: absolute, without symbolic links. */
+/** `dataPath` must be absolute and free of symbolic links. */
 export async function readMedium(files: SystemFiles, dataPath: string): Promise<Medium> {
   const mount = mountOf(dataPath, (await files.read("proc/self/mountinfo")) ?? "");
   if (mount === null) return UNKNOWN;
   const device = `sys/dev/block/${mount.device}`;
   const [, name] = /^DEVNAME=(.+)$/m.exec((await files.read(`${device}/uevent`)) ?? "") ?? [];
-  // Counted since the last fsck that mended it (ext4 keeps it on the disk).
+  // ext4 stores on disk the number of errors since fsck last repaired it.
   const errors = name === undefined ? null : await files.read(`sys/fs/ext4/${name}/errors_count`);
   const state = errors === null || errors === "0" ? "sound" : "errors";
   return {
     fileSystem: mount.isReadOnly ? "read-only" : state,
-    // The link leads to the partition, which stands in the directory of its disk.
+    // The device may be a partition, whose parent directory in sysfs is the disk.
     lifeLeftPercent: (await readLifeLeft(files, device)) ?? (await readLifeLeft(files, `${device}/..`)),
   };
 }
 
 interface Mount {
-  /** `179:2`. */
+  /** The major and minor device number, such as `179:2`. */
   readonly device: string;
   readonly isReadOnly: boolean;
-  /** The file system itself is read-only, whatever a sandbox has made of the mount. */
+  /** True if the file system itself is read-only, as opposed to a mount that a sandbox has made read-only. */
   readonly isShut: boolean;
 }
 
-/** The one that `path` is on: the last of those with the longest path (proc(5), mountinfo). */
+/** Finds the mount that contains `path`: the longest matching mount point, and the last one if several are equal (proc(5), mountinfo). */
 export function mountOf(path: string, mountinfo: string): Mount | null {
   let found: (Mount & { readonly length: number }) | null = null;
   for (const line of mountinfo.split("\n")) {
@@ -231,7 +227,7 @@ export function mountOf(path: string, mountinfo: string): Mount | null {
     const point = escaped.replace(/\\(\d{3})/g, (_, octal) => String.fromCharCode(Number.parseInt(octal, 8)));
     const isAbove = path === point || path.startsWith(point.endsWith("/") ? point : `${point}/`);
     if (!isAbove || point.length < (found?.length ?? 0)) continue;
-    // An error makes the file system read-only, not the mount: that shows behind the dash.
+    // After an error the kernel makes the file system read-only, not the mount. That shows in the options after the dash.
     const isShut = /(?:^|,)(?:emergency_)?ro(?:,|$)/.test(after.split(" ")[2] ?? "");
     found = { device, isShut, isReadOnly: isShut || options.split(",").includes("ro"), length: point.length };
   }
@@ -239,8 +235,8 @@ export function mountOf(path: string, mountinfo: string): Mount | null {
 }
 
 /**
- * An eMMC says itself how much of its life is over, in tenths (JESD84-B51: 0x01 is up to 10 %, 0x0b is beyond its end), and warns when its
- * spare blocks run out (0x02: four fifths are used, 0x03: nearly all). SD cards say nothing.
+ * Returns the remaining life of an eMMC in percent. `life_time` reports wear in tenths (JESD84-B51: 0x01 is up to 10 %, 0x0b is past the
+ * end of life). `pre_eol_info` warns when spare blocks run low (0x02: 80 % used, 0x03: nearly all used). SD cards report neither.
  */
 async function readLifeLeft(files: SystemFiles, device: string): Promise<number | null> {
   const lives = ((await files.read(`${device}/device/life_time`)) ?? "").split(/\s+/).map(Number);
@@ -253,8 +249,8 @@ async function readLifeLeft(files: SystemFiles, device: string): Promise<number 
 }
 
 /**
- * What programs can still get without swapping, bytes: of the box, or of the control group that holds the agent if that is less. Null without
- * /proc: what Node calls free on macOS is next to nothing on a healthy machine.
+ * Returns the bytes available without swapping, on the machine or in the agent's cgroup, whichever is less. Returns null without /proc,
+ * because on macOS Node reports almost no free memory even on a healthy machine.
  */
 export async function readMemory(files: SystemFiles): Promise<number | null> {
   const [ofBox, ofGroup] = [await readBox(files), await readGroup(files)];
@@ -267,14 +263,14 @@ async function readBox(files: SystemFiles): Promise<number | null> {
   return kib === undefined ? null : 1024 * Number(kib);
 }
 
-/** Control groups of version 2 (a container, or MemoryMax= of a systemd unit); null without a limit. */
+/** Returns the memory left under a cgroup v2 limit (a container, or MemoryMax= in a systemd unit), or null if there is no limit. */
 async function readGroup(files: SystemFiles): Promise<number | null> {
   const [, group] = /^0::(\/.*)$/m.exec((await files.read("proc/self/cgroup")) ?? "") ?? [];
   if (group === undefined) return null;
   const path = `sys/fs/cgroup${group}`;
   const [max, current] = [await files.read(`${path}/memory.max`), await files.read(`${path}/memory.current`)];
   if (max === null || current === null || !/^\d+$/.test(max) || !/^\d+$/.test(current)) return null;
-  // The kernel gives up cached files before it refuses memory.
+  // The page cache counts as available, since the kernel reclaims it before it refuses memory.
   const [, cached = "0"] =
     /^inactive_file (\d+)$/m.exec((await files.read(`${path}/memory.stat`)) ?? "") ?? [];
   return Math.max(0, Number(max) - Number(current) + Number(cached));

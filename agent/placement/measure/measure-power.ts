@@ -2,12 +2,12 @@ import type { SystemFiles } from "../../platform/files/system-files.ts";
 
 const SUPPLIES = "sys/class/power_supply";
 
-/** True if a battery or a UPS feeds the box, by what its driver says; null if there is none, or it does not tell. */
+/** Returns true if the machine is running on a battery or UPS, or null if it has none or the driver does not report its state. */
 export async function readIsOnBattery(files: SystemFiles): Promise<boolean | null> {
   let isOnBattery: boolean | null = null;
   for (const name of await files.list(SUPPLIES)) {
     const path = `${SUPPLIES}/${name}`;
-    // The batteries of mice and keyboards are `Device`.
+    // Skip the batteries of peripherals such as mice and keyboards.
     if ((await files.read(`${path}/scope`)) === "Device") continue;
     const type = await files.read(`${path}/type`);
     if (type === "Mains" || type === "USB") {
@@ -21,21 +21,21 @@ export async function readIsOnBattery(files: SystemFiles): Promise<boolean | nul
   return isOnBattery;
 }
 
-/** At this heat the firmware of a Raspberry Pi slows the CPU down, and tells the kernel nothing; degrees Celsius. */
+/** The temperature in °C at which a Raspberry Pi's firmware throttles the CPU without notifying the kernel. */
 const PI_LIMIT = 80;
 
 export interface Throttling {
-  /** Heat or a weak power supply holds the CPU back at this moment. Null: the kernel does not tell. */
+  /** True if heat or undervoltage is throttling the CPU now. Null if unknown. */
   readonly isHeldBack: boolean | null;
-  /** For how long heat has, since the start of the box; milliseconds. Null where the kernel does not count it (it does on x86). */
+  /** The total time of thermal throttling since boot. Null if the kernel does not count it, as it does on x86. */
   readonly heldBackMs: number | null;
-  /** Of the CPU. */
+  /** The CPU temperature. */
   readonly celsius: number | null;
 }
 
 /**
- * Not from `get_throttled` of the Raspberry Pi's firmware driver: that file is deprecated, and the kernel writes a warning with a stack trace
- * to its log when somebody reads it. `rpi_volt` tells of a weak power supply, the temperature of heat.
+ * Detects undervoltage from `rpi_volt`, and overheating from the temperature. It avoids `get_throttled` in the Raspberry Pi's firmware
+ * driver: that file is deprecated, and reading it makes the kernel log a warning with a stack trace.
  */
 export async function readThrottling(files: SystemFiles): Promise<Throttling> {
   const celsius = await readCelsius(files);
@@ -53,7 +53,7 @@ async function isUndervolted(files: SystemFiles): Promise<boolean | null> {
   return sensor === null ? null : isAbove(await files.read(`${sensor}/in0_lcrit_alarm`), 0);
 }
 
-/** The kernel has lowered the clock to cool the CPU. */
+/** True if the kernel has lowered the CPU frequency for cooling. */
 async function isCooling(files: SystemFiles): Promise<boolean | null> {
   const device = await findByFile(files, "sys/class/thermal", "type", /cpufreq|^Processor$/);
   return device === null ? null : isAbove(await files.read(`${device}/cur_state`), 0);
@@ -70,7 +70,7 @@ async function readCelsius(files: SystemFiles): Promise<number | null> {
   return thousandths === null ? null : thousandths / 1_000;
 }
 
-/** The first entry of `directory` whose `file` says so; null if there is none. */
+/** Returns the path of the first entry in `directory` whose `file` matches `pattern`, or null. */
 async function findByFile(
   files: SystemFiles,
   directory: string,

@@ -1,18 +1,18 @@
 import type { Clock } from "../../platform/clock.ts";
 import { type Directory, type DiskFile, writeDurably } from "../../platform/files/directory.ts";
 
-/** What is larger takes its time for the bytes, and says little of how long any sync takes. */
+/** Larger writes are not sampled, because their duration reflects throughput rather than sync latency. */
 const BYTES_MAX = 64 * 1024;
-/** A busy log syncs hundreds of times a second: one of them a second is enough, and a second of trouble is one value. */
+/** A busy log syncs hundreds of times a second. One sample per second is enough, and a brief stall then counts only once. */
 const EVERY_MS = 1_000;
-/** A sync that takes so long counts before it ends. It may never do. */
+/** A sync that has been running this long is counted right away, since it may never finish. */
 const HANGS_MS = 5_000;
 
-/** How long the disk takes to make something durable, learned from what the log writes anyway. */
+/** Estimates the disk's sync latency from the writes that the log makes anyway. */
 export class SyncTimes {
   readonly #clock: Clock;
   readonly #p95 = new RunningP95();
-  /** When those under way began. */
+  /** The start times of the syncs in progress. */
   readonly #running = new Set<{ readonly sinceMs: number }>();
   #learnedMs = Number.NEGATIVE_INFINITY;
   #busyMs = Number.NEGATIVE_INFINITY;
@@ -21,29 +21,29 @@ export class SyncTimes {
     this.#clock = clock;
   }
 
-  /** Smoothed, milliseconds; null until there was one. */
+  /** The smoothed 95th percentile, or null before the first sample. */
   get p95Ms(): number | null {
     const [oldest] = this.#running;
     const hangsMs = oldest === undefined ? 0 : this.#clock.nowMs() - oldest.sinceMs;
     return hangsMs < HANGS_MS ? this.#p95.value : Math.max(hangsMs, this.#p95.value ?? 0);
   }
 
-  /** Only a few values are known yet. */
+  /** True while there are only a few samples. */
   get isEarly(): boolean {
     return this.#p95.isEarly;
   }
 
-  /** Since the last value. */
+  /** The time since the last sample. */
   get ageMs(): number {
     return this.#clock.nowMs() - this.#learnedMs;
   }
 
-  /** For how long the disk has had nothing to do for the log. */
+  /** The time since the log last used the disk. */
   get idleMs(): number {
     return this.#running.size > 0 ? 0 : this.#clock.nowMs() - this.#busyMs;
   }
 
-  /** A write begins, which a sync is to follow. Returns what ends both; `bytes` null: they failed, or there was no sync. */
+  /** Starts timing a write and its sync. Call the result with the bytes written, or with null if they failed or there was no sync. */
   begin(): (bytes: number | null) => void {
     const sinceMs = this.#clock.nowMs();
     const running = { sinceMs };
@@ -55,14 +55,14 @@ export class SyncTimes {
     };
   }
 
-  /** One that was measured elsewhere. */
+  /** Adds a sample that was measured elsewhere. */
   add(ms: number): void {
     this.#learnedMs = this.#clock.nowMs();
     this.#p95.add(ms);
   }
 }
 
-/** The same directory; `times` learns from each write to its files that is followed by a sync. */
+/** Wraps a directory so that each synced write to its files is recorded in `times`. */
 export function timedDirectory(directory: Directory, times: SyncTimes): Directory {
   return {
     path: directory.path,
@@ -74,7 +74,7 @@ export function timedDirectory(directory: Directory, times: SyncTimes): Director
   };
 }
 
-/** Adds no promise to the way of a write: the log waits for each of them. */
+/** Returns the underlying promises unchanged, because the log awaits them and an extra promise would add latency to every write. */
 class TimedFile implements DiskFile {
   readonly #file: DiskFile;
   readonly #times: SyncTimes;
@@ -131,27 +131,27 @@ class TimedFile implements DiskFile {
   }
 }
 
-/** In the logarithm: how far one value above moves the estimate. At most 3 in 100, once it has settled, as a score sees it. */
+/** How much a sample above the estimate raises its logarithm. Once the estimate has settled, one step changes a score by 3 % at most. */
 const STEP_UP = 0.285;
-/** 19 values below weigh as much as one above: that is where the estimate comes to rest. */
+/** 19 samples below the estimate cancel out one above it, so the estimate converges on the 95th percentile. */
 const STEP_DOWN = STEP_UP / 19;
-/** So many values below in a row are rare (1 in 5) unless the estimate is too high. */
+/** The downward step doubles after this many consecutive low samples. Such a run has a probability of 1 in 5 if the estimate is right. */
 const PATIENCE = 30;
 
-/** So many values come first; of these, only the newest few count. */
+/** The number of samples in the warm-up phase, during which only the newest `EARLY_KEPT` count. */
 const EARLY = 24;
 const EARLY_KEPT = 12;
-/** Of the few, the slowest two may be chance. */
+/** During warm-up the two slowest samples are ignored as outliers. */
 const EARLY_RANK = 2;
 
 /**
- * The value that 19 of 20 stay below, as one number.
+ * A streaming estimate of the 95th percentile.
  *
- * A single outlier moves it by a third at most, whatever its size. But each further one in a row counts twice as much, which chance
- * brings about in one of 400, then 8,000 cases: five slow writes, and a disk that became slow by a hundred times shows as it is.
- * The way back is long on purpose.
+ * A single outlier of any size raises the estimate by a third at most. The step doubles with each consecutive high sample, since two in a
+ * row are random in only 1 of 400 cases, and three in 1 of 8,000. Five slow writes are thus enough to show that a disk has become 100 times
+ * slower. The estimate deliberately falls much more slowly.
  *
- * At the beginning it goes by the newest values alone: a box that has just been switched on is busy with itself.
+ * During warm-up only the newest samples count, because a machine that has just booted is unusually busy.
  */
 export class RunningP95 {
   #log: number | null = null;
@@ -160,12 +160,12 @@ export class RunningP95 {
   #above = 0;
   #below = 0;
 
-  /** Null until there is a value. */
+  /** Null before the first sample. */
   get value(): number | null {
     return this.#log === null ? null : Math.exp(this.#log);
   }
 
-  /** It goes by few values yet: more are welcome. */
+  /** True during warm-up, when the estimate needs more samples. */
   get isEarly(): boolean {
     return this.#count < EARLY;
   }
@@ -189,25 +189,25 @@ export class RunningP95 {
   }
 }
 
-/** Clocks are not finer than this, and zero has no logarithm. */
+/** The lower bound of a sample. Clocks are no more precise than this, and zero has no logarithm. */
 const VALUE_MIN = 0.001;
 
-/** A mean that forgets: each new value has the same share of it. */
+/** An exponentially weighted moving average. */
 export class RunningMean {
   readonly #share: number;
   #mean: number | null = null;
 
-  /** `share`: above 0, up to 1, which keeps only the last one. */
+  /** `share` is the weight of each new sample, above 0 and at most 1. */
   constructor(share: number) {
     this.#share = share;
   }
 
-  /** Null until there is a value. */
+  /** Null before the first sample. */
   get value(): number | null {
     return this.#mean;
   }
 
-  /** What is not known changes nothing. */
+  /** Ignores null. */
   add(value: number | null): void {
     if (value === null) return;
     this.#mean = this.#mean === null ? value : this.#mean + this.#share * (value - this.#mean);

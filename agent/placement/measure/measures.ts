@@ -1,40 +1,39 @@
-/** What is known of a box, as plain data. Null is unknown, which is never held against the box. */
+/** The measurements of a machine. Null means unknown, which never lowers the machine's score. */
 export interface Measures {
-  /** Which one it is, for people. */
+  /** A human-readable description of the machine. */
   readonly machine: string | null;
-  /** p95 of writing 4 KiB to the data directory and fdatasync, smoothed; milliseconds. */
+  /** The smoothed p95 latency of writing 4 KiB to the data directory and calling fdatasync. */
   readonly syncMs: number | null;
-  /** For the data, bytes. */
+  /** The free space for the data directory. */
   readonly freeBytes: number | null;
-  /** Of the file system that the data is on. `errors`: it works, and has noted errors of its own that nobody has mended yet. */
+  /** The state of the data directory's file system. `errors` means that it works but has recorded errors that are not repaired yet. */
   readonly fileSystem: FileSystemState | null;
-  /** Of the eMMC that the data is on, by its own account; percent. */
+  /** The remaining life of the eMMC that holds the data, as reported by the device. */
   readonly lifeLeftPercent: number | null;
-  /** How long the agent has run in the last 30 days of running, milliseconds. */
+  /** The agent's total running time, counting only the last 30 days of operation. */
   readonly runningMs: number | null;
-  /** In that time: ends without a stop (a crash, a kill, a power cut). */
+  /** The number of crashes, kills and power cuts during `runningMs`. */
   readonly uncleanRestarts: number | null;
-  /** In that time: it lost sight of several others at once, and of all. */
+  /** How often during `runningMs` this node lost contact with all of several other nodes at once. */
   readonly lostLinks: number | null;
   /** How fast one thread compresses a fixed text, MB/s. */
   readonly cpuSpeed: number | null;
   readonly cores: number | null;
-  /** Of all cores, what other programs leave to the agent; 0 to 1, smoothed. */
+  /** The smoothed fraction of all cores that other programs leave unused, from 0 to 1. */
   readonly cpuLeft: number | null;
-  /** How much of the time the CPU was not held back by heat or a weak power supply; 0 to 1, smoothed. */
+  /** The smoothed fraction of the time that the CPU was not throttled by heat or undervoltage, from 0 to 1. */
   readonly unthrottled: number | null;
-  /** How hot the CPU is. */
+  /** The CPU temperature. */
   readonly celsius: number | null;
-  /** Median over other nodes of a message there and back, smoothed; milliseconds. */
+  /** The smoothed median of the round-trip times to other nodes. */
   readonly roundTripMs: number | null;
-  /** What programs can still get without swapping, bytes. */
+  /** The memory available without swapping. */
   readonly memoryBytes: number | null;
   readonly isOnBattery: boolean | null;
 }
 
 export type FileSystemState = "sound" | "errors" | "read-only" | "failing";
 
-/** Of a box that nothing is known of. */
 export const NOTHING_MEASURED: Measures = {
   machine: null,
   syncMs: null,
@@ -56,16 +55,15 @@ export const NOTHING_MEASURED: Measures = {
 
 export interface Neighbour {
   readonly nodeId: string;
-  /** Another one after each start of the node. */
+  /** Changes each time the node starts. */
   readonly session: number;
 }
 
 /** The other nodes, as the meter sees them. */
 export interface Neighbours {
-  /** Those that are up. */
   reachable(): readonly Neighbour[];
-  /** Calls `listener` when one comes or goes. Returns what ends that. */
+  /** Calls `listener` when a node becomes reachable or unreachable. Returns a function that unsubscribes. */
   onChange(listener: () => void): () => void;
-  /** Resolves when the node has answered; with false if it has not, in time or before `signal`. */
+  /** Pings a node. Resolves with false on timeout or if `signal` aborts first. */
   echo(nodeId: string, signal: AbortSignal): Promise<boolean>;
 }

@@ -13,41 +13,42 @@ import { LostLinks, measureRoundTrip } from "./probe-network.ts";
 import { ServiceRecord } from "./service-record.ts";
 
 const ROUND_MS = 60_000;
-/** The start of an agent needs the box for itself. */
+/** The first round is delayed so that it does not compete with the agent's startup. */
 const FIRST_MS = 2_000;
-/** After that, until there is something to compare with and the others have been met. */
+/** The first rounds come quickly, to collect a baseline and to measure other nodes as they are discovered. */
 const EARLY_ROUND_MS = 5_000;
 const EARLY_ROUNDS = 6;
-/** After the early rounds, round trips are measured in one round of so many: they cost traffic, and seldom change. */
+/** After the early rounds, round trips are measured only every this many rounds. They cost traffic and rarely change. */
 const ROUND_TRIP_ROUNDS = 5;
-/** Of the newest round trip in the mean. */
+/** The weight of the newest round trip in the moving average. */
 const ROUND_TRIP_SHARE = 0.3;
 
 interface MeterOptions {
-  /** Of the kernel. */
+  /** The kernel's /proc and /sys files. */
   readonly files: SystemFiles;
-  /** Where the data is; absolute, without symbolic links. */
+  /** The path of the data directory. It must be absolute and free of symbolic links. */
   readonly dataPath: string;
-  /** On the same disk, for what the meter writes. Asked until it is there. */
+  /** Opens a directory on the data disk for the meter's own files. It is retried until it succeeds. */
   readonly directory: () => Promise<Directory>;
-  /** As somebody else has found it lately; null if it is not known. */
+  /** Returns the last known free space, or null if it is unknown. */
   readonly freeBytes: () => number | null;
   readonly neighbours: Neighbours;
   readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
-  /** Fed by what the log writes. */
+  /** The sync latencies that the log records. */
   readonly syncTimes: SyncTimes;
   /** True if the agent is stopping for an error, which counts against the box. A failed start, such as on a port that is taken, does not. */
   readonly hasCrashed: () => boolean;
 }
 
 /**
- * Measures the box, all the time and nearly for nothing.
- *
- *     SyncTimes      how long the log's own syncs take      DiskProbe      4 KiB where the log writes nothing
- *     MachineWatch   what the kernel tells                  ServiceRecord  how long it runs, and what befell it
+ * Measures the machine continuously and cheaply, from four sources:
+ * - `SyncTimes` times the log's own syncs;
+ * - `DiskProbe` writes 4 KiB when the log is idle;
+ * - `MachineWatch` samples the kernel's statistics;
+ * - `ServiceRecord` tracks running time, crashes and lost connections.
  */
 export class Meter {
   readonly #options: MeterOptions;
@@ -82,7 +83,6 @@ export class Meter {
     scope.defer(neighbours.onChange(look));
   }
 
-  /** As far as is known by now. */
   get measures(): Measures {
     const { syncTimes, freeBytes } = this.#options;
     return {
