@@ -10,7 +10,7 @@ import { notLeader } from "../replica/sql-errors.ts";
 const ASK_TIMEOUT_MS = 10_000;
 const REQUEST = struct({ clusterId: text, memberId: text, term: uint });
 
-/** Who asks, and where. */
+/** The node that sends a request to the leader of its cluster. */
 export interface Asker {
   readonly bus: Pick<Bus, "peers" | "rival"> & Pick<Transport, "request">;
   readonly nodeId: string;
@@ -18,13 +18,16 @@ export interface Asker {
   readonly signal: AbortSignal;
 }
 
-/** Who is asked. */
+/** The leader that receives such a request. */
 export interface AskedLeader {
   readonly clusterId: string;
   readonly leadsIn: (term: number) => boolean;
 }
 
-/** The member id that `askLeaders` has sent for a node of its own. Throws if the question is for another cluster or term, or malformed. */
+/**
+ * Decodes a request from `askLeaders` and returns the sender's member ID. Throws if the request is malformed, is for another cluster or
+ * term, or names a member on another node.
+ */
 export function readAsked(from: string, body: Uint8Array, asked: AskedLeader): string {
   const { clusterId, memberId, term } = REQUEST.decode(body);
   if (clusterId !== asked.clusterId)
@@ -37,13 +40,13 @@ export function readAsked(from: string, body: Uint8Array, asked: AskedLeader): s
 
 type LeadersAnswer =
   | { readonly kind: "granted"; readonly body: Uint8Array }
-  /** `code`: of the leader that was asked last; null if there was none. */
+  /** `code` comes from the last leader that was tried. It is null if no request was sent. */
   | { readonly kind: "refused"; readonly reason: string; readonly code: ErrorCode | null };
 
 /** Sends the request to each node that is announced as leader, newest term first, until one grants it. */
 export async function askLeaders(options: Asker, method: string, memberId: string): Promise<LeadersAnswer> {
   const { bus, nodeId, clusterId, signal } = options;
-  // The leader would take the two for one node: an old copy of a disk would put out the box that it was made from.
+  // The leader cannot distinguish two agents with one identity: a clone of an old disk would evict the original box.
   if (bus.rival !== null)
     return { kind: "refused", reason: "another agent has this node's identity key", code: null };
   let refusal = { reason: "no leader is reachable", code: null as ErrorCode | null };
@@ -62,7 +65,7 @@ export async function askLeaders(options: Asker, method: string, memberId: strin
   return { kind: "refused", ...refusal };
 }
 
-/** Who leads the cluster in which term, as those say that are up, the newest first; there may be old tales among them. */
+/** Returns the leaders and terms that the running nodes of the cluster announce, newest term first. Some may be stale. */
 export function leadersOf(
   peers: ReadonlyMap<string, Peer>,
   clusterId: string,
@@ -71,13 +74,13 @@ export function leadersOf(
   for (const { up, presence } of peers.values()) {
     if (!up || presence?.clusterId !== clusterId) continue;
     const { leader, term } = presence.raft;
-    // A term has one leader.
+    // A term has at most one leader.
     if (leader !== null) leaders.set(term, leader);
   }
   return [...leaders].map(([term, leader]) => ({ leader, term })).sort((one, other) => other.term - one.term);
 }
 
-/** The clusters that have a leader, as those say that are up; there should be one. */
+/** Returns the IDs of the clusters for which a running node announces a leader. Normally there is only one. */
 export function clustersLed(peers: ReadonlyMap<string, Peer>): readonly string[] {
   const up = [...peers.values()].filter((peer) => peer.up && peer.presence?.raft.leader != null);
   return [...new Set(up.flatMap(({ presence }) => presence?.clusterId ?? []))];

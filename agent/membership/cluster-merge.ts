@@ -3,11 +3,11 @@ import { bool, nullable, object, uint, withDefault } from "../platform/codec.ts"
 import type { Random } from "../platform/random.ts";
 import { nodeIdOf } from "../replica/member-id.ts";
 
-/** What a leader tells of its cluster with its presence, if that takes in new nodes by itself. */
+/** A leader announces this in its presence if its cluster admits new nodes automatically. */
 export interface OpenCluster {
-  /** No client has written anything yet, and no operator has made anything. */
+  /** True if no client or operator has written anything yet. */
   readonly isBlank: boolean;
-  /** How many nodes belong to it. */
+  /** The number of nodes in the cluster. */
   readonly size: number;
 }
 
@@ -17,19 +17,19 @@ interface ToldCluster extends OpenCluster {
   readonly id: string;
 }
 
-/** Null if the node does not lead, or its cluster takes nobody in. */
+/** Returns null if the node is down or is not a leader, or if its cluster does not admit new nodes. */
 function openClusterOf(peer: Peer): ToldCluster | null {
   return peer.up ? lastOpenClusterOf(peer) : null;
 }
 
-/** As `openClusterOf`, of a node that may be gone. */
+/** Like `openClusterOf`, but also uses the last presence of a node that is down. */
 function lastOpenClusterOf({ nodeId, presence }: Peer): ToldCluster | null {
   if (presence?.raft.leader !== nodeId || presence.clusterId === null) return null;
   const cluster = OPEN_CLUSTER.read(presence.extra?.["cluster"]);
   return cluster && { id: presence.clusterId, ...cluster };
 }
 
-/** True if the last leader of this cluster that was heard of, be it gone or not, has said that the cluster is blank. */
+/** True if a leader of this cluster announced that the cluster is blank. That leader may be down by now. */
 export function wasBlank(peers: ReadonlyMap<string, Peer>, clusterId: string): boolean {
   return [...peers.values()].some((peer) => {
     const cluster = lastOpenClusterOf(peer);
@@ -42,8 +42,8 @@ export function isOpenClusterInSight(peers: ReadonlyMap<string, Peer>): boolean 
 }
 
 /**
- * True if a cluster has lost its quorum, and more nodes are here that could found another one than members of it are away: newcomers, whom
- * nobody can take in, and what is left of it, this node among them.
+ * True if the cluster has lost its quorum, and the nodes that could found a new cluster outnumber its missing members. Those nodes are the
+ * newcomers, which the cluster cannot admit, and the cluster's remaining nodes, including this one.
  */
 export function isOutnumbered(
   peers: ReadonlyMap<string, Peer>,
@@ -59,21 +59,24 @@ export function isOutnumbered(
   });
   const isHere = (memberId: string): boolean =>
     memberId === cluster.memberId || others.some((peer) => isOrMayBe(peer, memberId));
-  // Who came back as another member has lost its vote, and what it held; of a blank cluster, it just gave that up before this node.
+  // A node that returned as a new member has lost its vote and its data. If the cluster was blank, that node merely left first.
   const hadNothing = wasBlank(peers, cluster.id);
   const isPresent = (id: string): boolean =>
     isHere(id) || (hadNothing && others.some(({ nodeId }) => nodeId === nodeIdOf(id)));
-  // It may be on the list twice.
+  // A node may be listed under two member IDs.
   const away = new Set(cluster.members.filter((id) => !isPresent(id)).map(nodeIdOf));
   return !cluster.couldElect(isHere) && others.length + 1 > away.size;
 }
 
-/** False where the node is here as another member: the vote of the one before is gone. One that takes no part now does not say which it is. */
+/**
+ * False if the node runs as a different member, because the old member's vote is lost. An inactive node announces an empty member ID, so it
+ * may be any member.
+ */
 function isOrMayBe({ nodeId, presence }: Peer, memberId: string): boolean {
   return nodeId === nodeIdOf(memberId) && (presence?.memberId === memberId || presence?.memberId === "");
 }
 
-/** True if nobody is left who could have anything of this cluster: every other member's node is here without it. */
+/** True if the nodes of all other members are up and belong to no cluster, so none of them has data of this cluster. */
 export function isForgotten(
   peers: ReadonlyMap<string, Peer>,
   { memberId, members }: { readonly memberId: string; readonly members: readonly string[] },
@@ -85,12 +88,12 @@ export function isForgotten(
   return members.length > 0 && members.every((id) => id === memberId || hasForgotten(id));
 }
 
-/** The cluster that this one was given up for (see `successorOf`), if it is in sight; each node gives way to it by itself. */
+/** Returns the ID of a reachable successor of this cluster (see `successorOf`), or null. Each node moves to it independently. */
 export function successorInSight(peers: ReadonlyMap<string, Peer>, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id }) => isSuccessor(id, clusterId))?.id ?? null;
 }
 
-/** True if the blank cluster `own` gives way, as a whole, to another one of its name that is in sight. */
+/** True if the blank cluster `own` should dissolve and join another reachable cluster with the same name. */
 export function isOutranked(
   peers: ReadonlyMap<string, Peer>,
   own: { readonly id: string; readonly size: number },
@@ -98,13 +101,13 @@ export function isOutranked(
   return openClustersIn(peers).some((other) => other.id !== own.id && outranks(other, own));
 }
 
-/** Over a blank one: who holds something, the larger one, and of two of a size the one with the lower id. */
+/** A cluster with data outranks a blank one. Between blank clusters, the larger wins, and the lower ID breaks a tie. */
 function outranks({ id, isBlank, size }: ToldCluster, own: { readonly id: string; readonly size: number }) {
   if (!isBlank) return true;
   return size === own.size ? id < own.id : size > own.size;
 }
 
-/** The cluster that nodes go to that have left a blank one, even if it is away for a while: one that holds something. Null if there is none. */
+/** Returns a cluster with data, or null. Nodes that leave a blank cluster wait for that cluster even if it is briefly unreachable. */
 export function clusterToFollow(peers: ReadonlyMap<string, Peer>, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id, isBlank }) => id !== clusterId && !isBlank)?.id ?? null;
 }
@@ -114,34 +117,34 @@ function openClustersIn(peers: ReadonlyMap<string, Peer>): readonly ToldCluster[
 }
 
 /**
- * The id of a cluster, in parts of 16 hexadecimal digits. The first part is its own; a new cluster has another one, which is chance, too.
+ * A cluster ID consists of parts of 16 hex digits. The first part identifies the cluster. A new cluster has two random parts.
  *
- * When a lost quorum is given up (`trivet recover`), what is left of the cluster goes on under a part of its own, before those that it had.
- * Whoever has the id of one before is fenced by that: nobody hears it, and it gives way once it sees the newer one. Two that went on side by
- * side do not, however often each of them is recovered: neither has what the other one was given.
+ * `trivet recover` prepends a new part to the ID. That fences nodes with the old ID: their messages are ignored, and they join the
+ * recovered cluster when they see it. Two clusters that were recovered independently never merge, however often each is recovered, because
+ * neither ID contains the other's new part.
  */
 const PART_BYTES = 8;
 const PART_DIGITS = 2 * PART_BYTES;
-/** Whoever was away while its cluster was given up more often than that is a stranger to it. */
+/** A node that misses more recoveries than an ID has parts no longer recognizes its cluster. */
 const PARTS_MAX = 12;
 
 export function newClusterId(random: Random): string {
   return hex(random) + hex(random);
 }
 
-/** Of the cluster that goes on from that of `clusterId`. */
+/** Returns a new ID for the cluster that replaces `clusterId` after a recovery. */
 export function successorOf(clusterId: string, random: Random): string {
   return (hex(random) + clusterId).slice(0, PARTS_MAX * PART_DIGITS);
 }
 
-/** True if `one` goes on from `other`, or from what went on from that. */
+/** True if `one` descends from `other` through one or more recoveries. */
 export function isSuccessor(one: string, other: string): boolean {
   const [own] = partsOf(other);
   const [, ...before] = partsOf(one);
   return own !== undefined && before.includes(own);
 }
 
-/** True if a node of `own`, null for one without a cluster, leaves it where it goes to `other`: that is no state of `own` from before. */
+/** True if `other` is neither `own` nor a predecessor of `own`, so joining it means leaving `own`. False if `own` is null. */
 export function isOtherThan(own: string | null, other: string): boolean {
   return own !== null && own !== other && !isSuccessor(own, other);
 }

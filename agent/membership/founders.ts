@@ -1,11 +1,11 @@
 import type { Peer } from "../bus/mesh/peer-table.ts";
 import { bool, lenientObject, uint } from "../platform/codec.ts";
 
-/** What a newcomer tells the others, so that all agree on who founds. */
+/** A newcomer announces this so that all newcomers agree on the founder. */
 export interface FoundingWish {
-  /** How many nodes found a cluster together. */
+  /** The number of nodes needed to found a cluster. */
   readonly expect: number;
-  /** It looks for a certain cluster for a while, and founds none if another one can. */
+  /** True while the node is waiting for a specific cluster. It then leaves founding to other nodes if possible. */
   readonly isPatient: boolean;
 }
 
@@ -24,7 +24,7 @@ export function newcomerOf({ nodeId, presence }: Peer): readonly Newcomer[] {
   return [{ nodeId, memberId: presence.memberId, ...FOUNDING_WISH.read(presence.extra?.["founding"]) }];
 }
 
-/** The one with the lowest node id of those that do not wait for more nodes; one that is patient only if all of them are. */
+/** Picks the founder: the lowest node ID among the newcomers that are not waiting for more nodes. Patient newcomers come last. */
 export function founderAmong<T extends Omit<Newcomer, "memberId">>(newcomers: readonly T[]): T | undefined {
   const [founder] = newcomers
     .filter(({ expect }) => expect <= newcomers.length)

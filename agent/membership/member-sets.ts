@@ -1,28 +1,28 @@
 import { nodeIdOf } from "../replica/member-id.ts";
 
-/** Who is to belong to the cluster. */
+/** A target configuration. */
 export interface Members {
   readonly voters: readonly string[];
   readonly learners: readonly string[];
 }
 
-/** Who does. */
+/** The current configuration. */
 export interface PresentMembers extends Members {
-  /** Voters that have a vote only until the change that is under way is done. */
+  /** The voters of the old configuration while a change is in progress. */
   readonly outgoing: readonly string[];
 }
 
-/** The ids under which a node belongs to the cluster: two while it is being replaced by itself. */
+/** Returns the member IDs of a node. There are two while a new incarnation is replacing the old one. */
 export function incarnationsOf(members: PresentMembers, nodeId: string): readonly string[] {
   return everyoneOf(members).filter((member) => nodeIdOf(member) === nodeId);
 }
 
-/** Each once. */
+/** Returns all member IDs without duplicates. */
 export function everyoneOf({ voters, outgoing, learners }: PresentMembers): readonly string[] {
   return [...new Set([...voters, ...outgoing, ...learners])];
 }
 
-/** The members with one more learner. A node has one at most: an earlier one that never caught up is gone for good. */
+/** Adds a learner. A node has at most one, so this drops any earlier learner of that node that never caught up. */
 export function withReturner({ voters, learners }: Members, memberId: string): Members {
   const nodeId = nodeIdOf(memberId);
   return { voters, learners: [...learners.filter((other) => nodeIdOf(other) !== nodeId), memberId] };

@@ -4,7 +4,7 @@ import { KEY_RECORD_BODY } from "../security/keys/key-record.ts";
 
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 
-/** They hold what lets others in, if only as hashes, and as keys that are wrapped for one node each; and who the site is for its fleet. */
+/** These kinds hold credentials (as hashes, or as keys wrapped per node) and the site's fleet identity. */
 const SECRET_KINDS = ["access", "cluster", "fleet", "token"] as const;
 
 /** The cluster makes these again if they are lost. */
@@ -17,27 +17,27 @@ const ROUTINE_KINDS: readonly string[] = [
   "time-zone",
 ];
 
-/** Objects of these kinds are the cluster's own: it writes them itself, and clients only read them. */
+/** The cluster writes objects of these kinds itself. Clients can only read them. */
 const OWN_KINDS = [...SECRET_KINDS, ...ROUTINE_KINDS] as const;
 
 export function isOwnKind(kind: string): boolean {
   return OWN_KINDS.some((own) => own === kind);
 }
 
-/** True for those of them that only admins may read. */
+/** True for the internal kinds that only admins may read. */
 export function isSecretKind(kind: string): boolean {
   return SECRET_KINDS.some((secret) => secret === kind);
 }
 
-/** True for a write to the cluster's own objects, whoever has asked for it. */
+/** True for a write to an internal object, regardless of who requested it. */
 export function isToOwnKind(write: ObjectWrite): boolean {
   return write.kind !== "compact" && isOwnKind(write.key.kind);
 }
 
 /**
- * True for what a cluster writes without being asked. A cluster with nothing else holds nothing. An access token, a join token, and the order
- * to replace the cluster key are an operator's work, which must not be lost. So is a site's enrolment, unless its box has that in a file; the
- * documents come back from the broker.
+ * True for writes that the cluster makes automatically. A cluster with only such writes is blank. Access tokens, join tokens and key
+ * rotation requests come from an operator, and must not be lost. The same goes for a site's enrolment, unless the box also has it in a
+ * file. Fleet documents can be fetched from the broker again.
  */
 export function isOwnWork(write: ObjectWrite): boolean {
   if (write.kind === "compact") return false;

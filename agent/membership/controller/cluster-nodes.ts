@@ -6,23 +6,23 @@ import { type ObjectListOptions, type ObjectsService, retryConflict } from "../.
 import { revokeNode, silencingOf } from "../../security/keys/join-tokens.ts";
 import type { MemberStatus } from "../view/agent-status.ts";
 
-/** Objects of this kind say which nodes belong to the cluster, whether they hold data or not. */
+/** Objects of this kind record the cluster's nodes, including those without a replica. */
 const NODE_KIND = "node";
 const NAMESPACE = "";
 const PAGE = 500;
 const TIMEOUT_MS = 5_000;
 const DAY_MS = 86_400_000;
 
-/** A node that belongs to the cluster, as the cluster has recorded it: an object `node//<node id>` with a body of JSON. */
+/** The cluster's record of one node, stored as JSON in the object `node//<node id>`. */
 export interface ClusterNode {
   readonly nodeId: string;
-  /** What people call it. */
+  /** The human-readable name. */
   readonly name: string;
-  /** When it was last there, in days since 1970 (UTC): more would cost a write more often. */
+  /** The day on which the node was last seen, in days since 1970 (UTC). A finer resolution would need more writes. */
   readonly seenDay: number;
-  /** It is about to leave the cluster, for good. */
+  /** True if the node is leaving the cluster permanently. */
   readonly isLeaving: boolean;
-  /** Of the object. */
+  /** The revision of the stored object. */
   readonly revision: number;
 }
 
@@ -36,7 +36,7 @@ type NodeBody = Pick<ClusterNode, "name" | "seenDay" | "isLeaving">;
 const UNKNOWN_NODE: NodeBody = { name: "", seenDay: 0, isLeaving: false };
 const NODE_BODY = json(lenientObject<NodeBody>({ name: text, seenDay: int, isLeaving: bool }, UNKNOWN_NODE));
 
-/** Which nodes belong to the cluster. Kept in the replicated store, so that every leader knows the same. */
+/** The cluster's node list. It is kept in the replicated store, so every leader sees the same list. */
 export class ClusterNodes {
   readonly #objects: Pick<ObjectsService, "get" | "list" | "write">;
 
@@ -44,7 +44,7 @@ export class ClusterNodes {
     this.#objects = objects;
   }
 
-  /** Those that this node has applied. Rejects as `ObjectsService.list` does. */
+  /** Lists the records that this node has applied. Rejects like `ObjectsService.list`. */
   async list(): Promise<readonly ClusterNode[]> {
     const nodes: ClusterNode[] = [];
     for (let after: ObjectListOptions["after"]; ; ) {
@@ -65,7 +65,7 @@ export class ClusterNodes {
     return object === null ? null : nodeOf(object);
   }
 
-  /** Records nodes that are new, all or none. Rejects with `conflict` if one of them is not, and as `ObjectsService.write` does. */
+  /** Records new nodes atomically. Rejects with `conflict` if one is already recorded, and like `ObjectsService.write`. */
   async add(nodes: readonly Pick<ClusterNode, "nodeId" | "name" | "seenDay">[]): Promise<void> {
     await this.#write(nodes.map((node) => putOf({ ...node, isLeaving: false, revision: 0 })));
   }
@@ -75,18 +75,18 @@ export class ClusterNodes {
     await this.#write([putOf({ ...node, ...change })]);
   }
 
-  /** As `change`. The node may come back by itself, as long as the cluster has the keys that it knows. */
+  /** Rejects like `change`. The node can rejoin by itself as long as the cluster uses a key that the node knows. */
   async remove({ nodeId, revision }: ClusterNode): Promise<void> {
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }]);
   }
 
-  /** As `change`. Whoever has the node, or its disk, has nothing of this cluster from then on: see `revokeNode`. */
+  /** Removes the node and revokes its access, even for someone who has its disk; see `revokeNode`. Rejects like `change`. */
   async expel({ nodeId, revision }: ClusterNode): Promise<void> {
     const expulsion = await revokeNode(nodeId, this.#objects);
     await this.#write([{ kind: "delete", key: keyOf(nodeId), revision }, ...expulsion]);
   }
 
-  /** Nobody hears the node from then on, though it may run. False without a cluster key. Rejects as `ObjectsService` does. */
+  /** Makes all nodes ignore this node's messages. Resolves with false if there is no cluster key. Rejects like `ObjectsService`. */
   async silence(nodeId: string): Promise<boolean> {
     // The leader writes the same record when it replaces the key.
     return retryConflict(async () => {
@@ -101,7 +101,7 @@ export class ClusterNodes {
   }
 }
 
-/** As `ClusterNode.seenDay`. */
+/** Converts a wall clock time to the unit of `ClusterNode.seenDay`. */
 export function dayOf(wallMs: number): number {
   return Math.floor(wallMs / DAY_MS);
 }
@@ -118,22 +118,22 @@ function nodeOf({ name: nodeId, revision, body }: StoredObject): ClusterNode {
   return { nodeId, revision, ...(NODE_BODY.tryDecode(body) ?? UNKNOWN_NODE) };
 }
 
-/** Nodes seldom come and go, and nothing but the search for lost ones depends on it. */
+/** The node list rarely changes, and only the search for lost nodes depends on it. */
 const READ_MS = 60_000;
-/** Until this node belongs to a cluster, and something is known of that. */
+/** The interval until this node has joined a cluster and has read its node list. */
 const RETRY_MS = 5_000;
 
 interface WatchClusterNodesOptions {
   readonly nodes: Pick<ClusterNodes, "list">;
-  /** Those that have a copy of the data. Where the members stay as they were founded, the cluster has no records of its nodes. */
+  /** The members with a replica. With manual placement they are the only source, because the cluster keeps no node records. */
   readonly members: () => readonly Pick<MemberStatus, "nodeId">[];
   readonly scope: Scope;
   readonly logger: Logger;
 }
 
 /**
- * Calls `tell` with the nodes that belong to this one's cluster, again and again, with a quorum or without: their names by their ids, empty
- * where the cluster has recorded none.
+ * Periodically calls `tell` with the names of the cluster's nodes by node ID, even without a quorum. A name is empty if the cluster has not
+ * recorded it.
  */
 export function watchClusterNodes(
   { nodes, members, scope, logger }: WatchClusterNodesOptions,

@@ -18,7 +18,7 @@ export interface ClusterPlannerOptions {
   /** See `MemberReports`. */
   readonly reports: () => LeaderView["reports"];
   readonly nodes: ClusterNodes;
-  /** What this node would tell of itself. */
+  /** Returns this node's own name, score and uptime. */
   readonly self: () => PlannerViewInput["self"];
   readonly format: () => number;
   readonly clusterId: string;
@@ -28,15 +28,15 @@ export interface ClusterPlannerOptions {
   readonly logger: Logger;
 }
 
-/** After an outage of a whole site, boxes come back one after the other. */
+/** After a site-wide outage, boxes may take this long to come back. */
 const SETTLED_MS = 3_600_000;
 
-/** What a leader knows of the nodes of its cluster, and what it makes of that: who should vote, stand by and lead. */
+/** Collects the leader's view of the cluster's nodes, and decides which of them should be voters, standbys and the leader. */
 export class ClusterPlanner {
   readonly #options: ClusterPlannerOptions;
   /** When each node was last known to be alive. */
   readonly #heardMs = new Map<string, number>();
-  /** Kept by every node, since any may have to plan next. */
+  /** Every node tracks attendance, because any node may become the leader. */
   readonly #attendance = new AttendanceList();
   #memory: PlannerMemory | null = null;
   #decision: readonly string[] = [];
@@ -48,18 +48,18 @@ export class ClusterPlanner {
     this.#options = options;
   }
 
-  /** Why the members are as they are, and what is waited for; empty unless this node leads. */
+  /** Explains the current placement and any pending change. Empty unless this node is the leader. */
   get decision(): readonly string[] {
     return this.#decision;
   }
 
-  /** How many nodes belong to the cluster, as far as this node has read it. */
+  /** The number of nodes in the cluster, according to the last list that this node read. */
   get size(): number {
     const holders = everyoneOf(this.#options.replica.status()).length;
     return Math.max(this.#listed?.nodes.length ?? 0, holders);
   }
 
-  /** To be called all the time, by every node. */
+  /** Every node must call this on each tick. */
   noteAttendance(): void {
     const { bus, clusterId, clock } = this.#options;
     const peers = bus.peers();
@@ -68,7 +68,7 @@ export class ClusterPlanner {
       this.#attendance.note(nodeId, up && presence?.clusterId === clusterId, clock.nowMs());
   }
 
-  /** This node does not lead: what an earlier leadership has seen may be long ago. */
+  /** Drops the planning state when this node is not the leader, because that state would be stale in its next term. */
   forget(): void {
     this.#heardMs.clear();
     this.#leadsSinceMs = null;
@@ -76,15 +76,15 @@ export class ClusterPlanner {
     this.#decision = [];
   }
 
-  /** What to do next; null if nothing. Rejects as `ObjectsService` does. */
+  /** Resolves with the next step, or null if there is nothing to do. Rejects like `ObjectsService`. */
   async next(): Promise<PlanStep | null> {
-    // Until this leader has applied all that was committed before it, its list of nodes is an old one.
+    // The node list is stale until this leader has applied all entries that were committed before its term.
     if (!this.#options.replica.hasWholeCopy) return null;
     const nodes = await this.#list();
     return (await this.#hasKeptRecords(nodes)) ? null : this.#plan(nodes);
   }
 
-  /** True if one was written, so that `nodes` is an old list. One that cannot be, for a full disk, keeps nobody from planning. */
+  /** True if a record was written, which makes `nodes` stale. A failed write, such as on a full disk, must not block planning. */
   async #hasKeptRecords(nodes: readonly ClusterNode[]): Promise<boolean> {
     try {
       return await this.#keepRecords(nodes);
@@ -97,18 +97,18 @@ export class ClusterPlanner {
     }
   }
 
-  /** Who belongs to the cluster, by node id. Rejects as `ObjectsService` does. */
+  /** Resolves with the IDs of the cluster's nodes. Rejects like `ObjectsService`. */
   async members(): Promise<readonly string[]> {
     const nodes = await this.#list();
     const holders = everyoneOf(this.#options.replica.status()).map(nodeIdOf);
     return nodes.length > 0 ? nodes.map(({ nodeId }) => nodeId) : holders;
   }
 
-  /** Records that the node belongs to the cluster. Does nothing where that is recorded. Rejects as `ObjectsService` does. */
+  /** Records that the node belongs to the cluster. Idempotent. Rejects like `ObjectsService`. */
   async admit(nodeId: string): Promise<void> {
     const { nodes, clock, logger } = this.#options;
     const all = await this.#list();
-    // The founders go first: once there is any record, who has none does not belong to the cluster.
+    // Record the founders first: once any record exists, a node without one does not belong to the cluster.
     if (all.length === 0) await this.#keepRecords(all);
     const known = await nodes.get(nodeId);
     if (known?.isLeaving === true) await nodes.change(known, { isLeaving: false });
@@ -119,8 +119,8 @@ export class ClusterPlanner {
   }
 
   /**
-   * Resolves with true once nothing in the cluster relies on the node any more, and with false while that is being seen to. Rejects with
-   * `last-node` if nobody else could take over what it has, or its vote, and as `ObjectsService` does.
+   * Resolves with true once the cluster no longer relies on the node, and with false while the handover is in progress. Rejects with
+   * `last-node` if no other node can take over its data or its vote, and like `ObjectsService`.
    */
   async release(nodeId: string): Promise<boolean> {
     const { nodes, clusterId, bus, replica, logger } = this.#options;
@@ -133,7 +133,7 @@ export class ClusterPlanner {
     );
     const isVoter = status.voters.some((member) => nodeIdOf(member) === nodeId);
     if (!others.some((other) => !isVoter || this.#obstacleOf(other.nodeId) === null)) {
-      // The others may have gone since it was let go, or may vote no more.
+      // The other nodes may have gone down or become ineligible since this node began to leave.
       if (known.isLeaving) await nodes.change(known, { isLeaving: false });
       throw others.length === 0 ? lastNode() : lastVoter(others.map((other) => this.#describeBarred(other)));
     }
@@ -143,7 +143,7 @@ export class ClusterPlanner {
     return false;
   }
 
-  /** A list costs a query, which an idle cluster need not ask every second. */
+  /** Caches the list by applied index, so that an idle cluster does not run a query every second. */
   async #list(): Promise<readonly ClusterNode[]> {
     const { appliedIndex } = this.#options.replica.status();
     if (this.#listed?.appliedIndex !== appliedIndex)
@@ -151,7 +151,7 @@ export class ClusterPlanner {
     return this.#listed.nodes;
   }
 
-  /** Does the next thing that is to be done for them; true if there was one. */
+  /** Makes the next due change to the node records. Resolves with true if there was one. */
   async #keepRecords(nodes: readonly ClusterNode[]): Promise<boolean> {
     const { replica, clusterId, bus, clock, logger, nodes: records } = this.#options;
     const status = replica.status();
@@ -187,7 +187,7 @@ export class ClusterPlanner {
     return isOwn ? self().name : (bus.peers().get(nodeId)?.presence?.name ?? "");
   }
 
-  /** What keeps the node from voting; null if nothing does. */
+  /** Returns the reason why the node cannot be a voter, or null if it can. */
   #obstacleOf(nodeId: string): string | null {
     const { bus, replica, self } = this.#options;
     const isOwn = nodeId === nodeIdOf(replica.status().memberId);
@@ -206,7 +206,7 @@ export class ClusterPlanner {
     const nowMs = clock.nowMs();
     const seen = { nodes, clusterId, replica: status, reports: reports(), peers: bus.peers(), nowMs };
     for (const { nodeId } of nodes) {
-      // Who was gone before this node led has its grace time all the same: it may not have found the new leader yet.
+      // A node that was already down at the election still gets its grace period: it may not have found the new leader yet.
       const counts = isAlive(nodeId, seen) && !isForked(nodeId, status);
       if (counts || !this.#heardMs.has(nodeId)) this.#heardMs.set(nodeId, nowMs);
     }
@@ -238,7 +238,7 @@ export class ClusterPlanner {
   }
 }
 
-/** Throws `members-fixed` if there is none. */
+/** Returns the planner, or throws `members-fixed` if there is none. */
 export function plannerOf(planner: ClusterPlanner | null): ClusterPlanner {
   if (planner !== null) return planner;
   throw new TrivetError(
@@ -254,7 +254,7 @@ function lastNode(): TrivetError {
   );
 }
 
-/** `barred`: who is there, and why each may not vote. */
+/** `barred` describes each online node and why it cannot vote. */
 function lastVoter(barred: readonly string[]): TrivetError {
   const [first = "", ...more] = barred;
   const others = more.length === 0 ? first : `${first}, and ${more.length} more cannot vote either`;

@@ -14,23 +14,22 @@ import type { MemberStorage } from "../data/open-storage.ts";
 import { isOwnWork } from "../own-kinds.ts";
 
 /**
- * How a cluster that holds nothing ends for another one of its name: its leader writes an object that says so, with the log index that it
- * must get. A write of a client that came in between has taken that index: then the farewell is void, and the cluster stays. A write that
- * comes later is not acknowledged any more, because each member stops with the entry.
+ * The leader of a blank cluster writes this object to dissolve the cluster, so that its nodes join another with the same name. The body
+ * holds the log index that the entry must get. If a client's write takes that index first, the object is void and the cluster stays. Later
+ * writes are never acknowledged, because every member stops at this entry.
  *
- * Members do not trust the leader in this: each ends only if its own log, from the first entry to that one, has no write of a client or an
- * operator.
+ * Members do not trust the leader: each one leaves only if its own log has no write by a client or an operator up to this entry.
  */
 export const END_KEY = { kind: "cluster", namespace: "", name: "farewell" } as const;
 const TIMEOUT_MS = 5_000;
-/** At a start: a small box may have much to do then. */
+/** A small box may be very busy at startup. */
 const START_TIMEOUT_MS = 60_000;
 
 type Stored = NonNullable<ObjectFound["object"]>;
 
 export interface ClusterEndOptions {
   readonly replica: Pick<Replica, "raft" | "proposer">;
-  /** Of clients and operators. */
+  /** Detects writes by clients and operators. */
   readonly writes: Pick<ClientWrites, "areThere">;
   readonly clusterId: string;
   readonly bus: Pick<Bus, "peers">;
@@ -38,8 +37,8 @@ export interface ClusterEndOptions {
 }
 
 /**
- * Ends the cluster that this node leads, if it holds nothing and there is another one to go to. `size`: how many nodes belong to it. Rejects
- * as a write does.
+ * Dissolves the cluster that this node leads if it is blank and another cluster outranks it. `size` is its number of nodes. Rejects like a
+ * write.
  */
 export async function maybeEndCluster(options: ClusterEndOptions, size: number): Promise<void> {
   const { replica, writes, clusterId, bus, clock } = options;
@@ -48,12 +47,12 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
   const body = bodyAt(lastIndex + 1);
   const write = { kind: "put", key: END_KEY, body, revision: null } as const;
   const draft = { kind: "objects", session: null, writes: [write] } as const;
-  // Here and in this term only: in the log of another leader, the place may have come behind a write that this one does not know.
+  // Propose only locally and in this term: in another leader's log, the entry could follow a write that this node has not seen.
   const deadline = new Deadline(clock, TIMEOUT_MS);
   await deadline.race(replica.proposer.propose(draft, deadline, term), writeTimeout);
 }
 
-/** True if the cluster has ended with this object, which `log` holds. */
+/** True if this object, whose entry is in `log`, validly dissolves the cluster. */
 export function isClusterEnd({ kind, namespace, name, revision, body }: Stored, log: ReadLog): boolean {
   if (kind !== END_KEY.kind || namespace !== END_KEY.namespace || name !== END_KEY.name) return false;
   return (
@@ -61,7 +60,7 @@ export function isClusterEnd({ kind, namespace, name, revision, body }: Stored, 
   );
 }
 
-/** True if the cluster has ended that this data is of: the process before may have died before it had done what follows from that. */
+/** True if the stored data belongs to a dissolved cluster. The previous process may have died before it could leave that cluster. */
 export async function hasEnded({
   store,
   recovered,
@@ -70,7 +69,7 @@ export async function hasEnded({
   return object !== null && isClusterEnd(object, logOf(recovered));
 }
 
-/** Before a node takes part: alone, and with nothing, it goes to the cluster of another name that it has a join token of. */
+/** Runs at startup. If this node is alone in a blank cluster and has a join token for another cluster name, it leaves its cluster. */
 export async function maybeFollowToken({
   token,
   data,

@@ -5,47 +5,40 @@ import { type AskedLeader, type Asker, askLeaders, readAsked } from "../ask-lead
 import { incarnationsOf, type Members, type PresentMembers, withReturner } from "../member-sets.ts";
 
 /**
- * How a node comes into a living cluster, or back into it as another member:
+ * A node sends `cluster/join` to the leader to join a running cluster, or to rejoin as a new member. The leader does one of these:
+ * - If another incarnation of the node is a member, it adds the new one as a learner, and later swaps the two (see `nextRepair`).
+ * - Otherwise it records the node (see `ClusterNodes`). The planner may then give the node a replica and a vote.
+ * - If this incarnation was removed permanently, it only says so.
  *
- *     node                                     leader
- *     cluster/join
- *       [cluster, member id, term]         ->  where another incarnation of the node is a member: makes this one a learner beside it,
- *                                              and once it has caught up, swaps it for the old one (see `nextRepair`)
- *                                              where none is: records that the node belongs to the cluster (see `ClusterNodes`), and gives
- *                                              it a copy of the data, and a vote, if the planner wants it to have them
- *                                          <-  which of the two; or that this very incarnation has left for good
- *
- * It may be cut off anywhere and begin anew: to ask twice changes nothing more.
- *
- * Asked of the leader of a term: a copy of the request may come late, to a leader that has started again, when the node is yet another
- * member. To make the one of then a learner would put out the one of now.
+ * The request is idempotent, so an interrupted join can start over. It names a term because a delayed duplicate could reach a restarted
+ * leader after the node has changed its member ID again. Adding the stale member would then evict the current one.
  */
 const JOIN = "cluster/join";
 
 /**
- * `returned`: the cluster knows the node, and takes this incarnation for the one before. `joined`: the node belongs to the cluster.
- * `retired`: this incarnation has left for good; the next one may come.
+ * - `returned`: the cluster knows the node, and this incarnation will replace the previous one.
+ * - `joined`: the node belongs to the cluster.
+ * - `retired`: this incarnation was removed permanently, but the node may join as a new one.
  */
 const WELCOMES = ["returned", "joined", "retired"] as const;
 type Welcome = (typeof WELCOMES)[number];
 const WELCOME = oneOf(WELCOMES);
 
-/** What the leader's side needs. */
 interface JoinTarget extends AskedLeader {
   readonly members: () => PresentMembers;
-  /** True for who has answered the leader within the last election timeout. */
+  /** True if the member has responded to the leader within the last election timeout. */
   readonly isActive: (member: string) => boolean;
-  /** True for an id that has left the configuration: it never comes back. */
+  /** True if the member was removed from the configuration. A removed ID is never used again. */
   readonly isRetired: (member: string) => boolean;
   /** True for a node whose release cannot read the cluster's data. */
   readonly isTooOld: (nodeId: string) => boolean;
-  /** Resolves when these are the members, committed; rejects if another change is under way. */
+  /** Resolves once the new configuration is committed. Rejects if another change is in progress. */
   readonly changeMembers: (members: Members) => Promise<void>;
-  /** Resolves once it is committed that the node belongs to the cluster. Rejects if no new ones are taken. */
+  /** Resolves once the node's record is committed. Rejects if the cluster does not admit new nodes. */
   readonly admit: (nodeId: string) => Promise<void>;
 }
 
-/** Answers nodes that want to join. Returns what ends that. */
+/** Handles join requests. Returns a function that removes the handler. */
 export function answerJoiners(bus: Pick<Transport, "handle">, target: JoinTarget): () => void {
   return bus.handle(JOIN, async (from, body) => WELCOME.encode(await welcome(from, body, target)));
 }
@@ -60,7 +53,7 @@ async function welcome(from: string, body: Uint8Array, target: JoinTarget): Prom
     await target.admit(from);
     return "joined";
   }
-  // A copy of the node's key must not put out a member that lives. One that ended by itself is silent soon.
+  // An agent with a copy of the node's key must not evict a live member. A member that has really stopped soon becomes inactive.
   if (known.some((member) => member !== memberId && target.isActive(member))) throw stillActive();
   if (target.isTooOld(from))
     throw new TrivetError(
@@ -69,14 +62,14 @@ async function welcome(from: string, body: Uint8Array, target: JoinTarget): Prom
     );
   const isVoter = members.voters.includes(memberId);
   // mark: join: a new incarnation becomes a learner
-  // Asked also where it seems to be a member already: that may not be committed, and be taken back.
+  // Request the change even if the node already appears to be a member: that entry may be uncommitted, and could be rolled back.
   await target.changeMembers(isVoter ? members : withReturner(members, memberId));
   return "returned";
 }
 
 export type Joining = { readonly kind: Welcome } | { readonly kind: "refused"; readonly reason: string };
 
-/** Asks once to belong to the cluster. Idempotent. `refused`: not now, or there is no leader in sight. */
+/** Makes one attempt to join the cluster. Idempotent. `refused` means that the leader declined for now, or that none is reachable. */
 export async function askToJoin(options: Asker, memberId: string): Promise<Joining> {
   const answer = await askLeaders(options, JOIN, memberId);
   if (answer.kind === "refused") return answer;

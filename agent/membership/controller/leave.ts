@@ -11,26 +11,23 @@ import type { ClusterNode, ClusterNodes } from "./cluster-nodes.ts";
 import { type ClusterPlanner, plannerOf } from "./cluster-planner.ts";
 
 /**
- * How a node leaves its cluster for good:
+ * A node leaves its cluster permanently in three steps:
+ * 1. It sends `cluster/leave`. The leader marks it as leaving, and the planner moves its roles to other nodes.
+ * 2. It repeats the request until the leader responds that the cluster no longer relies on it.
+ * 3. It quarantines its data and exits.
  *
- *     node                                     leader
- *     cluster/leave
- *       [cluster, member id, term]         ->  notes that the node is leaving: the planner gives what it has to others
- *                                          <-  whether nothing relies on the node any more; if not, it asks again
- *     puts its data by, and ends
- *
- * Whoever is cut off in between is still a member that is leaving, and asks again; or joins again, and is none that leaves.
+ * An interrupted node stays marked as leaving. It either repeats the request, or joins again, which clears the mark.
  */
 const LEAVE = "cluster/leave";
 
 const RETRY_MS = 500;
 
 interface LeaveTarget extends AskedLeader {
-  /** Resolves with true once nothing in the cluster relies on the node any more. Rejects if nobody could take over what it has. */
+  /** Resolves with true once the cluster no longer relies on the node. Rejects if no other node can take over. */
   readonly release: (nodeId: string) => Promise<boolean>;
 }
 
-/** Answers nodes that want to leave. Returns what ends that. */
+/** Handles leave requests. Returns a function that removes the handler. */
 export function answerLeavers(bus: Pick<Transport, "handle">, target: LeaveTarget): () => void {
   return bus.handle(LEAVE, async (from, body) => {
     readAsked(from, body, target);
@@ -41,16 +38,16 @@ export function answerLeavers(bus: Pick<Transport, "handle">, target: LeaveTarge
 interface LeaverOptions extends Asker {
   readonly memberId: string;
   readonly leadership: Pick<Leadership, "isLeader">;
-  /** Of this node, for the time that it leads. */
+  /** This node's planner, which is used while this node is the leader. */
   readonly planner: ClusterPlanner | null;
-  /** False once this member is none any more, for another reason. */
+  /** False once this member has stopped for another reason. */
   readonly isPresent: () => boolean;
   readonly clock: Clock;
 }
 
 /**
- * Resolves once the cluster does without this node. Rejects with `last-node` or `members-fixed` if it cannot, with `no-cluster` if the node
- * is none of its members any more, and when aborted; else goes on asking.
+ * Retries until the cluster no longer relies on this node. Rejects with `last-node` or `members-fixed` if the node cannot leave, with
+ * `no-cluster` if it is no longer a member, and when the signal aborts.
  */
 export async function untilReleased(options: LeaverOptions): Promise<void> {
   const { leadership, clock, signal, isPresent } = options;
@@ -61,7 +58,7 @@ export async function untilReleased(options: LeaverOptions): Promise<void> {
   }
 }
 
-/** The leader lets itself go, and leads until others have taken over. */
+/** A leader releases itself, and keeps leading until another node takes over. */
 async function releaseHere({ planner, nodeId }: LeaverOptions): Promise<boolean> {
   try {
     return await plannerOf(planner).release(nodeId);
@@ -81,21 +78,21 @@ async function askToLeave(options: LeaverOptions): Promise<boolean> {
   return bool.decode(answer.body);
 }
 
-/** True if the leader will never let this node go. Every other refusal may pass. */
+/** True if the leader will never release this node. Any other refusal may be temporary. */
 function isFinal(code: ErrorCode): boolean {
   return code === "last-node" || code === "members-fixed";
 }
 
-/** Fewer digits of an id name a node only by accident. */
+/** A shorter ID prefix could match a node by accident. */
 const PREFIX_MIN = 4;
 
 /**
- * Takes a node that is gone for good out of the cluster: nobody waits for it any more. `wanted`: its name, its id, or the beginning of that.
- * Should it come back, it joins as a new one; where the cluster has a key, it has to be given the new one.
+ * Removes a permanently lost node, so that the cluster stops waiting for it. `wanted` is its name, its ID or a prefix of its ID. If the
+ * node returns, it joins as a new node, and needs the new cluster key if the cluster has one.
  *
- * One that is there is removed only by force, which it cannot resist where the cluster has a key: it may be in wrong hands.
+ * A running node, which may be compromised, can only be removed by force. That requires a cluster key, and the node cannot resist.
  *
- * Rejects with `unknown-node`, `ambiguous-node` or `node-alive`, and as `ObjectsService` does.
+ * Rejects with `unknown-node`, `ambiguous-node` or `node-alive`, and like `ObjectsService`.
  */
 export async function removeNode(
   wanted: string,
@@ -103,7 +100,7 @@ export async function removeNode(
     readonly nodes: Pick<ClusterNodes, "list" | "get" | "expel">;
     readonly peers: ReadonlyMap<string, Pick<Peer, "up">>;
     readonly ownNodeId: string;
-    /** Resolves with true once nobody hears the node, with false if that cannot be; null: no force. */
+    /** Resolves with true once the node's messages are ignored, or with false if that is impossible. Null unless removal is forced. */
     readonly silence: ((nodeId: string) => Promise<boolean>) | null;
   },
 ): Promise<ClusterNode> {
@@ -118,7 +115,7 @@ export async function removeNode(
   const isOwn = node.nodeId === ownNodeId;
   const isThere = isOwn || peers.get(node.nodeId)?.up === true;
   if (isThere && (isOwn || (await silence?.(node.nodeId)) !== true)) throw nodeAlive(node);
-  // The key is being replaced already if it was silenced, and the planner looks after the same records.
+  // Conflicts are likely: silencing starts a key rotation, and the planner writes the same records.
   await retryConflict(async () => nodes.expel((await nodes.get(node.nodeId)) ?? { ...node, revision: 0 }));
   return node;
 }

@@ -17,18 +17,18 @@ import { answerLeavers } from "./leave.ts";
 import { hasCaughtUp, type LeaderView } from "./planner-view.ts";
 
 const TICK_MS = 1_000;
-/** While the log grows: one step often leads to the next. */
+/** The interval while the log is growing, because one step often leads to another. */
 const BUSY_TICK_MS = 500;
 const CHANGE_TIMEOUT_MS = 10_000;
 const HAND_OVER_MS = 2_000;
-/** Less than who asks for it waits, so that it hears why not. */
+/** Shorter than the joining node's own timeout, so that it receives the reason for a failure. */
 const JOIN_TIMEOUT_MS = 8_000;
 
 interface MembershipControllerOptions {
   readonly replica: Pick<Replica, "status" | "leadership" | "members" | "raft" | "proposer" | "hasWholeCopy">;
   /** See `MemberReports`. */
   readonly reports: () => LeaderView["reports"];
-  /** Null: the members stay as they were founded. */
+  /** Null with manual placement. */
   readonly planner: ClusterPlanner | null;
   /** Null without a cluster key. */
   readonly keys: KeyRotation | null;
@@ -44,12 +44,12 @@ interface MembershipControllerOptions {
 }
 
 /**
- * While this node leads: takes one step after the other towards the members that the cluster should have. First of all a node that came
- * back as another member takes the place of the one that it was; then it goes by the planner. Answers those who want to join or leave.
+ * While this node is the leader, moves the cluster step by step towards the desired membership. Replacing the old member of a node that has
+ * rejoined takes priority over the planner's steps. Also handles join and leave requests.
  */
 export class MembershipController {
   readonly #options: MembershipControllerOptions;
-  /** Where the log ended after the last tick. */
+  /** The last log index after the previous tick. */
   #lastIndex = 0;
 
   constructor(options: MembershipControllerOptions) {
@@ -114,7 +114,7 @@ export class MembershipController {
     if (step !== null && !this.#options.scope.isClosed) await this.#take(step);
   }
 
-  /** What cannot be written, for a full disk, keeps nobody from changing the members. */
+  /** A failed key update, such as on a full disk, must not block membership changes. */
   async #keepKeys(): Promise<void> {
     const { replica, planner, keys, logger } = this.#options;
     if (keys === null || !replica.hasWholeCopy) return;
@@ -140,15 +140,14 @@ export class MembershipController {
 type RepairInput = PresentMembers & LeaderView;
 
 /**
- * The next step towards one member a node, or null. A node that comes back as another member is a learner beside the voter
- * that it was: once the learner has caught up, it takes the voter's place in one step, so that no vote is ever missing that
- * was there before.
+ * Returns the next step towards one member per node, or null. A node that rejoins is first a learner next to its old voter. Once the
+ * learner has caught up, it replaces that voter in a single step, so the cluster never loses a vote.
  *
- * It goes by nothing but the present state, so that any leader can go on where the one before it stopped.
+ * The result depends only on the current state, so any leader can continue where its predecessor stopped.
  */
 export function nextRepair(input: RepairInput): PlanStep | null {
   const { voters, outgoing, learners, peers } = input;
-  // One change at a time.
+  // Only one change may be in progress at a time.
   if (peers === null || outgoing.length > 0) return null;
   const returner = learners.find(
     (learner) => voters.some((voter) => isSameNode(voter, learner)) && hasCaughtUp(learner, input),
@@ -166,13 +165,7 @@ function isSameNode(one: string, other: string): boolean {
   return nodeIdOf(one) === nodeIdOf(other);
 }
 
-/**
- * How an operator has a node lead:
- *
- *     node                                     leader
- *     cluster/lead
- *       [cluster, member id, term]         ->  brings the node up to date, and has it elected (Raft dissertation, 3.10)
- */
+/** A node sends this when an operator wants it to lead. The leader updates its log and hands over (Raft dissertation, 3.10). */
 const LEAD = "cluster/lead";
 const TAKE_LEAD_MS = 5_000;
 
@@ -181,7 +174,7 @@ interface LeadTarget extends AskedLeader {
   readonly isVoter: (memberId: string) => boolean;
 }
 
-/** Answers nodes that want to lead. Returns what ends that. */
+/** Handles requests to take over leadership. Returns a function that removes the handler. */
 function answerCandidates(bus: Pick<Transport, "handle">, target: LeadTarget): () => void {
   return bus.handle(LEAD, async (from, body) => {
     const memberId = readAsked(from, body, target);
@@ -195,7 +188,7 @@ function answerCandidates(bus: Pick<Transport, "handle">, target: LeadTarget): (
   });
 }
 
-/** Resolves once this node leads. Rejects with `not-elected`, and why. */
+/** Resolves once this node is the leader. Rejects with `not-elected`, which includes the reason. */
 export async function takeLead(
   options: Asker & { readonly memberId: string; readonly leadership: Pick<Leadership, "isLeader" | "wait"> },
 ): Promise<void> {

@@ -1,20 +1,20 @@
 import { type ClusterNode, dayOf } from "./cluster-nodes.ts";
 
-/** A node that has no vote and is not seen for so long belongs to the cluster no more. Should it come back, it joins again. */
+/** A non-voting node that is offline for this long is removed from the cluster. It can join again if it returns. */
 const FORGOTTEN_DAYS = 7;
 
 export interface UpkeepInput {
   readonly nodes: readonly ClusterNode[];
-  /** Nodes that the configuration names: they have a copy of the data, or are to get one. */
+  /** The nodes in the Raft configuration. They have a replica or are about to get one. */
   readonly holders: ReadonlySet<string>;
-  /** Those of them that have a vote, or get one. */
+  /** The holders that are voters or are becoming voters. */
   readonly voters: ReadonlySet<string>;
-  /** True once this leader would have seen all that came back with it, after an outage of the whole site: their copies are worth something. */
+  /** True once this leader has waited long enough for nodes to return from a site-wide outage. Their replicas are worth keeping. */
   readonly isSettled: boolean;
   readonly isHere: (nodeId: string) => boolean;
-  /** It says so itself, too: who has just died may still count as here. */
+  /** True if the node's presence shows it as up. `isHere` can still be true for a node that has just died. */
   readonly isPresent: (nodeId: string) => boolean;
-  /** What a node calls itself; empty if that is not known. */
+  /** Returns the node's announced name, or an empty string if it is unknown. */
   readonly nameOf: (nodeId: string) => string;
   readonly wallMs: number;
 }
@@ -22,10 +22,10 @@ export interface UpkeepInput {
 type Upkeep =
   | { readonly kind: "add"; readonly nodes: readonly Pick<ClusterNode, "nodeId" | "name" | "seenDay">[] }
   | { readonly kind: "change"; readonly node: ClusterNode; readonly change: Partial<ClusterNode> }
-  /** `expel`: for good. */
+  /** `expel` also revokes the node's access. */
   | { readonly kind: "remove" | "expel"; readonly node: ClusterNode; readonly why: string };
 
-/** The next thing to be done for the records to be true; null if they are. Pure. */
+/** Returns the next change that brings the node records up to date, or null. Pure. */
 export function nextUpkeep({
   nodes,
   holders,
@@ -38,7 +38,7 @@ export function nextUpkeep({
 }: UpkeepInput): Upkeep | null {
   const today = dayOf(wallMs);
   const known = new Set(nodes.map(({ nodeId }) => nodeId));
-  // The founders were never asked. Later, who is here and has a copy belongs to the cluster, whoever has removed its record.
+  // Founders never send a join request, so they are recorded here. So is a live node with a replica whose record was removed.
   const isLiving = (nodeId: string): boolean => isHere(nodeId) && isPresent(nodeId);
   const missing = [...holders].filter(
     (nodeId) => !known.has(nodeId) && (known.size === 0 || isLiving(nodeId)),
@@ -54,7 +54,7 @@ export function nextUpkeep({
     if (node.isLeaving && isSpare && !isHere(node.nodeId))
       return { kind: "expel", node, why: "the node left the cluster" };
     const days = today - node.seenDay;
-    // A cluster that runs forgets it on the day that it is due: either all were off since then, or a clock was set, and it has its time again.
+    // A running cluster removes a node on the due day. Any later, all nodes were off or a clock was changed, so restart the count.
     const isMisdated = days < 0 || days > FORGOTTEN_DAYS + 1;
     if (isHere(node.nodeId) || isMisdated) {
       const name = nameOf(node.nodeId) || node.name;

@@ -10,19 +10,17 @@ import { formatOf } from "../view/presence-body.ts";
 import type { ClusterNode } from "./cluster-nodes.ts";
 
 export interface PlannerViewInput {
-  /** Which nodes belong to the cluster. */
   readonly nodes: readonly ClusterNode[];
   readonly clusterId: string;
-  /** Of the leader. */
+  /** The leader's replica status. */
   readonly replica: ReplicaStatus;
   readonly reports: LeaderView["reports"];
   readonly isRetired: (memberId: string) => boolean;
   /** See `Leadership.avoid`. */
   readonly isAvoided: (memberId: string) => boolean;
-  /** Of the leader. */
+  /** The leader's own name, score and uptime. */
   readonly self: { readonly name: string; readonly note: ScoreNote; readonly upMs: number };
   readonly attendance: Pick<AttendanceList, "of">;
-  /** Every other node. */
   readonly peers: ReadonlyMap<string, Peer>;
   /** When a node was last known to be alive and not forked, on the clock of `nowMs`. */
   readonly heardMs: ReadonlyMap<string, number>;
@@ -31,7 +29,7 @@ export interface PlannerViewInput {
   readonly format: number;
 }
 
-/** True if the node answers: the leader, where it gets the log from it; its presence says so, where it does not. */
+/** True if the node responds to the leader's replication. For a node that does not receive the log, its presence decides. */
 export function isAlive(
   nodeId: string,
   { replica, peers, clusterId }: Pick<PlannerViewInput, "replica" | "peers" | "clusterId">,
@@ -40,23 +38,23 @@ export function isAlive(
   const peer = peers.get(nodeId);
   const isHere = peer?.up === true && peer.presence?.clusterId === clusterId;
   const followers = (replica.peers ?? []).filter(({ member }) => nodeIdOf(member) === nodeId);
-  // A broker keeps the word of a process that hangs for a while.
+  // Prefer Raft's view: a broker keeps showing a hung process as present for a while.
   return followers.length === 0 ? isHere : followers.some(({ isActive }) => isActive);
 }
 
-/** True for a node that has committed what the leader does not have: see `Progress`. */
+/** True if the node has committed entries that the leader does not have; see `Progress`. */
 export function isForked(nodeId: string, { peers }: Pick<ReplicaStatus, "peers">): boolean {
   return (peers ?? []).some(({ member, state }) => nodeIdOf(member) === nodeId && state === "forked");
 }
 
-/** The cluster as the planner looks at it. Pure. */
+/** Builds the planner's view of the nodes. Pure. */
 export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
   const { nodes, replica, reports, self, attendance, peers, heardMs, nowMs } = input;
   const leader = nodeIdOf(replica.memberId);
   return nodes.map(({ nodeId, name, isLeaving }) => {
     const peer = peers.get(nodeId);
     const ours = incarnationsOf(replica, nodeId);
-    // In another cluster it is another member.
+    // A member ID that the node announces for another cluster does not count here.
     const isOurs = peer?.presence?.clusterId === input.clusterId;
     const told = (isOurs && peer.presence?.memberId) || ours[0];
     const present = nodeId === leader ? replica.memberId : told;
@@ -76,7 +74,7 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
       name: (nodeId === leader ? self.name : peer?.presence?.name) || name || nodeId.slice(0, 8),
       memberId,
       formerMemberId: ours.find((member) => member !== memberId) ?? null,
-      // Never 0 for one that is gone, also where this leader has just begun to count: it would pass for present.
+      // Use at least 1 for a lost node, even if this leader has only just started counting, because 0 means present.
       lostMs: isLost ? Math.max(1, nowMs - (heardMs.get(nodeId) ?? nowMs)) : 0,
       isForked: hasOtherHistory,
       isCaughtUp: memberId !== null && hasCaughtUp(memberId, { ...replica, reports }),
@@ -91,10 +89,10 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
   });
 }
 
-/** How a leader sees another member. */
+/** The leader's view of another member. */
 interface PeerProgress {
   readonly member: string;
-  /** Last entry that it is known to hold; 0 until it has told. */
+  /** The last entry that the member is known to have; 0 until it has responded. */
   readonly match: number;
   readonly isActive: boolean;
 }
@@ -103,20 +101,20 @@ export interface LeaderView {
   /** Null unless this node leads. */
   readonly peers: readonly PeerProgress[] | null;
   readonly commitIndex: number;
-  /** What the others told this leader of themselves; see `MemberReports`. */
+  /** The reports that the other members sent to this leader; see `MemberReports`. */
   readonly reports: ReadonlyMap<string, Pick<MemberReport, "isBehind" | "isStuck" | "digests">>;
 }
 
-/** A learner this close to the leader's commit takes a vote without that commits wait for it. */
+/** A learner within this many entries of the commit index can become a voter without delaying commits. */
 const LAG_MAX = 1_000;
 
 /**
- * True for a member that can be relied on at once: its log is nearly all there, and its database, which may take long to follow. With a
- * vote it might lead before it can serve.
+ * True if both the member's log and its database are nearly up to date. The database may lag far behind the log, and a voter in that state
+ * could become the leader before it can serve requests.
  */
 export function hasCaughtUp(memberId: string, { peers, commitIndex, reports }: LeaderView): boolean {
   const peer = peers?.find(({ member }) => member === memberId);
-  // A new leader takes everyone for active that it has not heard of yet.
+  // A new leader treats members as active even before they have responded.
   if (peer === undefined || !peer.isActive || peer.match === 0) return false;
   const report = reports.get(memberId);
   const hasApplied = report !== undefined && !report.isBehind && !report.isStuck && report.digests.length > 0;

@@ -4,14 +4,14 @@ import { type Directory, systemErrorCode } from "../../platform/files/directory.
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
-/** Why an agent does not start with a data directory, and what an operator can do about it. */
+/** Errors that prevent an agent from starting with a data directory, each with advice for the operator. */
 
-/** Makes it where it is missing. Rejects with `data-unreadable`. */
+/** Opens the directory, and creates it if it is missing. Rejects with `data-unreadable`. */
 export async function openReadable(path: string): Promise<Directory> {
   try {
     const directory = await NodeDirectory.open(path);
     await access(directory.path, constants.R_OK | constants.W_OK | constants.X_OK);
-    // Root would follow the links of that user, and leave files that the real agent cannot open.
+    // Root would follow the owner's symlinks, and would create files that the real agent cannot open.
     const { uid } = await stat(directory.path);
     if (process.getuid?.() === 0 && uid !== 0)
       throw new TrivetError(
@@ -24,10 +24,10 @@ export async function openReadable(path: string): Promise<Directory> {
   }
 }
 
-/** What an agent makes in its directory: a person may keep other files there. */
+/** Matches the entries that the agent creates. Users may keep other files in the same directory. */
 const OWN_ENTRY = /^(raft|measure|scratch|((app|state)\.db|snapshot-|(identity|keys|node|peers)\.).*)$/;
 
-/** Rejects with `data-unreadable` if this user may not use one of the files: an agent that another user has run there leaves such. */
+/** Rejects with `data-unreadable` if this user cannot access one of the agent's files, such as after a run as another user. */
 export async function requireOwnFiles(path: string): Promise<void> {
   const entries = (await readdir(path)).filter((name) => OWN_ENTRY.test(name));
   const logs = entries.includes("raft") ? await readdir(join(path, "raft")).catch(() => []) : [];
@@ -42,8 +42,8 @@ export async function requireOwnFiles(path: string): Promise<void> {
 const UNREADABLE = ["ENOENT", "EACCES", "EPERM", "EROFS", "ENOTDIR", "EEXIST", "ENAMETOOLONG"];
 
 /**
- * As `data-unreadable` what the system refuses; anything else as it is. `file`: what it has refused, if not the directory itself. `flag`
- * chooses another one.
+ * Converts a file access error to `data-unreadable`, and returns other errors unchanged. `file` is the path that failed, and `flag` is the
+ * command-line flag that selects another directory.
  */
 export async function toReadable(
   error: unknown,
@@ -63,7 +63,7 @@ export async function toReadable(
   );
 }
 
-/** Whose the file is, and the command that gives all to this user. Null if that is not what is wrong. */
+/** Names the file's owner and the `chown` command that fixes the problem. Returns null if ownership is not the problem. */
 async function describeOwner(path: string, file: string): Promise<string | null> {
   const [uid, gid] = [process.getuid?.(), process.getgid?.()];
   try {
@@ -73,7 +73,7 @@ async function describeOwner(path: string, file: string): Promise<string | null>
     // systemd keeps the directory of a service behind a link, which chown does not follow.
     return `${file} belongs to ${name}, but this agent runs as user ${uid}. As root, run \`chown -R ${uid}:${gid} ${await realpath(path)}\``;
   } catch (failure) {
-    // What is above it may be closed, too.
+    // The parent directory may be inaccessible too.
     if (systemErrorCode(failure) === undefined) throw failure;
     return null;
   }
@@ -93,10 +93,7 @@ export function foreignCluster(path: string, known: string, given: string): Triv
   );
 }
 
-/**
- * A member that lost its log has forgotten whom it voted for and what it acknowledged: it must never speak under its old
- * id again (design: a member is one incarnation).
- */
+/** A member that lost its log has forgotten its votes and acknowledgements, so it must never use its old ID again. */
 export function logLost(path: string, found: string): TrivetError {
   return new TrivetError(
     "log-lost",

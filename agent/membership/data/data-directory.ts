@@ -34,44 +34,40 @@ import {
   thinOutQuarantine,
 } from "./quarantine.ts";
 
-/** How a node begins anew. */
+/** Options for `DataDirectory.beginAnew`. */
 export interface Renewal {
-  /** Also without a cluster, as a new node does. */
+  /** The node also leaves its cluster, and starts like a new node. */
   readonly leavesCluster?: boolean;
-  /** For this one: it founds none in its stead, as long as that may only be away for a moment. */
+  /** The cluster to join next. The node does not found a new cluster while that one may be only briefly unreachable. */
   readonly follows?: string | null;
-  /** Nobody will ever need the old data: it is removed, not kept. (After a crash in the middle it stays in quarantine.) */
+  /** Delete the old data, because it will never be needed. If a crash interrupts this, the data stays in quarantine. */
   readonly isWorthless?: boolean;
-  /** Nobody else has the old data: it is kept for good. So is what a node held that goes to another cluster. */
+  /** Keep the old data permanently, because no other node has it. This is the default when the node moves to another cluster. */
   readonly isKept?: boolean;
 }
 
 /**
- * Everything that a node keeps, under one lock:
- *
- *     identity.key   who the node is; twice, as identity.key.copy
- *     node.json      which member of which cluster; likewise
- *     lock           held by the agent that runs
- *     raft/          the log: the truth
- *     state.db, app.db   what the log made
- *     snapshot-*     a copy of these from another node, until it has taken their place
- *     quarantine/    what was found damaged
- *     keys.json      the cluster keys; likewise
- *     peers.json     where the others were last
- *     measure/       how long the agent has run and failed, and a block to try the disk with
+ * All of a node's persistent state, under one lock:
+ * - `identity.key`: the node's identity, duplicated in `identity.key.copy`
+ * - `node.json`: the node's member ID and cluster, also duplicated
+ * - `keys.json`: the cluster keys, also duplicated
+ * - `lock`: held by the running agent
+ * - `raft/`: the log, which is the source of truth
+ * - `state.db`, `app.db`: the result of applying the log
+ * - `snapshot-*`: databases received from another node, until they are installed
+ * - `quarantine/`: damaged or abandoned data
+ * - `peers.json`: the last known addresses of the other nodes
+ * - `measure/`: the agent's uptime and failure history, and a block for testing the disk
  */
 export class DataDirectory {
   readonly path: string;
   readonly identity: Identity;
-  /**
-   * Set if the log of a member is gone: whatever opens in its place must not vote (design: a member is one incarnation). Null
-   * says only that there are files.
-   */
+  /** Set if the member's log is lost, in which case this incarnation must not vote again. Null only means that log files exist. */
   get lostLog(): TrivetError | null {
     return this.#lostLog;
   }
   #lostLog: TrivetError | null;
-  /** Set if the databases were found to be damaged while they were at work: then nobody need look at them to know. */
+  /** Set if the databases were found to be corrupt while in use, so they need no further check. */
   get damagedDatabases(): TrivetError | null {
     return this.#damagedDatabases;
   }
@@ -81,7 +77,7 @@ export class DataDirectory {
   readonly #lock: InstanceLock;
   #record: NodeRecord;
   #lastWrite: Promise<void> = Promise.resolve();
-  /** Since a slot was added to it. */
+  /** True if the quarantine has been pruned since the last slot was added. */
   #isQuarantineThin = false;
 
   private constructor(parts: {
@@ -104,8 +100,8 @@ export class DataDirectory {
   }
 
   /**
-   * Opens or makes it, and begins a new session. Rejects with `data-unreadable`, `data-locked`, `identity-unreadable`,
-   * `identity-mismatch`, or `log-lost` if the log has no record of its member.
+   * Opens or creates the directory, and begins a new session. Rejects with `data-unreadable`, `data-locked`, `identity-unreadable` or
+   * `identity-mismatch`, or with `log-lost` if there is a log but no node record.
    */
   static async open(path: string, random: Random, clock: Clock): Promise<DataDirectory> {
     const directory = await openReadable(path);
@@ -128,7 +124,7 @@ export class DataDirectory {
     }
   }
 
-  /** Where the log lives. */
+  /** The directory of the log. */
   get raft(): Directory {
     return this.#raft;
   }
@@ -141,7 +137,7 @@ export class DataDirectory {
     return this.#record.clusterId;
   }
 
-  /** Of that cluster, or the one that the node is to find. Null before the first `bindTo`. */
+  /** The name of the cluster that the node belongs to or is looking for. Null before the first `bindTo`. */
   get clusterName(): string | null {
     return this.#record.clusterName;
   }
@@ -150,14 +146,14 @@ export class DataDirectory {
     return this.#record.session;
   }
 
-  /** Instead of the one that `open` began: somebody else has spoken as this node since. */
+  /** Replaces the session that `open` began, because another agent has since used this node's identity. */
   takeSession(session: number): Promise<void> {
     return this.#write({ session });
   }
 
   /**
-   * Once the node belongs to a cluster, its data is of no use under another name: its members do not hear each other there. Rejects
-   * with `cluster-mismatch` then.
+   * Records the cluster name. Rejects with `cluster-mismatch` if the node belongs to a cluster with a different name, because it could not
+   * reach the other members under the new name.
    */
   async bindTo(clusterName: string): Promise<void> {
     const { clusterId, clusterName: known } = this.#record;
@@ -166,7 +162,7 @@ export class DataDirectory {
     await this.#write({ clusterName });
   }
 
-  /** From now on, for good, the node belongs to this cluster. The log must be there already, durably. */
+  /** Durably records that the node belongs to this cluster. The log must already be durable. */
   joinCluster(clusterId: string, hasCompanions: boolean): Promise<void> {
     return this.#write({ clusterId, hasCompanions, follows: null });
   }
@@ -176,12 +172,12 @@ export class DataDirectory {
     return this.#record.follows;
   }
 
-  /** As before `joinCluster`. Only while nobody has heard from this member: the next start removes its log. */
+  /** Undoes `joinCluster`. Only safe before this member has sent any message, because the next start removes its log. */
   leaveCluster(): Promise<void> {
     return this.#write({ clusterId: null, hasCompanions: false });
   }
 
-  /** There are, or were when it was last known, other members that may hold what this one loses. */
+  /** True if the cluster was last known to have other members, which may hold data that this node loses. */
   get hasCompanions(): boolean {
     return this.#record.hasCompanions;
   }
@@ -195,27 +191,26 @@ export class DataDirectory {
     return this.#record.rejoin !== null;
   }
 
-  /** True while an empty log is not a lost one. */
+  /** True if an empty log is expected, rather than a sign of data loss. */
   get mayBeBlank(): boolean {
     return this.#record.clusterId === null || this.#record.rejoin?.stage === "empty";
   }
 
   /**
-   * Puts the log and the databases into quarantine and begins another incarnation of the member, with nothing. To be called
-   * only where the cluster does without what they hold. Resolves with where the old data is.
+   * Quarantines the log and the databases, and begins a new, empty incarnation of the member. Call this only if the cluster does not need
+   * the old data. Resolves with the quarantine path.
    *
-   * The record comes first: from then on the old member never speaks again, and a crash in the middle is made good by the
-   * next `open`.
+   * The node record is written first. That retires the old member, and lets the next `open` finish the job after a crash.
    */
   async beginAnew(random: Random, renewal: Renewal = {}): Promise<string> {
     const { leavesCluster = false, follows = null, isWorthless = false } = renewal;
     const { isKept = follows !== null && !isWorthless } = renewal;
     this.#isQuarantineThin = false;
-    // The databases may have been put by before in the same session.
+    // The databases may already have been quarantined once in this session.
     const slot = await freeSlot(this.path, this.#record.session);
     const rejoin = { slot, stage: "emptying", isKept } as const;
     const left = leavesCluster && { clusterId: null, hasCompanions: false, isRecovering: false, follows };
-    // A promise is about the old member: nobody can name the new one yet.
+    // Any founding promise applied to the old member. No founder knows the new one yet.
     await this.#write({ ...left, incarnation: newIncarnation(random), promisedTo: null, rejoin });
     // mark: data directory: a damaged log goes to quarantine
     const path = await emptyInto(this.path, rejoin);
@@ -223,14 +218,14 @@ export class DataDirectory {
     this.#raft = await openReadable(join(this.path, "raft"));
     this.#lostLog = null;
     this.#damagedDatabases = null;
-    // Who has left the cluster as well has no place to come back to.
+    // A node that has also left its cluster has nothing to rejoin.
     await this.#write({ rejoin: leavesCluster ? null : { slot, stage: "empty" } });
     return path;
   }
 
   /**
-   * The cluster goes on as `clusterId` with what this node has, and this node as its only member: see `recoverCluster`. From now on the
-   * others are fenced. Also the next start must make it so, until `recovered`.
+   * Records that the cluster continues as `clusterId` with this node as its only member, which fences the other nodes; see
+   * `recoverCluster`. Every start resumes the recovery until `recovered` is called.
    */
   succeed(clusterId: string): Promise<void> {
     return this.#write({ clusterId, isRecovering: true, hasCompanions: false, rejoin: null });
@@ -240,14 +235,14 @@ export class DataDirectory {
     return this.#record.isRecovering;
   }
 
-  /** The log says now that this node is the only member. */
+  /** Call this once the log names this node as the only member. */
   recovered(): Promise<void> {
     return this.#write({ isRecovering: false });
   }
 
   /**
-   * Copies the log and the databases into quarantine, durably. To be called while they are closed. Resolves with where they are. Rejects
-   * with `no-backup-room` if they take more than `roomBytes`.
+   * Durably copies the log and the databases, which must be closed, into quarantine. Resolves with the path of the copy. Rejects with
+   * `no-backup-room` if they are larger than `roomBytes`.
    */
   async backUp(roomBytes: number): Promise<string> {
     this.#isQuarantineThin = false;
@@ -255,41 +250,41 @@ export class DataDirectory {
     return copyToQuarantine(this.path, slot, [...LOG_DATA, ...DATABASE_DATA], roomBytes);
   }
 
-  /** The new incarnation has a log, durably, and is about to speak. */
+  /** Call this once the new incarnation has a durable log, before it sends any message. */
   async beganLog(): Promise<void> {
     const { rejoin } = this.#record;
     if (rejoin?.stage === "empty") await this.#write({ rejoin: { ...rejoin, stage: "begun" } });
   }
 
-  /** The cluster has taken this incarnation. */
+  /** Call this once the cluster has accepted this incarnation. */
   async tookPlace(): Promise<void> {
     if (this.isRejoining) await this.#write({ rejoin: null });
   }
 
   /**
-   * The log stays, and so does the member. To be called only where the log makes the databases anew, or a quorum of others has
-   * confirmed that it holds the data. Resolves with where the databases are.
+   * Quarantines the databases, but keeps the log and the member ID. Call this only if the log can rebuild the databases, or if a quorum of
+   * other nodes has confirmed that it holds the data. Resolves with the quarantine path.
    */
   async quarantineDatabases(): Promise<string> {
     this.#isQuarantineThin = false;
-    // An agent may do this more than once in its life.
+    // This may happen more than once per session.
     const slot = await freeSlot(this.path, this.#record.session);
     const path = await moveToQuarantine(this.path, slot, DATABASE_DATA);
     this.#damagedDatabases = null;
     return path;
   }
 
-  /** The databases were found to be damaged while they were at work: also the next start must know. */
+  /** Records for the next start that the databases were found to be corrupt while in use. */
   async noteDamagedDatabases(reason: string): Promise<void> {
     this.#damagedDatabases = await writeDamageNote(this.#directory, DATABASES_DAMAGED, reason);
   }
 
-  /** The log has lost its end, which the leader told: also the next start must know. */
+  /** Records for the next start that the log has lost its tail, as detected through the leader. */
   async noteLostLog(reason: string): Promise<void> {
     this.#lostLog = await writeDamageNote(this.#directory, LOG_LOST, reason);
   }
 
-  /** The node has a whole copy that it trusts: removes what is not needed of the quarantine. Looks there once after each damage. */
+  /** Call this once the node has a complete, trusted replica. Prunes the quarantine, at most once per new slot. */
   async becameWhole(): Promise<void> {
     if (this.#isQuarantineThin) return;
     await thinOutQuarantine(this.path);
@@ -304,12 +299,12 @@ export class DataDirectory {
     return this.#write({ promisedTo: founder });
   }
 
-  /** Lets another agent have it. */
+  /** Releases the lock. */
   close(): Promise<void> {
     return this.#lock.release();
   }
 
-  /** One after the other: a promise that is being written must not undo that a cluster was joined. */
+  /** Serializes writes, so that writing a promise cannot overwrite a concurrent `joinCluster`. */
   #write(change: Partial<NodeRecord>): Promise<void> {
     const write = async (): Promise<void> => {
       const record = { ...this.#record, ...change };
@@ -322,8 +317,8 @@ export class DataDirectory {
 }
 
 /**
- * Compares the files of the log with what the record says of them. Resolves with the error if the log is gone; rejects
- * with it if nothing is known of the member that it belonged to.
+ * Checks the log files against the node record. Resolves with a `log-lost` error if the log is missing, and rejects with that error if
+ * there is a log but no record.
  */
 async function judgeLog(
   directory: Directory,
@@ -333,14 +328,13 @@ async function judgeLog(
   const logFiles = await raft.list();
   if (known === null && logFiles.length > 0)
     throw logLost(directory.path, "there is a log in raft/ but no node.json");
-  // Consensus starts only after a cluster is joined: until then nothing in the log was ever said to anyone, and a
-  // crash may have left half of a founding there.
+  // Raft starts only after the node has joined a cluster. Until then the log is unused, and may be left over from a crashed founding.
   if (known?.clusterId === null) for (const name of logFiles) await raft.remove(name);
   if (known === null || known.clusterId === null || logFiles.length > 0) return null;
   return known.rejoin?.stage === "empty" ? null : logLost(directory.path, "the log in raft/ is missing");
 }
 
-/** After a crash in the middle of `beginAnew`. */
+/** Finishes a `beginAnew` that a crash interrupted. */
 async function finishEmptying(path: string, found: NodeRecord | null): Promise<NodeRecord | null> {
   if (found?.rejoin?.stage !== "emptying") return found;
   // mark: data directory: a move to quarantine that was cut off is finished
@@ -356,8 +350,7 @@ async function beginSession(options: {
   readonly wallMs: number;
 }): Promise<NodeRecord> {
   const { directory, known, nodeId, random, wallMs } = options;
-  // The others take no session of this identity that is below one they have seen, and node.json may have been lost with
-  // the count: so the clock counts too, where it is ahead.
+  // Peers reject a session below one they have seen, and the counter may have been lost with node.json. So use the clock if it is ahead.
   const wall = Math.floor(wallMs) % SESSIONS;
   const last = known?.session ?? wall;
   const session = sessionAfter(isNewerSession(wall, last) ? wall : last, random);

@@ -11,34 +11,26 @@ import type { Transport } from "../../replica/ports.ts";
 import { type AskedLeader, type Asker, askLeaders, readAsked } from "../ask-leaders.ts";
 
 /**
- * What a node does with damaged data without a person:
+ * A node recovers from damaged data without an operator:
+ * 1. It sends `cluster/may-rejoin` to the leader.
+ * 2. The leader commits an entry, and checks that a quorum without this node holds everything up to it (see `confirmQuorum`).
+ * 3. Once the leader has confirmed that, the node quarantines the damaged data.
  *
- *     node                                     leader
- *     cluster/may-rejoin
- *       [cluster, member id, term]         ->  commits an entry, and asks the others after that: a quorum of them, without this
- *                                              node, must say that it holds everything up to there (see `confirmQuorum`)
- *                                          <-  yes
- *     puts the damaged data into quarantine
- *
- * With a damaged log it comes back as another member then (see `join.ts`); with damaged databases behind a sound log, it stays who it is.
- * Until the yes nothing of the damaged data is touched: it could be the last copy.
+ * A node with a damaged log then rejoins as a new member (see `join.ts`). If only its databases are damaged, it keeps its member ID. The
+ * damaged data is not touched before the confirmation, because it could be the last replica.
  */
 const MAY_REJOIN = "cluster/may-rejoin";
 
 const RETRY_MS = 1_000;
-/** Less than `askLeaders` waits, so that the node hears why. */
+/** Shorter than the timeout of `askLeaders`, so that the node receives the reason for a failure. */
 const CONFIRM_TIMEOUT_MS = 8_000;
 
-/** What the leader's side needs of the replica. */
 interface QuorumTarget extends AskedLeader {
-  /**
-   * Resolves once a quorum without this node says that it holds all that was committed when it was called. Rejects if there is none,
-   * at the latest after `timeoutMs`.
-   */
+  /** Resolves once a quorum without this node confirms that it holds all entries committed so far. Rejects within `timeoutMs` otherwise. */
   readonly confirmQuorum: (withoutNode: string, timeoutMs: number) => Promise<void>;
 }
 
-/** Answers nodes whose data is damaged. Returns what ends that. */
+/** Handles requests from nodes with damaged data. Returns a function that removes the handler. */
 export function answerDamaged(bus: Pick<Transport, "handle">, target: QuorumTarget): () => void {
   return bus.handle(MAY_REJOIN, async (from, body) => {
     readAsked(from, body, target);
@@ -50,16 +42,16 @@ export function answerDamaged(bus: Pick<Transport, "handle">, target: QuorumTarg
 
 export interface DamagedAsker extends Asker {
   readonly clock: Clock;
-  /** Told why the node has to wait, each time. */
+  /** Called with the reason after each refusal. */
   readonly onWait: (reason: string) => void;
 }
 
-/** Asks once whether the cluster does without the data of `memberId`. */
+/** Asks the leader once whether the cluster can do without the data of `memberId`. */
 export async function isExpendable(options: Asker, memberId: string): Promise<boolean> {
   return (await askLeaders(options, MAY_REJOIN, memberId)).kind === "granted";
 }
 
-/** Resolves once the leader has confirmed that the cluster does without the data of `memberId`. Rejects when aborted. */
+/** Resolves once the leader has confirmed that the cluster can do without the data of `memberId`. Rejects when aborted. */
 export async function untilExpendable(options: DamagedAsker, memberId: string): Promise<void> {
   await retry(options, RETRY_MS, async () => {
     const answer = await askLeaders(options, MAY_REJOIN, memberId);
@@ -80,13 +72,13 @@ interface ConfirmingLeader {
 }
 
 /**
- * Resolves once a quorum without this node holds all that was committed when it was called: a new entry is committed, and so is
- * everything before it; and the others say after that that they hold everything up to there.
+ * Resolves once a quorum without `withoutNode` holds all entries that were committed at the time of the call. It commits a barrier, and
+ * then asks the other members whether they hold everything up to the barrier.
  *
- * The quorum is one of a configuration that is committed. One that is not may be taken back: by the one before it, which is in force
- * again then, they could be too few (simulator seed 696).
+ * The quorum must come from a committed configuration. An uncommitted one can be rolled back, and the same members might not be a quorum of
+ * the previous configuration (simulator seed 696).
  *
- * Rejects with `no-quorum`, at the latest after `timeoutMs`; with `change-pending`; and as `Proposer.propose` does.
+ * Rejects with `no-quorum` within `timeoutMs`, with `change-pending`, and like `Proposer.propose`.
  */
 export async function confirmQuorum(
   { replica, census, clock }: ConfirmingLeader,
@@ -100,7 +92,7 @@ export async function confirmQuorum(
   if (configurationIndex > position.index) throw changePending();
   const count = { configuration, position, withoutNode, timeoutMs: deadline.remainingMs };
   if (!(await census.isHeldByQuorum(count))) throw noQuorum();
-  // Only who leads still knows what is in force.
+  // Only a node that is still the leader knows the current configuration.
   if (!leadership.isLeader || raft.term !== position.term) throw noQuorum();
   if (raft.configurationIndex !== configurationIndex) throw changePending();
 }

@@ -7,7 +7,7 @@ import { foreignRecord } from "./data-directory-errors.ts";
 
 export const IDENTITY_FILE = "identity.key";
 
-/** Who a node is: an Ed25519 key. Addresses and names may change; this does not. */
+/** A node is identified by an Ed25519 key, which stays the same when its address or name changes. */
 export interface Identity {
   readonly privateKey: KeyObject;
   /** See `nodeIdOfKey`. */
@@ -15,9 +15,9 @@ export interface Identity {
 }
 
 /**
- * Reads the node's key, or makes one. `owner` is the node that the data beside it belongs to, if there is any: of the file and its copy,
- * the one with its key counts, since one changed letter may make another key. Rejects with `identity-unreadable` if there is no key in
- * them, and with `identity-mismatch` if there is none of `owner`.
+ * Reads the node's key, or generates one. `owner` is the node ID in the existing data, if any. It selects between the key file and its
+ * copy, because a corrupt file can still parse as a different key. Rejects with `identity-unreadable` if neither file holds a key, and with
+ * `identity-mismatch` if neither holds the key of `owner`.
  */
 export async function openIdentity(directory: Directory, owner: string | null = null): Promise<Identity> {
   const found = await readKept(directory, IDENTITY_FILE, (pem) => {
@@ -32,7 +32,7 @@ export async function openIdentity(directory: Directory, owner: string | null = 
   return identity;
 }
 
-/** `path`: of the data directory, for the message. Throws `identity-unreadable`. */
+/** Throws `identity-unreadable`. `path` is the data directory, and is only used in the error message. */
 export function parseIdentity(pem: Buffer, path: string): Identity {
   const unreadable = (cause?: unknown) =>
     new TrivetError(

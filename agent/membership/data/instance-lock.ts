@@ -6,21 +6,19 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { toReadable } from "./data-directory-errors.ts";
 
 const LOCK_FILE = "lock";
-/** The longest path of a socket on macOS. Node cuts a longer one, and directories side by side would share a lock. */
+/** The longest socket path on macOS. Node truncates longer paths, so sibling directories could end up sharing a lock. */
 const PATH_BYTES_MAX = 103;
 const isLinux = process.platform === "linux";
 /** libuv's flag for an exclusive open on Windows (uv/win.h). Node passes it on, but has no constant for it. */
 const UV_FS_O_EXLOCK = 0x1000_0000;
 
 /**
- * Only one process may use a directory with data. The lock is two listening sockets, which the kernel closes with the process
- * however that ends:
+ * Ensures that only one process uses a data directory. The lock is two listening sockets, which the kernel closes when the process dies:
+ * - A name in Linux's abstract socket namespace (unix(7)), derived from the directory's device and inode. Taking it is atomic and leaves no
+ *   file, but it is invisible from other network namespaces, such as containers.
+ * - The socket `lock` in the directory. It is visible everywhere. After a kill the file remains, and refuses connections.
  *
- *     a name in Linux's abstract socket namespace (unix(7)), from the directory's device and inode: taking it is atomic and
- *     it leaves nothing behind, but another network namespace (a container) does not see it
- *     the socket `lock` in the directory: seen from everywhere; after a kill it stays behind and refuses connections
- *
- * macOS has only the second one. On Windows, the lock is the file `lock`, opened without sharing.
+ * macOS has only the second socket. On Windows, the lock is the file `lock`, opened without sharing.
  */
 export class InstanceLock {
   readonly release: () => Promise<void>;
@@ -30,8 +28,8 @@ export class InstanceLock {
   }
 
   /**
-   * Rejects with `data-locked` if another process holds it; `user` says who that is, and with which flag it chooses its directory. Rejects
-   * with `data-unreadable` if another user holds it, or has left it behind. `file` is the name of the socket in the directory.
+   * Rejects with `data-locked` if another process holds the lock, and with `data-unreadable` if the lock file belongs to another user.
+   * `user` names the program and its directory flag for error messages. `file` is the name of the socket in the directory.
    */
   static async take(
     directory: string,
@@ -65,7 +63,7 @@ export class InstanceLock {
 
 /** Null if another process listens there. */
 async function listenInDirectory(directory: string, path: string): Promise<Server | null> {
-  // Through the open directory the path is short, wherever that is. Where there is no /proc, it is at least shorter from here.
+  // A path through the directory's file descriptor is always short. Without /proc, a relative path is the best alternative.
   const handle = await open(directory);
   try {
     const short = isLinux ? `/proc/self/fd/${handle.fd}/${basename(path)}` : relative(process.cwd(), path);
@@ -89,7 +87,7 @@ function listen(path: string): Promise<Server | null> {
       else reject(error);
     });
     server.listen(path, () => {
-      // The lock alone keeps no process alive.
+      // The lock must not keep the process alive.
       server.unref();
       resolve(server);
     });
@@ -97,8 +95,8 @@ function listen(path: string): Promise<Server | null> {
 }
 
 /**
- * True only if nobody has the socket open (ECONNREFUSED): a holder that is stopped, or has no time, holds it still. Rejects if the system
- * does not let this user ask.
+ * True only if no process has the socket open (ECONNREFUSED). A suspended or busy process still holds the lock. Rejects if this user may
+ * not connect.
  */
 function isLeftBehind(path: string): Promise<boolean> {
   return new Promise((resolve, reject) => {

@@ -66,7 +66,7 @@ const NODE_RECORD = checksummedJson(
   }),
 );
 
-/** Null if there is none. Rejects with `data-unreadable` if the file and its copy are damaged. */
+/** Resolves with null if there is no record. Rejects with `data-unreadable` if both the file and its copy are corrupt. */
 export function readNodeRecord(directory: Directory): Promise<NodeRecord | null> {
   return readKept(directory, RECORD_FILE, (bytes) => {
     const record = NODE_RECORD.tryDecode(bytes);
@@ -78,7 +78,7 @@ export function readNodeRecord(directory: Directory): Promise<NodeRecord | null>
   });
 }
 
-/** Durable when it resolves. */
+/** Resolves once the record is durable. */
 export function writeNodeRecord(directory: Directory, record: NodeRecord): Promise<void> {
   return keepTwice(directory, RECORD_FILE, NODE_RECORD.encode(record));
 }

@@ -11,30 +11,29 @@ import type { Identity } from "./identity.ts";
 
 export type Storage = Pick<ReplicaOptions, "log" | "recovered" | "store">;
 /**
- * Opens the log and the databases of the node, which stand on it (`assertOneHistory`). May be called again after a rejection, which has
- * changed nothing of the log.
+ * Opens the log and the databases, and checks that they match (`assertOneHistory`). A failed call does not change the log, and may be
+ * retried.
  */
 type OpenStorage = () => Promise<Storage>;
-/** Whose databases they are. */
 export interface StoreOwner {
-  /** Told once why they will do nothing any more. */
+  /** Called once when the databases fail permanently. */
   readonly onFailed?: (error: TrivetError) => void;
 }
 
-/** Where the log and the databases of the node are opened. */
+/** Opens and closes the node's log and databases. */
 export interface MemberStorage {
   open(owner: StoreOwner): ReturnType<OpenStorage>;
-  /** May be opened again then. */
+  /** The storage may be opened again afterwards. */
   close(): Promise<void>;
 }
 
-/** What is wrong with the storage, and why nothing was done about it yet. */
+/** A storage error, and the condition that its repair is waiting for. */
 export interface Damage {
   readonly error: TrivetError;
   readonly waitsFor: string;
 }
 
-/** Whose storage it is, and what may be done where it is damaged: a part of `DataDirectory`. */
+/** The part of `DataDirectory` that is needed to replace damaged storage. */
 export interface DamagedData
   extends Pick<
     DataDirectory,
@@ -43,17 +42,17 @@ export interface DamagedData
   readonly identity: Pick<Identity, "nodeId">;
 }
 
-/** How a node goes on without what is damaged, once a quorum of others has confirmed that it holds the data. */
+/** A way to continue without the damaged data, once a quorum of other nodes has confirmed that it holds the data. */
 interface Remedy {
   readonly found: string;
-  /** Puts by what is damaged. Resolves with where it is. */
+  /** Quarantines the damaged data, and resolves with its new path. */
   readonly apply: (data: DamagedData, random: Random) => Promise<string>;
   readonly applied: string;
-  /** What the operator restores if no other node has the data. */
+  /** The source that the operator should restore from if no other node has the data. */
   readonly restoreWith: string;
 }
 
-/** The old one must not speak any more: it may have forgotten what it promised. */
+/** The old member must stay silent, because it may have forgotten its votes and acknowledgements. */
 const ANOTHER_MEMBER: Remedy = {
   found: "This node has stopped voting: its log is corrupt or cannot be verified.",
   apply: (data, random) => data.beginAnew(random),
@@ -61,7 +60,7 @@ const ANOTHER_MEMBER: Remedy = {
   restoreWith: "the old app.db, which may lack the last few seconds of writes",
 };
 
-/** The log has kept what the member promised; what the databases held before it comes from another one. */
+/** The log still has the member's votes and acknowledgements, so a snapshot from another node is enough. */
 const ANOTHER_COPY: Remedy = {
   found: "This node is out of service: its databases are corrupt and cannot be rebuilt from its log.",
   apply: (data) => data.quarantineDatabases(),
@@ -69,7 +68,7 @@ const ANOTHER_COPY: Remedy = {
   restoreWith: "your newest backup",
 };
 
-/** By the code that opening rejects with. */
+/** Maps the error code from opening the storage to its remedy. */
 const REMEDIES: ReadonlyMap<ErrorCode, Remedy> = new Map([
   ["log-behind-store", ANOTHER_MEMBER],
   ["log-corrupt", ANOTHER_MEMBER],
@@ -79,12 +78,11 @@ const REMEDIES: ReadonlyMap<ErrorCode, Remedy> = new Map([
 ]);
 
 /**
- * Opens the storage. Where it is damaged and the node has others in its cluster, waits until a quorum of them has confirmed that
- * it does without, puts what is damaged into quarantine, and opens what is left: an empty log for another member, or empty
- * databases behind a log that does not reach back to their beginning, which the replica fetches. Damage that shows only then is
- * met the same way.
+ * Opens the storage. If it is damaged and the cluster has other members, waits until a quorum of them confirms that it holds the data,
+ * quarantines the damaged part, and tries again. The node then has either an empty log as a new member, or empty databases that the replica
+ * fills from a snapshot. Damage that only shows up on the retry is handled the same way.
  *
- * Rejects as `open` does, and with the reason of `signal` if that ends the wait.
+ * Rejects like `open`, and with the reason of `signal` if it aborts the wait.
  */
 export async function openSoundStorage(options: {
   readonly open: OpenStorage;
@@ -94,11 +92,11 @@ export async function openSoundStorage(options: {
   readonly random: Random;
   readonly logger: Logger;
   readonly signal: AbortSignal;
-  /** Null once it is over. */
+  /** Called with null once the damage is resolved. */
   readonly onDamage: (damage: Damage | null) => void;
 }): Promise<Storage> {
   const { open, data, bus, clock, random, logger, signal, onDamage } = options;
-  // What a remedy was for cannot be there again: were it, one more would mend it no better.
+  // Each error code gets one attempt: if it comes back after its remedy, repeating the remedy would not help.
   for (const untried = new Map(REMEDIES); ; ) {
     try {
       return await open();
@@ -121,7 +119,7 @@ export async function openSoundStorage(options: {
   }
 }
 
-/** Whatever a node without companions held, nobody else has it. */
+/** Builds the error for a single-node cluster, where no other node has the data. */
 function lastCopy(error: TrivetError, { restoreWith }: Remedy): TrivetError {
   const wayOut = `No other node has this data. Move the data directory aside, restart the agent, and run \`trivet restore\` with ${restoreWith}. Then create new tokens, and run \`trivet fleet join\` if the site is in a fleet.`;
   return new TrivetError(error.code, `${error.message} ${wayOut}`, { cause: error });

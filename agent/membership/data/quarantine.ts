@@ -5,21 +5,18 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { describeLack } from "../../replica/disk-state.ts";
 import { DATABASES_DAMAGED, LOG_LOST } from "./node-record.ts";
 
-/**
- * Where damaged data goes instead of being deleted: `<data>/quarantine/<slot>/`, as it was. A person may still get
- * something out of it, and the cluster does without.
- */
+/** Damaged data is moved unchanged to `<data>/quarantine/<slot>/` instead of being deleted, so an operator can still salvage it. */
 const QUARANTINE = "quarantine";
-/** Copies of the data may be large: of those that are not needed any more, the newest are kept. */
+/** Slots can be large, so only this many of the newest removable slots are kept. */
 const KEPT_MAX = 2;
-/** Stands behind the number of a slot that is never removed. */
+/** The name suffix of a slot that is never removed. */
 const LEFT = "-left";
 const DIRECTORY_MODE = 0o700;
-/** What is being copied there. */
+/** The directory that holds a copy until it is complete. */
 const PARTIAL = "partial";
 
 export const LOG_DATA = ["raft", LOG_LOST.file] as const;
-/** With what stands beside each file, and what a snapshot is received into. */
+/** The databases, their companion files, and the files of an incoming snapshot. */
 export const DATABASE_DATA = [
   "app.db",
   "app.db-wal",
@@ -34,20 +31,20 @@ export const DATABASE_DATA = [
   "snapshot-app.db-sums",
   "snapshot-state.db",
   "snapshot-state.db-sums",
-  // Last: until all of them are put by, they are the damaged ones.
+  // The note must move last, so that the databases stay marked as damaged until all of them are quarantined.
   DATABASES_DAMAGED.file,
 ] as const;
 
-/** `slot` if there is none of that number yet; else one that is later than all. */
+/** Returns `slot` if it is unused, and otherwise a number above all existing slots. */
 export async function freeSlot(dataPath: string, slot: number): Promise<number> {
   const slots = (await namesOf(dataPath)).map((name) => Number.parseInt(name, 10));
   return slots.includes(slot) ? Math.max(...slots) + 1 : slot;
 }
 
 /**
- * Moves those of `names` that are in the data directory to the quarantine, durably. Slots are numbers, later ones larger; a
- * call with a slot that is there goes on with it, so that a crash in the middle is mended by calling again. Resolves with
- * the path of the slot. `isKept`: for good, since a whole copy of what the cluster has now does not make up for it.
+ * Durably moves the existing files among `names` to the quarantine, and resolves with the slot's path. Later slots have larger numbers.
+ * Calling again with the same slot finishes a move that a crash interrupted. `isKept` exempts the slot from pruning, for data that the
+ * cluster's current state does not replace.
  */
 export async function moveToQuarantine(
   dataPath: string,
@@ -63,13 +60,13 @@ export async function moveToQuarantine(
   for (const name of names) {
     if (await isThere(join(dataPath, name))) await move(join(dataPath, name), join(path, name));
   }
-  // First where they are now: a power cut may show them twice, never nowhere.
+  // Sync the destination first: after a power cut the files may then appear twice, but are never lost.
   await syncDirectory(path);
   await syncDirectory(dataPath);
   return path;
 }
 
-/** A directory that is there already is the one: a start that was cut off has made an empty one in its place. */
+/** If the destination directory exists, it holds the real data. The source is then an empty directory from an interrupted start. */
 async function move(from: string, to: string): Promise<void> {
   try {
     await rename(from, to);
@@ -80,8 +77,8 @@ async function move(from: string, to: string): Promise<void> {
 }
 
 /**
- * Copies those of `names` that are in the data directory, durably. The slot must be a free one. Resolves with its path. Rejects with
- * `no-backup-room` if they take more than `roomBytes`; nothing is left of it then, nor where the disk fails.
+ * Durably copies the existing files among `names` to an unused slot, and resolves with its path. Rejects with `no-backup-room` if they are
+ * larger than `roomBytes`. A failed call leaves no partial copy.
  */
 export async function copyToQuarantine(
   dataPath: string,
@@ -91,7 +88,7 @@ export async function copyToQuarantine(
 ): Promise<string> {
   const parent = join(dataPath, QUARANTINE);
   const path = join(parent, String(slot));
-  // Half of a copy must never pass for one.
+  // A partial copy must never be mistaken for a complete one.
   const partial = join(parent, PARTIAL);
   const sizes = await Promise.all(names.map((name) => sizeOf(join(dataPath, name))));
   const bytes = sizes.reduce((sum, size) => sum + size, 0);
@@ -115,7 +112,7 @@ export async function copyToQuarantine(
   return path;
 }
 
-/** Of a file, or of all files in a directory; 0 if there is none. */
+/** Returns the size in bytes of a file or a directory tree, or 0 if it does not exist. */
 async function sizeOf(path: string): Promise<number> {
   if (!(await isThere(path))) return 0;
   const { size, isDirectory } = await stat(path).then((found) => ({
@@ -134,7 +131,7 @@ function noBackupRoom(lackBytes: number): TrivetError {
   );
 }
 
-/** All files below `path`, and all directories. */
+/** Syncs all files and directories under `path`. */
 async function syncAll(path: string): Promise<void> {
   for (const entry of await readdir(path, { withFileTypes: true })) {
     const each = join(path, entry.name);
@@ -154,8 +151,8 @@ async function syncFile(path: string): Promise<void> {
 }
 
 /**
- * Removes all but the newest slots. To be called only while the node has a whole copy that it trusts: until then each of them may
- * hold the only one that is left of something, also where a later one was damaged, too.
+ * Removes all but the newest slots. Call this only while the node has a complete, trusted replica. Until then any slot may hold the last
+ * copy of some data, because later slots may be damaged too.
  */
 export async function thinOutQuarantine(dataPath: string): Promise<void> {
   await rm(join(dataPath, QUARANTINE, PARTIAL), { recursive: true, force: true });
@@ -163,12 +160,12 @@ export async function thinOutQuarantine(dataPath: string): Promise<void> {
   for (const each of old) await removeSlot(dataPath, each);
 }
 
-/** To be called only where nobody may ever need what is in it. */
+/** Call this only if the slot's data will never be needed. */
 export async function removeSlot(dataPath: string, slot: number): Promise<void> {
   await rm(join(dataPath, QUARANTINE, String(slot)), { recursive: true });
 }
 
-/** Those that may be removed. */
+/** Lists the slots that may be removed. */
 async function slotsOf(dataPath: string): Promise<readonly number[]> {
   return (await namesOf(dataPath)).filter((name) => !name.endsWith(LEFT)).map(Number);
 }

@@ -4,22 +4,20 @@ import type { Member } from "./member.ts";
 import type { OtherNodes } from "./other-nodes.ts";
 
 /**
- * Who serves what comes to this node now:
+ * Chooses where this node's requests are served:
+ * - A node with a sound replica handles both reads and writes.
+ * - A node with a faulty replica handles writes, and forwards reads if another node has a sound replica.
+ * - A node that is fetching its first snapshot handles writes, and forwards reads.
+ * - A spare forwards both.
  *
- *                                    writes    reads
- *     it has a copy of the data      itself    itself
- *     its copy is out of use         itself    others, if one of them has a sound copy
- *     its first copy is on its way   itself    others
- *     it is a spare                  others    others
- *
- * Itself, it sends writes to the leader that feeds it; others tell a spare who leads.
+ * A node that handles a write sends it to the leader that it replicates from. A spare learns the leader from the others' presence.
  */
 export function chooseServers(member: Pick<Member, "replica" | "datastore">, others: OtherNodes): Servers {
   const { raft, copy } = member.replica;
   const { id: memberId, leader, configuration } = raft;
   const hasPart = isMember({ memberId, leader, ...configuration }, () => others.members);
   const isSound = hasPart && copy.fault === null;
-  // Few requests have to look at the others for that.
+  // The short circuit saves most requests from scanning the peers.
   const othersHaveCopy = !isSound && others.haveCopy;
   const reads = placeOfReads({ isMember: hasPart, copyFault: copy.fault, othersHaveCopy });
   return {

@@ -9,16 +9,16 @@ import type { Transport } from "../../replica/ports.ts";
 const METHOD = "clock";
 const TIMEOUT_MS = 2_000;
 const TICK_MS = 5_000;
-/** Nobody has to be asked often: a node whose clock leaps notices that by itself, and its questions tell the others. */
+/** Polling can be rare: a node notices when its own clock jumps, and its requests then carry the new time to the others. */
 const ASK_MS = 300_000;
 const LEAP_MS_MIN = 1_000;
-/** Clocks that hear the time are much closer to one another. */
+/** Synchronized clocks differ by far less than this. */
 const OFF_MS_MIN = 60_000;
 
 interface ClockWatchOptions {
   readonly bus: Pick<Transport, "request" | "handle">;
   readonly nodeId: string;
-  /** Those of the cluster that can be asked, without this one. */
+  /** Returns the other reachable nodes of the cluster. */
   readonly others: () => readonly string[];
   readonly scope: Scope;
   readonly clock: Clock;
@@ -27,7 +27,7 @@ interface ClockWatchOptions {
 
 interface Asked {
   readonly atMs: number;
-  /** What its wall clock shows when the monotonic one here shows 0; null until it has told. */
+  /** The peer's wall clock minus this node's monotonic clock; null until the peer has responded. */
   aheadMs: number | null;
 }
 
@@ -38,11 +38,11 @@ interface KnownClock {
   readonly aheadMs: number;
 }
 
-/** Compares the wall clocks of the nodes. What most of them agree on is right. */
+/** Compares the wall clocks of the nodes. The time of the majority is considered correct. */
 export class ClockWatch {
   readonly #options: ClockWatchOptions;
   readonly #others = new Map<string, Asked>();
-  /** What the wall clock here shows when the monotonic one shows 0. */
+  /** This node's wall clock minus its monotonic clock. */
   #ownMs: number;
   #isOff = false;
 
@@ -60,7 +60,9 @@ export class ClockWatch {
     scope.every(TICK_MS, () => this.#tick(), 0);
   }
 
-  /** How far the node's clock is ahead of most others, or behind if it is negative. 0 if it is right, or nobody can tell. */
+  /**
+   * Returns how far the node's clock is ahead of the majority, or behind if negative. Returns 0 if it is correct or there is no majority.
+   */
   offMs(nodeId = this.#options.nodeId): number {
     const { clocks, agreedMs } = this.#compare();
     if (agreedMs === null) return 0;
@@ -68,19 +70,19 @@ export class ClockWatch {
     return Math.abs(offMs) < OFF_MS_MIN ? 0 : Math.round(offMs);
   }
 
-  /** How far the clocks are apart, where no majority agrees on a time. Else 0. */
+  /** The spread between the clocks if no majority agrees on the time; otherwise 0. */
   get apartMs(): number {
     const { clocks, agreedMs } = this.#compare();
     const times = clocks.map(({ aheadMs }) => aheadMs);
     return agreedMs === null ? Math.round(Math.max(...times) - Math.min(...times)) : 0;
   }
 
-  /** `agreedMs`: what the wall clocks of most show when the monotonic one here shows 0; null if they do not agree. */
+  /** `agreedMs` is the majority's wall clock minus this node's monotonic clock, or null if there is no majority. */
   #compare(): { readonly clocks: readonly KnownClock[]; readonly agreedMs: number | null } {
     this.#followOwn();
     const clocks = [...this.#known, { id: this.#options.nodeId, aheadMs: this.#ownMs }];
     const sorted = clocks.map(({ aheadMs }) => aheadMs).sort((a, b) => a - b);
-    // If most agree, it is one of them.
+    // If a majority agrees, the median belongs to it.
     const middle = sorted[sorted.length >> 1] ?? 0;
     const agreeing = sorted.filter((aheadMs) => Math.abs(aheadMs - middle) < OFF_MS_MIN);
     return { clocks, agreedMs: agreeing.length > sorted.length / 2 ? middle : null };
@@ -93,7 +95,7 @@ export class ClockWatch {
   #tick(): void {
     const { logger } = this.#options;
     const offMs = this.offMs();
-    // The others may have been set, too.
+    // Poll often while this clock is off, because the other clocks may have been changed too.
     this.#askOthers(offMs === 0 ? ASK_MS : TICK_MS);
     if (this.#isOff === (offMs !== 0) || this.#known.length === 0) return;
     this.#isOff = offMs !== 0;
@@ -102,7 +104,7 @@ export class ClockWatch {
     else logger.log("info", "This node's clock is back in sync with the other nodes.");
   }
 
-  /** What the others told before this node's clock leapt says nothing: what set it may have set theirs. */
+  /** Discards the peers' times when this node's clock jumps, because the same cause may have changed their clocks too. */
   #followOwn(): void {
     const { clock } = this.#options;
     const ownMs = clock.wallMs() - clock.nowMs();
@@ -113,7 +115,9 @@ export class ClockWatch {
     this.#askOthers(0);
   }
 
-  /** Those that were not asked for so long. Of whom nothing is known yet, an answer may have got lost. */
+  /**
+   * Polls the nodes that were last polled at least `ms` ago. A node with an unknown time is retried sooner, in case its response was lost.
+   */
   #askOthers(ms: number): void {
     const { clock, others } = this.#options;
     const present = others();

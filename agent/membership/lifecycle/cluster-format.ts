@@ -26,7 +26,7 @@ interface ClusterFormatOptions extends Pick<ReplicaOptions, "store" | "clusterId
 /** Raises the cluster's format to `FORMAT` once all nodes know it, as etcd raises its cluster version. */
 export class ClusterFormat {
   readonly #options: ClusterFormatOptions;
-  /** Not set once the cluster has this format. */
+  /** Stays unset once the cluster has reached `FORMAT`. */
   readonly #nextTick: Timeout;
   /** Null while a node is unreachable or announces a lower format. */
   #agreedSinceMs: number | null = null;
@@ -44,7 +44,7 @@ export class ClusterFormat {
     return presence ? formatOf(presence) < store.format : false;
   }
 
-  /** An unreachable member counts against it, because it may be in the middle of a downgrade. Spares count, because they may become members. */
+  /** An unreachable member blocks the upgrade, because it may be mid-downgrade. Spares must agree too, because they may become members. */
   get #doAllAgree(): boolean {
     const { bus, replica, clusterId, memberId } = this.#options;
     const present = [...bus.peers().values()].filter(

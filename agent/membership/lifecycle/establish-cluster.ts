@@ -8,9 +8,9 @@ import { newClusterId } from "../cluster-merge.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
 
 export interface EstablishOptions {
-  /** Member ids: this node's own, and those that have promised to be named. */
+  /** The member IDs of this node and of the nodes that gave it their founding promise. */
   readonly voters: readonly string[];
-  /** When this node must be done, on the clock: later, they may let another node name them. Null if nobody promised anything. */
+  /** The monotonic deadline after which the other nodes may join another founder. Null if this node founds the cluster alone. */
   readonly endMs: number | null;
   readonly log: ReplicaLog;
   readonly data: Pick<DataDirectory, "joinCluster" | "leaveCluster">;
@@ -19,10 +19,10 @@ export interface EstablishOptions {
 }
 
 /**
- * Makes a new cluster durable on the node that founds it: the log first, then the record, which decides. What a crash leaves of a log
- * without the record goes at the next start.
+ * Durably creates a new cluster on its founder. The log is written first, and the node record commits the founding. After a crash, the next
+ * start removes a log that has no record.
  *
- * Rejects with `founding-late` if the disk took too long: then there is no cluster, and the process must end, since the log is begun.
+ * Rejects with `founding-late` if the disk was too slow. No cluster exists then, and the process must exit because the log is not empty.
  */
 export async function establishCluster(options: EstablishOptions): Promise<{
   readonly clusterId: string;
@@ -35,7 +35,7 @@ export async function establishCluster(options: EstablishOptions): Promise<{
   const clusterId = newClusterId(random);
   await data.joinCluster(clusterId, voters.length > 1);
   if (isLate()) {
-    // Nobody has heard of it yet.
+    // Undoing is safe, because no other node knows of the cluster yet.
     await data.leaveCluster();
     throw late();
   }

@@ -1,17 +1,17 @@
 import type { Clock } from "../../platform/clock.ts";
 
 /**
- * A newcomer lets one founder at a time name it. The promise holds for a while, so that a founder that died does not keep
- * the others waiting for ever; the founder has to be done long before it ends. It is durable before it is given, and after a
- * restart it holds for its whole time again.
+ * A newcomer lets only one founder at a time include it in a cluster. The promise expires, so that a dead founder cannot block the others
+ * forever, and the founder must finish long before then. A promise is durable before it is given, and its full duration starts over after a
+ * restart.
  */
 const PROMISE_MS = 30_000;
-/** From a founder's first question until its cluster is durable. */
+/** The time limit from a founder's first request until its cluster is durable. */
 export const FOUNDING_MS_MAX = 10_000;
 
-/** Where the promise is kept over a restart. */
+/** Stores the promise across restarts. */
 export interface PromiseRecord {
-  /** Node id of the founder that had the promise when the process before ended; null if none had. */
+  /** The node ID of the founder that last got the promise, or null. */
   readonly promisedTo: string | null;
   /** Resolves when the promise is durable. */
   promiseTo(founder: string): Promise<void>;
@@ -30,18 +30,18 @@ export class FoundingPromise {
     this.#endMs = clock.nowMs() + PROMISE_MS;
   }
 
-  /** The founder that may name this node at the moment; null if any may. */
+  /** The founder that currently holds the promise, or null if none does. */
   get founder(): string | null {
     return this.#clock.nowMs() < this.#endMs ? this.#founder : null;
   }
 
-  /** Promises to let `founder` name this node, anew if it has the promise already. False if another one has it. */
+  /** Gives the promise to `founder`, or renews it. Resolves with false if another founder holds it. */
   async give(founder: string): Promise<boolean> {
     if (this.founder !== null && this.founder !== founder) return false;
-    // Taken at once: nobody else may get it while it becomes durable.
+    // Set this before the write, so that no other founder gets the promise in the meantime.
     this.#founder = founder;
     this.#endMs = this.#clock.nowMs() + PROMISE_MS;
-    // A founder that asks again costs no write.
+    // Renewing a promise needs no write.
     if (this.#record.promisedTo !== founder) await this.#record.promiseTo(founder);
     return true;
   }

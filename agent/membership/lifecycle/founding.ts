@@ -22,41 +22,41 @@ const INVITATION = struct({
 /** Asks a newcomer whether it may be named as a voter of a new cluster. The request is its member ID, as `text`. */
 const MAY_NAME = "cluster/may-name";
 
-/** Besides every change in who is there, newcomers look around at this interval. */
+/** Newcomers retry at this interval, and whenever a peer changes. */
 const LOOK_MS = 500;
 const ASK_TIMEOUT_MS = 2_000;
 
-/** How a newcomer came to its cluster. */
+/** The result of `foundOrJoin`. */
 export type Founded =
-  /** `endMs`: until when, on the clock, the others' promises can be relied on. Null: there are no others. */
+  /** `endMs` is the monotonic time until which the other nodes' promises can be relied on. It is null if this node is alone. */
   | { readonly kind: "founder"; readonly voters: readonly string[]; readonly endMs: number | null }
-  /** `founders`: the voters of the cluster's first entry, which is all that it has yet; null if it may have more. */
+  /** `founders` are the voters in the cluster's first entry. It is null if the configuration may have changed since. */
   | { readonly kind: "invited"; readonly clusterId: string; readonly founders: readonly string[] | null }
-  /** This incarnation has belonged to a cluster, and left it: the next one may come. */
+  /** This incarnation was removed from the cluster, but the node may join as a new one. */
   | { readonly kind: "retired" };
 
 interface FoundingOptions {
-  /** As the others are told, too. It may change. */
+  /** Returns the current wish, which this node also announces to the others. */
   readonly wish: () => FoundingWish;
   readonly bus: Bus;
   readonly nodeId: string;
   readonly memberId: string;
   readonly promises: PromiseRecord;
-  /** How long to look for a cluster before one is founded, milliseconds. It may become shorter. */
+  /** Returns how long to search for an existing cluster before founding one. The value may decrease over time. */
   readonly discoveryMs: () => number;
   readonly clock: Clock;
   readonly logger: Logger;
-  /** If it closes first, `foundOrJoin` rejects with `stopping`. */
+  /** `foundOrJoin` rejects with `stopping` if this scope closes first. */
   readonly scope: Scope;
 }
 
 /**
- * Turns newcomers into a cluster, once (`bootstrap-expect: N`).
+ * Joins an existing cluster, or founds one together with other newcomers (`bootstrap-expect: N`).
  *
- * The founder (see `founderAmong`) does it when it sees N of them and no cluster, and every one that it wants to name
- * has promised to let nobody else name it meanwhile: what one node sees may differ from what another sees. It writes the
- * configuration that names them all as the first entry of its log. The others learn from it, or from one another, that they are named,
- * and begin their logs with the same entry: from then on any majority of them is the cluster, also if the founder is gone.
+ * The founder (see `founderAmong`) acts when it sees N newcomers and no cluster. Nodes may see different sets of peers, so each chosen
+ * voter must first promise not to join another founder. The founder then writes the configuration as the first entry of its log. The others
+ * learn that they are included from the founder or from each other, and begin their logs with the same entry. From then on any majority of
+ * them can run the cluster, even without the founder.
  */
 export function foundOrJoin(options: FoundingOptions): Promise<Founded> {
   const scope = options.scope.child();
@@ -87,7 +87,7 @@ class Founding {
   /** Resolves with null if this node has to wait. */
   async attempt(): Promise<Founded | null> {
     const { bus, nodeId, memberId } = this.#options;
-    // It would take the other one's place in its cluster, or be named in its stead.
+    // This agent could take the other agent's place in its cluster, or be included in a new cluster instead of it.
     if (bus.rival !== null) {
       this.#tell("warn", "Another agent is using this node's identity. Waiting for it to stop.", {});
       return null;
@@ -96,7 +96,7 @@ class Founding {
     const members = up.filter((peer) => typeof peer.presence?.clusterId === "string");
     if (members.length > 0) return this.#askMembers(members);
 
-    // Of two agents with one identity neither founds, nor lets itself be named: nobody waits for them.
+    // Agents that share an identity neither found nor join a cluster, so do not wait for them.
     const others = up.filter((peer) => !troubleCodesOf(peer).includes("identity-shared"));
     const self = { nodeId, memberId, ...this.#options.wish() };
     const { expect } = self;
@@ -108,7 +108,7 @@ class Founding {
       });
       return null;
     }
-    // There may be a cluster already, that has not been seen yet.
+    // A cluster may already exist and not have been discovered yet.
     const { clock, discoveryMs } = this.#options;
     if (clock.nowMs() < this.#startedMs + discoveryMs()) return null;
     const founder = founderAmong(newcomers);
@@ -119,7 +119,7 @@ class Founding {
     return this.#found(newcomers.slice(0, expect));
   }
 
-  /** Null if one of the named does not agree, or not in time. */
+  /** Collects the promises of the chosen voters. Resolves with null if one of them refuses or is too slow. */
   async #found(named: readonly Newcomer[]): Promise<Founded | null> {
     const { nodeId, clock } = this.#options;
     if (!(await this.#promise.give(nodeId))) {
@@ -143,7 +143,7 @@ class Founding {
     return { kind: "founder", voters, endMs: others.length > 0 ? endMs : null };
   }
 
-  /** Null if the newcomer agrees. */
+  /** Resolves with null if the newcomer gives its promise. */
   async #mayName({ nodeId, memberId }: Newcomer): Promise<Refusal | null> {
     const { bus, scope } = this.#options;
     try {
@@ -154,7 +154,7 @@ class Founding {
       return null;
     } catch (error) {
       if (!isTrivetError(error)) throw error;
-      // It is seen before it has opened what it needs to answer.
+      // A node announces its presence before it has opened its storage and registered the handler.
       if (error.code !== "unknown-method") return { reason: `${nodeId}: ${error.message}`, isPassing: false };
       return { reason: `${nodeId}: The node is not ready yet.`, isPassing: true };
     }
@@ -189,7 +189,10 @@ class Founding {
     return null;
   }
 
-  /** Null if no cluster takes this node: `reasons` gets why. The key may be all that is left of a member, which the cluster knows then. */
+  /**
+   * Resolves with null if no cluster admits this node, and appends the refusals to `reasons`. A cluster also recognizes a former member
+   * that has lost everything but its identity key.
+   */
   async #join(reasons: string[]): Promise<Founded | null> {
     const { bus, nodeId, memberId, scope } = this.#options;
     for (const clusterId of clustersLed(bus.peers())) {
@@ -218,7 +221,7 @@ class Founding {
     }
   }
 
-  /** Once, until something else is to be said. */
+  /** Logs the message unless it is the same as the previous one. */
   #tell(level: "info" | "warn", message: string, fields: Readonly<Record<string, unknown>>): void {
     const line = `${message} ${JSON.stringify(fields)}`;
     if (line === this.#told) return;
@@ -227,16 +230,16 @@ class Founding {
   }
 }
 
-/** A cluster that newcomers may be named in. */
+/** A cluster whose configuration may include newcomers. */
 interface NamingCluster {
   readonly id: string;
-  /** The ids under which a node belongs to it. */
+  /** Returns the member IDs of a node in this cluster. */
   readonly membersOn: (nodeId: string) => readonly string[];
   /** See `Founded`. */
   readonly founders: () => readonly string[] | null;
 }
 
-/** Answers newcomers whether the cluster's configuration names them. Returns what ends that. */
+/** Handles newcomers' requests to check whether they are in the configuration. Returns a function that removes the handler. */
 export function answerNewcomers(bus: Pick<Transport, "handle">, cluster: NamingCluster): () => void {
   return bus.handle(WHICH_CLUSTER, async (from, body) => {
     const memberId = text.decode(body);
@@ -253,9 +256,9 @@ export function answerNewcomers(bus: Pick<Transport, "handle">, cluster: NamingC
   });
 }
 
-/** Why a newcomer may not be named now. */
+/** The reason why a newcomer did not give its promise. */
 interface Refusal {
   readonly reason: string;
-  /** True if nothing is wrong: soon it will be otherwise. */
+  /** True if the refusal is expected and temporary. */
   readonly isPassing: boolean;
 }

@@ -5,9 +5,9 @@ import { type Asker, leadersOf } from "../ask-leaders.ts";
 import { askToJoin, type Joining } from "../controller/join.ts";
 
 const CHECK_MS = 1_000;
-/** Longer than any election takes where a leader is in sight: then the leader has nothing to say to this member. */
+/** Longer than any election. If a reachable leader is silent for this long, it is not replicating to this member. */
 const UNLED_MS = 3_000;
-/** Between two questions of a node that belongs to the cluster and has no part in its data. */
+/** The interval at which a spare confirms that it still belongs to the cluster. */
 const ASSURANCE_MS = 30_000;
 
 interface MembershipCheckOptions extends Omit<Asker, "signal"> {
@@ -15,27 +15,27 @@ interface MembershipCheckOptions extends Omit<Asker, "signal"> {
   readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
-  /** This incarnation is to take the place of an earlier one, and does not have it yet. */
+  /** True while this incarnation is waiting to replace an earlier one. */
   readonly isReturning: () => boolean;
-  /** It is about to leave: who leaves does not ask to belong. */
+  /** True while the node is leaving, when it must not send join requests. */
   readonly isLeaving: () => boolean;
-  /** A leader talks to this member. */
+  /** True if a leader is replicating to this member. */
   readonly isLed: () => boolean;
-  /** The cluster has no earlier incarnation of this node: there is no place to be taken. */
+  /** Called when the node has joined and there is no earlier incarnation to replace. */
   readonly onJoined: () => Promise<void>;
-  /** This incarnation has left the cluster for good. Told once. */
+  /** Called once if this incarnation was removed from the cluster permanently. */
   readonly onRetired: () => void;
 }
 
 /**
- * Sees to it that the cluster knows this member: one that comes back in place of another has to say so, and one that was put out while it
- * was away hears of it from nobody, because nobody talks to it any more.
+ * Sends join requests when the cluster may not know this member. A new incarnation must ask to replace the old one. A member that was
+ * removed while offline can only find out by asking, because the leader no longer contacts it.
  */
 export class MembershipCheck {
   readonly #options: MembershipCheckOptions;
   /** Closes early if the member is retired. */
   readonly #scope: Scope;
-  /** Since when no leader has talked to this member; null while one does. */
+  /** The time at which this member lost contact with a leader; null while it has one. */
   #unledSinceMs: number | null = null;
   #assuredMs = Number.NEGATIVE_INFINITY;
   #isTaken = false;
@@ -46,7 +46,7 @@ export class MembershipCheck {
     this.#scope.every(CHECK_MS, () => this.#maybeAsk(), 0);
   }
 
-  /** For how long no leader has talked to this member. */
+  /** The time since this member lost contact with a leader. */
   get unledMs(): number {
     return this.#unledSinceMs === null ? 0 : this.#options.clock.nowMs() - this.#unledSinceMs;
   }
@@ -88,7 +88,7 @@ export class MembershipCheck {
       return false;
     }
     this.#unledSinceMs ??= nowMs;
-    // What it has been told holds for a while, but the way back into its place has to be asked for until it is free.
+    // A confirmation stays valid for a while, but a rejoining member must keep asking until the leader accepts it.
     if (isReturning() && !this.#isTaken) return true;
     return nowMs - this.#unledSinceMs >= UNLED_MS && nowMs - this.#assuredMs >= ASSURANCE_MS;
   }

@@ -31,34 +31,34 @@ import { NodeLifecycle, type NodeLifecycleOptions } from "./node-lifecycle.ts";
 import { OtherClusters } from "./other-clusters.ts";
 import { type History, type Recovered, Recovery } from "./recovery.ts";
 
-/** How often this node tells the others its state, at most; the bus sends only what has changed. */
+/** The interval at which this node announces its state. The bus sends only changes. */
 const TICK_MS = 1_000;
 
-/** After a start: until then, who was not heard of may be there all the same. */
+/** For this long after startup, a running node may not have been discovered yet. */
 const MEETING_MS = 10_000;
 
-/** A node reads at once who is not to be heard; its disk may take a moment. */
+/** Silencing takes effect as soon as this node applies the record, but a slow disk may delay that. */
 const SILENCE_MS_MAX = 5_000;
 const SILENCE_LOOK_MS = 50;
 
 interface MembershipOptions extends Omit<NodeLifecycleOptions, "nodeName" | "scoreCard"> {
   readonly node: Pick<AgentStatus["node"], "name" | "broker"> & { readonly version: string };
   readonly clusterName: string;
-  /** That this node was started with; null if there is none. */
+  /** The join token that this node was started with, if any. */
   readonly token: JoinToken | null;
-  /** How good a home for the data this box is. */
+  /** Rates how suitable this box is for holding a replica. */
   readonly scoreCard: Pick<ScoreCard, "report" | "note">;
   /** URLs at which others reach the broker of this node. */
   readonly brokers: () => readonly string[];
-  /** The node has left its cluster for good: the agent has nothing to do any more. */
+  /** Called when the node has left its cluster permanently, so the agent can exit. */
   readonly onLeft: () => void;
   /** Services may be added until `start`. */
   readonly services: Services;
 }
 
-/** This node in its cluster, as the API and the others see it: what it is, what it serves, and what an operator may ask of it. */
+/** This node's interface to its cluster: the status, the data services, and the operator's membership commands. */
 export class Membership {
-  /** These serve from this node's copy of the data or another's. While the node has no cluster, requests wait until their deadline. */
+  /** These services use the local replica or another node's. While the node has no cluster, requests wait until their deadline. */
   readonly sql: SqlService;
   readonly objects: ObjectsService;
   readonly kv: KvService;
@@ -99,7 +99,7 @@ export class Membership {
       });
   }
 
-  /** Resumes, founds or joins; resolves when the node takes part. Rejects with `stopping` if the scope closes first. */
+  /** Resumes, founds or joins a cluster. Resolves once the node is a member. Rejects with `stopping` if the scope closes first. */
   async start(): Promise<void> {
     await this.#followHost();
     const begun = this.#lifecycle.begin();
@@ -108,13 +108,13 @@ export class Membership {
     await begun;
   }
 
-  /** Null while this node takes no part, or is about to take none any more. */
+  /** Null while this node has no running member, or its member is about to stop because of damage. */
   get #present(): Member | null {
     const { member, damage } = this.#lifecycle;
     return damage === null ? member : null;
   }
 
-  /** From what is known here and now: never waits. */
+  /** Builds the status from local knowledge, without waiting. */
   status(): AgentStatus {
     const { node, clusterName, expect, data, bus, services } = this.#options;
     return statusOf({
@@ -137,7 +137,7 @@ export class Membership {
     });
   }
 
-  /** The names of the nodes that the cluster has recorded, by node id. A node that is gone cannot announce its name. Empty until they are read. */
+  /** The recorded node names by node ID, needed because an offline node cannot announce its name. Empty until they are first read. */
   get names(): ReadonlyMap<string, string> {
     return this.#names;
   }
@@ -146,21 +146,21 @@ export class Membership {
     this.#names = names;
   }
 
-  /** As `status`. */
+  /** Builds the score report from local knowledge, without waiting. */
   score(): AgentScore {
     const { node, data, scoreCard } = this.#options;
     return { node: { id: data.identity.nodeId, name: node.name }, ...scoreCard.report };
   }
 
-  /** Before the API closes: gives leadership away, so that no write has to wait for an election. */
+  /** Transfers leadership before the API closes, so that no write has to wait for an election. */
   async handOver(): Promise<void> {
     await this.#lifecycle.handOver();
   }
 
   /**
-   * Leaves the cluster for good. Resolves once others have what this node had, and its data is put by; `onLeft` is told, too, since the
-   * agent has nothing to do then. Rejects with `last-node` or `members-fixed` if that cannot be; with `no-cluster` or `not-drained`; or with `leaving` after
-   * `timeoutMs`, while it goes on.
+   * Leaves the cluster permanently. Once other nodes have taken over and the data is quarantined, calls `onLeft` and resolves. Rejects with
+   * `last-node`, `members-fixed`, `no-cluster` or `not-drained` if the node cannot leave. Rejects with `leaving` after `timeoutMs`, but
+   * keeps trying in the background.
    */
   leave(timeoutMs: number): Promise<void> {
     this.#leaving ??= this.#leave().catch((error: unknown) => {
@@ -170,7 +170,7 @@ export class Membership {
     return new Deadline(this.#options.clock, timeoutMs).race(this.#leaving, stillLeaving);
   }
 
-  /** Has this node lead. Rejects with `not-elected`, or `no-cluster`. */
+  /** Makes this node the leader. Rejects with `not-elected` or `no-cluster`. */
   async lead(): Promise<void> {
     const { data, bus } = this.#options;
     const { nodeId } = data.identity;
@@ -181,14 +181,14 @@ export class Membership {
     await takeLead({ bus, nodeId, clusterId, memberId, leadership, signal: this.#options.scope.signal });
   }
 
-  /** See `removeNode`; rejects with `busy` while this node may not have heard of all others yet. */
+  /** See `removeNode`. Rejects with `busy` shortly after startup, when this node may not have discovered all others. */
   async remove(node: string, { isForced }: { readonly isForced: boolean }): ReturnType<typeof removeNode> {
     const { bus, data, clock } = this.#options;
     if (this.#lifecycle.upMs < MEETING_MS) throw justStarted();
     const nodes = new ClusterNodes(this.objects);
     const silence = async (nodeId: string): Promise<boolean> => {
       if (!(await nodes.silence(nodeId))) return false;
-      // Its record would be made anew while it is heard.
+      // The node's record would be recreated as long as the node appears to be up.
       const deadline = new Deadline(clock, SILENCE_MS_MAX);
       while (bus.peers().get(nodeId)?.up === true && !deadline.hasPassed)
         await pause(clock, SILENCE_LOOK_MS, this.#options.scope.signal);
@@ -199,12 +199,11 @@ export class Membership {
   }
 
   /**
-   * Gives a lost quorum up: the cluster goes on with what this node has, and alone; whoever comes back joins it as a new member. What the
-   * node had is copied first; resolves with where that is.
+   * Recovers from a lost quorum: the cluster continues with this node's data and no other member. Returning nodes join as new members. The
+   * data is backed up first. Rejects with `not-lost` while a majority of the voters is online, with `no-cluster` or `damaged`, and like
+   * `Recovery.run`.
    *
-   * Rejects with `not-lost` while a majority of the voters is there, with `no-cluster`, `damaged`, or as `Recovery.run` does.
-   *
-   * Where this node's history is not the leader's, `kept` says which one goes on. Rejects with `two-histories` without it.
+   * If this node's log conflicts with the leader's, `kept` selects the history to keep. Rejects with `two-histories` if it is null.
    */
   async recover(kept: History | null): Promise<Recovered> {
     const { clusterId } = this.#options.data;
@@ -226,7 +225,7 @@ export class Membership {
     const { clusterId, memberId } = data;
     const member = this.#present;
     if (clusterId === null || member === null) throw noCluster();
-    // Before any pod is moved.
+    // Fail with `members-fixed` before any pod is moved.
     const planner = plannerOf(member.planner);
     const { replica } = member;
     const asker = { bus, nodeId, clusterId, memberId, clock, signal: this.#options.scope.signal };
@@ -247,7 +246,7 @@ export class Membership {
     onLeft();
   }
 
-  /** Whoever lets a box in keeps his cluster: what the box held before is put by. */
+  /** Moves this node to the cluster that issued its join token, and quarantines the node's old data. */
   async #followHost(): Promise<void> {
     const { data, keys, random, logger } = this.#options;
     const host = keys?.host ?? null;
@@ -259,7 +258,7 @@ export class Membership {
     logger.log("warn", message, { cluster: host, left, quarantine });
   }
 
-  /** Goes on in another cluster of this name, where this one has no future. */
+  /** Moves this node to another cluster with the same name if its own was superseded by a recovery, or if the node is an orphan. */
   async #maybeFollow(): Promise<void> {
     const { data, bus, random, logger } = this.#options;
     if (data.clusterId === null || this.#isAskingSuccessor) return;
@@ -274,7 +273,7 @@ export class Membership {
     } else if (this.#lifecycle.isOrphan) await this.#lifecycle.clusterEnded();
   }
 
-  /** What others say of it may be old: a quorum of it has to answer before this node puts by what it holds. */
+  /** Presence may be stale, so a quorum of the successor must respond before this node quarantines its data. */
   async #hasQuorum(clusterId: string): Promise<boolean> {
     const { data, bus } = this.#options;
     const { nodeId } = data.identity;
@@ -289,7 +288,7 @@ export class Membership {
     }
   }
 
-  /** Null unless the node serves right now. */
+  /** Null while this node cannot serve requests. */
   get #servers(): Servers | null {
     return this.#lifecycle.damage === null && !this.#options.scope.isClosed ? this.#lifecycle.servers : null;
   }
@@ -319,13 +318,13 @@ export class Membership {
     this.keys?.look(raft.leader !== null);
     this.#strangers.look(bus.peers(), data.clusterId, clock.nowMs());
     this.#noteMembers().catch((error: unknown) => {
-      // The disk may be full. It is said again, and tried again, with the next round.
+      // The disk may be full. The next tick retries.
       logger.log("debug", "Failed to save the membership state.", { reason: error });
     });
     scope.spawn(this.#maybeFollow());
   }
 
-  /** What the next start must know if the log cannot be read then; and what need not be kept any more. */
+  /** Saves the facts that the next start needs if the log is unreadable, and prunes the quarantine. */
   async #noteMembers(): Promise<void> {
     const { data } = this.#options;
     const { member } = this.#lifecycle;
@@ -333,13 +332,13 @@ export class Membership {
     if (status === undefined) return;
     const members = everyoneOf(status);
     if (members.length > 0) await data.noteCompanions(members.some((each) => each !== data.memberId));
-    // Once the member that was damaged is none any more, this one has its place.
+    // The rejoin is complete once the old member has left the configuration.
     const ours = incarnationsOf(status, data.identity.nodeId);
     if (ours.length === 1 && ours[0] === data.memberId) await data.tookPlace();
     if (!data.isRejoining && member?.replica.hasWholeCopy === true) await data.becameWhole();
   }
 
-  /** Returns the status that was told. */
+  /** Announces this node's presence, and returns the status that it was built from. */
   #announce(): AgentStatus {
     const { bus, scoreCard, data, keys, services } = this.#options;
     const told = {

@@ -40,20 +40,20 @@ const HAND_OVER_MS = 2_000;
 
 const NOBODY: PresentMembers = { voters: [], outgoing: [], learners: [] };
 
-/** Longer than any election, and than a leader takes to be seen. */
+/** Longer than any election plus the time to discover the new leader. */
 const ORPHAN_MS = 15_000;
 
-/** A node that could found a cluster alone looks so long for one that is there. */
+/** A node that could found a cluster alone first searches this long for an existing one. */
 const DISCOVERY_MS = 3_000;
-/** The same for one that has given its own up for another cluster, or was let in by one: that may start again, or be cut off for a while. */
+/** The search time of a node that is waiting for a specific cluster, which may be restarting or temporarily unreachable. */
 const PATIENT_DISCOVERY_MS = 600_000;
 
 export interface NodeLifecycleOptions {
   readonly nodeName: string;
   readonly expect: number;
-  /** `manual`: the members stay as they were founded. */
+  /** With `manual`, the founders remain the only members. */
   readonly placement: "manual" | "auto";
-  /** Brokers to meet others on are configured, or may be found. */
+  /** True if brokers for meeting other nodes are configured or can be discovered. */
   readonly hasSeeds: boolean;
   readonly timing: ReplicaOptions["timing"];
   readonly logRetainBytes: ReplicaOptions["logRetainBytes"];
@@ -63,31 +63,31 @@ export interface NodeLifecycleOptions {
   readonly etcdQuotaBytes?: () => number;
   readonly data: DataDirectory;
   readonly storage: MemberStorage;
-  /** Of the file system that the data is on. */
+  /** Watches the file system of the data directory. */
   readonly diskWatch: DiskWatch;
-  /** How good a home for the data this box is. */
+  /** Rates how suitable this box is for holding a replica. */
   readonly scoreCard: Pick<ScoreCard, "note">;
   readonly bus: Bus;
-  /** Those that `bus` seals with; null without a cluster key. */
+  /** The keys that `bus` encrypts with; null without a cluster key. */
   readonly keys: ClusterKeys | null;
   readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
-  /** The agent must stop. */
+  /** Called on a fatal error. The agent must then stop. */
   readonly onFailed: (error: unknown) => void;
 }
 
 /**
- * What this node does in its cluster, and how it comes to do it: resumes, founds or joins, and begins again where its data is damaged or
- * its cluster does without it. Each time it ends what it did, closes its data, changes what has to be, and goes on with what is there then.
+ * Starts this node's member by resuming, founding or joining a cluster, and restarts it if its data is damaged or it is removed. Each
+ * restart stops the member, closes the storage, changes the data directory, and starts from the resulting state.
  */
 export class NodeLifecycle {
   readonly #options: NodeLifecycleOptions;
-  /** Called when it takes part, or takes none any more. */
+  /** Called when the member starts or stops, and when its leader changes. */
   readonly #onChange: () => void;
   readonly #startedMs: number;
-  /** The last try to take part. */
+  /** The scope of the latest attempt to start a member. */
   #attempt: Scope | null = null;
   /** The lifetime of `#member`, `#others` and `#membershipCheck`. */
   #memberScope: Scope | null = null;
@@ -96,12 +96,12 @@ export class NodeLifecycle {
   #others: OtherNodes | null = null;
   #membershipCheck: MembershipCheck | null = null;
   #damage: Damage | null = null;
-  /** The change that is under way. */
+  /** The change in progress, if any. */
   #changing: Promise<void> | null = null;
   #isLeaving = false;
   /** See `PATIENT_DISCOVERY_MS`. */
   #patienceEndMs = Number.POSITIVE_INFINITY;
-  /** Members of the cluster that this node has left and still looks for. */
+  /** The members of the cluster that this node has left but is still searching for. */
   #left: { readonly memberId: string; readonly members: readonly string[] } | null = null;
 
   constructor(options: NodeLifecycleOptions, onChange: () => void) {
@@ -114,22 +114,22 @@ export class NodeLifecycle {
     return this.#options.clock.nowMs() - this.#startedMs;
   }
 
-  /** Null while this node takes no part. */
+  /** Null while no member is running. */
   get member(): Member | null {
     return this.#member;
   }
 
-  /** Who answers its clients now; see `chooseServers`. Null while this node takes no part. */
+  /** See `chooseServers`. Null while no member is running. */
   get servers(): Servers | null {
     return this.#member && this.#others && chooseServers(this.#member, this.#others);
   }
 
-  /** With it, the member is only there to hand over, if at all. */
+  /** While this is set, a running member only remains to hand over leadership. */
   get damage(): Damage | null {
     return this.#damage;
   }
 
-  /** With what the node has, or finds. Resolves when it takes part. Rejects with `stopping` if the scope closes first. */
+  /** Resumes, founds or joins a cluster. Resolves once the member is running. Rejects with `stopping` if the scope closes first. */
   async begin(): Promise<void> {
     const { scope } = this.#options;
     const attempt = scope.child();
@@ -138,14 +138,14 @@ export class NodeLifecycle {
     try {
       await this.#begun;
     } catch (error) {
-      // Whoever ended it begins again.
+      // If a change cancelled this attempt, that change starts the next one.
       if (!attempt.isClosed || scope.isClosed) throw error;
     }
   }
 
   /**
-   * Ends what this node does, does `change` with its data closed, and begins again, whatever became of the change. Resolves, or rejects, as
-   * `change` does. Does nothing while another change is under way: what is still wrong after that one shows again.
+   * Stops the member, runs `change` with the storage closed, and restarts even if `change` fails. Settles like `change`. Does nothing while
+   * another change is in progress, because any remaining problem is detected again afterwards.
    */
   async change(why: string, change: () => Promise<void>): Promise<void> {
     if (this.#changing !== null || this.#options.scope.isClosed) return;
@@ -166,8 +166,8 @@ export class NodeLifecycle {
   }
 
   /**
-   * Leaves for good: once `release` resolves, ends, and does `change` with the data closed. Rejects as `release` does, and nothing has
-   * changed then. Where `change` fails, the agent must end, too: the next start finds out what the node is.
+   * Leaves permanently: waits for `release`, stops the member, and runs `change` with the storage closed. If `release` rejects, nothing has
+   * changed. If `change` fails, the agent must exit, and the next start works out the node's state.
    */
   async leave(release: () => Promise<void>, change: () => Promise<void>): Promise<void> {
     this.#isLeaving = true;
@@ -179,7 +179,7 @@ export class NodeLifecycle {
     }
     while (this.#changing !== null) await this.#changing;
     const left = this.#end().then(change);
-    // For good: nothing comes behind it.
+    // This is never cleared, so no further change can start.
     this.#changing = left.catch(() => undefined);
     try {
       await left;
@@ -190,12 +190,11 @@ export class NodeLifecycle {
   }
 
   /**
-   * True for a member that nobody leads and that has nothing to wait for:
-   *
-   * - its cluster holds nothing as far as it knows, and another one of the name could take it in. Whatever was acknowledged with its vote
-   *   would be in its log. The cluster may have ended while this member was away.
-   * - its cluster has never sent it anything, and nobody is here who has more: whoever took it in may be gone for good.
-   * - its cluster holds nothing as far as it knows, and has lost its quorum, while more nodes are here that wait for one.
+   * True if this member has no leader and no reason to wait for one. Its log must be blank, and one of these must hold:
+   * - Another cluster with the same name could admit it. Its own cluster may have dissolved while it was offline, and any write that was
+   *   acknowledged with its vote would be in its log.
+   * - It has never received anything, and no reachable node has a replica. The node that admitted it may be gone for good.
+   * - Its cluster has lost its quorum, and the nodes that are waiting for a cluster outnumber the missing members.
    */
   get isOrphan(): boolean {
     const { bus, data } = this.#options;
@@ -210,13 +209,13 @@ export class NodeLifecycle {
     return isOutnumbered(bus.peers(), { id: clusterId, ...this.#memberIds, couldElect });
   }
 
-  /** As far as this node knows. */
+  /** This member's ID, and all member IDs in its latest configuration. */
   get #memberIds(): { readonly memberId: string; readonly members: readonly string[] } {
     const { memberId } = this.#options.data;
     return { memberId, members: everyoneOf(this.#member?.replica.raft.configuration ?? NOBODY) };
   }
 
-  /** Before the API closes: gives leadership away, so that no write has to wait for an election. */
+  /** Transfers leadership before the API closes, so that no write has to wait for an election. */
   async handOver(): Promise<void> {
     await this.#member?.replica.leadership.handOver(HAND_OVER_MS);
   }
@@ -255,7 +254,7 @@ export class NodeLifecycle {
 
   async #resume(storage: Storage, clusterId: string, signal: AbortSignal): Promise<void> {
     const { data, logger } = this.#options;
-    // Only a new incarnation of a member that was damaged may come with nothing.
+    // Only a new incarnation that replaces a damaged member may have an empty log.
     const isNew = isBlank(storage.recovered);
     invariant(!isNew || data.mayBeBlank, "the log of a member is blank");
     const aligned = isNew ? await beginLog(storage.log) : await alignLog(storage);
@@ -269,14 +268,14 @@ export class NodeLifecycle {
     this.#takePart(clusterId, { ...storage, recovered }, false, signal);
   }
 
-  /** Of which cluster this node would found; null while it belongs to one. */
+  /** Null while this node belongs to a cluster. */
   get foundingWish(): FoundingWish | null {
     return this.#options.data.clusterId === null ? this.#wish() : null;
   }
 
   #wish(): FoundingWish {
     const { data, keys, expect, clock, bus } = this.#options;
-    // Who could have had anything of it is here, and has not.
+    // All former members are reachable, and none has data of that cluster.
     const isGone = this.#left !== null && isForgotten(bus.peers(), this.#left);
     const hasHost = (data.follows !== null && !isGone) || keys?.host != null;
     return { expect, isPatient: hasHost && clock.nowMs() < this.#patienceEndMs };
@@ -332,7 +331,7 @@ export class NodeLifecycle {
     });
     const { bus, clock } = parts;
     this.#others = new OtherNodes({ bus, clusterId, nodeId: data.identity.nodeId, scope, clock });
-    // Who holds no data finds the leader by what the members say.
+    // Announce a new leader immediately, because spares learn it from the members' presence.
     this.#member.replica.leadership.onChange(this.#onChange);
     this.#membershipCheck = this.#startMembershipCheck(this.#member, clusterId, scope);
     this.#damage = null;
@@ -352,7 +351,7 @@ export class NodeLifecycle {
     });
   }
 
-  /** A full disk may be in the way: it is told again, and tried again. */
+  /** A failure, such as a full disk, is only logged. The next join response retries the write. */
   async #tookPlace(): Promise<void> {
     const { data, logger } = this.#options;
     await data.tookPlace().catch((error: unknown) => {
@@ -374,7 +373,7 @@ export class NodeLifecycle {
       clusterId: clusterId ?? "",
       signal: this.#options.scope.signal,
     };
-    // Whoever put it out may not have known that it had the last whole copy, or what a disk of the others has lost.
+    // Keep the data unless that is provably safe: this may be the last complete replica, or hold entries that another disk has lost.
     const isWorthless =
       clusterId !== null && (await isExpendable(asker, memberId)) && (await this.#isHeldByLeader(clusterId));
     const why =
@@ -384,7 +383,7 @@ export class NodeLifecycle {
     });
   }
 
-  /** True if the leader says that it has all that this member has in its log. */
+  /** True if the leader confirms that it holds this member's whole log. */
   async #isHeldByLeader(clusterId: string): Promise<boolean> {
     const peers = this.#options.bus.peers();
     const [led] = leadersOf(peers, clusterId);
@@ -393,12 +392,12 @@ export class NodeLifecycle {
     return (await this.#member?.isHeldBy(leader)) ?? false;
   }
 
-  /** It held nothing that this node knows of: the node goes on in another one of its name, or founds one. */
+  /** Leaves a cluster that is blank as far as this node knows, in order to join or found another with the same name. */
   clusterEnded(): Promise<void> {
     const { data, random, bus } = this.#options;
     const { clusterId } = data;
     const peers = bus.peers();
-    // One that takes nobody in at present may hold something.
+    // A cluster that is not currently admitting nodes may still have data.
     const isGone = clusterId === null || wasBlank(peers, clusterId) || isForgotten(peers, this.#memberIds);
     const absent = isGone ? null : clusterId;
     const follows = (clusterId && clusterToFollow(peers, clusterId)) ?? (this.isOrphan ? absent : null);
@@ -411,7 +410,7 @@ export class NodeLifecycle {
     });
   }
 
-  /** While the node takes part. The same failure may be told by several of its parts. */
+  /** Handles a failure of the member or its storage. Several components may report the same failure. */
   #failed(error: unknown): void {
     const { onFailed } = this.#options;
     if (this.#member === null || !isTrivetError(error) || !this.#isMendable(error, this.#member)) {
@@ -424,15 +423,15 @@ export class NodeLifecycle {
     this.#goOn(() => this.#mend(member, error));
   }
 
-  /** True for damage that a start would find, and go on from without a person. */
+  /** True for damage that a restart would detect and repair without an operator. */
   #isMendable({ code }: TrivetError, member: Member): boolean {
     if (code === "log-lost") return true;
-    // Where nothing takes the databases' place, the next start serves what can be read of them.
+    // If the databases cannot be replaced, the next start serves whatever is still readable.
     const isLogWhole = member.replica.status().firstIndex === 1;
     return code === "store-damaged" && (this.#options.data.hasCompanions || isLogWhole);
   }
 
-  /** The data was found to be damaged while it was at work: as a start does that finds it so. */
+  /** Records damage that was found at runtime, and restarts the member so that the startup path repairs it. */
   async #mend(member: Member, { code, message }: TrivetError): Promise<void> {
     const { data } = this.#options;
     this.#onChange();

@@ -2,22 +2,22 @@ import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isOfAnotherCluster } from "../view/status.ts";
 
-/** There are not many honest ones. */
+/** Bounds memory if cluster IDs are forged. Real sites have far fewer clusters. */
 const STRANGERS_MAX = 64;
-/** Longer than a cluster that holds nothing needs to end for the other one. */
+/** Longer than a blank cluster needs to dissolve and join the other one. */
 const STAY_MS = 15_000;
 
-/** Tells the log, once each, of other clusters that have the name of this one, and stay. */
+/** Logs one warning for each other cluster that has the same name and does not go away. */
 export class OtherClusters {
   readonly #logger: Logger;
-  /** When each was first seen, by its id; null once it was told of. */
+  /** The time at which each cluster was first seen, by cluster ID; null once the warning is logged. */
   readonly #seenMs = new Map<string, number | null>();
 
   constructor(logger: Logger) {
     this.#logger = logger;
   }
 
-  /** To be called all the time. `clusterId`: of this node's cluster, null while it has none. */
+  /** Call this on every tick. `clusterId` is this node's cluster, or null if it has none. */
   look(peers: ReadonlyMap<string, Peer>, clusterId: string | null, nowMs: number): void {
     const others = [...peers.values()].filter((peer) => isOfAnotherCluster(peer, clusterId));
     const ids = new Set(others.map(({ presence }) => presence?.clusterId));

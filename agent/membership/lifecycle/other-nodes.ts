@@ -13,13 +13,13 @@ import { copyHolders, type HeardMembers, heardLeader, heardMembers } from "../vi
 interface OtherNodesOptions {
   readonly bus: Pick<Bus, "peers" | "onPeer"> & Pick<Transport, "request">;
   readonly clusterId: string;
-  /** Of this node. */
+  /** This node's ID. */
   readonly nodeId: string;
   readonly scope: Scope;
   readonly clock: Clock;
 }
 
-/** The other nodes of the cluster, as they serve the clients of this one while it has no data to show. */
+/** Forwards requests to the other nodes of the cluster while this node has no usable replica. */
 export class OtherNodes {
   readonly datastore: RemoteDatastore;
   readonly #options: OtherNodesOptions;
@@ -33,7 +33,7 @@ export class OtherNodes {
     this.datastore = new RemoteDatastore({ leader, copies, clock });
   }
 
-  /** One of them at least has a copy of the data, and nothing is known to be wrong with it. */
+  /** True if at least one other node has a replica with no known fault. */
   get haveCopy(): boolean {
     return this.#holders.some(({ isSound }) => isSound);
   }
@@ -50,7 +50,7 @@ export class OtherNodes {
   }
 }
 
-/** Who leads the cluster, for a node that no leader feeds: as the others say with their presence. */
+/** Tracks the leader through the other nodes' presence, for a node that does not receive the log. */
 class HeardLeaders implements LeaderSight {
   readonly isLeader = false;
   readonly #look: () => Leader | null;

@@ -18,31 +18,27 @@ import type { LeftCopy } from "./member.ts";
 import type { NodeLifecycle } from "./node-lifecycle.ts";
 
 /**
- * How a lost quorum is given up (`trivet recover`):
- *
- *     node                                     every other one in reach
- *     cluster/may-recover
- *       [cluster, term, index]             ->  says whether it has more of the data; if not, it will not do the same for a while
- *                                          <-  it has more, or not
- *     copies what it has,
- *     takes the next id of the cluster's line,
- *     makes itself the only member             sees that, puts by what it has, and joins
+ * `trivet recover` restores a cluster that has lost its quorum:
+ * 1. The node sends its last log position to every reachable node in `cluster/may-recover`.
+ * 2. Each node responds whether it has newer data. If it has none, it promises not to start a recovery itself for a while.
+ * 3. The node backs up its data, takes a successor cluster ID, and makes itself the only member.
+ * 4. The other nodes see the successor, quarantine their data, and join it.
  */
 const MAY_RECOVER = "cluster/may-recover";
 const REQUEST = struct({ clusterId: text, term: uint, index: uint });
 const ASK_TIMEOUT_MS = 3_000;
-/** After a start: the network may come up later than the agent, and the others take some time to meet it, and to elect a leader. */
+/** The wait after startup. The network may come up late, and the nodes need time to find each other and elect a leader. */
 const WELL_AWAKE_MS = 30_000;
-/** Longer than the other one needs to ask, and to be seen. Two that went on alone side by side would never be one again. */
+/** Longer than the other node needs to recover and announce its new cluster. Two independently recovered clusters would never merge. */
 const PROMISE_MS = 60_000;
 
-/** Of two histories the one that goes on, as a person says on a node whose own is not the leader's. */
+/** The operator's choice of which history to keep when this node's log conflicts with the leader's. */
 export const HISTORIES = ["own", "others"] as const;
 export type History = (typeof HISTORIES)[number];
 
 export interface Recovered {
   readonly clusterId: string;
-  /** Where a copy is of what the node had. */
+  /** The path of the backup of this node's previous data. */
   readonly backup: string;
 }
 
@@ -67,16 +63,16 @@ export class Recovery {
   }
 
   /**
-   * The cluster goes on with what this node has, and alone. Resolves with its new id, and where a copy is of what the node had.
+   * Continues the cluster with this node's data and no other member. Resolves with the new cluster ID and the backup path. `isChosen` skips
+   * the checks of the other nodes, because the operator has chosen this history over theirs.
    *
    * Rejects with `members-fixed`, `unusable-copy`, `better-copy`, `silent-copy`, `unheard-nodes`, `recovering`, `not-lost`,
-   * `no-backup-room` or `busy`, or as the disk does: then nothing was changed. `isChosen`: a person knows that the others go on, and with
-   * what.
+   * `no-backup-room`, `busy` or a disk error. Nothing has changed in that case.
    */
   async run(clusterId: string, isChosen: boolean): Promise<Recovered> {
     const { lifecycle, data, random, clock, diskWatch } = this.#options;
     const { member } = lifecycle;
-    // Whoever comes back could not join.
+    // Without a planner, returning nodes could not join.
     plannerOf(member?.planner ?? null);
     const copy = member?.leftCopy;
     if (copy === undefined || !copy.isUsable || data.isRejoining)
@@ -92,7 +88,7 @@ export class Recovery {
         backup = await data.backUp(
           (diskWatch.freeBytes ?? Number.POSITIVE_INFINITY) - diskWatch.watermarkBytes,
         );
-        // That may have taken long, and the others have gone on without this node.
+        // Check again: the backup may have taken so long that the other nodes have continued without this one.
         if (!isChosen) await this.#assertLastHope(clusterId, copy);
         await data.succeed(next);
       });
@@ -103,10 +99,7 @@ export class Recovery {
     }
   }
 
-  /**
-   * This node goes on with what the others have, as a new member; what it had is put by. Rejects with `no-quorum` or `busy`: then nothing was
-   * changed.
-   */
+  /** Quarantines this node's data and rejoins as a new member. Rejects with `no-quorum` or `busy` without changing anything. */
   async giveWay(clusterId: string): Promise<Recovered> {
     const { bus, lifecycle, data, random } = this.#options;
     const asker = { bus, nodeId: data.identity.nodeId, clusterId, signal: this.#options.scope.signal };
@@ -119,7 +112,7 @@ export class Recovery {
     return { clusterId, backup };
   }
 
-  /** Nobody can tell which of two histories should go on: what a person needs to know for that. */
+  /** Builds the error that gives the operator the facts for choosing between two histories. */
   twoHistories(): TrivetError {
     const { bus, lifecycle, data } = this.#options;
     const { member } = lifecycle;
@@ -150,12 +143,12 @@ export class Recovery {
     return bool.encode(hasMore);
   }
 
-  /** Nobody leads the cluster, has given it up, or has more of it. */
+  /** Rejects if the cluster has a leader, was already recovered, or has a node that may hold newer data. */
   async #assertLastHope(clusterId: string, own: LeftCopy): Promise<void> {
     const { bus, lifecycle } = this.#options;
     if (successorInSight(bus.peers(), clusterId) !== null) throw recovering();
     if (leadersOf(bus.peers(), clusterId).length > 0) throw isLed();
-    // Anybody can leave words that nobody understands: they count where they are of a node that could have more.
+    // Anyone can publish undecryptable messages, so they only count if they come from a member, which could have newer data.
     const { member } = lifecycle;
     const members = member === null ? [] : everyoneOf(member.replica.raft.configuration).map(nodeIdOf);
     const unheard = bus.unheard().find(({ nodeId }) => members.includes(nodeId));
@@ -178,7 +171,7 @@ export class Recovery {
   }
 }
 
-/** As voters judge it (Raft 5.4.1). */
+/** Compares log positions as Raft elections do (Raft 5.4.1). */
 function isBeyond(one: Pick<LeftCopy, "term" | "index">, other: Pick<LeftCopy, "term" | "index">): boolean {
   return one.term > other.term || (one.term === other.term && one.index > other.index);
 }

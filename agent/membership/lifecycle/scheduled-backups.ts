@@ -11,40 +11,40 @@ import type { DatabaseService } from "../../replica/sql-service.ts";
 import type { Service } from "../view/service.ts";
 import type { Trouble } from "../view/trouble.ts";
 
-/** After one that failed, the next is tried so soon. */
+/** The delay after a failed backup. */
 const RETRY_MS = 5 * 60_000;
-/** Likewise, where the directory could not be written: then a try costs nothing. */
+/** The delay if the directory is not writable. It is shorter because such an attempt is cheap. */
 const REFUSED_RETRY_MS = 60_000;
-/** A node without data, or without a cluster, may get some at any time. */
+/** A node without a replica or a cluster may get one at any time. */
 const NO_DATA_RETRY_MS = 10_000;
-/** For this node to catch up with the cluster. */
+/** The time allowed for this node to catch up with the cluster. */
 const CATCH_UP_MS = 60_000;
-/** The clock may be set meanwhile: a box without a battery for it starts with a wrong one. */
+/** Limits each sleep because the clock may be corrected: a box without a clock battery boots with the wrong time. */
 const SLEEP_MS_MAX = 3_600_000;
 
-/** What stands behind the prefix in the name of a backup; and of one that was cut off, with the lock that SQLite left beside it. */
+/** These match a file name after its prefix. `PARTIAL` matches an interrupted backup and the lock that SQLite left next to it. */
 const WHOLE = /^(\d{8}T\d{6}Z)\.db$/;
 const PARTIAL = /^(\d{8}T\d{6}Z)\.db\.part/;
 
 interface BackupReport {
-  /** When the newest file was made; null while there is none, or this node has no data. */
+  /** The time of the newest backup; null if there is none or this node has no replica. */
   readonly newestMs: number | null;
-  /** Tries that have failed since the start. */
+  /** The number of failed attempts since startup. */
   readonly failures: number;
-  /** Why there is no newer one, and what to do; null if none is due, or this node has no data. */
+  /** Explains an overdue backup and what to do. Null if no backup is due or this node has no replica. */
   readonly fault: string | null;
 }
 
 interface ScheduledBackupsOptions {
   readonly database: Pick<DatabaseService, "backUp">;
-  /** May be shared with other nodes and clusters: each looks after its own files. */
+  /** Other nodes and clusters may share the directory, because each manages only its own files. */
   readonly directory: string;
-  /** What the names of the files begin with. */
+  /** The prefix of this node's file names. */
   readonly prefix: string;
-  /** Read each time, as it may change. */
+  /** These settings are read on each use, because they may change. */
   readonly schedule: {
     readonly backupIntervalS: number;
-    /** How many files are kept, the newest. */
+    /** The number of newest backups to keep. */
     readonly backupKeep: number;
   };
   readonly scope: Scope;
@@ -53,18 +53,18 @@ interface ScheduledBackupsOptions {
 }
 
 /**
- * A backup every so often: `<prefix>-20261219T180501Z.db`. A file is there under its name once it is whole, checked and durable, and only
- * then the oldest ones go. The names tell when the next one is due, over restarts, too.
+ * Writes periodic backups named like `<prefix>-20261219T180501Z.db`. A file gets its name once it is complete, verified and durable, and
+ * only then are the oldest files removed. The names determine when the next backup is due, so the schedule survives restarts.
  */
 export class ScheduledBackups implements Service {
   readonly #options: ScheduledBackupsOptions;
   #newestMs: number | null = null;
   #failures = 0;
-  /** False while a backup was due last and this node had none to give. */
+  /** False if this node had no replica when the last backup was due. */
   #hasData = true;
-  /** Of the last try; null if it has not failed. */
+  /** The reason why the last attempt failed; null if it did not fail. */
   #reason: string | null = null;
-  /** When there was last nothing to be made. */
+  /** The last time at which no backup was due. */
   #soundMs: number;
 
   constructor(options: ScheduledBackupsOptions) {
@@ -76,7 +76,7 @@ export class ScheduledBackups implements Service {
 
   get report(): BackupReport {
     const { clock, directory } = this.#options;
-    // Where the disk hangs, no try ends.
+    // If the disk hangs, the attempt neither succeeds nor fails.
     const isLate = clock.nowMs() - this.#soundMs > 2 * this.#intervalMs;
     const reason =
       this.#reason ??
@@ -88,7 +88,7 @@ export class ScheduledBackups implements Service {
         ? `there is no backup in ${directory}`
         : `the latest backup is ${this.#pathOf(timeStampOf(this.#newestMs))}`;
     const fault = reason && `${newest}. ${reason}`;
-    // Others make them now: an alert on the age of the newest would never end.
+    // Without a replica, other nodes make the backups, and an alert on the age of this node's newest file would never clear.
     return { newestMs: this.#hasData ? this.#newestMs : null, failures: this.#failures, fault };
   }
 
@@ -126,7 +126,7 @@ export class ScheduledBackups implements Service {
     }
     if (isTrivetError(error, "not-serving") || isTrivetError(error, "no-leader")) return NO_DATA_RETRY_MS;
     this.#hasData = true;
-    // What comes from the store's thread has lost the system's code.
+    // Errors from the store's thread lose their system error code, so probe the directory to get one.
     const code = isTrivetError(error) ? await this.#refusal() : systemErrorCode(error);
     const advice = adviceOn(directory, code);
     const reason = advice ?? messageOf(error);
@@ -137,7 +137,7 @@ export class ScheduledBackups implements Service {
     return advice === null ? RETRY_MS : REFUSED_RETRY_MS;
   }
 
-  /** The code of the system's error for a small file in the directory; undefined if it takes it. */
+  /** Writes a test file to the directory. Resolves with the system error code, or undefined on success. */
   async #refusal(): Promise<string | undefined> {
     const path = `${this.#pathOf(timeStampOf(this.#options.clock.wallMs()))}.part`;
     try {
@@ -149,7 +149,7 @@ export class ScheduledBackups implements Service {
     }
   }
 
-  /** Makes one if it is due. Resolves with the time until the next one is. */
+  /** Makes a backup if one is due. Resolves with the time until the next one. */
   async #maybeBackUp(): Promise<number> {
     const { directory, clock } = this.#options;
     const intervalMs = this.#intervalMs;
@@ -160,7 +160,7 @@ export class ScheduledBackups implements Service {
         await rm(left, { recursive: true, force: true });
     }
     const wallMs = clock.wallMs();
-    // One from the future says that the clock was wrong.
+    // Ignore backups dated in the future, which were made with a wrong clock.
     const made = (await this.#stamps(WHOLE)).map(parseTimeStamp).filter((madeMs) => madeMs <= wallMs);
     this.#newestMs = made.at(-1) ?? null;
     const ageMs = this.#newestMs === null ? intervalMs : wallMs - this.#newestMs;
@@ -197,7 +197,7 @@ export class ScheduledBackups implements Service {
     const tookMs = Math.round(clock.nowMs() - startMs);
     logger.log("info", "Backup completed.", { path, bytes: size, tookMs });
     const all = await this.#stamps(WHOLE);
-    // What a clock from the future has dated would keep its place for ever, and take that of others.
+    // Remove future-dated backups first. Otherwise they would stay forever and displace valid ones.
     const others = [...all.filter((each) => each > stamp), ...all.filter((each) => each < stamp)];
     for (const old of others.slice(0, Math.max(0, others.length + 1 - schedule.backupKeep)))
       await rm(this.#pathOf(old));
@@ -208,7 +208,7 @@ export class ScheduledBackups implements Service {
     return join(directory, `${prefix}-${stamp}.db`);
   }
 
-  /** The times of this node's files of one kind, the oldest first. */
+  /** Returns the timestamps of this node's files that match `kind`, oldest first. */
   async #stamps(kind: RegExp): Promise<readonly string[]> {
     const { directory, prefix } = this.#options;
     const ours = (await readdir(directory)).filter((name) => name.startsWith(`${prefix}-`));
@@ -220,7 +220,7 @@ export class ScheduledBackups implements Service {
   }
 }
 
-/** What to do where the system refuses to write to the directory; null for any other reason. */
+/** Returns advice for an error that makes the directory unwritable, or null for any other error. */
 function adviceOn(directory: string, code: string | undefined): string | null {
   const user = process.getuid?.();
   switch (code) {

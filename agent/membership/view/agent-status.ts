@@ -2,7 +2,7 @@ import type { ScoreReport } from "../../placement/score-note.ts";
 import type { KeyStatus } from "../../security/keys/key-keeper.ts";
 import type { Unready } from "./unready.ts";
 
-/** What `/status` answers: everything is known locally, so it never waits for the cluster. */
+/** The response of `/status`. It is built from local knowledge, so it never waits for the cluster. */
 export interface AgentStatus {
   readonly version: string;
   readonly node: {
@@ -10,34 +10,31 @@ export interface AgentStatus {
     readonly name: string;
     readonly memberId: string;
     readonly uptimeMs: number;
-    /** Base URL of this agent's API, for its own machine; null if it serves none. */
+    /** The base URL of the API for local clients; null if disabled. */
     readonly api: string | null;
-    /** The same for the network, where its host may be a wildcard; null if it serves none there. */
+    /** The base URL of the API for network clients; null if disabled. The host may be a wildcard. */
     readonly https: string | null;
     /** URL of the etcd API, whose host may be a wildcard; null if it has no port. */
     readonly etcd: string | null;
     /** URL of the embedded broker; null if off. */
     readonly broker: string | null;
-    /** What is wrong with this node and what to do, a sentence each; empty if all is well. */
+    /** This node's problems and their remedies, one per entry; empty if there are none. */
     readonly troubles: readonly string[];
   };
   readonly cluster: {
     readonly name: string;
-    /** Null until the node belongs to one. */
+    /** Null until the node belongs to a cluster. */
     readonly id: string | null;
     /** A one-line summary, such as "HA: yes, 3 of 3 voters, tolerates 1 more failure". */
     readonly health: string;
-    /** What is wrong in the cluster and what to do, one line each. Includes `node.troubles`. */
+    /** The cluster's problems and their remedies, one line each. Includes `node.troubles`. */
     readonly problems: readonly string[];
-    /** Those with a vote, and how many of them are there: while the voters are being changed, of the set that is worse off. */
+    /** The total and reachable voters. During a membership change, these count the less healthy of the two voter sets. */
     readonly voters: number;
     readonly votersReachable: number;
-    /** How many more voters may fail while writes go on; -1 without a quorum. */
+    /** How many more voters can fail without stopping writes; -1 without a quorum. */
     readonly failuresTolerated: number;
-    /**
-     * On the leader, a sentence each: why the members are as they are, what is about to change, and what that waits for. Empty elsewhere,
-     * and where the members stay as they were founded.
-     */
+    /** Sentences that explain the current placement and any pending change. Empty except on the leader, and with manual placement. */
     readonly placement: readonly string[];
     /** Null without a cluster key. */
     readonly keys: KeyStatus | null;
@@ -49,32 +46,32 @@ export interface AgentStatus {
     /** First entry of the retained log; `lastIndex + 1` if it is empty. */
     readonly firstIndex: number;
     readonly lastIndex: number;
-    /** What the retained log weighs. */
+    /** The size of the retained log. */
     readonly logBytes: number;
     readonly commitIndex: number;
     readonly appliedIndex: number;
-    /** The database has been at the entries behind `appliedIndex` for so long without an end that this node is of no use. */
+    /** True if the database has been stuck on the entries after `appliedIndex` for so long that this node is unusable. */
     readonly isStuck: boolean;
-    /** In force: as configured, or slower, as links and disks were measured. */
+    /** The effective timing. It may be slower than configured, based on measured link and disk latency. */
     readonly heartbeatMs: number;
     readonly electionTimeoutMs: number;
-    /** The copy of another node that is on its way here. */
+    /** The snapshot that this node is downloading, if any. */
     readonly snapshot: SnapshotStatus | null;
     /**
-     * Why this node's copy is not served until a fresh one is there: it is incomplete, differs from the others', or is damaged. `forked`: it
-     * holds what was committed and the leader does not have, until a person says which history goes on.
+     * The reason why this node's replica is not served until a snapshot replaces it. `forked` means that it has committed entries that the
+     * leader lacks, and lasts until an operator chooses which history to keep.
      */
     readonly copyFault: "empty" | "diverged" | "damaged" | "doubtful" | "forked" | null;
-    /** What was found damaged in this node's copy, which it serves until another node gives it a whole one; null if nothing was. */
+    /** Describes corruption in a replica that is still served until another node can send a snapshot; null if there is none. */
     readonly copyDamage: string | null;
   };
   /** The key space of etcd's clients. */
   readonly etcd: {
-    /** Its size, with its history. 0 if it was never written to, or this node has no copy. */
+    /** The size including history. It is 0 if nothing was ever written or this node has no replica. */
     readonly bytes: number;
-    /** The size of the file that holds it, with its free pages. */
+    /** The size of the database file, including free pages. */
     readonly fileBytes: number;
-    /** It is over the leader's `etcd-quota`, so requests that add data are refused. */
+    /** True if the size exceeds the leader's `etcd-quota`, so requests that add data are refused. */
     readonly isFull: boolean;
   };
   readonly unready: Unready;
@@ -83,15 +80,15 @@ export interface AgentStatus {
 }
 
 interface SnapshotStatus {
-  /** Node id of its source. */
+  /** The ID of the sending node. */
   readonly from: string;
-  /** Log index that it brings. */
+  /** The log index of the snapshot. */
   readonly index: number;
   readonly receivedBytes: number;
   readonly totalBytes: number;
 }
 
-/** `waiting`: it belongs to no cluster yet. `spare`: it belongs to one, and holds no data. */
+/** A `waiting` node belongs to no cluster yet. A `spare` belongs to a cluster, but has no replica. */
 export const RAFT_ROLES = [
   "waiting",
   "spare",
@@ -106,47 +103,51 @@ type RaftRole = (typeof RAFT_ROLES)[number];
 export interface MemberStatus {
   readonly nodeId: string;
   readonly memberId: string;
-  /** Empty while the node has not been heard of. */
+  /** Empty until the node's name is known. */
   readonly name: string;
   /**
-   * While a change of the members is under way, both the voters of before and those of after have to agree: `outgoing` belong to the first
-   * only, `incoming` to the second only.
+   * A membership change needs both the old and the new voter set. `outgoing` voters are only in the old set, `incoming` only in the new.
    */
   readonly role: "voter" | "outgoing" | "incoming" | "learner";
   readonly reachable: boolean;
-  /** For how long it has not been; null if it is. */
+  /** How long the member has been unreachable; null if it is reachable. */
   readonly awayMs: number | null;
-  /** Host or address that this node reaches it at; null for itself, and where it has no broker that this node is linked to. */
+  /** The host at which this node reaches the member. Null for this node itself, and if there is no link to the member's broker. */
   readonly host: string | null;
   /** See `AgentStatus.node`. */
   readonly api: string | null;
   readonly https: string | null;
   readonly etcd: string | null;
-  /** What this node knows of the member's log, if it leads; null if not, and of itself. */
+  /** The leader's view of the member's log. Null on other nodes, and for the leader itself. */
   readonly replication: ReplicationStatus | null;
 }
 
 interface ReplicationStatus {
-  /** Everything up to here is durable there. */
+  /** The member has durably stored all entries up to this index. */
   readonly matchIndex: number;
-  /** It is looked for where the logs agree; it gets entries; it needs a snapshot; it has committed what the leader lacks, and is not counted. */
+  /**
+   * - `probe`: the leader is searching for the last entry that both logs share.
+   * - `replicate`: the member receives entries.
+   * - `snapshot`: the member needs a snapshot.
+   * - `forked`: the member has committed entries that the leader lacks, and does not count towards a quorum.
+   */
   readonly state: "probe" | "replicate" | "snapshot" | "forked";
-  /** It has answered within the last election timeout. */
+  /** The member has responded within the last election timeout. */
   readonly isActive: boolean;
-  /** It has missed a heartbeat or two. */
+  /** The member has missed one or two heartbeats. */
   readonly isLate?: true;
-  /** It has not answered for several election timeouts, so it counts as unreachable. */
+  /** The member has not responded for several election timeouts, so it counts as unreachable. */
   readonly isSilent?: true;
   /** The cluster is idle, and this member gets fewer heartbeats (`idle-heartbeat-ms`). */
   readonly isResting: boolean;
-  /** Null until it is measured. */
+  /** The round-trip time; null until it is measured. */
   readonly rttMs: number | null;
 }
 
-/** A connection of this agent to a broker that agents meet on. */
+/** A connection from this agent to a broker of the bus. */
 export interface LinkStatus {
   readonly url: string;
-  /** Whose embedded broker it is; null for a site broker, or while unknown. */
+  /** The node that runs the embedded broker; null for a site broker, or while unknown. */
   readonly nodeId: string | null;
   readonly up: boolean;
   /** Why the link is down, for people. Empty if it is up. */
@@ -155,7 +156,7 @@ export interface LinkStatus {
   readonly code: "unresponsive" | "disconnected" | null;
 }
 
-/** What `/score` answers: how good a home for the data this box is, and why. */
+/** The response of `/score`: how suitable this box is for holding a replica, and why. */
 export interface AgentScore extends ScoreReport {
   readonly node: { readonly id: string; readonly name: string };
 }

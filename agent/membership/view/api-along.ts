@@ -1,20 +1,20 @@
 import type { AgentStatus, MemberStatus } from "./agent-status.ts";
 
-/** How somebody has reached this node. */
+/** Describes how a client reached this node. */
 interface Way {
   readonly isNetwork: boolean;
-  /** Host and perhaps port by which he knows this node. */
+  /** The host and optional port that the client used. */
   readonly host: string;
 }
 
-/** Each machine has such an address for itself. */
+/** Loopback URLs, which only work on the same machine. */
 const LOOPBACK = /^\w+:\/\/(?:127\.|localhost|\[::1\])/i;
 const WILDCARD = /(?<=^\w+:\/\/)(?:0\.0\.0\.0|\[::\])/;
 const HOST = /(?<=^\w+:\/\/)(?:\[.*\]|[^:/]+)/;
 
 /**
- * Base URL at which who came this way reaches the API of a member; null if he cannot, or nobody here knows how. It leads to a door like the one
- * that he came through: for another he may have no token, or no authority to trust.
+ * Returns the base URL at which this client can reach a member's API, or null if there is none or it is unknown. The URL leads to the same
+ * kind of listener that the client used, because the client may lack a token or a trusted CA for the other kind.
  */
 export function apiAlong(
   { nodeId, api, https }: MemberStatus,
@@ -23,7 +23,7 @@ export function apiAlong(
 ): string | null {
   const here = `https://${host}`;
   const broker = links.find((link) => link.nodeId === nodeId)?.url ?? "";
-  // Where its broker is reached by such an address, the node is on this machine.
+  // A node whose broker has a loopback address runs on this machine.
   const isHere = nodeId === node.id || LOOPBACK.test(broker);
   const [seenAt = ""] = HOST.exec(isHere ? here : broker) ?? [];
   const url = (isNetwork ? https : api)?.replace(WILDCARD, () => seenAt) ?? "";
@@ -32,7 +32,7 @@ export function apiAlong(
   return LOOPBACK.test(url) && !(isHere && isLocal) ? null : new URL(url).origin;
 }
 
-/** The APIs of the members on this node's machine, for a client there. The boxes of `trivet dev --kubernetes` have their ports there, too. */
+/** Returns the API URLs of the members on this machine, for a local client. The boxes of `trivet dev --kubernetes` count as local. */
 export function localApisOf(status: AgentStatus): readonly string[] {
   const way = { isNetwork: false, host: "127.0.0.1" };
   return status.members

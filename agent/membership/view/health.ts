@@ -5,17 +5,17 @@ import type { AgentStatus, LinkStatus } from "./agent-status.ts";
 interface HealthInput {
   /** Names of the voters that are reachable, this node included if it votes. */
   readonly reachable: readonly string[];
-  /** How many of them are there, and could not stand in for another that fails. */
+  /** The number of reachable voters that could not stand in for a failed one. */
   readonly troubled: number;
-  /** How many of those count for no majority: they have another history than the leader. */
+  /** The number of troubled voters whose log conflicts with the leader's. They do not count towards a quorum. */
   readonly forked: number;
   readonly unreachable: readonly string[];
-  /** For so long all of them. */
+  /** The shortest absence among the unreachable voters. */
   readonly unreachableMs: number;
   readonly hasLeader: boolean;
-  /** The leader is short of disk space: it gives leadership away if anybody has more. */
+  /** True if the leader is low on disk space. It hands over leadership if another voter has more. */
   readonly isFull: boolean;
-  /** Why this node reaches no other node, and what to do; null if nothing on its side prevents that. */
+  /** Explains why this node reaches no other node, and what to do. Null if there is no known local cause. */
   readonly cutOff: readonly string[] | null;
 }
 
@@ -70,7 +70,7 @@ function more(failures: number): string {
   return failures === 1 ? "1 more failure" : `${failures} more failures`;
 }
 
-/** More ids than that tell an operator nothing, and anybody can make some up. */
+/** A longer list would not help an operator, and anyone can forge node IDs. */
 const NAMES_MAX = 3;
 
 const KEY_MISMATCH = {

@@ -9,11 +9,11 @@ import { leadersOf } from "../ask-leaders.ts";
 import { isAmong, type Members, type PresentMembers } from "../member-sets.ts";
 import { mayStandIn, troubleCodesOf } from "./trouble.ts";
 
-/** What a node knows of its cluster from the presence of the others: all that it knows, if it holds no data. */
+/** The presence of the other nodes. For a node without a replica, this is the only source of information about its cluster. */
 
 type Peers = ReturnType<Bus["peers"]>;
 
-/** Null if nobody is known to lead, or whoever does is not in sight. */
+/** Returns the announced leader, or null if there is none or it is unreachable. */
 export function heardLeader(peers: Peers, clusterId: string): Leader | null {
   const [newest] = leadersOf(peers, clusterId);
   const peer = newest && peers.get(newest.leader);
@@ -23,20 +23,20 @@ export function heardLeader(peers: Peers, clusterId: string): Leader | null {
   return { member: memberId, term: newest.term };
 }
 
-/** With its presence, the leader tells who the members are. */
+/** The configuration that the leader announces in its presence. */
 export interface HeardMembers extends PresentMembers {
   readonly leader: string;
   readonly term: number;
 }
 
-/** Null if no leader tells. */
+/** Returns null if no reachable leader announces a configuration. */
 export function heardMembers(peers: Peers, clusterId: string): HeardMembers | null {
   const leader = heardLeader(peers, clusterId);
   const told = leader && membersToldBy(peers.get(nodeIdOf(leader.member)));
   return told && { leader: leader.member, term: leader.term, ...told };
 }
 
-/** What the newest leader has said of them that this node has heard, be it gone or not; null if none has. */
+/** Returns the configuration announced with the highest term, even if that leader is down; null if there is none. */
 export function lastHeardMembers(peers: Peers, clusterId: string): PresentMembers | null {
   const tellers = [...peers.values()]
     .filter(({ presence }) => presence?.clusterId === clusterId)
@@ -56,7 +56,7 @@ function membersToldBy(peer: Peer | undefined): PresentMembers | null {
   return members && { outgoing: [], ...members };
 }
 
-/** The other nodes that have a copy of the data; first those whose id follows `nodeId`, so that each node has another order. */
+/** Returns the other nodes that have a replica. The order starts after `nodeId`, so each node prefers a different holder. */
 export function copyHolders(peers: Peers, clusterId: string, nodeId: string): readonly CopyHolder[] {
   const holders = [...peers.values()].filter(
     (peer) => isOf(peer, clusterId) && ["voter", "standby"].includes(peer.presence.role),
@@ -78,8 +78,8 @@ function isOf(
 }
 
 /**
- * True if it belongs to the configuration. `replica` tells what its own log says: that may be old where no leader feeds it, since nobody
- * tells a member that was away that it has left.
+ * True if the member is in the configuration. Without a leader, the local log may be stale, because a member that was removed while offline
+ * is never notified. The announced configuration is then checked too.
  */
 export function isMember(
   replica: PresentMembers & { readonly memberId: string; readonly leader: string | null },
@@ -91,11 +91,11 @@ export function isMember(
   return told === null || isAmong(memberId, told);
 }
 
-/** Where reads that come to this node are answered. A member that nobody can stand in for refuses them itself. */
+/** Decides where this node's reads are served. If no other node has a sound replica, a faulty member rejects them locally. */
 export function placeOfReads(state: {
   readonly isMember: boolean;
   readonly copyFault: ReplicaFault | null;
-  /** Another node has a sound copy. */
+  /** True if another node has a sound replica. */
   readonly othersHaveCopy: boolean;
 }): "here" | "elsewhere" | "nowhere" {
   const { isMember, copyFault, othersHaveCopy } = state;

@@ -1,11 +1,11 @@
 import type { Clock } from "../../platform/clock.ts";
 import type { AgentStatus, MemberStatus } from "./agent-status.ts";
 
-/** What a person would want to have seen. */
+/** A cluster event that is of interest to an operator. */
 export interface JournalEvent {
   /** Wall clock of this node, milliseconds. */
   readonly atMs: number;
-  /** Another node leads; a node came or went; who votes or holds data has changed. */
+  /** `leader`: a new leader was elected. `node`: a node's reachability changed. `members`: a node's role changed. */
   readonly kind: "leader" | "node" | "members";
   readonly text: string;
 }
@@ -21,14 +21,16 @@ const ROLE_TEXTS: Readonly<Record<MemberStatus["role"], string>> = {
   learner: "is now a standby",
 };
 
-/** What has happened in the cluster as this node saw it, the newest last; it begins anew with the process. */
+/** Recent cluster events as this node observed them, oldest first. The journal is not persisted. */
 export class Journal {
   readonly #clock: Clock;
   readonly #events: (Omit<JournalEvent, "text"> & { readonly nodeId: string; readonly what: string })[] = [];
-  /** Of members and those that events tell of, by node id: a name may be heard after what its node did, and not any more once it has gone. */
+  /**
+   * Node names by ID, for members and nodes in events. A name may arrive after the event, and is no longer announced once the node is gone.
+   */
   readonly #names = new Map<string, string>();
   #before: Seen | null = null;
-  /** The last one there was: between two of them there is none for a moment. */
+  /** The last known leader, which is remembered during elections. */
   #leader: { readonly nodeId: string; readonly term: number } | null = null;
   #leaderChanges = 0;
 
@@ -42,22 +44,22 @@ export class Journal {
     });
   }
 
-  /** How often another node has begun to lead, or the same one again, since this one looks. */
+  /** The number of leader changes, including re-elections, since this process started. */
   get leaderChanges(): number {
     return this.#leaderChanges;
   }
 
-  /** To be called with each new status. */
+  /** Call this with each new status. */
   look(now: Seen): void {
     for (const { nodeId, name } of now.members) if (name !== "") this.#names.set(nodeId, name);
     this.#lookAtLeader(now.raft);
     const before = this.#before;
     this.#before = { raft: now.raft, members: now.members };
-    // All that a node hears first is how things stand.
+    // The first status with members is the baseline, not a change.
     if (before === null || before.members.length === 0 || now.members.length === 0) return;
     for (const member of now.members) {
       const isSame = ({ memberId }: MemberStatus): boolean => memberId === member.memberId;
-      // Who gives up its vote is listed twice meanwhile: its first role counts.
+      // A member that is giving up its vote is listed twice. Its first role counts.
       if (now.members.find(isSame) !== member) continue;
       const known = before.members.find(isSame);
       const { nodeId } = member;
@@ -75,7 +77,7 @@ export class Journal {
     this.#events.push({ atMs: this.#clock.wallMs(), kind, nodeId, what });
     if (this.#events.length <= EVENTS_MAX) return;
     const oldest = this.#events.shift();
-    // That of a member comes again with the next status.
+    // If the node is still a member, the next status restores its name.
     if (oldest !== undefined && !this.#events.some((event) => event.nodeId === oldest.nodeId))
       this.#names.delete(oldest.nodeId);
   }

@@ -6,26 +6,26 @@ import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
 import type { AgentStatus } from "./agent-status.ts";
 
-/** A node of the cluster as another one sees it, by what it tells of itself. */
+/** A node of the cluster, as described by its presence. */
 export interface NodeInSight {
   readonly id: string;
-  /** Empty while it has not been heard of. */
+  /** Empty until the node's name is known. */
   readonly name: string;
-  /** `voter`, `standby`, `spare`, or what a later version adds. */
+  /** `voter`, `standby`, `spare`, or a role that a later version adds. */
   readonly role: string;
   readonly isUp: boolean;
-  /** As `MemberStatus`; null also for one without data. */
+  /** See `MemberStatus`. Also null for a spare. */
   readonly awayMs: number | null;
   readonly host: string | null;
   readonly isLeader: boolean;
-  /** Null while it is not known. */
+  /** Null if unknown. */
   readonly version: string | null;
-  /** Which machine it is, for people, such as `Raspberry Pi 4 Model B Rev 1.4`. */
+  /** The hardware model, such as `Raspberry Pi 4 Model B Rev 1.4`. */
   readonly machine: string | null;
   readonly score: number | null;
-  /** What may fail as a whole, such as a rack; null if its operator named none. */
+  /** The failure domain, such as a rack; null if the operator has not set one. */
   readonly domain: string | null;
-  /** As `ScoreNote`. */
+  /** See `ScoreNote`. */
   readonly freeBytes: number | null;
   /** See `Lags`. Null for the leader, for a node that is down, and while it is unknown. */
   readonly behind: number | null;
@@ -34,8 +34,8 @@ export interface NodeInSight {
 type Known = Pick<AgentStatus, "version" | "node" | "cluster" | "raft" | "members" | "links">;
 
 /**
- * All nodes of the cluster, with or without data; this one first. `note`: its own. `recorded`: those that the cluster has recorded, null while
- * that is not known. Who was taken out is still remembered for a while. Pure.
+ * Lists all nodes of the cluster including spares, this node first. `note` is this node's score. `recorded` is the cluster's node list, or
+ * null if unknown. It filters out removed nodes, whose presence lingers for a while. Pure.
  */
 export function nodesInSight(
   { version, node, cluster, raft, members, links }: Known,
@@ -79,48 +79,43 @@ export function nodesInSight(
   });
 }
 
-/** Null for what is no URL. */
+/** Returns null if `url` is not a valid URL. */
 export function hostOf(url: string | null): string | null {
   return url !== null && URL.canParse(url) ? new URL(url).hostname : null;
 }
 
-/** What a node is to its cluster now, in one word. */
+/** Describes the node's current role, or its absence, for display. */
 export function partOf({ isUp, isLeader, role, awayMs = null }: NodeInSight): string {
   if (!isUp) return awayMs === null ? "unreachable" : `unreachable for ${describeTime(awayMs)}`;
   return isLeader ? "leader" : role;
 }
 
-/**
- * Only who leads knows how far the others are. They ask, while somebody looks:
- *
- *     node                   leader
- *     cluster/lag        ->  [[node id, entries]...]
- */
+/** Only the leader knows each node's lag. Other nodes request it on demand, and get the number of entries by node ID. */
 const LAG = "cluster/lag";
 const LAG_RESPONSE = mapOf(uint);
-/** Who looks waits for the rest of the picture, too. */
+/** Short, because the rest of the overview waits for this response. */
 const ASK_TIMEOUT_MS = 500;
 
-/** By node id, how many entries of the leader's log it has not stored yet. */
+/** The number of the leader's log entries that each node has not stored yet, by node ID. */
 type Lags = ReadonlyMap<string, number>;
 
 type LagSource = Pick<AgentStatus, "raft" | "members">;
 
-/** As this node knows it: empty unless it leads. */
+/** Returns the locally known lags, which are empty unless this node is the leader. */
 export function lagsOf({ raft, members }: LagSource): Lags {
   const fed = members.flatMap(({ nodeId, replication }) =>
-    // Who was away since before this leader was elected has not told it anything.
+    // The position of a node that has been offline since before the election is unknown.
     replication && (replication.isActive || replication.matchIndex > 0) ? [{ nodeId, ...replication }] : [],
   );
   return new Map(fed.map(({ nodeId, matchIndex }) => [nodeId, Math.max(0, raft.lastIndex - matchIndex)]));
 }
 
-/** Answers the others. Returns what ends that. */
+/** Handles lag requests. Returns a function that removes the handler. */
 export function answerLags(bus: Pick<Transport, "handle">, status: () => LagSource): () => void {
   return bus.handle(LAG, async () => LAG_RESPONSE.encode(lagsOf(status())));
 }
 
-/** As the leader knows it; empty if it does not say so in time. */
+/** Gets the lags from the leader. The result is empty if the leader does not respond in time. */
 export async function findLags(bus: Pick<Transport, "request">, status: LagSource): Promise<Lags> {
   const { role, leader } = status.raft;
   if (role === "leader" || leader === null) return lagsOf(status);

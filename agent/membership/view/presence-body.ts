@@ -13,7 +13,7 @@ import type { Trouble } from "./trouble.ts";
 interface PresenceExtras {
   readonly placement: ScoreNote | null;
   readonly cluster: OpenCluster | null;
-  /** It belongs to a cluster, and does not take part in it at the moment. */
+  /** True if the node belongs to a cluster, but its member is not running. */
   readonly isAbsent?: boolean;
   readonly keys: KeyReport | null;
   readonly founding?: FoundingWish | null;
@@ -27,8 +27,8 @@ export function formatOf(presence: PresenceBody | null | undefined): number {
 }
 
 /**
- * The free space, and the memory for SQL, that the other holders of a cluster's data have announced; infinity where one has not. Each of
- * them must be able to apply every entry. A node that is down has no part in it: it may never return.
+ * Returns the free disk space and SQL memory that the other replicas announce, or infinity for a missing value. Every replica must be able
+ * to apply every entry. Nodes that are down are ignored, because they may never return.
  */
 export function resourcesOf(peers: Iterable<Peer>, clusterId: string | null) {
   return [...peers].flatMap(({ up, presence }) => {
@@ -43,7 +43,7 @@ export function resourcesOf(peers: Iterable<Peer>, clusterId: string | null) {
   });
 }
 
-/** What the others are told of this node. */
+/** Builds the presence that this node announces. */
 export function presenceOf(
   { version, node, cluster: { id: clusterId }, raft, members }: AgentStatus,
   troubles: readonly Trouble[],
@@ -64,18 +64,18 @@ export function presenceOf(
     ...(cluster && { cluster }),
     ...(keys && { keys }),
     ...(founding && { founding }),
-    // Who holds no data knows the members by this alone: see `heardMembers`.
+    // Spares learn the configuration only from this field; see `heardMembers`.
     ...(raft.role === "leader" && { members: memberIdsOf(members) }),
   };
   return {
     name: node.name,
     version,
-    // Not the id of a member that does not speak any more: it would count as reachable.
+    // A stopped member must not announce its ID, or it would count as reachable.
     memberId: isAbsent ? "" : node.memberId,
     clusterId,
     api: node.api,
     broker: node.broker,
-    // A spare has its place and its leader from hearsay, and must not pass them on: two of them would keep one another's for ever.
+    // A spare knows its role and leader only second-hand. If it repeated them, two spares could keep stale values alive forever.
     role:
       raft.role === "spare"
         ? "spare"
@@ -95,7 +95,7 @@ function memberIdsOf(members: readonly MemberStatus[]): Members {
   return { voters: idsOf("voter", "incoming"), learners: idsOf("learner") };
 }
 
-/** Who belongs to the cluster and not to its configuration has no data. */
+/** A node that is in the cluster but not in its Raft configuration is a spare. */
 function roleOf(role: MemberStatus["role"] | undefined): string {
   if (role === undefined) return "spare";
   return role === "learner" ? "standby" : "voter";

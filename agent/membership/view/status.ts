@@ -35,14 +35,14 @@ export interface StatusInput {
   readonly clusterName: string;
   readonly clusterId: string | null;
   readonly expect: number;
-  /** Of this node. */
+  /** This node's conditions. */
   readonly troubles: readonly Trouble[];
   /** See `KvView`. */
   readonly etcdSize?: { readonly bytes: number; readonly fileBytes: number } | undefined;
-  /** Null until the node takes part in a cluster. */
+  /** Null until the node is a member of a cluster. */
   readonly replica: ReplicaStatus | null;
   readonly peers: ReadonlyMap<string, Peer>;
-  /** What the cluster calls its nodes, by node id. */
+  /** The recorded node names by node ID. */
   readonly names: ReadonlyMap<string, string>;
   /** See `Bus.awayMs`. */
   readonly awayMs: (nodeId: string) => number | null;
@@ -55,14 +55,14 @@ export interface StatusInput {
   readonly keys: KeyStatus | null;
 }
 
-/** Puts together what the parts know. Pure. */
+/** Assembles the agent's status. Pure. */
 export function statusOf(known: StatusInput): AgentStatus {
   const { clusterId, peers } = known;
   const heard = clusterId === null ? null : heardMembers(peers, clusterId);
   const holders = clusterId === null ? [] : copyHolders(peers, clusterId, known.identity.id);
   const hasPart = known.replica !== null && isMember(known.replica, () => heard);
   const isSpare = !hasPart && known.replica !== null && known.replica.leader === null;
-  // Nobody feeds a spare: it knows its cluster by what the leader tells everyone.
+  // A spare does not receive the log, so it relies on the configuration that the leader announces.
   const others = isSpare && clusterId !== null ? (heard ?? lastHeardMembers(peers, clusterId)) : null;
   const told = isSpare && others !== null ? { ...known.replica, ...others } : null;
   const input = told === null ? known : { ...known, replica: told };
@@ -152,7 +152,7 @@ function withTroubles(input: StatusInput, health: Health, members: readonly Memb
   return { ...health, problems: [...new Set(problems)] };
 }
 
-/** True if the node belongs to a cluster of our name that is not ours. */
+/** True if the peer is up and belongs to a different cluster with the same name. */
 export function isOfAnotherCluster({ up, presence }: Peer, clusterId: string | null): boolean {
   return up && clusterId !== null && presence?.clusterId != null && presence.clusterId !== clusterId;
 }
@@ -174,7 +174,7 @@ function clusterHealth(input: StatusInput, members: readonly MemberStatus[]): He
   return votersHealth(input, replica, members);
 }
 
-/** What a node that has no cluster waits for. */
+/** Describes what a node without a cluster is waiting for. */
 function describeFounding({ identity, peers, expect }: StatusInput): string {
   const up = [...peers.values()].filter((peer) => peer.up);
   if (up.some(({ presence }) => typeof presence?.clusterId === "string"))
@@ -198,7 +198,7 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
     const voters = members.filter(({ memberId }) => set.includes(memberId));
     const reachable = voters.filter((voter) => voter.reachable);
     const unreachable = voters.filter((voter) => !voter.reachable);
-    // Anybody can leave words that nobody understands: they count where they are of a voter.
+    // Anyone can publish undecryptable messages, so they only count if they come from a voter.
     const unheard = input.unheard.filter(({ nodeId }) =>
       unreachable.some((voter) => voter.nodeId === nodeId),
     );
@@ -226,12 +226,12 @@ function isFull(codes: readonly TroubleCode[]): boolean {
   return codes.includes("disk-low") || codes.includes("disk-critical");
 }
 
-/** Who was not heard of since this node started has been gone for so long at least. */
+/** A node that was never seen has been absent at least since this node started. */
 function absenceMs({ peers, awayMs, uptimeMs }: StatusInput, nodeId: string): number {
   return awayMs(nodeId) ?? (peers.has(nodeId) ? 0 : uptimeMs);
 }
 
-/** Until it has come to the entry that made it a member, a new one knows those of an earlier time, who may be gone. */
+/** False while a new member has not reached the entry that added it. Until then it only knows an outdated configuration. */
 function knowsMembers(replica: ReplicaStatus): boolean {
   const members = everyoneOf(replica);
   const { memberId, leader } = replica;
@@ -248,7 +248,7 @@ function nameOf({ name, nodeId }: MemberStatus): string {
   return name || nodeId.slice(0, 8);
 }
 
-/** The leader knows it long before the connections do, where they are seldom pinged. It tells the others with its presence. */
+/** The leader detects a silent member long before rarely pinged connections do, and announces it in its presence. */
 function isSilentAtLeader(replica: ReplicaStatus, peers: StatusInput["peers"], memberId: string): boolean {
   if (replica.peers !== null)
     return replica.peers.some(({ member, isSilent }) => member === memberId && isSilent);
@@ -269,7 +269,7 @@ function membersStatus(input: StatusInput): readonly MemberStatus[] {
     const peer = peers.get(nodeId);
     const { name = names.get(nodeId) ?? "", api = null, extra } = peer?.presence ?? {};
     const { https, etcd } = extra ?? {};
-    // The node may be there with another member (this one's log, and so its vote, is lost) or in another cluster.
+    // The node may be up as a different member (so this member's log and vote are lost), or in another cluster.
     const isSame = peer?.presence?.memberId === memberId && peer.presence.clusterId === clusterId;
     const reachable = peer?.up === true && isSame && !isSilentAtLeader(replica, peers, memberId);
     return {

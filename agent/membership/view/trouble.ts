@@ -8,7 +8,7 @@ import type { DiskWatch } from "../../replica/snapshot/disk-watch.ts";
 import type { ReplicaFault } from "../../replica/snapshot-request.ts";
 import type { Damage } from "../data/open-storage.ts";
 
-/** What may be wrong with a node. Others hear of it by these words, which follow the node's name. */
+/** The conditions that a node can report. Other nodes display each text after the node's name. */
 export const TROUBLES = {
   "identity-shared": "shares its identity with another agent",
   damaged: "has corrupt data",
@@ -33,13 +33,13 @@ export type TroubleCode = keyof typeof TROUBLES;
 
 export interface Trouble {
   readonly code: TroubleCode;
-  /** One line that stands by itself: what is wrong with this node, and what to do. */
+  /** A self-contained line that describes the problem and what to do about it. */
   readonly text: string;
 }
 
 /**
- * A node with any other may not be able to stand in for another that fails. What has a damaged page votes and serves, but gives nobody
- * a copy: after one more failure there may be no whole one.
+ * With any other condition, a node may be unable to stand in for a failed one. For example, a node with a corrupt page votes and serves but
+ * sends no snapshots, so one more failure could leave no intact replica.
  */
 const TOLERABLE: readonly TroubleCode[] = [
   "disk-low",
@@ -54,7 +54,7 @@ export function mayStandIn(codes: readonly TroubleCode[]): boolean {
   return codes.every((code) => TOLERABLE.includes(code));
 }
 
-/** What a node says of its own troubles with its presence. */
+/** Returns the conditions that a node announces in its presence. */
 export function troubleCodesOf({ up, presence }: Peer): readonly TroubleCode[] {
   const codes = presence?.extra?.["troubles"];
   if (!up || !Array.isArray(codes)) return [];
@@ -79,9 +79,9 @@ const COPY_TROUBLES: Readonly<Record<ReplicaFault, Trouble>> = {
 
 const FREE_SPACE = "Free some space. Look for old data in quarantine/ in the data directory.";
 
-/** What is wrong with this node, the worst first. */
+/** Returns this node's conditions, worst first. */
 export function troublesOf(state: {
-  /** Another agent that speaks as this node. */
+  /** Another agent that uses this node's identity. */
   readonly rival: Rival | null;
   readonly damage: Damage | null;
   readonly isRejoining: boolean;
@@ -106,7 +106,7 @@ export function troublesOf(state: {
       text: "This node's log may have been corrupt, so it is rejoining and downloading the data again.",
     });
   }
-  // With damage, which has been told of, it is only there to hand over.
+  // A damaged member only remains to hand over leadership, and its damage is already reported.
   if (replica !== null && damage === null) troubles.push(...replicaTroublesOf(replica));
   if (disk.state === "low") {
     const text = `Low disk space (${roomOf(disk)}): this node rejects writes and gives up leadership. ${FREE_SPACE}`;
@@ -129,13 +129,13 @@ export interface ExceededQuota {
   readonly quotaBytes: number;
 }
 
-/** Milliseconds, 0 where nothing is wrong. */
+/** Each value is 0 if there is no problem. */
 export interface ClockState {
-  /** How far this node's clock is ahead of most others; behind if it is negative. */
+  /** How far this node's clock is ahead of the majority, or behind if negative. */
   readonly offMs: number;
   /** See `ClockWatch.apartMs`. */
   readonly apartMs: number;
-  /** How far what it wrote was ahead until a short time ago. */
+  /** How far recently written timestamps were ahead of this node's clock. */
   readonly steppedBackMs: number;
 }
 
@@ -157,7 +157,7 @@ function timeTroublesOf({ offMs, apartMs, steppedBackMs }: ClockState): readonly
   return troubles;
 }
 
-/** Longer than a log needs to get room of its own. */
+/** Longer than the log needs to free up space by itself. */
 const LOG_FULL_MS = 10_000;
 
 function replicaTroublesOf(replica: ReplicaStatus): readonly Trouble[] {

@@ -3,32 +3,32 @@ import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replic
 import type { placeOfReads } from "./heard-members.ts";
 import { TROUBLES, type TroubleCode } from "./trouble.ts";
 
-/** Why a default read, or a write, that is sent to this node would not be served now. Null: nothing is in the way. */
+/** The reasons why this node could not serve a default read or a write right now. A field is null if there is no obstacle. */
 export interface Unready {
-  /** On the way to the leader, and there. */
+  /** An obstacle in reaching the leader, or on the leader. */
   readonly leader: string | null;
-  /** In this node's copy of the data, where no other node answers the reads that come here. */
+  /** An obstacle in the local replica, unless another node serves this node's reads. */
   readonly store: string | null;
 }
 
 interface UnreadyInput {
-  /** Null until the node takes part in a cluster. */
+  /** Null until the node is a member of a cluster. */
   readonly replica: ReplicaStatus | null;
   /** See `placeOfReads`. */
   readonly reads: ReturnType<typeof placeOfReads>;
-  /** Of this node. */
+  /** This node's conditions. */
   readonly troubles: readonly TroubleCode[];
   readonly leader: { readonly name: string; readonly troubles: readonly TroubleCode[] } | null;
-  /** The troubles of each voter; null for one that is unreachable. */
+  /** The conditions of each voter; null for an unreachable voter. */
   readonly voters: readonly (readonly TroubleCode[] | null)[];
-  /** Of the cluster, in a sentence. */
+  /** The cluster's health summary. */
   readonly health: string;
 }
 
-/** Entries wait for a moment wherever the log begins another file. */
+/** Entries wait briefly whenever the log starts a new file. */
 const ENTRY_WAIT_MS = 1_000;
 
-/** A leader with any other takes no writes, or does not come to answering them. */
+/** With any other condition, a leader rejects writes or fails to respond to them. */
 const HARMLESS_IN_LEADER: readonly TroubleCode[] = [
   "rejoining",
   "page-damaged",
@@ -39,7 +39,7 @@ const HARMLESS_IN_LEADER: readonly TroubleCode[] = [
   "etcd-full",
 ];
 
-/** A voter with one of these acknowledges no entry, or the leader does not count on it for new data (see `DiskKeeper`). */
+/** A voter with one of these conditions acknowledges no entries, or the leader does not count on it for new data. */
 const CANNOT_STORE: readonly TroubleCode[] = ["disk-low", "disk-critical", "log-full"];
 
 export function unreadyOf(input: UnreadyInput): Unready {
@@ -67,7 +67,7 @@ function storeObstacle({ replica, reads, troubles }: UnreadyInput): string | nul
   if (appliedIndex === 0) return "has no data yet";
   if (isStuck(replica)) return `is ${isHung(replica) ? "stuck" : "busy"} at log entry ${appliedIndex}`;
   const hasNoRoom = troubles.includes("disk-critical") || (entryWait?.ms ?? 0) > ENTRY_WAIT_MS;
-  // What it has can be read until something is written.
+  // The existing data stays readable until a new entry is committed.
   if (lagMs > 0 && hasNoRoom) return `has no free space for entries after ${appliedIndex}`;
   if (isBehind(replica)) return `is catching up from log entry ${appliedIndex}`;
   return null;
