@@ -6,8 +6,8 @@ const DEADLINE_MS = 10_000;
 const DMI = "sys/class/dmi/id";
 
 /**
- * Linux has it in files. Elsewhere `systeminformation` knows how to find out, in a process of its own: it is large, and runs other programs.
- * The bundle does without it: boxes run Linux, and a checkout has it in `node_modules`. The npm package does not.
+ * Detects the model on systems other than Linux. It runs in a child process because `systeminformation` is large and starts other programs.
+ * That package is available only in a checkout. The bundle and the npm package omit it, since production boxes run Linux.
  */
 const ASK_SYSTEM = `
   import { cpus } from "node:os";
@@ -16,7 +16,7 @@ const ASK_SYSTEM = `
   console.log([manufacturer, model, version, cpus()[0]?.model].filter(Boolean).join(", "));
 `;
 
-/** Which machine this is, for people: `Raspberry Pi 4 Model B Rev 1.4`. Null if the system does not tell, or not in time. */
+/** Returns the hardware model, such as `Raspberry Pi 4 Model B Rev 1.4`, or null if it is unknown or detection times out. */
 export async function nameMachine(options: {
   readonly files: SystemFiles;
   readonly logger: Logger;
@@ -37,7 +37,7 @@ export async function nameMachine(options: {
   });
 }
 
-/** ARM boards have a device tree, others what their BIOS says (DMI). */
+/** Reads the model from the device tree on ARM boards, and from the BIOS (DMI) elsewhere. */
 async function readName(files: SystemFiles): Promise<string | null> {
   const board = (await files.read("proc/device-tree/model"))?.replaceAll("\0", "");
   if (board) return board;

@@ -6,19 +6,19 @@ import type { FileSystemState } from "./measures.ts";
 
 const FILE = "probe";
 const BLOCK_BYTES = 4096;
-/** Without news from the log: 240 KiB of writes an hour. */
+/** The probe interval while the log is idle. It amounts to 240 KiB of writes an hour. */
 const EVERY_MS = 60_000;
-/** At the beginning; and after a write that was far slower than usual, to know soon whether that was chance. */
+/** The shorter interval used during warm-up, and after an unusually slow write to find out quickly whether it was an outlier. */
 const AGAIN_MS = 5_000;
 const AGAIN_MAX = 5;
 const SUSPICIOUS = 2;
-/** The log has written so lately that it may be at it again in a moment. */
+/** The probe is postponed if the log has written this recently, since it may be about to write again. */
 const BUSY_MS = 1_000;
-/** The start of an agent needs the disk for itself. */
+/** The first probe is delayed so that it does not compete with the agent's startup. */
 const FIRST_MS = 2_000;
 
 interface DiskProbeOptions {
-  /** On the disk of the data, of its own. Asked again until it is there. */
+  /** Opens a separate directory on the data disk. It is retried until it succeeds. */
   readonly directory: () => Promise<Directory>;
   readonly times: SyncTimes;
   readonly scope: Scope;
@@ -26,10 +26,10 @@ interface DiskProbeOptions {
 }
 
 /**
- * Writes 4 KiB and syncs them now and then, where the log does not: always the same block, as the log writes to blocks that are there
- * already.
+ * Measures sync latency while the log is idle, by periodically writing and syncing 4 KiB. It always overwrites the same block, because the
+ * log also writes to preallocated blocks.
  *
- * A disk that becomes slow shows within a minute and a half: at the next probe, and those few that follow it at once.
+ * A disk that becomes slow is detected within 90 s, by the next probe and the quick probes that follow it.
  */
 export class DiskProbe {
   readonly #options: DiskProbeOptions;
@@ -41,11 +41,11 @@ export class DiskProbe {
 
   constructor(options: DiskProbeOptions) {
     this.#options = options;
-    // Controllers may have a short way for zeros.
+    // Use non-zero data, since disk controllers may optimize writes of zeros.
     for (let at = 0; at < BLOCK_BYTES; at += 1) this.#block[at] = (at * 167 + (at >> 8) * 13) & 0xff;
   }
 
-  /** What the last try met; null if it went well. */
+  /** The fault that the last probe found, or null if it found none. */
   get fault(): FileSystemState | null {
     return this.#fault;
   }
@@ -59,7 +59,7 @@ export class DiskProbe {
     });
   }
 
-  /** Resolves with how long to wait for the next time. */
+  /** Resolves with the delay until the next run. */
   async #probeIfIdle(): Promise<number> {
     const { times } = this.#options;
     if (times.idleMs < BUSY_MS) return AGAIN_MS;
@@ -85,7 +85,7 @@ export class DiskProbe {
     if (this.#file === null) {
       const file = await (await directory()).open(FILE);
       this.#file = file;
-      // From now on the block is there.
+      // Allocate the block with an untimed write.
       await file.write(0, this.#block);
       await file.sync();
     }
@@ -101,7 +101,7 @@ export class DiskProbe {
     return clock.nowMs() - sinceMs;
   }
 
-  /** A full disk is no fault of the disk: its free space tells of it. */
+  /** A full disk is not a fault. It already shows in the free space. */
   #fail(error: unknown): void {
     const code = systemErrorCode(error);
     if (code === undefined) throw error;

@@ -2,17 +2,16 @@ import type { Clock } from "../../platform/clock.ts";
 import type { Random } from "../../platform/random.ts";
 import type { Neighbour, Neighbours } from "./measures.ts";
 
-/** In a large cluster a few tell as much as all. */
+/** In a large cluster, a small sample of nodes is enough. */
 const ASKED_MAX = 5;
-/** The faster of two counts: the first may have waited for something else. */
+/** The faster of two pings is used, since the first may have been queued after other traffic. */
 const TRIES = 2;
 
-/** Median over a few other nodes, drawn anew each time, of a message there and back; milliseconds. Null if none answers. */
+/** Returns the median round-trip time to a random sample of other nodes in milliseconds, or null if none responds. */
 export async function measureRoundTrip(options: {
   readonly neighbours: Neighbours;
   readonly clock: Clock;
   readonly random: Random;
-  /** Ends the wait. */
   readonly signal: AbortSignal;
 }): Promise<number | null> {
   const { neighbours, clock, random, signal } = options;
@@ -37,22 +36,22 @@ async function measureOne(echo: () => Promise<boolean>, clock: Clock): Promise<n
   return bestMs;
 }
 
-/** Links end one after the other: each is noticed by its own silence. */
+/** Nodes lost within this window count as lost together. Each connection times out separately. */
 const TOGETHER_MS = 30_000;
-/** Of a single other node nobody can tell whose link it was. */
+/** With only one other node, there is no way to know which side lost its link. */
 const OTHERS_MIN = 2;
 
 /**
- * Tells when this node was cut off, rather than the others gone: all of them went, several together, and one comes back that has run all
- * the while. After a site was switched off they come back as new processes.
+ * Detects that this node was cut off, as opposed to the other nodes being down. That is the case if all of them became unreachable, several
+ * at once, and one returns without having restarted. After a site-wide power cut they would return as new processes.
  */
 export class LostLinks {
   #up: readonly Neighbour[] = [];
   #went: readonly { readonly neighbour: Neighbour; readonly atMs: number }[] = [];
-  /** While all are gone, those that went together. */
+  /** The nodes that were lost together in the current outage. */
   #lost: readonly Neighbour[] = [];
 
-  /** True if this node was cut off, and is no more. */
+  /** Takes the currently reachable nodes. Returns true if this node has just reconnected after being cut off. */
   look(up: readonly Neighbour[], nowMs: number): boolean {
     const gone = this.#up.filter((neighbour) => !isAmong(up, neighbour));
     this.#up = up;

@@ -4,18 +4,18 @@ import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-fil
 import { type Directory, systemErrorCode } from "../../platform/files/directory.ts";
 
 const FILE = "service.json";
-/** Six small writes a day. A crash loses what is newer, which is little of a month. */
+/** Six small writes a day. A crash loses at most four hours of a 30-day history. */
 const WRITE_MS = 4 * 3_600_000;
 
 /**
- * The history of service, on disk: written at the start, at the stop, and a few times a day. What cannot be read or written is begun
- * anew, or kept in memory: no agent stops for want of a score.
+ * Stores the agent's uptime history on disk, at startup, at shutdown and a few times a day. An unreadable history is reset and an
+ * unwritable one is kept in memory, because scoring must never stop the agent.
  */
 export class ServiceRecord {
   readonly #directory: () => Promise<Directory>;
   readonly #clock: Clock;
   #history: ServiceHistory;
-  /** Up to when the time of running is in the history. */
+  /** The time up to which `runMs` has been counted. */
   #countedMs: number;
   #writtenMs = Number.NEGATIVE_INFINITY;
 
@@ -44,12 +44,12 @@ export class ServiceRecord {
     this.#history = addTrouble(this.#history, { lostLinks: 1 });
   }
 
-  /** To be called now and then. */
+  /** Saves the history if a write is due. Call this periodically. */
   async keep(): Promise<void> {
     if (this.#clock.nowMs() - this.#writtenMs >= WRITE_MS) await this.#write();
   }
 
-  /** `isClean`: the agent was told to stop, and nothing had failed. */
+  /** `isClean` is true for a requested shutdown, and false after a failure. */
   async close(isClean: boolean): Promise<void> {
     this.#history = { ...this.#history, isRunning: !isClean };
     await this.#write();
@@ -69,7 +69,7 @@ export class ServiceRecord {
   }
 }
 
-/** Null if it does. */
+/** Returns the result of `use`, or null after a system error. */
 async function unlessDiskFails<T>(use: () => Promise<T>): Promise<T | null> {
   try {
     return await use();
@@ -82,7 +82,7 @@ async function unlessDiskFails<T>(use: () => Promise<T>): Promise<T | null> {
 const DAY_MS = 86_400_000;
 const DAYS_MAX = 30;
 
-/** What befell the agent on one day of running. */
+/** The incidents during one day of running time. */
 interface ServiceDay {
   readonly day: number;
   readonly unclean: number;
@@ -90,14 +90,14 @@ interface ServiceDay {
 }
 
 /**
- * How the agent has served, over all its processes. Time is counted while it runs, and days are days of that: a box without a battery for
- * its clock may be years off after each start.
+ * The agent's history across restarts. Days are measured in running time, because a machine without a battery-backed clock may boot with a
+ * date that is years off.
  */
 interface ServiceHistory {
   readonly runMs: number;
-  /** False after a stop in good order. */
+  /** False after a clean shutdown. */
   readonly isRunning: boolean;
-  /** Oldest first; days on which all went well are left out. */
+  /** Oldest first. Days without incidents are omitted. */
   readonly days: readonly ServiceDay[];
 }
 
@@ -111,7 +111,7 @@ export const SERVICE_HISTORY = json(
 
 export const NEW_SERVICE: ServiceHistory = { runMs: 0, isRunning: false, days: [] };
 
-/** A process begins. One that had not stopped in good order has crashed, or was killed, or the power went. */
+/** Records a start. If the previous process did not shut down cleanly, this counts as an unclean restart. */
 export function beginService(history: ServiceHistory): ServiceHistory {
   const begun = { ...history, isRunning: true };
   return history.isRunning ? addTrouble(begun, { unclean: 1 }) : begun;
@@ -133,7 +133,7 @@ export function addTrouble(
   return { ...history, days: [...before, changed] };
 }
 
-/** Of the last 30 days. */
+/** Summarizes the last 30 days of running time. */
 export function summaryOf(history: ServiceHistory): {
   readonly runningMs: number;
   readonly uncleanRestarts: number;
