@@ -9,32 +9,32 @@ import { distrustOf } from "../tls/server-trust.ts";
 import { BROKER_PORTS } from "./broker-url.ts";
 import { DOCUMENT_BYTES_MAX } from "./document/fleet-document.ts";
 
-/** What comes with a document in its packet: topic and header. */
+/** The allowance for the topic and the MQTT header in a document's packet. */
 const HEADER_BYTES = 1_024;
-/** For each step: the proxy, TCP, TLS. */
+/** The timeout for each connection step: proxy, TCP and TLS. */
 const TIMEOUT_MS = 30_000;
-/** Node gives up on each address of a host but the last after 250 ms, which is less than one round trip over a satellite. */
+/** By default Node tries a host's next address after 250 ms, which is less than one round trip over a satellite link. */
 const EACH_ADDRESS = { autoSelectFamilyAttemptTimeout: 5_000 } as const;
 const CONNACK = 0x20;
 const PORTAL = "check the port, and check for a captive portal";
 
-/** How a site, or its operator, gets to the broker of the fleet. */
+/** How a site or an operator connects to the fleet's broker. */
 export interface BrokerAccess {
-  /** `mqtt://`, `mqtts://`, `ws://` or `wss://`, with host and port, and without a login: see `parseBrokerUrl`. */
+  /** An `mqtt://`, `mqtts://`, `ws://` or `wss://` URL with host and port, and without credentials. See `parseBrokerUrl`. */
   readonly broker: string;
-  /** Who signs the certificate of the broker, PEM; null: the authorities that Node knows. */
+  /** The CA certificates for the broker in PEM, or null for Node's built-in ones. */
   readonly authorities: string | null;
-  /** Shown to the broker, PEM; null: none. */
+  /** The client certificate in PEM, or null for none. */
   readonly certificate: { readonly chain: string; readonly key: string } | null;
-  /** `http://[USER:PASSWORD@]HOST:PORT` of a proxy that lets this through (RFC 9110, 9.3.6, CONNECT); null: none. */
+  /** The URL of an HTTP CONNECT proxy (RFC 9110, 9.3.6), `http://[USER:PASSWORD@]HOST:PORT`, or null for none. */
   readonly proxy: string | null;
 }
 
 /**
- * Connects to the broker, and resolves with what begins a stream of MQTT there, on which packets larger than a document are left out. Call
- * that at once. It may fail at once, so listen for errors in the same step. Rejects as `connectToBroker` does.
+ * Connects to the broker and resolves with a function that opens the MQTT stream. Call that function immediately, and attach an error
+ * listener in the same tick, since the stream may fail right away. Rejects as `connectToBroker` does.
  *
- * `onLeftOut` is called for each packet that is too large.
+ * The stream drops packets that are too large for a document, and calls `onLeftOut` for each.
  */
 export async function prepareBrokerStream(
   access: BrokerAccess,
@@ -55,7 +55,7 @@ export async function prepareBrokerStream(
   };
 }
 
-/** A socket to the broker, whose certificate is verified if it has TLS. Rejects with `broker-unreachable`, whose message is the reason. */
+/** Connects to the broker and, with TLS, verifies its certificate. Rejects with `broker-unreachable`, whose message is the reason. */
 export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal): Promise<Socket> {
   const { hostname, port, protocol } = new URL(access.broker);
   const target = { host: hostname.replace(/^\[(.*)\]$/, "$1"), port: Number(port || BROKER_PORTS[protocol]) };
@@ -78,7 +78,7 @@ export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal
     socket = plain;
     const secured = secure(plain, target, access);
     await until(secured, "secureConnect");
-    // The verdict may take a moment. An error in that time would have no listener, and end the agent.
+    // Verification is asynchronous. Without a listener, a socket error in the meantime would crash the agent.
     secured.on("error", () => undefined);
     const distrust = await distrustOf(secured, target.host, access.authorities);
     if (distrust !== null || secured.destroyed)
@@ -90,7 +90,7 @@ export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal
   }
 }
 
-/** Why a connection to the broker or its proxy has failed, as a clause that says where to look. */
+/** Describes why a connection to the broker or proxy failed, as a clause with a troubleshooting hint. */
 export function describeLinkFault(error: unknown): string {
   const { code, hostname } = Object(error);
   const message = messageOf(error);
@@ -113,14 +113,14 @@ function secure(
   { host }: Target,
   { broker, authorities, certificate }: BrokerAccess,
 ): TLSSocket {
-  // AWS IoT Core takes MQTT on port 443 only from who asks for it so.
+  // AWS IoT Core accepts MQTT on port 443 only with this ALPN protocol.
   const isAws = /^mqtts:.*\.amazonaws\.com(?:\.cn)?:443$/.test(broker);
   return connectTls({
     socket,
-    // `distrustOf` decides, before anything is written.
+    // `distrustOf` verifies the certificate before any data is sent.
     rejectUnauthorized: false,
     ...(isIP(host) === 0 ? { servername: host } : {}),
-    // What a certificate is to be for, if it is an address.
+    // For an IP address there is no `servername`, so the certificate is checked against `host`.
     host,
     ...(authorities === null ? {} : { ca: authorities }),
     ...(certificate === null ? {} : { cert: certificate.chain, key: certificate.key }),
@@ -128,7 +128,7 @@ function secure(
   });
 }
 
-/** Through an HTTP proxy, to wherever it lets us. */
+/** Opens a tunnel to the target through an HTTP proxy. */
 function tunnel(proxy: string, { host, port }: Target): Promise<Socket> {
   const { hostname, port: proxyPort, username, password } = new URL(proxy);
   const login = `${decodeURIComponent(username)}:${decodeURIComponent(password)}`;

@@ -1,10 +1,10 @@
 export interface BrokerUrl {
-  /** Without the login. */
+  /** The URL without its credentials. */
   readonly broker: string;
   readonly login: { readonly user: string; readonly password: string } | null;
 }
 
-/** Where the URL names none. */
+/** The default port of each scheme. */
 export const BROKER_PORTS: Readonly<Record<string, number>> = {
   "mqtt:": 1883,
   "mqtts:": 8883,
@@ -15,7 +15,7 @@ export const BROKER_PORTS: Readonly<Record<string, number>> = {
 export const BROKER_URL_ALLOWED =
   "expected SCHEME://[USER:PASSWORD@]HOST:PORT, where SCHEME is mqtt, mqtts, ws or wss (write %25 for %)";
 
-/** Undefined for what is none of these. Where WebSockets are to begin is `/mqtt`, unless the URL says so. */
+/** Returns undefined if the text is not a valid broker URL. The WebSocket path defaults to `/mqtt`. */
 export function parseBrokerUrl(text: string): BrokerUrl | undefined {
   if (!URL.canParse(text)) return undefined;
   const url = new URL(text);
@@ -30,7 +30,7 @@ export function parseBrokerUrl(text: string): BrokerUrl | undefined {
     const login = { user: decodeURIComponent(username), password: decodeURIComponent(password) };
     return { broker, login: login.user === "" ? null : login };
   } catch {
-    // A single % stands for nothing.
+    // The credentials contain an invalid percent escape.
     return undefined;
   }
 }

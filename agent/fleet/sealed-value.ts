@@ -6,20 +6,20 @@ import { isJsonObject, isSealedValue, refused } from "./document/fleet-document.
 interface SiteKey {
   readonly fleet: string;
   readonly site: string;
-  /** Of the site: the public half seals, the private one opens. */
+  /** The site's key. Sealing needs only the public key, and opening needs the private key. */
   readonly identity: KeyObject;
 }
 
 const purposeOf = ({ fleet, site }: SiteKey): readonly string[] => ["sealed value", fleet, site];
 
-/** A text that may stand anywhere in the `apps` of a document, and that only this site reads. */
+/** Encrypts a text so that only this site can read it. The result can be used anywhere in a document's `apps`. */
 export function sealValue(text: string, to: SiteKey): { readonly sealed: string } {
   const packet = sealFor(publicKeyOf(to.identity), purposeOf(to), Buffer.from(text));
   if (packet === null) throw refused([`the key of site ${to.site} cannot be used for encryption`]);
   return { sealed: packet.toString("base64") };
 }
 
-/** The same JSON, with the texts in the place of what `sealValue` made. Throws `document-refused` for what is not for this site. */
+/** Returns the JSON with every sealed value decrypted. Throws `document-refused` if a value was sealed for another site. */
 export function openSealedValues(value: unknown, own: SiteKey): unknown {
   if (Array.isArray(value)) return value.map((item) => openSealedValues(item, own));
   if (!isJsonObject(value)) return value;

@@ -4,19 +4,22 @@ import { isSignedBy, nodeIdOfKey, publicKeyOf, SIGNATURE_BYTES, signAs } from ".
 import { parseJsonObject } from "../platform/text.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
-/** What is signed, with Ed25519 (RFC 8032): artifacts and documents by an operator, reports by a site. A signature for one holds for none of the others. */
+/**
+ * The kinds of data that are signed with Ed25519 (RFC 8032). Operators sign artifacts and documents, and sites sign reports. A signature
+ * for one kind is not valid for another.
+ */
 type Signed = "artifact" | "document" | "report";
 
-/** While one key takes the place of another, there is a signature by each. */
+/** Several signatures are allowed because both the old and the new key sign during a key rotation. */
 export const SIGNATURES_MAX = 8;
 
 export interface Signature {
-  /** Which key: what `trivet artifact keygen` prints of it. */
+  /** The id of the signing key, as printed by `trivet artifact keygen`. */
   readonly keyId: string;
   readonly signature: Uint8Array;
 }
 
-/** The same for a private key and its public half. */
+/** A private key and its public key have the same id. */
 export function idOfKey(key: KeyObject): string {
   return nodeIdOfKey(publicKeyOf(key));
 }
@@ -25,7 +28,7 @@ export function signWith(key: KeyObject, what: Signed, bytes: Uint8Array): Signa
   return { keyId: idOfKey(key), signature: signAs(key, what, [bytes]) };
 }
 
-/** The ids of those of `keys` that have signed `bytes`. */
+/** Returns the ids of the `keys` that have signed `bytes`. */
 export function signersOf(
   what: Signed,
   bytes: Uint8Array,
@@ -62,7 +65,7 @@ export function formatSignature({ keyId, signature }: Signature): string {
   return `${keyId} ${Buffer.from(signature).toString("base64")}`;
 }
 
-/** Null for what `formatSignature` does not write. */
+/** The inverse of `formatSignature`. Returns null for any other text. */
 export function parseSignature(text: string): Signature | null {
   const [keyId = "", encoded = ""] = text.split(" ");
   const parsed = { keyId, signature: Buffer.from(encoded, "base64") };
@@ -70,33 +73,30 @@ export function parseSignature(text: string): Signature | null {
   return isOne && formatSignature(parsed) === text ? parsed : null;
 }
 
-/** Up to the comma that ends the first member. What is behind it is signed, with a brace before it. */
+/** Matches the `signatures` member up to its trailing comma. The signatures cover an opening brace followed by the rest of the text. */
 const HEAD = /^\{\s*"signatures"\s*:\s*\[[^\]]*\]\s*,/;
 
 export interface SignedJson {
   readonly signatures: readonly Signature[];
-  /** The bytes that the signatures cover. Only these identify the message: anybody can change the rest on the way. */
+  /** The bytes that the signatures cover. Only these identify the message, since the rest can be altered in transit. */
   readonly signed: Buffer;
   readonly content: Readonly<Record<string, unknown>>;
 }
 
-/** JSON whose first member is `signatures`, in UTF-8: every tool reads it, and nothing has to be made canonical. */
+/** Encodes UTF-8 JSON whose first member is `signatures`. Any JSON tool can read it, and verifying it needs no canonicalization. */
 export function signJson(what: Signed, content: object, keys: readonly KeyObject[]): Buffer {
   const body = JSON.stringify(content);
   const signatures = keys.map((key) => formatSignature(signWith(key, what, Buffer.from(body))));
   return Buffer.from(`{"signatures":${JSON.stringify(signatures)},${body.slice(1)}`);
 }
 
-/**
- * The only parser of signed JSON, for what arrives and for what was stored. It verifies no signature. Throws `unusable(fault)` for what
- * `signJson` does not make.
- */
+/** Parses signed JSON, whether received or stored, without verifying the signatures. Throws `unusable(fault)` if it is malformed. */
 export function parseSignedJson(bytes: Uint8Array, unusable: (fault: string) => TrivetError): SignedJson {
   if (!isUtf8(bytes)) throw unusable("invalid UTF-8");
   const text = Buffer.from(bytes).toString();
   const [head] = HEAD.exec(text) ?? [];
   if (head === undefined) throw unusable("the first field must be `signatures`");
-  // Nobody has signed the head, so it may hold nothing but well-formed signatures.
+  // The head is not signed, so it must contain nothing but well-formed signatures.
   const list = parseJsonObject(`${head.slice(0, -1)}}`)?.["signatures"];
   const signatures = Array.isArray(list)
     ? list.map((item) => (typeof item === "string" ? parseSignature(item) : null))
@@ -110,7 +110,7 @@ export function parseSignedJson(bytes: Uint8Array, unusable: (fault: string) => 
   return { signatures, signed: Buffer.from(body), content };
 }
 
-/** The parsed message, and the trusted key that has signed it. Throws as `parseSignedJson` and `verifySigned` do. */
+/** Parses and verifies signed JSON, and adds the id of the trusted signer. Throws as `parseSignedJson` and `verifySigned` do. */
 export function openJson(
   what: Signed,
   bytes: Uint8Array,
@@ -121,12 +121,12 @@ export function openJson(
   return { ...found, keyId: verifySigned(what, found.signed, found.signatures, trusted) };
 }
 
-/** As `trivet artifact keygen` and `openssl genpkey -algorithm ed25519` make them; `path` is for the message only. */
+/** Parses a private key from `trivet artifact keygen` or `openssl genpkey -algorithm ed25519`. `path` is used only in errors. */
 export function parseSigningKey(pem: string, path: string): KeyObject {
   return parseKey(() => createPrivateKey(pem), path, "private");
 }
 
-/** Of a public key, or of a private one. */
+/** Parses a public key, or derives it from a private key. */
 export function parseTrustedKey(pem: string, path: string): KeyObject {
   return parseKey(() => createPublicKey(pem), path, "public");
 }

@@ -1,18 +1,18 @@
 import { createHash } from "node:crypto";
 import { TrivetError } from "../../platform/trivet-error.ts";
 
-/** What is in an artifact, and for which boxes. Its bytes are what is signed; the files follow by their hashes. */
+/** Describes an artifact's contents and target boards. The signatures cover the manifest, which covers the files through their hashes. */
 export interface Manifest {
-  /** What is installed, such as `shop-app`. */
+  /** The name of the software, such as `shop-app`. */
   readonly name: string;
   readonly version: string;
-  /** Boards that it fits, as their device trees say (`raspberrypi,4-model-b`), or as `/etc/trivet/board` does. Empty: any. */
+  /** The supported boards, as named in the device tree (`raspberrypi,4-model-b`) or in `/etc/trivet/board`. Empty means any board. */
   readonly compatible: readonly string[];
   readonly files: readonly ArtifactFile[];
 }
 
 export interface ArtifactFile {
-  /** Without a path. */
+  /** The file name, without a directory. */
   readonly name: string;
   readonly bytes: number;
   /** 64 hex digits. */
@@ -22,7 +22,7 @@ export interface ArtifactFile {
 const FORMAT = 1;
 export const MANIFEST_BYTES_MAX = 64 * 1024;
 const FILES_MAX = 64;
-/** Names become environment variables, parts of paths and lines of a log: nothing that means anything there. */
+/** Names end up in environment variables, paths and logs, so they must not contain characters that are special there. */
 const PLAIN = /^[A-Za-z0-9][A-Za-z0-9._+~,-]{0,99}$/;
 const SHA256 = /^[0-9a-f]{64}$/;
 
@@ -54,7 +54,7 @@ export function parseManifest(bytes: Uint8Array): Manifest {
   return { name, version, compatible, files: parsed };
 }
 
-/** What `artifact-unusable` says: which part of it is not as it should be. */
+/** Creates an `artifact-unusable` error. */
 export function unusable(reason: string, cause?: unknown): TrivetError {
   return new TrivetError("artifact-unusable", `Invalid artifact: ${reason}.`, { cause });
 }
@@ -83,7 +83,7 @@ function fieldsOf(value: unknown): Readonly<Record<string, unknown>> {
   return value as Readonly<Record<string, unknown>>;
 }
 
-/** What `body` has, as it comes. Throws `artifact-unusable` at its end unless it was what the manifest says of `file`. */
+/** Passes `body` through, and throws `artifact-unusable` at the end if its hash does not match the manifest. */
 export async function* checkedBody(
   file: ArtifactFile,
   body: AsyncIterable<Uint8Array>,

@@ -12,20 +12,20 @@ import {
 } from "./manifest.ts";
 
 /**
- * An artifact is a tar of exactly these, in this order, so that whoever reads it knows whom it is from before it takes anything
- * else: `manifest.json`, `manifest.sig` (a signature a line), then the files that the manifest names.
+ * An artifact is a tar file that contains exactly `manifest.json`, `manifest.sig` (one signature per line) and the files listed in the
+ * manifest, in that order. A reader can therefore check the signatures before it accepts any file.
  */
 export const MANIFEST_ENTRY = "manifest.json";
 export const SIGNATURES_ENTRY = "manifest.sig";
 const SIGNATURES_BYTES_MAX = 4 * 1024;
 
 export interface Artifact {
-  /** What was signed. */
+  /** The bytes that the signatures cover. */
   readonly manifestBytes: Uint8Array;
   readonly signatures: readonly Signature[];
   /**
-   * Its files, once and in order; each body must be read to its end, where it throws `artifact-unusable` unless it was what the manifest
-   * says. Complete only when this has ended.
+   * Iterates over the files in order, and can be used only once. Read each body to its end, where it throws `artifact-unusable` if it does
+   * not match the manifest. The artifact is fully validated only when the iteration has finished.
    */
   files(): AsyncIterable<{ readonly file: ArtifactFile; readonly body: AsyncIterable<Uint8Array> }>;
 }
@@ -34,7 +34,7 @@ export interface OpenArtifact extends Artifact {
   readonly manifest: Manifest;
 }
 
-/** Reads as far as the files. Throws `artifact-unusable`; nothing is known of who made it. */
+/** Reads the manifest and the signatures, without verifying them. Throws `artifact-unusable`. */
 export async function openArtifact(source: Readable): Promise<OpenArtifact> {
   const entries = tarEntries(source);
   const manifestBytes = await readSmall(await nextEntry(entries, MANIFEST_ENTRY), MANIFEST_BYTES_MAX);

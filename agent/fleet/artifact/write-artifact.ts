@@ -16,10 +16,10 @@ import {
 } from "./manifest.ts";
 import { type Artifact, MANIFEST_ENTRY, SIGNATURES_ENTRY } from "./read-artifact.ts";
 
-/** The same files give the same artifact, byte for byte. */
+/** A fixed timestamp makes artifacts reproducible. */
 const MADE_AT = new Date(0);
 
-/** Makes `path`, or replaces it once all of it is there. */
+/** Writes the artifact to a temporary file, then renames it to `path`. */
 export async function writeArtifact(path: string, artifact: Artifact): Promise<void> {
   const unfinished = `${path}.new`;
   const { readable, controller } = createTarPacker();
@@ -56,7 +56,7 @@ async function addEntry(
   await writer.close();
 }
 
-/** An artifact, not signed yet, of the files at `paths`. Throws `artifact-unusable` for what boxes would not take. */
+/** Builds an unsigned artifact from the files at `paths`. Throws `artifact-unusable` if boxes would reject it. */
 export async function buildArtifact(
   description: Omit<Manifest, "files">,
   paths: readonly string[],

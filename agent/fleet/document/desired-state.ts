@@ -12,16 +12,16 @@ import {
 } from "./fleet-document.ts";
 
 export interface SiteDocuments {
-  /** Null while there is none. */
+  /** The fleet-wide document, or null if the site has none yet. */
   readonly fleet: FleetDocument | null;
   readonly site: FleetDocument | null;
 }
 
-/** Whom a rule may be for. */
+/** The site or node that rules are matched against. */
 export interface Place {
   readonly fleet: string;
   readonly site: string;
-  /** Null: what holds for the site as a whole. */
+  /** Null selects the state of the site as a whole. */
   readonly node: string | null;
 }
 
@@ -30,7 +30,9 @@ export interface DesiredState {
   readonly apps: JsonObject;
 }
 
-/** The fleet's document, its rules that fit, the site's document, and its rules: each patches what those before it have made. Pure. */
+/**
+ * Computes the desired state by merging, in order: the fleet's document, its matching rules, the site's document, and its matching rules.
+ */
 export function desiredState({ fleet, site }: SiteDocuments, place: Place): DesiredState {
   const labels = site?.labels ?? {};
   const layersOf = (document: FleetDocument | null, origin: "fleet" | "site") => {
@@ -53,18 +55,18 @@ export function desiredState({ fleet, site }: SiteDocuments, place: Place): Desi
   return { settings, apps };
 }
 
-/** The broker that the site is to use, with its URL normalized; null if no document names one. The site's document patches the fleet's. */
+/** Returns the broker that the site should use, or null if no document names one. The URL is normalized, and the site's document wins. */
 export function desiredBroker({ fleet, site }: SiteDocuments): NextBroker | null {
   const [common, own] = [fleet?.broker, site?.broker].map(
     (broker) => broker && { ...broker, url: parseBrokerUrl(broker.url)?.broker ?? broker.url },
   );
-  // The fleet's authorities are those of the fleet's broker only.
+  // The fleet's CA certificates apply only to the fleet's broker.
   return own && own.url === common?.url ? { ...common, ...own } : (own ?? common ?? null);
 }
 
 /**
- * `for` names labels of the site, `site`, `node` or `share`; a list means any of its members. A share is that of the sites for which the
- * rule holds, in percent: as it grows, none of them falls out.
+ * True if the rule applies to this place. The keys of `for` are site labels, `site`, `node` or `share`, and a list matches any of its
+ * values. `share` selects a percentage of the sites. Raising it never deselects a site.
  */
 export function fits({ for: condition }: Rule, { fleet, site, node }: Place, labels: JsonObject): boolean {
   const known: JsonObject = { ...labels, site, node };
@@ -77,12 +79,12 @@ export function fits({ for: condition }: Rule, { fleet, site, node }: Place, lab
   );
 }
 
-/** Of a site among all of its fleet, from 0 to 100: its place in their order, which chance has made and which stays. */
+/** Maps a site to a stable, pseudo-random number from 0 to 100. */
 function shareOf(fleet: string, site: string): number {
   return (100 * createHash("sha256").update(`${fleet}/${site}`).digest().readUInt32BE()) / 2 ** 32;
 }
 
-/** JSON Merge Patch (RFC 7396), in which a sealed value counts as the text that it stands for. Its depth is bounded: see `checkDocument`. */
+/** Applies a JSON Merge Patch (RFC 7396), treating a sealed value as a scalar. `checkDocument` limits the recursion depth. */
 function mergePatch(target: unknown, patch: unknown): unknown {
   if (!isJsonObject(patch) || isSealedValue(patch)) return patch;
   const merged = new Map(Object.entries(isJsonObject(target) && !isSealedValue(target) ? target : {}));

@@ -9,59 +9,59 @@ import { openJson, parseTrustedKey, SIGNATURES_MAX, type SignedJson, signJson } 
 
 export type JsonObject = Readonly<Record<string, unknown>>;
 
-/** What a fleet, a site or a part of them is to have. Each part is a JSON Merge Patch (RFC 7396) to those of the documents and rules before. */
+/** The desired configuration in a document or rule. Each field is a JSON Merge Patch (RFC 7396) on the earlier documents and rules. */
 export interface Wanted {
-  /** Of the agents, by name. Each is one value: a map such as `labels` replaces the one before. */
+  /** Agent settings by name. Values are not merged: a map such as `labels` replaces the earlier one. */
   readonly settings?: JsonObject;
-  /** Configuration of the site's programs: any JSON, by the name of the program. */
+  /** The configuration of the site's applications: arbitrary JSON, by application name. */
   readonly apps?: JsonObject;
 }
 
 export interface Rule {
-  /** Every one of these must fit: see `fits`. */
+  /** The conditions, all of which must match. See `fits`. */
   readonly for: JsonObject;
   readonly set: Wanted;
 }
 
-/** What the operator publishes for all sites, or for one. */
+/** A document that the operator publishes for the whole fleet or for one site. */
 export interface FleetDocument extends Wanted {
   readonly fleet: string;
-  /** Left out in the fleet's own document. */
+  /** Absent in the fleet-wide document. */
   readonly site?: string;
-  /** Greater than that of the document before it, unless the key of that one is revoked. */
+  /** Must exceed the previous document's version, unless that document's key has been revoked. */
   readonly version: number;
-  /** What rules ask for; in a site's document only. */
+  /** The labels that rules can match. Allowed only in a site's document. */
   readonly labels?: Readonly<Record<string, string>>;
   readonly rules?: readonly Rule[];
-  /** The operator's new public keys, PEM, in the fleet's own document only. It must be signed with one of them, and with one of those before. */
+  /** The operator's new public keys in PEM. Allowed only in the fleet-wide document, which must be signed with an old and a new key. */
   readonly keys?: readonly string[];
-  /** Where the site is to connect from now on: it goes there once that broker has sent it something. */
+  /** The broker that the site should move to. The site switches once that broker has delivered a document. */
   readonly broker?: NextBroker;
 }
 
 export interface NextBroker {
   readonly url: string;
-  /** Who signs its certificate, PEM. Null: the public authorities. Left out: as before. */
+  /** The broker's CA certificates in PEM. Null selects the public CAs. If absent, the current ones are kept. */
   readonly authorities?: string | null;
 }
 
 export interface CheckedDocument {
   readonly content: FleetDocument;
-  /** What is in it that this release does not know, a sentence each. */
+  /** One message for each field or setting that this release does not know. */
   readonly notes: readonly string[];
-  /** True for a stored document that no key has signed which the site still trusts. */
+  /** True for a stored document whose signing keys have all been revoked. */
   readonly isRevoked?: boolean;
 }
 
 export interface OpenDocument extends CheckedDocument, Omit<SignedJson, "content"> {
-  /** Which of the operator's keys has signed it. */
+  /** The id of the operator key that signed the document. */
   readonly keyId: string;
 }
 
 export const DOCUMENT_BYTES_MAX = 64 * 1024;
 const DEPTH_MAX = 32;
 const STRING_OR_NUMBER = /"(?:[^"\\]|\\.)*"|-?\d[\d.eE+-]*/g;
-/** All of them are written in one entry of the log. */
+/** The number of apps is limited because they are all written in one log entry. */
 const APPS_MAX = 100;
 const PARTS: readonly string[] = ["settings", "apps"] satisfies (keyof Wanted)[];
 const MEMBERS: readonly string[] = [
@@ -74,10 +74,10 @@ const MEMBERS: readonly string[] = [
   "broker",
   ...PARTS,
 ];
-/** What a rule may ask for besides labels. */
+/** The reserved keys in a rule's `for`, which cannot be label names. */
 const PLACES: readonly string[] = ["site", "node", "share"];
 
-/** Throws `document-refused` for what no site would take. */
+/** Validates and signs a document. Throws `document-refused` if sites would reject it. */
 export function signDocument(content: FleetDocument, keys: readonly KeyObject[]): Buffer {
   checkDocument(content);
   const bytes = signJson("document", content, keys);
@@ -85,11 +85,11 @@ export function signDocument(content: FleetDocument, keys: readonly KeyObject[])
   return bytes;
 }
 
-/** Throws `document-untrusted`, or `document-refused` with all that is wrong with it. */
+/** Verifies and validates a document. Throws `document-untrusted`, or `document-refused` with a list of all faults. */
 export function openDocument(bytes: Uint8Array, trusted: readonly KeyObject[]): OpenDocument {
   if (bytes.length > DOCUMENT_BYTES_MAX) throw tooLarge(bytes);
   const found = openJson("document", bytes, trusted, (fault) => refused([fault]));
-  // Other tools sign documents, too, and `JSON.parse` rounds their numbers.
+  // A document signed by another tool may contain numbers that `JSON.parse` would round.
   const changed = (found.signed.toString().match(STRING_OR_NUMBER) ?? []).find(
     (token) => !token.startsWith('"') && JSON.stringify(Number(token)) !== token,
   );
@@ -98,10 +98,10 @@ export function openDocument(bytes: Uint8Array, trusted: readonly KeyObject[]): 
   return { ...found, ...checkDocument(found.content) };
 }
 
-/** Throws `document-refused` for what no release takes. */
+/** Validates a document, and throws `document-refused` if it is invalid. Unknown fields only produce notes. */
 export function checkDocument(content: unknown): CheckedDocument {
   if (!isJsonObject(content)) throw refused(["expected a JSON object"]);
-  // What is below goes through it by calling itself.
+  // Limit the depth first, since later code walks the document recursively.
   if (!isShallow(content, DEPTH_MAX))
     throw refused([`nesting exceeds ${DEPTH_MAX} levels, or a field is named __proto__`]);
   const { fleet, site, version, labels, rules = [], keys, broker } = content;
@@ -128,7 +128,7 @@ export function checkDocument(content: unknown): CheckedDocument {
   if (!Array.isArray(rules)) faults.push("`rules` must be a list");
   else for (const rule of rules) checkRule(rule, faults, notes);
   if (faults.length > 0) throw refused(faults);
-  // All of it was looked at.
+  // The cast is safe because every field has been checked.
   return { content: content as unknown as FleetDocument, notes };
 }
 
@@ -179,7 +179,7 @@ function checkSettings(settings: JsonObject, faults: string[], notes: string[]):
 const ALL_SETTINGS: readonly Setting<unknown>[] = Object.values(SETTINGS);
 const REMOTE_SETTINGS = ALL_SETTINGS.filter(({ remote }) => remote !== undefined);
 
-/** By its name in documents, which is that in an agent's own file. */
+/** Finds a setting by its name in documents, which is the same as in the agent's configuration file. */
 export function settingOf(name: string): Setting<unknown> | undefined {
   return ALL_SETTINGS.find((setting) => (setting.fileKey ?? setting.name) === name);
 }

@@ -7,29 +7,29 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { isPhase, MENDER_ERROR_STATES, MENDER_STATES, PHASES, type Phase } from "./transaction.ts";
 
 /**
- * A hook directory has a folder for each phase, and scripts made for Mender beside them. A hook in a later directory replaces one of the same
- * name in an earlier. No file is skipped silently: it runs, or it is clearly no hook, or `checkHooks` refuses it.
+ * A hook script. A hook directory has one folder per phase, and may also hold Mender state scripts. A hook in a later directory overrides
+ * one of the same name in an earlier directory. No file is skipped silently: it runs, is clearly not a hook, or fails `checkHooks`.
  */
 export interface Hook {
   readonly name: string;
   readonly path: string;
 }
 
-/** What package managers, editors and people leave beside a script. */
+/** Matches hidden files and the backup files of package managers and editors. */
 const LEFTOVER = /^[.#]|~$|\.(?:(?:dpkg|ucf)-\w+|rpm\w+|bak|disabled|old|orig|save|swp)$/;
-/** Allowed beside the phases: documentation, shared code, and Mender's file with the version of its script format. */
+/** Files that are allowed next to the phase folders: documentation, shared code, and Mender's script format version. */
 const NO_HOOK = /^(?:README.*|lib|version)$/;
-/** A hook that is a link to this is switched off. */
+/** A symbolic link to this path disables a hook. */
 const NOTHING = "/dev/null";
 
-/** The hooks of a phase in the order in which they run: those in its folder by name, then Mender's. */
+/** Returns a phase's hooks in execution order: those in its folder sorted by name, then the Mender scripts. */
 export async function findHooks(directories: readonly string[], phase: Phase): Promise<readonly Hook[]> {
   const own = await hooksIn(directories.map((directory) => join(directory, phase)));
   const mender = (MENDER_STATES[phase] ?? []).map((state) => hooksIn(directories, `${state}_`));
   return [...own, ...(await Promise.all(mender)).flat()];
 }
 
-/** Mender's scripts for a state such as `ArtifactInstall_Error`; none for null. */
+/** Returns the Mender scripts for an error state such as `ArtifactInstall_Error`, or none if `state` is null. */
 export async function findErrorHooks(
   directories: readonly string[],
   state: string | null,
@@ -37,7 +37,7 @@ export async function findErrorHooks(
   return state === null ? [] : hooksIn(directories, `${state}_`);
 }
 
-/** Rejects with `hook-unusable`, and names the file, if one would never run or cannot be run. Logs the leftovers that it ignores. */
+/** Rejects with `hook-unusable` if a file would never run or is not executable. Logs the backup files that it ignores. */
 export async function checkHooks(directories: readonly string[], logger: Logger): Promise<void> {
   const top = await entriesOf(directories);
   const folders = top.filter(({ name }) => isPhase(name)).map(({ path }) => path);
@@ -88,7 +88,7 @@ async function entriesOf(directories: readonly string[]): Promise<readonly Hook[
   return entries;
 }
 
-/** A dangling link stands for itself: it is a hook that cannot be run. */
+/** Resolves symbolic links. A dangling link is returned as is, and is later reported as a hook that cannot run. */
 function targetOf(path: string): Promise<string> {
   return realpath(path).catch(() => path);
 }

@@ -16,16 +16,17 @@ import type { Installer } from "./installer.ts";
 
 const ID_BYTES = 8;
 const CONNECTIONS_MAX = 16;
-/** Who has begun to send an artifact goes on. */
+/** The idle timeout of a connection, so that a stalled upload cannot block the installer. */
 const QUIET_MS_MAX = 60_000;
 
 /**
- * What programs of this box may ask of the installer, as HTTP over its socket: `POST /artifact` with an artifact, answered once its files are
- * here, and `GET /transaction` for the installation that is under way, else the last one. Errors are `{"code", "error"}`, as the agent's are.
+ * Creates the installer's HTTP server for its Unix socket. Errors have the agent's format, `{"code", "error"}`.
+ * - `POST /artifact` uploads an artifact, and responds once its files are stored.
+ * - `GET /transaction` returns the current installation, or else the last one.
  */
 export function createInstallerServer(options: {
   readonly installer: Installer;
-  /** With the public keys of those whose artifacts are installed, `*.pem`. */
+  /** The directory with the public keys (`*.pem`) of the trusted artifact signers. */
   readonly trustedKeys: string;
   readonly systemFiles: SystemFiles;
   readonly random: Random;
@@ -45,7 +46,7 @@ export function createInstallerServer(options: {
     await checkBoard(artifact.manifest, systemFiles);
     const caller = { who: "root", ...claimedUser(request.headers), from: "socket" };
     logger.log("audit", "Audit: request accepted.", { ...caller, what: `install ${name} ${version}`, keyId });
-    // It waits for the hooks of `download-enter`, for as long as these may take.
+    // Suspend the idle timeout while the upload waits for the `download-enter` hooks, which have their own timeout.
     request.setTimeout(0);
     const files = (): ReturnType<OpenArtifact["files"]> => {
       request.setTimeout(QUIET_MS_MAX);
@@ -76,7 +77,7 @@ export function createInstallerServer(options: {
           send(response, status, { code: known.code, error: known.message });
         },
       )
-      // Who still sends would not hear the answer.
+      // Drain the rest of the body, since a client that is still sending would not read the response.
       .finally(() => request.unpipe().resume());
   });
   server.maxConnections = CONNECTIONS_MAX;
@@ -85,7 +86,7 @@ export function createInstallerServer(options: {
   return server;
 }
 
-/** To be left at any point: the connection is still there for an answer. */
+/** Returns the body as a separate stream, which can be destroyed without closing the connection needed for the response. */
 function bodyOf(request: IncomingMessage): Readable {
   const body = request.pipe(new PassThrough());
   request.once("close", () => {
@@ -98,7 +99,7 @@ function send(response: ServerResponse, status: number, answer: unknown): void {
   response.writeHead(status, { "content-type": "application/json" }).end(`${JSON.stringify(answer)}\n`);
 }
 
-/** For boxes without a device tree, or whose operator tells them apart himself: one name for each line. */
+/** Lists this box's board names, one per line. It overrides the device tree, and serves boxes that have none. */
 const OWN_NAMES = "etc/trivet/board";
 const DEVICE_TREE = "proc/device-tree/compatible";
 
@@ -115,8 +116,8 @@ async function checkBoard({ compatible }: Manifest, files: SystemFiles): Promise
 }
 
 /**
- * The keys in the files `*.pem` of a directory; none if there is no such directory. A file without a key is logged and skipped: the
- * artifact may be the one that replaces it.
+ * Reads the `*.pem` keys in a directory, or none if the directory is missing. An invalid file is logged and skipped, since the artifact
+ * being installed may be the one that replaces it.
  */
 async function readTrustedKeys(directory: string, logger: Logger): Promise<readonly KeyObject[]> {
   const names = await readdir(directory).catch((error: unknown) => {

@@ -17,10 +17,10 @@ import {
 } from "./transaction.ts";
 import type { StagedFiles, TransactionFile } from "./transaction-file.ts";
 
-/** What the installer needs of its box. */
+/** The installer's interface to the machine. */
 export interface Box {
   readonly bootId: string;
-  /** Asks for it: resolves before it happens. */
+  /** Requests a reboot, and resolves before it happens. */
   reboot(): Promise<void>;
 }
 
@@ -33,13 +33,13 @@ interface Options {
   readonly retryMs: number;
   readonly clock: Clock;
   readonly logger: Logger;
-  /** A step that has begun is still waited for; what it did not achieve by then, it tries again after the next start. */
+  /** Stops the installer after the current step. If that step does not succeed, it is retried after the next start. */
   readonly signal: AbortSignal;
-  /** The disk has failed: this process must end, and another go on with what is there. */
+  /** Called after a disk failure. The process must exit, so that a new one can resume from the stored state. */
   onFailed(error: unknown): void;
 }
 
-/** Installs one artifact at a time, step by step (see `Transaction`), through restarts of itself and of the box. */
+/** Installs one artifact at a time (see `Transaction`). An installation survives restarts of the installer and reboots. */
 export class Installer {
   readonly #options: Options;
   #transaction: Transaction | null;
@@ -50,7 +50,7 @@ export class Installer {
     this.#transaction = transaction;
   }
 
-  /** Goes on with what was under way. */
+  /** Opens the installer and resumes any interrupted installation. */
   static async open(options: Options): Promise<Installer> {
     const { file, box } = options;
     const found = await file.read();
@@ -62,20 +62,20 @@ export class Installer {
     return installer;
   }
 
-  /** The installation that is under way, else the last one; null: there was none. */
+  /** The current installation, or else the last one. Null if there has been none. */
   get transaction(): Transaction | null {
     return this.#transaction;
   }
 
-  /** False where this process may end without taking anything from a hook that runs. */
+  /** False if the process can exit without interrupting a hook. */
   get isRunning(): boolean {
     return this.#isRunning;
   }
 
   /**
-   * Takes what has been read of an artifact, and is trusted, and then its files. Resolves when they are here, or with a transaction that has
-   * failed before that; the rest follows by itself. Rejects, and changes nothing, with `installation-running`, `hook-unusable`,
-   * `no-install-hook` or `no-room`.
+   * Starts installing an artifact whose signature has been verified. Resolves once its files are stored or the transaction has failed, and
+   * continues in the background. Rejects without changing anything with `installation-running`, `hook-unusable`, `no-install-hook` or
+   * `no-room`.
    */
   async take(artifact: OpenArtifact, id: string): Promise<Transaction> {
     this.#reserve(id, artifact.manifest);
@@ -104,7 +104,7 @@ export class Installer {
     this.#isRunning = false;
   }
 
-  /** At once, so that of two that come together one is refused. */
+  /** Claims the installer synchronously, so that one of two concurrent uploads is rejected. */
   #reserve(id: string, manifest: Manifest): void {
     const { box, signal } = this.#options;
     const running = this.#transaction;
@@ -146,7 +146,7 @@ export class Installer {
       if (step === "end" || step === end) break;
       await this.#keep(begin(this.#current()));
       const outcome = await this.#run(this.#current());
-      // What a shutdown takes from a hook is no failure of the hook.
+      // A hook that was interrupted by a shutdown has not failed.
       if (signal.aborted && outcome.kind !== "done") break;
       const next = advance(this.#current(), outcome);
       if (outcome.kind !== "done") {
@@ -168,7 +168,7 @@ export class Installer {
       if (isPhase(step))
         return await runPhase({ ...transaction, step }, { places, timeoutMs, clock, logger });
       await box.reboot();
-      // This process is gone before it is asked again.
+      // Normally the reboot ends this process before the step is retried.
       return { kind: "later", reason: "the box has not rebooted yet" };
     } catch (error) {
       return { kind: "failed", reason: messageOf(error) };

@@ -11,19 +11,19 @@ import {
   type Transaction,
 } from "./transaction.ts";
 
-/** What hooks say with their exit codes, besides 0; all others are failures. */
+/** The exit codes with a special meaning. Any other non-zero code is a failure. */
 const EXIT = { needsReboot: 4, later: 21, rejectedMin: 10, rejectedMax: 19 } as const;
 
 export interface HookPlaces {
-  /** Where hooks are looked for, the ones that count more last. */
+  /** The hook directories, in increasing order of precedence. */
   readonly hooks: readonly string[];
-  /** Where the files of the artifact are. */
+  /** The directory with the artifact's files. */
   readonly files: string;
-  /** Hooks may keep things there from one phase to the next. */
+  /** The directory in which hooks can keep state between phases. */
   readonly state: string;
 }
 
-/** Runs the hooks of the step that the transaction is in, until one decides its outcome. Rejects as `checkHooks` does. */
+/** Runs the hooks of the transaction's current phase, stopping at the first that does not succeed. Rejects as `checkHooks` does. */
 export async function runPhase(
   transaction: Transaction & { readonly step: Phase },
   options: {
@@ -41,7 +41,7 @@ export async function runPhase(
     const end = await runHook(hook.path, { ...told, directory: places.state, timeoutMs, clock });
     return outcomeOf(phase, hook, end);
   };
-  // A failure of these must not keep the hooks after them from running.
+  // Runs a hook whose failure must not prevent the remaining hooks from running.
   const runRegardless = async (hook: Hook): Promise<Outcome> => {
     const outcome = await run(hook);
     if (outcome.kind !== "failed") return outcome;
@@ -51,12 +51,12 @@ export async function runPhase(
     });
     return { kind: "done", needsReboot: false };
   };
-  // The update may have brought hooks of its own.
+  // The update may have installed new hooks.
   if (phase === "verify") await checkHooks(places.hooks, logger);
   for (const hook of await findErrorHooks(places.hooks, errorStateOf(transaction))) await runRegardless(hook);
   let needsReboot = false;
   const hooks = await findHooks(places.hooks, phase);
-  // They were there when the artifact came.
+  // The install hooks existed when the artifact was accepted, but may have been removed since.
   if (phase === "install" && hooks.length === 0)
     return { kind: "failed", reason: "the install hooks are missing" };
   for (const hook of hooks) {
@@ -78,7 +78,7 @@ function outcomeOf(phase: Phase, hook: Hook, { exitCode, how, stderr }: HookEnd)
   return { kind: phase === "check" && isRejection ? "rejected" : "failed", reason };
 }
 
-/** The same as variables, for shells, and as JSON. */
+/** Describes the transaction to a hook, both as environment variables and as JSON for standard input. */
 function describe(
   { id, manifest, step, attempt, failure }: Transaction,
   places: HookPlaces,
@@ -103,29 +103,26 @@ function describe(
   return { env, input: `${JSON.stringify(input)}\n` };
 }
 
-/** So much of what a hook says is kept, from its end. */
+/** How much of the end of a hook's standard error is kept. */
 const OUTPUT_BYTES_MAX = 10 * 1024;
-/** A program that a hook has left behind may hold its output open. */
+/** How long to wait for a hook's output to close after it exits. A leftover child process may hold it open. */
 const CLOSE_MS = 1_000;
 
 interface HookEnd {
-  /** Null if it was killed, or could not be started. */
+  /** Null if the hook was killed or could not be started. */
   readonly exitCode: number | null;
-  /** For people: `exit code 3`, `SIGKILL`, `timed out after 3600 s`. */
+  /** A description such as `exit code 3`, `SIGKILL` or `timed out after 3600 s`. */
   readonly how: string;
-  /** The last of what it wrote to standard error. */
+  /** The end of the hook's standard error. */
   readonly stderr: string;
 }
 
-/**
- * Runs one hook to its end, or to `timeoutMs`. Whatever it has started in its process group ends with it. Never rejects: what went wrong with a
- * hook is how it ended.
- */
+/** Runs a hook until it exits or times out, then kills its process group. Never rejects: the result describes any failure. */
 function runHook(
   path: string,
   options: {
     readonly env: Readonly<Record<string, string>>;
-    /** For standard input. */
+    /** The text for standard input. */
     readonly input: string;
     readonly directory: string;
     readonly timeoutMs: number;
@@ -153,7 +150,7 @@ function runHook(
       process.stderr.write(chunk);
       stderr = Buffer.concat([stderr, chunk]).subarray(-OUTPUT_BYTES_MAX);
     });
-    // It need not read that.
+    // A hook need not read its input, so ignore write errors.
     child.stdin.on("error", () => child.stdin.destroy());
     child.stdin.end(input);
     child.once("error", (error) => end(null, error.message));
@@ -174,7 +171,7 @@ function killGroup(pid: number | undefined): void {
   try {
     process.kill(-pid, "SIGKILL");
   } catch (error) {
-    // All of them have ended.
+    // ESRCH means that all processes in the group have already exited.
     if (!(error instanceof Error && "code" in error && error.code === "ESRCH")) throw error;
   }
 }

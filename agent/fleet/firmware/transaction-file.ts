@@ -10,15 +10,15 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { OpenArtifact } from "../artifact/read-artifact.ts";
 import { isTransaction, type Transaction } from "./transaction.ts";
 
-/** systemd starts the installer as long as this one is there (`systemd/trivet-firmware.path`). */
+/** systemd starts the installer while this file exists (`systemd/trivet-firmware.path`). */
 const OPEN_FILE = "transaction.json";
 const LAST_FILE = "last.json";
 const FORMAT = 1;
-/** What an installation has filled the disk with goes only if its next step can be written down. */
+/** Reserves disk space, so that an installation that has filled the disk can still record its next step and clean up. */
 const RESERVE_FILE = "reserve";
 const RESERVE = Buffer.alloc(64 * 1024, 1);
 
-/** Keeps the installation that is under way, and the last one. */
+/** Stores the current installation and the last one. */
 export class TransactionFile {
   readonly #directory: Directory;
   readonly #logger: Logger;
@@ -28,15 +28,15 @@ export class TransactionFile {
     this.#logger = logger;
   }
 
-  /** The installation that is under way, else the last one, else null. */
+  /** Returns the current installation, or else the last one, or null. */
   async read(): Promise<Transaction | null> {
     const open = await this.#readFrom(OPEN_FILE);
-    // The power went between the two steps that end it.
+    // The power failed between the final write and the rename.
     if (open?.step === "end") await this.#close();
     return open ?? (await this.#readFrom(LAST_FILE));
   }
 
-  /** Durable when it resolves. */
+  /** The transaction is durable when the promise resolves. */
   async write(transaction: Transaction): Promise<void> {
     const bytes = Buffer.from(`${JSON.stringify({ format: FORMAT, ...transaction })}\n`);
     try {
@@ -49,7 +49,7 @@ export class TransactionFile {
     if (transaction.step === "end") await this.#close();
   }
 
-  /** To be called before an installation begins. Rejects with `no-room` where that is better left alone. */
+  /** Creates the reserve file. Call this before an installation starts. Rejects with `no-room` if the disk is full. */
   async reserve(): Promise<void> {
     try {
       await replaceWholeFile(this.#directory, RESERVE_FILE, RESERVE);
@@ -66,7 +66,7 @@ export class TransactionFile {
     await this.#directory.sync();
   }
 
-  /** Null also for a damaged one, which is put aside: the box must not wait for somebody who looks at it. */
+  /** Returns null if the file is missing or corrupt. A corrupt file is quarantined, so that the box does not wait for manual repair. */
   async #readFrom(name: string): Promise<Transaction | null> {
     const bytes = await readWholeFile(this.#directory, name);
     const found = bytes && parse(bytes);
@@ -95,10 +95,10 @@ function parse(bytes: Buffer): Transaction | null {
   }
 }
 
-/** The box goes on working meanwhile: its agent stops writing below 64 MiB. */
+/** The space that an installation must leave free. The agent keeps running meanwhile, and stops writing below 64 MiB. */
 const LEFT_FREE_BYTES = 128 * 1024 * 1024;
 
-/** The files of the artifact that is being installed, for its hooks. */
+/** The directory in which the hooks find the files of the artifact being installed. */
 export class StagedFiles {
   readonly path: string;
   readonly #space: DiskSpace;
@@ -108,7 +108,7 @@ export class StagedFiles {
     this.#space = space;
   }
 
-  /** Resolves when all of them are here, were what the manifest says, and are durable. Rejects with `no-room` or `artifact-unusable`. */
+  /** Stores the artifact's files. Resolves when all are verified and durable. Rejects with `no-room` or `artifact-unusable`. */
   async take(artifact: OpenArtifact): Promise<void> {
     await this.remove();
     await this.#checkRoom(artifact.manifest.files.reduce((sum, { bytes }) => sum + bytes, 0));

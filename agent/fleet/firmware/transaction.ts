@@ -1,51 +1,50 @@
 import type { Manifest } from "../artifact/manifest.ts";
 
 /**
- * One installation, from the artifact to its end: plain data, changed by the functions here only, and kept durably before each step begins.
- * After a power cut the step that had begun begins again: hooks can bear that.
+ * The state of one installation. Only the functions in this file change it, and it is stored durably before each step. After a power cut
+ * the interrupted step runs again, so hooks must be idempotent. Steps in brackets run only if a hook has requested a reboot.
  *
- *     download-enter, download, download-leave, check, install-enter, install, install-leave
- *     [reboot-enter, reboot] verify, commit, commit-leave ------------------------------+
- *                                                                                      |
- *     rollback [rollback-reboot, reboot-back] failure ------------------- cleanup, end <+
+ * - On success: download-enter, download, download-leave, check, install-enter, install, install-leave, [reboot-enter, reboot], verify,
+ *   commit, commit-leave, cleanup, end.
+ * - After a failure: rollback, [rollback-reboot, reboot-back], failure, cleanup, end. A failure before `install` skips the rollback.
  */
 export interface Transaction {
   /** 16 hex digits. */
   readonly id: string;
   readonly manifest: Manifest;
   readonly step: Step;
-  /** How often this step has begun. */
+  /** How many times this step has been started. */
   readonly attempt: number;
-  /** A hook has said that what it did counts after a reboot. */
+  /** True if a hook has reported that its changes need a reboot. */
   readonly needsReboot: boolean;
-  /** Of the boot in which this was written (`/proc/sys/kernel/random/boot_id`). */
+  /** The id of the boot during which this state was written (`/proc/sys/kernel/random/boot_id`). */
   readonly bootId: string;
-  /** How often the box has started since the installation began. */
+  /** The number of reboots since the installation began. */
   readonly boots: number;
-  /** Null as long as all goes well. */
+  /** Null unless a step has failed. */
   readonly failure: Failure | null;
 }
 
 interface Failure {
-  /** `rejected`: the box does not want it. `not rolled back`: no hook undoes what was done. `broken`: it could not be undone. */
+  /** `rejected`: a check hook declined the artifact. `not rolled back`: there is no rollback hook. `broken`: the rollback failed. */
   readonly result: "rejected" | "aborted" | "rolled back" | "not rolled back" | "broken";
   readonly step: Step;
   readonly reason: string;
 }
 
-/** `isIdle`: there was no hook. */
+/** The result of a step. `isIdle` is true if the phase has no hooks. */
 export type Outcome =
   | { readonly kind: "done"; readonly needsReboot: boolean; readonly isIdle?: boolean }
-  /** To be tried again after a while. */
+  /** The step should be retried after a delay. */
   | { readonly kind: "later"; readonly reason: string }
   | { readonly kind: "rejected" | "failed"; readonly reason: string };
 
-/** With a minute between them, half an hour. */
+/** With one minute between attempts, a step is retried for half an hour. */
 export const ATTEMPTS_MAX = 30;
-/** What does not run after so many starts never will. */
+/** An installation is rolled back if the box reboots more often than this before the commit. */
 const BOOTS_MAX = 3;
 
-/** Enough to tell one from anything else that a file or an answer may hold. */
+/** A shallow check, which is enough to distinguish a transaction from other data in a file or a response. */
 export function isTransaction(value: unknown): value is Transaction {
   if (typeof value !== "object" || value === null) return false;
   const { id, step, manifest } = value as Partial<Transaction>;
@@ -57,15 +56,15 @@ export function newTransaction(id: string, manifest: Manifest, bootId: string): 
   return { id, manifest, step, attempt: 0, needsReboot: false, bootId, boots: 0, failure: null };
 }
 
-/** To be kept before the step begins. */
+/** Counts an attempt. Store the result before running the step. */
 export function begin(transaction: Transaction): Transaction {
   return { ...transaction, attempt: transaction.attempt + 1 };
 }
 
-/** After a step that has ended: the next one, or the same again. */
+/** Returns the state after a step's outcome: the next step, or the same step again. */
 export function advance(transaction: Transaction, outcome: Outcome): Transaction {
   const { step, attempt } = transaction;
-  // Nothing is left to do but that: a box between two versions is no use to anybody.
+  // A failed rollback is always retried, since a box stuck between two versions is useless.
   const isRepeated = outcome.kind === "later" || (outcome.kind !== "done" && step === "rollback");
   if (isRepeated && attempt < ATTEMPTS_MAX) return transaction;
   if (outcome.kind !== "done") return fail(transaction, outcome);
@@ -78,7 +77,7 @@ export function advance(transaction: Transaction, outcome: Outcome): Transaction
   return goTo({ ...transaction, needsReboot, failure }, stepAfter(step, needsReboot));
 }
 
-/** What is to be done after this process, or the box, has started again. */
+/** Returns the state from which to continue after the installer has restarted or the box has rebooted. */
 export function resume(transaction: Transaction, bootId: string): Transaction {
   const { step, attempt } = transaction;
   if (step === "download-enter" || step === "download")
@@ -124,7 +123,7 @@ function fail(
       );
     case "roll back":
       return goTo(
-        // What was not started yet need not be left.
+        // If the box never booted into the new version, the rollback needs no reboot.
         {
           ...transaction,
           failure: { result: "rolled back", step, reason },
@@ -166,10 +165,10 @@ function stepAfter(step: Step, needsReboot: boolean): Step {
   return NEXT[step];
 }
 
-/** Phases in which a hook may say that a reboot is due. */
+/** The phases in which a hook may request a reboot. */
 export const REBOOT_PHASES: readonly Phase[] = ["install", "rollback"];
 
-/** The parts of an installation in which hooks run, in the order of one that succeeds; then those of one that fails. */
+/** The steps that run hooks: first those of a successful installation, in order, then those that handle a failure. */
 export const PHASES = [
   "download-enter",
   "download-leave",
@@ -188,7 +187,7 @@ export const PHASES = [
 ] as const;
 export type Phase = (typeof PHASES)[number];
 
-/** All that an installation does: phases, and what is between them. `reboot-back` leaves what was installed. */
+/** All steps: the phases, and the steps without hooks. `reboot-back` reboots into the previous version after a rollback. */
 const STEPS = [...PHASES, "download", "reboot", "reboot-back", "end"] as const;
 export type Step = (typeof STEPS)[number];
 
@@ -196,7 +195,7 @@ export function isPhase(step: string): step is Phase {
   return (PHASES as readonly string[]).includes(step);
 }
 
-/** What follows from a failure: the end, as nothing was done yet; or what was done is undone; or nothing. */
+/** How a step's failure is handled: abort because nothing has changed yet, roll back the changes, or ignore the failure. */
 type FailurePolicy = "abort" | "roll back" | "go on";
 
 const FAILURE_POLICIES: Readonly<Record<Step, FailurePolicy>> = {
@@ -220,7 +219,7 @@ const FAILURE_POLICIES: Readonly<Record<Step, FailurePolicy>> = {
   end: "go on",
 };
 
-/** What Mender's state scripts have in their names, such as `ArtifactInstall_Enter_10_stop-till`, for those of each phase. */
+/** Maps each phase to the name prefixes of its Mender state scripts, as in `ArtifactInstall_Enter_10_stop-till`. */
 export const MENDER_STATES: Readonly<Partial<Record<Phase, readonly string[]>>> = {
   "download-enter": ["Download_Enter"],
   "download-leave": ["Download_Leave"],
@@ -249,7 +248,7 @@ export function errorStateOf({ step, failure }: Transaction): string | null {
   return Object.entries(MENDER_ERROR_STATES).find(([, steps]) => steps.includes(failure.step))?.[0] ?? null;
 }
 
-/** True if a hook that fails in this phase changes nothing about the installation. */
+/** True if a hook's failure in this phase does not affect the installation. */
 export function mayFail(phase: Phase): boolean {
   return phase !== "rollback" && FAILURE_POLICIES[phase] === "go on";
 }

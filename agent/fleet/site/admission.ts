@@ -13,37 +13,37 @@ import { idOfKey, parseSignedJson, parseTrustedKey, type SignedJson, signersOf }
 import { appTexts } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 
-/** The fleet's document comes first: it may name the keys that the site's is signed with. */
+/** The fleet's document is processed first, since it may introduce the keys that sign the site's document. */
 export const NAMES = ["fleet", "site"] as const;
 export type DocumentName = (typeof NAMES)[number];
-/** As the operator signed them. */
+/** The raw bytes of the signed documents. */
 export type Documents = { readonly [Name in DocumentName]?: Uint8Array };
 
 const ROTATIONS_MAX = 100;
 
 type StoredDocument = CheckedDocument & Omit<SignedJson, "content"> & { readonly body: Uint8Array };
 
-/** What a site has of its fleet. */
+/** The site's stored enrolment and documents. */
 export interface Known {
   readonly enrolment: Enrolment;
-  /** As it was written, which has more than this release may know. */
+  /** The enrolment as stored, including any fields that this release does not know. */
   readonly enrolmentText: string;
   /**
-   * By key id, the version of the last change of keys that this key has signed. A change of keys may restart the versions, so without these
-   * a broker could replay an old one.
+   * For each key id, the version of the last key rotation that the key signed. A rotation may reset the version numbers, so without this
+   * record a broker could replay an old rotation.
    */
   readonly rotations: Readonly<Record<string, number>>;
-  /** Null for one that is missing, or has no readable version. */
+  /** A document is null if it is missing or has no readable version. */
   readonly documents: Readonly<Record<DocumentName, StoredDocument | null>>;
-  /** Why this release cannot go by what another one has stored; null if it can. */
+  /** Why this release cannot use a document that another release has stored, or null if it can. */
   readonly fault: string | null;
-  /** The same on each node of the site, and of sites with the same documents. */
+  /** A hash of the documents. It is equal on all nodes and sites that have the same documents. */
   readonly etag: string;
 }
 
 /**
- * Reads what the store has. A document of another fleet or site does not count. A document that cannot be used gives a `fault` and never
- * throws, so the next one can replace it. Throws `enrolment-unusable`. `before` supplies the documents that `stored` lacks.
+ * Parses the stored enrolment and documents, taking any document that `stored` lacks from `before`. Documents for another fleet or site are
+ * ignored. An unusable document sets `fault` instead of throwing, so that a newer one can replace it. Throws `enrolment-unusable`.
  */
 export function knownFrom(enrolmentText: string, stored: Documents, before?: Known): Known {
   const enrolment = parseEnrolment(enrolmentText);
@@ -57,11 +57,11 @@ export function knownFrom(enrolmentText: string, stored: Documents, before?: Kno
       const found = parseSignedJson(body, (why) => new TrivetError("document-refused", `${why}.`));
       if (!isFor(found.content, name, enrolment)) continue;
       hash.update(`${name} ${found.signed.length} `).update(found.signed);
-      // Its version still keeps older documents out if the rest fails the check.
+      // Record the version first, so that older documents are still rejected if validation fails.
       const bare = { fleet: enrolment.fleet, version: Number(found.content["version"]) };
       if (Number.isSafeInteger(bare.version)) documents[name] = { ...found, body, content: bare, notes: [] };
       const { content, notes } = checkDocument(found.content);
-      // Programs keep their configuration until the operator replaces it, but a revoked key must not send the site elsewhere.
+      // A document with a revoked key keeps its configuration until it is replaced, but must not redirect the site to another broker.
       const isRevoked = signersAmong(enrolment.operators, found).length === 0;
       const { broker: _, ...harmless } = content;
       documents[name] = { ...found, body, content: isRevoked ? harmless : content, notes, isRevoked };
@@ -75,15 +75,15 @@ export function knownFrom(enrolmentText: string, stored: Documents, before?: Kno
 }
 
 export interface Admission {
-  /** What is to be stored. */
+  /** The accepted documents, which the caller must store. */
   readonly documents: Documents;
-  /** With the operator's new keys; null if they stay. */
+  /** The enrolment with the operator's new keys, or null if the keys are unchanged. */
   readonly enrolmentText: string | null;
-  /** For each document that was offered, why it is refused; null if it is not. */
+  /** For each offered document, the reason for rejecting it, or null if it was not rejected. */
   readonly faults: ReadonlyMap<DocumentName, string | null>;
 }
 
-/** Of what a broker has sent: it may send what anybody has left there, and what was true before. Pure. */
+/** Decides which documents from the broker to accept. The broker is untrusted and may send forged or outdated documents. Pure. */
 export function admit(offered: Documents, known: Known): Admission {
   const documents: { [Name in DocumentName]?: Uint8Array } = {};
   const faults = new Map<DocumentName, string | null>();
@@ -95,20 +95,20 @@ export function admit(offered: Documents, known: Known): Admission {
     if (body === undefined) continue;
     faults.set(name, null);
     const stored = known.documents[name];
-    // The broker retains the site's document after its key is revoked. The report says so already.
+    // The broker keeps sending the stored site document after its key is revoked. The report already mentions that.
     if (name === "site" && stored && Buffer.compare(stored.body, body) === 0) continue;
     try {
       const opened = openDocument(body, operators);
       const { content } = opened;
       const trusted = content.keys === undefined ? operators : newKeys(body, content.keys);
-      // As in TUF, a version counts only while its key is trusted. Otherwise one use of a stolen key could use up all versions.
+      // As in TUF, a version is binding only while its key is trusted. Otherwise a stolen key could exhaust the version numbers.
       const isBinding = stored !== null && signersAmong(trusted, stored).length > 0;
       if (!(isBinding && stored.signed.equals(opened.signed))) {
         const present = isBinding ? stored.content.version : 0;
         const rotated = name === "fleet" ? trusted.map((key) => known.rotations[idOfKey(key)] ?? 0) : [];
         assertNext(content, name, known.enrolment, Math.max(present, ...rotated));
-        // A value that is sealed for another site would leave the programs of this one without any, after the next start.
-        // After a rekey, stale sealed values in one stored document must not keep the other from being replaced.
+        // Reject values sealed for another site, which would leave the apps without any configuration after the next start. After the
+        // site's key has changed, stale sealed values in one stored document must not prevent replacing the other.
         const isPaired =
           name === "site" && canUnseal({ fleet, site: stored?.content ?? null }, known.enrolment);
         appTexts({ fleet: isPaired ? fleet : null, site: null, [name]: content }, known.enrolment);
@@ -138,14 +138,14 @@ function signersAmong(keys: readonly KeyObject[], document: Omit<SignedJson, "co
   return signersOf("document", document.signed, document.signatures, keys);
 }
 
-/** The text of the enrolment after a document that these keys have signed has replaced the operator's keys. */
+/** Returns the enrolment text with the document's new operator keys, and records the rotation for each of `signers`. */
 function withKeys(known: Known, { keys, version }: FleetDocument, signers: readonly string[]): string {
   const rotations = [...Object.entries(known.rotations), ...signers.map((id) => [id, version])];
   return JSON.stringify({
     ...JSON.parse(known.enrolmentText),
     operators: keys,
     rotations: Object.fromEntries(rotations.slice(-ROTATIONS_MAX)),
-    // No file has these.
+    // The enrolment no longer matches the site file.
     isFromFile: undefined,
   });
 }
@@ -158,7 +158,7 @@ function isFor(
   return fleet === own.fleet && site === (name === "site" ? own.site : undefined);
 }
 
-/** Throws `document-refused`. */
+/** Throws `document-refused` unless the document is for this site and its version is greater than `present`. */
 function assertNext(content: FleetDocument, name: DocumentName, enrolment: Enrolment, present: number): void {
   const { fleet, site, version } = content;
   const whose = site === undefined ? `the fleet ${fleet}` : `site ${site} of ${fleet}`;
@@ -170,7 +170,7 @@ function assertNext(content: FleetDocument, name: DocumentName, enrolment: Enrol
     ]);
 }
 
-/** An operator who cannot sign with them would lock himself out. */
+/** Parses the new keys, and requires a signature by one of them so that operators cannot lock themselves out. */
 function newKeys(body: Uint8Array, pems: readonly string[]): readonly KeyObject[] {
   const keys = pems.map((pem) => parseTrustedKey(pem, "`keys`"));
   openDocument(body, keys);

@@ -9,15 +9,15 @@ const REASON_LENGTH_MAX = 300;
 const UNCONFIRMED = "the app has not reported its health since its configuration changed";
 const UNREADABLE = 'the health object must be {"ok": true} or {"ok": false, "reason": "…"}';
 
-/** Health objects that describe an earlier configuration of their app: the revision of each, by the name of the app. */
+/** The revisions of the health objects that refer to an earlier configuration, by app name. */
 export type OutdatedHealth = Readonly<Record<string, number>>;
 
 type MirrorOptions = Omit<ConstructorParameters<typeof ObjectMirror>[0], "kind" | "limit" | "read">;
 
 /**
- * What applications report about themselves: `{ "ok": true }` or `{ "ok": false, "reason": "…" }` in the object `app-health//APP`. When the
- * configuration of an app changes, its report is outdated until it writes it again. So an app that crashes on its new configuration does
- * not pass as healthy.
+ * Tracks the health that applications report by writing `{ "ok": true }` or `{ "ok": false, "reason": "…" }` to `app-health//APP`. A change
+ * to an app's configuration makes its report outdated until the app writes a new one. An app that crashes on its new configuration
+ * therefore does not appear healthy.
  */
 export class AppHealth {
   readonly #mirror: ObjectMirror<{ readonly revision: number; readonly fault: string | null }>;
@@ -29,7 +29,7 @@ export class AppHealth {
     });
   }
 
-  /** One note for each of `apps` that is unhealthy, or whose report is outdated. Others do not count: they may be uninstalled. */
+  /** Returns a note for each of `apps` that is unhealthy or has an outdated report. Other apps may be uninstalled and are ignored. */
   notes(apps: () => JsonObject, outdated: OutdatedHealth): readonly FleetNote[] {
     return [...(this.#mirror.all ?? [])].flatMap(([app, { revision, fault }]): readonly FleetNote[] => {
       const why = outdated[app] === revision ? UNCONFIRMED : fault;

@@ -8,17 +8,20 @@ import { openSealedValues } from "../sealed-value.ts";
 import type { Enrolment } from "./enrolment.ts";
 import { APP_KIND } from "./fleet-objects.ts";
 
-/** Of a site, whatever documents and rules they are from. */
+/** The limit for one site, after merging all documents and rules. */
 const APPS_MAX = 100;
-/** In one entry of the log: the store takes no more. */
+/** The store's limit on writes in one log entry. */
 const WRITES_MAX = 100;
 const TIMEOUT_MS = 10_000;
-/** Programs run as other users. */
+/** The files are world-readable because apps run as other users. */
 const [DIRECTORY_MODE, FILE_MODE] = [0o755, 0o644];
-/** A file with opened sealed values is for the agent's group: `trivet-apps` under systemd. */
+/** A file with decrypted secrets is readable only by the agent's group, which is `trivet-apps` under systemd. */
 const SECRET_MODE = 0o640;
 
-/** The JSON of each app by its name, with sealed values still sealed. Throws `document-refused` for too many, and for a sealed value that is not for this site. */
+/**
+ * Returns each app's JSON by name, with sealed values still encrypted. Throws `document-refused` if there are too many apps or a value was
+ * sealed for another site.
+ */
 export function appTexts(documents: SiteDocuments, enrolment: Enrolment): ReadonlyMap<string, string> {
   const { apps } = desiredState(documents, { ...enrolment, node: null });
   if (Object.keys(apps).length > APPS_MAX) throw refused([`this site would have more than ${APPS_MAX} apps`]);
@@ -26,7 +29,7 @@ export function appTexts(documents: SiteDocuments, enrolment: Enrolment): Readon
   return new Map(Object.entries(apps).map(([name, content]) => [name, textOf(content)]));
 }
 
-/** One of `appTexts` with its sealed values opened; null if it has none. Throws `document-refused` if one is not for this site. */
+/** Decrypts the sealed values in an app's JSON, or returns null if it has none. Throws `document-refused` if one is for another site. */
 export function unsealApp(text: string, enrolment: Enrolment): string | null {
   const content: unknown = JSON.parse(text);
   const opened = textOf(openSealedValues(content, enrolment));
@@ -37,7 +40,7 @@ function textOf(content: unknown): string {
   return `${JSON.stringify(content, null, 2)}\n`;
 }
 
-/** `<name>.json` for each app, replaced as a whole and only if it says something else; other `.json` files go. The directory may have more. */
+/** Atomically writes `<name>.json` for each app that has changed, and deletes all other `.json` files. Other files are left alone. */
 export async function writeAppFiles(
   directory: string,
   texts: ReadonlyMap<string, string>,
@@ -57,7 +60,7 @@ export async function writeAppFiles(
   }
 }
 
-/** The same as objects, for all programs of the site. Rejects as `ObjectsService.write` does. */
+/** Stores the app configurations as cluster objects, which programs on any node can read. Rejects as `ObjectsService.write` does. */
 export async function storeApps(
   objects: Pick<ObjectsService, "list" | "write">,
   texts: ReadonlyMap<string, string>,

@@ -7,17 +7,17 @@ import { parseBrokerUrl } from "../broker-url.ts";
 import { isJsonObject } from "../document/fleet-document.ts";
 import { parseSigningKey, parseTrustedKey } from "../signature.ts";
 
-/** What a site has from its operator: `trivet fleet enrol` writes it. Nothing in it has a date, so nothing expires. */
+/** A site's identity and credentials, as created by `trivet fleet enrol`. They never expire. */
 export interface Enrolment extends BrokerAccess {
   readonly fleet: string;
   readonly site: string;
-  /** The user name is the site's id. */
+  /** The broker password. The user name is the site's id. */
   readonly password: string | null;
-  /** Whose documents the site takes. */
+  /** The public keys with which documents must be signed. */
   readonly operators: readonly KeyObject[];
   /** Signs the site's reports. */
   readonly identity: KeyObject;
-  /** Added by the site. It differs for each `join`, so the site connects at once, and can tell that attempt from an earlier one. */
+  /** A random id that the site adds on each `join`. It forces a new connection, and distinguishes that attempt from earlier ones. */
   readonly joinId?: string;
 }
 

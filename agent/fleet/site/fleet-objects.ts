@@ -5,5 +5,5 @@ export const FLEET_OBJECTS_MAX = 10;
 export const ENROLMENT = "enrolment";
 export const ENROLMENT_BYTES_MAX = 64 * 1024;
 
-/** Programs read their configuration from `fleet-app//NAME`. Sealed values are stored sealed. */
+/** Apps read their configuration from `fleet-app//NAME`. Sealed values are stored encrypted. */
 export const APP_KIND = "fleet-app";

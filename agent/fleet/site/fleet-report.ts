@@ -8,7 +8,7 @@ const [PROBLEMS_MAX, APP_NOTES_MAX] = [10, 20];
 
 export interface FleetNote {
   readonly what: string;
-  /** The box, where it is of one only. */
+  /** The node's name, if the note concerns only one node. */
   readonly node?: string;
   readonly is:
     | "refused"
@@ -20,69 +20,70 @@ export interface FleetNote {
     | "overridden"
     | "not confirmed";
   readonly why: string;
-  /** Which document was refused (see `digestOf`; absent if the site could not read it), or the `etag` of the documents that failed. */
+  /** The `digestOf` the refused document (absent if the site could not read it), or the `etag` of the documents that failed. */
   readonly digest?: string;
 }
 
-/** What each node of a site tells the others, with its presence. */
+/** The fleet status that each node announces in its presence. */
 export interface FleetWord {
-  /** Of the documents that it goes by; null if there are none. */
+  /** The etag of the documents that the node has applied, or null if there are none. */
   readonly etag: string | null;
   readonly notes: readonly FleetNote[];
-  /** The broker answers it. */
+  /** True if the node can reach the broker. */
   readonly isLinked: boolean;
-  /** The `joinId` of the enrolment that it has tried at the broker. A note about the broker says why that failed. */
+  /** The `joinId` of the enrolment that the node has tried at the broker. If the attempt failed, a note gives the reason. */
   readonly tried: string | null;
-  /** Who is to hold the link, as the leader says: the id of a node; null from all others. */
+  /** The id of the node that should hold the uplink. Only the leader sets this. */
   readonly holder: string | null;
 }
 
-/** How the site is. */
 export interface SiteHealth extends Pick<FleetReport, "health" | "problems"> {
-  /** This node. */
+  /** This node's id. */
   readonly nodeId: string;
-  /** Id of its node; null if there is none. */
+  /** The leader's node id, or null if there is no leader. */
   readonly leader: string | null;
   readonly voters: number;
   /** How many more voters may fail. */
   readonly tolerates: number;
   readonly agent: string;
-  /** Of every node that is there, this one too, by their ids; null from who has not heard of a fleet. */
+  /** The status of every reachable node, including this one, by id. It is null for a node that has not loaded the enrolment. */
   readonly words: ReadonlyMap<string, FleetWord | null>;
 }
 
-/** What a site tells its operator. */
+/** The report that a site sends to its operator. */
 export interface FleetReport {
   readonly site: string;
-  /** Seconds since 1970, by the clock of the site. */
+  /** Unix time in seconds, by the site's clock. */
   readonly at: number;
-  /** The first that holds. So a `refused` site has finished with the documents that it took before. `incomplete`: see `isGap`. */
+  /**
+   * The first of these states that applies, so a `refused` site has finished applying its earlier documents. For `incomplete`, see `isGap`.
+   */
   readonly state: "failed" | "applying" | "refused" | "incomplete" | "applied";
-  /** The health of the cluster, whatever its documents say. */
+  /** The health of the cluster, which is independent of the documents. */
   readonly health: (typeof HEALTHS)[number];
-  /** Why `health` is not `ok`, a sentence each, worst first. */
+  /** The reasons why `health` is not `ok`, worst first. */
   readonly problems: readonly string[];
-  /** Of both documents: the same on every node, and on every site that has the same ones. */
+  /** A hash of both documents. It is equal on all sites that have the same ones. */
   readonly etag: string;
-  /** The versions that the site goes by. */
+  /** The versions of the documents that the site has accepted. */
   readonly seen: { readonly fleet: number | null; readonly site: number | null };
-  /** The ids of the operator's keys whose documents the site takes. */
+  /** The ids of the operator keys that the site trusts. */
   readonly trusts: readonly string[];
   readonly nodes: number;
   readonly voters: number;
   readonly tolerates: number;
   readonly agent: string;
-  /** How many of the notes are of failures: for programs that only take numbers. */
+  /** The number of failure notes, for monitoring tools that handle only numbers. */
   readonly failed: number;
   readonly notes: readonly FleetNote[];
 }
 
-/** Null for what is none: a site signs whatever it likes. */
+/** Returns null if `found` is not a valid report. A site can sign anything, so a signed report must still be validated. */
 export function parseReport(found: JsonObject): FleetReport | null {
   const { seen, notes, health, problems, trusts, ...rest } = found;
   const isOne = typeof rest["state"] === "string" && isFlat(rest) && isFlat(seen) && areNotes(notes);
   if (!isOne) return null;
-  // A health that this agent does not know is not `ok`.
+  // Treat an unknown health value as degraded.
   return {
     ...(found as unknown as FleetReport),
     health: HEALTHS.find((each) => each === health) ?? "degraded",
@@ -95,7 +96,7 @@ function textsIn(found: unknown): readonly string[] {
   return Array.isArray(found) ? found.filter((each) => typeof each === "string") : [];
 }
 
-/** Null for what another release says that this one does not understand. */
+/** Returns null for a status that this release does not understand. */
 export function parseWord(found: unknown): FleetWord | null {
   const isOne = isJsonObject(found) && areNotes(found["notes"]);
   return isOne ? (found as unknown as FleetWord) : null;
@@ -105,7 +106,9 @@ function areNotes(notes: unknown): boolean {
   return Array.isArray(notes) && notes.every((note) => isFlat(note) && typeof note["why"] === "string");
 }
 
-/** Only scalars can always be shown. One report with `{"toString": 0}` would end the operator's command for all sites. */
+/**
+ * True if all values are scalars, which are always printable. A nested `{"toString": 0}` would crash the operator's listing of all sites.
+ */
 function isFlat(found: unknown): found is JsonObject {
   return (
     isJsonObject(found) && Object.values(found).every((value) => typeof value !== "object" || value === null)
@@ -125,7 +128,7 @@ export function isGap({ is }: FleetNote): boolean {
 const NOT_MOVED = "the site will switch once the new broker delivers a document";
 const REVOKED = "the document is signed with a revoked key. Publish it again with the current key";
 
-/** The same on every node of the site. */
+/** Builds the site's report. The result is the same on every node. */
 export function reportFor(told: {
   readonly site: string;
   readonly atS: number;
@@ -135,16 +138,16 @@ export function reportFor(told: {
   readonly health: SiteHealth;
   /** See `AppHealth.notes`. */
   readonly apps: readonly FleetNote[];
-  /** The documents name another broker, or other authorities, than the site uses. */
+  /** True if the documents name a broker or CA certificates that the site is not using yet. */
   readonly isMoving: boolean;
 }): FleetReport {
   const { site, atS: at, etag, trusts, documents, health } = told;
   const { voters, tolerates, agent, words } = health;
   const all = [...words.values()];
-  // Failures come first, so that the limit cuts off the others.
+  // Sort failures first, so that the limit drops other notes before them.
   const apps = told.apps.toSorted((one, other) => one.is.localeCompare(other.is)).slice(0, APP_NOTES_MAX);
   const notes = [
-    // The presence of a node may still tell of the failure that the newest documents have fixed.
+    // A node's presence may still report a failure that the newest documents have fixed.
     ...all
       .flatMap((word) => word?.notes ?? [])
       .filter(({ is, digest }) => is !== "failed" || digest === etag),

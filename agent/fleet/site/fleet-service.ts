@@ -74,7 +74,7 @@ export class FleetService implements Service {
     throw new TrivetError("busy", "This node has not read the site's key yet. Try again.");
   }
 
-  /** Takes a site file from `trivet fleet enrol`. `fault` says why the broker does not serve the site; it is null if the broker does. */
+  /** Enrols the site with a file from `trivet fleet enrol`. `fault` is the reason why the uplink does not work, or null if it works. */
   async #join(siteFile: string): Promise<{ readonly joined: true; readonly fault: string | null }> {
     const site = await this.#load();
     return { joined: true, fault: await site.linkFault(await site.join(siteFile)) };

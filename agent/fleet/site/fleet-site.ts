@@ -38,15 +38,15 @@ import { Uplink } from "./uplink.ts";
 const OUTDATED = "outdated-health";
 const JOIN_ID_BYTES = 8;
 const TIMEOUT_MS = 10_000;
-/** While the cluster takes no writes. */
+/** The retry interval while the cluster does not accept writes. */
 const RETRY_MS = 1_000;
 /** How long `join` waits for the broker, and how often it checks. */
 const [LINK_TIMEOUT_MS, LINK_POLL_MS] = [15_000, 100];
-/** Between two reports, unless somebody asks. */
+/** The minimum interval between reports, unless the operator requests one. */
 const REPORT_MS = 10_000;
-/** Each node tells it to all others. */
+/** Notes are truncated because each node sends them to all others. */
 const FAULT_LENGTH_MAX = 300;
-/** It was not read, so nobody knows which one it is. */
+/** The name under which an oversized document is reported. It was never read, so its real name is unknown. */
 const SOME_DOCUMENT = "document";
 const RESTART = "takes effect when the agent restarts";
 
@@ -56,15 +56,15 @@ export interface FleetSiteOptions {
   readonly objects: Pick<ObjectsService, "list" | "changes" | "write">;
   readonly clusterId: () => string | null;
   readonly nodeName: string;
-  /** Sets what this box does not set itself. Resolves with the names of settings that wait for the agent's next start. Rejects if it cannot be. */
+  /** Applies the settings that this box does not override. Resolves with the names of those that need a restart. Rejects on failure. */
   readonly apply: (settings: DesiredState["settings"]) => Promise<readonly string[]>;
   /** See `LiveSettings.overridden`. */
   readonly overridden?: () => ReadonlyMap<string, string>;
-  /** Where programs find their configuration on this box; null: only in the store. */
+  /** The directory for the apps' configuration files, or null to keep the configuration only in the store. */
   readonly appDirectory: string | null;
-  /** What `trivet fleet enrol` has written, for a site that belongs to no fleet yet; null: none. */
+  /** The path of a file from `trivet fleet enrol`, which is used if the site is not enrolled yet. Null if there is none. */
   readonly siteFile: string | null;
-  /** The setting `fleet-keepalive`, which may change; left out: its default. */
+  /** Returns the current value of the `fleet-keepalive` setting. If omitted, the default is used. */
   readonly keepaliveS?: () => number;
   readonly scope: Scope;
   readonly clock: Clock;
@@ -73,36 +73,36 @@ export interface FleetSiteOptions {
 }
 
 /**
- * This site in its fleet: the leader takes documents from the operator's broker and keeps them in the store; every node goes by what is there,
- * also when the broker is gone for years.
+ * Connects this site to its fleet. One node receives documents from the operator's broker and stores them. Every node applies the stored
+ * documents, which stay in effect however long the broker is unreachable.
  */
 export class FleetSite {
   readonly #options: FleetSiteOptions;
   readonly #mirror: ObjectMirror<{ readonly body: Uint8Array; readonly revision: number }>;
   #known: Known | null = null;
   #health: SiteHealth | null = null;
-  /** Of the node's own settings and files. */
+  /** The etag of the documents applied to this node's settings and files. */
   #applied: string | null = null;
   #fault: string | null = null;
-  /** Settings that count from the next start on. */
+  /** The settings that take effect at the next restart. */
   #waiting: readonly string[] = [];
-  /** Of the objects for programs, which the leader writes. */
+  /** The etag of the documents from which this leader last wrote the app objects. */
   #shared: string | null = null;
   readonly #apply = oneAtATime(() => this.#goByDocuments());
   readonly #share = oneAtATime(() => this.#storeApps());
   readonly #take = oneAtATime(() => this.#storeOffered());
-  /** For which cluster the file of the site was read: once is enough, unless that took no writes. */
+  /** The cluster for which the site file was read. It is read once per cluster, unless storing it failed. */
   #fileReadFor: string | null = null;
   readonly #holder: LinkHolder;
   readonly #alarm: QuorumAlarm;
   readonly #requestedReport: Timeout;
-  /** Null until the site belongs to a fleet. */
+  /** Null until the site is enrolled. */
   #appHealth: AppHealth | null = null;
   #uplink: Uplink | null = null;
-  /** To the broker that is to take the place of the present one. */
+  /** The connection to the broker that will replace the current one. */
   #nextUplink: Uplink | null = null;
   #offered: Documents = {};
-  /** Why the newest document was refused, by its name. */
+  /** The reason why the latest document was refused, by document name. */
   readonly #refused = new Map<string, Pick<FleetNote, "why" | "digest">>();
   #told = "";
   #toldMs = Number.NEGATIVE_INFINITY;
@@ -126,7 +126,7 @@ export class FleetSite {
     return this.#known !== null;
   }
 
-  /** For the others; null if this node has not heard of a fleet. */
+  /** The status for this node's presence, or null if the node has not loaded an enrolment. */
   get word(): FleetWord | null {
     if (this.#known === null) return null;
     const [node, digest] = [this.#options.nodeName, this.#known.etag];
@@ -166,8 +166,8 @@ export class FleetSite {
   }
 
   /**
-   * Makes the site one of a fleet; with revision 0, if it belongs to none. Resolves with the `joinId`. Rejects with `enrolment-unusable`,
-   * and as `ObjectsService.write` does.
+   * Stores the enrolment and resolves with its `joinId`. With `revision` 0, an existing enrolment is not replaced. Rejects with
+   * `enrolment-unusable`, and as `ObjectsService.write` does.
    */
   async join(text: string, revision: 0 | null = null): Promise<string> {
     parseEnrolment(text);
@@ -177,7 +177,7 @@ export class FleetSite {
     return joinId;
   }
 
-  /** Resolves with null once the broker serves the site after this `join`, or with the reason why it does not. */
+  /** Waits for the first connection attempt after a `join`. Resolves with null on success, or with the reason for the failure. */
   async linkFault(joinId: string): Promise<string | null> {
     const { clock } = this.#options;
     for (const endMs = clock.nowMs() + LINK_TIMEOUT_MS; clock.nowMs() < endMs; ) {
@@ -218,17 +218,17 @@ export class FleetSite {
     this.#uplink = null;
   }
 
-  /** As the file says that this box was given. */
+  /** Enrols the site from this box's site file. */
   async #joinByFile(path: string): Promise<void> {
     const { clusterId, logger } = this.#options;
     this.#fileReadFor = clusterId();
     try {
       const text = await readFile(path, "utf8");
       parseEnrolment(text);
-      // So it need not be kept where this cluster ends for another one: see `isOwnWork`.
+      // An enrolment from a file need not be preserved if this cluster is abandoned for another one. See `isOwnWork`.
       await this.join(JSON.stringify({ ...JSON.parse(text), isFromFile: true }), 0);
     } catch (error) {
-      // Another node was first.
+      // Another node has already enrolled the site.
       if (isTrivetError(error, "conflict")) return;
       if (isTrivetError(error) && error.code !== "enrolment-unusable") this.#fileReadFor = null;
       else logger.log("error", "Cannot use the site file.", { path, reason: error });
@@ -242,7 +242,7 @@ export class FleetSite {
       const known = this.#readStore();
       this.#known = known;
       if (before?.etag !== known?.etag) this.#fault = null;
-      // A new key of the site does not open the sealed values that the old one did.
+      // Apply the documents again, since a new site key may fail to decrypt their sealed values.
       if (before?.enrolmentText !== known?.enrolmentText) this.#applied = null;
       if (before?.enrolmentText !== known?.enrolmentText) await this.#dropUplinks(true);
       if (known === null) return;
@@ -268,7 +268,7 @@ export class FleetSite {
 
   #readStore(): Known | null {
     const objects = this.#mirror.all;
-    // What is known still holds while the store is out of reach.
+    // Keep the last known state while the store is unavailable.
     if (objects === null) return this.#known;
     const bodyOf = (name: string): Uint8Array | undefined => objects.get(name)?.body;
     const enrolment = bodyOf(ENROLMENT);
@@ -277,7 +277,7 @@ export class FleetSite {
     return knownFrom(Buffer.from(enrolment).toString(), { ...(fleet && { fleet }), ...(site && { site }) });
   }
 
-  /** Leaves the configuration of programs in the store, once for each leader and document. */
+  /** Writes the apps' configuration to the store. Each leader does this once per version of the documents. */
   async #storeApps(): Promise<void> {
     const [known, { objects, logger }] = [this.#known, this.#options];
     // Programs keep their configuration while a stored document is unusable.
@@ -317,7 +317,7 @@ export class FleetSite {
     return this.#health !== null && this.#health.leader === this.#health.nodeId;
   }
 
-  /** One node does, as long as it hears of a leader. */
+  /** True if this node should hold the uplink. One node does, as long as it is in contact with a leader. */
   #isHolder({ nodeId, leader, words }: SiteHealth): boolean {
     if (leader === null) return false;
     const chosen = words.get(leader)?.holder ?? null;
@@ -330,7 +330,7 @@ export class FleetSite {
   #holdUplinks(health: SiteHealth): void {
     const known = this.#isHolder(health) ? this.#known : null;
     if (known === null) {
-      // Without a leader, nobody goes on with it: the site must not seem to be online.
+      // Without a leader, no other node takes over the uplink, so the site must be marked as offline.
       void this.#dropUplinks(health.leader === null);
       return;
     }
@@ -342,7 +342,7 @@ export class FleetSite {
     const next = nextBrokerOf(known);
     const { broker, authorities } = this.#nextUplink?.enrolment ?? {};
     if (broker !== next?.broker || authorities !== next?.authorities) {
-      // The operator has named another one since, or none.
+      // The operator has changed or withdrawn the next broker.
       void this.#nextUplink?.close(true);
       this.#nextUplink = null;
     }
@@ -361,10 +361,10 @@ export class FleetSite {
       onDocuments: (documents) => {
         this.#offered = { ...this.#offered, ...documents };
         this.#take();
-        // It delivers, so it is there to stay.
+        // The new broker has delivered a document, so it is safe to switch.
         if (next !== null) void this.#moveTo(next);
       },
-      // At the same broker this login ends the present connection, whose return would end this one before it has delivered.
+      // If only the CAs change, switch on connect. Both connections have the same client id, so they would keep displacing each other.
       onConnected: () => {
         if (next?.broker === enrolment.broker) void this.#moveTo(next);
       },
@@ -385,7 +385,7 @@ export class FleetSite {
       logger.log("info", "Switched to a new fleet broker.", { broker });
     } catch (reason) {
       logger.log("warn", "Cannot switch to the new fleet broker yet.", { reason });
-      // The next connection tries again.
+      // Drop the connection, so that the next one retries the switch.
       const uplink = this.#nextUplink;
       this.#nextUplink = null;
       await uplink?.close(true);
@@ -402,7 +402,7 @@ export class FleetSite {
     await Promise.all(uplinks.map((uplink) => uplink?.close(isOver)));
   }
 
-  /** Stores what was offered, until it is done or somebody else leads. */
+  /** Stores the documents received from the broker, and retries until that succeeds or this node loses the uplink. */
   async #storeOffered(): Promise<void> {
     const { clock, logger } = this.#options;
     while (Object.keys(this.#offered).length > 0 && this.#uplink !== null) {
@@ -421,7 +421,7 @@ export class FleetSite {
   }
 
   async #admit(offered: Documents): Promise<void> {
-    // What `#write` asks the revisions of: `#known` is behind while this node applies the documents before.
+    // Read the mirror, whose revisions `#write` checks. `#known` lags while this node is still applying earlier documents.
     const known = this.#readStore();
     if (known === null) return;
     const { documents, enrolmentText, faults } = admit(offered, known);
@@ -442,7 +442,7 @@ export class FleetSite {
     }
   }
 
-  /** All or nothing; by default only if nobody has changed them since this node read them. */
+  /** Writes the objects atomically. By default the write fails if any of them has changed since this node read it. */
   async #write(
     bodies: Readonly<Record<string, Uint8Array>>,
     revisionOf = (name: string): number | null => this.#mirror.all?.get(name)?.revision ?? 0,
@@ -454,7 +454,7 @@ export class FleetSite {
     if (writes.length > 0) await this.#options.objects.write(writes, { timeoutMs: TIMEOUT_MS });
   }
 
-  /** Signed with the site's key, at the broker for whoever asks. */
+  /** Signs and publishes the report if it has changed or was requested. */
   #tell(isAsked = false): void {
     const [report, known, uplink] = [this.report, this.#known, this.#uplink];
     if (report === null || known === null || uplink === null) return;
@@ -476,7 +476,7 @@ function contentsOf({ documents: { fleet, site } }: Known): SiteDocuments {
   return { fleet: fleet?.content ?? null, site: site?.content ?? null };
 }
 
-/** Null while the site is to keep its broker and the authorities for it. */
+/** Returns the broker that the site should move to, or null if its broker and CA certificates are already right. */
 function nextBrokerOf(known: Known): BrokerPlace | null {
   const { enrolment } = known;
   const { url = enrolment.broker, authorities = enrolment.authorities } =
@@ -486,7 +486,7 @@ function nextBrokerOf(known: Known): BrokerPlace | null {
     : { broker: url, authorities };
 }
 
-/** Whoever calls while it runs has it run once more. */
+/** Returns a trigger for `run`. Runs never overlap, and triggering during a run schedules one more. */
 function oneAtATime(run: () => Promise<void>): () => void {
   let [isRunning, isWanted] = [false, false];
   return () => {

@@ -4,11 +4,11 @@ import type { Clock } from "../../platform/clock.ts";
 const DAY_MS = 86_400_000;
 
 /**
- * The MQTT keepalive of an uplink. Load balancers and NAT routers drop connections that are idle for too long. If a connection ends idle
- * before a ping has ever been answered on it, the next one pings after half that time.
+ * The MQTT keepalive of an uplink. Load balancers and NAT routers drop connections that are idle for too long. If an idle connection drops
+ * before any ping has been answered on it, the next connection pings after half that idle time.
  */
 export class Keepalive {
-  /** The setting, in seconds. */
+  /** The configured value in seconds. */
   readonly configuredS: number;
   readonly #clock: Clock;
   #seconds: number;
@@ -21,7 +21,7 @@ export class Keepalive {
     this.#seconds = configuredS;
   }
 
-  /** For the next connection. */
+  /** The keepalive to use for the next connection. */
   get seconds(): number {
     return this.#seconds;
   }
@@ -39,7 +39,8 @@ export class Keepalive {
   ended(lastedMs: number | null): string | null {
     const isProven = this.#hasPinged;
     this.#hasPinged = false;
-    // Pings cost money on a metered link. An outage looks like an idle cut, and networks change, so the setting gets another try.
+    // Return to the configured value, since extra pings cost money on a metered link, an outage can look like an idle timeout, and networks
+    // change.
     if (lastedMs === null || lastedMs > DAY_MS) this.reset();
     if (lastedMs === null || isProven) return null;
     // A router that forgets the connection silently is noticed only at the next ping.

@@ -2,17 +2,19 @@ import type { Clock } from "../../platform/clock.ts";
 import type { Random } from "../../platform/random.ts";
 
 /**
- * A box that does not reach the broker tries for so long, and up to twice as long, before another one does. It is at random since the broker
- * may be what is down: all sites must not come back at once.
+ * A node that cannot reach the broker keeps trying for one to two times this long before another node takes over. The jitter keeps all
+ * sites from reconnecting at once if the broker itself was down.
  */
 const TRIED_MS = 60_000;
 
-/** Which box links the site to its broker: any will do, and it may be that only one has a way out. The leader chooses, the others follow. */
+/**
+ * Selects the node that holds the site's uplink. The leader chooses, and rotates on failure since only one node may have internet access.
+ */
 export class LinkHolder {
   readonly #clock: Clock;
   readonly #random: Random;
   #nodeId: string | null = null;
-  /** When it was there last, or became the one. */
+  /** When the holder was chosen or last reached the broker. */
   #sinceMs = 0;
   #patienceMs = TRIED_MS;
 
@@ -21,12 +23,12 @@ export class LinkHolder {
     this.#random = random;
   }
 
-  /** Null while nobody was chosen. */
+  /** Null until a holder has been chosen. */
   get nodeId(): string | null {
     return this.#nodeId;
   }
 
-  /** `reaching`: of each box that is there, whether it reaches the broker. `own`: the leader's, which begins. */
+  /** `reaching` says for each available node whether it can reach the broker. `own` is the leader's id, which is tried first. */
   choose(reaching: ReadonlyMap<string, boolean>, own: string): void {
     const holder = this.#nodeId !== null && reaching.has(this.#nodeId) ? this.#nodeId : own;
     if (holder !== this.#nodeId || reaching.get(holder) === true) this.follow(holder);
@@ -35,7 +37,7 @@ export class LinkHolder {
     this.follow(ids[(ids.indexOf(holder) + 1) % ids.length] ?? own);
   }
 
-  /** As the leader has chosen. */
+  /** Adopts the leader's choice. */
   follow(nodeId: string): void {
     if (nodeId !== this.#nodeId) this.#patienceMs = TRIED_MS * (1 + this.#random.float());
     this.#nodeId = nodeId;

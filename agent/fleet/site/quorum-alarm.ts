@@ -2,15 +2,15 @@ import type { Clock } from "../../platform/clock.ts";
 import type { SiteHealth } from "./fleet-report.ts";
 import type { Uplink } from "./uplink.ts";
 
-/** An election, or a restart of all boxes, is usually over by then. */
+/** An election or a restart of all boxes is usually over within this time. */
 const GRACE_MS = 15_000;
 
 /**
- * Lets the operator tell a site without a quorum from a site without an uplink. After a while without a leader, one of the remaining boxes
- * leaves a report at the broker.
+ * Lets the operator distinguish a site without a quorum from a site without an uplink. After some time without a leader, one of the
+ * remaining nodes publishes a report.
  *
- * It connects only once for each outage. The box may be the minority of a partition, and its connection then displaces the one of the
- * majority, which comes back within a minute and replaces the report.
+ * It connects only once per outage. If this node is on the minority side of a partition, its connection displaces the majority's, which
+ * reconnects within a minute and replaces the report.
  */
 export class QuorumAlarm {
   readonly #clock: Clock;

@@ -5,7 +5,7 @@ import { type FleetWord, parseWord, type SiteHealth } from "./fleet-report.ts";
 
 export interface SiteView {
   readonly status: AgentStatus;
-  /** The troubles of this node. */
+  /** This node's active problems. */
   readonly troubles: readonly Trouble[];
   readonly peers: ReturnType<Bus["peers"]>;
   /** See `Membership.names`. A dead box stays here after it has lost its vote. */
@@ -14,7 +14,7 @@ export interface SiteView {
   readonly serviceProblems: () => readonly string[];
 }
 
-/** The site as this node sees it. The other nodes announce their part with their presence. */
+/** Returns the site's health as this node sees it, using the presence of the other nodes. */
 export function siteHealthOf(view: SiteView, own: FleetWord | null): SiteHealth {
   const { version, node, cluster, raft } = view.status;
   const others = [...view.peers].flatMap(([nodeId, { up, presence }]) =>
@@ -39,7 +39,7 @@ export function siteHealthOf(view: SiteView, own: FleetWord | null): SiteHealth 
   };
 }
 
-/** Null while the site takes writes. No sentence has a duration in it: a site sends its report whenever that changes. */
+/** Returns null while the site accepts writes. The messages contain no durations, since every change of text triggers a new report. */
 function outageOf({ cluster, raft, unready }: AgentStatus) {
   const reachable = `${cluster.votersReachable} of ${cluster.voters} voters are reachable`;
   if (cluster.failuresTolerated < 0) return { health: "no quorum", problem: reachable } as const;

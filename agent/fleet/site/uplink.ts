@@ -10,22 +10,22 @@ import type { Enrolment } from "./enrolment.ts";
 import { Keepalive } from "./keepalive.ts";
 
 const CONNECT_TIMEOUT_MS = 30_000;
-/** After a connection is made, so that both documents are there before one of them is applied. */
+/** How long to collect documents after connecting, so that both arrive before either is applied. */
 const SETTLE_MS = 5_000;
-/** Ten thousand sites lose a broker at once, and must not come back at once. */
+/** The initial range of the random reconnect delay. When a broker fails, thousands of sites must not reconnect at once. */
 const RETURN_MS = 60_000;
 const RETURN_MS_MAX = 300_000;
 const GOODBYE_MS = 1_000;
-/** A broker that ends so many connections in a row, each within `SHORT_MS`, has somebody else who comes as this site. */
+/** If this many consecutive connections each last less than `SHORT_MS`, another client is probably using this site's id. */
 const SHORT_MAX = 3;
 const SHORT_MS = 60_000;
 const CONTESTED_MS = 600_000;
 const CONTESTED =
   "the connection keeps dropping: another client may be using this site's id, or a proxy may be closing connections within a minute";
-/** Until a broker whose access list is wrong is asked again. */
+/** The retry interval after the broker's ACL has denied access. */
 const UNSERVED_MS = 600_000;
 
-/** Topics have 6 slashes at most, and a site subscribes to exact names only: brokers of clouds allow no more. */
+/** Returns a site's topics. To fit the limits of cloud brokers, they have at most 6 slashes and sites subscribe without wildcards. */
 export function topicsOf({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
   const root = `trivet/1/fleet/${fleet}`;
   return {
@@ -34,24 +34,24 @@ export function topicsOf({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
     online: `${root}/site/${site}/online`,
     status: `${root}/site/${site}/status`,
     ask: `${root}/ask`,
-    /** Like `ask`, for one site: the others may be on metered links. */
+    /** Like `ask`, but for a single site, since the others may be on metered links. */
     askSite: `${root}/site/${site}/ask`,
-    /** From an operator to himself. */
+    /** The operator's client publishes and subscribes to this topic itself. */
     echo: `${root}/echo`,
   } as const;
 }
 
 interface UplinkOptions {
   readonly enrolment: Enrolment;
-  /** The setting `fleet-keepalive`; left out: its default. */
+  /** The `fleet-keepalive` setting. If omitted, the default is used. */
   readonly keepaliveS?: number | undefined;
-  /** The broker has accepted the login. */
+  /** Called when the broker has accepted the login. */
   readonly onConnected?: () => void;
-  /** Gets what the broker has, the newest of each. */
+  /** Called with the latest documents from the broker. */
   readonly onDocuments: (documents: Documents) => void;
-  /** One was left out, as it is larger than any may be. */
+  /** Called when a message was dropped for exceeding the size limit of documents. */
   readonly onTooLarge: () => void;
-  /** The operator wants to hear from all sites within so many milliseconds. */
+  /** Called when the operator requests a report within `withinMs`. */
   readonly onAsked: (withinMs: number) => void;
   readonly scope: Scope;
   readonly clock: Clock;
@@ -59,7 +59,7 @@ interface UplinkOptions {
   readonly logger: Logger;
 }
 
-/** The one connection of a site to the broker of its fleet. It is made again whenever it ends, until `close`. */
+/** A site's connection to its fleet's broker. It reconnects automatically until `close` is called. */
 export class Uplink {
   readonly #options: UplinkOptions;
   readonly #topics: ReturnType<typeof topicsOf>;
@@ -73,7 +73,7 @@ export class Uplink {
   #connectedMs: number | null = null;
   #shortCount = 0;
   #fault: string | null = null;
-  /** Its own words came back from the broker: that takes them. */
+  /** True once the site's own `online` message has come back, which proves that it may publish. */
   #isHeard = false;
   #isReaching = false;
   #documents: Documents = {};
@@ -89,7 +89,6 @@ export class Uplink {
     this.#connect();
   }
 
-  /** By which it connects. */
   get enrolment(): Enrolment {
     return this.#options.enrolment;
   }
@@ -98,40 +97,40 @@ export class Uplink {
     return this.#client?.connected === true;
   }
 
-  /** The broker has accepted the login, and has delivered a message of this site. */
+  /** True if the site is connected and the broker allows it to publish and subscribe. */
   get isServed(): boolean {
     return this.isConnected && this.#isHeard && this.#fault === null;
   }
 
-  /** Why the broker does not serve this site; null while it does. */
+  /** The reason why the uplink does not work, or null. */
   get fault(): string | null {
     return this.#fault;
   }
 
-  /** The broker has answered when it was tried last, if only to refuse this site: another box would fare no better. */
+  /** True if the broker responded to the last attempt, even with a refusal. Trying another node would then not help. */
   get isReaching(): boolean {
     return this.#isReaching;
   }
 
-  /** Leaves it at the broker, now or when there is a connection. */
+  /** Publishes the report, now or after connecting. */
   tell(report: Uint8Array): void {
     this.#report = report;
     if (this.isConnected) this.#leave("status", report);
   }
 
-  /** `isOver`: no other node of the site goes on with it. */
+  /** `isOver` is true if no other node will take over the uplink. The site is then marked as offline. */
   async close(isOver: boolean): Promise<void> {
     void this.#scope.close();
     const client = this.#client;
     if (client === null) return;
     if (isOver && client.connected) this.#leave("online", "offline");
     await new Promise<void>((resolve) => {
-      // A second `end` would do nothing.
+      // Destroy the stream directly, since a second call of `end` would do nothing.
       const timer = this.#options.clock.setTimer(GOODBYE_MS, () => {
         client.stream.destroy();
         resolve();
       });
-      // A graceful end would leave a login open that has no answer yet.
+      // Force the end if the login is still pending, since a graceful end would leave that connection open.
       client.end(!client.connected, () => {
         timer.cancel();
         resolve();
@@ -160,7 +159,7 @@ export class Uplink {
     const client = new MqttClient(open, {
       protocolVersion: 4,
       clean: true,
-      // The broker itself ends the connection of another node that led before.
+      // All nodes share this client id, so the broker disconnects the previous holder of the uplink.
       clientId: site,
       username: site,
       ...(password !== null && { password }),
@@ -173,13 +172,13 @@ export class Uplink {
     });
     this.#client = client;
     let fault: Error | null = null;
-    // The client tells only of errors with a code, which a web server's answer has none of.
+    // The MQTT client emits only errors that have a code, and an unexpected HTTP response has none.
     client.stream.on("error", (error) => {
       fault = error;
     });
     client.on("error", (error) => {
       fault ??= error;
-      // The reason code of a refusal; what else goes wrong has a name.
+      // A numeric code means that the broker refused the login. Other errors have string codes.
       if ("code" in error && typeof error.code === "number") this.#isReaching = true;
     });
     client.on("connect", () => {
@@ -208,7 +207,7 @@ export class Uplink {
     const lastedMs = this.#connectedMs === null ? null : clock.nowMs() - this.#connectedMs;
     this.#connectedMs = null;
     const idleCut = this.keepalive.ended(lastedMs);
-    // A cut that shorter pings may prevent says nothing about another client.
+    // A drop caused by an idle timeout is no evidence of another client.
     if (lastedMs !== null && idleCut === null)
       this.#shortCount = lastedMs < SHORT_MS ? this.#shortCount + 1 : 0;
     const isContested = this.#shortCount >= SHORT_MAX;
@@ -244,7 +243,7 @@ export class Uplink {
     });
   }
 
-  /** The connection stays, and nothing tells the site when the list is put right. */
+  /** Records an ACL denial and schedules a retry, since the broker does not notify the site when the ACL is fixed. */
   #isNotServed(client: MqttClient, reason: string): void {
     if (this.#client !== client || this.#scope.isClosed) return;
     this.#fault = reason;
@@ -255,13 +254,13 @@ export class Uplink {
   #take(topic: string, payload: Buffer): void {
     const { fleet, site, online, ask, askSite } = this.#topics;
     if (topic === fleet || topic === site) {
-      // Brokers lose things: an empty topic asks for nothing.
+      // Ignore an empty message. Brokers can lose data, so it must not erase the configuration.
       if (payload.length === 0) return;
       this.#documents = { ...this.#documents, [topic === fleet ? "fleet" : "site"]: payload };
       if (!this.#settling.isSet) this.#hand();
     } else if (topic === online) {
       this.#isHeard = true;
-      // The will of the connection before this one came late.
+      // The last will of the previous connection arrived late, so overwrite it.
       if (payload.toString() === "offline") this.#leave("online", "online");
     } else if (topic === ask || topic === askSite)
       this.#options.onAsked(1_000 * (Number(payload.toString()) || 0));
@@ -273,7 +272,7 @@ export class Uplink {
     if (Object.keys(documents).length > 0) this.#options.onDocuments(documents);
   }
 
-  /** Retained: whoever comes later reads it, too. A connection that ends before it arrives is noticed, and the next one brings it. */
+  /** Publishes a retained message. Errors are ignored, since the message is sent again after reconnecting. */
   #leave(where: "online" | "status", payload: string | Uint8Array): void {
     const options = { qos: 1, retain: true } as const;
     this.#client?.publish(this.#topics[where], Buffer.from(payload), options, () => undefined);
