@@ -2,20 +2,22 @@ import type { Clock } from "../platform/clock.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
 
 const BYTES_MAX = fitToMemory(96 * 1024 * 1024);
-/** The largest answer to a read. The events of one revision can be larger, and must get through: they count as this much. */
+/**
+ * The size of the largest read response. The events of one revision can be larger and must still get through, so they count as this much.
+ */
 const ENTRY_BYTES_MAX = fitToMemory(64 * 1024 * 1024);
-/** New large answers wait while so much is on its way that is younger than `FRESH_MS`. */
+/** New large responses wait while this many bytes younger than `FRESH_MS` are unsent. */
 const FRESH_BYTES_MAX = fitToMemory(24 * 1024 * 1024);
 const FRESH_MS = 1_000;
 const WAIT_MS_MAX = 5 * 60_000;
 
 /**
- * The memory that waits for clients: requests that have not fully arrived, and answers that have not been read. If there is too much, the client
- * that has kept this node waiting longest is evicted. Refusing new calls instead would let one stuck client lock all others out.
+ * Limits the memory held for slow clients: partly received requests and unread responses. Over the limit, the client that has been stalled
+ * longest is evicted. Refusing new calls instead would let one stuck client lock out all others.
  */
 export class Backlog {
   readonly #clock: Clock;
-  /** Evicts one entry each, the oldest first. */
+  /** The entries, oldest first, keyed by the function that evicts each. */
   readonly #evictions = new Map<() => void, { readonly bytes: number; readonly sinceMs: number }>();
   #bytes = 0;
 
@@ -23,7 +25,7 @@ export class Backlog {
     this.#clock = clock;
   }
 
-  /** Gives clients that do read the time for it, so that no burst of answers evicts them. Resolves within `FRESH_MS`. */
+  /** Waits up to `FRESH_MS` for clients to read recent responses, so that a burst of responses does not evict healthy clients. */
   async untilRoom(): Promise<void> {
     const endMs = this.#clock.nowMs() + FRESH_MS;
     while (this.#bytes > FRESH_BYTES_MAX && this.#freshBytes > FRESH_BYTES_MAX && this.#clock.nowMs() < endMs)

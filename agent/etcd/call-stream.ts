@@ -8,7 +8,7 @@ const PREFIX_BYTES = 5;
 const HEADERS = { ":status": 200, "content-type": "application/grpc" };
 const NOTHING = Buffer.alloc(0);
 
-/** Counts `bytes` against the client until `wait` settles: see `Backlog`. */
+/** Charges `bytes` to the client until `wait` settles. See `Backlog`. */
 export type Hold = <T>(bytes: number, wait: Promise<T>) => Promise<T>;
 
 /** The messages of one call on its HTTP/2 stream (grpc/doc/PROTOCOL-HTTP2.md). One `receive` and one `send` may run at a time. */
@@ -16,7 +16,7 @@ export class CallStream {
   readonly #stream: ServerHttp2Stream;
   readonly #hold: Hold;
   readonly #clock: Clock;
-  /** Received, and not yet part of a message. The stream is paused meanwhile. */
+  /** Bytes received but not yet consumed by a message. The stream is paused while there are any. */
   #unread: Buffer = NOTHING;
   #isReceiving = true;
   #wakeReceiver = (): void => undefined;
@@ -46,7 +46,7 @@ export class CallStream {
     });
   }
 
-  /** Resolves with null if the client has ended its side, or is gone. */
+  /** Resolves with the next message, or with null if the client has half-closed the stream or disconnected. */
   async receive(bytesMax: number): Promise<Uint8Array | null> {
     const prefix = await this.#read(PREFIX_BYTES);
     if (prefix === null) return null;
@@ -69,7 +69,7 @@ export class CallStream {
     this.#wakeReceiver();
   }
 
-  /** Resolves once there is room for the next message, or the client is gone. */
+  /** Resolves once the stream can accept another message or the client has disconnected. */
   async send(message: Uint8Array): Promise<void> {
     const stream = this.#stream;
     if (!this.isOpen) return;
@@ -87,7 +87,7 @@ export class CallStream {
     await this.#hold(stream.writableLength, drained);
   }
 
-  /** Sends the status behind the last message. */
+  /** Sends the status after the last message. */
   end({ status, message }: GrpcStatus): void {
     const stream = this.#stream;
     this.stopReceiving();
@@ -113,12 +113,12 @@ export class CallStream {
     return this.#stream.writable && !this.#stream.closed;
   }
 
-  /** Tells a client that is still sending to stop (RFC 9113, 8.1). Node sends trailers in the next turn, and they must go first. */
+  /** Asks a client that is still sending to stop (RFC 9113, 8.1). This is deferred so that Node sends the trailers first. */
   #closeSoon(): void {
     if (!this.#stream.readableEnded) this.#clock.defer(() => this.#stream.close());
   }
 
-  /** Copies, so that a message keeps no larger buffer of the connection alive. */
+  /** Reads into a new buffer, so that a message does not keep a larger connection buffer alive. */
   async #read(length: number): Promise<Buffer | null> {
     const bytes = Buffer.allocUnsafe(length);
     for (let filled = 0; ; ) {

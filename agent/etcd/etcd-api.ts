@@ -24,27 +24,27 @@ import {
 import { rangeReader } from "./range.ts";
 import { watchMethod } from "./watch-stream.ts";
 
-/** Of a request whose client does not say when it gives up. */
+/** The default and maximum timeout of a request. */
 const TIMEOUT_MS = 10_000;
 const HEALTH_TIMEOUT_MS = 2_000;
 const [SERVING, NOT_SERVING] = [1, 2];
-/** Ids that are given out are numbers without loss; clients may choose larger ones. */
+/** Generated lease ids fit in a double without loss. Clients may choose larger ones. */
 const LEASE_ID_BYTES = 6;
-/** As kubeadm and k3s set it. */
+/** The same interval that kubeadm and k3s configure. */
 const PROGRESS_MS = 5_000;
 
 export interface EtcdApiOptions extends SnapshotParts {
   readonly kv: KvService;
   readonly status: () => AgentStatus;
-  /** As it was last announced: cheap enough for the header of every answer. */
+  /** Returns the last announced status, which is cheap enough to read for every response header. */
   readonly recentStatus: () => AgentStatus;
-  /** A quiet watch with `progress_notify` is told this often how far it is. */
+  /** How often an idle watch with `progress_notify` gets the current revision. */
   readonly progressMs?: number;
   readonly clock: Clock;
   readonly random: Random;
 }
 
-/** The gRPC services of etcd 3, as far as the cluster has what they are about, by their paths. */
+/** Returns the supported gRPC methods of etcd 3, by path. */
 export function etcdMethods(options: EtcdApiOptions): GrpcMethods {
   const { kv, status, recentStatus, progressMs = PROGRESS_MS, clock, random } = options;
   const header = (revision: number): Header => headerOf(recentStatus(), revision);
@@ -122,12 +122,12 @@ export function etcdMethods(options: EtcdApiOptions): GrpcMethods {
   ]);
 }
 
-/** Resolves with the reason why this node cannot answer a read of this level now; null if it can. */
+/** Resolves with null if this node can serve a read at this level, or else with the reason. */
 export function checkHealth(kv: KvService, level: "none" | "linearizable"): Promise<string | null> {
   return kv.present({ level, timeoutMs: HEALTH_TIMEOUT_MS }).then(() => null, messageOf);
 }
 
-/** With an id that nobody has yet. */
+/** Grants a lease with a random unused id. */
 async function grantNew(grant: (id: number) => Promise<KvWritten>, random: Random): Promise<KvWritten> {
   for (;;) {
     const id = Buffer.from(random.bytes(LEASE_ID_BYTES)).readUIntBE(0, LEASE_ID_BYTES) + 1;
@@ -143,7 +143,7 @@ function headerOf({ cluster, node, raft }: AgentStatus, revision: number): Heade
   return { clusterId: idOf(cluster.id ?? ""), memberId: idOf(node.id), revision, raftTerm: raft.term };
 }
 
-/** Clients switch to these URLs. So a member has one only if this client can use it as it uses `origin`. */
+/** Clients switch to these URLs, so a member's URL is listed only if this client can use it in the same way as `origin`. */
 function describeMembers(status: AgentStatus, origin: string): readonly EtcdMember[] {
   const { protocol, host } = new URL(origin.startsWith("unix:") ? "unix:" : origin);
   const way = { isNetwork: protocol === "https:", host };

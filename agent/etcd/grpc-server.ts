@@ -24,15 +24,15 @@ import {
 } from "./grpc.ts";
 
 const [KIB, MIB] = [1024, 1024 * 1024];
-/** As in etcd. */
+/** The same limit as in etcd. */
 const REQUEST_BYTES_MAX = 1.5 * MIB;
-/** A request on a stream names a range of keys or a lease, and no more. */
+/** A request on a stream only names a key range or a lease, so it is small. */
 const STREAM_REQUEST_BYTES_MAX = 32 * KIB;
-/** An estimate of what a call holds besides its messages. */
+/** The estimated memory overhead of a call, excluding its messages. */
 const CALL_BYTES = 24 * KIB;
-/** A stream may also have a window of HTTP/2 full of requests. */
+/** A streaming call may also buffer a full HTTP/2 window of requests. */
 const STREAM_BYTES = 64 * KIB;
-/** Unary calls of one connection. More wait here, and not in the store's queue, where all other clients would wait behind them. */
+/** The limit on concurrent unary calls per connection. Further calls wait here, since in the store's queue they would delay all clients. */
 const RUNNING_MAX = 64;
 const PING_EVERY_MS = 60_000;
 const PING_TIMEOUT_MS = 20_000;
@@ -52,14 +52,15 @@ interface Connection {
 }
 
 /**
- * Answers gRPC calls within bounds of memory. A call that waits for the cluster counts against a budget, and is refused if that is spent.
- * Streams have their own, so that writes go on however many are open. A call that waits for its client counts against the `Backlog`.
+ * Serves gRPC calls within fixed memory limits. A call that waits for the cluster counts against a budget, and is refused if the budget is
+ * exhausted. Streams have a separate budget, so open streams never block writes. A call that waits for its client counts against the
+ * `Backlog`.
  */
 export class GrpcServer {
   readonly #options: GrpcServerOptions;
   readonly #http2 = createServer({
     settings: { maxConcurrentStreams: 1_000, maxHeaderListSize: 8 * KIB },
-    // In MB, and out of reach: by default Node refuses all calls of a connection while 10 MB of answers are on their way.
+    // In MB, and effectively unlimited. By default Node refuses all calls on a connection that has 10 MB of unsent responses.
     maxSessionMemory: 1_000,
   });
   readonly #sessions = new Set<ServerHttp2Session>();
@@ -92,7 +93,7 @@ export class GrpcServer {
     this.#http2.emit("connection", socket);
   }
 
-  /** Tells clients to make their next calls elsewhere. Each connection closes after its last answer. */
+  /** Asks clients to make their next calls elsewhere (GOAWAY). Each connection closes after its last response. */
   drain(): void {
     for (const session of this.#sessions) session.close();
   }
@@ -104,7 +105,7 @@ export class GrpcServer {
   ): Promise<void> {
     const { methods, clock, logger } = this.#options;
     const { origin, hold } = connection;
-    // The client has reset the stream, or is gone: there is nobody to tell, and "close" follows.
+    // An error means that the client has reset the stream or disconnected. A "close" event follows.
     raw.on("error", () => undefined);
     if (raw.closed || raw.destroyed) return void raw.destroy();
     const stream = new CallStream(raw, hold, clock);
@@ -135,7 +136,7 @@ export class GrpcServer {
     if (request === null) throw new GrpcError(GRPC_STATUS.invalidArgument, "the request has no message");
     stream.stopReceiving();
     return this.#unaryCalls.run((claim) => {
-      // The log and the bus each make a copy.
+      // The log and the bus each copy the request.
       claim(CALL_BYTES + 3 * request.byteLength);
       return running.run(() => {
         if (!stream.isOpen) throw new GrpcError(GRPC_STATUS.cancelled, "the client cancelled the request");
@@ -184,7 +185,7 @@ function describeCall(
     origin,
     untilRoom: () => backlog.untilRoom(),
     timeoutMs: timeoutIn(metadata["grpc-timeout"]),
-    // Made on demand: most calls need none.
+    // Created lazily, since most calls do not need a signal.
     get signal() {
       if (over === null) void closed.then(() => over?.abort());
       over ??= new AbortController();
@@ -193,7 +194,7 @@ function describeCall(
   };
 }
 
-/** One in each turn of the event loop, so that a flood of them delays no heartbeat. */
+/** Yields one request per turn of the event loop, so that a flood of requests does not delay heartbeats. */
 async function* requestsOf(stream: CallStream, clock: Clock): AsyncGenerator<Uint8Array> {
   for (;;) {
     const request = await stream.receive(STREAM_REQUEST_BYTES_MAX);

@@ -2,7 +2,7 @@ import type { IncomingHttpHeaders } from "node:http2";
 import { errorTraits, GRPC_STATUS } from "../platform/errors.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 
-/** What a gRPC method is, and the status that its failures become. */
+/** The types of gRPC methods, and the mapping from errors to gRPC statuses. */
 
 export interface GrpcStatus {
   readonly status: number;
@@ -10,23 +10,23 @@ export interface GrpcStatus {
 }
 
 export interface GrpcCall {
-  /** Aborted when the client is gone, or gives up. */
+  /** Aborted when the client disconnects or cancels the call. */
   readonly signal: AbortSignal;
-  /** When the client gives up, from now; null if it does not say. */
+  /** The client's timeout, or null if it has not set one. */
   readonly timeoutMs: number | null;
   readonly metadata: IncomingHttpHeaders;
   /** The URL at which the client has reached this node: `http://IP:PORT`, `https://IP:PORT` or `unix://PATH`. */
   readonly origin: string;
-  /** To be awaited before a large answer is made: see `Backlog.untilRoom`. */
+  /** Await this before building a large response. See `Backlog.untilRoom`. */
   readonly untilRoom: () => Promise<void>;
 }
 
 export type UnaryMethod = (request: Uint8Array, call: GrpcCall) => Promise<Uint8Array>;
 
 export interface MessageStream {
-  /** What the client sends, until it ends its side. */
+  /** The client's messages, until it half-closes the stream. */
   readonly requests: AsyncIterable<Uint8Array>;
-  /** One at a time. Resolves once there is room for the next one: a client that does not read holds up nobody but itself. */
+  /** Calls must not overlap. Resolves once the stream can accept another message, so a slow client delays only itself. */
   send(message: Uint8Array): Promise<void>;
 }
 
@@ -37,7 +37,7 @@ export type GrpcMethods = ReadonlyMap<
   { readonly unary: UnaryMethod } | { readonly stream: StreamingMethod }
 >;
 
-/** An answer that is a status. */
+/** An error that is sent to the client as a gRPC status. */
 export class GrpcError extends Error {
   override readonly name = "GrpcError";
   readonly status: number;

@@ -3,7 +3,7 @@ import type { Scope, Timeout } from "../platform/async/scope.ts";
 import { GRPC_STATUS } from "../platform/errors.ts";
 import { type GrpcCall, GrpcError } from "./grpc.ts";
 
-/** As in etcd: an ordinary election ends no stream. */
+/** How many election timeouts streams survive without a leader. As in etcd, an ordinary election does not end them. */
 const ELECTIONS_MAX = 3;
 /** A node without a cluster has no election timeout yet. */
 const ELECTION_MS_DEFAULT = 1_000;
@@ -25,7 +25,7 @@ export class Interruptions {
     });
   }
 
-  /** Rejects when the call is to end. */
+  /** Returns a promise that rejects when the call must end. */
   of(call: GrpcCall): Promise<never> {
     return new Promise((_, reject) => {
       if (this.#isLeaderless && needsLeader(call)) return reject(noLeader());
@@ -34,7 +34,7 @@ export class Interruptions {
     });
   }
 
-  /** To be called whenever the leader changes. */
+  /** Call this whenever the leader changes. */
   look({ leader, electionTimeoutMs }: AgentStatus["raft"]): void {
     if (leader !== null) {
       this.#grace.cancel();

@@ -10,17 +10,17 @@ import type { CertificatePair } from "../tls/certificate-pair.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
 
 const CONNECTIONS_MAX = 2_000;
-/** From one address. An API server of Kubernetes opens one for each kind of object. */
+/** The limit per remote address. A Kubernetes API server opens one connection for each kind of object. */
 const CONNECTIONS_MAX_EACH = 1_000;
-/** For a client that connects and says nothing. */
+/** The timeout for a client that connects and sends nothing. */
 export const SILENCE_MS = 10_000;
-/** At a stop, running calls get this long to finish. */
+/** At shutdown, running calls get this long to finish. */
 const GRACE_MS = 2_000;
-/** Every connection of HTTP/2 begins with it (RFC 9113, 3.4). */
+/** Every HTTP/2 connection starts with these bytes (RFC 9113, 3.4). */
 const HTTP2_BEGINS = "PRI ";
 
 export interface EtcdTls {
-  /** Resolves with what this node shows now. */
+  /** Resolves with this node's current certificate. */
   readonly certificate: () => Promise<CertificatePair>;
   readonly node: Pick<NodeCertificate, "clientAuthorities" | "onRenewed">;
 }
@@ -33,11 +33,11 @@ interface ListenersOptions {
   readonly logger: Logger;
 }
 
-/** The port and the unix socket of the etcd API. They decide who gets in, and which version of HTTP each client speaks. */
+/** The TCP and Unix socket listeners of the etcd API. They authenticate clients and detect the HTTP version. */
 export class Listeners {
   readonly #options: ListenersOptions;
   readonly #servers: Server[] = [];
-  /** With the address of each client. */
+  /** The open sockets, each with its client's address. */
   readonly #sockets = new Map<Socket, string | undefined>();
 
   constructor(options: ListenersOptions) {
@@ -50,7 +50,7 @@ export class Listeners {
     return listenOnPath(server, path, "--etcd-socket");
   }
 
-  /** Plain on loopback, with TLS anywhere else. Resolves with its URL. Rejects as `listenOn` does. */
+  /** Listens without TLS on loopback, and with TLS anywhere else. Resolves with the URL. Rejects as `listenOn` does. */
   async openPort(listen: ListenAddress, tls: EtcdTls | null): Promise<string> {
     const open = async (scheme: string, accept: (socket: Socket) => void): Promise<string> =>
       urlOf(scheme, listen.host, await listenOn(this.#createServer(accept), listen, "--etcd"));
@@ -83,7 +83,7 @@ export class Listeners {
     });
   }
 
-  /** Without TLS, the first bytes tell the version of HTTP. */
+  /** Detects the HTTP version of a plaintext connection from its first bytes. */
   #sniff(socket: Socket, origin: string): void {
     const { onHttp1, onHttp2, clock } = this.#options;
     const silence = clock.setTimer(SILENCE_MS, () => socket.destroy());
@@ -98,7 +98,7 @@ export class Listeners {
     });
   }
 
-  /** Returns what takes a connection through TLS. Only clients with a valid certificate get further. */
+  /** Returns a connection handler that performs the TLS handshake and requires a valid client certificate. */
   #handshakes({ certificate, node }: EtcdTls): (socket: Socket) => void {
     const { onHttp1, onHttp2, logger } = this.#options;
     const server = createTlsServer({
@@ -111,7 +111,7 @@ export class Listeners {
     const clients = new Map<Socket, X509Certificate>();
     const isTrusted = (shown: X509Certificate): boolean =>
       node.clientAuthorities.some((authority) => authority.hasSigned(shown));
-    // A removed box knows the old cluster key: the connections that it has must end with that key.
+    // A removed box knows the old cluster key, so its connections must end when that key is retired.
     node.onRenewed(() => {
       for (const [socket, shown] of clients) if (!isTrusted(shown)) socket.destroy();
     });
@@ -130,7 +130,7 @@ export class Listeners {
     });
     let present = "";
     const begin = async (socket: Socket): Promise<void> => {
-      // It changes with the machine's addresses and with the authorities.
+      // The certificate changes with the machine's addresses and with the CAs.
       const { cert, key } = await certificate();
       if (cert !== present)
         server.setSecureContext({ cert, key, ca: node.clientAuthorities.map((each) => each.certificate) });

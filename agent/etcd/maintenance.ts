@@ -23,17 +23,17 @@ import { ALL_KEYS } from "../store/data/kv.ts";
 import type { GrpcCall, GrpcMethods, MessageStream, UnaryMethod } from "./grpc.ts";
 import { idOf } from "./messages.ts";
 
-/** Clients look at it to learn what a server can do. */
+/** Clients use the version to detect which features the server supports. */
 export const ETCD_VERSION = "3.6.0";
 
-/** Each snapshot takes room on the disk until its client has it. */
+/** Each snapshot uses disk space until its client has read it. */
 const SNAPSHOTS_MAX = 2;
-/** A client that takes no piece of its snapshot for so long is cut off. */
+/** A client that stops reading its snapshot for this long is disconnected. */
 const STALL_MS = 60_000;
-/** Of `AlarmRequest.action`, and of `AlarmMember.alarm`. */
+/** Enum values of `AlarmRequest.action` (GET, ACTIVATE) and `AlarmMember.alarm` (NOSPACE). */
 const [GET, ACTIVATE, NOSPACE] = [0, 1, 1];
 
-/** What snapshots are made with. */
+/** The dependencies for creating snapshots. */
 export interface SnapshotParts {
   readonly database: Pick<DatabaseService, "backUp" | "vacuum">;
   readonly scratch: Scratch;
@@ -47,7 +47,7 @@ interface MaintenanceOptions extends SnapshotParts {
   readonly timeoutOf: (call: GrpcCall) => number;
 }
 
-/** etcd's Maintenance service, by its paths. */
+/** Returns the methods of etcd's Maintenance service, by path. */
 export function maintenanceMethods(options: MaintenanceOptions): GrpcMethods {
   const { kv, status, withHeader, timeoutOf } = options;
   const tell = (answer: (request: Uint8Array) => Uint8Array): { readonly unary: UnaryMethod } => ({
@@ -94,7 +94,7 @@ function alarmsOf({ etcd, raft: { leader } }: AgentStatus): readonly Alarm[] {
   return etcd.isFull && leader !== null ? [{ memberId: idOf(leader.nodeId), alarm: NOSPACE }] : [];
 }
 
-/** An alarm lasts as long as its cause. So a request to disarm one is answered with "none was disarmed". */
+/** An alarm lasts as long as its cause, so a request to disarm one reports that none was disarmed. */
 function answerAlarm(request: Uint8Array, status: AgentStatus): readonly Alarm[] {
   const { action } = ALARM_REQUEST.decode(request);
   if (action === ACTIVATE)
@@ -117,7 +117,7 @@ async function defragment(
   return withHeader(await kv.present(own), new Uint8Array(0));
 }
 
-/** Hashes the keys at one revision in this node's copy. Unlike etcd's hash, it leaves the history out. */
+/** Hashes the keys at one revision in this node's replica. Unlike etcd's hash, it excludes the history. */
 async function hashKeys(
   { kv, withHeader, timeoutOf }: MaintenanceOptions,
   request: Uint8Array,
@@ -135,7 +135,7 @@ async function hashKeys(
   }
 }
 
-/** Sends a backup, then its SHA-256, as etcd does. It has the key space only: etcd's clients have no right to the SQL tables. */
+/** Sends a backup followed by its SHA-256, as etcd does. It contains only the key space, since etcd clients may not read the SQL tables. */
 async function sendSnapshot(
   { database, scratch, clock, timeoutOf }: MaintenanceOptions,
   stream: MessageStream,

@@ -10,7 +10,7 @@ import {
   text,
 } from "../platform/protobuf.ts";
 
-/** What etcd's clients and its nodes say to each other besides the requests to the key space (api/etcdserverpb/rpc.proto of etcd 3.6). */
+/** The etcd protocol messages other than key-value requests (api/etcdserverpb/rpc.proto of etcd 3.6). */
 
 /** etcd's ids have 64 bits. */
 export function idOf(hex: string): bigint {
@@ -31,7 +31,7 @@ const HEADER: Message<Header> = message<Header>({
   raftTerm: int(4),
 });
 
-/** All answers have it as their first field, so it can stand before what was encoded without it. */
+/** The header is the first field of every response, so it can be prepended to a response that was encoded without it. */
 export const HEADER_ONLY: Message<{ readonly header: Header | null }> = message<{
   readonly header: Header | null;
 }>({
@@ -41,13 +41,13 @@ export const HEADER_ONLY: Message<{ readonly header: Header | null }> = message<
 export interface WatchCreateRequest {
   readonly key: Uint8Array;
   readonly rangeEnd: Uint8Array;
-  /** 0: from now on. */
+  /** 0 starts the watch at the next revision. */
   readonly startRevision: Integer;
   readonly progressNotify: boolean;
   /** 0: no puts, 1: no deletes. */
   readonly filters: readonly Integer[];
   readonly prevKv: boolean;
-  /** 0: this node chooses one. */
+  /** 0 lets this node choose the id. */
   readonly watchId: Integer;
   readonly fragment: boolean;
 }
@@ -63,7 +63,7 @@ const WATCH_CREATE_REQUEST: Message<WatchCreateRequest> = message<WatchCreateReq
   fragment: bool(8),
 });
 
-/** One of them. */
+/** Exactly one of the fields is set. */
 export interface WatchRequest {
   readonly create: WatchCreateRequest | null;
   readonly cancel: { readonly watchId: Integer } | null;
@@ -83,7 +83,7 @@ export interface WatchResponse {
   readonly canceled: boolean;
   readonly compactRevision: Integer;
   readonly cancelReason: string;
-  /** Each a `KV_EVENT`. */
+  /** Each item is an encoded `KV_EVENT`. */
   readonly events: readonly Uint8Array[];
 }
 
@@ -109,7 +109,7 @@ export const LEASE_TIME_TO_LIVE_REQUEST: Message<LeaseTimeToLiveRequest> = messa
 
 export interface LeaseTimeToLiveResponse {
   readonly id: Integer;
-  /** Seconds that are left; -1 if there is no such lease. */
+  /** The remaining seconds, or -1 if the lease does not exist. */
   readonly ttl: Integer;
   readonly grantedTtl: Integer;
   readonly keys: readonly Uint8Array[];

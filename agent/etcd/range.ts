@@ -13,14 +13,14 @@ import type { GrpcCall } from "./grpc.ts";
 const MIB = 1024 * 1024;
 /** Writes wait while the store reads a page, and a page must fit a message on the bus. */
 const PAGE_BYTES = 2 * MIB;
-/** A range with a limit ends here with `more`, and its client asks for the rest. */
+/** A range with a limit is cut off at this size and sets `more`, so that the client requests the rest. */
 const LIMITED_BYTES = 24 * MIB;
-/** A range without a limit is never cut. Beyond this it is refused. */
+/** A range without a limit is never truncated. Above this size it is refused. */
 const ANSWER_BYTES_MAX = 64 * MIB;
 
 type ReadPage = (request: Uint8Array) => Promise<KvWritten>;
 
-/** etcd's Range. A large one is read page by page at one revision. Only one of those is put together at a time. */
+/** Implements etcd's Range. A large range is read page by page at a single revision, and only one is assembled at a time. */
 export function rangeReader(
   kv: KvService,
   clock: Clock,
@@ -39,12 +39,12 @@ export function rangeReader(
     const readLarge = async (): Promise<KvWritten> => {
       await call.untilRoom();
       return joinPages(request, read).catch((error: unknown) => {
-        // A compaction came between two pages, or a spare got one from a node that is behind.
+        // A compaction happened between two pages, or a spare got a page from a lagging node.
         if (!isTrivetError(error, "kv-compacted") && !isTrivetError(error, "kv-future-revision")) throw error;
         return joinPages(request, (next) => read(next, false));
       });
     };
-    // The first page does not wait in line: it is read again.
+    // For a large range, discard the first page and read it again later, so that it holds no memory while queued.
     return read(request).then((found) =>
       found.answer.byteLength < PAGE_BYTES ? found : large.run(readLarge),
     );

@@ -50,7 +50,7 @@ export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdS
   return { urls: { etcd: listen && (await listeners.openPort(listen, tls)) }, onStatus };
 }
 
-/** One request for each connection, so the bound of connections bounds these, too. */
+/** Serves one request per connection, so the connection limit also limits these requests. */
 function createProbeServer(kv: KvService): Server {
   const server = createServer(async ({ url = "" }, response) => {
     const [status, body] = await answerProbe(kv, url);

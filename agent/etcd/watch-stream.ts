@@ -16,11 +16,11 @@ import {
 } from "./messages.ts";
 import { Watch } from "./watch.ts";
 
-/** For all watches of a node. */
+/** The memory limit for all watches on a node. */
 const WATCHES_BYTES_MAX = 64 * 1024 * 1024;
 /** A page up to this size is covered by `Watch.bytes`. */
 const SMALL_PAGE_BYTES = 2 * 1024;
-/** In the answer to a progress request, and in the refusal of a watch. */
+/** The watch id in a progress response, and in the response that refuses a watch. */
 const NO_WATCH = -1;
 const TIMEOUT_MS = 10_000;
 const COMPACTED = KV_ERRORS["kv-compacted"];
@@ -32,14 +32,14 @@ interface WatchOptions {
   readonly clock: Clock;
 }
 
-/** What all streams of a node share. */
+/** The state that all streams of a node share. */
 interface Shared extends WatchOptions, Pick<GrpcCall, "untilRoom"> {
   readonly budget: Budget;
-  /** One large page is encoded in each turn of the event loop: a large value with many watchers must delay no heartbeat. */
+  /** Limits encoding to one large page per turn of the event loop, so that a large value with many watchers does not delay heartbeats. */
   readonly largePages: Semaphore;
 }
 
-/** etcd's Watch. */
+/** Implements etcd's Watch. */
 export function watchMethod(options: WatchOptions): StreamingMethod {
   const budget = new Budget({ requestsMax: Infinity, bytesMax: WATCHES_BYTES_MAX });
   const shared = { ...options, budget, largePages: new Semaphore(1) };
@@ -47,8 +47,8 @@ export function watchMethod(options: WatchOptions): StreamingMethod {
 }
 
 /**
- * The watches of one stream. Each waits for its changes by itself, and then for its turn to send. Requests are answered in such turns, too.
- * Nothing queues up for a client that does not read: its watches stay where they are, and go on from the history later.
+ * The watches of one stream. Each watch waits for its changes independently, and then for its turn to send. Responses to requests take
+ * turns in the same way. Nothing is buffered for a client that stops reading: its watches pause, and later resume from the history.
  */
 class WatchStream {
   readonly #shared: Shared;
@@ -66,7 +66,9 @@ class WatchStream {
     this.#stream = stream;
   }
 
-  /** Resolves when the client is gone: one that only ends its side still gets events. Rejects if this node cannot serve the watches. */
+  /**
+   * Resolves when the client disconnects. A client that only half-closes still gets events. Rejects if this node cannot serve the watches.
+   */
   async run(signal: AbortSignal): Promise<void> {
     const over = new Promise<void>((resolve, reject) => {
       signal.addEventListener("abort", () => resolve());
@@ -106,7 +108,7 @@ class WatchStream {
     await this.#send(revision, { watchId: watch.id, created: true });
   }
 
-  /** In etcd's words. */
+  /** Returns etcd's error message if the watch must be refused, or null. */
   #refusalOf({ id, range: { key, rangeEnd }, start, bytes }: Watch): string | null {
     if (start < 0) return COMPACTED;
     if (id === NO_WATCH || this.#watches.has(id))
@@ -131,7 +133,7 @@ class WatchStream {
   #takeTurn(watch: Watch, found: KvChanges | "quiet" | "woken"): Promise<void> | undefined {
     if (found === "woken") return undefined;
     if (found === "quiet") return this.#turns.run(() => this.#notifyProgress(watch));
-    // The client may never read. So a large page does not wait in line: it is read again.
+    // The client may never read, so a large page is not kept while waiting for a turn. It is read again instead.
     const kept = this.#turns.isFull && isLarge(found) ? null : found;
     return this.#turns.run(async () => {
       if (!watch.isEnded) await this.#sendPage(watch, kept ?? (await watch.read()));
@@ -165,8 +167,8 @@ class WatchStream {
   }
 
   /**
-   * After a lost connection the client resumes all its watches from the revision in this answer. So every event up to it goes first, and none
-   * behind it. As in etcd, there is no answer where that cannot be promised, and clients ask again.
+   * After a lost connection, the client resumes all its watches from the revision in this response. So all events up to that revision must
+   * be sent first, and no later ones. As in etcd, there is no response if that cannot be guaranteed, and the client asks again.
    */
   async #answerProgress(): Promise<void> {
     const revision = Math.max(await this.#present("none"), this.#toldRevision);
@@ -177,7 +179,7 @@ class WatchStream {
       while (!watch.isEnded && watch.next <= revision) {
         const from = watch.next;
         await this.#sendPage(watch, await watch.read(), revision);
-        // The store is busy, or the page came from a node that is behind.
+        // The store is busy, or the page came from a lagging node.
         if (!watch.isEnded && watch.next === from) return;
       }
       await nextTurn(this.#shared.clock);

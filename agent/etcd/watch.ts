@@ -4,9 +4,9 @@ import type { KvChange } from "../store/data/kv.ts";
 import { type KeyRange, KV_EVENT } from "../store/data/kv-messages.ts";
 import type { WatchCreateRequest } from "./messages.ts";
 
-/** A watch without `progress_notify` waits this long at a time. */
+/** The long-poll timeout of a watch without `progress_notify`. */
 const WAIT_MS = 60_000;
-/** An estimate of what a watch holds besides its keys. */
+/** The estimated memory overhead of a watch, excluding its keys. */
 const WATCH_BYTES = 8 * 1024;
 /** Put and delete. A filter has the number of the type that it hides. */
 const EVENT_TYPES: readonly Integer[] = [0, 1];
@@ -26,11 +26,11 @@ export class Watch {
   #wake = new AbortController();
   #waiting: Promise<unknown> | null = null;
 
-  /** `revision` is the present one. */
+  /** `revision` is the store's current revision. */
   constructor(kv: KvService, id: Integer, request: WatchCreateRequest, revision: number) {
     const { key, rangeEnd, startRevision, filters } = request;
     this.id = id;
-    // As in etcd, no key stands for the smallest one.
+    // As in etcd, an empty key means the smallest key.
     this.range = {
       key: key.byteLength > 0 ? new Uint8Array(key) : Uint8Array.of(0),
       rangeEnd: new Uint8Array(rangeEnd),
@@ -52,12 +52,14 @@ export class Watch {
     return this.#isEnded;
   }
 
-  /** The memory that it counts for. The change feed keeps a copy of its keys. */
+  /** The memory charged for this watch. Keys count twice because the change feed copies them. */
   get bytes(): number {
     return WATCH_BYTES + 2 * (this.range.key.byteLength + this.range.rangeEnd.byteLength);
   }
 
-  /** Resolves with the next changes, or with the reason why there are none. With `progress_notify`, it is quiet after `progressMs`. */
+  /**
+   * Resolves with the next changes, or with the reason why there are none. With `progress_notify`, it returns "quiet" after `progressMs`.
+   */
   async wait(progressMs: number): Promise<KvChanges | "quiet" | "woken"> {
     const { signal } = this.#wake;
     const waiting = this.read(this.wantsProgress ? progressMs : WAIT_MS);
@@ -84,7 +86,7 @@ export class Watch {
     return page;
   }
 
-  /** Returns the events up to `last` that were not taken before, each a `KV_EVENT`. */
+  /** Returns the events up to revision `last` that have not been taken yet, each encoded as a `KV_EVENT`. */
   take(changes: readonly KvChange[], last: number): readonly Uint8Array[] {
     const taken = changes.filter(({ revision }) => revision >= this.#next && revision <= last);
     this.#next = Math.max(this.#next, last + 1);
