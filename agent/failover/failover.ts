@@ -36,7 +36,7 @@ export interface FailoverOptions {
   readonly logger: Logger;
 }
 
-/** This box's Kubernetes, as far as failover needs it. */
+/** The part of this box's Kubernetes service that failover uses. */
 interface LocalKubernetes {
   readonly pods: LocalPods | null;
   presence(): { readonly isReady: boolean };
@@ -47,11 +47,11 @@ interface LocalKubernetes {
 const BOXES_MAX = 1_000;
 const RETRY_MS = 300;
 const FENCE_LOOK_MS = 50;
-/** A judge looks this often in an election timeout. */
+/** How many rounds of failure detection run per election timeout. */
 const ROUNDS = 4;
-/** The fence starts when the agent first writes to it. A person is told of an obstacle only after this long. */
+/** The fence starts only when the agent first writes to it, so a problem is reported only after this long. */
 const PATIENCE_MS = 10_000;
-/** A box on which the site address did not appear is passed over for so long. Only another try shows whether it was repaired. */
+/** How long a box is skipped after it failed to bring up the site address. Only another attempt shows whether it has been repaired. */
 const FAILED_MS = 300_000;
 const VOTES: Partial<Record<KubernetesMode, string>> = {
   vote: "it is configured with `kubernetes: vote`.",
@@ -62,12 +62,12 @@ const VOTES: Partial<Record<KubernetesMode, string>> = {
  * Moves work away from a box that has died or is cut off. It runs on boxes with Kubernetes or a site address, and on those that vote for
  * boxes with Kubernetes.
  *
- *     every box     renews its `Lease`, which its fence enforces
- *     the leader    is the `Judge`: it marks boxes as out, and names the holder of the site address
- *     Kubernetes    is told of the marks by the box with the controllers, through `Takeovers`
+ * - Every box renews its `Lease`, which its fence enforces.
+ * - The leader runs the `Judge`, which marks boxes as out and chooses the holder of the site address.
+ * - The box with the controllers passes the marks on to Kubernetes, through `Takeovers`.
  *
- * The site address moves at once, without a takeover's wait. Two boxes may have it until the former one's lease ends. That costs requests
- * and no data, since each write goes through consensus.
+ * The site address moves immediately, without waiting as a takeover does. Two boxes may have it until the former holder's lease ends. That
+ * can fail requests but cannot lose data, since every write goes through consensus.
  */
 export class Failover implements Service {
   readonly takeovers: Takeovers;
@@ -75,7 +75,7 @@ export class Failover implements Service {
   readonly #options: FailoverOptions;
   readonly #fence: Fence;
   readonly #records: ObjectMirror<StoredRecord>;
-  /** Set while this box judges. */
+  /** Set while this box runs failure detection. */
   readonly #nextRound: Timeout;
   readonly #startMs: number;
   readonly #reunion = new Reunion();
@@ -183,7 +183,7 @@ export class Failover implements Service {
     if (!this.#nextRound.isSet && this.#isJudge(status)) this.#judge(new Judge(knockAtKubelet));
   }
 
-  /** To be called when `LocalPods.spared` has changed. The fence learns of it only with a lease. */
+  /** Call this when `LocalPods.spared` has changed. The fence gets the list only with a lease renewal. */
   renewSoon(): void {
     this.#wake.abort();
   }
@@ -196,7 +196,9 @@ export class Failover implements Service {
     return this.#records.all ?? new Map();
   }
 
-  /** When the scope closes, gives the site address up. The pods get a longer lease, in which the next agent can start. */
+  /**
+   * Keeps renewing the lease. On close, it releases the site address and extends the pods' lease so that the next agent has time to start.
+   */
   async #keepLease(leaseMs: number): Promise<void> {
     const { scope, clock, logger } = this.#options;
     while (!scope.isClosed) {
@@ -207,7 +209,7 @@ export class Failover implements Service {
       await pauseAtMost(clock, isRenewed ? dueMs - clock.nowMs() : RETRY_MS, this.#wake.signal);
     }
     if (this.lease.isHeld && (await this.#renew(LAST_LEASE * leaseMs))) {
-      // systemd deletes the file with the agent's end.
+      // Wait for the fence to read the lease, since systemd deletes the file when the agent exits.
       const endMs = clock.nowMs() + FENCE_MS;
       while (!(await this.lease.isInForce()) && clock.nowMs() < endMs) await delay(FENCE_LOOK_MS);
     }
@@ -226,7 +228,7 @@ export class Failover implements Service {
       this.#fault = null;
       return isRenewed;
     } catch (reason) {
-      // Status tells of a missing leader or API server already.
+      // The status already reports a missing leader or API server.
       const fault = isTrivetError(reason, "no-fence") ? messageOf(reason) : null;
       this.#options.logger.log(
         fault && fault !== this.#fault ? "warn" : "debug",
@@ -238,7 +240,7 @@ export class Failover implements Service {
     }
   }
 
-  /** `isRenewed`: the fence has just been passed a lease. Without one it is not to blame for a missing address. */
+  /** `isRenewed` is true if the fence has just been given a lease. Without one, a missing address is not the fence's fault. */
   async #readAddressBack(isRenewed: boolean): Promise<void> {
     const { nodeId, clock } = this.#options;
     const [address, record] = [this.#address, this.#all.get(nodeId)?.record];
@@ -246,7 +248,7 @@ export class Failover implements Service {
     const isHolder = record?.holdsAddress === true && record.out === null;
     const isDue = isHolder && isRenewed && this.#obstacle === null;
     const endMs = clock.nowMs() + FENCE_MS;
-    // A change of the record ends the wait: the lease may have been passed on before it.
+    // Stop waiting if the record changes, since the lease may predate that change.
     const { signal } = this.#wake;
     while (isDue && !hasAddress(address) && !signal.aborted && clock.nowMs() < endMs)
       await delay(FENCE_LOOK_MS);
@@ -265,7 +267,9 @@ export class Failover implements Service {
     this.#ownRevision = revision;
   }
 
-  /** The leader judges. If it takes no part in failover, the lowest node id does, which learns of a silence some seconds later. */
+  /**
+   * The leader detects failures. If it does not run failover, the node with the lowest id does, and notices silence a few seconds later.
+   */
   #isJudge(status: AgentStatus): boolean {
     const { nodeId: self, bus } = this.#options;
     const leader = status.raft.leader?.nodeId;
@@ -307,7 +311,7 @@ export class Failover implements Service {
 
   #sightingOf(nodeId: string, { members }: AgentStatus): Sighting {
     const { nodeId: self, bus } = this.#options;
-    // Only a leader has these, and only of boxes with data. They tell of a silence long before the connections do.
+    // Only a leader has replication state, and only for boxes with data. It reveals silence long before the connections time out.
     const fed = members.flatMap((member) => (member.nodeId === nodeId && member.replication) || []);
     const isUp = nodeId === self || bus.peers().get(nodeId)?.up === true;
     const isSilent = !isUp || (fed.length > 0 && !fed.some(({ isActive }) => isActive));

@@ -1,6 +1,6 @@
 #!/bin/bash
-# The fence. It runs as root, and ends what this box may do only while it has a lease, whatever becomes of the agent.
-# The argument why two never run at once is at the head of agent/failover/lease.ts.
+# The fence. It runs as root, and stops the pods and releases the site address when their leases expire, even if the agent has died.
+# The proof that an exclusive pod never runs twice is at the top of agent/failover/lease.ts.
 #
 #   fence.sh                 enforces the leases
 #   fence.sh KUBELET FLAG... waits for a lease, and then becomes the kubelet
@@ -13,7 +13,7 @@
 # The agent is not trusted. The fence follows no link of the agent's, and changes no address that it has not added itself.
 shopt -s globstar nullglob
 AGENT=/run/trivet
-# The lease in force outlasts the agent's directory there, and a restart of this script.
+# The lease in force is kept there, so it survives the removal of the agent's directory and a restart of this script.
 OWN=/run/trivet-fence
 
 read_clock() { read -r now _ < /proc/uptime; now=$((10#${now/./})); }
@@ -27,7 +27,7 @@ PODS='(( [0-9a-f-]+)*)'
 # Kills the kubelet, which would start them again, and then the pods. Succeeds only if it has found nothing to kill.
 stop_pods() {
   local found=0 pid name procs uid
-  # Trivet's Kubernetes has been stopped. Any pods are somebody else's.
+  # Trivet's Kubernetes has been stopped. Any remaining pods are not ours.
   [[ -e /run/trivet-kubernetes/box.json ]] || return 0
   read -r pid < $OWN/kubelet.pid && read -r name < "/proc/$pid/comm" && [[ $name == kubelet ]] && kill -KILL "$pid" && found=1
   for procs in /sys/fs/cgroup/{,memory/}kubepods*/**/cgroup.procs; do
@@ -35,7 +35,7 @@ stop_pods() {
     while read -r pid; do ((pid > 0)) && kill -KILL "$pid"; found=1; done < "$procs"
   done
   return $found
-} 2> /dev/null # A process may end while it is looked at.
+} 2> /dev/null # A process may end while it is being inspected.
 
 keep_pods() {
   local end='' spared offered told=''
@@ -50,7 +50,7 @@ keep_pods() {
       told=$end
     elif ((${offered[1]:-0} > now && offered[1] != ${end:-0})); then
       end=${offered[1]} spared=${offered[2]}
-      # In place, so that nobody finds it empty. Only the first line counts.
+      # Overwrite the file in place, so that a reader never finds it empty. Only the first line counts.
       echo "${offered[0]}" 1<> $OWN/pods.lease
     fi
   done
@@ -86,7 +86,7 @@ keep_address() {
       held=$wanted
       echo "$held" > $OWN/address
     fi
-    # Each time: a former holder may have answered for the address since the last announcement.
+    # Announce it every time: a former holder may have answered for the address since the last announcement.
     [[ $held ]] && ip address replace $held valid_lft $left preferred_lft $left &&
       (arping -q -U -c 1 -I "$device" "$address" &)
   done

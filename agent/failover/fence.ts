@@ -8,14 +8,14 @@ import { unlessMissing } from "../platform/files/directory.ts";
 import { addressInProc } from "../platform/files/system-files.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 
-/** The agent's side of `fence.sh`, which runs as root. All times are those of `uptimeMs`. What allows something rejects with `no-fence`. */
+/** The agent's interface to `fence.sh`, which runs as root. All times use `uptimeMs`. The `allow` methods may reject with `no-fence`. */
 export interface Fence {
-  /** The box's clock. It never goes back, outlasts the agent, and goes on while the box sleeps. */
+  /** The box's uptime. It is monotonic, continues across agent restarts, and keeps running while the box is suspended. */
   uptimeMs(): number;
-  /** The lease that the fence holds the pods to. It has ended at 0 if there was none since the box booted. */
+  /** Returns the pod lease that the fence is enforcing. Its `endMs` is 0 if there has been none since boot. */
   podsLease(): Promise<PodsLease>;
   allowPods(lease: PodsLease): Promise<void>;
-  /** The box has the site address until `endMs`. 0 gives it up, and so does an obstacle. */
+  /** Lets the box hold the site address until `endMs`. The address is released if `endMs` is 0 or there is an `addressObstacle`. */
   allowAddress(endMs: number): Promise<void>;
   /** Why this box cannot hold the site address, and what to do; null if it can. */
   addressObstacle(): string | null;
@@ -23,16 +23,16 @@ export interface Fence {
 
 export interface PodsLease {
   readonly endMs: number;
-  /** The UIDs of the pods that run on after that. The fence kills all others, also those that the agent has not heard of. */
+  /** The UIDs of the pods that may outlive the lease. The fence kills all others, including any that the agent does not know about. */
   readonly spared: readonly string[];
 }
 
 const AGENT_DIRECTORY = "/run/trivet";
 const FENCE_DIRECTORY = "/run/trivet-fence";
-/** The unit of `/proc/uptime`, and of the files. */
+/** The resolution of `/proc/uptime`, and the time unit in the fence's files. */
 export const TICK_MS = 10;
 
-/** The fence of this machine. `site` null: there is no site address. `others`: the addresses of the other boxes. */
+/** Returns this machine's fence. `site` is null if there is no site address. `others` returns the addresses of the other boxes. */
 export function systemFence(site: NetworkAddress | null, others: () => readonly string[]): Fence {
   const write = (name: string, endMs: number, words: readonly string[]): Promise<void> =>
     replaceFileAt(
@@ -61,7 +61,7 @@ export function systemFence(site: NetworkAddress | null, others: () => readonly 
   };
 }
 
-/** The device that would get the site address, or else why there is none. */
+/** Returns the network interface for the site address, or the reason why none is suitable. */
 function placeOf(
   site: NetworkAddress,
   others: readonly string[],
@@ -87,7 +87,7 @@ function placeOf(
   return { device, obstacle: null };
 }
 
-/** True if a device of this box has the site address now, and has a link. */
+/** True if one of this box's interfaces has the site address and its link is up. */
 export function hasAddress(site: string): boolean {
   return Object.values(networkInterfaces()).some((all) => all?.some(({ cidr }) => cidr === `${site}/32`));
 }

@@ -4,22 +4,24 @@ import { systemErrorCode } from "../platform/files/directory.ts";
 import type { BoxRecord, RecordChange, Records } from "./records.ts";
 
 /**
- * The leader judges which boxes are out, and which one holds the site address. A wrong verdict moves pods needlessly, but is safe: see
+ * The leader decides which boxes are out, and which one holds the site address. A wrong decision moves pods needlessly, but is safe: see
  * `lease.ts`.
  *
- * A box is dead if its agent is silent and its kubelet's port gives no answer, not even a refusal. So an agent that crashes or is upgraded
- * moves no pod. One that stays without a lease does, since the fence has stopped its kubelet: it may be crashing again and again.
+ * A box is dead if its agent is silent and its kubelet's port does not respond, not even with a refusal. An agent crash or upgrade
+ * therefore moves no pods. They do move if the agent stays without a lease, as in a crash loop, because the fence then stops the kubelet.
  */
 
-/** What a box tells the others with its presence. */
+/** The failover status that a box announces in its presence. */
 export interface FailoverWord {
-  /** The site address that it can hold. */
+  /** The site address that this box is able to hold. */
   readonly address: string | null;
-  /** What it has read back from its devices. `failed`: it was named the holder lately, and the address did not appear. */
+  /**
+   * The state of the address on its interfaces. `failed` means that the box was recently chosen as holder but the address did not appear.
+   */
   readonly addressState: "held" | "failed" | null;
-  /** Its kubelet may run. */
+  /** True if its kubelet is allowed to run. */
   readonly hasLease: boolean;
-  /** Why it only votes; null unless it was meant for Kubernetes and runs none. */
+  /** Why a box that was meant for Kubernetes only votes. Null for all other boxes. */
   readonly vote: string | null;
   readonly troubles: readonly string[];
 }
@@ -35,43 +37,43 @@ export const FAILOVER_WORD = lenientObject<FailoverWord>(
   { address: null, addressState: null, hasLease: false, vote: null, troubles: [] },
 );
 
-/** A box as the judge sees it now. */
+/** The current state of a box, as input to failure detection. */
 export interface Sighting {
   readonly nodeId: string;
-  /** `late`: its kubelet is tried already, so that the verdict is there when it counts as silent. */
+  /** A `late` agent's kubelet is already being probed, so that the result is ready by the time the agent counts as `silent`. */
   readonly agent: "heard" | "late" | "silent";
-  /** Null if its agent takes no part in failover, or has not been heard of. */
+  /** Null if its agent does not run failover or has not been seen. */
   readonly word: FailoverWord | null;
   /** Its API server and its node ports answer. */
   readonly isReady: boolean;
 }
 
-/** `accepted`: the kernel has taken the connection, as it does for a frozen process. `answered`: also by a refusal. */
+/** `accepted` means that the kernel accepted the connection, as it does even for a frozen process. `answered` includes a refusal. */
 export type KnockResult = "accepted" | "answered";
-/** Tries the kubelet's port, and tells of each step that it gets to. */
+/** Probes the kubelet's port, and calls `onResult` for each stage that it reaches. */
 export type Knock = (address: string, onResult: (result: KnockResult) => void) => void;
 
-/** A packet or two may be lost. */
+/** Several probes must fail, since a packet or two may be lost. */
 const KNOCKS_MIN = 3;
 const FROZEN_MS = 5_000;
-/** After the end of its lease. Its kubelet and its exclusive pods have been down for so long. */
+/** How long a box may be without a lease before it is marked as out. Its kubelet and exclusive pods are down during that time. */
 const ABSENT_MS = 20_000;
 
-/** Times are sums of the intervals between rounds, so a judge that was paused blames nobody for that. */
+/** Durations are sums of the intervals between rounds, so a pause of this process does not count against other boxes. */
 interface Suspect {
   absentMs: number;
   unansweredMs: number;
   unacceptedKnocks: number;
 }
 
-/** In election timeouts: without a leader for longer, the cluster had no quorum. */
+/** A cluster that has no leader for more than this many election timeouts is assumed to have lost its quorum. */
 const ELECTION_MAX = 3;
 const REUNION_MS = 10_000;
 
 /**
- * When a switch restarts or all boxes get other addresses, the boxes find each other again one by one. The first two are a quorum, and must
- * not take the third for dead. A box that was cut off alone cannot tell the difference. But it has found its leader, so it does not wait
- * for that one if it dies next.
+ * A grace period after a loss of quorum. When a switch restarts or all addresses change, the boxes reconnect one by one. The first two form
+ * a quorum, and must not declare the third dead. A box that was cut off alone cannot distinguish its case from that one. But it has already
+ * found its leader, so that leader gets no grace period if it dies next.
  */
 export class Reunion {
   #leaderlessSinceMs: number | null = null;
@@ -79,7 +81,7 @@ export class Reunion {
   /** The node ids of the leaders since the last time without a quorum. */
   readonly #found = new Set<string>();
 
-  /** To be called whenever the leader may have changed. `leader` is its node id, or null without one. */
+  /** Call this whenever the leader may have changed. `leader` is its node id, or null if there is none. */
   note(leader: string | null, electionMs: number, nowMs: number): void {
     const sinceMs = this.#leaderlessSinceMs ?? nowMs;
     this.#leaderlessSinceMs = leader === null ? sinceMs : null;
@@ -91,7 +93,7 @@ export class Reunion {
     this.#found.add(leader);
   }
 
-  /** True while this box may still be looking for the others. */
+  /** True while the node is within its grace period. */
   awaits(nodeId: string, nowMs: number): boolean {
     return nowMs < this.#endMs && !this.#found.has(nodeId);
   }
@@ -106,7 +108,7 @@ export class Judge {
     this.#knock = knock;
   }
 
-  /** One round; the last one was `intervalMs` ago. Returns the changes that are due. A box that a `Reunion` awaits is not marked as out. */
+  /** Runs one round, `intervalMs` after the last, and returns the record changes to write. An awaited box is never marked as out. */
   round(
     records: Records,
     sightingOf: (nodeId: string) => Sighting,
@@ -115,7 +117,7 @@ export class Judge {
   ): readonly RecordChange[] {
     const boxes = [...records].map(([nodeId, stored]) => ({ ...stored, ...sightingOf(nodeId) }));
     const suspects = new Map<string, Suspect>();
-    // After a power cut of all, each box needs a while for its lease.
+    // After a site-wide power cut, every box needs some time to get its lease.
     const isAnyReady = boxes.some(({ agent, isReady }) => agent === "heard" && isReady);
     const judged = boxes.map(({ nodeId, revision, record, agent, word }): BoxRecord => {
       const isWell = agent === "heard" && (word?.hasLease || !isAnyReady);
@@ -162,7 +164,7 @@ function verdictOn(suspect: Suspect, agent: Sighting["agent"], leaseMs: number):
   return isAbsent ? "the agent has been unreachable for too long" : null;
 }
 
-/** The holder stays as long as no box is fitter: a move ends the clients' connections. Null if no box can hold the address. */
+/** Chooses the holder of the site address, or null if no box can hold it. A move drops connections, so the holder wins ties. */
 function chooseHolder(boxes: readonly (Sighting & { readonly record: BoxRecord })[]): string | null {
   const able = boxes.filter(
     ({ agent, word, record }) =>
@@ -181,7 +183,10 @@ function prefer<T>(all: readonly T[], isBetter: (one: T) => boolean): readonly T
 
 const KUBELET_PORT = 10_250;
 
-/** By a TLS handshake, which takes a living process and leaves nothing in its log. Nothing is sent, so the certificate does not matter. */
+/**
+ * Probes with a TLS handshake, which needs a live process and leaves nothing in its log. No data is sent, so the certificate is not
+ * checked.
+ */
 export const knockAtKubelet: Knock = (host, onResult) => {
   const socket = connect({ host, port: KUBELET_PORT, rejectUnauthorized: false, timeout: FROZEN_MS });
   socket.unref();

@@ -35,9 +35,9 @@ import {
  * Deletes name a pod's UID, so one that comes late hits no other pod. If the box is back before that write, the write fails, and the box
  * keeps its pods.
  *
- * The delays. These cost only time, however long they are: the read and its answer, the mark's commit, the news of it, any request to
+ * The delays. These cost only time, however long they are: the read and its reply, the mark's commit and replication, any request to
  * Kubernetes, a pause or crash of either agent, a change of leader. One delay must be bounded: D, from the end of a lease until the fence
- * has killed. That is a nap of 0.2 s and a SIGKILL. It must hold that L by U, plus D, is shorter than 1.5 L by M. With exact clocks D may be
+ * has killed. That is a sleep of 0.2 s and a SIGKILL. It must hold that L by U, plus D, is shorter than 1.5 L by M. With exact clocks D may be
  * 5 s. With D of 1 s, U may be 16 % slow while M is 16 % fast.
  *
  * What no lease can cover: if the whole box is suspended, its pods wake up together with the fence, and run for D. And a hypervisor that
@@ -46,36 +46,36 @@ import {
 
 /** The default. A lease also lasts at least three election timeouts. */
 export const LEASE_MS = 10_000;
-/** Between two questions, as a share of the lease. */
+/** The interval between renewals, as a fraction of the lease. */
 export const RENEWAL = 0.3;
-/** The last lease before a clean stop, in leases. A small board may need more than one to start the next agent. */
+/** The length of the last lease before a clean stop, in normal leases. A small board may need more than one to start the next agent. */
 export const LAST_LEASE = 3;
-/** How long a takeover waits, in leases. */
+/** How long a takeover waits, as a multiple of the lease. */
 const WAIT = 1.5;
-/** A fence that works has taken a lease after this long. */
+/** A working fence picks up a new lease within this time. */
 export const FENCE_MS = 2_000;
-/** What a box states as its lease while its fence does not work. So nobody takes its exclusive pods, for a day and a half. */
+/** The lease that a box records while its fence is broken. Other boxes then leave its exclusive pods alone for a day and a half. */
 const UNFENCED_MS = 86_400_000;
 
-/** The box's Kubernetes, as its lease needs it. */
+/** The part of the box's Kubernetes service that the lease uses. */
 export interface LocalPods {
   readonly kubelet: string;
-  /** Why its pods should move although the agent lives; null if they should not. See `Mark.reason`. */
+  /** Why the pods should move even though the agent is alive, or null. See `Mark.reason`. */
   readonly ailment: string | null;
   /** See `PodsLease`. Null while they are not known. */
   readonly spared: readonly string[] | null;
-  /** Resolves once the box's API server shows a new kubelet all that was committed before this call. */
+  /** Resolves once the box's API server would show a new kubelet everything that was committed before this call. */
   catchUp(): Promise<void>;
-  /** By force. Those that are gone already are left so. */
+  /** Force-deletes the pods, ignoring any that are already gone. */
   delete(pods: readonly PodId[]): Promise<void>;
 }
 
 interface LeaseOptions {
   readonly nodeId: string;
   readonly hasKubernetes: boolean;
-  /** Null until the agent knows its Kubernetes. */
+  /** Returns null until the Kubernetes service is ready. */
   readonly pods: () => LocalPods | null;
-  /** Null: there is no site address. */
+  /** Null if there is no site address. */
   readonly siteAddress: string | null;
   readonly store: RecordStore;
   readonly fence: Fence;
@@ -84,7 +84,7 @@ interface LeaseOptions {
 /** The side of the box that has the pods, or the site address: rules 1 and 5. */
 export class Lease {
   readonly #options: LeaseOptions;
-  /** The last one that this agent has passed on for the pods. */
+  /** The last pod lease that this agent has passed to the fence. */
   #offer: { readonly atMs: number; readonly endMs: number } | null = null;
   #isIgnored = false;
 
@@ -97,14 +97,14 @@ export class Lease {
     return this.#options.fence.uptimeMs() < (this.#offer?.endMs ?? 0);
   }
 
-  /** True if the fence does not take its leases: it does not run, or cannot kill a pod. */
+  /** True if the fence is not accepting leases, because it is not running or cannot kill a pod. */
   get isIgnored(): boolean {
     return this.#isIgnored;
   }
 
   /**
-   * Asks once, and passes the answer on to the fence. Resolves with false if it should be called again soon. Rejects as `ObjectsService`,
-   * the fence and `LocalPods` do. Calls must not overlap, and only the last one may have a longer `leaseMs`.
+   * Makes one attempt to renew the lease, and passes the result to the fence. Resolves with false if it should be called again soon.
+   * Rejects as `ObjectsService`, the fence and `LocalPods` do. Calls must not overlap, and only the last one may have a longer `leaseMs`.
    */
   async renew(leaseMs: number): Promise<boolean> {
     const { nodeId, hasKubernetes, siteAddress, store, fence } = this.#options;
@@ -143,7 +143,7 @@ export class Lease {
     return this.#offer !== null && Math.abs(endMs - this.#offer.endMs) <= TICK_MS;
   }
 
-  /** L of the rules. */
+  /** Returns the lease length to record, which is L in the rules above. */
   #lengthToState(leaseMs: number, stored: StoredRecord | null, inForce: PodsLease): number {
     const nowMs = this.#options.fence.uptimeMs();
     const { atMs = nowMs, endMs = 0 } = this.#offer ?? {};
@@ -163,7 +163,7 @@ export class Lease {
     const reason = pods?.ailment ?? null;
     if (reason !== null) return mark ?? { id: stored?.revision ?? 0, reason, isSilent: false };
     if (mark === null || !this.#options.hasKubernetes) return null;
-    // The end of the lease is what restarts a kubelet that hangs.
+    // Let the lease expire, since that is what restarts a hung kubelet.
     if (!mark.isSilent && !hasLapsed) return mark;
     if (!hasLapsed && !mark.taken) return null;
     // A box that could not start its kubelet stays out.
@@ -177,7 +177,7 @@ export class Lease {
 /** A box that is marked `out`. */
 export interface Outage {
   readonly mark: Mark;
-  /** Until its exclusive pods have surely been killed; 0 after that. */
+  /** The time until its exclusive pods are certain to have been killed, or 0 after that. */
   readonly waitMs: number;
 }
 
@@ -193,7 +193,7 @@ export class Takeovers {
     this.#clock = clock;
   }
 
-  /** Takes the committed records. They may be old. */
+  /** Updates the marks from the committed records, which may be stale. */
   see(records: Records): void {
     const marks = [...records].flatMap(([nodeId, { record }]) => {
       if (record.out === null) return [];
@@ -217,8 +217,8 @@ export class Takeovers {
   }
 
   /**
-   * Resolves with the pods that may be deleted now. Null before the wait is over, and if the box has come back. `list` gives the box's pods.
-   * Rejects as that does, and as `ObjectsService` does.
+   * Resolves with the pods that may be deleted now, or with null if the wait is not over or the box has come back. `list` returns the box's
+   * pods. Rejects as `list` and `ObjectsService` do.
    */
   async take(nodeId: string, list: () => Promise<readonly PodId[]>): Promise<readonly PodId[] | null> {
     const outage = this.outageOf(nodeId);
@@ -228,17 +228,17 @@ export class Takeovers {
     return mark?.taken ?? null;
   }
 
-  /** False if the box has taken this mark away. Rejects as `ObjectsService` does. */
+  /** False if the box has removed this mark. Rejects as `ObjectsService` does. */
   async isOut(nodeId: string, markId: number): Promise<boolean> {
     return (await this.#amend(nodeId, markId, () => ({}))) !== null;
   }
 
-  /** Notes in the mark what was done at once, so that every box can tell. Rejects as `ObjectsService` does. */
+  /** Records in the mark which pods were moved immediately, so that every box can report it. Rejects as `ObjectsService` does. */
   async note(nodeId: string, markId: number, pods: NonNullable<Mark["pods"]>): Promise<void> {
     await this.#amend(nodeId, markId, (mark) => ({ pods: mark.pods ?? pods }));
   }
 
-  /** Resolves with the mark as it is then; with null if it is gone. */
+  /** Resolves with the updated mark, or with null if the mark is gone. */
   #amend(nodeId: string, markId: number, change: (mark: Mark) => Partial<Mark>): Promise<Mark | null> {
     return retryConflict(async () => {
       const stored = await readRecord(this.#store, nodeId);

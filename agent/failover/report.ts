@@ -1,9 +1,9 @@
-/** Failover as one agent sees it: a part of `/status` and `/overview`. What becomes of pods is in `KubernetesReport`. */
+/** The failover part of `/status` and `/overview`. Moved pods are listed in `KubernetesReport`. */
 export interface FailoverReport {
   /** The name of the box that holds the site address; null if none does. */
   readonly holder: string | null;
-  /** Where the site address is, and which boxes only vote, a sentence each. */
+  /** Messages that say where the site address is and which boxes only vote. */
   readonly notes: readonly string[];
-  /** What is wrong and what to do, a sentence each. */
+  /** One message per problem, including what to do about it. */
   readonly troubles: readonly string[];
 }
