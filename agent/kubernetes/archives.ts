@@ -6,7 +6,7 @@ import { IMAGES_DIRECTORY } from "./box-spec.ts";
 /** A file with images, as `docker save` writes it. */
 export interface Archive {
   readonly name: string;
-  /** It changes when the file does. */
+  /** Changes whenever the file changes. */
   readonly stamp: string;
   readonly mtimeMs: number;
 }
@@ -16,7 +16,7 @@ export function isArchiveName(name: string): boolean {
   return /^[^./][^/]*\.(?:tar|tar\.gz|tgz)$/.test(name);
 }
 
-/** Those in `IMAGES_DIRECTORY`, the oldest first. */
+/** Lists the archives in `IMAGES_DIRECTORY`, oldest first. */
 export async function listArchives(): Promise<readonly Archive[]> {
   const archives: Archive[] = [];
   for (const name of ((await unlessMissing(readdir(IMAGES_DIRECTORY))) ?? []).filter(isArchiveName).sort()) {

@@ -12,11 +12,11 @@ import { type CertificateName, keyIdOf, pemOf, signCertificate } from "../tls/si
  * would protect nothing, and would stop a shop whose clock is wrong.
  */
 export class KubernetesAuthority {
-  /** Tells authorities apart. It is not secret. */
+  /** Identifies the authority. It is not secret. */
   readonly id: string;
   readonly #signer: { name: CertificateName; privateKey: KeyObject; publicKey: KeyObject };
 
-  /** `secret`: of `secretOf`. The front proxy has an authority of its own, since its clients may claim to be anybody. */
+  /** `secret` comes from `secretOf`. The front proxy has its own authority, since its clients may impersonate any user. */
   constructor(secret: string, purpose: "authority" | "front proxy authority" = "authority") {
     const privateKey = keyOf(secret, purpose);
     const publicKey = createPublicKey(privateKey);
@@ -25,18 +25,18 @@ export class KubernetesAuthority {
     this.#signer = { name, privateKey, publicKey };
   }
 
-  /** PEM. */
+  /** The private key in PEM. */
   get privateKey(): string {
     return privateKeyPem(this.#signer.privateKey);
   }
 
-  /** The certificate of `authority`, PEM, signed by this one. Given itself, it returns its root certificate. */
+  /** Signs the certificate of `authority` and returns it in PEM. If `authority` is this one, the result is its root certificate. */
   certify(authority: KubernetesAuthority): string {
     const { name: subject, publicKey } = authority.#signer;
     return pemOf(signCertificate({ subject, publicKey, use: "chain", ...ALWAYS }, this.#signer));
   }
 
-  /** A new key, and its certificate. */
+  /** Generates a key and issues its certificate. */
   issue({ user, group = "trivet", names, untilMs = ALWAYS.untilMs }: Subject): CertificatePair {
     const { privateKey, publicKey } = generateKeyPairSync("ec", { namedCurve: "prime256v1" });
     const subject = { organization: group, commonName: user };
@@ -46,13 +46,13 @@ export class KubernetesAuthority {
   }
 }
 
-/** Who a certificate is for, as Kubernetes reads it. */
+/** The subject of a certificate, in Kubernetes' terms. */
 export interface Subject {
   readonly user: string;
   readonly group?: string;
   /** The host names and IP addresses of a server. Without them, it is a client's certificate. */
   readonly names?: readonly string[];
-  /** Wall clock, milliseconds. Left out: it never expires. */
+  /** The expiry as wall clock time. If omitted, the certificate never expires. */
   readonly untilMs?: number;
 }
 
@@ -63,12 +63,12 @@ export function groupOf(role: string): string {
   return `trivet:${role}`;
 }
 
-/** What all keys of Kubernetes are derived from, in hexadecimal. It tells nothing about `key`. */
+/** Derives the hex secret from which all Kubernetes keys are derived. It reveals nothing about `key`. */
 export function secretOf(key: Uint8Array): string {
   return derive(key, [], ["kubernetes"], 32).toString("hex");
 }
 
-/** It signs the tokens of service accounts. PEM. */
+/** Returns the key that signs service account tokens, in PEM. */
 export function serviceAccountKeyOf(secret: string): string {
   return privateKeyPem(keyOf(secret, "service accounts"));
 }
@@ -103,7 +103,7 @@ function keyOf(secret: string, purpose: string): KeyObject {
   return derivePrivateKey(Buffer.from(secret, "hex"), [purpose]);
 }
 
-/** Kubernetes finds no public key in an EC key of PKCS #8. */
+/** Uses SEC1, because Kubernetes cannot extract the public key from an EC key in PKCS #8. */
 function privateKeyPem(key: KeyObject): string {
   return key.export({ type: "sec1", format: "pem" }).toString();
 }

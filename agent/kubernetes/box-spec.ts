@@ -3,8 +3,8 @@ import { TrivetError } from "../platform/trivet-error.ts";
 import { STATE_DIRECTORY } from "./installation.ts";
 
 /**
- * Kubernetes on a box has two halves. The agent (`node/`) decides what should run, and has no privileges. A program that runs as root
- * (`host/`) makes it so, and ends when it is idle. This file has what both agree on.
+ * Kubernetes on a box has two halves. The unprivileged agent (`node/`) decides what should run. A root program (`host/`) applies that, and
+ * exits when it is idle. This file defines the interface between them.
  *
  * The agent sends plain facts, never a flag, a command or a file. The root program checks each fact and writes the configuration itself.
  */
@@ -12,7 +12,7 @@ import { STATE_DIRECTORY } from "./installation.ts";
 /** In memory, so it is empty after a reboot. It has a folder for each program, with its keys and settings. Only root can enter it. */
 export const RUN_DIRECTORY = "/run/trivet-kubernetes";
 export const VOLUMES_DIRECTORY = `${STATE_DIRECTORY}/volumes`;
-/** It belongs to root, who reads and writes there, so the agent cannot plant a link in it. The agent only lists it. */
+/** Root owns this directory and does all reading and writing, so the agent cannot plant a symbolic link in it. The agent only lists it. */
 export const IMAGES_DIRECTORY = "/var/lib/trivet-images";
 
 /** These are the ranges of k3s. Each box has `10.42.<subnet>.0/24` for its pods. */
@@ -53,7 +53,7 @@ export const PROGRAMS = [
 ] as const;
 export type ProgramName = (typeof PROGRAMS)[number];
 
-/** Where a box is. */
+/** A box's name and addresses. */
 export interface BoxPlace {
   /** The name of its Node. */
   readonly name: string;
@@ -67,13 +67,13 @@ export interface BoxPlace {
 export interface AuthorityCertificates {
   readonly root: string;
   readonly frontProxy: string;
-  /** The newest first: each authority, as the one before it has signed it. */
+  /** Each authority's certificate as signed by its predecessor, newest first. */
   readonly crossSigned: readonly string[];
 }
 
-/** What Kubernetes on one box should be. */
+/** The desired state of Kubernetes on one box. */
 export interface BoxSpec extends BoxPlace {
-  /** If it changes, the datastore is another one, and the API server and its clients start again. */
+  /** A change means a different datastore, so the API server and its clients are restarted. */
   readonly clusterId: string;
   /** 64 hexadecimal digits: see `KubernetesAuthority`. */
   readonly secret: string;
@@ -82,7 +82,7 @@ export interface BoxSpec extends BoxPlace {
   readonly datastore: readonly string[];
   /** The IP addresses of the network's DNS servers. There may be none. */
   readonly nameservers: readonly string[];
-  /** Until then, no client of the API server is started: it would wait longer and longer between its tries. Those that run go on. */
+  /** Clients of the API server are not started until this is true, since their retries would back off. Running clients are left alone. */
   readonly hasApiServed: boolean;
   readonly runsControllers: boolean;
   /** IPv4; null if there is none. */
@@ -91,7 +91,7 @@ export interface BoxSpec extends BoxPlace {
   readonly others: readonly BoxPlace[];
 }
 
-/** The URLs of the API servers by the names of their boxes: this box first, and all by address before all by multicast DNS. */
+/** Returns the API server URLs by box name. This box comes first, and all IP addresses come before the multicast DNS names. */
 export function apiServersOf(spec: BoxSpec): ReadonlyMap<string, string> {
   const boxes = [spec, ...spec.others];
   return new Map([
@@ -111,7 +111,7 @@ export function parseBoxSpec(value: unknown): BoxSpec {
   const { root, frontProxy, crossSigned } = fieldsOf(fields["certificates"]);
   return {
     ...parsePlace(value),
-    // It grows with each `trivet recover`.
+    // The id gets longer with each `trivet recover`.
     clusterId: parseText("clusterId", fields["clusterId"], /^[0-9a-f]{32,}$/),
     secret: parseText("secret", fields["secret"], /^[0-9a-f]{64}$/),
     certificates: {
@@ -139,7 +139,7 @@ export function parseVolumeName(value: unknown): string {
   return parseText("volume", value, /^pvc-[0-9a-f-]{36}$/);
 }
 
-/** One with a zone, such as `fe80::1%eth0`, is left out. */
+/** True for an IP address without a zone. `fe80::1%eth0`, for example, is not accepted. */
 export function isNameserver(text: string): boolean {
   return isIP(text) !== 0 && !text.includes("%");
 }

@@ -6,7 +6,7 @@ import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { BoxSpec } from "./box-spec.ts";
 import { HOST_SOCKET } from "./installation.ts";
 
-/** All that the root program does, with what each verb takes. Each may be repeated. */
+/** The root program's commands and their arguments. All are idempotent. */
 export interface HostVerbs {
   /** Sets up the pods' network, and starts, restarts or stops programs as needed. It does not wait until they are ready. */
   readonly apply: BoxSpec;
@@ -16,11 +16,11 @@ export interface HostVerbs {
   readonly "import-images": null;
   /** Imports the hidden file `.NAME` there, which is about to become the archive `NAME`. */
   readonly "try-image": string;
-  /** Keeps the kubelet from deleting these images and those of the archives, and no others. Answers with all images of the box. */
+  /** Protects exactly these images and those from archives against deletion by the kubelet. Returns all images on the box. */
   readonly "keep-images": readonly string[];
-  /** Answers with an archive of the image of this name. */
+  /** Returns an archive of the named image. */
   readonly "export-image": string;
-  /** Imports such an archive. */
+  /** Imports an archive from `export-image`. */
   readonly "receive-image": Readable;
   readonly "create-volume": string;
   readonly "delete-volume": string;
@@ -30,9 +30,9 @@ export interface HostVerbs {
 export interface Image {
   readonly name: string;
   readonly digest: string;
-  /** Roughly, and packed. */
+  /** The approximate compressed size. */
   readonly bytes: number;
-  /** It comes from an archive of that box. */
+  /** True if the image comes from an archive on that box. */
   readonly isArchived: boolean;
 }
 
@@ -48,7 +48,7 @@ export async function askHost<Verb extends Exclude<keyof HostVerbs, "export-imag
   return JSON.parse((await text(await openHost(verb, argument))) || "null");
 }
 
-/** As `askHost`, but resolves with the answer as a stream. It rejects as a stream does that it is given. */
+/** Like `askHost`, but resolves with the response as a stream. If the argument is a stream, its errors also cause a rejection. */
 export async function openHost<Verb extends keyof HostVerbs>(
   verb: Verb,
   argument: HostVerbs[Verb],
@@ -56,7 +56,7 @@ export async function openHost<Verb extends keyof HostVerbs>(
   const signal = AbortSignal.timeout(verb.includes("image") ? IMPORT_MS : DEADLINE_MS);
   // A connection that stayed open would keep the root program alive.
   const asked = request({ socketPath: HOST_SOCKET, method: "POST", path: `/${verb}`, agent: false, signal });
-  // Either the request or its answer fails with them.
+  // Errors here can be ignored, since they also make the request or its response fail.
   if (argument instanceof Readable) pipeline(argument, asked, () => undefined);
   else asked.on("error", () => undefined).end(JSON.stringify(argument));
   const [answer] = await once(asked, "response").catch((cause: unknown) => {

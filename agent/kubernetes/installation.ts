@@ -5,9 +5,9 @@ import type { Settings } from "../config/settings.ts";
 import { readWholeFile, replaceWholeFile } from "../platform/files/atomic-file.ts";
 import type { Directory } from "../platform/files/directory.ts";
 
-/** An agent without Kubernetes loads only this file of it, and `retireBox` if somebody has turned it off. */
+/** An agent without Kubernetes loads only this file from the folder, plus `retireBox` if Kubernetes has been turned off. */
 
-/** Where the root program of Kubernetes is asked. It exists wherever the package trivet-kubernetes is installed. */
+/** The socket of the root program. It exists wherever the package trivet-kubernetes is installed. */
 export const HOST_SOCKET = "/run/trivet-kubernetes.sock";
 /** Where the box's API server reaches the agent, unless the setting `etcd-socket` names another path. */
 export const ETCD_SOCKET = "/run/trivet/etcd.sock";
@@ -16,12 +16,12 @@ export const ETCD_SOCKET = "/run/trivet/etcd.sock";
 export const STATE_DIRECTORY = "/var/lib/trivet-kubernetes";
 
 const MEMORY_BYTES_MIN = 2 ** 30;
-/** In the data directory of a box that was found too small. */
+/** A marker file in the data directory of a box that has too little memory. */
 const SMALL_FILE = "too-small-for-kubernetes";
 
 /**
- * Only the service (`manager` is not null) acts by itself: an agent that somebody starts by hand must not touch the box's Kubernetes. The
- * memory is looked at once, before Kubernetes first starts, so the answer does not change with what else runs.
+ * Only an agent that runs as a service (`manager` is not null) enables Kubernetes automatically. An agent started by hand must not touch
+ * the box's Kubernetes. Memory is checked once, before Kubernetes first starts, so the result does not vary with the load.
  */
 export async function findKubernetesMode(
   agent: {

@@ -1,6 +1,6 @@
 import type { ProgramName } from "./box-spec.ts";
 
-/** What a box tells the others about its Kubernetes, with its presence. */
+/** The state of Kubernetes that a box announces in its presence. */
 export interface BoxState {
   /** The programs that pass their health check. */
   readonly running: readonly ProgramName[];
@@ -8,9 +8,9 @@ export interface BoxState {
   readonly hasControllers: boolean;
   /** Its Node is ready, and its programs run. */
   readonly isReady: boolean;
-  /** Those that have not ended. */
+  /** The number of pods that have not ended. */
   readonly pods: number;
-  /** What is wrong and what to do, a sentence each. */
+  /** One message per problem, including what to do about it. */
   readonly troubles: readonly string[];
 }
 
@@ -18,9 +18,9 @@ export interface BoxReport extends BoxState {
   /** The name of its Node. */
   readonly name: string;
   readonly address: string;
-  /** Its agent is in reach. If not, it is reported as running nothing. */
+  /** True if the box's agent is reachable. An unreachable box is reported as running nothing. */
   readonly isUp: boolean;
-  /** Why its pods are moved, and what has become of them, for people; null if they are not. */
+  /** A message about why the box's pods are being moved and how far that has got. Null if they are not being moved. */
   readonly out: string | null;
   /** The claims whose volumes are directories of this box, as `namespace/name`. Their pods can run nowhere else. */
   readonly volumes: readonly string[];
@@ -33,7 +33,7 @@ export interface KubernetesReport {
   /** All nodes are ready, the controllers run, and there is no trouble. */
   readonly isWell: boolean;
   readonly boxes: readonly BoxReport[];
-  /** What is wrong anywhere and what to do, a sentence each. */
+  /** One message per problem anywhere in the cluster, including what to do about it. */
   readonly troubles: readonly string[];
 }
 

@@ -13,9 +13,9 @@ const BODY_BYTES_MAX = 256 * 1024;
 /** A box runs 110 pods at most, and each may wait for its volume. */
 const CONNECTIONS_MAX = 128;
 
-/** Serves `HostVerbs` by HTTP: `POST /VERB`, with JSON or an archive each way. The answer to a failure is its reason, as text. */
+/** Serves `HostVerbs` as `POST /VERB`, with JSON or an archive as request and response. A failure returns its reason as text. */
 export function createHostServer(host: Host, logger: Logger): { server: Server; isBusy: () => boolean } {
-  // A long import or deletion holds up no change of a route.
+  // Separate locks keep a long import or deletion from delaying a route change.
   const [box, images, volumes] = [new Semaphore(1), new Semaphore(1), new Semaphore(1)];
   type Handler = (request: IncomingMessage, response: ServerResponse) => Promise<unknown>;
   const inTurn =
@@ -30,7 +30,7 @@ export function createHostServer(host: Host, logger: Logger): { server: Server; 
     "import-images": inTurn(images, importImages),
     "try-image": inTurn(images, tryImage),
     "keep-images": inTurn(images, keepImages),
-    // It takes no turn: two boxes may be fetching from one another.
+    // An export takes no lock, since two boxes that fetch from each other would deadlock.
     "export-image": async (request, response) =>
       pipeline(exportImage(await argumentOf(request)), response, { end: false }),
     "receive-image": (request) => images.run(() => receiveImage(request)),

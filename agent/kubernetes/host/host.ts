@@ -40,10 +40,10 @@ export const ADMIN_KUBECONFIG = `${RUN_DIRECTORY}/kubeconfig`;
 const DATASTORE_DIRECTORY = "/etc/trivet/kubernetes-datastore";
 const KILL_ROUNDS_MAX = 40;
 const KILL_ROUND_MS = 250;
-/** Debian's, and upstream's. */
+/** The CNI plugin directories of Debian and of upstream. */
 export const CNI_DIRECTORIES = ["/usr/lib/cni", "/opt/cni/bin"] as const;
 
-/** Makes the box what a `BoxSpec` says. It keeps nothing in memory, so the next process goes on where this one ended. */
+/** Applies a `BoxSpec` to the box. It keeps no state in memory, so the next process can continue where this one stopped. */
 export class Host {
   readonly #supervisor: Supervisor;
   readonly #logger: Logger;
@@ -53,7 +53,7 @@ export class Host {
     this.#logger = logger;
   }
 
-  /** See `HostVerbs`. A part that fails holds up no other one: it rejects with the first failure at the end. */
+  /** See `HostVerbs`. A failed step does not stop the others. The first failure is thrown at the end. */
   async apply(spec: BoxSpec): Promise<void> {
     for (const path of [RUN_DIRECTORY, STATE_DIRECTORY]) await mkdir(path, { recursive: true, mode: 0o700 });
     await mkdir(IMAGES_DIRECTORY, { recursive: true });
@@ -91,12 +91,12 @@ export class Host {
     this.#logger.log("info", "Kubernetes has stopped on this box.");
   }
 
-  /** Any user may write there, as in k3s: nobody knows which one the pod runs as. Only root can enter the directory above it. */
+  /** The volume is world-writable, as in k3s, because the pod's user is unknown. Only root can enter its parent directory. */
   async createVolume(name: string): Promise<void> {
     const path = join(VOLUMES_DIRECTORY, name);
     await mkdir(path, { recursive: true });
     await chmod(path, 0o777);
-    // Kubernetes is told of the volume next, and a power cut must not take the directory back.
+    // The directory must survive a power cut before the volume is registered with Kubernetes.
     for (const each of [path, VOLUMES_DIRECTORY, STATE_DIRECTORY]) await syncDirectory(each);
   }
 
@@ -147,7 +147,7 @@ async function killContainers(): Promise<void> {
   for (let round = 0; round < KILL_ROUNDS_MAX; round++) {
     const tasks = await ctr(["tasks", "list", "--quiet"]);
     if (tasks.length === 0) return;
-    // One may have ended meanwhile. The next round shows that.
+    // A task may have exited in the meantime. The next round will show that.
     for (const task of tasks)
       await ctr(["tasks", "kill", "--signal", "KILL", task]).catch((error: unknown) => {
         failure = error;
@@ -171,7 +171,7 @@ function contentOf(file: ProgramFile, { secret, certificates }: BoxSpec): string
   return [cert, ...(file.certificate.names ? certificates.crossSigned : []), key].join("");
 }
 
-/** Rejects with `kubernetes-host`. The firmware of a Raspberry Pi turns it off, and the kubelet does not start without it. */
+/** Rejects with `kubernetes-host` if the memory cgroup is off, as a Raspberry Pi's firmware leaves it. The kubelet needs it to start. */
 export async function requireMemoryCgroup(): Promise<void> {
   const controllers = await unlessMissing(readFile("/sys/fs/cgroup/cgroup.controllers", "utf8"));
   if (controllers === null ? existsSync("/sys/fs/cgroup/memory") : /\bmemory\b/.test(controllers)) return;

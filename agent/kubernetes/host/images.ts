@@ -25,9 +25,9 @@ export const PAUSE_IMAGE = "trivet.local/pause:1";
 
 /** An `Outcome` for each archive that was tried since the box booted, by `Archive.stamp`. */
 const OUTCOMES_FILE = `${RUN_DIRECTORY}/images.json`;
-/** It exists from the start of an import until that is synced. It lists the digests of the images from before. */
+/** This file exists from the start of an import until the import is synced. It lists the digests of the images that existed before. */
 const UNSYNCED_FILE = `${STATE_DIRECTORY}/unsynced-import.json`;
-/** A bad archive may be large, and each try writes it to the card. */
+/** A bad archive is retried rarely, since it may be large and each attempt wears the SD card. */
 const RETRY_S = 3_600;
 /** The kubelet deletes unused images when the disk fills, unless they have this label. An imported one could not be pulled again. */
 const PINNED = "io.cri-containerd.pinned";
@@ -35,12 +35,12 @@ const CTR_FLAGS = ["--address", CONTAINERD_SOCKET, "--namespace", "k8s.io"];
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 const ARCHITECTURES: Readonly<Record<string, string>> = { x64: "amd64" };
 
-/** The names of an archive's images; or why it has failed, and when by the box's uptime. */
+/** Either the names of an archive's images, or the reason and uptime of its failed import. */
 type Outcome = { readonly names: readonly string[] } | { readonly fault: string; readonly atS: number };
 
 /**
- * Imports what is new, and what containerd has lost. Of two archives with the same tag the newer file wins, also after a reboot. A bad
- * archive holds up no other one: at the end it rejects with `bad-image`, and names each.
+ * Imports new archives, and those whose images containerd has lost. If two archives have the same tag, the newer file wins, even after a
+ * reboot. A bad archive does not stop the others. All bad archives are listed in a `bad-image` error at the end.
  */
 export async function importImages(): Promise<void> {
   await undoUnsyncedImport();
@@ -97,7 +97,7 @@ export async function keepImages(names: unknown): Promise<readonly Image[]> {
     .map((image) => ({ ...image, isArchived: archived.includes(image.name) }));
 }
 
-/** See `HostVerbs`. It throws `bad-request` or `kubernetes-host`. The export ends when nobody reads on. */
+/** See `HostVerbs`. Throws `bad-request` or `kubernetes-host`. The export stops when the caller stops reading. */
 export async function* exportImage(name: unknown): AsyncIterable<Buffer> {
   if (typeof name !== "string" || !/^\w[\w.:/@-]*$/.test(name))
     throw new TrivetError("bad-request", "Invalid image name.");
@@ -108,7 +108,7 @@ export async function* exportImage(name: unknown): AsyncIterable<Buffer> {
   try {
     yield* child.stdout;
   } finally {
-    // It fails by itself if it has more to write.
+    // Closing the pipe makes ctr exit if it has more to write.
     child.stdout.destroy();
     await ended;
   }
@@ -125,7 +125,7 @@ async function outcomeOf(importing: Promise<readonly string[]>): Promise<Outcome
   try {
     return { names: await importing };
   } catch (error) {
-    // If containerd is gone, this rejects: that is no fault of the archive.
+    // If containerd is down, reject instead of blaming the archive.
     await ctr(["version"]);
     return { fault: messageOf(error), atS: uptime() };
   }
@@ -152,8 +152,8 @@ function openArchive(path: string): Readable {
 }
 
 /**
- * containerd does not sync what it unpacks. After a power cut, an image would count as whole and have empty files, and no import would
- * mend that. So the images of an import that was cut short are deleted.
+ * Deletes the images of an interrupted import. containerd does not sync what it unpacks, so after a power cut an image could appear
+ * complete but have empty files, and importing it again would not repair it.
  */
 async function undoUnsyncedImport(): Promise<void> {
   const digests = await unlessMissing(readFile(UNSYNCED_FILE, "utf8"));
@@ -165,8 +165,9 @@ async function undoUnsyncedImport(): Promise<void> {
 }
 
 /**
- * containerd keeps what an import has half written for a day, by the file's name in its archive. It would append the next archive's file of
- * that name. Such a piece goes with its lease, at the next collection. A pull that loses its lease by this is tried again by the kubelet.
+ * Discards partial imports. containerd keeps a half-written file for a day under its name in the archive, and would append the next
+ * archive's file of that name to it. Deleting its lease lets the garbage collector remove it. If a pull loses its lease this way, the
+ * kubelet retries it.
  */
 async function dropHalfImports(): Promise<void> {
   if (!(await ctr(["content", "active"])).some((row) => row.startsWith("tar-"))) return;
@@ -192,7 +193,7 @@ function isId(name: string): boolean {
   return name.startsWith("sha256:");
 }
 
-/** Resolves with the names of its images, once they are on the disk. */
+/** Imports an archive, and resolves with the names of its images once they are durable. */
 async function importArchive(open: () => Readable): Promise<readonly string[]> {
   await undoUnsyncedImport();
   await dropHalfImports();
@@ -207,7 +208,7 @@ async function importArchive(open: () => Readable): Promise<readonly string[]> {
   return names;
 }
 
-/** Resolves with the names of those that were pinned before. */
+/** Pins the images, and resolves with the names of the images that were pinned before. */
 async function pin(wanted: readonly string[]): Promise<readonly string[]> {
   const pinned = await ctr(["images", "list", "--quiet", `labels."${PINNED}"==pinned`]);
   for (const name of wanted)
@@ -215,7 +216,7 @@ async function pin(wanted: readonly string[]): Promise<readonly string[]> {
   return pinned;
 }
 
-/** In the format of `docker save`. The same program gives the same bytes, so nothing is written again after a reboot. */
+/** Builds the pause image in the format of `docker save`. The output is deterministic, so nothing is rewritten after a reboot. */
 async function* pauseImage(): AsyncIterable<Uint8Array> {
   const layer = await tarOf({ pause: await readFile(pathOfTool("catatonit")) });
   const config = {

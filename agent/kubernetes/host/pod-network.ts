@@ -5,16 +5,16 @@ import { type BoxSpec, bridgeAddressOf, POD_NETWORK, podNetworkOf, SERVICE_NETWO
 import { runTool } from "./run-tool.ts";
 
 /**
- * The pods of a box hang on a bridge. A packet for another box's pod is routed to that box as it is, with no tunnel and no NAT. Only what
- * leaves the cluster gets the box's address.
+ * The pods of a box are attached to a bridge. A packet for another box's pod is routed to that box unchanged, without a tunnel or NAT. Only
+ * traffic that leaves the cluster is masqueraded.
  */
 
-/** It marks our routes (rtnetlink(7)). No routing daemon uses this number. */
+/** The protocol number that marks our routes (rtnetlink(7)). No routing daemon uses it. */
 const PROTOCOL = "84";
 const TABLE = "trivet";
 const BRIDGE_FILTER = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
-/** Changes nothing that is right already, so pods lose no packet. */
+/** Leaves correct settings untouched, so that pods lose no packets. */
 export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void> {
   // Without it, a pod cannot reach a Service whose pod is on the same bridge.
   if (!existsSync(BRIDGE_FILTER)) await runTool("modprobe", ["br_netfilter"]);
@@ -76,23 +76,23 @@ async function findBridge(): Promise<Link | undefined> {
   return links.find(({ ifname }) => ifname === POD_BRIDGE);
 }
 
-/** Locally administered. */
+/** Returns a locally administered MAC address. */
 function macOf(subnet: number): string {
   return `0a:58:0a:2a:${subnet.toString(16).padStart(2, "0")}:01`;
 }
 
-/** Tries all commands, also behind one that fails. */
+/** Runs all commands, even after one has failed. */
 export async function runIp(commands: readonly string[], flags: readonly string[] = []): Promise<void> {
   await runTool("ip", [...flags, "-force", "-batch", "-"], { input: `${commands.join("\n")}\n` });
 }
 
-/** Packets that `match` (in nft's words) get the address of the interface that they leave by. Multicasts do not. */
+/** Masquerades the packets that satisfy the nft expression `match`, except multicasts. */
 export function setMasquerading(table: string, match: string): Promise<void> {
   const rule = `${match} ip daddr != 224.0.0.0/4 masquerade`;
   return replaceTable(table, `chain postrouting { type nat hook postrouting priority srcnat; ${rule}; };`);
 }
 
-/** In one transaction. `chains` null deletes the table. The first line makes it, so that the second finds one. */
+/** Replaces a table atomically, or deletes it if `chains` is null. The first line creates the table, so that the delete cannot fail. */
 export async function replaceTable(name: string, chains: string | null): Promise<void> {
   const table = `table ip ${name}`;
   const lines = [table, `delete ${table}`, ...(chains === null ? [] : [`${table} { ${chains} }`])];

@@ -17,9 +17,9 @@ import { CONTAINERD_SOCKET, PAUSE_IMAGE } from "./images.ts";
 /** A file of a program. Keys are only described here, so that the same box always has the same description. */
 export type ProgramFile =
   | string
-  /** A certificate, the chain behind it, and its key. */
+  /** A certificate, followed by its chain and its key. */
   | { readonly certificate: Subject; readonly isFrontProxy?: true }
-  /** For the box's own API server. */
+  /** A kubeconfig for the box's own API server. */
   | { readonly kubeconfig: Subject }
   | { readonly secret: "authority key" | "service account key" };
 
@@ -27,15 +27,15 @@ export type ProgramFile =
 export interface Program {
   /** Each is passed as `--name=value`. No value has a space. */
   readonly flags: Readonly<Record<string, string | number | boolean>>;
-  /** By name, in `directoryOf` the program. */
+  /** The files in the program's directory (`directoryOf`), by name. */
   readonly files: Readonly<Record<string, ProgramFile>>;
 }
 
-/** What the root program has found out about its box. */
+/** The facts that the root program has detected about its box. */
 export interface HostFacts {
   readonly hasSystemd: boolean;
   readonly cniDirectory: string;
-  /** What is in `ca.crt`, `client.crt` and `client.key` for an external datastore, as far as they exist. */
+  /** The contents of `ca.crt`, `client.crt` and `client.key` for an external datastore, if they exist. */
   readonly datastoreFiles: Readonly<Record<string, string>>;
 }
 
@@ -119,7 +119,7 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
       "requestheader-username-headers": "X-Remote-User",
       "requestheader-group-headers": "X-Remote-Group",
       "requestheader-extra-headers-prefix": "X-Remote-Extra-",
-      // Each would renew a lease every 10 s. The agent writes the endpoints instead, when they change.
+      // Both features would renew a lease every 10 s. The agent writes the endpoints instead, when they change.
       "endpoint-reconciler-type": "none",
       "feature-gates": "APIServerIdentity=false",
       // Open watches would hold up a restart for a minute.
@@ -129,7 +129,7 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
   };
 }
 
-/** What the controller manager and the scheduler have in common. */
+/** Returns the configuration shared by the controller manager and the scheduler. */
 function controller(name: "kube-controller-manager" | "kube-scheduler"): Program {
   const at = (file: string): string => `${directoryOf(name)}/${file}`;
   return {
@@ -144,7 +144,7 @@ function controller(name: "kube-controller-manager" | "kube-scheduler"): Program
       "bind-address": "127.0.0.1",
       "tls-cert-file": at("server.pem"),
       "tls-private-key-file": at("server.pem"),
-      // Few writes. When the controllers move to another box, the agent frees these leases.
+      // Long leases mean few writes. When the controllers move to another box, the agent releases these leases.
       "leader-elect-lease-duration": "60s",
       "leader-elect-renew-deadline": "40s",
       "leader-elect-retry-period": "20s",
@@ -271,7 +271,7 @@ function dns({ subnet, nameservers }: BoxSpec): Program {
   };
 }
 
-/** It is an instance of our own, so Docker's on the same box stays as it is. */
+/** Trivet runs its own containerd, so a Docker installation on the same box is unaffected. */
 function containerd({ subnet }: BoxSpec, host: HostFacts): Program {
   const directory = directoryOf("containerd");
   const cri = 'plugins."io.containerd.grpc.v1.cri"';
@@ -299,7 +299,7 @@ conf_dir = "${directory}"
     type: "host-local",
     ranges: [[{ subnet: podNetworkOf(subnet) }]],
     routes: [{ dst: "0.0.0.0/0" }],
-    // In memory: on a disk, each power cut would leak the addresses of all pods.
+    // Keep this in memory. On disk, each power cut would leak the addresses of all pods.
     dataDir: `${directory}/addresses`,
   };
   const plugins = [

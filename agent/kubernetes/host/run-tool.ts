@@ -39,7 +39,7 @@ export async function runTool(
   const { stdin } = running.child;
   const source = input instanceof Readable ? input : Readable.from(input ?? []);
   const [ran, fed] = await Promise.allSettled([running, stdin && pipeline(source, stdin)]);
-  // A program may end well before it has read all.
+  // A program may exit successfully without reading all its input.
   if (ran.status === "fulfilled") return ran.value.stdout;
   const isUnread = fed.status === "rejected" && !/EPIPE|PREMATURE/.test(fed.reason.code);
   const reason = isUnread ? messageOf(fed.reason) : ran.reason.stderr?.trim() || messageOf(ran.reason);

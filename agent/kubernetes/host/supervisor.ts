@@ -19,7 +19,7 @@ export interface Supervisor {
 /** Each program is a unit, `trivet-kube@NAME.service`. */
 export const SYSTEMD: Supervisor = {
   async start(name, args) {
-    // systemd may read it at any moment, and a kubelet without its flags lets everybody in.
+    // Replace the file atomically: systemd may read it at any time, and a kubelet without its flags has no authentication.
     await replaceFileAt(`${directoryOf(name)}/environment`, `FLAGS=${args.join(" ")}\n`);
     await runTool("systemctl", ["start", "--no-block", unitOf(name)]);
   },
@@ -32,7 +32,7 @@ function unitOf(name: ProgramName): string {
   return `trivet-kube@${name}.service`;
 }
 
-/** As in the units. */
+/** The same values as in the systemd units. */
 const RESTART_MS = 2_000;
 const STOP_MS = 10_000;
 const FENCE = fileURLToPath(new URL("./fence.sh", import.meta.url));
@@ -41,7 +41,7 @@ const ENVIRONMENT = { GOGC: "50" };
 /** For a box without systemd, such as those of `trivet dev`: the programs are children of this process, and log to `/var/log/NAME.log`. */
 export class Children implements Supervisor {
   readonly #logger: Logger;
-  /** A timer while the program waits for its next start. */
+  /** Each program's process, or a timer while it waits to be restarted. */
   readonly #wanted = new Map<ProgramName, ChildProcess | NodeJS.Timeout>();
 
   constructor(logger: Logger) {

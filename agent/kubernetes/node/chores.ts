@@ -2,29 +2,29 @@ import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 
-/** What is done is done again after this long, since somebody may have undone it. */
+/** A completed task is repeated after this long, since its effect may have been undone. */
 const REPEAT_MS = 3_600_000;
 const RETRY_MS_MIN = 1_000;
 const RETRY_MS_MAX = 60_000;
-/** Much fails for a moment while a box starts. A person is told only after this long. */
+/** Brief failures are common while a box starts, so a failure is reported only after this long. */
 export const PATIENCE_MS = 30_000;
 
 interface Chore {
-  /** Of the last try, as JSON. */
+  /** The input of the last attempt, as JSON. */
   input: string | null;
-  /** The last try with this input has succeeded. */
+  /** True if the last attempt with this input succeeded. */
   isDone: boolean;
   isRunning: boolean;
   endedMs: number;
   failure: { readonly sinceMs: number; readonly message: string; readonly isTold: boolean } | null;
 }
 
-/** `running`: also while it waits for an earlier try with another input. */
+/** `running` includes waiting for an earlier attempt with a different input. */
 export type ChoreState = "running" | "done" | "failed";
 
 /**
- * Lets a loop say again and again what should hold, without waiting for anything. Each chore has a name, and an input that says what it is
- * to achieve. It runs when its input changes. If it fails, it is tried again, less and less often. Chores do not hold up one another.
+ * Lets a loop repeatedly declare the desired state without blocking. Each task has a name, and an input that describes its goal. A task
+ * runs when its input changes, and is retried with backoff if it fails. Tasks run independently of each other.
  */
 export class Chores {
   readonly #clock: Clock;
@@ -33,21 +33,21 @@ export class Chores {
   readonly #chores = new Map<string, Chore>();
   readonly #wanted = new Set<string>();
 
-  /** `onEnded` is called after each try. */
+  /** `onEnded` is called after each attempt. */
   constructor(clock: Clock, logger: Logger, onEnded: () => void) {
     this.#clock = clock;
     this.#logger = logger;
     this.#onEnded = onEnded;
   }
 
-  /** What has been failing for a while, a sentence each. */
+  /** One message for each task that has been failing for a while. */
   get troubles(): readonly string[] {
     return [...this.#chores].flatMap(([name, { failure }]) =>
       failure?.isTold ? [`Cannot ${name}: ${failure.message}`] : [],
     );
   }
 
-  /** True while something is to be tried again. */
+  /** True while any task is waiting for a retry. */
   get hasFailures(): boolean {
     return [...this.#chores.values()].some(({ failure }) => failure !== null);
   }
@@ -65,7 +65,7 @@ export class Chores {
     this.#wanted.add(name);
     const text = JSON.stringify(input);
     const { failure, endedMs } = chore;
-    // It waits as long as it has been failing.
+    // The retry delay equals the time that the task has been failing, which gives exponential backoff.
     const waitMs = failure
       ? Math.min(Math.max(endedMs - failure.sinceMs, RETRY_MS_MIN), RETRY_MS_MAX)
       : repeatMs;
@@ -75,12 +75,12 @@ export class Chores {
     return chore.failure !== null && !chore.isRunning ? "failed" : "running";
   }
 
-  /** For a chore that is still wanted, and must not start in this round. Its failures are remembered. */
+  /** Keeps a task and its failure history without starting it in this round. */
   keep(name: string): void {
     this.#wanted.add(name);
   }
 
-  /** To be called after each round. It forgets the chores that the round has not asked for, so they run again when they come back. */
+  /** Call this after each round. It forgets the tasks that the round did not request, so they run again if they are requested later. */
   sweep(): void {
     for (const [name, { isRunning }] of this.#chores)
       if (!this.#wanted.has(name) && !isRunning) this.#chores.delete(name);

@@ -19,7 +19,7 @@ import type { LocalNode } from "./local-node.ts";
 import { PodMove } from "./move-pods.ts";
 import { changeRoster, type Roster, withoutBox } from "./roster.ts";
 
-/** What the box with the controllers does for the whole cluster. Two boxes may do it at once for a moment: each step can be repeated. */
+/** The cluster-wide work of the box with the controllers. Every step is idempotent, since two boxes may briefly both do it. */
 
 interface Cluster {
   readonly local: LocalNode;
@@ -35,7 +35,7 @@ interface Cluster {
   readonly logger: Logger;
 }
 
-/** Somebody may delete these objects, or restore older ones. Applying what is right already writes nothing. */
+/** These objects are reapplied in case they were deleted or restored from a backup. Applying an unchanged object writes nothing. */
 const REPAIR_MS = 60_000;
 const ONCE = Number.POSITIVE_INFINITY;
 
@@ -75,20 +75,23 @@ function moveIfOut(cluster: Cluster, nodeId: string, name: string): void {
     chores.ensure(`move the exclusive pods of ${name}`, mark.id, () => move.finish(), ONCE);
 }
 
-/** New controllers would wait a minute for the leases of the former ones. To be called only when those have stopped, or lost their API server. */
+/**
+ * Releases the controllers' leases, for which new controllers would otherwise wait a minute. Call this only when the former controllers
+ * have stopped or lost their API server.
+ */
 export async function freeLeases(client: KubeClient): Promise<void> {
   const leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
   for (const name of CONTROLLERS) await client.patch(`${leases}/${name}`, { spec: { holderIdentity: "" } });
 }
 
-/** The Node goes first: only then may another box take its name. Kubernetes then deletes its pods. */
+/** Removes a box from Kubernetes. Its Node is deleted first, before another box can take its name. Kubernetes then deletes its pods. */
 async function takeOut(
   { local, objects, logger }: Cluster,
   nodeId: string,
   name: string,
   isRetired: boolean,
 ): Promise<void> {
-  // This node may have heard of a new box's entry before it has heard of the box.
+  // This node may see a new box's roster entry before it sees the box as a member.
   if (!isRetired && (await new ClusterNodes(objects).get(nodeId)) !== null) return;
   await local.client.delete(`/api/v1/nodes/${name}`);
   await writeRecords(objects, [{ nodeId, revision: null, record: null }]);

@@ -3,14 +3,14 @@ import { type AuthorityCertificates, type BoxPlace, bridgeAddressOf, PORTS } fro
 import type { Manifest } from "./kube-client.ts";
 import { PROVISIONER, STORAGE_CLASS } from "./local-path.ts";
 
-/** What a cluster needs beyond Kubernetes' own defaults. The box that runs the controllers applies it. */
+/** The objects that a cluster needs beyond Kubernetes' defaults. The box that runs the controllers applies them. */
 
 const RBAC = "rbac.authorization.k8s.io";
 const NAMESPACE = "trivet";
 /** Pods reach SQL at `https://sql.trivet`. */
 export const SQL_NAMES = ["", ".svc", ".svc.cluster.local"].map((end) => `sql.${NAMESPACE}${end}`);
 
-/** Rights, and the Service for SQL. */
+/** Returns the RBAC objects and the Service for SQL. */
 export function baseObjects(): readonly Manifest[] {
   const rules = [
     { apiGroups: [""], resources: ["endpoints", "services", "namespaces"], verbs: ["list", "watch"] },
@@ -24,13 +24,13 @@ export function baseObjects(): readonly Manifest[] {
     head("v1", "Namespace", "namespaces", NAMESPACE),
     {
       ...head("v1", "Service", `namespaces/${NAMESPACE}/services`, "sql"),
-      // Each pod asks the agent of its own box, so the death of another box costs it no request.
+      // Each pod uses the agent on its own box, so its requests are unaffected when another box dies.
       spec: { ports: [{ name: "https", port: 443, targetPort: PORTS.sql }], internalTrafficPolicy: "Local" },
     },
   ];
 }
 
-/** It is made if it is missing, and never changed: an operator may take the default away from it. */
+/** The storage class is created if missing but never updated, so that an operator can make another class the default. */
 export function storageClass(): Manifest {
   const annotations = { "storageclass.kubernetes.io/is-default-class": "true" };
   return {
@@ -60,7 +60,7 @@ export function endpointsOfSql(boxes: readonly BoxPlace[]): Manifest {
   return slice(NAMESPACE, "sql", PORTS.sql, bridges);
 }
 
-/** API servers add their authorities to this object, and take none out. Aggregated APIs would trust a removed box for ever. */
+/** API servers add their CAs to this object but never remove any. Unless it is reset, aggregated APIs would trust a removed box forever. */
 export function trustedAuthorities({ root, frontProxy }: AuthorityCertificates): Manifest {
   return {
     ...head("v1", "ConfigMap", "namespaces/kube-system/configmaps", "extension-apiserver-authentication"),

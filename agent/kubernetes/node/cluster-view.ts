@@ -8,9 +8,9 @@ import type { LocalVolume } from "./local-path.ts";
 import { podNameOf } from "./move-pods.ts";
 import type { Roster } from "./roster.ts";
 
-/** What follows from the roster and from what the boxes say. All of it is pure. */
+/** Pure functions of the roster and of the states that the boxes announce. */
 
-/** By node id: the boxes whose agents are in reach, this one included. */
+/** The states of the reachable boxes, including this one, by node id. */
 export type BoxStates = ReadonlyMap<string, BoxState>;
 
 export const NOTHING_RUNS: BoxState = {

@@ -40,7 +40,7 @@ export async function drain(client: KubeClient, node: string, clock: Clock): Pro
   }
 }
 
-/** Resolves with why not; with null if the pod is ending now. */
+/** Resolves with null if the eviction was accepted, or else with the reason. */
 function evict(client: KubeClient, { namespace, name }: KubeObject["metadata"]): Promise<string | null> {
   const eviction = { apiVersion: "policy/v1", kind: "Eviction", metadata: { namespace, name } };
   return client

@@ -15,34 +15,32 @@ import { STATE_DIRECTORY } from "../installation.ts";
 import type { Chores } from "./chores.ts";
 
 /**
- * Hands images from box to box, before anybody needs them. Each box offers those of its archives and those that its pods run, as one object
- * in the replicated store. Each box fetches what it lacks, one image at a time, and keeps it as long as somebody offers it.
+ * Distributes images between boxes before they are needed. Each box offers the images from its archives and those that its pods run, as one
+ * object in the replicated store. Each box fetches the images that it lacks, one at a time, and keeps them while any box offers them.
  *
- *     box                                                    a box that has the image
- *     kubernetes/image {transfer, name, digest, offset}  ->  the next piece of `ctr images export`; empty at the end
- *
- * No piece touches a disk on its way. containerd checks each layer against its digest.
+ * The receiver calls `kubernetes/image` with `{transfer, name, digest, offset}`. The source returns the next chunk of `ctr images export`,
+ * or an empty chunk at the end. Chunks are never written to a temporary file. containerd checks each layer against its digest.
  */
 
 const KIND = "kubernetes-images";
 const METHOD = "kubernetes/image";
 const BOXES_MAX = 1_000;
-/** Of one box. */
+/** The limit per box. */
 const OFFERS_MAX = 150;
 const TIMEOUT_MS = 5_000;
 const TRIES_MAX = 6;
-/** A slow card may take this long for a piece. After that, its source gives the transfer up. */
+/** A slow SD card may need this long for one chunk. After that, the source abandons the transfer. */
 const IDLE_MS = 120_000;
-/** An image is offered for so long after its last pod: a daily job needs it again. */
+/** How long an image is still offered after its last pod has ended. A daily job will need it again. */
 const LINGER_MS = 25 * 3_600_000;
-/** An image lies on the disk packed and unpacked. */
+/** Disk usage as a multiple of an image's size, since it is stored both compressed and unpacked. */
 const UNPACKED = 4;
 /** The kubelet evicts pods below 5 %. */
 const FREE_SHARE_MIN = 0.1;
 
 /**
- * What a box should fetch, given what it has. An archive's image replaces another one of its name, unless that is from an archive, too.
- * Pulled images only fill gaps. So no order of events can make a box go back and forth.
+ * Returns the images that a box should fetch. An image from an archive replaces one of the same name, unless that is also from an archive.
+ * Pulled images only fill gaps. A box therefore never flips back and forth between two images.
  */
 export function missingImages(held: readonly Image[], offered: readonly Image[]): readonly Image[] {
   const names = new Set(offered.map(({ name }) => name));
@@ -72,7 +70,7 @@ interface Question extends Pick<Image, "name" | "digest"> {
   readonly offset: number;
 }
 
-/** An export under way. The last piece is kept, since its answer may be lost. */
+/** An export in progress. The last chunk is kept, since its response may be lost. */
 interface Export {
   readonly transfer: string;
   readonly stream: Promise<Readable>;
@@ -86,11 +84,11 @@ export class ImageShare {
   /** By the node id of the receiver, which fetches one at a time. */
   readonly #exports = new Map<string, Export>();
   #held: readonly Image[] = [];
-  /** The names that other boxes offer. */
+  /** The names of the images that other boxes offer. */
   #kept: readonly string[] = [];
-  /** When a pod of this box last had an image, by its name. */
+  /** When a pod on this box last used each image, by image name. */
   readonly #usedMs = new Map<string, number>();
-  /** By digest: each import writes to the card, so one that fails is tried more and more seldom. */
+  /** The backoff for failed imports, by digest. Each attempt wears the SD card. */
   readonly #setbacks = new Map<string, { readonly pauseMs: number; readonly untilMs: number }>();
   #isFetching = false;
 
@@ -113,7 +111,7 @@ export class ImageShare {
     });
   }
 
-  /** This box's archives that have another image under a name than another box's, a sentence each. */
+  /** One message for each archived image on this box that differs from another box's archived image of the same name. */
   get troubles(): readonly string[] {
     const archived = [...(this.#offers.all?.values() ?? [])].flat().filter(({ isArchived }) => isArchived);
     return this.#held
@@ -128,8 +126,8 @@ export class ImageShare {
   }
 
   /**
-   * `imported`: anything that changes with each import of this box's archives. `used`: the names of its pods' images. `boxes`: the node ids
-   * of the roster. `present`: those of the other boxes that are there.
+   * `imported` is any value that changes with each import of this box's archives. `used` lists the images of this box's pods. `boxes` lists
+   * the node ids in the roster, and `present` those of the other reachable boxes.
    */
   look(
     imported: unknown,
@@ -157,7 +155,7 @@ export class ImageShare {
     for (const digest of this.#setbacks.keys())
       if (!missing.some((image) => image.digest === digest)) this.#setbacks.delete(digest);
     for (const image of missing) {
-      // A box that does not offer it may have it all the same.
+      // A box may have the image without offering it.
       const isOffering = (each: string): number =>
         Number(all.get(each)?.some(({ digest }) => digest === image.digest) ?? false);
       const sources = present.toSorted((a, b) => isOffering(b) - isOffering(a));
@@ -204,7 +202,7 @@ export class ImageShare {
     const transfer = randomUUID();
     const ask = (offset: number): Promise<Uint8Array> =>
       this.#ask(source, { transfer, name, digest, offset });
-    // A box that lacks the image says so before anything is imported.
+    // Fetch the first chunk up front, so that a source without the image fails before the import starts.
     const first = await ask(0);
     async function* pieces(): AsyncIterable<Uint8Array> {
       for (let [piece, offset] = [first, 0]; piece.length > 0; piece = await ask(offset)) {
@@ -266,7 +264,7 @@ export class ImageShare {
     const running = this.#exports.get(from);
     this.#exports.delete(from);
     running?.idle.cancel();
-    // If it has failed, the receiver was told.
+    // The receiver has already been sent any error.
     running?.stream.then(
       (stream) => stream.destroy(),
       () => undefined,
@@ -274,7 +272,7 @@ export class ImageShare {
   }
 }
 
-/** For a box that is taken out. */
+/** Deletes the offers of a box that is being removed. */
 export async function withdrawOffers(objects: ObjectsService, nodeId: string): Promise<void> {
   await objects.write([{ kind: "delete", key: keyOf(nodeId), revision: null }], { timeoutMs: TIMEOUT_MS });
 }
@@ -283,7 +281,7 @@ function keyOf(nodeId: string) {
   return { kind: KIND, namespace: "", name: nodeId };
 }
 
-/** Empty at the end. */
+/** Returns an empty buffer at the end of the stream. */
 async function nextPiece(stream: Readable): Promise<Buffer> {
   for await (const piece of stream.iterator({ destroyOnReturn: false })) return piece;
   return Buffer.alloc(0);

@@ -10,11 +10,9 @@ import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-err
 import type { CertificatePair } from "../../tls/certificate-pair.ts";
 import { PORTS } from "../box-spec.ts";
 
-/**
- * The little of Kubernetes' API that the agent needs, at the box's own API server. The official client would be larger than the agent.
- */
+/** A minimal client for the box's own API server. The official Kubernetes client would be larger than the whole agent. */
 
-/** What all objects have. */
+/** The fields that all Kubernetes objects have. */
 export interface KubeObject {
   readonly metadata: {
     readonly name: string;
@@ -69,13 +67,13 @@ export class KubeClient {
     return text(await this.open({ method, path, headers: { "content-type": type } }, body));
   }
 
-  /** Null if it is not there. */
+  /** Returns null if the object does not exist. */
   async get<Found>(path: string): Promise<Found | null> {
     const body = await this.ask("GET", path).catch(ignore("not-found"));
     return body === undefined ? null : JSON.parse(body);
   }
 
-  /** An object that is there already is left as it is. */
+  /** Does nothing if the object already exists. */
   async create({ at, ...object }: Manifest): Promise<void> {
     await this.ask("POST", at, object).catch(ignore("conflict"));
   }
@@ -86,17 +84,17 @@ export class KubeClient {
     await this.ask("PATCH", path, object, "application/apply-patch+yaml");
   }
 
-  /** A merge patch (RFC 7386). An object that is not there is left so. */
+  /** Applies a merge patch (RFC 7386). Does nothing if the object does not exist. */
   async patch(path: string, change: object): Promise<void> {
     await this.ask("PATCH", path, change, "application/merge-patch+json").catch(ignore("not-found"));
   }
 
-  /** An object that is not there is left so. */
+  /** Does nothing if the object does not exist. */
   async delete(path: string): Promise<void> {
     await this.ask("DELETE", path).catch(ignore("not-found"));
   }
 
-  /** Resolves once the head of a good answer is there. The deadline holds for its body, too. */
+  /** Resolves once the headers of a successful response have arrived. The timeout also covers the body. */
   async open(
     target: {
       readonly path: string;
@@ -109,12 +107,12 @@ export class KubeClient {
   ): Promise<IncomingMessage> {
     this.signal.throwIfAborted();
     const json = body === undefined ? "" : JSON.stringify(body);
-    // Node sends the body of a DELETE without saying that there is one.
+    // Without an explicit Content-Length, Node sends the body of a DELETE with no framing header.
     const headers = { ...target.headers, "content-length": Buffer.byteLength(json) };
     const options = { host: "127.0.0.1", port: PORTS.api, ...target, headers };
     const asked = request({ ...options, agent: this.#agent });
     const timer = setTimeout(() => asked.destroy(new Error(`timed out after ${timeoutMs} ms`)), timeoutMs);
-    // After the head, the stream of the answer tells of a failure.
+    // After the headers, errors are reported by the response stream.
     asked.on("error", () => undefined).once("close", () => clearTimeout(timer));
     const what = `${target.method ?? "GET"} ${target.path.split("?")[0]}`;
     const [answer] = await once(asked.end(json), "response").catch((cause: unknown) => {
@@ -127,7 +125,7 @@ export class KubeClient {
   }
 }
 
-/** For `catch`: lets errors with these codes pass, and throws any other. */
+/** Returns a `catch` handler that ignores errors with these codes and rethrows all others. */
 export function ignore(...codes: readonly ErrorCode[]): (error: unknown) => undefined {
   return (error) => {
     if (!isTrivetError(error, ...codes)) throw error;
@@ -136,10 +134,10 @@ export function ignore(...codes: readonly ErrorCode[]): (error: unknown) => unde
 
 interface MirrorOptions<Found, Kept> {
   readonly client: KubeClient;
-  /** Of a collection. */
+  /** The path of a collection. */
   readonly path: string;
   readonly fieldSelector?: string;
-  /** What is kept of an object; null: nothing. */
+  /** Returns the value to keep for an object, or null to skip the object. */
   readonly read: (object: Found) => Kept | null;
   readonly onChange: () => void;
   readonly clock: Clock;
@@ -158,12 +156,12 @@ export class KubeMirror<Found extends KubeObject, Kept> {
     void this.#run();
   }
 
-  /** Empty at first. While the API server is away, it is what was last known. */
+  /** Empty at first. While the API server is unavailable, this is the last known state. */
   get all(): readonly Kept[] {
     return [...this.#kept.values()];
   }
 
-  /** False until the first list is there. */
+  /** False until the first list has been loaded. */
   get isKnown(): boolean {
     return this.#isKnown;
   }
@@ -203,7 +201,7 @@ export class KubeMirror<Found extends KubeObject, Kept> {
     try {
       for await (const line of createInterface({ input })) {
         const { type, object } = JSON.parse(line);
-        // Such as a version that is too old.
+        // For example, the resource version is too old.
         if (type === "ERROR") return;
         if (type === "DELETED") this.#kept.delete(object.metadata.uid);
         else this.#keep(this.#kept, object);

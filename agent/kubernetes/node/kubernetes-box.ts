@@ -60,37 +60,37 @@ export interface KubernetesBoxOptions {
   readonly objects: ObjectsService;
   readonly bus: Pick<Bus, "peers" | "onPeer" | "request" | "handle">;
   readonly failover: Pick<Failover, "lease" | "takeovers" | "renewSoon">;
-  /** Serves SQL there as well, over TLS and for access tokens only. */
+  /** Adds a listener for SQL that requires TLS and an access token. */
   readonly serveSql: (listen: ListenAddress, certificate: () => Promise<CertificatePair>) => Promise<unknown>;
-  /** Has multicast DNS answer for `NAME.local`. */
+  /** Announces `NAME.local` by multicast DNS. */
   readonly announceName: (name: string) => void;
   readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
 }
 
-/** Between two rounds when all is well, and when not. Events start a round at once. */
+/** The interval between rounds when the box is healthy (`CALM_MS`) and when it is not. Events start a round immediately. */
 const CALM_MS = 5_000;
 const BUSY_MS = 1_000;
-/** In every calm round. */
+/** Slightly less than `CALM_MS`, so that a read is due in every calm round. */
 const READ_MS = CALM_MS - BUSY_MS;
-/** By then, the routes that were set have been read. */
+/** Long enough for newly set routes to have been read back. */
 const REROUTE_MS = 2 * CALM_MS;
 const MEMBERS_MAX = 1_000;
-/** They travel with the presence, which is bounded. */
+/** Problems are announced in the presence, whose size is limited. */
 const TROUBLES_MAX = 5;
 const TROUBLE_LENGTH_MAX = 400;
 
 /**
- * The agent's half of Kubernetes. One loop looks at how things are, and names the chores that follow from that:
+ * The agent's half of Kubernetes. A single reconcile loop observes the current state and derives tasks from it:
  *
- *     the box's network, the cluster key    ->  its entry in the roster
- *     the roster                            ->  a `BoxSpec` for the root program, which runs the programs
- *     the box's own API server              ->  its Node and its volumes (`LocalNode`)
- *     Trivet's leader, what the boxes say   ->  whether it runs the controllers, and looks after the cluster (`keepCluster`)
+ * - The box's network and the cluster key determine its entry in the roster.
+ * - The roster determines the `BoxSpec` for the root program, which runs the programs.
+ * - The box's own API server is used to manage its Node and its volumes (`LocalNode`).
+ * - Trivet's leader and the boxes' states determine whether this box runs the controllers and maintains the cluster (`keepCluster`).
  *
- * The programs and the pods go on when the agent stops, for as long as its lease lasts (`failover/lease.ts`). Then the kubelet and the
- * exclusive pods end.
+ * When the agent stops, the programs and pods keep running until its lease expires (`failover/lease.ts`). Then the kubelet and the
+ * exclusive pods are killed.
  */
 export class KubernetesBox implements Service {
   readonly #options: KubernetesBoxOptions;
@@ -104,16 +104,16 @@ export class KubernetesBox implements Service {
   /** Closes early if the box leaves its cluster. */
   readonly #scope: Scope;
   readonly #rounds: Task;
-  /** An address is served until the agent ends. A box gets another one only if it was out of the cluster. */
+  /** Each address is served until the agent exits. A box gets a new one only after it has been out of the cluster. */
   readonly #sqlAddresses = new Set<string>();
   #sqlCertificate: CertificatePair = { cert: "", key: "" };
   #local: LocalNode | null = null;
-  /** Counts the imports of archives that have ended. */
+  /** The number of finished archive imports. */
   #imports = 0;
   #spared: LocalPods["spared"] = null;
   #wantsControllers = false;
   #state = NOTHING_RUNS;
-  /** `leaving`: the others may take it out at any moment, and it must not put itself back. */
+  /** While `leaving`, the other boxes may remove this box from the roster at any time, and it must not add itself back. */
   #leave: "draining" | "leaving" | null = null;
 
   constructor(options: KubernetesBoxOptions) {
@@ -169,7 +169,7 @@ export class KubernetesBox implements Service {
     );
   }
 
-  /** For this box's lease. Null until its programs are set up. */
+  /** The interface that this box's lease uses. Null until the programs are set up. */
   get pods(): LocalPods | null {
     const local = this.#local;
     const { nodeId } = this.#options.identity;
@@ -218,12 +218,12 @@ export class KubernetesBox implements Service {
     );
   }
 
-  /** One round serves all events of a turn. */
+  /** Schedules a round. All events in one turn of the event loop share it. */
   lookSoon(): void {
     this.#rounds.wake();
   }
 
-  /** Null while it is not known. */
+  /** Null until the roster has been loaded. */
   get #roster(): Roster | null {
     const { all } = this.#rosters;
     return all && (all.get(ROSTER_KEY.name) ?? EMPTY_ROSTER);
@@ -234,7 +234,7 @@ export class KubernetesBox implements Service {
     const states = new Map([[identity.nodeId, this.#state]]);
     for (const nodeId of Object.keys(this.#roster?.boxes ?? {})) {
       const { up = false, presence = null } = bus.peers().get(nodeId) ?? {};
-      // The mark comes seconds before the connections end.
+      // A dead box is marked several seconds before its connections time out.
       const isThere = up && !failover.takeovers.outageOf(nodeId)?.mark.isSilent;
       if (isThere && presence?.clusterId === clusterId() && !states.has(nodeId))
         states.set(nodeId, parseBoxState(presence.extra?.["kubernetes"]));
@@ -273,7 +273,7 @@ export class KubernetesBox implements Service {
     return isCalm ? CALM_MS : BUSY_MS;
   }
 
-  /** Keeps this box's entry in the roster right. Returns what its programs should run with; null while that is not settled. */
+  /** Keeps this box's roster entry up to date. Returns the configuration for its programs, or null until that is settled. */
   #enrol(roster: Roster, clusterId: string, status: AgentStatus): Installation | null {
     const { identity, settings, objects } = this.#options;
     const { nodeId } = identity;
@@ -333,7 +333,7 @@ export class KubernetesBox implements Service {
     const repeatMs = spec.others.every((box) => surroundings.hasRouteTo(box)) ? undefined : REROUTE_MS;
     const applied = chores.ensure("start Kubernetes", spec, () => askHost("apply", spec), repeatMs);
     const hasControllers = this.#wantsControllers || (this.#state.hasControllers && applied !== "done");
-    // Until then, the former programs would answer.
+    // Wait until the spec has been applied. Before that, the old programs would respond.
     if (applied !== "running") this.#local ??= this.#install(installation);
     const local = this.#local;
     if (local === null) return hasControllers;
@@ -378,7 +378,7 @@ export class KubernetesBox implements Service {
     const local = this.#local;
     if (local === null || this.#leave === "leaving") return false;
     if (!shouldRunControllers(identity.nodeId, raft.leader?.nodeId ?? null, this.#states)) return false;
-    // With a datastore of its own, Kubernetes goes on where an agent is cut off. Only its leases tell who is in charge then.
+    // With an external datastore, Kubernetes keeps running on a box whose agent is cut off. Only the leases then decide who leads.
     if (this.#wantsControllers || settings.kubernetesDatastore.length > 0) return true;
     return (
       this.#chores.ensure("release the controllers' leases", null, () => freeLeases(local.client)) === "done"

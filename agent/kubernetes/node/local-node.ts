@@ -43,21 +43,24 @@ interface Node extends TaintedNode {
 
 const WORKERS = ["kube-apiserver", "kubelet", "kube-proxy", "coredns"] as const;
 const CHECK_MS = 15_000;
-/** While a program is not ready. */
+/** The interval between checks while a program is not ready. */
 const RECHECK_MS = 500;
 /** A small board may need this long to start all programs. */
 const START_MS = 90_000;
-/** A kubelet that has been ready, and is not for this long, has its pods moved. */
+/** If a kubelet that was ready stays unready for this long, its pods are moved. */
 const HUNG_MS = 30_000;
 /** Where the kubelet and containerd write. */
 const DIRECTORIES = [STATE_DIRECTORY, "/var/lib/kubelet"];
-/** A kubelet that starts makes its Node itself. It would refuse its pods on one of ours, which has no capacity at first. */
+/**
+ * How long a starting kubelet gets to create its own Node. It would reject its pods on a Node from the agent, which starts without
+ * capacity.
+ */
 const REGISTER_MS = 20_000;
-/** In all else, Kubernetes takes the labels that Trivet does. */
+/** A Kubernetes label must end with a letter or digit. Otherwise it accepts the same labels as Trivet. */
 const LABEL_END = /[A-Za-z0-9]$/;
 const PRESSURES = ["MemoryPressure", "DiskPressure", "PIDPressure"];
 
-/** What is kept of a pod of this box. */
+/** The fields that the agent keeps for each pod on this box. */
 interface LocalPod {
   readonly uid: string;
   readonly isExclusive: boolean;
@@ -66,7 +69,7 @@ interface LocalPod {
   readonly images: readonly string[];
 }
 
-/** Kubernetes on this box, as its own programs tell it, from one start of theirs to the next. */
+/** The state of Kubernetes on this box, as reported by its programs. An instance lasts until the programs are restarted. */
 export class LocalNode {
   readonly installation: Installation;
   readonly client: KubeClient;
@@ -122,12 +125,12 @@ export class LocalNode {
     return this.#hasServed;
   }
 
-  /** False while something may change that only a check would show. */
+  /** False while a change is expected that only polling would detect. */
   get isCalm(): boolean {
     return this.#health.isCalm;
   }
 
-  /** Those that have not ended; null until they are known. */
+  /** The pods that have not ended, or null until they are known. */
   get pods(): readonly LocalPod[] | null {
     return this.#pods.isKnown ? this.#pods.all : null;
   }
@@ -163,8 +166,8 @@ export class LocalNode {
   }
 
   /**
-   * Checks the programs and the disk, and looks after this box's volumes and taints. `lease`: `lapsed` excuses a kubelet that does not run.
-   * `withheld`: this box has marked itself as out.
+   * Checks the programs and the disk, and reconciles this box's volumes and taints. If `lease` is `lapsed`, the kubelet is not expected to
+   * run. If it is `withheld`, this box has marked itself as out.
    */
   look(hasControllers: boolean, lease: "held" | "lapsed" | "withheld"): void {
     const { chores, clock } = this.#options;
@@ -185,8 +188,8 @@ export class LocalNode {
   }
 
   /**
-   * Gives the Node the box's labels, and makes it again if somebody has deleted it: the kubelet would not. Kubernetes takes back what we
-   * stop saying. So our cordon ends with the agent's next start, and an operator's stays.
+   * Applies the box's labels to the Node, and recreates the Node if it was deleted, which the kubelet would not do. Server-side apply
+   * removes fields that we stop setting, so our cordon ends when the agent restarts, while an operator's cordon stays.
    */
   keepNode(boxLabels: Readonly<Record<string, string>>, isCordoned: boolean): void {
     const { chores, nodeId, clock } = this.#options;
@@ -219,7 +222,7 @@ export class LocalNode {
     return ready.status === "True" ? null : ready.message;
   }
 
-  /** Causes only: nothing else works without the API server, and no Node is ready without its kubelet. */
+  /** Reports only root causes: nothing else works without the API server, and no Node is ready without its kubelet. */
   #troubles(): readonly string[] {
     const beforeMs = this.#options.clock.nowMs() - START_MS;
     const programs = this.#health.troubles(beforeMs);

@@ -8,8 +8,8 @@ import { type KubeClient, KubeMirror, type KubeObject } from "./kube-client.ts";
 export const STORAGE_CLASS = "local-path";
 export const PROVISIONER = "trivet.local/local-path";
 /**
- * On each Node and each volume: Trivet's id of the box. A volume is tied to this, not to the name. So a new box with an old name does not
- * pass an empty directory off as the volume.
+ * The label on each Node and volume that holds Trivet's id of the box. Volumes are tied to this id instead of the name, so that a new box
+ * with an old name does not present an empty directory as the volume.
  */
 export const BOX_LABEL = "trivet.local/box";
 
@@ -44,14 +44,14 @@ export interface LocalVolume {
   readonly nodeId: string;
   /** `namespace/name`; null once the claim is deleted. */
   readonly claim: string | null;
-  /** Its claim is deleted, and its policy says that the data goes with it. */
+  /** True if the claim is deleted and the reclaim policy says to delete the data. */
   readonly isDue: boolean;
 }
 
 interface LocalPathOptions {
   readonly client: KubeClient;
   readonly nodeId: string;
-  /** Of this box's Node. */
+  /** The name of this box's Node. */
   readonly name: string;
   readonly onChange: () => void;
   readonly clock: Clock;
@@ -81,7 +81,7 @@ export class LocalPath {
     return this.#volumes.all;
   }
 
-  /** Why claims on this box get no volume, a sentence each. */
+  /** One message for each claim on this box that cannot be provisioned. */
   get troubles(): readonly string[] {
     return this.#claims.all
       .filter((claim) => !canServe(claim))
@@ -91,7 +91,7 @@ export class LocalPath {
       );
   }
 
-  /** Makes the volumes that this box's claims lack, and deletes those that are due. One that fails holds up no other one. */
+  /** Creates the missing volumes for this box's claims, and deletes the released ones. A failure affects only its own volume. */
   look(chores: Chores): void {
     const names = new Set(this.volumes.map(({ name }) => name));
     for (const claim of this.#claims.all) {
@@ -134,7 +134,7 @@ export class LocalPath {
 
   async #reclaim(name: string): Promise<void> {
     const { client } = this.#options;
-    // The mirror may be behind, and somebody may have just set the policy to Retain.
+    // Read the volume again, since the mirror may be stale and the policy may have just been set to Retain.
     const volume = await client.get<Volume>(`${VOLUMES}/${name}`);
     if (volume === null || !localVolumeOf(volume)?.isDue) return;
     await askHost("delete-volume", name);

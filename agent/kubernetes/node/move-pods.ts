@@ -7,13 +7,13 @@ import { podsOf } from "./drain.ts";
 import { ignore, type KubeClient, type KubeObject } from "./kube-client.ts";
 
 /**
- * Tells Kubernetes of a box that is out, which it would find out by itself only after minutes.
+ * Informs Kubernetes that a box is out, which it would take minutes to notice by itself.
  *
- *     at once           a taint keeps new pods away; the Node is not ready; pods that may run twice are deleted, and so replaced;
- *                       the others leave their Services
- *     after the fence   the exclusive pods are deleted, and attached volumes are set free
+ * - Immediately, the Node is tainted and set to not ready. Pods that may run twice are deleted and thus replaced, and the others are
+ *   removed from their Services.
+ * - After the wait for the fence, the exclusive pods are deleted and attached volumes are released.
  *
- * Each step can be repeated. The box takes the taints off itself, once its kubelet is ready again.
+ * Every step is idempotent. The box removes the taints itself once its kubelet is ready again.
  */
 
 export interface Pod extends KubeObject {
@@ -43,7 +43,9 @@ const OUT_OF_SERVICE: Taint = {
   effect: "NoExecute",
 };
 const EXCLUSIVE = "trivet/exclusive";
-/** These start a pod's replacement without waiting for its end. Any other controller, such as a database's operator, may count on that. */
+/**
+ * These controllers replace a pod without waiting for it to end. Others, such as database operators, may rely on the old pod being gone.
+ */
 const CAREFREE = ["ReplicaSet", "ReplicationController", "Job"];
 /** Their pods belong to one box. A static pod is owned by its Node. */
 const ROOTED = ["DaemonSet", "Node"];
@@ -53,7 +55,7 @@ function controllerOf({ metadata }: Pod): string | undefined {
   return metadata.ownerReferences?.find(({ controller }) => controller)?.kind;
 }
 
-/** True if it must never run twice. The fence kills such a pod when its box has no lease. */
+/** True if the pod must never run twice. The fence kills such a pod when its box has no lease. */
 export function isExclusive(pod: Pod): boolean {
   const wish = pod.metadata.annotations?.[EXCLUSIVE];
   const controller = controllerOf(pod);
@@ -61,10 +63,10 @@ export function isExclusive(pod: Pod): boolean {
   return controller !== undefined && ![...CAREFREE, ...ROOTED].includes(controller);
 }
 
-/** False if deleting it would gain nothing, or it asks to stay by tolerating the taint out-of-service. */
+/** False if deleting the pod would gain nothing, or if it tolerates the out-of-service taint. */
 export function isMovable(pod: Pod): boolean {
   const controller = controllerOf(pod);
-  // A toleration without a key or an effect stands for all.
+  // A toleration without a key or effect matches all keys or effects.
   const stays = pod.spec.tolerations?.some(
     ({ key = OUT_OF_SERVICE.key, effect = OUT_OF_SERVICE.effect, tolerationSeconds }) =>
       key === OUT_OF_SERVICE.key && effect === OUT_OF_SERVICE.effect && tolerationSeconds === undefined,
@@ -72,7 +74,7 @@ export function isMovable(pod: Pod): boolean {
   return controller !== undefined && !ROOTED.includes(controller) && !stays;
 }
 
-/** True if it has the taint that only this file gives. */
+/** True if the Node has the taint that only this file sets. */
 export function isTaintedOut({ spec }: TaintedNode): boolean {
   return spec.taints?.some(({ key }) => key === OUT.key) === true;
 }
@@ -96,7 +98,7 @@ function setTaints(
 
 interface MoveOptions {
   readonly nodeId: string;
-  /** Of its Node. */
+  /** The name of the box's Node. */
   readonly name: string;
   readonly mark: Mark;
   readonly takeovers: Takeovers;
@@ -115,10 +117,10 @@ export class PodMove {
     this.#why = `${options.name} is out of service: ${options.mark.reason}.`;
   }
 
-  /** What is done at once. */
+  /** Performs the steps that need not wait for the fence. */
   async begin(): Promise<void> {
     const { nodeId, name, mark, takeovers, client } = this.#options;
-    // This agent may be the one that is cut off. With an etcd of their own, the API servers would not notice.
+    // Confirm the mark, since this agent may be the one that is cut off. With an external etcd, the API servers would not notice.
     if (!(await takeovers.isOut(nodeId, mark.id))) return;
     const node = await retryConflict(async () => {
       const found = await this.#node();
@@ -140,16 +142,16 @@ export class PodMove {
     await this.#tell(moved, waiting);
   }
 
-  /** What is done after the fence. */
+  /** Performs the steps that follow the wait for the fence. */
   async finish(): Promise<void> {
     const { nodeId, takeovers, client } = this.#options;
-    // Before the takeover: a box that returns after it changes its Node, and then a late taint fails.
+    // Read the Node before the takeover. If the box returns afterwards, it changes its Node, and a late taint then fails.
     const node = await this.#node();
     const taken = await takeovers.take(nodeId, async () => (await this.#pods()).filter(isMovable).map(idOf));
     if (taken === null) return;
     await deletePods(client, taken);
     await this.#tell(taken, []);
-    // Only where it is needed. It evicts each new pod at once, so one that names this Node would be made again without end.
+    // Set this taint only if needed. It evicts new pods immediately, so a pod pinned to this Node would be recreated endlessly.
     if (node?.status.volumesAttached?.length) await setTaints(client, node, [OUT, OUT_OF_SERVICE]);
   }
 
@@ -164,7 +166,7 @@ export class PodMove {
     ).items;
   }
 
-  /** A kubelet that lives sets it right again. */
+  /** Sets the Ready condition. A live kubelet will correct it. */
   async #setReady(path: string, status: string): Promise<void> {
     const ready = {
       type: "Ready",
@@ -178,7 +180,7 @@ export class PodMove {
       .catch(ignore("not-found"));
   }
 
-  /** In the log, and in Kubernetes' events. */
+  /** Reports the move in the log and as Kubernetes events. */
   async #tell(moved: readonly PodId[], waiting: readonly PodId[]): Promise<void> {
     const { name: from, mark, logger } = this.#options;
     const namesOf = (pods: readonly PodId[]): string => pods.map(podNameOf).join(" ");
@@ -216,7 +218,7 @@ export class PodMove {
         ...{ count: 1, firstTimestamp: this.#time, lastTimestamp: this.#time },
       })
       .catch((error: unknown) =>
-        // A namespace that is being deleted takes none. That must not hold up the move.
+        // A namespace that is being deleted accepts no events. That must not block the move.
         this.#options.logger.log("warn", "Cannot write a Kubernetes event.", {
           message,
           reason: error,
@@ -229,7 +231,7 @@ export class PodMove {
   }
 }
 
-/** By force. A conflict means that another pod has its name by now. */
+/** Force-deletes the pods. A conflict is ignored, since it means that a new pod has taken the name. */
 export async function deletePods(client: KubeClient, pods: readonly PodId[]): Promise<void> {
   const deleting = pods.map((pod) =>
     client

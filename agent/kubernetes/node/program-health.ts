@@ -16,7 +16,7 @@ const CHECKS: Readonly<Record<CheckedProgram, { port: number; path: string; isTl
   "kube-scheduler": { port: PORTS.scheduler, path: "/healthz", isTls: true },
 };
 const CHECK_MS = 5_000;
-/** A program that ran counts as down after so many failed checks in a row. An election in the datastore may cost one. */
+/** A running program counts as down after this many consecutive failed checks. An election in the datastore may fail one. */
 const FAILURES_MAX = 3;
 
 interface Down {
@@ -25,10 +25,10 @@ interface Down {
   readonly failuresLeft: number;
 }
 
-/** Asks the programs of this box how they are, at their own health checks. */
+/** Polls the health endpoints of this box's programs. */
 export class ProgramHealth {
   readonly #client: KubeClient;
-  /** Null: it has passed its last check. */
+  /** The value is null for a program that passed its last check. */
   #results = new Map<CheckedProgram, Down | null>();
 
   constructor(client: KubeClient) {
@@ -45,7 +45,7 @@ export class ProgramHealth {
     return down === null || (down !== undefined && down.failuresLeft > 0);
   }
 
-  /** Of those that have been down since `beforeMs` or longer, a sentence each. */
+  /** Returns one message for each program that has been down since `beforeMs` or earlier. */
   troubles(beforeMs: number): readonly string[] {
     return [...this.#results].flatMap(([name, down]) =>
       down !== null && down.sinceMs <= beforeMs

@@ -6,13 +6,13 @@ import { KubernetesAuthority, secretOf } from "../authority.ts";
 import { type AuthorityCertificates, type BoxPlace, bridgeAddressOf, SUBNET_MAX } from "../box-spec.ts";
 
 /**
- * The boxes that run Kubernetes, and their certificate authority: one object in Trivet's replicated store, as JSON. Each box writes its own
- * entry, by compare-and-swap, so no two get the same name or subnet. The box that runs the controllers takes entries out.
+ * The boxes that run Kubernetes and their certificate authority, stored as one JSON object in Trivet's replicated store. Each box writes
+ * its own entry by compare-and-swap, so no two get the same name or subnet. The box that runs the controllers removes entries.
  */
 export interface Roster {
   /** By Trivet's node id. */
   readonly boxes: Readonly<Record<string, RosterBox>>;
-  /** Kept here since each signing gives other bytes, and Kubernetes copies these certificates into every namespace. */
+  /** The certificates are stored because each signing produces different bytes, and Kubernetes copies them into every namespace. */
   readonly authority: (AuthorityCertificates & { readonly id: string }) | null;
 }
 
@@ -25,9 +25,9 @@ export const ROSTER_KEY = { kind: "kubernetes", namespace: "", name: "roster" } 
 export const EMPTY_ROSTER: Roster = { boxes: {}, authority: null };
 
 const TIMEOUT_MS = 5_000;
-/** A pod that has read its `ca.crt` only once goes on through so many changes of the cluster key. */
+/** A pod that reads its `ca.crt` only once keeps working through this many rotations of the cluster key. */
 const CROSS_SIGNED_MAX = 8;
-/** That of the cluster key in use, and the few before it. */
+/** Enough for the secret of the current cluster key and a few earlier ones. */
 const SECRETS_MAX = 4;
 const NAME_LENGTH_MAX = 63;
 const ID_DIGITS = 6;
@@ -36,7 +36,7 @@ export function parseRoster(body: Uint8Array): Roster {
   return JSON.parse(Buffer.from(body).toString());
 }
 
-/** Writes what `change` makes of the newest roster, unless that is the same one. Rejects as `ObjectsService` does. */
+/** Applies `change` to the latest roster, and writes the result if it differs. Rejects as `ObjectsService` does. */
 export function changeRoster(objects: ObjectsService, change: (roster: Roster) => Roster): Promise<void> {
   return retryConflict(async () => {
     const { object } = await objects.get(ROSTER_KEY, { level: "weak", timeoutMs: TIMEOUT_MS });
@@ -50,8 +50,8 @@ export function changeRoster(objects: ObjectsService, change: (roster: Roster) =
 }
 
 /**
- * The roster with this box at this address; the same one if it says so already. A box keeps its first name and subnet, since a Node cannot
- * be renamed. `address` null: the box is on no network. Throws `too-many-boxes`.
+ * Returns the roster with this box at this address, or the same object if nothing changes. A box keeps its first name and subnet, since a
+ * Node cannot be renamed. `address` is null if the box has no network. Throws `too-many-boxes`.
  */
 export function withBox(
   roster: Roster,
@@ -73,7 +73,7 @@ export function withBox(
   return { ...roster, boxes: { ...roster.boxes, [nodeId]: box } };
 }
 
-/** Kubernetes takes no loopback address for a Node. A box on no network has that of its bridge. */
+/** Kubernetes rejects a loopback address for a Node, so a box without a network uses the address of its bridge. */
 export function addressOr(address: string | null, subnet: number): string {
   return address ?? bridgeAddressOf(subnet);
 }
@@ -90,10 +90,10 @@ export function withoutBox(roster: Roster, nodeId: string): Roster {
 }
 
 /**
- * The roster with the authority of `secret`; the same one if it has that already.
+ * Returns the roster with the authority of `secret`, or the same object if it already has that authority.
  *
- * Most programs in pods read the authority's certificate once. If this box knows the former secret, the former authority signs the new one,
- * and servers show that chain. So those programs go on trusting the API servers. The API servers do not trust the former authority.
+ * Most programs in pods read the CA certificate only once. If this box knows the former secret, the former authority signs the new one and
+ * servers present that chain, so those programs keep trusting the API servers. The API servers do not trust the former authority.
  */
 export function withAuthority(roster: Roster, secret: string, formerSecrets: readonly string[]): Roster {
   const authority = new KubernetesAuthority(secret);
@@ -138,7 +138,7 @@ export class KnownSecrets {
     return next === undefined ? secret : null;
   }
 
-  /** That of an authority; null if this box does not know it. */
+  /** Returns the secret of an authority, or null if this box does not know it. */
   of(authorityId: string | undefined): string | null {
     return this.#known.find(({ id }) => id === authorityId)?.secret ?? null;
   }
@@ -161,7 +161,9 @@ function freeSubnet(boxes: readonly BoxPlace[]): number {
   throw new TrivetError("too-many-boxes", message);
 }
 
-/** The agent's name as a DNS label. Boxes from one image all have the same, so the later ones get a part of their id. */
+/**
+ * Turns the agent's name into a unique DNS label. Boxes cloned from one image share a name, so later ones get a part of their id appended.
+ */
 function freeName(wanted: string, nodeId: string, boxes: readonly BoxPlace[]): string {
   const label = wanted.toLowerCase().replace(/[^a-z0-9]+/g, "-");
   const cut = (length: number): string => label.slice(0, length).replace(/-$/, "");

@@ -10,11 +10,11 @@ const NAMESERVERS_MAX = 3;
 const ANYWHERE = "00000000";
 const FILES = systemFilesAt("");
 
-/** What may change on the box without an event for the agent: its networks, and its archives of images. */
+/** The state of the box that must be polled because the agent gets no events for it: the networks and the image archives. */
 export class Surroundings {
-  /** Without loopback and the pods' bridge. The one with the default route comes first. Null until they were read. */
+  /** The box's networks, except loopback and the pod bridge. The one with the default route comes first. Null until the first read. */
   links: readonly BrokerLink[] | null = null;
-  /** The last ones that the box had: they go with the cable, and a change restarts the pods' DNS. */
+  /** The last known DNS servers. They are kept when the cable is unplugged, since a change would restart the pods' DNS. */
   nameservers: readonly string[] = [];
   /** The stamps of the archives; null while one is being written. */
   archives: readonly string[] | null = null;
@@ -49,7 +49,7 @@ export class Surroundings {
     return this.links?.some((link) => link.has(address)) === true;
   }
 
-  /** What keeps this box's pods from those of `others`, a sentence each. */
+  /** Returns one message for each problem that keeps this box's pods from reaching those of `others`. */
   troubles(others: readonly BoxPlace[]): readonly string[] {
     const taken = [POD_NETWORK, SERVICE_NETWORK];
     const overlaps = (this.links ?? []).flatMap(({ name, via }) =>
@@ -72,16 +72,16 @@ export class Surroundings {
 
 interface AddressFacts {
   readonly links: readonly BrokerLink[];
-  /** Its address in the roster. */
+  /** The box's current address in the roster. */
   readonly present: string | undefined;
-  /** Where this box reaches others of its cluster. */
+  /** The addresses at which this box reaches other members of its cluster. */
   readonly hosts: readonly string[];
-  /** `alone`: no other box has Kubernetes. Otherwise, whether this one knows of a leader. */
+  /** `alone` if no other box runs Kubernetes. Otherwise `led` or `cut off`, depending on whether this box has a leader. */
   readonly company: "alone" | "led" | "cut off";
   readonly nowMs: number;
 }
 
-/** A box whose cable is pulled believes in its leader for a few seconds more. */
+/** A box whose cable is unplugged still believes for a few seconds that it has a leader. */
 const STRAY_MS = 15_000;
 
 /**
@@ -89,10 +89,10 @@ const STRAY_MS = 15_000;
  * route: that may be a modem. A change restarts Kubernetes' programs, so a box among others keeps its address while its cable is out.
  */
 export class AddressChoice {
-  /** Since when it has had a leader, and only addresses on networks without the others. */
+  /** Since when the box has had a leader but no address on the same network as the other boxes. */
   #strayedMs: number | null = null;
 
-  /** Null: the box is on no network, and has no address to keep. */
+  /** Returns null if the box has no network and no earlier address to keep. */
   choose({ links, present, hosts, company, nowMs }: AddressFacts): string | null {
     const shared = links.filter((link) => hosts.some((host) => isIPv4(host) && link.has(host)));
     const candidates = (shared.length > 0 ? shared : links).map(({ via }) => via);
