@@ -1,27 +1,27 @@
 import type { Clock } from "../platform/clock.ts";
 
-/** Up to this length a check takes a few milliseconds at most, and SQL need not wait. */
+/** SQL up to this many characters is checked within a few milliseconds, so it skips the queue. */
 const SHORT_LENGTH_MAX = 64 * 1024;
 
 /**
- * Long SQL is checked once in a turn of the event loop. However much of it comes at once, timers and messages get their turn between two
- * checks, so that a heartbeat waits for one of them.
+ * Limits checks of long SQL to one per event loop iteration. Timers and messages run between checks, so a heartbeat waits for at most one
+ * check.
  */
 export class CheckTurns {
   readonly #clock: Clock;
-  /** Resolves when the next one may begin. */
+  /** Resolves when the next check may start. */
   #next: Promise<void> = Promise.resolve();
 
   constructor(clock: Clock) {
     this.#clock = clock;
   }
 
-  /** Resolves when `statements` may be checked, to be done at once. Who asks is bounded by what is: requests that came in whole. */
+  /** Resolves when the caller must check `statements`, without further delay. The limit on received requests also bounds this queue. */
   wait(statements: readonly { readonly sql: string }[]): Promise<void> {
     const length = statements.reduce((sum, { sql }) => sum + sql.length, 0);
     if (length <= SHORT_LENGTH_MAX) return Promise.resolve();
     const turn = this.#next;
-    // Timers that are due come first. (What is deferred may come before them.)
+    // A timer lets other due timers run first. A deferred callback could run before them.
     this.#next = turn.then(() => new Promise((resolve) => this.#clock.setTimer(0, resolve)));
     return turn;
   }

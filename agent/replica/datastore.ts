@@ -9,20 +9,20 @@ import type { KvChanges } from "./kv-service.ts";
 import type { ReadLevel } from "./sql-service.ts";
 
 /**
- * The replicated data, from any node. Every request takes one of three ways, and only these know where it is served:
+ * Gives any node access to the replicated data. The adapters in `services/` translate SQL, object, key-space and whole-database requests
+ * into `write`, `read` and `watch`, and do not know which node serves them.
  *
- *     SQL, objects, key space, whole databases       translators (`services/`)
- *                 write   read   watch               `routedDatastore` waits for a cluster and chooses
- *          LocalDatastore       RemoteDatastore      this node's copy, or another's
+ * `routedDatastore` waits until the node belongs to a cluster. It then chooses `LocalDatastore` (this node's replica) or `RemoteDatastore`
+ * (another node's replica).
  */
 export interface Datastore {
-  /** Has the leader replicate and apply a command, once. Rejects as `SqlService.execute` does. */
+  /** Replicates a command through the leader and applies it at most once. Rejects like `SqlService.execute`. */
   write(command: CommandDraft, deadline: Deadline): Promise<CommandResult>;
-  /** Asks a copy that has caught up as far as the level demands. Rejects as `SqlService.query` does, or with the code of a `KvError`. */
+  /** Reads from a replica that is as current as the level requires. Rejects like `SqlService.query`, or with a `KvError` code. */
   read<Asked extends Question>(question: Asked, options: ReadOptions): Promise<AnswerTo<Asked, Answer>>;
   /**
-   * The next page of changes from revision `from` on. It is empty if none came in time. Nothing is kept between two calls, so a watcher may
-   * be as slow as it likes. Rejects with `not-serving` or `stopping`: go on through another node.
+   * Returns the next page of changes, starting at revision `from`. The page is empty if nothing changed before the deadline. No state is
+   * kept between calls, so a slow watcher costs nothing. After `not-serving` or `stopping`, continue on another node.
    */
   watch(filter: WatchFilter, from: number, options: WatchOptions): Promise<KvChanges>;
 }
@@ -32,9 +32,9 @@ export type Question =
   | KvQuestion
   | { readonly kind: "query"; readonly statements: readonly SqlStatement[] }
   | { readonly kind: "revision"; readonly space: Space }
-  /** What a write that drops tables must know. */
+  /** Returns the schema details needed to plan a write that drops tables. */
   | { readonly kind: "tables" }
-  /** Works on the files of this node, so no other node can answer it. */
+  /** Operates on this node's files, so it cannot be forwarded. */
   | { readonly kind: "files"; readonly use: (store: StoreFiles) => Promise<void> };
 
 export type StoreFiles = Pick<Store, "backUp" | "openCurrentSnapshot" | "vacuum">;
@@ -54,7 +54,7 @@ export type Answer =
 export interface ReadOptions {
   readonly level: ReadLevel;
   readonly deadline: Deadline;
-  /** Aborted once nobody waits for the answer: a query on this node ends then. */
+  /** Aborts when the caller no longer needs the result. This cancels a local query. */
   readonly unwanted?: AbortSignal | undefined;
 }
 
@@ -64,24 +64,24 @@ export interface WatchFilter {
 }
 
 export interface WatchOptions {
-  /** If there is nothing yet, the wait for it ends here at the latest. */
+  /** The latest time to wait for a change. */
   readonly deadline: Deadline;
-  /** Ends the wait. */
+  /** Cancels the wait. */
   readonly signal: AbortSignal;
 }
 
-/** The page of a watcher that has seen everything before `from`, and is told no more. */
+/** Returns an empty page for a watcher that has seen every revision before `from`. */
 export function noChanges(from: number): KvChanges {
   return { changes: [], revision: from - 1, compactedRevision: null };
 }
 
-/** Who serves the writes and the reads that come to this node. */
+/** The datastores that serve this node's writes and reads. */
 export interface Servers {
   readonly writer: Datastore;
   readonly reader: Datastore;
 }
 
-/** `whenServed` waits until this node belongs to a cluster, if it does not yet. It rejects at the deadline, and never throws. */
+/** `whenServed` must wait until this node belongs to a cluster, reject at the deadline, and never throw synchronously. */
 export function routedDatastore(whenServed: (deadline: Deadline) => Servers | Promise<Servers>): Datastore {
   const route = <T>(deadline: Deadline, ask: (servers: Servers) => Promise<T>): Promise<T> => {
     const servers = whenServed(deadline);

@@ -15,7 +15,7 @@ export class Deadline {
     return new Deadline(clock, atMs - clock.nowMs());
   }
 
-  /** Milliseconds that are left; never negative. */
+  /** Never negative. */
   get remainingMs(): number {
     return Math.max(0, this.#atMs - this.#clock.nowMs());
   }
@@ -25,8 +25,8 @@ export class Deadline {
   }
 
   /**
-   * Settles like `promise`, or rejects with what `onTimeout` makes at the deadline, or before that with the reason of `signal`; `promise`
-   * goes on unheard.
+   * Settles like `promise`, unless the deadline passes (rejects with `onTimeout()`) or `signal` aborts (rejects with its reason). `promise`
+   * is not cancelled.
    */
   race<T>(promise: Promise<T>, onTimeout: () => TrivetError, signal?: AbortSignal): Promise<T> {
     return new Promise((resolve, reject) => {

@@ -1,19 +1,20 @@
 /**
- * What a node does with the room that its disk has left:
+ * A node's behaviour depends on its free disk space:
  *
- *     ok         everything
- *     low        leads only where nobody else can, takes only writes that free space, goes on following: the room that is left is for that
- *     critical   neither appends entries nor applies them; votes and reads go on
+ * - `ok`: no restrictions.
+ * - `low`: the node leads only if no other node can, and accepts only writes that free space. It uses the remaining space to keep
+ *   following.
+ * - `critical`: the node neither appends nor applies entries. It still votes and serves reads.
  */
 export const DISK_STATES = ["ok", "low", "critical"] as const;
 export type DiskState = (typeof DISK_STATES)[number];
 
-/** Below this part of the watermark the room is kept for what must not fail: votes, a checkpoint, and freeing space. */
+/** This fraction of the watermark is reserved for operations that must not fail: votes, a checkpoint, and freeing space. */
 const RESERVE_PART = 1 / 4;
-/** A state is left only this much above where it began, so that a disk at the edge does not make it flap. */
+/** Leaving a state takes this factor more free space than its threshold, so that a disk near the threshold does not flap. */
 const HYSTERESIS = 1.125;
 
-/** The state of a disk with `freeBytes`, after `before`. A watermark of 0 bytes switches the watch off. */
+/** Returns the state of a disk with `freeBytes`, given its previous state. A watermark of 0 disables the check. */
 export function diskStateOf(freeBytes: number, before: DiskState, watermarkBytes: number): DiskState {
   const isBelow = (bytes: number, isInside: boolean): boolean =>
     freeBytes < (isInside ? bytes * HYSTERESIS : bytes);
@@ -21,17 +22,17 @@ export function diskStateOf(freeBytes: number, before: DiskState, watermarkBytes
   return isBelow(watermarkBytes, before !== "ok") ? "low" : "ok";
 }
 
-/** Above this a disk is not critical, whatever it was before. */
+/** Returns the free space above which a disk is never critical, regardless of its previous state. */
 export function reserveBytes(watermarkBytes: number): number {
   return watermarkBytes * RESERVE_PART * HYSTERESIS;
 }
 
-/** For messages; null if it is not known. */
+/** Formats an amount of free space for a message. Null means unknown. */
 export function describeRoom(bytes: number | null): string {
   return bytes === null ? "an unknown amount" : `${Math.floor(bytes / 1024)} KiB`;
 }
 
-/** Likewise, of room that is missing: so much more is enough. */
+/** Formats a shortfall for a message. Rounds up, so that freeing the stated amount is enough. */
 export function describeLack(bytes: number): string {
   return `${Math.ceil(bytes / 1024 / 1024)} MiB more free space`;
 }

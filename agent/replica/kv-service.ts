@@ -3,44 +3,43 @@ import type { KeyRange } from "../store/data/kv-messages.ts";
 import type { ReadLevel } from "./sql-service.ts";
 
 export interface KvWritten {
-  /** Of the key space after it. */
+  /** The key space's revision after the write. */
   readonly revision: number;
-  /** The protobuf answer, without its header. */
+  /** The protobuf response, without its header. */
   readonly answer: Uint8Array;
 }
 
 export interface KvChangesOptions {
-  /** Only of these keys. */
   readonly range: KeyRange;
-  /** Only changes of this revision, and later ones. */
+  /** The first revision to return. */
   readonly revision: number;
-  /** If there is nothing yet, how long to wait for it. */
+  /** How long to wait if there are no changes yet. */
   readonly waitMs: number;
-  /** Ends the wait. */
+  /** Cancels the wait. */
   readonly signal: AbortSignal;
 }
 
-/** Some changes, and how far they reach. */
+/** A page of changes. */
 export interface KvChanges {
-  /** Oldest first, those of one revision together. Empty if none came in time. */
+  /** Oldest first. A revision is never split across pages. Empty if the wait timed out. */
   readonly changes: readonly KvChange[];
-  /** Everything up to it has been seen with them. */
+  /** The page covers all changes up to this revision. */
   readonly revision: number;
-  /** Not null: what was asked for is gone up to this revision, and there are no changes. */
+  /** If not null, the requested history was compacted up to this revision, and `changes` is empty. */
   readonly compactedRevision: number | null;
 }
 
-/** The key space of etcd's clients, from any node. Its refusals have the codes of `KV_ERRORS`. */
+/** Gives any node access to the etcd key space. Invalid requests are rejected with the codes in `KV_ERRORS`. */
 export interface KvService {
-  /** Carries out all of a request, or nothing. Rejects as `SqlService.execute` does otherwise. */
+  /** Applies a request atomically. Can also reject like `SqlService.execute`. */
   write(method: KvMethod, request: Uint8Array, options: { readonly timeoutMs: number }): Promise<KvWritten>;
-  /** Rejects as `SqlService.query` does otherwise. */
+  /** Can also reject like `SqlService.query`. */
   read(
     question: KvQuestion,
     options: { readonly level: ReadLevel; readonly timeoutMs: number },
   ): Promise<KvAnswer>;
-  /** The revision of the key space that such a read would see. Rejects as that does. */
+  /** Returns the revision that a read at this level would see. Rejects like `read`. */
   present(options: { readonly level: ReadLevel; readonly timeoutMs: number }): Promise<number>;
-  /** Nothing is kept between two calls, so whoever follows may be as slow as it likes. Rejects as `ObjectsService.changes` does. */
+  /** No state is kept between calls, so a slow watcher costs nothing. Rejects like `ObjectsService.changes`. */
   changes(options: KvChangesOptions): Promise<KvChanges>;
 }

@@ -2,8 +2,8 @@ import { TrivetError } from "../platform/trivet-error.ts";
 import type { MemberId } from "../raft/types.ts";
 
 /**
- * A member is one incarnation of a node's Raft data: `<node id>.<8 hex digits>`. The incarnation is random, made
- * with the data directory; so the node that a member lives on is known without asking anyone.
+ * A member is one incarnation of a node's Raft data. Its ID is `<node id>.<8 hex digits>`, so the node can be derived from the ID. The
+ * incarnation is chosen at random when the data directory is created.
  */
 const MEMBER_ID = /^([0-9a-f]{32})\.([0-9a-f]{8})$/;
 
@@ -13,13 +13,12 @@ export function memberIdOf(nodeId: string, incarnation: string): MemberId {
   return memberId;
 }
 
-/** Throws `malformed-message` for a text that is none. */
+/** Throws `malformed-message` if `text` is not a valid member ID. */
 export function parseMemberId(text: string): MemberId {
   splitMemberId(text);
   return text;
 }
 
-/** The node that a member lives on. */
 export function nodeIdOf(member: MemberId): string {
   return splitMemberId(member).nodeId;
 }

@@ -5,26 +5,26 @@ import type { StoredObject } from "../store/data/objects.ts";
 import type { ObjectsService } from "./objects-service.ts";
 
 const TIMEOUT_MS = 5_000;
-/** Changes are told at once; so often a node looks whether it is still in the same cluster. */
+/** The longest wait for changes. After each wait, the node checks whether it is still in the same cluster. */
 const LOOK_MS = 20_000;
-/** Until this node belongs to a cluster, or a copy of the data is in reach. */
+/** The retry interval while this node has no cluster or cannot reach a replica. */
 const RETRY_MS = 1_000;
 
 interface ObjectMirrorOptions<T> {
-  /** All objects of this kind without a namespace, at most `limit` of them. */
+  /** The mirror holds up to `limit` objects of this kind that have no namespace. */
   readonly kind: string;
   readonly limit: number;
   readonly read: (object: StoredObject) => T;
   readonly objects: Pick<ObjectsService, "list" | "changes">;
-  /** Of the cluster that this node belongs to now. */
+  /** Returns the ID of this node's current cluster. */
   readonly clusterId: () => string | null;
   readonly scope: Scope;
   readonly logger: Logger;
 }
 
 /**
- * What the cluster's objects of one kind say, in the memory of each node: so it is at hand without a question to anybody, also while there is
- * no leader. It follows the node's own copy of the data, or where it has none, that of another node.
+ * Caches all cluster objects of one kind in memory, so that they are available without a request, even when there is no leader. The cache
+ * follows the local replica, or another node's replica if this node has none.
  */
 export class ObjectMirror<T> {
   readonly #options: ObjectMirrorOptions<T>;
@@ -36,13 +36,13 @@ export class ObjectMirror<T> {
     options.scope.every(RETRY_MS, () => this.#run(), "now");
   }
 
-  /** By name. Null while this node does not know them, or those of the cluster that it belongs to now. */
+  /** The objects by name. Null until the current cluster's objects have been loaded. */
   get all(): ReadonlyMap<string, T> | null {
     const known = this.#known;
     return known?.clusterId === this.#options.clusterId() ? known.byName : null;
   }
 
-  /** Calls `listener` when `all` may say something else than before: now and then without need. */
+  /** Calls `listener` when `all` may have changed. Spurious calls are possible. */
   onChanged(listener: () => void): void {
     this.#onChanged = listener;
   }
@@ -52,13 +52,13 @@ export class ObjectMirror<T> {
     try {
       await this.#follow();
     } catch (reason) {
-      // What is known still holds.
+      // Keep the cached objects.
       const level = isTrivetError(reason) ? "debug" : "error";
       logger.log(level, "Failed to watch cluster objects. Will retry.", { kind, reason });
     }
   }
 
-  /** Until this node belongs to another cluster, whose revisions are others. */
+  /** Runs until this node joins another cluster, whose revisions are unrelated. */
   async #follow(): Promise<void> {
     const { kind, limit, read, objects, clusterId: presentId } = this.#options;
     const { signal } = this.#options.scope;

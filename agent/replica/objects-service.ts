@@ -5,102 +5,99 @@ import type { ReadLevel } from "./sql-service.ts";
 
 export interface ObjectReadOptions {
   readonly level: ReadLevel;
-  /** From now; at most the configured maximum. */
+  /** Relative to now. Must not exceed the configured maximum. */
   readonly timeoutMs: number;
 }
 
 export interface ObjectListOptions extends ObjectReadOptions {
   readonly kind: string;
-  /** Of all namespaces if left out. */
+  /** If omitted, all namespaces are listed. */
   readonly namespace?: string;
-  /** Only what follows this one. */
+  /** Lists only the objects that sort after this key. */
   readonly after?: { readonly namespace: string; readonly name: string };
   readonly limit: number;
 }
 
 export interface ObjectWriteOptions {
   readonly timeoutMs: number;
-  /** Makes the write apply once, however often it is sent. */
+  /** With a session, the write applies once even if it is resent. */
   readonly session?: SessionGuard | null;
 }
 
 export interface ObjectFound {
-  /** The log index that it was read at. */
+  /** The log index at which the object was read. */
   readonly revision: number;
-  /** Null if there is none. */
+  /** Null if the object does not exist. */
   readonly object: StoredObject | null;
 }
 
-/** What a write of objects did. */
 export interface ObjectsWritten {
   readonly revision: number;
-  /** Of the object of each put, in their order. */
+  /** The UID of each put's object, in request order. */
   readonly uids: readonly string[];
 }
 
-/** What a watcher wants to see; what is left out stands for all. */
+/** Selects the objects to watch. An omitted field matches everything. */
 export interface ObjectFilter {
   readonly kind?: string;
   readonly namespace?: string;
   readonly name?: string;
 }
 
-/** All events that one log entry made and the filter lets pass. */
+/** All events from one log entry that match the filter. */
 export interface ObjectChange {
-  /** Of the entry: who has seen this change may go on from here, on any node. */
+  /** The entry's index. A watcher can resume from it on any node. */
   readonly revision: number;
   readonly events: readonly ObjectEvent[];
 }
 
-/** A page of what happened, in log order: none left out and none twice. */
+/** A page of changes in log order, without gaps or duplicates. */
 export interface ObjectChanges {
-  /** Each with all that the filter lets pass of one log entry; none of them is without events. */
+  /** One element per log entry that has matching events. */
   readonly changes: readonly ObjectChange[];
-  /** Where to go on: everything up to this log index has been seen with them, and this node has applied it. */
+  /** The revision to resume from. The page covers everything up to this log index, and this node has applied it. */
   readonly revision: number;
 }
 
 export interface ObjectChangesOptions {
-  /** Only what changed after this revision: one that `watchFrom` or the page before told. */
+  /** Returns changes after this revision, which comes from `watchFrom` or from the previous page. */
   readonly after: number;
   readonly filter: ObjectFilter;
-  /** If there is nothing yet, how long to wait for it; then there are no changes, and `revision` tells how far this node is. */
+  /** How long to wait if there are no changes yet. After that the page is empty, and its `revision` is this node's position. */
   readonly waitMs: number;
-  /** Ends the wait: then there are no changes, either. */
+  /** Cancels the wait, which also returns an empty page. */
   readonly signal: AbortSignal;
 }
 
-/** The cluster's objects, from any node. */
+/** Gives any node access to the cluster's objects. */
 export interface ObjectsService {
-  /**
-   * The object as this node sees it once it has caught up with what the level asks for. Rejects as `SqlService.query` does.
-   */
+  /** Reads an object at the requested consistency level. Rejects like `SqlService.query`. */
   get(key: ObjectKey, options: ObjectReadOptions): Promise<ObjectFound>;
-  /** By namespace and name. Rejects as `get` does. A watch from its `revision` misses nothing. */
+  /** Lists objects sorted by namespace and name. A watch from the list's `revision` misses nothing. Rejects like `get`. */
   list(options: ObjectListOptions): Promise<ObjectList>;
   /**
-   * All writes or none, in one entry. Rejects with `conflict` if a precondition does not hold, `too-large` or
-   * `invalid-object` if it may not become part of the log, and otherwise as `SqlService.execute` does.
+   * Applies all writes atomically, in one log entry. Rejects with `conflict` if a precondition fails, and with `too-large` or
+   * `invalid-object` if a write is invalid. Can also reject like `SqlService.execute`.
    */
   write(writes: readonly ObjectWrite[], options: ObjectWriteOptions): Promise<ObjectsWritten>;
   /**
-   * Where a watch begins: at the newest that this node has applied, or at `from`. One that this node has not reached yet is waited for.
-   * Rejects with `revision-unknown` if the cluster has not reached it, either: then it is another cluster's; and as `get` does, since the
-   * leader must be asked then.
+   * Returns the revision at which a watch starts: `from`, or by default the newest applied revision. If this node has not reached `from`,
+   * it asks the leader and catches up, and can reject like `get`. Rejects with `revision-unknown` if the cluster has not reached `from`
+   * either, which means that the revision belongs to another cluster.
    */
   watchFrom(options: { readonly from?: number; readonly timeoutMs: number }): Promise<number>;
   /**
-   * The changes that come next, as this node applies them. Nothing is kept between two calls, so whoever follows may be as slow as it
-   * likes. Rejects with `revision-compacted` if the history after `after` is not kept any more: list, and go on from there; with
-   * `not-serving` if this node's copy is put out of use, or `stopping`: go on through another one.
+   * Returns the next changes as this node applies them. No state is kept between calls, so a slow watcher costs nothing. Rejects with
+   * `revision-compacted` if the history is gone: list the objects and resume from that revision. Rejects with `not-serving` or `stopping`
+   * if this node cannot serve the watch: resume on another node.
    */
   changes(options: ObjectChangesOptions): Promise<ObjectChanges>;
 }
 
-/** As many nodes may change one record at the same moment, such as those that come in with one join token. */
+/** Allows for this many nodes changing one record at once, for example when they join with the same token. */
 const TRIES_MAX = 20;
 
-/** Runs `write` again if somebody else has changed the objects that it is based on: each time it must read them anew. */
+/** Retries `write` after a `conflict`. `write` must read the objects again on each attempt. */
 export async function retryConflict<T>(write: () => Promise<T>): Promise<T> {
   for (let tries = 1; ; tries++) {
     try {

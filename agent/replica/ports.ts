@@ -2,41 +2,40 @@ import type { SendOptions } from "../bus/datagrams/datagrams.ts";
 import type { Entry, HardState } from "../raft/types.ts";
 import type { LogPosition } from "../store/data/types.ts";
 
-/** The durable log, as the replica uses it. */
+/** The interface that the replica needs from the durable log. */
 export interface ReplicaLog {
   /**
-   * Resolves once the batch is durable, in the order of the calls. Rejects with `log-full` or `log-busy`: neither this one nor
-   * those behind it were written, and they may be tried again. With anything else once and for all: the disk failed.
+   * Resolves once the batch is durable, in call order. After `log-full` or `log-busy`, neither this batch nor later ones were written, and
+   * they can be retried. Any other error means that the disk has failed permanently.
    *
-   * `base`: before all else the entries up to it are forgotten; all entries, where the log does not hold it.
+   * If `base` is set, the entries up to it are dropped first. If the log does not contain `base`, all entries are dropped.
    */
   append(batch: {
     readonly base?: LogPosition | null;
     readonly hardState: HardState;
     readonly entries: readonly Entry[];
   }): Promise<void>;
-  /** Forgets the entries up to `base`. Takes its place among the appends; rejects as they do. */
+  /** Drops the entries up to `base`. Runs in order with the appends, and rejects like them. */
   compact(base: LogPosition): Promise<void>;
 }
 
-/** What is known of a request besides what it asks for. */
 interface RequestContext {
-  /** On the monotonic clock: when the sender gives up. A copy that comes late on another path gets as much time as the first one. */
+  /** The monotonic time at which the sender gives up. A duplicate that arrives late by another path gets as much time as the original. */
   readonly deadlineMs: number;
 }
 
 export interface RequestOptions {
   readonly timeoutMs: number;
   readonly signal: AbortSignal;
-  /** `request-timeout` sooner: once for so long nothing was heard, not even that the other node is at work. */
+  /** Rejects early with `request-timeout` after this long without a response or a progress notice. */
   readonly silenceMs?: number;
-  /** Called with each word that it is. */
+  /** Called for each progress notice. */
   readonly onWorking?: () => void;
 }
 
-/** The bus, as the replica uses it. */
+/** The interface that the replica needs from the bus. */
 export interface Transport {
-  /** Best effort: the datagram may be lost, doubled, delayed or overtaken. Never blocks. False: no way there now. */
+  /** Sends a datagram, which may be lost, duplicated, delayed or reordered. Never blocks. Returns false if there is no route. */
   send(toNode: string, kind: string, body: Uint8Array, options?: SendOptions): boolean;
   onDatagram(kind: string, handler: (fromNode: string, body: Uint8Array) => void): () => void;
   /**
@@ -45,8 +44,8 @@ export interface Transport {
    */
   request(toNode: string, method: string, body: Uint8Array, options: RequestOptions): Promise<Uint8Array>;
   /**
-   * A request comes at most once to one process, but another time, maybe much later, to one that has started since: what must not be done
-   * twice has to be bound to something that ended with the first one, such as its term of leadership.
+   * A process receives each request at most once. After a restart, the new process may receive it again, possibly much later. An action
+   * that must not repeat has to be tied to something that ends with the process, such as its term as the leader.
    */
   handle(
     method: string,
@@ -54,5 +53,5 @@ export interface Transport {
   ): () => void;
 }
 
-/** A request to one node that is chosen already. */
+/** Sends a request to a node that has already been chosen. */
 export type Send = (method: string, body: Uint8Array) => Promise<Uint8Array>;

@@ -17,9 +17,9 @@ import type { Answer, Question, WatchFilter } from "./datastore.ts";
 import type { KvChanges } from "./kv-service.ts";
 import { READ_LEVELS } from "./sql-service.ts";
 
-/** A node without a copy of the data asks one that has it. */
+/** The bus method by which a node without a replica reads from a node that has one. */
 export const READ = "read";
-/** The longest wait for changes: nothing tells a node that the one that asked has gone. */
+/** The longest wait for changes. It is limited because the serving node is not notified when the requester goes away. */
 export const WAIT_MS_MAX = 10_000;
 
 type SentQuestion =
@@ -56,7 +56,7 @@ export const READ_REQUEST = struct<ReadRequest>({
   }),
 });
 
-/** A response is sent as the store made it, with its field names. Only its kind is checked. */
+/** Responses are sent as the store produced them, including field names. Only the kind is validated. */
 export function readResponse(kind: SentQuestion["kind"]): Codec<SentAnswer> {
   return checked(`a response to "${kind}"`, (answer) => Object(answer).kind === kind);
 }

@@ -15,7 +15,7 @@ export type ReplicaFault = "empty" | "diverged" | "damaged" | "doubtful" | "fork
 
 /** Why a member needs a snapshot. The reason decides which sources and which snapshots are acceptable. */
 export type SnapshotRequest =
-  /** The log of `leader` starts after this member's last entry. `commitIndex` is this member's, when the leader said so. */
+  /** The log of `leader` starts after this member's last entry. `commitIndex` is this member's commit index at that time. */
   | { readonly reason: "behind"; readonly leader: MemberId; readonly commitIndex: number }
   | { readonly reason: "empty" }
   /** `judge` had the correct state when the divergence was found. */
@@ -75,7 +75,7 @@ function judgesOf(judge: MemberId | null, { id, leader }: RequestingMember): rea
   return leader === id && judge !== null ? [judge] : [];
 }
 
-/** The source to try after `failures` failed attempts: the first source every other time, and the rest in turn, since they may be down. */
+/** Picks the source after `failures` failed attempts. Alternates between the first source and each of the others, since any may be down. */
 export function chooseSource(sources: readonly string[], failures: number): string | undefined {
   const others = sources.length - 1;
   if (failures % 2 === 0 || others <= 0) return sources[0];

@@ -6,17 +6,17 @@ import { FRAME, readSqlShape, statementsIn } from "../store/sql/sql-shape.ts";
 import { switchOf } from "../store/sql/sql-switches.ts";
 import { tokenizeSql } from "../store/sql/tokenize-sql.ts";
 
-/** For what is SQL, and cannot be carried out as it is. */
+/** Advice for a valid SQL script that cannot be run directly. */
 export const LOAD_AS_DATABASE =
   "Convert the SQL to a database file and load that instead: `sqlite3 new.db < FILE`.";
 
-/** SQL in another encoding would lose characters without a word. */
+/** SQL in another encoding is rejected, because decoding it would silently lose characters. */
 export function notUtf8(cause: unknown): TrivetError {
   const message = "The SQL is not UTF-8. Convert it first: `iconv -f WINDOWS-1252 -t UTF-8 FILE`.";
   return new TrivetError("not-loadable", message, { cause });
 }
 
-/** Throws `not-loadable` for what is not UTF-8. */
+/** Throws `not-loadable` if `bytes` is not valid UTF-8. */
 export function decodeScript(bytes: Uint8Array): string {
   try {
     return new TextDecoder("utf-8", { fatal: true }).decode(bytes);
@@ -25,7 +25,7 @@ export function decodeScript(bytes: Uint8Array): string {
   }
 }
 
-/** The statements of a script, to be carried out as one transaction. Throws `too-large` for more than a request may have. */
+/** Splits a script into statements that run as one transaction. Throws `too-large` or `not-loadable`. */
 export function splitScript(script: string): readonly string[] {
   const tokens = tokenizeSql(script, TOKENS_MAX + 1);
   if (tokens.length > TOKENS_MAX) {
@@ -49,20 +49,20 @@ export function splitScript(script: string): readonly string[] {
       "The script has a BEGIN without a COMMIT and may be truncated. Nothing was changed.",
     );
   }
-  // What a PRAGMA means depends on where they stand.
+  // Keep BEGIN and COMMIT, because a PRAGMA's effect depends on whether it is between them.
   if (statements.some((sql) => switchOf(sql)?.isUsual === false)) return statements;
-  // All of it is one transaction anyway.
+  // Drop BEGIN and COMMIT, because the whole script is one transaction anyway.
   return statements.filter((sql) => !isFrame(sql));
 }
 
-/** What most writes begin with: such a one need not be looked through to know it for one. */
+/** Matches the start of most writes, so that they are recognized without parsing. */
 const WRITE = /^\s*(?:insert|replace|update|delete|create|drop|alter)\b/i;
-/** All of them together: longer ones take their turn to be checked (`CheckTurns`), and not here. */
+/** The limit on the total SQL length to check here. Longer SQL must wait in the parse queue (`CheckTurns`). */
 const LENGTH_MAX = 64 * 1024;
 
 /**
- * True if a query may answer all of them; what nobody may carry out, it refuses as well. False for long ones, whatever they are: the log
- * takes reads, too.
+ * True if all statements can run as a query. Invalid statements count as reads, because a query rejects them too. Always false for long
+ * SQL, which is safe because reads can also go through the log.
  */
 export function areReads(statements: readonly SqlStatement[]): boolean {
   if (statements.some(({ sql }) => WRITE.test(sql))) return false;
@@ -73,16 +73,13 @@ export function areReads(statements: readonly SqlStatement[]): boolean {
   });
 }
 
-/** Beyond it another statement begins: SQLite compiles each as a whole. */
+/** The length limit for a merged INSERT, because SQLite compiles each statement as a whole. */
 const JOINED_LENGTH_MAX = 64 * 1024;
 
-/** Besides values, what a dump writes: `replace('a\\nb','\\n',char(10))`, `CAST(X'00' AS TEXT)`. None of it depends on other rows. */
+/** The keywords and functions that dumps use in values, such as `char(10)` or `CAST(X'00' AS TEXT)`. None depends on other rows. */
 const PLAIN_WORDS = /^(?:as|cast|char|false|null|replace|text|true|unistr)$/i;
 
-/**
- * The same statements with rows that one after the other puts into one table put there by one: a dump has a statement for each row, which is more
- * than a request may have.
- */
+/** Merges consecutive INSERTs into the same table. A dump has one statement per row, which can exceed the limit for a request. */
 export function joinInserts(statements: readonly string[]): string[] {
   const joined: string[] = [];
   let last = "";
@@ -97,12 +94,12 @@ export function joinInserts(statements: readonly string[]): string[] {
   return joined;
 }
 
-/** True for an INSERT of plain values, to which it does not matter what else is done at the same time. */
+/** True for an INSERT of constant values, which do not depend on concurrent writes. */
 export function isPlainInsert(sql: string): boolean {
   return readInsert(sql) !== null;
 }
 
-/** `INSERT INTO t VALUES` and what stands behind it, if these are plain values; null for anything else. */
+/** Splits an INSERT of constant values into `INSERT INTO t VALUES` and the rows. Returns null for any other statement. */
 function readInsert(sql: string): { readonly head: string; readonly rows: string } | null {
   const { tokens, verb, isExplain } = readSqlShape(sql);
   if (verb !== "INSERT" || isExplain || tokens.keyword(1) !== "INTO") return null;

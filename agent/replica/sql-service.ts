@@ -3,85 +3,87 @@ import type { CommandResult, SessionGuard, SqlStatement } from "../store/data/ty
 import type { BackupOptions, BackupPart } from "../store/store.ts";
 
 export interface SqlOptions {
-  /** From now; at most the configured maximum. */
+  /** Relative to now. Must not exceed the configured maximum. */
   readonly timeoutMs: number;
 }
 
 export interface ExecuteOptions extends SqlOptions {
   readonly transaction: boolean;
-  /** Makes the write apply once, however often it is sent. */
+  /** With a session, the write applies once even if it is resent. */
   readonly session?: SessionGuard | null;
 }
 
 export interface QueryOptions extends SqlOptions {
   readonly level: ReadLevel;
-  /** Aborted once nobody waits for the answer any more: then the query is ended. */
+  /** Aborts when the caller no longer needs the result. This cancels the query. */
   readonly unwanted?: AbortSignal | undefined;
 }
 
-/** SQL against the whole cluster, from any node. */
+/** Runs SQL against the cluster, from any node. */
 export interface SqlService {
   /**
-   * Replicates and applies. Per-statement errors (syntax, constraint, refused) are results. Rejects with a
-   * `TrivetError`. Nothing was done: `no-leader`, `overloaded`, `too-large`, `too-expensive`, `store-busy`,
-   * `query-failed`, `stopping`, `disk-full`, `store-stuck`. Unknown whether it was:
-   * `outcome-unknown` (this node leads, and ends), `timeout`. Done, but the answer got lost and is not kept: `answer-too-large`.
+   * Replicates and applies a write. Errors in a statement (syntax, constraint, refusal) are returned as results. Otherwise rejects with:
    *
-   * Lost answers are asked for again until the deadline, and the write applies once. With a session, the caller does the same after
-   * `outcome-unknown` or `timeout`: it sends the same statements with the same session and sequence, through any node. Then there are also
-   * `session-expired` and `session-stale` (this call did nothing; what an earlier one did is not known).
+   * - Not applied: `no-leader`, `overloaded`, `too-large`, `too-expensive`, `store-busy`, `query-failed`, `stopping`, `disk-full`,
+   *   `store-stuck`.
+   * - Possibly applied: `outcome-unknown` (for example, this node is the leader and stops), `timeout`.
+   * - Applied, but the response was lost and was too large to keep: `answer-too-large`.
+   *
+   * After a lost response, the write is retried until the deadline and applies at most once. A caller with a session can also retry after
+   * `outcome-unknown` or `timeout`, by sending the same statements, session and sequence to any node. Such a call can reject with
+   * `session-expired` or `session-stale`: it changed nothing, and the outcome of earlier attempts is unknown.
    */
   execute(statements: readonly SqlStatement[], options: ExecuteOptions): Promise<CommandResult>;
   /**
-   * Rejects with `no-leader`, `timeout`, `stopping`, `overloaded`, or what `Store.query` does: `query-timeout`,
-   * `query-failed`, `result-too-large`, `too-large`, `store-busy`, `store-closed`. In no case was anything changed.
+   * Never changes data. Rejects with `no-leader`, `timeout`, `stopping`, `overloaded`, or an error from `Store.query`: `query-timeout`,
+   * `query-failed`, `result-too-large`, `too-large`, `store-busy`, `store-closed`.
    */
   query(statements: readonly SqlStatement[], options: QueryOptions): Promise<CommandResult>;
-  /** Resolves with the id of a new session, known to all nodes; rejects as `query` of level `strong` does. */
+  /** Resolves with the ID of a new session, which is valid on all nodes. Rejects like `query` at level `strong`. */
   openSession(options: SqlOptions): Promise<number>;
 }
 
-/** As rqlite means them; docs/sql.md says what each costs. */
+/** The same levels as in rqlite. docs/sql.md explains the cost of each. */
 export const READ_LEVELS = ["none", "weak", "linearizable", "strong"] as const;
 /**
- * `applied` is for the agent itself: what the databases hold at this moment, though they may still be behind the log that this node had
- * when it started. `none` waits for that.
+ * `applied` is for internal use. It reads the databases immediately, even while the log is being replayed after startup. `none` waits for
+ * that replay.
  */
 export type ReadLevel = (typeof READ_LEVELS)[number] | "applied";
 
 export type BackupRequest = Omit<BackupOptions, "leaveBytes"> & QueryOptions;
 
 export interface LoadRequest {
-  /** The user's tables stay, and get those of the database besides. That fails where both have something of the same name. */
+  /** Adds the file's tables to the existing tables instead of replacing them. Fails if any name is in both. */
   readonly isAdded: boolean;
-  /** Left out: all parts that the database has. A part that it does not have stays as it is. */
+  /** If omitted, all parts in the file are loaded. Parts that the file lacks are left unchanged. */
   readonly only?: BackupPart | undefined;
-  /** Called before a key space is restored. What it throws ends the load. */
+  /** Called before the key space is restored. It can throw to cancel the load. */
   readonly admitKeys: () => void;
 }
 
-/** How many rows and etcd keys were loaded. Null: that part stays as it is. */
+/** The number of rows and etcd keys that were loaded. Null means that the part was left unchanged. */
 export interface Loaded {
   readonly rows: number | null;
   readonly keys: number | null;
 }
 
-/** The user's data as a whole. */
+/** Backs up, restores and vacuums the user's data. */
 export interface DatabaseService {
   /**
-   * As `BackupStore.backUp`, with what a read of this level would see. `timeoutMs` is for this node to catch up: what comes then takes as
-   * long as the disk does. Rejects also with `not-serving` where this node has no copy of the data, or as a query does.
+   * Like `BackupStore.backUp`, at the requested read level. `timeoutMs` covers only catching up, not writing the file. Can also reject like
+   * a query, or with `not-serving` if this node has no replica.
    */
   backUp(path: string, request: BackupRequest): Promise<void>;
-  /** The files from which `backUp` would make its backup. The caller closes the snapshot. */
+  /** Opens the files that `backUp` would read. The caller must close the snapshot. */
   openSnapshot(options: QueryOptions): Promise<StoreSnapshot>;
   /** Returns the free pages of this node to the file system. Rejects with `store-busy` while a snapshot or a backup reads the files. */
   vacuum(options: SqlOptions): Promise<void>;
   /**
-   * Replaces it on every node by the database at `path`, all at once or not at all. The file is changed.
-   * Takes as long as it takes to send it through the log, and then, while writes wait, to write it on each node.
+   * Atomically replaces the data on every node with the database at `path`, and modifies that file in the process. The file is first sent
+   * through the log. Other writes then wait while each node installs it.
    *
-   * Rejects with `not-a-database`, `not-loadable`, `too-expensive`, `no-load-room`, `load-superseded`, or as a write of a session does.
+   * Rejects with `not-a-database`, `not-loadable`, `too-expensive`, `no-load-room`, `load-superseded`, or like a write in a session.
    */
   load(path: string, request: LoadRequest): Promise<Loaded>;
 }

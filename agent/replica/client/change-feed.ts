@@ -18,16 +18,16 @@ import type { KvChanges } from "../kv-service.ts";
 import { stopping } from "../sql-errors.ts";
 
 export interface FeedLimits {
-  /** The newest changes stay in memory up to this size. */
+  /** The size limit of the in-memory buffer of recent changes. */
   readonly keptBytes: number;
   readonly page: PageLimits;
 }
 
 const LIMITS: FeedLimits = { keptBytes: 2 * 1024 * 1024, page: { limit: 256, bytesMax: 64 * 1024 } };
 const PAGE_TIMEOUT_MS = 10_000;
-/** So many pages of the history are read at once: writes wait behind them. */
+/** The limit on concurrent history reads, which delay writes. */
 const READERS_MAX = 4;
-/** The pause after the store was too busy to read one. */
+/** The delay before retrying a history read that failed because the store was busy. */
 const RETRY_MS = 100;
 
 interface ChangeFeedOptions {
@@ -35,38 +35,35 @@ interface ChangeFeedOptions {
   readonly store: Spaces;
   readonly scope: Scope;
   readonly clock: Clock;
-  /** Throws if what the store holds must not be shown. */
+  /** Throws if the replica must not serve reads. */
   readonly assertServing: () => void;
   readonly limits?: FeedLimits | undefined;
 }
 
-/** The keys from `first` up to, but without, `end`, by `textOf`: texts compare far faster than buffers. */
+/** The keys from `first` (inclusive) to `end` (exclusive), converted with `textOf`. Strings compare much faster than buffers. */
 interface Interval {
   readonly first: string;
   readonly end: string;
 }
 
 interface Watcher extends Interval {
-  /** The first revision that the feed was not told of while the watcher slept. */
+  /** The first revision that the feed missed while this watcher was sleeping, or null. */
   missedFrom: number | null;
-  /** The feed saw no change of its keys before revision `next`. */
+  /** Wakes the watcher. The feed saw no change to its keys before revision `next`. */
   readonly wake: (next: number) => void;
 }
 
 /**
- * The changes of one space, for all who watch on this node. A watcher's only state is the next revision that it wants:
- *
- *     the newest changes reach back to it    it takes from them, or sleeps until one of its own keys changes
- *     they do not                            it takes a page of the history from the store
- *
- * Both hold whole revisions in order, so going from one to the other neither leaves a change out nor shows it twice.
+ * Delivers the changes of one space to all watchers on this node. A watcher's only state is the next revision that it needs. If the buffer
+ * of recent changes covers that revision, the watcher reads the buffer or sleeps until one of its keys changes. Otherwise it reads a page
+ * of history from the store. Both sources hold whole revisions in order, so switching never skips or repeats a change.
  */
 export class ChangeFeed {
   readonly #options: ChangeFeedOptions;
   readonly #limits: FeedLimits;
   readonly #watchers = new Set<Watcher>();
   readonly #turnstile = new Semaphore(READERS_MAX);
-  /** The pages that are being read. One serves all watchers that are at the same place. */
+  /** History reads in progress. Watchers with the same range and revision share one read. */
   readonly #reading = new Map<string, Promise<KvChanges | null>>();
   /** Every change after revision `#since`, up to `#newest`. */
   #recent: { readonly key: string; readonly change: KvChange }[] = [];
@@ -122,7 +119,7 @@ export class ChangeFeed {
     return noChanges(from);
   }
 
-  /** Call it once the copy serves again after a snapshot. */
+  /** Call this when the replica is back in service after installing a snapshot. */
   wakeAll(): void {
     for (const { wake } of this.#watchers) wake(this.#newest + 1);
   }
@@ -134,14 +131,14 @@ export class ChangeFeed {
 
   #readRecent(keys: Interval, from: number): KvChanges {
     const page = new ChangePage(this.#limits.page);
-    // From the end: most watchers are nearly there.
+    // Search from the end, because most watchers are nearly up to date.
     const start = this.#recent.findLastIndex(({ change }) => change.revision < from) + 1;
     for (const { key, change } of this.#recent.slice(start))
       if (contains(keys, key) && !page.add(change)) break;
     return { changes: page.changes, revision: page.cutAfter ?? this.#newest, compactedRevision: null };
   }
 
-  /** Null if the store has too much to do now. */
+  /** Resolves with null if the store is too busy. */
   #readHistory(range: KeyRange, from: number): Promise<KvChanges | null> {
     const place = JSON.stringify([from, intervalOf(range)]);
     const reading =
@@ -167,7 +164,7 @@ export class ChangeFeed {
     }
   }
 
-  /** Resolves with the revision to go on from. So a watcher of quiet keys never falls behind, however much else is written. */
+  /** Resolves with the revision to continue from. This keeps a watcher of idle keys up to date, however often other keys change. */
   #sleep({ first, end }: Interval, { deadline, signal }: WatchOptions): Promise<number> {
     return new Promise((resolve) => {
       const wake = (next: number): void => {
@@ -203,7 +200,7 @@ export class ChangeFeed {
     this.#recent.splice(0, dropped);
   }
 
-  /** After a snapshot or a restore, only the history knows what happened. */
+  /** Clears the buffer after a snapshot or a restore. The skipped changes are only available from the history. */
   #restart(revision: number): void {
     // mark: change-feed: starts anew behind what it was not told
     for (const watcher of this.#watchers) watcher.missedFrom ??= this.#newest + 1;
@@ -214,7 +211,7 @@ export class ChangeFeed {
   }
 }
 
-/** Sorts after the text of every key. */
+/** Sorts after every key that `textOf` can return. */
 const BEYOND_ALL_KEYS = "\u0100";
 
 function intervalOf({ key, rangeEnd }: KeyRange): Interval {
@@ -227,7 +224,7 @@ function contains({ first, end }: Interval, key: string): boolean {
   return key >= first && key < end;
 }
 
-/** In the key space every revision has changes, unless a restore has raised it. */
+/** Detects a restore. In the key space, every revision has changes unless a restore skipped it. */
 function hasGap(before: number, changes: readonly KvChange[], after: number): boolean {
   return new Set(changes.map(({ revision }) => revision)).size !== after - before;
 }

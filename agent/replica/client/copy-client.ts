@@ -5,15 +5,15 @@ import type { Deadline } from "../deadline.ts";
 import type { RequestOptions, Send, Transport } from "../ports.ts";
 import { isAnswerLost, overloaded, stopping } from "../sql-errors.ts";
 
-/** Another node with a copy of the data. */
+/** Another node that has a replica. */
 export interface CopyHolder {
   readonly nodeId: string;
-  /** It says so, and follows a leader, or is one. Any other is asked where none of these answers. */
+  /** The node reports a usable replica, and is the leader or follows one. Other nodes are tried only if no such node responds. */
   readonly isSound: boolean;
 }
 
 interface CopyClientOptions {
-  /** Who has the data, as far as this node knows; in the order in which it asks them, all else being equal: each node has another. */
+  /** Returns the known nodes with a replica, in order of preference. Each node uses a different order. */
   readonly holders: () => readonly CopyHolder[];
   readonly transport: Pick<Transport, "request">;
   readonly clock: Clock;
@@ -22,24 +22,24 @@ interface CopyClientOptions {
 export interface CopyPatience {
   readonly deadline: Deadline;
   /**
-   * How long one node is waited for that says nothing. Left out: for a while, since it says now and then that it is at work, and twice as
-   * long each time that it did not, or its answer took longer on its way.
+   * The timeout for one attempt. If omitted, an attempt lasts as long as the other node keeps sending progress notices. The allowed silence
+   * then doubles after each lost response.
    */
   readonly tryMs?: number;
 }
 
-/** More than a large answer takes on its way in a usual network. */
+/** Longer than a large response takes to transfer on a typical network. */
 const SILENCE_MS_MIN = 3_000;
-/** How long to wait before everyone is asked again after all have refused, or nobody was there. */
+/** The delay before the next round of attempts, after all nodes have failed or none was available. */
 const RETRY_MS = 100;
 
 /**
- * Reads on nodes that have the data, for one that has not. One is asked after the other, until one answers: the one of which this node
- * waits for the fewest answers first. So the load is spread, and whoever asks for one thing after the other mostly asks the same node.
+ * Sends reads to nodes that have a replica, on behalf of a node that has none. Tries one node at a time, starting with the node that has
+ * the fewest pending requests. This spreads the load, while sequential reads mostly go to the same node.
  */
 export class CopyClient {
   readonly #options: CopyClientOptions;
-  /** How many answers this node waits for, by node. */
+  /** The number of pending requests, by node ID. */
   readonly #waiting = new Map<string, number>();
 
   constructor(options: CopyClientOptions) {
@@ -47,13 +47,13 @@ export class CopyClient {
   }
 
   /**
-   * Runs `exchange` with one node after the other. Rejects with what the node that was asked says of the request. Where none can answer, at the deadline: with `not-serving`, or
-   * `timeout`.
+   * Runs `exchange` against each node in turn until one succeeds. An error that cannot be retried is passed on. Rejects with `not-serving`
+   * or `timeout` if no node has responded by the deadline.
    */
   async ask<T>(options: CopyPatience, exchange: (send: Send) => Promise<T>): Promise<T> {
     const { clock } = this.#options;
     const { deadline, tryMs } = options;
-    // Every wait ends soon by itself.
+    // The signal is never aborted, because every wait has a short timeout.
     const { signal } = new AbortController();
     const refused = new Set<string>();
     let refusal: TrivetError | null = null;
@@ -61,7 +61,7 @@ export class CopyClient {
       if (deadline.hasPassed) throw unanswered(refusal);
       const nodeId = this.#best(refused);
       if (nodeId === null) {
-        // They may have had passing reasons.
+        // The failures may have been temporary.
         refused.clear();
         await pause(clock, Math.min(RETRY_MS, deadline.remainingMs), signal);
         continue;
@@ -84,7 +84,7 @@ export class CopyClient {
     }
   }
 
-  /** Null if there is nobody else. */
+  /** Returns null if no node is left to try. */
   #best(refused: ReadonlySet<string>): string | null {
     const rank = ({ nodeId, isSound }: CopyHolder): number =>
       isSound ? (this.#waiting.get(nodeId) ?? 0) : Number.POSITIVE_INFINITY;

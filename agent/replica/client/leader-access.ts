@@ -14,7 +14,7 @@ import { LeaderClient, PROPOSE } from "./leader-client.ts";
 
 /** Asks the leader for the index that a linearizable read must wait for. */
 const READ_INDEX = "command/read-index";
-/** Asks the leader for its commit index, without proof that it still leads. */
+/** Asks the leader for its commit index, without confirming its leadership. */
 const COMMIT_INDEX = "command/commit-index";
 
 interface LeaderAccessOptions {
@@ -24,9 +24,9 @@ interface LeaderAccessOptions {
   readonly clock: Clock;
 }
 
-/** The leader, as a member needs it: for commands, and for what a read must see. Answers the same requests of other nodes. */
+/** Sends a member's commands and read-index requests to the leader. Also handles these requests from other nodes. */
 export class LeaderAccess {
-  /** For the queries that this node answers, and the writes that other nodes send. */
+  /** Shared by local queries and by writes forwarded from other nodes. */
   readonly turns: CheckTurns;
   readonly #replica: Replica;
   readonly #client: LeaderClient;
@@ -40,11 +40,11 @@ export class LeaderAccess {
       transport.handle(PROPOSE, async (_from, body, { deadlineMs }) => {
         const { draft, term } = PROPOSAL.decode(body);
         if (draft.kind === "sql") await this.turns.wait(draft.statements);
-        // The sender may have been told by now that nothing was done: this is a copy that was on its way while this node started again.
+        // Reject a late duplicate from an earlier term, such as before a restart. Its sender may already consider the write not applied.
         if (!leaders.leadsIn(term)) throw notLeader();
         const deadline = Deadline.at(clock, deadlineMs);
         const applied = proposer.propose(acceptDraft(draft), deadline);
-        // After that nobody hears the answer, and to wait on would hold a place that other requests of that node need.
+        // The sender stops listening at the deadline. Waiting longer would occupy one of its request slots.
         return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
       }),
     );
@@ -62,10 +62,10 @@ export class LeaderAccess {
     return this.#client.write(draft, deadline);
   }
 
-  /** Waits until this node has applied what a read of this level must see; rejects as `SqlService.query` does. */
+  /** Waits until this node has applied everything that a read at `level` must see. Rejects like `SqlService.query`. */
   async catchUp(level: ReadLevel, deadline: Deadline): Promise<void> {
     await this.#catchUp(level, deadline);
-    // Last, and whatever the level: what a copy that was put out of use meanwhile holds may never have been true.
+    // Check last, at every level. The replica may have been quarantined during the wait, and its data may be wrong.
     this.#replica.copy.assertServing();
   }
 

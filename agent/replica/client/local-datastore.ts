@@ -12,7 +12,7 @@ import type { Replica } from "../member/replica.ts";
 import { ChangeFeed, type FeedLimits } from "./change-feed.ts";
 import type { LeaderAccess } from "./leader-access.ts";
 
-/** A page of keys or objects gets this long, however near its deadline is. Cutting it off would restart the store's thread. */
+/** The minimum timeout for reading a page of keys or objects, even near the deadline. Cancelling a read restarts the store's thread. */
 const PAGE_MS_MIN = 1_000;
 
 interface LocalDatastoreOptions {
@@ -24,7 +24,7 @@ interface LocalDatastoreOptions {
   readonly feedLimits?: FeedLimits | undefined;
 }
 
-/** On a node that has a copy of the data: writes go to the leader, reads and watches are served here. */
+/** The datastore of a node that has a replica. Writes go to the leader, and reads and watches are served locally. */
 export class LocalDatastore implements Datastore {
   readonly #leader: LeaderAccess;
   readonly #store: Store;
@@ -50,7 +50,7 @@ export class LocalDatastore implements Datastore {
   read<Asked extends Question>(question: Asked, options: ReadOptions): Promise<AnswerTo<Asked, Answer>>;
   async read(question: Question, { level, deadline, unwanted }: ReadOptions): Promise<Answer> {
     const store = this.#store;
-    // No other wait may come between this one and the store: the copy could go out of use meanwhile.
+    // Do not await anything between this call and the store access, because the replica could leave service in between.
     const catchUp = () => this.#leader.catchUp(level, deadline);
     const { kind } = question;
     if (kind === "query") {

@@ -4,7 +4,7 @@ import type { SessionGuard } from "../../store/data/types.ts";
 import type { Deadline } from "../deadline.ts";
 import { noLeader, overloaded, writeTimeout } from "../sql-errors.ts";
 
-/** A session does one write at a time. All nodes together have `SESSIONS_MAX`, those of their clients included. */
+/** The limit on this node's concurrent sessions, each running one write at a time. All nodes and clients share `SESSIONS_MAX`. */
 const AT_ONCE = 64;
 
 interface OwnSession {
@@ -15,20 +15,20 @@ interface OwnSession {
 type Used<T> = "expired" | { readonly answer: T };
 
 /**
- * Sessions of this node for the writes of clients that have none: where the answer of another node gets lost, such a write can be sent
- * again, and applies once (Ongaro's dissertation, 6.3). Opened when they are needed, used in turn, never closed: what nobody uses expires.
+ * A pool of sessions for writes from clients that have no session. If the leader's response is lost, such a write can be resent and still
+ * applies once (Ongaro's dissertation, 6.3). Sessions are opened on demand and reused. They are never closed, because idle sessions expire.
  */
 export class OwnSessions {
   readonly #open: (deadline: Deadline) => Promise<number>;
   readonly #turnstile = new Semaphore(AT_ONCE);
-  /** The last used one is last, and next: as few as possible stay in use. */
+  /** A stack. Reusing the most recent session first keeps as few sessions alive as possible. */
   #free: OwnSession[] = [];
 
   constructor(open: (deadline: Deadline) => Promise<number>) {
     this.#open = open;
   }
 
-  /** Settles as `write` does. Rejects with `timeout` after the deadline, with `overloaded` or `no-leader` if it was not begun by then. */
+  /** Runs `write` in a free session. At the deadline, rejects with `timeout` if it has started, else `overloaded` or `no-leader`. */
   guard<T>(deadline: Deadline, write: (session: SessionGuard) => Promise<T>): Promise<T> {
     let late: () => TrivetError = overloaded;
     const guarded = this.#turnstile.run(async () => {
@@ -37,21 +37,21 @@ export class OwnSessions {
         late = noLeader;
         const session = this.#free.pop() ?? { id: await this.#open(deadline), sequence: 0 };
         if (deadline.hasPassed) {
-          // The caller was told that it was not begun.
+          // The caller already got an error saying that the write never started.
           this.#free.push(session);
           throw noLeader();
         }
         late = writeTimeout;
         const written = await this.#use(session, write);
         if (written !== "expired") return written.answer;
-        // What was used before this one has expired, too.
+        // The free sessions have been idle even longer, so they have expired too.
         this.#free = [];
       }
     });
     return deadline.race(guarded, () => late());
   }
 
-  /** If the session has expired, nothing was done. */
+  /** Returns "expired" if the session has expired. The write was then not applied. */
   async #use<T>(session: OwnSession, write: (session: SessionGuard) => Promise<T>): Promise<Used<T>> {
     session.sequence += 1;
     try {

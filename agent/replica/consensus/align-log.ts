@@ -7,8 +7,8 @@ import type { ConsensusOptions } from "./consensus.ts";
 type Recovered = ConsensusOptions["recovered"];
 
 /**
- * Brings the log up to a snapshot that was installed before a crash, durably, and tells the store. To be called at the start, with what
- * the log held; what it returns is what the replica starts from.
+ * Finishes a snapshot installation that a crash interrupted: durably moves the log's base to the snapshot, then notifies the store. Call
+ * this at startup with the recovered log. Returns the state that the replica starts from.
  */
 export async function alignLog(options: {
   readonly log: ReplicaLog;
@@ -27,12 +27,12 @@ export async function alignLog(options: {
   return aligned;
 }
 
-/** What the log is once it begins behind `position`, which is committed (Raft figure 13, steps 6 and 7). */
+/** Returns the log with its base moved to the committed `position` (Raft figure 13, steps 6 and 7). */
 function alignedTo(position: LogPosition, recovered: Recovered): Recovered {
   const { base, entries, hardState } = recovered;
   if (position.index <= base.index) return recovered;
   const isHeld = entries[position.index - base.index - 1]?.term === position.term;
-  // The term of the snapshot's last entry was entered before it was installed, but that may not have reached the disk.
+  // The member entered the snapshot's term before installing it, but that term may not have reached the disk.
   const isNewTerm = position.term > hardState.term;
   return {
     base: position,
@@ -45,18 +45,18 @@ function alignedTo(position: LogPosition, recovered: Recovered): Recovered {
   };
 }
 
-/** Where the databases stand. */
+/** The log positions that the databases record. */
 export interface StorePositions {
-  /** The newest entry that one of them has applied. */
+  /** The newest entry that either database has applied. */
   readonly newest: LogPosition;
-  /** Of a snapshot that was installed, and that the log may not have followed yet. */
+  /** The position of an installed snapshot that the log may not reflect yet. */
   readonly pendingInstall: LogPosition | null;
 }
 
 /**
- * True if the databases stand on this log: their newest entry is in it, or before it, and then they are incomplete. An entry is applied
- * only once it is durable in the log, or comes by a snapshot that the log has to follow (`alignLog`): so nothing but damage
- * takes a log back behind its databases.
+ * Returns true if the databases are consistent with the log. Their newest entry must be in the log, or precede it (the databases are then
+ * incomplete). An entry is applied only after it is durable in the log, or through a snapshot (see `alignLog`). So only corruption can
+ * leave the log behind the databases.
  */
 export function isOneHistory({ newest, pendingInstall }: StorePositions, recovered: Recovered): boolean {
   const { base, entries } = pendingInstall === null ? recovered : alignedTo(pendingInstall, recovered);
@@ -66,8 +66,9 @@ export function isOneHistory({ newest, pendingInstall }: StorePositions, recover
 }
 
 /**
- * What no log can tell of itself: that its last batches are missing, or were damaged and passed for torn (see `findLog`). Where the
- * databases have not gone beyond them, only the leader can tell (`LostEntries`). Throws `log-behind-store`.
+ * Throws `log-behind-store` if the log lacks entries that the databases have applied. The log cannot detect by itself that its last batches
+ * are missing, or were corrupt and mistaken for a torn write (see `findLog`). If the databases never applied those batches, only the leader
+ * can detect the loss (`LostEntries`).
  */
 export function assertOneHistory(store: StorePositions, recovered: Recovered): void {
   if (isOneHistory(store, recovered)) return;
@@ -82,8 +83,8 @@ export function assertOneHistory(store: StorePositions, recovered: Recovered): v
 }
 
 /**
- * For a log that was not closed in good order, beside databases that are damaged: they alone could have told that it has lost its end
- * (`assertOneHistory`), and what takes its end from a log, a power cut on a card that lies, damages databases as well.
+ * The error for corrupt databases after an unclean shutdown of the log. Only the databases could prove that the log is complete
+ * (`assertOneHistory`). A power cut on a card that ignores syncs can both truncate the log and corrupt the databases.
  */
 export function endUnproven(damage: TrivetError): TrivetError {
   return new TrivetError(

@@ -1,30 +1,30 @@
 import type { Clock } from "../../platform/clock.ts";
 
-/** Longer than a busy member that keeps up has yet to apply, on a small box too. */
+/** Longer than the normal lag of a busy member, even on slow hardware. */
 const BEHIND_MS = 5_000;
-/** A leader is known for so long when it has told what it has committed: its first heartbeats speak of less. */
+/** A leader's commit index is trusted only after this long, because its first heartbeats report a lower index. */
 const TOLD_MS = 1_000;
 
-/** Where a member stands. */
 interface ApplyPosition {
   readonly appliedIndex: number;
-  /** The newest entry that it knows to be committed. */
+  /** The highest index that the member knows to be committed. */
   readonly knownCommitIndex: number;
-  /** It follows a leader, or is one. */
+  /** The member is the leader or follows one. */
   readonly isLed: boolean;
 }
 
 /**
- * How old the state is that a member's database holds. Entries do not tell: a thousand may take no time, and a hundred a minute.
+ * Measures how stale a member's database is. Counting entries would not work: a thousand may apply instantly, and a hundred may take a
+ * minute.
  *
- * Measured in rounds (Raft thesis 4.2.1), by what is applied: once that has come to where the commit index was when the round began,
- * the database is as old as the round.
+ * The lag is measured in rounds (Raft thesis 4.2.1). A round starts by recording the commit index, and ends when that index is applied. The
+ * database is then current as of the start of the round.
  */
 export class ApplyLag {
   readonly #clock: Clock;
-  /** What the database holds was all that was committed then; null: nothing is known of that since the start. */
+  /** The latest time as of which the database had all committed entries. Null if there has been no such time since startup. */
   #asOfMs: number | null = null;
-  /** Null while all that is known to be committed is applied. */
+  /** Null while all entries known to be committed are applied. */
   #round: { readonly toIndex: number; readonly sinceMs: number } | null = null;
   #ledSinceMs: number | null = null;
 
@@ -32,7 +32,7 @@ export class ApplyLag {
     this.#clock = clock;
   }
 
-  /** To be called whenever one of these may have changed, and with every sign of the leader. */
+  /** Call this whenever one of the arguments may have changed, and on every message from the leader. */
   note({ appliedIndex, knownCommitIndex, isLed }: ApplyPosition): void {
     const nowMs = this.#clock.nowMs();
     this.#ledSinceMs = isLed ? (this.#ledSinceMs ?? nowMs) : null;
@@ -44,7 +44,7 @@ export class ApplyLag {
     else if (this.#ledSinceMs !== null && nowMs - this.#ledSinceMs >= TOLD_MS) this.#asOfMs = nowMs;
   }
 
-  /** Milliseconds; 0 while all that is known to be committed is applied, infinity if that has not been so since the start. */
+  /** The lag in milliseconds. It is 0 if all known commits are applied, and infinite if the member has not caught up since startup. */
   get ms(): number {
     if (this.#round === null) return 0;
     return this.#asOfMs === null ? Number.POSITIVE_INFINITY : this.#clock.nowMs() - this.#asOfMs;
@@ -52,8 +52,8 @@ export class ApplyLag {
 }
 
 /**
- * The database lacks so much that this member is not to lead, and is of little use to those who read here. What the present batch takes
- * does not count: an entry that takes long does so on every member, and one without an end makes it stuck (`isStuck`).
+ * Returns true if the database lags too far for this member to lead or to serve useful reads. Time spent on the current batch is excluded,
+ * because a slow entry is slow on every member. `isStuck` covers an entry that never finishes.
  */
 export function isBehind({
   lagMs,

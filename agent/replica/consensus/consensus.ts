@@ -25,20 +25,20 @@ import { type EntryWait, LogWrites } from "./log-writes.ts";
 import { decodeMessage, encodeMessage } from "./message-codec.ts";
 
 /**
- * The kind of datagrams that members of one cluster exchange. Two clusters may meet that claim the same node (both
- * founded by newcomers that did not see each other): neither may hear the other's votes and entries.
+ * Returns the datagram kind for one cluster. Two clusters can claim the same node if they were founded by new nodes that did not see each
+ * other. Separate kinds keep their votes and entries apart.
  */
 function datagramKindOf(clusterId: string): string {
   return `raft/${clusterId.slice(0, 16)}`;
 }
 
-/** So large that chance does not lead two to the same term. */
+/** Large enough that two members are unlikely to pick the same random term. */
 const TERM_LEAP_MAX = 1_000_000;
 
 /** The share of an election timeout by which the timer may fire before the deadline. */
 const EARLY_SHARE_MAX = 0.75;
 
-/** What a step of consensus has changed. */
+/** The changes that one consensus step made. */
 export interface StepChanges {
   /** More entries may be applied. */
   readonly committed: boolean;
@@ -51,15 +51,15 @@ export interface ConsensusOptions {
   readonly memberId: MemberId;
   readonly timing: Timing;
   readonly raftLimits?: RaftLimits;
-  /** What the durable log held at the start, its commit raised to what the store holds. */
+  /** The contents of the durable log at startup, with the commit index raised to the store's applied index. */
   readonly recovered: {
     readonly base: { readonly index: number; readonly term: number };
     readonly entries: readonly Entry[];
     readonly hardState: HardState;
   };
-  /** The last one that the store has applied. */
+  /** The last configuration that the store has applied. */
   readonly configuration: PlacedConfiguration;
-  /** This member has just founded the cluster: nobody else can lead it. */
+  /** This member has just founded the cluster, so no other member can be the leader. */
   readonly isFounder: boolean;
   readonly log: ReplicaLog;
   /** See `LogWrites`. */
@@ -68,22 +68,22 @@ export interface ConsensusOptions {
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
-  /** Called after every step, which takes a batch of inputs. The first one counts as a change of everything. */
+  /** Called after each step, which processes a batch of inputs. The first step reports everything as changed. */
   readonly onProgress: (changes: StepChanges) => void;
-  /** The leader says that this member needs a snapshot. Comes again until it has one. */
+  /** Called when the leader says that this member needs a snapshot. Repeats until the member has one. */
   readonly onSnapshotNeeded: (leader: MemberId) => void;
-  /** The log stands on a snapshot that `restore` told of, durably. */
+  /** Called when a snapshot passed to `restore` has durably become the log's base. */
   readonly onRestored: (position: LogPosition) => void;
   readonly onRead: (id: number, index: number | null) => void;
-  /** The disk failed or an invariant broke: the agent must stop. `log-lost`: the member must never speak again. */
+  /** Called when the disk fails or an invariant breaks. The agent must stop. After `log-lost`, the member must never send again. */
   readonly onFailed: (error: unknown) => void;
 }
 
 /**
- * Runs a `Raft` in the world: datagrams, time and finished writes go in, its effects become I/O.
+ * Connects a `Raft` state machine to I/O. Feeds it datagrams, time and completed writes, and carries out its effects.
  *
- * Inputs that come together are taken together: each only marks the pump as due, which runs once after the I/O events
- * that are ready. So a burst of proposals is one append and one sync.
+ * Inputs are batched. Each input only schedules the pump, which runs once after the pending I/O events. A burst of proposals therefore
+ * costs one append and one sync.
  */
 export class Consensus {
   readonly #options: ConsensusOptions;
@@ -93,7 +93,7 @@ export class Consensus {
   readonly #nodeId: string;
   readonly #datagramKind: string;
   readonly #stopListening: () => void;
-  /** As of the last step. */
+  /** The state after the previous step. */
   #reported: Pick<Raft, "role" | "term" | "leader" | "applicableIndex"> | null = null;
   #isPumpDue = false;
   #isStopped = false;
@@ -124,7 +124,7 @@ export class Consensus {
     this.#schedulePump();
   }
 
-  /** The state machine, to be read only. */
+  /** A read-only view of the state machine. */
   get raft(): Pick<
     Raft,
     | "id"
@@ -163,12 +163,12 @@ export class Consensus {
     return this.#input(() => this.#raft.propose(command));
   }
 
-  /** False: this member does not lead. Else the answer comes through `onRead`. */
+  /** Returns false if this member is not the leader. Otherwise the result arrives through `onRead`. */
   read(id: number): boolean {
     return this.#input(() => this.#raft.read(id));
   }
 
-  /** The position of an entry that the leader says is committed. */
+  /** Records that the leader reported `position` as committed. */
   learnCommitted(position: LogPosition): void {
     this.#input(() => this.#raft.learnCommitted(position));
   }
@@ -182,7 +182,7 @@ export class Consensus {
     return this.#input(() => this.#raft.changeConfiguration(target));
   }
 
-  /** Forgets the entries up to `base`, which the store holds durably, in memory and on the disk. See `LogWrites.compact`. */
+  /** Drops the entries up to `base` from memory and disk. The store must hold them durably. See `LogWrites.compact`. */
   async compact(base: LogPosition): Promise<void> {
     if (this.#isStopped || base.index <= this.#raft.base.index) return;
     this.#input(() => this.#raft.compact(base));
@@ -208,7 +208,7 @@ export class Consensus {
     this.#input(() => this.#raft.wake(member));
   }
 
-  /** Takes no input and has no effect from now on. */
+  /** Stops all input and output. */
   stop(): void {
     this.#isStopped = true;
     this.#stopListening();
@@ -219,7 +219,7 @@ export class Consensus {
   #receive(fromNode: string, body: Uint8Array): void {
     try {
       const message = decodeMessage(body, fromNode, this.#nodeId);
-      // An earlier incarnation of this node may still be spoken to: it is gone.
+      // Ignore messages addressed to an earlier incarnation of this node.
       if (message.to !== this.#raft.id) return;
       this.#input(() => this.#raft.step(message));
     } catch (error) {
@@ -231,7 +231,7 @@ export class Consensus {
     }
   }
 
-  /** Every input to raft goes through here: time first, effects soon, and a broken invariant stops all. */
+  /** Wraps every input to Raft: advances the time first, schedules the effects, and stops consensus if an invariant breaks. */
   #input<Result>(act: () => Result): Result {
     try {
       this.#raft.advance(this.#advance());
@@ -266,7 +266,7 @@ export class Consensus {
       for (const { id, index } of reads) this.#options.onRead(id, index);
       if (snapshotFrom !== null) this.#options.onSnapshotNeeded(snapshotFrom);
       this.#options.onProgress(this.#takeChanges());
-      // What it led to may have stopped this member.
+      // A callback may have stopped this member.
       if (!this.#isStopped) this.#setTimer(nowMs);
     } catch (error) {
       this.#fail(error);
@@ -284,7 +284,7 @@ export class Consensus {
   }
 
   #send(message: Message): void {
-    // If this answer is lost, the leader asks again without offering a pause.
+    // If this response is lost, the leader sends another heartbeat without offering quiescence.
     const isLast = message.kind === "heartbeat-response" && message.isResting === true;
     this.#options.transport.send(nodeIdOf(message.to), this.#datagramKind, encodeMessage(message), {
       isLast,
@@ -292,8 +292,8 @@ export class Consensus {
   }
 
   /**
-   * Under load, deadlines move away in small steps, and a timer that fires early costs less than one that is set anew each time. At rest
-   * they move in large steps, and a needless wake-up costs more.
+   * Keeps the existing timer if it would fire only a little early. Under load the deadline moves in small steps, and an early wake-up is
+   * cheaper than resetting the timer each time. When idle it moves in large steps, and a needless wake-up costs more.
    */
   #setTimer(nowMs: number): void {
     const { deadlineMs, timing } = this.#raft;
@@ -304,7 +304,7 @@ export class Consensus {
     }
     const timer = this.#options.clock.setTimer(Math.max(1, deadlineMs - nowMs), () => {
       this.#timer = null;
-      // Not at once: after a stall, what the others sent meanwhile is read first.
+      // Defer the pump, so that messages that arrived during a stall are read first.
       this.#schedulePump();
     });
     this.#timer = { dueMs: deadlineMs, timer };
@@ -326,9 +326,8 @@ function logLost(error: LostEntries): TrivetError {
 }
 
 /**
- * The milliseconds that consensus counts: like the monotonic clock, but it never runs far past the moment that
- * consensus waits for. A stall (a stopped process, a busy machine) would otherwise be taken for the silence of the
- * others, whose messages are still waiting to be read.
+ * The clock that consensus uses, in milliseconds. It follows the monotonic clock but never runs far past Raft's next deadline. Otherwise a
+ * local stall (a suspended process, a busy machine) would be mistaken for silent peers while their messages are still unread.
  */
 export class RaftTime {
   readonly #slackMs: number;
@@ -341,8 +340,8 @@ export class RaftTime {
   }
 
   /**
-   * Moves on to `nowMs` of the monotonic clock and returns the time that consensus counts, which is at most the slack
-   * behind `deadlineMs`, the moment (of the time that it returns) that consensus waits for.
+   * Advances to the monotonic time `nowMs` and returns the consensus time. The result is at most the slack after `deadlineMs`, which is
+   * Raft's next deadline in consensus time.
    */
   advance(nowMs: number, deadlineMs: number): number {
     const elapsedMs = Math.max(0, nowMs - this.#lastMs);

@@ -132,7 +132,7 @@ export function judge(input: JudgementInput): Judgement {
 
   const decided = odd.filter((member) => {
     const index = oddAt(member) ?? 0;
-    // An open voter may still side with `member`: its reports do not cover that entry yet.
+    // Returns true if `voter` may still side with `member`, because its reports do not cover that entry yet.
     const isOpen = (voter: MemberId): boolean => {
       if (voter === member || voter === leader || !answering.has(voter)) return false;
       if ((commonOf(voter, leader).at(-1)?.index ?? -1) < index) return true;

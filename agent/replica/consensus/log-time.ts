@@ -10,29 +10,29 @@ interface ReadableLog {
   entries(from: number, to: number, bytesMax: number): readonly Entry[];
 }
 
-/** The clocks of two leaders may differ by so much, and nobody has to see time go back. */
+/** Up to this much clock skew between leaders is absorbed without moving time backwards. */
 export const SLOWED_MS_MAX = 5_000;
-/** Leases last whole seconds, so a smaller leap does not matter. */
+/** Leases last whole seconds, so smaller clock jumps do not matter. */
 const LEAP_MS_MIN = 1_000;
-/** A new leader cannot tell a clock that is ahead from a time without writes. It takes a shorter gap for the latter. */
+/** A new leader cannot distinguish a fast clock from a period without writes. It treats shorter gaps as idle periods. */
 const GAP_MS_MAX = 3_600_000;
-/** For so long it is told that time went back. */
+/** How long a backward step stays visible in `steppedBackMs`. */
 const TOLD_MS = 3_600_000;
 
 /**
- * The time that commands carry: the leader's wall clock. Where that is a little behind the last command, because another one led or it was
- * set, log time runs at half its speed until both are level. Where it is further behind, the last command's time was wrong: log time steps
- * back at once.
+ * Assigns timestamps to commands from the leader's wall clock. The clock can be behind the last command's timestamp after a change of
+ * leader or a clock adjustment. If the difference is small, log time runs at half speed until the clock catches up. If it is large, the
+ * last timestamp is considered wrong and log time steps back immediately.
  */
 export class LogTime {
   readonly #clock: Clock;
   readonly #logger: Logger;
   #term = 0;
-  /** The last command's time, and what the clocks showed then. */
+  /** The last command's timestamp, and the clock readings when it was assigned. */
   #last = { timeMs: 0, wallMs: 0, nowMs: 0 };
-  /** The same of the one that is to enter the log. */
+  /** The values that become `#last` when the next command enters the log. */
   #next = this.#last;
-  /** The last command is of this term, so `#last` was read from the clocks of this node. */
+  /** The last command belongs to this term, so `#last` comes from this node's clocks. */
   #isLastOwn = false;
   #stepped = { ms: 0, nowMs: 0 };
 
@@ -41,28 +41,28 @@ export class LogTime {
     this.#logger = logger;
   }
 
-  /** How far the time of the log was ahead when it last stepped back here; 0 if that is more than an hour ago. */
+  /** The size of the last backward step of log time on this node, or 0 if there was none in the last hour. */
   get steppedBackMs(): number {
     const { ms, nowMs } = this.#stepped;
     return this.#clock.nowMs() - nowMs < TOLD_MS ? ms : 0;
   }
 
   /**
-   * How far the clock has leapt since the last command, while no such time has passed: forwards, or back if it is negative. 0 if it has
-   * not. The dates of sessions and leases move by as much. If another leader wrote the last command, a gap of an hour counts as a leap.
+   * Returns how far the wall clock has jumped since the last command: positive for forwards, negative for backwards, 0 for no jump. Session
+   * and lease times move by the same amount. If another leader wrote the last command, a gap of an hour or more counts as a jump.
    */
   leapMs(log: ReadableLog, appliedMs: number): number {
     this.#follow(log, appliedMs);
     const { timeMs, wallMs, nowMs } = this.#last;
     const leapMs = Math.round(this.#clock.wallMs() - wallMs - (this.#clock.nowMs() - nowMs));
-    // The same bound both ways: else each turn of a leader whose clock is ahead would shorten the leases.
+    // Use one threshold for both directions. Otherwise every term of a leader with a fast clock would shorten the leases.
     const hasLeapt = Math.abs(leapMs) >= (this.#isLastOwn ? LEAP_MS_MIN : GAP_MS_MAX);
     return timeMs !== 0 && hasLeapt ? leapMs : 0;
   }
 
   /**
-   * For the next command of the leader of `log`, which may be refused yet: see `entered`. Milliseconds since 1970. `appliedMs` is the time of
-   * the last command that the store has applied: the log may have begun behind it.
+   * Returns the next command's timestamp in milliseconds since 1970. Call `entered` if the command is then appended. `appliedMs` is the
+   * timestamp of the last applied command, which is used if the log contains no command.
    */
   next(log: ReadableLog, appliedMs: number): number {
     this.#follow(log, appliedMs);
@@ -75,7 +75,7 @@ export class LogTime {
     return Math.floor(timeMs);
   }
 
-  /** The command that got its time last is in the log. */
+  /** Records that the command timestamped by the last call to `next` was appended. */
   entered(): void {
     const [last, next] = [this.#last, this.#next];
     this.#last = next;
@@ -99,7 +99,7 @@ export class LogTime {
   }
 }
 
-/** From the last command in the log; null if there is none. */
+/** Returns the timestamp of the last command in the log, or null if there is none. */
 function newestTimeMs(log: ReadableLog): number | null {
   for (let index = log.lastIndex; index >= log.firstIndex; index--) {
     const [entry] = log.entries(index, index, 1);

@@ -10,26 +10,26 @@ import type { LogPosition } from "../../store/data/types.ts";
 import type { ReplicaLog } from "../ports.ts";
 import { type PendingWrite, WriteQueue } from "./write-queue.ts";
 
-/** Waits between tries while the log has no room. */
+/** The backoff range for retries while the log is out of space. */
 const RETRY_MIN_MS = 50;
 const RETRY_MAX_MS = 2_000;
 
 interface LogWritesOptions {
   readonly log: ReplicaLog;
-  /** Why the log is to take no entries now, as a sentence, though it might; null if it may. Terms, votes and bases go in all the same. */
+  /** Returns a sentence that explains why entries must wait, or null if they may be written. Terms, votes and bases are always written. */
   readonly entryRefusal: () => string | null;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
-  /** Writes up to `sequence` are durable. */
+  /** Called when the writes up to `sequence` are durable. */
   readonly onPersisted: (sequence: number) => void;
-  /** The terms and votes of writes up to `sequence` are, while their entries wait for room. */
+  /** Called when the terms and votes up to `sequence` are durable, while the entries still wait for space. */
   readonly onHardStatePersisted: (sequence: number) => void;
-  /** At the start, what the log and the databases know to be committed: it never falls. */
+  /** The commit index that the log and the databases record at startup. The commit index never decreases. */
   readonly commit: number;
-  /** The log stands on the snapshot of this position, durably. */
+  /** Called when the snapshot at `position` has durably become the log's base. */
   readonly onRestored: (position: LogPosition) => void;
-  /** The disk failed: nothing may be written any more. */
+  /** Called when the disk fails. No further writes are allowed. */
   readonly onFailed: (error: unknown) => void;
 }
 
@@ -39,36 +39,33 @@ export interface EntryWait {
 }
 
 /**
- * Takes consensus' writes to the durable log, in their order.
+ * Writes Raft's output to the durable log, in order.
  *
- * A log without room (`log-full`, `log-busy`, `entryRefusal`) is no failure: the write that found none and all behind it are tried
- * again, oldest first, until there is some:
+ * Running out of space (`log-full`, `log-busy`, `entryRefusal`) is not fatal. The rejected write and all later writes are retried, oldest
+ * first, until there is space.
  *
- *     durable | waiting  waiting  waiting + what comes meanwhile
- *               `-- a base, be it of a snapshot, and the newest term and vote go ahead of all that waits: they need no room, and
- *                   the one makes some, while the other may be the vote that a leader needs
- *
- * So elections on a full disk gather nothing.
+ * A new base (from compaction or a snapshot) and the latest term and vote skip this queue, because they need no extra space. A new base
+ * frees space, and a leader may need the vote. Elections on a full disk therefore do not grow the queue.
  */
 export class LogWrites {
   readonly #options: LogWritesOptions;
   readonly #backoff: Backoff;
   readonly #queue = new WriteQueue();
-  /** What comes now waits with the others. */
+  /** While true, new writes join the waiting queue. */
   #isBlocked = false;
-  /** Since when and why there is no room; null once something was written again. */
+  /** When and why the log ran out of space. Null after the next successful write. */
   #want: { readonly sinceMs: number; readonly reason: string } | null = null;
-  /** Until the next try has been made. */
+  /** Stays set until the retry has run. */
   #retry: Timer | null = null;
   #isStopped = false;
-  /** Up to here everything is committed and forgotten, or about to be. */
+  /** Entries up to this index are committed, and are compacted or about to be. */
   #baseIndex = 0;
-  /** To be forgotten; the log has refused it together with entries. */
+  /** A compaction to retry, because the log rejected it in a group with entries. */
   #waitingBase: LogPosition | null = null;
-  /** What went ahead of the entries: what comes behind it must not take it back. */
+  /** The hard state that was written ahead of the waiting entries. Later writes must not revert it. */
   #ahead: HardState | null = null;
   #goingAhead: Promise<boolean> | null = null;
-  /** What the log holds durably as committed: what goes ahead may say no more of it, and no less. */
+  /** The log's durable commit index. A hard state that skips the queue must carry exactly this value. */
   #commit: number;
 
   constructor(options: LogWritesOptions) {
@@ -77,7 +74,7 @@ export class LogWrites {
     this.#backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, options.random);
   }
 
-  /** For how long entries have waited for room by now, and why; null if none do. */
+  /** How long entries have been waiting for space, and why. Null if none are waiting. */
   get wait(): EntryWait | null {
     if (this.#want === null) return null;
     const { sinceMs, reason } = this.#want;
@@ -94,8 +91,8 @@ export class LogWrites {
   }
 
   /**
-   * Forgets the entries up to `base`, which are committed and in the log. Goes before all that waits for room: it makes some.
-   * Resolves once it is durable, or has found no room itself: then it is tried again until it has. Rejects if the log has failed.
+   * Drops the committed entries up to `base`. Skips the queue, because it frees space. Resolves when the compaction is durable, or when it
+   * fails for lack of space and is scheduled for retry. Rejects if the log has failed.
    */
   async compact(base: LogPosition): Promise<void> {
     this.#baseIndex = Math.max(this.#baseIndex, base.index);
@@ -125,7 +122,7 @@ export class LogWrites {
       return;
     }
     pending.state = "out";
-    // A write that has waited may be older than a base, which is committed: the log's commit index never falls.
+    // A delayed write may be older than the base, which is committed. The log's commit index must never decrease.
     const commit = Math.max(hardState.commit, this.#baseIndex, restored?.index ?? 0);
     const { term, vote } = this.#newest(hardState);
     log.append({ base: restored, hardState: { term, vote, commit }, entries }).then(
@@ -176,7 +173,7 @@ export class LogWrites {
     this.#wait();
   }
 
-  /** Once everything that was out has come back: what needs no room goes ahead, and after a while all is tried again. */
+  /** Once no write is in flight, writes the parts that need no space and schedules a retry of the rest. */
   #wait(): void {
     if (this.#isStopped || this.#queue.isAnyOut) return;
     void this.#goAhead();
@@ -184,7 +181,7 @@ export class LogWrites {
   }
 
   async #tryAgain(): Promise<void> {
-    // A group of the log is refused as a whole: what needs no room must not be in one with what does.
+    // The log rejects a group of writes as a whole, so first finish the writes that need no space.
     const hasGone = await this.#goAhead();
     this.#retry = null;
     if (this.#isStopped) return;
@@ -202,7 +199,7 @@ export class LogWrites {
     }
   }
 
-  /** Never rejects. False: there was not even room for that, or it is too late. */
+  /** Never rejects. Resolves with false if even these writes found no space, or if the log has failed. */
   #goAhead(): Promise<boolean> {
     this.#goingAhead ??= this.#writeAhead();
     return this.#goingAhead;
@@ -211,7 +208,7 @@ export class LogWrites {
   async #writeAhead(): Promise<boolean> {
     const { log, onHardStatePersisted } = this.#options;
     try {
-      // Not within the call that brought the write: consensus hears of what is durable when it listens.
+      // Yield first, so that consensus is not called back from inside its own call to `write`.
       await null;
       for (let step = this.#nextAhead(); step !== null; step = this.#nextAhead()) await step(log);
       const last = this.#queue.newest;
@@ -225,7 +222,7 @@ export class LogWrites {
     }
   }
 
-  /** Null once there is nothing left to be written ahead. */
+  /** Returns the next write that may skip the queue, or null if there is none. */
   #nextAhead(): ((log: ReplicaLog) => Promise<void>) | null {
     if (this.#isStopped) return null;
     const base = this.#waitingBase;
@@ -241,7 +238,7 @@ export class LogWrites {
     const snapshot = restoring?.restored ?? null;
     const ahead = this.#ahead;
     if (snapshot === null && last.term === ahead?.term && last.vote === ahead.vote) return null;
-    // Not what the entries make committed, which wait themselves.
+    // Do not use the queued commit index, because it may cover entries that are still waiting.
     const hardState = { ...last, commit: Math.max(this.#commit, snapshot?.index ?? 0) };
     return async (log) => {
       await log.append({ base: snapshot, hardState, entries: [] });
@@ -253,7 +250,7 @@ export class LogWrites {
     };
   }
 
-  /** Of what is to be written, and what is already. Terms only grow, and there is one vote in each (Raft 5.2). */
+  /** Returns the newer of `hardState` and the state that was written ahead. Terms only increase, and each has one vote (Raft 5.2). */
   #newest(hardState: HardState): HardState {
     const ahead = this.#ahead;
     if (ahead === null || hardState.term > ahead.term) return hardState;

@@ -9,22 +9,22 @@ import {
 } from "../../raft/types.ts";
 import type { StoredConfiguration } from "../../store/data/types.ts";
 
-/** Ids that are remembered. The incarnation in an id is random, so that one who left so long ago does not come back by chance. */
+/** The number of retired IDs to remember. Incarnations are random, so an older ID is very unlikely to be generated again. */
 export const RETIRED_MAX = 4096;
 
 /**
- * The membership as the store keeps it and snapshots carry it: who belongs to the cluster, and who ever left. An id that left
- * stands for a vote that may be lost, and must never come back (design: a member is one incarnation).
+ * The current and former members, as recorded in the store and in snapshots. A former member's ID must never rejoin, because its vote may
+ * have been lost. A member is one incarnation of a node.
  */
 export interface MembershipRecord {
   readonly configuration: Configuration;
-  /** In the order in which they left; never members of `configuration`. */
+  /** Former members in the order in which they left. None of them is in `configuration`. */
   readonly retired: readonly MemberId[];
 }
 
 /**
- * The record once `configuration` is applied on top of `before`, null if it is the first. Depends on nothing else, so that
- * all nodes come to the same. While a configuration is joint, those who are to leave still belong to it.
+ * Returns the record after applying `configuration` to `before`, which is null for the first configuration. The function is pure, so all
+ * nodes get the same result. Outgoing voters of a joint configuration still count as members.
  */
 export function nextRecord(before: MembershipRecord | null, configuration: Configuration): MembershipRecord {
   const members = membersOf(configuration);
@@ -38,7 +38,7 @@ export const MEMBERSHIP_RECORD = struct<MembershipRecord>({
   retired: list(text),
 });
 
-/** Returns the configuration in the record of the store or of a snapshot, or `NO_CONFIGURATION` without one. Throws `malformed-message`. */
+/** Returns the configuration from a store's or a snapshot's record, or `NO_CONFIGURATION` for null. Throws `malformed-message`. */
 export function placedConfiguration(stored: StoredConfiguration | null): PlacedConfiguration {
   if (stored === null) return NO_CONFIGURATION;
   return { index: stored.index, configuration: MEMBERSHIP_RECORD.decode(stored.bytes).configuration };

@@ -2,17 +2,17 @@ import type { LogWrite } from "../../raft/outbox.ts";
 import type { Entry, HardState } from "../../raft/types.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 
-/** One write, or several that have waited together. */
+/** One write, or several waiting writes that were merged. */
 export interface PendingWrite {
   sequence: number;
-  /** Null without a snapshot, or once the log stands on it. */
+  /** Null if the write has no snapshot, or once the snapshot is the log's base. */
   restored: LogPosition | null;
   hardState: HardState;
   entries: readonly Entry[];
   state: "waiting" | "out" | "durable";
 }
 
-/** Consensus' writes that are not durable yet, oldest first. What is durable leaves at the front only. */
+/** Raft writes that are not yet durable, oldest first. Durable writes are removed only from the front. */
 export class WriteQueue {
   #writes: PendingWrite[] = [];
 
@@ -28,7 +28,7 @@ export class WriteQueue {
     return this.#writes.some(({ state }) => state === "out");
   }
 
-  /** As they are now. */
+  /** A copy of the queue, safe to iterate while the queue changes. */
   get all(): readonly PendingWrite[] {
     return [...this.#writes];
   }
@@ -39,14 +39,14 @@ export class WriteQueue {
     return pending;
   }
 
-  /** Adds what has to wait, together with what waits before it where that is possible: so a long wait gathers nothing. */
+  /** Queues a blocked write. Merges it into the previous waiting write if possible, so that the queue stays short during a long wait. */
   addWaiting(write: LogWrite): void {
     const last = this.newest;
     if (last?.state !== "waiting" || write.restored !== null) {
       this.add(write);
       return;
     }
-    // It replaces from its first entry on, and its hard state is the newer one.
+    // The new write replaces the entries from its first index onwards, and has the newer hard state.
     const [first] = write.entries;
     const kept = first === undefined ? last.entries : last.entries.filter(({ index }) => index < first.index);
     last.entries = [...kept, ...write.entries];
@@ -54,15 +54,15 @@ export class WriteQueue {
     last.sequence = write.sequence;
   }
 
-  /** Takes what is durable from the front. */
+  /** Removes and returns the durable writes at the front. */
   takeDurable(): readonly PendingWrite[] {
     const kept = this.#writes.findIndex(({ state }) => state !== "durable");
     return this.#writes.splice(0, kept === -1 ? this.#writes.length : kept);
   }
 
   /**
-   * The write with the newest snapshot that the log does not stand on; undefined if there is none. What waits before it is void (see
-   * `LogWrite.restored`) and forgotten. Nothing may be out.
+   * Returns the write with the newest pending snapshot, if any. Discards the writes before it, which are obsolete (see
+   * `LogWrite.restored`). No write may be in flight.
    */
   takeRestoring(): PendingWrite | undefined {
     const at = this.#writes.findLastIndex(({ restored }) => restored !== null);

@@ -8,7 +8,7 @@ import type { LogPosition } from "../../store/data/types.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
 
-/** Asks a member whether it holds everything up to an entry. */
+/** Asks a member whether it has all data up to a given entry. */
 const HOLDS = "replica/holds";
 const HOLDS_REQUEST = struct({ member: text, position: POSITION });
 const HOLDS_RESPONSE = struct<Holding>({ isHeld: bool, hasEntry: bool });
@@ -17,37 +17,36 @@ interface Holding {
   readonly isHeld: boolean;
   readonly hasEntry: boolean;
 }
-/** Who has not answered by then counts as one that holds nothing. */
+/** A member that does not respond within this time counts as having no data. */
 const ASK_TIMEOUT_MS = 2_000;
 
 interface CopyCensusOptions {
   readonly memberId: MemberId;
-  /** True if this member holds everything up to that entry, which is committed. */
+  /** Returns true if this member has all data up to the committed entry at `position`. */
   readonly holds: (position: LogPosition) => boolean;
-  /** True if the log of this member still has that very entry: so all before it is the same, too. */
+  /** Returns true if this member's log still contains that exact entry, which implies that all earlier entries match too. */
   readonly hasEntry: (position: LogPosition) => boolean;
   readonly transport: Pick<Transport, "request" | "handle">;
   readonly scope: Scope;
 }
 
-/** What is counted. */
 interface CopyCount {
-  /** Both of its sets must agree while it is joint. */
+  /** A joint configuration needs a majority of both voter sets. */
   readonly configuration: Configuration;
-  /** Of an entry that is committed. */
+  /** The position of a committed entry. */
   readonly position: LogPosition;
-  /** It may not be committed, or be of another history: who has dropped it from the log cannot tell, and does not count. */
+  /** The entry may be uncommitted or from another history. Members that have compacted it cannot verify it, and do not count. */
   readonly isDoubtful?: boolean;
-  /** The members of this node do not count. */
+  /** Members on this node do not count. */
   readonly withoutNode?: string;
   readonly timeoutMs: number;
 }
 
 /**
- * Counts who holds the data, before somebody gives up what may be the last copy of it.
+ * Counts the members that have the data, before a node discards what might be the last replica.
  *
- * The members are asked anew each time. What one has told or acknowledged before is no answer: it may have lost its databases since,
- * and its log, which it has kept, acknowledges entries as ever.
+ * Every count queries the members again. Earlier reports and acknowledgements prove nothing: a member may have lost its databases since,
+ * while its intact log keeps acknowledging entries.
  */
 export class CopyCensus {
   readonly #options: CopyCensusOptions;
@@ -58,7 +57,7 @@ export class CopyCensus {
     scope.defer(
       transport.handle(HOLDS, async (_from, body) => {
         const { member, position } = HOLDS_REQUEST.decode(body);
-        // An earlier incarnation of this node may be asked: it is gone.
+        // The request may be addressed to an earlier incarnation of this node.
         if (member !== memberId)
           throw new TrivetError("not-this-member", "This node now has a different member ID.");
         return HOLDS_RESPONSE.encode(this.#judge(position));
@@ -66,7 +65,7 @@ export class CopyCensus {
     );
   }
 
-  /** True if a quorum says now that it holds everything up to the entry. Takes no longer than that needs to be known. */
+  /** Resolves with true if a quorum confirms that it has all data up to the entry. Returns as soon as the outcome is certain. */
   async isHeldByQuorum(count: CopyCount): Promise<boolean> {
     const { configuration, position, isDoubtful = false, withoutNode, timeoutMs } = count;
     const voters = [...votersOf(configuration)];

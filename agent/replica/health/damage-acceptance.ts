@@ -10,7 +10,7 @@ import { nodeIdOf } from "../member-id.ts";
 import type { MemberReport } from "./report-wire.ts";
 
 const TICK_MS = 1_000;
-/** Several reports of each, so that what they say is of now. */
+/** Long enough for several reports from each member, so that the reports are current. */
 const HELD_MS = 10_000;
 
 interface DamageAcceptanceOptions {
@@ -28,7 +28,7 @@ interface DamageAcceptanceOptions {
       | "appliedIndex"
     >;
   };
-  /** What the others told of themselves; see `MemberReports`. */
+  /** The other members' latest reports. See `MemberReports`. */
   readonly reports: () => ReadonlyMap<MemberId, MemberReport>;
   readonly store: Pick<Store, "acceptDamage">;
   readonly scope: Scope;
@@ -37,8 +37,9 @@ interface DamageAcceptanceOptions {
 }
 
 /**
- * A copy with a damaged page is given to nobody, as long as there may be a better one. Where all members are there, and none has one, the
- * leader's is as good as it gets: it is taken for what was written, so that the others can get it, and its loss does not lose all the rest.
+ * Accepts a leader's corrupt replica as a last resort. Normally a corrupt replica is never sent as a snapshot, because a better one may
+ * exist. If all members are reachable and none has an intact replica, the leader's data is declared correct. It can then be replicated, so
+ * that losing the leader does not lose the remaining data too.
  */
 export class DamageAcceptance {
   readonly #options: DamageAcceptanceOptions;
@@ -61,7 +62,7 @@ export class DamageAcceptance {
     this.#accept();
   }
 
-  /** True if this member leads with a damaged copy, and all others are there and have no whole one. */
+  /** Returns true if this member leads with a corrupt replica, and all other members are reachable and have no intact replica. */
   #isBestThereIs(): boolean {
     const { replica, reports } = this.#options;
     const status = replica.status();
@@ -71,10 +72,10 @@ export class DamageAcceptance {
       const peer = status.peers?.find((each) => each.member === member);
       const report = reports().get(member);
       if (peer === undefined || !peer.isActive || report === undefined) return false;
-      // What the log does not complete any more is of no use to this one, either.
+      // A replica that the log can no longer bring up to date is useless too.
       return !report.isWhole || peer.state === "snapshot";
     };
-    // A node that has come back as a new member answers for its former one, which stays until the new one has a copy.
+    // If a node rejoined as a new member, its report also covers its former member, which stays until the new member has a replica.
     const lacking = others.filter(lacksCopy).map(nodeIdOf);
     return others.length > 0 && others.every((member) => lacking.includes(nodeIdOf(member)));
   }
@@ -87,7 +88,7 @@ export class DamageAcceptance {
       damage,
     });
     const accepted = store.acceptDamage().catch((error: unknown) => {
-      // A store that has ended reports that by itself.
+      // A stopped store reports its own failure.
       if (!isTrivetError(error)) throw error;
     });
     scope.spawn(accepted);

@@ -16,10 +16,10 @@ import { notLeader } from "../sql-errors.ts";
 import type { MemberReport } from "./report-wire.ts";
 import { SpaceGuard, type SpaceGuardOptions } from "./space-guard.ts";
 
-/** How often a leader that is short of space looks for another one. */
+/** The interval between checks of the disk and the database, and between searches for a successor. */
 const TICK_MS = 1_000;
 const HAND_OVER_MS = 2_000;
-/** Where nobody takes over from a leader whose clock is wrong, it serves for so long before it asks again. */
+/** After a failed leadership transfer, a leader with a wrong clock keeps serving for this long before it tries again. */
 const KEPT_MS = 60_000;
 
 interface DiskKeeperOptions extends SpaceGuardOptions {
@@ -29,24 +29,24 @@ interface DiskKeeperOptions extends SpaceGuardOptions {
     status(): Pick<ReplicaStatus, "voters" | "peers">;
   };
   readonly memberId: MemberId;
-  /** What the others told of their disks; see `MemberReports`. */
+  /** The other members' latest reports. See `MemberReports`. */
   readonly reports: () => ReadonlyMap<MemberId, MemberReport>;
-  /** Of this member, or another one: what it would write while it leads has a wrong time. */
+  /** Returns true if `member`, which may be this member, would write wrong timestamps as the leader. */
   readonly isClockWrong: (member: MemberId) => boolean;
-  /** True for writes that are taken below the watermark, too, as long as anything can be stored: small, and perhaps what makes room. */
+  /** Returns true for essential writes, which are accepted unless the disk is critical. They are small and may lead to freeing space. */
   readonly isNeeded: (draft: CommandDraft) => boolean;
   readonly clock: Clock;
 }
 
-/** Acts on what the disk of this member has left; see `DiskState`. A leader whose clock is wrong gives leadership away, too. */
+/** Reacts to low disk space on this member (see `DiskState`). Also transfers leadership if this member's clock is wrong. */
 export class DiskKeeper {
   readonly #options: DiskKeeperOptions;
   readonly #space: SpaceGuard;
-  /** So many voters are short of space that the others are no majority: they would fill up, and could then store no DELETE. */
+  /** The voters with enough space are not a majority. More writes would fill the other voters' disks until even a DELETE fails. */
   #areVotersShort = false;
   #isHandingOver = false;
   #isHeld = false;
-  /** As last looked at: each write asks. */
+  /** Cached, because every write checks it. */
   #isClockWrong = false;
   #keptUntilMs = Number.NEGATIVE_INFINITY;
 
@@ -101,13 +101,13 @@ export class DiskKeeper {
       .catch((error: unknown) => onFailed(error))
       .finally(() => {
         this.#isHandingOver = false;
-        // Whoever has not taken over by now may never do so, and a wrong time is better than no writes.
+        // If no successor has taken over by now, none may ever do so. Wrong timestamps are better than no writes.
         this.#keptUntilMs = clock.nowMs() + KEPT_MS;
         this.#lookAtClock();
       });
   }
 
-  /** One with a wrong clock, too, where nobody else has room. */
+  /** Picks a voter with a wrong clock only if this disk is low and no other voter has space. */
   #successor(): MemberId | null {
     const { replica, disk, reports, isClockWrong } = this.#options;
     const status = replica.status();
@@ -120,11 +120,11 @@ export class DiskKeeper {
     return best ?? (disk.state === "ok" ? null : successorAmong(status, reports(), isAble));
   }
 
-  /** Why this member takes no client's write, if it leads. */
+  /** Returns the error with which this member, as the leader, rejects a client's write. Null if it accepts the write. */
   #refusal(draft: CommandDraft): TrivetError | null {
     const { disk, isNeeded } = this.#options;
     const { isShort } = this.#space;
-    // Somebody else takes it in a moment.
+    // The successor will accept the write shortly.
     if ((isShort || this.#isClockWrong) && this.#successor() !== null) return notLeader();
     if (!isShort && !this.#areVotersShort) return null;
     if (disk.state !== "critical" && (isNeeded(draft) || this.#space.mayFreeSpace(draft))) return null;
@@ -143,14 +143,14 @@ function diskFull({ state, watermarkBytes }: DiskWatch, isOwn: boolean): TrivetE
   );
 }
 
-/** A member that has none can serve nobody, and would hand leadership on. */
+/** A member without a replica cannot serve requests, and would only pass leadership on. */
 export function hasCopy({ digests }: MemberReport): boolean {
   return digests.length > 0;
 }
 
 /**
- * To whom a leader that cannot do its work hands over: of the voters that answer, have a copy to serve from, and are fit by what they
- * told, the one whose log is furthest. Null if there is none.
+ * Picks a successor for a leader that cannot do its job. Candidates are responsive voters that have a replica and satisfy `isFit`. Returns
+ * the candidate with the longest log, or null.
  */
 function successorAmong(
   { voters, peers }: Pick<ReplicaStatus, "voters" | "peers">,
@@ -165,7 +165,7 @@ function successorAmong(
   return best?.member ?? null;
 }
 
-/** Longer than an entry may take that is long by right, such as an index over a large table: then writes wait for it. */
+/** Writes are rejected after a stall this long. A legitimately slow entry, such as an index on a large table, finishes sooner. */
 const REFUSED_MS = 1.25 * INDIVISIBLE_DRY_RUN_MS;
 
 interface StoreProgressKeeperOptions {
@@ -174,22 +174,21 @@ interface StoreProgressKeeperOptions {
     readonly proposer: Pick<Proposer, "refuseAll">;
     status(): Pick<ReplicaStatus, "voters" | "peers" | "stalledMs" | "lagMs" | "appliedIndex">;
   };
-  /** What the others told of themselves; see `MemberReports`. */
+  /** The other members' latest reports. See `MemberReports`. */
   readonly reports: () => ReadonlyMap<MemberId, MemberReport>;
   readonly scope: Scope;
   readonly logger: Logger;
 }
 
 /**
- * Sees to it that nobody leads whose database is stuck, or has much to catch up with: it answers no write, although heartbeats go on.
+ * Transfers leadership if the leader's database is stuck or far behind. Such a leader sends heartbeats but completes no writes.
  *
- * An entry that takes long takes long everywhere, and no leader would be better than another. So leadership goes only to a voter that
- * tells of a result behind what this member is at, and has caught up itself: a slow statement moves nothing, and what hangs or takes
- * long everywhere moves nothing either.
+ * A slow entry is slow on every member, so a new leader would not help. The successor must therefore have caught up and have reported a
+ * result for the batch that this member is applying. A statement that hangs or is slow everywhere causes no transfer.
  */
 export class StoreProgressKeeper {
   readonly #options: StoreProgressKeeperOptions;
-  /** At the last look, too: the answer to a long query may be here, and not have been heard yet. */
+  /** The database must be stuck on two consecutive ticks, because the result of a long query may have arrived but not been read yet. */
   #wasStuck = false;
   #isStuck = false;
   #isBehind = false;
@@ -223,7 +222,7 @@ export class StoreProgressKeeper {
     else logger.log("info", "This node's database is responding again.", { appliedIndex });
   }
 
-  /** One that is past what this member is at, with a copy that it trusts, and goes on. */
+  /** Returns a healthy voter with a trusted replica that has already applied this member's current batch. */
   #successor(): MemberId | null {
     const { replica, reports } = this.#options;
     const { applyingTo } = replica;
@@ -235,10 +234,10 @@ export class StoreProgressKeeper {
     );
   }
 
-  /** Why this member takes no command, if it leads. */
+  /** Returns the error with which this member, as the leader, rejects every command. Null if it accepts commands. */
   #refusal(): TrivetError | null {
     if (!this.#isStuck && !this.#isBehind) return null;
-    // Somebody else takes it in a moment.
+    // The successor will accept the command shortly.
     if (this.#successor() !== null) return notLeader();
     const { stalledMs } = this.#options.replica.status();
     return stalledMs > REFUSED_MS ? storeStuck(stalledMs) : null;

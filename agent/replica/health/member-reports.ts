@@ -18,14 +18,15 @@ import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
 import { notLeader } from "../sql-errors.ts";
 import { MEMBER_REPORT, type MemberReport, VERDICT, type Verdict } from "./report-wire.ts";
 
-/** Tells the leader how this member is; answers with what the leader thinks of its copy. */
+/** Sends a member's health report to the leader. The response is the leader's verdict on the member's replica. */
 const REPORT = "replica/report";
-/** How often there may be something to report. */
+/** How often a member checks for changes to report. */
 const REPORT_MS = 1_000;
 const REPORT_TIMEOUT_MS = 2_000;
 /**
- * How long one of two that differ may go on serving until others have told who is right: several reports of each. Who answers and tells
- * nothing new takes nothing up: its disk is full, its database is stuck, or it fetches a copy, and that may be for ever.
+ * How long the leader waits for other members' reports to settle a divergence. This allows several reports from each. The wait must be
+ * limited, because a responsive member may never report new results: its disk may be full, its database stuck, or it may be fetching a
+ * snapshot.
  */
 const UNDECIDED_MS = 10_000;
 
@@ -39,33 +40,32 @@ interface MemberReportsOptions {
   readonly transport: Transport;
   readonly scope: Scope;
   readonly clock: Clock;
-  /** Newer at each start of this node, and the same as long as this lives: it tells whose `sentMs` are compared. */
+  /** Identifies this process, and increases each time the node starts. `sentMs` values are comparable only within one session. */
   readonly session: number;
   readonly logger: Logger;
 }
 
 /**
- * What members tell the leader of themselves, when it changes: the running hashes of their results, how their disks are, and whether
- * their databases do anything, and keep up.
+ * Reports changes in a member's health to the leader: its result hashes, its disk state, and whether its database is stuck or lagging.
  *
- * The leader finds out by it who went another way (see `judge`). A follower that did hears of it as the answer to its report; a leader
- * that did finds it out by itself, and hands over to one of the majority: a fresh copy is the leader's, and another odd one would give
- * what it has just put out of use.
+ * The leader uses the hashes to detect divergence (see `judge`). A diverged follower learns this from the response to its report. A
+ * diverged leader transfers leadership to a member of the majority. Snapshots come from the leader, so a diverged successor would send back
+ * the same bad state.
  */
 export class MemberReports {
   readonly #options: MemberReportsOptions;
   readonly #ring = new DigestRing();
-  /** What others told while this member leads, in `#term`. */
+  /** The reports that this member received as the leader in `#term`. */
   readonly #reports = new Map<MemberId, MemberReport>();
-  /** By their owners, the copies that are to be put out of use: in a report that is on its way they are trusted yet. */
+  /** The reports of diverged replicas, by member. A report in transit may still describe such a replica as trusted. */
   readonly #condemned = new Map<MemberId, MemberReport>();
-  /** Since when it has not been decided who is right; null while nobody differs, or it is. */
+  /** When the current undecided divergence was first seen, or null if there is none. */
   #undecidedSinceMs: number | null = null;
   #term = 0;
   #isReporting = false;
-  /** See `MemberReport`. What is said of one copy holds for no other. */
+  /** See `MemberReport`. A verdict applies to one replica only, not to its replacement. */
   #copySinceMs: number;
-  /** The last report that the leader agreed to. One that it did not agree to is sent again: this member may use its copy on. */
+  /** Identifies the last report that the leader confirmed. Other reports are resent, because the replica may still be in use. */
   #settled = "";
 
   constructor(options: MemberReportsOptions) {
@@ -89,7 +89,7 @@ export class MemberReports {
     scope.every(REPORT_MS, () => this.#tick());
   }
 
-  /** As they told in the present term of this member's leadership; empty if it does not lead. */
+  /** The reports received in this member's current term as the leader. Empty on a follower. */
   get reports(): ReadonlyMap<MemberId, MemberReport> {
     this.#followTerm();
     return this.#reports;
@@ -101,7 +101,7 @@ export class MemberReports {
 
   #record(): void {
     const digest = this.#options.digest();
-    // Index 0: there is nothing, or it is not known at the moment.
+    // Index 0 means that nothing has been applied, or that the hash is currently unknown.
     if (digest.index > 0) this.#ring.record(digest);
   }
 
@@ -122,7 +122,7 @@ export class MemberReports {
         if (verdict === "differs") this.#diverged(member);
       })
       .catch((error: unknown) => {
-        // The leader may have changed, or be busy: the next time will do.
+        // The leader may have changed or be busy. The next tick retries.
         if (!isTrivetError(error)) throw error;
         this.#options.logger.log("debug", "Failed to send a health report to the leader.", {
           reason: error.message,
@@ -142,7 +142,7 @@ export class MemberReports {
       options,
     );
     const verdict = VERDICT.decode(await answer);
-    // It was said of digests that this member has replaced meanwhile, or does not stand by.
+    // Ignore the verdict if the replica has been replaced or quarantined since the report was sent.
     return this.#isTrusted && report.copySinceMs === this.#copySinceMs ? verdict : "unknown";
   }
 
@@ -163,7 +163,7 @@ export class MemberReports {
   #receive(fromNode: string, report: MemberReport): Verdict {
     const { replica } = this.#options;
     const { memberId, ...members } = replica.status();
-    // What was told in another term may come on a slow path, also to a process that knows nothing of it.
+    // A report from another term may arrive late, even after this process has restarted.
     if (!replica.leadership.leadsIn(report.term)) throw notLeader();
     const { member } = report;
     const isKnown = nodeIdOf(member) === fromNode && membersOf(members).has(member);
@@ -175,7 +175,7 @@ export class MemberReports {
       // mark: divergence: a report comes too late
       return "unknown";
     }
-    // What a damaged copy was the measure of is judged anew.
+    // Verdicts that relied on the leader's corrupt replica must be made again.
     if (replica.status().copyDamage !== null) this.#condemned.clear();
     const condemned = this.#condemned.get(member);
     if (condemned !== undefined && isOfSameCopy(condemned, report)) {
@@ -209,14 +209,14 @@ export class MemberReports {
       case "odd-members":
         if (!judgement.members.includes(member))
           return digestsAgree(digests, this.#ring.digests) ? "same" : "unknown";
-        // It puts that copy out of use. Until it tells of a fresh one it has told nothing: that may side with others about newer entries.
+        // The member will quarantine this replica. Drop its digests, so that they cannot influence decisions about later entries.
         this.#condemned.set(member, report);
         this.#reports.set(member, { ...report, digests: [] });
         return "differs";
     }
   }
 
-  /** By what all that answer have told; when that takes too long, by what there is. */
+  /** Waits for reports from all responsive members. After `UNDECIDED_MS`, decides from the available reports. */
   #decide(): Judgement {
     const { clock, logger, replica } = this.#options;
     const { peers } = replica.status();
@@ -239,7 +239,7 @@ export class MemberReports {
     }
     if (clock.nowMs() - this.#undecidedSinceMs < UNDECIDED_MS) return judgement;
     const final = this.#judge(new Set());
-    // Where it cannot be decided at all, it was said.
+    // If the result is still undecided, keep the start time, so that the error is not logged again.
     if (final.kind !== "undecided") this.#undecidedSinceMs = null;
     return final;
   }
@@ -273,8 +273,8 @@ export class MemberReports {
   }
 
   /**
-   * What was told to this member in an earlier term of its leadership is old. While it hands over it leads still, and goes on with what
-   * it knows if nobody takes over: nobody tells twice what it has taken.
+   * Discards the reports when the term changes or this member stops leading. They are kept during a leadership transfer, which may fail,
+   * because members do not resend a confirmed report.
    */
   #followTerm(): void {
     const { term, role } = this.#options.replica.status();

@@ -6,10 +6,10 @@ import { diskStateOf, reserveBytes } from "../disk-state.ts";
 import { mayAddData } from "../member/etcd-quota.ts";
 import type { DiskWatch } from "../snapshot/disk-watch.ts";
 
-/** Fewer free pages stay in the files while the disk has space: the next writes reuse them. */
+/** While the disk has space, free pages are kept for reuse up to the larger of these two limits. */
 const KEPT_FREE_BYTES = 8 * 1024 * 1024;
 const KEPT_FREE_SHARE = 1 / 4;
-/** A step of a vacuum writes its pages, and those that point to them. */
+/** A vacuum step writes the pages that it moves, and the pages that point to them. */
 const VACUUM_NEEDS_BYTES = 2 * VACUUM_STEP_PAGES * PAGE_BYTES;
 
 export interface SpaceGuardOptions {
@@ -20,11 +20,11 @@ export interface SpaceGuardOptions {
 }
 
 /**
- * Keeps the databases from filling the disk so far that they could not shrink again:
+ * Keeps the databases from filling the disk so far that they cannot shrink again:
  *
- *     above the watermark   a write may take at most the space down to the reserve
- *     below the watermark   only writes that free space are accepted, and free pages go back to the file system
- *     in the reserve        nothing is stored (see `DiskState`); only other programs get the disk there
+ * - Above the watermark, a write may use the free space down to the reserve.
+ * - Below the watermark, only writes that free space are accepted, and free pages are returned to the file system.
+ * - Within the reserve, nothing is stored (see `DiskState`). Only other programs can fill the disk this far.
  */
 export class SpaceGuard {
   readonly #options: SpaceGuardOptions;
@@ -50,11 +50,11 @@ export class SpaceGuard {
     return diskStateOf(this.#freeBytes + fileBytes - usedBytes, disk.state, disk.watermarkBytes) !== "ok";
   }
 
-  /** What the next write may do. `isShort`: this disk, or those of too many voters, are below the watermark. */
+  /** Returns the limits for the next write. `isShort` means that this disk, or too many voters' disks, are below the watermark. */
   limit(isShort: boolean): WriteLimit {
     const { watermarkBytes } = this.#options.disk;
     const freeBytes = isShort ? Math.min(this.#freeBytes, watermarkBytes) : this.#freeBytes;
-    // A page is on the disk twice for a moment: in the write-ahead log, and in the database.
+    // Halve the space, because a page is briefly stored twice: in the write-ahead log and in the database.
     return { bytesMax: Math.max(0, freeBytes - reserveBytes(watermarkBytes)) / 2, mayGrow: !isShort };
   }
 
@@ -68,7 +68,7 @@ export class SpaceGuard {
       case "kv":
         return !mayAddData(draft.method, draft.request);
       case "load": {
-        // The node that got the file has checked that all of it fits; the end only uses what the pieces have left. The first is empty.
+        // The node that received the file has checked that it fits. The first piece is empty, and the last step needs no new space.
         const fits = (draft.session.sequence - 1) * LOAD_PIECE_BYTES_MAX <= this.limit(true).bytesMax;
         return draft.piece === null ? !draft.adds : fits;
       }
@@ -94,7 +94,7 @@ export class SpaceGuard {
       });
   }
 
-  /** The disk is asked once a second at most, and a fast writer takes more than the watermark in that time. */
+  /** Subtracts the databases' growth since the last poll, because a fast writer can use more than the watermark between polls. */
   get #freeBytes(): number {
     const { disk, store } = this.#options;
     return (disk.freeBytes ?? Number.POSITIVE_INFINITY) + this.#fileBytesAtLook - store.size.fileBytes;

@@ -6,43 +6,43 @@ import { addsToDefaults } from "./kubernetes-defaults.ts";
 
 const BYTES_MAX = 256 * 1024;
 
-/** A log, as far as this looks at it. */
+/** The part of the Raft log that `ClientWrites` reads. */
 export interface ReadLog {
   readonly firstIndex: number;
   readonly commitIndex: number;
   entries(from: number, to: number, bytesMax: number): readonly Entry[];
 }
 
-/** Of statements that can do nothing before others have made a table. */
+/** Statements with these verbs change nothing unless an earlier statement created a table. */
 const ROW_VERBS = ["SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"];
 
 /**
- * Tells whether a log holds anything that was written by somebody who is not one of the cluster's own parts. A write to a table that is not
- * there has failed: a program that starts before its data is there leaves such.
+ * Detects whether the log contains data from a client, as opposed to the cluster's own writes. Writes to a missing table do not count,
+ * because they failed. A program that starts before its schema exists produces such writes.
  */
 export class ClientWrites {
   readonly #log: () => ReadLog;
   readonly #isOwn: (write: ObjectWrite) => boolean;
-  /** Committed entries that hold nothing: they never change. */
+  /** The entries up to this index are committed and contain no client writes, so they need not be searched again. */
   #searchedIndex = 0;
   #hasFound = false;
-  /** Only an API server that an agent runs is restarted when its datastore is another one. */
+  /** Default keys are ignored only if the agents run Kubernetes, because only then is the API server restarted for a new datastore. */
   #hasKubernetes = false;
 
-  /** `isOwn`: true for an object that the cluster has written by itself. */
+  /** `isOwn` returns true for an object that the cluster itself wrote. */
   constructor(log: () => ReadLog, isOwn: (write: ObjectWrite) => boolean) {
     this.#log = log;
     this.#isOwn = isOwn;
   }
 
-  /** True if there is such an entry at or before `index`; and where the log does not reach back to the beginning, so that nobody can tell. */
+  /** True if there is a client write at or before `index`, or if the log was compacted and such a write cannot be ruled out. */
   areThere(index: number): boolean {
     const log = this.#log();
     if (this.#hasFound || log.firstIndex !== 1) return true;
     const committed = Math.min(index, log.commitIndex);
     if (this.#find(log, this.#searchedIndex + 1, committed)) this.#hasFound = true;
     else this.#searchedIndex = Math.max(this.#searchedIndex, committed);
-    // Behind that, others may take the place of those that are there now.
+    // Uncommitted entries can still be replaced, so their result is not cached.
     return this.#hasFound || this.#find(log, committed + 1, index);
   }
 
@@ -58,7 +58,7 @@ export class ClientWrites {
   #isClientWrite(entry: Entry): boolean {
     if (entry.kind !== "command") return false;
     const command = COMMAND.decode(entry.command);
-    // A barrier is an SQL command without statements: reads ask for it.
+    // Reads append barriers, which are SQL commands without statements and do not count.
     if (command.kind === "sql") return command.statements.some(({ sql }) => !needsTable(sql));
     if (command.kind === "kv") return !this.#hasKubernetes || addsToDefaults(command);
     if (command.kind !== "objects") return command.kind === "load";

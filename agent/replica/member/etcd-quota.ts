@@ -5,8 +5,8 @@ import { type PutRequest, TXN_REQUEST, type TxnRequest } from "../../store/data/
 import type { CommandDraft } from "../command-draft.ts";
 
 /**
- * Why the leader refuses a command while etcd's key space is over its quota; null if it takes it. Nodes may have different quotas, and files of
- * different sizes. So the leader decides before the log, and no entry's result depends on either.
+ * Returns the error for a command while the etcd key space is over its quota, or null if the command is allowed. Quotas and file sizes can
+ * differ between nodes. The leader therefore decides before appending, so that no entry's result depends on them.
  */
 export function refusalOverQuota(draft: CommandDraft): TrivetError | null {
   if (draft.kind !== "kv" || !mayAddData(draft.method, draft.request)) return null;
@@ -29,7 +29,7 @@ function mayPut({ success, failure }: TxnRequest): boolean {
 
 const REVISION_DIGITS_MAX = 19;
 
-/** kube-apiserver compacts only after it has written a revision to this key. If that were refused, it would never make room. */
+/** kube-apiserver writes a revision to this key before it compacts. Rejecting that write would keep it from ever freeing space. */
 function announcesCompaction({ key, value }: PutRequest): boolean {
   return textOf(key) === "compact_rev_key" && value.byteLength <= REVISION_DIGITS_MAX;
 }

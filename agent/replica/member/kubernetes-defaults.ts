@@ -3,9 +3,9 @@ import { TXN_REQUEST, type TxnRequest } from "../../store/data/kv-messages.ts";
 import type { KvCommand } from "../../store/data/types.ts";
 
 /**
- * What Trivet's own Kubernetes writes without being asked. Boxes that start before their network does each found a cluster, and write all
- * of this within seconds. It must not keep those clusters from merging. A key that is not listed counts as somebody's data, so a release of
- * Kubernetes that adds one costs a merge, and never an object.
+ * The keys that Trivet's Kubernetes creates by default. Nodes that boot before their network is up each found a cluster and write these
+ * keys within seconds, which must not prevent the clusters from merging. Unlisted keys count as user data. So a new default key in a future
+ * Kubernetes release can block a merge, but cannot cause data loss.
  */
 const DEFAULTS = [
   "(?:apiregistration.k8s.io|csinodes|events|flowschemas|ipaddresses|leases|minions)/.*",
@@ -20,7 +20,7 @@ const DEFAULTS = [
 ];
 const DEFAULT_KEY = new RegExp(`^(?:compact_rev_key|/registry/(?:${DEFAULTS.join("|")}))$`);
 
-/** False for a command that leaves nothing but such keys. An API server puts keys only in transactions. */
+/** Returns true if a command may write a key that is not a default key. An API server puts keys only in transactions. */
 export function addsToDefaults({ method, request }: KvCommand): boolean {
   return method === "put" || (method === "txn" && putsOtherKey(TXN_REQUEST.decode(request)));
 }

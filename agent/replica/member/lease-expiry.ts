@@ -11,15 +11,15 @@ import { writeTimeout } from "../sql-errors.ts";
 import type { Leadership } from "./leadership.ts";
 import type { Proposer } from "./proposer.ts";
 
-/** A new leader ends no lease for so long: clients need a moment to find it. */
+/** A new leader expires no leases for this long, so that clients have time to find it. */
 const GRACE_MS = 5_000;
-/** The pause between two entries, when work is left after the first. */
+/** The delay between log entries while work remains. */
 const AGAIN_MS = 250;
-/** The pause after an entry was refused. */
+/** The delay after a rejected entry. */
 const RETRY_MS = 5_000;
-/** The wall clock may be set during a sleep. Besides, Node's timers end at once beyond 24 days. */
+/** Sleeps are capped because the wall clock can be adjusted. Also, Node fires timers longer than 24 days immediately. */
 const SLEEP_MS_MAX = 60_000;
-/** A wall clock that moved so far from the monotonic one was set. */
+/** A shift this large between the wall clock and the monotonic clock counts as a clock adjustment. */
 const STEP_MS_MIN = 1_000;
 const RENEWALS_AT_ONCE = 64;
 const TIMEOUT_MS = 5_000;
@@ -33,22 +33,22 @@ interface LeaseExpiryOptions {
   readonly logger: Logger;
 }
 
-/** One for each leadership and setting of the clock. */
+/** A new epoch starts with each change of leader and each clock adjustment. */
 interface Epoch {
   readonly sinceMs: number;
-  /** The wall clock less the monotonic one. */
+  /** The wall clock minus the monotonic clock. */
   readonly offsetMs: number;
-  /** The leases that are still to be renewed; null until they were looked up. */
+  /** The leases that still need renewal. Null until they have been listed. */
   toRenew: Set<KvLease["id"]> | null;
 }
 
 /**
- * The leader's work for the key space. It ends the leases whose time has come. The same entries free the room of what was compacted, so that
- * this ends without further writes of clients. With neither to do, no timer runs.
+ * Expires etcd leases on the leader. The same log entries also reclaim compacted history, so cleanup finishes without further client
+ * writes. No timer runs while there is no such work.
  *
- * Leases end by the leader's wall clock. Their holders could reach nobody before an election, and another clock may be ahead. So a new leader,
- * or one whose clock was set, first renews the leases that were ever kept alive. The others keep their end: else Kubernetes' events
- * would never expire where leaders change often.
+ * Leases expire by the leader's wall clock. Holders cannot renew during an election, and a new leader's clock may be ahead. So after an
+ * election or a clock adjustment, the leader first renews every lease that was ever kept alive. Other leases keep their expiry time.
+ * Otherwise Kubernetes events would never expire in a cluster that changes leaders often.
  */
 export class LeaseExpiry {
   readonly #options: LeaseExpiryOptions;
@@ -80,14 +80,14 @@ export class LeaseExpiry {
     return this.#epoch.toRenew?.size === 0;
   }
 
-  /** When there is work, by the wall clock; null if there is none. */
+  /** The wall-clock time at which work is due, or null if there is no work. */
   get #workMs(): number | null {
     const { store, leadership } = this.#options;
     if (!leadership.isElected) return null;
     return store.kv.hasGarbage ? 0 : store.kv.leaseEndMs;
   }
 
-  /** How long it is until the next `lease-expire`. */
+  /** The time until the next `lease-expire`. */
   get #leftMs(): number {
     const { clock } = this.#options;
     const graceMs = this.#epoch.sinceMs + GRACE_MS - clock.nowMs();
@@ -126,7 +126,7 @@ export class LeaseExpiry {
     this.#plan(pauseMs);
   }
 
-  /** After a refusal it goes on where it was. If it began anew, a busy leader might never finish, and no lease would end. */
+  /** Resumes where it left off after a rejection. If it started over, a busy leader might never finish, and no lease would expire. */
   async #renew(): Promise<void> {
     const epoch = this.#epoch;
     epoch.toRenew ??= new Set(await this.#findRenewable());
@@ -141,7 +141,7 @@ export class LeaseExpiry {
   }
 
   async #findRenewable(): Promise<readonly KvLease["id"][]> {
-    // After it, the store has every keep-alive that an earlier leader acknowledged.
+    // After the barrier, the store has every keep-alive that an earlier leader acknowledged.
     await this.#propose(BARRIER);
     const { leases } = await this.#options.store.ask({ kind: "kv-leases", id: 0 }, { timeoutMs: TIMEOUT_MS });
     // A lease with more time left than it was granted comes from a leader whose clock was ahead.

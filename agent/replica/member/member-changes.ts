@@ -15,19 +15,19 @@ interface MemberChangesOptions {
   readonly isLeader: () => boolean;
   /** See `IndexReads.confirmLeadership`. */
   readonly confirmLeadership: () => Promise<void>;
-  /** Where the newest configuration stands in the log. */
+  /** Returns the log index of the newest configuration. */
   readonly configurationIndex: () => number;
   readonly propose: (target: ConfigurationTarget) => ProposeResult<ChangeRefusal>;
-  /** Of the entry at `index`; undefined where the log does not hold it any more. */
+  /** Returns the term of the entry at `index`, or undefined if the entry is no longer in the log. */
   readonly termAt: (index: number) => number | undefined;
-  /** What this member has applied. */
+  /** Returns the membership that this member has applied. */
   readonly membership: () => AppliedMembership | null;
 }
 
-/** Resolves with true, by then, if a majority of these has a copy of the data that it trusts. */
+/** Resolves within `timeoutMs`, with true if a majority of `voters` has a trusted replica. */
 type CopyCheck = (voters: readonly MemberId[], timeoutMs: number) => Promise<boolean>;
 
-/** Changes who belongs to the cluster, from request to the applied result. */
+/** Carries out membership changes, from the request to the applied result. */
 export class MemberChanges {
   readonly #options: MemberChangesOptions;
   #isCopied: CopyCheck = async () => true;
@@ -36,20 +36,20 @@ export class MemberChanges {
     this.#options = options;
   }
 
-  /** Asks `isCopied` before every change of the voters. */
+  /** Sets the check that runs before every change to the voters. */
   requireCopies(isCopied: CopyCheck): void {
     this.#isCopied = isCopied;
   }
 
-  /** True for an id that has left: its vote may be lost, and it never comes back. */
+  /** True if the member has left the cluster. Its ID can never rejoin, because its vote may have been lost. */
   isRetired(memberId: MemberId): boolean {
     return this.#options.membership()?.retired.includes(memberId) === true;
   }
 
   /**
-   * Makes these the members, if this member leads; resolves once that is applied here. New voters should have caught up as
-   * learners. Rejects with `not-leader`, `no-quorum`, `change-pending`, `member-retired`, `no-copy`, `invalid-configuration`,
-   * `overloaded`, `stopping` (nothing was done), `timeout` or `outcome-unknown`.
+   * Changes the membership to `target` on the leader, and resolves once the change is applied locally. New voters should first catch up as
+   * learners. After `timeout` or `outcome-unknown`, the change may still take effect. These errors mean that nothing changed: `not-leader`,
+   * `no-quorum`, `change-pending`, `member-retired`, `no-copy`, `invalid-configuration`, `overloaded`, `stopping`.
    */
   async change(target: ConfigurationTarget, timeoutMs: number): Promise<void> {
     const { waiters, membership, termAt, clock, confirmLeadership } = this.#options;
@@ -57,22 +57,22 @@ export class MemberChanges {
     waiters.throwIfFailed();
     this.#assertPossible(target);
     await this.#assertCopied(target, deadline);
-    // A leader that does not hear the others any more can bind them to voters that none of them reaches: they follow a change from where it
-    // stands in their log, committed or not.
+    // Confirm leadership first. Followers adopt a configuration as soon as it is in their log, even if it is not committed. A leader that
+    // can send but not receive could otherwise assign them voters that they cannot reach.
     await deadline.race(confirmLeadership(), noQuorum);
     waiters.throwIfFailed();
     const position = this.#propose(target);
     if (position === null) return;
     await this.#untilSettled(position.index, deadline);
     if (isTarget(membership(), target)) return;
-    // Something else stands there, of a newer leader; or another change has followed, which it could not before this one was done.
+    // Either a newer leader replaced the entry, or this change completed and another change followed.
     const term = termAt(position.index);
     if (term === undefined) throw changeUnknown();
     if (term !== position.term) throw notLeader();
     // mark: replica: a change of members was done, and another one followed
   }
 
-  /** Resolves once the change at `index`, or what took its place, is done and applied. */
+  /** Resolves once the change at `index`, or a change that replaced it, is complete and applied. */
   async #untilSettled(index: number, deadline: Deadline): Promise<void> {
     const { waiters, membership } = this.#options;
     const isSettled = (): boolean => {
@@ -82,7 +82,7 @@ export class MemberChanges {
     try {
       await waiters.until(isSettled, deadline.remainingMs, changeTimeout);
     } catch (error) {
-      // Others may bring to its end what this member has proposed before it stopped.
+      // Other members may still complete a change that this member proposed before it stopped.
       throw isTrivetError(error, "stopping") ? changeUnknown(error) : error;
     }
   }
@@ -91,7 +91,7 @@ export class MemberChanges {
     const { isLeader, configurationIndex, membership } = this.#options;
     if (!isLeader()) throw notLeader();
     const applied = membership();
-    // Who left with a change is known once it is applied.
+    // The list of retired members is current only after the last change has been applied.
     if ((applied?.index ?? 0) < configurationIndex()) throw changePending();
     const retired = [...target.voters, ...target.learners].find((id) => applied?.retired.includes(id));
     if (retired !== undefined) {
@@ -112,9 +112,9 @@ export class MemberChanges {
     throw noCopy();
   }
 
-  /** Where the first entry of the change stands; null if there is nothing to change. */
+  /** Returns the position of the change's first entry, or null if there is nothing to change. */
   #propose(target: ConfigurationTarget): LogPosition | null {
-    // Much may have happened since it was asked for.
+    // Check again, because the state may have changed during the waits.
     this.#assertPossible(target);
     const proposed = this.#options.propose(target);
     if (proposed.kind === "proposed") return { index: proposed.index, term: proposed.term };
@@ -143,7 +143,7 @@ function isTarget(applied: AppliedMembership | null, target: ConfigurationTarget
   return isSameSet(voters, target.voters) && isSameSet(learners, target.learners);
 }
 
-/** Whoever leads them might have nobody to get a copy from, once the others have left. */
+/** Without replicas among the new voters, their leader might have no source for a snapshot after the old voters leave. */
 function noCopy(): TrivetError {
   return new TrivetError(
     "no-copy",

@@ -4,7 +4,7 @@ import { POSITION, RESULTS } from "../../store/data/codecs.ts";
 import type { CommandResult, LogPosition } from "../../store/data/types.ts";
 import { outcomeUnknown } from "../sql-errors.ts";
 
-/** What a command answered, and where it stands in the log. */
+/** A command's result and its position in the log. */
 export interface Applied {
   readonly position: LogPosition;
   readonly result: CommandResult;
@@ -18,16 +18,15 @@ interface Proposal {
 }
 
 /**
- * Commands of this leader that wait to be applied. Only what is applied decides over them:
+ * Tracks this leader's commands until they are applied. Only applied entries decide their outcome. When the entry at index j with term T is
+ * applied, the proposal (j, T) has succeeded. Pending proposals with a lower term have failed, because terms never decrease along a log
+ * (Raft 5.3).
  *
- *     applied (j, T)    the proposal (j, T) happened
- *                       one of a lower term at j or behind never will: terms do not fall along a log (Raft 5.3)
- *
- * That an entry was cut from this member's own log decides nothing: another member may hold it, win an election and commit
- * it after all (Raft figure 8).
+ * Removing an entry from this member's own log decides nothing. Another member may still have it, win an election and commit it (Raft
+ * figure 8).
  */
 export class Proposals {
-  /** In the order of their positions: a leader appends, and a later term of leadership follows an earlier one. */
+  /** Ordered by log position, because a leader only appends and terms only increase. */
   readonly #waiting = new Map<string, Proposal>();
   #appliedTerm = 0;
 
@@ -35,14 +34,14 @@ export class Proposals {
     return this.#waiting.size;
   }
 
-  /** Resolves with what the command answered. Rejects with `not-leader` if it certainly never happens. */
+  /** Resolves with the command's result. Rejects with `not-leader` if the command will certainly never be applied. */
   wait(index: number, term: number): Promise<Applied> {
     return new Promise((resolve, reject) => {
       this.#waiting.set(keyOf(index, term), { index, term, resolve, reject });
     });
   }
 
-  /** To be called for every entry, in order. */
+  /** Call this for every applied entry, in order. */
   applied(index: number, term: number, result: CommandResult): void {
     const key = keyOf(index, term);
     const proposal = this.#waiting.get(key);
@@ -58,8 +57,8 @@ export class Proposals {
   }
 
   /**
-   * The state up to `position` came from another member. What stands at or before it happened or did not, and its answer is lost;
-   * what is of a lower term behind it never will.
+   * Call this after installing a snapshot at `position`. Proposals up to that index have an unknown outcome. Later proposals with a lower
+   * term have failed.
    */
   restored(position: LogPosition): void {
     for (const [key, { index, term, reject }] of this.#waiting) {
@@ -70,7 +69,7 @@ export class Proposals {
     }
   }
 
-  /** The owner stops: nobody will learn what became of them. */
+  /** Rejects all pending proposals when the member stops. Their outcome is unknown. */
   fail(error: TrivetError): void {
     for (const proposal of this.#waiting.values()) proposal.reject(error);
     this.#waiting.clear();

@@ -15,56 +15,56 @@ export interface ReplicaStatus {
   readonly role: "learner" | "follower" | "pre-candidate" | "candidate" | "leader";
   readonly term: number;
   readonly leader: MemberId | null;
-  /** Of the retained log; `lastIndex + 1` if it is empty. */
+  /** The first index in the retained log, or `lastIndex + 1` if the log is empty. */
   readonly firstIndex: number;
   readonly lastIndex: number;
-  /** What the retained entries weigh. */
+  /** The total size of the retained entries. */
   readonly logBytes: number;
   readonly commitIndex: number;
   readonly appliedIndex: number;
-  /** For how long the store has owed an answer, be it to the entries behind it or to a question; milliseconds, 0 if it owes none. */
+  /** How long the store has been overdue with a batch or another call. 0 if nothing is pending. */
   readonly stalledMs: number;
   /** See `Store.hungMs`. */
   readonly hungMs: number;
   /** See `ApplyLag`. */
   readonly lagMs: number;
-  /** Entries that this member was sent wait for room in its log; null if none do. */
+  /** Set while received entries are waiting for space in the log. */
   readonly entryWait: EntryWait | null;
   readonly voters: readonly MemberId[];
-  /** The voters before, while the configuration is joint: then a majority of each set decides. Else empty. */
+  /** The old voters of a joint configuration, in which both sets need a majority. Otherwise empty. */
   readonly outgoing: readonly MemberId[];
   readonly learners: readonly MemberId[];
-  /** In force: as configured, or slower, as links and disks were measured. */
+  /** The effective timing. It is slower than configured if the measured links or disks require that. */
   readonly timing: Timing;
-  /** What the leader knows of the others; null unless this member leads. */
+  /** The leader's view of the other members. Null on a follower. */
   readonly peers: readonly PeerStatus[] | null;
-  /** The snapshot that is on its way here. */
+  /** The progress of an incoming snapshot. */
   readonly snapshot: SnapshotProgress | null;
-  /** How much more room the disk must have before another member's copy is fetched, bytes; 0 if none waits for that. */
+  /** The additional free space that a pending snapshot download needs, or 0 if none is blocked. */
   readonly copyLackBytes: number;
-  /** Why this member's copy is not served; null if it is. */
+  /** Why this member's replica is out of service, or null if it is in service. */
   readonly copyFault: ReplicaFault | null;
   /** See `Store.toleratedDamage`. */
   readonly copyDamage: string | null;
 }
 
 /**
- * Twice what a write may take that was tried out (`DRY_RUN_MS`): longer than any batch of usual writes, or the start of another
- * worker after a statement that had to be ended, takes on a small box. An index over a large table may take longer, on every node.
+ * Twice `DRY_RUN_MS`. Even on slow hardware, this is longer than a normal batch of writes or a worker restart. Building an index on a large
+ * table may take longer, but then it does so on every node.
  */
 const STUCK_MS = 10_000;
 
-/** The database does not answer: it hangs, or is busy with a long entry. */
+/** True if the database is not responding, because it hangs or is applying a long entry. */
 export function isStuck({ stalledMs }: Pick<ReplicaStatus, "stalledMs">): boolean {
   return stalledMs > STUCK_MS;
 }
 
-/** The database is stuck, and not merely slow. Only then can a restart help: a long entry would just begin again. */
+/** True if the database hangs and is not merely slow. Only then can a restart help, because a long entry would just start again. */
 export function isHung({ hungMs }: Pick<ReplicaStatus, "hungMs">): boolean {
   return hungMs > STUCK_MS;
 }
 
-/** Puts together what the parts of a replica know. */
+/** Collects the status from the parts of a replica. */
 export function replicaStatusOf(parts: {
   readonly consensus: Pick<Consensus, "raft" | "entryWait">;
   readonly applier: Applier;

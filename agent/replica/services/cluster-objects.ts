@@ -33,7 +33,7 @@ export function clusterObjects(datastore: Datastore, clock: Clock): ObjectsServi
       const deadline = within(timeoutMs);
       const applied = await datastore.read(REVISION, { level: "applied", deadline });
       if (from === undefined || from <= applied.revision) return from ?? applied.revision;
-      // This sees all that was committed before. Nobody can have been told of a later revision.
+      // A linearizable read sees every earlier commit, so no client can have received a later revision from this cluster.
       const { revision } = await datastore.read(REVISION, { level: "linearizable", deadline });
       if (from > revision) throw revisionUnknown(from, revision);
       return from;
@@ -47,7 +47,7 @@ export function clusterObjects(datastore: Datastore, clock: Clock): ObjectsServi
   };
 }
 
-/** The events that the filter lets pass, by their log entries. */
+/** Groups the events that match the filter by log entry. */
 export function objectChangesOf(changes: readonly KvChange[], filter: ObjectFilter): readonly ObjectChange[] {
   const entries: { readonly revision: number; readonly events: ObjectEvent[] }[] = [];
   const range = rangeOfObjects(filter);

@@ -9,7 +9,7 @@ import { planWrite, type WriteContext } from "./write-plan.ts";
 
 type KnownTables = Pick<WriteContext, "actsOnDelete" | "hasSequences">;
 
-/** Only the plan of a write with one of these words depends on the tables. */
+/** A write's plan depends on the schema only if its SQL contains one of these words. */
 const NEEDS_TABLES = /\bdrop\b|\bsqlite_sequence\b/i;
 const ANY_TABLES: KnownTables = { actsOnDelete: () => true, hasSequences: true };
 
@@ -33,7 +33,7 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
       );
       if (result.length === accepted.length || result.some(({ kind }) => kind === "error"))
         return plan.complete(result);
-      // A repetition gets the first answer. That was planned while other tables were there, which it may have dropped itself.
+      // A retry gets the first attempt's results. That attempt may have dropped tables, so rebuild the plan for the earlier schema.
       const hadMore = result.length > accepted.length;
       return planWrite(statements, checks, { isAsked, ...known, actsOnDelete: () => hadMore }).complete(
         result,
@@ -46,7 +46,7 @@ export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
   };
 }
 
-/** See `SqlService.openSession`. A session that nobody uses expires. */
+/** See `SqlService.openSession`. Idle sessions expire. */
 export async function openSession(writer: Pick<Datastore, "write">, deadline: Deadline): Promise<number> {
   const [opened] = await writer.write({ kind: "open-session" }, deadline);
   invariant(opened?.kind === "session", "open-session was not answered with a session");

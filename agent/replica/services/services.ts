@@ -13,7 +13,7 @@ export interface Services {
   readonly kv: KvService;
 }
 
-/** Translators from what clients ask to `write`, `read` and `watch`. They know nothing of where a request is served. */
+/** Creates the adapters that translate client requests into `write`, `read` and `watch` calls on a `Datastore`. */
 export function servicesOf(datastore: Datastore, clock: Clock): Services {
   return {
     sql: clusterSql(datastore, clock),

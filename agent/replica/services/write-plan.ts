@@ -14,21 +14,21 @@ import { switchOf } from "../../store/sql/sql-switches.ts";
 import type { SqlTokens } from "../../store/sql/sql-tokens.ts";
 import { refusalOf } from "../command-draft.ts";
 
-/** A request that writes: what is to become an entry of the log, and the answers that are certain before. */
+/** The plan for a write request: the statements that go into the log, and the results that are known in advance. */
 interface WritePlan {
-  /** All or nothing: its client asks for that, or it has BEGIN and COMMIT in it, an `expect`, or a PRAGMA that switches something (`ScopedPragma`). */
+  /** True if the client asked for a transaction, or the request contains BEGIN and COMMIT, an `expect`, or a `ScopedPragma`. */
   readonly transaction: boolean;
   readonly accepted: readonly SqlStatement[];
-  /** Of `accepted`. */
+  /** The check result for each statement in `accepted`. */
   readonly checks: readonly SqlCheck[];
-  /** The answers to all statements, from those to `accepted`. */
+  /** Builds the results for all of the client's statements from the results for `accepted`. */
   complete(answers: CommandResult): CommandResult;
 }
 
 const ENDING_WORDS =
   /\b(?:attach|begin|commit|detach|drop|end|pragma|release|rename|rollback|savepoint|temp|temporary)\b/i;
 
-/** True if what becomes of a request may depend on one of its statements, so that others must not be put into it. On the safe side. */
+/** True if one statement may affect the whole request, which then must not be merged with other requests. May give false positives. */
 export function standsAlone(statements: readonly SqlStatement[]): boolean {
   return statements.some(({ sql, expect }) => expect !== undefined || ENDING_WORDS.test(sql));
 }
@@ -39,9 +39,9 @@ const IDLE_SWITCH = errorResult(
 );
 
 export interface WriteContext {
-  /** Its client asks for a transaction. */
+  /** The client asked for a transaction. */
   readonly isAsked: boolean;
-  /** True if rows of other tables may go, or change, with those of this one. Its name is in lower case. */
+  /** Returns true if deleting from `table` (in lower case) may delete or change rows in other tables. */
   readonly actsOnDelete: (table: string) => boolean;
   /** False if there has never been a table with AUTOINCREMENT. */
   readonly hasSequences: boolean;
@@ -71,10 +71,10 @@ export function planWrite(
     late.includes(nth) ||
     (transaction && isOfStatistics(statements[nth]?.sql ?? "")) ||
     (transaction && !hasSequences && clearsSequences(check) && !makesSequences(statements));
-  /** Null: it is carried out. */
+  /** The result that is known in advance for each statement, or null if the statement must run. */
   const answers = checks.map((check, nth) => {
     if (isPassedOver(check, nth)) return NOTHING_CHANGED;
-    // With BEGIN and COMMIT it is a whole script, such as the dump of an empty database.
+    // A trailing PRAGMA is allowed in a script with BEGIN and COMMIT, such as the dump of an empty database.
     if (check.ok && check.isSwitch && nth > lastWrite && !isFramed) return IDLE_SWITCH;
     return refusalOf(check) ?? (check.ok ? check.answer : null);
   });
@@ -97,7 +97,7 @@ export function planWrite(
         const answered = answer ?? (end < 0 ? next.next().value : NOTHING_CHANGED);
         const isHelped = added.includes(nth) && answered?.kind === "error";
         const result = isHelped ? { ...answered, message: `${answered.message}${hint}` } : answered;
-        // Nobody waits for an answer to these, but what they fail with is the fault of the statement before.
+        // The client expects no result for an added statement. Its error replaces the result of the previous statement, which caused it.
         if (added.includes(nth) && result?.kind === "error") all.pop();
         if (result !== undefined && (!added.includes(nth) || result.kind === "error"))
           all.push(widenTypes(result));
@@ -108,12 +108,12 @@ export function planWrite(
   };
 }
 
-/** As nearly every statement does. */
+/** True if the statement can enter the log unchanged, which is the common case. */
 function goesAsItIs(check: SqlCheck, statement: SqlStatement | undefined): boolean {
   return check.ok && check.answer === null && !check.isOfOneNode && check.sql === statement?.sql;
 }
 
-/** As each dump of a database does that has had a table with AUTOINCREMENT, though it may have none any more. */
+/** A dump clears `sqlite_sequence` if its database ever had a table with AUTOINCREMENT, even if no such table remains. */
 function clearsSequences(check: SqlCheck): boolean {
   return check.ok && check.traits.verb === "DELETE" && check.traits.table === "sqlite_sequence";
 }
@@ -125,9 +125,9 @@ function makesSequences(statements: readonly SqlStatement[]): boolean {
 interface Checked {
   readonly statements: readonly SqlStatement[];
   readonly checks: readonly SqlCheck[];
-  /** Which of them no client has sent. */
+  /** The indexes of the statements that the planner added. */
   readonly added: readonly number[];
-  /** What to do if one of those fails. */
+  /** Advice to append to the error if an added statement fails. */
   readonly hint: string;
 }
 
@@ -135,14 +135,14 @@ const HINT_AT_DROP =
   " Delete the referencing rows first. To rebuild the table, send DROP TABLE and ALTER TABLE ... RENAME TO in one request (in a script, between BEGIN and COMMIT).";
 
 /**
- * Puts PRAGMA foreign_keys=OFF and ON around what counts on it without saying so, for by itself SQLite has foreign keys off:
+ * Wraps statements in PRAGMA foreign_keys=OFF and ON if they implicitly rely on SQLite's default, which has foreign keys off:
  *
- * - Where a table is dropped, rows that refer to it are to stay. SQLite would do with them what their keys say. If no table gets the name, it is
- *   refused as long as there are such rows: whoever builds a table anew, one statement a request, must not lose those of others.
- * - Where a transaction makes tables and fills them, as a dump does, rows may come before those that they refer to.
+ * - Dropping a table must keep the rows that reference it, but SQLite would run their foreign key actions. Unless another table takes over
+ *   the name, the drop fails while such rows exist. This protects a client that rebuilds a table in separate requests.
+ * - A transaction that creates and fills tables, like a dump, may insert rows before the rows that they reference.
  *
- * Behind a PRAGMA foreign_keys=ON of the client's own, only a table that takes the place of a dropped one is helped: drizzle-kit switches them on
- * again behind the first of several.
+ * After the client's own PRAGMA foreign_keys=ON, only the replacement of a dropped table is wrapped. drizzle-kit needs that, because it
+ * turns foreign keys back on after the first of several table rebuilds.
  */
 function relaxKeys(
   given: readonly SqlStatement[],
@@ -150,7 +150,7 @@ function relaxKeys(
   isWhole: boolean,
   actsOnDelete: WriteContext["actsOnDelete"],
 ): Checked {
-  /** What to put before which of them. */
+  /** The PRAGMAs to add, by the index of the statement that they precede. */
   const additions = new Map<number, string>();
   let [hint, start, areOn, isSaid] = ["", 0, true, false];
   for (let end = 0; end <= given.length; end++) {
@@ -184,7 +184,7 @@ function relaxKeys(
   return { statements, checks, added, hint };
 }
 
-/** Where keys are to be off; null if nowhere. */
+/** Returns the range of statements that needs foreign keys off, or null. */
 function findRelaxed(
   statements: readonly SqlStatement[],
   checks: readonly SqlCheck[],
@@ -192,7 +192,7 @@ function findRelaxed(
   actsOnDelete: WriteContext["actsOnDelete"],
 ): { readonly from: number; readonly to: number; readonly hasDrop: boolean } | null {
   const dropped = new Map<string, number>();
-  /** Names that such tables got before in the request: what refers to a table follows it. */
+  /** New names that this request gave to referenced tables. Foreign keys follow a renamed table. */
   const renamed = new Set<string>();
   const takesAlong = (table: string): boolean => renamed.has(table) || actsOnDelete(table);
   let [from, to, lastDrop] = [statements.length, -1, -1];
@@ -202,7 +202,7 @@ function findRelaxed(
     const { verb, tokens, isExplain } = readSqlShape(sql, TOKENS_OF_NAMING);
     if (isExplain) continue;
     const name = tokens.text(tokens.length - 1).toLowerCase();
-    // What stands behind it fills the table again.
+    // The table is being recreated, and the remaining statements refill it.
     if (verb === "CREATE" && dropped.has(madeTable(tokens)) && takesAlong(madeTable(tokens)))
       to = statements.length;
     if (verb === "DROP" && tokens.keyword(1) === "TABLE") {
@@ -219,14 +219,14 @@ function findRelaxed(
   return to < 0 ? null : { from, to, hasDrop: lastDrop >= 0 };
 }
 
-/** The name behind CREATE TABLE, in lower case; "" for what makes something else. */
+/** Returns the lower-case name in a CREATE TABLE statement, or "" for any other CREATE. */
 function madeTable(tokens: SqlTokens): string {
   if (tokens.keyword(1) !== "TABLE") return "";
   const at = tokens.keyword(2) === "IF" ? 5 : 2;
   return tokens.text(tokens.isOperator(at + 1, ".") ? at + 2 : at).toLowerCase();
 }
 
-/** Makes tables with foreign keys, perhaps in the place of others, puts rows in, and takes none away. */
+/** True if the statements create or replace tables with foreign keys and then insert rows, without deleting any. */
 function isDump(statements: readonly SqlStatement[], checks: readonly SqlCheck[]): boolean {
   const hasKeys = (check: SqlCheck, nth: number): boolean =>
     check.ok && check.traits.mayChangeSchema && /\breferences\b/i.test(statements[nth]?.sql ?? "");
@@ -235,17 +235,17 @@ function isDump(statements: readonly SqlStatement[], checks: readonly SqlCheck[]
   return first >= 0 && isFilled && statements.length + 2 <= STATEMENTS_MAX && checks.every(isOfDump);
 }
 
-/** True if a statement takes no rows away, nor changes any: then foreign keys may as well be checked once, at the end. */
+/** True if a statement neither deletes nor updates rows. Foreign keys can then be checked once, at the end. */
 export function isOfDump(check: SqlCheck): boolean {
   if (!check.ok) return true;
   const { verb, mayRemove, table } = check.traits;
   return !mayRemove || verb === "DROP" || table === "sqlite_sequence";
 }
 
-/** As many as DROP TABLE and ALTER TABLE ... RENAME TO have, and more. */
+/** Enough tokens for a whole DROP TABLE or ALTER TABLE ... RENAME TO statement. */
 const TOKENS_OF_NAMING = 16;
 
-/** A client that did not ask for a transaction looks at the answer to each statement by itself. */
+/** Marks all other statements as `undone` after a failure. A client that did not ask for a transaction checks each result separately. */
 function tellUndone(results: CommandResult, count: number): CommandResult {
   const failed = results.findIndex(({ kind }) => kind === "error");
   const failure = results[failed];
@@ -257,7 +257,7 @@ function tellUndone(results: CommandResult, count: number): CommandResult {
   return Array.from({ length: count }, (_, nth) => (nth === failed ? failure : undone));
 }
 
-/** True if there are BEGIN and COMMIT, each with the other. */
+/** True if the request contains BEGIN and COMMIT, in matching pairs. */
 function hasWholeFrames(checks: readonly SqlCheck[]): boolean {
   const frames = checks.map(frameOf).filter((frame) => frame !== undefined);
   return frames.length > 0 && frames.length % 2 === 0 && frames.every(isInTurn);
@@ -272,8 +272,8 @@ function frameOf(check: SqlCheck): "begin" | "end" | undefined {
 }
 
 /**
- * Where foreign keys are switched on between BEGIN and COMMIT, and were off before. SQLite passes over that, and goes on without them: so may what
- * stands behind it.
+ * Finds PRAGMAs that turn foreign keys on between BEGIN and COMMIT after they were turned off. SQLite ignores such a PRAGMA, so the
+ * following statements may rely on foreign keys staying off.
  */
 function findLateSwitches(
   statements: readonly SqlStatement[],

@@ -7,32 +7,32 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { Deadline } from "../deadline.ts";
 import { type DiskState, diskStateOf } from "../disk-state.ts";
 
-/** A full disk fills further at the speed of the disk; but what is left below the watermark lasts longer than this. */
+/** The polling interval. A disk can fill at its full write speed, but the space below the watermark lasts longer than this. */
 const LOOK_MS = 1_000;
-/** With this much room above the watermark, the next look can wait longer: no disk of a small box fills it meanwhile. */
+/** With this much space above the watermark, polling slows down. The disk of a small device cannot fill it between two polls. */
 const ROOMY_BYTES = 1024 ** 3;
 const ROOMY_LOOK_MS = 5_000;
 
-/** An answer that takes longer is not waited for: the disk hangs, and how much room it has is not known. */
+/** After this long without a response, the disk is considered hung and its free space unknown. */
 const ANSWER_MS = 2_000;
 
 interface DiskWatchOptions {
   readonly space: DiskSpace;
-  /** 0 watches nothing: the state is always `ok`. */
+  /** 0 disables polling, and the state is then always `ok`. */
   readonly watermarkBytes: number;
   readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
 }
 
-/** Looks at the room that is left, on and on, and tells when that changes what this node may do. */
+/** Polls the free disk space and reports changes in `DiskState`. */
 export class DiskWatch {
   readonly #options: DiskWatchOptions;
   readonly #listeners = new Set<(state: DiskState) => void>();
   readonly #lookListeners = new Set<() => void>();
   #state: DiskState = "ok";
   #freeBytes: number | null = null;
-  /** Under way. */
+  /** The pending call to `freeBytes`, if any. */
   #reading: Promise<number> | null = null;
   #isUnknown = false;
 
@@ -44,7 +44,7 @@ export class DiskWatch {
     return this.#state;
   }
 
-  /** As of the last look; null before the first one, and while the disk does not tell. */
+  /** The result of the last poll. Null before the first poll, and while polling fails. */
   get freeBytes(): number | null {
     return this.#freeBytes;
   }
@@ -53,32 +53,29 @@ export class DiskWatch {
     return this.#options.watermarkBytes;
   }
 
-  /** Resolves after the first look, so that nothing is begun on a disk that is known to be full. */
+  /** Resolves after the first poll, so that no work starts on a full disk. */
   async start(): Promise<void> {
     const { watermarkBytes, scope } = this.#options;
     if (watermarkBytes > 0) scope.every(LOOK_MS, () => this.#check(), await this.#check());
   }
 
-  /** Calls `listener` with each new state. Returns what ends that. */
+  /** Calls `listener` with each new state. Returns a function that unsubscribes. */
   onChange(listener: (state: DiskState) => void): () => void {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
   }
 
-  /** Calls `listener` whenever `freeBytes` has been read anew. Returns what ends that. */
+  /** Calls `listener` after each successful poll. Returns a function that unsubscribes. */
   onLook(listener: () => void): () => void {
     this.#lookListeners.add(listener);
     return () => this.#lookListeners.delete(listener);
   }
 
-  /**
-   * The bytes that are free now, whatever the watermark is. Null: the disk does not tell, or not in time, or nobody wants to know any
-   * more.
-   */
+  /** Reads the free bytes now, even if polling is disabled. Resolves with null if the call fails or times out, or if the scope closes. */
   async look(): Promise<number | null> {
     const { space, clock } = this.#options;
     const { signal } = this.#options.scope;
-    // One question at a time: each that hangs holds one of the few threads that all file calls share.
+    // Allow only one call at a time. Each hung call occupies one of the few threads that all file operations share.
     this.#reading ??= space.freeBytes().finally(() => {
       this.#reading = null;
     });
@@ -114,7 +111,7 @@ export class DiskWatch {
     for (const listener of this.#listeners) listener(state);
   }
 
-  /** Said once, until it is known again. The state stays: nothing says that there is more or less room than before. */
+  /** Logs once per run of failures. The state stays the same, because there is no evidence that the free space has changed. */
   #reportUnknown(error: unknown): void {
     this.#freeBytes = null;
     if (this.#isUnknown) return;

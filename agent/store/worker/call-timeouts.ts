@@ -5,7 +5,7 @@ import type { StoreQueryOptions } from "../store.ts";
 import { isRead } from "../worker-protocol.ts";
 import type { Call, WorkerSupervisor } from "./worker-supervisor.ts";
 
-/** Entries or a dry run that wait for the worker. */
+/** A batch of entries or a dry run that is waiting for the worker. */
 interface Write {
   readonly call: Call;
   readonly sinceMs: number;
@@ -46,7 +46,7 @@ export class CallTimeouts {
     }
   }
 
-  /** Until `call` has returned, cancels calls that block it for too long. That includes a dry run that blocks others, by `blockedMs`. */
+  /** Cancels calls that block `call` for too long. A dry run is itself cancelled if it blocks other writes (`blockedMs`). */
   prioritize(call: Call, blockedMs: () => number = () => 0): void {
     const write = { call, sinceMs: this.#clock.nowMs(), blockedMs };
     const checkAfter = (ms: number) =>
@@ -75,7 +75,7 @@ export class CallTimeouts {
     return APPLY_PATIENCE_MS;
   }
 
-  /** For how much of its `ranMs` a call has blocked writes. */
+  /** Returns how much of a call's `ranMs` was spent blocking writes. */
   #blockedMs(call: Call, ranMs: number): number {
     const waitedMs = (write: Write): number =>
       write.call === call ? write.blockedMs() : this.#clock.nowMs() - write.sinceMs;

@@ -4,8 +4,8 @@ import { DAMAGE_LOG_MS } from "../data/limits.ts";
 import type { PageFinding } from "../engine/page-guard.ts";
 
 /**
- * Pages that are not what was written, where SQLite does not mind. The databases go on with them, and give no copy: a node serves more
- * with one wrong row than without all others. Whoever keeps the copy looks at `damage`, and has another one take its place.
+ * Records corrupt pages that SQLite itself does not detect. The databases stay in use, because serving one wrong row is better than serving
+ * nothing, but they are not sent as a snapshot. `SnapshotManager` sees the damage and fetches a replacement.
  */
 export class DamageAlarm {
   readonly #logger: Logger;
@@ -18,19 +18,19 @@ export class DamageAlarm {
     this.#log = new DamageLog(clock, logger);
   }
 
-  /** What was found first, and is there still; null if nothing is. */
+  /** Describes the first corruption that was found, or null if there is none. */
   get damage(): string | null {
     return this.#damage;
   }
 
-  /** In `count` places, of which `text` names one. */
+  /** Records `count` corrupt places. `text` describes one of them. */
   found(text: string, count: number): void {
     if (this.#isStopped) return;
     this.#damage ??= text;
     this.#log.found(text, count);
   }
 
-  /** What a look at some pages has found. */
+  /** Records the findings of a page check. */
   lookedAt(findings: readonly PageFinding[]): void {
     const damage = findings.filter(({ isDamage }) => isDamage);
     if (damage[0] !== undefined) this.found(damage[0].text, damage.length);
@@ -38,7 +38,7 @@ export class DamageAlarm {
       if (!isDamage) this.#logger.log("info", "Checked database pages.", { found: text });
   }
 
-  /** Other databases have taken the place of those. */
+  /** Call this when the databases have been replaced or their damage has been accepted. */
   clear(): void {
     this.#log.clear();
     this.#damage = null;
@@ -51,8 +51,8 @@ export class DamageAlarm {
 }
 
 /**
- * Says that a database is damaged: at once, and then how often something was found so far, as long as there is more. A whole database may
- * be found wrong page by page, and a journal on a card has no room for that.
+ * Logs corruption immediately, and then at most once per `DAMAGE_LOG_MS` with the total count. Every page of a database may be corrupt, and
+ * one message per page would fill the journal on an SD card.
  */
 export class DamageLog {
   readonly #clock: Clock;
@@ -60,7 +60,7 @@ export class DamageLog {
   #newest = "";
   #count = 0;
   #saidCount = 0;
-  /** While nothing is to be said. */
+  /** Set while logging is suppressed. */
   #pause: Timer | null = null;
 
   constructor(clock: Clock, logger: Logger) {
@@ -68,14 +68,14 @@ export class DamageLog {
     this.#logger = logger;
   }
 
-  /** Of `count` pages, or other parts of a database, of which `text` names one. */
+  /** Records `count` corrupt pages or other parts of a database. `text` describes one of them. */
   found(text: string, count: number): void {
     this.#newest = text;
     this.#count += count;
     if (this.#pause === null) this.#say();
   }
 
-  /** What is found from now on is another matter. */
+  /** Resets the count, so that the next finding is logged immediately. */
   clear(): void {
     this.#pause?.cancel();
     this.#pause = null;

@@ -17,7 +17,7 @@ import { checkStatement } from "../sql/sql-check.ts";
 import type { BackupPart } from "../store.ts";
 import { storeWorkerUrl } from "./worker-thread.ts";
 
-/** How often a node needs free space for a database: for its pieces, and for the whole. Rows that are copied also pass through the WAL. */
+/** The space a load needs, as a multiple of the file size: the pieces plus the whole file. Copied rows also pass through the WAL. */
 const COPIES = { swapped: 2, copied: 4 } as const;
 
 export interface FreeSpace {
@@ -34,8 +34,8 @@ interface LoadOptions {
 const pack = promisify(deflateRaw);
 
 /**
- * Makes sure that the database at `path` can be loaded on a node like this one, and makes of each part a file for `readParts`. Resolves with
- * these parts. Rejects with `not-a-database`, `not-loadable`, `too-expensive` or `no-load-room`.
+ * Verifies that the database at `path` can be loaded, and writes one file per part for `readParts`. Resolves with the parts. Rejects with
+ * `not-a-database`, `not-loadable`, `too-expensive` or `no-load-room`.
  */
 export async function prepareLoad(
   path: string,
@@ -57,7 +57,7 @@ export async function prepareLoad(
   return parts;
 }
 
-/** The free space that each node needs for what `prepareLoad` has made, in bytes. */
+/** Returns the free bytes that each node needs to load the files from `prepareLoad`. */
 export async function bytesToLoad(
   path: string,
   parts: readonly BackupPart[],
@@ -89,7 +89,7 @@ export function requireFreeSpace({ name, freeBytes }: FreeSpace, bytes: number):
 const PAGE_BYTES_MIN = 512;
 const SHA256_BYTES = 32;
 
-/** The file of `etcdctl snapshot save` ends with the SHA-256 of the rest. This checks it, and cuts it off. */
+/** Verifies and removes the SHA-256 checksum that `etcdctl snapshot save` appends to its file. */
 async function verifyChecksum(path: string): Promise<void> {
   const size = (await stat(path)).size - SHA256_BYTES;
   if (size % PAGE_BYTES_MIN !== 0) return;
@@ -123,18 +123,18 @@ export function loadRefused({
   return isAboutLoad ? error : new TrivetError("not-loadable", text);
 }
 
-/** What a client could not write, no client can load. */
+/** Rejects a schema that a client would not be allowed to create with SQL. */
 async function requireWritable(schema: readonly string[], clock: Clock): Promise<void> {
   for (const sql of schema) {
     const check = checkStatement(sql);
     if (!check.ok)
       throw loadRefused({ ...check, message: `${check.message} Statement: ${sql.slice(0, 200)}.` });
-    // Each may be long, and there may be many: timers and messages have their turn between two of them.
+    // Yield to timers and messages between checks, because there may be many long statements.
     await new Promise<void>((resolve) => clock.setTimer(0, resolve));
   }
 }
 
-/** The file at `path`, piece by piece as `LoadCommand` has them. */
+/** Reads the file at `path` as compressed pieces for `LoadCommand`. */
 export async function* readPieces(path: string): AsyncGenerator<Uint8Array, void, undefined> {
   const file = await open(path);
   try {
@@ -151,7 +151,7 @@ export async function* readPieces(path: string): AsyncGenerator<Uint8Array, void
 type Pieces = Pick<LoadCommand, "piece" | "keysPiece">;
 const EMPTY = new Uint8Array(0);
 
-/** The pieces of all entries that load what `prepareLoad` has made: an empty one, the data, and the end. */
+/** Yields the pieces for each log entry of a load: an empty first piece, the data, and an end marker. */
 export async function* readParts(
   path: string,
   parts: readonly BackupPart[],
@@ -164,7 +164,7 @@ export async function* readParts(
   yield { piece: null, ...(hasKeys && { keysPiece: null }) };
 }
 
-/** Removes what `prepareLoad` has made beside `path`. */
+/** Removes the extra file that `prepareLoad` created next to `path`. */
 export function cleanUpLoad(path: string): Promise<void> {
   return rm(keysPathOf(path), { force: true });
 }

@@ -5,20 +5,20 @@ import type { ScrubbedSlice } from "../engine/page-guard.ts";
 
 export interface ScrubberOptions {
   readonly clock: Clock;
-  /** Looks at some pages from `page` on. Rejects once the store has ended. */
+  /** Checks one slice of pages, starting at `page`. Rejects once the store has stopped. */
   readonly scrub: (name: SnapshotFileName, page: number) => Promise<ScrubbedSlice>;
 }
 
 /**
- * Has the databases looked through for what has changed in them by itself: soon after the start all of it, one slice after the other,
- * and from then on so slowly that it takes a period, by how large they are at the time. What was found is told by whoever looks.
+ * Scans the databases for silent corruption, one slice at a time. The first pass runs soon after startup. Later passes are paced to take
+ * `SCRUB_PERIOD_MS` at the current file sizes. The worker reports the findings.
  */
 export class Scrubber {
   readonly #options: ScrubberOptions;
   #timer: Timer;
-  /** The first pass is over. */
+  /** True once the first pass has finished. */
   #isDone = false;
-  /** Slices of each file, as it was when it was last looked at. */
+  /** The number of slices in each file when it was last checked. */
   readonly #slices = new Map<SnapshotFileName, number>();
   #name: SnapshotFileName = SNAPSHOT_FILES[0];
   #page = 1;
@@ -30,7 +30,7 @@ export class Scrubber {
     this.#timer = options.clock.setTimer(SCRUB_DELAY_MS, () => this.#look());
   }
 
-  /** As after a start: what is known of the pages is gone. */
+  /** Starts over with a fast first pass, because earlier results no longer apply. */
   beginAnew(): void {
     this.#isDone = false;
     this.#name = SNAPSHOT_FILES[0];
@@ -48,7 +48,7 @@ export class Scrubber {
   #look(): void {
     const [name, page] = [this.#name, this.#page];
     this.#isLooking = true;
-    // Whoever asks the store next is told that it has ended: nobody need hear of it here.
+    // The error can be ignored, because the store's next caller gets it too.
     this.#options.scrub(name, page).then(
       (slice) => this.#looked(name, page, slice),
       () => this.stop(),
@@ -59,7 +59,7 @@ export class Scrubber {
     this.#isLooking = false;
     if (this.#isStopped) return;
     this.#slices.set(name, Math.max(1, Math.ceil(pages / SCRUB_SLICE_PAGES)));
-    // Else it begins anew.
+    // Advance unless the scan was restarted in the meantime.
     if (name === this.#name && page === this.#page) {
       if (next === null) this.#name = this.#nextFile();
       this.#page = next ?? 1;

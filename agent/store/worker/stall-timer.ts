@@ -2,8 +2,8 @@ import type { Clock } from "../../platform/clock.ts";
 import { APPLY_PATIENCE_MS } from "../data/limits.ts";
 
 /**
- * Measures how long the worker has had work without making progress. A caller's timeout does not reset it: a thread that hangs in the
- * disk cannot be terminated, so only a report from a worker shows progress.
+ * Measures how long the worker has had work without making progress. Only a report from a worker resets it. A caller's timeout does not,
+ * because a thread that is blocked on disk I/O cannot be terminated.
  */
 export class StallTimer {
   readonly #clock: Pick<Clock, "nowMs">;
@@ -19,10 +19,10 @@ export class StallTimer {
     return this.#sinceMs === null ? 0 : this.#clock.nowMs() - this.#sinceMs;
   }
 
-  /** For how much of `ms` the result of `activity` has not changed. Exact to the interval between two calls. */
+  /** Returns the part of `ms` during which the result of `activity` has not changed. The precision is the interval between calls. */
   hungMs(activity: () => string): number {
     const { ms } = this;
-    // Most calls return sooner, and are not worth the system calls.
+    // Most calls finish sooner than this, so skip the system calls.
     if (ms < APPLY_PATIENCE_MS) return 0;
     const [seen, nowMs] = [activity(), this.#clock.nowMs()];
     if (seen !== this.#activity.seen) this.#activity = { seen, sinceMs: nowMs };

@@ -10,8 +10,8 @@ export function currentThreadId(): number {
 }
 
 /**
- * A text that changes whenever a thread of this process runs: its CPU time and its context switches (proc(5)). A slow disk wakes the
- * thread now and then, even within one system call, but a disk that hangs does not. Empty if there is no such thread.
+ * Returns a string that changes whenever the thread runs, made of its CPU time and context switches (proc(5)). A slow disk wakes the thread
+ * occasionally, even within one system call, but a hung disk does not. Empty if there is no such thread.
  */
 export function threadActivity(id: number): string {
   const read = (name: string): string => readFileSync(`/proc/self/task/${id}/${name}`, "latin1");

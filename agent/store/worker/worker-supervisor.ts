@@ -54,17 +54,17 @@ interface PendingCall extends Call {
 }
 
 /**
- * Runs calls in the database's thread, and replaces that thread whenever it ends. Callers do not notice: the next thread gets the
- * unanswered calls. Replacing is routine, because terminating the thread is the only way to interrupt this SQLite build.
+ * Runs calls in the database thread, and replaces that thread whenever it exits. Callers do not notice, because the next thread gets the
+ * unanswered calls. Replacement is routine: terminating the thread is the only way to interrupt this SQLite build.
  *
- * A thread has no timeout for opening the files. A slow box that had to start over would never finish.
+ * Opening the files has no timeout, because a slow machine that had to start over would never finish.
  */
 export class WorkerSupervisor {
   readonly #options: WorkerSupervisorOptions;
   readonly #stall: StallTimer;
-  /** Aborted, with the error for all calls, once the store has failed or closed. */
+  /** Aborted once the store has failed or closed. The reason is the error for all calls. */
   readonly #end = new AbortController();
-  /** Resolves when no thread runs and none will. */
+  /** Resolves when the last thread has exited. */
   readonly #stopped: Promise<void>;
   #waiting: PendingCall[] = [];
   /** Calls that the thread has not answered, by ID. */
@@ -78,7 +78,7 @@ export class WorkerSupervisor {
   #isDiskFull = false;
   #swapFiles: (() => Promise<void>) | null = null;
   #crashTimesMs: readonly number[] = [];
-  /** The memory of the current thread, if it has reported too much. Otherwise 0. */
+  /** The current thread's memory use if it is above the limit, otherwise 0. */
   #bloatBytes = 0;
   #renewedMs = Number.NEGATIVE_INFINITY;
 
@@ -146,7 +146,7 @@ export class WorkerSupervisor {
     pending.isCancelled = true;
     pending.reject(errorOf(wasRunning));
     if (!wasRunning) return;
-    // The time that the call was allowed to run is no stall.
+    // The time that the call was allowed to run does not count as a stall.
     this.#stall.answered(false);
     this.#restart();
   }
@@ -241,7 +241,7 @@ export class WorkerSupervisor {
     else this.#onEvent(report);
     this.#send();
     const isIdle = this.#sent.size + this.#waiting.length === 0;
-    // A thread that has only started is no progress yet: it may fail as the last one did.
+    // Starting a thread does not count as progress, because it may fail like the previous thread.
     if (report.kind !== "failed" && (report.kind !== "opened" || isIdle)) this.#stall.answered(isIdle);
     if (isIdle && this.#isReady && this.#bloatBytes > 0) this.#maybeRenew();
   }
@@ -256,7 +256,7 @@ export class WorkerSupervisor {
   }
 
   #onEvent(event: WorkerEvent): void {
-    // A thread that opened the old files is being terminated.
+    // Ignore this thread. It opened the old files and is being terminated.
     if (event.kind === "opened" && this.#swapFiles !== null) return;
     this.#options.onEvent(event);
     if (event.kind !== "opened") return;

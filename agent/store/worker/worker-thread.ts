@@ -12,7 +12,7 @@ export interface WorkerThread {
   readonly control: WorkerControl;
   /** Resolves after the thread's last report: with null if `terminate` ended it, and otherwise with the reason. */
   readonly exited: Promise<string | null>;
-  /** Requests of one event loop turn go as one message. */
+  /** Requests from one event loop turn are sent as one message. */
   send(request: WorkerRequest): void;
   /** Ends the thread within milliseconds, unless it is blocked in a system call. */
   terminate(): void;
