@@ -2,6 +2,7 @@ import { setImmediate as settle } from "node:timers/promises";
 import t from "tap";
 import { Applier } from "../../agent/replica/consensus/applier.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { StoreNode } from "../store/store-node.ts";
 
 t.test("Applier gathers entries for 10 ms after a batch, unless somebody waits for them", async (t) => {
@@ -10,6 +11,7 @@ t.test("Applier gathers entries for 10 ms after a batch, unless somebody waits f
   const clock = new ManualClock();
   let onBatch = (): void => undefined;
   const applier = new Applier({
+    scope: testScope(clock),
     ...{ clock, store: node.store, onApplied: () => undefined, onBatch: () => onBatch(), onFailed: t.threw },
     entries: (from, to) =>
       Array.from({ length: to - from + 1 }, (_, nth) => ({ kind: "noop", index: from + nth, term: 1 })),

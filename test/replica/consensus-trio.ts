@@ -9,6 +9,7 @@ import { memberIdOf } from "../../agent/replica/member-id.ts";
 import type { ReplicaFault } from "../../agent/replica/snapshot-request.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { chanceFrom } from "../raft/chance.ts";
 import { MemoryNetwork } from "./memory-network.ts";
 
@@ -21,6 +22,8 @@ export class Trio {
   readonly network = new MemoryNetwork(this.clock);
   readonly members: Consensus[] = [];
   /** Of the member in the same place. */
+  /** The lifetime of the leaderships. */
+  readonly scope = testScope(this.clock);
   readonly leaderships: Leadership[] = [];
   readonly failures: unknown[] = [];
   /** Of the members: why their copy of the data is out of use. */
@@ -68,7 +71,7 @@ export class Trio {
       this.members.push(consensus);
       const copy = { fault: null };
       this.copies.push(copy);
-      const parts = { consensus, copy, waiters, clock, random, logger };
+      const parts = { consensus, copy, waiters, scope: this.scope, clock, random, logger };
       this.leaderships.push(new Leadership({ ...parts, isAnswering: () => this.isAnswering }));
     }
   }
@@ -84,7 +87,7 @@ export class Trio {
 
   stop(): void {
     for (const member of this.members) member.stop();
-    for (const leadership of this.leaderships) leadership.stop();
+    void this.scope.close();
   }
 
   roles(): readonly string[] {

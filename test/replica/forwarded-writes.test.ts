@@ -124,7 +124,7 @@ t.test("a write that waits for an election needs a session only if another node 
   await gone.sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
   for (const { sql } of others) await sql.query([], { level: "linearizable", timeoutMs: DEADLINE_MS });
   const from = gone.replica.raft.lastIndex + 1;
-  gone.replica.stop();
+  gone.stopReplica();
   for (const { replica } of others) replica.leadership.nodeLost(gone.nodeId);
   await Promise.all(others.map(({ sql }, id) => sql.execute(insert(id), OPTIONS)));
   const { raft } = trio.get(1).replica;
@@ -137,9 +137,9 @@ t.test("a write that waits for an election needs a session only if another node 
 
 t.test("only so many writes wait for an election, and a stop tells them that nobody led", async (t) => {
   const trio = await ServiceTrio.start(t);
-  const { replica, datastore } = trio.get(1);
+  const { replica, stopReplica, datastore } = trio.get(1);
   await trio.get(0).sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
-  for (const index of [0, 2]) trio.get(index).replica.stop();
+  for (const index of [0, 2]) trio.get(index).stopReplica();
   await until("nobody leads", DEADLINE_MS, async () => (replica.leadership.present === null ? true : null));
   const draft = acceptDraft({ kind: "sql", session: null, transaction: false, statements: insert(1) });
   const deadline = new Deadline(systemClock, DEADLINE_MS);
@@ -147,6 +147,6 @@ t.test("only so many writes wait for an election, and a stop tells them that nob
     datastore.write(draft, deadline).catch(({ code }: TrivetError) => code);
   const waiting = Array.from({ length: 4096 }, write);
   t.equal(await write(), "overloaded");
-  replica.stop();
+  stopReplica();
   t.strictSame([...new Set(await Promise.all(waiting))], ["no-leader"]);
 });

@@ -2,6 +2,7 @@ import { t } from "tap";
 import { Waiters } from "../../agent/platform/async/waiters.ts";
 import { IndexReads } from "../../agent/replica/member/index-reads.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 /** A member that has started with a log up to entry 9, all of term 2, of which 7 are known to be committed, and has applied none. */
 function startedMember() {
@@ -18,7 +19,7 @@ function startedMember() {
     appliedIndex: () => member.applied,
     hurry: () => undefined,
     replay: { committed: 7, last: { index: 9, term: 2 } },
-    ...{ clock, waiters },
+    ...{ scope: testScope(clock), waiters },
   });
   const change = (now: Partial<typeof member>): void => {
     Object.assign(member, now);

@@ -108,7 +108,7 @@ testTrio("handOver() lingers no longer than its member takes part", async (t, tr
   await trio.run(150);
   t.not(trio.leaderships[0]?.isLeader, true, "another one leads");
   t.notOk(isOver, "it turns away what is still on its way");
-  trio.leaderships[0]?.stop();
+  void trio.scope.close();
   await t.resolves(over);
 });
 

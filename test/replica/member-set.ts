@@ -82,7 +82,9 @@ export class MemberSet {
     let recovered = await alignLog({ log, store, recovered: found });
     if (voters !== null) recovered = await foundCluster(log, voters.map(MemberSet.memberId));
     else if (isBlank(found)) recovered = await beginLog(log);
+    const scope = testScope(clock);
     const replica = new Replica({
+      scope,
       clusterId: "one",
       memberId,
       timing: TIMING,
@@ -93,7 +95,6 @@ export class MemberSet {
       onFailed: (error) => this.failures.push(error),
       ...{ recovered, log, store, transport, clock, random, logger },
     });
-    const scope = testScope(clock);
     const leader = new LeaderAccess({ replica, transport, scope, clock });
     const member: RunningMember = {
       memberId,
@@ -103,7 +104,6 @@ export class MemberSet {
       stop: async () => {
         this.#running.delete(letter);
         void scope.close();
-        replica.stop();
         await store.close();
         await log.close();
       },

@@ -9,6 +9,7 @@ import {
   RETIRED_MAX,
 } from "../../agent/replica/consensus/membership-record.ts";
 import type { LogPosition } from "../../agent/store/data/types.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 /** Entries of 132 bytes each, from `first` to `last`. */
 class SomeLog {
@@ -89,7 +90,7 @@ function retentionOf(
       log.firstIndex = base.index + 1;
     },
     logger: { log: () => undefined },
-    onFailed: (error) => failures.push(error),
+    scope: testScope(undefined, (error) => failures.push(error)),
   });
   const run = async (): Promise<void> => {
     retention.maybeRun();

@@ -35,8 +35,9 @@ export interface ServiceNode extends Services {
   readonly directory: string;
   readonly replica: Replica;
   readonly store: Store;
-  /** The lifetime of `leader` and `datastore`. */
   readonly scope: Scope;
+  /** Leaves `leader` and `datastore` running, as a failure of the replica does. */
+  readonly stopReplica: () => void;
   readonly leader: LeaderAccess;
   readonly datastore: LocalDatastore;
 }
@@ -68,7 +69,10 @@ export class ServiceTrio {
       const { log, recovered } = await DurableLog.open({ directory: new MemoryDirectory(), logger });
       const nodeId = NODES[nth] ?? "";
       const transport = trio.#transportOf(nodeId);
+      const scope = testScope(clock);
+      const replicaScope = scope.child();
       const replica = new Replica({
+        scope: replicaScope,
         entryRefusal: () => null,
         disk: { look: async () => null, watermarkBytes: 0 },
         clusterId: "one",
@@ -79,7 +83,6 @@ export class ServiceTrio {
         isFounder: nth === 0,
         ...{ onFailed, log, store, transport, clock, random, logger },
       });
-      const scope = testScope(clock);
       const leader = new LeaderAccess({ replica, transport, scope, clock });
       const datastore = new LocalDatastore({ replica, leader, store, scope, clock, feedLimits });
       trio.nodes.push({
@@ -88,13 +91,13 @@ export class ServiceTrio {
         replica,
         store,
         scope,
+        stopReplica: () => void replicaScope.close(),
         leader,
         datastore,
         ...servicesOf(datastore, clock),
       });
       t.teardown(async () => {
         void scope.close();
-        replica.stop();
         await store.close();
         await rm(directory, { recursive: true });
       });
@@ -124,8 +127,8 @@ export class ServiceTrio {
 
   /** As an agent does whose store has failed. */
   #leave(nth: number): void {
-    const { replica } = this.get(nth);
-    void replica.leadership.handOver(HAND_OVER_MS).then(() => replica.stop());
+    const { replica, stopReplica } = this.get(nth);
+    void replica.leadership.handOver(HAND_OVER_MS).then(stopReplica);
   }
 
   #transportOf(nodeId: string): Transport {

@@ -1,4 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Entry } from "../../raft/types.ts";
 import type { CommandResult, LogPosition, StoreEntry } from "../../store/data/types.ts";
@@ -18,6 +19,8 @@ const BATCH_GROWTH_MAX = 8;
 const GATHER_MS = 10;
 
 interface ApplierOptions {
+  /** After it has closed, nothing more is applied; a batch that is with the store still ends. */
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly store: Store;
   /** Entries `from` to `to`, as many as fit, at least one. */
@@ -26,12 +29,12 @@ interface ApplierOptions {
   readonly onApplied: (entry: Entry, result: CommandResult) => void;
   /** Called after the last entry of each batch. */
   readonly onBatch: () => void;
-  /** The store failed: nothing may be applied any more. */
+  /** The store has failed: nothing may be applied any more. */
   readonly onFailed: (error: unknown) => void;
 }
 
-/** Each may stop the applier for a while: another copy is being installed, or the disk is full. */
-type Holder = "copy" | "disk";
+/** The applier waits while a snapshot is being installed, while the disk is full, and for good after the store has failed. */
+type Holder = "copy" | "disk" | "failure";
 
 /** The membership that is applied, and the index of the entry that it came with. */
 export interface AppliedMembership extends MembershipRecord {
@@ -41,6 +44,7 @@ export interface AppliedMembership extends MembershipRecord {
 /** Feeds committed entries to the store in order, one batch at a time. */
 export class Applier {
   readonly #options: ApplierOptions;
+  readonly #gathering: Timeout;
   #applied: LogPosition;
   #membership: AppliedMembership | null;
   /** Up to here entries may be applied. */
@@ -50,17 +54,16 @@ export class Applier {
   /** Up to here they are applied now; the rest gathers. */
   #target = 0;
   #targetSetMs = Number.NEGATIVE_INFINITY;
-  #gathering: Timer | null = null;
   #running: Promise<void> | null = null;
   /** What is with the store; null if nothing is. */
   #batch: { readonly sinceMs: number; readonly lastIndex: number } | null = null;
   /** Of the next one. */
   #batchEntriesMax = FIRST_BATCH_ENTRIES;
   readonly #holders = new Set<Holder>();
-  #isStopped = false;
 
   constructor(options: ApplierOptions) {
     this.#options = options;
+    this.#gathering = options.scope.timeout();
     this.#applied = options.store.applied;
     this.#membership = membershipOf(options.store);
   }
@@ -91,7 +94,7 @@ export class Applier {
     const { clock } = this.#options;
     const leftMs = this.#targetSetMs + GATHER_MS - clock.nowMs();
     if (leftMs <= 0 || this.#awaited > this.#target) this.#aim();
-    else this.#gathering ??= clock.setTimer(leftMs, () => this.#aim());
+    else if (!this.#gathering.isSet) this.#gathering.set(leftMs, () => this.#aim());
   }
 
   /** Somebody waits for the entry at `index`: up to there, nothing is held back to make larger batches. */
@@ -117,22 +120,15 @@ export class Applier {
     this.#maybeRun();
   }
 
-  /** Applies nothing more; a batch that is with the store still ends. */
-  stop(): void {
-    this.#isStopped = true;
-    this.#gathering?.cancel();
-  }
-
   #aim(): void {
-    this.#gathering?.cancel();
-    this.#gathering = null;
+    this.#gathering.cancel();
     this.#target = this.#applicable;
     this.#targetSetMs = this.#options.clock.nowMs();
     this.#maybeRun();
   }
 
   get #mayRun(): boolean {
-    return !this.#isStopped && this.#holders.size === 0 && this.#applied.index < this.#target;
+    return !this.#options.scope.isClosed && this.#holders.size === 0 && this.#applied.index < this.#target;
   }
 
   #maybeRun(): void {
@@ -150,8 +146,8 @@ export class Applier {
       while (this.#mayRun) await this.#applyBatch();
     } catch (error) {
       // Once stopped, the store may close under the last batch: the log has it.
-      if (this.#isStopped) return;
-      this.#isStopped = true;
+      if (this.#options.scope.isClosed) return;
+      this.#holders.add("failure");
       this.#options.onFailed(error);
     }
   }

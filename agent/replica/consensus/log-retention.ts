@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Entry } from "../../raft/types.ts";
 import type { LogPosition } from "../../store/data/types.ts";
@@ -52,7 +53,7 @@ interface LogRetentionOptions {
   /** Drops the entries up to `base`: from memory at once, and from the disk when it has space to record that. */
   readonly compact: (base: LogPosition) => Promise<void>;
   readonly logger: Logger;
-  readonly onFailed: (error: unknown) => void;
+  readonly scope: Scope;
 }
 
 /**
@@ -63,7 +64,6 @@ export class LogRetention {
   readonly #options: LogRetentionOptions;
   readonly #boundBytes: number;
   #isRunning = false;
-  #isStopped = false;
   /** The next run starts when the log is larger than this. */
   #thresholdBytes: number;
   /** If not null, the next run also starts when this entry is applied. */
@@ -77,15 +77,13 @@ export class LogRetention {
 
   /** Call this when the log may have grown or more entries were applied. Runs never overlap. */
   maybeRun(): void {
-    if (this.#isRunning || this.#isStopped || !this.#options.mayDrop() || !this.#isDue()) return;
+    if (this.#isRunning || this.#options.scope.isClosed || !this.#options.mayDrop() || !this.#isDue()) return;
     this.#isRunning = true;
-    this.#run()
-      .catch((error: unknown) => {
-        if (!this.#isStopped) this.#options.onFailed(error);
-      })
-      .finally(() => {
+    this.#options.scope.spawn(
+      this.#run().finally(() => {
         this.#isRunning = false;
-      });
+      }),
+    );
   }
 
   /**
@@ -94,10 +92,6 @@ export class LogRetention {
    */
   get isFull(): boolean {
     return this.#options.log().logBytes > this.#boundBytes;
-  }
-
-  stop(): void {
-    this.#isStopped = true;
   }
 
   #isDue(): boolean {
@@ -120,7 +114,7 @@ export class LogRetention {
     if (held !== null && held < firstIndex) return;
     const durable = await checkpoint();
     // The replica may have left service during the checkpoint.
-    if (this.#isStopped || !this.#options.mayDrop()) return;
+    if (this.#options.scope.isClosed || !this.#options.mayDrop()) return;
     const now = log();
     const needed = Math.min(heldIndex() ?? Number.POSITIVE_INFINITY, this.#neededByFollowers(now));
     const base = chooseBase(now, retainBytes / 2, Math.min(durable.index, now.applicableIndex, needed));

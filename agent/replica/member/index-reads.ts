@@ -1,5 +1,5 @@
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import type { Waiters } from "../../platform/async/waiters.ts";
-import type { Clock, Timer } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { LogPosition } from "../../store/data/types.ts";
@@ -21,7 +21,7 @@ interface IndexReadsOptions {
   readonly waiters: Waiters;
   /** Of the log at the start: up to where it was known to be committed, and its end. */
   readonly replay: { readonly committed: number; readonly last: LogPosition };
-  readonly clock: Clock;
+  readonly scope: Scope;
 }
 
 /** The positions that reads wait for: found out by the leader (Raft thesis 6.4), waited for where the read is. */
@@ -31,17 +31,22 @@ export class IndexReads {
   #lastId = 0;
   /** Reads that ask no leader wait until this entry is applied; 0 once that is done. */
   #replayTo: number;
-  readonly #patience: Timer | null = null;
+  readonly #leaderTimeout: Timeout;
 
   constructor(options: IndexReadsOptions) {
-    const { replay, waiters, clock, appliedIndex } = options;
+    const { replay, waiters, scope, appliedIndex } = options;
+    this.#leaderTimeout = scope.timeout();
+    scope.defer(() => {
+      for (const read of this.#waiting.values()) read.reject(stopping());
+      this.#waiting.clear();
+    });
     this.#options = options;
     this.#replayTo = replay.last.index;
     if (appliedIndex() >= replay.last.index) {
       this.#replayTo = 0;
       return;
     }
-    this.#patience = clock.setTimer(LEADER_PATIENCE_MS, () => {
+    this.#leaderTimeout.set(LEADER_PATIENCE_MS, () => {
       this.#replayTo = Math.min(this.#replayTo, replay.committed);
       waiters.changed();
     });
@@ -126,7 +131,7 @@ export class IndexReads {
     const isSettled = (consensus.raft.termAt(appliedIndex()) ?? 0) > replay.last.term;
     if (appliedIndex() >= this.#replayTo || isSettled) {
       this.#replayTo = 0;
-      this.#patience?.cancel();
+      this.#leaderTimeout.cancel();
     }
     return this.#replayTo === 0;
   }
@@ -146,12 +151,6 @@ export class IndexReads {
     const id = ++this.#lastId;
     if (!consensus.read(id)) throw notLeader();
     return new Promise<number>((resolve, reject) => this.#waiting.set(id, { resolve, reject }));
-  }
-
-  stop(): void {
-    this.#patience?.cancel();
-    for (const read of this.#waiting.values()) read.reject(stopping());
-    this.#waiting.clear();
   }
 }
 

@@ -1,5 +1,6 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Waiters } from "../../platform/async/waiters.ts";
-import { type Clock, pause } from "../../platform/clock.ts";
+import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
@@ -10,7 +11,7 @@ import type { Consensus } from "../consensus/consensus.ts";
 import { Deadline } from "../deadline.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { ReplicaState } from "../snapshot/replica-state.ts";
-import { noLeader, stopping, writeTimeout } from "../sql-errors.ts";
+import { noLeader, writeTimeout } from "../sql-errors.ts";
 
 /** After leadership was handed over: longer than a message takes, and than the others take to hear of it. */
 const LINGER_MS = 300;
@@ -36,6 +37,8 @@ interface LeadershipOptions {
   /** True while commands that were proposed here wait for their answer. */
   readonly isAnswering: () => boolean;
   readonly waiters: Waiters;
+  /** A hand-over that is under way ends when it closes. */
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -51,7 +54,6 @@ export interface Leader {
 export class Leadership {
   readonly #options: LeadershipOptions;
   readonly #listeners = new Set<(leader: MemberId) => void>();
-  readonly #stopping = new AbortController();
   #isUnfit: (member: MemberId) => boolean = () => false;
   #reported: Pick<Consensus["raft"], "role" | "term" | "leader"> | null = null;
 
@@ -164,11 +166,6 @@ export class Leadership {
     this.#options.consensus.transferLeadership(to);
   }
 
-  /** A hand-over that is under way ends. */
-  stop(): void {
-    this.#stopping.abort(stopping());
-  }
-
   /** To be called when the role has changed (see `StepChanges`), and after each step while the copy is out of use. */
   progressed(): void {
     this.#report();
@@ -187,12 +184,9 @@ export class Leadership {
    * Requests may be on their way from nodes that have not heard of the new leader. Gone, this node would leave them in doubt; here, it
    * tells them that nothing was done.
    */
-  async #linger(): Promise<void> {
-    try {
-      await pause(this.#options.clock, LINGER_MS, this.#stopping.signal);
-    } catch (error) {
-      if (!isTrivetError(error, "stopping")) throw error;
-    }
+  #linger(): Promise<void> {
+    const { scope, clock } = this.#options;
+    return pauseAtMost(clock, LINGER_MS, scope.signal);
   }
 
   /**

@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import { Waiters } from "../../platform/async/waiters.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
@@ -45,6 +46,8 @@ export interface ReplicaOptions {
   /** Above it, about half of the log is dropped; who needs more than what is left gets a snapshot. */
   readonly logRetainBytes: number;
   readonly transport: Transport;
+  /** When it closes, reads that wait get `stopping`, and writes `outcome-unknown`. */
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -74,6 +77,10 @@ export class Replica {
   readonly logTime: LogTime;
   readonly #options: ReplicaOptions;
   readonly #consensus: Consensus;
+  /** Closes early if this member fails. */
+  readonly #scope: Scope;
+  /** The lifetime of the parts that use the store: see `leaveStore`. */
+  readonly #storeScope: Scope;
   readonly #applier: Applier;
   readonly #lag: ApplyLag;
   readonly #retention: LogRetention;
@@ -81,7 +88,6 @@ export class Replica {
   readonly #waiters: Waiters;
   readonly #appliedListeners = new Set<() => void>();
   readonly #installedListeners = new Set<() => void>();
-  #isStopped = false;
 
   constructor(options: ReplicaOptions) {
     const { store, recovered, clock } = options;
@@ -92,6 +98,11 @@ export class Replica {
     const waiters = new Waiters(clock);
     this.#waiters = waiters;
     const onFailed = (error: unknown): void => this.#fail(error);
+    const scope = options.scope.child(onFailed);
+    this.#scope = scope;
+    scope.defer(() => waiters.fail(stopping()));
+    const storeScope = scope.child();
+    this.#storeScope = storeScope;
     // What a database holds was committed; the log's own mark travels with a later write and may be behind.
     const commit = Math.max(recovered.hardState.commit, store.newest.index);
     const consensus = new Consensus({
@@ -106,9 +117,13 @@ export class Replica {
       onFailed,
     });
     this.#consensus = consensus;
+    scope.defer(() => consensus.stop());
     const raft = (): Consensus["raft"] => consensus.raft;
     const applier = new Applier({
-      ...{ clock, store, onFailed },
+      scope: storeScope,
+      clock,
+      store,
+      onFailed,
       entries: (from, to, bytesMax) => raft().entries(from, to, bytesMax),
       onApplied: (entry, result) => this.proposer.applied(entry, result),
       onBatch: () => this.#onBatch(),
@@ -118,7 +133,7 @@ export class Replica {
       ...options,
       raft,
       applier,
-      onFailed,
+      scope: storeScope,
       logBytesMax: boundOf(options.logRetainBytes),
       restore: (snapshot) => this.#restore(snapshot),
       onForked: () => consensus.foundForked(),
@@ -143,12 +158,13 @@ export class Replica {
       neededFrom: () => followedFrom(raft().peers),
       endSnapshot: () => snapshots.server.end("the Raft log grew too large"),
       compact: (base) => consensus.compact(base),
-      onFailed,
+      scope: storeScope,
     });
-    const parts = { ...options, consensus, copy, waiters, appliedIndex };
+    const parts = { ...options, scope, consensus, copy, waiters, appliedIndex };
     const brake = (): Brake | null => this.#backpressure();
     this.logTime = new LogTime(clock, options.logger);
     this.proposer = new Proposer({ ...parts, brake, logTime: this.logTime });
+    storeScope.defer(() => this.proposer.stop());
     this.reads = new IndexReads({
       ...parts,
       hurry: (index) => applier.hurry(index),
@@ -231,31 +247,16 @@ export class Replica {
 
   /**
    * The store has failed: has nothing to do with it any more, answers no command, and does not count as one that holds the data, though
-   * its log goes on. Leadership can still be handed over before `stop`.
+   * its log goes on. Leadership can still be handed over before the scope closes.
    */
   leaveStore(): void {
-    this.#applier.stop();
-    this.proposer.stop();
-    this.#retention.stop();
-    this.snapshots.abandon();
-  }
-
-  /** Takes and does nothing any more. Reads that wait get `stopping`, writes `outcome-unknown`. */
-  stop(): void {
-    if (this.#isStopped) return;
-    this.#isStopped = true;
-    this.#consensus.stop();
-    this.#applier.stop();
-    this.#retention.stop();
-    this.snapshots.stop();
-    this.proposer.stop();
-    this.leadership.stop();
-    this.#waiters.fail(stopping());
-    this.reads.stop();
+    void this.#storeScope.close();
+    // The replica stays out of service until the agent has reopened the databases.
+    void this.copy.leaveService("damaged");
   }
 
   #fail(error: unknown): void {
-    this.stop();
+    void this.#scope.close();
     this.#options.onFailed(error);
   }
 

@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { RestoredSnapshot } from "../../raft/core.ts";
@@ -26,7 +27,7 @@ export interface ReplicaStateOptions {
   readonly restore: (snapshot: RestoredSnapshot) => boolean;
   /** Called after the store was replaced, before anything is applied to it. */
   readonly onInstalled: (position: LogPosition) => void;
-  readonly onFailed: (error: unknown) => void;
+  readonly scope: Scope;
 }
 
 type State =
@@ -45,14 +46,12 @@ type State =
  */
 export class ReplicaState {
   readonly #options: ReplicaStateOptions;
-  readonly #stopping: AbortSignal;
   #state: State = { kind: "sound" };
   /** The index of the newest installed snapshot, until the log durably starts there. */
   #logFollowsTo: number | null = null;
 
-  constructor(options: ReplicaStateOptions, stopping: AbortSignal) {
+  constructor(options: ReplicaStateOptions) {
     this.#options = options;
-    this.#stopping = stopping;
   }
 
   /** Null while the replica is in service. Otherwise nothing may be applied to it, read from it or sent to others. */
@@ -141,7 +140,7 @@ export class ReplicaState {
       // If this snapshot does not change the log, the log may still be catching up with an earlier one.
       if (waitsForLog) this.#logFollowsTo = position.index;
       // After a stop, the store's marker must stay for the next start.
-      if (repairsFault() && !this.#stopping.aborted) this.#state = { kind: "installed" };
+      if (repairsFault() && !this.#options.scope.isClosed) this.#state = { kind: "installed" };
       onInstalled(position);
     } finally {
       if (this.fault === null) applier.release("copy");
@@ -159,8 +158,6 @@ export class ReplicaState {
   #maybeFinishInstall(): void {
     if (this.#state.kind !== "installed" || this.#logFollowsTo !== null) return;
     this.#state = { kind: "sound" };
-    this.#options.store.finishInstall().catch((error: unknown) => {
-      if (!this.#stopping.aborted) this.#options.onFailed(error);
-    });
+    this.#options.scope.spawn(this.#options.store.finishInstall());
   }
 }

@@ -1,5 +1,5 @@
-import { Backoff } from "../../platform/async/retry.ts";
-import { type Clock, pause, type Timer } from "../../platform/clock.ts";
+import { AGAIN, Backoff, retry } from "../../platform/async/retry.ts";
+import type { Clock, Timer } from "../../platform/clock.ts";
 import { text } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
@@ -159,16 +159,16 @@ export class SnapshotDownload {
     const body = PIECE_REQUEST.encode({ id, ...piece });
     const backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, random);
     const giveUpMs = clock.nowMs() + retryMs;
-    for (;;) {
+    return retry({ clock, signal: this.#aborted.signal }, backoff, async () => {
       try {
         const timeoutMs = requestTimeoutMs(raft().timing);
         return decodePiece(await this.#request(SNAPSHOT_READ, body, { timeoutMs }), piece.length);
       } catch (error) {
         if (!isTransient(error) || clock.nowMs() >= giveUpMs) throw error;
         // mark: replica: a chunk of a snapshot is requested again
-        await pause(clock, backoff.nextMs(), this.#aborted.signal);
+        return AGAIN;
       }
-    }
+    });
   }
 
   async #request(

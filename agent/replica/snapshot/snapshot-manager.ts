@@ -59,7 +59,6 @@ export class SnapshotManager {
   readonly state: ReplicaState;
   readonly server: SnapshotServer;
   readonly #options: SnapshotManagerOptions;
-  readonly #stopping = new AbortController();
   /** The newest request. `#fetch` runs exactly while this is not null. */
   #request: SnapshotRequest | null = null;
   #attempt: Attempt | null = null;
@@ -72,8 +71,9 @@ export class SnapshotManager {
 
   constructor(options: SnapshotManagerOptions) {
     this.#options = options;
-    this.state = new ReplicaState(options, this.#stopping.signal);
+    this.state = new ReplicaState(options);
     this.server = new SnapshotServer({ ...options, assertIntact: () => this.state.assertIntact() });
+    options.scope.defer(() => this.#attempt?.download.abort(options.scope.signal.reason));
   }
 
   /** Null unless a snapshot is being downloaded. */
@@ -101,14 +101,15 @@ export class SnapshotManager {
 
   /** Takes the replica out of service and fetches a snapshot. Idempotent. For `judge`, see `SnapshotRequest`. */
   quarantine(fault: "empty" | "diverged", judge: MemberId | null = null): void {
-    if ((this.state.fault !== null && this.state.fault !== "doubtful") || this.#isStopped) return;
+    if ((this.state.fault !== null && this.state.fault !== "doubtful") || this.#options.scope.isClosed)
+      return;
     this.#replace(fault === "empty" ? { reason: fault } : { reason: fault, judge });
   }
 
   /** While this member's history conflicts with the leader's, its replica is out of service and is not replaced: an operator must choose. */
   setForked(isForked: boolean): void {
     this.#isForked = isForked;
-    if (isForked === (this.state.fault === "forked") || this.#isStopped) return;
+    if (isForked === (this.state.fault === "forked") || this.#options.scope.isClosed) return;
     if (!isForked) {
       void this.#rejoinHistory();
       return;
@@ -133,36 +134,17 @@ export class SnapshotManager {
     this.#isPaused = false;
   }
 
-  /** For failed databases: the replica stays out of service until the agent has reopened them. */
-  abandon(): void {
-    void this.state.leaveService("damaged");
-    this.stop();
-  }
-
-  stop(): void {
-    this.#stopping.abort(new Error("The replica is stopping."));
-    this.#attempt?.download.abort(this.#stopping.signal.reason);
-    this.server.stop();
-  }
-
-  get #isStopped(): boolean {
-    return this.#stopping.signal.aborted;
-  }
-
   #setRequest(request: SnapshotRequest): void {
     const isFetching = this.#request !== null;
     this.#request = request;
     if (isFetching) this.#maybeAbortAttempt();
-    else
-      this.#fetch().catch((error: unknown) => {
-        if (!this.#isStopped) this.#options.onFailed(error);
-      });
+    else this.#options.scope.spawn(this.#fetch());
   }
 
   /** Tries one source after another, until a snapshot is installed or none is needed any more. */
   async #fetch(): Promise<void> {
     const { clock, random } = this.#options;
-    const { signal } = this.#stopping;
+    const { signal } = this.#options.scope;
     const backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, random);
     let failures = 0;
     while (this.#request !== null && isNeeded(this.#request, this.#member())) {
@@ -216,7 +198,7 @@ export class SnapshotManager {
       this.#hasLoggedDoubt = false;
     } finally {
       this.#attempt = null;
-      if (!this.#isStopped) void download.close();
+      if (!this.#options.scope.isClosed) void download.close();
       // A replica with a corrupt page is better than none.
       if (this.state.fault === "doubtful") this.state.returnToService();
       await receiver?.discard();
@@ -298,7 +280,11 @@ export class SnapshotManager {
     const { raft, applier, logger } = this.#options;
     // The store may still be applying its last batch.
     if (this.state.fault === "diverged") await applier.hold("copy");
-    if (this.state.fault !== "diverged" || this.#isStopped || raft().base.index > applier.appliedIndex)
+    if (
+      this.state.fault !== "diverged" ||
+      this.#options.scope.isClosed ||
+      raft().base.index > applier.appliedIndex
+    )
       return;
     // mark: replica: a diverged replica returns to service, because the other one is corrupt
     logger.log(
@@ -312,7 +298,7 @@ export class SnapshotManager {
     const { raft, applier, logger } = this.#options;
     // The store may still be applying its last batch.
     await applier.hold("copy");
-    if (this.state.fault !== "forked" || this.#isForked || this.#isStopped) return;
+    if (this.state.fault !== "forked" || this.#isForked || this.#options.scope.isClosed) return;
     logger.log(
       "warn",
       "The leader now has all of this node's committed entries. The replica is back in service.",

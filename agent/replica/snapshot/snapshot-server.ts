@@ -1,4 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { text } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
@@ -32,6 +33,7 @@ export interface SnapshotServerOptions {
   readonly clusterId: string;
   readonly store: Pick<Store, "openSnapshot" | "applied">;
   readonly transport: Transport;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -66,27 +68,28 @@ interface Transfer {
  */
 export class SnapshotServer {
   readonly #options: SnapshotServerOptions;
-  readonly #stopHandling: readonly (() => void)[];
+  readonly #idle: Timeout;
   #transfer: Transfer | null = null;
   /** Resolves with the snapshot of `#transfer`. */
   #opening: Promise<StoreSnapshot> | null = null;
-  #idleTimer: Timer | null = null;
 
   constructor(options: SnapshotServerOptions) {
     this.#options = options;
-    const { transport } = options;
+    this.#idle = options.scope.timeout();
+    const { scope, transport } = options;
     const onNotice = (method: string, handle: (transfer: Transfer) => void): (() => void) =>
       transport.handle(method, async (from, body) => {
         const transfer = this.#find(from, text.decode(body));
         if (transfer !== null) handle(transfer);
         return new Uint8Array(0);
       });
-    this.#stopHandling = [
+    scope.defer(() => this.end("the source node is stopping"));
+    scope.defer(
       transport.handle(SNAPSHOT_OPEN, (from, body, { deadlineMs }) => this.#open(from, body, deadlineMs)),
-      transport.handle(SNAPSHOT_READ, (from, body) => this.#read(from, body)),
-      onNotice(SNAPSHOT_INSTALLING, (transfer) => this.#installing(transfer)),
-      onNotice(SNAPSHOT_CLOSE, (transfer) => this.#close(transfer)),
-    ];
+    );
+    scope.defer(transport.handle(SNAPSHOT_READ, (from, body) => this.#read(from, body)));
+    scope.defer(onNotice(SNAPSHOT_INSTALLING, (transfer) => this.#installing(transfer)));
+    scope.defer(onNotice(SNAPSHOT_CLOSE, (transfer) => this.#close(transfer)));
   }
 
   /** True while a receiver makes progress and has not caught up. */
@@ -113,14 +116,9 @@ export class SnapshotServer {
     if (transfer === null) return;
     this.#transfer = null;
     this.#opening = null;
-    this.#idleTimer?.cancel();
+    this.#idle.cancel();
     transfer.ended.abort(snapshotGone(reason));
     this.#release(transfer);
-  }
-
-  stop(): void {
-    for (const stop of this.#stopHandling) stop();
-    this.end("the source node is stopping");
   }
 
   async #open(from: string, body: Uint8Array, deadlineMs: number): Promise<Uint8Array> {
@@ -252,8 +250,7 @@ export class SnapshotServer {
     if (this.#transfer !== transfer) return;
     const { clock } = this.#options;
     transfer.progressMs = clock.nowMs();
-    this.#idleTimer?.cancel();
-    this.#idleTimer = clock.setTimer(IDLE_MS, () => this.end(`it made no progress for ${IDLE_MS} ms`));
+    this.#idle.set(IDLE_MS, () => this.end(`it made no progress for ${IDLE_MS} ms`));
   }
 
   /** Closes the transfer's snapshot, so that the store can checkpoint again. */

@@ -210,8 +210,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     also: [
       {
         file: "replica/snapshot/snapshot-server.ts",
-        find: "clock.setTimer(IDLE_MS,",
-        replace: "clock.setTimer(1e9,",
+        find: "this.#idle.set(IDLE_MS,",
+        replace: "this.#idle.set(1e9,",
       },
     ],
     seeds: 200,
