@@ -1,5 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { writeToStream } from "mqtt-packet";
+import type { Scope } from "../platform/async/scope.ts";
 import type { Clock } from "../platform/clock.ts";
 import { invariant } from "../platform/invariant.ts";
 import type { Logger } from "../platform/logger.ts";
@@ -50,6 +51,8 @@ export interface BusOptions {
   readonly members?: () => readonly string[];
   /** For the seeds, by URL, that take nobody without one. */
   readonly logins?: ReadonlyMap<string, HubLogin>;
+  /** On close, the bus says goodbye on every broker and ends the links and its own broker. Waiting requests reject with `bus-closed`. */
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -74,6 +77,7 @@ export interface BusOptions {
  *             -- RequestClient, RequestServer    by MessageBatches
  */
 export class Bus {
+  readonly #scope: Scope;
   readonly #clock: Clock;
   readonly #broker: EmbeddedBroker | null;
   readonly #tls: TlsClient;
@@ -93,11 +97,10 @@ export class Bus {
   /** Number of the cluster key that this node's presence was sealed with last. */
   #spokenWith: number;
   #onOpenQuestion: ((question: Buffer) => void) | null = null;
-  #closing: Promise<void> | null = null;
 
   /** Starts the broker and the links. Rejects with `port-in-use` or `listen-failed`. */
   static async open(options: BusOptions): Promise<Bus> {
-    const { nodeId, listen, certificate = null, clock, logger } = options;
+    const { nodeId, listen, certificate = null, scope, clock, logger } = options;
     invariant(isNodeId(nodeId), `node id "${nodeId}" is not 32 hexadecimal digits`);
     invariant(isClusterName(options.cluster), `cluster name "${options.cluster}" cannot be a topic level`);
     keepNoNumbers();
@@ -106,14 +109,16 @@ export class Bus {
       listen === null
         ? null
         : await EmbeddedBroker.open({ nodeId, listen, certificate, limits, clock, logger });
+    scope.defer(() => broker?.close());
     const bus = new Bus(options, limits, broker);
     bus.#hubs.start();
     return bus;
   }
 
   private constructor(options: BusOptions, limits: BusLimits, broker: EmbeddedBroker | null) {
-    const { clock, logger } = options;
+    const { scope, clock, logger } = options;
     const counters = this.#counters;
+    this.#scope = scope;
     this.#clock = clock;
     this.#broker = broker;
     const session = new OwnSession({
@@ -124,7 +129,7 @@ export class Bus {
     });
     this.#session = session;
     const identity = { nodeId: options.nodeId, session };
-    this.#announcer = new Announcer(identity, limits, clock, () => this.#hubs.publishPresence());
+    this.#announcer = new Announcer(identity, limits, scope, () => this.#hubs.publishPresence());
     this.#peers = new PeerTable(limits, (event) => this.#tell(event));
     this.#health = new PathHealth(limits);
     const { cluster, ring = KEYLESS_RING } = options;
@@ -165,7 +170,8 @@ export class Bus {
       },
     });
     this.#probes = new PresenceProbes({
-      ...{ clock: options.clock, random: options.random },
+      scope,
+      random: options.random,
       claims: () => this.#peers.claims(),
       ask: ({ nodeId, hub }) => {
         const route = this.#hubs.routeOver(hub);
@@ -177,18 +183,20 @@ export class Bus {
       ...{ limits, clock },
       send: (to, kind, body) => this.#datagrams.send(to, kind, body),
     });
+    scope.defer(() => this.#batches.flush());
     const send = (to: string, kind: string, message: Uint8Array) => this.#batches.send(to, kind, message);
     this.#client = new RequestClient({
-      ...{ asker: Math.floor(options.random.float() * ASKERS), limits, clock, send },
+      ...{ asker: Math.floor(options.random.float() * ASKERS), limits, scope, clock, send },
       sessionOf: (nodeId) => this.#peers.peers.get(nodeId)?.session ?? null,
     });
-    this.#server = new RequestServer({ limits, clock, logger, send });
+    this.#server = new RequestServer({ limits, scope, clock, logger, send });
     this.#datagrams.handle(REQUEST_KIND, (from, body) =>
       this.#takeEach(body, (message) => this.#server.receive(from, message)),
     );
     this.#datagrams.handle(REPLY_KIND, (from, body, session) =>
       this.#takeEach(body, (message) => this.#client.receive(from, message, session)),
     );
+    scope.defer(() => this.#listeners.clear());
   }
 
   /** URL of the embedded broker with the port it really has; null if there is none. */
@@ -203,7 +211,7 @@ export class Bus {
 
   /** Tells the others what this node is. Call it as often as you like: changes are sent, at a bounded rate. */
   announce(presence: PresenceBody): void {
-    if (this.#closing !== null) return;
+    if (this.#scope.isClosed) return;
     const isFirst = !this.#announcer.announced;
     this.#announcer.announce(presence);
     // Before, nobody could answer this node.
@@ -215,7 +223,7 @@ export class Bus {
    * told, and while there is room, of which a part is theirs.
    */
   setFoundSeeds(urls: readonly string[]): void {
-    if (this.#closing === null) this.#hubs.setFoundSeeds(urls);
+    if (!this.#scope.isClosed) this.#hubs.setFoundSeeds(urls);
   }
 
   /** Every other node that was heard of and not forgotten, by node id; a live view. */
@@ -240,7 +248,7 @@ export class Bus {
    * `body` must not be changed any more. Throws `too-large`. A node does not send to itself: false.
    */
   send(to: string, kind: string, body: Uint8Array, options?: SendOptions): boolean {
-    return this.#closing === null && this.#datagrams.send(to, kind, body, options) === "sent";
+    return !this.#scope.isClosed && this.#datagrams.send(to, kind, body, options) === "sent";
   }
 
   /** `handler` gets the datagrams of `kind`, synchronously. Returns what ends that. */
@@ -313,25 +321,6 @@ export class Bus {
 
   counters(): Readonly<BusCounters> {
     return { ...this.#counters, droppedFragments: this.#datagrams.droppedFragments };
-  }
-
-  /** Says goodbye on every hub, ends the links and the broker. What waits rejects with `bus-closed`. */
-  close(): Promise<void> {
-    this.#closing ??= this.#close();
-    return this.#closing;
-  }
-
-  async #close(): Promise<void> {
-    this.#listeners.clear();
-    this.#announcer.close();
-    this.#probes.close();
-    this.#session.close();
-    this.#client.close();
-    this.#server.close();
-    this.#batches.flush();
-    await this.#hubs.close();
-    await this.#broker?.close();
-    this.#datagrams.close();
   }
 
   #met(): void {

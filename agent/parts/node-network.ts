@@ -44,11 +44,11 @@ export async function openNetwork(agent: AgentContext, { data, directory, keys }
       ...limitsForElections(settings.electionTimeoutMsMax),
       keepaliveS: keepaliveSFor(settings.idleHeartbeatMs),
     },
+    scope: opened.child(),
     clock,
     random,
     logger,
   });
-  opened.defer(() => bus.close());
   bus.onPeer(({ nodeId, peer }) => {
     const name = plainName.parse(peer.presence?.name);
     if (name !== undefined && nodeNames.size < NODE_NAMES_MAX) nodeNames.set(nodeId, name);

@@ -16,6 +16,7 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import type { Logger } from "../../agent/platform/logger.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 export const CLUSTER = "test";
 export const quietLogger: Logger = { log: () => undefined };
@@ -91,9 +92,17 @@ export function encodePlain(
   return codec.encode({ to, seq, path: 0, heard: [], kind, body, fragment });
 }
 
+export type TestBus = Bus & { close(): Promise<void> };
+
+/** Opens a bus in a scope of its own, which `close` ends. */
+export async function openTestBus(options: Omit<BusOptions, "scope">): Promise<TestBus> {
+  const scope = testScope(options.clock);
+  return Object.assign(await Bus.open({ ...options, scope }), { close: () => scope.close() });
+}
+
 /** A bus on loopback that has announced itself. */
-export async function openBus(digit: string, options: Partial<BusOptions> = {}): Promise<Bus> {
-  const bus = await Bus.open({
+export async function openBus(digit: string, options: Partial<BusOptions> = {}): Promise<TestBus> {
+  const bus = await openTestBus({
     cluster: CLUSTER,
     ...identityOf(digit),
     session: 1,
@@ -114,7 +123,7 @@ export function openSealedBus(
   digit: string,
   clusterKey: Uint8Array,
   options: Partial<BusOptions> = {},
-): Promise<Bus> {
+): Promise<TestBus> {
   return openBus(digit, { ring: ringOf(clusterKey), ...options });
 }
 

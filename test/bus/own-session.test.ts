@@ -7,6 +7,7 @@ import { presenceTopic } from "../../agent/bus/topics.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import {
   CLUSTER,
   eventually,
@@ -80,7 +81,9 @@ t.test("OwnSession", async (t) => {
   const start = (session: number, isMember = true) => {
     const clock = new ManualClock();
     const kept: number[] = [];
+    const scope = testScope(clock);
     const own: OwnSession = new OwnSession({
+      scope,
       ...{
         session,
         limits: { retakeMs, retakeAfterEndMs },
@@ -172,7 +175,9 @@ t.test("OwnSession", async (t) => {
   await t.test("tries again where it cannot be made durable", async (t) => {
     const clock = new ManualClock();
     let tries = 0;
+    const scope = testScope(clock);
     const own = new OwnSession({
+      scope,
       ...{
         session: 5,
         limits: { retakeMs, retakeAfterEndMs },
@@ -194,7 +199,7 @@ t.test("OwnSession", async (t) => {
     }
     t.equal(tries, 2);
     t.equal(own.isOvertaken, false);
-    own.close();
+    void scope.close();
     t.equal(clock.timers, 0);
   });
 });

@@ -10,6 +10,7 @@ import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
 import { inboxTopic, presenceTopic } from "../../agent/bus/topics.ts";
 import { reaches } from "../platform/long-form.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import {
   Cable,
   CLUSTER,
@@ -125,7 +126,9 @@ t.test("PathConfirmations", async (t) => {
     const clock = new ManualClock();
     const limits = { confirmDelayMs: 200, sendersMax: 2, linksMax: 2 };
     const confirmed: string[] = [];
+    const scope = testScope(clock);
     const heard: PathConfirmations = new PathConfirmations({
+      scope,
       limits,
       clock,
       confirm: (nodeId) => confirmed.push(`${clock.nowMs()} ${nodeId[0]} ${heard.take(nodeId).join()}`),
@@ -181,14 +184,16 @@ t.test("Datagrams on a detour copy small ones until a way is proven; a large one
   const routes = [0, 1, 2].map((path): Route => {
     return { path, send: () => taken.push(path) > 0, backlogBytes: () => 0 };
   });
+  const scope = testScope(clock);
   const datagrams = new Datagrams({
+    scope,
     ...{ cluster: CLUSTER, nodeId: A, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock },
     counters: newBusCounters(),
     routesTo: () => routes,
     health: new PathHealth(DEFAULT_BUS_LIMITS),
     ...ofA,
   });
-  t.teardown(() => datagrams.close());
+  t.teardown(() => scope.close());
   const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
   const routesOf = (bytes: number): readonly number[] => {
     taken.length = 0;
@@ -210,7 +215,9 @@ t.test("Datagrams do not confirm the last one of an exchange, except on a detour
   const clock = new ManualClock();
   const open = (nodeId: string, deliver: (packet: Buffer, path: number) => boolean) => {
     const counters = newBusCounters();
+    const scope = testScope(clock);
     const datagrams = new Datagrams({
+      scope,
       ...{ cluster: CLUSTER, nodeId, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
       routesTo: () =>
         [0, 1].map(
@@ -244,13 +251,15 @@ t.test("Datagrams do not confirm the last one of an exchange, except on a detour
 t.test("Datagrams drop nothing that counts where there is no way to confirm on", async (t) => {
   const clock = new ManualClock();
   const counters = newBusCounters();
+  const scope = testScope(clock);
   const datagrams = new Datagrams({
+    scope,
     ...{ cluster: CLUSTER, nodeId: A, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock, counters },
     routesTo: () => [],
     health: new PathHealth(DEFAULT_BUS_LIMITS),
     ...ofA,
   });
-  t.teardown(() => datagrams.close());
+  t.teardown(() => scope.close());
   datagrams.handle("y", () => undefined);
   const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
   const common = { to: A, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
@@ -262,7 +271,9 @@ t.test("Datagrams drop nothing that counts where there is no way to confirm on",
 t.test("Datagrams keep an early one until its own sender's presence arrives", async (t) => {
   const [seal, sender] = [sealOf("a"), sealOf("b")];
   const counters = newBusCounters();
+  const scope = testScope();
   const datagrams = new Datagrams({
+    scope,
     ...ofA,
     cluster: CLUSTER,
     nodeId: A,
@@ -274,7 +285,7 @@ t.test("Datagrams keep an early one until its own sender's presence arrives", as
     routesTo: () => [],
     health: new PathHealth(DEFAULT_BUS_LIMITS),
   });
-  t.teardown(() => datagrams.close());
+  t.teardown(() => scope.close());
   datagrams.handle("y", () => undefined);
   sender.openPresence(A, seal.sealPresence(presenceMessageOf("a")));
   const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });

@@ -9,6 +9,7 @@ import { UnheardNodes } from "../../agent/bus/mesh/unheard-nodes.ts";
 import { OWN_CONNECTION, type PresenceMessage } from "../../agent/bus/presence.ts";
 import { Backoff } from "../../agent/platform/async/retry.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
 
 const A = nodeIdOf("a");
@@ -250,7 +251,8 @@ t.test("Announcer tells a change at once, then at its rate, and a moving commit 
   const clock = new ManualClock();
   const sent: { readonly atMs: number; readonly name: string; readonly commit: number }[] = [];
   const limits = { presenceIntervalMs: 100, presenceCommitIntervalMs: 5_000 };
-  const announcer: Announcer = new Announcer({ nodeId: A, session: { current: 1 } }, limits, clock, () => {
+  const scope = testScope(clock);
+  const announcer: Announcer = new Announcer({ nodeId: A, session: { current: 1 } }, limits, scope, () => {
     const message = announcer.message("up", 1, null);
     sent.push({
       atMs: clock.nowMs(),
@@ -280,7 +282,7 @@ t.test("Announcer tells a change at once, then at its rate, and a moving commit 
   t.equal(sent.length, 6, "repeat() publishes again");
   t.equal(announcer.message("up", 1, null).revision, news, "as no news");
   announcer.announce(presenceOf("five", null, 0));
-  announcer.close();
+  void scope.close();
   clock.advance(10_000);
   t.equal(sent.length, 6);
   t.equal(clock.timers, 0);
@@ -311,7 +313,8 @@ t.test("FragmentAssembler", async (t) => {
     assemblyTimeoutMs: 1_000,
   };
   const clock = new ManualClock();
-  const assembler = new FragmentAssembler(limits, clock);
+  const scope = testScope(clock);
+  const assembler = new FragmentAssembler(limits, scope);
   let messageId = 0;
   const first = (from: string, totalBytes: number) => {
     const count = totalBytes / 1024;
@@ -347,7 +350,7 @@ t.test("FragmentAssembler", async (t) => {
     t.equal(clock.timers, 0);
     t.equal(first("s1", 8 * 1024), null);
     t.equal(assembler.reservedBytes, 8 * 1024);
-    assembler.close();
+    void scope.close();
   });
 });
 
@@ -355,14 +358,16 @@ t.test("FragmentSender", async (t) => {
   const clock = new ManualClock();
   const sent: string[] = [];
   let backlog: number | null = 0;
+  const scope = testScope(clock);
   const sender = new FragmentSender({
+    scope,
     limits: {
       fragmentBytes: 1024,
       fragmentBacklogBytes: 4096,
       fragmentQueueBytesMax: 20_000,
       assemblyTimeoutMs: 1_000,
     },
-    clock,
+
     backlogBytes: () => backlog,
     sendFragment: (to, _kind, part, { index, count }) => {
       sent.push(`${to} ${index}/${count}`);
@@ -389,7 +394,7 @@ t.test("FragmentSender", async (t) => {
     clock.advance(1_002);
     t.equal(sender.queuedBytes, 0);
     t.equal(clock.timers, 0);
-    sender.close();
+    void scope.close();
   });
 });
 

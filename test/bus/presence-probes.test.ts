@@ -1,6 +1,5 @@
 import { randomBytes } from "node:crypto";
 import t from "tap";
-import { Bus } from "../../agent/bus/bus.ts";
 import { PresenceProbes } from "../../agent/bus/mesh/presence-probes.ts";
 import { ringOf } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic, presenceTopic } from "../../agent/bus/topics.ts";
@@ -8,6 +7,7 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { SiteBroker } from "../network/site-broker.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import {
   CLUSTER,
   eventually,
@@ -16,6 +16,7 @@ import {
   nodeIdOf,
   openBus,
   openSealedBus,
+  openTestBus,
   presenceMessageOf,
   presenceOf,
   quietLogger,
@@ -38,7 +39,7 @@ t.test("nodes that a site broker remembers", async (t) => {
     await eventually("b is linked", () => b.links()[0]?.up === true);
     const { identity, nodeId } = identityOf("a");
     const idOfB = identityOf("b").nodeId;
-    const a = await Bus.open({
+    const a = await openTestBus({
       ...{
         cluster: CLUSTER,
         nodeId,
@@ -108,14 +109,16 @@ t.test(
       { nodeId: B, hub: "h1" },
     ]);
     const asked: string[] = [];
+    const scope = testScope(clock);
     const probes = new PresenceProbes({
+      scope,
       claims: () => claims,
       ask: ({ nodeId, hub }) => {
         asked.push(`${nodeId[0]} ${hub}`);
         return Number(hub[1]);
       },
       onAnswer: (claim) => claims.delete(claim),
-      clock,
+
       random: systemRandom,
     });
     for (let time = 0; time < 3; time++) probes.begin();
@@ -131,6 +134,6 @@ t.test(
     probes.confirmed(B, 1, [1]);
     clock.advance(60_000);
     t.equal(clock.timers, 0);
-    probes.close();
+    void scope.close();
   },
 );

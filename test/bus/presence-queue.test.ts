@@ -4,6 +4,7 @@ import { SIGNED_WILL } from "../../agent/bus/seal/seal.ts";
 import { presenceTopic } from "../../agent/bus/topics.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import {
   CLUSTER,
   eventually,
@@ -22,7 +23,7 @@ t.test("PresenceQueue", async (t) => {
   const clock = new ManualClock();
   const read: string[] = [];
   const queue = new PresenceQueue({
-    clock,
+    scope: testScope(clock),
     isKnown: (nodeId) => nodeId.startsWith("known"),
     read: ({ nodeId, payload }) => {
       read.push(`${nodeId} ${payload}`);
@@ -53,7 +54,7 @@ t.test("PresenceQueue", async (t) => {
   await t.test("close() forgets what waits", async (t) => {
     for (let nth = 0; nth < 200; nth++) add("known a", nth);
     read.length = 0;
-    queue.close();
+    queue.clear();
     clock.advance(10_000);
     t.strictSame(read, []);
   });

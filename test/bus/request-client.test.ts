@@ -2,6 +2,7 @@ import t from "tap";
 import { RequestClient } from "../../agent/bus/requests/request-client.ts";
 import { REPLY, REQUEST } from "../../agent/bus/requests/request-codec.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { nodeIdOf } from "./bus-fixture.ts";
 
 const OURS = 5;
@@ -11,7 +12,9 @@ t.test("RequestClient takes a refusal from the process that it has asked only", 
   const clock = new ManualClock();
   let known: number | null = 7;
   const ids: number[] = [];
+  const scope = testScope(clock);
   const client = new RequestClient({
+    scope,
     asker: OURS,
     limits: { requestsMax: 4 },
     clock,
@@ -54,7 +57,9 @@ t.test("RequestClient takes a refusal from the process that it has asked only", 
 t.test("RequestClient waits for who is at work, and no longer for who is silent", async (t) => {
   const clock = new ManualClock();
   let id = -1;
+  const scope = testScope(clock);
   const client = new RequestClient({
+    scope,
     asker: OURS,
     limits: { requestsMax: 4 },
     clock,

@@ -2,6 +2,7 @@ import t from "tap";
 import { REPLY, REQUEST } from "../../agent/bus/requests/request-codec.ts";
 import { RequestServer } from "../../agent/bus/requests/request-server.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { nodeIdOf } from "./bus-fixture.ts";
 
 const SLOW = {
@@ -12,7 +13,9 @@ const SLOW = {
 t.test("RequestServer says that it is at work, while it is, to who asks for that", async (t) => {
   const clock = new ManualClock();
   const said: string[] = [];
+  const scope = testScope(clock);
   const server = new RequestServer({
+    scope,
     limits: { handlersMax: 4, handlersPerPeerMax: 4 },
     clock,
     logger: { log: () => undefined },
@@ -41,13 +44,15 @@ t.test("RequestServer says that it is at work, while it is, to who asks for that
   said.length = 0;
   clock.advance(1_000);
   t.ok(said.length <= 20, `${said.length} words in a second, whatever is asked for`);
-  server.close();
+  void scope.close();
   t.equal(clock.timers, 0);
 });
 
-t.test("RequestServer.close() ends the deadlines of handlers that go on", async (t) => {
+t.test("A closed RequestServer ends the deadlines of handlers that go on", async (t) => {
   const clock = new ManualClock();
+  const scope = testScope(clock);
   const server = new RequestServer({
+    scope,
     limits: { handlersMax: 4, handlersPerPeerMax: 4 },
     clock,
     logger: { log: () => undefined },
@@ -61,7 +66,7 @@ t.test("RequestServer.close() ends the deadlines of handlers that go on", async 
   t.ok(server.receive(nodeIdOf("a"), REQUEST.encode(SLOW)));
   t.match(signals, [{ aborted: false }]);
   t.equal(clock.timers, 1);
-  server.close();
+  void scope.close();
   t.match(signals, [{ aborted: true }]);
   t.equal(clock.timers, 0);
 });

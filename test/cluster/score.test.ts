@@ -1,10 +1,9 @@
 import { t } from "tap";
-import { Bus } from "../../agent/bus/bus.ts";
 import type { AgentScore } from "../../agent/membership/view/agent-status.ts";
 import { parseScoreNote } from "../../agent/placement/score-note.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
-import { identityOf } from "../bus/bus-fixture.ts";
+import { identityOf, openTestBus } from "../bus/bus-fixture.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
 import { TestCluster } from "./test-cluster.ts";
@@ -41,7 +40,7 @@ t.test("three agents measure their boxes, and tell one another", { timeout: 240_
 
   await t.test("any node hears of it", async (t) => {
     const { node } = await agent.status();
-    const bus = await Bus.open({
+    const bus = await openTestBus({
       ...{
         cluster: "trivet",
         ...identityOf("f"),

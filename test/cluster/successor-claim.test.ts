@@ -1,10 +1,9 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
-import { Bus } from "../../agent/bus/bus.ts";
 import { successorOf } from "../../agent/membership/cluster-merge.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
-import { identityOf } from "../bus/bus-fixture.ts";
+import { identityOf, openTestBus } from "../bus/bus-fixture.ts";
 import { plugIn } from "./plug-in.ts";
 
 /** An agent looks around twice a second. */
@@ -19,7 +18,7 @@ t.test(
     const { cluster, node } = await agent.untilStatus("it leads", ({ raft }) => raft.role === "leader");
     await agent.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]);
     const { nodeId, identity } = identityOf("0");
-    const bus = await Bus.open({
+    const bus = await openTestBus({
       ...{
         cluster: cluster.name,
         nodeId,

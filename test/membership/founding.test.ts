@@ -1,19 +1,19 @@
 import { EventEmitter, once } from "node:events";
 import { type Test, t } from "tap";
-import { Bus } from "../../agent/bus/bus.ts";
 import type { FoundingWish } from "../../agent/membership/founders.ts";
 import { answerNewcomers, type Founded, foundOrJoin } from "../../agent/membership/lifecycle/founding.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
-import { identityOf, nodeIdOf } from "../bus/bus-fixture.ts";
+import type { TestBus } from "../bus/bus-fixture.ts";
+import { identityOf, nodeIdOf, openTestBus } from "../bus/bus-fixture.ts";
 import { testScope } from "../platform/test-scope.ts";
 
 const DEADLINE_MS = 20_000;
 
 /** A newcomer on a real bus. */
 class Newcomer {
-  readonly bus: Bus;
+  readonly bus: TestBus;
   readonly nodeId: string;
   readonly memberId: string;
   readonly #told = new EventEmitter();
@@ -24,7 +24,7 @@ class Newcomer {
   readonly #scope = testScope();
   wish: FoundingWish = { expect: 1, isPatient: false };
 
-  private constructor(bus: Bus, letter: string) {
+  private constructor(bus: TestBus, letter: string) {
     this.bus = bus;
     this.nodeId = nodeIdOf(letter);
     this.memberId = memberIdOf(this.nodeId, "00000001");
@@ -32,7 +32,7 @@ class Newcomer {
   }
 
   static async open(t: Test, letter: string, seeds: readonly Newcomer[]): Promise<Newcomer> {
-    const bus = await Bus.open({
+    const bus = await openTestBus({
       cluster: "founding",
       ...identityOf(letter),
       session: 1,

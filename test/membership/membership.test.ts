@@ -2,7 +2,7 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
-import { Bus } from "../../agent/bus/bus.ts";
+import type { Bus } from "../../agent/bus/bus.ts";
 import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
 import { Membership } from "../../agent/membership/lifecycle/membership.ts";
 import { Services } from "../../agent/membership/view/service.ts";
@@ -12,6 +12,7 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";
 import { sampleScore } from "../api/sample-score.ts";
+import { openTestBus } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
@@ -29,7 +30,7 @@ for (const { expect, state, listenersMin } of [
     const storage = new NodeStorage({ data, logger, clock: systemClock });
     const clock = new ManualClock();
     const onFailed = (error: unknown): void => void t.fail("failed", { error });
-    const bus = await Bus.open({
+    const bus = await openTestBus({
       ...{
         cluster: "one",
         nodeId: data.identity.nodeId,

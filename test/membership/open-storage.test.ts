@@ -2,7 +2,7 @@ import { copyFile, mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/pro
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import { Bus, type BusOptions } from "../../agent/bus/bus.ts";
+import type { Bus, BusOptions } from "../../agent/bus/bus.ts";
 import { exitCodeOf } from "../../agent/cli/command.ts";
 import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
 import { answerDamaged } from "../../agent/membership/data/expendable.ts";
@@ -14,7 +14,7 @@ import { systemRandom as random } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { foundCluster } from "../../agent/replica/consensus/found-cluster.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
-import { identityOf, presenceOf } from "../bus/bus-fixture.ts";
+import { identityOf, openTestBus, presenceOf } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
 import { loseLastBatches } from "../log/lose-batches.ts";
 
@@ -25,7 +25,7 @@ const HARD_STATE = { term: 1, vote: null, commit: 2 };
 const LAST = { kind: "noop", index: 2, term: 1 } as const;
 
 async function openBus(t: Test, identity: BusOptions["identity"], seeds: readonly Bus[] = []): Promise<Bus> {
-  const bus = await Bus.open({
+  const bus = await openTestBus({
     ...{
       cluster: "storage",
       nodeId: nodeIdOfKey(publicKeyOf(identity)),

@@ -1,5 +1,5 @@
 import { type Test, t } from "tap";
-import { Bus } from "../../agent/bus/bus.ts";
+import type { Bus } from "../../agent/bus/bus.ts";
 import { leadersOf } from "../../agent/membership/ask-leaders.ts";
 import { answerJoiners, askToJoin, type Joining } from "../../agent/membership/controller/join.ts";
 import { nextRepair } from "../../agent/membership/controller/membership-controller.ts";
@@ -14,7 +14,7 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
-import { identityOf, nodeIdOf as idOf } from "../bus/bus-fixture.ts";
+import { identityOf, nodeIdOf as idOf, openTestBus } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
 
 const [A, B, C] = [idOf("a"), idOf("b"), idOf("c")] as const;
@@ -23,7 +23,7 @@ const c2 = memberIdOf(C, "00000002");
 const c3 = memberIdOf(C, "00000003");
 
 async function openBus(t: Test, nodeId: string, seeds: readonly Bus[] = []): Promise<Bus> {
-  const bus = await Bus.open({
+  const bus = await openTestBus({
     ...{
       cluster: "rejoin",
       ...identityOf(nodeId.slice(0, 1)),

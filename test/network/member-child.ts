@@ -64,7 +64,9 @@ const { nodeId } = data.identity;
 const storage = new NodeStorage({ data, logger, clock });
 const opened = await storage.open();
 const { cluster, mqtt: listen } = settings;
+const scope = testScope(clock, fail);
 const bus = await Bus.open({
+  scope,
   cluster,
   nodeId,
   identity: data.identity.privateKey,
@@ -76,7 +78,6 @@ const bus = await Bus.open({
   random,
   logger,
 });
-const scope = testScope(clock, fail);
 const diskWatch = new DiskWatch({
   space: diskSpaceAt(data.path),
   watermarkBytes: 0,

@@ -5,13 +5,13 @@ import { type ConnectionOptions, connect, createServer, type TLSSocket } from "n
 import { MqttClient } from "mqtt";
 import { t } from "tap";
 import { EmbeddedBroker } from "../../agent/bus/broker/embedded-broker.ts";
-import type { Bus } from "../../agent/bus/bus.ts";
 import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
 import { ringOf, type TlsPeer } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic } from "../../agent/bus/topics.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { NodeCertificate } from "../../agent/tls/node-certificate.ts";
 import { signCertificate } from "../../agent/tls/sign-certificate.ts";
+import type { TestBus } from "../bus/bus-fixture.ts";
 import { CLUSTER, eventually, meshed, openBus, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { nodeWithCertificate } from "./node-with-certificate.ts";
@@ -22,7 +22,11 @@ const YEAR_MS = 365 * 24 * 3_600_000;
 type Member = ReturnType<typeof nodeWithCertificate>;
 
 /** Takes what the embedded broker answers to an MQTT client with this certificate and name. */
-async function answerTo(bus: Bus, clientId: string, certificate: NodeCertificate | null): Promise<string> {
+async function answerTo(
+  bus: TestBus,
+  clientId: string,
+  certificate: NodeCertificate | null,
+): Promise<string> {
   const { key, cert } = certificate?.credentials ?? {};
   const shown = key === undefined || cert === undefined ? {} : { key, cert };
   const socket = connectTo(urlOf(bus), shown);
@@ -86,7 +90,7 @@ t.test("nodes with certificates of one cluster", async (t) => {
   });
 
   await t.test("show the others a renewed certificate, and stay connected", async (t) => {
-    const shownBy = async (bus: Bus): Promise<string | undefined> => {
+    const shownBy = async (bus: TestBus): Promise<string | undefined> => {
       const socket = connectTo(urlOf(bus), {});
       await once(socket, "secureConnect");
       const serial = socket.getPeerX509Certificate()?.serialNumber;
@@ -167,7 +171,7 @@ t.test("a site broker that says to be a node's own takes no link away", async (t
   const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
   const b = await openBus("b", two);
   // It tells everybody whose broker it is.
-  const posing = ({ nodeId }: Member): Promise<Bus> => openBus("e", { nodeId });
+  const posing = ({ nodeId }: Member): Promise<TestBus> => openBus("e", { nodeId });
   const hubs = [await posing(one), await posing(two)] as const;
   const a = await openBus("a", { ...one, seeds: [...hubs.map(urlOf), urlOf(b)] });
   t.teardown(() => Promise.all([a, b, ...hubs].map((bus) => bus.close())));

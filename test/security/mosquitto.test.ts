@@ -2,9 +2,9 @@ import { execFileSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { t } from "tap";
-import type { Bus } from "../../agent/bus/bus.ts";
 import { Authority } from "../../agent/tls/authority.ts";
 import { TlsClient } from "../../agent/tls/tls-client.ts";
+import type { TestBus } from "../bus/bus-fixture.ts";
 import { CLUSTER, eventually, openBus } from "../bus/bus-fixture.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { Mosquitto } from "../network/mosquitto.ts";
@@ -14,7 +14,7 @@ import { nodeWithCertificate } from "./node-with-certificate.ts";
 const KEY = Buffer.alloc(32, 7);
 const skip = (await missingPrograms(["mosquitto"])).length > 0 && "mosquitto is not installed";
 
-const meetAt = (bus: Bus) =>
+const meetAt = (bus: TestBus) =>
   eventually("it sees another node", () => [...bus.peers().values()].some(({ up }) => up));
 
 t.test("Mosquitto as a site broker with TLS", { skip }, async (t) => {
@@ -43,7 +43,7 @@ use_identity_as_username true
   });
   t.teardown(() => mosquitto.end());
 
-  const open = (digit: string, seed: string, clusterKey: Uint8Array = KEY): Promise<Bus> => {
+  const open = (digit: string, seed: string, clusterKey: Uint8Array = KEY): Promise<TestBus> => {
     const node = nodeWithCertificate(clusterKey);
     const client = new TlsClient({ certificate: node.certificate, siteAuthorities });
     return openBus(digit, { ...node, tls: client, listen: null, seeds: [seed] });

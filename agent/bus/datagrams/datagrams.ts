@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -22,6 +23,7 @@ interface DatagramsOptions {
   readonly nodeId: string;
   readonly session: Session;
   readonly limits: BusLimits;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly counters: BusCounters;
   /** All ways to a node, the shortest first. */
@@ -75,11 +77,11 @@ export class Datagrams {
     this.#codec = new EnvelopeCodec(options);
     this.#replayGuard = new ReplayGuard(options.limits);
     this.#heard = new PathConfirmations({ ...options, confirm: (to) => this.#confirm(to) });
-    this.#assembler = new FragmentAssembler(options.limits, options.clock);
+    this.#assembler = new FragmentAssembler(options.limits, options.scope);
     this.#early = new EarlyDatagrams(options.clock);
     this.#sender = new FragmentSender({
       limits: options.limits,
-      clock: options.clock,
+      scope: options.scope,
       backlogBytes: (to) => this.#backlogBytes(to),
       sendFragment: (to, kind, part, fragment) => this.#sendOne(to, kind, part, fragment) === "sent",
     });
@@ -140,13 +142,6 @@ export class Datagrams {
   /** Fragments that led to no body, so far. */
   get droppedFragments(): number {
     return this.#assembler.dropped;
-  }
-
-  close(): void {
-    this.#sender.close();
-    this.#heard.close();
-    this.#assembler.close();
-    this.#handlers.clear();
   }
 
   #take({ plain, from }: OpenedDatagram): void {

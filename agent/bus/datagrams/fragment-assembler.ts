@@ -1,4 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Envelope, Fragment } from "../envelope.ts";
 
 interface Assembly {
@@ -30,13 +31,14 @@ export class FragmentAssembler {
   readonly #assemblies = new Map<string, Assembly>();
   readonly #bytesBySender = new Map<string, number>();
   readonly #clock: Clock;
-  #timer: Timer | null = null;
+  readonly #expiry: Timeout;
   #bytes = 0;
   #dropped = 0;
 
-  constructor(limits: AssemblyLimits, clock: Clock) {
+  constructor(limits: AssemblyLimits, scope: Scope) {
     this.#limits = limits;
-    this.#clock = clock;
+    this.#clock = scope.clock;
+    this.#expiry = scope.timeout();
   }
 
   /** Fragments that did not fit, did not match, or belonged to bodies given up. */
@@ -86,17 +88,9 @@ export class FragmentAssembler {
     return assembly;
   }
 
-  close(): void {
-    this.#timer?.cancel();
-    this.#assemblies.clear();
-    this.#bytesBySender.clear();
-    this.#bytes = 0;
-  }
-
   #watch(): void {
-    if (this.#timer !== null || this.#assemblies.size === 0) return;
-    this.#timer = this.#clock.setTimer(this.#limits.assemblyTimeoutMs, () => {
-      this.#timer = null;
+    if (this.#expiry.isSet || this.#assemblies.size === 0) return;
+    this.#expiry.set(this.#limits.assemblyTimeoutMs, () => {
       this.#expire(this.#clock.nowMs());
       this.#watch();
     });
@@ -142,7 +136,7 @@ interface FragmentSenderOptions {
     readonly fragmentQueueBytesMax: number;
     readonly assemblyTimeoutMs: number;
   };
-  readonly clock: Clock;
+  readonly scope: Scope;
   /** Bytes that wait on the way to a node; null if there is no way. */
   readonly backlogBytes: (to: string) => number | null;
   /** Sends one fragment; false if it was dropped. */
@@ -175,10 +169,11 @@ export class FragmentSender {
   readonly #queues = new Map<string, Queue>();
   #queuedBytes = 0;
   #messageId = 0;
-  #timer: Timer | null = null;
+  readonly #nextPump: Timeout;
 
   constructor(options: FragmentSenderOptions) {
     this.#options = options;
+    this.#nextPump = options.scope.timeout();
   }
 
   /** Bytes of bodies that are not sent completely. */
@@ -188,35 +183,28 @@ export class FragmentSender {
 
   /** Takes a body, which must not be changed any more. False if too much is queued. */
   send(to: string, kind: string, body: Uint8Array): boolean {
-    const { limits, clock } = this.#options;
+    const { limits, scope } = this.#options;
     if (this.#queuedBytes + body.byteLength > limits.fragmentQueueBytesMax) return false;
     const count = Math.ceil(body.byteLength / limits.fragmentBytes);
     const outgoing = { kind, body, messageId: this.#messageId++, count, next: 0 };
     this.#queuedBytes += body.byteLength;
     const queue = this.#queues.get(to);
-    const deadlineMs = clock.nowMs() + limits.assemblyTimeoutMs;
+    const deadlineMs = scope.clock.nowMs() + limits.assemblyTimeoutMs;
     if (queue === undefined) this.#queues.set(to, { bodies: [outgoing], deadlineMs });
     else queue.bodies.push(outgoing);
     this.#pump();
     return true;
   }
 
-  close(): void {
-    this.#timer?.cancel();
-    this.#queues.clear();
-    this.#queuedBytes = 0;
-  }
-
   #pump(): void {
-    this.#timer?.cancel();
-    this.#timer = null;
-    const nowMs = this.#options.clock.nowMs();
+    this.#nextPump.cancel();
+    const nowMs = this.#options.scope.clock.nowMs();
     for (const [to, queue] of this.#queues) {
       this.#pumpQueue(to, queue, nowMs);
       if (queue.deadlineMs <= nowMs) while (queue.bodies.length > 0) this.#shift(queue);
       if (queue.bodies.length === 0) this.#queues.delete(to);
     }
-    if (this.#queues.size > 0) this.#timer = this.#options.clock.setTimer(POLL_MS, () => this.#pump());
+    if (this.#queues.size > 0) this.#nextPump.set(POLL_MS, () => this.#pump());
   }
 
   #pumpQueue(to: string, queue: Queue, nowMs: number): void {

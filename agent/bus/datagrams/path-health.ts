@@ -1,4 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 
 /** How a way to a node does. */
 export type PathState =
@@ -115,6 +116,7 @@ interface PathConfirmationsOptions {
     readonly sendersMax: number;
     readonly linksMax: number;
   };
+  readonly scope: Scope;
   readonly clock: Clock;
   /** Sends the node something that confirms what it may be told: nothing went to it by itself for too long. */
   readonly confirm: (nodeId: string) => void;
@@ -127,10 +129,11 @@ interface PathConfirmationsOptions {
 export class PathConfirmations {
   readonly #options: PathConfirmationsOptions;
   readonly #heard = new Map<string, Heard>();
-  #timer: Timer | null = null;
+  readonly #overdue: Timeout;
 
   constructor(options: PathConfirmationsOptions) {
     this.#options = options;
+    this.#overdue = options.scope.timeout();
   }
 
   note(nodeId: string, path: number): void {
@@ -140,7 +143,7 @@ export class PathConfirmations {
       if (this.#heard.size >= limits.sendersMax) return;
       heard = { paths: new Set(), sinceMs: clock.nowMs() };
       this.#heard.set(nodeId, heard);
-      this.#timer ??= clock.setTimer(limits.confirmDelayMs, () => this.#confirmOverdue());
+      this.#overdue.setIfSooner(limits.confirmDelayMs, () => this.#confirmOverdue());
     }
     // Its links, and its own broker.
     if (heard.paths.size <= limits.linksMax) heard.paths.add(path);
@@ -151,28 +154,19 @@ export class PathConfirmations {
     const heard = this.#heard.get(nodeId);
     if (heard === undefined) return NONE;
     this.#heard.delete(nodeId);
-    if (this.#heard.size === 0) {
-      // It would wake an idle process for nothing.
-      this.#timer?.cancel();
-      this.#timer = null;
-    }
+    // The timer would wake an idle process for nothing.
+    if (this.#heard.size === 0) this.#overdue.cancel();
     return [...heard.paths];
-  }
-
-  close(): void {
-    this.#timer?.cancel();
-    this.#heard.clear();
   }
 
   /** The map is in the order of `sinceMs`: entries are made anew after each `take`. */
   #confirmOverdue(): void {
     const { clock, limits, confirm } = this.#options;
     const nowMs = clock.nowMs();
-    this.#timer = null;
     for (const [nodeId, { sinceMs }] of this.#heard) {
       const leftMs = sinceMs + limits.confirmDelayMs - nowMs;
       if (leftMs > 0) {
-        this.#timer = clock.setTimer(leftMs, () => this.#confirmOverdue());
+        this.#overdue.set(leftMs, () => this.#confirmOverdue());
         return;
       }
       confirm(nodeId);

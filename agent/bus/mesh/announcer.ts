@@ -1,4 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { type PresenceBody, type PresenceMessage, type Session, withSeenAddress } from "../presence.ts";
 
 /**
@@ -10,23 +11,23 @@ export class Announcer {
   readonly #identity: { readonly nodeId: string; readonly session: Session };
   readonly #limits: { readonly presenceIntervalMs: number; readonly presenceCommitIntervalMs: number };
   readonly #clock: Clock;
+  readonly #nextPublication: Timeout;
   readonly #publish: () => void;
   #body: PresenceBody | null = null;
   #published = { key: "", commit: -1, atMs: Number.NEGATIVE_INFINITY };
   #revision = 0;
-  #timer: Timer | null = null;
-  #dueMs = 0;
 
   /** `publish` puts `message("up")` on every hub. */
   constructor(
     identity: { readonly nodeId: string; readonly session: Session },
     limits: { readonly presenceIntervalMs: number; readonly presenceCommitIntervalMs: number },
-    clock: Clock,
+    scope: Scope,
     publish: () => void,
   ) {
     this.#identity = identity;
     this.#limits = limits;
-    this.#clock = clock;
+    this.#clock = scope.clock;
+    this.#nextPublication = scope.timeout();
     this.#publish = publish;
   }
 
@@ -66,24 +67,14 @@ export class Announcer {
     return { nodeId, session: current, revision: this.#revision, connection, up: state === "up", body };
   }
 
-  close(): void {
-    this.#timer?.cancel();
-    this.#timer = null;
-  }
-
   #schedule(intervalMs: number): void {
-    const nowMs = this.#clock.nowMs();
-    const dueMs = Math.max(nowMs, this.#published.atMs + intervalMs);
-    if (this.#timer !== null && this.#dueMs <= dueMs) return;
-    this.#timer?.cancel();
-    this.#dueMs = dueMs;
-    if (dueMs > nowMs) this.#timer = this.#clock.setTimer(dueMs - nowMs, () => this.#run());
+    const delayMs = this.#published.atMs + intervalMs - this.#clock.nowMs();
+    if (delayMs > 0) this.#nextPublication.setIfSooner(delayMs, () => this.#run());
     else this.#run();
   }
 
   #run(): void {
-    this.#timer?.cancel();
-    this.#timer = null;
+    this.#nextPublication.cancel();
     if (this.#body === null) return;
     const key = keyOf(this.#body);
     const { commit } = this.#body.raft;

@@ -1,4 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { TlsClient } from "../../tls/tls-client.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import type { PresenceMessage } from "../presence.ts";
@@ -14,6 +15,7 @@ export interface HeardPresenceOptions {
   readonly members: () => readonly string[];
   readonly tls: TlsClient;
   readonly limits: BusLimits;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly peers: PeerTable;
   readonly seal: ClusterSeal;
@@ -49,7 +51,7 @@ export class HeardPresence {
   }
 
   hear(hub: string, topic: string, payload: Buffer, isLive: boolean): void {
-    const { clock, limits, presenceDropped } = this.#options;
+    const { scope, limits, presenceDropped } = this.#options;
     const nodeId = parseNodeTopic(topic)?.nodeId;
     if (nodeId !== undefined) this.#unheard.forget(hub, nodeId);
     // The last word of a node that nobody has heard of says nothing, and anybody can make such nodes up.
@@ -60,7 +62,8 @@ export class HeardPresence {
     const queue =
       this.#queues.get(hub) ??
       new PresenceQueue({
-        ...{ clock, isKnown: (id) => this.#isKnown(id) || this.#isMember(id) },
+        scope,
+        isKnown: (id) => this.#isKnown(id) || this.#isMember(id),
         read: (word) => this.#read(hub, word),
       });
     this.#queues.set(hub, queue);
@@ -84,7 +87,7 @@ export class HeardPresence {
   }
 
   forgetHub(hub: string): void {
-    this.#queues.get(hub)?.close();
+    this.#queues.get(hub)?.clear();
     this.#queues.delete(hub);
     this.#unheard.forgetHub(hub);
     this.#options.peers.forgetHub(hub, this.#options.clock.nowMs());
@@ -103,11 +106,6 @@ export class HeardPresence {
   /** Where such things are said. */
   get unopenedHubs(): ReadonlySet<string> {
     return new Set(this.#unheard.words.flatMap(({ hub, fault }) => (fault === "unopened" ? [hub] : [])));
-  }
-
-  /** Forgets what waits to be read. */
-  close(): void {
-    for (const queue of this.#queues.values()) queue.close();
   }
 
   #isMember(nodeId: string): boolean {
@@ -187,22 +185,23 @@ export class PresenceQueue {
   readonly #known = new Map<string, PresenceWord>();
   readonly #strangers = new Map<string, PresenceWord>();
   #usedUntilMs = Number.NEGATIVE_INFINITY;
-  /** Runs while the hub has used up its time. */
-  #timer: Timer | null = null;
+  /** Set while the broker has used up its time. */
+  readonly #pause: Timeout;
 
   constructor(options: {
-    readonly clock: Clock;
+    readonly scope: Scope;
     readonly isKnown: (nodeId: string) => boolean;
     readonly read: (word: PresenceWord) => void;
   }) {
-    this.#clock = options.clock;
+    this.#clock = options.scope.clock;
+    this.#pause = options.scope.timeout();
     this.#isKnown = options.isKnown;
     this.#read = options.read;
   }
 
   /** Has it read: now, if nothing waits. */
   add(word: PresenceWord): void {
-    if (this.#timer === null) {
+    if (!this.#pause.isSet) {
       this.#take(word);
       return;
     }
@@ -214,8 +213,8 @@ export class PresenceQueue {
   }
 
   /** Forgets what waits. */
-  close(): void {
-    this.#timer?.cancel();
+  clear(): void {
+    this.#pause.cancel();
     this.#known.clear();
     this.#strangers.clear();
   }
@@ -225,13 +224,11 @@ export class PresenceQueue {
     this.#read(word);
     const nowMs = this.#clock.nowMs();
     this.#usedUntilMs = Math.max(this.#usedUntilMs, sinceMs - BURST_MS) + SHARE * (nowMs - sinceMs);
-    if (this.#usedUntilMs > nowMs)
-      this.#timer ??= this.#clock.setTimer(this.#usedUntilMs - nowMs, () => this.#goOn());
+    if (this.#usedUntilMs > nowMs) this.#pause.setIfSooner(this.#usedUntilMs - nowMs, () => this.#goOn());
   }
 
   #goOn(): void {
-    this.#timer = null;
-    while (this.#timer === null) {
+    while (!this.#pause.isSet) {
       const waiting = this.#known.size > 0 ? this.#known : this.#strangers;
       const [word] = waiting.values();
       if (word === undefined) return;

@@ -1,7 +1,8 @@
 import type { Socket } from "node:net";
 import type { ISubscriptionMap, MqttClient } from "mqtt";
 import { Backoff } from "../../platform/async/retry.ts";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import type { Random } from "../../platform/random.ts";
 import { ForeignNodeError, type TlsClient } from "../../tls/tls-client.ts";
@@ -49,6 +50,7 @@ interface HubLinkOptions {
   readonly clientSecret: string;
   readonly tls: TlsClient;
   readonly limits: BusLimits;
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly owner: HubLinkOwner;
@@ -88,12 +90,13 @@ export class HubLink implements Route {
   readonly #address: HubAddress | null;
   readonly #inbox: string;
   readonly #backoff: Backoff;
+  /** Ends the present state: the wait, the handshake, or the time with raised timeouts. */
+  readonly #stateTimeout: Timeout;
   readonly #timeouts: LinkTimeouts;
   #state: "waiting" | "connecting" | "up" | "parked" | "closed" = "waiting";
   #client: MqttClient | null = null;
   #socket: Socket | null = null;
   #probe: HubProbe | null = null;
-  #timer: Timer | null = null;
   #fault = NOT_TRIED;
   #nodeId: string | null = null;
   #foreignNode: string | null = null;
@@ -110,6 +113,7 @@ export class HubLink implements Route {
     this.#inbox = inboxTopic(cluster, nodeId);
     const late = { afterMs: limits.reconnectLateAfterMs, maxMs: limits.reconnectLateMs };
     this.#backoff = new Backoff(limits.reconnectMinMs, limits.reconnectMaxMs, random, late);
+    this.#stateTimeout = options.scope.timeout();
     this.#timeouts = new LinkTimeouts(limits);
     if (this.#address === null) this.#fault = disconnected("not a valid mqtt:// or mqtts:// URL");
   }
@@ -220,7 +224,7 @@ export class HubLink implements Route {
   /** Ends a parked state early. */
   unpark(): void {
     if (this.#state !== "parked") return;
-    this.#timer?.cancel();
+    this.#stateTimeout.cancel();
     this.#state = "waiting";
     this.start();
   }
@@ -232,7 +236,7 @@ export class HubLink implements Route {
   /** Says goodbye if `farewell`, and ends for good. Resolves when the socket is closed, within the time given. */
   async close(farewell: boolean): Promise<void> {
     if (farewell) this.publishPresence("down");
-    this.#timer?.cancel();
+    this.#stateTimeout.cancel();
     this.#state = "closed";
     this.#fault = disconnected("closed");
     await this.#end(farewell);
@@ -252,7 +256,7 @@ export class HubLink implements Route {
   }
 
   #connect(address: HubAddress): void {
-    this.#timer?.cancel();
+    this.#stateTimeout.cancel();
     this.#state = "connecting";
     this.#connection = this.#options.owner.nextConnection();
     const { cluster, nodeId, owner, clock } = this.#options;
@@ -293,9 +297,7 @@ export class HubLink implements Route {
   #begin(client: MqttClient): void {
     if (this.#client !== client || this.#state !== "connecting") return;
     this.#nodeId = this.tlsPeer;
-    this.#timer = this.#options.clock.setTimer(this.#timeouts.limits.connectTimeoutMs, () =>
-      this.#giveUp(client),
-    );
+    this.#stateTimeout.set(this.#timeouts.limits.connectTimeoutMs, () => this.#giveUp(client));
     this.#subscribe(client, { [HUB_TOPIC]: { qos: 1 }, [this.#inbox]: { qos: 0 } }, () => {
       this.#probe = new HubProbe((payload) => client.publish(this.#inbox, payload));
     });
@@ -303,13 +305,13 @@ export class HubLink implements Route {
 
   #becomeUp(client: MqttClient): void {
     const { clock, owner, cluster } = this.#options;
-    this.#timer?.cancel();
+    this.#stateTimeout.cancel();
     this.#state = "up";
     this.#fault = NO_FAULT;
     this.#upSinceMs = clock.nowMs();
     // The keepalive is fixed for the life of a connection [MQTT-3.1.2-23], so it takes a new one to shorten it again.
     if (this.#timeouts.isRaised)
-      this.#timer = clock.setTimer(RELAX_MS, () => {
+      this.#stateTimeout.set(RELAX_MS, () => {
         this.#timeouts.relax();
         this.renew();
       });
@@ -395,8 +397,7 @@ export class HubLink implements Route {
   }
 
   #schedule(delayMs: number): void {
-    this.#timer?.cancel();
-    this.#timer = this.#options.clock.setTimer(delayMs, () => {
+    this.#stateTimeout.set(delayMs, () => {
       if (this.#state === "parked") this.#state = "waiting";
       if (this.#state === "waiting" && this.#address !== null) this.#connect(this.#address);
     });

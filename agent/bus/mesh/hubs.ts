@@ -1,4 +1,3 @@
-import { atTick, type Timer } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import type { EmbeddedBroker } from "../broker/embedded-broker.ts";
@@ -50,8 +49,6 @@ export class Hubs implements HubLinkOwner {
   #found: readonly string[] = [];
   #nextPath = OWN_BROKER_PATH + 1;
   #connections = OWN_CONNECTION;
-  #housekeeping: Timer | null = null;
-  #closed = false;
 
   constructor(options: HubsOptions) {
     this.#options = options;
@@ -60,10 +57,14 @@ export class Hubs implements HubLinkOwner {
       saidOfSelf: (message, isLive) => this.#saidOfSelf(message, isLive),
     });
     this.#clientSecret = Buffer.from(options.random.bytes(CLIENT_SECRET_BYTES)).toString("hex");
+    options.scope.defer(() => {
+      this.#publishOwn("down");
+      return Promise.all([...this.#links.values()].map((link) => link.close(true)));
+    });
   }
 
   start(): void {
-    const { broker, cluster, nodeId, receive } = this.#options;
+    const { broker, cluster, nodeId, scope, receive } = this.#options;
     // An echo is one of ours, over a link that leads back to here.
     broker?.subscribe(
       inboxTopic(cluster, nodeId),
@@ -73,7 +74,7 @@ export class Hubs implements HubLinkOwner {
       this.#heard.hear(OWN_HUB, topic, payload, true);
       return true;
     });
-    this.#keepHouse();
+    scope.every(HOUSEKEEPING_MS, () => this.#keepHouse(), "now");
   }
 
   get announced(): boolean {
@@ -126,7 +127,7 @@ export class Hubs implements HubLinkOwner {
 
   /** Makes the links that are wanted now and ends the others. Call it when peers change. */
   refresh(): void {
-    if (this.#closed) return;
+    if (this.#options.scope.isClosed) return;
     const { seeds, limits, clock, broker, peers } = this.#options;
     const triedSinceMs = clock.nowMs() - limits.deadBrokerRetryMs;
     const wanted = wantedHubs({
@@ -198,15 +199,6 @@ export class Hubs implements HubLinkOwner {
   breakLinksToOthers(members: readonly string[]): void {
     for (const link of this.#links.values())
       if (link.nodeId !== null && !members.includes(link.nodeId)) link.break("the cluster key was rotated");
-  }
-
-  /** Says goodbye on every hub and ends the links. */
-  async close(): Promise<void> {
-    this.#closed = true;
-    this.#housekeeping?.cancel();
-    this.#heard.close();
-    this.#publishOwn("down");
-    await Promise.all([...this.#links.values()].map((link) => link.close(true)));
   }
 
   /** See `HeardPresence`. */
@@ -286,7 +278,7 @@ export class Hubs implements HubLinkOwner {
   /** A will of a connection that we have replaced, or what was recorded elsewhere, must not stand as the last word about us. */
   #saidOfSelf(message: PresenceMessage | null, isLive: boolean): void {
     const { session, announcer } = this.#options;
-    if (this.#closed) return;
+    if (this.#options.scope.isClosed) return;
     if (message === null) {
       // Who comes later would hear nothing else of us.
       announcer.repeatSlowly();
@@ -318,7 +310,6 @@ export class Hubs implements HubLinkOwner {
     const { clock, peers, limits } = this.#options;
     peers.forgetPeers(clock.nowMs() - limits.forgetPeerMs);
     this.refresh();
-    this.#housekeeping = atTick(clock, HOUSEKEEPING_MS, () => this.#keepHouse());
   }
 }
 

@@ -1,4 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isNewerSession, type PresenceMessage, type Session, sessionAfter } from "../presence.ts";
@@ -16,6 +17,7 @@ interface OwnSessionOptions {
   /** Resolves when a newer one is durable: the next start must not fall behind it. */
   readonly keepSession: (session: number) => Promise<void>;
   readonly limits: { readonly retakeMs: number; readonly retakeAfterEndMs: number };
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
@@ -40,18 +42,17 @@ const TRIES_MISSED = 2.5;
  */
 export class OwnSession implements Session {
   readonly #options: OwnSessionOptions;
+  readonly #nextTake: Timeout;
   #current: number;
   /** That anybody has spoken with as this node. */
   #newest: number;
   #takenMs = Number.NEGATIVE_INFINITY;
   #isTaking = false;
   #rival: (Rival & { readonly session: number; readonly heardMs: number }) | null = null;
-  #timer: Timer | null = null;
-  #dueMs = 0;
-  #closed = false;
 
   constructor(options: OwnSessionOptions) {
     this.#options = options;
+    this.#nextTake = options.scope.timeout();
     this.#current = options.session;
     this.#newest = options.session;
   }
@@ -79,7 +80,7 @@ export class OwnSession implements Session {
     const isOfAnother = isNewerSession(session, this.#current);
     // Its last session may be one that it never came to speak with.
     if (!up && (isOfAnother || session === this.#rival?.session)) this.#rival = null;
-    if (this.#closed || !isOfAnother || isNewerSession(this.#newest, session)) return;
+    if (this.#options.scope.isClosed || !isOfAnother || isNewerSession(this.#newest, session)) return;
     this.#newest = session;
     const { clock, limits, isMember } = this.#options;
     const nowMs = clock.nowMs();
@@ -89,11 +90,6 @@ export class OwnSession implements Session {
     if (!up) this.#takeAt(this.#takenMs + limits.retakeAfterEndMs);
     else if (isRival && body?.clusterId != null && !isMember()) this.#takeAt(nowMs + limits.retakeMs);
     else this.#takeAt(this.#takenMs + limits.retakeMs);
-  }
-
-  close(): void {
-    this.#closed = true;
-    this.#timer?.cancel();
   }
 
   #meet({ session, body }: PresenceMessage): void {
@@ -108,14 +104,9 @@ export class OwnSession implements Session {
     this.#rival = { ...rival, session, heardMs: clock.nowMs() };
   }
 
-  /** Or earlier, if that was wanted before. */
+  /** An earlier plan stays in force. */
   #takeAt(dueMs: number): void {
-    const { clock } = this.#options;
-    if (this.#timer !== null && this.#dueMs <= dueMs) return;
-    this.#timer?.cancel();
-    this.#dueMs = dueMs;
-    this.#timer = clock.setTimer(Math.max(0, dueMs - clock.nowMs()), () => {
-      this.#timer = null;
+    this.#nextTake.setIfSooner(Math.max(0, dueMs - this.#options.clock.nowMs()), () => {
       if (this.isOvertaken && !this.#isTaking) void this.#take();
     });
   }
@@ -127,7 +118,7 @@ export class OwnSession implements Session {
     this.#takenMs = clock.nowMs();
     try {
       await keepSession(next);
-      if (this.#closed) return;
+      if (this.#options.scope.isClosed) return;
       this.#current = next;
       if (!this.isOvertaken) this.#newest = next;
       logger.log("info", "Started a new session because another process has used this node's identity.");
@@ -142,7 +133,7 @@ export class OwnSession implements Session {
       );
     } finally {
       this.#isTaking = false;
-      if (this.isOvertaken && !this.#closed) this.#takeAt(this.#takenMs + limits.retakeMs);
+      if (this.isOvertaken) this.#takeAt(this.#takenMs + limits.retakeMs);
     }
   }
 }

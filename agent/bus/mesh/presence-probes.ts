@@ -1,5 +1,5 @@
 import { Backoff } from "../../platform/async/retry.ts";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import type { Random } from "../../platform/random.ts";
 import type { Claim } from "./peer-table.ts";
 
@@ -15,7 +15,7 @@ interface PresenceProbesOptions {
   readonly ask: (claim: Claim) => number | null;
   /** The node has answered, in this session. */
   readonly onAnswer: (claim: Claim, session: number) => void;
-  readonly clock: Clock;
+  readonly scope: Scope;
   readonly random: Random;
 }
 
@@ -26,15 +26,16 @@ interface PresenceProbesOptions {
 export class PresenceProbes {
   readonly #options: PresenceProbesOptions;
   readonly #backoff: Backoff;
+  /** Not set while there is no node to probe. */
+  readonly #nextRound: Timeout;
   /** By node, then by path. */
   #asked: ReadonlyMap<string, ReadonlyMap<number, Claim>> = new Map();
-  #timer: Timer | null = null;
   #isDue = false;
-  #isClosed = false;
 
   constructor(options: PresenceProbesOptions) {
     this.#options = options;
     this.#backoff = new Backoff(ASK_MS_MIN, ASK_MS_MAX, options.random);
+    this.#nextRound = options.scope.timeout();
   }
 
   /** There may be somebody to ask, or another way to do so. However often it is called in one go, each is asked once. */
@@ -42,7 +43,7 @@ export class PresenceProbes {
     this.#backoff.reset();
     if (this.#isDue) return;
     this.#isDue = true;
-    this.#options.clock.defer(() => {
+    this.#options.scope.clock.defer(() => {
       this.#isDue = false;
       this.#ask();
     });
@@ -58,15 +59,10 @@ export class PresenceProbes {
     }
   }
 
-  close(): void {
-    this.#isClosed = true;
-    this.#timer?.cancel();
-  }
-
   #ask(): void {
-    this.#timer?.cancel();
-    if (this.#isClosed) return;
-    const { claims, ask, clock } = this.#options;
+    const { claims, ask, scope } = this.#options;
+    this.#nextRound.cancel();
+    if (scope.isClosed) return;
     const asked = new Map<string, Map<number, Claim>>();
     let isAnyLeft = false;
     for (const claim of claims()) {
@@ -77,7 +73,7 @@ export class PresenceProbes {
       asked.set(claim.nodeId, paths.set(path, claim));
     }
     this.#asked = asked;
-    if (isAnyLeft) this.#timer = clock.setTimer(this.#backoff.nextMs(), () => this.#ask());
+    if (isAnyLeft) this.#nextRound.set(this.#backoff.nextMs(), () => this.#ask());
   }
 }
 

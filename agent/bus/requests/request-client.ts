@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
@@ -39,6 +40,7 @@ interface RequestClientOptions {
   /** Drawn by this process: tells what it asks from what others of this node have asked. */
   readonly asker: number;
   readonly limits: { readonly requestsMax: number };
+  readonly scope: Scope;
   readonly clock: Clock;
   /** The newest session of a node that is known. */
   readonly sessionOf: (nodeId: string) => number | null;
@@ -50,10 +52,12 @@ export class RequestClient {
   readonly #options: RequestClientOptions;
   readonly #pending = new Map<number, Pending>();
   #nextId = 0;
-  #closed = false;
 
   constructor(options: RequestClientOptions) {
     this.#options = options;
+    options.scope.defer(() => {
+      for (const id of this.#pending.keys()) this.#fail(id, busClosed());
+    });
   }
 
   request(to: string, method: string, body: Uint8Array, options: RequestOptions): Promise<Uint8Array> {
@@ -117,13 +121,8 @@ export class RequestClient {
     }
   }
 
-  close(): void {
-    this.#closed = true;
-    for (const id of this.#pending.keys()) this.#fail(id, busClosed());
-  }
-
   #refusal(signal: AbortSignal | undefined): TrivetError | null {
-    if (this.#closed) return busClosed();
+    if (this.#options.scope.isClosed) return busClosed();
     if (signal?.aborted === true) return aborted("the request");
     const { requestsMax } = this.#options.limits;
     if (this.#pending.size < requestsMax) return null;

@@ -1,3 +1,4 @@
+import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -30,6 +31,7 @@ const REMAINING_MS_MAX = 3_600_000;
 
 interface RequestServerOptions {
   readonly limits: { readonly handlersMax: number; readonly handlersPerPeerMax: number };
+  readonly scope: Scope;
   readonly clock: Clock;
   readonly logger: Logger;
   readonly send: (to: string, kind: string, body: Uint8Array) => SendResult;
@@ -48,6 +50,10 @@ export class RequestServer {
 
   constructor(options: RequestServerOptions) {
     this.#options = options;
+    options.scope.defer(() => {
+      this.#handlers.clear();
+      for (const end of this.#running) end();
+    });
   }
 
   /** Calls `handler` for each request of `method`; one handler a method. Returns what ends that. */
@@ -72,11 +78,6 @@ export class RequestServer {
       void this.#run(from, request, handler);
     }
     return true;
-  }
-
-  close(): void {
-    this.#handlers.clear();
-    for (const end of this.#running) end();
   }
 
   #refusal(from: string): TrivetError | null {
