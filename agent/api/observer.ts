@@ -4,6 +4,7 @@ import { localApisOf } from "../membership/view/api-along.ts";
 import type { Journal, JournalEvent } from "../membership/view/journal.ts";
 import type { NodeInSight } from "../membership/view/nodes-in-sight.ts";
 import type { Services } from "../membership/view/service.ts";
+import type { Scope } from "../platform/async/scope.ts";
 import type { Budget } from "../platform/budget.ts";
 import type { Clock } from "../platform/clock.ts";
 import { readProcessUsage } from "../platform/files/system-files.ts";
@@ -28,6 +29,7 @@ export interface ObserverSources {
   readonly services: Pick<Services, "status" | "metrics">;
   /** Returns the gzipped dashboard page. */
   readonly page: () => Promise<Uint8Array>;
+  readonly scope: Scope;
   readonly clock: Clock;
 }
 
@@ -44,7 +46,7 @@ export class Observer {
 
   constructor(sources: ObserverSources) {
     this.#sources = sources;
-    this.#history = new WriteHistory(sources.clock, () => {
+    this.#history = new WriteHistory(sources.scope, () => {
       const { count, sumMs } = this.#times.writes;
       return { commitIndex: sources.status().raft.commitIndex, count, sumMs };
     });

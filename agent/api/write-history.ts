@@ -1,4 +1,5 @@
-import { atTick, type Clock } from "../platform/clock.ts";
+import type { Scope } from "../platform/async/scope.ts";
+import type { Clock } from "../platform/clock.ts";
 
 const SAMPLE_MS = 5_000;
 /** Ten minutes. */
@@ -28,10 +29,10 @@ export class WriteHistory {
   #samples: readonly HistorySample[] = [];
   #before: (Figures & { readonly nowMs: number }) | null = null;
 
-  constructor(clock: Clock, look: () => Figures) {
-    this.#clock = clock;
+  constructor(scope: Scope, look: () => Figures) {
+    this.#clock = scope.clock;
     this.#look = look;
-    this.#sample();
+    scope.every(SAMPLE_MS, () => this.#sample(), "now");
   }
 
   /** Oldest first. */
@@ -43,7 +44,6 @@ export class WriteHistory {
     const now = { ...this.#look(), nowMs: this.#clock.nowMs() };
     const before = this.#before;
     this.#before = now;
-    atTick(this.#clock, SAMPLE_MS, () => this.#sample());
     if (before === null) return;
     const entries = now.commitIndex - before.commitIndex;
     const answered = now.count - before.count;

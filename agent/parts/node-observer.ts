@@ -7,6 +7,7 @@ import { Journal } from "../membership/view/journal.ts";
 import { answerLags, findLags, nodesInSight } from "../membership/view/nodes-in-sight.ts";
 import type { Services } from "../membership/view/service.ts";
 import type { ScoreCard } from "../placement/score-note.ts";
+import type { Scope } from "../platform/async/scope.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { DiskWatch } from "../replica/snapshot/disk-watch.ts";
 
@@ -20,12 +21,13 @@ interface NodeObserverOptions {
   readonly bus: Bus;
   readonly diskWatch: DiskWatch;
   readonly services: Services;
+  readonly scope: Scope;
   readonly clock: Clock;
 }
 
 /** Collects the data for `/metrics` and the dashboard. */
 export function observeNode(options: NodeObserverOptions): Observer {
-  const { membership, scoreCard, data, bus, diskWatch, services, clock } = options;
+  const { membership, scoreCard, data, bus, diskWatch, services, scope, clock } = options;
   const journal = new Journal(clock);
   services.add("journal", { onStatus: (status) => journal.look(status) });
   answerLags(bus, () => membership.status());
@@ -47,6 +49,7 @@ export function observeNode(options: NodeObserverOptions): Observer {
     services,
     // The page is read for each request, since most agents never get one.
     page: () => readFile(new URL("./dashboard.html.gz", import.meta.url)),
+    scope,
     clock,
   });
 }

@@ -30,18 +30,6 @@ export const systemClock: Clock = {
   },
 };
 
-/** The interval between housekeeping ticks. */
-const TICK_MS = 1_000;
-
-/**
- * A timer for polling. It calls `callback` once, at the housekeeping tick nearest to `delayMs` from now. `delayMs` must be at
- * least `TICK_MS`. Ticks fall on whole seconds of the monotonic clock, so an idle process wakes up once for all such timers.
- */
-export function atTick(clock: Clock, delayMs: number, callback: () => void): Timer {
-  const nowMs = clock.nowMs();
-  return clock.setTimer(Math.round((nowMs + delayMs) / TICK_MS) * TICK_MS - nowMs, callback);
-}
-
 /** Resolves after `ms`. Rejects with the signal's reason if `signal` is aborted first. */
 export function pause(clock: Clock, ms: number, signal: AbortSignal): Promise<void> {
   return new Promise((resolve, reject) => {

@@ -1,11 +1,13 @@
 import { gzipSync } from "node:zlib";
 import { Observer } from "../../agent/api/observer.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 import { sampleScore } from "./sample-score.ts";
 import { sampleStatus } from "./sample-status.ts";
 
 export function sampleObserver(): Observer {
   return new Observer({
+    scope: testScope(),
     status: sampleStatus,
     score: sampleScore,
     nodes: async () => [],

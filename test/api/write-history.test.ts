@@ -1,11 +1,12 @@
 import t from "tap";
 import { WriteHistory } from "../../agent/api/write-history.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 t.test("WriteHistory keeps ten minutes, also across a node that begins anew", async (t) => {
   const clock = new ManualClock();
   let figures = { commitIndex: 100, count: 0, sumMs: 0 };
-  const history = new WriteHistory(clock, () => figures);
+  const history = new WriteHistory(testScope(clock), () => figures);
   t.strictSame(history.samples, []);
   figures = { commitIndex: 150, count: 4, sumMs: 10 };
   clock.advance(5_000);
