@@ -94,6 +94,22 @@ const ERROR_CODES = new Set(Array.from(ERROR_TABLE.matchAll(/^ {2}"?([a-z-]+)"?:
 /** An array of two or more words, or a call that ends with four or more. A `catch` may name up to three codes that it handles. */
 const WORD_LIST = /\[\s*(?:"[a-z-]+",?\s*){2,}\]|(?:"[a-z-]+",?\s*){4,}\)/g;
 
+/** A part that manages its own lifetime: a timer in a field, a stopped flag, a stored unsubscribe function, or a `stop` method. */
+const OWN_LIFETIME =
+  /^ {2}(?:readonly )?(?:#\w+: .*\bTimer\b|#(?:isStopped|stopping|stop[A-Z]\w*)\b(?!\()|#closing = |(?:async )?stop\(\).*\{$)/m;
+/** These files and folders do without a `Scope`, for the reason given. */
+const WITHOUT_SCOPE = {
+  "api/http/plain-door.ts": "its timer belongs to one connection",
+  "api/routes/watch-handler.ts": "ending the watches is the first step of the server's cleanup",
+  "bus/broker/client-gate.ts": "its timer belongs to one connection",
+  "kubernetes/host/host.ts": "`stop` is a command that stops Kubernetes",
+  "kubernetes/node/kube-client.ts": "it is a connection pool, which closes like a socket",
+  "replica/consensus/consensus.ts": "its timer is Raft's deadline, and it stops itself on a broken invariant",
+  "replica/consensus/log-writes.ts": "its timer is state of the write queue, and it stops with consensus",
+  "replica/member/proposer.ts": "not converted yet",
+  "store/worker/": "not converted yet",
+};
+
 const faults = [];
 const files = readdirSync("agent", { recursive: true })
   .map((file) => file.replaceAll("\\", "/"))
@@ -106,6 +122,9 @@ for (const file of files) {
     faults.push(
       `agent/${file} lists the error codes ${codes.join(", ")}: use a trait in platform/errors.ts.`,
     );
+  const ownLifetime = OWN_LIFETIME.exec(source)?.[0].trim();
+  if (ownLifetime && !Object.keys(WITHOUT_SCOPE).some((path) => file.startsWith(path)))
+    faults.push(`agent/${file} has \`${ownLifetime}\`: take a Scope, see platform/async/scope.ts.`);
   // It puts all of them together.
   if (file === "agent.ts") continue;
   const home = folderOf(file);
