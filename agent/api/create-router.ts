@@ -1,7 +1,7 @@
 import { isSecretKind } from "../membership/own-kinds.ts";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
 import type { Services } from "../membership/view/service.ts";
-import type { Rank } from "../security/access-tokens.ts";
+import type { Role } from "../security/access-tokens.ts";
 import { type ApiRequest, readBody } from "./http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "./http/error-response.ts";
 import { QueryString } from "./http/query-string.ts";
@@ -34,7 +34,7 @@ export function createRouter(parts: {
   readonly backups: BackupHandler;
   readonly loads: LoadHandler;
   /** The role required to back up and restore etcd's key space, which holds Kubernetes' Secrets. */
-  readonly keySpaceRank: Rank;
+  readonly keySpaceRole: Role;
   readonly status: () => AgentStatus;
   readonly services: Services;
   readonly score: () => AgentScore;
@@ -50,7 +50,7 @@ export function createRouter(parts: {
   const query = orLeader(async (request) => json(await sql.query(request)));
   router.route("/db/query", { GET: "reader", POST: "reader" }, query);
   const keySpace = (admit: Admit): KeySpaceAccess => ({
-    admit: () => admit(parts.keySpaceRank),
+    admit: () => admit(parts.keySpaceRole),
     isInUse: () => status().etcd.bytes > 0,
   });
   // The reader role is enough: a reader can already query all the data in its backup.
@@ -111,8 +111,8 @@ export function createRouter(parts: {
     router.route("/cluster/access/:name", revoke, async (request) => json(await access.revoke(request)));
   }
 
-  for (const { path, ranks, bodyBytesMax, handle } of services.routes)
-    router.route(path, ranks, async ({ incoming }) => {
+  for (const { path, roles, bodyBytesMax, handle } of services.routes)
+    router.route(path, roles, async ({ incoming }) => {
       const body = bodyBytesMax ? await readBody(incoming, bodyBytesMax, () => undefined) : new Uint8Array();
       return json(`${JSON.stringify(await handle(body))}\n`);
     });
@@ -121,25 +121,25 @@ export function createRouter(parts: {
   router.route("/status", monitor, (request) => {
     new QueryString(request.target.query).refuse("key", "request the full status and read the field from it");
     const now = status();
-    return told(request, { ...now, ...rqliteStatusOf(now), ...services.status() });
+    return jsonFor(request, { ...now, ...rqliteStatusOf(now), ...services.status() });
   });
-  router.route("/nodes", monitor, (request) => told(request, nodesOf(status(), request)));
-  router.route("/leader", monitor, (request) => told(request, leaderOf(status(), request)));
+  router.route("/nodes", monitor, (request) => jsonFor(request, nodesOf(status(), request)));
+  router.route("/leader", monitor, (request) => jsonFor(request, leaderOf(status(), request)));
   // The score has its own route: `/status` is polled every second, and the score's explanation would more than double its size.
-  router.route("/score", monitor, (request) => told(request, score()));
+  router.route("/score", monitor, (request) => jsonFor(request, score()));
 
-  router.route("/settings", { GET: "local" }, (request) => told(request, settings()));
+  router.route("/settings", { GET: "local" }, (request) => jsonFor(request, settings()));
 
   // Health checks need no token, since a load balancer often cannot send one.
-  const look = { GET: "anyone" } as const;
-  router.route("/readyz", look, async ({ target }) => {
+  const health = { GET: "anyone" } as const;
+  router.route("/readyz", health, async ({ target }) => {
     const parameters = new QueryString(target.query);
     if (parameters.flag("noleader")) return text(200, "[+]node ok\n");
     const behind = parameters.flag("sync") ? await sql.catchUp(parameters) : undefined;
     const { isReady, lines } = readinessOf(status(), behind);
     return text(isReady ? 200 : 503, `${lines.join("\n")}\n`);
   });
-  router.route("/livez", look, ({ target }) => {
+  router.route("/livez", health, ({ target }) => {
     const answer = text(200, "[+]node ok\n");
     // A page of another origin can read the answer only if it names this node's cluster, whose id cannot be guessed.
     const isOwn = new QueryString(target.query).text("cluster") === status().cluster.id;
@@ -148,7 +148,7 @@ export function createRouter(parts: {
   return router;
 }
 
-function told({ target }: ApiRequest, value: object): Answer {
+function jsonFor({ target }: ApiRequest, value: object): Answer {
   const indent = new QueryString(target.query).flag("pretty") ? 4 : 0;
   return json(`${JSON.stringify(value, null, indent)}\n`);
 }

@@ -12,18 +12,23 @@ import type { Logger } from "../platform/logger.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import type { DatabaseService, SqlService } from "../replica/sql-service.ts";
-import type { AccessTokens, Rank } from "../security/access-tokens.ts";
+import type { AccessTokens, Role } from "../security/access-tokens.ts";
 import type { CertificatePair } from "../tls/certificate-pair.ts";
 import { createRouter, isHotRoute } from "./create-router.ts";
 import { READING_PACE, type ReadingPace } from "./http/answer-deadline.ts";
 import { answerRequest } from "./http/answer-request.ts";
 import type { Incoming, Outgoing } from "./http/api-request.ts";
-import { ConnectionRoom, HEADER_BYTES_MAX, refuseGarbage, refuseTunnel } from "./http/connection-room.ts";
-import { createRequestGuard, Gate } from "./http/gate.ts";
-import { PlainDoor } from "./http/plain-door.ts";
-import { type ApiLimits, RequestTurns } from "./http/request-limits.ts";
+import { Authorizer, createRequestGuard } from "./http/authorizer.ts";
+import {
+  ConnectionLimiter,
+  HEADER_BYTES_MAX,
+  refuseGarbage,
+  refuseTunnel,
+} from "./http/connection-limiter.ts";
+import { ExtraListeners } from "./http/extra-listeners.ts";
+import { HttpFastPath } from "./http/fast-path.ts";
+import { type ApiLimits, PipelineQueue } from "./http/request-limits.ts";
 import { type Router, refuseExpectation } from "./http/router.ts";
-import { SideDoors } from "./http/side-doors.ts";
 import { UnsentAnswers } from "./http/unsent-answers.ts";
 import type { Observer } from "./observer.ts";
 import { BackupHandler } from "./routes/backup-handler.ts";
@@ -39,8 +44,8 @@ export interface ApiServer {
   readonly url: string;
   /** The base URL of the HTTPS listener, or null if there is none. */
   readonly networkUrl: string | null;
-  /** Adds another HTTPS listener. Rejects as `SideDoors.openNetwork` does. */
-  openNetwork: SideDoors["openNetwork"];
+  /** Adds another HTTPS listener. Rejects as `ExtraListeners.openNetwork` does. */
+  openNetwork: ExtraListeners["openNetwork"];
 }
 
 /** The limit applies to each kind of listener separately, so that flooding one leaves the others usable. */
@@ -70,7 +75,7 @@ const SILENCE_MS = 30_000;
 
 /**
  * Starts the HTTP API. If `listen.port` is 0, any free port is used. Rejects with `port-in-use`, `address-unavailable`,
- * `port-not-permitted` or `listen-failed`, and as `SideDoors` does.
+ * `port-not-permitted` or `listen-failed`, and as `ExtraListeners` does.
  */
 export async function startApiServer(options: {
   readonly listen: { readonly host: string; readonly port: number };
@@ -85,7 +90,7 @@ export async function startApiServer(options: {
   readonly access?: AccessTokens;
   readonly services?: Services;
   /** The role of a request on `listen` that has no token. The default is `writer`. */
-  readonly loopbackRank?: Rank;
+  readonly loopbackRole?: Role;
   /** The origins of web pages that may use the API; by default none. */
   readonly origins?: readonly string[];
   /** The node's private key: see `operatorToken`. */
@@ -114,7 +119,7 @@ export async function startApiServer(options: {
   readonly isHot?: ((url: string) => boolean) | undefined;
 }): Promise<ApiServer> {
   const { listen, status, score, limits, logger, clock, timeouts = TIMEOUTS, pace = READING_PACE } = options;
-  const { scope, access = null, loopbackRank = "writer", identity = null, isHot = isHotRoute } = options;
+  const { scope, access = null, loopbackRole = "writer", identity = null, isHot = isHotRoute } = options;
   const { keys } = options.control;
   const budget = new Budget({ requestsMax: REQUESTS_MAX, bytesMax: BODY_BYTES_TOTAL_MAX });
   const unsent = new UnsentAnswers();
@@ -122,12 +127,12 @@ export async function startApiServer(options: {
   const server = createServer({ ...timeouts, maxHeaderSize: HEADER_BYTES_MAX, requireHostHeader: false });
   server.setTimeout(limits.requestTimeoutMsMax + SILENCE_MS);
 
-  const doors = new SideDoors({ http: server, scope, logger });
-  const newRoom = (): ConnectionRoom =>
-    new ConnectionRoom(CONNECTIONS_MAX, () => Array.from(unsent.running, ({ socket }) => socket));
-  const rooms = { loopback: newRoom(), socket: newRoom(), network: newRoom() };
-  const plain = new PlainDoor({ server, isHot, onRequest: (...request) => handle(...request), clock });
-  server.on("connection", (socket) => rooms[doors.doorOf(socket)].letIn(socket));
+  const listeners = new ExtraListeners({ http: server, scope, logger });
+  const newLimiter = (): ConnectionLimiter =>
+    new ConnectionLimiter(CONNECTIONS_MAX, () => Array.from(unsent.running, ({ socket }) => socket));
+  const limiters = { loopback: newLimiter(), socket: newLimiter(), network: newLimiter() };
+  const fastPath = new HttpFastPath({ server, isHot, onRequest: (...request) => handle(...request), clock });
+  server.on("connection", (socket) => limiters[listeners.kindOf(socket)].accept(socket));
   const port = await listenOn(server, listen, "--http");
   const watches = new WatchHandler({ objects: options.objects, limits, clock, logger });
   const objects = new ObjectHandler({ objects: options.objects, limits, budget, unsent, clock, watches });
@@ -139,7 +144,7 @@ export async function startApiServer(options: {
     access: access && new AccessHandler(access),
     backups: new BackupHandler(options),
     loads: new LoadHandler({ ...options, pace }),
-    keySpaceRank: options.isEtcdOpen ? "local" : "admin",
+    keySpaceRole: options.isEtcdOpen ? "local" : "admin",
     sql: new SqlHandler({ sql: options.sql, queue, limits, budget, unsent, clock }),
     status,
     services: options.services ?? new Services(),
@@ -149,7 +154,7 @@ export async function startApiServer(options: {
   const count = options.observer?.observe(router, { budget, unsent });
   const origins = new Set(options.origins);
   const guard = createRequestGuard(listen.host, origins);
-  const gate = new Gate({ loopbackRank, access, identity, clock, logger });
+  const authorizer = new Authorizer({ loopbackRole, access, identity, clock, logger });
   const clusterId = (): string | null => status().cluster.id;
   const handle = (
     incoming: Incoming,
@@ -159,15 +164,15 @@ export async function startApiServer(options: {
   ): void => {
     unsent.track(outgoing);
     const { socket } = incoming;
-    outgoing.on("close", () => rooms[doors.doorOf(socket)].wasAnswered(socket));
+    outgoing.on("close", () => limiters[listeners.kindOf(socket)].wasAnswered(socket));
     count?.(incoming, outgoing);
     if (!server.listening) outgoing.setHeader("connection", "close");
     const parts = {
       router: to,
-      doors,
+      listeners,
       guard,
       origins,
-      gate,
+      authorizer,
       clusterId,
       logger,
       onAdmitted,
@@ -177,20 +182,20 @@ export async function startApiServer(options: {
     };
     void answerRequest(incoming, outgoing, parts);
   };
-  const turns = new RequestTurns();
+  const pipelines = new PipelineQueue();
   server.on("request", (incoming, outgoing) => {
-    turns.wait(incoming, outgoing, () => handle(incoming, outgoing));
+    pipelines.wait(incoming, outgoing, () => handle(incoming, outgoing));
   });
   // By default Node always sends 100 Continue. Send it only if the body will be accepted (RFC 9110 10.1.1).
   server.on("checkContinue", (incoming, outgoing) => {
-    turns.wait(incoming, outgoing, () => {
+    pipelines.wait(incoming, outgoing, () => {
       const length = Number(incoming.headers["content-length"] ?? 0);
       const isWelcome = length <= limits.bodyBytesMax || takesLongBody(incoming);
       handle(incoming, outgoing, router, () => isWelcome && outgoing.writeContinue());
     });
   });
   server.on("checkExpectation", (incoming, outgoing) => {
-    turns.wait(incoming, outgoing, () => handle(incoming, outgoing, { answer: refuseExpectation }));
+    pipelines.wait(incoming, outgoing, () => handle(incoming, outgoing, { answer: refuseExpectation }));
   });
   server.on("clientError", (error: NodeJS.ErrnoException, socket) => {
     const running = unsent.answerOn(socket);
@@ -202,16 +207,16 @@ export async function startApiServer(options: {
 
   scope.defer(async () => {
     watches.stop();
-    await close({ server, doors, plain }, unsent.running, clock);
+    await close({ server, listeners, fastPath }, unsent.running, clock);
     await queue.close(CLOSE_DEADLINE_MS);
   });
   const { socketPath, network } = options;
-  if (socketPath) await doors.openSocket(socketPath);
-  const networkPort = network && (await doors.openNetwork(network.listen, network.certificate));
+  if (socketPath) await listeners.openSocket(socketPath);
+  const networkPort = network && (await listeners.openNetwork(network.listen, network.certificate));
   return {
     url: `http://${authorityOf(listen.host, port)}`,
     networkUrl: network && networkPort ? `https://${authorityOf(network.listen.host, networkPort)}` : null,
-    openNetwork: (...door) => doors.openNetwork(...door),
+    openNetwork: (...args) => listeners.openNetwork(...args),
   };
 }
 
@@ -220,7 +225,11 @@ function authorityOf(host: string, port: number): string {
 }
 
 async function close(
-  { server, doors, plain }: { readonly server: Server; readonly doors: SideDoors; readonly plain: PlainDoor },
+  {
+    server,
+    listeners,
+    fastPath,
+  }: { readonly server: Server; readonly listeners: ExtraListeners; readonly fastPath: HttpFastPath },
   running: Iterable<Outgoing>,
   clock: Clock,
 ): Promise<void> {
@@ -228,10 +237,10 @@ async function close(
   for (const outgoing of running) if (!outgoing.headersSent) outgoing.setHeader("connection", "close");
   const timer = clock.setTimer(CLOSE_DEADLINE_MS, () => {
     server.closeAllConnections();
-    plain.close("all");
-    doors.cut();
+    fastPath.close("all");
+    listeners.cut();
   });
-  plain.close("idle");
-  await Promise.all([new Promise((resolve) => server.close(resolve)), doors.close()]);
+  fastPath.close("idle");
+  await Promise.all([new Promise((resolve) => server.close(resolve)), listeners.close()]);
   timer.cancel();
 }

@@ -26,7 +26,7 @@ export class Backlog {
   }
 
   /** Waits up to `FRESH_MS` for clients to read recent responses, so that a burst of responses does not evict healthy clients. */
-  async untilRoom(): Promise<void> {
+  async untilDrained(): Promise<void> {
     const endMs = this.#clock.nowMs() + FRESH_MS;
     while (this.#bytes > FRESH_BYTES_MAX && this.#freshBytes > FRESH_BYTES_MAX && this.#clock.nowMs() < endMs)
       await new Promise<void>((resolve) => this.#clock.setTimer(FRESH_MS / 50, resolve));

@@ -78,9 +78,9 @@ export class CallStream {
     prefix.writeUInt32BE(message.byteLength, 1);
     stream.cork();
     stream.write(prefix);
-    const hasRoom = stream.write(message);
+    const canWrite = stream.write(message);
     stream.uncork();
-    if (hasRoom) return;
+    if (canWrite) return;
     const drained = new Promise<void>((resolve) => {
       this.#wakeSender = resolve;
     });

@@ -183,7 +183,7 @@ function describeCall(
   return {
     metadata,
     origin,
-    untilRoom: () => backlog.untilRoom(),
+    untilDrained: () => backlog.untilDrained(),
     timeoutMs: timeoutIn(metadata["grpc-timeout"]),
     // Created lazily, since most calls do not need a signal.
     get signal() {

@@ -17,8 +17,8 @@ export interface GrpcCall {
   readonly metadata: IncomingHttpHeaders;
   /** The URL at which the client has reached this node: `http://IP:PORT`, `https://IP:PORT` or `unix://PATH`. */
   readonly origin: string;
-  /** Await this before building a large response. See `Backlog.untilRoom`. */
-  readonly untilRoom: () => Promise<void>;
+  /** Await this before building a large response. See `Backlog.untilDrained`. */
+  readonly untilDrained: () => Promise<void>;
 }
 
 export type UnaryMethod = (request: Uint8Array, call: GrpcCall) => Promise<Uint8Array>;

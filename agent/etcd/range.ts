@@ -37,7 +37,7 @@ export function rangeReader(
       return found;
     };
     const readLarge = async (): Promise<KvWritten> => {
-      await call.untilRoom();
+      await call.untilDrained();
       return joinPages(request, read).catch((error: unknown) => {
         // A compaction happened between two pages, or a spare got a page from a lagging node.
         if (!isTrivetError(error, "kv-compacted") && !isTrivetError(error, "kv-future-revision")) throw error;

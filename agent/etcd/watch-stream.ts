@@ -33,7 +33,7 @@ interface WatchOptions {
 }
 
 /** The state that all streams of a node share. */
-interface Shared extends WatchOptions, Pick<GrpcCall, "untilRoom"> {
+interface Shared extends WatchOptions, Pick<GrpcCall, "untilDrained"> {
   readonly budget: Budget;
   /** Limits encoding to one large page per turn of the event loop, so that a large value with many watchers does not delay heartbeats. */
   readonly largePages: Semaphore;
@@ -43,7 +43,8 @@ interface Shared extends WatchOptions, Pick<GrpcCall, "untilRoom"> {
 export function watchMethod(options: WatchOptions): StreamingMethod {
   const budget = new Budget({ requestsMax: Infinity, bytesMax: WATCHES_BYTES_MAX });
   const shared = { ...options, budget, largePages: new Semaphore(1) };
-  return (stream, { signal, untilRoom }) => new WatchStream({ ...shared, untilRoom }, stream).run(signal);
+  return (stream, { signal, untilDrained }) =>
+    new WatchStream({ ...shared, untilDrained }, stream).run(signal);
 }
 
 /**
@@ -57,7 +58,7 @@ class WatchStream {
   readonly #turns = new Semaphore(1);
   #lastId = 0;
   /** The highest revision in any header so far. */
-  #toldRevision = 0;
+  #reportedRevision = 0;
   #isOver = false;
   #fail: (error: unknown) => void = () => undefined;
 
@@ -141,8 +142,8 @@ class WatchStream {
   }
 
   async #sendPage(watch: Watch, page: KvChanges, revisionMax = Infinity): Promise<void> {
-    const { largePages, untilRoom, clock } = this.#shared;
-    if (isLarge(page)) await largePages.run(() => nextTurn(clock).then(untilRoom));
+    const { largePages, untilDrained, clock } = this.#shared;
+    if (isLarge(page)) await largePages.run(() => nextTurn(clock).then(untilDrained));
     if (watch.isEnded) return;
     const { compactedRevision: compactRevision } = page;
     const revision = Math.min(page.revision, revisionMax);
@@ -171,7 +172,7 @@ class WatchStream {
    * be sent first, and no later ones. As in etcd, there is no response if that cannot be guaranteed, and the client asks again.
    */
   async #answerProgress(): Promise<void> {
-    const revision = Math.max(await this.#present("none"), this.#toldRevision);
+    const revision = Math.max(await this.#present("none"), this.#reportedRevision);
     for (const watch of this.#watches.values()) {
       if (watch.start > revision + 1) return;
       if (watch.next > revision) continue;
@@ -204,7 +205,7 @@ class WatchStream {
   }
 
   #send(revision: number, response: Partial<WatchResponse>): Promise<void> {
-    this.#toldRevision = Math.max(this.#toldRevision, revision);
+    this.#reportedRevision = Math.max(this.#reportedRevision, revision);
     return this.#stream.send(WATCH_RESPONSE.encode({ header: this.#shared.header(revision), ...response }));
   }
 }

@@ -10,8 +10,15 @@ import type { Logger } from "../platform/logger.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
+import {
+  FAILOVER_STATUS,
+  type FailoverStatus,
+  FailureDetector,
+  type Observation,
+  probeKubelet,
+  ReconnectGrace,
+} from "./failure-detector.ts";
 import { type Fence, hasAddress, systemFence } from "./fence.ts";
-import { FAILOVER_WORD, type FailoverWord, Judge, knockAtKubelet, Reunion, type Sighting } from "./judge.ts";
 import { FENCE_MS, LAST_LEASE, LEASE_MS, Lease, type LocalPods, RENEWAL, Takeovers } from "./lease.ts";
 import {
   parseRecord,
@@ -41,16 +48,16 @@ interface LocalKubernetes {
   readonly pods: LocalPods | null;
   presence(): { readonly isReady: boolean };
   /** Called when a box is marked as out of service, or its mark is removed. */
-  lookSoon(): void;
+  reconcileSoon(): void;
 }
 
 const BOXES_MAX = 1_000;
 const RETRY_MS = 300;
-const FENCE_LOOK_MS = 50;
+const FENCE_POLL_MS = 50;
 /** How many rounds of failure detection run per election timeout. */
 const ROUNDS = 4;
 /** The fence starts only when the agent first writes to it, so a problem is reported only after this long. */
-const PATIENCE_MS = 10_000;
+const REPORT_DELAY_MS = 10_000;
 /** How long a box is skipped after it failed to bring up the site address. Only another attempt shows whether it has been repaired. */
 const FAILED_MS = 300_000;
 const VOTES: Partial<Record<KubernetesMode, string>> = {
@@ -63,7 +70,7 @@ const VOTES: Partial<Record<KubernetesMode, string>> = {
  * boxes with Kubernetes.
  *
  * - Every box renews its `Lease`, which its fence enforces.
- * - The leader runs the `Judge`, which marks boxes as out and chooses the holder of the site address.
+ * - The leader runs the `FailureDetector`, which marks boxes as out and chooses the holder of the site address.
  * - The box with the controllers passes the marks on to Kubernetes, through `Takeovers`.
  *
  * The site address moves immediately, without waiting as a takeover does. Two boxes may have it until the former holder's lease ends. That
@@ -78,13 +85,13 @@ export class Failover implements Service {
   /** Set while this box runs failure detection. */
   readonly #nextRound: Timeout;
   readonly #startMs: number;
-  readonly #reunion = new Reunion();
+  readonly #grace = new ReconnectGrace();
   #kubernetes: LocalKubernetes | null = null;
   #wake = new AbortController();
   #ownRevision = 0;
   #obstacle: string | null = null;
   #fault: string | null = null;
-  #addressState: FailoverWord["addressState"] = null;
+  #addressState: FailoverStatus["addressState"] = null;
   #failedMs = 0;
   #isWriting = false;
 
@@ -118,9 +125,9 @@ export class Failover implements Service {
     this.#kubernetes = kubernetes;
   }
 
-  presence(): FailoverWord {
+  presence(): FailoverStatus {
     const { kubernetesMode, clock } = this.#options;
-    const obstacle = clock.nowMs() >= this.#startMs + PATIENCE_MS ? this.#obstacle : null;
+    const obstacle = clock.nowMs() >= this.#startMs + REPORT_DELAY_MS ? this.#obstacle : null;
     const troubles = [
       this.#fault,
       this.lease.isIgnored
@@ -145,8 +152,8 @@ export class Failover implements Service {
     const { nodeId: self, bus, status } = this.#options;
     const now = status();
     const boxes = [self, ...bus.peers().keys()].flatMap((nodeId) => {
-      const { agent, word } = this.#sightingOf(nodeId, now);
-      return agent !== "silent" && word ? [{ nodeId, name: this.#nameOf(nodeId), ...word }] : [];
+      const { agent, announced } = this.#observationOf(nodeId, now);
+      return agent !== "silent" && announced ? [{ nodeId, name: this.#nameOf(nodeId), ...announced }] : [];
     });
     const holder = boxes.find(({ nodeId }) => this.#all.get(nodeId)?.record.holdsAddress);
     const addresses = new Set(
@@ -179,8 +186,8 @@ export class Failover implements Service {
 
   onStatus(status: AgentStatus): void {
     const { leader, electionTimeoutMs } = status.raft;
-    this.#reunion.note(leader?.nodeId ?? null, electionTimeoutMs, this.#options.clock.nowMs());
-    if (!this.#nextRound.isSet && this.#isJudge(status)) this.#judge(new Judge(knockAtKubelet));
+    this.#grace.note(leader?.nodeId ?? null, electionTimeoutMs, this.#options.clock.nowMs());
+    if (!this.#nextRound.isSet && this.#isDetector(status)) this.#detect(new FailureDetector(probeKubelet));
   }
 
   /** Call this when `LocalPods.spared` has changed. The fence gets the list only with a lease renewal. */
@@ -211,7 +218,7 @@ export class Failover implements Service {
     if (this.lease.isHeld && (await this.#renew(LAST_LEASE * leaseMs))) {
       // Wait for the fence to read the lease, since systemd deletes the file when the agent exits.
       const endMs = clock.nowMs() + FENCE_MS;
-      while (!(await this.lease.isInForce()) && clock.nowMs() < endMs) await delay(FENCE_LOOK_MS);
+      while (!(await this.lease.isInForce()) && clock.nowMs() < endMs) await delay(FENCE_POLL_MS);
     }
     if (this.#address !== null)
       await this.#fence.allowAddress(0).catch((reason: unknown) =>
@@ -251,7 +258,7 @@ export class Failover implements Service {
     // Stop waiting if the record changes, since the lease may predate that change.
     const { signal } = this.#wake;
     while (isDue && !hasAddress(address) && !signal.aborted && clock.nowMs() < endMs)
-      await delay(FENCE_LOOK_MS);
+      await delay(FENCE_POLL_MS);
     if (isHolder && hasAddress(address)) this.#addressState = "held";
     else if (isDue && !signal.aborted) [this.#addressState, this.#failedMs] = ["failed", clock.nowMs()];
     else if (this.#addressState === "held" || clock.nowMs() > this.#failedMs + FAILED_MS)
@@ -261,7 +268,7 @@ export class Failover implements Service {
   #follow(): void {
     const { nodeId } = this.#options;
     this.takeovers.see(this.#all);
-    this.#kubernetes?.lookSoon();
+    this.#kubernetes?.reconcileSoon();
     const revision = this.#all.get(nodeId)?.revision ?? 0;
     if (revision !== this.#ownRevision) this.#wake.abort();
     this.#ownRevision = revision;
@@ -270,24 +277,26 @@ export class Failover implements Service {
   /**
    * The leader detects failures. If it does not run failover, the node with the lowest id does, and notices silence a few seconds later.
    */
-  #isJudge(status: AgentStatus): boolean {
+  #isDetector(status: AgentStatus): boolean {
     const { nodeId: self, bus } = this.#options;
     const leader = status.raft.leader?.nodeId;
     if (leader === undefined || this.#options.scope.isClosed) return false;
-    if (this.#wordOf(leader) !== null) return leader === self;
-    return [...bus.peers().values()].every(({ nodeId, up }) => nodeId > self || !up || !this.#wordOf(nodeId));
+    if (this.#statusOf(leader) !== null) return leader === self;
+    return [...bus.peers().values()].every(
+      ({ nodeId, up }) => nodeId > self || !up || !this.#statusOf(nodeId),
+    );
   }
 
-  #judge(judge: Judge): void {
+  #detect(detector: FailureDetector): void {
     const { clock } = this.#options;
     const status = this.#options.status();
-    if (!this.#isJudge(status)) return;
+    if (!this.#isDetector(status)) return;
     const intervalMs = status.raft.electionTimeoutMs / ROUNDS;
-    const sightingOf = (nodeId: string): Sighting => this.#sightingOf(nodeId, status);
-    const isAwaited = (nodeId: string): boolean => this.#reunion.awaits(nodeId, clock.nowMs());
-    const changes = judge.round(this.#all, sightingOf, intervalMs, isAwaited);
+    const observationOf = (nodeId: string): Observation => this.#observationOf(nodeId, status);
+    const isAwaited = (nodeId: string): boolean => this.#grace.awaits(nodeId, clock.nowMs());
+    const changes = detector.round(this.#all, observationOf, intervalMs, isAwaited);
     if (changes.length > 0 && !this.#isWriting) void this.#write(changes);
-    this.#nextRound.set(intervalMs, () => this.#judge(judge));
+    this.#nextRound.set(intervalMs, () => this.#detect(detector));
   }
 
   async #write(changes: readonly RecordChange[]): Promise<void> {
@@ -309,7 +318,7 @@ export class Failover implements Service {
     this.#isWriting = false;
   }
 
-  #sightingOf(nodeId: string, { members }: AgentStatus): Sighting {
+  #observationOf(nodeId: string, { members }: AgentStatus): Observation {
     const { nodeId: self, bus } = this.#options;
     // Only a leader has replication state, and only for boxes with data. It reveals silence long before the connections time out.
     const fed = members.flatMap((member) => (member.nodeId === nodeId && member.replication) || []);
@@ -319,7 +328,7 @@ export class Failover implements Service {
     return {
       nodeId,
       agent: isSilent ? "silent" : isLate ? "late" : "heard",
-      word: this.#wordOf(nodeId),
+      announced: this.#statusOf(nodeId),
       isReady:
         (nodeId === self ? this.#kubernetes?.presence() : this.#extraOf(nodeId, "kubernetes"))?.[
           "isReady"
@@ -327,10 +336,10 @@ export class Failover implements Service {
     };
   }
 
-  #wordOf(nodeId: string): FailoverWord | null {
+  #statusOf(nodeId: string): FailoverStatus | null {
     if (nodeId === this.#options.nodeId) return this.presence();
     const told = this.#extraOf(nodeId, "failover");
-    return told && FAILOVER_WORD.read(told);
+    return told && FAILOVER_STATUS.read(told);
   }
 
   #extraOf(nodeId: string, name: string): Readonly<Record<string, unknown>> | null {

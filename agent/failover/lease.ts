@@ -26,8 +26,8 @@ import {
  *    A kubelet starts only under a lease, and a reboot leaves none.
  * 3. Another agent sees the committed mark, and waits 1.5 L by M. If that agent ends, the next one counts from when it saw the mark itself.
  * 4. It lists the box's pods, and writes them into that same mark as `taken`, by compare-and-swap. Only then are they deleted.
- * 5. The box takes its mark away itself, by compare-and-swap. Before that, it deletes the pods that are `taken`. If its lease has run out by
- *    the time of a "no", it lets its API server catch up before it passes the lease on.
+ * 5. The box takes its mark away itself, by compare-and-swap. Before that, it deletes the pods that are `taken`. If its lease has run out
+ *    by the time of a "no", it lets its API server catch up before it passes the lease on.
  *
  * The argument. A "no" was linearized before the mark was committed, so it was asked before that. So each lease ends within L, by U, after
  * the commit. The wait begins after the commit, and no lease is given while the mark stands. So when the write of rule 4 succeeds, the pods
@@ -37,8 +37,8 @@ import {
  *
  * The delays. These cost only time, however long they are: the read and its reply, the mark's commit and replication, any request to
  * Kubernetes, a pause or crash of either agent, a change of leader. One delay must be bounded: D, from the end of a lease until the fence
- * has killed. That is a sleep of 0.2 s and a SIGKILL. It must hold that L by U, plus D, is shorter than 1.5 L by M. With exact clocks D may be
- * 5 s. With D of 1 s, U may be 16 % slow while M is 16 % fast.
+ * has killed. That is a sleep of 0.2 s and a SIGKILL. It must hold that L by U, plus D, is shorter than 1.5 L by M. With exact clocks D may
+ * be 5 s. With D of 1 s, U may be 16 % slow while M is 16 % fast.
  *
  * What no lease can cover: if the whole box is suspended, its pods wake up together with the fence, and run for D. And a hypervisor that
  * stops U with the box lets them run for the rest of the lease.
@@ -61,7 +61,7 @@ const UNFENCED_MS = 86_400_000;
 export interface LocalPods {
   readonly kubelet: string;
   /** Why the pods should move even though the agent is alive, or null. See `Mark.reason`. */
-  readonly ailment: string | null;
+  readonly condition: string | null;
   /** See `PodsLease`. Null while they are not known. */
   readonly spared: readonly string[] | null;
   /** Resolves once the box's API server would show a new kubelet everything that was committed before this call. */
@@ -160,7 +160,7 @@ export class Lease {
     hasLapsed: boolean,
   ): Promise<Mark | null> {
     const mark = stored?.record.out ?? null;
-    const reason = pods?.ailment ?? null;
+    const reason = pods?.condition ?? null;
     if (reason !== null) return mark ?? { id: stored?.revision ?? 0, reason, isSilent: false };
     if (mark === null || !this.#options.hasKubernetes) return null;
     // Let the lease expire, since that is what restarts a hung kubelet.

@@ -108,7 +108,7 @@ async function serveApi(node: ServiceContext): Promise<ApiServer & Service> {
     network: settings.https && { listen: settings.https, certificate: apiCertificate(settings, certificate) },
     access: new AccessTokens({ ...node, scope: scope.child() }),
     observer,
-    loopbackRank: settings.httpTokens === "on" ? "anyone" : settings.httpAdmin === "on" ? "local" : "writer",
+    loopbackRole: settings.httpTokens === "on" ? "anyone" : settings.httpAdmin === "on" ? "local" : "writer",
     origins: settings.httpOrigins,
     identity: node.data.identity.privateKey,
     isEtcdOpen: settings.etcd !== null && isLoopbackHost(settings.etcd.host),

@@ -18,13 +18,13 @@ const LISTED_MAX = 2 * TOKENS_MAX;
 /** The stored form of a token. It does not contain the secret. */
 interface RecordedAccess {
   readonly name: string;
-  readonly role: Role;
+  readonly role: TokenRole;
   /** See `hashOfAccessToken`. */
   readonly hash: string;
 }
 
 /** The role is not validated, since a later release may add roles. See `isEnough`. */
-const ACCESS_BODY = json(object({ role: text as Codec<Role>, hash: text }));
+const ACCESS_BODY = json(object({ role: text as Codec<TokenRole>, hash: text }));
 
 type ObjectWrite = Parameters<ObjectsService["write"]>[0][number];
 type StoredObject = Awaited<ReturnType<ObjectsService["list"]>>["objects"][number];
@@ -48,7 +48,7 @@ export class AccessTokens {
   }
 
   /** Returns the token's role, or null if the token is invalid. Throws `busy` until this node has loaded the tokens. */
-  roleOf(token: string): Role | null {
+  roleOf(token: string): TokenRole | null {
     const name = nameOfAccessToken(token);
     if (name === undefined) return null;
     const known = this.#mirror.all;
@@ -74,7 +74,7 @@ export class AccessTokens {
   }
 
   /** Resolves with the new token, which is not stored. Rejects with `bad-parameter`, `name-taken`, `too-many-tokens` or a write error. */
-  async create(name: string, role: Role): Promise<string> {
+  async create(name: string, role: TokenRole): Promise<string> {
     const token = newAccessToken(name);
     if (nameOfAccessToken(token) !== name) {
       const allowed = "1 to 63 letters, digits, dots, dashes or underscores";
@@ -152,15 +152,15 @@ export function isSameSecret(one: string, other: string): boolean {
 
 /** The roles of access tokens. Each includes the rights of those before it. A `monitor` can read status and metrics, but no data. */
 export const ROLES = ["monitor", "reader", "writer", "admin"] as const;
-type Role = (typeof ROLES)[number];
+type TokenRole = (typeof ROLES)[number];
 
 /**
  * The role that a route requires or that a caller has. `local` is not available to tokens: it is the role of the loopback port with
  * `http-admin: on`, and allows everything except managing keys and tokens.
  */
-export type Rank = "anyone" | Role | "local";
+export type Role = "anyone" | TokenRole | "local";
 
-const HEIGHTS: Readonly<Record<Rank, number>> = {
+const LEVELS: Readonly<Record<Role, number>> = {
   anyone: 0,
   monitor: 1,
   reader: 2,
@@ -170,6 +170,6 @@ const HEIGHTS: Readonly<Record<Rank, number>> = {
 };
 
 /** Also returns false for an unknown role, which a later version may have created. */
-export function isEnough(has: Rank, needed: Rank): boolean {
-  return HEIGHTS[has] >= HEIGHTS[needed];
+export function isEnough(has: Role, needed: Role): boolean {
+  return LEVELS[has] >= LEVELS[needed];
 }

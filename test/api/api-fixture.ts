@@ -11,7 +11,7 @@ import { type Clock, systemClock } from "../../agent/platform/clock.ts";
 import { createLineLogger } from "../../agent/platform/logger.ts";
 import type { ObjectsService } from "../../agent/replica/objects-service.ts";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
-import type { AccessTokens, Rank } from "../../agent/security/access-tokens.ts";
+import type { AccessTokens, Role } from "../../agent/security/access-tokens.ts";
 import type { CertificatePair } from "../../agent/tls/certificate-pair.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { MemorySqlService } from "./memory-sql-service.ts";
@@ -40,7 +40,7 @@ export interface Started {
 let isHot: (() => false) | undefined;
 
 /** From now on, the APIs that `start` makes read every request by `node:http`. */
-export function closePlainDoor(): void {
+export function closeFastPath(): void {
   isHot = () => false;
 }
 
@@ -57,7 +57,7 @@ export async function start(
     readonly socketPath?: string;
     readonly access?: AccessTokens;
     readonly services?: Services;
-    readonly loopbackRank?: Rank;
+    readonly loopbackRole?: Role;
     readonly origins?: readonly string[];
     /** The API is on the network, too, if there is one. */
     readonly certificate?: () => Promise<CertificatePair>;
@@ -80,7 +80,7 @@ export async function start(
     ...(options.socketPath ? { socketPath: options.socketPath } : {}),
     ...(options.access ? { access: options.access } : {}),
     services: options.services ?? new Services(),
-    loopbackRank: options.loopbackRank ?? "writer",
+    loopbackRole: options.loopbackRole ?? "writer",
     origins: options.origins ?? [],
     network: options.certificate
       ? { listen: { host: "127.0.0.1", port: 0 }, certificate: options.certificate }

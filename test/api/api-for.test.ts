@@ -1,7 +1,7 @@
 import { IncomingMessage, ServerResponse } from "node:http";
 import { Socket } from "node:net";
 import t from "tap";
-import { type Door, parseRequestTarget } from "../../agent/api/http/api-request.ts";
+import { type ListenerKind, parseRequestTarget } from "../../agent/api/http/api-request.ts";
 import { apiFor } from "../../agent/api/routes/redirect-to-leader.ts";
 import { formatStatus } from "../../agent/cli/format-status.ts";
 import type { AgentStatus, MemberStatus } from "../../agent/membership/view/agent-status.ts";
@@ -21,11 +21,11 @@ const member = (nodeId: string, https: string | null): MemberStatus => ({
 });
 
 /** What a client is told that has asked `a1`, which it knows as `host`. */
-function tell(from: Door, host: string, asked: MemberStatus, status: AgentStatus): string | null {
+function tell(from: ListenerKind, host: string, asked: MemberStatus, status: AgentStatus): string | null {
   const incoming = new IncomingMessage(new Socket());
   Object.assign(incoming, { httpVersion: "1.1", headers: { host }, headersDistinct: { host: [host] } });
   const outgoing = new ServerResponse(incoming);
-  return apiFor(asked, { incoming, outgoing, target: parseRequestTarget("/nodes"), door: from }, status);
+  return apiFor(asked, { incoming, outgoing, target: parseRequestTarget("/nodes"), listener: from }, status);
 }
 
 t.test("apiFor() tells a client on this machine of those that are on it, too", async (t) => {

@@ -1,7 +1,7 @@
 import fc from "fast-check";
 import t from "tap";
-import type { Door } from "../../agent/api/http/api-request.ts";
-import { createRequestGuard } from "../../agent/api/http/gate.ts";
+import type { ListenerKind } from "../../agent/api/http/api-request.ts";
+import { createRequestGuard } from "../../agent/api/http/authorizer.ts";
 import { parseJson } from "../../agent/api/http/parse-json.ts";
 import { QueryString } from "../../agent/api/http/query-string.ts";
 import { type JsonValue, writeJson } from "../../agent/api/http/write-json.ts";
@@ -273,9 +273,9 @@ t.test("QueryString guesses nothing", async (t) => {
 t.test("createRequestGuard() lets programs in and other sites' pages out", async (t) => {
   const check = createRequestGuard("127.0.0.5", new Set());
   const guard = (
-    named: { readonly host?: string; readonly path?: string; readonly door?: Door },
+    named: { readonly host?: string; readonly path?: string; readonly listener?: ListenerKind },
     headers: Readonly<Record<string, string>> = {},
-  ): void => check({ door: "loopback", path: "/status", ...named, headers });
+  ): void => check({ listener: "loopback", path: "/status", ...named, headers });
   for (const host of ["localhost:4001", "LOCALHOST", "127.0.0.1:1", "[::1]:4001", "127.0.0.5", undefined]) {
     t.doesNotThrow(() => guard(host === undefined ? {} : { host }), String(host));
   }
@@ -293,10 +293,10 @@ t.test("createRequestGuard() lets programs in and other sites' pages out", async
   for (const origin of ["http://evil.example", "null", "http://localhost", "https://localhost:4001", ""]) {
     t.throws(() => guard(here, { origin }), { code: "foreign-origin" }, origin);
   }
-  const away = { host: "shop-1.example", door: "network" } as const;
+  const away = { host: "shop-1.example", listener: "network" } as const;
   t.doesNotThrow(() => guard(away, { origin: "https://shop-1.example" }));
   t.throws(() => guard(away, { origin: "http://shop-1.example" }), { code: "foreign-origin" });
-  t.doesNotThrow(() => guard({ host: "any", door: "socket" }), "curl --unix-socket needs some name");
+  t.doesNotThrow(() => guard({ host: "any", listener: "socket" }), "curl --unix-socket needs some name");
 
   for (const site of ["none", "same-origin"]) t.doesNotThrow(() => guard(here, { "sec-fetch-site": site }));
   for (const site of ["same-site", "cross-site"]) {

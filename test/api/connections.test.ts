@@ -1,7 +1,7 @@
 import { once } from "node:events";
 import { connect, Socket } from "node:net";
 import t from "tap";
-import { ConnectionRoom } from "../../agent/api/http/connection-room.ts";
+import { ConnectionLimiter } from "../../agent/api/http/connection-limiter.ts";
 import { type Clock, systemClock, type Timer } from "../../agent/platform/clock.ts";
 import type { ObjectsService } from "../../agent/replica/objects-service.ts";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
@@ -227,18 +227,18 @@ t.test("1,000 idle connections of this machine keep nobody out, and a watch goes
   t.equal(objects.waiting, 1);
 });
 
-t.test("ConnectionRoom ends the connection that is idle for longest", (t) => {
+t.test("ConnectionLimiter ends the connection that is idle for longest", (t) => {
   const [one, two, three, four] = [new Socket(), new Socket(), new Socket(), new Socket()];
   let busy = [one];
-  const room = new ConnectionRoom(3, () => busy);
-  for (const socket of [one, two, three]) room.letIn(socket);
+  const room = new ConnectionLimiter(3, () => busy);
+  for (const socket of [one, two, three]) room.accept(socket);
   room.wasAnswered(two);
-  room.letIn(four);
+  room.accept(four);
   const states = (): readonly boolean[] => [one, two, three, four].map(({ destroyed }) => destroyed);
   t.strictSame(states(), [false, false, true, false]);
   busy = [one, two, four];
   const late = new Socket();
-  room.letIn(late);
+  room.accept(late);
   t.ok(late.destroyed, "nobody is cut who is being answered");
   t.strictSame(states(), [false, false, true, false]);
   t.end();

@@ -44,7 +44,7 @@ const ROUTES = {
     ...["GET /cluster/access", "POST /cluster/access", "DELETE /cluster/access/a"],
   ],
 } as const;
-const RANKS = ["anyone", ...ROLES] as const;
+const ALL_ROLES = ["anyone", ...ROLES] as const;
 
 t.test("a route is open to who has the role for it, and to nobody else", async (t) => {
   const { objects } = (await ServiceTrio.start(t)).get(0);
@@ -68,15 +68,15 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
   });
   const services = new Services();
   services.add("fleet", fleet);
-  const parts = { access, objects, services, observer: sampleObserver(), loopbackRank: "anyone" } as const;
+  const parts = { access, objects, services, observer: sampleObserver(), loopbackRole: "anyone" } as const;
   const { url, port } = await start(t, parts);
   const tokens = await Promise.all(
     ROLES.map(async (role) => [role, await access.create(role, role)] as const),
   );
   const proofs = new Map<string, string>(tokens);
-  const ask = async (route: string, rank: string): Promise<{ status: number; text: string }> => {
+  const ask = async (route: string, role: string): Promise<{ status: number; text: string }> => {
     const [method = "", path = ""] = route.split(" ");
-    const token = proofs.get(rank);
+    const token = proofs.get(role);
     const headers = token === undefined ? {} : { authorization: `Bearer ${token}` };
     const response = await fetch(`${url}${path}`, { method, headers });
     return { status: response.status, text: await response.text() };
@@ -85,18 +85,18 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
     (await ask("GET /status", "admin")).status === 200 ? true : null,
   );
 
-  for (const [height, needed] of RANKS.entries()) {
+  for (const [height, needed] of ALL_ROLES.entries()) {
     for (const route of ROUTES[needed]) {
-      for (const [nth, rank] of RANKS.entries()) {
-        const { status } = await ask(route, rank);
-        const wanted = rank === "anyone" ? 401 : 403;
-        if (nth < height) t.equal(status, wanted, `${route} is not for ${rank}`);
-        else t.notOk([401, 403].includes(status), `${route} is for ${rank}`);
+      for (const [nth, role] of ALL_ROLES.entries()) {
+        const { status } = await ask(route, role);
+        const wanted = role === "anyone" ? 401 : 403;
+        if (nth < height) t.equal(status, wanted, `${route} is not for ${role}`);
+        else t.notOk([401, 403].includes(status), `${route} is for ${role}`);
       }
     }
   }
 
-  const open = await start(t, { ...parts, loopbackRank: "writer" });
+  const open = await start(t, { ...parts, loopbackRole: "writer" });
   for (const [needed, routes] of Object.entries(ROUTES)) {
     for (const route of routes) {
       const [method = "", path = ""] = route.split(" ");
@@ -126,13 +126,13 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
   t.same(new Set(told), new Set(paths), "no route is missing here");
 });
 
-t.test("Router lets nobody use a method without a rank", async (t) => {
+t.test("Router lets nobody use a method without a role", async (t) => {
   const router = new Router();
   router.route("/new", {}, () => {
     throw new Error("it was reached");
   });
   const incoming = Object.assign(new IncomingMessage(new Socket()), { method: "GET" });
   const target = parseRequestTarget("/new");
-  const request = { incoming, outgoing: new ServerResponse(incoming), target, door: "loopback" } as const;
+  const request = { incoming, outgoing: new ServerResponse(incoming), target, listener: "loopback" } as const;
   t.match(await router.answer(request, () => undefined), { status: 405 });
 });

@@ -164,7 +164,7 @@ t.test("/db/backup sends what the node makes", async (t) => {
 
 t.test("/db/load takes a database, packed or not, and SQL", async (t) => {
   const whole = await wholeDatabase(t);
-  const { url, sql } = await start(t, { loopbackRank: "local", whole });
+  const { url, sql } = await start(t, { loopbackRole: "local", whole });
   for (const body of [DATABASE, gzipSync(DATABASE)]) {
     t.match(await post(`${url}/db/load`, body), { status: 200, text: /"rows_affected":3/ });
   }
@@ -189,7 +189,7 @@ t.test("/db/load waits for a slow line, where other requests are cut", async (t)
     keepAliveTimeout: 100,
     connectionsCheckingInterval: 20,
   };
-  const { port } = await start(t, { loopbackRank: "local", timeouts, whole: await wholeDatabase(t) });
+  const { port } = await start(t, { loopbackRole: "local", timeouts, whole: await wholeDatabase(t) });
   const head = (path: string, length: number): string =>
     `POST ${path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: ${length}\r\n\r\n`;
   const slow = connect(port, "127.0.0.1");

@@ -179,7 +179,7 @@ t.test("the API refuses other sites' pages", async (t) => {
 
 t.test("the API shares its responses with allowed origins, and gives them no more rights", async (t) => {
   const origin = "http://till.example";
-  const { url } = await start(t, { origins: [origin], loopbackRank: "anyone" });
+  const { url } = await start(t, { origins: [origin], loopbackRole: "anyone" });
   const send = async (method: string, headers: Record<string, string>): Promise<readonly unknown[]> => {
     const [incoming] = await once(request(`${url}/db/execute`, { method, headers }).end(), "response");
     return [incoming.resume().statusCode, incoming.headers["access-control-allow-origin"]];

@@ -67,7 +67,7 @@ function enter(site: string, url: string): void {
         trusts: [],
       },
     };
-    uplink.tell(signJson("report", report, [identity]));
+    uplink.publishReport(signJson("report", report, [identity]));
   };
   const uplink = new Uplink({
     enrolment,

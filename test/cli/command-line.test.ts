@@ -25,7 +25,7 @@ async function startApi(t: Test, sql?: SqlService): Promise<string> {
   const server = await startApiServer({
     scope,
     listen: { host: "127.0.0.1", port: 0 },
-    loopbackRank: "local",
+    loopbackRole: "local",
     sql: sql ?? memory,
     objects: noObjects,
     ...noDatabase,

@@ -1,6 +1,11 @@
 import { t } from "tap";
 import { optionalNetworkAddress } from "../../agent/config/setting-kind.ts";
-import { Judge, type KnockResult, Reunion, type Sighting } from "../../agent/failover/judge.ts";
+import {
+  FailureDetector,
+  type Observation,
+  type ProbeResult,
+  ReconnectGrace,
+} from "../../agent/failover/failure-detector.ts";
 import type { BoxRecord } from "../../agent/failover/records.ts";
 import { findKubernetesMode, HOST_SOCKET, STATE_DIRECTORY } from "../../agent/kubernetes/installation.ts";
 import { missingImages } from "../../agent/kubernetes/node/image-share.ts";
@@ -9,16 +14,16 @@ import { MemoryDirectory } from "../platform/memory-directory.ts";
 
 const ROUND_MS = 250;
 const RECORD: BoxRecord = { leaseMs: 10_000, kubelet: "10.0.0.1", holdsAddress: false, out: null };
-const WORD = { address: "10.0.0.50", addressState: null, hasLease: true, vote: null, troubles: [] };
-const WELL: Omit<Sighting, "nodeId"> = { agent: "heard", word: WORD, isReady: true };
+const ANNOUNCED = { address: "10.0.0.50", addressState: null, hasLease: true, vote: null, troubles: [] };
+const WELL: Omit<Observation, "nodeId"> = { agent: "heard", announced: ANNOUNCED, isReady: true };
 
-t.test("Judge marks a silent box by what its kubelet's port does", async (t) => {
-  const verdictOn = (agent: Sighting["agent"], results: readonly KnockResult[]) => {
-    const judge = new Judge((_, onResult) => results.forEach(onResult));
+t.test("FailureDetector marks a silent box by what its kubelet's port does", async (t) => {
+  const verdictOn = (agent: Observation["agent"], results: readonly ProbeResult[]) => {
+    const detector = new FailureDetector((_, onResult) => results.forEach(onResult));
     const records = new Map([["a", { revision: 7, record: RECORD }]]);
     for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
-      const sighting = { ...WELL, nodeId: "a", agent, word: { ...WORD, address: null } };
-      const [change] = judge.round(records, () => sighting, ROUND_MS);
+      const observation = { ...WELL, nodeId: "a", agent, announced: { ...ANNOUNCED, address: null } };
+      const [change] = detector.round(records, () => observation, ROUND_MS);
       if (change) return [ms, change.record?.out?.reason];
     }
     return null;
@@ -35,97 +40,110 @@ t.test("Judge marks a silent box by what its kubelet's port does", async (t) => 
   for (const agent of ["heard", "late"] as const) t.equal(verdictOn(agent, []), null, agent);
 });
 
-t.test("Judge marks a box whose agent comes and goes without a lease, if another one is ready", async (t) => {
-  const markedAfterMs = (isOtherReady: boolean): number | null => {
-    const judge = new Judge((_, onResult) => onResult("answered"));
-    const records = new Map(["a", "b"].map((nodeId) => [nodeId, { revision: 7, record: RECORD }]));
-    for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
-      const crashing = {
-        agent: ms % 5_000 < 3_000 ? "silent" : "heard",
-        isReady: false,
-        word: { ...WORD, hasLease: false },
-      } as const;
-      const changes = judge.round(
+t.test(
+  "FailureDetector marks a box whose agent comes and goes without a lease, if another one is ready",
+  async (t) => {
+    const markedAfterMs = (isOtherReady: boolean): number | null => {
+      const detector = new FailureDetector((_, onResult) => onResult("answered"));
+      const records = new Map(["a", "b"].map((nodeId) => [nodeId, { revision: 7, record: RECORD }]));
+      for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
+        const crashing = {
+          agent: ms % 5_000 < 3_000 ? "silent" : "heard",
+          isReady: false,
+          announced: { ...ANNOUNCED, hasLease: false },
+        } as const;
+        const changes = detector.round(
+          records,
+          (nodeId) => ({ ...WELL, nodeId, isReady: isOtherReady, ...(nodeId === "a" && crashing) }),
+          ROUND_MS,
+        );
+        if (changes.some(({ record }) => record?.out)) return ms;
+      }
+      return null;
+    };
+    t.strictSame([markedAfterMs(true), markedAfterMs(false)], [30_000, null]);
+  },
+);
+
+t.test(
+  "FailureDetector waits for a silent box after a time without a quorum, unless it has led since",
+  async (t) => {
+    // "a" led before that time, and `firstLeader` right after it. Then "b" leads, and judges.
+    const markedAfterMs = (leaderlessMs: number, firstLeader: string): number | null => {
+      const [detector, grace] = [new FailureDetector(() => undefined), new ReconnectGrace()];
+      grace.note("a", 900, 0);
+      for (const ms of [0, leaderlessMs / 2]) grace.note(null, 900, ms);
+      grace.note(firstLeader, 900, leaderlessMs);
+      const records = new Map([["a", { revision: 7, record: RECORD }]]);
+      for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
+        grace.note("b", 900, leaderlessMs + ms);
+        const silent = { ...WELL, nodeId: "a", agent: "silent" } as const;
+        const [change] = detector.round(
+          records,
+          () => silent,
+          ROUND_MS,
+          (nodeId) => grace.awaits(nodeId, leaderlessMs + ms),
+        );
+        if (change?.record?.out) return ms;
+      }
+      return null;
+    };
+    t.equal(markedAfterMs(2_000, "b"), 750, "that was only an election");
+    t.equal(markedAfterMs(4_000, "b"), 10_000);
+    t.equal(
+      markedAfterMs(4_000, "a"),
+      750,
+      "the judge was cut off alone, and its leader dies when it is back",
+    );
+  },
+);
+
+t.test(
+  "FailureDetector names one holder of the site address, and forgets boxes that take no part",
+  async (t) => {
+    const changesOf = (...boxes: readonly Partial<Observation & BoxRecord>[]) => {
+      const records = new Map(
+        boxes.map((box, nth) => [`${nth}`, { revision: 1, record: { ...RECORD, kubelet: null, ...box } }]),
+      );
+      const changes = new FailureDetector(() => undefined).round(
         records,
-        (nodeId) => ({ ...WELL, nodeId, isReady: isOtherReady, ...(nodeId === "a" && crashing) }),
+        (nodeId) => ({ ...WELL, nodeId, ...boxes[Number(nodeId)] }),
         ROUND_MS,
       );
-      if (changes.some(({ record }) => record?.out)) return ms;
-    }
-    return null;
-  };
-  t.strictSame([markedAfterMs(true), markedAfterMs(false)], [30_000, null]);
-});
-
-t.test("Judge waits for a silent box after a time without a quorum, unless it has led since", async (t) => {
-  // "a" led before that time, and `firstLeader` right after it. Then "b" leads, and judges.
-  const markedAfterMs = (leaderlessMs: number, firstLeader: string): number | null => {
-    const [judge, reunion] = [new Judge(() => undefined), new Reunion()];
-    reunion.note("a", 900, 0);
-    for (const ms of [0, leaderlessMs / 2]) reunion.note(null, 900, ms);
-    reunion.note(firstLeader, 900, leaderlessMs);
-    const records = new Map([["a", { revision: 7, record: RECORD }]]);
-    for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
-      reunion.note("b", 900, leaderlessMs + ms);
-      const silent = { ...WELL, nodeId: "a", agent: "silent" } as const;
-      const [change] = judge.round(
-        records,
-        () => silent,
-        ROUND_MS,
-        (nodeId) => reunion.awaits(nodeId, leaderlessMs + ms),
-      );
-      if (change?.record?.out) return ms;
-    }
-    return null;
-  };
-  t.equal(markedAfterMs(2_000, "b"), 750, "that was only an election");
-  t.equal(markedAfterMs(4_000, "b"), 10_000);
-  t.equal(markedAfterMs(4_000, "a"), 750, "the judge was cut off alone, and its leader dies when it is back");
-});
-
-t.test("Judge names one holder of the site address, and forgets boxes that take no part", async (t) => {
-  const changesOf = (...boxes: readonly Partial<Sighting & BoxRecord>[]) => {
-    const records = new Map(
-      boxes.map((box, nth) => [`${nth}`, { revision: 1, record: { ...RECORD, kubelet: null, ...box } }]),
+      return changes.map(({ nodeId, record }) => `${nodeId} ${record?.holdsAddress ?? "forgotten"}`);
+    };
+    const holder = { holdsAddress: true };
+    t.strictSame(changesOf({}, {}), ["0 true"]);
+    t.strictSame(changesOf({}, { ...holder, agent: "late" }), []);
+    t.strictSame(changesOf(holder, holder), ["1 false"]);
+    const out = { id: 1, reason: "", isSilent: false };
+    for (const fault of [
+      { agent: "silent" },
+      { isReady: false },
+      { out },
+      { announced: { ...ANNOUNCED, address: null } },
+      { announced: { ...ANNOUNCED, addressState: "failed" } },
+    ] as const)
+      t.strictSame(changesOf({ ...holder, ...fault }, {}), ["0 false", "1 true"], JSON.stringify(fault));
+    const failed = { announced: { ...ANNOUNCED, addressState: "failed" } } as const;
+    t.strictSame(changesOf(failed, { ...holder, ...failed }), [], "one of them keeps trying");
+    t.strictSame(changesOf({ isReady: false }, { ...holder, isReady: false }), [], "no box is fitter");
+    t.strictSame(
+      changesOf({ isReady: false, ...holder }, { agent: "late" }),
+      [],
+      "nor is one that may be dead",
     );
-    const changes = new Judge(() => undefined).round(
-      records,
-      (nodeId) => ({ ...WELL, nodeId, ...boxes[Number(nodeId)] }),
-      ROUND_MS,
+    t.strictSame(
+      changesOf(
+        holder,
+        { announced: null },
+        { agent: "silent", announced: null },
+        { agent: "silent", announced: null, kubelet: "10.0.0.4" },
+      ),
+      ["1 forgotten", "2 forgotten"],
     );
-    return changes.map(({ nodeId, record }) => `${nodeId} ${record?.holdsAddress ?? "forgotten"}`);
-  };
-  const holder = { holdsAddress: true };
-  t.strictSame(changesOf({}, {}), ["0 true"]);
-  t.strictSame(changesOf({}, { ...holder, agent: "late" }), []);
-  t.strictSame(changesOf(holder, holder), ["1 false"]);
-  const out = { id: 1, reason: "", isSilent: false };
-  for (const fault of [
-    { agent: "silent" },
-    { isReady: false },
-    { out },
-    { word: { ...WORD, address: null } },
-    { word: { ...WORD, addressState: "failed" } },
-  ] as const)
-    t.strictSame(changesOf({ ...holder, ...fault }, {}), ["0 false", "1 true"], JSON.stringify(fault));
-  const failed = { word: { ...WORD, addressState: "failed" } } as const;
-  t.strictSame(changesOf(failed, { ...holder, ...failed }), [], "one of them keeps trying");
-  t.strictSame(changesOf({ isReady: false }, { ...holder, isReady: false }), [], "no box is fitter");
-  t.strictSame(
-    changesOf({ isReady: false, ...holder }, { agent: "late" }),
-    [],
-    "nor is one that may be dead",
-  );
-  t.strictSame(
-    changesOf(
-      holder,
-      { word: null },
-      { agent: "silent", word: null },
-      { agent: "silent", word: null, kubelet: "10.0.0.4" },
-    ),
-    ["1 forgotten", "2 forgotten"],
-  );
-});
+  },
+);
 
 t.test("which pods move, and which wait for the fence", async (t) => {
   const fateOf = (kind: string | null, wish?: string, tolerations: Pod["spec"]["tolerations"] = []) => {

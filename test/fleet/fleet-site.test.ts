@@ -86,16 +86,16 @@ async function start(t: Test, apply: () => Promise<readonly string[]>) {
     identity: identity.export({ type: "pkcs8", format: "pem" }),
   };
   await site.join(JSON.stringify(enrolment));
-  const look = (leader: string | null): void =>
-    site.look({
+  const reconcile = (leader: string | null): void =>
+    site.reconcile({
       ...{ nodeId: "n1", leader, voters: 1, tolerates: 0, agent: "", health: "ok", problems: [] },
-      words: new Map([["n1", site.word]]),
+      statuses: new Map([["n1", site.nodeStatus]]),
     });
   await until("it belongs to the fleet", WAIT_MS, async () => {
-    look("n1");
-    return site.word?.isLinked === true ? true : null;
+    reconcile("n1");
+    return site.nodeStatus?.isLinked === true ? true : null;
   });
-  return { client, objects, site, look };
+  return { client, objects, site, reconcile };
 }
 
 function publish(client: MqttClient, document: Partial<FleetDocument>): Promise<unknown> {
@@ -117,7 +117,7 @@ t.test("a site in its fleet", async (t) => {
       const isSlow = new Promise<readonly string[]>((resolve) => {
         finish = resolve;
       });
-      const { client, objects, site, look } = await start(t, () => isSlow);
+      const { client, objects, site, reconcile } = await start(t, () => isSlow);
       const versionOf = (): number => JSON.parse(objects.bodyOf("fleet") ?? "{}").version;
       for (const version of [1, 3]) {
         await publish(client, { version });
@@ -128,16 +128,16 @@ t.test("a site in its fleet", async (t) => {
       await publish(client, { version: 2 });
       await until("version 2 is looked at", WAIT_MS, async () =>
         versionOf() === 2 ||
-        site.word?.notes.some(({ why }) => /2 is not newer than the site's version 3/.test(why))
+        site.nodeStatus?.notes.some(({ why }) => /2 is not newer than the site's version 3/.test(why))
           ? true
           : null,
       );
       t.equal(versionOf(), 3);
-      look("n1");
+      reconcile("n1");
       t.equal(site.report?.state, "applying", "a refusal does not hide that");
       finish(["backup-dir"]);
       await until("it says what waits", WAIT_MS, async () =>
-        site.word?.notes.some(({ what, is }) => what === "settings/backup-dir" && is === "waiting")
+        site.nodeStatus?.notes.some(({ what, is }) => what === "settings/backup-dir" && is === "waiting")
           ? true
           : null,
       );
@@ -145,10 +145,10 @@ t.test("a site in its fleet", async (t) => {
   );
 
   await t.test("what is stored and cannot be read is reported, and replaced", async (t) => {
-    const { client, objects, site, look } = await start(t, async () => []);
+    const { client, objects, site, reconcile } = await start(t, async () => []);
     const untilState = (state: string): Promise<true> =>
       until(`the site is ${state}`, WAIT_MS, async () => {
-        look("n1");
+        reconcile("n1");
         return site.report?.state === state || null;
       });
     const damage = (name: string): Promise<unknown> => {
@@ -164,7 +164,7 @@ t.test("a site in its fleet", async (t) => {
     const unknown = { fleet: "shop", version: 2, settings: { "of-a-later-release": 1 } };
     await client.publishAsync(TOPICS.fleet, signJson("document", unknown, [operator.privateKey]));
     await until("version 2 is applied", WAIT_MS, async () => {
-      look("n1");
+      reconcile("n1");
       return (site.report?.seen.fleet === 2 && site.report.state !== "applying") || null;
     });
     t.equal(site.report?.state, "incomplete");
@@ -185,19 +185,19 @@ t.test("a site in its fleet", async (t) => {
   });
 
   await t.test("a site without a leader is not said to be online", async (t) => {
-    const { client, look } = await start(t, async () => []);
+    const { client, reconcile } = await start(t, async () => []);
     const told: string[] = [];
     client.on("message", (_, payload) => told.push(payload.toString()));
     await client.subscribeAsync(TOPICS.online);
     await until("it is online", WAIT_MS, async () => (told.at(-1) === "online" ? true : null));
-    look(null);
+    reconcile(null);
     await until("it is offline", 5_000, async () => (told.at(-1) === "offline" ? true : null));
-    look("n1");
+    reconcile("n1");
     await until("it is back", WAIT_MS, async () => (told.at(-1) === "online" ? true : null));
   });
 
   await t.test("the broker gets a certificate of another authority, at the same URL", async (t) => {
-    const { objects, site, look } = await start(t, async () => []);
+    const { objects, site, reconcile } = await start(t, async () => []);
     const directory = t.testdir({});
     const old = await issue(directory, "old", { extensions: [AUTHORITY] });
     const next = await issue(directory, "next", { extensions: [AUTHORITY] });
@@ -216,7 +216,7 @@ t.test("a site in its fleet", async (t) => {
     };
     const untilSite = (what: string, isMet: () => boolean | undefined): Promise<true> =>
       until(what, WAIT_MS, async () => {
-        look("n1");
+        reconcile("n1");
         return isMet() || null;
       });
     const enrolment = () => JSON.parse(objects.bodyOf("enrolment") ?? "{}");
@@ -228,7 +228,7 @@ t.test("a site in its fleet", async (t) => {
 
     await publish(client, { version: 1, broker: { url, authorities: next.certificate } });
     await untilSite("it reports that these would lock it out", () =>
-      site.word?.notes.some(({ what, why }) => /broker/.test(what) && /certificate/.test(why)),
+      site.nodeStatus?.notes.some(({ what, why }) => /broker/.test(what) && /certificate/.test(why)),
     );
     t.equal(enrolment().authorities, old.certificate);
 
@@ -241,7 +241,7 @@ t.test("a site in its fleet", async (t) => {
   });
 
   await t.test("a broker that was named by mistake does not keep the site from the right one", async (t) => {
-    const { client, objects, site, look } = await start(t, async () => []);
+    const { client, objects, site, reconcile } = await start(t, async () => []);
     const [port = 0, nowhere = 0] = await freePorts(2);
     const other = await Mosquitto.start({ port, users: null });
     t.teardown(() => other.end());
@@ -249,7 +249,7 @@ t.test("a site in its fleet", async (t) => {
     t.teardown(() => there.endAsync());
     await publish(client, { version: 1, broker: { url: `mqtt://127.0.0.1:${nowhere}` } });
     await until("the wrong one is tried", WAIT_MS, async () => {
-      look("n1");
+      reconcile("n1");
       return site.report?.notes.some(({ is }) => is === "unreachable") || null;
     });
     t.equal(site.report?.state, "incomplete", "the old broker is still needed");
@@ -257,11 +257,11 @@ t.test("a site in its fleet", async (t) => {
     await publish(there, right);
     await publish(client, right);
     await until("it has gone to the right one", WAIT_MS, async () => {
-      look("n1");
+      reconcile("n1");
       return JSON.parse(objects.bodyOf("enrolment") ?? "{}").broker === other.url || null;
     });
     await until("the move is complete", WAIT_MS, async () => {
-      look("n1");
+      reconcile("n1");
       return site.report?.state === "applied" || null;
     });
   });

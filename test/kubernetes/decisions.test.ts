@@ -9,13 +9,14 @@ import { brokerLinks } from "../../agent/discovery/broker-links.ts";
 import { KubernetesAuthority, secretOf } from "../../agent/kubernetes/authority.ts";
 import { type BoxSpec, NODE_NAME, parseBoxSpec, parseVolumeName } from "../../agent/kubernetes/box-spec.ts";
 import { programsOf } from "../../agent/kubernetes/host/programs.ts";
-import { Chores, PATIENCE_MS } from "../../agent/kubernetes/node/chores.ts";
 import {
   NOTHING_RUNS,
   parseBoxState,
   reportOf,
   shouldRunControllers,
 } from "../../agent/kubernetes/node/cluster-view.ts";
+import { AddressChoice } from "../../agent/kubernetes/node/host-network.ts";
+import { REPORT_DELAY_MS, Reconciler } from "../../agent/kubernetes/node/reconciler.ts";
 import {
   EMPTY_ROSTER,
   KnownSecrets,
@@ -25,7 +26,6 @@ import {
   withoutBox,
   withRetired,
 } from "../../agent/kubernetes/node/roster.ts";
-import { AddressChoice } from "../../agent/kubernetes/node/surroundings.ts";
 import type { BoxState } from "../../agent/kubernetes/report.ts";
 import { successorOf } from "../../agent/membership/cluster-merge.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
@@ -250,25 +250,25 @@ function isTaken(spec: unknown): boolean {
   }
 }
 
-t.test("Chores", async (t) => {
+t.test("Reconciler", async (t) => {
   const setUp = () => {
     const clock = new ManualClock();
     const warnings: string[] = [];
-    const chores = new Chores(
+    const reconciler = new Reconciler(
       clock,
       { log: (level, text) => level === "warn" && warnings.push(text) },
       () => undefined,
     );
-    return { clock, chores, warnings };
+    return { clock, reconciler, warnings };
   };
 
   await t.test(
     "run once for each input, one try at a time, and again after a round without them",
     async (t) => {
-      const { chores, clock } = setUp();
+      const { reconciler, clock } = setUp();
       const ends: (() => void)[] = [];
       const ensure = (input: number) =>
-        chores.ensure("work", input, () => new Promise<void>((end) => ends.push(end)));
+        reconciler.ensure("work", input, () => new Promise<void>((end) => ends.push(end)));
       const finish = async (): Promise<void> => nextTurn(ends.at(-1)?.());
       t.strictSame([ensure(1), ensure(2), ends.length], ["running", "running", 1]);
       await finish();
@@ -282,28 +282,28 @@ t.test("Chores", async (t) => {
       clock.advance(3_600_000);
       t.strictSame([ensure(2), ends.length], ["done", 3], "once an hour");
       await finish();
-      chores.sweep();
+      reconciler.sweep();
       t.equal(ensure(2), "done");
-      chores.sweep();
-      chores.sweep();
+      reconciler.sweep();
+      reconciler.sweep();
       t.equal(ensure(2), "running");
     },
   );
 
   await t.test("are tried less and less often, and told once when they go on failing", async (t) => {
-    const { chores, clock, warnings } = setUp();
+    const { reconciler, clock, warnings } = setUp();
     const triedS: number[] = [];
     let toldMs = Number.POSITIVE_INFINITY;
     for (let second = 0; second < 200; second++, clock.advance(1_000)) {
-      chores.ensure("work", null, () => Promise.reject(new Error("no", { cause: triedS.push(second) })));
+      reconciler.ensure("work", null, () => Promise.reject(new Error("no", { cause: triedS.push(second) })));
       await nextTurn();
-      if (chores.troubles.length > 0) toldMs = Math.min(toldMs, clock.nowMs());
+      if (reconciler.troubles.length > 0) toldMs = Math.min(toldMs, clock.nowMs());
     }
     t.strictSame(triedS, [0, 1, 2, 4, 8, 16, 32, 64, 124, 184]);
-    t.ok(toldMs >= PATIENCE_MS);
-    t.strictSame([chores.troubles, warnings], [["Cannot work: no"], ["Cannot work."]]);
-    chores.ensure("work", "other", async () => undefined);
+    t.ok(toldMs >= REPORT_DELAY_MS);
+    t.strictSame([reconciler.troubles, warnings], [["Cannot work: no"], ["Cannot work."]]);
+    reconciler.ensure("work", "other", async () => undefined);
     await nextTurn();
-    t.strictSame(chores.troubles, []);
+    t.strictSame(reconciler.troubles, []);
   });
 });

@@ -99,7 +99,7 @@ const OWN_LIFETIME =
   /^ {2}(?:readonly )?(?:#\w+: .*\bTimer\b|#(?:isStopped|stopping|stop[A-Z]\w*)\b(?!\()|#closing = |(?:async )?stop\(\).*\{$)/m;
 /** These files and folders do without a `Scope`, for the reason given. */
 const WITHOUT_SCOPE = {
-  "api/http/plain-door.ts": "its timer belongs to one connection",
+  "api/http/fast-path.ts": "its timer belongs to one connection",
   "api/routes/watch-handler.ts": "ending the watches is the first step of the server's cleanup",
   "bus/broker/client-gate.ts": "its timer belongs to one connection",
   "kubernetes/host/host.ts": "`stop` is a command that stops Kubernetes",

@@ -5,7 +5,7 @@ import {
   isSameSecret,
   nameOfAccessToken,
   newAccessToken,
-  type Rank,
+  type Role,
 } from "../../agent/security/access-tokens.ts";
 import { FailureLimit, tokenIn } from "../../agent/security/credentials.ts";
 import { ipBytes } from "../../agent/tls/sign-certificate.ts";
@@ -58,8 +58,8 @@ t.test("FailureLimit allows some failures at once, and then one now and then", (
 t.test("isEnough() is false for a role that nobody knows", (t) => {
   t.ok(isEnough("admin", "local"));
   t.notOk(isEnough("writer", "local"));
-  t.notOk(isEnough("overseer" as Rank, "anyone"));
-  t.notOk(isEnough("admin", "overseer" as Rank));
+  t.notOk(isEnough("overseer" as Role, "anyone"));
+  t.notOk(isEnough("admin", "overseer" as Role));
   t.end();
 });
 

@@ -3,15 +3,15 @@ import { t } from "tap";
 import type { KeyRing } from "../../agent/bus/seal/seal.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ClusterKeys, type KeyReport } from "../../agent/security/keys/cluster-keys.ts";
+import { KeyFollower } from "../../agent/security/keys/key-fetcher.ts";
 import {
-  isOpenToOutcasts,
+  isKeyCompromised,
   KEY_RECORD,
   KEY_RECORD_BODY,
   type KeyRecord,
   withoutNode,
 } from "../../agent/security/keys/key-record.ts";
 import { type KeysView, nextKeyRecord } from "../../agent/security/keys/key-rotation.ts";
-import { KeyFollower } from "../../agent/security/keys/key-seeker.ts";
 import { unwrapKey, wrapKey } from "../../agent/security/keys/wrapped-key.ts";
 import { identityOf } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";
@@ -182,10 +182,10 @@ t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
     await remaining.write(withoutNode(cluster.record as KeyRecord, c.nodeId));
     t.strictSame(a.keys.ring.shutOut, [c.nodeId], "before the key is replaced");
     for (let steps = 0; steps < 3; steps++) {
-      t.ok(isOpenToOutcasts(remaining.record as KeyRecord), "it still knows one that is good");
+      t.ok(isKeyCompromised(remaining.record as KeyRecord), "it still knows one that is good");
       await remaining.step(a);
     }
-    t.notOk(isOpenToOutcasts(remaining.record as KeyRecord));
+    t.notOk(isKeyCompromised(remaining.record as KeyRecord));
     t.equal(await remaining.step(b), null);
     t.strictSame([numbersOf(a.keys.ring), a.keys.ring.shutOut], [[6], []]);
     t.notOk(remaining.record?.keys.some(({ wrapped }) => wrapped.has(c.nodeId)));

@@ -1,5 +1,5 @@
+import { FailureDetector, type Observation } from "../../agent/failover/failure-detector.ts";
 import type { Fence, PodsLease } from "../../agent/failover/fence.ts";
-import { Judge, type Sighting } from "../../agent/failover/judge.ts";
 import { LAST_LEASE, LEASE_MS, Lease, RENEWAL, Takeovers } from "../../agent/failover/lease.ts";
 import {
   type PodId,
@@ -16,8 +16,8 @@ import { SimRandom } from "./model/sim-random.ts";
 import { NOBODY, World } from "./model/world.ts";
 
 /**
- * One exclusive pod on three boxes. `Lease`, `Takeovers` and `Judge` are the agent's. The store, Kubernetes and `fence.sh` are models. Each
- * box has two clocks with speeds of their own. Any agent may believe that it leads, at any time.
+ * One exclusive pod on three boxes. `Lease`, `Takeovers` and `FailureDetector` are the agent's. The store, Kubernetes and `fence.sh` are
+ * models. Each box has two clocks with speeds of their own. Any agent may believe that it leads, at any time.
  */
 
 /** The bounds that `lease.ts` states. */
@@ -27,7 +27,7 @@ const BAD_TIME_MS = 100_000;
 const FAULT_MS_MAX = 30_000;
 const SETTLED_MS = 90_000;
 const ROUND_MS = 900;
-const WORD = { address: null, addressState: null, hasLease: true, vote: null, troubles: [] };
+const ANNOUNCED = { address: null, addressState: null, hasLease: true, vote: null, troubles: [] };
 
 interface Pod {
   readonly uid: number;
@@ -256,7 +256,7 @@ class FenceBox {
     };
     const pods = () => ({
       kubelet: `${this.number}`,
-      ailment: null,
+      condition: null,
       spared: [],
       catchUp,
       delete: deletePods,
@@ -283,16 +283,16 @@ class FenceBox {
       copy = await ask(() => new Map(site.objects));
       takeovers.see(recordsOf());
     });
-    const judge = new Judge(
+    const detector = new FailureDetector(
       (address, onResult) => (site.boxes[Number(address)] as FenceBox).#answers && onResult("answered"),
     );
-    const sightingOf = (nodeId: string): Sighting => {
+    const observationOf = (nodeId: string): Observation => {
       const box = site.boxes[Number(nodeId)] as FenceBox;
       const agent = box.#answers && !box.#agentClock.isPaused ? "heard" : "silent";
-      return { nodeId, agent, word: WORD, isReady: true };
+      return { nodeId, agent, announced: ANNOUNCED, isReady: true };
     };
     void loop(ROUND_MS, async () => {
-      const changes = judge.round(recordsOf(), sightingOf, ROUND_MS);
+      const changes = detector.round(recordsOf(), observationOf, ROUND_MS);
       if (changes.length > 0) await writeRecords(store, changes);
     });
     void loop(ROUND_MS, async () => {

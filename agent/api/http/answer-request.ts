@@ -4,18 +4,18 @@ import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { limitReading, type ReadingPace } from "./answer-deadline.ts";
 import { CLUSTER_HEADER, hostOf, type Incoming, type Outgoing, parseRequestTarget } from "./api-request.ts";
+import type { Authorizer, createRequestGuard } from "./authorizer.ts";
 import { PREFLIGHT, shareWith } from "./cors.ts";
 import { type Answer, errorResponse } from "./error-response.ts";
-import type { createRequestGuard, Gate } from "./gate.ts";
+import type { ExtraListeners } from "./extra-listeners.ts";
 import type { Router } from "./router.ts";
-import type { SideDoors } from "./side-doors.ts";
 import type { UnsentAnswers } from "./unsent-answers.ts";
 import { TextPieces } from "./write-json.ts";
 
 interface Parts extends SendingParts {
   readonly router: Pick<Router, "answer">;
-  readonly doors: Pick<SideDoors, "doorOf">;
-  readonly gate: Pick<Gate, "admit">;
+  readonly listeners: Pick<ExtraListeners, "kindOf">;
+  readonly authorizer: Pick<Authorizer, "admit">;
   readonly guard: ReturnType<typeof createRequestGuard>;
   /** The origins of web pages that may read the responses. */
   readonly origins: ReadonlySet<string>;
@@ -38,12 +38,17 @@ export async function answerRequest(incoming: Incoming, outgoing: Outgoing, part
 async function findAnswer(
   incoming: Incoming,
   outgoing: Outgoing,
-  { router, doors, guard, gate, clusterId, logger, onAdmitted }: Parts,
+  { router, listeners, guard, authorizer, clusterId, logger, onAdmitted }: Parts,
 ): Promise<Answer> {
   try {
     const target = parseRequestTarget(incoming.url ?? "");
-    const request = { incoming, outgoing, target, door: doors.doorOf(incoming.socket) };
-    guard({ door: request.door, host: hostOf(request), path: target.path, headers: incoming.headers });
+    const request = { incoming, outgoing, target, listener: listeners.kindOf(incoming.socket) };
+    guard({
+      listener: request.listener,
+      host: hostOf(request),
+      path: target.path,
+      headers: incoming.headers,
+    });
     const meant = incoming.headers[CLUSTER_HEADER];
     if (meant !== undefined && meant !== clusterId())
       throw new TrivetError(
@@ -51,7 +56,7 @@ async function findAnswer(
         "This address now belongs to a different cluster. Nothing was changed.",
       );
     return await router.answer(request, (needed) => {
-      gate.admit(request, needed);
+      authorizer.admit(request, needed);
       onAdmitted?.();
     });
   } catch (error) {

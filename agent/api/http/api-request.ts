@@ -6,13 +6,13 @@ export interface ApiRequest {
   readonly incoming: Incoming;
   readonly outgoing: Outgoing;
   readonly target: RequestTarget;
-  readonly door: Door;
+  readonly listener: ListenerKind;
 }
 
-export type Incoming = IncomingMessage | PlainRequest;
+export type Incoming = IncomingMessage | FastRequest;
 
 /** A complete request from the HTTP fast path. It has exactly one Host header. */
-export interface PlainRequest {
+export interface FastRequest {
   readonly method: string;
   readonly url: string;
   readonly headers: IncomingHttpHeaders;
@@ -38,7 +38,7 @@ export interface Outgoing {
 }
 
 /** The listener that accepted a request: TCP on the loopback interface, the Unix socket, or TLS on the network. */
-export type Door = "loopback" | "socket" | "network";
+export type ListenerKind = "loopback" | "socket" | "network";
 
 /** A client that moves between nodes by itself names the id of its cluster in this header. Any other cluster refuses the request. */
 export const CLUSTER_HEADER = "trivet-cluster";

@@ -7,18 +7,18 @@ import { TrivetError } from "../../platform/trivet-error.ts";
  *
  * An escaped lone surrogate, such as the `\ud83d` of a truncated emoji, becomes U+FFFD because UTF-8 cannot represent it.
  *
- * With `tellsReals`, a number such as `5.0` becomes a `JsonReal`. Throws `malformed-json` with the position of the error.
+ * With `keepsReals`, a number such as `5.0` becomes a `JsonReal`. Throws `malformed-json` with the position of the error.
  */
-export function parseJson(json: string, tellsReals = false): unknown {
+export function parseJson(json: string, keepsReals = false): unknown {
   const text = SURROGATE.test(json) ? json.replace(ESCAPES, wholeEscape) : json;
-  if (!/\d{16}/.test(text) && !(tellsReals && INTEGRAL_REAL.test(text))) {
+  if (!/\d{16}/.test(text) && !(keepsReals && INTEGRAL_REAL.test(text))) {
     try {
       return JSON.parse(text);
     } catch {
-      return new JsonParser(text, tellsReals).parse();
+      return new JsonParser(text, keepsReals).parse();
     }
   }
-  return new JsonParser(text, tellsReals).parse();
+  return new JsonParser(text, keepsReals).parse();
 }
 
 /** Detects numbers such as `5.0` or `5e0`, which may be integers written as reals. False positives are harmless. */
@@ -52,12 +52,12 @@ const INT64_LENGTH_MAX = 20;
 
 class JsonParser {
   readonly #text: string;
-  readonly #tellsReals: boolean;
+  readonly #keepsReals: boolean;
   #at = 0;
 
-  constructor(text: string, tellsReals: boolean) {
+  constructor(text: string, keepsReals: boolean) {
     this.#text = text;
-    this.#tellsReals = tellsReals;
+    this.#keepsReals = keepsReals;
   }
 
   parse(): unknown {
@@ -147,7 +147,7 @@ class JsonParser {
     const [literal, fraction, exponent] = match;
     const value = Number(literal);
     const isReal = fraction !== undefined || exponent !== undefined;
-    if (this.#tellsReals && isReal && Number.isSafeInteger(value)) return new JsonReal(value);
+    if (this.#keepsReals && isReal && Number.isSafeInteger(value)) return new JsonReal(value);
     if (isReal || Number.isSafeInteger(value) || literal.length > INT64_LENGTH_MAX) return value;
     const integer = BigInt(literal);
     return integer >= INT64_MIN && integer <= INT64_MAX ? integer : value;

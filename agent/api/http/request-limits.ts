@@ -13,7 +13,7 @@ const WAITING_MAX = 100;
  * - When a connection ends, Node emits "close" only on the current response, not on queued ones. A request that has not started holds no
  *   resources that could leak.
  */
-export class RequestTurns {
+export class PipelineQueue {
   readonly #waiting = new WeakMap<Socket, number>();
 
   /** Calls `take` when the response is assigned the socket, unless the connection ends first. After that, `outgoing` will emit "close". */

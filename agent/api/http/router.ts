@@ -1,18 +1,18 @@
-import type { Rank } from "../../security/access-tokens.ts";
+import type { Role } from "../../security/access-tokens.ts";
 import type { ApiRequest } from "./api-request.ts";
 import { type Answer, describeError } from "./error-response.ts";
 
 /** Throws unless the caller has the `needed` role. */
-export type Admit = (needed: Rank) => void;
+export type Admit = (needed: Role) => void;
 export type Handler = (request: ApiRequest, admit: Admit) => Answer | Promise<Answer>;
 
 /** The role that each HTTP method requires. Methods that are not listed are not allowed. */
-type Ranks = Readonly<Partial<Record<string, Rank>>>;
+type MethodRoles = Readonly<Partial<Record<string, Role>>>;
 
 interface Route {
   readonly path: string;
   readonly segments: readonly string[];
-  readonly ranks: Ranks;
+  readonly roles: MethodRoles;
   readonly handle: Handler;
 }
 
@@ -22,8 +22,8 @@ export class Router {
   readonly paths = new Set<string>();
   readonly #routes: Route[] = [];
 
-  route(path: string, ranks: Ranks, handle: Handler): void {
-    this.#routes.push({ path, segments: path.slice(1).split("/"), ranks, handle });
+  route(path: string, roles: MethodRoles, handle: Handler): void {
+    this.#routes.push({ path, segments: path.slice(1).split("/"), roles, handle });
     this.paths.add(path.replace(/\/:.*/, ""));
   }
 
@@ -32,7 +32,7 @@ export class Router {
     const { method = "" } = request.incoming;
     const route = this.#routes.find((candidate) => matches(candidate.segments, segments));
     // HEAD is allowed wherever GET is (RFC 9110 9.3.2). Node omits the body.
-    const needed = route?.ranks[method === "HEAD" ? "GET" : method];
+    const needed = route?.roles[method === "HEAD" ? "GET" : method];
     // The errors below list the routes and methods, so they require authorization too.
     admit(needed ?? "monitor");
     if (route === undefined) {
@@ -42,7 +42,7 @@ export class Router {
       );
     }
     if (needed !== undefined) return route.handle(request, admit);
-    const methods = Object.keys(route.ranks);
+    const methods = Object.keys(route.roles);
     const message = `Method ${method} is not allowed for ${route.path}. Use ${methods.join(" or ")}.`;
     const refusal = describeError("method-not-allowed", message);
     const allow = [...methods, ...(methods.includes("GET") ? ["HEAD"] : [])].join(", ");

@@ -49,7 +49,7 @@ export class UnsentAnswers {
   }
 
   /** Throws `overloaded` if too much is unsent. Call it before a read and again before building the response, as other reads may finish. */
-  assertRoomForRead(): void {
+  assertCapacityForRead(): void {
     if (this.bytes < READ_BYTES_MAX) return;
     throw new TrivetError(
       "overloaded",
@@ -58,7 +58,7 @@ export class UnsentAnswers {
   }
 
   /** Throws `answer-too-large` if there is no memory for the response to a request that has already been executed. */
-  assertRoomForResult(bytes: number): void {
+  assertCapacityForResult(bytes: number): void {
     if (bytes <= SMALL_BYTES || this.bytes < BYTES_MAX) return;
     throw new TrivetError(
       "answer-too-large",

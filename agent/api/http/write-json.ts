@@ -10,9 +10,9 @@ export type JsonValue =
   | Iterable<JsonValue>
   | { readonly [key: string]: JsonValue | undefined };
 
-/** How long writing a large text may block the event loop. The clock is checked every `STEPS_PER_LOOK` steps. */
+/** How long writing a large text may block the event loop. The clock is checked every `STEPS_PER_CHECK` steps. */
 const TURN_MS = 10;
-const STEPS_PER_LOOK = 32;
+const STEPS_PER_CHECK = 32;
 
 interface TextSink {
   add(part: string): void;
@@ -52,7 +52,7 @@ export async function writeJsonInTurns(
   let [steps, sinceMs] = [0, clock.nowMs()];
   for (const _ of writeSteps(sink, value, { indent, level: 0, depth })) {
     steps += 1;
-    if (steps % STEPS_PER_LOOK !== 0 || clock.nowMs() - sinceMs < TURN_MS) continue;
+    if (steps % STEPS_PER_CHECK !== 0 || clock.nowMs() - sinceMs < TURN_MS) continue;
     await new Promise<void>((resolve) => clock.defer(resolve));
     sinceMs = clock.nowMs();
   }

@@ -2,7 +2,7 @@ import { HISTORIES, type History, type Recovered } from "../../membership/lifecy
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type AccessTokens, ROLES } from "../../security/access-tokens.ts";
 import type { ApiRequest } from "../http/api-request.ts";
-import type { KeyControl } from "../http/gate.ts";
+import type { KeyControl } from "../http/authorizer.ts";
 import { QueryString } from "../http/query-string.ts";
 import type { ApiLimits } from "../http/request-limits.ts";
 import { writeJson } from "../http/write-json.ts";

@@ -46,10 +46,10 @@ const mapAll: MapList = (items, map) => items.map(map);
 
 /** True if `JSON.stringify` can encode the results: they are small and contain no BigInt or infinity. */
 function isPlain(results: CommandResult): boolean {
-  let room = PLAIN_CHARACTERS_MAX;
+  let budget = PLAIN_CHARACTERS_MAX;
   const fits = (value: SqlValue): boolean => {
-    room -= CELL_CHARACTERS + (typeof value === "string" || value instanceof Uint8Array ? value.length : 0);
-    return room > 0 && typeof value !== "bigint" && (typeof value !== "number" || Number.isFinite(value));
+    budget -= CELL_CHARACTERS + (typeof value === "string" || value instanceof Uint8Array ? value.length : 0);
+    return budget > 0 && typeof value !== "bigint" && (typeof value !== "number" || Number.isFinite(value));
   };
   return results.every((result) => {
     if (result.kind === "changed") return fits(result.lastInsertId);

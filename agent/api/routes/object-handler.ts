@@ -141,9 +141,9 @@ export class ObjectHandler {
     const { queryTimeoutMs, requestTimeoutMsMax } = this.#limits;
     const timeoutMs = parameters.durationMs("timeout", queryTimeoutMs, requestTimeoutMsMax);
     return this.#budget.run(async () => {
-      this.#unsent.assertRoomForRead();
+      this.#unsent.assertCapacityForRead();
       const found = await withDeadline(this.#clock, timeoutMs, read({ level, timeoutMs }));
-      this.#unsent.assertRoomForRead();
+      this.#unsent.assertCapacityForRead();
       return found;
     });
   }

@@ -94,7 +94,7 @@ export class QueuedWrites {
   async #run(): Promise<void> {
     while (this.#waiting.length > 0 && !this.#isEnding()) {
       const batch = this.#take();
-      await this.#carryOut(batch);
+      await this.#execute(batch);
       for (const { settle, bytes, statements } of batch) {
         this.#statements -= statements.length;
         this.#bytes -= bytes;
@@ -122,7 +122,7 @@ export class QueuedWrites {
     return this.#waiting.splice(0, count);
   }
 
-  async #carryOut(batch: readonly QueuedWrite[]): Promise<void> {
+  async #execute(batch: readonly QueuedWrite[]): Promise<void> {
     const statements = batch.flatMap((write) => write.statements);
     if (statements.length === 0) return;
     try {
@@ -133,7 +133,7 @@ export class QueuedWrites {
     } catch (error) {
       // One write may have caused the refusal, and must not take the others with it.
       if (batch.length > 1 && isTrivetError(error) && errorTraits(error.code).outcome === "refused") {
-        for (const write of batch) await this.#carryOut([write]);
+        for (const write of batch) await this.#execute([write]);
         return;
       }
       // mark: api: queued writes are given up
@@ -155,7 +155,7 @@ export class QueuedWrites {
         const session = { id, sequence: sequence + 1 };
         const results = await this.#sql.execute(statements, { transaction, session, timeoutMs });
         this.#session.sequence += 1;
-        this.#tellFailures(results, transaction);
+        this.#logFailures(results, transaction);
         return;
       } catch (error) {
         const code = isTrivetError(error) ? error.code : "internal";
@@ -173,7 +173,7 @@ export class QueuedWrites {
     }
   }
 
-  #tellFailures(results: CommandResult, transaction: boolean): void {
+  #logFailures(results: CommandResult, transaction: boolean): void {
     const failures = results.filter((result) => result.kind === "error");
     const [first] = failures;
     if (first === undefined) return;

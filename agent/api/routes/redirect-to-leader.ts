@@ -9,9 +9,9 @@ import { QueryString } from "../http/query-string.ts";
  * the leader or knows no leader address that the client can reach.
  */
 export function redirectToLeader(request: ApiRequest, status: () => AgentStatus): Answer | null {
-  const { target, door } = request;
+  const { target, listener } = request;
   // A client on the Unix socket needs no token here, but might need one at the leader.
-  if (door === "socket" || !target.query.includes("redirect")) return null;
+  if (listener === "socket" || !target.query.includes("redirect")) return null;
   const parameters = new QueryString(target.query);
   if (!parameters.flag("redirect") || parameters.text("level") === "none") return null;
   const now = status();
@@ -25,5 +25,5 @@ export function redirectToLeader(request: ApiRequest, status: () => AgentStatus)
 
 /** Returns the API URL at which the sender of `request` can reach `member`. See `apiAlong`. */
 export function apiFor(member: MemberStatus, request: ApiRequest, status: AgentStatus): string | null {
-  return apiAlong(member, { isNetwork: request.door === "network", host: hostOf(request) ?? "" }, status);
+  return apiAlong(member, { isNetwork: request.listener === "network", host: hostOf(request) ?? "" }, status);
 }

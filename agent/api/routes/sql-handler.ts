@@ -55,7 +55,7 @@ export class SqlHandler {
       const answer = this.#sql.execute(statements, { transaction, session, timeoutMs });
       return withDeadline(this.#clock, timeoutMs, answer);
     });
-    this.#unsent.assertRoomForResult(text.bytes);
+    this.#unsent.assertCapacityForResult(text.bytes);
     return text;
   }
 
@@ -76,7 +76,7 @@ export class SqlHandler {
     const level = levelOf(parameters);
     return this.#answer(parameters, this.#limits.queryTimeoutMs, async (timeoutMs, claim) => {
       // Check before reading the body too, so that a rejected request uses no memory.
-      this.#unsent.assertRoomForRead();
+      this.#unsent.assertCapacityForRead();
       const statements = await this.#queryStatements(incoming, parameters, claim);
       return this.#read(statements, level, timeoutMs, incoming.socket);
     });
@@ -100,14 +100,14 @@ export class SqlHandler {
     timeoutMs: number,
     client?: Socket,
   ): Promise<CommandResult> {
-    this.#unsent.assertRoomForRead();
+    this.#unsent.assertCapacityForRead();
     const answer = this.#sql.query(statements, {
       level,
       timeoutMs,
       unwanted: client && this.#whenGone(client),
     });
     const results = await withDeadline(this.#clock, timeoutMs, answer);
-    this.#unsent.assertRoomForRead();
+    this.#unsent.assertCapacityForRead();
     return results;
   }
 

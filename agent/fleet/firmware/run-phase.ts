@@ -35,10 +35,10 @@ export async function runPhase(
 ): Promise<Outcome> {
   const { places, timeoutMs, clock, logger } = options;
   const { step: phase } = transaction;
-  const told = describe(transaction, places);
+  const context = describe(transaction, places);
   const run = async (hook: Hook): Promise<Outcome> => {
     logger.log("info", "Running a firmware hook.", { phase, hook: hook.path, attempt: transaction.attempt });
-    const end = await runHook(hook.path, { ...told, directory: places.state, timeoutMs, clock });
+    const end = await runHook(hook.path, { ...context, directory: places.state, timeoutMs, clock });
     return outcomeOf(phase, hook, end);
   };
   // Runs a hook whose failure must not prevent the remaining hooks from running.

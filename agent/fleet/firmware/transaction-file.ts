@@ -111,7 +111,7 @@ export class StagedFiles {
   /** Stores the artifact's files. Resolves when all are verified and durable. Rejects with `no-room` or `artifact-unusable`. */
   async take(artifact: OpenArtifact): Promise<void> {
     await this.remove();
-    await this.#checkRoom(artifact.manifest.files.reduce((sum, { bytes }) => sum + bytes, 0));
+    await this.#checkFreeSpace(artifact.manifest.files.reduce((sum, { bytes }) => sum + bytes, 0));
     await mkdir(this.path, { mode: 0o700 });
     for await (const { file, body } of artifact.files())
       await pipeline(body, createWriteStream(join(this.path, file.name), { mode: 0o600, flush: true }));
@@ -122,7 +122,7 @@ export class StagedFiles {
     await rm(this.path, { recursive: true, force: true });
   }
 
-  async #checkRoom(bytes: number): Promise<void> {
+  async #checkFreeSpace(bytes: number): Promise<void> {
     const free = await this.#space.freeBytes();
     if (free - bytes >= LEFT_FREE_BYTES) return;
     throw new TrivetError(

@@ -25,7 +25,7 @@ export interface FleetNote {
 }
 
 /** The fleet status that each node announces in its presence. */
-export interface FleetWord {
+export interface NodeFleetStatus {
   /** The etag of the documents that the node has applied, or null if there are none. */
   readonly etag: string | null;
   readonly notes: readonly FleetNote[];
@@ -47,7 +47,7 @@ export interface SiteHealth extends Pick<FleetReport, "health" | "problems"> {
   readonly tolerates: number;
   readonly agent: string;
   /** The status of every reachable node, including this one, by id. It is null for a node that has not loaded the enrolment. */
-  readonly words: ReadonlyMap<string, FleetWord | null>;
+  readonly statuses: ReadonlyMap<string, NodeFleetStatus | null>;
 }
 
 /** The report that a site sends to its operator. */
@@ -97,9 +97,9 @@ function textsIn(found: unknown): readonly string[] {
 }
 
 /** Returns null for a status that this release does not understand. */
-export function parseWord(found: unknown): FleetWord | null {
+export function parseNodeStatus(found: unknown): NodeFleetStatus | null {
   const isOne = isJsonObject(found) && areNotes(found["notes"]);
-  return isOne ? (found as unknown as FleetWord) : null;
+  return isOne ? (found as unknown as NodeFleetStatus) : null;
 }
 
 function areNotes(notes: unknown): boolean {
@@ -129,7 +129,7 @@ const NOT_MOVED = "the site will switch once the new broker delivers a document"
 const REVOKED = "the document is signed with a revoked key. Publish it again with the current key";
 
 /** Builds the site's report. The result is the same on every node. */
-export function reportFor(told: {
+export function reportFor(input: {
   readonly site: string;
   readonly atS: number;
   readonly etag: string;
@@ -141,18 +141,18 @@ export function reportFor(told: {
   /** True if the documents name a broker or CA certificates that the site is not using yet. */
   readonly isMoving: boolean;
 }): FleetReport {
-  const { site, atS: at, etag, trusts, documents, health } = told;
-  const { voters, tolerates, agent, words } = health;
-  const all = [...words.values()];
+  const { site, atS: at, etag, trusts, documents, health } = input;
+  const { voters, tolerates, agent, statuses } = health;
+  const all = [...statuses.values()];
   // Sort failures first, so that the limit drops other notes before them.
-  const apps = told.apps.toSorted((one, other) => one.is.localeCompare(other.is)).slice(0, APP_NOTES_MAX);
+  const apps = input.apps.toSorted((one, other) => one.is.localeCompare(other.is)).slice(0, APP_NOTES_MAX);
   const notes = [
     // A node's presence may still report a failure that the newest documents have fixed.
     ...all
-      .flatMap((word) => word?.notes ?? [])
+      .flatMap((status) => status?.notes ?? [])
       .filter(({ is, digest }) => is !== "failed" || digest === etag),
     ...apps,
-    ...(told.isMoving ? [{ what: "next broker", is: "waiting", why: NOT_MOVED } as const] : []),
+    ...(input.isMoving ? [{ what: "next broker", is: "waiting", why: NOT_MOVED } as const] : []),
     ...(["fleet", "site"] as const).flatMap((what) =>
       (documents[what]?.notes ?? []).map((why) => ({ what, is: "partly ignored", why }) as const),
     ),
@@ -163,12 +163,12 @@ export function reportFor(told: {
   const [fleet, own] = [documents.fleet?.content.version ?? null, documents.site?.content.version ?? null];
   const failed = notes.filter(({ is }) => is === "failed").length;
   const isRefused = notes.some(({ is }) => is === "refused");
-  const isApplying = apps.length > 0 || all.some((word) => word?.etag !== etag);
+  const isApplying = apps.length > 0 || all.some((status) => status?.etag !== etag);
   const settled = isRefused ? "refused" : notes.some(isGap) ? "incomplete" : "applied";
   const state = failed > 0 ? "failed" : isApplying ? "applying" : settled;
   return {
     ...{ site, at, state, etag, seen: { fleet, site: own }, trusts },
     ...{ health: health.health, problems: health.problems.slice(0, PROBLEMS_MAX) },
-    ...{ nodes: words.size, voters, tolerates, agent, failed, notes },
+    ...{ nodes: statuses.size, voters, tolerates, agent, failed, notes },
   };
 }

@@ -7,7 +7,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import { stopping } from "../../replica/sql-errors.ts";
 import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_KIND, FLEET_OBJECTS_MAX } from "./fleet-objects.ts";
-import type { FleetReport, FleetWord } from "./fleet-report.ts";
+import type { FleetReport, NodeFleetStatus } from "./fleet-report.ts";
 import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
 import type { SiteView } from "./site-health.ts";
 
@@ -21,10 +21,10 @@ interface FleetServiceOptions extends FleetSiteOptions, Pick<SiteView, "names" |
  */
 export class FleetService implements Service {
   readonly routes: readonly ServiceRoute[] = [
-    { path: "/fleet", ranks: { GET: "monitor" }, handle: () => ({ report: this.status() }) },
+    { path: "/fleet", roles: { GET: "monitor" }, handle: () => ({ report: this.status() }) },
     {
       path: "/fleet/join",
-      ranks: { POST: "admin" },
+      roles: { POST: "admin" },
       bodyBytesMax: ENROLMENT_BYTES_MAX,
       handle: (body) => this.#join(Buffer.from(body).toString()),
     },
@@ -53,8 +53,8 @@ export class FleetService implements Service {
     });
   }
 
-  presence(): FleetWord | null {
-    return this.#site?.word ?? null;
+  presence(): NodeFleetStatus | null {
+    return this.#site?.nodeStatus ?? null;
   }
 
   status(): FleetReport | null {

@@ -25,7 +25,7 @@ import {
   digestOf,
   type FleetNote,
   type FleetReport,
-  type FleetWord,
+  type NodeFleetStatus,
   reportFor,
   type SiteHealth,
 } from "./fleet-report.ts";
@@ -88,7 +88,7 @@ export class FleetSite {
   #waiting: readonly string[] = [];
   /** The etag of the documents from which this leader last wrote the app objects. */
   #shared: string | null = null;
-  readonly #apply = oneAtATime(() => this.#goByDocuments());
+  readonly #apply = oneAtATime(() => this.#applyDocuments());
   readonly #share = oneAtATime(() => this.#storeApps());
   readonly #take = oneAtATime(() => this.#storeOffered());
   /** The cluster for which the site file was read. It is read once per cluster, unless storing it failed. */
@@ -104,8 +104,8 @@ export class FleetSite {
   #offered: Documents = {};
   /** The reason why the latest document was refused, by document name. */
   readonly #refused = new Map<string, Pick<FleetNote, "why" | "digest">>();
-  #told = "";
-  #toldMs = Number.NEGATIVE_INFINITY;
+  #lastReport = "";
+  #reportedMs = Number.NEGATIVE_INFINITY;
 
   constructor(options: FleetSiteOptions) {
     this.#options = options;
@@ -127,7 +127,7 @@ export class FleetSite {
   }
 
   /** The status for this node's presence, or null if the node has not loaded an enrolment. */
-  get word(): FleetWord | null {
+  get nodeStatus(): NodeFleetStatus | null {
     if (this.#known === null) return null;
     const [node, digest] = [this.#options.nodeName, this.#known.etag];
     const notes = [
@@ -181,7 +181,7 @@ export class FleetSite {
   async linkFault(joinId: string): Promise<string | null> {
     const { clock } = this.#options;
     for (const endMs = clock.nowMs() + LINK_TIMEOUT_MS; clock.nowMs() < endMs; ) {
-      const holder = [...(this.#health?.words.values() ?? [])].find((word) => word?.tried === joinId);
+      const holder = [...(this.#health?.statuses.values() ?? [])].find((status) => status?.tried === joinId);
       if (holder) return holder.notes.find(({ what }) => what === "broker")?.why ?? null;
       await new Promise<void>((resolve) => clock.setTimer(LINK_POLL_MS, resolve));
     }
@@ -195,11 +195,11 @@ export class FleetSite {
   }
 
   onStatus(view: SiteView): void {
-    this.look(siteHealthOf(view, this.word));
+    this.reconcile(siteHealthOf(view, this.nodeStatus));
   }
 
   /** Reconciles the uplink, the apps and the report with the site's current health. */
-  look(health: SiteHealth): void {
+  reconcile(health: SiteHealth): void {
     this.#health = health;
     const { siteFile, clusterId } = this.#options;
     const belongsNowhere = this.#known === null && this.#mirror.all !== null;
@@ -209,11 +209,11 @@ export class FleetSite {
     this.#reportOutage(health);
     if (this.#leads) this.#share();
     else this.#shared = null;
-    this.#tell();
+    this.#publishReport();
   }
 
   async #disconnect(): Promise<void> {
-    const isOver = this.#health?.words.size === 1;
+    const isOver = this.#health?.statuses.size === 1;
     await Promise.all([this.#uplink?.close(isOver), this.#nextUplink?.close(isOver), this.#alarm.close()]);
     this.#uplink = null;
   }
@@ -235,7 +235,7 @@ export class FleetSite {
     }
   }
 
-  async #goByDocuments(): Promise<void> {
+  async #applyDocuments(): Promise<void> {
     const { nodeName, apply, appDirectory, logger } = this.#options;
     try {
       const before = this.#known;
@@ -308,7 +308,7 @@ export class FleetSite {
     if (known === null) return;
     this.#alarm.update(health, () => {
       const uplink = this.#connect(known, null);
-      uplink.tell(signJson("report", this.report ?? {}, [known.enrolment.identity]));
+      uplink.publishReport(signJson("report", this.report ?? {}, [known.enrolment.identity]));
       return uplink;
     });
   }
@@ -318,10 +318,12 @@ export class FleetSite {
   }
 
   /** True if this node should hold the uplink. One node does, as long as it is in contact with a leader. */
-  #isHolder({ nodeId, leader, words }: SiteHealth): boolean {
+  #isHolder({ nodeId, leader, statuses }: SiteHealth): boolean {
     if (leader === null) return false;
-    const chosen = words.get(leader)?.holder ?? null;
-    const there = [...words].flatMap(([id, word]) => (word === null ? [] : [[id, word.isLinked] as const]));
+    const chosen = statuses.get(leader)?.holder ?? null;
+    const there = [...statuses].flatMap(([id, status]) =>
+      status === null ? [] : [[id, status.isLinked] as const],
+    );
     if (leader === nodeId) this.#holder.choose(new Map(there), nodeId);
     else if (chosen !== null) this.#holder.follow(chosen);
     return this.#holder.nodeId === nodeId;
@@ -370,7 +372,8 @@ export class FleetSite {
       },
       onTooLarge: () =>
         this.#noteFault(SOME_DOCUMENT, `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`),
-      onAsked: (withinMs) => this.#requestedReport.set(random.float() * withinMs, () => this.#tell(true)),
+      onAsked: (withinMs) =>
+        this.#requestedReport.set(random.float() * withinMs, () => this.#publishReport(true)),
     });
   }
 
@@ -396,7 +399,7 @@ export class FleetSite {
     const uplinks = [this.#uplink, this.#nextUplink];
     this.#uplink = null;
     this.#nextUplink = null;
-    this.#told = "";
+    this.#lastReport = "";
     this.#offered = {};
     this.#refused.clear();
     await Promise.all(uplinks.map((uplink) => uplink?.close(isOver)));
@@ -417,7 +420,7 @@ export class FleetSite {
         await new Promise<void>((resolve) => clock.setTimer(RETRY_MS, resolve));
       }
     }
-    this.#tell();
+    this.#publishReport();
   }
 
   async #admit(offered: Documents): Promise<void> {
@@ -455,16 +458,16 @@ export class FleetSite {
   }
 
   /** Signs and publishes the report if it has changed or was requested. */
-  #tell(isAsked = false): void {
+  #publishReport(isAsked = false): void {
     const [report, known, uplink] = [this.report, this.#known, this.#uplink];
     if (report === null || known === null || uplink === null) return;
     const { at: _, ...lasting } = report;
     const text = JSON.stringify(lasting);
     const nowMs = this.#options.clock.nowMs();
-    if (!isAsked && (text === this.#told || nowMs - this.#toldMs < REPORT_MS)) return;
-    this.#told = text;
-    this.#toldMs = nowMs;
-    uplink.tell(signJson("report", report, [known.enrolment.identity]));
+    if (!isAsked && (text === this.#lastReport || nowMs - this.#reportedMs < REPORT_MS)) return;
+    this.#lastReport = text;
+    this.#reportedMs = nowMs;
+    uplink.publishReport(signJson("report", report, [known.enrolment.identity]));
   }
 }
 

@@ -16,7 +16,7 @@ export class LinkHolder {
   #nodeId: string | null = null;
   /** When the holder was chosen or last reached the broker. */
   #sinceMs = 0;
-  #patienceMs = TRIED_MS;
+  #timeoutMs = TRIED_MS;
 
   constructor({ clock, random }: { readonly clock: Clock; readonly random: Random }) {
     this.#clock = clock;
@@ -32,14 +32,14 @@ export class LinkHolder {
   choose(reaching: ReadonlyMap<string, boolean>, own: string): void {
     const holder = this.#nodeId !== null && reaching.has(this.#nodeId) ? this.#nodeId : own;
     if (holder !== this.#nodeId || reaching.get(holder) === true) this.follow(holder);
-    if (this.#clock.nowMs() - this.#sinceMs < this.#patienceMs) return;
+    if (this.#clock.nowMs() - this.#sinceMs < this.#timeoutMs) return;
     const ids = [...reaching.keys()].sort();
     this.follow(ids[(ids.indexOf(holder) + 1) % ids.length] ?? own);
   }
 
   /** Adopts the leader's choice. */
   follow(nodeId: string): void {
-    if (nodeId !== this.#nodeId) this.#patienceMs = TRIED_MS * (1 + this.#random.float());
+    if (nodeId !== this.#nodeId) this.#timeoutMs = TRIED_MS * (1 + this.#random.float());
     this.#nodeId = nodeId;
     this.#sinceMs = this.#clock.nowMs();
   }

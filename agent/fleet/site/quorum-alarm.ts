@@ -23,10 +23,10 @@ export class QuorumAlarm {
   }
 
   /** `connect` opens an uplink that carries the current report. */
-  update({ nodeId, leader, words }: SiteHealth, connect: () => Uplink): void {
+  update({ nodeId, leader, statuses }: SiteHealth, connect: () => Uplink): void {
     const nowMs = this.#clock.nowMs();
     this.#dueMs = leader === null ? (this.#dueMs ?? nowMs + GRACE_MS) : null;
-    const isFirst = [...words].every(([id, word]) => word === null || id >= nodeId);
+    const isFirst = [...statuses].every(([id, status]) => status === null || id >= nodeId);
     if (this.#dueMs === null || nowMs < this.#dueMs || !isFirst) void this.close();
     else if (this.#uplink === null) this.#uplink = connect();
     else if (this.#uplink.isServed) {

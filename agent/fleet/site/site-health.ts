@@ -1,7 +1,7 @@
 import type { Bus } from "../../bus/bus.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import { TROUBLES, type Trouble, troubleCodesOf } from "../../membership/view/trouble.ts";
-import { type FleetWord, parseWord, type SiteHealth } from "./fleet-report.ts";
+import { type NodeFleetStatus, parseNodeStatus, type SiteHealth } from "./fleet-report.ts";
 
 export interface SiteView {
   readonly status: AgentStatus;
@@ -15,17 +15,19 @@ export interface SiteView {
 }
 
 /** Returns the site's health as this node sees it, using the presence of the other nodes. */
-export function siteHealthOf(view: SiteView, own: FleetWord | null): SiteHealth {
+export function siteHealthOf(view: SiteView, own: NodeFleetStatus | null): SiteHealth {
   const { version, node, cluster, raft } = view.status;
   const others = [...view.peers].flatMap(([nodeId, { up, presence }]) =>
-    up && presence?.clusterId === cluster.id ? [[nodeId, parseWord(presence.extra?.["fleet"])] as const] : [],
+    up && presence?.clusterId === cluster.id
+      ? [[nodeId, parseNodeStatus(presence.extra?.["fleet"])] as const]
+      : [],
   );
   const { voters, failuresTolerated: tolerates } = cluster;
-  const words = new Map([[node.id, own] as const, ...others]);
+  const statuses = new Map([[node.id, own] as const, ...others]);
   const outage = outageOf(view.status);
   const problems = [
     ...(outage === null ? [] : [outage.problem]),
-    ...(own === null ? [] : [...nodeProblemsOf(view, words), ...view.serviceProblems()]),
+    ...(own === null ? [] : [...nodeProblemsOf(view, statuses), ...view.serviceProblems()]),
   ];
   return {
     nodeId: node.id,
@@ -35,7 +37,7 @@ export function siteHealthOf(view: SiteView, own: FleetWord | null): SiteHealth 
     agent: version,
     health: outage?.health ?? (problems.length > 0 ? "degraded" : "ok"),
     problems,
-    words,
+    statuses,
   };
 }
 
@@ -48,7 +50,7 @@ function outageOf({ cluster, raft, unready }: AgentStatus) {
   return { health: "no writes", problem } as const;
 }
 
-function nodeProblemsOf({ status, troubles, peers, names }: SiteView, up: SiteHealth["words"]): string[] {
+function nodeProblemsOf({ status, troubles, peers, names }: SiteView, up: SiteHealth["statuses"]): string[] {
   const recorded = names();
   const members = new Map(status.members.map((member) => [member.nodeId, member]));
   const nameOf = (id: string): string =>

@@ -113,9 +113,9 @@ export class Uplink {
   }
 
   /** Publishes the report, now or after connecting. */
-  tell(report: Uint8Array): void {
+  publishReport(report: Uint8Array): void {
     this.#report = report;
-    if (this.isConnected) this.#leave("status", report);
+    if (this.isConnected) this.#publishRetained("status", report);
   }
 
   /** `isOver` is true if no other node will take over the uplink. The site is then marked as offline. */
@@ -123,7 +123,7 @@ export class Uplink {
     void this.#scope.close();
     const client = this.#client;
     if (client === null) return;
-    if (isOver && client.connected) this.#leave("online", "offline");
+    if (isOver && client.connected) this.#publishRetained("online", "offline");
     await new Promise<void>((resolve) => {
       // Destroy the stream directly, since a second call of `end` would do nothing.
       const timer = this.#options.clock.setTimer(GOODBYE_MS, () => {
@@ -147,13 +147,13 @@ export class Uplink {
           open()
             .on("error", () => undefined)
             .destroy();
-        else this.#speak(open);
+        else this.#startClient(open);
       },
-      (reason: unknown) => this.#comeBack(reason),
+      (reason: unknown) => this.#reconnectLater(reason),
     );
   }
 
-  #speak(open: () => Duplex): void {
+  #startClient(open: () => Duplex): void {
     const { enrolment, clock, logger } = this.#options;
     const { site, broker, password } = enrolment;
     const client = new MqttClient(open, {
@@ -196,11 +196,11 @@ export class Uplink {
     client.on("close", () => {
       if (this.#client !== client) return;
       this.#client = null;
-      this.#comeBack(fault ?? "the broker closed the connection");
+      this.#reconnectLater(fault ?? "the broker closed the connection");
     });
   }
 
-  #comeBack(reason: unknown): void {
+  #reconnectLater(reason: unknown): void {
     if (this.#scope.isClosed) return;
     const { enrolment, clock, random, logger } = this.#options;
     this.#settling.cancel();
@@ -232,14 +232,14 @@ export class Uplink {
       isRefused = true;
       this.#isNotServed(client, error?.message ?? "the broker's ACL does not allow this site to subscribe");
     });
-    this.#leave("online", "online");
-    if (this.#report !== null) this.#leave("status", this.#report);
+    this.#publishRetained("online", "online");
+    if (this.#report !== null) this.#publishRetained("status", this.#report);
     this.#isHeard = false;
     this.#settling.set(SETTLE_MS, () => {
       if (!this.#isHeard) this.#isNotServed(client, "the broker's ACL does not allow this site to publish");
       else if (!isRefused) this.#fault = null;
       this.#losses = 0;
-      this.#hand();
+      this.#deliverDocuments();
     });
   }
 
@@ -257,23 +257,23 @@ export class Uplink {
       // Ignore an empty message. Brokers can lose data, so it must not erase the configuration.
       if (payload.length === 0) return;
       this.#documents = { ...this.#documents, [topic === fleet ? "fleet" : "site"]: payload };
-      if (!this.#settling.isSet) this.#hand();
+      if (!this.#settling.isSet) this.#deliverDocuments();
     } else if (topic === online) {
       this.#isHeard = true;
       // The last will of the previous connection arrived late, so overwrite it.
-      if (payload.toString() === "offline") this.#leave("online", "online");
+      if (payload.toString() === "offline") this.#publishRetained("online", "online");
     } else if (topic === ask || topic === askSite)
       this.#options.onAsked(1_000 * (Number(payload.toString()) || 0));
   }
 
-  #hand(): void {
+  #deliverDocuments(): void {
     const documents = this.#documents;
     this.#documents = {};
     if (Object.keys(documents).length > 0) this.#options.onDocuments(documents);
   }
 
   /** Publishes a retained message. Errors are ignored, since the message is sent again after reconnecting. */
-  #leave(where: "online" | "status", payload: string | Uint8Array): void {
+  #publishRetained(where: "online" | "status", payload: string | Uint8Array): void {
     const options = { qos: 1, retain: true } as const;
     this.#client?.publish(this.#topics[where], Buffer.from(payload), options, () => undefined);
   }

@@ -5,7 +5,6 @@ import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { CONTROLLERS } from "../box-spec.ts";
-import type { Chores } from "./chores.ts";
 import {
   baseObjects,
   endpointsOfApi,
@@ -17,6 +16,7 @@ import { withdrawOffers } from "./image-share.ts";
 import type { KubeClient } from "./kube-client.ts";
 import type { LocalNode } from "./local-node.ts";
 import { PodMove } from "./move-pods.ts";
+import type { Reconciler } from "./reconciler.ts";
 import { changeRoster, type Roster, withoutBox } from "./roster.ts";
 
 /** The cluster-wide work of the box with the controllers. Every step is idempotent, since two boxes may briefly both do it. */
@@ -30,7 +30,7 @@ interface Cluster {
   readonly isMember: (nodeId: string) => boolean;
   readonly objects: ObjectsService;
   readonly takeovers: Takeovers;
-  readonly chores: Chores;
+  readonly reconciler: Reconciler;
   readonly clock: Clock;
   readonly logger: Logger;
 }
@@ -40,7 +40,7 @@ const REPAIR_MS = 60_000;
 const ONCE = Number.POSITIVE_INFINITY;
 
 export function keepCluster(cluster: Cluster): void {
-  const { local, roster, serving, isMember, chores } = cluster;
+  const { local, roster, serving, isMember, reconciler } = cluster;
   const { client, installation } = local;
   const boxes = serving.flatMap((nodeId) => roster.boxes[nodeId] ?? []);
   const objects = [
@@ -54,11 +54,11 @@ export function keepCluster(cluster: Cluster): void {
     const storage = storageClass();
     if ((await client.get(`${storage.at}/${storage.metadata.name}`)) === null) await client.create(storage);
   };
-  chores.ensure("update Trivet's objects in Kubernetes", objects, setUp, REPAIR_MS);
+  reconciler.ensure("update Trivet's objects in Kubernetes", objects, setUp, REPAIR_MS);
 
   for (const [nodeId, { name, isRetired = false }] of Object.entries(roster.boxes)) {
     if (isRetired || !isMember(nodeId))
-      chores.ensure(`remove ${name} from Kubernetes`, nodeId, () =>
+      reconciler.ensure(`remove ${name} from Kubernetes`, nodeId, () =>
         takeOut(cluster, nodeId, name, isRetired),
       );
     else moveIfOut(cluster, nodeId, name);
@@ -66,13 +66,16 @@ export function keepCluster(cluster: Cluster): void {
 }
 
 function moveIfOut(cluster: Cluster, nodeId: string, name: string): void {
-  const { local, takeovers, chores } = cluster;
+  const { local, takeovers, reconciler } = cluster;
   const outage = takeovers.outageOf(nodeId);
   if (outage === null) return;
   const { mark, waitMs } = outage;
   const move = new PodMove({ ...cluster, nodeId, name, mark, client: local.client });
-  if (chores.ensure(`move the pods of ${name}`, mark.id, () => move.begin(), ONCE) === "done" && waitMs === 0)
-    chores.ensure(`move the exclusive pods of ${name}`, mark.id, () => move.finish(), ONCE);
+  if (
+    reconciler.ensure(`move the pods of ${name}`, mark.id, () => move.begin(), ONCE) === "done" &&
+    waitMs === 0
+  )
+    reconciler.ensure(`move the exclusive pods of ${name}`, mark.id, () => move.finish(), ONCE);
 }
 
 /**

@@ -12,7 +12,7 @@ import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { askHost, type Image, openHost } from "../host-client.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
-import type { Chores } from "./chores.ts";
+import type { Reconciler } from "./reconciler.ts";
 
 /**
  * Distributes images between boxes before they are needed. Each box offers the images from its archives and those that its pods run, as one
@@ -58,7 +58,7 @@ interface ImageShareOptions {
   readonly clusterId: () => string | null;
   readonly objects: ObjectsService;
   readonly bus: Pick<Bus, "request" | "handle">;
-  readonly chores: Chores;
+  readonly reconciler: Reconciler;
   readonly onChange: () => void;
   readonly scope: Scope;
   readonly clock: Clock;
@@ -129,13 +129,13 @@ export class ImageShare {
    * `imported` is any value that changes with each import of this box's archives. `used` lists the images of this box's pods. `boxes` lists
    * the node ids in the roster, and `present` those of the other reachable boxes.
    */
-  look(
+  reconcile(
     imported: unknown,
     used: readonly string[],
     boxes: readonly string[],
     present: readonly string[],
   ): void {
-    const { nodeId, chores, clock } = this.#options;
+    const { nodeId, reconciler, clock } = this.#options;
     const all = this.#offers.all;
     if (all === null) return;
     const offered = boxes.flatMap((each) => (each === nodeId ? [] : (all.get(each) ?? [])));
@@ -145,12 +145,12 @@ export class ImageShare {
     const inUse = [...this.#usedMs.keys()].sort();
     this.#kept = [...new Set(offered.map(({ name }) => name))].sort();
     const isListed =
-      chores.ensure("list the images", [imported, inUse, this.#kept], () => this.#list()) === "done";
+      reconciler.ensure("list the images", [imported, inUse, this.#kept], () => this.#list()) === "done";
     const own = this.#held
       .filter(({ name, isArchived }) => isArchived || inUse.includes(name))
       .slice(0, OFFERS_MAX);
     if (isListed && !isDeepStrictEqual(own, all.get(nodeId) ?? []))
-      chores.ensure("share images with the other boxes", [own, all.get(nodeId)], () => this.#offer(own));
+      reconciler.ensure("share images with the other boxes", [own, all.get(nodeId)], () => this.#offer(own));
     const missing = missingImages(this.#held, offered);
     for (const digest of this.#setbacks.keys())
       if (!missing.some((image) => image.digest === digest)) this.#setbacks.delete(digest);
@@ -161,8 +161,8 @@ export class ImageShare {
       const sources = present.toSorted((a, b) => isOffering(b) - isOffering(a));
       const name = `fetch ${image.name} from another box`;
       const isDue = nowMs >= (this.#setbacks.get(image.digest)?.untilMs ?? 0);
-      if (!isListed || !isDue || this.#isFetching || sources.length === 0) chores.keep(name);
-      else chores.ensure(name, image.digest, () => this.#fetch(image, sources));
+      if (!isListed || !isDue || this.#isFetching || sources.length === 0) reconciler.keep(name);
+      else reconciler.ensure(name, image.digest, () => this.#fetch(image, sources));
     }
   }
 

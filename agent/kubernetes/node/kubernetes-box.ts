@@ -21,7 +21,6 @@ import { type BoxPlace, type BoxSpec, bridgeAddressOf, PORTS } from "../box-spec
 import { askHost } from "../host-client.ts";
 import { ETCD_SOCKET } from "../installation.ts";
 import type { BoxState, KubernetesReport } from "../report.ts";
-import { Chores } from "./chores.ts";
 import { freeLeases, keepCluster } from "./cluster-keeper.ts";
 import { SQL_NAMES } from "./cluster-objects.ts";
 import {
@@ -34,9 +33,11 @@ import {
   shouldRunControllers,
 } from "./cluster-view.ts";
 import { drain } from "./drain.ts";
+import { AddressChoice, HostNetwork } from "./host-network.ts";
 import { ImageShare } from "./image-share.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
 import { deletePods } from "./move-pods.ts";
+import { Reconciler } from "./reconciler.ts";
 import {
   addressOr,
   changeRoster,
@@ -48,7 +49,6 @@ import {
   withAuthority,
   withBox,
 } from "./roster.ts";
-import { AddressChoice, Surroundings } from "./surroundings.ts";
 
 export interface KubernetesBoxOptions {
   readonly settings: Pick<Settings, "name" | "labels" | "etcdSocket" | "kubernetesDatastore" | "siteAddress">;
@@ -94,10 +94,10 @@ const TROUBLE_LENGTH_MAX = 400;
  */
 export class KubernetesBox implements Service {
   readonly #options: KubernetesBoxOptions;
-  readonly #chores: Chores;
+  readonly #reconciler: Reconciler;
   readonly #secrets: KnownSecrets;
   readonly #addresses = new AddressChoice();
-  readonly #surroundings = new Surroundings();
+  readonly #hostNetwork = new HostNetwork();
   readonly #rosters: ObjectMirror<Roster>;
   readonly #members: ObjectMirror<true>;
   readonly #images: ImageShare;
@@ -121,9 +121,9 @@ export class KubernetesBox implements Service {
     const { identity, keys, bus, clock, logger } = options;
     const scope = options.scope.child();
     this.#scope = scope;
-    this.#rounds = scope.every(BUSY_MS, () => this.#look());
-    const lookSoon = (): void => this.lookSoon();
-    this.#chores = new Chores(clock, logger, lookSoon);
+    this.#rounds = scope.every(BUSY_MS, () => this.#reconcile());
+    const reconcileSoon = (): void => this.reconcileSoon();
+    this.#reconciler = new Reconciler(clock, logger, reconcileSoon);
     this.#secrets = new KnownSecrets(identity.privateKey, keys);
     const { kind } = ROSTER_KEY;
     this.#rosters = new ObjectMirror({
@@ -140,17 +140,17 @@ export class KubernetesBox implements Service {
       limit: MEMBERS_MAX,
       read: () => true,
     });
-    for (const mirror of [this.#rosters, this.#members]) mirror.onChanged(lookSoon);
+    for (const mirror of [this.#rosters, this.#members]) mirror.onChanged(reconcileSoon);
     this.#images = new ImageShare({
       ...options,
       scope,
       nodeId: identity.nodeId,
-      chores: this.#chores,
-      onChange: lookSoon,
+      reconciler: this.#reconciler,
+      onChange: reconcileSoon,
     });
-    scope.defer(bus.onPeer(lookSoon));
+    scope.defer(bus.onPeer(reconcileSoon));
     scope.defer(() => this.#local?.client.close());
-    lookSoon();
+    reconcileSoon();
   }
 
   presence(): BoxState {
@@ -177,7 +177,7 @@ export class KubernetesBox implements Service {
     return (
       local && {
         kubelet: local.installation.address,
-        ailment: hasRefuge ? local.ailment : null,
+        condition: hasRefuge ? local.condition : null,
         spared: local.pods?.flatMap(({ uid, isExclusive }) => (isExclusive ? [] : [uid])) ?? null,
         catchUp: () => local.catchUp(),
         delete: (pods) => deletePods(local.client, pods),
@@ -203,7 +203,7 @@ export class KubernetesBox implements Service {
     const local = this.#local;
     try {
       this.#leave = "draining";
-      this.lookSoon();
+      this.reconcileSoon();
       const hasOthers = this.#roster === null || this.#others(this.#roster).length > 0;
       if (hasOthers && !local?.isServing) notDrained("the API server is not ready");
       if (hasOthers && local) await drain(local.client, local.installation.name, clock).catch(notDrained);
@@ -219,7 +219,7 @@ export class KubernetesBox implements Service {
   }
 
   /** Schedules a round. All events in one turn of the event loop share it. */
-  lookSoon(): void {
+  reconcileSoon(): void {
     this.#rounds.wake();
   }
 
@@ -243,33 +243,33 @@ export class KubernetesBox implements Service {
   }
 
   /** Returns the time until the next round. */
-  #look(): number {
-    const chores = this.#chores;
-    const surroundings = this.#surroundings;
-    chores.ensure("read the network configuration", null, () => surroundings.readNetwork(), READ_MS);
-    chores.ensure("scan for image archives", null, () => surroundings.readArchives(), READ_MS);
+  #reconcile(): number {
+    const reconciler = this.#reconciler;
+    const hostNetwork = this.#hostNetwork;
+    reconciler.ensure("read the network configuration", null, () => hostNetwork.readNetwork(), READ_MS);
+    reconciler.ensure("scan for image archives", null, () => hostNetwork.readArchives(), READ_MS);
     const [roster, clusterId] = [this.#roster, this.#options.clusterId()];
     let hasControllers = this.#state.hasControllers;
-    if (surroundings.links !== null && roster !== null && clusterId !== null) {
+    if (hostNetwork.links !== null && roster !== null && clusterId !== null) {
       const status = this.#options.status();
       const installation = this.#enrol(roster, clusterId, status);
       if (installation !== null) hasControllers = this.#run(installation, roster, status);
     }
-    chores.sweep();
+    reconciler.sweep();
     const spared = this.pods?.spared ?? null;
     if (!isDeepStrictEqual(spared, this.#spared)) this.#options.failover.renewSoon();
     this.#spared = spared;
     const state = this.#local?.stateWith(hasControllers) ?? NOTHING_RUNS;
     const troubles = [
       ...this.#networkTroubles(roster),
-      ...chores.troubles,
+      ...reconciler.troubles,
       ...state.troubles,
       ...this.#images.troubles,
     ];
     const shown = troubles.slice(0, TROUBLES_MAX).map((sentence) => sentence.slice(0, TROUBLE_LENGTH_MAX));
     this.#state = { ...state, troubles: shown };
     const isCalm =
-      this.#local?.isCalm === true && !chores.hasFailures && !this.#options.failover.takeovers.isWaiting;
+      this.#local?.isCalm === true && !reconciler.hasFailures && !this.#options.failover.takeovers.isWaiting;
     return isCalm ? CALM_MS : BUSY_MS;
   }
 
@@ -279,7 +279,7 @@ export class KubernetesBox implements Service {
     const { nodeId } = identity;
     const known = roster.boxes[nodeId];
     const address = this.#addresses.choose({
-      links: this.#surroundings.links ?? [],
+      links: this.#hostNetwork.links ?? [],
       present: known?.address,
       hosts: status.members.flatMap(({ host, reachable }) => (reachable && host) || []),
       company: this.#others(roster).length === 0 ? "alone" : status.raft.leader === null ? "cut off" : "led",
@@ -290,7 +290,7 @@ export class KubernetesBox implements Service {
     const isEnrolled = known?.address === addressOr(address, known?.subnet ?? 0) && !known.isRetired;
     const isCertified = secret === null || secrets.of(roster.authority?.id) === secret;
     if (!(isEnrolled && isCertified) && this.#leave !== "leaving")
-      this.#chores.ensure("register this box for Kubernetes", [address, secret, roster], () =>
+      this.#reconciler.ensure("register this box for Kubernetes", [address, secret, roster], () =>
         changeRoster(objects, (newest) => {
           const entered = withBox(newest, { nodeId, name: settings.name, address });
           return secret === null ? entered : withAuthority(entered, secret, secrets.all);
@@ -314,8 +314,8 @@ export class KubernetesBox implements Service {
   /** Returns true if the controllers may be running here. */
   #run(installation: Installation, roster: Roster, status: AgentStatus): boolean {
     const { identity, settings, failover } = this.#options;
-    const chores = this.#chores;
-    const surroundings = this.#surroundings;
+    const reconciler = this.#reconciler;
+    const hostNetwork = this.#hostNetwork;
     if (!isDeepStrictEqual(installation, this.#local?.installation)) {
       this.#local?.client.close();
       this.#local = null;
@@ -324,14 +324,14 @@ export class KubernetesBox implements Service {
     const { kubernetesDatastore: external, etcdSocket } = settings;
     const datastore = external.length > 0 ? external : [`unix://${etcdSocket ?? ETCD_SOCKET}`];
     const spec: BoxSpec = {
-      ...{ ...installation, datastore, nameservers: surroundings.nameservers },
+      ...{ ...installation, datastore, nameservers: hostNetwork.nameservers },
       hasApiServed: this.#local?.hasServed ?? false,
       siteAddress: settings.siteAddress?.address ?? null,
       runsControllers: this.#wantsControllers,
-      others: this.#others(roster).filter(({ address }) => surroundings.isOnLink(address)),
+      others: this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address)),
     };
-    const repeatMs = spec.others.every((box) => surroundings.hasRouteTo(box)) ? undefined : REROUTE_MS;
-    const applied = chores.ensure("start Kubernetes", spec, () => askHost("apply", spec), repeatMs);
+    const repeatMs = spec.others.every((box) => hostNetwork.hasRouteTo(box)) ? undefined : REROUTE_MS;
+    const applied = reconciler.ensure("start Kubernetes", spec, () => askHost("apply", spec), repeatMs);
     const hasControllers = this.#wantsControllers || (this.#state.hasControllers && applied !== "done");
     // Wait until the spec has been applied. Before that, the old programs would respond.
     if (applied !== "running") this.#local ??= this.#install(installation);
@@ -339,12 +339,12 @@ export class KubernetesBox implements Service {
     if (local === null) return hasControllers;
     const own = failover.takeovers.outageOf(identity.nodeId)?.mark;
     const lease = own?.isSilent === false ? "withheld" : !own && failover.lease.isHeld ? "held" : "lapsed";
-    local.look(this.#wantsControllers, lease);
+    local.reconcile(this.#wantsControllers, lease);
     if (this.#leave !== "leaving") local.keepNode(settings.labels, this.#leave === "draining");
     this.#keepImages(local, roster);
     const host = bridgeAddressOf(installation.subnet);
     if (!this.#sqlAddresses.has(host))
-      chores.ensure("serve SQL to the pods", host, async () => {
+      reconciler.ensure("serve SQL to the pods", host, async () => {
         await this.#options.serveSql({ host, port: PORTS.sql }, async () => this.#sqlCertificate);
         this.#sqlAddresses.add(host);
       });
@@ -354,18 +354,18 @@ export class KubernetesBox implements Service {
         (this.#members.all?.has(nodeId) ?? true) ||
         status.members.some((member) => member.nodeId === nodeId);
       const [serving, { takeovers }] = [servingBoxes(this.#states), failover];
-      keepCluster({ ...this.#options, local, roster, serving, isMember, takeovers, chores });
+      keepCluster({ ...this.#options, local, roster, serving, isMember, takeovers, reconciler });
     }
     return hasControllers;
   }
 
   #keepImages({ pods }: LocalNode, roster: Roster): void {
-    const { archives } = this.#surroundings;
+    const { archives } = this.#hostNetwork;
     const importAll = (): Promise<unknown> => askHost("import-images", null).finally(() => this.#imports++);
-    if (archives !== null) this.#chores.ensure("import the images", archives, importAll);
+    if (archives !== null) this.#reconciler.ensure("import the images", archives, importAll);
     if (this.#imports === 0 || pods === null) return;
     const present = [...this.#states.keys()].filter((nodeId) => nodeId !== this.#options.identity.nodeId);
-    this.#images.look(
+    this.#images.reconcile(
       this.#imports,
       pods.flatMap(({ images }) => images),
       Object.keys(roster.boxes),
@@ -381,7 +381,8 @@ export class KubernetesBox implements Service {
     // With an external datastore, Kubernetes keeps running on a box whose agent is cut off. Only the leases then decide who leads.
     if (this.#wantsControllers || settings.kubernetesDatastore.length > 0) return true;
     return (
-      this.#chores.ensure("release the controllers' leases", null, () => freeLeases(local.client)) === "done"
+      this.#reconciler.ensure("release the controllers' leases", null, () => freeLeases(local.client)) ===
+      "done"
     );
   }
 
@@ -393,12 +394,12 @@ export class KubernetesBox implements Service {
     this.#sqlCertificate = { cert: [cert, ...certificates.crossSigned].join(""), key };
     announceName(name);
     logger.log("info", "Kubernetes is running on this box.", { name, address });
-    const onChange = (): void => this.lookSoon();
+    const onChange = (): void => this.reconcileSoon();
     return new LocalNode({
       ...this.#options,
       installation,
       nodeId: identity.nodeId,
-      chores: this.#chores,
+      reconciler: this.#reconciler,
       onChange,
     });
   }
@@ -411,7 +412,7 @@ export class KubernetesBox implements Service {
   #networkTroubles(roster: Roster | null): readonly string[] {
     const states = this.#states;
     const present = Object.entries(roster?.boxes ?? {}).filter(([nodeId]) => states.has(nodeId));
-    return this.#surroundings.troubles(this.#others({ ...EMPTY_ROSTER, boxes: Object.fromEntries(present) }));
+    return this.#hostNetwork.troubles(this.#others({ ...EMPTY_ROSTER, boxes: Object.fromEntries(present) }));
   }
 }
 

@@ -8,12 +8,12 @@ import { KubernetesAuthority } from "../authority.ts";
 import { type BoxSpec, CONTROLLERS, PROGRAMS } from "../box-spec.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
 import type { BoxState } from "../report.ts";
-import type { Chores } from "./chores.ts";
 import { podsOf } from "./drain.ts";
 import { KubeClient, KubeMirror } from "./kube-client.ts";
 import { BOX_LABEL, LocalPath } from "./local-path.ts";
 import { isExclusive, isMovable, isTaintedOut, type Pod, type TaintedNode, untaint } from "./move-pods.ts";
 import { type CheckedProgram, ProgramHealth } from "./program-health.ts";
+import type { Reconciler } from "./reconciler.ts";
 
 /** A change of any of these restarts the box's programs. */
 export type Installation = Pick<
@@ -24,7 +24,7 @@ export type Installation = Pick<
 interface LocalNodeOptions {
   readonly installation: Installation;
   readonly nodeId: string;
-  readonly chores: Chores;
+  readonly reconciler: Reconciler;
   readonly onChange: () => void;
   readonly clock: Clock;
   readonly logger: Logger;
@@ -136,7 +136,7 @@ export class LocalNode {
   }
 
   /** See `LocalPods`. Once its pods have moved, a hung kubelet is given another try. */
-  get ailment(): string | null {
+  get condition(): string | null {
     if (this.#isDiskShut) return "the disk is not writable";
     const isHung = this.#options.clock.nowMs() > this.#dueMs && this.#pods.all.some((pod) => pod.isMovable);
     return isHung ? "the kubelet is not working" : null;
@@ -169,22 +169,22 @@ export class LocalNode {
    * Checks the programs and the disk, and reconciles this box's volumes and taints. If `lease` is `lapsed`, the kubelet is not expected to
    * run. If it is `withheld`, this box has marked itself as out.
    */
-  look(hasControllers: boolean, lease: "held" | "lapsed" | "withheld"): void {
-    const { chores, clock } = this.#options;
+  reconcile(hasControllers: boolean, lease: "held" | "lapsed" | "withheld"): void {
+    const { reconciler, clock } = this.#options;
     const names = expected(hasControllers);
     const check = (): Promise<void> => this.#health.check(names, clock.nowMs());
-    chores.ensure("check the Kubernetes components", names, check, this.isCalm ? CHECK_MS : RECHECK_MS);
-    chores.ensure("check the disk", null, () => this.#checkDisk(), CHECK_MS);
+    reconciler.ensure("check the Kubernetes components", names, check, this.isCalm ? CHECK_MS : RECHECK_MS);
+    reconciler.ensure("check the disk", null, () => this.#checkDisk(), CHECK_MS);
     const isWell = this.#obstacle === null && this.#health.isRunning("kubelet");
     if (this.#obstacle === null) this.#lastReadyMs = clock.nowMs();
     if (lease === "lapsed" || !this.isServing) this.#dueMs = clock.nowMs() + START_MS;
     else if (isWell) this.#dueMs = clock.nowMs() + HUNG_MS;
     const [node] = this.#nodes.all;
     if (node && isTaintedOut(node) && isWell && lease === "held")
-      chores.ensure("remove the Kubernetes node's taints", node.metadata.resourceVersion, () =>
+      reconciler.ensure("remove the Kubernetes node's taints", node.metadata.resourceVersion, () =>
         untaint(this.client, node),
       );
-    if (this.isServing) this.storage.look(chores);
+    if (this.isServing) this.storage.reconcile(reconciler);
   }
 
   /**
@@ -192,7 +192,7 @@ export class LocalNode {
    * removes fields that we stop setting, so our cordon ends when the agent restarts, while an operator's cordon stays.
    */
   keepNode(boxLabels: Readonly<Record<string, string>>, isCordoned: boolean): void {
-    const { chores, nodeId, clock } = this.#options;
+    const { reconciler, nodeId, clock } = this.#options;
     const { name } = this.installation;
     const all = Object.entries(boxLabels);
     const valid = all.filter((label) => label.every((word) => LABEL_END.test(word)));
@@ -202,7 +202,7 @@ export class LocalNode {
     const uid = this.#nodes.all[0]?.metadata.uid;
     if (uid !== undefined || !this.#health.isRunning("kubelet")) this.#missingMs = clock.nowMs();
     if (this.isServing && (uid !== undefined || clock.nowMs() >= this.#missingMs + REGISTER_MS))
-      chores.ensure("label the Kubernetes node", [node, uid], () =>
+      reconciler.ensure("label the Kubernetes node", [node, uid], () =>
         this.client.apply({ at: "/api/v1/nodes", apiVersion: "v1", kind: "Node", ...node }),
       );
   }

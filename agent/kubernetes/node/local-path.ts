@@ -2,8 +2,8 @@ import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { VOLUMES_DIRECTORY } from "../box-spec.ts";
 import { askHost } from "../host-client.ts";
-import type { Chores } from "./chores.ts";
 import { type KubeClient, KubeMirror, type KubeObject } from "./kube-client.ts";
+import type { Reconciler } from "./reconciler.ts";
 
 export const STORAGE_CLASS = "local-path";
 export const PROVISIONER = "trivet.local/local-path";
@@ -92,16 +92,16 @@ export class LocalPath {
   }
 
   /** Creates the missing volumes for this box's claims, and deletes the released ones. A failure affects only its own volume. */
-  look(chores: Chores): void {
+  reconcile(reconciler: Reconciler): void {
     const names = new Set(this.volumes.map(({ name }) => name));
     for (const claim of this.#claims.all) {
       const name = volumeNameOf(claim);
       if (canServe(claim) && !names.has(name))
-        chores.ensure(`create the volume ${name}`, null, () => this.#provision(claim));
+        reconciler.ensure(`create the volume ${name}`, null, () => this.#provision(claim));
     }
     for (const { name, nodeId, isDue } of this.volumes)
       if (isDue && nodeId === this.#options.nodeId)
-        chores.ensure(`delete the volume ${name}`, null, () => this.#reclaim(name));
+        reconciler.ensure(`delete the volume ${name}`, null, () => this.#reclaim(name));
   }
 
   async #provision(claim: Claim): Promise<void> {

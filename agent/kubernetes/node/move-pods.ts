@@ -139,7 +139,7 @@ export class PodMove {
     const waiting = staying.filter(isMovable).map(idOf);
     await takeovers.note(nodeId, mark.id, { moved, waiting });
     await this.#event("Node", node.metadata, "BoxOut", this.#why);
-    await this.#tell(moved, waiting);
+    await this.#report(moved, waiting);
   }
 
   /** Performs the steps that follow the wait for the fence. */
@@ -150,7 +150,7 @@ export class PodMove {
     const taken = await takeovers.take(nodeId, async () => (await this.#pods()).filter(isMovable).map(idOf));
     if (taken === null) return;
     await deletePods(client, taken);
-    await this.#tell(taken, []);
+    await this.#report(taken, []);
     // Set this taint only if needed. It evicts new pods immediately, so a pod pinned to this Node would be recreated endlessly.
     if (node?.status.volumesAttached?.length) await setTaints(client, node, [OUT, OUT_OF_SERVICE]);
   }
@@ -181,7 +181,7 @@ export class PodMove {
   }
 
   /** Reports the move in the log and as Kubernetes events. */
-  async #tell(moved: readonly PodId[], waiting: readonly PodId[]): Promise<void> {
+  async #report(moved: readonly PodId[], waiting: readonly PodId[]): Promise<void> {
     const { name: from, mark, logger } = this.#options;
     const namesOf = (pods: readonly PodId[]): string => pods.map(podNameOf).join(" ");
     if (moved.length + waiting.length > 0)

@@ -66,7 +66,7 @@ export class MembershipController {
         isTooOld: options.isTooOld,
         changeMembers: (members) => replica.members.change(members, JOIN_TIMEOUT_MS),
         admit: async (nodeId) => {
-          await options.keys?.requireNoOutcasts();
+          await options.keys?.requireUncompromisedKey();
           await plannerOf(planner).admit(nodeId);
         },
       }),

@@ -11,7 +11,7 @@ import { servicesOf } from "../../replica/services/services.ts";
 import { stopping } from "../../replica/sql-errors.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
 import type { JoinToken } from "../../security/keys/join-token.ts";
-import { KeyKeeper } from "../../security/keys/key-keeper.ts";
+import { KeyManager } from "../../security/keys/key-manager.ts";
 import { isOtherThan, successorInSight } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
 import { plannerOf } from "../controller/cluster-planner.ts";
@@ -69,7 +69,7 @@ export class Membership {
   readonly #waiters: Waiters;
   readonly #strangers: OtherClusters;
   /** Null without a cluster key. */
-  readonly keys: KeyKeeper | null;
+  readonly keys: KeyManager | null;
   #leaving: Promise<void> | null = null;
   #isAskingSuccessor = false;
   #names: ReadonlyMap<string, string> = new Map();
@@ -92,7 +92,7 @@ export class Membership {
     const { keys, clusterName: cluster, data } = options;
     this.keys =
       keys &&
-      new KeyKeeper({
+      new KeyManager({
         ...{ ...options, keys, cluster, objects: this.objects },
         clusterId: () => data.clusterId,
         onChange: () => this.#announce(),

@@ -1,5 +1,5 @@
 import type { ScoreReport } from "../../placement/score-note.ts";
-import type { KeyStatus } from "../../security/keys/key-keeper.ts";
+import type { KeyStatus } from "../../security/keys/key-manager.ts";
 import type { Unready } from "./unready.ts";
 
 /** The response of `/status`. It is built from local knowledge, so it never waits for the cluster. */

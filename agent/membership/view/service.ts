@@ -1,5 +1,5 @@
 import type { MetricsText } from "../../platform/metrics-text.ts";
-import type { Rank } from "../../security/access-tokens.ts";
+import type { Role } from "../../security/access-tokens.ts";
 import type { AgentStatus } from "./agent-status.ts";
 import type { Trouble } from "./trouble.ts";
 
@@ -36,7 +36,7 @@ type NodeUrls = Pick<AgentStatus["node"], "api" | "https" | "etcd">;
 export interface ServiceRoute {
   readonly path: string;
   /** The role that a client needs, by HTTP method. */
-  readonly ranks: Readonly<Record<string, Rank>>;
+  readonly roles: Readonly<Record<string, Role>>;
   /** Without this limit, the request's body is not read and `handle` gets an empty one. */
   readonly bodyBytesMax?: number;
   /** A `TrivetError` becomes an error response. */

@@ -2,7 +2,7 @@ import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { UnheardNode } from "../../bus/mesh/unheard-nodes.ts";
 import { isHung, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
-import type { KeyStatus } from "../../security/keys/key-keeper.ts";
+import type { KeyStatus } from "../../security/keys/key-manager.ts";
 import { founderAmong, newcomerOf } from "../founders.ts";
 import { everyoneOf } from "../member-sets.ts";
 import type { AgentStatus, LinkStatus, MemberStatus } from "./agent-status.ts";

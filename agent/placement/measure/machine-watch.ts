@@ -11,7 +11,7 @@ const SPEED_MS = 600_000;
 /** The weight of the newest sample in the moving averages. At one sample a minute, the last three make up half of the average. */
 const SHARE = 0.2;
 /** How many consecutive samples must show battery power. This filters out brief drops of the mains. */
-const BATTERY_LOOKS = 2;
+const BATTERY_SAMPLES = 2;
 
 type MachineMeasures = Pick<
   Measures,
@@ -26,7 +26,7 @@ type MachineMeasures = Pick<
   | "isOnBattery"
 >;
 
-interface Look {
+interface Sample {
   readonly atMs: number;
   readonly cpu: CpuTimes | null;
   readonly throttling: Throttling;
@@ -39,8 +39,8 @@ export class MachineWatch {
   readonly #cpuLeft = new RunningMean(SHARE);
   readonly #unthrottled = new RunningMean(SHARE);
   #speedMs = Number.NEGATIVE_INFINITY;
-  #last: Look | null = null;
-  #batteryLooks = 0;
+  #last: Sample | null = null;
+  #batterySamples = 0;
   #direct: Pick<Measures, "fileSystem" | "lifeLeftPercent" | "memoryBytes" | "isOnBattery"> = {
     fileSystem: null,
     lifeLeftPercent: null,
@@ -81,17 +81,17 @@ export class MachineWatch {
     if (before?.cpu && look.cpu) this.#cpuLeft.add(cpuLeftBetween(before.cpu, look.cpu));
 
     const isOnBattery = await readIsOnBattery(files);
-    this.#batteryLooks = isOnBattery === true ? this.#batteryLooks + 1 : 0;
+    this.#batterySamples = isOnBattery === true ? this.#batterySamples + 1 : 0;
     this.#direct = {
       ...(await readMedium(files, dataPath)),
       memoryBytes: await readMemory(files),
-      isOnBattery: isOnBattery === null ? null : this.#batteryLooks >= BATTERY_LOOKS,
+      isOnBattery: isOnBattery === null ? null : this.#batterySamples >= BATTERY_SAMPLES,
     };
   }
 }
 
 /** Returns the fraction of the time that the CPU was not throttled, or null if the kernel does not report throttling. */
-function unthrottledBetween(before: Look | null, { atMs, throttling }: Look): number | null {
+function unthrottledBetween(before: Sample | null, { atMs, throttling }: Sample): number | null {
   const { isHeldBack, heldBackMs } = throttling;
   const beforeMs = before?.throttling.heldBackMs ?? null;
   const isCounted = before !== null && beforeMs !== null && heldBackMs !== null && atMs > before.atMs;

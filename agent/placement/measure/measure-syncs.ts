@@ -136,7 +136,7 @@ const STEP_UP = 0.285;
 /** 19 samples below the estimate cancel out one above it, so the estimate converges on the 95th percentile. */
 const STEP_DOWN = STEP_UP / 19;
 /** The downward step doubles after this many consecutive low samples. Such a run has a probability of 1 in 5 if the estimate is right. */
-const PATIENCE = 30;
+const LOW_RUN = 30;
 
 /** The number of samples in the warm-up phase, during which only the newest `EARLY_KEPT` count. */
 const EARLY = 24;
@@ -182,7 +182,7 @@ export class RunningP95 {
       this.#above += 1;
       this.#below = 0;
     } else {
-      this.#log = Math.max(log, this.#log - STEP_DOWN * 2 ** Math.floor(this.#below / PATIENCE));
+      this.#log = Math.max(log, this.#log - STEP_DOWN * 2 ** Math.floor(this.#below / LOW_RUN));
       this.#below += 1;
       this.#above = 0;
     }

@@ -40,13 +40,13 @@ export interface RecordedKey {
 /** Returns the record after the removal of a node. The node is ignored from then on, and a rotation will invalidate its key. */
 export function withoutNode(record: KeyRecord, nodeId: string): KeyRecord {
   // The node is already removed and its rotation is pending. A key created since then need not be rotated again.
-  if (isOpenToOutcasts(record) && record.shutOut.includes(nodeId) && !record.nodes.has(nodeId)) return record;
+  if (isKeyCompromised(record) && record.shutOut.includes(nodeId) && !record.nodes.has(nodeId)) return record;
   const nodes = new Map([...record.nodes].filter(([known]) => known !== nodeId));
   return { ...record, nodes, shutOut: [...new Set([...record.shutOut, nodeId])], isDue: true };
 }
 
 /** True while a removed node still knows a valid cluster key. The node itself is ignored, but it could use the key under a new identity. */
-export function isOpenToOutcasts({ shutOut, keys, isDue }: KeyRecord): boolean {
+export function isKeyCompromised({ shutOut, keys, isDue }: KeyRecord): boolean {
   return shutOut.length > 0 && (isDue || keys.length > 1);
 }
 

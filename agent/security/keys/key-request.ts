@@ -25,7 +25,7 @@ interface KeyRequestOptions {
 
 export interface ReceivedKeyRequest {
   readonly publicKey: Uint8Array;
-  readonly chance: Uint8Array;
+  readonly nonce: Uint8Array;
   /** The token's public key, or null if the request has no token. */
   readonly token: Uint8Array | null;
 }
@@ -39,7 +39,7 @@ interface Grant {
 /** Context strings that bind each signature to its purpose. */
 const SIGNED = "key request";
 const SIGNED_BY_TOKEN = "key request by token";
-const CHANCE_BYTES = 16;
+const NONCE_BYTES = 16;
 const TEXT_BYTES_MAX = 64;
 const KEYS_MAX = 4;
 /** The buffer size for encoding a message. */
@@ -49,7 +49,7 @@ const NOTHING = new Uint8Array();
 /** A request with one nonce, which can be sent to several nodes. */
 export class KeyRequest {
   readonly #options: KeyRequestOptions;
-  readonly #chance = randomBytes(CHANCE_BYTES);
+  readonly #nonce = randomBytes(NONCE_BYTES);
 
   constructor(options: KeyRequestOptions) {
     this.#options = options;
@@ -61,7 +61,7 @@ export class KeyRequest {
       .text(cluster)
       .text(to)
       .bytes(publicKeyOf(identity))
-      .bytes(this.#chance)
+      .bytes(this.#nonce)
       .bytes(token === null ? NOTHING : publicKeyOf(token))
       .finish();
     const proof = token === null ? NOTHING : signAs(token, SIGNED_BY_TOKEN, [body]);
@@ -74,12 +74,12 @@ export class KeyRequest {
     const outer = new CborReader(answer);
     const [body, signature] = [outer.bytes(), outer.bytes()];
     const reader = new CborReader(body);
-    const [chance, publicKey] = [reader.bytes(), reader.bytes()];
+    const [nonce, publicKey] = [reader.bytes(), reader.bytes()];
     const place = { clusterId: reader.text(TEXT_BYTES_MAX), revision: reader.uint() };
     const inUse = reader.uint();
     const count = Math.min(reader.array(), KEYS_MAX);
     const wrapped = Array.from({ length: count }, () => [reader.uint(), reader.bytes()] as const);
-    if (!outer.done || !reader.done || !this.#chance.equals(chance)) return null;
+    if (!outer.done || !reader.done || !this.#nonce.equals(nonce)) return null;
     if (!trusted.includes(nodeIdOfKey(publicKey)) || !isSignedBy(publicKey, signature, "grant", [body]))
       return null;
     const keys = wrapped.flatMap(([number, bytes]) => {
@@ -102,21 +102,21 @@ export function readKeyRequest(
   const [body, signature, proof] = [outer.bytes(), outer.bytes(), outer.bytes()];
   const reader = new CborReader(body);
   const isForUs = reader.text(TEXT_BYTES_MAX) === to.cluster && reader.text(TEXT_BYTES_MAX) === to.nodeId;
-  const [publicKey, chance, token] = [reader.bytes(), reader.bytes(), reader.bytes()];
+  const [publicKey, nonce, token] = [reader.bytes(), reader.bytes(), reader.bytes()];
   if (!outer.done || !reader.done || !isForUs || !hasTimeFor(nodeIdOfKey(publicKey))) return null;
   if (!isSignedBy(publicKey, signature, SIGNED, [body])) return null;
-  if (token.length === 0) return { publicKey, chance, token: null };
-  return isSignedBy(token, proof, SIGNED_BY_TOKEN, [body]) ? { publicKey, chance, token } : null;
+  if (token.length === 0) return { publicKey, nonce, token: null };
+  return isSignedBy(token, proof, SIGNED_BY_TOKEN, [body]) ? { publicKey, nonce, token } : null;
 }
 
 /** Encodes the response to a key request and signs it with `identity`. */
 export function encodeGrant(
-  { publicKey, chance }: ReceivedKeyRequest,
+  { publicKey, nonce }: ReceivedKeyRequest,
   { ring, place }: Grant,
   identity: KeyObject,
 ): Uint8Array {
   const body = new CborWriter(CAPACITY)
-    .bytes(chance)
+    .bytes(nonce)
     .bytes(publicKeyOf(identity))
     .text(place.clusterId)
     .uint(place.revision)

@@ -8,7 +8,7 @@ import type { ObjectsService } from "../../replica/objects-service.ts";
 import { type ClusterKeys, idOf, KEY_REPORT, type KeyReport } from "./cluster-keys.ts";
 import { JoinTokens } from "./join-tokens.ts";
 import {
-  isOpenToOutcasts,
+  isKeyCompromised,
   KEY_RECORD,
   KEY_RECORD_BODY,
   type KeyRecord,
@@ -17,7 +17,7 @@ import {
 import { wrapKey } from "./wrapped-key.ts";
 
 const TIMEOUT_MS = 5_000;
-/** How long each stage of a rotation waits for a reachable node. A node that is left behind fetches the key itself: see `KeySeeker`. */
+/** How long each stage of a rotation waits for a reachable node. A node that is left behind fetches the key itself: see `KeyFetcher`. */
 const STAGE_MS_MAX = 30_000;
 
 interface KeyRotationOptions {
@@ -75,11 +75,11 @@ export class KeyRotation {
   }
 
   /** Rejects with `key-changing` while an unknown node could be a removed node under a new identity, and as `ObjectsService.get` does. */
-  async requireNoOutcasts(): Promise<void> {
+  async requireUncompromisedKey(): Promise<void> {
     const options = { level: "weak", timeoutMs: TIMEOUT_MS } as const;
     const { object } = await this.#options.objects.get(KEY_RECORD, options);
     const record = object && KEY_RECORD_BODY.tryDecode(object.body);
-    if (record !== null && isOpenToOutcasts(record)) throw keyChanging();
+    if (record !== null && isKeyCompromised(record)) throw keyChanging();
   }
 
   /** Reads the key record. The result is cached by applied index, so that an idle cluster does not query twice a second. */
@@ -146,8 +146,8 @@ export function nextKeyRecord(view: KeysView): KeyStep | null {
   if (completed !== null) return { record: completed, why: "shared the key with a node" };
 
   const newest = record.keys.at(-1)?.number ?? record.inUse;
-  const isDone = (told: keyof KeyReport): boolean =>
-    isOverdue || reports.every((report) => report[told] >= newest);
+  const isDone = (field: keyof KeyReport): boolean =>
+    isOverdue || reports.every((report) => report[field] >= newest);
   if (record.inUse < newest)
     return isDone("newest") ? { record: { ...record, inUse: newest }, why: "switched to the new key" } : null;
   if (record.keys.length > 1) {

@@ -11,7 +11,7 @@ import type { JoinToken } from "./join-token.ts";
 import { KeyRequest } from "./key-request.ts";
 
 /** Allows time for an election, since the cluster must commit the use of the token. */
-const HUB_TIMEOUT_MS = 5_000;
+const BROKER_TIMEOUT_MS = 5_000;
 const RETRY_MS = 2_000;
 const LOG_EVERY = 30;
 /** How long a node that already has keys tries its token. At boot, the network may come up later than the agent. */
@@ -50,7 +50,7 @@ export async function keysByToken(options: KeysByTokenOptions): Promise<ClusterK
     const ask = async ({ url, login }: (typeof brokers)[number]) => {
       const asker = { cluster, nodeId, tls, login, clock };
       const grant = await askOpenly(url, asker, {
-        ...{ timeoutMs: HUB_TIMEOUT_MS, signal: AbortSignal.any([signal, answered.signal]) },
+        ...{ timeoutMs: BROKER_TIMEOUT_MS, signal: AbortSignal.any([signal, answered.signal]) },
         ask: (to) => (members.includes(to) ? request.encode(to) : null),
         read: (answer) => request.read(answer, members),
       });

@@ -6,7 +6,7 @@ const LIFE_MS = 60_000;
 const AHEAD_MS = 5_000;
 
 /** The request that a token is valid for. */
-export interface OperatorOrder {
+export interface OperatorRequest {
   readonly port: number;
   readonly method: string;
   /** Path and query. */
@@ -14,10 +14,11 @@ export interface OperatorOrder {
 }
 
 /**
- * `operator.TIME.SIGNATURE` proves that the sender can read the agent's identity key, which every agent has in its data directory. The token is
- * valid for one request, at this agent and port, for a minute: a program that took the port while the agent was down cannot use it.
+ * `operator.TIME.SIGNATURE` proves that the sender can read the agent's identity key, which every agent has in its data directory. The
+ * token is valid for one request, at this agent and port, for a minute: a program that took the port while the agent was down cannot use
+ * it.
  */
-export function operatorToken(identity: KeyObject, order: OperatorOrder, wallMs: number): string {
+export function operatorToken(identity: KeyObject, order: OperatorRequest, wallMs: number): string {
   return `${PREFIX}.${wallMs}.${signAs(identity, PREFIX, signedParts(order, wallMs)).toString("hex")}`;
 }
 
@@ -25,7 +26,7 @@ export function operatorToken(identity: KeyObject, order: OperatorOrder, wallMs:
 export function isOperatorToken(
   token: string,
   identity: KeyObject,
-  order: OperatorOrder,
+  order: OperatorRequest,
   { wallMs, upMs }: { readonly wallMs: number; readonly upMs: number },
 ): boolean {
   const [prefix, time, proof = ""] = token.split(".");
@@ -36,6 +37,6 @@ export function isOperatorToken(
   return isSignedBy(publicKeyOf(identity), signature, PREFIX, signedParts(order, Number(time)));
 }
 
-function signedParts({ port, method, path }: OperatorOrder, wallMs: number): readonly Uint8Array[] {
+function signedParts({ port, method, path }: OperatorRequest, wallMs: number): readonly Uint8Array[] {
   return [Buffer.from(JSON.stringify([port, method, path, wallMs]))];
 }

@@ -32,7 +32,7 @@ async function ask(socket: Socket, text: string): Promise<string> {
   return (await once(socket, "data"))[0];
 }
 
-t.test("a connection takes the plain door until its first other request", async (t) => {
+t.test("a connection takes the fast path until its first other request", async (t) => {
   const { port } = await start(t, { sql, clock: new ManualClock() });
   const socket = await open(port);
   t.teardown(() => socket.destroy());
@@ -159,11 +159,11 @@ function mutate(text: string, random: SimRandom): string {
   ])();
 }
 
-t.test("both doors give the same answers to 1,500 altered requests", async (t) => {
+t.test("both parsers give the same answers to 1,500 altered requests", async (t) => {
   const { port } = await start(t, { sql, clock: new ManualClock() });
-  const answerTo = async (request: string, door: "plain" | "node"): Promise<string> => {
+  const answerTo = async (request: string, parser: "plain" | "node"): Promise<string> => {
     const socket = await open(port);
-    if (door === "node") await ask(socket, LIVE);
+    if (parser === "node") await ask(socket, LIVE);
     socket.end(request, "latin1");
     return (await readUntil(socket, () => false)).replaceAll(/^Date: .*$/gm, "Date");
   };
@@ -184,5 +184,5 @@ t.test("both doors give the same answers to 1,500 altered requests", async (t) =
       t.equal(answer, other, JSON.stringify(request.slice(0, 300)));
   }
   for (const status of [200, 400, 403, 405, 415])
-    t.ok(plainStatuses.has(status), `the plain door has said ${status}`);
+    t.ok(plainStatuses.has(status), `the fast path has responded with ${status}`);
 });

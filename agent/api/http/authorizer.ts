@@ -3,14 +3,14 @@ import type { IncomingHttpHeaders } from "node:http";
 import type { Clock } from "../../platform/clock.ts";
 import { claimedUser, type Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type AccessTokens, isEnough, nameOfAccessToken, type Rank } from "../../security/access-tokens.ts";
+import { type AccessTokens, isEnough, nameOfAccessToken, type Role } from "../../security/access-tokens.ts";
 import { FailureLimit, tokenIn } from "../../security/credentials.ts";
 import { isOperatorToken } from "../../security/keys/operator-token.ts";
-import type { ApiRequest, Door, Incoming, Outgoing } from "./api-request.ts";
+import type { ApiRequest, Incoming, ListenerKind, Outgoing } from "./api-request.ts";
 
 interface GateOptions {
   /** The role of a request on the loopback port that has no token. */
-  readonly loopbackRank: Rank;
+  readonly loopbackRole: Role;
   /** Null if access tokens are disabled. */
   readonly access: AccessTokens | null;
   /** The node's private key, used to verify an `operatorToken`. If null, all operator tokens are rejected. */
@@ -22,35 +22,35 @@ interface GateOptions {
 interface Caller {
   /** The caller's name in the audit log. */
   readonly who: string;
-  readonly rank: Rank;
+  readonly role: Role;
 }
 
 /** The minimum interval between warnings about invalid tokens. */
-const TELL_MS = 60_000;
+const WARN_MS = 60_000;
 
 /** Authenticates requests, checks their roles and writes the audit log. */
-export class Gate {
+export class Authorizer {
   readonly #options: GateOptions;
-  readonly #openTo: Readonly<Record<Door, Rank>>;
+  readonly #openTo: Readonly<Record<ListenerKind, Role>>;
   readonly #failures: FailureLimit;
   readonly #startedMs: number;
   /** Requests already in the audit log. A handler may check one again after a long upload, when its operator token has expired. */
   readonly #audited = new WeakMap<ApiRequest, Caller>();
-  #toldMs = Number.NEGATIVE_INFINITY;
+  #warnedMs = Number.NEGATIVE_INFINITY;
   /** Requests in progress that were authorized by an access token, with the role that each requires. */
-  readonly #admitted = new Map<Outgoing, { readonly token: string; readonly needed: Rank }>();
+  readonly #admitted = new Map<Outgoing, { readonly token: string; readonly needed: Role }>();
 
   constructor(options: GateOptions) {
     this.#options = options;
     this.#openTo = {
       network: "anyone",
-      loopback: options.loopbackRank,
+      loopback: options.loopbackRole,
       // Only root and the agent's user can open the socket, and they can read this node's keys anyway.
       socket: "admin",
     };
     this.#startedMs = options.clock.nowMs();
     this.#failures = new FailureLimit(options.clock);
-    options.access?.onChanged(() => this.#look());
+    options.access?.onChanged(() => this.#disconnectRevoked());
   }
 
   /**
@@ -61,25 +61,25 @@ export class Gate {
    *
    * A request that needs more than `writer` is administrative and is written to the audit log.
    */
-  admit(request: ApiRequest, needed: Rank): void {
+  admit(request: ApiRequest, needed: Role): void {
     const known = this.#audited.get(request);
-    if (known !== undefined && isEnough(known.rank, needed)) return;
+    if (known !== undefined && isEnough(known.role, needed)) return;
     const caller = this.#authorize(request, needed);
     if (known === undefined && !isEnough("writer", needed)) this.#audit(request, caller);
   }
 
-  #authorize({ incoming, outgoing, door }: ApiRequest, needed: Rank): Caller {
-    const open = this.#openTo[door];
-    if (isEnough(open, needed)) return { who: door === "socket" ? "operator" : "anonymous", rank: open };
+  #authorize({ incoming, outgoing, listener }: ApiRequest, needed: Role): Caller {
+    const open = this.#openTo[listener];
+    if (isEnough(open, needed)) return { who: listener === "socket" ? "operator" : "anonymous", role: open };
     const token = tokenIn(incoming.headers.authorization);
-    if (token !== null && door === "loopback" && this.#isOperator(token, incoming))
-      return { who: "operator", rank: "admin" };
-    const shown = token === null ? null : this.#rankOf(token);
+    if (token !== null && listener === "loopback" && this.#isOperator(token, incoming))
+      return { who: "operator", role: "admin" };
+    const shown = token === null ? null : this.#roleOf(token);
     if (token !== null && shown !== null) {
       if (!isEnough(shown, needed)) throw roleTooLow(shown, needed);
       this.#admitted.set(outgoing, { token, needed });
       outgoing.on("close", () => this.#admitted.delete(outgoing));
-      return { who: `token:${nameOfAccessToken(token)}`, rank: shown };
+      return { who: `token:${nameOfAccessToken(token)}`, role: shown };
     }
     if (token !== null) this.#countFailure(incoming.socket.remoteAddress ?? "");
     if (open !== "anyone") throw notOperator();
@@ -88,14 +88,14 @@ export class Gate {
 
   /** Logs the request both before and after it runs, since the agent may exit before the second line. */
   #audit(request: ApiRequest, caller: Caller): void {
-    const { incoming, outgoing, door } = request;
+    const { incoming, outgoing, listener } = request;
     const { logger } = this.#options;
     this.#audited.set(request, caller);
     const fields = {
       who: caller.who,
       ...claimedUser(incoming.headers),
       what: `${incoming.method} ${incoming.url}`,
-      from: door === "socket" ? "socket" : incoming.socket.remoteAddress,
+      from: listener === "socket" ? "socket" : incoming.socket.remoteAddress,
     };
     logger.log("audit", "Audit: request accepted.", fields);
     outgoing.on("close", () => {
@@ -111,22 +111,22 @@ export class Gate {
     return identity !== null && isOperatorToken(token, identity, order, now);
   }
 
-  #rankOf(token: string): Rank | null {
+  #roleOf(token: string): Role | null {
     return this.#options.access?.roleOf(token) ?? null;
   }
 
   /** Disconnects requests whose token has been revoked. A watch would otherwise run forever. */
-  #look(): void {
+  #disconnectRevoked(): void {
     for (const [outgoing, { token, needed }] of this.#admitted) {
-      if (!isEnough(this.#rankOf(token) ?? "anyone", needed)) outgoing.destroy();
+      if (!isEnough(this.#roleOf(token) ?? "anyone", needed)) outgoing.destroy();
     }
   }
 
   #countFailure(address: string): void {
     if (this.#failures.allows(address)) return;
     const { clock, logger } = this.#options;
-    if (clock.nowMs() - this.#toldMs >= TELL_MS) {
-      this.#toldMs = clock.nowMs();
+    if (clock.nowMs() - this.#warnedMs >= WARN_MS) {
+      this.#warnedMs = clock.nowMs();
       logger.log("warn", "Too many requests with invalid access tokens.", { address });
     }
     throw new TrivetError(
@@ -150,7 +150,7 @@ function wrongToken(): TrivetError {
   );
 }
 
-function roleTooLow(has: Rank, needed: Rank): TrivetError {
+function roleTooLow(has: Role, needed: Role): TrivetError {
   const role = needed === "local" ? "admin" : needed;
   return new TrivetError(
     "role-too-low",
@@ -187,7 +187,7 @@ export interface KeyControl {
 
 /** The parts of a request that show where it comes from. */
 interface RequestOrigin {
-  readonly door: Door;
+  readonly listener: ListenerKind;
   /** See `hostOf`. */
   readonly host?: string | undefined;
   readonly path: string;
@@ -211,9 +211,9 @@ export function createRequestGuard(
   origins: ReadonlySet<string>,
 ): (request: RequestOrigin) => void {
   const hosts = new Set(["localhost", "127.0.0.1", "::1", host.toLowerCase()]);
-  return ({ door, host, path, headers }) => {
+  return ({ listener, host, path, headers }) => {
     // Only HTTP/1.0 may omit Host, and no browser uses it.
-    if (door === "loopback" && host !== undefined && !hosts.has(nameOf(host))) {
+    if (listener === "loopback" && host !== undefined && !hosts.has(nameOf(host))) {
       const names = [...hosts].join(", ");
       throw new TrivetError(
         "foreign-host",
@@ -224,7 +224,7 @@ export function createRequestGuard(
     if (path === "/livez") return;
     const { origin, "sec-fetch-site": site = "none", "sec-fetch-dest": use } = headers;
     if (origin !== undefined && origins.has(origin)) return;
-    const own = `${door === "network" ? "https" : "http"}://${host?.toLowerCase()}`;
+    const own = `${listener === "network" ? "https" : "http"}://${host?.toLowerCase()}`;
     if (origin !== undefined && origin.toLowerCase() !== own) throw foreignOrigin(origin);
     const isLinkToPage = use === "document" && path === "/";
     if (site !== "none" && site !== "same-origin" && !isLinkToPage) throw foreignOrigin(String(site));

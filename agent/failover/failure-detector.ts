@@ -12,7 +12,7 @@ import type { BoxRecord, RecordChange, Records } from "./records.ts";
  */
 
 /** The failover status that a box announces in its presence. */
-export interface FailoverWord {
+export interface FailoverStatus {
   /** The site address that this box is able to hold. */
   readonly address: string | null;
   /**
@@ -26,7 +26,7 @@ export interface FailoverWord {
   readonly troubles: readonly string[];
 }
 
-export const FAILOVER_WORD = lenientObject<FailoverWord>(
+export const FAILOVER_STATUS = lenientObject<FailoverStatus>(
   {
     address: nullable(text),
     addressState: nullable(literal(["held", "failed"])),
@@ -38,23 +38,23 @@ export const FAILOVER_WORD = lenientObject<FailoverWord>(
 );
 
 /** The current state of a box, as input to failure detection. */
-export interface Sighting {
+export interface Observation {
   readonly nodeId: string;
   /** A `late` agent's kubelet is already being probed, so that the result is ready by the time the agent counts as `silent`. */
   readonly agent: "heard" | "late" | "silent";
   /** Null if its agent does not run failover or has not been seen. */
-  readonly word: FailoverWord | null;
+  readonly announced: FailoverStatus | null;
   /** Its API server and its node ports answer. */
   readonly isReady: boolean;
 }
 
 /** `accepted` means that the kernel accepted the connection, as it does even for a frozen process. `answered` includes a refusal. */
-export type KnockResult = "accepted" | "answered";
+export type ProbeResult = "accepted" | "answered";
 /** Probes the kubelet's port, and calls `onResult` for each stage that it reaches. */
-export type Knock = (address: string, onResult: (result: KnockResult) => void) => void;
+export type Probe = (address: string, onResult: (result: ProbeResult) => void) => void;
 
 /** Several probes must fail, since a packet or two may be lost. */
-const KNOCKS_MIN = 3;
+const PROBES_MIN = 3;
 const FROZEN_MS = 5_000;
 /** How long a box may be without a lease before it is marked as out. Its kubelet and exclusive pods are down during that time. */
 const ABSENT_MS = 20_000;
@@ -63,19 +63,19 @@ const ABSENT_MS = 20_000;
 interface Suspect {
   absentMs: number;
   unansweredMs: number;
-  unacceptedKnocks: number;
+  unacceptedProbes: number;
 }
 
 /** A cluster that has no leader for more than this many election timeouts is assumed to have lost its quorum. */
 const ELECTION_MAX = 3;
-const REUNION_MS = 10_000;
+const GRACE_MS = 10_000;
 
 /**
  * A grace period after a loss of quorum. When a switch restarts or all addresses change, the boxes reconnect one by one. The first two form
  * a quorum, and must not declare the third dead. A box that was cut off alone cannot distinguish its case from that one. But it has already
  * found its leader, so that leader gets no grace period if it dies next.
  */
-export class Reunion {
+export class ReconnectGrace {
   #leaderlessSinceMs: number | null = null;
   #endMs = 0;
   /** The node ids of the leaders since the last time without a quorum. */
@@ -87,7 +87,7 @@ export class Reunion {
     this.#leaderlessSinceMs = leader === null ? sinceMs : null;
     if (leader === null) return;
     if (nowMs - sinceMs > ELECTION_MAX * electionMs) {
-      this.#endMs = nowMs + REUNION_MS;
+      this.#endMs = nowMs + GRACE_MS;
       this.#found.clear();
     }
     this.#found.add(leader);
@@ -99,34 +99,34 @@ export class Reunion {
   }
 }
 
-export class Judge {
-  readonly #knock: Knock;
+export class FailureDetector {
+  readonly #probePort: Probe;
   /** By node id. */
   #suspects: ReadonlyMap<string, Suspect> = new Map();
 
-  constructor(knock: Knock) {
-    this.#knock = knock;
+  constructor(probePort: Probe) {
+    this.#probePort = probePort;
   }
 
   /** Runs one round, `intervalMs` after the last, and returns the record changes to write. An awaited box is never marked as out. */
   round(
     records: Records,
-    sightingOf: (nodeId: string) => Sighting,
+    observationOf: (nodeId: string) => Observation,
     intervalMs: number,
     isAwaited: (nodeId: string) => boolean = () => false,
   ): readonly RecordChange[] {
-    const boxes = [...records].map(([nodeId, stored]) => ({ ...stored, ...sightingOf(nodeId) }));
+    const boxes = [...records].map(([nodeId, stored]) => ({ ...stored, ...observationOf(nodeId) }));
     const suspects = new Map<string, Suspect>();
     // After a site-wide power cut, every box needs some time to get its lease.
     const isAnyReady = boxes.some(({ agent, isReady }) => agent === "heard" && isReady);
-    const judged = boxes.map(({ nodeId, revision, record, agent, word }): BoxRecord => {
-      const isWell = agent === "heard" && (word?.hasLease || !isAnyReady);
+    const judged = boxes.map(({ nodeId, revision, record, agent, announced }): BoxRecord => {
+      const isWell = agent === "heard" && (announced?.hasLease || !isAnyReady);
       if (isWell || record.out !== null || record.kubelet === null) return record;
-      const suspect = this.#suspects.get(nodeId) ?? { absentMs: 0, unansweredMs: 0, unacceptedKnocks: 0 };
+      const suspect = this.#suspects.get(nodeId) ?? { absentMs: 0, unansweredMs: 0, unacceptedProbes: 0 };
       suspects.set(nodeId, suspect);
       const reason = isAwaited(nodeId) ? null : verdictOn(suspect, agent, record.leaseMs);
-      if (agent === "silent" || !word?.hasLease) suspect.absentMs += intervalMs;
-      if (agent === "heard") Object.assign(suspect, { unansweredMs: 0, unacceptedKnocks: 0 });
+      if (agent === "silent" || !announced?.hasLease) suspect.absentMs += intervalMs;
+      if (agent === "heard") Object.assign(suspect, { unansweredMs: 0, unacceptedProbes: 0 });
       else this.#probe(suspect, record.kubelet, intervalMs);
       return reason === null
         ? record
@@ -135,9 +135,9 @@ export class Judge {
     this.#suspects = suspects;
     const holder = chooseHolder(boxes);
     return boxes.flatMap(
-      ({ nodeId, revision, record: before, agent, word }, nth): readonly RecordChange[] => {
+      ({ nodeId, revision, record: before, agent, announced }, nth): readonly RecordChange[] => {
         // A box with a kubelet may have pods until it is taken out of Kubernetes, which deletes its record.
-        if (word === null && (agent !== "silent" || before.kubelet === null))
+        if (announced === null && (agent !== "silent" || before.kubelet === null))
           return [{ nodeId, revision, record: null }];
         const record = { ...(judged[nth] ?? before), holdsAddress: nodeId === holder };
         const isSame = record.out === before.out && record.holdsAddress === before.holdsAddress;
@@ -148,30 +148,30 @@ export class Judge {
 
   #probe(suspect: Suspect, address: string, intervalMs: number): void {
     suspect.unansweredMs += intervalMs;
-    suspect.unacceptedKnocks += 1;
-    this.#knock(address, (result) => {
-      suspect.unacceptedKnocks = 0;
+    suspect.unacceptedProbes += 1;
+    this.#probePort(address, (result) => {
+      suspect.unacceptedProbes = 0;
       if (result === "answered") suspect.unansweredMs = 0;
     });
   }
 }
 
-function verdictOn(suspect: Suspect, agent: Sighting["agent"], leaseMs: number): string | null {
+function verdictOn(suspect: Suspect, agent: Observation["agent"], leaseMs: number): string | null {
   const isAbsent = suspect.absentMs >= leaseMs + ABSENT_MS;
   if (agent !== "silent") return isAbsent ? "the failover lease expired and was not renewed" : null;
-  if (suspect.unacceptedKnocks >= KNOCKS_MIN) return "the box is not responding";
+  if (suspect.unacceptedProbes >= PROBES_MIN) return "the box is not responding";
   if (suspect.unansweredMs >= FROZEN_MS) return "the agent is unreachable and the kubelet is hung";
   return isAbsent ? "the agent has been unreachable for too long" : null;
 }
 
 /** Chooses the holder of the site address, or null if no box can hold it. A move drops connections, so the holder wins ties. */
-function chooseHolder(boxes: readonly (Sighting & { readonly record: BoxRecord })[]): string | null {
+function chooseHolder(boxes: readonly (Observation & { readonly record: BoxRecord })[]): string | null {
   const able = boxes.filter(
-    ({ agent, word, record }) =>
-      word?.address && !record.out && (agent === "heard" || (agent === "late" && record.holdsAddress)),
+    ({ agent, announced, record }) =>
+      announced?.address && !record.out && (agent === "heard" || (agent === "late" && record.holdsAddress)),
   );
   // If all have failed, one of them keeps trying.
-  const working = prefer(able, ({ word }) => word?.addressState !== "failed");
+  const working = prefer(able, ({ announced }) => announced?.addressState !== "failed");
   const fit = prefer(working, ({ isReady }) => isReady);
   const holder = fit.find(({ record }) => record.holdsAddress) ?? fit[0];
   return holder?.nodeId ?? null;
@@ -187,7 +187,7 @@ const KUBELET_PORT = 10_250;
  * Probes with a TLS handshake, which needs a live process and leaves nothing in its log. No data is sent, so the certificate is not
  * checked.
  */
-export const knockAtKubelet: Knock = (host, onResult) => {
+export const probeKubelet: Probe = (host, onResult) => {
   const socket = connect({ host, port: KUBELET_PORT, rejectUnauthorized: false, timeout: FROZEN_MS });
   socket.unref();
   socket.once("connect", () => onResult("accepted"));

@@ -7,30 +7,30 @@ const REPEAT_MS = 3_600_000;
 const RETRY_MS_MIN = 1_000;
 const RETRY_MS_MAX = 60_000;
 /** Brief failures are common while a box starts, so a failure is reported only after this long. */
-export const PATIENCE_MS = 30_000;
+export const REPORT_DELAY_MS = 30_000;
 
-interface Chore {
+interface Job {
   /** The input of the last attempt, as JSON. */
   input: string | null;
   /** True if the last attempt with this input succeeded. */
   isDone: boolean;
   isRunning: boolean;
   endedMs: number;
-  failure: { readonly sinceMs: number; readonly message: string; readonly isTold: boolean } | null;
+  failure: { readonly sinceMs: number; readonly message: string; readonly isReported: boolean } | null;
 }
 
 /** `running` includes waiting for an earlier attempt with a different input. */
-export type ChoreState = "running" | "done" | "failed";
+export type JobState = "running" | "done" | "failed";
 
 /**
  * Lets a loop repeatedly declare the desired state without blocking. Each task has a name, and an input that describes its goal. A task
  * runs when its input changes, and is retried with backoff if it fails. Tasks run independently of each other.
  */
-export class Chores {
+export class Reconciler {
   readonly #clock: Clock;
   readonly #logger: Logger;
   readonly #onEnded: () => void;
-  readonly #chores = new Map<string, Chore>();
+  readonly #jobs = new Map<string, Job>();
   readonly #wanted = new Set<string>();
 
   /** `onEnded` is called after each attempt. */
@@ -42,37 +42,37 @@ export class Chores {
 
   /** One message for each task that has been failing for a while. */
   get troubles(): readonly string[] {
-    return [...this.#chores].flatMap(([name, { failure }]) =>
-      failure?.isTold ? [`Cannot ${name}: ${failure.message}`] : [],
+    return [...this.#jobs].flatMap(([name, { failure }]) =>
+      failure?.isReported ? [`Cannot ${name}: ${failure.message}`] : [],
     );
   }
 
   /** True while any task is waiting for a retry. */
   get hasFailures(): boolean {
-    return [...this.#chores.values()].some(({ failure }) => failure !== null);
+    return [...this.#jobs.values()].some(({ failure }) => failure !== null);
   }
 
   /** Starts `work` if it is due. `name` completes "Cannot ...". */
-  ensure(name: string, input: unknown, work: () => Promise<unknown>, repeatMs = REPEAT_MS): ChoreState {
-    const chore = this.#chores.get(name) ?? {
+  ensure(name: string, input: unknown, work: () => Promise<unknown>, repeatMs = REPEAT_MS): JobState {
+    const job = this.#jobs.get(name) ?? {
       input: null,
       isDone: false,
       isRunning: false,
       endedMs: 0,
       failure: null,
     };
-    this.#chores.set(name, chore);
+    this.#jobs.set(name, job);
     this.#wanted.add(name);
     const text = JSON.stringify(input);
-    const { failure, endedMs } = chore;
+    const { failure, endedMs } = job;
     // The retry delay equals the time that the task has been failing, which gives exponential backoff.
     const waitMs = failure
       ? Math.min(Math.max(endedMs - failure.sinceMs, RETRY_MS_MIN), RETRY_MS_MAX)
       : repeatMs;
-    if (!chore.isRunning && (chore.input !== text || this.#clock.nowMs() >= endedMs + waitMs))
-      void this.#run(name, chore, text, work);
-    if (chore.isDone && chore.input === text) return "done";
-    return chore.failure !== null && !chore.isRunning ? "failed" : "running";
+    if (!job.isRunning && (job.input !== text || this.#clock.nowMs() >= endedMs + waitMs))
+      void this.#run(name, job, text, work);
+    if (job.isDone && job.input === text) return "done";
+    return job.failure !== null && !job.isRunning ? "failed" : "running";
   }
 
   /** Keeps a task and its failure history without starting it in this round. */
@@ -82,25 +82,26 @@ export class Chores {
 
   /** Call this after each round. It forgets the tasks that the round did not request, so they run again if they are requested later. */
   sweep(): void {
-    for (const [name, { isRunning }] of this.#chores)
-      if (!this.#wanted.has(name) && !isRunning) this.#chores.delete(name);
+    for (const [name, { isRunning }] of this.#jobs)
+      if (!this.#wanted.has(name) && !isRunning) this.#jobs.delete(name);
     this.#wanted.clear();
   }
 
-  async #run(name: string, chore: Chore, input: string, work: () => Promise<unknown>): Promise<void> {
-    Object.assign(chore, { input, isRunning: true, isDone: chore.isDone && chore.input === input });
+  async #run(name: string, job: Job, input: string, work: () => Promise<unknown>): Promise<void> {
+    Object.assign(job, { input, isRunning: true, isDone: job.isDone && job.input === input });
     try {
       await work();
-      Object.assign(chore, { isDone: true, failure: null });
+      Object.assign(job, { isDone: true, failure: null });
     } catch (error) {
       const nowMs = this.#clock.nowMs();
-      const sinceMs = chore.failure?.sinceMs ?? nowMs;
-      const failure = { sinceMs, message: messageOf(error), isTold: nowMs - sinceMs >= PATIENCE_MS };
-      const isNews = failure.isTold && !(chore.failure?.isTold && chore.failure.message === failure.message);
+      const sinceMs = job.failure?.sinceMs ?? nowMs;
+      const failure = { sinceMs, message: messageOf(error), isReported: nowMs - sinceMs >= REPORT_DELAY_MS };
+      const isNews =
+        failure.isReported && !(job.failure?.isReported && job.failure.message === failure.message);
       this.#logger.log(isNews ? "warn" : "debug", `Cannot ${name}.`, { reason: error });
-      Object.assign(chore, { isDone: false, failure });
+      Object.assign(job, { isDone: false, failure });
     }
-    Object.assign(chore, { isRunning: false, endedMs: this.#clock.nowMs() });
+    Object.assign(job, { isRunning: false, endedMs: this.#clock.nowMs() });
     this.#onEnded();
   }
 }

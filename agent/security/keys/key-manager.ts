@@ -8,18 +8,18 @@ import { type ObjectsService, retryConflict } from "../../replica/objects-servic
 import { type ClusterKeys, KEY_REPORT } from "./cluster-keys.ts";
 import { encodeJoinToken, type JoinToken, newTokenKey } from "./join-token.ts";
 import { JoinTokens, type RecordedToken } from "./join-tokens.ts";
+import { KeyFetcher, KeyFollower, type KeyFollowerOptions } from "./key-fetcher.ts";
 import { KEY_RECORD, KEY_RECORD_BODY } from "./key-record.ts";
 import { encodeGrant, type ReceivedKeyRequest, readKeyRequest } from "./key-request.ts";
-import { KeyFollower, type KeyFollowerOptions, KeySeeker } from "./key-seeker.ts";
 
 const TIMEOUT_MS = 5_000;
 
-interface KeyKeeperOptions extends Omit<KeyFollowerOptions, "objects" | "onRing"> {
+interface KeyManagerOptions extends Omit<KeyFollowerOptions, "objects" | "onRing"> {
   /** The cluster's name. */
   readonly cluster: string;
   readonly objects: ObjectsService;
   readonly bus: Bus;
-  /** See `KeySeekerOptions`. */
+  /** See `KeyFetcherOptions`. */
   readonly token: JoinToken | null;
   /** Returns the URLs at which other nodes can reach this node's broker. */
   readonly brokers: () => readonly string[];
@@ -39,12 +39,12 @@ export interface KeyStatus {
 }
 
 /** Manages the cluster keys at run time: follows the key record, fetches missed keys, grants keys to other nodes and requests rotations. */
-export class KeyKeeper {
+export class KeyManager {
   readonly #tokens: JoinTokens;
-  readonly #options: KeyKeeperOptions;
-  readonly #seeker: KeySeeker;
+  readonly #options: KeyManagerOptions;
+  readonly #fetcher: KeyFetcher;
 
-  constructor(options: KeyKeeperOptions) {
+  constructor(options: KeyManagerOptions) {
     const { bus, keys, objects, onChange } = options;
     const onRing = (): void => {
       bus.setRing(keys.ring, keys.trusted);
@@ -53,8 +53,8 @@ export class KeyKeeper {
     this.#options = options;
     this.#tokens = new JoinTokens(objects);
     new KeyFollower({ ...options, onRing });
-    this.#seeker = new KeySeeker({ ...options, onRing });
-    new KeyAnswers({ ...options, tokens: this.#tokens });
+    this.#fetcher = new KeyFetcher({ ...options, onRing });
+    new KeyGranter({ ...options, tokens: this.#tokens });
   }
 
   get status(): KeyStatus {
@@ -70,7 +70,7 @@ export class KeyKeeper {
 
   /** Call this periodically. `isLed` is true if this node is in contact with a leader. */
   look(isLed: boolean): void {
-    this.#seeker.look(isLed);
+    this.#fetcher.look(isLed);
   }
 
   /**
@@ -126,7 +126,7 @@ function notRecorded(): TrivetError {
  */
 const REQUESTS_PER_SECOND_MAX = 20;
 
-interface KeyAnswersOptions {
+interface KeyGranterOptions {
   /** The cluster's name. */
   readonly cluster: string;
   readonly bus: Pick<Bus, "onOpenQuestion" | "answerOpenly">;
@@ -138,12 +138,12 @@ interface KeyAnswersOptions {
 }
 
 /** Grants the cluster keys to members that missed a key rotation and to nodes with a join token. */
-export class KeyAnswers {
-  readonly #options: KeyAnswersOptions;
+export class KeyGranter {
+  readonly #options: KeyGranterOptions;
   #second = 0;
   readonly #counts = new Map<string, number>();
 
-  constructor(options: KeyAnswersOptions) {
+  constructor(options: KeyGranterOptions) {
     this.#options = options;
     const { bus, scope, logger } = options;
     const refuse = (error: unknown): void => {

@@ -3,8 +3,8 @@ import { type IncomingHttpHeaders, type OutgoingHttpHeaders, type Server, STATUS
 import type { Socket } from "node:net";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
-import type { Outgoing, PlainRequest } from "./api-request.ts";
-import { refuseGarbage } from "./connection-room.ts";
+import type { FastRequest, Outgoing } from "./api-request.ts";
+import { refuseGarbage } from "./connection-limiter.ts";
 
 /**
  * The HTTP fast path bypasses `node:http`, whose streams cost more than all the rest of a write. Every connection starts here and stays as
@@ -16,7 +16,7 @@ import { refuseGarbage } from "./connection-room.ts";
 const HEAD_BYTES_MAX = 4 * 1024;
 const BODY_BYTES_MAX = 64 * 1024;
 /** How long to wait for a body that is sent separately from its head. Slower clients go to `node:http`, which enforces the timeouts. */
-const PATIENCE_MS = 100;
+const HAND_OVER_MS = 100;
 /** An idle connection stays open this much longer than advertised, as in `node:http`, because a request may be in flight. */
 const MARGIN_MS = 1_000;
 
@@ -27,27 +27,27 @@ const FRAMING = new Set(["transfer-encoding", "expect", "upgrade", "proxy-connec
 const END_OF_HEAD = Buffer.from("\r\n\r\n");
 const NOTHING = Buffer.alloc(0);
 
-interface PlainDoorOptions {
+interface HttpFastPathOptions {
   readonly server: Server;
   /** True for URLs that may use the fast path. Their responses must have a known length. */
   readonly isHot: (url: string) => boolean;
-  readonly onRequest: (request: PlainRequest, response: Outgoing) => void;
+  readonly onRequest: (request: FastRequest, response: Outgoing) => void;
   readonly clock: Clock;
 }
 
-export class PlainDoor {
-  readonly options: PlainDoorOptions;
-  readonly #connections = new Set<PlainConnection>();
+export class HttpFastPath {
+  readonly options: HttpFastPathOptions;
+  readonly #connections = new Set<FastConnection>();
   #usualFields = { second: Number.NaN, text: "" };
 
   /** Takes over all connections of the server. Construct this before adding any other "connection" listener. */
-  constructor(options: PlainDoorOptions) {
+  constructor(options: HttpFastPathOptions) {
     this.options = options;
     const { server } = options;
     const [parse] = server.listeners("connection");
     invariant(parse !== undefined, "node:http listens for its connections");
     server.removeAllListeners("connection").on("connection", (socket: Socket) => {
-      const connection = new PlainConnection(this, socket, (isOpen) => {
+      const connection = new FastConnection(this, socket, (isOpen) => {
         this.#connections.delete(connection);
         if (isOpen) parse.call(server, socket);
       });
@@ -73,23 +73,23 @@ export class PlainDoor {
   }
 }
 
-class PlainConnection {
+class FastConnection {
   readonly socket: Socket;
-  readonly #door: PlainDoor;
+  readonly #fastPath: HttpFastPath;
   readonly #onLeft: (isOpen: boolean) => void;
   #unread: Buffer = NOTHING;
-  #running: PlainResponse | null = null;
+  #running: FastResponse | null = null;
   /** Runs while waiting for the first request or for the rest of a partial request. */
-  #patience: Timer | null = null;
+  #handOverTimer: Timer | null = null;
 
   /** `onLeft` is called when the connection closes or is handed over to `node:http`. */
-  constructor(door: PlainDoor, socket: Socket, onLeft: (isOpen: boolean) => void) {
+  constructor(fastPath: HttpFastPath, socket: Socket, onLeft: (isOpen: boolean) => void) {
     this.socket = socket;
-    this.#door = door;
+    this.#fastPath = fastPath;
     this.#onLeft = onLeft;
     for (const [event, listener] of this.#listeners) socket.on(event, listener);
     // Errors can be ignored because a "close" event always follows.
-    socket.on("error", () => undefined).setTimeout(door.options.server.keepAliveTimeout + MARGIN_MS);
+    socket.on("error", () => undefined).setTimeout(fastPath.options.server.keepAliveTimeout + MARGIN_MS);
     this.#awaitMore();
   }
 
@@ -109,26 +109,26 @@ class PlainConnection {
     },
     // Like `node:http`, send no response after the client has half-closed the connection.
     end: (): void => {
-      this.#endPatience();
+      this.#cancelHandOver();
       if (this.#running !== null || this.isIdle) this.socket.end();
       else refuseGarbage(new Error("The request is incomplete."), this.socket);
     },
     close: (): void => {
-      this.#endPatience();
+      this.#cancelHandOver();
       this.#onLeft(false);
       this.#running?.close();
     },
   });
 
   #read(): void {
-    const { isHot, onRequest } = this.#door.options;
+    const { isHot, onRequest } = this.#fastPath.options;
     const request = parseRequest(this.#unread, this.socket, isHot);
     if (request === "incomplete") this.#awaitMore();
     else if (request === null) this.#handOver();
     else {
-      this.#endPatience();
+      this.#cancelHandOver();
       this.#unread = NOTHING;
-      this.#running = new PlainResponse(this.socket, this.#door, (isLast) => this.#answered(isLast));
+      this.#running = new FastResponse(this.socket, this.#fastPath, (isLast) => this.#answered(isLast));
       onRequest(request, this.#running);
     }
   }
@@ -145,22 +145,22 @@ class PlainConnection {
   }
 
   #awaitMore(): void {
-    const { clock } = this.#door.options;
-    this.#patience ??= clock.setTimer(PATIENCE_MS, () => {
+    const { clock } = this.#fastPath.options;
+    this.#handOverTimer ??= clock.setTimer(HAND_OVER_MS, () => {
       // If the process was stalled, first read the data that arrived in the meantime.
-      const patience = this.#patience;
-      clock.defer(() => patience === this.#patience && this.#handOver());
+      const handOverTimer = this.#handOverTimer;
+      clock.defer(() => handOverTimer === this.#handOverTimer && this.#handOver());
     });
   }
 
-  #endPatience(): void {
-    this.#patience?.cancel();
-    this.#patience = null;
+  #cancelHandOver(): void {
+    this.#handOverTimer?.cancel();
+    this.#handOverTimer = null;
   }
 
   #handOver(): void {
     const { socket } = this;
-    this.#endPatience();
+    this.#cancelHandOver();
     if (!socket.writable) return void socket.destroy();
     socket.pause().setTimeout(0);
     for (const [event, listener] of this.#listeners) socket.off(event, listener);
@@ -175,7 +175,7 @@ function parseRequest(
   bytes: Buffer,
   socket: Socket,
   isHot: (url: string) => boolean,
-): PlainRequest | "incomplete" | null {
+): FastRequest | "incomplete" | null {
   const headBytes = bytes.indexOf(END_OF_HEAD) + END_OF_HEAD.length;
   if (headBytes < END_OF_HEAD.length || headBytes > HEAD_BYTES_MAX) return null;
   const head = bytes.toString("latin1", 0, headBytes - 2);
@@ -198,20 +198,20 @@ function parseRequest(
 }
 
 /** A response on the fast path. The head and the first chunk of the body go out in a single write. */
-class PlainResponse extends EventEmitter implements Outgoing {
+class FastResponse extends EventEmitter implements Outgoing {
   readonly socket: Socket;
   statusCode = 200;
   headersSent = false;
-  readonly #door: PlainDoor;
+  readonly #fastPath: HttpFastPath;
   readonly #onSent: (isLast: boolean) => void;
   #head = "";
   #isLast = false;
   #isClosed = false;
 
-  constructor(socket: Socket, door: PlainDoor, onSent: (isLast: boolean) => void) {
+  constructor(socket: Socket, fastPath: HttpFastPath, onSent: (isLast: boolean) => void) {
     super();
     this.socket = socket;
-    this.#door = door;
+    this.#fastPath = fastPath;
     this.#onSent = onSent;
   }
 
@@ -231,7 +231,7 @@ class PlainResponse extends EventEmitter implements Outgoing {
     invariant("content-length" in headers, "a hot route answers with a known length");
     let head = `HTTP/1.1 ${status} ${STATUS_CODES[status]}\r\n`;
     for (const name in headers) head += `${name}: ${headers[name]}\r\n`;
-    this.#head = `${head}${this.#isLast ? "connection: close\r\n" : this.#door.usualFields}\r\n`;
+    this.#head = `${head}${this.#isLast ? "connection: close\r\n" : this.#fastPath.usualFields}\r\n`;
     this.statusCode = status;
     this.headersSent = true;
   }

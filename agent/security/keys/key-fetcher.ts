@@ -11,11 +11,11 @@ import { KEY_RECORD, KEY_RECORD_BODY } from "./key-record.ts";
 import { KeyRequest } from "./key-request.ts";
 
 /** How long to go without a leader before requesting keys. It is longer than an election, during which having no leader is normal. */
-const PATIENCE_MS = 2_000;
-const HUB_TIMEOUT_MS = 2_000;
+const LEADERLESS_MS = 2_000;
+const BROKER_TIMEOUT_MS = 2_000;
 const PAUSE_MS = 3_000;
 
-interface KeySeekerOptions {
+interface KeyFetcherOptions {
   /** The cluster's name. */
   readonly cluster: string;
   readonly keys: ClusterKeys;
@@ -33,13 +33,13 @@ interface KeySeekerOptions {
  * Fetches the current key for a node that was offline during a rotation. Such a node has no leader and sees members whose messages it
  * cannot decrypt, so it requests the key from them. A node that was removed in the meantime gets a response only if it has a join token.
  */
-export class KeySeeker {
-  readonly #options: KeySeekerOptions;
+export class KeyFetcher {
+  readonly #options: KeyFetcherOptions;
   #lostSinceMs: number | null = null;
   #nextMs = Number.NEGATIVE_INFINITY;
-  #isSeeking = false;
+  #isFetching = false;
 
-  constructor(options: KeySeekerOptions) {
+  constructor(options: KeyFetcherOptions) {
     this.#options = options;
   }
 
@@ -52,11 +52,11 @@ export class KeySeeker {
       return;
     }
     this.#lostSinceMs ??= nowMs;
-    if (this.#isSeeking || nowMs - this.#lostSinceMs < PATIENCE_MS || nowMs < this.#nextMs) return;
-    this.#isSeeking = true;
+    if (this.#isFetching || nowMs - this.#lostSinceMs < LEADERLESS_MS || nowMs < this.#nextMs) return;
+    this.#isFetching = true;
     scope.spawn(
-      this.#seek().finally(() => {
-        this.#isSeeking = false;
+      this.#fetch().finally(() => {
+        this.#isFetching = false;
         this.#nextMs = clock.nowMs() + PAUSE_MS;
       }),
     );
@@ -73,13 +73,13 @@ export class KeySeeker {
     return this.#options.bus.unopened().some((nodeId) => trusted.includes(nodeId));
   }
 
-  async #seek(): Promise<void> {
+  async #fetch(): Promise<void> {
     const { cluster, keys, token, bus, logger, onRing } = this.#options;
     const { signal } = this.#options.scope;
     const trusted = this.#trusted;
     const request = new KeyRequest({ cluster, identity: keys.identity, token: token?.key ?? null });
     const grant = await bus.askOpenly({
-      ...{ timeoutMs: HUB_TIMEOUT_MS, signal },
+      ...{ timeoutMs: BROKER_TIMEOUT_MS, signal },
       ask: (to) => (trusted.includes(to) ? request.encode(to) : null),
       read: (answer) => {
         const found = request.read(answer, trusted);

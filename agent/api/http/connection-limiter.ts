@@ -8,7 +8,7 @@ import { describeError, type ErrorResponse } from "./error-response.ts";
  * Limits the number of connections. At the limit it closes the connection that has been idle longest, so that one client's keep-alive
  * connections cannot lock out other clients.
  */
-export class ConnectionRoom {
+export class ConnectionLimiter {
   readonly #countMax: number;
   readonly #busy: () => Iterable<Socket | null>;
   /** Ordered by the time of the last response, oldest first. */
@@ -21,7 +21,7 @@ export class ConnectionRoom {
   }
 
   /** Adds a new connection, or closes it if the limit is reached and all other connections are busy. */
-  letIn(socket: Socket): void {
+  accept(socket: Socket): void {
     if (this.#connections.size >= this.#countMax) {
       const busy = new Set(this.#busy());
       const idlest = [...this.#connections].find((each) => !busy.has(each)) ?? socket;

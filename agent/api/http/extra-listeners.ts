@@ -6,25 +6,25 @@ import { type ListenAddress, listenOn, listenOnPath } from "../../platform/liste
 import type { Logger } from "../../platform/logger.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 import type { CertificatePair } from "../../tls/certificate-pair.ts";
-import type { Door } from "./api-request.ts";
+import type { ListenerKind } from "./api-request.ts";
 
 const HANDSHAKE_MS = 10_000;
 /** How often to check for a new certificate. The files may be replaced, or the machine's addresses may change. */
-const LOOK_MS = 20_000;
+const RELOAD_MS = 20_000;
 /** The connection limit per remote address, so that a single client cannot lock out all others. */
 const CONNECTIONS_MAX_EACH = 200;
 /** The limit on all network connections, including those still in the TLS handshake. */
-const WIRES_MAX = 2_000;
+const CONNECTIONS_MAX = 2_000;
 
 /** Additional listeners for one HTTP server: the Unix socket and TLS. The server treats their connections like its own. */
-export class SideDoors {
+export class ExtraListeners {
   readonly #http: HttpServer;
   readonly #scope: Scope;
   readonly #logger: Logger;
-  readonly #doors = new WeakMap<Socket, Door>();
+  readonly #listeners = new WeakMap<Socket, ListenerKind>();
   readonly #servers: Server[] = [];
   /** The TCP sockets underneath the TLS connections. */
-  readonly #wires = new Set<Socket>();
+  readonly #tcpSockets = new Set<Socket>();
 
   constructor(parts: { readonly http: HttpServer; readonly scope: Scope; readonly logger: Logger }) {
     this.#http = parts.http;
@@ -32,26 +32,26 @@ export class SideDoors {
     this.#logger = parts.logger;
   }
 
-  doorOf(socket: Socket): Door {
-    return this.#doors.get(socket) ?? "loopback";
+  kindOf(socket: Socket): ListenerKind {
+    return this.#listeners.get(socket) ?? "loopback";
   }
 
   /** Rejects as `listenOnPath` does. */
   async openSocket(path: string): Promise<void> {
     // A client may half-close after sending its request and still expect the response, as on the server's own listener.
-    const server = createServer({ allowHalfOpen: true }, (socket) => this.#letIn(socket, "socket"));
+    const server = createServer({ allowHalfOpen: true }, (socket) => this.#accept(socket, "socket"));
     await listenOnPath(this.#add(server), path);
   }
 
   /** Listens with TLS and resolves with the bound port. `certificate` is polled for the current certificate. Rejects as `listenOn` does. */
   async openNetwork(listen: ListenAddress, certificate: () => Promise<CertificatePair>): Promise<number> {
     const tls = createTlsServer({ handshakeTimeout: HANDSHAKE_MS, ALPNProtocols: ["http/1.1"] });
-    tls.on("secureConnection", (socket) => this.#letIn(socket, "network"));
+    tls.on("secureConnection", (socket) => this.#accept(socket, "network"));
     // Node does not close a socket whose handshake has timed out.
     tls.on("tlsClientError", (_error, socket) => socket.destroy());
     // A plain TCP server accepts the connections, so that a rejected client costs no TLS handshake.
-    const server = createServer({ noDelay: true }, (wire) => {
-      if (this.#keep(wire)) tls.emit("connection", wire);
+    const server = createServer({ noDelay: true }, (tcpSocket) => {
+      if (this.#keep(tcpSocket)) tls.emit("connection", tcpSocket);
     });
 
     let shown: string | null = null;
@@ -64,7 +64,7 @@ export class SideDoors {
       tls.setSecureContext(pair);
       shown = next;
     };
-    const look = async (): Promise<void> => {
+    const reload = async (): Promise<void> => {
       await show().catch((error: unknown) => {
         // The certificate file may have been replaced before the key file, or vice versa.
         const reason = messageOf(error);
@@ -83,10 +83,10 @@ export class SideDoors {
       });
     };
     // An invalid certificate file is only logged: it must not take the database down.
-    await look();
-    server.maxConnections = WIRES_MAX;
+    await reload();
+    server.maxConnections = CONNECTIONS_MAX;
     const port = await listenOn(this.#add(server), listen, "--https");
-    this.#scope.every(LOOK_MS, look);
+    this.#scope.every(RELOAD_MS, reload);
     return port;
   }
 
@@ -98,7 +98,7 @@ export class SideDoors {
 
   /** Closes all network connections, including those still in the TLS handshake, which the HTTP server does not know about. */
   cut(): void {
-    for (const wire of this.#wires) wire.destroy();
+    for (const tcpSocket of this.#tcpSockets) tcpSocket.destroy();
   }
 
   #add(server: Server): Server {
@@ -106,21 +106,21 @@ export class SideDoors {
     return server;
   }
 
-  #letIn(socket: Socket, door: Door): void {
-    this.#doors.set(socket, door);
+  #accept(socket: Socket, listener: ListenerKind): void {
+    this.#listeners.set(socket, listener);
     this.#http.emit("connection", socket);
   }
 
   /** Tracks the connection, or closes it and returns false if its address already has too many. */
-  #keep(wire: Socket): boolean {
-    const { remoteAddress } = wire;
-    const others = [...this.#wires].filter((other) => other.remoteAddress === remoteAddress);
+  #keep(tcpSocket: Socket): boolean {
+    const { remoteAddress } = tcpSocket;
+    const others = [...this.#tcpSockets].filter((other) => other.remoteAddress === remoteAddress);
     if (others.length >= CONNECTIONS_MAX_EACH) {
-      wire.destroy();
+      tcpSocket.destroy();
       return false;
     }
-    this.#wires.add(wire);
-    wire.once("close", () => this.#wires.delete(wire));
+    this.#tcpSockets.add(tcpSocket);
+    tcpSocket.once("close", () => this.#tcpSockets.delete(tcpSocket));
     return true;
   }
 }

@@ -4,7 +4,7 @@ import { ringOf } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic } from "../../agent/bus/topics.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ClusterKeys } from "../../agent/security/keys/cluster-keys.ts";
-import { KeyAnswers } from "../../agent/security/keys/key-keeper.ts";
+import { KeyGranter } from "../../agent/security/keys/key-manager.ts";
 import { KeyRequest } from "../../agent/security/keys/key-request.ts";
 import { nextKeyRecord } from "../../agent/security/keys/key-rotation.ts";
 import { CLUSTER, identityOf, openSealedBus, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
@@ -28,7 +28,7 @@ t.test("a node of the cluster gets the keys, whatever others ask in the same sec
   if (keys === null || first === null) throw new Error("there is no key");
   await keys.follow(first.record, { clusterId: CLUSTER_ID, revision: 1 });
   const bus = await openSealedBus("b", SECRET);
-  new KeyAnswers({
+  new KeyGranter({
     ...{ cluster: CLUSTER, bus, keys, clock: new ManualClock(), logger: quietLogger },
     tokens: { redeem: async () => false },
     scope: scopeFor(t),

@@ -1,11 +1,11 @@
-import { closePlainDoor } from "./api-fixture.ts";
+import { closeFastPath } from "./api-fixture.ts";
 
-/** The API's tests once more, with every request read by `node:http`. By themselves, their plain requests take the `PlainDoor`. */
-closePlainDoor();
+/** The API's tests once more, with every request read by `node:http`. By themselves, their plain requests take the `HttpFastPath`. */
+closeFastPath();
 await import("./api-values.test.ts");
 await import("./connections.test.ts");
 await import("./metrics.test.ts");
-await import("./network-door.test.ts");
+await import("./network-listener.test.ts");
 await import("./objects.test.ts");
 await import("./queued-writes.test.ts");
 await import("./roles.test.ts");

@@ -11,7 +11,7 @@ const ANYWHERE = "00000000";
 const FILES = systemFilesAt("");
 
 /** The state of the box that must be polled because the agent gets no events for it: the networks and the image archives. */
-export class Surroundings {
+export class HostNetwork {
   /** The box's networks, except loopback and the pod bridge. The one with the default route comes first. Null until the first read. */
   links: readonly BrokerLink[] | null = null;
   /** The last known DNS servers. They are kept when the cable is unplugged, since a change would restart the pods' DNS. */
