@@ -1,32 +1,32 @@
 import { type Answer, decode, encode, type Packet } from "dns-packet";
 
 /**
- * What agents say on the local network (DNS-SD, RFC 6763): a question, "whose service is `_trivet._tcp`?", and the answer
- * of each, which is also its announcement. An answer is whole in one packet: PTR, SRV, TXT and the address.
+ * An agent's DNS-SD announcement on the local network (RFC 6763), which is also its answer to a query for `_trivet._tcp`. One packet holds
+ * all of its records: PTR, SRV, TXT and the address.
  */
 export interface Announcement {
   /** 32 lower-case hexadecimal digits. */
   readonly nodeId: string;
   readonly cluster: string;
-  /** Of its broker's URL: `mqtts` if that takes TLS. */
+  /** The scheme of the broker's URL; `mqtts` if it uses TLS. */
   readonly scheme: "mqtt" | "mqtts";
-  /** IP address and port of its broker, as seen from the link that this is said on. */
+  /** The broker's IP address and port on the network where this is announced. */
   readonly address: string;
   readonly port: number;
-  /** True if this takes back what was announced (RFC 6762 10.1). */
+  /** True if this withdraws an earlier announcement (RFC 6762 10.1). */
   readonly isGoodbye: boolean;
 }
 
 type Message = { readonly kind: "question" } | ({ readonly kind: "answer" } & Announcement);
 
 const SERVICE = "_trivet._tcp.local";
-/** Of the topics and datagrams that the broker is for. */
+/** The version of the bus's topics and datagrams. */
 const PROTOCOL = "1";
-/** Stands in each of our packets as it is: names are only shortened by pointing to an earlier one. */
+/** Every Trivet packet contains these bytes literally, because DNS name compression only points to an earlier occurrence. */
 const MARK = Buffer.from("_trivet");
-/** Authoritative, as every answer (RFC 6762 18.4). */
+/** The authoritative answer flag, which every mDNS response must set (RFC 6762 18.4). */
 const ANSWER_FLAGS = 1 << 10;
-/** How long caches may keep what has an address in it, and the rest (RFC 6762 10). */
+/** The cache lifetimes of records that contain a host name or address, and of other records (RFC 6762 10). */
 const ADDRESS_TTL_S = 120;
 const POINTER_TTL_S = 4_500;
 const NODE_ID = /^[0-9a-f]{32}$/;
@@ -35,12 +35,12 @@ export function encodeQuestion(): Buffer {
   return encode({ type: "query", questions: [{ type: "PTR", name: SERVICE }] });
 }
 
-/** `hostName`: one more name for its address, such as `shop-2.local`. */
+/** `hostName` is an additional name for the address, such as `shop-2.local`. */
 export function encodeAnnouncement(announcement: Announcement, hostName: string | null = null): Buffer {
   const { nodeId, cluster, scheme, address, port, isGoodbye } = announcement;
   const instance = `${nodeId}.${SERVICE}`;
   const host = `trivet-${nodeId}.local`;
-  // Only this node has records of these names: caches drop what they had (RFC 6762 10.2).
+  // These records are unique to this node, so caches should flush their old entries (RFC 6762 10.2).
   const own = { ttl: isGoodbye ? 0 : ADDRESS_TTL_S, flush: true } as const;
   const addressOf = (name: string): Answer => ({
     ...own,
@@ -68,9 +68,9 @@ export function encodeAnnouncement(announcement: Announcement, hostName: string 
   });
 }
 
-/** Null for whatever else there is on the network: other services, damaged packets, agents of another protocol. */
+/** Returns null for other services, malformed packets, and agents with another protocol version. */
 export function decodeMessage(bytes: Buffer): Message | null {
-  // Most of what is said on a network is not about us, and need not be understood.
+  // Most mDNS traffic is for other services, so skip decoding it.
   if (!bytes.includes(MARK)) return null;
   const packet = decodePacket(bytes);
   if (packet === null) return null;
@@ -82,14 +82,14 @@ export function decodeMessage(bytes: Buffer): Message | null {
   return isOurs ? { kind: "question" } : null;
 }
 
-/** True for a question about the address of `hostName`, which is in lower case. */
+/** True if the packet asks for the address of `hostName`, which must be lower case. */
 export function asksFor(bytes: Buffer, hostName: string): boolean {
   const packet = decodePacket(bytes);
   const questions = (packet?.type === "query" && packet.questions) || [];
   return questions.some(({ type, name }) => name.toLowerCase() === hostName && ["A", "ANY"].includes(type));
 }
 
-/** Anybody may send anything, and the decoder throws all kinds of errors. */
+/** Returns null for a malformed packet. The input is untrusted, and the decoder throws many kinds of errors. */
 function decodePacket(bytes: Buffer): Packet | null {
   try {
     return decode(bytes);

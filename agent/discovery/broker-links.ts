@@ -3,25 +3,25 @@ import type { networkInterfaces } from "node:os";
 
 /** A network on which others can reach this node's broker. */
 export interface BrokerLink {
-  /** Of the interface, such as `eth0`: stays when its addresses change. */
+  /** The interface name, such as `eth0`. It stays the same when addresses change. */
   readonly name: string;
-  /** IPv4 address of the interface, which multicasts go through. */
+  /** The IPv4 address of the interface, used for sending multicasts. */
   readonly via: string;
-  /** The broker's address there. */
+  /** The broker's address on this network. */
   readonly broker: string;
-  /** True for the IP addresses that are on it. */
+  /** True if the IP address is on this network. */
   readonly has: (address: string) => boolean;
 }
 
-/** A box with more interfaces has them for containers and the like. */
+/** Any further interfaces are most likely for containers. */
 const LINKS_MAX = 16;
-/** The interface of Kubernetes' pods. No other box is behind it. */
+/** The bridge of the Kubernetes pods. No other box is reachable through it. */
 export const POD_BRIDGE = "trivet0";
 const WILDCARDS = ["0.0.0.0", "::"];
 
 /**
- * The networks that a broker which listens on the IP address `host` serves: one on loopback is announced on this machine
- * only. Interfaces without an IPv4 address are left out, which is what the multicasts are sent with.
+ * Returns the networks served by a broker that listens on the IP address `host`. A broker on loopback is announced only on this machine.
+ * Interfaces without an IPv4 address are skipped, because multicasts use IPv4.
  */
 export function brokerLinks(
   host: string,
@@ -30,11 +30,11 @@ export function brokerLinks(
   const links: BrokerLink[] = [];
   for (const [name, addresses] of Object.entries(interfaces)) {
     const all = addresses?.filter(({ family }) => family === "IPv4");
-    // The site address is a /32, and moves from box to box.
+    // Prefer another address to the site address, which is a /32 and moves from box to box.
     const own = all?.find(({ cidr }) => !cidr?.endsWith("/32")) ?? all?.[0];
     if (addresses === undefined || own === undefined || name === POD_BRIDGE) continue;
     const has = rangeOf(addresses.map(({ cidr }) => cidr));
-    // All of 127.0.0.0/8 is this machine, whatever of it the interface is given.
+    // All of 127.0.0.0/8 is local, regardless of which address the interface has.
     const isServed = addresses.some(({ address }) => address === host) || (own.internal && has(host));
     if (WILDCARDS.includes(host)) links.push({ name, via: own.address, broker: own.address, has });
     else if (isServed) links.push({ name, via: own.address, broker: host, has });
@@ -42,7 +42,7 @@ export function brokerLinks(
   return links.slice(0, LINKS_MAX);
 }
 
-/** True for the addresses in any of these subnets, such as `10.0.0.7/24`. */
+/** Returns a test for whether an address is in any of these subnets, such as `10.0.0.7/24`. */
 function rangeOf(subnets: readonly (string | null)[]): (address: string) => boolean {
   const range = new BlockList();
   for (const subnet of subnets) {

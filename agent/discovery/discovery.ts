@@ -10,21 +10,21 @@ import type { Mdns, MdnsOptions } from "./mdns.ts";
 
 const TICK_MS = 2_000;
 /**
- * A node that sees nobody begins to ask anew so often: the others may have come within reach behind a switch, where neither side notices,
- * and the questions of one search become as rare as one an hour.
+ * A node without peers restarts its search at this interval. Otherwise queries back off to one per hour, and neither side would notice when
+ * a switch between them comes back.
  */
 const SEARCH_MS = 300_000;
 
-/** The agent's MQTT network, as far as finding others concerns it. */
+/** The part of the bus that discovery needs. */
 interface Surroundings {
-  /** Of this node's own broker; null if it has none. */
+  /** The URL of this node's own broker; null if it has none. */
   readonly brokerUrl: string | null;
-  /** The other nodes of the cluster that were heard of, by node id. */
+  /** Returns the other known nodes by node ID. */
   peers(): ReadonlyMap<
     string,
     { readonly up: boolean; readonly presence: { readonly broker: string | null } | null }
   >;
-  /** Takes brokers that are worth a try, in the place of those told before. */
+  /** Replaces the list of discovered broker URLs. */
   setFoundSeeds(urls: readonly string[]): void;
 }
 
@@ -33,7 +33,7 @@ interface DiscoveryOptions {
   readonly nodeId: string;
   readonly cluster: string;
   readonly bus: Surroundings;
-  /** Where `peers.json` is. */
+  /** The directory that contains `peers.json`. */
   readonly directory: Directory;
   readonly scope: Scope;
   readonly clock: Clock;
@@ -42,17 +42,17 @@ interface DiscoveryOptions {
 }
 
 /**
- * How agents meet that were not told of each other, and meet again after an outage of any length: where the others were last, and
- * who answers on the local network. Nodes of this cluster are tried there for ever; whoever else was there, while this node sees nobody.
+ * Finds other agents without configuration, even after a long outage, from their last known addresses and through mDNS. The addresses of
+ * cluster members are retried forever. Those of other nodes are tried only while this node has no peers.
  */
 export class Discovery {
   readonly #bus: Surroundings;
   readonly #clock: Clock;
   readonly #known: KnownBrokers;
   readonly #mdns: Mdns | null;
-  /** Nodes that belong to the cluster of this one, by id. */
+  /** The node IDs of this node's cluster. */
   #members: ReadonlySet<string> = new Set();
-  /** This node sees no other one. */
+  /** True if no peer is up. */
   #isAlone = true;
   #searchedMs: number;
 
@@ -62,7 +62,7 @@ export class Discovery {
     const listen = await listenAddress(options);
     let createMdns = (_onChange: () => void): Mdns | null => null;
     if (listen !== null) {
-      // Who does not look for others keeps no code for it.
+      // Load the mDNS code only if discovery is enabled.
       const { Mdns } = await import("./mdns.ts");
       createMdns = (onChange) => new Mdns({ ...options, ...listen, interfaces: networkInterfaces, onChange });
     }
@@ -84,19 +84,19 @@ export class Discovery {
     this.#mdns = createMdns(() => this.#offer());
   }
 
-  /** True if there is a way to find others, so that it is worth to wait for them. */
+  /** True if discovery could find other nodes, so it is worth waiting for them. */
   get mayFind(): boolean {
     return this.#mdns !== null || this.#known.all.size > 0;
   }
 
-  /** Takes the ids of the nodes that belong to the cluster. Those that did before, and do not any more, are not looked for. */
+  /** Sets the node IDs of the cluster. The addresses of former members are forgotten. */
   setMembers(nodeIds: ReadonlySet<string>): void {
     this.#known.forget([...this.#members].filter((nodeId) => !nodeIds.has(nodeId)));
     this.#members = nodeIds;
     this.#offer();
   }
 
-  /** See `Mdns.announceName`. Does nothing where discovery is off. */
+  /** See `Mdns.announceName`. Does nothing if discovery is off. */
   announceName(name: string): void {
     this.#mdns?.announceName(name);
   }
@@ -116,7 +116,7 @@ export class Discovery {
     this.#mdns?.askAnew();
   }
 
-  /** Who answers now comes before who was there once; who is up already needs no looking for. */
+  /** Offers the bus the brokers of nodes that are not up: mDNS results first, then last known addresses. */
   #offer(): void {
     const peers = this.#bus.peers();
     const isMissing = (nodeId: string): boolean => peers.get(nodeId)?.up !== true;
@@ -130,7 +130,7 @@ export class Discovery {
 
 type ListenAddress = Pick<MdnsOptions, "scheme" | "host" | "port">;
 
-/** Where the broker that is to be announced listens; null if there is nothing to announce. */
+/** Resolves with the listen address of the broker to announce, or null if there is nothing to announce. */
 async function listenAddress({ mode, bus, logger }: DiscoveryOptions): Promise<ListenAddress | null> {
   if (mode === "off") return null;
   if (bus.brokerUrl === null) {
@@ -141,7 +141,7 @@ async function listenAddress({ mode, bus, logger }: DiscoveryOptions): Promise<L
     return null;
   }
   const { protocol, hostname, port } = new URL(bus.brokerUrl);
-  // A name was looked up to listen, too: `localhost` is 127.0.0.1 on one machine and ::1 on another.
+  // Resolve the name as `listen` did, because `localhost` is 127.0.0.1 on some machines and ::1 on others.
   const { address } = await lookup(hostname.replace(/^\[(.*)\]$/, "$1"));
   return { scheme: protocol === "mqtts:" ? "mqtts" : "mqtt", host: address, port: Number(port) };
 }

@@ -4,22 +4,22 @@ import type { Directory } from "../platform/files/directory.ts";
 import type { Logger } from "../platform/logger.ts";
 
 const FILE = "peers.json";
-/** Between two writes at least: nodes that come and go must not wear an SD card. */
+/** The minimum time between writes, so that flapping nodes do not wear out an SD card. */
 const WRITE_INTERVAL_MS = 300_000;
 const BROKERS_MAX = 16;
 const NODE_ID = /^[0-9a-f]{32}$/;
-/** A wildcard is where a broker listens, not where it is. */
+/** Rejects wildcard hosts, which are valid for listening but not for connecting. */
 const BROKER_URL = /^mqtts?:\/\/(?!0\.0\.0\.0|\[::\])[^\s/?#@]{1,255}$/;
 
 /**
- * Where the brokers of the other nodes were last, kept in `peers.json` for the next start: `{"NODE": "mqtts://HOST:PORT"}`.
- * It is a hint. Nothing depends on its being there, or true.
+ * The last known broker URLs of the other nodes, saved in `peers.json` for the next start: `{"NODE": "mqtts://HOST:PORT"}`. The file is
+ * only a hint, and may be missing or wrong.
  */
 export class KnownBrokers {
   readonly #directory: Directory;
   readonly #clock: Clock;
   readonly #logger: Logger;
-  /** By node id, those that were up last first. */
+  /** The URLs by node ID, most recently seen first. */
   #brokers: ReadonlyMap<string, string>;
   #written: string;
   #seen: string;
@@ -40,7 +40,7 @@ export class KnownBrokers {
     this.#seen = this.#written;
   }
 
-  /** With what an earlier start has left; a damaged file counts as none. */
+  /** Loads the saved URLs. A corrupt file is treated as empty. */
   static async open(options: {
     readonly directory: Directory;
     readonly clock: Clock;
@@ -49,19 +49,19 @@ export class KnownBrokers {
     return new KnownBrokers(options, await read(options.directory, options.logger));
   }
 
-  /** URLs by node id, those that were up last first. */
+  /** The URLs by node ID, most recently seen first. */
   get all(): ReadonlyMap<string, string> {
     return this.#brokers;
   }
 
-  /** These nodes are not looked for any more. */
   forget(nodeIds: readonly string[]): void {
     this.#brokers = new Map([...this.#brokers].filter(([nodeId]) => !nodeIds.includes(nodeId)));
   }
 
   /**
-   * Takes the brokers of the nodes that are up, by node id; call it every few seconds. Those of others are kept, too, and have half of the
-   * room: the last node to stop sees nobody, and one half of a cluster only itself. Writes what has changed, once it is the same in two calls.
+   * Records the brokers of the nodes that are up. Call this every few seconds. Up to half of the entries are reserved for nodes that are
+   * down, because the last node to stop sees no peers, and each side of a partition sees only itself. A change is saved once two
+   * consecutive calls agree.
    */
   note(up: ReadonlyMap<string, string>): void {
     const gone = [...this.#brokers].filter(([nodeId]) => !up.has(nodeId));
@@ -74,7 +74,7 @@ export class KnownBrokers {
     if (isSettled && isDue && text !== this.#written) this.#writing = this.#write(text);
   }
 
-  /** Resolves when nothing is being written any more. */
+  /** Resolves when the pending write has finished. */
   written(): Promise<void> {
     return this.#writing;
   }
@@ -116,7 +116,7 @@ function isSound(broker: readonly [nodeId: string, url: unknown]): broker is rea
   return NODE_ID.test(nodeId) && typeof url === "string" && BROKER_URL.test(url);
 }
 
-/** The same for the same brokers, in whatever order. */
+/** Serializes the brokers in sorted order, so that equal maps give equal text. */
 function format(brokers: ReadonlyMap<string, string>): string {
   return `${JSON.stringify(Object.fromEntries([...brokers].sort(([a], [b]) => (a < b ? -1 : 1))), null, 2)}\n`;
 }

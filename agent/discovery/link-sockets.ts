@@ -6,18 +6,15 @@ import type { BrokerLink } from "./broker-links.ts";
 /** RFC 6762 3. */
 const GROUP = "224.0.0.251";
 const PORT = 5353;
-/** RFC 6762 11: a receiver can tell by it that a packet crossed no router. */
+/** This TTL lets a receiver verify that a packet has not crossed a router (RFC 6762 11). */
 const TTL = 255;
 
-/**
- * A multicast socket on each link, since each link is told another address. They come and go with the links; one that
- * fails is opened again by the next `use`.
- */
+/** Keeps one multicast socket per network, because each network gets a different broker address. The next `use` reopens a failed socket. */
 export class LinkSockets {
   readonly #logger: Logger;
   readonly #receive: (bytes: Buffer, link: BrokerLink) => void;
   readonly #sockets = new Map<string, { readonly link: BrokerLink; readonly socket: Socket }>();
-  /** What was last said of each link. */
+  /** The last error logged for each network. */
   readonly #told = new Map<string, string>();
   #isClosed = false;
 
@@ -26,7 +23,7 @@ export class LinkSockets {
     this.#receive = receive;
   }
 
-  /** From now on these links are used. Resolves with true if there are new ones among them. */
+  /** Opens and closes sockets to match `links`. Resolves with true if any socket was opened. */
   async use(links: readonly BrokerLink[]): Promise<boolean> {
     const wanted = new Map(links.map((link) => [nameOf(link), link]));
     for (const name of this.#sockets.keys()) if (!wanted.has(name)) this.#drop(name);
@@ -36,7 +33,7 @@ export class LinkSockets {
     return opened.includes(true);
   }
 
-  /** Says on each link what `messageFor` has for it. Resolves when all of it has left, or failed to. */
+  /** Sends `messageFor(link)` on each network. Resolves when all sends have completed or failed. */
   async send(messageFor: (link: BrokerLink) => Buffer): Promise<void> {
     const sending = [...this.#sockets].map(
       ([name, { link, socket }]) =>
@@ -57,10 +54,10 @@ export class LinkSockets {
 
   #open(link: BrokerLink): Promise<boolean> {
     const name = nameOf(link);
-    // Other programs of this machine listen there, too.
+    // Other programs on this machine also listen on the mDNS port.
     const socket = createSocket({ type: "udp4", reuseAddr: true });
     socket.on("message", (bytes, { address }) => {
-      // The kernel passes on what comes in on any interface. Who is not on this link has no say here (RFC 6762 11).
+      // The kernel delivers packets from all interfaces. Ignore senders that are not on this network (RFC 6762 11).
       if (link.has(address)) this.#receive(bytes, link);
     });
     return new Promise((resolve) => {
@@ -70,7 +67,7 @@ export class LinkSockets {
         resolve(false);
       };
       socket.on("error", fail);
-      // On the group's address, it takes nothing that is sent to another program of this machine alone.
+      // Bind to the group address, so that this socket does not steal unicast packets meant for other programs.
       socket.bind({ port: PORT, address: GROUP }, () => {
         try {
           socket.setMulticastInterface(link.via);

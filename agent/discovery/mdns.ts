@@ -13,14 +13,14 @@ import {
 import { type BrokerLink, brokerLinks } from "./broker-links.ts";
 import { LinkSockets } from "./link-sockets.ts";
 
-/** How often it looks whether the machine's addresses have changed. */
+/** The interval for checking whether the machine's addresses have changed. */
 const HOUSEKEEPING_MS = 5_000;
-/** Many hear the same question: each waits a random time before it speaks (RFC 6762 5.2, 6). */
+/** Many nodes receive the same query, so each waits a random time before it sends (RFC 6762 5.2, 6). */
 const JITTER_MS_MIN = 20;
 const JITTER_MS_MAX = 120;
-/** Between two answers at least (RFC 6762 6). */
+/** The minimum time between two answers (RFC 6762 6). */
 const ANSWER_INTERVAL_MS = 1_000;
-/** Questions become rare: each interval is twice the one before (RFC 6762 5.2). */
+/** The interval between queries doubles each time (RFC 6762 5.2). */
 const QUESTION_INTERVAL_MS_MIN = 1_000;
 const QUESTION_INTERVAL_MS_MAX = 3_600_000;
 const GOODBYE_MS_MAX = 500;
@@ -29,11 +29,11 @@ export interface MdnsOptions {
   readonly nodeId: string;
   readonly cluster: string;
   readonly scheme: Announcement["scheme"];
-  /** Of this node's broker, as it listens: an IP address, which may be a wildcard. */
+  /** The IP address that this node's broker listens on, which may be a wildcard. */
   readonly host: string;
   readonly port: number;
   readonly interfaces: typeof networkInterfaces;
-  /** `finds` has changed. */
+  /** Called when `finds` has changed. */
   readonly onChange: () => void;
   readonly scope: Scope;
   readonly clock: Clock;
@@ -42,8 +42,8 @@ export interface MdnsOptions {
 }
 
 /**
- * Multicast DNS (RFC 6762): tells the networks that this node's broker serves where it is, and finds the brokers of
- * its cluster there. What listens on loopback is heard on this machine only, and hears nobody else.
+ * Announces this node's broker with multicast DNS (RFC 6762) on the networks that it serves, and finds the cluster's other brokers there. A
+ * broker on loopback is announced, and finds others, only on this machine.
  */
 export class Mdns {
   readonly #options: MdnsOptions;
@@ -53,7 +53,7 @@ export class Mdns {
   readonly #nextAnswer: Timeout;
   #questionIntervalMs = QUESTION_INTERVAL_MS_MIN;
   #answeredMs = Number.NEGATIVE_INFINITY;
-  /** A new announcement is made twice, since one may be lost (RFC 6762 8.3). */
+  /** A new announcement is sent twice, because one may be lost (RFC 6762 8.3). */
   #isNews = false;
   #hostName: string | null = null;
   #isBlind = false;
@@ -67,7 +67,7 @@ export class Mdns {
     options.scope.defer(() => this.#sayGoodbye());
   }
 
-  /** Resolves when it listens, wherever that is possible. */
+  /** Resolves once it is listening on every network where that is possible. */
   async start(): Promise<void> {
     await this.#followLinks();
     this.#options.scope.every(HOUSEKEEPING_MS, () => this.#followLinks());
@@ -78,13 +78,13 @@ export class Mdns {
     return this.#finds.all;
   }
 
-  /** Asks who is there, soon, and then more and more rarely. */
+  /** Restarts the queries at the shortest interval. */
   askAnew(): void {
     this.#questionIntervalMs = QUESTION_INTERVAL_MS_MIN;
     this.#nextQuestion.set(this.#jitterMs(), () => this.#ask());
   }
 
-  /** From now on it answers for `NAME.local` as well. No other box of the cluster may have this name, which is in lower case. */
+  /** Also answers for `NAME.local` from now on. The name must be lower case, and unique in the cluster. */
   announceName(name: string): void {
     this.#hostName = `${name}.local`;
     this.#isNews = true;
@@ -111,7 +111,7 @@ export class Mdns {
     try {
       return brokerLinks(host, interfaces());
     } catch (error) {
-      // A service that is not allowed AF_NETLINK is told of no interfaces: that does not change while it runs.
+      // A service without AF_NETLINK cannot list interfaces. That does not change while it runs, so warn only once.
       if (!this.#isBlind)
         logger.log("warn", "Failed to list this machine's network addresses.", { reason: error });
       this.#isBlind = true;
@@ -135,7 +135,7 @@ export class Mdns {
     if (this.#finds.hear(message, link)) onChange();
   }
 
-  /** However many ask, one answer serves them all. */
+  /** Schedules one answer for all pending queries. */
   #answerSoon(): void {
     if (this.#nextAnswer.isSet) return;
     const { clock } = this.#options;
@@ -160,7 +160,7 @@ export class Mdns {
   }
 }
 
-/** Brokers found and not heard of again are forgotten after so long, as the announcement says. */
+/** A discovered broker expires after this long without a new announcement, matching the record's TTL. */
 const KEPT_MS = 4_500_000;
 const FINDS_MAX = 16;
 
@@ -171,7 +171,7 @@ export interface Find {
   readonly heardMs: number;
 }
 
-/** The brokers that other nodes have announced: one of a node on each link, the newest first. */
+/** The brokers that other nodes have announced, at most one per node and network, newest first. */
 export class Finds {
   readonly #clock: Clock;
   readonly #finds = new Map<string, Find>();
@@ -185,9 +185,9 @@ export class Finds {
     return [...this.#finds.values()].filter(({ heardMs }) => heardMs > sinceMs).reverse();
   }
 
-  /** Takes what was said on `link`. True if that is news. */
+  /** Records an announcement received on `link`. Returns true if it changed anything. */
   hear({ nodeId, scheme, address, port, isGoodbye }: Announcement, link: BrokerLink): boolean {
-    // Nobody has a say on what is elsewhere; above all, what stays on this machine must not lead off it.
+    // Ignore addresses outside this network. In particular, an announcement on loopback must not point off this machine.
     if (!link.has(address)) return false;
     const key = `${nodeId} ${link.name}`;
     const known = this.#finds.get(key);

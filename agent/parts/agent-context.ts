@@ -12,7 +12,7 @@ export interface AgentOptions {
   /** Some settings may change while the agent runs. */
   readonly settings: Settings;
   readonly live: LiveSettings;
-  /** These two are the contents of the files that the settings name. */
+  /** This and `siteAuthorities` are the contents of the files named in the settings. */
   readonly clusterKey: Uint8Array | null;
   readonly siteAuthorities: string | null;
   /** A node needs the token if it has no cluster key, or an outdated one. */

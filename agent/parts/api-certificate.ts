@@ -7,8 +7,8 @@ import type { CertificatePair } from "../tls/certificate-pair.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
 
 /**
- * Resolves each time with what the API is to show on the network now: the files that the settings name, or a certificate for the names and
- * addresses of this machine, signed by the cluster's authority.
+ * Returns a function that resolves with the API's current certificate. It comes from the files named in the settings, or is issued by the
+ * cluster's CA for this machine's names and addresses.
  */
 export function apiCertificate(
   {
@@ -25,7 +25,7 @@ export function apiCertificate(
       key: await readFile(httpsKey, "latin1"),
     });
   invariant(node !== null, "the settings let nobody have https without a certificate");
-  // Not the key of the node: browsers do not know such ones (Ed25519).
+  // Use a separate key, because browsers do not support the node's Ed25519 key.
   const { privateKey, publicKey } = generateKeyPairSync("ec", { namedCurve: "prime256v1" });
   const key = privateKey.export({ type: "pkcs8", format: "pem" }).toString();
   let [cert, certified] = ["", ""];
@@ -36,7 +36,7 @@ export function apiCertificate(
       Object.values(networkInterfaces()).flatMap((each) => each ?? []),
     ].flat();
     const names = [name, host, `${host}.local`, "localhost", ...addresses.map(({ address }) => address)];
-    // With that of the node its authority may have changed.
+    // If the node's certificate has changed, the CA may have changed too.
     const wanted = [node.credentials.cert, ...names].join();
     if (wanted !== certified) cert = node.certify(publicKey, [...new Set(names)]);
     certified = wanted;

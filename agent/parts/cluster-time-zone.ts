@@ -15,8 +15,9 @@ interface ClusterTimeZoneOptions {
 }
 
 /**
- * Writes the cluster's time zone. A new cluster takes the zone of one of its first boxes. After that, only the setting `time-zone` changes it,
- * and newer tzdata updates its offsets. A node writes once for each start and each new setting, so nodes that disagree do not fight.
+ * Writes the cluster's time zone. A new cluster takes the zone of one of its first boxes. After that, only the setting `time-zone` changes
+ * it, and newer tzdata updates its offsets. A node writes only once per start or setting change, so nodes that disagree do not keep
+ * overwriting each other.
  */
 export class ClusterTimeZone implements Service {
   readonly #options: ClusterTimeZoneOptions;
@@ -45,7 +46,7 @@ export class ClusterTimeZone implements Service {
     const { timeZone } = live.settings;
     const isFromFleet = ORIGINS.some((origin) => origin === live.sources.get("timeZone"));
     const ownName = (isFromFleet ? null : timeZone) ?? stored?.ownName ?? systemTimeZone();
-    // A node that has not read the documents yet cannot tell whether the fleet still sets the zone.
+    // A node that has not read the fleet's documents yet does not know whether the fleet still sets the zone.
     const name = timeZone ?? (live.isFollowing ? null : stored?.name) ?? ownName;
     const hasNewerTzdata = name !== UTC.name && (process.versions["tz"] ?? "") > (stored?.tzdata ?? "");
     if (name === stored?.name && ownName === stored.ownName && !hasNewerTzdata) return;
@@ -58,7 +59,7 @@ export class ClusterTimeZone implements Service {
   }
 }
 
-/** The zone of this box; UTC if it has no name. */
+/** Returns this box's time zone, or UTC if the zone has no name. */
 function systemTimeZone(): string {
   const year = new Date().getFullYear();
   if ([0, 3, 6, 9].every((month) => new Date(year, month).getTimezoneOffset() === 0)) return UTC.name;

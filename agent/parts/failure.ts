@@ -1,4 +1,4 @@
-/** The first thing that went wrong for good. */
+/** Records the first fatal error. */
 export class Failure {
   readonly happened: Promise<never>;
   #first: unknown = null;
@@ -8,7 +8,7 @@ export class Failure {
     this.happened = new Promise((_, reject) => {
       this.#reject = reject;
     });
-    // It may happen while nobody waits for it yet, or any more.
+    // Avoid an unhandled rejection if the failure happens while no caller is waiting.
     this.happened.catch(() => undefined);
   }
 
@@ -16,7 +16,7 @@ export class Failure {
     return this.#first !== null;
   }
 
-  /** Only the first counts: what comes after it may be its consequence. Null is none. */
+  /** Only the first error is kept, because later ones may be its consequences. Null is ignored. */
   fail(error: unknown): void {
     this.#first ??= error;
     if (this.#first !== null) this.#reject(this.#first);

@@ -6,10 +6,10 @@ import { replaceWholeFile } from "../platform/files/atomic-file.ts";
 import type { Directory } from "../platform/files/directory.ts";
 import { parseJsonObject } from "../platform/text.ts";
 
-/** In the data directory: what the operator of the fleet wanted last, since the next start needs it before the store is open. */
+/** Caches the fleet's settings in the data directory, because the next start needs them before the store is open. */
 const FILE = "fleet-settings.json";
 
-/** Empty if there are none, or the file is damaged: the store has them, too. */
+/** Resolves with no settings if the file is missing or corrupt. That is safe, because the store also has them. */
 export async function readRemoteSettings(dataPath: string): Promise<RemoteSettings> {
   const text = await readFile(join(dataPath, FILE), "utf8").catch(() => "");
   return (parseJsonObject(text) ?? {}) as RemoteSettings;
@@ -17,7 +17,7 @@ export async function readRemoteSettings(dataPath: string): Promise<RemoteSettin
 
 export interface SettingShown {
   readonly name: string;
-  /** As in the settings file; what lets others in is not shown. */
+  /** The value in the format of the settings file. Secrets are masked. */
   readonly value: unknown;
   /** See `SettingsFound`. */
   readonly source: string;
@@ -25,16 +25,16 @@ export interface SettingShown {
 
 /** The settings of a running agent, some of which its fleet may change. */
 export class LiveSettings {
-  /** Whoever goes by one of them reads it from here each time. */
+  /** This object is updated in place, so read a setting each time it is used. */
   readonly settings: Settings;
   readonly #withRemote: (remote: RemoteSettings) => SettingsFound;
   sources: SettingsFound["sources"];
-  /** The settings of the fleet that the box sets itself, by name: each with its flag, variable or file. */
+  /** The fleet settings that this box overrides, by name. Each value names the overriding flag, variable or file. */
   overridden: ReadonlyMap<string, string> = new Map();
   /** False until this process has applied the documents of a fleet. */
   isFollowing = false;
 
-  /** `withRemote`: the same settings with others of the fleet; throws a `ConfigError` if these do not fit the box's own. */
+  /** `withRemote` recomputes the settings with new fleet values. It throws a `ConfigError` if they conflict with the box's own. */
   constructor({ settings, sources }: SettingsFound, withRemote: (remote: RemoteSettings) => SettingsFound) {
     this.settings = settings;
     this.sources = sources;
@@ -42,8 +42,8 @@ export class LiveSettings {
   }
 
   /**
-   * Changes what may change while the agent runs, and keeps all of it in `directory` for the next start. Resolves with the names of those that
-   * wait for it. Rejects with a `ConfigError`: then nothing is changed.
+   * Applies the fleet settings that can change at runtime, and saves all of them in `directory` for the next start. Resolves with the names
+   * of the settings that need a restart. Rejects with a `ConfigError` without changing anything.
    */
   async follow(remote: RemoteSettings, directory: Directory): Promise<readonly string[]> {
     const { settings, sources } = this.#withRemote(remote);
@@ -62,7 +62,7 @@ export class LiveSettings {
     return TABLE.flatMap(([key, { name, remote }]) => (remote === "restart" && isOther(key) ? [name] : []));
   }
 
-  /** All of them, for people. */
+  /** Lists all settings for display. */
   describe(): readonly SettingShown[] {
     return TABLE.map(([key, { name, fileKey = name }]) => {
       const value = key === "peers" ? this.settings.peers.map(({ url }) => url) : this.settings[key];

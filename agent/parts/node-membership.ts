@@ -12,7 +12,7 @@ import type { Network } from "./node-network.ts";
 /** A cluster is idle after this long without a write. */
 const REST_AFTER_MS = 3_000;
 
-/** Prepares this node's part in its cluster. The node resumes, founds or joins only with `Membership.start`, once the services run. */
+/** Creates this node's `Membership`. The node resumes, founds or joins a cluster only at `Membership.start`, once the services run. */
 export function openMembership(
   agent: AgentContext,
   { data, storage, keys }: OwnData,

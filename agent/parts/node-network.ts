@@ -7,7 +7,7 @@ import { TlsClient } from "../tls/tls-client.ts";
 import type { AgentContext } from "./agent-context.ts";
 import type { OwnData } from "./node-data.ts";
 
-/** Without a cluster key, anybody can announce names. */
+/** Bounds the name map, because without a cluster key anyone can announce names. */
 const NODE_NAMES_MAX = 1_000;
 
 export interface Network {

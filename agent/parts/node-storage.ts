@@ -15,11 +15,11 @@ interface NodeStorageOptions {
   readonly data: DataDirectory;
   readonly logger: Logger;
   readonly clock: Clock;
-  /** Learns from the log's writes how fast the disk is. */
+  /** Measures the disk's speed from the log's writes. */
   readonly syncTimes?: SyncTimes;
 }
 
-/** The log and the databases of the node: opened when membership asks for them, and closed together, maybe several times. */
+/** Opens the node's log and databases on demand, and closes them together. They may be reopened several times. */
 export class NodeStorage implements MemberStorage {
   readonly #options: NodeStorageOptions;
   #log: DurableLog | null = null;
@@ -31,10 +31,9 @@ export class NodeStorage implements MemberStorage {
   }
 
   /**
-   * Rejects with `log-lost`, `log-corrupt`, `log-behind-store` or `log-unproven` if this member must not speak any more, with
-   * `store-damaged` if the databases are damaged and the log does not reach back to make them anew, and with what else opening the log or
-   * the store may reject with. Then nothing is open, nothing was moved, and the log is as it was. `owner` hears of it if the store fails after
-   * that.
+   * Rejects with `log-lost`, `log-corrupt`, `log-behind-store` or `log-unproven` if this member ID must not be used again, with
+   * `store-damaged` if the databases are corrupt and the log cannot rebuild them, and with any other error from opening the log or the
+   * store. After a rejection nothing is open and the log is unchanged. `owner` is notified if the store fails later.
    */
   open(owner: StoreOwner = {}): Promise<Storage> {
     const opening = this.#open(owner);
@@ -42,7 +41,7 @@ export class NodeStorage implements MemberStorage {
     return opening;
   }
 
-  /** What is being opened is opened first. */
+  /** Waits for a pending `open` first. */
   async close(): Promise<void> {
     await this.#lastOpening;
     const [store, log] = [this.#store, this.#log];
@@ -69,13 +68,13 @@ export class NodeStorage implements MemberStorage {
       this.#store = store;
       return { log, recovered, store };
     } catch (error) {
-      // That makes durable what they hold: the next start must find them beyond the log, too.
+      // Closing makes the databases durable, so the next start also finds them ahead of the log.
       await store.close();
       throw error;
     }
   }
 
-  /** A log that `isWhole` makes the databases anew, from its first entry on. Then nobody need be asked for what they held. */
+  /** If the log still has its first entry (`isWhole`), corrupt databases are rebuilt from it without asking other nodes. */
   async #openStore(
     log: { readonly isWhole: boolean; readonly wasClosed: boolean },
     owner: StoreOwner,
@@ -87,7 +86,7 @@ export class NodeStorage implements MemberStorage {
       return await openSqliteStore(options);
     } catch (error) {
       if (!isTrivetError(error, "store-damaged")) throw error;
-      // Alone, or before it has a cluster, it has broken no promise to anyone.
+      // A node that is alone or has no cluster cannot have lost entries that it acknowledged to others.
       if (!log.wasClosed && data.clusterId !== null && data.hasCompanions) throw endUnproven(error);
       if (!log.isWhole) throw error;
       // mark: agent: damaged databases are made anew from the log

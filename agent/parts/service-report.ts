@@ -4,13 +4,12 @@ import type { Scope } from "../platform/async/scope.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { ServiceManager } from "../platform/service-manager.ts";
 
-/** So often within the time that the watchdog allows: one that gets lost does no harm. */
+/** The number of keep-alives per watchdog period, so that losing one is harmless. */
 const FEEDS = 3;
 
 /**
- * Tells systemd how this agent is: a line for `systemctl status`, and a sign of life for its watchdog. The sign comes only with a status that
- * consensus has given just now, and while the database gets on with what it was given; a disk or a network that fails is no reason to
- * start again.
+ * Reports to systemd: a line for `systemctl status`, and keep-alives for its watchdog. A keep-alive is sent only on a fresh status, and
+ * only while the database is making progress. A failing disk or network is no reason for a restart.
  */
 export class ServiceReport implements Service {
   readonly #manager: ServiceManager;
@@ -26,10 +25,7 @@ export class ServiceReport implements Service {
     this.#starting = scope.child();
   }
 
-  /**
-   * The agent runs, and may wait for long before it can be asked: for room on the disk, or for an answer to its join token. Whoever has
-   * started it need not wait with it.
-   */
+  /** Reports readiness early, so that systemd does not block while the agent waits for disk space or for a response to its join token. */
   started(): void {
     const { watchdogMs } = this.#manager;
     this.#manager.notify({ READY: 1, STATUS: "starting", WATCHDOG: 1 });
@@ -56,7 +52,7 @@ export class ServiceReport implements Service {
   }
 }
 
-/** Such as `leader; HA: yes, 3 of 3 voters, tolerates 1 more failure`. */
+/** Returns a line such as `leader; HA: yes, 3 of 3 voters, tolerates 1 more failure`. */
 function summaryOf({ raft, cluster }: AgentStatus): string {
   // systemd shows a single line, so only the first problem fits.
   return [raft.role, cluster.health, ...cluster.problems.slice(0, 1)].join("; ");

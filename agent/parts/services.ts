@@ -22,8 +22,8 @@ import type { Network } from "./node-network.ts";
 import { observeNode } from "./node-observer.ts";
 
 /**
- * Every 5 s, the progress of an API server's 57 watches costs its idle box a quarter of its CPU. It needs that only once between two
- * compactions, which are five minutes apart. For a consistent list, it asks.
+ * Progress notifications every 5 s for an API server's 57 watches would cost an idle box a quarter of its CPU. The server needs only one
+ * between compactions, which are five minutes apart, and requests one itself for a consistent list.
  */
 const KUBERNETES_PROGRESS_MS = 60_000;
 
@@ -33,7 +33,7 @@ interface CoreParts extends AgentContext, OwnData, Network, MeasuredBox {
 
 /** A service can take this as its options, and declare only the fields that it needs. */
 interface ServiceContext extends CoreParts {
-  /** Each service has its own. */
+  /** Each service gets its own scope. */
   readonly scope: Scope;
   readonly nodeId: string;
   readonly clusterId: () => string | null;
