@@ -7,36 +7,36 @@ import type { ReplicatedState, Store } from "../../store/store.ts";
 import { DIGEST_STRIDE } from "./divergence.ts";
 import { MEMBERSHIP_RECORD, type MembershipRecord, nextRecord } from "./membership-record.ts";
 
-/** Entries handed to the store at once: enough to share its costs, little enough to answer soon. */
+/** The size limit of a batch: large enough to amortize the store's overhead, small enough to return results soon. */
 const BATCH_BYTES_MAX = 256 * 1024;
-/** How long a batch is to take: what comes of it is known behind it only, and a long one looks like a database that is stuck. */
+/** The target duration of a batch. Results arrive only at the end, and a long batch makes the database appear stuck. */
 const BATCH_MS = 500;
-/** Nothing is known yet of how long an entry takes here. */
+/** The first batch is small, because the time per entry is still unknown. */
 const FIRST_BATCH_ENTRIES = 16;
-/** A batch may be so many times as long as the one before. */
+/** A batch may be at most this many times as large as the previous batch. */
 const BATCH_GROWTH_MAX = 8;
-/** What nobody waits for is applied at most this often: each batch wakes up the store's thread. */
+/** If no caller is waiting, entries are applied at most this often, because each batch wakes the store's thread. */
 const GATHER_MS = 10;
 
 interface ApplierOptions {
-  /** After it has closed, nothing more is applied; a batch that is with the store still ends. */
+  /** No new batch starts after this scope closes. A running batch still finishes. */
   readonly scope: Scope;
   readonly clock: Clock;
   readonly store: Store;
-  /** Entries `from` to `to`, as many as fit, at least one. */
+  /** Returns the entries `from` to `to` that fit in `bytesMax`, but at least one. */
   readonly entries: (from: number, to: number, bytesMax: number) => readonly Entry[];
   /** Called in log order, once for each entry. */
   readonly onApplied: (entry: Entry, result: CommandResult) => void;
   /** Called after the last entry of each batch. */
   readonly onBatch: () => void;
-  /** The store has failed: nothing may be applied any more. */
+  /** Called when the store fails. No further entries are applied. */
   readonly onFailed: (error: unknown) => void;
 }
 
-/** The applier waits while a snapshot is being installed, while the disk is full, and for good after the store has failed. */
+/** A reason to pause the applier: a snapshot is being installed, the disk is full, or the store has failed (permanent). */
 type Holder = "copy" | "disk" | "failure";
 
-/** The membership that is applied, and the index of the entry that it came with. */
+/** The applied membership and the index of its log entry. */
 export interface AppliedMembership extends MembershipRecord {
   readonly index: number;
 }
@@ -47,17 +47,17 @@ export class Applier {
   readonly #gathering: Timeout;
   #applied: LogPosition;
   #membership: AppliedMembership | null;
-  /** Up to here entries may be applied. */
+  /** The highest index that may be applied. */
   #applicable = 0;
   /** See `hurry`. */
   #awaited = 0;
-  /** Up to here they are applied now; the rest gathers. */
+  /** The highest index to apply now. Later entries wait for the next batch. */
   #target = 0;
   #targetSetMs = Number.NEGATIVE_INFINITY;
   #running: Promise<void> | null = null;
-  /** What is with the store; null if nothing is. */
+  /** The batch that the store is applying, or null. */
   #batch: { readonly sinceMs: number; readonly lastIndex: number } | null = null;
-  /** Of the next one. */
+  /** The entry limit for the next batch. */
   #batchEntriesMax = FIRST_BATCH_ENTRIES;
   readonly #holders = new Set<Holder>();
 
@@ -77,17 +77,17 @@ export class Applier {
     return this.#membership;
   }
 
-  /** For how long the store has been at the present batch, milliseconds; 0 if it has none. */
+  /** How long the store has been applying the current batch, or 0 if it is idle. */
   get batchAgeMs(): number {
     return this.#batch === null ? 0 : this.#options.clock.nowMs() - this.#batch.sinceMs;
   }
 
-  /** Where this member stands once the store is done with the present batch. */
+  /** The applied index that this member will have after the current batch. */
   get batchEndIndex(): number {
     return this.#batch?.lastIndex ?? this.#applied.index;
   }
 
-  /** Entries up to `index` may be applied. */
+  /** Allows entries up to `index` to be applied. */
   advance(index: number): void {
     this.#applicable = Math.max(this.#applicable, index);
     if (this.#applicable === this.#target) return;
@@ -97,19 +97,19 @@ export class Applier {
     else if (!this.#gathering.isSet) this.#gathering.set(leftMs, () => this.#aim());
   }
 
-  /** Somebody waits for the entry at `index`: up to there, nothing is held back to make larger batches. */
+  /** Applies entries up to `index` without the batching delay, because a caller is waiting for them. */
   hurry(index: number): void {
     this.#awaited = Math.max(this.#awaited, index);
     if (index > this.#target) this.advance(this.#applicable);
   }
 
-  /** Applies nothing until `release` by the same holder. Resolves once the store has nothing of it any more. Idempotent. */
+  /** Pauses until the same holder calls `release`. Resolves when the running batch has finished. Idempotent. */
   async hold(holder: Holder): Promise<void> {
     this.#holders.add(holder);
     await this.#running;
   }
 
-  /** Goes on behind what the store holds now, which the holder `copy` may have replaced meanwhile. */
+  /** Resumes from the store's current position, which the holder `copy` may have changed by installing a snapshot. */
   release(holder: Holder): void {
     this.#holders.delete(holder);
     if (holder === "copy") {
@@ -135,7 +135,7 @@ export class Applier {
     if (this.#running !== null || !this.#mayRun) return;
     this.#running = this.#run().finally(() => {
       this.#running = null;
-      // More may have come since the last look.
+      // More entries may have arrived since the last check.
       this.#maybeRun();
     });
   }
@@ -145,7 +145,7 @@ export class Applier {
     try {
       while (this.#mayRun) await this.#applyBatch();
     } catch (error) {
-      // Once stopped, the store may close under the last batch: the log has it.
+      // During shutdown the store may close in the middle of a batch. The entries are still in the log.
       if (this.#options.scope.isClosed) return;
       this.#holders.add("failure");
       this.#options.onFailed(error);
@@ -155,7 +155,7 @@ export class Applier {
   async #applyBatch(): Promise<void> {
     const { entries, store, onApplied, onBatch } = this.#options;
     const from = this.#applied.index + 1;
-    // Every member ends a batch there, so that running hashes of busy members meet at equal indexes.
+    // Every member ends a batch at this index, so that busy members have hashes at the same indexes to compare.
     const stride = Math.ceil(from / DIGEST_STRIDE) * DIGEST_STRIDE;
     const to = Math.min(this.#target, stride, this.#applied.index + this.#batchEntriesMax);
     const batch = entries(from, to, BATCH_BYTES_MAX);
@@ -163,7 +163,7 @@ export class Applier {
     const storeEntries = batch.map((entry): StoreEntry => {
       const { index, term } = entry;
       if (entry.kind === "command") return { index, term, command: entry.command };
-      // One of the two files may be ahead after a crash: then the store knows it already, and what came behind it.
+      // After a crash, one of the two database files may be ahead. The store then already has this configuration or a later one.
       if (entry.kind === "noop" || index <= (membership?.index ?? 0)) return { index, term, command: null };
       membership = { index, ...nextRecord(membership, entry.configuration) };
       return { index, term, command: null, configuration: MEMBERSHIP_RECORD.encode(membership) };
@@ -181,7 +181,7 @@ export class Applier {
     onBatch();
   }
 
-  /** `entries` of them have taken as long as the present batch is old. */
+  /** Adjusts the batch size, given that the current batch applied `entries` entries in `batchAgeMs`. */
   #fitBatches(entries: number): void {
     const fitting = Math.floor((entries * BATCH_MS) / Math.max(1, this.batchAgeMs));
     const most = Math.max(this.#batchEntriesMax, entries * BATCH_GROWTH_MAX);

@@ -7,9 +7,9 @@ import type { Consensus } from "../consensus/consensus.ts";
 import type { ReplicaState } from "../snapshot/replica-state.ts";
 import { notLeader, overloaded, stopping } from "../sql-errors.ts";
 
-/** Reads that wait for their index at once. */
+/** The limit on reads that are waiting for their read index. */
 const WAITING_MAX = 4096;
-/** After a start: how long reads wait for a leader to settle the end of the log. More than elections take on slow boards. */
+/** How long reads wait after startup for a leader to commit or replace the log's last entries. Allows for a slow election. */
 const LEADER_PATIENCE_MS = 30_000;
 
 interface IndexReadsOptions {
@@ -19,17 +19,17 @@ interface IndexReadsOptions {
   /** See `Applier.hurry`. */
   readonly hurry: (index: number) => void;
   readonly waiters: Waiters;
-  /** Of the log at the start: up to where it was known to be committed, and its end. */
+  /** The log's commit index and last entry at startup. */
   readonly replay: { readonly committed: number; readonly last: LogPosition };
   readonly scope: Scope;
 }
 
-/** The positions that reads wait for: found out by the leader (Raft thesis 6.4), waited for where the read is. */
+/** Implements read indexes (Raft thesis 6.4). The leader determines the index, and the node that serves the read waits to apply it. */
 export class IndexReads {
   readonly #options: IndexReadsOptions;
   readonly #waiting = new Map<number, { resolve(index: number): void; reject(error: TrivetError): void }>();
   #lastId = 0;
-  /** Reads that ask no leader wait until this entry is applied; 0 once that is done. */
+  /** Local reads wait until this index is applied. 0 once the replay is complete. */
   #replayTo: number;
   readonly #leaderTimeout: Timeout;
 
@@ -52,30 +52,27 @@ export class IndexReads {
     });
   }
 
-  /**
-   * The position that a linearizable read must wait for, if this member leads. Rejects with `not-leader`, `overloaded` or
-   * `stopping`; in each case nothing was done.
-   */
+  /** Returns the position that a linearizable read must wait for. Rejects with `not-leader`, `overloaded` or `stopping`. */
   async readIndex(): Promise<LogPosition> {
     const { consensus, copy } = this.#options;
     if (copy.fault !== null) throw notLeader();
     return committedPosition(consensus.raft, await this.#ask());
   }
 
-  /** Resolves once a quorum has answered to a question that was asked after the call. Rejects as `readIndex` does. */
+  /** Resolves when a quorum has responded to a heartbeat sent after this call. Rejects like `readIndex`. */
   async confirmLeadership(): Promise<void> {
     await this.#ask();
   }
 
-  /** What this member knows to be committed, without asking anyone. */
+  /** The last position that this member knows to be committed, without contacting other members. */
   get committed(): LogPosition {
     const { raft } = this.#options.consensus;
     return committedPosition(raft, raft.commitIndex);
   }
 
   /**
-   * Resolves once the store has applied a position that the leader named, and so vouched to be committed. Rejects with
-   * `timeout`, `not-serving` or `stopping`.
+   * Waits until the store has applied `position`, which the leader reported as committed. Rejects with `timeout`, `not-serving` or
+   * `stopping`.
    */
   async waitApplied(position: LogPosition, timeoutMs: number): Promise<void> {
     const { consensus, copy, appliedIndex, waiters } = this.#options;
@@ -91,7 +88,7 @@ export class IndexReads {
     }
     if (appliedIndex() >= index) return;
     this.#options.hurry(index);
-    // Or else this member would wait for the next message of the leader to tell it so.
+    // Otherwise this member would learn of the commit only from the leader's next message.
     if (consensus.raft.commitIndex < index) consensus.learnCommitted(position);
     await waiters.until(
       () => appliedIndex() >= index,
@@ -105,9 +102,8 @@ export class IndexReads {
   }
 
   /**
-   * Resolves once this member shows what its log had when it started: a power cut takes from the databases what the log still has. Where
-   * no leader comes that tells what became of the log's last entries, those that are known to be committed are enough after a while.
-   * Rejects with `not-serving` or `stopping`.
+   * Waits until this member has applied the entries that its log had at startup. After a power cut, the databases can be behind the log. If
+   * no leader appears in time to settle the last entries, the known committed entries are enough. Rejects with `not-serving` or `stopping`.
    */
   async waitReplayed(timeoutMs: number): Promise<void> {
     const { copy, appliedIndex, waiters } = this.#options;
@@ -127,7 +123,7 @@ export class IndexReads {
   #isReplayed(): boolean {
     if (this.#replayTo === 0) return true;
     const { consensus, appliedIndex, replay } = this.#options;
-    // An entry of a later term stands in the place of those that its leader did not have.
+    // Once an entry from a later term is applied, any remaining old entries have been replaced.
     const isSettled = (consensus.raft.termAt(appliedIndex()) ?? 0) > replay.last.term;
     if (appliedIndex() >= this.#replayTo || isSettled) {
       this.#replayTo = 0;
@@ -136,7 +132,7 @@ export class IndexReads {
     return this.#replayTo === 0;
   }
 
-  /** Consensus has found the index of a read; null: this member does not lead any more. */
+  /** Delivers the read index from consensus. `index` is null if this member is no longer the leader. */
   answered(id: number, index: number | null): void {
     const read = this.#waiting.get(id);
     this.#waiting.delete(id);
@@ -160,8 +156,8 @@ interface CommittedLog {
 }
 
 /**
- * The position of the entry at `index`, which is committed. Where the log has dropped that entry, as it may while a read is being
- * confirmed, its base: who has applied the base has applied all before it.
+ * Returns the position of the committed entry at `index`. If that entry was compacted, for example while a read was being confirmed,
+ * returns the log's base. Applying the base implies applying all earlier entries.
  */
 export function committedPosition(log: CommittedLog, index: number): LogPosition {
   if (index < log.base.index) return log.base;

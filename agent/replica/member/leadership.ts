@@ -13,12 +13,12 @@ import { nodeIdOf } from "../member-id.ts";
 import type { ReplicaState } from "../snapshot/replica-state.ts";
 import { noLeader, writeTimeout } from "../sql-errors.ts";
 
-/** After leadership was handed over: longer than a message takes, and than the others take to hear of it. */
+/** How long a former leader stays up after a transfer. Long enough for other nodes to learn of it and for their requests to arrive. */
 const LINGER_MS = 300;
 
 /**
- * Voters that lost the leader campaign one after the other, each after this part of an election timeout: so the next one hears of a vote first,
- * also where that takes long, and does not split it.
+ * After losing the leader, voters campaign in turn, separated by this fraction of an election timeout. The next voter then receives the
+ * vote request before its own turn, even on a slow network, which avoids a split vote.
  */
 const LEADER_LOST_RANK = 1 / 20;
 const LEADER_LOST_JITTER_MS = 10;
@@ -34,23 +34,23 @@ interface LeadershipOptions {
     wake(member: MemberId): void;
   };
   readonly copy: Pick<ReplicaState, "fault">;
-  /** True while commands that were proposed here wait for their answer. */
+  /** Returns true while local proposals are waiting for their results. */
   readonly isAnswering: () => boolean;
   readonly waiters: Waiters;
-  /** A hand-over that is under way ends when it closes. */
+  /** Closing this scope ends a leadership transfer in progress. */
   readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
 }
 
-/** A member in one term of its leadership: what was asked of it then is not to be done by it in another. */
+/** A leader in a specific term. A request sent to it must not be executed in another term. */
 export interface Leader {
   readonly member: MemberId;
   readonly term: number;
 }
 
-/** Who leads the cluster, as far as this member knows; and how it gives leadership away. */
+/** Tracks the current leader as this member sees it, and transfers leadership to other members. */
 export class Leadership {
   readonly #options: LeadershipOptions;
   readonly #listeners = new Set<(leader: MemberId) => void>();
@@ -61,14 +61,14 @@ export class Leadership {
     this.#options = options;
   }
 
-  /** Null while nobody leads that can serve, or while leadership is being handed over. */
+  /** Null while there is no leader that can serve requests, or during a leadership transfer. */
   get leader(): MemberId | null {
     const { consensus, copy } = this.#options;
     const { id, leader, isTransferring } = consensus.raft;
     return isTransferring || (leader === id && copy.fault !== null) ? null : leader;
   }
 
-  /** `leader`, and the term in which it leads. */
+  /** The current leader and its term. */
   get present(): Leader | null {
     const { leader: member } = this;
     return member === null ? null : { member, term: this.#options.consensus.raft.term };
@@ -78,7 +78,7 @@ export class Leadership {
     return this.leader === this.#options.consensus.raft.id;
   }
 
-  /** True also while `isLeader` is false for a moment. `onChange` does not tell when such a moment ends. */
+  /** True if Raft's role is leader, even while `isLeader` is temporarily false. `onChange` does not fire when `isLeader` recovers. */
   get isElected(): boolean {
     return this.#options.consensus.raft.role === "leader";
   }
@@ -87,12 +87,12 @@ export class Leadership {
     return this.isLeader && this.#options.consensus.raft.term === term;
   }
 
-  /** True if those members could choose a leader. */
+  /** Returns true if the selected members form a quorum. */
   couldElect(members: (member: MemberId) => boolean): boolean {
     return hasQuorum(this.#options.consensus.raft.configuration, members);
   }
 
-  /** Those of whom `isUnfit` says that they have no copy to serve from, or a wrong clock, get leadership only where nobody else answers. */
+  /** Sets the test for unfit members, such as those with no replica or a wrong clock. They become successors only as a last resort. */
   avoid(isUnfit: (member: MemberId) => boolean): void {
     this.#isUnfit = isUnfit;
   }
@@ -102,18 +102,18 @@ export class Leadership {
     return this.#isUnfit(member);
   }
 
-  /** Resolves once `isMet` holds for the present leader. Rejects with `no-leader` after `timeoutMs`, or `stopping`. */
+  /** Resolves once `isMet` holds for the current leader. Rejects with `no-leader` after `timeoutMs`, or with `stopping`. */
   wait(isMet: (leader: MemberId | null) => boolean, timeoutMs: number): Promise<void> {
     return this.#options.waiters.until(() => isMet(this.leader), timeoutMs, noLeader);
   }
 
-  /** Calls `listener` when another member leads, or one leads again. Returns what ends that. */
+  /** Calls `listener` whenever a leader is elected or re-elected. Returns a function that unsubscribes. */
   onChange(listener: (leader: MemberId) => void): () => void {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
   }
 
-  /** The connection to a node died. If it leads, this is the fastest sign of its death, though only a sign; see `Raft.leaderLost`. */
+  /** Handles a lost connection to a node. For the leader, this is the earliest hint of a failure, but not proof. See `Raft.leaderLost`. */
   nodeLost(nodeId: string): void {
     const { consensus, random } = this.#options;
     const { leader, configuration, id, timing } = consensus.raft;
@@ -127,7 +127,7 @@ export class Leadership {
     consensus.leaderLost(leader, delayMs);
   }
 
-  /** A node came, went or announced something new. If this member leads, it checks on that node without waiting for the end of a pause. */
+  /** Handles a change in a node's presence. The leader contacts that node immediately, even during quiescence. */
   nodeChanged(nodeId: string): void {
     const { consensus } = this.#options;
     for (const { member } of consensus.raft.peers ?? [])
@@ -135,9 +135,9 @@ export class Leadership {
   }
 
   /**
-   * Hands leadership over if this member has it, to `to` or the best successor, so that nobody waits for an election timeout. Resolves
-   * when another leads, what was proposed here is answered, and what the others had sent here meanwhile has been turned away
-   * (`LINGER_MS`). The first two end after `timeoutMs`: then the others must find out by themselves.
+   * If this member is the leader, transfers leadership to `to` or to the best successor, which avoids an election timeout. Waits up to
+   * `timeoutMs` for a new leader and for the results of local proposals. Then waits `LINGER_MS` to reject requests that are still in
+   * transit. If the transfer times out, the other members must detect the leader's absence themselves.
    */
   async handOver(timeoutMs: number, to: MemberId | null = null): Promise<void> {
     const { consensus, waiters, isAnswering, clock, logger } = this.#options;
@@ -146,7 +146,7 @@ export class Leadership {
     const deadline = new Deadline(clock, timeoutMs);
     try {
       await this.wait((leader) => leader !== null && !this.isLeader, deadline.remainingMs);
-      // What was proposed here is answered here, by what the new leader commits.
+      // Local proposals get their results when the new leader commits or replaces them.
       await waiters.until(() => !isAnswering(), deadline.remainingMs, writeTimeout);
       logger.log("info", "Leadership transferred.");
     } catch (error) {
@@ -161,28 +161,27 @@ export class Leadership {
     await this.#linger();
   }
 
-  /** Begins to hand over to `to`, which is known to be fit to lead. Nothing happens if this member does not lead. */
+  /** Starts a leadership transfer to `to`, which the caller knows to be fit. Does nothing if this member is not the leader. */
   yieldTo(to: MemberId): void {
     this.#options.consensus.transferLeadership(to);
   }
 
-  /** To be called when the role has changed (see `StepChanges`), and after each step while the copy is out of use. */
+  /** Call this when the role changes (see `StepChanges`), and after every step while the replica is out of service. */
   progressed(): void {
     this.#report();
     const { consensus, copy } = this.#options;
     const { role, isTransferring } = consensus.raft;
-    // Without a copy of the data, a leader can serve nobody.
+    // A leader without a usable replica cannot serve requests.
     if (copy.fault === null || role !== "leader" || isTransferring) return;
     const successor = this.#drawSuccessor();
-    // With nobody to hand over to, there is nothing to ask for: this is called again after whatever is asked.
+    // Do not request a transfer without a successor. Every request causes another step, which would call this method in a loop.
     if (successor === null) return;
     // mark: replica: a leader without a copy of the data hands over
     consensus.transferLeadership(successor);
   }
 
   /**
-   * Requests may be on their way from nodes that have not heard of the new leader. Gone, this node would leave them in doubt; here, it
-   * tells them that nothing was done.
+   * Stays up briefly for requests from nodes that do not know the new leader yet. They get a definite rejection, not an unknown outcome.
    */
   #linger(): Promise<void> {
     const { scope, clock } = this.#options;
@@ -190,15 +189,15 @@ export class Leadership {
   }
 
   /**
-   * Null if there is none. By chance, because early in its term nobody has told this member who has a copy: two without one that each
-   * chose the best suited voter could choose one another for ever (simulator seed 2502).
+   * Returns a random successor, or null. Early in a term, the leader does not know which members have a replica. With a deterministic
+   * choice, two members without one could pass leadership back and forth forever (simulator seed 2502).
    */
   #drawSuccessor(): MemberId | null {
     const successors = this.#successors();
     return successors[Math.floor(this.#options.random.float() * successors.length)]?.member ?? null;
   }
 
-  /** The voters that answer, without those that are known to be unfit unless all are: what they told may be old. */
+  /** Returns the responsive voters that are not known to be unfit. If all are unfit, returns them all, because reports can be stale. */
   #successors(): readonly PeerStatus[] {
     const { peers, configuration } = this.#options.consensus.raft;
     const answering = (peers ?? []).filter(

@@ -38,34 +38,31 @@ export interface ReplicaOptions {
   /** See `ConsensusOptions`. */
   readonly isFounder: boolean;
   readonly log: ReplicaLog;
-  /** Why the log is to take no entries now, for reasons outside of the replica; null if it may. */
+  /** Returns an external reason why the log must not accept entries now, or null. */
   readonly entryRefusal: () => string | null;
   readonly store: Store;
-  /** Where all of this is. */
+  /** The disk that holds the log and the databases. */
   readonly disk: SnapshotManagerOptions["disk"];
-  /** Above it, about half of the log is dropped; who needs more than what is left gets a snapshot. */
+  /** Above this size, about half of the log is dropped. A member that needs the dropped entries gets a snapshot. */
   readonly logRetainBytes: number;
   readonly transport: Transport;
-  /** When it closes, reads that wait get `stopping`, and writes `outcome-unknown`. */
+  /** When this scope closes, pending reads reject with `stopping` and pending writes with `outcome-unknown`. */
   readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
-  /** The disk or the database failed, or an invariant broke: the agent must stop and start again. */
+  /** Called when the disk or the database fails, or an invariant breaks. The agent must restart. */
   readonly onFailed: (error: unknown) => void;
 }
 
 /**
- * One member of the replicated state machine: consensus decides the order of commands, the applier feeds them to the
- * store, and whoever proposed one here gets its answer.
+ * One member of the replicated state machine. Consensus orders the commands, the applier feeds them to the store, and the proposer returns
+ * the results to local callers.
  *
- *     proposer, reads, members -> consensus -> log, other members
- *                                     |
- *                                     v
- *                       copy -> applier -> store        leadership: who may do all this
+ * proposer, reads, members -> consensus -> applier -> store
  *
- * What others may ask of a member stands in its parts; here is what joins them: what is told to whom when consensus has moved, an entry
- * was applied, or the copy was replaced.
+ * The parts provide the member's operations. This class connects them, and notifies them when consensus advances, an entry is applied, or a
+ * snapshot is installed.
  */
 export class Replica {
   readonly leadership: Leadership;
@@ -77,21 +74,21 @@ export class Replica {
   readonly logTime: LogTime;
   readonly #options: ReplicaOptions;
   readonly #consensus: Consensus;
-  /** Closes early if this member fails. */
+  /** Closed early if this member fails. */
   readonly #scope: Scope;
   /** The lifetime of the parts that use the store: see `leaveStore`. */
   readonly #storeScope: Scope;
   readonly #applier: Applier;
   readonly #lag: ApplyLag;
   readonly #retention: LogRetention;
-  /** They fail when this member stops. */
+  /** All waits reject when this member stops. */
   readonly #waiters: Waiters;
   readonly #appliedListeners = new Set<() => void>();
   readonly #installedListeners = new Set<() => void>();
 
   constructor(options: ReplicaOptions) {
     const { store, recovered, clock } = options;
-    // Whoever opened the storage has looked (`assertOneHistory`), and has brought the log up to what was installed.
+    // The code that opened the storage has already run `assertOneHistory` and `alignLog`.
     invariant(isOneHistory(store, recovered), "the databases do not stand on the log");
     this.#options = options;
     this.#lag = new ApplyLag(clock);
@@ -103,7 +100,7 @@ export class Replica {
     scope.defer(() => waiters.fail(stopping()));
     const storeScope = scope.child();
     this.#storeScope = storeScope;
-    // What a database holds was committed; the log's own mark travels with a later write and may be behind.
+    // Everything in the databases is committed. The log's commit index may be lower, because it is only saved with a later write.
     const commit = Math.max(recovered.hardState.commit, store.newest.index);
     const consensus = new Consensus({
       ...options,
@@ -150,7 +147,7 @@ export class Replica {
       retainBytes: options.logRetainBytes,
       log: raft,
       appliedIndex,
-      // Before the membership is in the store, the log is all that knows it; without a copy, of everything.
+      // Keep the log while it is the only record of the membership, or of all data because the replica is out of service.
       mayDrop: () => copy.fault === null && store.configuration !== null,
       checkpoint: () => store.checkpoint(),
       heldIndex: () => snapshots.server.heldIndex,
@@ -180,7 +177,7 @@ export class Replica {
       termAt: (index) => raft().termAt(index),
       membership: () => applier.membership,
     });
-    // The database was emptied, or is a copy from long ago: the log does not reach back to its end.
+    // The database was wiped or is very old. There is a gap between its last entry and the start of the log.
     if (store.applied.index < recovered.base.index) snapshots.quarantine("empty");
   }
 
@@ -191,19 +188,19 @@ export class Replica {
     });
   }
 
-  /** Where the applied index will be once the store is done with what it is at. */
+  /** The applied index that this member will have after the current batch. */
   get applyingTo(): number {
     return this.#applier.batchEndIndex;
   }
 
-  /** Where consensus stands here, to be read only. */
+  /** A read-only view of the consensus state. */
   get raft(): Consensus["raft"] {
     return this.#consensus.raft;
   }
 
   /**
-   * True while this member has all that was committed before the present leader, in a copy that can be trusted: it has applied an
-   * entry of that one's term.
+   * True if this member has an intact replica with everything committed before the current term. Applying an entry of the current term
+   * proves that.
    */
   get hasWholeCopy(): boolean {
     const { leader, term } = this.#consensus.raft;
@@ -212,29 +209,29 @@ export class Replica {
   }
 
   /**
-   * True if this member holds everything up to that entry, which is committed: in a copy that is whole, and in its log, which goes on
-   * where the copy ends. A log that does not is the copy's fault (`empty`).
+   * True if this member has all data up to the committed entry at `position`, in an intact replica plus the log that follows it. A gap
+   * between the replica and the log counts as the replica fault `empty`.
    */
   holds(position: LogPosition): boolean {
     const { applied, terms } = this.#options.store;
-    // Of what the log has forgotten, the store may know.
+    // The store may still know the terms of entries that the log has dropped.
     if (contradicts({ position: applied, terms }, position)) return false;
     return this.copy.isWhole && this.#consensus.raft.holds(position);
   }
 
-  /** Calls `listener` after each batch that the store has applied. Returns what ends that. */
+  /** Calls `listener` after each applied batch. Returns a function that unsubscribes. */
   onApplied(listener: () => void): () => void {
     this.#appliedListeners.add(listener);
     return () => this.#appliedListeners.delete(listener);
   }
 
-  /** Calls `listener` when the store was replaced, before anything else is applied to it. Returns what ends that. */
+  /** Calls `listener` after a snapshot has replaced the store, before any entry is applied to it. Returns a function that unsubscribes. */
   onInstalled(listener: () => void): () => void {
     this.#installedListeners.add(listener);
     return () => this.#installedListeners.delete(listener);
   }
 
-  /** Stores nothing more until `resumeStoring`: applies no entry, and gives up a snapshot on its way. What is applied can be read. */
+  /** Stops applying entries and cancels any snapshot download, until `resumeStoring`. Reads still work. */
   pauseStoring(): void {
     void this.#applier.hold("disk");
     this.snapshots.pauseFetching();
@@ -246,8 +243,8 @@ export class Replica {
   }
 
   /**
-   * The store has failed: has nothing to do with it any more, answers no command, and does not count as one that holds the data, though
-   * its log goes on. Leadership can still be handed over before the scope closes.
+   * Detaches from a failed store. The member stops handling commands and no longer counts as having the data, but its log keeps running. It
+   * can still transfer leadership before the scope closes.
    */
   leaveStore(): void {
     void this.#storeScope.close();
@@ -263,7 +260,7 @@ export class Replica {
   #onProgress({ committed, role }: StepChanges): void {
     const { raft } = this.#consensus;
     this.snapshots.setForked(raft.isForked);
-    // A leader without a copy looks for a successor at each step: any answer may bring one.
+    // A leader without a usable replica searches for a successor on every step, because any response may reveal one.
     if (role || this.copy.fault !== null) {
       this.leadership.progressed();
       this.proposer.progressed();
@@ -286,7 +283,7 @@ export class Replica {
   }
 
   #backpressure(): Brake | null {
-    // The log needs room for a snapshot, too, and for what comes behind it: a majority may need a member that can only come up by one.
+    // Leave log space for the entries after a snapshot. A quorum may depend on a member that can only catch up from a snapshot.
     if (this.#consensus.raft.uncommittedBytes > boundOf(this.#options.logRetainBytes) / 2) {
       // mark: replica: writes wait for a majority
       return "majority";
@@ -305,7 +302,7 @@ export class Replica {
     return this.#consensus.raft.role === "leader" && this.snapshots.server.isActive;
   }
 
-  /** Who leads need not take up more than it can apply: it proposes no faster (`#backpressure`). */
+  /** The leader never refuses entries for lag, because `#backpressure` already limits its proposals. */
   #lagRefusal(): string | null {
     const { applicableIndex } = this.#consensus.raft;
     if (this.leadership.isLeader || this.#applier.appliedIndex >= applicableIndex) return null;
@@ -333,7 +330,7 @@ export class Replica {
   }
 }
 
-/** What the slowest of those has who come up by a leader's log. Who needs a snapshot, or has another history, does not. */
+/** Returns the lowest match index among active followers, except those that need a snapshot or have forked. */
 function followedFrom(peers: readonly PeerStatus[] | null): number {
   const coming = (peers ?? []).filter(
     ({ isActive, state }) => isActive && state !== "snapshot" && state !== "forked",

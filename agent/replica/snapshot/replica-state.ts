@@ -23,7 +23,7 @@ export interface ReplicaStateOptions {
   readonly raft: () => Consensus["raft"];
   readonly applier: Applier;
   readonly logger: Logger;
-  /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten; `logRestored` reports the end of that. */
+  /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten, which ends with `logRestored`. */
   readonly restore: (snapshot: RestoredSnapshot) => boolean;
   /** Called after the store was replaced, before anything is applied to it. */
   readonly onInstalled: (position: LogPosition) => void;
@@ -98,7 +98,7 @@ export class ReplicaState {
 
   /** Resumes with the same replica. The store must have finished its batch. */
   returnToService(): void {
-    // Only a settled replica becomes doubtful. Any other fault may have interrupted an installation.
+    // Only a settled replica can become doubtful, so it returns as sound. Any other fault may have interrupted an installation.
     this.#state = { kind: this.fault === "doubtful" ? "sound" : "installed" };
     this.#options.applier.release("copy");
     this.#maybeFinishInstall();
@@ -112,7 +112,7 @@ export class ReplicaState {
   ): Promise<void> {
     const { raft, applier, restore, onInstalled, logger } = this.#options;
     const { position } = manifest;
-    // A source that was acceptable for one fault need not be acceptable for another.
+    // A snapshot that was requested for one fault may not be acceptable for a different fault.
     const repairsFault = (): boolean => this.fault === null || this.fault === request.reason;
     await applier.hold("copy");
     try {

@@ -29,7 +29,7 @@ import {
   SNAPSHOT_READ,
 } from "./snapshot-wire.ts";
 
-/** Chunks in flight: enough to fill a link, and few enough that a heartbeat does not wait long after them. */
+/** The number of chunks in flight: enough to saturate a link, but few enough not to delay heartbeats. */
 const WINDOW_PIECES = 4;
 const RETRY_MIN_MS = 50;
 const RETRY_MAX_MS = 1_000;
@@ -108,7 +108,7 @@ export class SnapshotDownload {
     return this.#opened;
   }
 
-  /** Writes every chunk to `receiver`. A lost or corrupt chunk is requested again for `retryMs`, which bridges a link that drops. */
+  /** Writes every chunk to `receiver`. A lost or corrupt chunk is retried for `retryMs`, to survive a brief link failure. */
   async receive(
     { id, manifest }: OpenedSnapshot,
     receiver: SnapshotReceiver,

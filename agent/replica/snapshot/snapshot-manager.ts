@@ -122,7 +122,7 @@ export class SnapshotManager {
     void this.#leaveService("forked");
   }
 
-  /** For a full disk: discards a partial download, which may be what fills it. A complete one is still installed, which frees space. */
+  /** Discards a partial download, which may be what filled the disk. A complete download is still installed, which frees space. */
   pauseFetching(): void {
     this.#isPaused = true;
     this.#attempt?.download.abort(
@@ -226,8 +226,8 @@ export class SnapshotManager {
   }
 
   /**
-   * Updates `lackBytes`. The snapshot must leave the watermark free, or more if the log could grow into the reserve below the watermark.
-   * The current log counts as free space, because its full size is already part of that sum. A disk that does not respond is not checked.
+   * Updates `lackBytes`. After the download, the disk must still have the watermark free, or the reserve plus a full log if that is more.
+   * The current log counts as free space, because that sum already includes it. The check passes if the disk does not respond.
    */
   async #fits(bytes: number): Promise<boolean> {
     const { disk, raft, logBytesMax } = this.#options;
@@ -275,7 +275,7 @@ export class SnapshotManager {
     await this.#leaveService("doubtful");
   }
 
-  /** The replica that this one differs from is corrupt, so this one may be the only correct one. */
+  /** Returns a diverged replica to service. It was compared with a corrupt replica, so it may be the only correct replica. */
   async #acquit(): Promise<void> {
     const { raft, applier, logger } = this.#options;
     // The store may still be applying its last batch.

@@ -60,11 +60,11 @@ interface Transfer {
 }
 
 /**
- * Sends snapshots to other members, one receiver at a time. Others get `busy`, and try another source or try again.
+ * Sends snapshots to other members, one receiver at a time. Other receivers get `busy`, and retry or use another source.
  *
  * A snapshot is useless without the log entries after it, so the log keeps them (`heldIndex`). If the log reaches its bound, the leader's
- * writes wait for the receiver (`isActive`). A receiver has these rights only while it makes progress. Once it stalls, a full log or
- * another receiver ends its transfer. Otherwise it has `IDLE_MS` to come back and resume.
+ * writes wait for the receiver (`isActive`). Both apply only while the receiver makes progress. A stalled transfer ends when the log fills
+ * up or another receiver arrives. Otherwise the receiver has `IDLE_MS` to resume.
  */
 export class SnapshotServer {
   readonly #options: SnapshotServerOptions;
