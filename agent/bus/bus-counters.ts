@@ -1,34 +1,33 @@
-/** What went through the bus and what was dropped, since it was opened. */
 export interface BusCounters {
-  /** Datagrams and fragments handed to a hub. */
+  /** Datagrams and fragments handed to a broker. */
   sent: number;
-  /** Datagrams and fragments that were sent while the shortest way was silent. */
+  /** Datagrams and fragments sent while the shortest route was silent. */
   detoured: number;
   /** Datagrams handed to a handler. */
   received: number;
-  /** Neither an envelope nor presence of ours. */
+  /** Packets that are neither a valid envelope nor a valid presence message. */
   droppedMalformed: number;
-  /** The sender has no cluster key; this node has none; the key differs or the packet is forged. See `SEAL_FAULTS`. */
+  /** These three count packets that failed to decrypt, by reason; see `SEAL_FAULTS`. */
   droppedUnsealed: number;
   droppedSealed: number;
   droppedUnopened: number;
-  /** Sealed for another process than this one, such as that of this node before its last start. */
+  /** Packets encrypted for another process, such as this node's previous one. */
   droppedMisdirected: number;
-  /** Of another cluster, or not for this node. */
+  /** Datagrams for another cluster or node. */
   droppedForeign: number;
-  /** Received before, or too old to tell. */
+  /** Datagrams that are duplicates, or too old for the replay window. */
   droppedReplayed: number;
-  /** Of an earlier process of the sender. */
+  /** Datagrams from an earlier process of the sender. */
   droppedOldSession: number;
-  /** Fragments that fit nowhere, and those of bodies that never became complete. */
+  /** Fragments that were invalid or over a limit, or whose message was never completed. */
   droppedFragments: number;
-  /** Of a kind that nobody handles. */
+  /** Datagrams of a kind that has no handler. */
   droppedUnhandled: number;
-  /** Not sent, because there was no way to the node. */
+  /** Datagrams not sent because there was no route. */
   droppedNoRoute: number;
-  /** Not sent, because the way was full. */
+  /** Datagrams not sent because the route was congested. */
   droppedCongested: number;
-  /** Presence messages that are none, whatever else they are counted as, or for which the peer table has no room. */
+  /** Presence messages that were invalid or did not fit in the peer table. Other counters may include them too. */
   droppedPresence: number;
 }
 

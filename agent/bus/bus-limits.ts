@@ -1,114 +1,105 @@
-/** Every bound of the bus, in the unit its name ends with. Tests and small boxes set other values. */
+/** All limits of the bus. Each name ends with its unit. Tests and small boxes override the defaults. */
 export interface BusLimits {
-  /** Largest body of a datagram, request or reply; above it the sender gets `too-large`. */
+  /** The largest body of a datagram, request or response. A larger one fails with `too-large`. */
   readonly bodyBytesMax: number;
   /** Larger bodies are split into parts of this size. */
   readonly fragmentBytes: number;
-  /** Fragments stop being put on a link while so much waits in its socket, so that heartbeats pass between. */
+  /** Fragments pause while a link's socket has this backlog, so that heartbeats can pass between them. */
   readonly fragmentBacklogBytes: number;
-  /** Bodies that wait to be sent in fragments, all receivers together. */
+  /** The total size of the bodies waiting to be sent in fragments. */
   readonly fragmentQueueBytesMax: number;
-  /** Incomplete bodies kept: of one sender, of all together, and for how long since the last part. */
+  /** Limits on incomplete bodies: the bytes per sender, the total bytes, and the time since the last fragment. */
   readonly assemblyBytesPerSenderMax: number;
   readonly assemblyBytesMax: number;
   readonly assemblyTimeoutMs: number;
-  /** Replay windows: sequence numbers in one, number of senders. */
+  /** The size of a replay window in sequence numbers, and the number of senders that have one. */
   readonly replayWindow: number;
   readonly sendersMax: number;
-  /** Bytes waiting in the socket of a link, above which datagrams are dropped. */
+  /** Datagrams are dropped while a link's socket has a larger backlog than this. */
   readonly linkQueueBytesMax: number;
-  /** Largest MQTT packet taken from a broker or a client of ours. */
+  /** The largest MQTT packet accepted from a broker or a client. */
   readonly packetBytesMax: number;
   readonly linksMax: number;
   readonly connectTimeoutMs: number;
   /**
-   * MQTT keep-alive in seconds. The answer to a ping must come within half of it, through what waits in the socket
-   * before the ping (`linkQueueBytesMax`, 1.7 s on 10 Mbit/s): shorter, and a busy link is taken for a dead one.
+   * The MQTT keep-alive. A ping must be answered within half of it, including the time it waits behind the socket's backlog
+   * (`linkQueueBytesMax`, 1.7 s at 10 Mbit/s). With a shorter value, a busy link would be mistaken for a dead one.
    */
   readonly keepaliveS: number;
-  /** How far the wait for a connection, or for the answer to a ping, backs off: see `LinkTimeouts`. */
+  /** The upper limit for the connect and ping timeouts when they back off; see `LinkTimeouts`. */
   readonly linkTimeoutMsMax: number;
-  /**
-   * A way is silent, and another one taken, when nothing that was sent on it was confirmed for so long: at least, and
-   * what slow confirmations may raise it to.
-   */
+  /** A path counts as silent, and is avoided, after this long without a confirmation. Slow confirmations raise it up to the maximum. */
   readonly silenceMs: number;
   readonly silenceMsMax: number;
-  /** Larger datagrams are not copied while a detour is looked for: each goes one way, a proven one if there is one. */
+  /** Larger datagrams are not duplicated during a detour. Each takes a single route, a proven one if possible. */
   readonly copyBytesMax: number;
-  /** How often a silent way is tried again. */
+  /** The interval at which a silent path is retried. */
   readonly probeMs: number;
   /**
-   * What is heard is confirmed within this time: with what is sent there anyway, or by a datagram of its own. Above the
-   * interval of heartbeats, so that they confirm one another.
+   * The longest delay before a received datagram is confirmed. A confirmation rides on other traffic if possible, so this is longer than
+   * the heartbeat interval.
    */
   readonly confirmDelayMs: number;
   readonly reconnectMinMs: number;
   readonly reconnectMaxMs: number;
-  /** The longest wait while no hub is connected: the first one that comes back is what everything waits for. */
+  /** The longest reconnect delay while no broker is connected, because all traffic is then waiting for the first one. */
   readonly reconnectAloneMaxMs: number;
-  /** How long the broker of a node that is down is still tried, unless it is looked for. */
+  /** How long the broker of a node that is down is retried, unless discovery still offers it. */
   readonly deadBrokerRetryMs: number;
   /**
-   * Between two attempts at a hub that was not to be reached for `reconnectLateAfterMs`: an attempt takes a fraction of a millisecond of CPU,
-   * and there may be as many such hubs as links, for ever.
+   * The reconnect delay for a broker that has been unreachable for `reconnectLateAfterMs`. Each attempt costs a fraction of a millisecond
+   * of CPU, and every link may stay in this state forever.
    */
   readonly reconnectLateMs: number;
   readonly reconnectLateAfterMs: number;
-  /** After how long a URL that led to ourselves, or to a broker that another URL leads to, is tried again. */
+  /** The delay before retrying a URL that led to this node's own broker, or to a broker that is already linked. */
   readonly redundantRetryMs: number;
-  /**
-   * Between two times that this node takes its session back from another agent with its identity: from one that lives, and from one
-   * that has ended.
-   */
+  /** The minimum interval between reclaiming the session from another agent with this identity, if it is alive and if it has stopped. */
   readonly retakeMs: number;
   readonly retakeAfterEndMs: number;
-  /** Nodes known, and after how long down one is forgotten. */
+  /** The size of the peer table, and how long a node that is down stays in it. */
   readonly peersMax: number;
   readonly forgetPeerMs: number;
-  /** Between two publications of our presence: normally, and when nothing but the commit index moved. */
+  /** The minimum interval between presence updates: normally, and when only the commit index has changed. */
   readonly presenceIntervalMs: number;
   readonly presenceCommitIntervalMs: number;
   readonly presenceBytesMax: number;
-  /** Publications of our presence that a hub may leave unacknowledged before it is given up. */
+  /** A link is closed when this many presence messages are unacknowledged. */
   readonly presenceUnackedMax: number;
-  /** Requests of ours without an answer; requests of others being handled, and of one node. */
+  /** Limits on pending outgoing requests, on running handlers, and on running handlers per peer. */
   readonly requestsMax: number;
   readonly handlersMax: number;
   readonly handlersPerPeerMax: number;
   /**
-   * Embedded broker: connections, of all and of one address, and as many more of those that have yet to show a certificate; time for CONNECT,
-   * longest keep-alive, subscriptions of a client.
+   * Limits of the embedded broker. Clients that have not shown a certificate yet have separate connection quotas of the same size. The
+   * timeout applies to CONNECT, and the subscription limit is per client.
    */
   readonly brokerConnectionsMax: number;
   readonly brokerConnectionsPerAddressMax: number;
   readonly brokerConnectTimeoutMs: number;
   readonly brokerKeepaliveMaxS: number;
   readonly brokerSubscriptionsMax: number;
-  /** Nodes whose presence it holds, of all and from one address. */
+  /** The number of retained presence messages, in total and per address. */
   readonly brokerRetainedMax: number;
   readonly brokerRetainedPerAddressMax: number;
-  /** What it reads from one address; see `ClientPace`. Several times what consensus sends at most. */
+  /** The packet rate per address; see `ClientPace`. It is several times the peak rate of Raft. */
   readonly brokerPacketsPerSecondMax: number;
-  /** Clients without a certificate of the cluster, where one is asked for: how many, for how long, and their largest packet. */
+  /** Limits on clients without a certificate from this cluster: their number, their connection time and their packet size. */
   readonly brokerGuestsMax: number;
   readonly brokerGuestMs: number;
   readonly brokerGuestPacketBytesMax: number;
-  /** Bytes waiting for one client of the embedded broker, for all, and how long a client may not drain. */
+  /** The backlog per client of the embedded broker, the total backlog, and the time a client has to drain its socket. */
   readonly brokerClientQueueBytesMax: number;
   readonly brokerQueueBytesMax: number;
   readonly brokerDrainTimeoutMs: number;
-  /** Time that `close()` takes at most to say goodbye. */
+  /** The longest time that `close()` waits for an orderly disconnect. */
   readonly closeTimeoutMs: number;
 }
 
 const KIB = 1024;
 const MIB = 1024 * KIB;
 
-/**
- * What depends on how often consensus sends heartbeats: a detour is taken before its followers lose patience, which
- * is after six of them by default.
- */
+/** Derives limits from Raft's heartbeat interval. A detour must start before followers time out, by default after six heartbeats. */
 export function limitsForHeartbeats(heartbeatMs: number): {
   readonly silenceMs: number;
   readonly silenceMsMax: number;
@@ -123,7 +114,7 @@ export function limitsForHeartbeats(heartbeatMs: number): {
   };
 }
 
-/** No link may be given up for a silence that consensus would still tolerate, which is twice its longest election timeout. */
+/** A link must not time out during a silence that Raft would still tolerate, which is twice the longest election timeout. */
 export function limitsForElections(
   electionMsMax: number,
 ): Pick<BusLimits, "linkTimeoutMsMax" | "brokerConnectTimeoutMs"> {
@@ -131,7 +122,7 @@ export function limitsForElections(
   return { linkTimeoutMsMax: timeoutMs, brokerConnectTimeoutMs: timeoutMs };
 }
 
-/** Pings must not cost more than the heartbeats of an idle cluster: a link is pinged once in four of those, and at most every 4 s. */
+/** Pings must not cost more than an idle cluster's heartbeats, so a link is pinged once per four of them, and at most every 4 s. */
 export function keepaliveSFor(idleHeartbeatMs: number): number {
   return Math.max(DEFAULT_BUS_LIMITS.keepaliveS, Math.round((4 * idleHeartbeatMs) / 1_000));
 }

@@ -29,27 +29,27 @@ import { ClusterSeal } from "./seal/cluster-seal.ts";
 import { KEYLESS_RING, type KeyRing, type SealFault, SealFaults, type TlsPeer } from "./seal/seal.ts";
 import { isClusterName, isNodeId } from "./topics.ts";
 
-/** So many numbers there are for the processes that ask. */
+/** The number of possible `asker` IDs. */
 const ASKERS = 2 ** 32;
 
 export interface BusOptions {
-  /** Name of the cluster; see `isClusterName`. */
+  /** The cluster's name; see `isClusterName`. */
   readonly cluster: string;
   /** 32 lower-case hexadecimal digits. */
   readonly nodeId: string;
-  /** Newer at each start of this node; see `Session`. */
+  /** Must be newer at each start of this node; see `Session`. */
   readonly session: number;
-  /** Makes a newer session durable, which this node has to take because somebody else had this one, or a newer one. */
+  /** Persists a newer session. The bus takes one when another process has used this node's session or a later one. */
   readonly keepSession: (session: number) => Promise<void>;
-  /** Where the embedded broker listens; port 0 takes a free one. Null runs none. */
+  /** The address of the embedded broker. Port 0 picks a free port, and null disables the broker. */
   readonly listen: { readonly host: string; readonly port: number } | null;
-  /** With it the embedded broker takes nodes of this cluster only, over TLS. Null: it takes plain MQTT, and anybody. */
+  /** With a certificate, the embedded broker uses TLS and accepts only this cluster's nodes. Otherwise it accepts any plain MQTT client. */
   readonly certificate?: NodeCertificate | null;
-  /** `mqtt://HOST:PORT` or `mqtts://HOST:PORT` of brokers to meet others on. */
+  /** The URLs of brokers on which to meet other nodes: `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */
   readonly seeds: readonly string[];
-  /** Ids of the nodes that belong to the cluster, as far as known: what is said of them does not get lost in what others make up. */
+  /** Returns the known node IDs of the cluster. Their presence takes priority, so forged presence cannot crowd it out. */
   readonly members?: () => readonly string[];
-  /** For the seeds, by URL, that take nobody without one. */
+  /** Credentials by URL, for the seeds that require them. */
   readonly logins?: ReadonlyMap<string, HubLogin>;
   /** On close, the bus says goodbye on every broker and ends the links and its own broker. Waiting requests reject with `bus-closed`. */
   readonly scope: Scope;
@@ -61,20 +61,18 @@ export interface BusOptions {
   readonly identity: KeyObject;
   /** The cluster keys. Without them, the bus uses `KEYLESS_RING` and must stay on one machine. */
   readonly ring?: KeyRing | undefined;
-  /** For brokers that take TLS. */
+  /** Connects to brokers that use TLS. */
   readonly tls?: TlsClient;
 }
 
 /**
- * The agent's MQTT network: an embedded broker, links to other hubs, presence, datagrams and requests.
- *
- *     Bus -- Announcer, PeerTable      who is there
- *         -- PresenceProbes                  whether those are that a hub only remembers
- *         -- Hubs -- EmbeddedBroker    where to meet them
- *                 -- HubLink ...
- *         -- Datagrams                 at most once, best effort, on ways that work (PathHealth)
- *         -- ClusterSeal               what brokers may not read, forge or repeat
- *             -- RequestClient, RequestServer    by MessageBatches
+ * The agent's MQTT network. Its parts are:
+ * - `Announcer`, `PeerTable`: this node's presence and that of its peers
+ * - `PresenceProbes`: checks whether a retained presence is still true
+ * - `Hubs`: the `EmbeddedBroker`, and a `HubLink` to each other broker
+ * - `Datagrams`: best-effort, at-most-once delivery over working paths (`PathHealth`)
+ * - `ClusterSeal`: encryption, so that brokers cannot read, forge or replay messages
+ * - `RequestClient`, `RequestServer`: requests and responses, batched by `MessageBatches`
  */
 export class Bus {
   readonly #scope: Scope;
@@ -94,7 +92,7 @@ export class Bus {
   readonly #server: RequestServer;
   readonly #counters = newBusCounters();
   readonly #listeners = new Set<(event: PeerEvent) => void>();
-  /** Number of the cluster key that this node's presence was sealed with last. */
+  /** The number of the cluster key that last encrypted this node's presence. */
   #spokenWith: number;
   #onOpenQuestion: ((question: Buffer) => void) | null = null;
 
@@ -199,88 +197,88 @@ export class Bus {
     scope.defer(() => this.#listeners.clear());
   }
 
-  /** URL of the embedded broker with the port it really has; null if there is none. */
+  /** The URL of the embedded broker with its actual port; null if there is none. */
   get brokerUrl(): string | null {
     return this.#broker?.url ?? null;
   }
 
-  /** Another agent that has this node's identity, and lives; null if there is none, as far as can be seen. */
+  /** Another running agent with this node's identity; null if none has been detected. */
   get rival(): Rival | null {
     return this.#session.rival;
   }
 
-  /** Tells the others what this node is. Call it as often as you like: changes are sent, at a bounded rate. */
+  /** Sets this node's presence. It is safe to call often, because only changes are sent, at a limited rate. */
   announce(presence: PresenceBody): void {
     if (this.#scope.isClosed) return;
     const isFirst = !this.#announcer.announced;
     this.#announcer.announce(presence);
-    // Before, nobody could answer this node.
+    // Peers could not respond to probes before this node's first presence.
     if (isFirst) this.#probes.begin();
   }
 
   /**
-   * URLs, as in `seeds`, of brokers where others may be, the best first, in the place of those told before: tried for as long as they are
-   * told, and while there is room, of which a part is theirs.
+   * Replaces the list of discovered broker URLs, best first. They are retried as long as they are listed and there are free links. A share
+   * of the links is reserved for them.
    */
   setFoundSeeds(urls: readonly string[]): void {
     if (!this.#scope.isClosed) this.#hubs.setFoundSeeds(urls);
   }
 
-  /** Every other node that was heard of and not forgotten, by node id; a live view. */
+  /** Returns a live view of all other known nodes, by node ID. */
   peers(): ReadonlyMap<string, Peer> {
     return this.#peers.peers;
   }
 
-  /** For how long a node has been gone, milliseconds; null if it is here, or was never heard of. */
+  /** Returns how long a node has been down, or null if it is up or unknown. */
   awayMs(nodeId: string): number | null {
     const sinceMs = this.#peers.downSinceMs(nodeId);
     return sinceMs === null ? null : this.#clock.nowMs() - sinceMs;
   }
 
-  /** Calls `listener` when a node appears, changes, seems to have died, is gone. Returns what ends that. */
+  /** Calls `listener` when a node comes up, changes, is suspected dead, or goes down. Returns a function that unsubscribes. */
   onPeer(listener: (event: PeerEvent) => void): () => void {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
   }
 
   /**
-   * Sends a datagram: delivered once or not at all, in any order. True says only that there was a way and room.
-   * `body` must not be changed any more. Throws `too-large`. A node does not send to itself: false.
+   * Sends a datagram, which is delivered at most once and in any order. True only means that it was queued on a route. Returns false if
+   * `to` is this node. `body` must not be modified afterwards. Throws `too-large`.
    */
   send(to: string, kind: string, body: Uint8Array, options?: SendOptions): boolean {
     return !this.#scope.isClosed && this.#datagrams.send(to, kind, body, options) === "sent";
   }
 
-  /** `handler` gets the datagrams of `kind`, synchronously. Returns what ends that. */
+  /** Calls `handler` synchronously for each datagram of `kind`. Returns a function that removes the handler. */
   onDatagram(kind: string, handler: DatagramHandler): () => void {
     return this.#datagrams.handle(kind, handler);
   }
 
   /**
-   * Asks another node. Rejects with a `RemoteError` if its handler did, and with a `TrivetError`: `no-route`,
-   * `too-large`, `too-many-requests` (certainly not sent), `request-timeout`, `request-aborted`, `peer-down`
-   * (unknown whether it was done), `bus-closed`.
+   * Sends a request to another node. Rejects with a `RemoteError` if the handler fails, or with one of these codes:
+   * - not sent: `no-route`, `too-large`, `too-many-requests`
+   * - outcome unknown: `request-timeout`, `request-aborted`, `peer-down`, `bus-closed`
    */
   request(to: string, method: string, body: Uint8Array, options: RequestOptions): Promise<Uint8Array> {
     return this.#client.request(to, method, body, options);
   }
 
-  /** `handler` answers the requests of `method`. Returns what ends that. */
+  /** Registers the handler for requests of `method`. Returns a function that removes it. */
   handle(method: string, handler: RequestHandler): () => void {
     return this.#server.handle(method, handler);
   }
 
-  /** The links to hubs, up or not. The embedded broker is not among them. */
+  /** Returns the status of all links to other brokers, including those that are down. */
   links(): readonly LinkStatus[] {
     return this.#hubs.status();
   }
 
-  /** Nodes of this cluster's name that are there, and that cannot be heard for want of the same cluster key. */
+  /** Returns the nodes with this cluster's name that seem to be online, but use a different cluster key or none. */
   unheard(): readonly UnheardNode[] {
     return this.#hubs.unheard;
   }
 
-  /** Nodes that hubs say things of which no cluster key of this node opens: new ones, or old ones, or anybody's. */
+  /** Returns the nodes whose presence no key of this node decrypts. The messages may use a newer key or an older one, or be forged. */
   unopened(): readonly string[] {
     return this.#hubs.unopened;
   }
@@ -290,7 +288,7 @@ export class Bus {
     return this.#seal.publicKeyOf(nodeId);
   }
 
-  /** From now on these cluster keys are good. Whoever is shut out is gone at once. `members`: ids of the nodes that belong to the cluster. */
+  /** Replaces the valid cluster keys. Revoked nodes go down immediately. `members` are the node IDs of the cluster. */
   setRing(ring: KeyRing, members: readonly string[]): void {
     this.#seal.setRing(ring);
     this.#tls.certificate?.useRing(ring);
@@ -301,12 +299,12 @@ export class Bus {
     this.#speak();
   }
 
-  /** Asks nodes that speak with cluster keys which this node has not: see `OpenQuestion`. Resolves with null if none answers. */
+  /** Sends an unauthenticated request to the nodes that use an unknown cluster key. Resolves with null if none responds. */
   askOpenly<Answer>(question: OpenQuestion<Answer>): Promise<Answer | null> {
     return this.#hubs.askOpenly(question);
   }
 
-  /** `listener` gets what is asked openly, by whomever. Returns what ends that. */
+  /** Calls `listener` for each unauthenticated request, which anyone may have sent. Returns a function that unsubscribes. */
   onOpenQuestion(listener: (question: Buffer) => void): () => void {
     this.#onOpenQuestion = listener;
     return () => {
@@ -314,7 +312,7 @@ export class Bus {
     };
   }
 
-  /** To a node that has asked openly. */
+  /** Responds to an unauthenticated request. */
   answerOpenly(nodeId: string, answer: Uint8Array): void {
     this.#hubs.sendEverywhere(nodeId, openAnswer(answer));
   }
@@ -328,13 +326,13 @@ export class Bus {
     if (this.#seal.inUse !== this.#spokenWith) this.#speak();
   }
 
-  /** What was said of this node is sealed with a key that others may not have any more. */
+  /** Republishes this node's presence, because the retained one may use a key that the others no longer have. */
   #speak(): void {
     this.#spokenWith = this.#seal.inUse;
     this.#hubs.publishPresence();
   }
 
-  /** As `Datagrams.receive`. What a stranger asks costs as much as what cannot be opened, and is worth as little to the others. */
+  /** Like `Datagrams.receive`. An unauthenticated request is charged to its sender like a datagram that fails to decrypt. */
   #receive(payload: Buffer, tlsPeer: TlsPeer): boolean {
     if (payload[0] !== OPEN_QUESTION) return this.#datagrams.receive(payload, tlsPeer);
     this.#onOpenQuestion?.(payload.subarray(1));
@@ -351,7 +349,7 @@ export class Bus {
     for (const listener of this.#listeners) listener(event);
   }
 
-  /** Counts what `take` has no use for. */
+  /** Passes each message of a batch to `take`, and counts the rejected ones. */
   #takeEach(body: Uint8Array, take: (message: Uint8Array) => boolean): void {
     const messages = messagesIn(body);
     const unused = messages.filter((message) => !take(message)).length;
@@ -360,8 +358,8 @@ export class Bus {
 }
 
 /**
- * The codec below `mqtt` and `aedes` keeps a buffer for each of the 65,536 numbers of two bytes from its first packet on. They take
- * 7 MB of a small box, and making one of two bytes is no work worth mentioning. For the whole process, so once is enough.
+ * The codec used by `mqtt` and `aedes` caches a buffer for each of the 65,536 two-byte numbers. That takes 7 MB and saves almost no work,
+ * so this turns the cache off for the whole process.
  */
 function keepNoNumbers(): void {
   writeToStream.cacheNumbers = false;

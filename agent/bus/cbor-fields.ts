@@ -1,18 +1,18 @@
 import { invariant } from "../platform/invariant.ts";
 
 /**
- * The four CBOR items (RFC 8949) that datagrams are made of, written and read by hand: unsigned integers, byte
- * strings, text strings and definite arrays. A general decoder would allocate what a stranger's header claims;
- * this one allocates nothing, returns byte strings as views, and takes only the shortest form of a number.
+ * A hand-written codec for the four CBOR types (RFC 8949) in datagrams: unsigned integers, byte strings, text strings and definite-length
+ * arrays. A general decoder would allocate whatever an attacker's header claims. This reader never allocates by a claimed length, returns
+ * byte strings as views, and accepts only the shortest encoding of a number.
  */
 const MAJOR_UINT = 0;
 const MAJOR_BYTES = 2;
 const MAJOR_TEXT = 3;
 const MAJOR_ARRAY = 4;
-/** The most bytes that the head of one item takes. */
+/** The maximum size of an item's head. */
 export const CBOR_HEAD_BYTES_MAX = 9;
 
-/** Writes items into one buffer of fixed capacity; running over it is a bug of the caller. */
+/** Writes items into a buffer of fixed capacity. Exceeding the capacity is a bug in the caller. */
 export class CborWriter {
   readonly #buffer: Buffer;
   #offset = 0;
@@ -42,7 +42,7 @@ export class CborWriter {
     return this.raw(value);
   }
 
-  /** Appends items that were encoded before. */
+  /** Appends items that are already encoded. */
   raw(items: Uint8Array): this {
     this.#buffer.set(items, this.#offset);
     this.#offset += items.byteLength;
@@ -77,8 +77,8 @@ export class CborWriter {
 }
 
 /**
- * Reads items in order. It never throws on what it reads: the first item that is not what was asked for makes
- * `ok` false for good, and from then on every call returns zero or empty.
+ * Reads items in order, and never throws on bad input. The first unexpected item sets `ok` to false permanently, and all later calls return
+ * zero or an empty value.
  */
 export class CborReader {
   readonly #buffer: Buffer;
@@ -136,7 +136,7 @@ export class CborReader {
     return value >= least && value <= Number.MAX_SAFE_INTEGER ? value : this.#fail();
   }
 
-  /** The value that follows the head's first byte, and the smallest that needs so many bytes. */
+  /** Returns the value after the head's first byte, and the smallest value that needs this many bytes. */
   #argument(additional: number, at: number): readonly [number, number] {
     const buffer = this.#buffer;
     if (additional === 24) return [buffer.readUInt8(at), 24];

@@ -3,12 +3,12 @@ import { isSession, type Session } from "./presence.ts";
 import { isNodeId } from "./topics.ts";
 
 /**
- * What is in an MQTT payload: a CBOR array
+ * An envelope is this CBOR array:
  *
- *     [version, cluster, from, to, session, seq, path, heard, kind, body, ?messageId, ?index, ?count, ?totalBytes]
+ * [version, cluster, from, to, session, seq, path, heard, kind, body, ?messageId, ?index, ?count, ?totalBytes]
  *
- * with the last four present together or not at all. It is encrypted as a whole, unless it goes straight to its
- * receiver over TLS: see `ClusterSeal`.
+ * The last four fields are all present or all absent. The whole envelope is encrypted, unless it goes directly to its receiver over TLS;
+ * see `ClusterSeal`.
  */
 const ENVELOPE_VERSION = 1;
 const PLAIN_FIELDS = 10;
@@ -22,21 +22,21 @@ export interface Envelope {
   readonly cluster: string;
   readonly from: string;
   readonly to: string;
-  /** Of the sender; see `Session`. */
+  /** The sender's session; see `Session`. */
   readonly session: number;
-  /** Unique and growing within the session. */
+  /** Unique and increasing within the session. */
   readonly seq: number;
-  /** The way it takes, numbered by the sender: copies on other ways have the same `seq`. */
+  /** The sender's number for the path that this copy takes. Copies on other paths have the same `seq`. */
   readonly path: number;
-  /** On which of the receiver's paths the sender heard it since it last said so. At most 64. */
+  /** The receiver's paths on which the sender has received datagrams since its last confirmation. At most 64. */
   readonly heard: readonly number[];
   readonly kind: string;
   readonly body: Uint8Array;
-  /** Null if the body is whole. */
+  /** Null if the body is not fragmented. */
   readonly fragment: Fragment | null;
 }
 
-/** Which part of a larger body this is. All parts but the last have `ceil(totalBytes / count)` bytes. */
+/** The position of a fragment in a larger body. All fragments but the last have `ceil(totalBytes / count)` bytes. */
 export interface Fragment {
   /** Unique within the sender's session. */
   readonly messageId: number;
@@ -46,13 +46,13 @@ export interface Fragment {
   readonly totalBytes: number;
 }
 
-/** What differs from one envelope of a process to the next. */
+/** The fields that vary between the envelopes of one process. */
 type Outgoing = Omit<Envelope, "cluster" | "from" | "session">;
 
-/** Encodes what one process sends, and decodes what it receives. */
+/** Encodes this process's outgoing envelopes, and decodes incoming ones. */
 export class EnvelopeCodec {
   readonly #session: Session;
-  /** Version, cluster and sender are the same in every envelope: encoded once. */
+  /** The version, cluster and sender are the same in every envelope, so they are encoded once. */
   readonly #prefix: Uint8Array;
 
   constructor(sender: { readonly cluster: string; readonly nodeId: string; readonly session: Session }) {

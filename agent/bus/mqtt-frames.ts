@@ -1,12 +1,12 @@
 import type { Readable } from "node:stream";
 
-/** What the agent does with MQTT's bytes by itself, beside `mqtt` and `aedes`. */
+/** MQTT framing that the agent does itself, outside `mqtt` and `aedes`. */
 
-/** The first byte of a PUBLISH with QoS 0 that is not retained (MQTT 3.1.1, 3.3.1): every datagram is one. */
+/** The first byte of a PUBLISH with QoS 0 and no retain flag (MQTT 3.1.1, 3.3.1). Every datagram uses it. */
 const PLAIN_PUBLISH = 0x30;
 const TOPIC_LENGTH_BYTES = 2;
 
-/** Such a packet in one piece. `topic` is ASCII. */
+/** Encodes a plain PUBLISH into one buffer. `topic` must be ASCII. */
 export function encodePublish(topic: string, payload: Uint8Array): Buffer {
   const remainingLength = TOPIC_LENGTH_BYTES + topic.length + payload.length;
   const packet = Buffer.allocUnsafe(1 + LENGTH_BYTES_MAX + remainingLength);
@@ -18,7 +18,7 @@ export function encodePublish(topic: string, payload: Uint8Array): Buffer {
   return packet.subarray(0, at + payload.length);
 }
 
-/** Such a packet at the beginning of `bytes`. Null if there is another one, a part of one, or one above the limit. */
+/** Decodes a plain PUBLISH at the start of `bytes`. Returns null if the packet is of another type, incomplete, or over the limit. */
 export function decodePublish(
   bytes: Buffer,
   remainingLengthMax: number,
@@ -36,29 +36,29 @@ export function decodePublish(
 }
 
 const EMPTY = Buffer.alloc(0);
-/** Of a fixed header: its first byte, and four of remaining length (MQTT 3.1.1, 2.2.3). */
+/** The maximum size of the remaining length field in a fixed header (MQTT 3.1.1, 2.2.3). */
 const LENGTH_BYTES_MAX = 4;
 
 /**
- * Leaves packets above a limit out of a stream of MQTT bytes. A broker of the site may hold one that anybody has left there for whoever
- * subscribes: with the connection that it comes on, all the others would be lost, again and again.
+ * Removes oversized packets from an MQTT stream. Anyone can leave such a packet as a retained message on a site broker. Closing the
+ * connection instead would lose all other messages, again after every reconnect.
  */
 export class FrameFilter {
   readonly #remainingLengthMax: number;
-  /** The beginning of a fixed header, which the next bytes complete. */
+  /** An incomplete fixed header that is waiting for more bytes. */
   #head = EMPTY;
-  /** Of the packet that has begun. */
+  /** The bytes remaining in the current packet. */
   #bytesLeft = 0;
   #isKept = true;
   readonly #onLeftOut: () => void;
 
-  /** `onLeftOut` is called for each packet that is. */
+  /** `onLeftOut` is called for each removed packet. */
   constructor(remainingLengthMax: number, onLeftOut: () => void = () => undefined) {
     this.#remainingLengthMax = remainingLengthMax;
     this.#onLeftOut = onLeftOut;
   }
 
-  /** Takes the next bytes of the stream. Returns those that are to go on; they are `chunk` itself unless something is missing or added. */
+  /** Filters the next chunk of the stream. The result shares memory with `chunk` unless bytes were removed or carried over. */
   pass(chunk: Buffer): Buffer {
     const bytes = this.#head.length === 0 ? chunk : Buffer.concat([this.#head, chunk]);
     this.#head = EMPTY;
@@ -90,7 +90,7 @@ export class FrameFilter {
   }
 }
 
-/** Has whoever reads `socket` see no packet above the limit. To be called before anybody does. `onLeftOut`: see `FrameFilter`. */
+/** Hides oversized packets from the reader of `socket`. Call this before reading starts. For `onLeftOut`, see `FrameFilter`. */
 export function leaveOutLargePackets(
   socket: Readable,
   remainingLengthMax: number,
@@ -98,14 +98,14 @@ export function leaveOutLargePackets(
 ): void {
   const filter = new FrameFilter(remainingLengthMax, onLeftOut);
   const push = socket.push.bind(socket);
-  // Where all that arrives comes by, with TLS or without: a stream of its own between them would cost each message a detour.
+  // All incoming data passes through `push`, with or without TLS. A separate transform stream would add overhead to every message.
   socket.push = (chunk: Buffer | null, encoding) => {
     const rest = chunk && filter.pass(chunk);
     return rest?.length === 0 ? true : push(rest, encoding);
   };
 }
 
-/** Of the packet that begins there; null while its header is not complete. A malformed length is the reader's to refuse. */
+/** Parses the fixed header at `at`, or returns null if it is incomplete. Rejecting a malformed length is left to the stream's reader. */
 function frameAt(
   bytes: Buffer,
   at: number,

@@ -7,26 +7,26 @@ import { type BusLimits, tcpKeepaliveMs } from "./bus-limits.ts";
 import { leaveOutLargePackets } from "./mqtt-frames.ts";
 import type { Session } from "./presence.ts";
 
-/** 64 bits: too many to be tried out over a network. */
+/** 64 bits are too many to guess over a network. */
 const CLIENT_DIGITS = 16;
-/** What a hub may have handled before it is the others' turn. */
+/** The number of messages that a link may process before it yields to other work. */
 const MESSAGES_AT_ONCE = 64;
 
-/** As whom a hub knows us. */
+/** The credentials for a broker. */
 export interface HubLogin {
-  /** Empty: our node id, by which the access list of a site broker can tell what is ours. */
+  /** If empty, the node ID is used, so that a site broker's ACL can match this node's topics. */
   readonly user: string;
   readonly password: string;
 }
 
-/** Begins one connection to a hub, which is not made again when it ends. */
+/** Opens one connection to a broker, without automatic reconnection. */
 export function openHubClient(options: {
   readonly url: string;
   readonly address: HubAddress;
   readonly login: HubLogin | null;
   readonly nodeId: string;
   readonly session: Session;
-  /** Nobody else knows it: see `clientIdOf`. */
+  /** A secret of this process; see `clientIdOf`. */
   readonly clientSecret: string;
   readonly tls: TlsClient;
   readonly limits: BusLimits;
@@ -43,7 +43,7 @@ export function openHubClient(options: {
     clientId: clientIdOf(options),
     ...credentialsOf(login, nodeId),
     keepalive: limits.keepaliveS,
-    // A ping is due, whatever else was answered: see `HubProbe`.
+    // Ping on schedule even if there is other traffic; see `HubProbe`.
     reschedulePings: false,
     reconnectPeriod: 0,
     connectTimeout: limits.connectTimeoutMs,
@@ -55,7 +55,7 @@ export function openHubClient(options: {
   let messages = 0;
   client.handleMessage = (_packet, done) => {
     messages += 1;
-    // It calls back as it would without this: what is not handled yet waits, first here, then at the hub.
+    // Deferring the callback applies backpressure: unhandled messages queue up here first, and then at the broker.
     if (messages % MESSAGES_AT_ONCE === 0) clock.defer(done);
     else done();
   };
@@ -70,16 +70,16 @@ export function credentialsOf(
 }
 
 /**
- * One end of a connection, as both sides name it: a socket that takes IPv6 has other names for IPv4 addresses (RFC 4291, 2.5.5.2). Empty if
- * it is closed.
+ * Formats one end of a connection identically on both sides, although an IPv6 socket prefixes IPv4 addresses (RFC 4291, 2.5.5.2). Returns
+ * an empty string if the connection is closed.
  */
 export function endOf(address: string | undefined, port: number | undefined): string {
   return address === undefined ? "" : `${address.replace("::ffff:", "")} ${port}`;
 }
 
 /**
- * Per hub URL and session: a second connection of ours to one broker takes over the first only if it is its successor, and two agents
- * with one identity do not throw each other out for ever. Nor can anybody else, who would have to guess the secret.
+ * The client ID is unique per broker URL and session. A connection therefore replaces only its own predecessor, and two agents with one
+ * identity do not keep disconnecting each other. An attacker would have to guess the secret to take over the connection.
  */
 function clientIdOf({
   nodeId,
@@ -99,14 +99,14 @@ function clientIdOf({
 export interface HubAddress {
   readonly host: string;
   readonly port: number;
-  /** It takes TLS. */
+  /** True if the broker uses TLS. */
   readonly isSecure: boolean;
 }
 
-/** Port of each scheme, where the URL names none. */
+/** The default port of each scheme. */
 const PORTS: Readonly<Record<string, number>> = { "mqtt:": 1883, "mqtts:": 8883 };
 
-/** Where an `mqtt://` or `mqtts://` URL leads; null if it is not one that can be linked to. */
+/** Parses an `mqtt://` or `mqtts://` URL. Returns null if it is invalid or has a wildcard host. */
 export function parseHubUrl(url: string): HubAddress | null {
   if (!URL.canParse(url)) return null;
   const { protocol, hostname, port } = new URL(url);

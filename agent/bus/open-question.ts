@@ -8,42 +8,42 @@ import { credentialsOf, type HubLogin, parseHubUrl } from "./open-hub-client.ts"
 import { HUB_TOPIC, inboxTopic, isNodeId, parseNodeTopic, presenceFilter } from "./topics.ts";
 
 /**
- * Who has no cluster key that is good, and wants one, can only ask openly. What it asks, and what it is told, has to prove by itself who
- * says it, and to be of no use to others; the bus only carries it, with one of these before it, which nothing else begins with.
+ * The first bytes of unauthenticated requests and responses, which a node without a valid cluster key uses to obtain one. No other packet
+ * starts with them. The bus only carries the payloads, so they must authenticate their sender and be useless to eavesdroppers.
  */
 export const OPEN_QUESTION = 4;
 export const OPEN_ANSWER = 5;
 
-/** Of the nodes that a hub knows, at most so many are asked. */
+/** The maximum number of nodes to ask per broker. */
 const ASKED_MAX = 16;
-/** Of a hub: less than what `Bus` takes, since nothing large is expected. */
+/** Lower than the limit of `Bus`, because no large packets are expected. */
 const PACKET_BYTES_MAX = 64 * 1024;
-/** A broker may refuse clients that it never hears of. */
+/** A broker may refuse clients that have no keep-alive. */
 const KEEPALIVE_S = 10;
 
-/** Who asks, and how it gets to the hub. */
+/** The requesting node, and its means of connecting to the broker. */
 export interface OpenAsker {
   readonly cluster: string;
   readonly nodeId: string;
   readonly tls: TlsClient;
-  /** Null: the hub asks for none. */
+  /** Null if the broker needs no credentials. */
   readonly login: HubLogin | null;
   readonly clock: Clock;
 }
 
 export interface OpenQuestion<Answer> {
-  /** What to ask the node `to`; null for one whose answer is worth nothing. */
+  /** Builds the request for the node `to`, or returns null to skip that node. */
   readonly ask: (to: string) => Uint8Array | null;
-  /** Null for what is no answer. */
+  /** Parses a response, or returns null if it is invalid. */
   readonly read: (answer: Buffer) => Answer | null;
-  /** Of one hub. */
+  /** The timeout per broker. */
   readonly timeoutMs: number;
   readonly signal: AbortSignal;
 }
 
 /**
- * Asks the node whose broker this is, and those that the hub knows, as far as it tells of them: as a guest (see `BrokerGuests`) this one
- * hears of no others. Resolves with the first answer; null if there is none in time, or the hub cannot be reached.
+ * Sends the request to the broker's own node, and to each node whose presence the broker delivers. A guest (see `BrokerGuests`) receives no
+ * presence. Resolves with the first response, or with null on a timeout or if the broker is unreachable.
  */
 export function askOpenly<Answer>(
   url: string,
@@ -53,7 +53,7 @@ export function askOpenly<Answer>(
   const address = parseHubUrl(url);
   if (address === null || signal.aborted) return Promise.resolve(null);
   return new Promise((resolve) => {
-    // A password is not for everyone.
+    // Send a password only to a trusted broker.
     const socket = address.isSecure
       ? tls.connect(address, login === null ? "anyone" : "trusted")
       : connect({ ...address, noDelay: true });
@@ -88,13 +88,13 @@ export function askOpenly<Answer>(
       asked.add(to);
       client.publish(inboxTopic(cluster, to), Buffer.concat([Buffer.from([OPEN_QUESTION]), question]));
     });
-    // The connection ends then, which says all that matters here.
+    // An error also closes the connection, which is handled below.
     client.on("error", () => undefined);
     client.on("close", giveUp);
   });
 }
 
-/** No link of a node has such a client id. It is another one each time: who has the same would end the connection. */
+/** Returns a client ID that no link uses. It is random, because a second client with the same ID would end the connection. */
 function newAskerId(nodeId: string): string {
   return `${nodeId}-asks-${randomBytes(4).toString("hex")}`;
 }

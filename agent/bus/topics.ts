@@ -1,10 +1,8 @@
 /**
- * The topic space. Everything lives under `trivet/1`, so that an incompatible successor can share a
- * broker with this version.
- *
- *     trivet/1/hub                                  whose embedded broker this is; absent on a site broker
- *     trivet/1/cluster/<cluster>/presence/<node>    retained: PresenceMessage
- *     trivet/1/cluster/<cluster>/inbox/<node>       datagrams to that node
+ * All topics are under `trivet/1`, so that an incompatible future version can share a broker with this one.
+ * - `trivet/1/hub`: the ID of the node that runs the embedded broker; absent on a site broker
+ * - `trivet/1/cluster/<cluster>/presence/<node>`: the node's retained `PresenceMessage`
+ * - `trivet/1/cluster/<cluster>/inbox/<node>`: datagrams for the node
  */
 export const HUB_TOPIC = "trivet/1/hub";
 

@@ -2,11 +2,11 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { HUB_TOPIC, isPresenceFilter, parseNodeTopic } from "../topics.ts";
 
 /**
- * Who may do what on the embedded broker. It serves the bus and nothing else, so whatever could pile up is
- * refused: persistent sessions, QoS 2, retained messages other than presence, other people's topics. MQTT 3.1.1
- * has no "denied" for PUBLISH: the connection is closed [MQTT-3.3.5-2].
+ * A PUBLISH as the access rules of the embedded broker see it. The broker serves only the bus, so it refuses anything that could
+ * accumulate: persistent sessions, QoS 2, retained messages other than presence, and foreign topics. MQTT 3.1.1 cannot deny a PUBLISH, so
+ * the connection is closed instead [MQTT-3.3.5-2].
  *
- * A client id starts with the node id of the client. Over TLS its certificate proves that; else it keeps accidents out, no more.
+ * A client ID starts with the client's node ID. With TLS, the certificate proves that ID. Without TLS, the check only prevents accidents.
  */
 export interface PublishAttempt {
   readonly topic: string;
@@ -15,20 +15,19 @@ export interface PublishAttempt {
   readonly payloadBytes: number;
 }
 
-/** Who publishes. */
 interface Publisher {
   readonly clientId: string;
-  /** IP address; empty if it is gone. */
+  /** The IP address; empty if the connection is closed. */
   readonly address: string;
 }
 
 const CLIENT_ID_LENGTH_MAX = 128;
 
-/** The reason to refuse this client at all; null to let it in. */
+/** Returns the reason to refuse this client, or null to accept it. */
 export function refuseConnect(connect: {
   readonly clean: boolean;
   readonly clientId: string;
-  /** The node whose certificate it has shown, where that is asked for. */
+  /** The node ID in the client's certificate, if the broker requires certificates. */
   readonly member: string | undefined;
 }): TrivetError | null {
   if (connect.clientId.length > CLIENT_ID_LENGTH_MAX)
@@ -46,7 +45,7 @@ export function refuseConnect(connect: {
   return null;
 }
 
-/** The reason to refuse a publication; null to take it. */
+/** Returns the reason to refuse a message, or null to accept it. */
 export function refusePublish(
   { clientId, address }: Publisher,
   attempt: PublishAttempt,
@@ -76,7 +75,7 @@ export function refusePublish(
   return null;
 }
 
-/** True if the client may subscribe: to whose broker this is, to presence, to its own inbox. */
+/** A client may subscribe only to the broker's identity, to presence, and to its own inbox. */
 export function maySubscribe(clientId: string, filter: string): boolean {
   if (filter === HUB_TOPIC || isPresenceFilter(filter)) return true;
   const topic = parseNodeTopic(filter);
@@ -87,13 +86,13 @@ export function denied(message: string): TrivetError {
   return new TrivetError("mqtt-denied", message);
 }
 
-/** Whose presence the embedded broker holds, and who has put it there: one address must not use up the room for all. */
+/** Tracks the retained presence messages by source address, so that one address cannot fill the broker. */
 export class RetainedPresence {
   readonly #limits: {
     readonly brokerRetainedMax: number;
     readonly brokerRetainedPerAddressMax: number;
   };
-  /** The address that was the first to publish on each topic. */
+  /** The address that first published on each topic. */
   readonly #addresses = new Map<string, string>();
 
   constructor(limits: {
@@ -116,7 +115,7 @@ export class RetainedPresence {
     return own < brokerRetainedPerAddressMax;
   }
 
-  /** A retained message was taken; an empty one ends what is held [MQTT-3.3.1-10]. */
+  /** Records an accepted retained message. An empty payload clears the topic [MQTT-3.3.1-10]. */
   note(topic: string, address: string, payloadBytes: number): void {
     if (payloadBytes === 0) this.#addresses.delete(topic);
     else if (!this.#addresses.has(topic)) this.#addresses.set(topic, address);

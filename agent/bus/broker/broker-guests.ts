@@ -15,19 +15,19 @@ interface Guest {
 }
 
 /**
- * Clients of the embedded broker that have no certificate of the cluster. A new node has none, nor one that slept while the cluster key was
- * replaced: so a guest may hear whose broker this is, put one question to that node, and hear answers (see `askOpenly`); nothing else.
+ * Guests are clients without a certificate from this cluster, such as a new node or one that missed a key rotation. A guest may only read
+ * the broker's identity, send one request to the broker's node, and receive responses (see `askOpenly`).
  *
- * There are few at a time, and not for long. Where there are too many, the oldest has to go of the address that has most: nobody can keep
- * others out, neither by staying nor by coming again and again.
+ * Guests are limited in number and in time. At the limit, the oldest guest of the address with the most guests is disconnected, so an
+ * attacker cannot lock others out by staying connected or by reconnecting.
  */
 export class BrokerGuests {
   readonly #nodeId: string;
   readonly #limits: Pick<BusLimits, "brokerGuestsMax" | "brokerGuestMs">;
   readonly #clock: Clock;
-  /** Those that are here, by connection, the oldest first. */
+  /** The current guests by connection, oldest first. */
   readonly #guests = new Map<unknown, Guest>();
-  /** Those that were, too: what a guest has sent may be looked at when its connection is closed. */
+  /** Also includes former guests, because a guest's packets may be processed after its connection has closed. */
   readonly #connections = new WeakSet<object>();
 
   constructor(nodeId: string, limits: Pick<BusLimits, "brokerGuestsMax" | "brokerGuestMs">, clock: Clock) {
@@ -51,13 +51,16 @@ export class BrokerGuests {
     return typeof connection === "object" && connection !== null && this.#connections.has(connection);
   }
 
-  /** The reason to refuse this guest at all. A will would speak after it, and another's client id would end the other's connection. */
+  /**
+   * Returns the reason to refuse a guest, or null. A last will would outlive the guest, and another client's ID would disconnect that
+   * client.
+   */
   refuseConnect(connect: { readonly clientId: string; readonly hasWill: boolean }): TrivetError | null {
     if (isAskerId(connect.clientId) && !connect.hasWill) return null;
     return denied(`Client "${connect.clientId}" has no certificate from this cluster.`);
   }
 
-  /** The reason to refuse what a guest publishes. */
+  /** Returns the reason to refuse a guest's message, or null to accept it. */
   refusePublish(connection: unknown, attempt: PublishAttempt, payload: Uint8Array): TrivetError | null {
     const guest = this.#guests.get(connection);
     const topic = parseNodeTopic(attempt.topic);
@@ -76,12 +79,12 @@ export class BrokerGuests {
     return filter === HUB_TOPIC || (topic?.kind === "inbox" && clientId.startsWith(topic.nodeId));
   }
 
-  /** Whether a message is for guests at all, whatever they have subscribed to. */
+  /** True if guests may receive this message, regardless of their subscriptions. */
   mayHear(topic: string, payload: Uint8Array): boolean {
     return topic === HUB_TOPIC || payload[0] === OPEN_ANSWER;
   }
 
-  /** The oldest of the address that has most. */
+  /** Returns the oldest guest of the address with the most guests. */
   #mostNumerous(): Guest | undefined {
     const byAddress = new Map<string, Guest[]>();
     for (const guest of this.#guests.values())

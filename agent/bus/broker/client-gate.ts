@@ -3,28 +3,28 @@ import type { Clock, Timer } from "../../platform/clock.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import { endOf } from "../open-hub-client.ts";
 
-/** What a connection may have handled before it is the others' turn, consensus among them. */
+/** The number of packets that a connection may process before it yields to other work, including Raft. */
 const PACKETS_AT_ONCE = 128;
-/** What it costs to take a connection in, and to find that a datagram cannot be opened, in packets. */
+/** The costs of accepting a connection and of a datagram that fails to decrypt, measured in packets. */
 const CONNECTION_COST = 50;
 const USELESS_COST = 10;
-/** Addresses remembered that members have come from. */
+/** The number of member addresses to remember. */
 const FAMILIAR_MAX = 512;
 
 /**
- * Stands between the port of the embedded broker and aedes, which reads whatever is there and handles all of it at once. Here every
- * address has its share of connections and packets, and every connection its turn.
+ * Sits between the broker's port and aedes, which would otherwise read and process all available data at once. It limits connections and
+ * packets per address, and lets connections take turns.
  *
- * Where clients have to show certificates, those that have not done so yet have room of their own: they cannot take that of members, nor
- * keep one out that comes from where it, or another one, was seen before.
+ * If certificates are required, connections that have not shown one have a separate quota. They can neither use up the members' quota nor
+ * lock out a member that connects from an address where a member was seen before.
  */
 export class ClientGate {
   readonly #clock: Clock;
   readonly #quota: ConnectionQuota<Socket>;
-  /** Null: nobody has to prove anything. */
+  /** The quota for unauthenticated connections. Null if no certificates are required. */
   readonly #strangers: ConnectionQuota<Socket> | null;
   readonly #familiar = new Set<string>();
-  /** All that were admitted, by the other end. */
+  /** All admitted connections, by remote address and port. */
   readonly #sockets = new Map<string, Socket>();
   readonly #pace: ClientPace;
 
@@ -35,7 +35,7 @@ export class ClientGate {
     this.#pace = new ClientPace(limits, clock);
   }
 
-  /** Takes a connection in, before anything is read from it. False: there is no room, and it is closed. `watch` comes next. */
+  /** Admits a connection before anything is read from it. Returns false and closes it if it exceeds a limit. Call `watch` next. */
   admit(socket: Socket): boolean {
     const address = addressOf(socket);
     const quota = this.#familiar.has(address) ? this.#quota : (this.#strangers ?? this.#quota);
@@ -53,11 +53,11 @@ export class ClientGate {
     return true;
   }
 
-  /** Who is there has shown the certificate of a member, over TLS on top of the connection that was admitted. */
+  /** Call this when a client has shown a member's certificate. `tls` wraps a connection that was admitted. */
   welcome(tls: Socket): void {
     const address = addressOf(tls);
     const socket = this.#sockets.get(endOf(address, tls.remotePort));
-    // It may have been closed since.
+    // The connection may have closed in the meantime.
     if (socket === undefined) return;
     this.#familiar.delete(address);
     this.#familiar.add(address);
@@ -66,7 +66,7 @@ export class ClientGate {
     if (this.#strangers?.delete(address, socket) === true) this.#quota.add(address, socket)?.destroy();
   }
 
-  /** From now on it is read in turns, and no larger packets. It may be TLS on top of the connection that was admitted. */
+  /** Applies fair reading and the packet size limit to an admitted connection, or to a TLS socket that wraps one. */
   watch(socket: Socket, packetBytesMax: number, shortcut: Shortcut = () => 0): void {
     const address = addressOf(socket);
     const spend = (packets: number): number => this.#pace.spend(address, packets);
@@ -74,26 +74,26 @@ export class ClientGate {
     socket.once("close", () => turns.end());
   }
 
-  /** What a client published goes to so many others, each at the cost of a packet. */
+  /** Charges an address one packet for each subscriber that its message is forwarded to. */
   copied(address: string, copies: number): void {
     this.#pace.spend(address, copies);
   }
 
-  /** What a client published cost the work of opening it, for nothing. */
+  /** Charges an address for a message that failed to decrypt. */
   wasted(address: string): void {
     this.#pace.spend(address, USELESS_COST);
   }
 }
 
-/** IP address of the other end; empty once the connection is closed. */
+/** Returns the remote IP address, or an empty string if the connection is closed. */
 export function addressOf(connection: unknown): string {
   return connection instanceof Socket ? (connection.remoteAddress ?? "") : "";
 }
 
-/** May handle the packet with which `bytes` begin, in the place of aedes. Returns its length then, else 0. */
+/** May handle the first packet in `bytes` instead of aedes. Returns the packet's length if it did, and 0 otherwise. */
 type Shortcut = (bytes: Buffer) => number;
 
-/** Hands out what a socket has read in portions of whole packets. */
+/** Passes a socket's data to its reader in batches of a limited number of packets. */
 class Turns {
   readonly #socket: Socket;
   readonly #guard: FrameGuard;
@@ -105,7 +105,7 @@ class Turns {
   #isPaused = false;
   #timer: Timer | null = null;
 
-  /** `spend` tells for how long nothing more should be read, milliseconds. */
+  /** `spend` charges for packets, and returns the milliseconds for which reading should pause. */
   constructor(
     socket: Socket,
     guard: FrameGuard,
@@ -120,7 +120,7 @@ class Turns {
     this.#spend = spend;
     const readAll = socket.read.bind(socket);
     this.#readAll = readAll;
-    // Node itself asks for no bytes, to have more of them fetched.
+    // Node itself calls `read(0)` to refill the buffer.
     socket.read = (bytes) => (bytes === 0 ? readAll(0) : this.#read());
   }
 
@@ -147,7 +147,7 @@ class Turns {
     }
     this.#rest = taken < bytes.length ? bytes.subarray(taken) : null;
     const waitMs = this.#spend(handled + this.#guard.packets - known);
-    // aedes asks for more while it goes through what it got: there must be none before the next turn.
+    // aedes reads again while it processes a batch, and must get nothing until the next turn.
     if (this.#rest !== null || this.#socket.readableLength > 0 || waitMs > 0) this.#pause(waitMs);
     return taken === 0 ? null : bytes.subarray(0, taken);
   }
@@ -160,28 +160,26 @@ class Turns {
 
   #resume(): void {
     this.#isPaused = false;
-    // Whoever reads learns by this that there is more.
+    // This tells the reader that more data is available.
     this.#socket.emit("readable");
   }
 }
 
-/** So long an address may have been idle and still use what it left. */
+/** An idle address can save up this much of its rate for a burst. */
 const BURST_MS = 100;
-/** Who is further behind than that makes no new connections. */
+/** An address that is further over its rate than this may not open new connections. */
 const DEBT_MS_MAX = 1_000;
-/** Addresses remembered, those in debt only. */
+/** The number of addresses whose usage is remembered. */
 const ADDRESSES_MAX = 1_024;
 
 /**
- * How fast the embedded broker takes packets from each address. It shares its thread with consensus: a flood must leave time for that,
- * and for the other clients.
- *
- * An address that has used up what it may pays with waiting, so that on average it gets its rate and no more.
+ * Limits the packet rate of each address. The embedded broker shares its thread with Raft, so a flood must leave time for Raft and for
+ * other clients. An address that exceeds its rate has to wait, which holds its average to the limit.
  */
 export class ClientPace {
   readonly #packetsPerMs: number;
   readonly #clock: Clock;
-  /** Until when each address has used up its rate, the one that was charged last at the end. */
+  /** The time until which each address has used up its rate, most recently charged last. */
   readonly #usedUntilMs = new Map<string, number>();
 
   constructor(limits: { readonly brokerPacketsPerSecondMax: number }, clock: Clock) {
@@ -189,7 +187,7 @@ export class ClientPace {
     this.#clock = clock;
   }
 
-  /** Charges an address for what costs as much as so many packets. Returns for how long nothing more should be read from it, milliseconds. */
+  /** Charges an address for `packets` packets. Returns the milliseconds for which reading from it should pause. */
   spend(address: string, packets: number): number {
     const nowMs = this.#clock.nowMs();
     const usedMs =
@@ -200,7 +198,7 @@ export class ClientPace {
     return Math.max(0, usedMs - nowMs);
   }
 
-  /** False while an address owes so much that its connections are not worth the work. */
+  /** False while an address is so far over its rate that its connections are not worth accepting. */
   mayConnect(address: string): boolean {
     return (this.#usedUntilMs.get(address) ?? 0) - this.#clock.nowMs() < DEBT_MS_MAX;
   }
@@ -212,16 +210,16 @@ export class ClientPace {
 }
 
 /**
- * Which connections the embedded broker keeps when there are more than it takes. Whoever can reach its port may open as many as he
- * likes, so each address has a share of its own, and who holds most makes room for the others. Where all hold the same, a new one is
- * refused; or, with `takesTurns`, the address that is here longest makes room, so that nobody keeps others out by staying.
+ * Decides which connections the embedded broker keeps at its limit. Anyone who can reach the port can open connections, so each address has
+ * its own quota, and the address with the most connections loses one first. If all have equally many, the new connection is refused. With
+ * `takesTurns`, the oldest address loses one instead, so that idle connections cannot lock others out.
  */
 export class ConnectionQuota<Connection> {
   readonly #limits: {
     readonly brokerConnectionsMax: number;
     readonly brokerConnectionsPerAddressMax: number;
   };
-  /** By address, the latest last. */
+  /** The connections by address, newest last. */
   readonly #held = new Map<string, Set<Connection>>();
   readonly #takesTurns: boolean;
   #count = 0;
@@ -234,7 +232,7 @@ export class ConnectionQuota<Connection> {
     this.#takesTurns = takesTurns;
   }
 
-  /** The connection that must end, and is not counted any more: the new one, or another. Null if there is room. */
+  /** Returns the connection that must be closed, which may be the new one and is no longer counted. Returns null if all fit. */
   add(address: string, connection: Connection): Connection | null {
     const { brokerConnectionsMax, brokerConnectionsPerAddressMax } = this.#limits;
     const own = this.#held.get(address)?.size ?? 0;
@@ -248,7 +246,7 @@ export class ConnectionQuota<Connection> {
     return loser;
   }
 
-  /** False for one that is not counted. */
+  /** Returns false if the connection was not counted. */
   delete(address: string, connection: Connection): boolean {
     const held = this.#held.get(address);
     if (held?.delete(connection) !== true) return false;
@@ -257,7 +255,7 @@ export class ConnectionQuota<Connection> {
     return true;
   }
 
-  /** The latest connection of the address that holds most; undefined if none holds more than `share`. */
+  /** Removes and returns the newest connection of the address with the most. Returns undefined if no address has more than `share`. */
   #takeFromLargest(share: number): Connection | undefined {
     const [address, held] = [...this.#held].reduce((one, other) =>
       other[1].size > one[1].size ? other : one,
@@ -269,8 +267,8 @@ export class ConnectionQuota<Connection> {
 }
 
 /**
- * Follows the packet boundaries in a stream of MQTT bytes, to see a packet that is too large by its fixed header
- * (MQTT 3.1.1, 2.2.3) and not after it filled the memory: neither `mqtt` nor `aedes` bounds the remaining length.
+ * Tracks packet boundaries in an MQTT stream, to detect an oversized packet from its fixed header (MQTT 3.1.1, 2.2.3) before it fills the
+ * memory. Neither `mqtt` nor `aedes` limits the remaining length.
  */
 export class FrameGuard {
   readonly #remainingLengthMax: number;
@@ -284,7 +282,7 @@ export class FrameGuard {
     this.#remainingLengthMax = remainingLengthMax;
   }
 
-  /** Packets that have begun so far. */
+  /** The number of packets that have started so far. */
   get packets(): number {
     return this.#packets;
   }
@@ -294,8 +292,8 @@ export class FrameGuard {
   }
 
   /**
-   * Takes the next bytes of the stream, but begins no more than `packetsMax` packets. Returns how many it has taken; null if they announce a
-   * packet above the limit: end the connection.
+   * Consumes the next bytes of the stream, starting at most `packetsMax` packets. Returns the number of bytes consumed, or null if a packet
+   * exceeds the limit. The caller must then close the connection.
    */
   take(chunk: Uint8Array, packetsMax: number): number | null {
     const lastPacket = this.#packets + packetsMax;
@@ -320,7 +318,7 @@ export class FrameGuard {
     return at;
   }
 
-  /** Remaining length: seven bits a byte, least significant first, at most four bytes. */
+  /** The remaining length has seven bits per byte, least significant first, in at most four bytes. */
   #takeLengthByte(byte: number): boolean {
     if (this.#shift > 21) return false;
     this.#length += (byte & 0x7f) << this.#shift;

@@ -21,30 +21,30 @@ type AedesClient = ReturnType<Aedes["handle"]>;
 type ForwardedPacket = Parameters<NonNullable<AedesOptions["authorizeForward"]>>[1];
 type ConnectPacket = Parameters<NonNullable<AedesOptions["preConnect"]>>[1];
 type Message = Pick<ForwardedPacket, "topic" | "payload"> & Partial<Pick<ForwardedPacket, "qos" | "retain">>;
-/** `payload` may be a view: copy it to keep it. Returns false for what cost work and was worth nothing: its publisher pays for that. */
+/** `payload` may be a view, so copy it to keep it. Returns false if the message wasted work, which is charged to its publisher. */
 type Receiver = (topic: string, payload: Buffer, tlsPeer: TlsPeer) => boolean;
 
-/** Below this much in its socket a client is forwarded to without looking at the others. */
+/** A client with a smaller backlog than this gets messages without a check of the total backlog. */
 const FORWARD_FREELY_BYTES = 64 * 1024;
 
 /**
- * Datagrams for this node go past aedes, on a connection on which aedes has just let one through. After this time the next one takes the
- * long way again: so the access rules are asked, and the client is seen to be alive [MQTT-3.1.2-24].
+ * After aedes has accepted a datagram for this node, further ones on that connection bypass aedes for this long. The next one then goes
+ * through aedes again, which rechecks the access rules and sees that the client is alive [MQTT-3.1.2-24].
  */
 const SHORTCUT_MS = 250;
 
 /**
- * aedes has other brokers of a cluster in mind: it looks at the wall clock every four intervals for brokers that
- * are silent since three, and publishes the wills of their clients. A clock step (a box without an RTC meets NTP)
- * would make it publish those of our living clients. The longest that fits `setInterval` keeps it from that.
+ * aedes supports clusters of brokers. Every four intervals it publishes the wills of brokers that have been silent for three, judged by the
+ * wall clock. A clock step, such as the first NTP sync on a box without an RTC, would make it publish the wills of our live clients. The
+ * longest interval that fits `setInterval` prevents that.
  */
 const AEDES_HEARTBEAT_MS = 2 ** 29 - 1;
 
 /**
- * This node's own hub: aedes on a TCP server. The node itself uses it in process, without a socket.
+ * This node's own broker: aedes on a TCP server. The node itself uses it in process, without a socket.
  *
- * Whatever a client does costs bounded memory: see `BusLimits` and broker-access.ts. A client that does not read
- * loses datagrams first, then its connection.
+ * Memory use is bounded regardless of what clients do; see `BusLimits` and broker-access.ts. A client that does not read first loses
+ * datagrams, and then its connection.
  */
 export class EmbeddedBroker implements Route {
   readonly path = OWN_BROKER_PATH;
@@ -57,25 +57,25 @@ export class EmbeddedBroker implements Route {
   readonly #scheme: "mqtt" | "mqtts";
   readonly #gate: ClientGate;
   readonly #sockets = new Set<Socket>();
-  /** The connections below them; those that have not shown a certificate yet, too. */
+  /** The underlying TCP connections, including those that have not finished the TLS handshake. */
   readonly #connections = new Set<Socket>();
-  /** What was shown on a connection. */
+  /** The certificate that each connection has shown. */
   readonly #members = new WeakMap<object, ShownCertificate>();
   readonly #guests: BrokerGuests;
   readonly #certificate: NodeCertificate | null;
   readonly #inboxes = new InboxClients<AedesClient>();
   readonly #retained: RetainedPresence;
-  /** Subscriptions that a client has made so far: each brings it all that is retained. */
+  /** Counts each client's subscriptions, because each one makes the broker send all matching retained messages. */
   readonly #subscribed = new WeakMap<AedesClient, number>();
-  /** Address of the client whose message is being handed on. */
+  /** The address of the client whose message is being forwarded. */
   #publisher: string | null = null;
   /** Bytes that aedes will write to a client's socket at the end of this turn of the event loop. */
   readonly #promisedBytes = new Map<AedesClient, number>();
-  /** What is read in process, by topic: only inboxes. */
+  /** The in-process receivers of inbox topics. */
   readonly #ownInboxes = new Map<string, Receiver>();
-  /** The member that has published a payload, on its way through aedes. */
+  /** Tracks which member published a payload while it passes through aedes. */
   readonly #authors = new WeakMap<Buffer, string>();
-  /** By connection: see `SHORTCUT_MS`. */
+  /** The active bypass of each connection; see `SHORTCUT_MS`. */
   readonly #shortcuts = new WeakMap<object, { readonly topic: string; readonly untilMs: number }>();
   #droppedSlow = 0;
   #url = "";
@@ -84,7 +84,7 @@ export class EmbeddedBroker implements Route {
   static async open(options: {
     readonly nodeId: string;
     readonly listen: { readonly host: string; readonly port: number };
-    /** Left out: it takes plain MQTT, and anybody. */
+    /** Without a certificate, the broker accepts any client over plain MQTT. */
     readonly certificate?: NodeCertificate | null;
     readonly limits: BusLimits;
     readonly clock: Clock;
@@ -142,32 +142,32 @@ export class EmbeddedBroker implements Route {
             }
             this.#accept(socket);
           });
-    // Before anything is read, and before a certificate is looked at, which costs the most.
+    // Admit connections before reading from them, and before the expensive certificate check.
     this.#server.prependListener("connection", (socket: Socket) => this.#admit(socket));
     this.#listenToClients();
   }
 
-  /** Where it really listens, also if port 0 was asked for. */
+  /** The URL with the actual port, even if port 0 was requested. */
   get url(): string {
     return this.#url;
   }
 
-  /** Where it can be reached from here. */
+  /** The URL at which this machine can reach the broker. */
   get localUrl(): string {
     return this.#url.replace(/\/\/(0\.0\.0\.0|\[::\])(?=:)/, "//127.0.0.1");
   }
 
-  /** Sockets that are open now. */
+  /** The number of open sockets. */
   get connections(): number {
     return this.#sockets.size;
   }
 
-  /** Messages that were not forwarded because a client did not read. */
+  /** The number of messages dropped because a client was not reading. */
   get droppedSlow(): number {
     return this.#droppedSlow;
   }
 
-  /** Calls `receive` in process for each message on `filter`, from now on. */
+  /** Calls `receive` in process for each future message that matches `filter`. */
   subscribe(filter: string, receive: Receiver): void {
     this.#fanout.on(filter, ({ topic, payload }, done) => {
       const bytes = typeof payload === "string" ? Buffer.from(payload) : payload;
@@ -178,7 +178,7 @@ export class EmbeddedBroker implements Route {
     if (parseNodeTopic(filter)?.kind === "inbox") this.#ownInboxes.set(filter, receive);
   }
 
-  /** True if a connection to here comes from this address and port. */
+  /** True if a client is connected from this address and port. */
   hasClientAt(end: string): boolean {
     const ends = [...this.#sockets].map(({ remoteAddress, remotePort }) => endOf(remoteAddress, remotePort));
     return end !== "" && ends.includes(end);
@@ -189,13 +189,13 @@ export class EmbeddedBroker implements Route {
     return this.#inboxes.clientOf(inbox) !== undefined;
   }
 
-  /** Bytes waiting for the owner of this inbox. */
+  /** Returns the number of bytes queued for the owner of this inbox. */
   backlogBytes(inbox: string): number {
     const client = this.#inboxes.clientOf(inbox);
     return client === undefined ? 0 : this.#waitingFor(client);
   }
 
-  /** Sends a datagram to the owner of this inbox. False if it is not connected here or does not read. */
+  /** Sends a datagram to the owner of this inbox. Returns false if the owner is not connected here or is not reading. */
   send(inbox: string, payload: Buffer): boolean {
     const client = this.#inboxes.clientOf(inbox);
     if (client === undefined || !this.#hasRoom(client)) return false;
@@ -206,7 +206,7 @@ export class EmbeddedBroker implements Route {
     return true;
   }
 
-  /** Publishes for everybody connected and whoever comes later. */
+  /** Publishes to all current and future subscribers. */
   publishRetained(topic: string, payload: Buffer): Promise<void> {
     return new Promise((resolve, reject) => {
       this.#aedes.publish({ cmd: "publish", topic, payload, qos: 1, retain: true, dup: false }, (error) => {
@@ -216,15 +216,15 @@ export class EmbeddedBroker implements Route {
     });
   }
 
-  /** Sends to whoever has subscribed now, once or not at all. */
+  /** Publishes to the current subscribers, at most once. */
   publish(topic: string, payload: Buffer): void {
     const packet = { cmd: "publish", topic, payload, qos: 0, retain: false, dup: false } as const;
     this.#aedes.publish(packet, this.#ignoreLost);
   }
 
   /**
-   * Ends the connections of nodes whose certificates are of cluster keys that are gone. Not those of `members`: on its connection each has
-   * proved with its own key who it is, and all of them at once would leave no way between them.
+   * Disconnects nodes whose certificate comes from a retired cluster key. Connections of `members` stay open: each has proved its identity
+   * with its own key, and closing all of them at once would partition the cluster.
    */
   endConnectionsOfOthers(members: readonly string[]): void {
     for (const socket of this.#sockets) {
@@ -234,7 +234,7 @@ export class EmbeddedBroker implements Route {
     }
   }
 
-  /** Ends every connection and stops listening. */
+  /** Closes all connections and stops listening. */
   async close(): Promise<void> {
     const stopped = new Promise<void>((resolve) => {
       if (this.#server.listening) this.#server.close(() => resolve());
@@ -273,7 +273,7 @@ export class EmbeddedBroker implements Route {
   }
 
   #accept(socket: Socket): void {
-    // Closed by `admit`, with no room for it.
+    // `admit` has closed the socket because it exceeded a limit.
     if (socket.destroyed) return;
     const { packetBytesMax, brokerGuestPacketBytesMax } = this.#limits;
     if (this.#guests.has(socket)) this.#gate.watch(socket, brokerGuestPacketBytesMax);
@@ -283,7 +283,7 @@ export class EmbeddedBroker implements Route {
     this.#aedes.handle(socket);
   }
 
-  /** A `Shortcut` of the gate. */
+  /** Implements `Shortcut` for `ClientGate`. */
   #takeDatagram(socket: Socket, bytes: Buffer): number {
     const shortcut = this.#shortcuts.get(socket);
     if (shortcut === undefined || this.#clock.nowMs() >= shortcut.untilMs || socket.destroyed) return 0;
@@ -296,7 +296,7 @@ export class EmbeddedBroker implements Route {
     return packet.packetBytes;
   }
 
-  /** aedes is about to let a datagram for this node through. */
+  /** Called when aedes is about to accept a datagram for this node. */
   #noteDatagram(connection: object, { topic, payload }: Message): void {
     this.#shortcuts.set(connection, { topic, untilMs: this.#clock.nowMs() + SHORTCUT_MS });
     const member = this.#members.get(connection);
@@ -316,7 +316,7 @@ export class EmbeddedBroker implements Route {
           const { topic, retain, payload } = packet;
           if (retain) this.#retained.note(topic, address, payload.length);
           if (client !== null && this.#ownInboxes.has(topic)) this.#noteDatagram(client.conn, packet);
-          // Every client may have asked for it.
+          // Charge for the fan-out, because every client may have subscribed to presence.
           if (topic.includes("/presence/")) this.#gate.copied(address, this.#sockets.size);
         }
         this.#publisher = address;
@@ -353,9 +353,9 @@ export class EmbeddedBroker implements Route {
     return refusePublish(publisher, attempt, this.#retained, this.#limits.presenceBytesMax);
   }
 
-  /** Presence may not be left out for a slow client: it is cut off and gets all of it when it comes back. */
+  /** Presence must never be skipped, so a slow client is disconnected instead. It gets all retained presence when it reconnects. */
   #mayForward(client: AedesClient, packet: ForwardedPacket): boolean {
-    // It is not encrypted, and is for this process alone.
+    // A direct datagram is not encrypted, and is meant only for this process.
     if (packet.payload[0] === DIRECT_DATAGRAM) return false;
     const isForGuests = (): boolean => this.#guests.mayHear(packet.topic, Buffer.from(packet.payload));
     if (this.#guests.has(client.conn) && !isForGuests()) return false;
@@ -364,7 +364,7 @@ export class EmbeddedBroker implements Route {
       if (packet.qos > 0) client.conn.destroy(new Error("the client is not reading its messages"));
       return false;
     }
-    // aedes writes after this turn, in which a busy socket alone can bring 2 MiB: count what it is going to write.
+    // aedes writes after this turn of the event loop, in which one busy socket can bring 2 MiB. So count the pending writes.
     if (this.#promisedBytes.size === 0) this.#clock.defer(this.#forgetPromised);
     this.#promisedBytes.set(client, (this.#promisedBytes.get(client) ?? 0) + packet.payload.length);
     return true;
@@ -387,7 +387,7 @@ export class EmbeddedBroker implements Route {
 
   #listenToClients(): void {
     this.#aedes.on("subscribe", (subscriptions, client) => {
-      // It takes answers, and no datagrams.
+      // A client of `askOpenly` receives only responses, not datagrams.
       if (isAskerId(client.id)) return;
       const granted = subscriptions.filter(({ qos }) => qos < 128);
       this.#inboxes.add(

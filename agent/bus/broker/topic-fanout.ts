@@ -1,31 +1,30 @@
 import { parseNodeTopic } from "../topics.ts";
 
-/** What is delivered: the fields of an aedes packet that we read. */
+/** The fields of an aedes packet that the fan-out reads. */
 interface FanoutPacket {
   readonly topic: string;
   readonly payload: string | Buffer;
 }
 
-/** As aedes calls its subscribers: `done` after the packet was taken. */
+/** An aedes subscriber. It calls `done` once it has accepted the packet. */
 export type Deliver = (packet: FanoutPacket, done: () => void) => void;
 
 interface Subscription {
-  /** What stands before the first wildcard: spares most topics the comparison level by level. */
+  /** The part of the filter before the first wildcard. It rules out most topics without a level-by-level comparison. */
   readonly prefix: string;
   readonly delivers: Set<Deliver>;
 }
 
 /**
- * Delivers packets to the subscribers of their topic; takes the place of `mqemitter` in aedes (its interface:
- * `on`, `removeListener`, `emit`, `close`).
+ * Delivers packets to the subscribers of their topic. It replaces `mqemitter` in aedes (`on`, `removeListener`, `emit`, `close`).
  *
- * mqemitter ends an `emit` when the slowest subscriber took the packet, and aedes reads no further from a
- * publisher until then: one peer with a full socket would hold up everybody. Here nobody waits for anybody; what
- * may pile up for a slow client is bounded where it is forwarded (`EmbeddedBroker`).
+ * mqemitter completes an `emit` only when the slowest subscriber has accepted the packet, and aedes stops reading from the publisher until
+ * then. One peer with a full socket would therefore block everyone. This class never waits, and `EmbeddedBroker` limits the backlog of slow
+ * clients.
  */
 export class TopicFanout {
   readonly #exact = new Map<string, Subscription>();
-  /** `a/b/+` by `a/b`: clients may have thousands of these, and each message is looked up once. */
+  /** Filters like `a/b/+`, keyed by `a/b`. Clients may have thousands of them, and each message needs only one lookup. */
   readonly #children = new Map<string, Subscription>();
   readonly #wildcard = new Map<string, Subscription>();
 
@@ -59,7 +58,7 @@ export class TopicFanout {
     return this;
   }
 
-  /** How many have subscribed to exactly this topic. */
+  /** Returns the number of subscribers to exactly this topic. */
   countOf(topic: string): number {
     return this.#exact.get(topic)?.delivers.size ?? 0;
   }
@@ -72,7 +71,7 @@ export class TopicFanout {
     return this;
   }
 
-  /** The table that a filter belongs to, and its key there. */
+  /** Returns the table that holds this filter, and its key in that table. */
   #place(filter: string): readonly [Map<string, Subscription>, string] {
     const parent = /^([^+#]+)\/\+$/.exec(filter)?.[1];
     if (parent !== undefined) return [this.#children, parent];
@@ -81,10 +80,10 @@ export class TopicFanout {
 }
 
 function ignore(): void {
-  // Nobody waits for a delivery, see above.
+  // Deliveries are never awaited; see `TopicFanout`.
 }
 
-/** MQTT 3.1.1, 4.7: `+` stands for one level, a last `#` for any number, none of them included. */
+/** MQTT 3.1.1, 4.7: `+` matches one level, and a trailing `#` matches zero or more. */
 export function matchesFilter(filter: string, topic: string): boolean {
   const wanted = filter.split("/");
   const levels = topic.split("/");
@@ -96,17 +95,17 @@ export function matchesFilter(filter: string, topic: string): boolean {
   return wanted.length === levels.length;
 }
 
-/** Which clients of the embedded broker read which inbox. */
+/** Tracks which client of the embedded broker reads each inbox. */
 export class InboxClients<Client> {
-  /** By topic, the newest last: the others are left over, or of a node's copy. */
+  /** The clients by topic, newest last. Older ones are stale connections, or belong to a clone of the node. */
   readonly #clients = new Map<string, readonly Client[]>();
 
-  /** Who reads this inbox; undefined if nobody does. */
+  /** Returns the newest subscriber of this inbox, if any. */
   clientOf(inbox: string): Client | undefined {
     return this.#clients.get(inbox)?.at(-1);
   }
 
-  /** `client` has subscribed to these topics, inboxes or not. */
+  /** Records a client's subscriptions. Topics other than inboxes are ignored. */
   add(client: Client, topics: readonly string[]): void {
     for (const topic of topics) {
       if (parseNodeTopic(topic)?.kind !== "inbox") continue;
@@ -115,7 +114,7 @@ export class InboxClients<Client> {
     }
   }
 
-  /** `client` reads these inboxes no more; none at all if they are left out. */
+  /** Removes a client's subscriptions to `topics`, or to all inboxes by default. */
   delete(client: Client, topics: Iterable<string> = [...this.#clients.keys()]): void {
     for (const topic of topics) {
       const others = this.#clients.get(topic)?.filter((other) => other !== client) ?? [];

@@ -2,24 +2,24 @@ import type { TlsPeer } from "../seal/seal.ts";
 import type { PathState } from "./path-health.ts";
 
 export interface Choice {
-  /** Where a copy of the datagram goes; the last is a proven one if any is. Empty if there is no way. */
+  /** The routes that each get a copy of the datagram. If one is proven, it comes last. Empty if there is no route. */
   readonly routes: readonly Route[];
-  /** The shortest way is silent. */
+  /** True if the shortest route is silent. */
   readonly isDetour: boolean;
 }
 
 /**
- * The routes to put a datagram on, of those there are, the shortest first: the first that is not silent. On a detour
- * (a shorter one is silent) nothing is left to luck: until one is proven, copies go over all that may do, and those
- * that were silent are tried now and then. The receiver takes one copy, whichever comes first.
+ * Chooses the routes for a datagram from `ways`, which is sorted shortest first. Normally that is just the first route. If it is silent,
+ * copies go over the following routes up to the first proven one, and silent routes are retried occasionally. The receiver keeps whichever
+ * copy arrives first.
  *
- * Where all are silent they take turns: the node is dead, or comes back on any of them.
+ * If all routes are silent, they are tried in turn, because the node may come back on any of them.
  */
 export function chooseRoutes(
   ways: Iterable<Route>,
   health: {
     readonly state: (route: Route) => PathState;
-    /** When something was last sent there. */
+    /** Returns when this route was last used. */
     readonly sentMs: (route: Route) => number;
   },
 ): Choice {
@@ -40,25 +40,25 @@ export function chooseRoutes(
   return { routes, isDetour: longestUnused !== null };
 }
 
-/** The path over this node's own broker; those over links to others follow. */
+/** The path number of this node's own broker. Links to other brokers get higher numbers. */
 export const OWN_BROKER_PATH = 0;
 
-/** A way for datagrams to one node: over one hub. */
+/** A route for datagrams to one node, through one broker. */
 export interface Route {
-  /** Number of the hub among those that this node knows. */
+  /** This node's number for the broker. */
   readonly path: number;
-  /** The node whose broker takes what is sent here. */
+  /** The node that runs the broker, if TLS has proved its identity. */
   readonly tlsPeer?: TlsPeer;
-  /** Hands a datagram to the network. False if the way is closed or full; the datagram is dropped then. */
+  /** Hands a datagram to the network. Returns false, and drops it, if the route is closed or congested. */
   send(inbox: string, payload: Buffer): boolean;
-  /** Bytes that wait on this way before anything sent now. */
+  /** Returns the number of bytes already queued on this route. */
   backlogBytes(inbox: string): number;
 }
 
-/** A connection of this agent to a broker that agents meet on. */
+/** A connection from this agent to a broker of the bus. */
 export interface LinkStatus {
   readonly url: string;
-  /** Whose embedded broker it is; null for a site broker, or while unknown. */
+  /** The node that runs the embedded broker; null for a site broker, or while unknown. */
   readonly nodeId: string | null;
   readonly up: boolean;
   /** Why the link is down, for people. Empty if it is up. */

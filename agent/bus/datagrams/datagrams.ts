@@ -14,8 +14,7 @@ import { FragmentAssembler, FragmentSender } from "./fragment-assembler.ts";
 import { PathConfirmations, type PathHealth } from "./path-health.ts";
 import { ReplayGuard } from "./replay-window.ts";
 
-/** `body` may be a view of the receive buffer: copy it to keep it for long. */
-/** `session`: that it was sent with. */
+/** `body` may be a view of the receive buffer, so copy it to keep it. `session` is the sender's session. */
 export type DatagramHandler = (from: string, body: Uint8Array, session: number) => void;
 
 interface DatagramsOptions {
@@ -26,28 +25,28 @@ interface DatagramsOptions {
   readonly scope: Scope;
   readonly clock: Clock;
   readonly counters: BusCounters;
-  /** All ways to a node, the shortest first. */
+  /** Returns all routes to a node, shortest first. */
   readonly routesTo: (nodeId: string) => Iterable<Route>;
   readonly health: PathHealth;
   readonly seal: ClusterSeal;
-  /** What arrived cannot be opened. */
+  /** Called when a packet cannot be decrypted. */
   readonly notOpened: (fault: SealFault) => void;
-  /** A node says, in this session, on which of our paths it has heard us. */
+  /** Called when a node reports the paths on which it has received datagrams from this node. */
   readonly onConfirmed: (nodeId: string, session: number, paths: readonly number[]) => void;
 }
 
-/** Says nothing but on which paths the receiver was heard. It needs no confirmation itself. */
+/** A datagram that carries only path confirmations. It is not confirmed itself. */
 const CONFIRM_KIND = "$confirm";
-/** Wants to be confirmed at once. */
+/** A datagram that asks for an immediate confirmation. */
 const ECHO_KIND = "$echo";
 const NOTHING = new Uint8Array();
-/** In place of a path's number: the sender wants no confirmation. */
+/** This path number means that the sender wants no confirmation. */
 const UNCONFIRMED_PATH = 0xffff_ffff;
 
 export interface SendOptions {
   /**
-   * The datagram ends an exchange, so its confirmation would cost a datagram of its own. It gets none, except on a detour. If it is lost,
-   * the receiver must ask again, and that answer must go without this option: else a dead path is never noticed.
+   * True if the datagram ends an exchange, so confirming it would cost an extra datagram. It is then confirmed only on a detour. If it is
+   * lost, the receiver must ask again, and the second response must not use this option, or a dead path would go unnoticed.
    */
   readonly isLast: boolean;
 }
@@ -55,11 +54,11 @@ export interface SendOptions {
 export type SendResult = "sent" | "no-route" | "congested";
 
 /**
- * Datagrams of any size up to the limit, each delivered at most once, to the handler of its kind. This is the path
- * that every Raft message takes: it is synchronous from the socket to the handler.
+ * Delivers datagrams of any size up to the limit, at most once, to the handler for their kind. Every Raft message passes through here,
+ * synchronously from the socket to the handler.
  *
- * Every datagram tells the receiver on which paths it was heard, so that a path that carries nothing any more is known,
- * and gone round, long before its connection ends.
+ * Each datagram also confirms the paths on which the receiver's own datagrams arrived. A dead path is therefore detected and avoided long
+ * before its connection times out.
  */
 export class Datagrams {
   readonly #options: DatagramsOptions;
@@ -87,7 +86,7 @@ export class Datagrams {
     });
   }
 
-  /** Calls `handler` for each datagram of `kind`; one handler a kind. Returns what ends that. */
+  /** Registers the only handler for datagrams of `kind`. Returns a function that removes it. */
   handle(kind: string, handler: DatagramHandler): () => void {
     invariant(!this.#handlers.has(kind), `second handler for datagrams of kind "${kind}"`);
     this.#handlers.set(kind, handler);
@@ -110,7 +109,7 @@ export class Datagrams {
     return "congested";
   }
 
-  /** Asks a node for a sign of life over this route, be it one of those to it or not. False if the route is closed or full. */
+  /** Probes a node over this route, even if the node is not known to be on it. Returns false if the route is closed or congested. */
   ask(to: string, route: Route): boolean {
     const { path } = route;
     const echo = { to, seq: this.#seq++, path, heard: [], kind: ECHO_KIND, body: NOTHING, fragment: null };
@@ -118,7 +117,7 @@ export class Datagrams {
     return packet !== null && route.send(inboxTopic(this.#options.cluster, to), packet);
   }
 
-  /** Takes what arrived in the inbox. Never throws because of what the bytes are. False: it was work to find that they cannot be opened. */
+  /** Handles a packet from the inbox, and never throws on bad input. Returns false if work was wasted on a failed decryption. */
   receive(payload: Buffer, tlsPeer: TlsPeer = null): boolean {
     const opened = this.#options.seal.openDatagram(payload, tlsPeer);
     if (typeof opened === "string") {
@@ -130,7 +129,7 @@ export class Datagrams {
     return true;
   }
 
-  /** Call this when a presence has arrived. Delivers the datagrams that came before it; those of other senders keep waiting. */
+  /** Call this when a presence has arrived. Delivers that sender's early datagrams, and keeps those of other senders. */
   met(): void {
     for (const { packet, tlsPeer, sinceMs } of this.#early.take()) {
       const opened = this.#options.seal.openDatagram(packet, tlsPeer);
@@ -139,7 +138,7 @@ export class Datagrams {
     }
   }
 
-  /** Fragments that led to no body, so far. */
+  /** The number of fragments dropped so far. */
   get droppedFragments(): number {
     return this.#assembler.dropped;
   }
@@ -176,7 +175,7 @@ export class Datagrams {
   ): SendResult {
     const { counters, cluster, clock, health, limits, seal } = this.#options;
     const { routes: all, isDetour } = this.#choose(to);
-    // Heartbeats prove a way soon enough: copies of large ones would only burden those who have a reason to be slow.
+    // Heartbeats soon prove a route. Duplicating large datagrams would only add load to nodes that are already slow.
     const routes = body.byteLength > limits.copyBytesMax ? all.slice(-1) : all;
     if (routes.length === 0) {
       counters.droppedNoRoute += 1;
@@ -188,11 +187,11 @@ export class Datagrams {
     let result: SendResult = "congested";
     for (const route of routes) {
       const path = isUnconfirmed ? UNCONFIRMED_PATH : route.path;
-      // Each copy says by which path it goes, so each is sealed by itself.
+      // Each copy includes its path number, so each is encrypted separately.
       const plain = this.#codec.encode({ to, seq, path, heard, kind, body, fragment });
       const packet = seal.sealDatagram(to, plain, route.tlsPeer);
       if (packet === null) {
-        // Its presence is on its way.
+        // The receiver's presence has not arrived yet, so there is no channel.
         counters.droppedNoRoute += 1;
         return "no-route";
       }
@@ -206,7 +205,7 @@ export class Datagrams {
     return result;
   }
 
-  /** With no way to the node nothing is lost by that: nobody waits for it. */
+  /** Skips the confirmation if there is no route. That is harmless, because no caller waits for it. */
   #confirm(to: string): void {
     if (this.#choose(to).routes.length > 0) this.#sendOne(to, CONFIRM_KIND, NOTHING, null);
   }
@@ -220,7 +219,7 @@ export class Datagrams {
     });
   }
 
-  /** Where a fragment would go; null if there is no way. */
+  /** Returns the backlog of the route that a fragment would take, or null if there is no route. */
   #backlogBytes(to: string): number | null {
     const route = this.#choose(to).routes.at(-1);
     return route?.backlogBytes(inboxTopic(this.#options.cluster, to)) ?? null;
@@ -234,10 +233,10 @@ export class Datagrams {
     return false;
   }
 
-  /** Notes which path it came by. False for what is no news. */
+  /** Records the path that the datagram arrived on. Returns false for a duplicate or a datagram from an old session. */
   #admit(envelope: Envelope): boolean {
     const verdict = this.#replayGuard.check(envelope.from, envelope.session, envelope.seq);
-    // A copy says that its path works, though the other one was faster.
+    // A duplicate still proves that its path works, even though another copy arrived first.
     if (verdict !== "old-session" && envelope.kind !== CONFIRM_KIND && envelope.path !== UNCONFIRMED_PATH)
       this.#heard.note(envelope.from, envelope.path);
     if (verdict === "duplicate") this.#options.counters.droppedReplayed += 1;
@@ -260,7 +259,7 @@ function tooLarge(bytes: number, bytesMax: number): TrivetError {
 
 const COUNT_MAX = 64;
 const BYTES_MAX = 256 * 1024;
-/** Longer than one hub is behind another. */
+/** Longer than the difference in delay between two brokers. */
 const KEPT_MS = 1_000;
 
 interface EarlyDatagram {
@@ -270,8 +269,8 @@ interface EarlyDatagram {
 }
 
 /**
- * Datagrams that nobody can open yet: they may have overtaken the presence of the process that sent them, on another hub. Whoever sends
- * others only takes the place of what came before.
+ * Holds datagrams that cannot be decrypted yet, because they may have overtaken their sender's presence through another broker. The buffer
+ * is bounded, so a flood only displaces older entries.
  */
 class EarlyDatagrams {
   readonly #clock: Clock;
@@ -284,14 +283,14 @@ class EarlyDatagrams {
 
   keep(packet: Buffer, tlsPeer: TlsPeer, sinceMs = this.#clock.nowMs()): void {
     if (packet.length > BYTES_MAX) return;
-    // What arrived is a view of all that came with it.
+    // Copy the bytes, because a view would keep the whole receive buffer alive.
     this.#kept.push({ packet: Buffer.from(packet), tlsPeer, sinceMs });
     this.#bytes += packet.length;
     while (this.#kept.length > COUNT_MAX || this.#bytes > BYTES_MAX)
       this.#bytes -= this.#kept.shift()?.packet.length ?? 0;
   }
 
-  /** All that is not too old, in the order in which it came; none of it is kept any more. */
+  /** Empties the buffer, and returns the unexpired datagrams in order of arrival. */
   take(): readonly EarlyDatagram[] {
     const sinceMs = this.#clock.nowMs() - KEPT_MS;
     const kept = this.#kept.filter((each) => each.sinceMs >= sinceMs);

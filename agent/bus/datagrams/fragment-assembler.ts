@@ -18,13 +18,12 @@ interface AssemblyLimits {
   readonly assemblyTimeoutMs: number;
 }
 
-/** Parts below this would make the bookkeeping larger than the body. */
+/** With smaller fragments, the bookkeeping would be larger than the body. */
 const PART_BYTES_MIN = 1024;
 
 /**
- * Puts bodies together from their fragments, which come in any order, interleaved, or never. The first fragment
- * reserves the whole body against the limits; what is not complete `assemblyTimeoutMs` after its last fragment is
- * given up.
+ * Reassembles bodies from fragments, which may arrive out of order, interleaved, or not at all. The first fragment reserves the whole
+ * body's size against the limits. An incomplete body is dropped `assemblyTimeoutMs` after its latest fragment.
  */
 export class FragmentAssembler {
   readonly #limits: AssemblyLimits;
@@ -41,7 +40,7 @@ export class FragmentAssembler {
     this.#expiry = scope.timeout();
   }
 
-  /** Fragments that did not fit, did not match, or belonged to bodies given up. */
+  /** The number of fragments that exceeded a limit, were inconsistent, or belonged to an expired body. */
   get dropped(): number {
     return this.#dropped;
   }
@@ -51,7 +50,7 @@ export class FragmentAssembler {
     return this.#bytes;
   }
 
-  /** Adds a fragment. Returns the body that it completes, else null. */
+  /** Adds a fragment. Returns the body if it is now complete, and null otherwise. */
   add(envelope: Envelope, fragment: Fragment): Buffer | null {
     const deadlineMs = this.#clock.nowMs() + this.#limits.assemblyTimeoutMs;
     const key = `${envelope.from}:${envelope.session}:${fragment.messageId}`;
@@ -113,7 +112,7 @@ export class FragmentAssembler {
   }
 }
 
-/** Copies a part to its place; false if it does not fit the others or is there already. */
+/** Copies a fragment into the body. Returns false if it is a duplicate or inconsistent with the others. */
 function place(assembly: Assembly, fragment: Fragment, part: Uint8Array): boolean {
   const { body, received } = assembly;
   const { index, count, totalBytes } = fragment;
@@ -137,7 +136,7 @@ interface FragmentSenderOptions {
     readonly assemblyTimeoutMs: number;
   };
   readonly scope: Scope;
-  /** Bytes that wait on the way to a node; null if there is no way. */
+  /** Returns the backlog of the route to a node, or null if there is no route. */
   readonly backlogBytes: (to: string) => number | null;
   /** Sends one fragment; false if it was dropped. */
   readonly sendFragment: (to: string, kind: string, part: Uint8Array, fragment: Fragment) => boolean;
@@ -153,16 +152,16 @@ interface Outgoing {
 
 interface Queue {
   readonly bodies: Outgoing[];
-  /** All is given up when nothing could be sent until then: the receiver has given up too. */
+  /** The queue is dropped if nothing could be sent by this time, because the receiver has then given up too. */
   deadlineMs: number;
 }
 
-/** How often a full way is looked at again: 256 KiB each time are more than 100 MB/s. */
+/** The polling interval for a congested route. At 256 KiB per poll, it allows more than 100 MB/s. */
 const POLL_MS = 2;
 
 /**
- * Sends large bodies in fragments, body after body for each receiver, and only as fast as the way there drains:
- * a 16 MiB burst in the socket would hold up the heartbeats behind it for longer than an election timeout.
+ * Sends large bodies in fragments, one body at a time per receiver, and only as fast as the route drains. A 16 MiB burst in the socket
+ * would delay heartbeats for longer than an election timeout.
  */
 export class FragmentSender {
   readonly #options: FragmentSenderOptions;
@@ -176,12 +175,12 @@ export class FragmentSender {
     this.#nextPump = options.scope.timeout();
   }
 
-  /** Bytes of bodies that are not sent completely. */
+  /** The total size of the bodies that are not fully sent. */
   get queuedBytes(): number {
     return this.#queuedBytes;
   }
 
-  /** Takes a body, which must not be changed any more. False if too much is queued. */
+  /** Queues a body, which must not be modified afterwards. Returns false if the queue is full. */
   send(to: string, kind: string, body: Uint8Array): boolean {
     const { limits, scope } = this.#options;
     if (this.#queuedBytes + body.byteLength > limits.fragmentQueueBytesMax) return false;

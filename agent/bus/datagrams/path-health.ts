@@ -1,37 +1,35 @@
 import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 
-/** How a way to a node does. */
 export type PathState =
-  /** Something sent there was confirmed a moment ago. */
+  /** A datagram on this path was confirmed recently. */
   | "proven"
-  /** Nothing is known against it. */
+  /** The path has no recent confirmation, but none is overdue. */
   | "untried"
-  /** What was sent there is overdue for confirmation. */
+  /** A confirmation is overdue. */
   | "silent"
-  /** Silent, and worth another try: it may have come back. */
+  /** The path is silent, but it is time to retry it. */
   | "due";
 
 interface PathRecord {
-  /** When the first datagram left that nothing has confirmed yet; null if none is out. */
+  /** When the oldest unconfirmed datagram was sent; null if all are confirmed. */
   unconfirmedMs: number | null;
   sentMs: number;
   confirmedMs: number;
-  /** How long confirmations took at most, lately. */
+  /** The slowest recent confirmation time. */
   slowestMs: number;
 }
 
-/** How much of the slowest confirmation is forgotten with each new one. */
+/** Each confirmation decays `slowestMs` by this fraction. */
 const FORGET = 0.1;
-/** How much slower than any lately a confirmation may come. */
+/** A confirmation is overdue after this multiple of `slowestMs`. */
 const PATIENCE = 2;
 
 /**
- * Which ways to which nodes work, as the nodes themselves confirm it: a connection may stay open for many seconds
- * after the network stopped to carry what is sent on it. A path is the number of a hub, as this node counts them.
+ * Tracks which paths to each node work, based on that node's confirmations. A connection can stay open for many seconds after the network
+ * has stopped carrying its data. A path is this node's number for a broker.
  *
- * A receiver tells on which paths it heard something, not what: that a way carries anything is what counts. So a
- * busy way that makes progress is never silent, however long its queue.
+ * Receivers confirm paths, not individual datagrams. So a busy path that makes progress is never silent, however long its queue is.
  */
 export class PathHealth {
   readonly #limits: {
@@ -57,12 +55,12 @@ export class PathHealth {
     return nowMs - record.confirmedMs < this.#limits.probeMs ? "proven" : "untried";
   }
 
-  /** When something was last sent there; never is long ago. */
+  /** Returns when this path was last used, or negative infinity if never. */
   sentMs(nodeId: string, path: number): number {
     return this.#nodes.get(nodeId)?.get(path)?.sentMs ?? Number.NEGATIVE_INFINITY;
   }
 
-  /** A datagram that the node confirms left on this path. */
+  /** Records that a datagram that needs confirmation was sent on this path. */
   sent(nodeId: string, path: number, nowMs: number): void {
     const paths = this.#nodes.get(nodeId) ?? new Map<number, PathRecord>();
     this.#nodes.set(nodeId, paths);
@@ -76,12 +74,12 @@ export class PathHealth {
     }
   }
 
-  /** The node says on which paths it heard us. */
+  /** Records the paths that the node has confirmed. */
   confirmed(nodeId: string, paths: readonly number[], nowMs: number): void {
     for (const path of paths) {
       const record = this.#nodes.get(nodeId)?.get(path);
       if (record === undefined || record.unconfirmedMs === null) continue;
-      // An outage is no measure of how long confirmations take: the last try is.
+      // After an outage, measure from the last attempt, so that the outage does not count as latency.
       const tookMs = nowMs - (this.#isSilent(record, nowMs) ? record.sentMs : record.unconfirmedMs);
       record.slowestMs = Math.max(tookMs, record.slowestMs * (1 - FORGET));
       record.unconfirmedMs = null;
@@ -89,7 +87,7 @@ export class PathHealth {
     }
   }
 
-  /** The hub is not connected (any more): what comes next is another connection. */
+  /** Call this when a broker disconnects, so that its next connection starts without history. */
   forgetPath(path: number): void {
     for (const paths of this.#nodes.values()) paths.delete(path);
   }
@@ -118,13 +116,13 @@ interface PathConfirmationsOptions {
   };
   readonly scope: Scope;
   readonly clock: Clock;
-  /** Sends the node something that confirms what it may be told: nothing went to it by itself for too long. */
+  /** Sends an explicit confirmation, because no other datagram to the node has carried it in time. */
   readonly confirm: (nodeId: string) => void;
 }
 
 /**
- * On which of its paths we heard each node, until we told it. That goes with what is sent to the node anyway: Raft
- * answers nearly everything, so that most of it costs no message.
+ * Collects the paths on which each node's datagrams arrived, until they are confirmed to it. Confirmations ride on other datagrams. Raft
+ * responds to nearly every message, so they rarely cost an extra one.
  */
 export class PathConfirmations {
   readonly #options: PathConfirmationsOptions;
@@ -145,11 +143,11 @@ export class PathConfirmations {
       this.#heard.set(nodeId, heard);
       this.#overdue.setIfSooner(limits.confirmDelayMs, () => this.#confirmOverdue());
     }
-    // Its links, and its own broker.
+    // A node has at most `linksMax` links plus its own broker.
     if (heard.paths.size <= limits.linksMax) heard.paths.add(path);
   }
 
-  /** What the node has not been told, to be told now. */
+  /** Returns and clears the pending confirmations for a node. */
   take(nodeId: string): readonly number[] {
     const heard = this.#heard.get(nodeId);
     if (heard === undefined) return NONE;
@@ -159,7 +157,7 @@ export class PathConfirmations {
     return [...heard.paths];
   }
 
-  /** The map is in the order of `sinceMs`: entries are made anew after each `take`. */
+  /** The map is ordered by `sinceMs`, because `take` deletes entries and `note` appends them. */
   #confirmOverdue(): void {
     const { clock, limits, confirm } = this.#options;
     const nowMs = clock.nowMs();
@@ -170,7 +168,7 @@ export class PathConfirmations {
         return;
       }
       confirm(nodeId);
-      // With no way to it, there is nobody to tell.
+      // If there was no route, `confirm` has not removed the entry.
       this.#heard.delete(nodeId);
     }
   }

@@ -1,19 +1,18 @@
 import { isNewerSession } from "../presence.ts";
 
 /**
- * Drops what was received before, by a sliding window of bits over sequence numbers (RFC 6479): a number above
- * the window moves it, one inside is taken once, one below is refused, because it can no longer be told whether
- * it is new. MQTT duplicates and reorders; the window only has to be wider than the reordering.
+ * Detects duplicates with a sliding bit window over sequence numbers (RFC 6479). A number above the window advances it, a number inside is
+ * accepted once, and a number below is rejected because it may be a duplicate. MQTT duplicates and reorders messages, so the window must be
+ * wider than the reordering.
  *
- * The bits form a ring of 32-bit words. One word more than the window is kept, so that moving the window clears
- * whole words and never a bit that is still needed.
+ * The bits form a ring of 32-bit words. One extra word lets the window advance by clearing whole words without losing a needed bit.
  */
 export class ReplayWindow {
   readonly #windowSize: number;
   readonly #words: Uint32Array;
   #highest = -1;
 
-  /** `windowSize` in sequence numbers, a multiple of 32. */
+  /** `windowSize` counts sequence numbers, and must be a multiple of 32. */
   constructor(windowSize: number) {
     this.#windowSize = windowSize;
     this.#words = new Uint32Array(windowSize / 32 + 1);
@@ -50,10 +49,7 @@ interface SenderWindow {
   lastUse: number;
 }
 
-/**
- * One window per sender, for its newest session. The number of senders is bounded; the one that was silent
- * longest makes room.
- */
+/** Keeps one window per sender, for its newest session. At the limit, the least recently active sender is evicted. */
 export class ReplayGuard {
   readonly #windowSize: number;
   readonly #sendersMax: number;

@@ -3,9 +3,8 @@ import type { Clock } from "../../platform/clock.ts";
 import { type PresenceBody, type PresenceMessage, type Session, withSeenAddress } from "../presence.ts";
 
 /**
- * This node's own presence: holds the newest, numbers its revisions, and decides when a change is worth a
- * publication. A commit index that moves all the time is told now and then; everything else at once, but not more
- * often than the interval.
+ * Holds this node's presence, numbers its revisions, and decides when to publish it. Changes are published promptly, at most once per
+ * `presenceIntervalMs`. The commit index changes constantly, so it alone triggers only an occasional update.
  */
 export class Announcer {
   readonly #identity: { readonly nodeId: string; readonly session: Session };
@@ -17,7 +16,7 @@ export class Announcer {
   #published = { key: "", commit: -1, atMs: Number.NEGATIVE_INFINITY };
   #revision = 0;
 
-  /** `publish` puts `message("up")` on every hub. */
+  /** `publish` must send `message("up")` to every broker. */
   constructor(
     identity: { readonly nodeId: string; readonly session: Session },
     limits: { readonly presenceIntervalMs: number; readonly presenceCommitIntervalMs: number },
@@ -35,7 +34,7 @@ export class Announcer {
     return this.#body !== null;
   }
 
-  /** True while it is announced that the node takes part in a cluster, and hears its leader if it holds data. */
+  /** True if the presence shows an active member of a cluster that is either a spare or knows its leader. */
   get isMember(): boolean {
     if (this.#body === null || this.#body.clusterId === null || this.#body.memberId === "") return false;
     return this.#body.role === "spare" || this.#body.raft.leader !== null;
@@ -49,17 +48,17 @@ export class Announcer {
       this.#schedule(this.#limits.presenceCommitIntervalMs);
   }
 
-  /** A hub lost or contradicts what we announced: publish again, within the rate. */
+  /** Republishes, within the rate limit, because a broker has lost or contradicted this node's presence. */
   repeat(): void {
     if (this.#body !== null) this.#schedule(this.#limits.presenceIntervalMs);
   }
 
-  /** The same where somebody may do it again at once, for ever. */
+  /** Like `repeat`, but at the slower rate, for a trigger that an attacker could repeat endlessly. */
   repeatSlowly(): void {
     if (this.#body !== null) this.#schedule(this.#limits.presenceCommitIntervalMs);
   }
 
-  /** For a hub that sees us at `localAddress`, over the connection of this number. */
+  /** Builds the message for one connection, on which the broker sees this node at `localAddress`. */
   message(state: "up" | "down", connection: number, localAddress: string | null): PresenceMessage {
     const body = this.#body === null ? null : withSeenAddress(this.#body, localAddress);
     const { nodeId, session } = this.#identity;
@@ -78,14 +77,14 @@ export class Announcer {
     if (this.#body === null) return;
     const key = keyOf(this.#body);
     const { commit } = this.#body.raft;
-    // What is only repeated is no news.
+    // A repeated presence keeps its revision.
     if (key !== this.#published.key || commit !== this.#published.commit) this.#revision += 1;
     this.#published = { key, commit, atMs: this.#clock.nowMs() };
     this.#publish();
   }
 }
 
-/** Equal for bodies that differ in the commit index only. */
+/** Returns a comparison key that ignores the commit index. */
 function keyOf(body: PresenceBody): string {
   return JSON.stringify({ ...body, raft: { ...body.raft, commit: 0 } });
 }

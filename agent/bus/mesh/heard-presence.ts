@@ -19,29 +19,28 @@ export interface HeardPresenceOptions {
   readonly clock: Clock;
   readonly peers: PeerTable;
   readonly seal: ClusterSeal;
-  /** A hub may have told of nodes that it only remembers, or can be asked over now. */
+  /** Called when there may be new claims to probe, or a new route for probing them. */
   readonly onClaims: () => void;
-  /** A presence message that is none, or that the peer table has no room for. */
+  /** Called when a presence message is invalid or does not fit in the peer table. */
   readonly presenceDropped: () => void;
-  /** A node was heard: what it has sent can be opened. */
+  /** Called when a node's presence has arrived, so its datagrams can now be decrypted. */
   readonly met: () => void;
-  /** What is said of a node cannot be opened. */
+  /** Called when a node's presence cannot be decrypted. */
   readonly notOpened: (fault: SealFault, nodeId: string) => void;
 }
 
-/** What is known of the hubs themselves. */
 interface HubDirectory {
-  /** The node whose broker the hub is; null if it belongs to no agent, undefined if there is no link to it. */
+  /** Returns the node that runs the broker, null for a site broker, or undefined if there is no link to it. */
   ownerOf(hub: string): string | null | undefined;
-  /** A hub says this of the node itself; null: nothing that anybody could read. */
+  /** Called when a broker delivers a presence for this node itself. `message` is null if it was cleared or unreadable. */
   saidOfSelf(message: PresenceMessage | null, isLive: boolean): void;
 }
 
-/** What hubs say of nodes: read in turn, opened, and told to the peer table as far as it is worth anything. */
+/** Queues and decrypts the presence messages from all brokers, and passes the valid ones to the peer table. */
 export class HeardPresence {
   readonly #options: HeardPresenceOptions;
   readonly #hubs: HubDirectory;
-  /** By hub. */
+  /** One queue per broker. */
   readonly #queues = new Map<string, PresenceQueue>();
   readonly #unheard = new UnheardNodes();
 
@@ -54,7 +53,7 @@ export class HeardPresence {
     const { scope, limits, presenceDropped } = this.#options;
     const nodeId = parseNodeTopic(topic)?.nodeId;
     if (nodeId !== undefined) this.#unheard.forget(hub, nodeId);
-    // The last word of a node that nobody has heard of says nothing, and anybody can make such nodes up.
+    // The last will of an unknown node carries no information, and anyone can invent nodes.
     if (nodeId === undefined || (payload[0] === SIGNED_WILL && !this.#isKnown(nodeId))) {
       presenceDropped();
       return;
@@ -67,11 +66,11 @@ export class HeardPresence {
         read: (word) => this.#read(hub, word),
       });
     this.#queues.set(hub, queue);
-    // One byte too many is enough to refuse it.
+    // One byte over the limit is enough for the message to be rejected later.
     queue.add({ nodeId, payload: payload.subarray(0, limits.presenceBytesMax + 1), isLive });
   }
 
-  /** The cluster keys are others: looks again at what could not be opened. Returns the hubs whose nodes did not let this one in. */
+  /** Retries undecryptable messages after the cluster keys have changed. Returns the brokers that refused this node. */
   readAgain(): readonly string[] {
     const { words } = this.#unheard;
     for (const { hub, nodeId, payload } of words)
@@ -79,7 +78,7 @@ export class HeardPresence {
     return words.flatMap(({ hub, payload }) => (payload === null ? [hub] : []));
   }
 
-  /** The node of a hub does not let this one in: over TLS, who has another cluster key does not even hear what the other says. */
+  /** Records that a node's broker refused the connection. With TLS, a key mismatch shows up this way, before any presence is received. */
   refusedBy(hub: string, nodeId: string): void {
     const fault = this.#options.tls.certificate !== null ? "unopened" : "sealed";
     this.#options.notOpened(fault, nodeId);
@@ -93,17 +92,17 @@ export class HeardPresence {
     this.#options.peers.forgetHub(hub, this.#options.clock.nowMs());
   }
 
-  /** Nodes that are there, as hubs say, and that cannot be heard for want of the same cluster key. */
+  /** The nodes that seem to be online, but use a different cluster key or none. */
   get unheard(): readonly UnheardNode[] {
     return this.#unheard.all.filter(({ nodeId }) => this.#options.peers.peers.get(nodeId)?.up !== true);
   }
 
-  /** Nodes that were said something of with a cluster key that this node has not, whatever was heard of them before. */
+  /** The nodes with a presence that no key of this node decrypts, even if they are also up in the peer table. */
   get unopened(): readonly string[] {
     return this.#unheard.all.flatMap(({ nodeId, fault }) => (fault === "unopened" ? [nodeId] : []));
   }
 
-  /** Where such things are said. */
+  /** The brokers that hold such a presence. */
   get unopenedHubs(): ReadonlySet<string> {
     return new Set(this.#unheard.words.flatMap(({ hub, fault }) => (fault === "unopened" ? [hub] : [])));
   }
@@ -123,7 +122,7 @@ export class HeardPresence {
     const isOfSite = owner === null;
     if (payload.length === 0) {
       if (isSelf) this.#hubs.saidOfSelf(null, isLive);
-      // Anybody can clear what a broker of the site holds, which says nothing of the node.
+      // Anyone can clear a retained message on a site broker, so that says nothing about the node.
       else if (!isOfSite) peers.forgetStatement(hub, subject, clock.nowMs());
       return;
     }
@@ -133,9 +132,9 @@ export class HeardPresence {
       if (isSelf) this.#hubs.saidOfSelf(null, isLive);
     } else if (isSelf) this.#hubs.saidOfSelf(message, isLive);
     else {
-      // An agent's broker keeps what it holds no longer than the connection that said it.
+      // A retained presence is only reliable on an agent's broker, where it does not outlive its connection.
       const isRemembered = !isLive && (owner ?? null) === null;
-      // Who is new there may be a recording of somebody who is gone: the node has to speak itself.
+      // On a site broker, a new presence may be a replay from a node that is gone, so the node must confirm it.
       const isClaim = isRemembered || (isOfSite && !peers.isPresent(subject, hub));
       if (!peers.observe(hub, message, clock.nowMs(), isClaim)) presenceDropped();
       else if (message.up) this.#options.met();
@@ -157,26 +156,26 @@ export class HeardPresence {
   }
 }
 
-/** What a hub says of a node, as it came. */
+/** A raw presence message from a broker. */
 interface PresenceWord {
   readonly nodeId: string;
   readonly payload: Buffer;
-  /** Published now; else the hub has kept it. */
+  /** True if the message was just published, false if the broker had retained it. */
   readonly isLive: boolean;
 }
 
-/** One part in so many of the time is for reading what a hub says. One that was quiet may use what it left of the last while at once. */
+/** Each broker may use 1/`SHARE` of the time for its presence messages. A quiet broker can save up its share of `BURST_MS`. */
 const SHARE = 20;
 const BURST_MS = 2_000;
-/** Of nodes that nobody has heard of. */
+/** The maximum number of queued messages about unknown nodes. */
 const STRANGERS_MAX = 64;
 
 /**
- * What one hub says of nodes, on its way to be read. That takes the time of many datagrams, since it is signed, and whoever may publish on
- * the hub can say as much there as he likes: so each hub has a share of the time, however fast the machine is, or busy.
+ * Rate-limits the presence messages from one broker. Checking a signature costs as much as many datagrams, and anyone who can publish on
+ * the broker can flood it. So each broker gets a fixed share of the time, regardless of the machine's speed or load.
  *
- * What comes faster waits: the newest word of each node, which says all that counts, and known nodes first. So what is said of a node that
- * has died waits for some milliseconds, however many others somebody makes up.
+ * The queue keeps only the newest message per node, and serves known nodes first. News of a node's death is therefore delayed by only
+ * milliseconds, however many nodes an attacker invents.
  */
 export class PresenceQueue {
   readonly #clock: Clock;
@@ -199,20 +198,20 @@ export class PresenceQueue {
     this.#read = options.read;
   }
 
-  /** Has it read: now, if nothing waits. */
+  /** Processes the message now if the broker is within its share, and queues it otherwise. */
   add(word: PresenceWord): void {
     if (!this.#pause.isSet) {
       this.#take(word);
       return;
     }
     const waiting = this.#isKnown(word.nodeId) ? this.#known : this.#strangers;
-    // What arrived is a view of all that came with it.
+    // Copy the bytes, because a view would keep the whole receive buffer alive.
     waiting.set(word.nodeId, { ...word, payload: Buffer.from(word.payload) });
     const [oldest] = this.#strangers.keys();
     if (this.#strangers.size > STRANGERS_MAX && oldest !== undefined) this.#strangers.delete(oldest);
   }
 
-  /** Forgets what waits. */
+  /** Drops all queued messages. */
   clear(): void {
     this.#pause.cancel();
     this.#known.clear();

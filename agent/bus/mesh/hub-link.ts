@@ -16,32 +16,32 @@ import { HUB_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "
 import { LinkTimeouts } from "./link-timeouts.ts";
 import { HubProbe, isEcho } from "./presence-probes.ts";
 
-/** What a link asks of its owner and tells it. */
+/** The callbacks that a link needs from its owner. */
 export interface HubLinkOwner {
-  /** Our presence as this hub shall hold it, said over the connection of this number. */
+  /** Returns this node's presence message for the given connection. */
   presence(state: "up" | "down", connection: number, localAddress: string | null): Buffer;
-  /** The number of a connection that is about to be made. */
+  /** Allocates the number of a new connection. */
   nextConnection(): number;
-  /** False until there is something to announce. */
+  /** False until this node has a presence to publish. */
   readonly announced: boolean;
-  /** No hub is connected. */
+  /** True if no link is up. */
   readonly isAlone: boolean;
-  /** Connected and subscribed, and the hub delivers. */
+  /** Called once the link is connected and subscribed, and the broker has delivered a test message. */
   linkUp(link: HubLink): void;
-  /** A connection ended, or (`wasUp` false) an attempt failed; called at once when the socket closes. */
+  /** Called as soon as the socket closes. `wasUp` is false for a failed attempt. */
   linkDown(link: HubLink, wasUp: boolean): void;
-  /** It is known whose broker the hub is. */
+  /** Called when the link learns which node runs the broker. */
   linkOwner(link: HubLink): void;
-  /** `isLive`: published now; else the hub has kept it [MQTT-3.3.1-8]. */
+  /** `isLive` is true if the message was just published, and false if the broker had retained it [MQTT-3.3.1-8]. */
   linkPresence(link: HubLink, topic: string, payload: Buffer, isLive: boolean): void;
   linkDatagram(payload: Buffer): void;
 }
 
 interface HubLinkOptions {
   readonly url: string;
-  /** Null: it takes anybody. */
+  /** Null if the broker needs no credentials. */
   readonly login: HubLogin | null;
-  /** Its number among the paths of this node. */
+  /** This node's path number for the link. */
   readonly path: number;
   readonly cluster: string;
   readonly nodeId: string;
@@ -78,10 +78,10 @@ function faultOf(error: Error): LinkFault {
 }
 
 /**
- * A connection to one hub, made again whenever it ends. Each attempt has its own `MqttClient`: nothing that one
- * connection queued is ever sent on the next.
+ * A connection to one broker that reconnects whenever it ends. Each attempt has its own `MqttClient`, so messages queued on one connection
+ * are never sent on the next.
  *
- *     waiting -> connecting -> up -> waiting -> ...      parked: a hub that another link serves, tried again late
+ * The states cycle through `waiting`, `connecting` and `up`. A link is `parked`, and retried much later, if it is redundant.
  */
 export class HubLink implements Route {
   readonly url: string;
@@ -128,8 +128,8 @@ export class HubLink implements Route {
   }
 
   /**
-   * Whose embedded broker this is, or was before it went down; null for a site broker. Where nodes have certificates, nothing else tells it:
-   * who took a hub for another node's would give up the way to that one.
+   * The node that runs this broker, remembered while the link is down; null for a site broker. With TLS, only the certificate is trusted
+   * for this, because a false claim could make this node drop its real link to that node.
    */
   get nodeId(): string | null {
     return this.#nodeId;
@@ -139,44 +139,44 @@ export class HubLink implements Route {
     return this.#socket && this.#options.tls.nodeBehind(this.#socket);
   }
 
-  /** The node whose embedded broker this is, if that has another cluster key than we. */
+  /** The node that runs this broker, if it uses a different cluster key. */
   get foreignNode(): string | null {
     return this.#foreignNode;
   }
 
-  /** Number of the connection made last; see `PresenceMessage`. */
+  /** The number of the latest connection; see `PresenceMessage`. */
   get connection(): number {
     return this.#connection;
   }
 
-  /** Address and port at which the hub sees us; empty without a connection. */
+  /** The local address and port of the connection; empty if there is none. */
   get localEnd(): string {
     return this.#socket === null ? "" : endOf(this.#socket.localAddress, this.#socket.localPort);
   }
 
-  /** Bytes waiting in the socket. */
+  /** Returns the number of bytes queued in the socket. */
   backlogBytes(): number {
     return this.#socket?.writableLength ?? 0;
   }
 
-  /** Connects now, unless it is connected or parked. */
+  /** Connects immediately if the link is waiting to reconnect. */
   start(): void {
     if (this.#state !== "waiting" || this.#address === null) return;
     this.#backoff.reset();
     this.#connect(this.#address);
   }
 
-  /** Sends a datagram. False if the link is not up or its socket is full; it is dropped then. */
+  /** Sends a datagram. Returns false, and drops it, if the link is down or congested. */
   send(topic: string, payload: Buffer): boolean {
     if (this.#state !== "up" || this.#client?.disconnecting !== false || !this.#socket?.writable)
       return false;
     if (this.backlogBytes() > this.#options.limits.linkQueueBytesMax) return false;
-    // Past `mqtt`, which writes each of its packets as a whole, too.
+    // Bypassing `mqtt` is safe, because it also writes only whole packets.
     this.#socket.write(encodePublish(topic, payload));
     return true;
   }
 
-  /** Puts our presence on the hub, if the link is up. */
+  /** Publishes this node's presence if the link is up. */
   publishPresence(state: "up" | "down"): void {
     const client = this.#client;
     if (client === null || this.#state !== "up") return;
@@ -193,7 +193,7 @@ export class HubLink implements Route {
     });
   }
 
-  /** Ends the connection, without a will, and stays away for `retryAfterMs`. */
+  /** Disconnects without triggering the last will, and does not reconnect for `retryAfterMs`. */
   park(reason: string, retryAfterMs: number): void {
     if (this.#state === "closed" || this.#state === "parked") return;
     const wasUp = this.up;
@@ -204,7 +204,7 @@ export class HubLink implements Route {
     this.#options.owner.linkDown(this, wasUp);
   }
 
-  /** Makes the connection anew, if there is one: its will speaks with a session that is not ours any more. */
+  /** Reconnects, for example because the connection's last will carries an outdated session. */
   renew(): void {
     if (this.#state !== "up" && this.#state !== "connecting") return;
     this.#state = "waiting";
@@ -214,7 +214,7 @@ export class HubLink implements Route {
     this.start();
   }
 
-  /** Ends the connection as a broken cable does, so that its will speaks; then it is made again. */
+  /** Drops the connection abruptly, so that the broker publishes the last will. The link then reconnects. */
   break(reason: string): void {
     if (this.#client === null) return;
     this.#noteFault(this.#client, disconnected(reason));
@@ -233,7 +233,7 @@ export class HubLink implements Route {
     return this.#state === "parked";
   }
 
-  /** Says goodbye if `farewell`, and ends for good. Resolves when the socket is closed, within the time given. */
+  /** Closes the link permanently. With `farewell`, it first announces that this node is down. Resolves within `closeTimeoutMs`. */
   async close(farewell: boolean): Promise<void> {
     if (farewell) this.publishPresence("down");
     this.#stateTimeout.cancel();
@@ -242,7 +242,7 @@ export class HubLink implements Route {
     await this.#end(farewell);
   }
 
-  /** Ends the connection: with DISCONNECT after what is unacknowledged, or at once, which lets the will speak. */
+  /** An orderly end waits for acknowledgements and sends DISCONNECT. Otherwise the socket closes at once, triggering the last will. */
   async #end(orderly: boolean): Promise<void> {
     const client = this.#client;
     const socket = this.#socket;
@@ -291,8 +291,8 @@ export class HubLink implements Route {
   }
 
   /**
-   * Asks whose hub it is, and whether it delivers. What it says of others counts from then on, and nothing is said of us before: a link
-   * that is given up, because another one leads to the same hub, leaves nothing behind.
+   * Asks which node runs the broker, and tests delivery. Presence is neither read nor published before that, so a link that turns out to be
+   * redundant leaves no trace.
    */
   #begin(client: MqttClient): void {
     if (this.#client !== client || this.#state !== "connecting") return;
@@ -309,23 +309,23 @@ export class HubLink implements Route {
     this.#state = "up";
     this.#fault = NO_FAULT;
     this.#upSinceMs = clock.nowMs();
-    // The keepalive is fixed for the life of a connection [MQTT-3.1.2-23], so it takes a new one to shorten it again.
+    // The keepalive is fixed for the life of a connection [MQTT-3.1.2-23], so shortening it requires a reconnect.
     if (this.#timeouts.isRaised)
       this.#stateTimeout.set(RELAX_MS, () => {
         this.#timeouts.relax();
         this.renew();
       });
     owner.linkUp(this);
-    // It may have been parked by that.
+    // `linkUp` may have parked this link.
     if (!this.up) return;
     this.#subscribe(client, { [presenceFilter(cluster)]: { qos: 1 } });
     if (owner.announced) this.publishPresence("up");
   }
 
-  /** Ends the connection if the hub refuses. */
+  /** Ends the connection if the broker refuses the subscription. */
   #subscribe(client: MqttClient, filters: ISubscriptionMap, granted?: () => void): void {
     client.subscribe(filters, (error, grants) => {
-      // Why we end a connection is known: that it has ended is no reason.
+      // If this node is closing the connection, the real reason is already recorded.
       if (this.#client !== client || client.disconnecting) return;
       const refused = grants?.find(({ qos }) => qos > 2);
       if (error === null && refused === undefined) {
@@ -340,7 +340,7 @@ export class HubLink implements Route {
     });
   }
 
-  /** Ends a connection on which nothing is delivered. */
+  /** Ends a connection on which the broker delivers nothing. */
   #giveUp(client: MqttClient): void {
     const { login, nodeId } = this.#options;
     const known = login === null ? "" : `, and whether its ACL allows the user ${login.user || nodeId}`;
@@ -388,9 +388,9 @@ export class HubLink implements Route {
         "the broker closed the connection without responding (use mqtts:// if it requires TLS)",
       );
     const { clock, limits, owner } = this.#options;
-    // A hub that takes us and throws us out at once must not be asked ten times a second.
+    // Keep backing off if the broker accepts connections and drops them at once, rather than retrying ten times a second.
     if (wasUp && clock.nowMs() - this.#upSinceMs > limits.reconnectMaxMs) this.#backoff.reset();
-    // A node with another cluster key has nothing for us, and each attempt costs both sides a handshake.
+    // A node with another cluster key is of no use, and each attempt costs both sides a handshake.
     const isUrgent = owner.isAlone && this.#foreignNode === null;
     this.#schedule(this.#backoff.nextMs(isUrgent ? limits.reconnectAloneMaxMs : undefined));
     owner.linkDown(this, wasUp);

@@ -23,22 +23,21 @@ interface HubsOptions extends HeardPresenceOptions {
   readonly cluster: string;
   readonly session: OwnSession;
   readonly seeds: readonly string[];
-  /** By URL. */
+  /** Credentials by URL. */
   readonly logins: ReadonlyMap<string, HubLogin>;
   readonly random: Random;
   readonly logger: Logger;
   readonly broker: EmbeddedBroker | null;
   readonly announcer: Announcer;
-  /** A hub is not connected any more. */
+  /** Called when a broker disconnects. */
   readonly pathLost: (path: number) => void;
-  /** Takes what arrived in our inbox on any hub. */
+  /** Handles a packet that arrived in this node's inbox on any broker. */
   readonly receive: (payload: Buffer, tlsPeer: TlsPeer) => boolean;
 }
 
 /**
- * All hubs of this node: its own broker and a link to each other one. Decides which links there are, and finds
- * the ways to a node: its own broker (one hop), our broker if it is connected there (one hop too), and any other hub
- * where it is present.
+ * Manages this node's own broker and its links to other brokers. It decides which links to keep, and finds the routes to a node: that
+ * node's broker (one hop), this node's broker (also one hop), and any other broker on which the node is present.
  */
 export class Hubs implements HubLinkOwner {
   readonly #options: HubsOptions;
@@ -65,7 +64,7 @@ export class Hubs implements HubLinkOwner {
 
   start(): void {
     const { broker, cluster, nodeId, scope, receive } = this.#options;
-    // An echo is one of ours, over a link that leads back to here.
+    // An echo comes from this node's own link, if that link leads back to this broker.
     broker?.subscribe(
       inboxTopic(cluster, nodeId),
       (_topic, payload, tlsPeer) => isEcho(payload) || receive(payload, tlsPeer),
@@ -85,7 +84,7 @@ export class Hubs implements HubLinkOwner {
     return ![...this.#links.values()].some(({ up }) => up);
   }
 
-  /** The ways to a node that are connected now, the shortest first. */
+  /** Yields the connected routes to a node, shortest first. */
   *routesTo(nodeId: string): Generator<Route> {
     const { broker, cluster, peers } = this.#options;
     const direct = this.#findUp((link) => link.nodeId === nodeId || peers.isHome(nodeId, link.url));
@@ -96,7 +95,7 @@ export class Hubs implements HubLinkOwner {
     }
   }
 
-  /** The way over this hub, whoever is there; null if it is not connected. */
+  /** Returns the route through this broker, or null if its link is down. */
   routeOver(hub: string): Route | null {
     const link = this.#links.get(hub);
     return link?.up === true ? link : null;
@@ -106,26 +105,26 @@ export class Hubs implements HubLinkOwner {
     return [...this.#links.values()].map((link) => link.status);
   }
 
-  /** Puts our presence, as it is now, on every hub. */
+  /** Publishes this node's current presence on every broker. */
   publishPresence(): void {
     if (!this.announced) return;
     for (const link of this.#links.values()) link.publishPresence("up");
     this.#publishOwn("up");
   }
 
-  /** Our session is another one: the hubs must hear it, and hold wills that speak with it. */
+  /** Call this after a session change. Reconnects all links, so that their presence and last wills carry the new session. */
   speakAnew(): void {
     for (const link of this.#links.values()) link.renew();
     this.#publishOwn("up");
   }
 
-  /** Brokers that may be worth a try, in the place of those told before. */
+  /** Replaces the list of discovered broker URLs. */
   setFoundSeeds(urls: readonly string[]): void {
     this.#found = urls;
     this.refresh();
   }
 
-  /** Makes the links that are wanted now and ends the others. Call it when peers change. */
+  /** Opens the links that are needed now, and closes the others. Call this when peers change. */
   refresh(): void {
     if (this.#options.scope.isClosed) return;
     const { seeds, limits, clock, broker, peers } = this.#options;
@@ -135,7 +134,7 @@ export class Hubs implements HubLinkOwner {
       ownUrl: broker?.url ?? null,
       peers,
       triedSinceMs,
-      // A link that serves is not given up for another way to the same broker.
+      // Keep a working link rather than switching to another URL for the same broker.
       found: [...this.#serving(), ...this.#found],
       max: limits.linksMax,
     });
@@ -157,19 +156,19 @@ export class Hubs implements HubLinkOwner {
     }
   }
 
-  /** Tries the links to this node's broker at once: it was just seen to be there. */
+  /** Reconnects to this broker immediately, because its node has just come up. */
   hurryTo(brokerUrl: string | null): void {
     if (brokerUrl !== null) this.#links.get(brokerUrl)?.start();
   }
 
-  /** To a node that cannot be heard: on every hub that can be reached, since none can say whether it is there. */
+  /** Sends through every connected broker. This is for a node whose presence cannot be decrypted, so its location is unknown. */
   sendEverywhere(nodeId: string, payload: Buffer): void {
     const inbox = inboxTopic(this.#options.cluster, nodeId);
     this.#options.broker?.publish(inbox, payload);
     for (const link of this.#links.values()) link.send(inbox, payload);
   }
 
-  /** Asks on every hub that says things which no cluster key of this node opens. Resolves with the first answer; null if there is none. */
+  /** Tries each broker that holds undecryptable presence. Resolves with the first response, or null if there is none. */
   async askOpenly<Answer>(question: OpenQuestion<Answer>): Promise<Answer | null> {
     const { logins, broker } = this.#options;
     for (const hub of this.#heard.unopenedHubs) {
@@ -180,12 +179,12 @@ export class Hubs implements HubLinkOwner {
     return null;
   }
 
-  /** The cluster keys are others: looks again at what could not be opened. */
+  /** Retries undecryptable presence and refused links after the cluster keys have changed. */
   listenAgain(): void {
     for (const hub of this.#heard.readAgain()) this.#links.get(hub)?.start();
   }
 
-  /** These nodes cannot be heard any more: what hubs say of them counts no more. */
+  /** Discards the presence of these nodes on all brokers, because they have been revoked. */
   forgetNodes(nodeIds: readonly string[]): void {
     const { peers, clock } = this.#options;
     for (const nodeId of nodeIds)
@@ -193,8 +192,8 @@ export class Hubs implements HubLinkOwner {
   }
 
   /**
-   * Makes the links anew that lead to the brokers of other nodes than `members`: they may have no cluster key any more that is good. Else
-   * one that was put out would go on hearing who is there.
+   * Reconnects the links to brokers of nodes outside `members`, which may no longer have a valid cluster key. Otherwise a removed node
+   * would keep receiving presence.
    */
   breakLinksToOthers(members: readonly string[]): void {
     for (const link of this.#links.values())
@@ -229,7 +228,7 @@ export class Hubs implements HubLinkOwner {
 
   linkOwner(link: HubLink): void {
     const { nodeId, limits, broker } = this.#options;
-    // A hub may hold what we said over the link that is given up, and no will is going to end that: it is said again over the one that stays.
+    // The broker may retain a presence from the parked link, and no will replaces it. So republish over the remaining link.
     const first = this.#findUp((other) => other !== link && other.nodeId === link.nodeId);
     if (link.nodeId === nodeId || broker?.hasClientAt(link.localEnd) === true) {
       link.park("this is the node's own broker", limits.redundantRetryMs);
@@ -248,7 +247,7 @@ export class Hubs implements HubLinkOwner {
     pathLost(link.path);
     this.#heard.forgetHub(link.url);
     if (link.foreignNode !== null) this.#heard.refusedBy(link.url, link.foreignNode);
-    // The others may be waiting for longer than is right now.
+    // With no link left, the other links should not wait out their long backoff.
     if (wasUp && this.isAlone) for (const other of this.#links.values()) if (other !== link) other.start();
     if (link.nodeId === null || link.parked || this.#findUp(({ nodeId }) => nodeId === link.nodeId)) return;
     for (const other of this.#links.values()) if (other.nodeId === link.nodeId) other.unpark();
@@ -259,7 +258,7 @@ export class Hubs implements HubLinkOwner {
   }
 
   linkDatagram(payload: Buffer): void {
-    // A broker hands on what anybody has given it.
+    // Pass no TLS peer, because the broker forwards messages from anyone.
     this.#options.receive(payload, null);
   }
 
@@ -268,19 +267,19 @@ export class Hubs implements HubLinkOwner {
     return undefined;
   }
 
-  /** URLs of the links that lead to the brokers of nodes that are up. */
+  /** Yields the URLs of the connected links to brokers whose node is up. */
   *#serving(): Generator<string> {
     const { peers } = this.#options.peers;
     for (const { up, nodeId, url } of this.#links.values())
       if (up && nodeId !== null && peers.get(nodeId)?.up === true) yield url;
   }
 
-  /** A will of a connection that we have replaced, or what was recorded elsewhere, must not stand as the last word about us. */
+  /** Republishes this node's presence if a broker holds a wrong one, such as the will of a replaced connection or a replayed message. */
   #saidOfSelf(message: PresenceMessage | null, isLive: boolean): void {
     const { session, announcer } = this.#options;
     if (this.#options.scope.isClosed) return;
     if (message === null) {
-      // Who comes later would hear nothing else of us.
+      // Nodes that subscribe later would otherwise get no valid presence for this node.
       announcer.repeatSlowly();
       return;
     }
@@ -291,7 +290,7 @@ export class Hubs implements HubLinkOwner {
   }
 
   #isOpen(connection: number): boolean {
-    // A broker that two URLs lead to holds what was said last, on either way.
+    // If two URLs lead to the same broker, it retains the latest message from either link.
     const links = [...this.#links.values()];
     return connection === OWN_CONNECTION || links.some((link) => link.up && link.connection === connection);
   }
@@ -313,17 +312,16 @@ export class Hubs implements HubLinkOwner {
   }
 }
 
-/** Of the links, so much of one is for what was found, however many nodes are here: the rest of the cluster may be there. */
+/** The share of links reserved for discovered brokers, however many peers are known, because the rest of the cluster may be there. */
 const FOUND_SHARE = 1 / 4;
 
 /**
- * URLs of the hubs to link to, the most useful first and at most `max`: the seeds, the brokers of nodes that are
- * up, those of spares after the others, the brokers of nodes that went down after `triedSinceMs`, and what was found:
- * where others may be, or were once.
+ * Returns at most `max` broker URLs to link to, in this order: the seeds, the brokers of nodes that are up, the brokers of nodes that went
+ * down after `triedSinceMs`, and discovered brokers. Within each group of nodes, spares come last.
  */
 export function wantedHubs(from: {
   readonly seeds: readonly string[];
-  /** URL of our own broker, which is never linked to; null if there is none. */
+  /** The URL of this node's own broker, which is never linked to; null if there is none. */
   readonly ownUrl: string | null;
   readonly peers: PeerTable;
   readonly triedSinceMs: number;

@@ -1,13 +1,13 @@
 import type { BusLimits } from "../bus-limits.ts";
 
-/** A timer that fires this much too late shows that this process itself is slow. */
+/** A timeout that fires later than this multiple of its delay shows that this process itself is slow. */
 const LATE_FACTOR = 1.25;
 
 /**
- * The timeouts of one link. They are short, so that a dead box or a cut cable is noticed soon. But a box that is starved of CPU would
- * miss them on every connection, and its cluster would never work again. So they back off, as TCP's do (RFC 6298, 5.5).
+ * The timeouts of one link. They start short, so that a dead box or a cut cable is noticed quickly. A box that is starved of CPU would miss
+ * them on every connection and never recover, so they back off like TCP's (RFC 6298, 5.5).
  *
- * The kernel of a slow box still accepts connections. If an attempt gets none, the other side is gone, and the timeouts are reset.
+ * The kernel of a slow box still accepts connections. If the TCP connection fails, the other side is down, and the timeouts are reset.
  */
 export class LinkTimeouts {
   readonly #configured: BusLimits;
@@ -18,7 +18,7 @@ export class LinkTimeouts {
     this.#limits = configured;
   }
 
-  /** For the next connection. */
+  /** The limits for the next connection. */
   get limits(): BusLimits {
     return this.#limits;
   }
@@ -27,14 +27,14 @@ export class LinkTimeouts {
     return this.#limits !== this.#configured;
   }
 
-  /** A connection, or an attempt at one, has failed after `lastedMs`. */
+  /** Records that a connection or an attempt failed after `lastedMs`. */
   failed({ wasAccepted, lastedMs }: { readonly wasAccepted: boolean; readonly lastedMs: number }): void {
     const { connectTimeoutMs } = this.#limits;
     if (lastedMs >= connectTimeoutMs * (wasAccepted ? 1 : LATE_FACTOR)) this.#set(2 * connectTimeoutMs);
     else if (!wasAccepted) this.#set(0);
   }
 
-  /** A connection has held for long. */
+  /** Halves the timeouts after a connection has been stable for a long time. */
   relax(): void {
     this.#set(this.#limits.connectTimeoutMs / 2);
   }

@@ -4,47 +4,46 @@ import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isNewerSession, type PresenceMessage, type Session, sessionAfter } from "../presence.ts";
 
-/** Another agent that speaks as this node: it has a copy of its key. */
+/** Another agent that has a copy of this node's identity key. */
 export interface Rival {
   readonly name: string;
-  /** URL of its broker or API; null if it has told none. */
+  /** The URL of its broker or API; null if it has announced neither. */
   readonly address: string | null;
 }
 
 interface OwnSessionOptions {
-  /** To begin with. */
+  /** The initial session. */
   readonly session: number;
-  /** Resolves when a newer one is durable: the next start must not fall behind it. */
+  /** Persists a newer session, so that the next start does not fall behind it. */
   readonly keepSession: (session: number) => Promise<void>;
   readonly limits: { readonly retakeMs: number; readonly retakeAfterEndMs: number };
   readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
   readonly logger: Logger;
-  /** True while the node has its part in a cluster. */
+  /** True while this node is an active member of a cluster. */
   readonly isMember: () => boolean;
-  /** `current` is another one: what was said with the one before is old. */
+  /** Called after `current` has changed, which makes messages from the previous session stale. */
   readonly onTaken: () => void;
 }
 
-/** After so many tries of a rival to come back that it did not make, it is gone. */
+/** A rival counts as gone after this many `retakeMs` intervals without reclaiming the session. */
 const TRIES_MISSED = 2.5;
 
 /**
- * The session that this node speaks with. The others hear only the newest of a node, so a newer one that somebody has spoken with as
- * this node cuts it off, until it takes one above that:
+ * This node's current session. Peers accept only a node's newest session, so another process that uses this identity with a newer session
+ * cuts this node off until it takes an even newer one. It does so:
+ * - promptly, if the other process has stopped or may be just an old retained message;
+ * - promptly the first time and then at a slow pace, if the other process is alive. Two live agents therefore disrupt each other only
+ *   briefly, because the one that held the session in between reclaims it at once. A non-member yields to a cluster member.
  *
- * - at once, where the other has ended, or may be a process of long ago that a hub remembers;
- * - where the other lives, at once the first time, then at a slow pace. Two that live so disturb each other for a moment now and then;
- *   who has the session between takes it back at once. Who has no part in a cluster leaves it to who belongs to one.
- *
- * While it is overtaken, a node announces nothing: it would only replace what the other says on the hubs.
+ * While it is overtaken, this node announces nothing, because that would only overwrite the other agent's presence.
  */
 export class OwnSession implements Session {
   readonly #options: OwnSessionOptions;
   readonly #nextTake: Timeout;
   #current: number;
-  /** That anybody has spoken with as this node. */
+  /** The newest session that any process has used with this identity. */
   #newest: number;
   #takenMs = Number.NEGATIVE_INFINITY;
   #isTaking = false;
@@ -61,12 +60,12 @@ export class OwnSession implements Session {
     return this.#current;
   }
 
-  /** The others hear somebody else as this node. */
+  /** True while peers accept another process as this node. */
   get isOvertaken(): boolean {
     return isNewerSession(this.#newest, this.#current);
   }
 
-  /** Null if nobody else has spoken as this node lately, or it has ended since. */
+  /** Null if no other agent has used this identity recently, or if that agent has stopped. */
   get rival(): Rival | null {
     const { clock, limits } = this.#options;
     if (this.#rival === null) return null;
@@ -74,17 +73,17 @@ export class OwnSession implements Session {
     return clock.nowMs() - heardMs > TRIES_MISSED * limits.retakeMs ? null : { name, address };
   }
 
-  /** Takes what a hub says of this node. `isLive`: it is being said now; else the hub remembers it. */
+  /** Handles a presence message for this node's own ID. `isLive` is false if the broker had only retained it. */
   hear(message: PresenceMessage, isLive: boolean): void {
     const { session, up, body } = message;
     const isOfAnother = isNewerSession(session, this.#current);
-    // Its last session may be one that it never came to speak with.
+    // The rival's will may carry a session that it never announced as up.
     if (!up && (isOfAnother || session === this.#rival?.session)) this.#rival = null;
     if (this.#options.scope.isClosed || !isOfAnother || isNewerSession(this.#newest, session)) return;
     this.#newest = session;
     const { clock, limits, isMember } = this.#options;
     const nowMs = clock.nowMs();
-    // Only who lives can say it now.
+    // Only a running agent can publish a live message.
     const isRival = up && isLive;
     if (isRival) this.#meet(message);
     if (!up) this.#takeAt(this.#takenMs + limits.retakeAfterEndMs);

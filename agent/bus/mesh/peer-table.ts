@@ -1,32 +1,31 @@
 import { isNewerSession, OWN_CONNECTION, type PresenceBody, type PresenceMessage } from "../presence.ts";
 
 /**
- * What is known of the other nodes, from what every hub says about them.
+ * The peer table combines the presence messages from all brokers.
  *
- * Each hub makes one statement about a node: up or down, for a session. Only statements about the node's newest
- * session count; it is up while one hub says so, and then that hub can reach it. A hub that we lose says nothing.
+ * Each broker makes one statement about a node: up or down, for a session. Only the node's newest session counts. The node is up as long as
+ * one broker says so, and is reachable through that broker. A disconnected broker's statements are discarded.
  *
- * Whoever can publish on a hub can repeat there what a node has said. So a will ends the connection that it was made for, and no other;
- * and what was said over a connection that has ended counts no more.
+ * Anyone who can publish on a broker can replay a node's messages. So a last will ends only the connection that it was made for, and
+ * messages from an ended connection are ignored.
  *
- * A site broker that comes back after a power cut repeats what it has kept on its disk, also of nodes that the cut has taken with it. So
- * what a broker has only kept is a claim: it counts once the node has said it again, or has answered over that hub; see `PresenceProbes`.
+ * After a power cut, a site broker resends the messages retained on its disk, including those of nodes that have not come back. A retained
+ * message is therefore only a claim until the node republishes it or responds through that broker; see `PresenceProbes`.
  *
- * A node that dies is reported by several hubs, milliseconds apart, and one of them may be slow to notice. So it is passed on as
- * `suspect`, a hint that may be wrong, once no connection between it and us is left of those that there were: ours to its broker, and
- * its own to ours. One alone may end because a broker or a port is gone, and all nodes would notice that at once. `down` says that no
- * hub reaches it any more.
+ * Brokers report a node's death at different times, and one may be slow. So the table emits `suspect`, a hint that may be wrong, once both
+ * direct connections are gone: ours to its broker, and its own to ours. Losing just one may only mean that a broker or port is down, which
+ * all nodes would notice at once. `down` means that no broker reaches the node.
  */
-/** The name of our own broker among the hubs; the others go by their URL. */
+/** The name of this node's own broker. Other brokers are named by their URL. */
 export const OWN_HUB = "own";
 
 export interface Peer {
   readonly nodeId: string;
   readonly session: number;
-  /** The newest it announced; null if only its will was seen. Kept while the node is down. */
+  /** The newest announced presence, which is kept while the node is down. Null if only its last will was seen. */
   readonly presence: PresenceBody | null;
   readonly up: boolean;
-  /** A sign of its death was seen that nothing has contradicted since. False if it is down. */
+  /** True if there is an uncontradicted sign that the node has died. False once it is down. */
   readonly suspect: boolean;
 }
 
@@ -36,19 +35,19 @@ export type PeerEvent =
       readonly kind: "suspect";
       readonly nodeId: string;
       readonly peer: Peer;
-      /** What ended last: our link to its broker, or its connection to ours, whose will we have. */
+      /** The connection that ended last: this node's link to the peer's broker, or the peer's connection to this node's broker. */
       readonly sign: "link" | "will";
     };
 
-/** What a hub says about a node. */
+/** One broker's view of a node. */
 interface Statement {
-  /** Over which the node is there; null if it is not. */
+  /** The number of the node's connection to the broker; null if it is not connected. */
   readonly connection: number | null;
-  /** The hub may only remember it. */
+  /** True if the statement may be a stale retained message. */
   readonly isClaim: boolean;
 }
 
-/** A node that may be there, as a hub remembers. */
+/** A retained presence that its node has not confirmed yet. */
 export interface Claim {
   readonly nodeId: string;
   readonly hub: string;
@@ -59,14 +58,14 @@ interface PeerRecord {
   session: number;
   revision: number;
   presence: PresenceBody | null;
-  /** What each hub says about `session`. */
+  /** Each broker's statement about `session`. */
   readonly statements: Map<string, Statement>;
-  /** Connections of that session that are known to have ended, the latest last. */
+  /** The connections of that session that are known to have ended, newest last. */
   readonly ended: Set<number>;
   up: boolean;
   suspect: boolean;
   downSinceMs: number;
-  /** Made anew after each change; readers keep it as a value. */
+  /** An immutable snapshot for readers, which is replaced after each change. */
   view: Peer;
 }
 
@@ -84,12 +83,12 @@ export class PeerTable {
     this.#emit = emit;
   }
 
-  /** All nodes known; a live view. */
+  /** A live view of all known nodes. */
   get peers(): ReadonlyMap<string, Peer> {
     return this.#views;
   }
 
-  /** Names of the hubs where the node is present. */
+  /** Returns the brokers on which the node is present. */
   hubsOf(nodeId: string): readonly string[] {
     const statements = this.#records.get(nodeId)?.statements ?? new Map<string, Statement>();
     return [...statements].filter(([, statement]) => isPresence(statement)).map(([hub]) => hub);
@@ -101,18 +100,18 @@ export class PeerTable {
     return statement !== undefined && isPresence(statement);
   }
 
-  /** True if the node says that `hub` is its own broker: it speaks there without a connection. */
+  /** True if `hub` is the node's own broker, where it publishes without a connection. */
   isHome(nodeId: string, hub: string): boolean {
     return this.#records.get(nodeId)?.statements.get(hub)?.connection === OWN_CONNECTION;
   }
 
-  /** What is to be found out: whether these nodes are there. */
+  /** Yields the claims that need to be probed. */
   *claims(): Generator<Claim> {
     for (const { nodeId, statements } of this.#records.values())
       for (const [hub, { isClaim }] of statements) if (isClaim) yield { nodeId, hub };
   }
 
-  /** The node has answered in this session what it was asked over the hub. */
+  /** Confirms a claim, because the node has responded in this session to a probe through that broker. */
   answered({ nodeId, hub }: Claim, session: number, nowMs: number): void {
     const record = this.#records.get(nodeId);
     const statement = record?.statements.get(hub);
@@ -122,7 +121,7 @@ export class PeerTable {
     this.#settle(record, nowMs, false);
   }
 
-  /** The node has sent something that was not recorded, in this session: then it is there. */
+  /** Confirms all claims about a node, because a fresh datagram from this session proves that it is running. */
   heardFrom(nodeId: string, session: number, nowMs: number): void {
     const record = this.#records.get(nodeId);
     if (record?.session !== session) return;
@@ -136,7 +135,8 @@ export class PeerTable {
   }
 
   /**
-   * Takes what a hub says. `isClaim`: it may only remember that. False if the table is full of living nodes and this one is new.
+   * Records a presence message from a broker. `isClaim` marks it as possibly stale. Returns false if the node is new and the table is full
+   * of nodes that are up.
    */
   observe(hub: string, message: PresenceMessage, nowMs: number, isClaim = false): boolean {
     let record = this.#records.get(message.nodeId);
@@ -158,7 +158,7 @@ export class PeerTable {
     return true;
   }
 
-  /** A hub became unreachable, so what it said counts no more. */
+  /** Discards the statements of a broker that has become unreachable. */
   forgetHub(hub: string, nowMs: number): void {
     for (const record of this.#records.values()) {
       const wasInTouch = isInTouch(record);
@@ -168,13 +168,13 @@ export class PeerTable {
     }
   }
 
-  /** A hub says nothing (more) about a node: its retained presence was cleared. */
+  /** Discards a broker's statement about one node, for example because its retained presence was cleared. */
   forgetStatement(hub: string, nodeId: string, nowMs: number): void {
     const record = this.#records.get(nodeId);
     if (record?.statements.delete(hub) === true) this.#settle(record, nowMs, false);
   }
 
-  /** Forgets nodes that are down since before `downBeforeMs`. */
+  /** Forgets the nodes that went down before `downBeforeMs`. */
   forgetPeers(downBeforeMs: number): void {
     for (const record of this.#records.values()) {
       if (!record.up && record.downSinceMs < downBeforeMs) this.#remove(record);
@@ -195,7 +195,7 @@ export class PeerTable {
     record.revision = -1;
   }
 
-  /** Brings `up` in line with the statements and tells the listeners what that changed. */
+  /** Recomputes `up` from the statements, and emits the resulting event. */
   #settle(record: PeerRecord, nowMs: number, changed: boolean): void {
     const wasUp = record.up;
     record.up = [...record.statements.values()].some(isPresence);
@@ -223,7 +223,7 @@ export class PeerTable {
     this.#views.set(nodeId, record.view);
   }
 
-  /** Makes room by forgetting the node that is down longest; false if none is down. */
+  /** Evicts the node that has been down longest. Returns false if none is down. */
   #evict(): boolean {
     let longest: PeerRecord | null = null;
     for (const record of this.#records.values()) {
@@ -255,7 +255,7 @@ function newRecord(message: PresenceMessage, nowMs: number): PeerRecord {
   };
 }
 
-/** A connection between the node and us is open: on its own broker it speaks without one. */
+/** True if there is a direct connection: the node is present on this node's broker, or is seen on its own. */
 function isInTouch({ statements }: PeerRecord): boolean {
   return [...statements].some(
     ([hub, statement]) =>
@@ -263,15 +263,15 @@ function isInTouch({ statements }: PeerRecord): boolean {
   );
 }
 
-/** True if the hub reaches the node. */
+/** True if the node is confirmed to be connected to the broker. */
 function isPresence({ connection, isClaim }: Statement): boolean {
   return connection !== null && !isClaim;
 }
 
-/** An `up` also contradicts an earlier sign of death, unless it may be older than that. */
+/** Records an `up` message. It also clears suspicion, unless it is a claim, which may predate the sign of death. */
 function takePresence(record: PeerRecord, hub: string, connection: number, isClaim: boolean): void {
   const known = record.statements.get(hub);
-  // Brokers may repeat what they have just passed on.
+  // A broker may resend as retained a message that it has just delivered live.
   const isKnown = known?.connection === connection && !known.isClaim;
   record.statements.set(hub, { connection, isClaim: isClaim && !isKnown });
   if (!isClaim) record.suspect = false;

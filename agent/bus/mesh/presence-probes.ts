@@ -3,32 +3,32 @@ import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import type { Random } from "../../platform/random.ts";
 import type { Claim } from "./peer-table.ts";
 
-/** A question may be lost, or come before the node has heard of this one. */
+/** The first retry comes quickly, because a probe may be lost or arrive before the node knows this one. */
 const ASK_MS_MIN = 50;
-/** Who is gone costs a datagram so often, until it is forgotten. Who comes back says so by itself. */
+/** A dead node costs one datagram per interval until it is forgotten. A returning node announces itself. */
 const ASK_MS_MAX = 60_000;
 
 interface PresenceProbesOptions {
-  /** Nodes that hubs only remember to be there. */
+  /** Returns the unconfirmed claims. */
   readonly claims: () => Iterable<Claim>;
-  /** Asks the node for a sign of life, over the hub. Returns the path that this takes; null if there is none now. */
+  /** Probes the node through the claim's broker. Returns the path used, or null if there is none right now. */
   readonly ask: (claim: Claim) => number | null;
-  /** The node has answered, in this session. */
+  /** Called when the node has responded in this session. */
   readonly onAnswer: (claim: Claim, session: number) => void;
   readonly scope: Scope;
   readonly random: Random;
 }
 
 /**
- * Finds out who is there of those that a hub only remembers: asks each over that hub, at once, then more and more rarely. Silence means
- * nothing more than before: the node is down until it has answered.
+ * Checks whether retained presence messages are still true. Each node is probed through the broker that retained its message, first
+ * immediately and then with backoff. A node counts as down until it responds.
  */
 export class PresenceProbes {
   readonly #options: PresenceProbesOptions;
   readonly #backoff: Backoff;
   /** Not set while there is no node to probe. */
   readonly #nextRound: Timeout;
-  /** By node, then by path. */
+  /** The outstanding probes by node ID, then by path. */
   #asked: ReadonlyMap<string, ReadonlyMap<number, Claim>> = new Map();
   #isDue = false;
 
@@ -38,7 +38,7 @@ export class PresenceProbes {
     this.#nextRound = options.scope.timeout();
   }
 
-  /** There may be somebody to ask, or another way to do so. However often it is called in one go, each is asked once. */
+  /** Call this when there may be a new claim or a new route. Calls in the same turn of the event loop cause only one round of probes. */
   begin(): void {
     this.#backoff.reset();
     if (this.#isDue) return;
@@ -49,7 +49,7 @@ export class PresenceProbes {
     });
   }
 
-  /** Takes on which of our paths a node has heard us. */
+  /** Handles the paths that a node has confirmed. */
   confirmed(nodeId: string, session: number, paths: readonly number[]): void {
     const asked = this.#asked.get(nodeId);
     if (asked === undefined) return;
@@ -80,31 +80,31 @@ export class PresenceProbes {
 /** No datagram begins with this byte. */
 const ECHO = Buffer.from([0]);
 
-/** Pings answered in a row without a message between them, after which a hub is given up. */
+/** A broker is abandoned after this many consecutive pings without any delivered message. */
 const SILENT_PINGS_MAX = 2;
 
 /**
- * Whether a hub delivers. It may answer every ping and pass nothing on: its access list does not know us, its queue for us is full,
- * half of it hangs. So a message to our own inbox follows a ping if the hub has delivered nothing since the ping before. One is
- * also sent at the start, and until that is back the hub is of no use.
+ * Checks that a broker delivers messages. A broker can answer every ping and still forward nothing, because of its ACL, a full queue or a
+ * partial hang. So if nothing was delivered between two pings, this node sends a message to its own inbox. It also sends one at the start,
+ * and does not use the broker until that message returns.
  */
 export class HubProbe {
   readonly #send: (payload: Buffer) => void;
   #hasDelivered = false;
   #silentPings = 0;
 
-  /** `send` publishes to our inbox on that hub. */
+  /** `send` publishes to this node's inbox on that broker. */
   constructor(send: (payload: Buffer) => void) {
     this.#send = send;
     send(ECHO);
   }
 
-  /** The hub has delivered something. */
+  /** Call this for each message that the broker delivers. */
   delivered(): void {
     this.#hasDelivered = true;
   }
 
-  /** A ping was answered. False if the hub should have delivered something by now. */
+  /** Call this for each ping response. Returns false if the broker should have delivered a message by now. */
   pinged(): boolean {
     this.#silentPings = this.#hasDelivered ? 0 : this.#silentPings + 1;
     this.#hasDelivered = false;
@@ -113,7 +113,7 @@ export class HubProbe {
   }
 }
 
-/** True for what is no datagram, but our own question whether the hub delivers. */
+/** True for the test message of `HubProbe`. */
 export function isEcho(payload: Buffer): boolean {
   return payload.equals(ECHO);
 }

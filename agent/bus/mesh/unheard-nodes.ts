@@ -1,22 +1,22 @@
 import type { SealFault } from "../seal/seal.ts";
 
-/** A node of this cluster's name that has another cluster key, or none, or one where this node has none. */
+/** A node that uses this cluster's name with a different cluster key. Either side may also have no key. */
 export interface UnheardNode {
   readonly nodeId: string;
   readonly fault: Exclude<SealFault, "misdirected" | "malformed">;
 }
 
-/** On each hub: anybody may claim there to be as many as he likes, and must not hide by that what others say. */
+/** The limit is per broker, so that forged nodes on one broker cannot hide the nodes on another. */
 const UNHEARD_MAX = 32;
 
-/** What a hub says of a node, as it came. */
+/** A raw presence message that could not be decrypted. */
 interface UnheardWord extends UnheardNode {
   readonly hub: string;
-  /** Null: it is the hub's own node, which does not even let this one in. */
+  /** Null if the node runs the broker itself, and refused the connection. */
   readonly payload: Buffer | null;
 }
 
-/** Whom the hubs say to be there, in words that this node cannot open. It is a hint for people: anybody can leave such words. */
+/** Tracks the nodes whose presence this node cannot decrypt. This is only a hint for operators, because anyone can forge such messages. */
 export class UnheardNodes {
   readonly #words = new Map<string, UnheardWord>();
 
@@ -25,21 +25,21 @@ export class UnheardNodes {
     return [...faults].map(([nodeId, fault]) => ({ nodeId, fault }));
   }
 
-  /** With another key they may be opened after all: a hub that has said them once does not say them again. */
+  /** The messages are kept so that a new key can decrypt them, because brokers do not send them again. */
   get words(): readonly UnheardWord[] {
     return [...this.#words.values()];
   }
 
-  /** `isMember`: the node belongs to the cluster, and is never left out for others. */
+  /** Records a message. Members of the cluster (`isMember`) are exempt from the limit. */
   note(word: UnheardWord, isMember: boolean): void {
     const { nodeId, hub, payload } = word;
     const ofHub = [...this.#words.values()].filter((known) => known.hub === hub);
     if (!isMember && ofHub.length >= UNHEARD_MAX) return;
-    // What arrived is a view of all that came with it.
+    // Copy the bytes, because a view would keep the whole receive buffer alive.
     this.#words.set(`${nodeId} ${hub}`, { ...word, payload: payload && Buffer.from(payload) });
   }
 
-  /** The hub says something else about the node now. */
+  /** Call this when the broker delivers a newer message about the node. */
   forget(hub: string, nodeId: string): void {
     this.#words.delete(`${nodeId} ${hub}`);
   }

@@ -17,25 +17,22 @@ interface Batch {
 }
 
 /**
- * Puts small messages of a kind for the same node into one datagram, if they come in the same turn of the event loop, as the requests
- * of many clients do, and the answers to them after a commit: a datagram costs far more than what is in it. The first of a turn goes at
- * once, so that who sends one at a time waits for nothing.
+ * Combines small messages of the same kind and receiver into one datagram if they are sent in the same turn of the event loop. That is
+ * typical of many clients' requests and of the responses after a commit, and a datagram costs far more than its contents. The first message
+ * of a turn is sent immediately, so a sequential sender is never delayed.
  *
- * The body of such a datagram is a sequence of CBOR byte strings (RFC 8742), one for each message.
+ * The datagram's body is a sequence of CBOR byte strings (RFC 8742), one per message.
  */
 export class MessageBatches {
   readonly #options: MessageBatchesOptions;
-  /** For each node and kind that something was sent to in this turn. */
+  /** One batch for each node and kind that was sent to in this turn. */
   readonly #batches = new Map<string, Batch>();
 
   constructor(options: MessageBatchesOptions) {
     this.#options = options;
   }
 
-  /**
-   * As `Datagrams.send`. What is "sent" behind another message of this turn may find the way closed or full at its end, and is lost
-   * then, as any datagram may be.
-   */
+  /** Like `Datagrams.send`. A batched message is reported as "sent", but is lost if the route is closed or congested at the flush. */
   send(to: string, kind: string, message: Uint8Array): SendResult {
     const key = `${kind} ${to}`;
     const batch = this.#batches.get(key);
@@ -51,7 +48,7 @@ export class MessageBatches {
     return "sent";
   }
 
-  /** Sends what has come in this turn. */
+  /** Sends the messages batched in this turn. */
   flush(): void {
     for (const batch of this.#batches.values()) this.#flush(batch);
     this.#batches.clear();
@@ -76,7 +73,7 @@ export class MessageBatches {
   }
 }
 
-/** The messages in a datagram of `MessageBatches`, as views of it; none if it is not one. */
+/** Splits a batch into views of its messages. Returns an empty list if the batch is malformed. */
 export function messagesIn(body: Uint8Array): readonly Uint8Array[] {
   const reader = new CborReader(body);
   const messages: Uint8Array[] = [];

@@ -9,45 +9,45 @@ export const REQUEST_KIND = "$request";
 export const REPLY_KIND = "$reply";
 
 export interface RequestOptions {
-  /** From now until the answer must be here. The handler is told how much of it is left. */
+  /** The time allowed for the response. It is also passed to the handler as its deadline. */
   readonly timeoutMs: number;
-  /** Ends the wait with `request-aborted`; the other node may go on with it. */
+  /** Aborting rejects with `request-aborted`. The other node may still execute the request. */
   readonly signal?: AbortSignal;
   /**
-   * The same as the deadline, once neither the answer nor a word that the other node is at work has come for so long: a lost datagram
-   * is noticed, and slow work waited for. Left out: only the deadline counts.
+   * The request also times out after this long without a response or a `working` reply. That detects a lost datagram quickly, and still
+   * allows slow work. If omitted, only `timeoutMs` applies.
    */
   readonly silenceMs?: number;
-  /** Called with each word that the other node is at work. */
+  /** Called for each `working` reply. */
   readonly onWorking?: () => void;
 }
 
 interface Pending {
   readonly to: string;
-  /** Of the node that was asked, then; null if it was not known. */
+  /** The receiver's session when the request was sent; null if it was unknown. */
   readonly session: number | null;
   readonly resolve: (body: Uint8Array) => void;
   readonly reject: (error: Error) => void;
   readonly timer: Timer;
-  /** Ends what is silent; null where that does not count. */
+  /** The timer for `silenceMs`; null if the request has none. */
   silence: Timer | null;
-  /** It is at work: the silence begins anew. */
+  /** Handles a `working` reply by restarting the silence timer. */
   readonly isWorking: () => void;
   readonly stopListening: () => void;
 }
 
 interface RequestClientOptions {
-  /** Drawn by this process: tells what it asks from what others of this node have asked. */
+  /** A random ID that distinguishes this process's requests from those of the node's other processes. */
   readonly asker: number;
   readonly limits: { readonly requestsMax: number };
   readonly scope: Scope;
   readonly clock: Clock;
-  /** The newest session of a node that is known. */
+  /** Returns a node's newest known session. */
   readonly sessionOf: (nodeId: string) => number | null;
   readonly send: (to: string, kind: string, body: Uint8Array) => SendResult;
 }
 
-/** Our requests that wait for an answer. Each ends exactly once: by its answer, its deadline, or a lost peer. */
+/** Tracks outgoing requests. Each settles exactly once: by its response, its deadline, or the loss of the peer. */
 export class RequestClient {
   readonly #options: RequestClientOptions;
   readonly #pending = new Map<number, Pending>();
@@ -91,10 +91,10 @@ export class RequestClient {
   }
 
   /**
-   * Takes the body of a reply datagram, from a process of session `sender`. False if it is none, or nobody waits for it (any more).
+   * Handles a reply from session `sender`. Returns false if it is malformed or no request is waiting for it.
    *
-   * A copy of the question may have reached the node's next process, which refuses it, or works on it: that says nothing of what the
-   * one before did.
+   * A duplicate of the request may have reached the node's next process. An error or a `working` reply from that process says nothing about
+   * what the previous process did.
    */
   receive(from: string, body: Uint8Array, sender: number): boolean {
     const reply = REPLY.tryDecode(body);
@@ -114,7 +114,7 @@ export class RequestClient {
     return true;
   }
 
-  /** The node is gone: nothing that waits for it is answered. */
+  /** Fails all pending requests to a node that has gone down. */
   peerDown(nodeId: string): void {
     for (const [id, pending] of this.#pending) {
       if (pending.to === nodeId) this.#fail(id, peerDown(nodeId));

@@ -8,25 +8,25 @@ import { REPLY_KIND } from "./request-client.ts";
 import { REPLY, REQUEST, type ReplyMessage, type RequestMessage } from "./request-codec.ts";
 
 interface RequestContext {
-  /** Fires when the sender has given up, or the bus closes. */
+  /** Aborts when the sender's deadline passes or the bus closes. */
   readonly signal: AbortSignal;
-  /** On the agent's clock: when the sender gives up. */
+  /** The sender's deadline, on this node's monotonic clock. */
   readonly deadlineMs: number;
 }
 
-/** Answers a request. A `TrivetError` that it rejects with reaches the sender with its code and sentence. */
+/** Handles a request. If it rejects with a `TrivetError`, the sender receives that error's code and message. */
 export type RequestHandler = (
   from: string,
   body: Uint8Array,
   context: RequestContext,
 ) => Promise<Uint8Array> | Uint8Array;
 
-/** So many words, of which some may be lost, come in the time after which the sender takes its request for lost. */
+/** The number of `working` replies per `silenceMs`. There are several because some may be lost. */
 export const WORDS_PER_SILENCE = 4;
-/** Whatever the sender asks for. */
+/** The minimum interval between `working` replies, regardless of the sender's `silenceMs`. */
 const WORD_MS_MIN = 50;
 
-/** No sender waits longer, whatever it says; also keeps timers within what Node can count. */
+/** Caps the timeout that a sender can request, which also keeps timers within Node's range. */
 const REMAINING_MS_MAX = 3_600_000;
 
 interface RequestServerOptions {
@@ -38,13 +38,13 @@ interface RequestServerOptions {
 }
 
 /**
- * Runs the handlers of other nodes' requests, a bounded number at a time. A request that comes twice as a datagram
- * is executed once: the replay window drops the second.
+ * Runs the handlers for incoming requests, with limited concurrency. A duplicated datagram is executed only once, because the replay window
+ * drops the second copy.
  */
 export class RequestServer {
   readonly #options: RequestServerOptions;
   readonly #handlers = new Map<string, RequestHandler>();
-  /** What ends each. */
+  /** The abort function of each running handler. */
   readonly #running = new Set<() => void>();
   readonly #runningByPeer = new Map<string, number>();
 
@@ -56,7 +56,7 @@ export class RequestServer {
     });
   }
 
-  /** Calls `handler` for each request of `method`; one handler a method. Returns what ends that. */
+  /** Registers the only handler for `method`. Returns a function that removes it. */
   handle(method: string, handler: RequestHandler): () => void {
     invariant(!this.#handlers.has(method), `second handler for requests "${method}"`);
     this.#handlers.set(method, handler);
@@ -65,7 +65,7 @@ export class RequestServer {
     };
   }
 
-  /** Takes the body of a request datagram. False if it is none. */
+  /** Handles an incoming request. Returns false if it is malformed. */
   receive(from: string, body: Uint8Array): boolean {
     const request = REQUEST.tryDecode(body);
     if (request === null) return false;
@@ -108,11 +108,11 @@ export class RequestServer {
     const left = (this.#runningByPeer.get(from) ?? 1) - 1;
     if (left > 0) this.#runningByPeer.set(from, left);
     else this.#runningByPeer.delete(from);
-    // After its deadline nobody waits for the reply.
+    // The sender stops waiting at its deadline.
     if (!controller.signal.aborted) this.#reply(from, reply);
   }
 
-  /** Again and again, where the sender wants to know. Returns what ends that. */
+  /** Sends periodic `working` replies if the sender asked for them. Returns a function that stops them. */
   #tellThatItWorks(from: string, { asker, id, silenceMs }: RequestMessage): () => void {
     if (silenceMs === 0) return () => undefined;
     const everyMs = Math.max(WORD_MS_MIN, silenceMs / WORDS_PER_SILENCE);

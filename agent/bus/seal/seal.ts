@@ -38,27 +38,27 @@ export type TlsPeer = string | null;
 export const SEALED_DATAGRAM = 1;
 export const SEALED_PRESENCE = 2;
 export const SIGNED_WILL = 3;
-/** 4 and 5 are those of `OpenQuestion`. */
+/** 4 and 5 are `OPEN_QUESTION` and `OPEN_ANSWER`. */
 export const DIRECT_DATAGRAM = 6;
 
 export const CLUSTER_KEY_BYTES = 32;
 const ID_BYTES = 16;
 
-/** A secret that the nodes of a cluster share, and nobody else. */
+/** A secret that only the nodes of a cluster share. */
 export interface ClusterKey {
-  /** Grows with each that takes the place of another. */
+  /** Increases with each key rotation. */
   readonly number: number;
   /** 32 random bytes. */
   readonly secret: Uint8Array;
 }
 
-/** The cluster keys that are good now: while one takes the place of another, both are. */
+/** The currently valid cluster keys. During a rotation, both the old and the new key are valid. */
 export interface KeyRing {
-  /** What was sealed with any of them is opened. */
+  /** The keys accepted for decryption. */
   readonly keys: readonly ClusterKey[];
-  /** Number of the one that seals; it is among them. */
+  /** The number of the key used for encryption. It must be in `keys`. */
   readonly inUse: number;
-  /** Node ids that are not heard, whatever they know. */
+  /** The IDs of revoked nodes, which are ignored even if they have a valid key. */
   readonly shutOut: readonly string[];
 }
 
@@ -72,12 +72,12 @@ export function ringOf(secret: Uint8Array): KeyRing {
  */
 export const KEYLESS_RING = ringOf(Buffer.alloc(CLUSTER_KEY_BYTES, "no cluster key "));
 
-/** Tells a key from others, and nothing about it: 16 bytes. */
+/** Returns a 16-byte ID that identifies a key without revealing anything about it. */
 export function keyIdOf(secret: Uint8Array): Buffer {
   return derive(secret, [], ["key id"], ID_BYTES);
 }
 
-/** X25519 (RFC 7748): two that know each other's public keys, 32 bytes each, have a secret that nobody else can know. */
+/** The DER prefixes of raw 32-byte X25519 keys (RFC 7748), which two processes use to agree on a shared secret. */
 const SPKI_HEAD = Buffer.from("302a300506032b656e032100", "hex");
 const PKCS8_HEAD = Buffer.from("302e020100300506032b656e04220420", "hex");
 
@@ -86,7 +86,7 @@ export interface AgreementKey {
   readonly publicKey: Buffer;
 }
 
-/** Drawn by the operating system, and in memory only. */
+/** Generates a key from the operating system's randomness. The key is never stored. */
 export function newAgreementKey(): AgreementKey {
   return withPublicKey(generateKeyPairSync("x25519").privateKey);
 }
@@ -96,7 +96,7 @@ export function agreementKeyOf(scalar: Uint8Array): AgreementKey {
   return withPublicKey(createPrivateKey({ key, type: "pkcs8", format: "der" }));
 }
 
-/** What both have in common; null for bytes that are no key, or one of the few with which the secret would be known to all. */
+/** Returns the shared secret. Returns null if `other` is not a valid key, or is a weak key that would make the secret predictable. */
 export function agree(own: AgreementKey, other: Uint8Array): Buffer | null {
   if (other.length !== own.publicKey.length) return null;
   const key = Buffer.concat([SPKI_HEAD, other]);
@@ -104,7 +104,7 @@ export function agree(own: AgreementKey, other: Uint8Array): Buffer | null {
     const publicKey = createPublicKey({ key, type: "spki", format: "der" });
     return diffieHellman({ privateKey: own.privateKey, publicKey });
   } catch {
-    // OpenSSL refuses a secret of zeros, and says so in no other way (RFC 7748, 6.1).
+    // OpenSSL rejects an all-zero secret, and reports that only by throwing (RFC 7748, 6.1).
     return null;
   }
 }
@@ -124,7 +124,7 @@ const COUNTERS = {
   malformed: "droppedMalformed",
 } as const satisfies Readonly<Record<SealFault, keyof BusCounters>>;
 
-/** What a person can do about it; null where there is nothing to do. */
+/** Advice for the operator; null if no action is needed. */
 const ADVICE: Readonly<Record<SealFault, string | null>> = {
   unsealed:
     "Ignoring an agent that uses this cluster's name but has no cluster key. Start it with this cluster's key (--key), or stop it.",
@@ -132,12 +132,12 @@ const ADVICE: Readonly<Record<SealFault, string | null>> = {
     "This node has no cluster key, but other nodes with the same cluster name do. Start this node with their key (--key).",
   unopened:
     "Cannot decrypt a message: it is forged or uses another cluster key. To join, a node needs a join token or the current key (trivet key show, then --key).",
-  // After a start, the others need a moment to notice.
+  // This is normal after a restart, until the others see the new process.
   misdirected: null,
   malformed: null,
 };
 
-/** Counts what was not opened, by reason, and says what to do: once a minute at most, whatever comes. */
+/** Counts decryption failures by reason, and logs advice at most once a minute for each. */
 export class SealFaults {
   readonly #counters: BusCounters;
   readonly #clock: Clock;
@@ -154,7 +154,7 @@ export class SealFaults {
     this.#logger = options.logger;
   }
 
-  /** `from`: who is said to have sent it; null if nothing says so. */
+  /** `from` is the claimed sender, or null if it is unknown. */
   note(fault: SealFault, from: string | null): void {
     this.#counters[COUNTERS[fault]] += 1;
     const advice = ADVICE[fault];

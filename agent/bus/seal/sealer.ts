@@ -5,26 +5,24 @@ import { invariant } from "../../platform/invariant.ts";
 const CIPHER = "aes-256-gcm";
 const KEY_BYTES = 32;
 const NONCE_BYTES = 12;
-/** The number at the end of the nonce; what stands before it is 0. */
+/** The size of the counter at the end of the nonce. The bytes before it are zero. */
 const NUMBER_BYTES = 6;
 const TAG_BYTES = 16;
 
 /**
- * The only place that encrypts. Two packets with one key and one nonce would give away what is in both, and let others forge
- * (NIST SP 800-38D, 8): this cannot happen, because
+ * The only place that encrypts. Reusing a nonce with the same key would reveal both plaintexts and allow forgery (NIST SP 800-38D, 8). Two
+ * rules prevent that:
+ * - Each sealer's owner generates a fresh `AgreementKey`, and derives all encryption keys from it. No other process has those keys, even
+ *   after a restart, a cloned data directory, a clock change or a restored backup.
+ * - The nonce is a counter over all packets that the sealer encrypts, regardless of the key.
  *
- * - whoever makes a sealer draws an `AgreementKey` for it, and every key that it seals with is derived from that: no other process has
- *   them, be it a later one, one with a copy of the data directory, or one whose clock or backup says that it is an earlier one;
- * - a sealer counts all that it seals, whatever the key, and the number is the nonce.
- *
- * So these keys do not take their chance from the `Random` port, which may repeat a run.
- *
- * A machine that is put back with its memory, as hypervisors can, is the exception: it goes on counting from there.
+ * These keys therefore must not come from the `Random` port, which can repeat a run. The one exception to the guarantee is a virtual
+ * machine that is rolled back together with its memory, because its counter then repeats.
  */
 export class Sealer {
   #number = 0;
 
-  /** `[header, nonce, what `plain` became, tag]`. `key` was derived from all that the header says. */
+  /** Returns `[header, nonce, ciphertext, tag]`. `key` must be derived from everything in the header. */
   seal(key: KeyObject, header: Uint8Array, plain: Uint8Array): Buffer {
     const number = ++this.#number;
     invariant(number < 2 ** (8 * NUMBER_BYTES), "no number is left to seal with");
@@ -42,32 +40,32 @@ export class Sealer {
   }
 }
 
-/** What was sealed into a packet with a header of so many bytes; null if not a bit of it is to be trusted. */
+/** Decrypts a packet whose header has `headerBytes` bytes. Returns null if authentication fails. */
 export function openSealed(key: KeyObject, headerBytes: number, packet: Buffer): Buffer | null {
   const start = headerBytes + NONCE_BYTES;
   const end = packet.length - TAG_BYTES;
   if (end < start) return null;
-  // A shorter tag would be easier to guess.
+  // Require the full tag length, because a shorter tag would be easier to guess.
   const decipher = createDecipheriv(CIPHER, key, packet.subarray(headerBytes, start), {
     authTagLength: TAG_BYTES,
   });
   decipher.setAuthTag(packet.subarray(end));
   const plain = decipher.update(packet.subarray(start, end));
-  // To write down where it was thrown takes several times as long as all the rest, and anybody can send what does not open.
+  // Capturing a stack trace takes several times as long as decrypting, and anyone can send packets that fail.
   const { stackTraceLimit } = Error;
   Error.stackTraceLimit = 0;
   try {
     decipher.final();
     return plain;
   } catch {
-    // It says nothing but that the tag is another one.
+    // The only possible error is a tag mismatch.
     return null;
   } finally {
     Error.stackTraceLimit = stackTraceLimit;
   }
 }
 
-/** As `derive`, for `Sealer.seal` and `openSealed`. */
+/** Like `derive`, but returns a key for `Sealer.seal` and `openSealed`. */
 export function deriveKey(
   secret: Uint8Array,
   salts: readonly Uint8Array[],
@@ -81,20 +79,20 @@ export const CHANNEL_ID_BYTES = 8;
 /** One end of a channel: a process of a node. */
 interface ChannelEnd {
   readonly nodeId: string;
-  /** Public half of its `AgreementKey`: no other process has it. */
+  /** The public half of the process's `AgreementKey`, which is unique to that process. */
   readonly process: Uint8Array;
 }
 
-/** The way of datagrams from one process to another, under one cluster key. */
+/** A one-way channel for datagrams from one process to another, under one cluster key. */
 export interface Channel {
-  /** Tells the receiver which channel it is, and others nothing: 8 bytes. */
+  /** An 8-byte ID that identifies the channel to its receiver, and reveals nothing to others. */
   readonly id: Buffer;
   readonly key: KeyObject;
 }
 
 /**
- * Bound to both processes, whose agreement (`shared`) no third one knows: what was recorded opens nowhere once either of them has ended,
- * also for who gets hold of the cluster key later; and no other member can speak there.
+ * Derives a channel from the secret that only the two processes share. No other member can send on it. Recorded traffic cannot be replayed
+ * once either process has ended, or decrypted by someone who later obtains the cluster key.
  */
 export function channelBetween(
   from: ChannelEnd,
