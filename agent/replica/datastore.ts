@@ -1,7 +1,7 @@
-import type { KvQuestion, Space } from "../store/data/kv.ts";
+import type { KvReadRequest, Space } from "../store/data/kv.ts";
 import type { KeyRange } from "../store/data/kv-messages.ts";
-import type { ObjectQuestion } from "../store/data/objects.ts";
-import type { AnswerTo, CommandResult, SqlStatement, StateAnswer } from "../store/data/types.ts";
+import type { ObjectReadRequest } from "../store/data/objects.ts";
+import type { CommandResult, ResponseTo, SqlStatement, StateResponse } from "../store/data/types.ts";
 import type { Store } from "../store/store.ts";
 import type { CommandDraft } from "./command-draft.ts";
 import type { Deadline } from "./deadline.ts";
@@ -19,7 +19,10 @@ export interface Datastore {
   /** Replicates a command through the leader and applies it at most once. Rejects like `SqlService.execute`. */
   write(command: CommandDraft, deadline: Deadline): Promise<CommandResult>;
   /** Reads from a replica that is as current as the level requires. Rejects like `SqlService.query`, or with a `KvError` code. */
-  read<Asked extends Question>(question: Asked, options: ReadOptions): Promise<AnswerTo<Asked, Answer>>;
+  read<Request extends DatastoreRequest>(
+    request: Request,
+    options: ReadOptions,
+  ): Promise<ResponseTo<Request, DatastoreResponse>>;
   /**
    * Returns the next page of changes, starting at revision `from`. The page is empty if nothing changed before the deadline. No state is
    * kept between calls, so a slow watcher costs nothing. After `not-serving` or `stopping`, continue on another node.
@@ -27,9 +30,9 @@ export interface Datastore {
   watch(filter: WatchFilter, from: number, options: WatchOptions): Promise<KvChanges>;
 }
 
-export type Question =
-  | ObjectQuestion
-  | KvQuestion
+export type DatastoreRequest =
+  | ObjectReadRequest
+  | KvReadRequest
   | { readonly kind: "query"; readonly statements: readonly SqlStatement[] }
   | { readonly kind: "revision"; readonly space: Space }
   /** Returns the schema details needed to plan a write that drops tables. */
@@ -39,8 +42,8 @@ export type Question =
 
 export type StoreFiles = Pick<Store, "backUp" | "openCurrentSnapshot" | "vacuum">;
 
-export type Answer =
-  | StateAnswer
+export type DatastoreResponse =
+  | StateResponse
   | { readonly kind: "query"; readonly results: CommandResult }
   | { readonly kind: "revision"; readonly revision: number }
   /** See `WriteContext`. */
@@ -89,7 +92,7 @@ export function routedDatastore(whenServed: (deadline: Deadline) => Servers | Pr
   };
   return {
     write: (command, deadline) => route(deadline, ({ writer }) => writer.write(command, deadline)),
-    read: (question, options) => route(options.deadline, ({ reader }) => reader.read(question, options)),
+    read: (request, options) => route(options.deadline, ({ reader }) => reader.read(request, options)),
     watch: (filter, from, options) =>
       route(options.deadline, ({ reader }) => reader.watch(filter, from, options)),
   };

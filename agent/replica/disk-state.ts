@@ -28,11 +28,11 @@ export function reserveBytes(watermarkBytes: number): number {
 }
 
 /** Formats an amount of free space for a message. Null means unknown. */
-export function describeRoom(bytes: number | null): string {
+export function describeSpace(bytes: number | null): string {
   return bytes === null ? "an unknown amount" : `${Math.floor(bytes / 1024)} KiB`;
 }
 
 /** Formats a shortfall for a message. Rounds up, so that freeing the stated amount is enough. */
-export function describeLack(bytes: number): string {
+export function describeShortfall(bytes: number): string {
   return `${Math.ceil(bytes / 1024 / 1024)} MiB more free space`;
 }

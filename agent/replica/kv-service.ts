@@ -1,4 +1,4 @@
-import type { KvAnswer, KvChange, KvMethod, KvQuestion } from "../store/data/kv.ts";
+import type { KvChange, KvMethod, KvReadRequest, KvReadResponse } from "../store/data/kv.ts";
 import type { KeyRange } from "../store/data/kv-messages.ts";
 import type { ReadLevel } from "./sql-service.ts";
 
@@ -35,9 +35,9 @@ export interface KvService {
   write(method: KvMethod, request: Uint8Array, options: { readonly timeoutMs: number }): Promise<KvWritten>;
   /** Can also reject like `SqlService.query`. */
   read(
-    question: KvQuestion,
+    request: KvReadRequest,
     options: { readonly level: ReadLevel; readonly timeoutMs: number },
-  ): Promise<KvAnswer>;
+  ): Promise<KvReadResponse>;
   /** Returns the revision that a read at this level would see. Rejects like `read`. */
   present(options: { readonly level: ReadLevel; readonly timeoutMs: number }): Promise<number>;
   /** No state is kept between calls, so a slow watcher costs nothing. Rejects like `ObjectsService.changes`. */

@@ -6,7 +6,7 @@ import type { ObjectsService } from "./objects-service.ts";
 
 const TIMEOUT_MS = 5_000;
 /** The longest wait for changes. After each wait, the node checks whether it is still in the same cluster. */
-const LOOK_MS = 20_000;
+const WAIT_MS = 20_000;
 /** The retry interval while this node has no cluster or cannot reach a replica. */
 const RETRY_MS = 1_000;
 
@@ -69,7 +69,7 @@ export class ObjectMirror<T> {
     this.#known = { clusterId, byName };
     for (let after = found.revision; !signal.aborted && presentId() === clusterId; ) {
       this.#onChanged();
-      const page = await objects.changes({ after, filter: { kind, namespace: "" }, waitMs: LOOK_MS, signal });
+      const page = await objects.changes({ after, filter: { kind, namespace: "" }, waitMs: WAIT_MS, signal });
       after = page.revision;
       for (const { type, object } of page.changes.flatMap(({ events }) => events)) {
         if (type === "put") byName.set(object.name, read(object));

@@ -13,7 +13,7 @@ import {
 } from "../platform/codec.ts";
 import { OBJECT_KEY, STATEMENTS } from "../store/data/codecs.ts";
 import { SPACES } from "../store/data/kv.ts";
-import type { Answer, Question, WatchFilter } from "./datastore.ts";
+import type { DatastoreRequest, DatastoreResponse, WatchFilter } from "./datastore.ts";
 import type { KvChanges } from "./kv-service.ts";
 import { READ_LEVELS } from "./sql-service.ts";
 
@@ -22,13 +22,13 @@ export const READ = "read";
 /** The longest wait for changes. It is limited because the serving node is not notified when the requester goes away. */
 export const WAIT_MS_MAX = 10_000;
 
-type SentQuestion =
-  | Exclude<Question, { readonly kind: "files" }>
+type SentRequest =
+  | Exclude<DatastoreRequest, { readonly kind: "files" }>
   | (WatchFilter & { readonly kind: "watch"; readonly from: number; readonly waitMs: number });
-export type SentAnswer = Answer | (KvChanges & { readonly kind: "watch" });
+export type SentResponse = DatastoreResponse | (KvChanges & { readonly kind: "watch" });
 
 export interface ReadRequest {
-  readonly question: SentQuestion;
+  readonly request: SentRequest;
   readonly level: (typeof READ_LEVELS)[number];
 }
 
@@ -36,7 +36,7 @@ const space = oneOf(SPACES);
 
 export const READ_REQUEST = struct<ReadRequest>({
   level: oneOf(READ_LEVELS),
-  question: union<SentQuestion>({
+  request: union<SentRequest>({
     query: { statements: STATEMENTS },
     tables: {},
     revision: { space },
@@ -57,6 +57,6 @@ export const READ_REQUEST = struct<ReadRequest>({
 });
 
 /** Responses are sent as the store produced them, including field names. Only the kind is validated. */
-export function readResponse(kind: SentQuestion["kind"]): Codec<SentAnswer> {
+export function readResponse(kind: SentRequest["kind"]): Codec<SentResponse> {
   return checked(`a response to "${kind}"`, (answer) => Object(answer).kind === kind);
 }

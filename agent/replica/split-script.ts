@@ -1,9 +1,9 @@
 import { TrivetError } from "../platform/trivet-error.ts";
 import { STATEMENTS_MAX, TOKENS_MAX } from "../store/data/limits.ts";
 import type { SqlStatement } from "../store/data/types.ts";
+import { scopedPragmaOf } from "../store/sql/scoped-pragmas.ts";
 import { checkStatement } from "../store/sql/sql-check.ts";
 import { FRAME, readSqlShape, statementsIn } from "../store/sql/sql-shape.ts";
-import { switchOf } from "../store/sql/sql-switches.ts";
 import { tokenizeSql } from "../store/sql/tokenize-sql.ts";
 
 /** Advice for a valid SQL script that cannot be run directly. */
@@ -50,14 +50,14 @@ export function splitScript(script: string): readonly string[] {
     );
   }
   // Keep BEGIN and COMMIT, because a PRAGMA's effect depends on whether it is between them.
-  if (statements.some((sql) => switchOf(sql)?.isUsual === false)) return statements;
+  if (statements.some((sql) => scopedPragmaOf(sql)?.isUsual === false)) return statements;
   // Drop BEGIN and COMMIT, because the whole script is one transaction anyway.
   return statements.filter((sql) => !isFrame(sql));
 }
 
 /** Matches the start of most writes, so that they are recognized without parsing. */
 const WRITE = /^\s*(?:insert|replace|update|delete|create|drop|alter)\b/i;
-/** The limit on the total SQL length to check here. Longer SQL must wait in the parse queue (`CheckTurns`). */
+/** The limit on the total SQL length to check here. Longer SQL must wait in the parse queue (`ParseQueue`). */
 const LENGTH_MAX = 64 * 1024;
 
 /**

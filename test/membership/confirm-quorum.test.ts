@@ -2,7 +2,7 @@ import { type Test, t } from "tap";
 import { confirmQuorum } from "../../agent/membership/data/expendable.ts";
 import type { Scope } from "../../agent/platform/async/scope.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
-import { CopyCensus } from "../../agent/replica/health/copy-census.ts";
+import { ReplicaCensus } from "../../agent/replica/health/replica-census.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { MemberSet } from "../replica/member-set.ts";
 
@@ -14,7 +14,7 @@ const [A, B, D] = ["a", "b", "d"].map(MemberSet.memberId) as [string, string, st
 class Confirming {
   readonly members: MemberSet;
   readonly #scopes = new Map<string, Scope>();
-  readonly #censuses = new Map<string, CopyCensus>();
+  readonly #censuses = new Map<string, ReplicaCensus>();
 
   constructor(members: MemberSet) {
     this.members = members;
@@ -26,7 +26,7 @@ class Confirming {
     const scope = testScope();
     this.#scopes.set(letter, scope);
     const transport = this.members.network.transportOf(letter.repeat(32));
-    const census = new CopyCensus({
+    const census = new ReplicaCensus({
       memberId,
       transport,
       scope,
@@ -40,7 +40,7 @@ class Confirming {
     return this.members.get("a").replica;
   }
 
-  get census(): CopyCensus {
+  get census(): ReplicaCensus {
     const census = this.#censuses.get("a");
     if (census === undefined) throw new Error("a does not run");
     return census;
@@ -78,7 +78,7 @@ testConfirming(
 
     members.get("b").replica.leaveStore();
     t.equal(fault(), "damaged");
-    t.notOk(members.get("b").replica.hasWholeCopy);
+    t.notOk(members.get("b").replica.hasIntactReplica);
     await t.rejects(confirming.confirm(), { code: "no-quorum" });
 
     await members.get("b").stop();

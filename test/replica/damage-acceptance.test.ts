@@ -53,7 +53,7 @@ class Damaged {
   }
 
   tell(member: string, isWhole: boolean): void {
-    const at = { term: 1, session: 1, sentMs: 1, copySinceMs: 0 };
+    const at = { term: 1, session: 1, sentMs: 1, replicaSinceMs: 0 };
     const store = { disk: "ok" as const, isStuck: false, isBehind: false, isWhole };
     this.reports.set(member, { member, ...at, ...store, digests: [] });
   }

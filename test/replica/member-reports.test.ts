@@ -123,7 +123,7 @@ class ReportingMember {
 }
 
 const REPORT = {
-  ...{ term: 2, session: 1, sentMs: 1, copySinceMs: 0 },
+  ...{ term: 2, session: 1, sentMs: 1, replicaSinceMs: 0 },
   ...({ disk: "ok", isStuck: false, isBehind: false, isWhole: true, digests: [] } as const),
 };
 
@@ -369,9 +369,9 @@ t.test("who was told that it differs does not side with one that tells of the sa
   const group = new Group();
   const [a, b, c] = group.members;
   for (const member of [b, c]) member.leader = null;
-  const toldBy = (member: string, sentMs: number, state: string, copySinceMs = 0): MemberReport => {
+  const toldBy = (member: string, sentMs: number, state: string, replicaSinceMs = 0): MemberReport => {
     const digests = [{ index: 7, hash: Buffer.from(state) }];
-    return { ...REPORT, member, sentMs, copySinceMs, digests };
+    return { ...REPORT, member, sentMs, replicaSinceMs, digests };
   };
   const verdict = async (letter: string, report: MemberReport) =>
     VERDICT.decode(await group.tell(letter, report));
@@ -459,7 +459,7 @@ t.test("a report that was on its way when its copy was condemned does not speak 
   const later = { ...REPORT, member: c.memberId, sentMs: 2, digests: [{ index: 9, hash: hash("v") }] };
   await group.tell("c", later);
   t.equal(a.fault, null, "b's old copy does not side with c's");
-  const fresh = { ...told, sentMs: 3, copySinceMs: 1, digests: [{ index: 9, hash: hash("v") }] };
+  const fresh = { ...told, sentMs: 3, replicaSinceMs: 1, digests: [{ index: 9, hash: hash("v") }] };
   await group.tell("b", fresh);
   t.equal(a.fault, "diverged", "its fresh one does");
 });

@@ -1,10 +1,10 @@
 import { setMaxListeners } from "node:events";
 import { t } from "tap";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
-import { answerReads } from "../../agent/replica/client/answer-reads.ts";
-import { CopyClient } from "../../agent/replica/client/copy-client.ts";
-import { LeaderClient, type LeaderSight } from "../../agent/replica/client/leader-client.ts";
+import { LeaderClient, type LeaderTracker } from "../../agent/replica/client/leader-client.ts";
 import { RemoteDatastore } from "../../agent/replica/client/remote-datastore.ts";
+import { ReplicaClient } from "../../agent/replica/client/replica-client.ts";
+import { serveReads } from "../../agent/replica/client/serve-reads.ts";
 import type { ObjectChanges } from "../../agent/replica/objects-service.ts";
 import { READ as READ_METHOD } from "../../agent/replica/read-request.ts";
 import { servicesOf } from "../../agent/replica/services/services.ts";
@@ -31,11 +31,11 @@ const transport = trio.network.transportOf("d".repeat(32));
 const empty = new Set<string>();
 for (const { nodeId, datastore } of trio.nodes) {
   const isMember = (): boolean => !empty.has(nodeId);
-  t.teardown(answerReads({ transport: trio.network.transportOf(nodeId), datastore, isMember, clock }));
+  t.teardown(serveReads({ transport: trio.network.transportOf(nodeId), datastore, isMember, clock }));
 }
 // It hears of the leader by what one of them knows.
 const { leadership } = trio.get(1).replica;
-const leaders: LeaderSight = {
+const leaders: LeaderTracker = {
   isLeader: false,
   get present() {
     return leadership.present;
@@ -45,7 +45,7 @@ const leaders: LeaderSight = {
 };
 const leader = new LeaderClient({ leaders, proposer: null, transport, scope: scopeFor(t, clock), clock });
 let holders = trio.nodes.map(({ nodeId }) => ({ nodeId, isSound: true }));
-const copies = new CopyClient({ holders: () => holders, transport, clock });
+const copies = new ReplicaClient({ holders: () => holders, transport, clock });
 const parts = { leader, copies, clock };
 const { sql, objects, kv } = servicesOf(new RemoteDatastore(parts), clock);
 
@@ -100,7 +100,7 @@ t.test("reads at the same time are spread over the nodes", async (t) => {
       return transport.request(toNode, ...rest);
     },
   };
-  const spread = new CopyClient({ holders: () => holders, transport: asking as typeof transport, clock });
+  const spread = new ReplicaClient({ holders: () => holders, transport: asking as typeof transport, clock });
   const reader = servicesOf(new RemoteDatastore({ ...parts, copies: spread }), clock).sql;
   await Promise.all([1, 2, 3].map((n) => reader.query(sqlOf("SELECT ?", n), READ)));
   t.equal(answering.size, 3);

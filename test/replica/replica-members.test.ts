@@ -61,7 +61,7 @@ testMembers(
     t.equal(members.get("d").replica.status().role, "learner");
     const asked: (readonly string[])[] = [];
     let areCopied = false;
-    leader.members.requireCopies(async (voters) => {
+    leader.members.requireReplicas(async (voters) => {
       asked.push(voters);
       return areCopied;
     });

@@ -9,7 +9,7 @@ import { LogTime } from "../../agent/replica/consensus/log-time.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
 import { committedPosition } from "../../agent/replica/member/index-reads.ts";
 import { Proposals } from "../../agent/replica/member/proposals.ts";
-import { isAnswerLost, isMisdirected, toSqlError } from "../../agent/replica/sql-errors.ts";
+import { isMisdirected, isResponseLost, toSqlError } from "../../agent/replica/sql-errors.ts";
 import { COMMAND } from "../../agent/store/command.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
@@ -274,7 +274,7 @@ t.test("toSqlError() promises that nothing was done only where that is certain",
     t.equal(told(code), "no-leader");
   }
   for (const code of ["peer-down", "request-timeout", "request-aborted", "bus-closed"] as const) {
-    t.ok(isAnswerLost(new TrivetError(code, "...")));
+    t.ok(isResponseLost(new TrivetError(code, "...")));
     t.notOk(isMisdirected(new TrivetError(code, "...")));
     t.equal(told(code), "outcome-unknown");
   }

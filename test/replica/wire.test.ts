@@ -136,13 +136,13 @@ pin<Message>("Raft messages", { encode: encodeMessage, decode: (bytes) => decode
 ]);
 
 pin("reads", READ_REQUEST, [
-  { level: "none", question: { kind: "query", statements: [] } },
-  { level: "weak", question: { kind: "tables" } },
-  { level: "linearizable", question: { kind: "revision", space: "kv" } },
-  { level: "strong", question: { kind: "get-object", key } },
+  { level: "none", request: { kind: "query", statements: [] } },
+  { level: "weak", request: { kind: "tables" } },
+  { level: "linearizable", request: { kind: "revision", space: "kv" } },
+  { level: "strong", request: { kind: "get-object", key } },
   {
     level: "none",
-    question: {
+    request: {
       kind: "watch",
       space: "objects",
       range: { key: data, rangeEnd: Buffer.alloc(0) },
@@ -152,15 +152,15 @@ pin("reads", READ_REQUEST, [
   },
   {
     level: "none",
-    question: {
+    request: {
       kind: "list-objects",
       range: { kind: "k", namespace: null, after: { namespace: "ns", name: "n" } },
       limit: 9,
     },
   },
-  { level: "none", question: { kind: "kv-range", request: data, pageBytes: 9 } },
-  { level: "none", question: { kind: "kv-hash", at: 1, from: data, hash: 2 } },
-  { level: "none", question: { kind: "kv-leases", id: -1 } },
+  { level: "none", request: { kind: "kv-range", request: data, pageBytes: 9 } },
+  { level: "none", request: { kind: "kv-hash", at: 1, from: data, hash: 2 } },
+  { level: "none", request: { kind: "kv-leases", id: -1 } },
 ]);
 pin("snapshot requests", OPEN_REQUEST, [{ clusterId: "c", minIndex: 7 }]);
 pin("snapshot manifests", OPEN_RESPONSE, [{ id: "1", manifest }]);
@@ -171,7 +171,7 @@ pin("member reports", MEMBER_REPORT, [
     term: 1,
     session: 2,
     sentMs: 3,
-    copySinceMs: 4,
+    replicaSinceMs: 4,
     disk: "ok",
     isStuck: false,
     isBehind: true,

@@ -1,20 +1,20 @@
 import { t } from "tap";
-import { APPLY_PATIENCE_MS, HOLD_UP_MS_MIN, HOLD_UP_SHARE } from "../../agent/store/data/limits.ts";
+import { HOLD_UP_MS_MIN, HOLD_UP_SHARE, WRITE_WAIT_MS_MAX } from "../../agent/store/data/limits.ts";
 import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { HoldUpAllowance } from "../../agent/store/worker/call-timeouts.ts";
 import { entry, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
 
 t.test("queries may hold up writes for a second at once, and a share of the time", async (t) => {
   const allowance = new HoldUpAllowance(5_000);
-  t.equal(allowance.leftMs(5_000), APPLY_PATIENCE_MS);
-  allowance.take(APPLY_PATIENCE_MS - HOLD_UP_MS_MIN, 5_000);
+  t.equal(allowance.leftMs(5_000), WRITE_WAIT_MS_MAX);
+  allowance.take(WRITE_WAIT_MS_MAX - HOLD_UP_MS_MIN, 5_000);
   t.equal(allowance.pauseMs(5_000), 0);
-  allowance.take(APPLY_PATIENCE_MS, 5_000);
+  allowance.take(WRITE_WAIT_MS_MAX, 5_000);
   t.equal(allowance.leftMs(5_000), 0, "it never owes anything");
   t.equal(allowance.pauseMs(5_000), HOLD_UP_MS_MIN / HOLD_UP_SHARE);
   t.equal(allowance.leftMs(6_000), 1_000 * HOLD_UP_SHARE);
   t.equal(allowance.pauseMs(5_000 + HOLD_UP_MS_MIN / HOLD_UP_SHARE), 0);
-  t.equal(allowance.leftMs(1e9), APPLY_PATIENCE_MS);
+  t.equal(allowance.leftMs(1e9), WRITE_WAIT_MS_MAX);
 });
 
 t.test("who asks one endless query after the other holds up writes less each time", async (t) => {
@@ -43,9 +43,9 @@ t.test("who asks one endless query after the other holds up writes less each tim
   isOver = true;
   await writing;
   const [first = 0, ...others] = waitedMs;
-  t.ok(first >= APPLY_PATIENCE_MS, `${first} ms`);
+  t.ok(first >= WRITE_WAIT_MS_MAX, `${first} ms`);
   t.ok(
-    others.every((ms) => ms >= HOLD_UP_MS_MIN && ms < APPLY_PATIENCE_MS),
+    others.every((ms) => ms >= HOLD_UP_MS_MIN && ms < WRITE_WAIT_MS_MAX),
     others.join(),
   );
 });

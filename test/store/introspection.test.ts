@@ -131,8 +131,8 @@ t.test(
       "SELECT * FROM pragma_table_list",
     ]) {
       const check = checkStatement(sql);
-      t.match(check, { ok: true, isOfOneNode: false });
-      t.match(check.ok && checkStatement(check.sql), { ok: true, isOfOneNode: false, isReadOnly: true });
+      t.match(check, { ok: true, isNodeSpecific: false });
+      t.match(check.ok && checkStatement(check.sql), { ok: true, isNodeSpecific: false, isReadOnly: true });
     }
   },
 );

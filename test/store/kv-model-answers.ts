@@ -1,10 +1,10 @@
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { ChangePage, changeOf, type KvChange, type KvView } from "../../agent/store/data/kv.ts";
-import type { StateAnswer, StateQuestion } from "../../agent/store/data/types.ts";
+import type { StateRequest, StateResponse } from "../../agent/store/data/types.ts";
 import { bytesOf, type KvState, keyValueOf, type ModelEvent, stepKv, within } from "./kv-model.ts";
 
 /** `Store.ask`, answered by the model of the key space. */
-export function askKv(state: KvState, question: StateQuestion): StateAnswer {
+export function askKv(state: KvState, question: StateRequest): StateResponse {
   const { revision, compactedRevision } = state;
   const { kind } = question;
   switch (kind) {

@@ -23,7 +23,7 @@ import {
   TXN_RESPONSE,
 } from "../../agent/store/data/kv-messages.ts";
 import { QUERY_MEMORY_MAX } from "../../agent/store/data/limits.ts";
-import type { StateAnswer } from "../../agent/store/data/types.ts";
+import type { StateResponse } from "../../agent/store/data/types.ts";
 import { describeOperation } from "../linearizability/key-space.ts";
 import { IS_LONG } from "../platform/long-form.ts";
 import { SimRandom } from "../sim/model/sim-random.ts";
@@ -134,7 +134,7 @@ function describeChanges(changes: readonly KvChange[]): string {
   return describeEvents(changes.map(({ event }) => modelEventOf(KV_EVENT.decode(event))));
 }
 
-function comparable(answer: StateAnswer): object {
+function comparable(answer: StateResponse): object {
   if (answer.kind === "history") return { ...answer, changes: describeChanges(answer.changes) };
   if (answer.kind !== "kv-leases") return answer;
   return { ...answer, leases: answer.leases.map((lease) => ({ ...lease, keys: lease.keys.map(textOf) })) };

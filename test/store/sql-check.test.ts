@@ -163,10 +163,10 @@ const OF_ONE_NODE = [
 ];
 
 t.test("checkStatement() tells what may be asked of a node, and may not become an entry", async (t) => {
-  for (const sql of OF_ONE_NODE) t.match(checkStatement(sql), { ok: true, isOfOneNode: true }, sql);
+  for (const sql of OF_ONE_NODE) t.match(checkStatement(sql), { ok: true, isNodeSpecific: true }, sql);
   const ofTheData = ["SELECT 1", "PRAGMA table_info(t)", "PRAGMA user_version"];
-  for (const sql of ofTheData) t.match(checkStatement(sql), { ok: true, isOfOneNode: false }, sql);
-  for (const sql of ACCEPTED.writes) t.match(checkStatement(sql), { ok: true, isOfOneNode: false }, sql);
+  for (const sql of ofTheData) t.match(checkStatement(sql), { ok: true, isNodeSpecific: false }, sql);
+  for (const sql of ACCEPTED.writes) t.match(checkStatement(sql), { ok: true, isNodeSpecific: false }, sql);
 });
 
 t.test("checkStatement() tells what holds for the statements behind it", async (t) => {
@@ -175,9 +175,9 @@ t.test("checkStatement() tells what holds for the statements behind it", async (
     "pragma main . 'defer_foreign_keys'(true)",
     "PRAGMA legacy_alter_table=1",
   ];
-  for (const sql of switches) t.match(checkStatement(sql), { isReadOnly: false, isSwitch: true }, sql);
+  for (const sql of switches) t.match(checkStatement(sql), { isReadOnly: false, isScopedPragma: true }, sql);
   const usual = ["PRAGMA foreign_keys = on", "PRAGMA foreign_keys", "PRAGMA defer_foreign_keys(0)"];
-  for (const sql of usual) t.match(checkStatement(sql), { isReadOnly: true, isSwitch: false }, sql);
+  for (const sql of usual) t.match(checkStatement(sql), { isReadOnly: true, isScopedPragma: false }, sql);
 });
 
 t.test("checkStatement() passes everything else on, and tells what only reads", async (t) => {

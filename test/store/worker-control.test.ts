@@ -2,7 +2,7 @@ import { once } from "node:events";
 import { Worker } from "node:worker_threads";
 import t from "tap";
 import type { StoredObject } from "../../agent/store/data/objects.ts";
-import { answerBytes, resultBytes, WorkerControl } from "../../agent/store/worker/worker-control.ts";
+import { responseBytes, resultBytes, WorkerControl } from "../../agent/store/worker/worker-control.ts";
 
 const CONTROL_URL = new URL("../../agent/store/worker/worker-control.js", import.meta.url);
 
@@ -36,7 +36,7 @@ t.test("a worker that waits for that can be ended", async (t) => {
   t.equal(await worker.terminate(), 1);
 });
 
-t.test("resultBytes() and answerBytes() weigh values and bodies", async (t) => {
+t.test("resultBytes() and responseBytes() weigh values and bodies", async (t) => {
   const rows = { kind: "rows", columns: ["a", "b"], types: ["", ""] } as const;
   const values = [
     [1, "é"],
@@ -53,10 +53,10 @@ t.test("resultBytes() and answerBytes() weigh values and bodies", async (t) => {
 
   const key = { kind: "a", namespace: "b", name: "c", uid: "d", revision: 2, createdRevision: 1 };
   const object: StoredObject = { ...key, body: new Uint8Array(100) };
-  t.equal(answerBytes({ kind: "get-object", revision: 2, object }), 100);
-  t.equal(answerBytes({ kind: "get-object", revision: 2, object: null }), 0);
+  t.equal(responseBytes({ kind: "get-object", revision: 2, object }), 100);
+  t.equal(responseBytes({ kind: "get-object", revision: 2, object: null }), 0);
   const objects = [object, object];
-  t.equal(answerBytes({ kind: "list-objects", revision: 2, objects, isComplete: true }), 200);
+  t.equal(responseBytes({ kind: "list-objects", revision: 2, objects, isComplete: true }), 200);
   const changes = [{ revision: 2, key: new Uint8Array(1), event: new Uint8Array(100) }];
-  t.equal(answerBytes({ kind: "history", revision: 3, compactedRevision: 0, changes }), 100);
+  t.equal(responseBytes({ kind: "history", revision: 3, compactedRevision: 0, changes }), 100);
 });

@@ -2,12 +2,12 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { isOfDump } from "../../replica/services/write-plan.ts";
+import { isDumpStatement } from "../../replica/services/write-plan.ts";
 import { SqliteError, toErrorResult } from "../../store/data/statement-error.ts";
 import { SqliteConnection } from "../../store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../store/engine/sqlite-wasm.ts";
+import { scopedPragmaOf } from "../../store/sql/scoped-pragmas.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
-import { switchOf } from "../../store/sql/sql-switches.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import type { CommandIo } from "../command.ts";
 import { Progress } from "../progress.ts";
@@ -66,9 +66,9 @@ export class ScriptDatabase {
     if (!check.ok && check.frame === undefined)
       throw new TrivetError(check.code, `${check.message} ${UNTOUCHED}`);
     if (!check.ok || check.answer !== null) return;
-    const found = switchOf(sql);
+    const found = scopedPragmaOf(sql);
     if (found?.name === "foreign_keys") this.#areKeysOff ||= !found.isOn;
-    else if (this.#areKeysOff || isOfDump(check)) this.#execute(check.sql);
+    else if (this.#areKeysOff || isDumpStatement(check)) this.#execute(check.sql);
     else throw needsKeys(sql);
   }
 

@@ -1,9 +1,9 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { joinInserts } from "../../replica/split-script.ts";
 import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../store/data/limits.ts";
+import { readScopedPragma, type ScopedPragma, scopedPragmaOf } from "../../store/sql/scoped-pragmas.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
-import { FRAME, isOfStatistics, readSqlShape, type SqlShape } from "../../store/sql/sql-shape.ts";
-import { readScopedPragma, type ScopedPragma, switchOf } from "../../store/sql/sql-switches.ts";
+import { FRAME, readSqlShape, restoresStatistics, type SqlShape } from "../../store/sql/sql-shape.ts";
 
 const HOW_TO_LOAD =
   "To load the database file instead of a dump, run `trivet restore old.db`. This replaces all existing data.";
@@ -89,7 +89,7 @@ export class SqlScript {
       case "PRAGMA":
         return this.#takePragma(sql, shape);
       default:
-        return isOfStatistics(sql) ? this.#passOver() : this.#add(sql);
+        return restoresStatistics(sql) ? this.#passOver() : this.#add(sql);
     }
   }
 
@@ -101,7 +101,7 @@ export class SqlScript {
     const rest = this.#close();
     if (rest?.part !== undefined) return rest;
     // Trailing PRAGMAs would have no effect on a later script. Send them anyway, so that the node refuses them with an explanation.
-    const isInVain = left.length > 0 && left.every((sql) => switchOf(sql) !== null);
+    const isInVain = left.length > 0 && left.every((sql) => scopedPragmaOf(sql) !== null);
     return isInVain ? { statements: left, isTransaction: true } : rest;
   }
 
@@ -224,7 +224,7 @@ export class SqlScript {
 
 /** Whether `sql` has no effect by itself, because it is transaction control or a scoped PRAGMA. */
 export function isFrame(sql: string): boolean {
-  return switchOf(sql) !== null || FRAME.includes(readSqlShape(sql, 2).verb);
+  return scopedPragmaOf(sql) !== null || FRAME.includes(readSqlShape(sql, 2).verb);
 }
 
 function rolledBack(): TrivetError {

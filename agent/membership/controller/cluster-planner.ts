@@ -14,7 +14,7 @@ import { nextUpkeep } from "./node-upkeep.ts";
 import { isAlive, isForked, type LeaderView, type PlannerViewInput, plannedNodes } from "./planner-view.ts";
 
 export interface ClusterPlannerOptions {
-  readonly replica: Pick<Replica, "status" | "leadership" | "members" | "hasWholeCopy">;
+  readonly replica: Pick<Replica, "status" | "leadership" | "members" | "hasIntactReplica">;
   /** See `MemberReports`. */
   readonly reports: () => LeaderView["reports"];
   readonly nodes: ClusterNodes;
@@ -79,7 +79,7 @@ export class ClusterPlanner {
   /** Resolves with the next step, or null if there is nothing to do. Rejects like `ObjectsService`. */
   async next(): Promise<PlanStep | null> {
     // The node list is stale until this leader has applied all entries that were committed before its term.
-    if (!this.#options.replica.hasWholeCopy) return null;
+    if (!this.#options.replica.hasIntactReplica) return null;
     const nodes = await this.#list();
     return (await this.#hasKeptRecords(nodes)) ? null : this.#plan(nodes);
   }

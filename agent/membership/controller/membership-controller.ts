@@ -25,7 +25,10 @@ const HAND_OVER_MS = 2_000;
 const JOIN_TIMEOUT_MS = 8_000;
 
 interface MembershipControllerOptions {
-  readonly replica: Pick<Replica, "status" | "leadership" | "members" | "raft" | "proposer" | "hasWholeCopy">;
+  readonly replica: Pick<
+    Replica,
+    "status" | "leadership" | "members" | "raft" | "proposer" | "hasIntactReplica"
+  >;
   /** See `MemberReports`. */
   readonly reports: () => LeaderView["reports"];
   /** Null with manual placement. */
@@ -117,7 +120,7 @@ export class MembershipController {
   /** A failed key update, such as on a full disk, must not block membership changes. */
   async #keepKeys(): Promise<void> {
     const { replica, planner, keys, logger } = this.#options;
-    if (keys === null || !replica.hasWholeCopy) return;
+    if (keys === null || !replica.hasIntactReplica) return;
     const { appliedIndex, ...status } = replica.status();
     try {
       const nodeIds = (await planner?.members()) ?? everyoneOf(status).map(nodeIdOf);

@@ -3,7 +3,7 @@ import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { BARRIER } from "../../replica/command-draft.ts";
 import { Deadline } from "../../replica/deadline.ts";
-import type { CopyCensus } from "../../replica/health/copy-census.ts";
+import type { ReplicaCensus } from "../../replica/health/replica-census.ts";
 import type { Leadership } from "../../replica/member/leadership.ts";
 import type { Proposer } from "../../replica/member/proposer.ts";
 import type { Replica } from "../../replica/member/replica.ts";
@@ -67,7 +67,7 @@ interface ConfirmingLeader {
     readonly leadership: Pick<Leadership, "isLeader">;
     readonly raft: Pick<Replica["raft"], "term" | "configuration" | "configurationIndex">;
   };
-  readonly census: Pick<CopyCensus, "isHeldByQuorum">;
+  readonly census: Pick<ReplicaCensus, "isHeldByQuorum">;
   readonly clock: Clock;
 }
 

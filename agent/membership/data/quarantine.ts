@@ -2,7 +2,7 @@ import { access, constants, cp, mkdir, open, readdir, rename, rm, rmdir, stat } 
 import { join } from "node:path";
 import { syncDirectory, systemErrorCode } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { describeLack } from "../../replica/disk-state.ts";
+import { describeShortfall } from "../../replica/disk-state.ts";
 import { DATABASES_DAMAGED, LOG_LOST } from "./node-record.ts";
 
 /** Damaged data is moved unchanged to `<data>/quarantine/<slot>/` instead of being deleted, so an operator can still salvage it. */
@@ -127,7 +127,7 @@ async function sizeOf(path: string): Promise<number> {
 function noBackupRoom(lackBytes: number): TrivetError {
   return new TrivetError(
     "no-backup-room",
-    `Cannot back up this node's data before continuing: the data directory needs ${describeLack(lackBytes)}. Nothing was changed.`,
+    `Cannot back up this node's data before continuing: the data directory needs ${describeShortfall(lackBytes)}. Nothing was changed.`,
   );
 }
 

@@ -335,7 +335,7 @@ export class Membership {
     // The rejoin is complete once the old member has left the configuration.
     const ours = incarnationsOf(status, data.identity.nodeId);
     if (ours.length === 1 && ours[0] === data.memberId) await data.tookPlace();
-    if (!data.isRejoining && member?.replica.hasWholeCopy === true) await data.becameWhole();
+    if (!data.isRejoining && member?.replica.hasIntactReplica === true) await data.becameWhole();
   }
 
   /** Announces this node's presence, and returns the status that it was built from. */

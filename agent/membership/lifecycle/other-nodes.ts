@@ -2,9 +2,9 @@ import type { Bus } from "../../bus/bus.ts";
 import type { Scope } from "../../platform/async/scope.ts";
 import { Waiters } from "../../platform/async/waiters.ts";
 import type { Clock } from "../../platform/clock.ts";
-import { CopyClient, type CopyHolder } from "../../replica/client/copy-client.ts";
-import { LeaderClient, type LeaderSight } from "../../replica/client/leader-client.ts";
+import { LeaderClient, type LeaderTracker } from "../../replica/client/leader-client.ts";
 import { RemoteDatastore } from "../../replica/client/remote-datastore.ts";
+import { ReplicaClient, type ReplicaHolder } from "../../replica/client/replica-client.ts";
 import type { Leader } from "../../replica/member/leadership.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { noLeader, stopping } from "../../replica/sql-errors.ts";
@@ -29,7 +29,7 @@ export class OtherNodes {
     this.#options = options;
     const leaders = new HeardLeaders(options);
     const leader = new LeaderClient({ leaders, proposer: null, transport: bus, scope, clock });
-    const copies = new CopyClient({ holders: () => this.#holders, transport: bus, clock });
+    const copies = new ReplicaClient({ holders: () => this.#holders, transport: bus, clock });
     this.datastore = new RemoteDatastore({ leader, copies, clock });
   }
 
@@ -44,14 +44,14 @@ export class OtherNodes {
     return heardMembers(bus.peers(), clusterId);
   }
 
-  get #holders(): readonly CopyHolder[] {
+  get #holders(): readonly ReplicaHolder[] {
     const { bus, clusterId, nodeId } = this.#options;
     return copyHolders(bus.peers(), clusterId, nodeId);
   }
 }
 
 /** Tracks the leader through the other nodes' presence, for a node that does not receive the log. */
-class HeardLeaders implements LeaderSight {
+class HeardLeaders implements LeaderTracker {
   readonly isLeader = false;
   readonly #look: () => Leader | null;
   readonly #waiters: Waiters;

@@ -1,7 +1,7 @@
 import type { Bus } from "../../bus/bus.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { list, nullable, object, text, where, withDefault } from "../../platform/codec.ts";
-import type { CopyHolder } from "../../replica/client/copy-client.ts";
+import type { ReplicaHolder } from "../../replica/client/replica-client.ts";
 import type { Leader } from "../../replica/member/leadership.ts";
 import { isMemberId, nodeIdOf } from "../../replica/member-id.ts";
 import type { ReplicaFault } from "../../replica/snapshot-request.ts";
@@ -57,7 +57,7 @@ function membersToldBy(peer: Peer | undefined): PresentMembers | null {
 }
 
 /** Returns the other nodes that have a replica. The order starts after `nodeId`, so each node prefers a different holder. */
-export function copyHolders(peers: Peers, clusterId: string, nodeId: string): readonly CopyHolder[] {
+export function copyHolders(peers: Peers, clusterId: string, nodeId: string): readonly ReplicaHolder[] {
   const holders = [...peers.values()].filter(
     (peer) => isOf(peer, clusterId) && ["voter", "standby"].includes(peer.presence.role),
   );

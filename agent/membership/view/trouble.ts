@@ -2,7 +2,7 @@ import type { Rival } from "../../bus/mesh/own-session.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
 import { isBehind } from "../../replica/consensus/apply-lag.ts";
-import { describeLack, describeRoom } from "../../replica/disk-state.ts";
+import { describeShortfall, describeSpace } from "../../replica/disk-state.ts";
 import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import type { DiskWatch } from "../../replica/snapshot/disk-watch.ts";
 import type { ReplicaFault } from "../../replica/snapshot-request.ts";
@@ -118,7 +118,7 @@ export function troublesOf(state: {
   if (time) troubles.push(...timeTroublesOf(time));
   if (state.exceededQuota) {
     const { bytes, quotaBytes } = state.exceededQuota;
-    const text = `etcd quota exceeded (${describeRoom(bytes)} of ${describeRoom(quotaBytes)}): new data is rejected. Delete keys and compact, or raise etcd-quota on all nodes.`;
+    const text = `etcd quota exceeded (${describeSpace(bytes)} of ${describeSpace(quotaBytes)}): new data is rejected. Delete keys and compact, or raise etcd-quota on all nodes.`;
     troubles.push({ code: "etcd-full", text });
   }
   return troubles;
@@ -179,7 +179,7 @@ function replicaTroublesOf(replica: ReplicaStatus): readonly Trouble[] {
     troubles.push({ code: "page-damaged", text });
   }
   if (copyLackBytes > 0) {
-    const text = `This node needs ${describeLack(copyLackBytes)} to download a snapshot. ${FREE_SPACE}`;
+    const text = `This node needs ${describeShortfall(copyLackBytes)} to download a snapshot. ${FREE_SPACE}`;
     troubles.push({ code: "no-copy-room", text });
   }
   if (isHung(replica)) {
@@ -202,5 +202,5 @@ function describeRival({ name, address }: Rival): string {
 }
 
 function roomOf({ freeBytes, watermarkBytes }: Pick<DiskWatch, "freeBytes" | "watermarkBytes">): string {
-  return `${describeRoom(freeBytes)} free, disk-watermark is ${describeRoom(watermarkBytes)}`;
+  return `${describeSpace(freeBytes)} free, disk-watermark is ${describeSpace(watermarkBytes)}`;
 }

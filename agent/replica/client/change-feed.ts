@@ -62,7 +62,7 @@ export class ChangeFeed {
   readonly #options: ChangeFeedOptions;
   readonly #limits: FeedLimits;
   readonly #watchers = new Set<Watcher>();
-  readonly #turnstile = new Semaphore(READERS_MAX);
+  readonly #semaphore = new Semaphore(READERS_MAX);
   /** History reads in progress. Watchers with the same range and revision share one read. */
   readonly #reading = new Map<string, Promise<KvChanges | null>>();
   /** Every change after revision `#since`, up to `#newest`. */
@@ -143,16 +143,16 @@ export class ChangeFeed {
     const place = JSON.stringify([from, intervalOf(range)]);
     const reading =
       this.#reading.get(place) ??
-      this.#turnstile.run(() => this.#askStore(range, from)).finally(() => this.#reading.delete(place));
+      this.#semaphore.run(() => this.#askStore(range, from)).finally(() => this.#reading.delete(place));
     this.#reading.set(place, reading);
     return reading;
   }
 
   async #askStore(range: KeyRange, from: number): Promise<KvChanges | null> {
     const { space, store } = this.#options;
-    const question = { kind: "history", space, range, revision: from, limits: this.#limits.page } as const;
+    const request = { kind: "history", space, range, revision: from, limits: this.#limits.page } as const;
     try {
-      const { changes, revision, compactedRevision } = await store.ask(question, {
+      const { changes, revision, compactedRevision } = await store.ask(request, {
         timeoutMs: PAGE_TIMEOUT_MS,
       });
       if (from < compactedRevision) return { changes: [], revision, compactedRevision };

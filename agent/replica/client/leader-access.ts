@@ -2,11 +2,11 @@ import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { POSITION } from "../../store/data/codecs.ts";
 import type { CommandResult, LogPosition } from "../../store/data/types.ts";
-import { CheckTurns } from "../check-turns.ts";
 import { acceptDraft, BARRIER, type CommandDraft, PROPOSAL } from "../command-draft.ts";
 import { Deadline } from "../deadline.ts";
 import { APPLIED } from "../member/proposals.ts";
 import type { Replica } from "../member/replica.ts";
+import { ParseQueue } from "../parse-queue.ts";
 import type { Transport } from "../ports.ts";
 import { notLeader, outcomeUnknown } from "../sql-errors.ts";
 import type { ReadLevel } from "../sql-service.ts";
@@ -27,19 +27,19 @@ interface LeaderAccessOptions {
 /** Sends a member's commands and read-index requests to the leader. Also handles these requests from other nodes. */
 export class LeaderAccess {
   /** Shared by local queries and by writes forwarded from other nodes. */
-  readonly turns: CheckTurns;
+  readonly parseQueue: ParseQueue;
   readonly #replica: Replica;
   readonly #client: LeaderClient;
 
   constructor({ replica, transport, scope, clock }: LeaderAccessOptions) {
     this.#replica = replica;
-    this.turns = new CheckTurns(clock);
+    this.parseQueue = new ParseQueue(clock);
     const { leadership: leaders, proposer } = replica;
     this.#client = new LeaderClient({ leaders, proposer, transport, scope, clock });
     scope.defer(
       transport.handle(PROPOSE, async (_from, body, { deadlineMs }) => {
         const { draft, term } = PROPOSAL.decode(body);
-        if (draft.kind === "sql") await this.turns.wait(draft.statements);
+        if (draft.kind === "sql") await this.parseQueue.wait(draft.statements);
         // Reject a late duplicate from an earlier term, such as before a restart. Its sender may already consider the write not applied.
         if (!leaders.leadsIn(term)) throw notLeader();
         const deadline = Deadline.at(clock, deadlineMs);
@@ -90,8 +90,8 @@ export class LeaderAccess {
     const position = await this.#client.ask(deadline, {
       repetition: "harmless",
       here,
-      there: async (leader, patience) =>
-        POSITION.decode(await this.#client.request(leader, method, new Uint8Array(0), patience)),
+      there: async (leader, timeouts) =>
+        POSITION.decode(await this.#client.request(leader, method, new Uint8Array(0), timeouts)),
     });
     await this.#replica.reads.waitApplied(position, deadline.remainingMs);
   }

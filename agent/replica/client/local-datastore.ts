@@ -1,11 +1,18 @@
 import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { Space } from "../../store/data/kv.ts";
-import type { AnswerTo, CommandResult } from "../../store/data/types.ts";
+import type { CommandResult, ResponseTo } from "../../store/data/types.ts";
 import { planQuery } from "../../store/sql/request-check.ts";
 import type { Store } from "../../store/store.ts";
 import type { CommandDraft } from "../command-draft.ts";
-import type { Answer, Datastore, Question, ReadOptions, WatchFilter, WatchOptions } from "../datastore.ts";
+import type {
+  Datastore,
+  DatastoreRequest,
+  DatastoreResponse,
+  ReadOptions,
+  WatchFilter,
+  WatchOptions,
+} from "../datastore.ts";
 import type { Deadline } from "../deadline.ts";
 import type { KvChanges } from "../kv-service.ts";
 import type { Replica } from "../member/replica.ts";
@@ -47,29 +54,35 @@ export class LocalDatastore implements Datastore {
     return this.#leader.write(command, deadline);
   }
 
-  read<Asked extends Question>(question: Asked, options: ReadOptions): Promise<AnswerTo<Asked, Answer>>;
-  async read(question: Question, { level, deadline, unwanted }: ReadOptions): Promise<Answer> {
+  read<Request extends DatastoreRequest>(
+    request: Request,
+    options: ReadOptions,
+  ): Promise<ResponseTo<Request, DatastoreResponse>>;
+  async read(
+    request: DatastoreRequest,
+    { level, deadline, unwanted }: ReadOptions,
+  ): Promise<DatastoreResponse> {
     const store = this.#store;
     // Do not await anything between this call and the store access, because the replica could leave service in between.
     const catchUp = () => this.#leader.catchUp(level, deadline);
-    const { kind } = question;
+    const { kind } = request;
     if (kind === "query") {
-      await this.#leader.turns.wait(question.statements);
-      const plan = planQuery(question.statements);
+      await this.#leader.parseQueue.wait(request.statements);
+      const plan = planQuery(request.statements);
       await catchUp();
       return { kind, results: await store.query(plan, { timeoutMs: deadline.remainingMs, unwanted }) };
     }
     await catchUp();
     switch (kind) {
       case "revision":
-        return { kind, revision: store[question.space].revision };
+        return { kind, revision: store[request.space].revision };
       case "tables":
         return { kind, actingOnDelete: store.schema.actingOnDelete, hasSequences: store.schema.hasSequences };
       case "files":
-        await question.use(store);
+        await request.use(store);
         return { kind };
       default:
-        return store.ask(question, { timeoutMs: Math.max(deadline.remainingMs, PAGE_MS_MIN) });
+        return store.ask(request, { timeoutMs: Math.max(deadline.remainingMs, PAGE_MS_MIN) });
     }
   }
 

@@ -3,7 +3,7 @@ import type { Clock } from "../../platform/clock.ts";
 /** Longer than the normal lag of a busy member, even on slow hardware. */
 const BEHIND_MS = 5_000;
 /** A leader's commit index is trusted only after this long, because its first heartbeats report a lower index. */
-const TOLD_MS = 1_000;
+const LEADER_KNOWN_MS = 1_000;
 
 interface ApplyPosition {
   readonly appliedIndex: number;
@@ -41,7 +41,7 @@ export class ApplyLag {
       this.#round = null;
     }
     if (appliedIndex < knownCommitIndex) this.#round ??= { toIndex: knownCommitIndex, sinceMs: nowMs };
-    else if (this.#ledSinceMs !== null && nowMs - this.#ledSinceMs >= TOLD_MS) this.#asOfMs = nowMs;
+    else if (this.#ledSinceMs !== null && nowMs - this.#ledSinceMs >= LEADER_KNOWN_MS) this.#asOfMs = nowMs;
   }
 
   /** The lag in milliseconds. It is 0 if all known commits are applied, and infinite if the member has not caught up since startup. */

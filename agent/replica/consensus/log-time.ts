@@ -17,7 +17,7 @@ const LEAP_MS_MIN = 1_000;
 /** A new leader cannot distinguish a fast clock from a period without writes. It treats shorter gaps as idle periods. */
 const GAP_MS_MAX = 3_600_000;
 /** How long a backward step stays visible in `steppedBackMs`. */
-const TOLD_MS = 3_600_000;
+const STEP_REPORTED_MS = 3_600_000;
 
 /**
  * Assigns timestamps to commands from the leader's wall clock. The clock can be behind the last command's timestamp after a change of
@@ -44,7 +44,7 @@ export class LogTime {
   /** The size of the last backward step of log time on this node, or 0 if there was none in the last hour. */
   get steppedBackMs(): number {
     const { ms, nowMs } = this.#stepped;
-    return this.#clock.nowMs() - nowMs < TOLD_MS ? ms : 0;
+    return this.#clock.nowMs() - nowMs < STEP_REPORTED_MS ? ms : 0;
   }
 
   /**

@@ -54,7 +54,7 @@ export class LogWrites {
   /** While true, new writes join the waiting queue. */
   #isBlocked = false;
   /** When and why the log ran out of space. Null after the next successful write. */
-  #want: { readonly sinceMs: number; readonly reason: string } | null = null;
+  #shortage: { readonly sinceMs: number; readonly reason: string } | null = null;
   /** Stays set until the retry has run. */
   #retry: Timer | null = null;
   #isStopped = false;
@@ -76,8 +76,8 @@ export class LogWrites {
 
   /** How long entries have been waiting for space, and why. Null if none are waiting. */
   get wait(): EntryWait | null {
-    if (this.#want === null) return null;
-    const { sinceMs, reason } = this.#want;
+    if (this.#shortage === null) return null;
+    const { sinceMs, reason } = this.#shortage;
     return { ms: this.#options.clock.nowMs() - sinceMs, reason };
   }
 
@@ -100,10 +100,10 @@ export class LogWrites {
     try {
       await this.#options.log.compact(base);
     } catch (error) {
-      if (!isWantOfRoom(error)) throw error;
+      if (!isOutOfSpace(error)) throw error;
       // mark: replica: a base that found no room is tried again
       if (base.index > (this.#waitingBase?.index ?? 0)) this.#waitingBase = base;
-      this.#noRoom(error.message);
+      this.#onOutOfSpace(error.message);
     }
   }
 
@@ -118,7 +118,7 @@ export class LogWrites {
     const refusal = entries.length === 0 ? null : entryRefusal();
     if (refusal !== null) {
       // mark: replica: entries wait for room
-      this.#noRoom(refusal);
+      this.#onOutOfSpace(refusal);
       return;
     }
     pending.state = "out";
@@ -135,7 +135,7 @@ export class LogWrites {
     if (this.#isStopped) return;
     pending.state = "durable";
     this.#commit = Math.max(this.#commit, pending.restored?.index ?? 0, pending.hardState.commit);
-    this.#want = null;
+    this.#shortage = null;
     this.#backoff.reset();
     const durable = this.#queue.takeDurable();
     for (const { restored } of durable) if (restored !== null) this.#standsOn(restored);
@@ -153,7 +153,7 @@ export class LogWrites {
   #failed(pending: PendingWrite, error: unknown): void {
     if (this.#isStopped) return;
     pending.state = "waiting";
-    if (isWantOfRoom(error)) this.#noRoom(error.message);
+    if (isOutOfSpace(error)) this.#onOutOfSpace(error.message);
     else this.#fail(error);
   }
 
@@ -162,12 +162,12 @@ export class LogWrites {
     this.#options.onFailed(error);
   }
 
-  #noRoom(reason: string): void {
+  #onOutOfSpace(reason: string): void {
     this.#isBlocked = true;
-    if (this.#want === null) {
+    if (this.#shortage === null) {
       // mark: replica: the log has no room
       const { clock, logger } = this.#options;
-      this.#want = { sinceMs: clock.nowMs(), reason };
+      this.#shortage = { sinceMs: clock.nowMs(), reason };
       logger.log("warn", "Writes are blocked until the Raft log has space.", { reason });
     }
     this.#wait();
@@ -191,7 +191,7 @@ export class LogWrites {
     }
     // mark: replica: writes that found no room are tried again
     this.#isBlocked = false;
-    if (this.#queue.isEmpty) this.#want = null;
+    if (this.#queue.isEmpty) this.#shortage = null;
     for (const pending of this.#queue.all) {
       if (this.#isBlocked) return;
       invariant(pending.state === "waiting", "a write became durable before one that it follows");
@@ -215,7 +215,7 @@ export class LogWrites {
       if (last !== undefined && !this.#isStopped) onHardStatePersisted(last.sequence);
       return true;
     } catch (error) {
-      if (!isWantOfRoom(error) && !this.#isStopped) this.#fail(error);
+      if (!isOutOfSpace(error) && !this.#isStopped) this.#fail(error);
       return false;
     } finally {
       this.#goingAhead = null;
@@ -258,6 +258,6 @@ export class LogWrites {
   }
 }
 
-function isWantOfRoom(error: unknown): error is TrivetError {
+function isOutOfSpace(error: unknown): error is TrivetError {
   return isTrivetError(error, "log-full") || isTrivetError(error, "log-busy");
 }

@@ -64,19 +64,19 @@ export class MemberReports {
   #term = 0;
   #isReporting = false;
   /** See `MemberReport`. A verdict applies to one replica only, not to its replacement. */
-  #copySinceMs: number;
+  #replicaSinceMs: number;
   /** Identifies the last report that the leader confirmed. Other reports are resent, because the replica may still be in use. */
   #settled = "";
 
   constructor(options: MemberReportsOptions) {
     const { replica, transport, scope } = options;
     this.#options = options;
-    this.#copySinceMs = this.#nowMs;
+    this.#replicaSinceMs = this.#nowMs;
     this.#record();
     scope.defer(replica.onApplied(() => this.#record()));
     scope.defer(
       replica.onInstalled(() => {
-        this.#copySinceMs = this.#nowMs;
+        this.#replicaSinceMs = this.#nowMs;
         this.#ring.clear();
         this.#record();
       }),
@@ -111,9 +111,9 @@ export class MemberReports {
     if (present === null || replica.leadership.isLeader || this.#isReporting) return;
     const { member } = present;
     const report = this.#ownReport(present.term);
-    const { term, copySinceMs, disk, isStuck, isBehind, isWhole } = report;
+    const { term, replicaSinceMs, disk, isStuck, isBehind, isWhole } = report;
     const state = [disk, isStuck, isBehind, isWhole, report.digests.at(-1)?.index];
-    const key = `${member} ${term} ${copySinceMs} ${state}`;
+    const key = `${member} ${term} ${replicaSinceMs} ${state}`;
     if (key === this.#settled) return;
     this.#isReporting = true;
     this.#report(member, report)
@@ -143,14 +143,14 @@ export class MemberReports {
     );
     const verdict = VERDICT.decode(await answer);
     // Ignore the verdict if the replica has been replaced or quarantined since the report was sent.
-    return this.#isTrusted && report.copySinceMs === this.#copySinceMs ? verdict : "unknown";
+    return this.#isTrusted && report.replicaSinceMs === this.#replicaSinceMs ? verdict : "unknown";
   }
 
   #ownReport(term: number): MemberReport {
     const { replica, session, disk } = this.#options;
     const status = replica.status();
     const digests = this.#isTrusted ? this.#ring.reported : [];
-    const at = { session, sentMs: this.#nowMs, copySinceMs: this.#copySinceMs };
+    const at = { session, sentMs: this.#nowMs, replicaSinceMs: this.#replicaSinceMs };
     const store = { disk: disk(), isStuck: isStuck(status), isBehind: isBehind(status) };
     const isWhole = this.#isTrusted && status.copyDamage === null;
     return { member: status.memberId, term, ...at, ...store, isWhole, digests };
@@ -178,7 +178,7 @@ export class MemberReports {
     // Verdicts that relied on the leader's corrupt replica must be made again.
     if (replica.status().copyDamage !== null) this.#condemned.clear();
     const condemned = this.#condemned.get(member);
-    if (condemned !== undefined && isOfSameCopy(condemned, report)) {
+    if (condemned !== undefined && isSameReplica(condemned, report)) {
       // mark: divergence: a report speaks for a copy that is to be put out of use
       this.#reports.set(member, { ...report, digests: [] });
       return "differs";
@@ -292,6 +292,6 @@ function isNewer(one: MemberReport, other: MemberReport): boolean {
     : isNewerSession(one.session, other.session);
 }
 
-function isOfSameCopy(one: MemberReport, other: MemberReport): boolean {
-  return one.session === other.session && one.copySinceMs === other.copySinceMs;
+function isSameReplica(one: MemberReport, other: MemberReport): boolean {
+  return one.session === other.session && one.replicaSinceMs === other.replicaSinceMs;
 }

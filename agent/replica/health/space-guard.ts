@@ -28,16 +28,16 @@ export interface SpaceGuardOptions {
  */
 export class SpaceGuard {
   readonly #options: SpaceGuardOptions;
-  #fileBytesAtLook: number;
+  #fileBytesAtPoll: number;
   #isVacuuming = false;
 
   constructor(options: SpaceGuardOptions) {
     const { disk, store, scope } = options;
     this.#options = options;
-    this.#fileBytesAtLook = store.size.fileBytes;
+    this.#fileBytesAtPoll = store.size.fileBytes;
     scope.defer(
-      disk.onLook(() => {
-        this.#fileBytesAtLook = store.size.fileBytes;
+      disk.onPoll(() => {
+        this.#fileBytesAtPoll = store.size.fileBytes;
       }),
     );
   }
@@ -97,6 +97,6 @@ export class SpaceGuard {
   /** Subtracts the databases' growth since the last poll, because a fast writer can use more than the watermark between polls. */
   get #freeBytes(): number {
     const { disk, store } = this.#options;
-    return (disk.freeBytes ?? Number.POSITIVE_INFINITY) + this.#fileBytesAtLook - store.size.fileBytes;
+    return (disk.freeBytes ?? Number.POSITIVE_INFINITY) + this.#fileBytesAtPoll - store.size.fileBytes;
   }
 }

@@ -10,7 +10,7 @@ import { notLeader, overloaded, stopping } from "../sql-errors.ts";
 /** The limit on reads that are waiting for their read index. */
 const WAITING_MAX = 4096;
 /** How long reads wait after startup for a leader to commit or replace the log's last entries. Allows for a slow election. */
-const LEADER_PATIENCE_MS = 30_000;
+const LEADER_TIMEOUT_MS = 30_000;
 
 interface IndexReadsOptions {
   readonly consensus: Pick<Consensus, "raft" | "read" | "learnCommitted">;
@@ -46,7 +46,7 @@ export class IndexReads {
       this.#replayTo = 0;
       return;
     }
-    this.#leaderTimeout.set(LEADER_PATIENCE_MS, () => {
+    this.#leaderTimeout.set(LEADER_TIMEOUT_MS, () => {
       this.#replayTo = Math.min(this.#replayTo, replay.committed);
       waiters.changed();
     });

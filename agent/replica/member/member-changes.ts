@@ -25,19 +25,19 @@ interface MemberChangesOptions {
 }
 
 /** Resolves within `timeoutMs`, with true if a majority of `voters` has a trusted replica. */
-type CopyCheck = (voters: readonly MemberId[], timeoutMs: number) => Promise<boolean>;
+type ReplicaCheck = (voters: readonly MemberId[], timeoutMs: number) => Promise<boolean>;
 
 /** Carries out membership changes, from the request to the applied result. */
 export class MemberChanges {
   readonly #options: MemberChangesOptions;
-  #isCopied: CopyCheck = async () => true;
+  #isCopied: ReplicaCheck = async () => true;
 
   constructor(options: MemberChangesOptions) {
     this.#options = options;
   }
 
   /** Sets the check that runs before every change to the voters. */
-  requireCopies(isCopied: CopyCheck): void {
+  requireReplicas(isCopied: ReplicaCheck): void {
     this.#isCopied = isCopied;
   }
 

@@ -202,7 +202,7 @@ export class Replica {
    * True if this member has an intact replica with everything committed before the current term. Applying an entry of the current term
    * proves that.
    */
-  get hasWholeCopy(): boolean {
+  get hasIntactReplica(): boolean {
     const { leader, term } = this.#consensus.raft;
     const appliedTerm = this.#consensus.raft.termAt(this.#applier.appliedIndex);
     return this.copy.isWhole && leader !== null && appliedTerm === term;

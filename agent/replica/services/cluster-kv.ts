@@ -17,8 +17,7 @@ export function clusterKv(datastore: Datastore, clock: Clock): KvService {
       invariant(written?.kind === "kv", "a request to the key space was answered as something else");
       return written;
     },
-    read: (question, { level, timeoutMs }) =>
-      datastore.read(question, { level, deadline: within(timeoutMs) }),
+    read: (request, { level, timeoutMs }) => datastore.read(request, { level, deadline: within(timeoutMs) }),
     async present({ level, timeoutMs }) {
       const options = { level, deadline: within(timeoutMs) };
       return (await datastore.read({ kind: "revision", space: "kv" }, options)).revision;

@@ -1,9 +1,9 @@
 import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { checkRequest, traitsOf } from "../../store/sql/request-check.ts";
-import { CheckTurns } from "../check-turns.ts";
 import type { Datastore } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
+import { ParseQueue } from "../parse-queue.ts";
 import type { SqlService } from "../sql-service.ts";
 import { planWrite, type WriteContext } from "./write-plan.ts";
 
@@ -14,14 +14,14 @@ const NEEDS_TABLES = /\bdrop\b|\bsqlite_sequence\b/i;
 const ANY_TABLES: KnownTables = { actsOnDelete: () => true, hasSequences: true };
 
 export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
-  const turns = new CheckTurns(clock);
+  const parseQueue = new ParseQueue(clock);
   return {
     openSession: ({ timeoutMs }) => openSession(datastore, new Deadline(clock, timeoutMs)),
     async execute(statements, { transaction: isAsked, session = null, timeoutMs }) {
       const deadline = new Deadline(clock, timeoutMs);
       const needsTables = statements.some(({ sql }) => NEEDS_TABLES.test(sql));
       const known = needsTables ? await readTables(datastore, deadline) : ANY_TABLES;
-      await turns.wait(statements);
+      await parseQueue.wait(statements);
       const checks = checkRequest(statements);
       const plan = planWrite(statements, checks, { isAsked, ...known });
       const { accepted, transaction } = plan;

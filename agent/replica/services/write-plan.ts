@@ -8,9 +8,9 @@ import {
   type SqlStatement,
   type StatementResult,
 } from "../../store/data/types.ts";
+import { scopedPragmaOf } from "../../store/sql/scoped-pragmas.ts";
 import { checkStatement, type SqlCheck } from "../../store/sql/sql-check.ts";
-import { isOfStatistics, readSqlShape } from "../../store/sql/sql-shape.ts";
-import { switchOf } from "../../store/sql/sql-switches.ts";
+import { readSqlShape, restoresStatistics } from "../../store/sql/sql-shape.ts";
 import type { SqlTokens } from "../../store/sql/sql-tokens.ts";
 import { refusalOf } from "../command-draft.ts";
 
@@ -33,7 +33,7 @@ export function standsAlone(statements: readonly SqlStatement[]): boolean {
   return statements.some(({ sql, expect }) => expect !== undefined || ENDING_WORDS.test(sql));
 }
 
-const IDLE_SWITCH = errorResult(
+const UNUSED_PRAGMA = errorResult(
   "pragma",
   "This PRAGMA has no effect because no write follows it. Send the PRAGMA and the writes in one request.",
 );
@@ -52,7 +52,7 @@ export function planWrite(
   givenChecks: readonly SqlCheck[],
   { isAsked, actsOnDelete, hasSequences }: WriteContext,
 ): WritePlan {
-  if (!isAsked && !standsAlone(given) && givenChecks.every((check, nth) => goesAsItIs(check, given[nth])))
+  if (!isAsked && !standsAlone(given) && givenChecks.every((check, nth) => needsNoRewrite(check, given[nth])))
     return {
       transaction: false,
       accepted: given,
@@ -62,20 +62,21 @@ export function planWrite(
   const isWhole = isAsked || hasWholeFrames(givenChecks);
   const { statements, checks, added, hint } = relaxKeys(given, givenChecks, isWhole, actsOnDelete);
   const isFramed = hasWholeFrames(checks);
-  const isSwitched = checks.some((check) => check.ok && check.isSwitch);
-  const transaction = isAsked || isFramed || isSwitched || given.some(({ expect }) => expect !== undefined);
-  const lastWrite = checks.findLastIndex((check) => check.ok && !check.isReadOnly && !check.isSwitch);
-  const late = isFramed && isSwitched ? findLateSwitches(statements, checks) : [];
+  const setsScopedPragma = checks.some((check) => check.ok && check.isScopedPragma);
+  const transaction =
+    isAsked || isFramed || setsScopedPragma || given.some(({ expect }) => expect !== undefined);
+  const lastWrite = checks.findLastIndex((check) => check.ok && !check.isReadOnly && !check.isScopedPragma);
+  const late = isFramed && setsScopedPragma ? findIgnoredPragmas(statements, checks) : [];
   const isPassedOver = (check: SqlCheck, nth: number): boolean =>
     (isFramed && frameOf(check) !== undefined) ||
     late.includes(nth) ||
-    (transaction && isOfStatistics(statements[nth]?.sql ?? "")) ||
+    (transaction && restoresStatistics(statements[nth]?.sql ?? "")) ||
     (transaction && !hasSequences && clearsSequences(check) && !makesSequences(statements));
   /** The result that is known in advance for each statement, or null if the statement must run. */
   const answers = checks.map((check, nth) => {
     if (isPassedOver(check, nth)) return NOTHING_CHANGED;
     // A trailing PRAGMA is allowed in a script with BEGIN and COMMIT, such as the dump of an empty database.
-    if (check.ok && check.isSwitch && nth > lastWrite && !isFramed) return IDLE_SWITCH;
+    if (check.ok && check.isScopedPragma && nth > lastWrite && !isFramed) return UNUSED_PRAGMA;
     return refusalOf(check) ?? (check.ok ? check.answer : null);
   });
   const mayEnd = (answer: StatementResult | null): boolean =>
@@ -103,14 +104,14 @@ export function planWrite(
           all.push(widenTypes(result));
         if (result === undefined || (transaction && result.kind === "error") || mayEnd(answer)) break;
       }
-      return isAsked || !(transaction || end >= 0) ? all : tellUndone(all, given.length);
+      return isAsked || !(transaction || end >= 0) ? all : markUndone(all, given.length);
     },
   };
 }
 
 /** True if the statement can enter the log unchanged, which is the common case. */
-function goesAsItIs(check: SqlCheck, statement: SqlStatement | undefined): boolean {
-  return check.ok && check.answer === null && !check.isOfOneNode && check.sql === statement?.sql;
+function needsNoRewrite(check: SqlCheck, statement: SqlStatement | undefined): boolean {
+  return check.ok && check.answer === null && !check.isNodeSpecific && check.sql === statement?.sql;
 }
 
 /** A dump clears `sqlite_sequence` if its database ever had a table with AUTOINCREMENT, even if no such table remains. */
@@ -154,7 +155,7 @@ function relaxKeys(
   const additions = new Map<number, string>();
   let [hint, start, areOn, isSaid] = ["", 0, true, false];
   for (let end = 0; end <= given.length; end++) {
-    const found = switchOf(given[end]?.sql ?? "");
+    const found = scopedPragmaOf(given[end]?.sql ?? "");
     if (end < given.length && found?.name !== "foreign_keys") continue;
     const part = [given.slice(start, end), givenChecks.slice(start, end)] as const;
     const region = areOn
@@ -232,11 +233,11 @@ function isDump(statements: readonly SqlStatement[], checks: readonly SqlCheck[]
     check.ok && check.traits.mayChangeSchema && /\breferences\b/i.test(statements[nth]?.sql ?? "");
   const first = checks.findIndex(hasKeys);
   const isFilled = checks.some((check, nth) => nth > first && check.ok && check.traits.verb === "INSERT");
-  return first >= 0 && isFilled && statements.length + 2 <= STATEMENTS_MAX && checks.every(isOfDump);
+  return first >= 0 && isFilled && statements.length + 2 <= STATEMENTS_MAX && checks.every(isDumpStatement);
 }
 
 /** True if a statement neither deletes nor updates rows. Foreign keys can then be checked once, at the end. */
-export function isOfDump(check: SqlCheck): boolean {
+export function isDumpStatement(check: SqlCheck): boolean {
   if (!check.ok) return true;
   const { verb, mayRemove, table } = check.traits;
   return !mayRemove || verb === "DROP" || table === "sqlite_sequence";
@@ -246,7 +247,7 @@ export function isOfDump(check: SqlCheck): boolean {
 const TOKENS_OF_NAMING = 16;
 
 /** Marks all other statements as `undone` after a failure. A client that did not ask for a transaction checks each result separately. */
-function tellUndone(results: CommandResult, count: number): CommandResult {
+function markUndone(results: CommandResult, count: number): CommandResult {
   const failed = results.findIndex(({ kind }) => kind === "error");
   const failure = results[failed];
   if (failure?.kind !== "error") return results;
@@ -275,7 +276,7 @@ function frameOf(check: SqlCheck): "begin" | "end" | undefined {
  * Finds PRAGMAs that turn foreign keys on between BEGIN and COMMIT after they were turned off. SQLite ignores such a PRAGMA, so the
  * following statements may rely on foreign keys staying off.
  */
-function findLateSwitches(
+function findIgnoredPragmas(
   statements: readonly SqlStatement[],
   checks: readonly SqlCheck[],
 ): readonly number[] {
@@ -285,7 +286,7 @@ function findLateSwitches(
     const check = checks[nth];
     const frame = check && frameOf(check);
     if (frame !== undefined) isWithin = frame === "begin";
-    const found = switchOf(sql);
+    const found = scopedPragmaOf(sql);
     if (found?.name !== "foreign_keys") continue;
     if (!isWithin) isOff = !found.isOn;
     else if (isOff && found.isOn) late.push(nth);

@@ -8,13 +8,13 @@ import { Deadline } from "../deadline.ts";
 import { type DiskState, diskStateOf } from "../disk-state.ts";
 
 /** The polling interval. A disk can fill at its full write speed, but the space below the watermark lasts longer than this. */
-const LOOK_MS = 1_000;
+const POLL_MS = 1_000;
 /** With this much space above the watermark, polling slows down. The disk of a small device cannot fill it between two polls. */
-const ROOMY_BYTES = 1024 ** 3;
-const ROOMY_LOOK_MS = 5_000;
+const SLOW_POLL_BYTES = 1024 ** 3;
+const SLOW_POLL_MS = 5_000;
 
 /** After this long without a response, the disk is considered hung and its free space unknown. */
-const ANSWER_MS = 2_000;
+const POLL_TIMEOUT_MS = 2_000;
 
 interface DiskWatchOptions {
   readonly space: DiskSpace;
@@ -29,7 +29,7 @@ interface DiskWatchOptions {
 export class DiskWatch {
   readonly #options: DiskWatchOptions;
   readonly #listeners = new Set<(state: DiskState) => void>();
-  readonly #lookListeners = new Set<() => void>();
+  readonly #pollListeners = new Set<() => void>();
   #state: DiskState = "ok";
   #freeBytes: number | null = null;
   /** The pending call to `freeBytes`, if any. */
@@ -56,7 +56,7 @@ export class DiskWatch {
   /** Resolves after the first poll, so that no work starts on a full disk. */
   async start(): Promise<void> {
     const { watermarkBytes, scope } = this.#options;
-    if (watermarkBytes > 0) scope.every(LOOK_MS, () => this.#check(), await this.#check());
+    if (watermarkBytes > 0) scope.every(POLL_MS, () => this.#check(), await this.#check());
   }
 
   /** Calls `listener` with each new state. Returns a function that unsubscribes. */
@@ -66,9 +66,9 @@ export class DiskWatch {
   }
 
   /** Calls `listener` after each successful poll. Returns a function that unsubscribes. */
-  onLook(listener: () => void): () => void {
-    this.#lookListeners.add(listener);
-    return () => this.#lookListeners.delete(listener);
+  onPoll(listener: () => void): () => void {
+    this.#pollListeners.add(listener);
+    return () => this.#pollListeners.delete(listener);
   }
 
   /** Reads the free bytes now, even if polling is disabled. Resolves with null if the call fails or times out, or if the scope closes. */
@@ -80,7 +80,7 @@ export class DiskWatch {
       this.#reading = null;
     });
     try {
-      const freeBytes = await new Deadline(clock, ANSWER_MS).race(this.#reading, diskHangs, signal);
+      const freeBytes = await new Deadline(clock, POLL_TIMEOUT_MS).race(this.#reading, diskHangs, signal);
       this.#isUnknown = false;
       return freeBytes;
     } catch (error) {
@@ -94,16 +94,16 @@ export class DiskWatch {
   /** Resolves with the time until the next check. */
   async #check(): Promise<number> {
     const freeBytes = await this.look();
-    if (freeBytes === null || this.#options.scope.isClosed) return LOOK_MS;
+    if (freeBytes === null || this.#options.scope.isClosed) return POLL_MS;
     this.#take(freeBytes);
-    return freeBytes - this.watermarkBytes >= ROOMY_BYTES ? ROOMY_LOOK_MS : LOOK_MS;
+    return freeBytes - this.watermarkBytes >= SLOW_POLL_BYTES ? SLOW_POLL_MS : POLL_MS;
   }
 
   #take(freeBytes: number): void {
     const { watermarkBytes, logger } = this.#options;
     const state = diskStateOf(freeBytes, this.#state, watermarkBytes);
     this.#freeBytes = freeBytes;
-    for (const listener of this.#lookListeners) listener();
+    for (const listener of this.#pollListeners) listener();
     if (state === this.#state) return;
     // mark: disk: the room that is left changed what the node may do
     logger.log(state === "ok" ? "info" : "warn", MESSAGES[state], { freeBytes, watermarkBytes });
@@ -123,7 +123,7 @@ export class DiskWatch {
 }
 
 function diskHangs(): TrivetError {
-  return new TrivetError("disk-hangs", `The disk has not responded for ${ANSWER_MS} ms.`);
+  return new TrivetError("disk-hangs", `The disk has not responded for ${POLL_TIMEOUT_MS} ms.`);
 }
 
 const MESSAGES: Readonly<Record<DiskState, string>> = {

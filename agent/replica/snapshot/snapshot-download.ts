@@ -14,7 +14,7 @@ import {
 import type { LogPosition } from "../../store/data/types.ts";
 import { isStoreEnded } from "../../store/store.ts";
 import type { RequestOptions, Transport } from "../ports.ts";
-import { isAnswerLost, isOverloaded } from "../sql-errors.ts";
+import { isOverloaded, isResponseLost } from "../sql-errors.ts";
 import {
   decodePiece,
   OPEN_REQUEST,
@@ -219,7 +219,7 @@ export class SnapshotDownload {
 /** True if the same source may deliver the chunk on the next attempt: the link was down or busy, or the chunk was lost or damaged. */
 function isTransient(error: unknown): boolean {
   return (
-    isAnswerLost(error) ||
+    isResponseLost(error) ||
     isOverloaded(error) ||
     isTrivetError(error, "no-route", "piece-damaged", "malformed-message")
   );

@@ -5,7 +5,7 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { MemberId } from "../../raft/types.ts";
 import { bytesOf, contradicts, type SnapshotReceiver } from "../../store/data/snapshot.ts";
 import { isStoreEnded } from "../../store/store.ts";
-import { describeLack, reserveBytes } from "../disk-state.ts";
+import { describeShortfall, reserveBytes } from "../disk-state.ts";
 import { nodeIdOf } from "../member-id.ts";
 import {
   chooseSource,
@@ -212,7 +212,7 @@ export class SnapshotManager {
     this.#offeredBytes = bytesOf(opened.manifest);
     if (!(await this.#fits(this.#offeredBytes))) {
       // mark: replica: a snapshot does not fit on the disk
-      const lack = describeLack(this.#lackBytes);
+      const lack = describeShortfall(this.#lackBytes);
       throw new TrivetError("no-room", `The snapshot needs ${lack} in the data directory.`);
     }
     const { leader, committed } = raft();

@@ -2,7 +2,7 @@ import { requireParents } from "../engine/database-check.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { refuseDoubleQuotedText } from "../engine/double-quoted-text.ts";
 import type { EngineInternals } from "../engine/engine-internals.ts";
-import { SCOPED_PRAGMAS, type ScopedPragma } from "../sql/sql-switches.ts";
+import { SCOPED_PRAGMAS, type ScopedPragma } from "../sql/scoped-pragmas.ts";
 
 /**
  * The scoped PRAGMAs that one command has set. PRAGMA foreign_keys is emulated, because SQLite ignores it inside a transaction and one is

@@ -23,10 +23,10 @@ export interface ExportOptions {
 }
 
 /** SQLite's error message, or null on success. */
-export type ExportAnswer = string | null;
+export type ExportResult = string | null;
 
 /** Writes one file that any SQLite can open, without deleted rows or Trivet's own tables. The file is verified but not synced. */
-export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): ExportAnswer {
+export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): ExportResult {
   const { sqlPath, keysPath, path, draftPath, format } = options;
   try {
     if (sqlPath === null) createEmpty(path);

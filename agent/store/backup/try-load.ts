@@ -32,7 +32,7 @@ export interface TryLoadOptions {
 }
 
 /** The statements that create the database's schema, or the reason why it cannot be loaded. */
-export type TryLoadAnswer =
+export type TryLoadResult =
   | { readonly kind: "made"; readonly schema: readonly string[]; readonly parts: readonly BackupPart[] }
   | { readonly kind: "error"; readonly code: string; readonly message: string };
 
@@ -48,7 +48,7 @@ const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (typ
 export function tryLoad(
   wasm: SqliteWasm,
   { path, draftPath, keysPath, only }: TryLoadOptions,
-): TryLoadAnswer {
+): TryLoadResult {
   wasm.setMemoryLimit(QUERY_MEMORY_MAX);
   try {
     refuseUtf16(path);

@@ -3,7 +3,7 @@ import { dirname } from "node:path";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { ExportAnswer, ExportOptions } from "./export-database.ts";
+import type { ExportOptions, ExportResult } from "./export-database.ts";
 
 interface WriteBackupOptions extends Omit<ExportOptions, "kind" | "draftPath"> {
   /** The approximate disk space that the job needs. */
@@ -18,7 +18,7 @@ interface WriteBackupOptions extends Omit<ExportOptions, "kind" | "draftPath"> {
  */
 export async function writeBackup(
   { bytes, leaveBytes, ...job }: WriteBackupOptions,
-  run: (job: ExportOptions) => Promise<ExportAnswer>,
+  run: (job: ExportOptions) => Promise<ExportResult>,
 ): Promise<void> {
   const { path } = job;
   const draftPath = `${path}-draft`;

@@ -140,7 +140,7 @@ export interface KvPage {
 }
 
 /** Requests a `KvPage` of the changes at and after `revision`. */
-export interface HistoryQuestion {
+export interface HistoryRequest {
   readonly kind: "history";
   readonly space: Space;
   readonly range: KeyRange;
@@ -149,7 +149,7 @@ export interface HistoryQuestion {
 }
 
 /** A read request for the key space. */
-export type KvQuestion =
+export type KvReadRequest =
   /** `request` is a `RANGE_REQUEST`. Unless it sorts or filters, the response stops with `more` at `pageBytes` of keys and values. */
   | { readonly kind: "kv-range"; readonly request: Uint8Array; readonly pageBytes?: number | undefined }
   /** Adds one page of keys, starting at `from` and read at revision `at`, to a running CRC-32. */
@@ -169,7 +169,7 @@ export interface KvLease {
 }
 
 /** `kind` matches the request, and `revision` is the current revision of the key space. */
-export type KvAnswer =
+export type KvReadResponse =
   | { readonly kind: "kv-range"; readonly revision: number; readonly answer: Uint8Array }
   /** `next` is the first key of the next page, or null after the last page. */
   | (SpaceView & { readonly kind: "kv-hash"; readonly hash: number; readonly next: Uint8Array | null })

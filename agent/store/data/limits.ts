@@ -152,10 +152,10 @@ export const CLOSE_TIMEOUT_MS = 5_000;
  * How long entries wait for a running query or dry run before it is cancelled. Writes are acknowledged only once they are applied, so one
  * slow reader would otherwise block all writers.
  */
-export const APPLY_PATIENCE_MS = 1_000;
+export const WRITE_WAIT_MS_MAX = 1_000;
 /** The largest share of time for which queries may block writes, so that back-to-back queries cannot starve them. */
 export const HOLD_UP_SHARE = 0.1;
 /** Once queries have used up their share, no query starts until this much of it has built up again. */
 export const HOLD_UP_MS_MIN = 200;
 /** A faster query is neither charged nor cancelled, because short queries and writes interleave well anyway. */
-export const SLOW_QUESTION_MS = 50;
+export const SLOW_CALL_MS = 50;

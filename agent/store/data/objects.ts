@@ -70,7 +70,7 @@ export interface ObjectList {
 }
 
 /** A read request for objects. */
-export type ObjectQuestion =
+export type ObjectReadRequest =
   | { readonly kind: "get-object"; readonly key: ObjectKey }
   | { readonly kind: "list-objects"; readonly range: ObjectRange; readonly limit: number };
 
@@ -82,7 +82,7 @@ export interface ObjectRange {
 }
 
 /** `kind` matches the request. */
-export type ObjectAnswer =
+export type ObjectReadResponse =
   | { readonly kind: "get-object"; readonly revision: number; readonly object: StoredObject | null }
   | (ObjectList & { readonly kind: "list-objects" });
 

@@ -43,7 +43,7 @@ function inputsOf(job: FileJob): readonly string[] {
 }
 
 /** Verifies database files that are not in use, by calling `runFileThread`. */
-export type FileChecker = (paths: readonly string[]) => Promise<CheckAnswer>;
+export type FileChecker = (paths: readonly string[]) => Promise<FileCheckResult>;
 
 export function createFileChecker(url: URL, clock: Clock): FileChecker {
   return (paths) => runFileThread(url, clock, { kind: "check", paths });
@@ -56,12 +56,12 @@ interface CheckOptions {
 }
 
 /** The common position of all files, or the first problem found. */
-export type CheckAnswer =
+export type FileCheckResult =
   | { readonly kind: "sound"; readonly position: LogPosition }
   | { readonly kind: "unsound"; readonly problem: string };
 
 /** Runs in the job's thread, because it reads all the files completely. */
-export function checkFiles(wasm: SqliteWasm, { paths }: CheckOptions): CheckAnswer {
+export function checkFiles(wasm: SqliteWasm, { paths }: CheckOptions): FileCheckResult {
   let common: LogPosition | undefined;
   for (const path of paths) {
     try {

@@ -1,5 +1,5 @@
 import { NOTHING_CHANGED, type SqlValue, type StatementResult } from "../data/types.ts";
-import { readBoolean, readScopedPragma, SCOPED_PRAGMAS, type ScopedPragma } from "./sql-switches.ts";
+import { readBoolean, readScopedPragma, SCOPED_PRAGMAS, type ScopedPragma } from "./scoped-pragmas.ts";
 import { quoteText, type SqlTokens } from "./sql-tokens.ts";
 
 /**

@@ -36,9 +36,9 @@ type SqlVerdict =
       /** True if the statement starts with no known verb. SQLite will report the syntax error. */
       readonly isUnrecognized: boolean;
       /** True if the result depends on the node's file or SQLite build. Such a statement may be a query but must not enter the log. */
-      readonly isOfOneNode: boolean;
+      readonly isNodeSpecific: boolean;
       /** True if the statement affects later ones (see `ScopedPragma`). Its request then runs as one transaction. */
-      readonly isSwitch: boolean;
+      readonly isScopedPragma: boolean;
       readonly traits: WriteTraits;
     }
   | {
@@ -100,19 +100,19 @@ function checkShape(sql: string, shape: SqlShape): SqlVerdict {
   const isSuspect = SUSPECT.test(sql);
   const refusal = checkVerb(shape) ?? (isSuspect ? checkTokens(shape, reads) : null);
   if (refusal !== null) return refusal;
-  const isOfOneNode =
+  const isNodeSpecific =
     shape.isExplain ||
     (shape.verb === "PRAGMA" && isPragmaNodeLocal(shape.tokens)) ||
     (reads && isSuspect && checkTokens(shape, false) !== null);
-  const isSwitch = shape.verb === "PRAGMA" && classifyPragma(shape.tokens) === "switches";
+  const isScopedPragma = shape.verb === "PRAGMA" && classifyPragma(shape.tokens) === "switches";
   return {
     ok: true,
     sql: reads && !shape.isExplain ? hideIn(sql, shape) : sql,
     answer: shape.verb === "PRAGMA" ? answerPragma(shape.tokens) : null,
     isReadOnly: reads,
     isUnrecognized: !reads && !WRITES.has(shape.verb),
-    isOfOneNode,
-    isSwitch,
+    isNodeSpecific,
+    isScopedPragma,
     traits: readWriteTraits(shape),
   };
 }

@@ -59,7 +59,7 @@ export const FRAME: readonly string[] = ["BEGIN", "COMMIT", "END"];
  * True for the statements of a dump that restore planner statistics, such as `INSERT INTO sqlite_stat1 ...` and `ANALYZE sqlite_schema`.
  * Another database does not need them, because ANALYZE rebuilds the statistics.
  */
-export function isOfStatistics(sql: string): boolean {
+export function restoresStatistics(sql: string): boolean {
   if (!/\bsqlite_(?:stat\d|schema|master)\b/i.test(sql)) return false;
   const { verb, tokens } = readSqlShape(sql, 8);
   if (verb === "ANALYZE") return /^sqlite_(?:schema|master)$/i.test(tokens.text(tokens.length - 1));

@@ -1,6 +1,6 @@
 import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { APPLY_PATIENCE_MS, HOLD_UP_MS_MIN, HOLD_UP_SHARE, SLOW_QUESTION_MS } from "../data/limits.ts";
+import { HOLD_UP_MS_MIN, HOLD_UP_SHARE, SLOW_CALL_MS, WRITE_WAIT_MS_MAX } from "../data/limits.ts";
 import type { StoreQueryOptions } from "../store.ts";
 import { isRead } from "../worker-protocol.ts";
 import type { Call, WorkerSupervisor } from "./worker-supervisor.ts";
@@ -33,7 +33,7 @@ export class CallTimeouts {
       this.#worker.cancel(call, (wasRunning) => timedOut(call, timeoutMs, wasRunning));
     const timer = this.#clock.setTimer(timeoutMs, cancel);
     // Let a short query finish: cancelling it restarts the worker.
-    const cancelSoon = (): unknown => this.#clock.setTimer(SLOW_QUESTION_MS, cancel);
+    const cancelSoon = (): unknown => this.#clock.setTimer(SLOW_CALL_MS, cancel);
     if (unwanted?.aborted === true) cancelSoon();
     unwanted?.addEventListener("abort", cancelSoon);
     try {
@@ -41,8 +41,7 @@ export class CallTimeouts {
     } finally {
       timer.cancel();
       unwanted?.removeEventListener("abort", cancelSoon);
-      if (isRead(call.method) && call.ranMs >= SLOW_QUESTION_MS)
-        this.#charge(this.#blockedMs(call, call.ranMs));
+      if (isRead(call.method) && call.ranMs >= SLOW_CALL_MS) this.#charge(this.#blockedMs(call, call.ranMs));
     }
   }
 
@@ -50,7 +49,7 @@ export class CallTimeouts {
   prioritize(call: Call, blockedMs: () => number = () => 0): void {
     const write = { call, sinceMs: this.#clock.nowMs(), blockedMs };
     const checkAfter = (ms: number) =>
-      this.#clock.setTimer(Math.max(SLOW_QUESTION_MS, ms), () => {
+      this.#clock.setTimer(Math.max(SLOW_CALL_MS, ms), () => {
         timer = checkAfter(this.#cancelBlocker());
       });
     let timer = checkAfter(this.#allowance.leftMs(write.sinceMs));
@@ -65,14 +64,14 @@ export class CallTimeouts {
   /** Cancels the running call if it has blocked writes for long enough. Returns the milliseconds until the next check. */
   #cancelBlocker(): number {
     const { running } = this.#worker;
-    if (running === null) return APPLY_PATIENCE_MS;
+    if (running === null) return WRITE_WAIT_MS_MAX;
     const { call, ms } = running;
     const blockedMs = this.#blockedMs(call, ms);
-    const allowedMs = isRead(call.method) ? this.#allowance.leftMs(this.#clock.nowMs()) : APPLY_PATIENCE_MS;
-    if (blockedMs < allowedMs || ms < SLOW_QUESTION_MS) return allowedMs - blockedMs;
+    const allowedMs = isRead(call.method) ? this.#allowance.leftMs(this.#clock.nowMs()) : WRITE_WAIT_MS_MAX;
+    if (blockedMs < allowedMs || ms < SLOW_CALL_MS) return allowedMs - blockedMs;
     if (isRead(call.method)) this.#charge(blockedMs);
     this.#worker.cancel(call, () => blockedWrites(call, blockedMs));
-    return APPLY_PATIENCE_MS;
+    return WRITE_WAIT_MS_MAX;
   }
 
   /** Returns how much of a call's `ranMs` was spent blocking writes. */
@@ -98,9 +97,9 @@ export class CallTimeouts {
   }
 }
 
-/** A token bucket for the time that reads may block writes: `APPLY_PATIENCE_MS` at once, and `HOLD_UP_SHARE` of the time in the long run. */
+/** A token bucket for the time that reads may block writes: `WRITE_WAIT_MS_MAX` in a burst, and `HOLD_UP_SHARE` in the long run. */
 export class HoldUpAllowance {
-  #leftMs = APPLY_PATIENCE_MS;
+  #leftMs = WRITE_WAIT_MS_MAX;
   #asOfMs: number;
 
   constructor(nowMs: number) {
@@ -109,7 +108,7 @@ export class HoldUpAllowance {
 
   leftMs(nowMs: number): number {
     const gainedMs = (nowMs - this.#asOfMs) * HOLD_UP_SHARE;
-    this.#leftMs = Math.min(APPLY_PATIENCE_MS, this.#leftMs + gainedMs);
+    this.#leftMs = Math.min(WRITE_WAIT_MS_MAX, this.#leftMs + gainedMs);
     this.#asOfMs = nowMs;
     return this.#leftMs;
   }

@@ -31,7 +31,7 @@ export class DamageAlarm {
   }
 
   /** Records the findings of a page check. */
-  lookedAt(findings: readonly PageFinding[]): void {
+  recordFindings(findings: readonly PageFinding[]): void {
     const damage = findings.filter(({ isDamage }) => isDamage);
     if (damage[0] !== undefined) this.found(damage[0].text, damage.length);
     for (const { isDamage, text } of findings)
@@ -59,7 +59,7 @@ export class DamageLog {
   readonly #logger: Logger;
   #newest = "";
   #count = 0;
-  #saidCount = 0;
+  #loggedCount = 0;
   /** Set while logging is suppressed. */
   #pause: Timer | null = null;
 
@@ -72,7 +72,7 @@ export class DamageLog {
   found(text: string, count: number): void {
     this.#newest = text;
     this.#count += count;
-    if (this.#pause === null) this.#say();
+    if (this.#pause === null) this.#write();
   }
 
   /** Resets the count, so that the next finding is logged immediately. */
@@ -80,14 +80,14 @@ export class DamageLog {
     this.#pause?.cancel();
     this.#pause = null;
     this.#count = 0;
-    this.#saidCount = 0;
+    this.#loggedCount = 0;
   }
 
-  #say(): void {
-    this.#saidCount = this.#count;
+  #write(): void {
+    this.#loggedCount = this.#count;
     this.#pause = this.#clock.setTimer(DAMAGE_LOG_MS, () => {
       this.#pause = null;
-      if (this.#count > this.#saidCount) this.#say();
+      if (this.#count > this.#loggedCount) this.#write();
     });
     const message =
       "Database corruption detected. The database stays in use until a snapshot from another node replaces it. Check the disk.";

@@ -9,7 +9,7 @@ import type { Clock } from "../../platform/clock.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { TryLoadAnswer } from "../backup/try-load.ts";
+import type { TryLoadResult } from "../backup/try-load.ts";
 import { LOAD_PIECE_BYTES_MAX } from "../data/limits.ts";
 import type { LoadCommand } from "../data/types.ts";
 import { runFileThread } from "../files/file-thread.ts";
@@ -46,7 +46,7 @@ export async function prepareLoad(
   requireFreeSpace(await ownFreeSpace(path), (await stat(path)).size + leaveBytes);
   const draftPath = `${path}-draft`;
   const job = { kind: "try-load", path, draftPath, keysPath: keysPathOf(path), only } as const;
-  const tried = await runFileThread<TryLoadAnswer>(storeWorkerUrl(), clock, job).finally(() =>
+  const tried = await runFileThread<TryLoadResult>(storeWorkerUrl(), clock, job).finally(() =>
     rm(draftPath, { force: true }),
   );
   if (tried.kind === "error") throw loadRefused(tried);

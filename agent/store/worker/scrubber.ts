@@ -22,22 +22,22 @@ export class Scrubber {
   readonly #slices = new Map<SnapshotFileName, number>();
   #name: SnapshotFileName = SNAPSHOT_FILES[0];
   #page = 1;
-  #isLooking = false;
+  #isScrubbing = false;
   #isStopped = false;
 
   constructor(options: ScrubberOptions) {
     this.#options = options;
-    this.#timer = options.clock.setTimer(SCRUB_DELAY_MS, () => this.#look());
+    this.#timer = options.clock.setTimer(SCRUB_DELAY_MS, () => this.#scrubSlice());
   }
 
   /** Starts over with a fast first pass, because earlier results no longer apply. */
-  beginAnew(): void {
+  restart(): void {
     this.#isDone = false;
     this.#name = SNAPSHOT_FILES[0];
     this.#page = 1;
-    if (this.#isLooking || this.#isStopped) return;
+    if (this.#isScrubbing || this.#isStopped) return;
     this.#timer.cancel();
-    this.#timer = this.#options.clock.setTimer(SCRUB_DELAY_MS, () => this.#look());
+    this.#timer = this.#options.clock.setTimer(SCRUB_DELAY_MS, () => this.#scrubSlice());
   }
 
   stop(): void {
@@ -45,18 +45,18 @@ export class Scrubber {
     this.#timer.cancel();
   }
 
-  #look(): void {
+  #scrubSlice(): void {
     const [name, page] = [this.#name, this.#page];
-    this.#isLooking = true;
+    this.#isScrubbing = true;
     // The error can be ignored, because the store's next caller gets it too.
     this.#options.scrub(name, page).then(
-      (slice) => this.#looked(name, page, slice),
+      (slice) => this.#onScrubbed(name, page, slice),
       () => this.stop(),
     );
   }
 
-  #looked(name: SnapshotFileName, page: number, { next, pages }: ScrubbedSlice): void {
-    this.#isLooking = false;
+  #onScrubbed(name: SnapshotFileName, page: number, { next, pages }: ScrubbedSlice): void {
+    this.#isScrubbing = false;
     if (this.#isStopped) return;
     this.#slices.set(name, Math.max(1, Math.ceil(pages / SCRUB_SLICE_PAGES)));
     // Advance unless the scan was restarted in the meantime.
@@ -64,7 +64,7 @@ export class Scrubber {
       if (next === null) this.#name = this.#nextFile();
       this.#page = next ?? 1;
     }
-    this.#timer = this.#options.clock.setTimer(this.#pauseMs, () => this.#look());
+    this.#timer = this.#options.clock.setTimer(this.#pauseMs, () => this.#scrubSlice());
   }
 
   get #pauseMs(): number {

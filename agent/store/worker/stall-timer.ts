@@ -1,5 +1,5 @@
 import type { Clock } from "../../platform/clock.ts";
-import { APPLY_PATIENCE_MS } from "../data/limits.ts";
+import { WRITE_WAIT_MS_MAX } from "../data/limits.ts";
 
 /**
  * Measures how long the worker has had work without making progress. Only a report from a worker resets it. A caller's timeout does not,
@@ -23,7 +23,7 @@ export class StallTimer {
   hungMs(activity: () => string): number {
     const { ms } = this;
     // Most calls finish sooner than this, so skip the system calls.
-    if (ms < APPLY_PATIENCE_MS) return 0;
+    if (ms < WRITE_WAIT_MS_MAX) return 0;
     const [seen, nowMs] = [activity(), this.#clock.nowMs()];
     if (seen !== this.#activity.seen) this.#activity = { seen, sinceMs: nowMs };
     return Math.min(ms, nowMs - this.#activity.sinceMs);

@@ -1,6 +1,6 @@
 import { CALLS_IN_FLIGHT_MAX } from "../data/limits.ts";
 import { valueBytes } from "../data/result-budget.ts";
-import type { CommandResult, StateAnswer } from "../data/types.ts";
+import type { CommandResult, StateResponse } from "../data/types.ts";
 
 const RUNNING_CALL = 0;
 const RUNNING_SINCE = 1;
@@ -97,7 +97,7 @@ export function resultBytes(results: CommandResult): number {
 }
 
 /** The bytes of the bodies, keys and events in an answer. */
-export function answerBytes(answer: StateAnswer): number {
+export function responseBytes(answer: StateResponse): number {
   switch (answer.kind) {
     case "get-object":
       return answer.object?.body.byteLength ?? 0;

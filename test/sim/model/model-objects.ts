@@ -1,4 +1,4 @@
-import { ChangePage, type HistoryQuestion, isWithin, type KvPage } from "../../../agent/store/data/kv.ts";
+import { ChangePage, type HistoryRequest, isWithin, type KvPage } from "../../../agent/store/data/kv.ts";
 import { encodeObjectEvent, encodeObjectKey, UID_BYTES } from "../../../agent/store/data/object-codec.ts";
 import type {
   ObjectEvent,
@@ -78,7 +78,7 @@ export class ModelObjects {
   }
 
   /** `newest`: the last entry that the file has. */
-  history({ range, revision, limits }: HistoryQuestion, newest: number): KvPage {
+  history({ range, revision, limits }: HistoryRequest, newest: number): KvPage {
     const page = new ChangePage(limits);
     for (const event of this.#history) {
       if (event.revision < revision || !isWithin(encodeObjectKey(event.object), range)) continue;

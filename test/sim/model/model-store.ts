@@ -9,14 +9,14 @@ import type {
   StoreSnapshot,
 } from "../../../agent/store/data/snapshot.ts";
 import type {
-  AnswerTo,
   CommandResult,
   LogPosition,
+  ResponseTo,
   ResultDigest,
   SessionGuard,
   SqlCommand,
-  StateAnswer,
-  StateQuestion,
+  StateRequest,
+  StateResponse,
   StoredConfiguration,
   StoreEntry,
 } from "../../../agent/store/data/types.ts";
@@ -198,15 +198,15 @@ export class ModelStore implements Store {
     return this.#views.kv;
   }
 
-  ask<Question extends StateQuestion>(
+  ask<Question extends StateRequest>(
     question: Question,
     options: { readonly timeoutMs: number },
-  ): Promise<AnswerTo<Question>>;
-  ask(question: StateQuestion, { timeoutMs }: { readonly timeoutMs: number }): Promise<StateAnswer> {
+  ): Promise<ResponseTo<Question>>;
+  ask(question: StateRequest, { timeoutMs }: { readonly timeoutMs: number }): Promise<StateResponse> {
     return this.#work.do("question", () => this.#answer(question), timeoutMs);
   }
 
-  #answer(question: StateQuestion): StateAnswer {
+  #answer(question: StateRequest): StateResponse {
     const {
       objects,
       position: { index: revision },

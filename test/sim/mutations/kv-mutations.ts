@@ -5,8 +5,8 @@ export const KV_MUTATIONS: readonly Mutation[] = [
   {
     name: "a range is read from a stale copy",
     file: "replica/services/cluster-kv.ts",
-    find: "datastore.read(question, { level,",
-    replace: 'datastore.read(question, { level: "none",',
+    find: "datastore.read(request, { level,",
+    replace: 'datastore.read(request, { level: "none",',
     seeds: 100,
   },
   {

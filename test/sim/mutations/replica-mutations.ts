@@ -235,8 +235,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     // A disk that is known to be full takes no entries: what finds no room is what was on its way.
     name: "a write that found no room counts as durable",
     file: "replica/consensus/log-writes.ts",
-    find: "if (isWantOfRoom(error)) this.#noRoom(error.message);",
-    replace: "if (isWantOfRoom(error)) this.#durable(pending);",
+    find: "if (isOutOfSpace(error)) this.#onOutOfSpace(error.message);",
+    replace: "if (isOutOfSpace(error)) this.#durable(pending);",
     also: [
       {
         file: "replica/consensus/log-writes.ts",

@@ -1,6 +1,6 @@
 import { t } from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
-import { CheckTurns } from "../../agent/replica/check-turns.ts";
+import { ParseQueue } from "../../agent/replica/parse-queue.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
@@ -21,7 +21,7 @@ const short = [{ sql: "SELECT 1", parameters: [] }];
 const long = [{ sql: `SELECT ${"1,".repeat(64 * 1024)} 1`, parameters: [] }];
 
 t.test("wait() gives timers a turn between two long texts, and does not hold up a short one", async (t) => {
-  const turns = new CheckTurns(systemClock);
+  const turns = new ParseQueue(systemClock);
   const order: string[] = [];
   const heartbeat = setInterval(() => {
     if (order.at(-1) !== "heartbeat") order.push("heartbeat");

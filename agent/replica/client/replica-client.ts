@@ -3,23 +3,23 @@ import { errorTraits } from "../../platform/errors.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Deadline } from "../deadline.ts";
 import type { RequestOptions, Send, Transport } from "../ports.ts";
-import { isAnswerLost, overloaded, stopping } from "../sql-errors.ts";
+import { isResponseLost, overloaded, stopping } from "../sql-errors.ts";
 
 /** Another node that has a replica. */
-export interface CopyHolder {
+export interface ReplicaHolder {
   readonly nodeId: string;
   /** The node reports a usable replica, and is the leader or follows one. Other nodes are tried only if no such node responds. */
   readonly isSound: boolean;
 }
 
-interface CopyClientOptions {
+interface ReplicaClientOptions {
   /** Returns the known nodes with a replica, in order of preference. Each node uses a different order. */
-  readonly holders: () => readonly CopyHolder[];
+  readonly holders: () => readonly ReplicaHolder[];
   readonly transport: Pick<Transport, "request">;
   readonly clock: Clock;
 }
 
-export interface CopyPatience {
+export interface ReadTimeouts {
   readonly deadline: Deadline;
   /**
    * The timeout for one attempt. If omitted, an attempt lasts as long as the other node keeps sending progress notices. The allowed silence
@@ -37,12 +37,12 @@ const RETRY_MS = 100;
  * Sends reads to nodes that have a replica, on behalf of a node that has none. Tries one node at a time, starting with the node that has
  * the fewest pending requests. This spreads the load, while sequential reads mostly go to the same node.
  */
-export class CopyClient {
-  readonly #options: CopyClientOptions;
+export class ReplicaClient {
+  readonly #options: ReplicaClientOptions;
   /** The number of pending requests, by node ID. */
   readonly #waiting = new Map<string, number>();
 
-  constructor(options: CopyClientOptions) {
+  constructor(options: ReplicaClientOptions) {
     this.#options = options;
   }
 
@@ -50,7 +50,7 @@ export class CopyClient {
    * Runs `exchange` against each node in turn until one succeeds. An error that cannot be retried is passed on. Rejects with `not-serving`
    * or `timeout` if no node has responded by the deadline.
    */
-  async ask<T>(options: CopyPatience, exchange: (send: Send) => Promise<T>): Promise<T> {
+  async ask<T>(options: ReadTimeouts, exchange: (send: Send) => Promise<T>): Promise<T> {
     const { clock } = this.#options;
     const { deadline, tryMs } = options;
     // The signal is never aborted, because every wait has a short timeout.
@@ -67,17 +67,17 @@ export class CopyClient {
         continue;
       }
       const timeoutMs = deadline.remainingMs;
-      const patience =
+      const timeouts =
         tryMs === undefined ? { timeoutMs, silenceMs } : { timeoutMs: Math.min(timeoutMs, tryMs) };
       try {
-        return await exchange((method, body) => this.#request(nodeId, method, body, { ...patience, signal }));
+        return await exchange((method, body) => this.#request(nodeId, method, body, { ...timeouts, signal }));
       } catch (error) {
         if (!isTrivetError(error)) throw error;
         if (error.code === "bus-closed") throw stopping(error);
         if (error.code === "too-many-requests") throw overloaded(error);
         const { retry } = errorTraits(error.code);
         if (retry !== "resend" && retry !== "other-node") throw error;
-        if (isAnswerLost(error)) silenceMs *= 2;
+        if (isResponseLost(error)) silenceMs *= 2;
         refused.add(nodeId);
         refusal = error;
       }
@@ -86,10 +86,10 @@ export class CopyClient {
 
   /** Returns null if no node is left to try. */
   #best(refused: ReadonlySet<string>): string | null {
-    const rank = ({ nodeId, isSound }: CopyHolder): number =>
+    const rank = ({ nodeId, isSound }: ReplicaHolder): number =>
       isSound ? (this.#waiting.get(nodeId) ?? 0) : Number.POSITIVE_INFINITY;
     const open = this.#options.holders().filter(({ nodeId }) => !refused.has(nodeId));
-    let best: CopyHolder | null = null;
+    let best: ReplicaHolder | null = null;
     for (const holder of open) if (best === null || rank(holder) < rank(best)) best = holder;
     return best?.nodeId ?? null;
   }
@@ -112,7 +112,7 @@ export class CopyClient {
 }
 
 function unanswered(refusal: TrivetError | null): TrivetError {
-  if (refusal !== null && isAnswerLost(refusal)) {
+  if (refusal !== null && isResponseLost(refusal)) {
     return new TrivetError(
       "timeout",
       "This node has no replica, and the request to other nodes timed out. Try again.",

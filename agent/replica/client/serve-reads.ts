@@ -15,7 +15,7 @@ const WAITING_MAX = 256;
 /** Must stay below the bus's message limit of 16 MiB. */
 const PAGE_BYTES_MAX = 12 * 1024 * 1024;
 
-interface AnswerReadsOptions {
+interface ServeReadsOptions {
   readonly transport: Pick<Transport, "handle">;
   readonly datastore: Datastore;
   /** Returns false if this node has no replica either. */
@@ -24,24 +24,24 @@ interface AnswerReadsOptions {
 }
 
 /** Serves reads from the local replica to nodes that have no replica. Returns a function that unregisters the handler. */
-export function answerReads({ transport, datastore, isMember, clock }: AnswerReadsOptions): () => void {
+export function serveReads({ transport, datastore, isMember, clock }: ServeReadsOptions): () => void {
   let waiting = 0;
   return transport.handle(READ, async (_from, body, { deadlineMs }) => {
     if (!isMember()) throw new TrivetError("not-serving", "This node has no replica. Try another node.");
     const leftMs = Math.max(0, deadlineMs - clock.nowMs());
     const timeoutMs = leftMs - Math.min(NOTICE_MS, leftMs / 4);
-    const { question, level } = READ_REQUEST.decode(body);
-    const response = readResponse(question.kind);
-    if (question.kind !== "watch")
+    const { request, level } = READ_REQUEST.decode(body);
+    const response = readResponse(request.kind);
+    if (request.kind !== "watch")
       return response.encode(
-        await datastore.read(question, { level, deadline: new Deadline(clock, timeoutMs) }),
+        await datastore.read(request, { level, deadline: new Deadline(clock, timeoutMs) }),
       );
     if (waiting >= WAITING_MAX) throw overloaded();
     waiting += 1;
     try {
-      const deadline = new Deadline(clock, Math.min(question.waitMs, timeoutMs, WAIT_MS_MAX));
+      const deadline = new Deadline(clock, Math.min(request.waitMs, timeoutMs, WAIT_MS_MAX));
       const { signal } = new AbortController();
-      const page = await datastore.watch(question, question.from, { deadline, signal });
+      const page = await datastore.watch(request, request.from, { deadline, signal });
       return response.encode({ kind: "watch", ...fitForBus(page) });
     } finally {
       waiting -= 1;

@@ -1,12 +1,12 @@
 import { t } from "tap";
 import type { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { DiskState } from "../../agent/replica/disk-state.ts";
-import { StoreProgressKeeper } from "../../agent/replica/health/disk-keeper.ts";
+import { StoreWatchdog } from "../../agent/replica/health/disk-pressure.ts";
 import type { MemberReport } from "../../agent/replica/health/report-wire.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 
-type ReplicaPart = ConstructorParameters<typeof StoreProgressKeeper>[0]["replica"];
+type ReplicaPart = ConstructorParameters<typeof StoreWatchdog>[0]["replica"];
 
 /** A leader that has applied entry 5 and is at the entries up to 8, for as long as is said; and to whom it has yielded. */
 class Kept {
@@ -44,7 +44,7 @@ class Kept {
       },
     };
     const logger = { log: (_level: string, message: string) => this.lines.push(message) };
-    new StoreProgressKeeper({ replica, reports: () => this.reports, scope: testScope(this.clock), logger });
+    new StoreWatchdog({ replica, reports: () => this.reports, scope: testScope(this.clock), logger });
   }
 
   tell(
@@ -52,7 +52,7 @@ class Kept {
     index: number,
     { disk = "ok" as DiskState, isStuck = false, isBehind = false } = {},
   ): void {
-    const at = { term: 1, session: 1, sentMs: 1, copySinceMs: 0 };
+    const at = { term: 1, session: 1, sentMs: 1, replicaSinceMs: 0 };
     const digests = [{ index, hash: new Uint8Array(1) }];
     this.reports.set(member, { member, ...at, disk, isStuck, isBehind, isWhole: true, digests });
   }

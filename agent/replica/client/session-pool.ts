@@ -7,7 +7,7 @@ import { noLeader, overloaded, writeTimeout } from "../sql-errors.ts";
 /** The limit on this node's concurrent sessions, each running one write at a time. All nodes and clients share `SESSIONS_MAX`. */
 const AT_ONCE = 64;
 
-interface OwnSession {
+interface PooledSession {
   readonly id: number;
   sequence: number;
 }
@@ -18,11 +18,11 @@ type Used<T> = "expired" | { readonly answer: T };
  * A pool of sessions for writes from clients that have no session. If the leader's response is lost, such a write can be resent and still
  * applies once (Ongaro's dissertation, 6.3). Sessions are opened on demand and reused. They are never closed, because idle sessions expire.
  */
-export class OwnSessions {
+export class SessionPool {
   readonly #open: (deadline: Deadline) => Promise<number>;
-  readonly #turnstile = new Semaphore(AT_ONCE);
+  readonly #semaphore = new Semaphore(AT_ONCE);
   /** A stack. Reusing the most recent session first keeps as few sessions alive as possible. */
-  #free: OwnSession[] = [];
+  #free: PooledSession[] = [];
 
   constructor(open: (deadline: Deadline) => Promise<number>) {
     this.#open = open;
@@ -31,7 +31,7 @@ export class OwnSessions {
   /** Runs `write` in a free session. At the deadline, rejects with `timeout` if it has started, else `overloaded` or `no-leader`. */
   guard<T>(deadline: Deadline, write: (session: SessionGuard) => Promise<T>): Promise<T> {
     let late: () => TrivetError = overloaded;
-    const guarded = this.#turnstile.run(async () => {
+    const guarded = this.#semaphore.run(async () => {
       if (deadline.hasPassed) throw overloaded();
       for (;;) {
         late = noLeader;
@@ -52,7 +52,7 @@ export class OwnSessions {
   }
 
   /** Returns "expired" if the session has expired. The write was then not applied. */
-  async #use<T>(session: OwnSession, write: (session: SessionGuard) => Promise<T>): Promise<Used<T>> {
+  async #use<T>(session: PooledSession, write: (session: SessionGuard) => Promise<T>): Promise<Used<T>> {
     session.sequence += 1;
     try {
       const answer = await write({ id: session.id, sequence: session.sequence });

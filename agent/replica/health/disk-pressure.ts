@@ -5,7 +5,7 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import type { MemberId } from "../../raft/types.ts";
 import type { CommandDraft } from "../command-draft.ts";
 import { isBehind } from "../consensus/apply-lag.ts";
-import { describeRoom } from "../disk-state.ts";
+import { describeSpace } from "../disk-state.ts";
 import { INDIVISIBLE_DRY_RUN_MS } from "../member/dry-run-rules.ts";
 import type { Leadership } from "../member/leadership.ts";
 import type { Proposer } from "../member/proposer.ts";
@@ -22,7 +22,7 @@ const HAND_OVER_MS = 2_000;
 /** After a failed leadership transfer, a leader with a wrong clock keeps serving for this long before it tries again. */
 const KEPT_MS = 60_000;
 
-interface DiskKeeperOptions extends SpaceGuardOptions {
+interface DiskPressureOptions extends SpaceGuardOptions {
   readonly replica: Pick<Replica, "pauseStoring" | "resumeStoring"> & {
     readonly leadership: Pick<Leadership, "isLeader" | "leader" | "handOver">;
     readonly proposer: Pick<Proposer, "refuseWrites" | "limitWrites">;
@@ -39,8 +39,8 @@ interface DiskKeeperOptions extends SpaceGuardOptions {
 }
 
 /** Reacts to low disk space on this member (see `DiskState`). Also transfers leadership if this member's clock is wrong. */
-export class DiskKeeper {
-  readonly #options: DiskKeeperOptions;
+export class DiskPressure {
+  readonly #options: DiskPressureOptions;
   readonly #space: SpaceGuard;
   /** The voters with enough space are not a majority. More writes would fill the other voters' disks until even a DELETE fails. */
   #areVotersShort = false;
@@ -50,7 +50,7 @@ export class DiskKeeper {
   #isClockWrong = false;
   #keptUntilMs = Number.NEGATIVE_INFINITY;
 
-  constructor(options: DiskKeeperOptions) {
+  constructor(options: DiskPressureOptions) {
     const { replica, disk, scope } = options;
     this.#options = options;
     this.#space = new SpaceGuard(options);
@@ -69,12 +69,12 @@ export class DiskKeeper {
       else replica.resumeStoring();
     }
     this.#space.maybeVacuum();
-    this.#lookAtVoters();
-    this.#lookAtClock();
+    this.#checkVoters();
+    this.#checkClock();
     if (disk.state !== "ok" || this.#isClockWrong) this.#maybeHandOver();
   }
 
-  #lookAtVoters(): void {
+  #checkVoters(): void {
     const { replica, reports } = this.#options;
     const short = [...reports().values()].filter(({ disk }) => disk !== "ok");
     const voters = short.length === 0 ? [] : replica.status().voters;
@@ -82,7 +82,7 @@ export class DiskKeeper {
     this.#areVotersShort = shortVoters > 0 && 2 * shortVoters >= voters.length;
   }
 
-  #lookAtClock(): void {
+  #checkClock(): void {
     const { replica, memberId, isClockWrong, clock } = this.#options;
     const { leader } = replica.leadership;
     if (leader !== null && leader !== memberId) this.#keptUntilMs = Number.NEGATIVE_INFINITY;
@@ -103,7 +103,7 @@ export class DiskKeeper {
         this.#isHandingOver = false;
         // If no successor has taken over by now, none may ever do so. Wrong timestamps are better than no writes.
         this.#keptUntilMs = clock.nowMs() + KEPT_MS;
-        this.#lookAtClock();
+        this.#checkClock();
       });
   }
 
@@ -139,12 +139,12 @@ function diskFull({ state, watermarkBytes }: DiskWatch, isOwn: boolean): TrivetE
     state === "critical" ? "Remove unneeded files" : "Remove unneeded files or use DELETE or DROP TABLE";
   return new TrivetError(
     "disk-full",
-    `Disk full: ${who} less than ${describeRoom(watermarkBytes)} free (disk-watermark). Nothing was changed. ${how} to unblock writes.`,
+    `Disk full: ${who} less than ${describeSpace(watermarkBytes)} free (disk-watermark). Nothing was changed. ${how} to unblock writes.`,
   );
 }
 
 /** A member without a replica cannot serve requests, and would only pass leadership on. */
-export function hasCopy({ digests }: MemberReport): boolean {
+export function hasReplica({ digests }: MemberReport): boolean {
   return digests.length > 0;
 }
 
@@ -159,7 +159,7 @@ function successorAmong(
 ): MemberId | null {
   const fit = (peers ?? []).filter(({ member, isActive }) => {
     const report = reports.get(member);
-    return isActive && voters.includes(member) && report !== undefined && hasCopy(report) && isFit(report);
+    return isActive && voters.includes(member) && report !== undefined && hasReplica(report) && isFit(report);
   });
   const [best] = fit.sort((a, b) => b.match - a.match);
   return best?.member ?? null;
@@ -168,7 +168,7 @@ function successorAmong(
 /** Writes are rejected after a stall this long. A legitimately slow entry, such as an index on a large table, finishes sooner. */
 const REFUSED_MS = 1.25 * INDIVISIBLE_DRY_RUN_MS;
 
-interface StoreProgressKeeperOptions {
+interface StoreWatchdogOptions {
   readonly replica: Pick<Replica, "applyingTo"> & {
     readonly leadership: Pick<Leadership, "isLeader" | "yieldTo">;
     readonly proposer: Pick<Proposer, "refuseAll">;
@@ -186,14 +186,14 @@ interface StoreProgressKeeperOptions {
  * A slow entry is slow on every member, so a new leader would not help. The successor must therefore have caught up and have reported a
  * result for the batch that this member is applying. A statement that hangs or is slow everywhere causes no transfer.
  */
-export class StoreProgressKeeper {
-  readonly #options: StoreProgressKeeperOptions;
+export class StoreWatchdog {
+  readonly #options: StoreWatchdogOptions;
   /** The database must be stuck on two consecutive ticks, because the result of a long query may have arrived but not been read yet. */
   #wasStuck = false;
   #isStuck = false;
   #isBehind = false;
 
-  constructor(options: StoreProgressKeeperOptions) {
+  constructor(options: StoreWatchdogOptions) {
     this.#options = options;
     options.replica.proposer.refuseAll(() => this.#refusal());
     options.scope.every(TICK_MS, () => this.#tick());
@@ -204,7 +204,7 @@ export class StoreProgressKeeper {
     const status = replica.status();
     this.#isBehind = isBehind(status);
     const isStuckNow = isStuck(status);
-    this.#tell(isStuckNow && this.#wasStuck);
+    this.#setStuck(isStuckNow && this.#wasStuck);
     this.#wasStuck = isStuckNow;
     if (!(this.#isStuck || this.#isBehind) || !replica.leadership.isLeader) return;
     const successor = this.#successor();
@@ -213,7 +213,7 @@ export class StoreProgressKeeper {
     replica.leadership.yieldTo(successor);
   }
 
-  #tell(isStuckNow: boolean): void {
+  #setStuck(isStuckNow: boolean): void {
     if (isStuckNow === this.#isStuck) return;
     this.#isStuck = isStuckNow;
     const { replica, logger } = this.#options;

@@ -20,7 +20,7 @@ interface Holding {
 /** A member that does not respond within this time counts as having no data. */
 const ASK_TIMEOUT_MS = 2_000;
 
-interface CopyCensusOptions {
+interface ReplicaCensusOptions {
   readonly memberId: MemberId;
   /** Returns true if this member has all data up to the committed entry at `position`. */
   readonly holds: (position: LogPosition) => boolean;
@@ -30,7 +30,7 @@ interface CopyCensusOptions {
   readonly scope: Scope;
 }
 
-interface CopyCount {
+interface CensusRequest {
   /** A joint configuration needs a majority of both voter sets. */
   readonly configuration: Configuration;
   /** The position of a committed entry. */
@@ -48,10 +48,10 @@ interface CopyCount {
  * Every count queries the members again. Earlier reports and acknowledgements prove nothing: a member may have lost its databases since,
  * while its intact log keeps acknowledging entries.
  */
-export class CopyCensus {
-  readonly #options: CopyCensusOptions;
+export class ReplicaCensus {
+  readonly #options: ReplicaCensusOptions;
 
-  constructor(options: CopyCensusOptions) {
+  constructor(options: ReplicaCensusOptions) {
     const { memberId, transport, scope } = options;
     this.#options = options;
     scope.defer(
@@ -66,7 +66,7 @@ export class CopyCensus {
   }
 
   /** Resolves with true if a quorum confirms that it has all data up to the entry. Returns as soon as the outcome is certain. */
-  async isHeldByQuorum(count: CopyCount): Promise<boolean> {
+  async isHeldByQuorum(count: CensusRequest): Promise<boolean> {
     const { configuration, position, isDoubtful = false, withoutNode, timeoutMs } = count;
     const voters = [...votersOf(configuration)];
     const answers = new Map<MemberId, boolean>();

@@ -45,7 +45,7 @@ export function readScopedPragma(tokens: SqlTokens): ScopedPragma | null {
 const SCOPED_PRAGMA_TOKENS_MAX = 8;
 
 /** Returns the scoped PRAGMA that `sql` sets, or null for any other statement. */
-export function switchOf(sql: string): ScopedPragma | null {
+export function scopedPragmaOf(sql: string): ScopedPragma | null {
   if (!/\bpragma\b/i.test(sql)) return null;
   const { verb, isExplain, tokens } = readSqlShape(sql, SCOPED_PRAGMA_TOKENS_MAX);
   return verb === "PRAGMA" && !isExplain ? readScopedPragma(tokens) : null;
@@ -56,5 +56,5 @@ export function hasScopedPragma({
   transaction,
   statements,
 }: Pick<SqlCommand, "transaction" | "statements">): boolean {
-  return transaction && statements.some(({ sql }) => switchOf(sql)?.isUsual === false);
+  return transaction && statements.some(({ sql }) => scopedPragmaOf(sql)?.isUsual === false);
 }

@@ -3,13 +3,13 @@ import { InvariantError } from "../../agent/platform/invariant.ts";
 import type { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { BARRIER, type CommandDraft } from "../../agent/replica/command-draft.ts";
 import type { DiskState } from "../../agent/replica/disk-state.ts";
-import { DiskKeeper } from "../../agent/replica/health/disk-keeper.ts";
+import { DiskPressure } from "../../agent/replica/health/disk-pressure.ts";
 import type { MemberReport } from "../../agent/replica/health/report-wire.ts";
 import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 
-type ReplicaPart = ConstructorParameters<typeof DiskKeeper>[0]["replica"];
+type ReplicaPart = ConstructorParameters<typeof DiskPressure>[0]["replica"];
 
 /** A member whose disk has as much room as is said, and what was asked of its replica. */
 class Kept {
@@ -65,7 +65,7 @@ class Kept {
       pauseStoring: () => this.asked.push("hold"),
       resumeStoring: () => this.asked.push("release"),
     };
-    new DiskKeeper({
+    new DiskPressure({
       scope,
       memberId: "a",
       store: { size: this.size, vacuum: async () => true },
@@ -76,9 +76,9 @@ class Kept {
     });
   }
 
-  tell(member: string, disk: DiskState, { isStuck = false, hasCopy = true } = {}): void {
-    const at = { term: 1, session: 1, sentMs: 1, copySinceMs: 0 };
-    const digests = hasCopy ? [{ index: 5, hash: new Uint8Array(1) }] : [];
+  tell(member: string, disk: DiskState, { isStuck = false, hasReplica = true } = {}): void {
+    const at = { term: 1, session: 1, sentMs: 1, replicaSinceMs: 0 };
+    const digests = hasReplica ? [{ index: 5, hash: new Uint8Array(1) }] : [];
     this.reports.set(member, { member, ...at, disk, isStuck, isBehind: false, isWhole: true, digests });
   }
 
@@ -95,7 +95,7 @@ class Kept {
   }
 }
 
-t.test("DiskKeeper hands over to the voter with room that is furthest", async (t) => {
+t.test("DiskPressure hands over to the voter with room that is furthest", async (t) => {
   const kept = new Kept();
   await kept.watch.start();
   kept.tell("b", "ok");
@@ -113,37 +113,40 @@ t.test("DiskKeeper hands over to the voter with room that is furthest", async (t
   t.strictSame(await kept.have(50), []);
 });
 
-t.test("DiskKeeper hands over while this leader's clock is wrong, and another one's is right", async (t) => {
-  const kept = new Kept();
-  await kept.watch.start();
-  for (const member of ["b", "c"]) kept.tell(member, "ok");
-  kept.wrongClocks = ["c"];
-  t.strictSame(await kept.have(1_000), []);
-  kept.wrongClocks = ["a", "c"];
-  let end = (): void => undefined;
-  kept.handOver = () =>
-    new Promise((resolve) => {
-      end = resolve;
-    });
-  t.strictSame(await kept.have(1_000), ["hand over to b"]);
-  t.match(kept.refusal(), { code: "not-leader" }, "a write gets the other one's time");
-  end();
-  t.strictSame(await kept.have(1_000), []);
-  t.equal(kept.refusal(), null, "nobody has taken over");
-  kept.handOver = async () => undefined;
-  kept.clock.advance(60_000);
-  t.strictSame(kept.asked, ["hand over to b"], "it asks again");
-  kept.isLeader = false;
-  await kept.have(1_000);
-  kept.isLeader = true;
-  t.strictSame(await kept.have(1_000), ["hand over to b"], "at once after another one has led");
-  kept.wrongClocks = ["a", "b", "c"];
-  t.strictSame(await kept.have(1_000), []);
-  t.equal(kept.refusal(), null, "a wrong time is better than none");
-});
+t.test(
+  "DiskPressure hands over while this leader's clock is wrong, and another one's is right",
+  async (t) => {
+    const kept = new Kept();
+    await kept.watch.start();
+    for (const member of ["b", "c"]) kept.tell(member, "ok");
+    kept.wrongClocks = ["c"];
+    t.strictSame(await kept.have(1_000), []);
+    kept.wrongClocks = ["a", "c"];
+    let end = (): void => undefined;
+    kept.handOver = () =>
+      new Promise((resolve) => {
+        end = resolve;
+      });
+    t.strictSame(await kept.have(1_000), ["hand over to b"]);
+    t.match(kept.refusal(), { code: "not-leader" }, "a write gets the other one's time");
+    end();
+    t.strictSame(await kept.have(1_000), []);
+    t.equal(kept.refusal(), null, "nobody has taken over");
+    kept.handOver = async () => undefined;
+    kept.clock.advance(60_000);
+    t.strictSame(kept.asked, ["hand over to b"], "it asks again");
+    kept.isLeader = false;
+    await kept.have(1_000);
+    kept.isLeader = true;
+    t.strictSame(await kept.have(1_000), ["hand over to b"], "at once after another one has led");
+    kept.wrongClocks = ["a", "b", "c"];
+    t.strictSame(await kept.have(1_000), []);
+    t.equal(kept.refusal(), null, "a wrong time is better than none");
+  },
+);
 
 t.test(
-  "DiskKeeper hands over to a voter with room and a wrong clock where nobody else has room",
+  "DiskPressure hands over to a voter with room and a wrong clock where nobody else has room",
   async (t) => {
     const kept = new Kept();
     await kept.watch.start();
@@ -155,17 +158,17 @@ t.test(
   },
 );
 
-t.test("DiskKeeper keeps leadership where the others have room, and no copy to serve from", async (t) => {
+t.test("DiskPressure keeps leadership where the others have room, and no copy to serve from", async (t) => {
   const kept = new Kept();
   await kept.watch.start();
-  for (const member of ["b", "c"]) kept.tell(member, "ok", { hasCopy: false });
+  for (const member of ["b", "c"]) kept.tell(member, "ok", { hasReplica: false });
   t.strictSame(await kept.have(50), [], "who gets it would give it back");
   t.match(kept.refusal(), { code: "disk-full" });
   kept.tell("b", "ok");
   t.strictSame(await kept.have(50), ["hand over to b"], "once its copy is there");
 });
 
-t.test("DiskKeeper tells of a hand-over that broke, and goes on", async (t) => {
+t.test("DiskPressure tells of a hand-over that broke, and goes on", async (t) => {
   const kept = new Kept();
   await kept.watch.start();
   kept.tell("b", "ok");
@@ -176,7 +179,7 @@ t.test("DiskKeeper tells of a hand-over that broke, and goes on", async (t) => {
   t.ok(kept.failures.every((failure) => failure === broken));
 });
 
-t.test("DiskKeeper refuses writes where nobody has room, until there is some", async (t) => {
+t.test("DiskPressure refuses writes where nobody has room, until there is some", async (t) => {
   const kept = new Kept();
   await kept.watch.start();
   for (const member of ["b", "c"]) kept.tell(member, "low");
@@ -195,7 +198,7 @@ t.test("DiskKeeper refuses writes where nobody has room, until there is some", a
   t.equal(kept.refusal(), null);
 });
 
-t.test("DiskKeeper counts growth and free pages before the disk shows them", async (t) => {
+t.test("DiskPressure counts growth and free pages before the disk shows them", async (t) => {
   const kept = new Kept();
   await kept.watch.start();
   await kept.have(200);

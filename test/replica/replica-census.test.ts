@@ -1,7 +1,7 @@
 import { t } from "tap";
 import type { Scope } from "../../agent/platform/async/scope.ts";
 import type { Configuration } from "../../agent/raft/types.ts";
-import { CopyCensus } from "../../agent/replica/health/copy-census.ts";
+import { ReplicaCensus } from "../../agent/replica/health/replica-census.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import type { LogPosition } from "../../agent/store/data/types.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
@@ -17,7 +17,7 @@ class Group {
   readonly clock = new ManualClock();
   readonly network = new MemoryNetwork(this.clock);
   /** Whose node is down has no census. */
-  readonly #censuses = new Map<string, CopyCensus>();
+  readonly #censuses = new Map<string, ReplicaCensus>();
   readonly #scopes = new Map<string, Scope>();
   readonly held = new Map<string, LogPosition>();
   /** Whose log begins behind the entry. */
@@ -32,7 +32,7 @@ class Group {
     this.held.set(letter, POSITION);
     const scope = testScope(this.clock);
     this.#scopes.set(letter, scope);
-    const census = new CopyCensus({
+    const census = new ReplicaCensus({
       scope,
       memberId,
       holds: ({ index, term }) => {

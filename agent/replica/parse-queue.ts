@@ -7,7 +7,7 @@ const SHORT_LENGTH_MAX = 64 * 1024;
  * Limits checks of long SQL to one per event loop iteration. Timers and messages run between checks, so a heartbeat waits for at most one
  * check.
  */
-export class CheckTurns {
+export class ParseQueue {
   readonly #clock: Clock;
   /** Resolves when the next check may start. */
   #next: Promise<void> = Promise.resolve();
