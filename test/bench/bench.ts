@@ -14,7 +14,7 @@ import { measureCleanStop, measureFailover } from "./failover.ts";
 import { measureLoad, usageOf, wireBytesOf } from "./load.ts";
 import { memoryOf } from "./process-memory.ts";
 import { measureStartUp } from "./start-up.ts";
-import { TrivetContender, type TrivetMember } from "./trivet-contender.ts";
+import { TrivetContender } from "./trivet-contender.ts";
 
 /**
  * `npm run bench`: three agents and three members of etcd, if that is installed, on loopback and one disk, with one
@@ -30,7 +30,6 @@ const IDLE_SECONDS = 20;
 /** What was written last reaches SQLite's files a second later. */
 const IDLE_SETTLE_MS = 5_000;
 const [BULK_REQUESTS, BULK_ROWS] = [25, 4_000];
-const TABLES = 1_200;
 
 const hasEtcd = (await missingPrograms(["etcd"])).length === 0;
 if (!hasEtcd) console.log("Without etcd, which is not installed; Debian has it as etcd-server.");
@@ -190,37 +189,10 @@ async function printOwn(): Promise<void> {
     "",
   );
 
-  await printCliffs(leader);
-
   const { firstMs, againMs } = await measureStartUp();
   print("one agent alone: first start to the first write, ms", [firstMs.toFixed(0)], "");
   print("the same, started again, ms", [againMs.toFixed(0)], "");
   const files = (await readdir(dirname(BUNDLE))).filter((name) => name.endsWith(".mjs"));
   const sizes = await Promise.all(files.map(async (name) => (await stat(join(dirname(BUNDLE), name))).size));
   print("JavaScript of the bundle, KiB", [(sizes.reduce((sum, size) => sum + size, 0) / KIB).toFixed(0)], "");
-}
-
-/** Writes that must cost about as much in a large database as a plain one does. */
-async function printCliffs(leader: TrivetMember): Promise<void> {
-  const { agent } = leader;
-  const time = async (what: string, sql: string): Promise<void> => {
-    const request = [new URL(agent.url).port, "http", "POST", "/db/execute", JSON.stringify([sql])] as const;
-    const { p50Ms } = await measureLoad(trivet, leader, request, { clients: 1, ...LOAD });
-    const { perSecond } = await measureLoad(trivet, leader, request, { clients: 64, ...LOAD });
-    console.log(what);
-    print("  one client, median ms", [p50Ms.toFixed(1)], "");
-    print("  64 clients, a second", [perSecond.toFixed(0)], "");
-  };
-  await agent.execute([
-    "CREATE TABLE line (id INTEGER PRIMARY KEY, sale, n, body)",
-    "CREATE INDEX by_sale ON line (sale)",
-    "INSERT INTO line (sale, n) VALUES (1, 0), (1, 0), (1, 0)",
-  ]);
-  for (let row = 0; row < 5; row++)
-    await agent.execute(["INSERT INTO line (body) VALUES (zeroblob(15000000))"]);
-  await time("above 64 MiB: an UPDATE by a key", "UPDATE line SET n = n + 1 WHERE id = 1");
-  await time("the same by an index that is not unique", "UPDATE line SET n = n + 1 WHERE sale = 1");
-  await time("the same by a range, which needs a dry run", "UPDATE line SET n = n + 1 WHERE sale > 0");
-  await agent.execute(Array.from({ length: TABLES }, (_, nth) => `CREATE TABLE t${nth} (a)`));
-  await time(`CREATE TABLE IF NOT EXISTS among ${TABLES} tables`, "CREATE TABLE IF NOT EXISTS t0 (a)");
 }

@@ -20,6 +20,11 @@ const BENCHMARKS: Readonly<Record<string, Benchmark>> = {
     scripts: ["etcd-api.js --minutes 0", "bench.js"],
     env: AS_SERVICE,
   },
+  sql: {
+    about: "each kind of SQL write, optionally beside another build",
+    scripts: ["sql-writes.js"],
+    env: AS_SERVICE,
+  },
   etcd: { about: "the etcd API against etcd", scripts: ["etcd-api.js"], env: AS_SERVICE },
   kubernetes: { about: "the cost of three idle boxes with Kubernetes", scripts: ["kubernetes.js"] },
   failover: {

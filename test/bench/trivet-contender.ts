@@ -1,7 +1,7 @@
 import { Agent, request } from "node:http";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
 import { PUT_REQUEST } from "../../agent/store/data/kv-messages.ts";
-import type { AgentProcess } from "../cluster/agent-process.ts";
+import { type AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { newKeyFile } from "../cluster/key-cluster.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
@@ -28,13 +28,14 @@ export class TrivetContender implements Contender {
   readonly #cluster: TestCluster;
   readonly #connections: Agent;
 
-  static async start(): Promise<TrivetContender> {
+  static async start(bundle = BUNDLE): Promise<TrivetContender> {
     const ports = await freePorts(3);
     let key = "";
     const cluster = await TestCluster.start(
       3,
       (name) => ["--key", key, "--etcd", `127.0.0.1:${ports[Number(name.slice(1)) - 1]}`],
       {
+        bundle,
         prepare: async (directory) => {
           key = await newKeyFile(directory);
         },

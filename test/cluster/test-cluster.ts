@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
 import { type AgentPlace, HERE } from "./agent-place.ts";
-import { AgentProcess } from "./agent-process.ts";
+import { AgentProcess, BUNDLE } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";
 import { until } from "./until.ts";
 
@@ -16,6 +16,8 @@ export interface ClusterOptions {
   readonly hasBrokers?: boolean;
   /** Whether agent `nth` gets the broker of agent `other` as a `--peer`. By default, each agent gets all others. */
   readonly knows?: (nth: number, other: number) => boolean;
+  /** The `trivet.mjs` to run, if it is not the one of this tree. */
+  readonly bundle?: string;
   /** Runs before the agents start. Agent `n1` will keep its data in `directory/n1`. */
   readonly prepare?: (directory: string) => Promise<void>;
 }
@@ -42,7 +44,7 @@ export class TestCluster {
   static async start(
     size: number,
     args: readonly string[] | ((name: string, nth: number) => readonly string[]) = [],
-    { places, hasBrokers = true, knows = () => true, prepare }: ClusterOptions = {},
+    { places, hasBrokers = true, knows = () => true, bundle = BUNDLE, prepare }: ClusterOptions = {},
   ): Promise<TestCluster> {
     const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
     await prepare?.(directory);
@@ -62,6 +64,7 @@ export class TestCluster {
         .flatMap(({ place, mqtt }) => ["--peer", `${scheme}://${place.address}:${mqtt}`]);
       return new AgentProcess({
         ...node,
+        program: [bundle, "agent"],
         directory: join(directory, node.name),
         args: ["--bootstrap-expect", String(size), ...peers, ...argsOf(node.name, nth)],
       });
