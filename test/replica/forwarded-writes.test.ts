@@ -90,7 +90,7 @@ t.test("a write that is sent again does not end with the time of its first try",
   const made = leader.sql.execute([{ sql: "CREATE TABLE third (id)", parameters: [] }], OPTIONS);
   const first = leader.sql.execute(insert(5), { ...OPTIONS, timeoutMs: 100, session });
   const second = leader.sql.execute(insert(5), { ...OPTIONS, session });
-  await t.rejects(first, { code: "timeout" });
+  await t.rejects(first, { code: "store-busy" });
   leader.replica.resumeStoring();
   t.match((await Promise.all([made, second]))[1], [{ kind: "changed", rowsAffected: 1 }]);
   t.equal(await count(5), 1);

@@ -2,6 +2,14 @@ import type { Clock, Timer } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Deadline } from "../deadline.ts";
 
+/** A request leaves the queue this long before its deadline. Otherwise its caller's own timeout, whose outcome is unknown, might fire first. */
+const MARGIN_MS = 3;
+
+/** How long a request with this deadline may still wait in the queue. */
+export function msToEnter(deadline: Deadline): number {
+  return Math.max(0, deadline.remainingMs - MARGIN_MS);
+}
+
 interface Waiting<Result> {
   readonly sinceMs: number;
   readonly timer: Timer;
@@ -37,9 +45,7 @@ export class ProposalQueue<Request extends { readonly deadline: Deadline }, Resu
   /** Settles through `settle` or `reject`. Rejects with `store-busy` at the request's deadline. */
   add(request: Request): Promise<Result> {
     return new Promise((resolve, reject) => {
-      const timer = this.#clock.setTimer(request.deadline.remainingMs, () =>
-        this.reject(request, timedOut()),
-      );
+      const timer = this.#clock.setTimer(msToEnter(request.deadline), () => this.reject(request, timedOut()));
       this.#waiting.set(request, { sinceMs: this.#clock.nowMs(), timer, resolve, reject });
     });
   }
