@@ -2,7 +2,7 @@ import { gunzipSync } from "node:zlib";
 import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
 import { localApisOf } from "../membership/view/api-along.ts";
 import type { Journal, JournalEvent } from "../membership/view/journal.ts";
-import type { NodeInSight } from "../membership/view/nodes-in-sight.ts";
+import type { NodeSummary } from "../membership/view/node-summaries.ts";
 import type { Services } from "../membership/view/service.ts";
 import type { Scope } from "../platform/async/scope.ts";
 import type { Budget } from "../platform/budget.ts";
@@ -22,7 +22,7 @@ export interface ObserverSources {
   readonly status: () => AgentStatus;
   readonly score: () => AgentScore;
   /** All nodes of the cluster. */
-  readonly nodes: () => Promise<readonly NodeInSight[]>;
+  readonly nodes: () => Promise<readonly NodeSummary[]>;
   readonly journal: Pick<Journal, "events" | "leaderChanges">;
   readonly bus: () => AgentFigures["bus"];
   readonly disk: () => Promise<AgentFigures["disk"]>;
@@ -181,7 +181,7 @@ export interface Overview {
   /** See `localApisOf`. */
   readonly localApis: readonly string[];
   readonly score: AgentScore;
-  readonly nodes: readonly NodeInSight[];
+  readonly nodes: readonly NodeSummary[];
   /** Oldest first. */
   readonly events: readonly JournalEvent[];
   /** Covers the last ten minutes. */

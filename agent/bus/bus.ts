@@ -14,13 +14,12 @@ import type { LinkStatus } from "./datagrams/choose-routes.ts";
 import { type DatagramHandler, Datagrams, type SendOptions } from "./datagrams/datagrams.ts";
 import { PathHealth } from "./datagrams/path-health.ts";
 import { Announcer } from "./mesh/announcer.ts";
-import { Hubs } from "./mesh/hubs.ts";
-import { OwnSession, type Rival } from "./mesh/own-session.ts";
+import { BrokerMesh } from "./mesh/broker-mesh.ts";
+import { type DuplicateIdentity, Epoch } from "./mesh/epoch.ts";
 import { type Peer, type PeerEvent, PeerTable } from "./mesh/peer-table.ts";
 import { PresenceProbes } from "./mesh/presence-probes.ts";
 import type { UnheardNode } from "./mesh/unheard-nodes.ts";
-import type { HubLogin } from "./open-hub-client.ts";
-import { OPEN_QUESTION, type OpenQuestion, openAnswer } from "./open-question.ts";
+import type { BrokerLogin } from "./open-broker-client.ts";
 import type { PresenceBody } from "./presence.ts";
 import { MessageBatches, messagesIn } from "./requests/message-batches.ts";
 import { REPLY_KIND, REQUEST_KIND, RequestClient, type RequestOptions } from "./requests/request-client.ts";
@@ -28,6 +27,11 @@ import { type RequestHandler, RequestServer } from "./requests/request-server.ts
 import { ClusterSeal } from "./seal/cluster-seal.ts";
 import { KEYLESS_RING, type KeyRing, type SealFault, SealFaults, type TlsPeer } from "./seal/seal.ts";
 import { isClusterName, isNodeId } from "./topics.ts";
+import {
+  UNAUTHENTICATED_REQUEST,
+  type UnauthenticatedRequest,
+  unauthenticatedResponse,
+} from "./unauthenticated-request.ts";
 
 /** The number of possible `asker` IDs. */
 const ASKERS = 2 ** 32;
@@ -50,8 +54,8 @@ export interface BusOptions {
   /** Returns the known node IDs of the cluster. Their presence takes priority, so forged presence cannot crowd it out. */
   readonly members?: () => readonly string[];
   /** Credentials by URL, for the seeds that require them. */
-  readonly logins?: ReadonlyMap<string, HubLogin>;
-  /** On close, the bus says goodbye on every broker and ends the links and its own broker. Waiting requests reject with `bus-closed`. */
+  readonly logins?: ReadonlyMap<string, BrokerLogin>;
+  /** On close, the bus announces that this node is down, and closes its links and broker. Pending requests reject with `bus-closed`. */
   readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
@@ -69,7 +73,7 @@ export interface BusOptions {
  * The agent's MQTT network. Its parts are:
  * - `Announcer`, `PeerTable`: this node's presence and that of its peers
  * - `PresenceProbes`: checks whether a retained presence is still true
- * - `Hubs`: the `EmbeddedBroker`, and a `HubLink` to each other broker
+ * - `BrokerMesh`: the `EmbeddedBroker`, and a `BrokerLink` to each other broker
  * - `Datagrams`: best-effort, at-most-once delivery over working paths (`PathHealth`)
  * - `ClusterSeal`: encryption, so that brokers cannot read, forge or replay messages
  * - `RequestClient`, `RequestServer`: requests and responses, batched by `MessageBatches`
@@ -80,10 +84,10 @@ export class Bus {
   readonly #broker: EmbeddedBroker | null;
   readonly #tls: TlsClient;
   readonly #seal: ClusterSeal;
-  readonly #session: OwnSession;
+  readonly #session: Epoch;
   readonly #announcer: Announcer;
   readonly #peers: PeerTable;
-  readonly #hubs: Hubs;
+  readonly #mesh: BrokerMesh;
   readonly #probes: PresenceProbes;
   readonly #health: PathHealth;
   readonly #datagrams: Datagrams;
@@ -94,7 +98,7 @@ export class Bus {
   readonly #listeners = new Set<(event: PeerEvent) => void>();
   /** The number of the cluster key that last encrypted this node's presence. */
   #spokenWith: number;
-  #onOpenQuestion: ((question: Buffer) => void) | null = null;
+  #onUnauthenticatedRequest: ((request: Buffer) => void) | null = null;
 
   /** Starts the broker and the links. Rejects with `port-in-use` or `listen-failed`. */
   static async open(options: BusOptions): Promise<Bus> {
@@ -109,7 +113,7 @@ export class Bus {
         : await EmbeddedBroker.open({ nodeId, listen, certificate, limits, clock, logger });
     scope.defer(() => broker?.close());
     const bus = new Bus(options, limits, broker);
-    bus.#hubs.start();
+    bus.#mesh.start();
     return bus;
   }
 
@@ -119,16 +123,16 @@ export class Bus {
     this.#scope = scope;
     this.#clock = clock;
     this.#broker = broker;
-    const session = new OwnSession({
+    const session = new Epoch({
       ...options,
       limits,
       isMember: () => this.#announcer.isMember,
-      onTaken: () => this.#hubs.speakAnew(),
+      onTaken: () => this.#mesh.speakAnew(),
     });
     this.#session = session;
     const identity = { nodeId: options.nodeId, session };
-    this.#announcer = new Announcer(identity, limits, scope, () => this.#hubs.publishPresence());
-    this.#peers = new PeerTable(limits, (event) => this.#tell(event));
+    this.#announcer = new Announcer(identity, limits, scope, () => this.#mesh.publishPresence());
+    this.#peers = new PeerTable(limits, (event) => this.#emitEvent(event));
     this.#health = new PathHealth(limits);
     const { cluster, ring = KEYLESS_RING } = options;
     const { tls = new TlsClient({ certificate: null, siteAuthorities: null }) } = options;
@@ -138,7 +142,7 @@ export class Bus {
     this.#spokenWith = seal.inUse;
     const faults = new SealFaults({ counters, clock, logger });
     const notOpened = (fault: SealFault, from: string | null = null): void => faults.note(fault, from);
-    this.#hubs = new Hubs({
+    this.#mesh = new BrokerMesh({
       ...options,
       logins: options.logins ?? new Map(),
       members: options.members ?? (() => []),
@@ -158,7 +162,7 @@ export class Bus {
         counters.droppedPresence += 1;
       },
     });
-    const routesTo = (to: string) => this.#hubs.routesTo(to);
+    const routesTo = (to: string) => this.#mesh.routesTo(to);
     this.#datagrams = new Datagrams({
       ...options,
       ...{ session, limits, counters, routesTo, health: this.#health, seal, notOpened },
@@ -171,8 +175,8 @@ export class Bus {
       scope,
       random: options.random,
       claims: () => this.#peers.claims(),
-      ask: ({ nodeId, hub }) => {
-        const route = this.#hubs.routeOver(hub);
+      ask: ({ nodeId, broker }) => {
+        const route = this.#mesh.routeOver(broker);
         return route !== null && this.#datagrams.ask(nodeId, route) ? route.path : null;
       },
       onAnswer: (claim, session) => this.#peers.answered(claim, session, clock.nowMs()),
@@ -203,8 +207,8 @@ export class Bus {
   }
 
   /** Another running agent with this node's identity; null if none has been detected. */
-  get rival(): Rival | null {
-    return this.#session.rival;
+  get duplicate(): DuplicateIdentity | null {
+    return this.#session.duplicate;
   }
 
   /** Sets this node's presence. It is safe to call often, because only changes are sent, at a limited rate. */
@@ -221,7 +225,7 @@ export class Bus {
    * of the links is reserved for them.
    */
   setFoundSeeds(urls: readonly string[]): void {
-    if (!this.#scope.isClosed) this.#hubs.setFoundSeeds(urls);
+    if (!this.#scope.isClosed) this.#mesh.setFoundSeeds(urls);
   }
 
   /** Returns a live view of all other known nodes, by node ID. */
@@ -270,17 +274,17 @@ export class Bus {
 
   /** Returns the status of all links to other brokers, including those that are down. */
   links(): readonly LinkStatus[] {
-    return this.#hubs.status();
+    return this.#mesh.status();
   }
 
   /** Returns the nodes with this cluster's name that seem to be online, but use a different cluster key or none. */
   unheard(): readonly UnheardNode[] {
-    return this.#hubs.unheard;
+    return this.#mesh.unheard;
   }
 
   /** Returns the nodes whose presence no key of this node decrypts. The messages may use a newer key or an older one, or be forged. */
   unopened(): readonly string[] {
-    return this.#hubs.unopened;
+    return this.#mesh.unopened;
   }
 
   /** The public key that a node has proved its identity with; null until its presence has arrived. */
@@ -293,28 +297,28 @@ export class Bus {
     this.#seal.setRing(ring);
     this.#tls.certificate?.useRing(ring);
     this.#broker?.endConnectionsOfOthers(members);
-    this.#hubs.breakLinksToOthers(members);
-    this.#hubs.forgetNodes(ring.shutOut);
-    this.#hubs.listenAgain();
+    this.#mesh.breakLinksToOthers(members);
+    this.#mesh.forgetNodes(ring.shutOut);
+    this.#mesh.listenAgain();
     this.#speak();
   }
 
   /** Sends an unauthenticated request to the nodes that use an unknown cluster key. Resolves with null if none responds. */
-  askOpenly<Answer>(question: OpenQuestion<Answer>): Promise<Answer | null> {
-    return this.#hubs.askOpenly(question);
+  requestUnauthenticated<Result>(request: UnauthenticatedRequest<Result>): Promise<Result | null> {
+    return this.#mesh.requestUnauthenticated(request);
   }
 
   /** Calls `listener` for each unauthenticated request, which anyone may have sent. Returns a function that unsubscribes. */
-  onOpenQuestion(listener: (question: Buffer) => void): () => void {
-    this.#onOpenQuestion = listener;
+  onUnauthenticatedRequest(listener: (request: Buffer) => void): () => void {
+    this.#onUnauthenticatedRequest = listener;
     return () => {
-      this.#onOpenQuestion = null;
+      this.#onUnauthenticatedRequest = null;
     };
   }
 
   /** Responds to an unauthenticated request. */
-  answerOpenly(nodeId: string, answer: Uint8Array): void {
-    this.#hubs.sendEverywhere(nodeId, openAnswer(answer));
+  respondUnauthenticated(nodeId: string, response: Uint8Array): void {
+    this.#mesh.sendEverywhere(nodeId, unauthenticatedResponse(response));
   }
 
   counters(): Readonly<BusCounters> {
@@ -329,23 +333,23 @@ export class Bus {
   /** Republishes this node's presence, because the retained one may use a key that the others no longer have. */
   #speak(): void {
     this.#spokenWith = this.#seal.inUse;
-    this.#hubs.publishPresence();
+    this.#mesh.publishPresence();
   }
 
   /** Like `Datagrams.receive`. An unauthenticated request is charged to its sender like a datagram that fails to decrypt. */
   #receive(payload: Buffer, tlsPeer: TlsPeer): boolean {
-    if (payload[0] !== OPEN_QUESTION) return this.#datagrams.receive(payload, tlsPeer);
-    this.#onOpenQuestion?.(payload.subarray(1));
+    if (payload[0] !== UNAUTHENTICATED_REQUEST) return this.#datagrams.receive(payload, tlsPeer);
+    this.#onUnauthenticatedRequest?.(payload.subarray(1));
     return false;
   }
 
-  #tell(event: PeerEvent): void {
+  #emitEvent(event: PeerEvent): void {
     if (event.kind === "down") {
       this.#health.forgetNode(event.nodeId);
       this.#client.peerDown(event.nodeId);
     }
-    if (event.kind !== "suspect") this.#hubs.refresh();
-    if (event.kind === "up") this.#hubs.hurryTo(event.peer.presence?.broker ?? null);
+    if (event.kind !== "suspect") this.#mesh.refresh();
+    if (event.kind === "up") this.#mesh.hurryTo(event.peer.presence?.broker ?? null);
     for (const listener of this.#listeners) listener(event);
   }
 

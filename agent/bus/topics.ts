@@ -4,7 +4,7 @@
  * - `trivet/1/cluster/<cluster>/presence/<node>`: the node's retained `PresenceMessage`
  * - `trivet/1/cluster/<cluster>/inbox/<node>`: datagrams for the node
  */
-export const HUB_TOPIC = "trivet/1/hub";
+export const BROKER_ID_TOPIC = "trivet/1/hub";
 
 const CLUSTER_NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,63}";
 const NODE_ID = "[0-9a-f]{32}";

@@ -1,5 +1,5 @@
 import { apiAlong } from "../membership/view/api-along.ts";
-import { type NodeInSight, partOf } from "../membership/view/nodes-in-sight.ts";
+import { type NodeSummary, partOf } from "../membership/view/node-summaries.ts";
 import { describeBytes } from "../placement/score.ts";
 import type { Overview } from "./use-overview.ts";
 
@@ -73,7 +73,7 @@ export function Boxes({ overview }: { readonly overview: Overview }): preact.JSX
 }
 
 /** Omits pods and Kubernetes programs, which the `Kubernetes` component lists. */
-function dutiesOf({ name, role, isUp }: NodeInSight, { failover }: Overview): readonly string[] {
+function dutiesOf({ name, role, isUp }: NodeSummary, { failover }: Overview): readonly string[] {
   if (!isUp) return [];
   const duties = { API: true, datastore: role !== "spare", "site address": failover?.holder === name };
   return Object.entries(duties).flatMap(([duty, isHere]) => (isHere ? [duty] : []));
@@ -84,7 +84,7 @@ function Name({
   node,
   overview,
 }: {
-  readonly node: NodeInSight;
+  readonly node: NodeSummary;
   readonly overview: Overview;
 }): preact.JSX.Element {
   const { status } = overview;
@@ -94,6 +94,6 @@ function Name({
   return url === null ? <span>{nameOf(node)}</span> : <a href={url}>{nameOf(node)}</a>;
 }
 
-function nameOf({ name, id }: NodeInSight): string {
+function nameOf({ name, id }: NodeSummary): string {
   return name || id.slice(0, 8);
 }

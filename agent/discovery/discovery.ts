@@ -16,7 +16,7 @@ const TICK_MS = 2_000;
 const SEARCH_MS = 300_000;
 
 /** The part of the bus that discovery needs. */
-interface Surroundings {
+interface DiscoveryBus {
   /** The URL of this node's own broker; null if it has none. */
   readonly brokerUrl: string | null;
   /** Returns the other known nodes by node ID. */
@@ -32,7 +32,7 @@ interface DiscoveryOptions {
   readonly mode: "mdns" | "off";
   readonly nodeId: string;
   readonly cluster: string;
-  readonly bus: Surroundings;
+  readonly bus: DiscoveryBus;
   /** The directory that contains `peers.json`. */
   readonly directory: Directory;
   readonly scope: Scope;
@@ -46,7 +46,7 @@ interface DiscoveryOptions {
  * cluster members are retried forever. Those of other nodes are tried only while this node has no peers.
  */
 export class Discovery {
-  readonly #bus: Surroundings;
+  readonly #bus: DiscoveryBus;
   readonly #clock: Clock;
   readonly #known: KnownBrokers;
   readonly #mdns: Mdns | null;

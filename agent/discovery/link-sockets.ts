@@ -1,7 +1,7 @@
 import { createSocket, type Socket } from "node:dgram";
 import type { Logger } from "../platform/logger.ts";
 import { messageOf } from "../platform/trivet-error.ts";
-import type { BrokerLink } from "./broker-links.ts";
+import type { ServedNetwork } from "./served-networks.ts";
 
 /** RFC 6762 3. */
 const GROUP = "224.0.0.251";
@@ -12,29 +12,29 @@ const TTL = 255;
 /** Keeps one multicast socket per network, because each network gets a different broker address. The next `use` reopens a failed socket. */
 export class LinkSockets {
   readonly #logger: Logger;
-  readonly #receive: (bytes: Buffer, link: BrokerLink) => void;
-  readonly #sockets = new Map<string, { readonly link: BrokerLink; readonly socket: Socket }>();
+  readonly #receive: (bytes: Buffer, link: ServedNetwork) => void;
+  readonly #sockets = new Map<string, { readonly link: ServedNetwork; readonly socket: Socket }>();
   /** The last error logged for each network. */
-  readonly #told = new Map<string, string>();
+  readonly #lastErrors = new Map<string, string>();
   #isClosed = false;
 
-  constructor(logger: Logger, receive: (bytes: Buffer, link: BrokerLink) => void) {
+  constructor(logger: Logger, receive: (bytes: Buffer, link: ServedNetwork) => void) {
     this.#logger = logger;
     this.#receive = receive;
   }
 
   /** Opens and closes sockets to match `links`. Resolves with true if any socket was opened. */
-  async use(links: readonly BrokerLink[]): Promise<boolean> {
+  async use(links: readonly ServedNetwork[]): Promise<boolean> {
     const wanted = new Map(links.map((link) => [nameOf(link), link]));
     for (const name of this.#sockets.keys()) if (!wanted.has(name)) this.#drop(name);
-    for (const name of this.#told.keys()) if (!wanted.has(name)) this.#told.delete(name);
+    for (const name of this.#lastErrors.keys()) if (!wanted.has(name)) this.#lastErrors.delete(name);
     const missing = [...wanted.values()].filter((link) => !this.#sockets.has(nameOf(link)));
     const opened = await Promise.all(missing.map((link) => this.#open(link)));
     return opened.includes(true);
   }
 
   /** Sends `messageFor(link)` on each network. Resolves when all sends have completed or failed. */
-  async send(messageFor: (link: BrokerLink) => Buffer): Promise<void> {
+  async send(messageFor: (link: ServedNetwork) => Buffer): Promise<void> {
     const sending = [...this.#sockets].map(
       ([name, { link, socket }]) =>
         new Promise<void>((resolve) => {
@@ -52,7 +52,7 @@ export class LinkSockets {
     for (const name of this.#sockets.keys()) this.#drop(name);
   }
 
-  #open(link: BrokerLink): Promise<boolean> {
+  #open(link: ServedNetwork): Promise<boolean> {
     const name = nameOf(link);
     // Other programs on this machine also listen on the mDNS port.
     const socket = createSocket({ type: "udp4", reuseAddr: true });
@@ -84,11 +84,11 @@ export class LinkSockets {
     });
   }
 
-  #failed(name: string, link: BrokerLink, error: unknown): void {
+  #failed(name: string, link: ServedNetwork, error: unknown): void {
     this.#drop(name);
     const reason = messageOf(error);
-    if (this.#told.get(name) === reason || this.#isClosed) return;
-    this.#told.set(name, reason);
+    if (this.#lastErrors.get(name) === reason || this.#isClosed) return;
+    this.#lastErrors.set(name, reason);
     this.#logger.log("warn", "mDNS discovery failed on a network interface.", { address: link.via, reason });
   }
 
@@ -98,6 +98,6 @@ export class LinkSockets {
   }
 }
 
-function nameOf({ name, via, broker }: BrokerLink): string {
+function nameOf({ name, via, broker }: ServedNetwork): string {
   return `${name} ${via} ${broker}`;
 }

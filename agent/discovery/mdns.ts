@@ -10,8 +10,8 @@ import {
   encodeAnnouncement,
   encodeQuestion,
 } from "./announcement.ts";
-import { type BrokerLink, brokerLinks } from "./broker-links.ts";
 import { LinkSockets } from "./link-sockets.ts";
+import { type ServedNetwork, servedNetworks } from "./served-networks.ts";
 
 /** The interval for checking whether the machine's addresses have changed. */
 const HOUSEKEEPING_MS = 5_000;
@@ -106,10 +106,10 @@ export class Mdns {
     this.#sockets.close();
   }
 
-  #links(): readonly BrokerLink[] {
+  #links(): readonly ServedNetwork[] {
     const { host, interfaces, logger } = this.#options;
     try {
-      return brokerLinks(host, interfaces());
+      return servedNetworks(host, interfaces());
     } catch (error) {
       // A service without AF_NETLINK cannot list interfaces. That does not change while it runs, so warn only once.
       if (!this.#isBlind)
@@ -125,7 +125,7 @@ export class Mdns {
     this.#questionIntervalMs = Math.min(2 * this.#questionIntervalMs, QUESTION_INTERVAL_MS_MAX);
   }
 
-  #receive(bytes: Buffer, link: BrokerLink): void {
+  #receive(bytes: Buffer, link: ServedNetwork): void {
     const { nodeId, cluster, scope, onChange } = this.#options;
     if (scope.isClosed) return;
     const message = decodeMessage(bytes);
@@ -186,7 +186,7 @@ export class Finds {
   }
 
   /** Records an announcement received on `link`. Returns true if it changed anything. */
-  hear({ nodeId, scheme, address, port, isGoodbye }: Announcement, link: BrokerLink): boolean {
+  hear({ nodeId, scheme, address, port, isGoodbye }: Announcement, link: ServedNetwork): boolean {
     // Ignore addresses outside this network. In particular, an announcement on loopback must not point off this machine.
     if (!link.has(address)) return false;
     const key = `${nodeId} ${link.name}`;

@@ -12,7 +12,7 @@ const REQUEST = struct({ clusterId: text, memberId: text, term: uint });
 
 /** The node that sends a request to the leader of its cluster. */
 export interface Asker {
-  readonly bus: Pick<Bus, "peers" | "rival"> & Pick<Transport, "request">;
+  readonly bus: Pick<Bus, "peers" | "duplicate"> & Pick<Transport, "request">;
   readonly nodeId: string;
   readonly clusterId: string;
   readonly signal: AbortSignal;
@@ -47,7 +47,7 @@ type LeadersAnswer =
 export async function askLeaders(options: Asker, method: string, memberId: string): Promise<LeadersAnswer> {
   const { bus, nodeId, clusterId, signal } = options;
   // The leader cannot distinguish two agents with one identity: a clone of an old disk would evict the original box.
-  if (bus.rival !== null)
+  if (bus.duplicate !== null)
     return { kind: "refused", reason: "another agent has this node's identity key", code: null };
   let refusal = { reason: "no leader is reachable", code: null as ErrorCode | null };
   for (const { leader, term } of leadersOf(bus.peers(), clusterId)) {

@@ -13,17 +13,17 @@ export interface OpenCluster {
 
 const OPEN_CLUSTER = withDefault(nullable(object<OpenCluster>({ isBlank: bool, size: uint })), null);
 
-interface ToldCluster extends OpenCluster {
+interface AnnouncedCluster extends OpenCluster {
   readonly id: string;
 }
 
 /** Returns null if the node is down or is not a leader, or if its cluster does not admit new nodes. */
-function openClusterOf(peer: Peer): ToldCluster | null {
+function openClusterOf(peer: Peer): AnnouncedCluster | null {
   return peer.up ? lastOpenClusterOf(peer) : null;
 }
 
 /** Like `openClusterOf`, but also uses the last presence of a node that is down. */
-function lastOpenClusterOf({ nodeId, presence }: Peer): ToldCluster | null {
+function lastOpenClusterOf({ nodeId, presence }: Peer): AnnouncedCluster | null {
   if (presence?.raft.leader !== nodeId || presence.clusterId === null) return null;
   const cluster = OPEN_CLUSTER.read(presence.extra?.["cluster"]);
   return cluster && { id: presence.clusterId, ...cluster };
@@ -37,7 +37,7 @@ export function wasBlank(peers: ReadonlyMap<string, Peer>, clusterId: string): b
   });
 }
 
-export function isOpenClusterInSight(peers: ReadonlyMap<string, Peer>): boolean {
+export function isOpenClusterReachable(peers: ReadonlyMap<string, Peer>): boolean {
   return openClustersIn(peers).length > 0;
 }
 
@@ -89,7 +89,7 @@ export function isForgotten(
 }
 
 /** Returns the ID of a reachable successor of this cluster (see `successorOf`), or null. Each node moves to it independently. */
-export function successorInSight(peers: ReadonlyMap<string, Peer>, clusterId: string): string | null {
+export function reachableSuccessor(peers: ReadonlyMap<string, Peer>, clusterId: string): string | null {
   return openClustersIn(peers).find(({ id }) => isSuccessor(id, clusterId))?.id ?? null;
 }
 
@@ -102,7 +102,10 @@ export function isOutranked(
 }
 
 /** A cluster with data outranks a blank one. Between blank clusters, the larger wins, and the lower ID breaks a tie. */
-function outranks({ id, isBlank, size }: ToldCluster, own: { readonly id: string; readonly size: number }) {
+function outranks(
+  { id, isBlank, size }: AnnouncedCluster,
+  own: { readonly id: string; readonly size: number },
+) {
   if (!isBlank) return true;
   return size === own.size ? id < own.id : size > own.size;
 }
@@ -112,7 +115,7 @@ export function clusterToFollow(peers: ReadonlyMap<string, Peer>, clusterId: str
   return openClustersIn(peers).find(({ id, isBlank }) => id !== clusterId && !isBlank)?.id ?? null;
 }
 
-function openClustersIn(peers: ReadonlyMap<string, Peer>): readonly ToldCluster[] {
+function openClustersIn(peers: ReadonlyMap<string, Peer>): readonly AnnouncedCluster[] {
   return [...peers.values()].flatMap((peer) => openClusterOf(peer) ?? []);
 }
 

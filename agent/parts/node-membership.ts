@@ -1,6 +1,6 @@
 import { networkInterfaces } from "node:os";
 import { isLoopbackHost } from "../config/setting-kind.ts";
-import { brokerLinks } from "../discovery/broker-links.ts";
+import { servedNetworks } from "../discovery/served-networks.ts";
 import { ClusterNodes, watchClusterNodes } from "../membership/controller/cluster-nodes.ts";
 import { Membership } from "../membership/lifecycle/membership.ts";
 import { VERSION } from "../platform/version.ts";
@@ -66,7 +66,7 @@ export function openMembership(
 
 /** The broker's URL for each address of this machine that it listens on. Loopback addresses count only if there are no others. */
 function reachableUrls(host: string, url: string | null): readonly string[] {
-  const addresses = brokerLinks(host, networkInterfaces()).map(({ broker }) => broker);
+  const addresses = servedNetworks(host, networkInterfaces()).map(({ broker }) => broker);
   const outside = addresses.filter((address) => !isLoopbackHost(address));
   const { protocol, port } = new URL(url ?? "mqtt://localhost");
   return (outside.length > 0 ? outside : addresses).map((address) => `${protocol}//${address}:${port}`);

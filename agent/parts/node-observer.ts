@@ -4,7 +4,7 @@ import { Observer } from "../api/observer.ts";
 import type { Bus } from "../bus/bus.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
 import { Journal } from "../membership/view/journal.ts";
-import { answerLags, findLags, nodesInSight } from "../membership/view/nodes-in-sight.ts";
+import { answerLags, findLags, nodeSummaries } from "../membership/view/node-summaries.ts";
 import type { Services } from "../membership/view/service.ts";
 import type { ScoreCard } from "../placement/score-note.ts";
 import type { Scope } from "../platform/async/scope.ts";
@@ -37,7 +37,7 @@ export function observeNode(options: NodeObserverOptions): Observer {
     nodes: async () => {
       const lags = await findLags(bus, membership.status());
       const recorded = membership.names.size > 0 ? new Set(membership.names.keys()) : null;
-      return nodesInSight(membership.status(), bus.peers(), scoreCard.note, lags, recorded);
+      return nodeSummaries(membership.status(), bus.peers(), scoreCard.note, lags, recorded);
     },
     journal,
     bus: () => ({ ...bus.counters() }),

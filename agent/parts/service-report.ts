@@ -16,7 +16,7 @@ export class ServiceReport implements Service {
   readonly #clock: Clock;
   /** Feeds the watchdog until the first status. */
   readonly #starting: Scope;
-  #told = "";
+  #lastText = "";
   #fedMs = Number.NEGATIVE_INFINITY;
 
   constructor(manager: ServiceManager, scope: Scope) {
@@ -41,9 +41,12 @@ export class ServiceReport implements Service {
     const isDue = watchdogMs !== null && nowMs - this.#fedMs >= watchdogMs / FEEDS;
     const feeds = isDue && !status.raft.isStuck;
     if (feeds) this.#fedMs = nowMs;
-    if (text !== this.#told || feeds)
-      this.#manager.notify({ ...(text !== this.#told && { STATUS: text }), ...(feeds && { WATCHDOG: 1 }) });
-    this.#told = text;
+    if (text !== this.#lastText || feeds)
+      this.#manager.notify({
+        ...(text !== this.#lastText && { STATUS: text }),
+        ...(feeds && { WATCHDOG: 1 }),
+      });
+    this.#lastText = text;
   }
 
   stopping(): void {

@@ -1,13 +1,13 @@
 import fc from "fast-check";
 import { generate } from "mqtt-packet";
 import t from "tap";
-import { FrameGuard } from "../../agent/bus/broker/client-gate.ts";
+import { FrameGuard } from "../../agent/bus/broker/client-limiter.ts";
 import { matchesFilter } from "../../agent/bus/broker/topic-fanout.ts";
 import { CborReader, CborWriter } from "../../agent/bus/cbor-fields.ts";
 import { ReplayGuard, ReplayWindow } from "../../agent/bus/datagrams/replay-window.ts";
 import { type Envelope, EnvelopeCodec } from "../../agent/bus/envelope.ts";
 import { decodePublish, encodePublish, FrameFilter } from "../../agent/bus/mqtt-frames.ts";
-import { parseHubUrl } from "../../agent/bus/open-hub-client.ts";
+import { parseBrokerUrl } from "../../agent/bus/open-broker-client.ts";
 import { PRESENCE, SESSIONS, withSeenAddress } from "../../agent/bus/presence.ts";
 import { REPLY, REQUEST } from "../../agent/bus/requests/request-codec.ts";
 import { parseNodeTopic } from "../../agent/bus/topics.ts";
@@ -285,17 +285,17 @@ t.test("matchesFilter() follows MQTT 3.1.1, 4.7", async (t) => {
   }
 });
 
-t.test("parseNodeTopic() and parseHubUrl() take their own only", async (t) => {
+t.test("parseNodeTopic() and parseBrokerUrl() take their own only", async (t) => {
   const topic = `trivet/1/cluster/shop-1/inbox/${nodeIdOf("a")}`;
   t.strictSame(parseNodeTopic(topic), { kind: "inbox", cluster: "shop-1", nodeId: nodeIdOf("a") });
   for (const wrong of [`${topic}/x`, topic.slice(0, -1), topic.replace("shop-1", "+"), "trivet/1/hub"]) {
     t.equal(parseNodeTopic(wrong), null, wrong);
   }
-  t.strictSame(parseHubUrl("mqtt://box:1884"), { host: "box", port: 1884, isSecure: false });
-  t.strictSame(parseHubUrl("mqtt://[::1]"), { host: "::1", port: 1883, isSecure: false });
-  t.strictSame(parseHubUrl("mqtts://box"), { host: "box", port: 8883, isSecure: true });
+  t.strictSame(parseBrokerUrl("mqtt://box:1884"), { host: "box", port: 1884, isSecure: false });
+  t.strictSame(parseBrokerUrl("mqtt://[::1]"), { host: "::1", port: 1883, isSecure: false });
+  t.strictSame(parseBrokerUrl("mqtts://box"), { host: "box", port: 8883, isSecure: true });
   for (const wrong of ["http://box", "box:1883", "mqtt://", "mqtt://[::]:1883", ""]) {
-    t.equal(parseHubUrl(wrong), null, wrong);
+    t.equal(parseBrokerUrl(wrong), null, wrong);
   }
 });
 

@@ -6,7 +6,7 @@ import { generate } from "mqtt-packet";
 import t from "tap";
 import { EmbeddedBroker } from "../../agent/bus/broker/embedded-broker.ts";
 import { type BusLimits, DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
-import { HUB_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
+import { BROKER_ID_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
 import { nextTurn, systemClock } from "../../agent/platform/clock.ts";
 import { MqttPackets } from "../network/mqtt-packets.ts";
 import { CLUSTER, eventually, nodeIdOf, quietLogger, rawClient } from "./bus-fixture.ts";
@@ -194,7 +194,7 @@ t.test("what a client may not do ends its connection, and nothing else", async (
   const attempts = [
     { name: "another topic", topic: "home/light", qos: 0, retain: false },
     { name: "the broker's own topics", topic: "$SYS/x", qos: 0, retain: false },
-    { name: "who the hub is", topic: HUB_TOPIC, qos: 1, retain: true },
+    { name: "who the hub is", topic: BROKER_ID_TOPIC, qos: 1, retain: true },
     { name: "another node's presence", topic: presenceTopic(CLUSTER, E), qos: 1, retain: true },
     { name: "QoS 2", topic: inboxTopic(CLUSTER, E), qos: 2, retain: false },
     { name: "a retained datagram", topic: inboxTopic(CLUSTER, E), qos: 0, retain: true },
@@ -231,7 +231,11 @@ t.test("what a client may not do ends its connection, and nothing else", async (
     for (const filter of ["#", "$SYS/#", "trivet/#", inboxTopic(CLUSTER, E), "trivet/1/cluster/+/inbox/+"]) {
       await t.rejects(client.subscribeAsync(filter), `refused: ${filter}`);
     }
-    const granted = await client.subscribeAsync([HUB_TOPIC, inboxTopic(CLUSTER, D), presenceFilter(CLUSTER)]);
+    const granted = await client.subscribeAsync([
+      BROKER_ID_TOPIC,
+      inboxTopic(CLUSTER, D),
+      presenceFilter(CLUSTER),
+    ]);
     t.strictSame(
       granted.map(({ qos }) => qos),
       [0, 0, 0],
@@ -271,9 +275,9 @@ t.test("it tells a client whose broker it is", async (t) => {
   const message = new Promise<readonly [string, Buffer]>((resolve) => {
     client.once("message", (topic, payload) => resolve([topic, payload]));
   });
-  await client.subscribeAsync(HUB_TOPIC);
+  await client.subscribeAsync(BROKER_ID_TOPIC);
   const [topic, payload] = await message;
-  t.equal(`${topic} ${payload}`, `${HUB_TOPIC} ${nodeIdOf("a")}`);
+  t.equal(`${topic} ${payload}`, `${BROKER_ID_TOPIC} ${nodeIdOf("a")}`);
   client.end(true);
 });
 
@@ -330,7 +334,7 @@ t.test("datagrams for the broker's own node, which go past aedes", async (t) => 
   for (const [name, packet] of Object.entries({
     "a retained one": publish("x", { retain: true }),
     "one with QoS 1": publish("x", { qos: 1, messageId: 1 }),
-    "another topic": publish("x", { topic: HUB_TOPIC }),
+    "another topic": publish("x", { topic: BROKER_ID_TOPIC }),
     "one above the limit": publish("x".repeat(KIB)),
   }))
     await t.test(`open no way for ${name}`, async (t) => {

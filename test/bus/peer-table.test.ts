@@ -3,8 +3,8 @@ import t from "tap";
 import { FragmentAssembler, FragmentSender } from "../../agent/bus/datagrams/fragment-assembler.ts";
 import type { Envelope } from "../../agent/bus/envelope.ts";
 import { Announcer } from "../../agent/bus/mesh/announcer.ts";
-import { wantedHubs } from "../../agent/bus/mesh/hubs.ts";
-import { OWN_HUB, type PeerEvent, PeerTable } from "../../agent/bus/mesh/peer-table.ts";
+import { wantedBrokers } from "../../agent/bus/mesh/broker-mesh.ts";
+import { OWN_BROKER, type PeerEvent, PeerTable } from "../../agent/bus/mesh/peer-table.ts";
 import { UnheardNodes } from "../../agent/bus/mesh/unheard-nodes.ts";
 import { OWN_CONNECTION, type PresenceMessage } from "../../agent/bus/presence.ts";
 import { Backoff } from "../../agent/platform/async/retry.ts";
@@ -20,10 +20,10 @@ function says(up: boolean, session = 1, revision = 1, nodeId = A): Word {
   return { nodeId, session, revision, up, body: presenceOf(`r${revision}`, null) };
 }
 
-/** The node said it over its only connection to the hub, or over the one given. */
-function observe(table: PeerTable, hub: string, word: Word, nowMs: number, connection?: number): boolean {
-  const first = [...hub].reduce((sum, letter) => 31 * sum + letter.charCodeAt(0), 0);
-  return table.observe(hub, { ...word, connection: connection ?? first }, nowMs);
+/** The node said it over its only connection to the broker, or over the one given. */
+function observe(table: PeerTable, broker: string, word: Word, nowMs: number, connection?: number): boolean {
+  const first = [...broker].reduce((sum, letter) => 31 * sum + letter.charCodeAt(0), 0);
+  return table.observe(broker, { ...word, connection: connection ?? first }, nowMs);
 }
 
 function tableWithEvents(peersMax = 8): { readonly table: PeerTable; readonly events: string[] } {
@@ -36,9 +36,9 @@ function tableWithEvents(peersMax = 8): { readonly table: PeerTable; readonly ev
 t.test("PeerTable", async (t) => {
   await t.test("observe() tells up once, however many hubs say it", async (t) => {
     const { table, events } = tableWithEvents();
-    for (const hub of ["h1", "h2", "h1"]) observe(table, hub, says(true), 0);
+    for (const broker of ["h1", "h2", "h1"]) observe(table, broker, says(true), 0);
     t.strictSame(events, ["up"]);
-    t.strictSame(table.hubsOf(A), ["h1", "h2"]);
+    t.strictSame(table.brokersOf(A), ["h1", "h2"]);
   });
 
   await t.test("a node is suspected when its connection to us and ours to it have ended", async (t) => {
@@ -46,9 +46,9 @@ t.test("PeerTable", async (t) => {
     for (const order of ["link first", "will first"] as const) {
       const { table, events } = tableWithEvents();
       observe(table, onItsOwn, says(true), 0, OWN_CONNECTION);
-      for (const hub of [OWN_HUB, "other"]) observe(table, hub, says(true), 0);
-      const loseLink = (): void => table.forgetHub(onItsOwn, 0);
-      const hearWill = (): unknown => observe(table, OWN_HUB, says(false), 0);
+      for (const broker of [OWN_BROKER, "other"]) observe(table, broker, says(true), 0);
+      const loseLink = (): void => table.forgetBroker(onItsOwn, 0);
+      const hearWill = (): unknown => observe(table, OWN_BROKER, says(false), 0);
       for (const lose of order === "link first" ? [loseLink, hearWill] : [hearWill, loseLink]) {
         t.strictSame(events, ["up"], "one of them may end because a broker is gone");
         lose();
@@ -56,7 +56,7 @@ t.test("PeerTable", async (t) => {
       t.equal(table.peers.get(A)?.suspect, true);
       observe(table, "other", says(true, 1, 2), 0);
       t.equal(table.peers.get(A)?.suspect, false, "word from it contradicts that");
-      table.forgetHub("other", 0);
+      table.forgetBroker("other", 0);
       const sign = order === "link first" ? "will" : "link";
       t.strictSame(events, ["up", `suspect by ${sign}`, "changed", "down"]);
       t.equal(table.peers.get(A)?.presence?.name, "r2", "what it announced is kept");
@@ -65,8 +65,8 @@ t.test("PeerTable", async (t) => {
 
   await t.test("a node that was never connected to us is not suspected for what others say", async (t) => {
     const { table, events } = tableWithEvents();
-    for (const hub of ["h1", "h2", "h3"]) observe(table, hub, says(true), 0);
-    for (const hub of ["h1", "h2", "h3"]) observe(table, hub, says(false), 0);
+    for (const broker of ["h1", "h2", "h3"]) observe(table, broker, says(true), 0);
+    for (const broker of ["h1", "h2", "h3"]) observe(table, broker, says(false), 0);
     t.strictSame(events, ["up", "down"]);
   });
 
@@ -76,10 +76,10 @@ t.test("PeerTable", async (t) => {
     observe(table, "h1", says(false, 4), 0);
     observe(table, "h2", says(true, 4, 9), 0);
     t.strictSame(events, ["up"]);
-    t.strictSame(table.hubsOf(A), ["h1"]);
+    t.strictSame(table.brokersOf(A), ["h1"]);
     observe(table, "h2", says(true, 6), 0);
     t.strictSame(events, ["up", "down", "up"]);
-    t.strictSame(table.hubsOf(A), ["h2"]);
+    t.strictSame(table.brokersOf(A), ["h2"]);
   });
 
   await t.test("observe() never goes back to an older revision", async (t) => {
@@ -91,10 +91,10 @@ t.test("PeerTable", async (t) => {
     t.strictSame(events, ["up"]);
   });
 
-  await t.test("a node is up exactly while a hub's last word about its newest session is up", async () => {
-    const hub = fc.constantFrom("h1", "h2", "h3");
+  await t.test("a node is up exactly while a broker's last word about its newest session is up", async () => {
+    const broker = fc.constantFrom("h1", "h2", "h3");
     const step = fc.record({
-      hub,
+      broker,
       up: fc.boolean(),
       session: fc.integer({ min: 1, max: 3 }),
       lost: fc.boolean(),
@@ -106,16 +106,16 @@ t.test("PeerTable", async (t) => {
         const connections = new Map<string, number>();
         let newest = 0;
         let made = 0;
-        for (const { hub, up, session, lost } of steps) {
+        for (const { broker, up, session, lost } of steps) {
           if (lost) {
-            table.forgetHub(hub, 0);
-            words.delete(hub);
+            table.forgetBroker(broker, 0);
+            words.delete(broker);
           } else {
-            // A node that comes back to a hub does so over another connection.
-            if (up && words.get(hub)?.up !== true) connections.set(hub, ++made);
-            observe(table, hub, says(up, session), 0, connections.get(hub) ?? 0);
+            // A node that comes back to a broker does so over another connection.
+            if (up && words.get(broker)?.up !== true) connections.set(broker, ++made);
+            observe(table, broker, says(up, session), 0, connections.get(broker) ?? 0);
             newest = Math.max(newest, session);
-            if (session === newest) words.set(hub, { up, session });
+            if (session === newest) words.set(broker, { up, session });
           }
           const expected = [...words.values()].some((word) => word.up && word.session === newest);
           if ((table.peers.get(A)?.up ?? false) !== expected) return false;
@@ -133,7 +133,7 @@ t.test("PeerTable", async (t) => {
     observe(table, "h1", says(true), 0, 3);
     observe(table, "h1", says(false), 0, 1);
     observe(table, "h1", says(false), 0, 2);
-    t.strictSame(events, ["up"], "a late will, and one that was made for another hub");
+    t.strictSame(events, ["up"], "a late will, and one that was made for another broker");
     observe(table, "h1", says(false), 0, 3);
     t.strictSame(events, ["up", "down"], "the last one");
   });
@@ -145,8 +145,8 @@ t.test("PeerTable", async (t) => {
     observe(table, "h1", says(true), 0, 2);
     for (const connection of [1, 2]) observe(table, `h${connection}`, says(false), 0, connection);
     t.equal(table.peers.get(A)?.up, false);
-    for (const hub of ["h1", "h2", "h3"])
-      for (const connection of [1, 2]) observe(table, hub, says(true), 0, connection);
+    for (const broker of ["h1", "h2", "h3"])
+      for (const connection of [1, 2]) observe(table, broker, says(true), 0, connection);
     t.equal(table.peers.get(A)?.up, false);
     observe(table, "h1", says(true), 0, 3);
     t.equal(table.peers.get(A)?.up, true, "it comes back");
@@ -155,33 +155,33 @@ t.test("PeerTable", async (t) => {
 
   await t.test("a claim counts once it is said again, or answered in its session", async (t) => {
     const { table, events } = tableWithEvents();
-    const claim = (hub: string, session = 1) =>
-      table.observe(hub, { ...says(true, session), connection: hub.charCodeAt(1) }, 0, true);
+    const claim = (broker: string, session = 1) =>
+      table.observe(broker, { ...says(true, session), connection: broker.charCodeAt(1) }, 0, true);
     claim("h1");
     claim("h2");
     t.strictSame(events, []);
-    t.strictSame(table.hubsOf(A), []);
+    t.strictSame(table.brokersOf(A), []);
     t.equal(table.downSinceMs(A), 0);
     t.strictSame(
-      [...table.claims()].map(({ hub }) => hub),
+      [...table.claims()].map(({ broker }) => broker),
       ["h1", "h2"],
     );
-    table.answered({ nodeId: A, hub: "h1" }, 2, 0);
+    table.answered({ nodeId: A, broker: "h1" }, 2, 0);
     t.strictSame(events, [], "that was another process");
-    table.answered({ nodeId: A, hub: "h1" }, 1, 0);
+    table.answered({ nodeId: A, broker: "h1" }, 1, 0);
     t.strictSame(events, ["up"]);
     t.ok(table.isPresent(A, "h1"));
     t.notOk(table.isPresent(A, "h2"), "the answer came over the other one");
     claim("h1");
     t.ok(table.isPresent(A, "h1"), "what is known to be true may be repeated");
 
-    table.forgetHub("h1", 0);
+    table.forgetBroker("h1", 0);
     claim("h1");
-    t.strictSame(events, ["up", "down"], "it was there before that hub was lost");
+    t.strictSame(events, ["up", "down"], "it was there before that broker was lost");
     observe(table, "h2", says(true), 0);
     t.strictSame(events, ["up", "down", "up"]);
     t.strictSame(
-      [...table.claims()].map(({ hub }) => hub),
+      [...table.claims()].map(({ broker }) => broker),
       ["h1"],
     );
     claim("h1", 2);
@@ -207,13 +207,13 @@ t.test("PeerTable", async (t) => {
 });
 
 t.test(
-  "wantedHubs() has seeds, then living brokers, spares last, dead ones for a while, then finds",
+  "wantedBrokers() has seeds, then living brokers, spares last, dead ones for a while, then finds",
   async (t) => {
     const { table } = tableWithEvents();
     const seen = (digit: string, up: boolean, over: object, nowMs = 0) => {
       const body = { ...presenceOf(digit, `mqtt://${digit}`), ...over };
       observe(table, "h", { nodeId: nodeIdOf(digit), session: 1, revision: 1, up: true, body }, nowMs);
-      if (!up) table.forgetHub("h", nowMs);
+      if (!up) table.forgetBroker("h", nowMs);
     };
     seen("5", false, {}, 50);
     seen("6", false, {}, 100);
@@ -230,17 +230,17 @@ t.test(
       found,
     };
     t.strictSame(
-      [...wantedHubs({ ...from, ownUrl: null, max: 9 })],
+      [...wantedBrokers({ ...from, ownUrl: null, max: 9 })],
       ["mqtt://s", "mqtt://2", "mqtt://1", "mqtt://6", "mqtt://f"],
     );
-    t.strictSame([...wantedHubs({ ...from, max: 2 })], ["mqtt://s", "mqtt://2"]);
+    t.strictSame([...wantedBrokers({ ...from, max: 2 })], ["mqtt://s", "mqtt://2"]);
     t.strictSame(
-      [...wantedHubs({ ...from, found: ["mqtt://f", "mqtt://g"], max: 4 })],
+      [...wantedBrokers({ ...from, found: ["mqtt://f", "mqtt://g"], max: 4 })],
       ["mqtt://s", "mqtt://2", "mqtt://6", "mqtt://f"],
     );
     const seeds = ["1", "2", "3", "4", "5"].map((name) => `mqtt://s${name}`);
     t.strictSame(
-      [...wantedHubs({ ...from, seeds, max: 4 })],
+      [...wantedBrokers({ ...from, seeds, max: 4 })],
       [...seeds.slice(0, 3), "mqtt://f"],
       "however many are known, some links are for what was found",
     );
@@ -398,19 +398,19 @@ t.test("FragmentSender", async (t) => {
   });
 });
 
-t.test("UnheardNodes keeps what each hub says, however much another one makes up", async (t) => {
+t.test("UnheardNodes keeps what each broker says, however much another one makes up", async (t) => {
   const unheard = new UnheardNodes();
   const MEMBER = 7_000;
-  const note = (hub: string, nth: number): void => {
+  const note = (broker: string, nth: number): void => {
     const nodeId = nth.toString(16).padStart(32, "0");
-    unheard.note({ hub, nodeId, fault: "unopened", payload: Buffer.alloc(9) }, nth === MEMBER);
+    unheard.note({ broker, nodeId, fault: "unopened", payload: Buffer.alloc(9) }, nth === MEMBER);
   };
   for (let nth = 0; nth < 1_000; nth++) note("hostile", nth);
   t.equal(unheard.words.length, 32);
   note("honest", 5_000);
-  t.equal(unheard.words.at(-1)?.hub, "honest");
+  t.equal(unheard.words.at(-1)?.broker, "honest");
   note("hostile", MEMBER);
-  t.equal(unheard.words.at(-1)?.hub, "hostile", "nor hides it who belongs to the cluster");
-  unheard.forgetHub("hostile");
+  t.equal(unheard.words.at(-1)?.broker, "hostile", "nor hides it who belongs to the cluster");
+  unheard.forgetBroker("hostile");
   t.equal(unheard.all.length, 1);
 });

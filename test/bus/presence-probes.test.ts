@@ -104,18 +104,18 @@ t.test(
   async (t) => {
     const clock = new ManualClock();
     const claims = new Set([
-      { nodeId: A, hub: "h1" },
-      { nodeId: A, hub: "h2" },
-      { nodeId: B, hub: "h1" },
+      { nodeId: A, broker: "h1" },
+      { nodeId: A, broker: "h2" },
+      { nodeId: B, broker: "h1" },
     ]);
     const asked: string[] = [];
     const scope = testScope(clock);
     const probes = new PresenceProbes({
       scope,
       claims: () => claims,
-      ask: ({ nodeId, hub }) => {
-        asked.push(`${nodeId[0]} ${hub}`);
-        return Number(hub[1]);
+      ask: ({ nodeId, broker }) => {
+        asked.push(`${nodeId[0]} ${broker}`);
+        return Number(broker[1]);
       },
       onAnswer: (claim) => claims.delete(claim),
 

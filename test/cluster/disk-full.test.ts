@@ -2,7 +2,7 @@ import { mkdtemp, readdir, readFile, rm, stat, symlink } from "node:fs/promises"
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type Test, t } from "tap";
-import type { NodeInSight } from "../../agent/membership/view/nodes-in-sight.ts";
+import type { NodeSummary } from "../../agent/membership/view/node-summaries.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
 import { TestCluster } from "./test-cluster.ts";
@@ -98,7 +98,7 @@ t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
   await trivet("backup", large);
   await second.execute(["DROP TABLE large"]);
   await until("its free space is known", DEADLINE_MS, async () => {
-    const nodes: readonly NodeInSight[] = JSON.parse(
+    const nodes: readonly NodeSummary[] = JSON.parse(
       (await runTrivet(["nodes", "--json", "--api", second.url])).stdout,
     );
     return nodes.some(({ freeBytes }) => freeBytes !== null && freeBytes < WATERMARK) || null;

@@ -1,10 +1,10 @@
 import { cp, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { OPEN_QUESTION } from "../../agent/bus/open-question.ts";
 import { ClusterSeal } from "../../agent/bus/seal/cluster-seal.ts";
 import type { KeyRing } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic, parseNodeTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
+import { UNAUTHENTICATED_REQUEST } from "../../agent/bus/unauthenticated-request.ts";
 import { openIdentity } from "../../agent/membership/data/identity.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { KEYS_FILE, parseKeptKeys } from "../../agent/security/keys/kept-keys.ts";
@@ -111,7 +111,7 @@ t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) =>
       problems.join().includes("another cluster key"),
     );
     await until("it has asked for the new key, and asks again", DEADLINE_MS, async () => {
-      const questions = records.filter(({ payload }) => payload[0] === OPEN_QUESTION);
+      const questions = records.filter(({ payload }) => payload[0] === UNAUTHENTICATED_REQUEST);
       return questions.length > 1 ? true : null;
     });
     const status = await thief.status();

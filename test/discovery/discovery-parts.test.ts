@@ -8,8 +8,8 @@ import {
   encodeAnnouncement,
   encodeQuestion,
 } from "../../agent/discovery/announcement.ts";
-import { type BrokerLink, brokerLinks } from "../../agent/discovery/broker-links.ts";
 import { Finds } from "../../agent/discovery/mdns.ts";
+import { type ServedNetwork, servedNetworks } from "../../agent/discovery/served-networks.ts";
 import { nodeIdOf } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
@@ -69,8 +69,9 @@ const interfaces: ReturnType<typeof networkInterfaces> = {
   tun0: [address("fd01::7", "fd01::7/64")],
 };
 
-t.test("brokerLinks() are the networks that the broker listens on", async (t) => {
-  const links = (host: string) => brokerLinks(host, interfaces).map(({ via, broker }) => `${via} ${broker}`);
+t.test("servedNetworks() are the networks that the broker listens on", async (t) => {
+  const links = (host: string) =>
+    servedNetworks(host, interfaces).map(({ via, broker }) => `${via} ${broker}`);
   t.strictSame(links("127.0.0.1"), ["127.0.0.1 127.0.0.1"], "loopback stays on this machine");
   t.strictSame(links("127.0.0.2"), ["127.0.0.1 127.0.0.2"]);
   t.strictSame(links("::1"), ["127.0.0.1 ::1"]);
@@ -81,7 +82,7 @@ t.test("brokerLinks() are the networks that the broker listens on", async (t) =>
   t.strictSame(links("0.0.0.0"), all);
   t.strictSame(links("::"), all);
 
-  const [loopback] = brokerLinks("127.0.0.1", interfaces);
+  const [loopback] = servedNetworks("127.0.0.1", interfaces);
   const isHeard = ["127.3.2.1", "10.0.0.7", "::1", "::2"].map((address) => loopback?.has(address));
   t.strictSame(isHeard, [true, false, true, false]);
 });
@@ -89,7 +90,7 @@ t.test("brokerLinks() are the networks that the broker listens on", async (t) =>
 t.test("Finds has one broker of a node on each link, and is bounded", async (t) => {
   const clock = new ManualClock();
   const finds = new Finds(clock);
-  const [loopback, lan] = brokerLinks("0.0.0.0", interfaces) as readonly [BrokerLink, BrokerLink];
+  const [loopback, lan] = servedNetworks("0.0.0.0", interfaces) as readonly [ServedNetwork, ServedNetwork];
   const urls = () => finds.all.map(({ url }) => url);
   t.equal(finds.hear(announced, lan), true);
   t.equal(finds.hear(announced, lan), false, "no news");

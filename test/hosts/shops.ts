@@ -1,6 +1,6 @@
 import { randomBytes } from "node:crypto";
 import type { Test } from "tap";
-import type { NodeInSight } from "../../agent/membership/view/nodes-in-sight.ts";
+import type { NodeSummary } from "../../agent/membership/view/node-summaries.ts";
 import { until } from "../cluster/until.ts";
 import { HostClient } from "../network/host-client.ts";
 import type { VirtualNetwork } from "../network/virtual-network.ts";
@@ -54,7 +54,7 @@ export class Shops {
   /** The number of the host that leads. */
   leader(): Promise<number> {
     return until("somebody leads", DEADLINE_MS, async () => {
-      const nodes = JSON.parse(await this.at(0).run("trivet", "nodes", "--json")) as readonly NodeInSight[];
+      const nodes = JSON.parse(await this.at(0).run("trivet", "nodes", "--json")) as readonly NodeSummary[];
       const name = nodes.find(({ isLeader }) => isLeader)?.name;
       const nth = this.hosts.findIndex((host) => host.name === name);
       return nth < 0 ? null : nth;

@@ -5,7 +5,7 @@ import type { NetworkInterfaceInfo } from "node:os";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { connect, createServer } from "node:tls";
 import { t } from "tap";
-import { brokerLinks } from "../../agent/discovery/broker-links.ts";
+import { servedNetworks } from "../../agent/discovery/served-networks.ts";
 import { KubernetesAuthority, secretOf } from "../../agent/kubernetes/authority.ts";
 import { type BoxSpec, NODE_NAME, parseBoxSpec, parseVolumeName } from "../../agent/kubernetes/box-spec.ts";
 import { programsOf } from "../../agent/kubernetes/host/programs.ts";
@@ -189,7 +189,7 @@ t.test("AddressChoice prefers the network of the other boxes, and waits out a pu
     { address, family: "IPv4", cidr: `${address}/24` } as NetworkInterfaceInfo,
   ];
   const [MODEM, CABLE] = ["100.64.0.2", "192.168.1.1"];
-  const links = brokerLinks("0.0.0.0", { trivet0: at("10.42.1.1"), modem: at(MODEM), eth0: at(CABLE) });
+  const links = servedNetworks("0.0.0.0", { trivet0: at("10.42.1.1"), modem: at(MODEM), eth0: at(CABLE) });
   const choice = new AddressChoice();
   const alone = { links, present: CABLE, hosts: [], company: "alone", nowMs: 0 } as const;
   t.equal(choice.choose({ ...alone, present: undefined }), MODEM);

@@ -61,7 +61,7 @@ const FOLDERS = {
   kubernetes: {
     rooms: [".", "host", "node"],
     folders: [
-      ...["discovery/broker-links.ts", "config"],
+      ...["discovery/served-networks.ts", "config"],
       ...["tls", "security/keys", "failover", "placement/measure/machine-watch.ts"],
       ...["membership", "replica", "bus", "platform"],
     ],
@@ -101,7 +101,7 @@ const OWN_LIFETIME =
 const WITHOUT_SCOPE = {
   "api/http/fast-path.ts": "its timer belongs to one connection",
   "api/routes/watch-handler.ts": "ending the watches is the first step of the server's cleanup",
-  "bus/broker/client-gate.ts": "its timer belongs to one connection",
+  "bus/broker/client-limiter.ts": "its timer belongs to one connection",
   "kubernetes/host/host.ts": "`stop` is a command that stops Kubernetes",
   "kubernetes/node/kube-client.ts": "it is a connection pool, which closes like a socket",
   "replica/consensus/consensus.ts": "its timer is Raft's deadline, and it stops itself on a broken invariant",

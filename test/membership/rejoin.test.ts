@@ -127,7 +127,7 @@ t.test(
     const bus = {
       peers: () => node.peers(),
       request: node.request.bind(node),
-      rival: { name: "copy", address: null },
+      duplicate: { name: "copy", address: null },
     };
     const refused = { kind: "refused", reason: /another agent has this node's identity key/ };
     t.match(await askToJoin({ ...options, bus }, c2), refused, "the one that lives may be the member");

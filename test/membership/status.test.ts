@@ -207,7 +207,13 @@ t.test("troublesOf() says what keeps a member from following", async (t) => {
   if (replica === null) throw new Error("a replica");
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
   const troubles = (change: Partial<ReplicaStatus>) =>
-    troublesOf({ rival: null, damage: null, isRejoining: false, disk, replica: { ...replica, ...change } });
+    troublesOf({
+      duplicate: null,
+      damage: null,
+      isRejoining: false,
+      disk,
+      replica: { ...replica, ...change },
+    });
   t.strictSame(troubles({ stalledMs: 300, entryWait: { ms: 300, reason: "No room." } }), []);
   t.match(troubles({ stalledMs: 61_000, hungMs: 61_000 }), [
     { code: "stuck", text: /stuck at log entry 9 for 61 s/ },
@@ -230,7 +236,7 @@ t.test("troublesOf() tells of a wrong clock, which keeps nobody from standing in
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
   const told = (offMs: number, steppedBackMs = 0, apartMs = 0) =>
     troublesOf({
-      ...{ rival: null, damage: null, isRejoining: false, disk, replica: null },
+      ...{ duplicate: null, damage: null, isRejoining: false, disk, replica: null },
       time: { offMs, apartMs, steppedBackMs },
     });
   t.strictSame(told(0), []);
@@ -335,7 +341,7 @@ t.test("troublesOf() tells of damaged databases once, whoever has told of them",
   if (replica === null) throw new Error("a replica");
   const codesOf = (damage: Damage | null) =>
     troublesOf({
-      rival: null,
+      duplicate: null,
       damage,
       isRejoining: false,
       disk,
@@ -351,7 +357,7 @@ t.test("a damaged page that the others cannot mend now is told of, with what to 
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
   const copyDamage = "app.db: page 4 of 9 is not what was written";
   const damaged = { ...replica, copyDamage };
-  const troubles = troublesOf({ rival: null, damage: null, isRejoining: false, disk, replica: damaged });
+  const troubles = troublesOf({ duplicate: null, damage: null, isRejoining: false, disk, replica: damaged });
   t.match(troubles, [
     { code: "page-damaged", text: /app\.db: page 4 .* keeps serving .*Bring back the missing nodes/ },
   ]);
@@ -368,7 +374,7 @@ t.test("a damaged page that the others cannot mend now is told of, with what to 
     statusOf({ ...rest, peers, replica: damaged, troubles: own }).cluster.failuresTolerated;
   t.strictSame([tolerated([]), tolerated(troubles)], [1, 0], "there may be no whole copy after one more");
   const fetching = { ...damaged, copyFault: "doubtful" } as const;
-  t.match(troublesOf({ rival: null, damage: null, isRejoining: false, disk, replica: fetching }), [
+  t.match(troublesOf({ duplicate: null, damage: null, isRejoining: false, disk, replica: fetching }), [
     { code: "page-damaged", text: /serves no data until it has downloaded a snapshot/ },
   ]);
 });

@@ -1,6 +1,6 @@
 import { RemoteError } from "../../agent/bus/requests/request-client.ts";
 import { REQUEST } from "../../agent/bus/requests/request-codec.ts";
-import { WORDS_PER_SILENCE } from "../../agent/bus/requests/request-server.ts";
+import { KEEPALIVES_PER_SILENCE } from "../../agent/bus/requests/request-server.ts";
 import type { Clock, Timer } from "../../agent/platform/clock.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { RequestOptions, Transport } from "../../agent/replica/ports.ts";
@@ -104,7 +104,7 @@ export class MemoryNetwork {
           silence = watchSilence();
           onWorking?.();
         });
-      const word = silenceMs === undefined ? null : { everyMs: silenceMs / WORDS_PER_SILENCE, say };
+      const word = silenceMs === undefined ? null : { everyMs: silenceMs / KEEPALIVES_PER_SILENCE, say };
       let isOver = false;
       const abort = (): void =>
         end(() => reject(new TrivetError("request-aborted", `${method} is given up`)));

@@ -2,8 +2,12 @@ import { type ConnectionOptions, connect } from "node:tls";
 import { type IClientOptions, MqttClient } from "mqtt";
 import { t } from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
-import { askOpenly, OPEN_QUESTION, openAnswer } from "../../agent/bus/open-question.ts";
-import { HUB_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
+import { BROKER_ID_TOPIC, inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
+import {
+  requestUnauthenticated,
+  UNAUTHENTICATED_REQUEST,
+  unauthenticatedResponse,
+} from "../../agent/bus/unauthenticated-request.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { CLUSTER, eventually, meshed, nodeIdOf, openBus, urlOf } from "../bus/bus-fixture.ts";
@@ -14,8 +18,8 @@ const [OLD, NEW] = [
   { number: 2, secret: Buffer.alloc(32, 8) },
 ];
 const GUEST = nodeIdOf("f");
-const QUESTION = Buffer.from([OPEN_QUESTION, 1]);
-const answer = openAnswer(Buffer.from("yes"));
+const QUESTION = Buffer.from([UNAUTHENTICATED_REQUEST, 1]);
+const answer = unauthenticatedResponse(Buffer.from("yes"));
 
 /** An MQTT client over TLS; without `shown` it has no certificate. */
 function clientOf(bus: Bus, options: IClientOptions, shown: ConnectionOptions = {}): MqttClient {
@@ -52,15 +56,15 @@ t.test("who has no certificate of the cluster", async (t) => {
   t.teardown(() => Promise.all([a.close(), b.close()]));
   await meshed(a, b);
   const asked: string[] = [];
-  a.onOpenQuestion((question) => {
+  a.onUnauthenticatedRequest((question) => {
     asked.push(question.toString());
-    a.answerOpenly(GUEST, Buffer.from("yes"));
+    a.respondUnauthenticated(GUEST, Buffer.from("yes"));
   });
 
   await t.test("asks the node of the broker, and is answered", async (t) => {
     const tls = new TlsClient({ certificate: null, siteAuthorities: null });
     const asker = { cluster: CLUSTER, nodeId: GUEST, tls, login: null, clock: systemClock };
-    const found = await askOpenly(urlOf(a), asker, {
+    const found = await requestUnauthenticated(urlOf(a), asker, {
       ask: (to) => Buffer.from(`to ${to}`),
       read: (bytes) => bytes.toString(),
       ...{ timeoutMs: 10_000, signal: new AbortController().signal },
@@ -97,10 +101,10 @@ t.test("who has no certificate of the cluster", async (t) => {
     const guest = await guestOf(a, two.nodeId);
     const heard: string[] = [];
     guest.on("message", (topic, payload) =>
-      heard.push(topic === HUB_TOPIC ? "hub" : payload.toString("hex")),
+      heard.push(topic === BROKER_ID_TOPIC ? "hub" : payload.toString("hex")),
     );
     const inbox = inboxTopic(CLUSTER, two.nodeId);
-    const filters = [HUB_TOPIC, inbox, presenceFilter(CLUSTER), inboxTopic(CLUSTER, one.nodeId)];
+    const filters = [BROKER_ID_TOPIC, inbox, presenceFilter(CLUSTER), inboxTopic(CLUSTER, one.nodeId)];
     const granted = await new Promise((resolve) =>
       guest.subscribe(filters, (_error, _granted, packet) => resolve(packet?.granted)),
     );

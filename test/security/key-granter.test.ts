@@ -1,7 +1,7 @@
 import { t } from "tap";
-import { OPEN_QUESTION } from "../../agent/bus/open-question.ts";
 import { ringOf } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic } from "../../agent/bus/topics.ts";
+import { UNAUTHENTICATED_REQUEST } from "../../agent/bus/unauthenticated-request.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ClusterKeys } from "../../agent/security/keys/cluster-keys.ts";
 import { KeyGranter } from "../../agent/security/keys/key-manager.ts";
@@ -41,7 +41,7 @@ t.test("a node of the cluster gets the keys, whatever others ask in the same sec
   const ask = (question: Uint8Array) =>
     client.publish(
       inboxTopic(CLUSTER, member.nodeId),
-      Buffer.concat([Buffer.from([OPEN_QUESTION]), question]),
+      Buffer.concat([Buffer.from([UNAUTHENTICATED_REQUEST]), question]),
     );
   await client.subscribeAsync(inboxTopic(CLUSTER, asker.nodeId));
   const answered = new Promise<Buffer>((resolve) =>

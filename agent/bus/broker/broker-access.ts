@@ -1,5 +1,5 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { HUB_TOPIC, isPresenceFilter, parseNodeTopic } from "../topics.ts";
+import { BROKER_ID_TOPIC, isPresenceFilter, parseNodeTopic } from "../topics.ts";
 
 /**
  * A PUBLISH as the access rules of the embedded broker see it. The broker serves only the bus, so it refuses anything that could
@@ -67,7 +67,7 @@ export function refusePublish(
       `A presence message of ${attempt.payloadBytes} bytes exceeds the limit of ${presenceBytesMax}.`,
     );
   }
-  if (attempt.retain && !retained.hasRoom(attempt.topic, address)) {
+  if (attempt.retain && !retained.hasCapacity(attempt.topic, address)) {
     return denied(
       `Rejected a presence message from ${address}: the broker is at its limit (${retained.size} nodes stored).`,
     );
@@ -77,7 +77,7 @@ export function refusePublish(
 
 /** A client may subscribe only to the broker's identity, to presence, and to its own inbox. */
 export function maySubscribe(clientId: string, filter: string): boolean {
-  if (filter === HUB_TOPIC || isPresenceFilter(filter)) return true;
+  if (filter === BROKER_ID_TOPIC || isPresenceFilter(filter)) return true;
   const topic = parseNodeTopic(filter);
   return topic !== null && (topic.kind === "presence" || clientId.startsWith(topic.nodeId));
 }
@@ -106,7 +106,7 @@ export class RetainedPresence {
     return this.#addresses.size;
   }
 
-  hasRoom(topic: string, address: string): boolean {
+  hasCapacity(topic: string, address: string): boolean {
     if (this.#addresses.has(topic)) return true;
     const { brokerRetainedMax, brokerRetainedPerAddressMax } = this.#limits;
     if (this.#addresses.size >= brokerRetainedMax) return false;

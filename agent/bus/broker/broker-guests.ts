@@ -2,10 +2,10 @@ import type { Socket } from "node:net";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import type { TrivetError } from "../../platform/trivet-error.ts";
 import type { BusLimits } from "../bus-limits.ts";
-import { isAskerId, OPEN_ANSWER, OPEN_QUESTION } from "../open-question.ts";
-import { HUB_TOPIC, parseNodeTopic } from "../topics.ts";
+import { BROKER_ID_TOPIC, parseNodeTopic } from "../topics.ts";
+import { isAskerId, UNAUTHENTICATED_REQUEST, UNAUTHENTICATED_RESPONSE } from "../unauthenticated-request.ts";
 import { denied, type PublishAttempt } from "./broker-access.ts";
-import { addressOf } from "./client-gate.ts";
+import { addressOf } from "./client-limiter.ts";
 
 interface Guest {
   readonly connection: Socket;
@@ -16,7 +16,7 @@ interface Guest {
 
 /**
  * Guests are clients without a certificate from this cluster, such as a new node or one that missed a key rotation. A guest may only read
- * the broker's identity, send one request to the broker's node, and receive responses (see `askOpenly`).
+ * the broker's identity, send one request to the broker's node, and receive responses (see `requestUnauthenticated`).
  *
  * Guests are limited in number and in time. At the limit, the oldest guest of the address with the most guests is disconnected, so an
  * attacker cannot lock others out by staying connected or by reconnecting.
@@ -65,7 +65,7 @@ export class BrokerGuests {
     const guest = this.#guests.get(connection);
     const topic = parseNodeTopic(attempt.topic);
     const isQuestion =
-      topic?.kind === "inbox" && topic.nodeId === this.#nodeId && payload[0] === OPEN_QUESTION;
+      topic?.kind === "inbox" && topic.nodeId === this.#nodeId && payload[0] === UNAUTHENTICATED_REQUEST;
     if (guest === undefined || guest.hasAsked || !isQuestion || attempt.qos > 0 || attempt.retain)
       return denied(
         "A client without a certificate may send only one request, and only to this broker's node.",
@@ -76,12 +76,12 @@ export class BrokerGuests {
 
   maySubscribe(clientId: string, filter: string): boolean {
     const topic = parseNodeTopic(filter);
-    return filter === HUB_TOPIC || (topic?.kind === "inbox" && clientId.startsWith(topic.nodeId));
+    return filter === BROKER_ID_TOPIC || (topic?.kind === "inbox" && clientId.startsWith(topic.nodeId));
   }
 
   /** True if guests may receive this message, regardless of their subscriptions. */
   mayHear(topic: string, payload: Uint8Array): boolean {
-    return topic === HUB_TOPIC || payload[0] === OPEN_ANSWER;
+    return topic === BROKER_ID_TOPIC || payload[0] === UNAUTHENTICATED_RESPONSE;
   }
 
   /** Returns the oldest guest of the address with the most guests. */

@@ -8,13 +8,13 @@ import type { NodeCertificate } from "../../tls/node-certificate.ts";
 import { type BusLimits, tcpKeepaliveMs } from "../bus-limits.ts";
 import { OWN_BROKER_PATH, type Route } from "../datagrams/choose-routes.ts";
 import { decodePublish } from "../mqtt-frames.ts";
-import { endOf } from "../open-hub-client.ts";
-import { isAskerId } from "../open-question.ts";
+import { endOf } from "../open-broker-client.ts";
 import { DIRECT_DATAGRAM, type TlsPeer } from "../seal/seal.ts";
-import { HUB_TOPIC, parseNodeTopic } from "../topics.ts";
+import { BROKER_ID_TOPIC, parseNodeTopic } from "../topics.ts";
+import { isAskerId } from "../unauthenticated-request.ts";
 import { maySubscribe, RetainedPresence, refuseConnect, refusePublish } from "./broker-access.ts";
 import { BrokerGuests } from "./broker-guests.ts";
-import { addressOf, ClientGate } from "./client-gate.ts";
+import { addressOf, ClientLimiter } from "./client-limiter.ts";
 import { InboxClients, TopicFanout } from "./topic-fanout.ts";
 
 type AedesClient = ReturnType<Aedes["handle"]>;
@@ -55,7 +55,7 @@ export class EmbeddedBroker implements Route {
   readonly #server: Server;
   readonly #fanout: TopicFanout;
   readonly #scheme: "mqtt" | "mqtts";
-  readonly #gate: ClientGate;
+  readonly #limiter: ClientLimiter;
   readonly #sockets = new Set<Socket>();
   /** The underlying TCP connections, including those that have not finished the TLS handshake. */
   readonly #connections = new Set<Socket>();
@@ -98,7 +98,7 @@ export class EmbeddedBroker implements Route {
       await broker.close();
       throw error;
     }
-    await broker.publishRetained(HUB_TOPIC, Buffer.from(options.nodeId));
+    await broker.publishRetained(BROKER_ID_TOPIC, Buffer.from(options.nodeId));
     return broker;
   }
 
@@ -114,7 +114,7 @@ export class EmbeddedBroker implements Route {
     this.#clock = options.clock;
     this.#logger = options.logger;
     this.#fanout = new TopicFanout();
-    this.#gate = new ClientGate(limits, options.clock, certificate !== null);
+    this.#limiter = new ClientLimiter(limits, options.clock, certificate !== null);
     this.#retained = new RetainedPresence(limits);
     this.#guests = new BrokerGuests(nodeId, limits, options.clock);
     this.#certificate = certificate;
@@ -138,7 +138,7 @@ export class EmbeddedBroker implements Route {
             if (shown === null) this.#guests.add(socket);
             else {
               this.#members.set(socket, shown);
-              this.#gate.welcome(socket);
+              this.#limiter.welcome(socket);
             }
             this.#accept(socket);
           });
@@ -172,7 +172,7 @@ export class EmbeddedBroker implements Route {
     this.#fanout.on(filter, ({ topic, payload }, done) => {
       const bytes = typeof payload === "string" ? Buffer.from(payload) : payload;
       const isUseful = receive(topic, bytes, this.#authors.get(bytes) ?? null);
-      if (!isUseful && this.#publisher !== null) this.#gate.wasted(this.#publisher);
+      if (!isUseful && this.#publisher !== null) this.#limiter.wasted(this.#publisher);
       done();
     });
     if (parseNodeTopic(filter)?.kind === "inbox") this.#ownInboxes.set(filter, receive);
@@ -198,7 +198,7 @@ export class EmbeddedBroker implements Route {
   /** Sends a datagram to the owner of this inbox. Returns false if the owner is not connected here or is not reading. */
   send(inbox: string, payload: Buffer): boolean {
     const client = this.#inboxes.clientOf(inbox);
-    if (client === undefined || !this.#hasRoom(client)) return false;
+    if (client === undefined || !this.#hasCapacity(client)) return false;
     client.publish(
       { cmd: "publish", topic: inbox, payload, qos: 0, retain: false, dup: false },
       this.#ignoreLost,
@@ -267,7 +267,7 @@ export class EmbeddedBroker implements Route {
   }
 
   #admit(socket: Socket): void {
-    if (!this.#gate.admit(socket)) return;
+    if (!this.#limiter.admit(socket)) return;
     this.#connections.add(socket);
     socket.on("close", () => this.#connections.delete(socket));
   }
@@ -276,14 +276,14 @@ export class EmbeddedBroker implements Route {
     // `admit` has closed the socket because it exceeded a limit.
     if (socket.destroyed) return;
     const { packetBytesMax, brokerGuestPacketBytesMax } = this.#limits;
-    if (this.#guests.has(socket)) this.#gate.watch(socket, brokerGuestPacketBytesMax);
-    else this.#gate.watch(socket, packetBytesMax, (bytes) => this.#takeDatagram(socket, bytes));
+    if (this.#guests.has(socket)) this.#limiter.watch(socket, brokerGuestPacketBytesMax);
+    else this.#limiter.watch(socket, packetBytesMax, (bytes) => this.#takeDatagram(socket, bytes));
     this.#sockets.add(socket);
     socket.on("close", () => this.#sockets.delete(socket));
     this.#aedes.handle(socket);
   }
 
-  /** Implements `Shortcut` for `ClientGate`. */
+  /** Implements `Shortcut` for `ClientLimiter`. */
   #takeDatagram(socket: Socket, bytes: Buffer): number {
     const shortcut = this.#shortcuts.get(socket);
     if (shortcut === undefined || this.#clock.nowMs() >= shortcut.untilMs || socket.destroyed) return 0;
@@ -292,7 +292,7 @@ export class EmbeddedBroker implements Route {
     if (packet?.topic !== shortcut.topic || this.#fanout.countOf(shortcut.topic) > 1) return 0;
     const tlsPeer = this.#members.get(socket)?.nodeId ?? null;
     const isUseful = this.#ownInboxes.get(packet.topic)?.(packet.topic, packet.payload, tlsPeer);
-    if (!isUseful) this.#gate.wasted(addressOf(socket));
+    if (!isUseful) this.#limiter.wasted(addressOf(socket));
     return packet.packetBytes;
   }
 
@@ -317,7 +317,7 @@ export class EmbeddedBroker implements Route {
           if (retain) this.#retained.note(topic, address, payload.length);
           if (client !== null && this.#ownInboxes.has(topic)) this.#noteDatagram(client.conn, packet);
           // Charge for the fan-out, because every client may have subscribed to presence.
-          if (topic.includes("/presence/")) this.#gate.copied(address, this.#sockets.size);
+          if (topic.includes("/presence/")) this.#limiter.copied(address, this.#sockets.size);
         }
         this.#publisher = address;
         done(refusal);
@@ -359,7 +359,7 @@ export class EmbeddedBroker implements Route {
     if (packet.payload[0] === DIRECT_DATAGRAM) return false;
     const isForGuests = (): boolean => this.#guests.mayHear(packet.topic, Buffer.from(packet.payload));
     if (this.#guests.has(client.conn) && !isForGuests()) return false;
-    if (!this.#hasRoom(client)) {
+    if (!this.#hasCapacity(client)) {
       this.#droppedSlow += 1;
       if (packet.qos > 0) client.conn.destroy(new Error("the client is not reading its messages"));
       return false;
@@ -372,7 +372,7 @@ export class EmbeddedBroker implements Route {
 
   readonly #forgetPromised = (): void => this.#promisedBytes.clear();
 
-  #hasRoom(client: AedesClient): boolean {
+  #hasCapacity(client: AedesClient): boolean {
     const waiting = this.#waitingFor(client);
     if (waiting < FORWARD_FREELY_BYTES) return true;
     if (waiting >= this.#limits.brokerClientQueueBytesMax) return false;
@@ -387,7 +387,7 @@ export class EmbeddedBroker implements Route {
 
   #listenToClients(): void {
     this.#aedes.on("subscribe", (subscriptions, client) => {
-      // A client of `askOpenly` receives only responses, not datagrams.
+      // A client of `requestUnauthenticated` receives only responses, not datagrams.
       if (isAskerId(client.id)) return;
       const granted = subscriptions.filter(({ qos }) => qos < 128);
       this.#inboxes.add(

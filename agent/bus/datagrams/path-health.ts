@@ -23,7 +23,7 @@ interface PathRecord {
 /** Each confirmation decays `slowestMs` by this fraction. */
 const FORGET = 0.1;
 /** A confirmation is overdue after this multiple of `slowestMs`. */
-const PATIENCE = 2;
+const TIMEOUT_FACTOR = 2;
 
 /**
  * Tracks which paths to each node work, based on that node's confirmations. A connection can stay open for many seconds after the network
@@ -98,8 +98,8 @@ export class PathHealth {
 
   #isSilent({ unconfirmedMs, slowestMs }: PathRecord, nowMs: number): boolean {
     const { silenceMs, silenceMsMax } = this.#limits;
-    const patienceMs = Math.min(Math.max(silenceMs, PATIENCE * slowestMs), silenceMsMax);
-    return unconfirmedMs !== null && nowMs - unconfirmedMs > patienceMs;
+    const timeoutMs = Math.min(Math.max(silenceMs, TIMEOUT_FACTOR * slowestMs), silenceMsMax);
+    return unconfirmedMs !== null && nowMs - unconfirmedMs > timeoutMs;
   }
 }
 

@@ -29,9 +29,9 @@ export interface HeardPresenceOptions {
   readonly notOpened: (fault: SealFault, nodeId: string) => void;
 }
 
-interface HubDirectory {
+interface BrokerDirectory {
   /** Returns the node that runs the broker, null for a site broker, or undefined if there is no link to it. */
-  ownerOf(hub: string): string | null | undefined;
+  ownerOf(broker: string): string | null | undefined;
   /** Called when a broker delivers a presence for this node itself. `message` is null if it was cleared or unreadable. */
   saidOfSelf(message: PresenceMessage | null, isLive: boolean): void;
 }
@@ -39,33 +39,33 @@ interface HubDirectory {
 /** Queues and decrypts the presence messages from all brokers, and passes the valid ones to the peer table. */
 export class HeardPresence {
   readonly #options: HeardPresenceOptions;
-  readonly #hubs: HubDirectory;
+  readonly #mesh: BrokerDirectory;
   /** One queue per broker. */
   readonly #queues = new Map<string, PresenceQueue>();
   readonly #unheard = new UnheardNodes();
 
-  constructor(options: HeardPresenceOptions, hubs: HubDirectory) {
+  constructor(options: HeardPresenceOptions, hubs: BrokerDirectory) {
     this.#options = options;
-    this.#hubs = hubs;
+    this.#mesh = hubs;
   }
 
-  hear(hub: string, topic: string, payload: Buffer, isLive: boolean): void {
+  hear(broker: string, topic: string, payload: Buffer, isLive: boolean): void {
     const { scope, limits, presenceDropped } = this.#options;
     const nodeId = parseNodeTopic(topic)?.nodeId;
-    if (nodeId !== undefined) this.#unheard.forget(hub, nodeId);
+    if (nodeId !== undefined) this.#unheard.forget(broker, nodeId);
     // The last will of an unknown node carries no information, and anyone can invent nodes.
     if (nodeId === undefined || (payload[0] === SIGNED_WILL && !this.#isKnown(nodeId))) {
       presenceDropped();
       return;
     }
     const queue =
-      this.#queues.get(hub) ??
+      this.#queues.get(broker) ??
       new PresenceQueue({
         scope,
         isKnown: (id) => this.#isKnown(id) || this.#isMember(id),
-        read: (word) => this.#read(hub, word),
+        read: (word) => this.#read(broker, word),
       });
-    this.#queues.set(hub, queue);
+    this.#queues.set(broker, queue);
     // One byte over the limit is enough for the message to be rejected later.
     queue.add({ nodeId, payload: payload.subarray(0, limits.presenceBytesMax + 1), isLive });
   }
@@ -73,23 +73,23 @@ export class HeardPresence {
   /** Retries undecryptable messages after the cluster keys have changed. Returns the brokers that refused this node. */
   readAgain(): readonly string[] {
     const { words } = this.#unheard;
-    for (const { hub, nodeId, payload } of words)
-      if (payload !== null) this.#read(hub, { nodeId, payload, isLive: false });
-    return words.flatMap(({ hub, payload }) => (payload === null ? [hub] : []));
+    for (const { broker, nodeId, payload } of words)
+      if (payload !== null) this.#read(broker, { nodeId, payload, isLive: false });
+    return words.flatMap(({ broker, payload }) => (payload === null ? [broker] : []));
   }
 
   /** Records that a node's broker refused the connection. With TLS, a key mismatch shows up this way, before any presence is received. */
-  refusedBy(hub: string, nodeId: string): void {
+  refusedBy(broker: string, nodeId: string): void {
     const fault = this.#options.tls.certificate !== null ? "unopened" : "sealed";
     this.#options.notOpened(fault, nodeId);
-    this.#unheard.note({ hub, nodeId, fault, payload: null }, this.#isMember(nodeId));
+    this.#unheard.note({ broker, nodeId, fault, payload: null }, this.#isMember(nodeId));
   }
 
-  forgetHub(hub: string): void {
-    this.#queues.get(hub)?.clear();
-    this.#queues.delete(hub);
-    this.#unheard.forgetHub(hub);
-    this.#options.peers.forgetHub(hub, this.#options.clock.nowMs());
+  forgetBroker(broker: string): void {
+    this.#queues.get(broker)?.clear();
+    this.#queues.delete(broker);
+    this.#unheard.forgetBroker(broker);
+    this.#options.peers.forgetBroker(broker, this.#options.clock.nowMs());
   }
 
   /** The nodes that seem to be online, but use a different cluster key or none. */
@@ -103,8 +103,10 @@ export class HeardPresence {
   }
 
   /** The brokers that hold such a presence. */
-  get unopenedHubs(): ReadonlySet<string> {
-    return new Set(this.#unheard.words.flatMap(({ hub, fault }) => (fault === "unopened" ? [hub] : [])));
+  get unopenedBrokers(): ReadonlySet<string> {
+    return new Set(
+      this.#unheard.words.flatMap(({ broker, fault }) => (fault === "unopened" ? [broker] : [])),
+    );
   }
 
   #isMember(nodeId: string): boolean {
@@ -115,34 +117,34 @@ export class HeardPresence {
     return nodeId === this.#options.nodeId || this.#options.peers.peers.has(nodeId);
   }
 
-  #read(hub: string, { nodeId: subject, payload, isLive }: PresenceWord): void {
+  #read(broker: string, { nodeId: subject, payload, isLive }: RawPresence): void {
     const { peers, clock, nodeId, presenceDropped, limits, onClaims } = this.#options;
     const isSelf = subject === nodeId;
-    const owner = this.#hubs.ownerOf(hub);
+    const owner = this.#mesh.ownerOf(broker);
     const isOfSite = owner === null;
     if (payload.length === 0) {
-      if (isSelf) this.#hubs.saidOfSelf(null, isLive);
+      if (isSelf) this.#mesh.saidOfSelf(null, isLive);
       // Anyone can clear a retained message on a site broker, so that says nothing about the node.
-      else if (!isOfSite) peers.forgetStatement(hub, subject, clock.nowMs());
+      else if (!isOfSite) peers.forgetStatement(broker, subject, clock.nowMs());
       return;
     }
-    const message = payload.length > limits.presenceBytesMax ? null : this.#open(hub, subject, payload);
+    const message = payload.length > limits.presenceBytesMax ? null : this.#open(broker, subject, payload);
     if (message === null || message.nodeId !== subject) {
       presenceDropped();
-      if (isSelf) this.#hubs.saidOfSelf(null, isLive);
-    } else if (isSelf) this.#hubs.saidOfSelf(message, isLive);
+      if (isSelf) this.#mesh.saidOfSelf(null, isLive);
+    } else if (isSelf) this.#mesh.saidOfSelf(message, isLive);
     else {
       // A retained presence is only reliable on an agent's broker, where it does not outlive its connection.
       const isRemembered = !isLive && (owner ?? null) === null;
       // On a site broker, a new presence may be a replay from a node that is gone, so the node must confirm it.
-      const isClaim = isRemembered || (isOfSite && !peers.isPresent(subject, hub));
-      if (!peers.observe(hub, message, clock.nowMs(), isClaim)) presenceDropped();
+      const isClaim = isRemembered || (isOfSite && !peers.isPresent(subject, broker));
+      if (!peers.observe(broker, message, clock.nowMs(), isClaim)) presenceDropped();
       else if (message.up) this.#options.met();
       if (isClaim) onClaims();
     }
   }
 
-  #open(hub: string, subject: string, payload: Buffer): PresenceMessage | null {
+  #open(broker: string, subject: string, payload: Buffer): PresenceMessage | null {
     const { seal, notOpened, nodeId } = this.#options;
     const opened = seal.openPresence(subject, payload);
     if (typeof opened !== "string") return opened;
@@ -151,13 +153,13 @@ export class HeardPresence {
     notOpened(opened, subject);
     const isOther = opened !== "malformed" && opened !== "misdirected" && subject !== nodeId;
     if (isOther)
-      this.#unheard.note({ hub, nodeId: subject, fault: opened, payload }, this.#isMember(subject));
+      this.#unheard.note({ broker, nodeId: subject, fault: opened, payload }, this.#isMember(subject));
     return null;
   }
 }
 
 /** A raw presence message from a broker. */
-interface PresenceWord {
+interface RawPresence {
   readonly nodeId: string;
   readonly payload: Buffer;
   /** True if the message was just published, false if the broker had retained it. */
@@ -180,9 +182,9 @@ const STRANGERS_MAX = 64;
 export class PresenceQueue {
   readonly #clock: Clock;
   readonly #isKnown: (nodeId: string) => boolean;
-  readonly #read: (word: PresenceWord) => void;
-  readonly #known = new Map<string, PresenceWord>();
-  readonly #strangers = new Map<string, PresenceWord>();
+  readonly #read: (word: RawPresence) => void;
+  readonly #known = new Map<string, RawPresence>();
+  readonly #strangers = new Map<string, RawPresence>();
   #usedUntilMs = Number.NEGATIVE_INFINITY;
   /** Set while the broker has used up its time. */
   readonly #pause: Timeout;
@@ -190,7 +192,7 @@ export class PresenceQueue {
   constructor(options: {
     readonly scope: Scope;
     readonly isKnown: (nodeId: string) => boolean;
-    readonly read: (word: PresenceWord) => void;
+    readonly read: (word: RawPresence) => void;
   }) {
     this.#clock = options.scope.clock;
     this.#pause = options.scope.timeout();
@@ -199,7 +201,7 @@ export class PresenceQueue {
   }
 
   /** Processes the message now if the broker is within its share, and queues it otherwise. */
-  add(word: PresenceWord): void {
+  add(word: RawPresence): void {
     if (!this.#pause.isSet) {
       this.#take(word);
       return;
@@ -218,7 +220,7 @@ export class PresenceQueue {
     this.#strangers.clear();
   }
 
-  #take(word: PresenceWord): void {
+  #take(word: RawPresence): void {
     const sinceMs = this.#clock.nowMs();
     this.#read(word);
     const nowMs = this.#clock.nowMs();

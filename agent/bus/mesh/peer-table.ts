@@ -17,7 +17,7 @@ import { isNewerSession, OWN_CONNECTION, type PresenceBody, type PresenceMessage
  * all nodes would notice at once. `down` means that no broker reaches the node.
  */
 /** The name of this node's own broker. Other brokers are named by their URL. */
-export const OWN_HUB = "own";
+export const OWN_BROKER = "own";
 
 export interface Peer {
   readonly nodeId: string;
@@ -50,7 +50,7 @@ interface Statement {
 /** A retained presence that its node has not confirmed yet. */
 export interface Claim {
   readonly nodeId: string;
-  readonly hub: string;
+  readonly broker: string;
 }
 
 interface PeerRecord {
@@ -89,34 +89,34 @@ export class PeerTable {
   }
 
   /** Returns the brokers on which the node is present. */
-  hubsOf(nodeId: string): readonly string[] {
+  brokersOf(nodeId: string): readonly string[] {
     const statements = this.#records.get(nodeId)?.statements ?? new Map<string, Statement>();
-    return [...statements].filter(([, statement]) => isPresence(statement)).map(([hub]) => hub);
+    return [...statements].filter(([, statement]) => isPresence(statement)).map(([broker]) => broker);
   }
 
-  /** True if `hub` says that the node is up. */
-  isPresent(nodeId: string, hub: string): boolean {
-    const statement = this.#records.get(nodeId)?.statements.get(hub);
+  /** True if `broker` says that the node is up. */
+  isPresent(nodeId: string, broker: string): boolean {
+    const statement = this.#records.get(nodeId)?.statements.get(broker);
     return statement !== undefined && isPresence(statement);
   }
 
-  /** True if `hub` is the node's own broker, where it publishes without a connection. */
-  isHome(nodeId: string, hub: string): boolean {
-    return this.#records.get(nodeId)?.statements.get(hub)?.connection === OWN_CONNECTION;
+  /** True if `broker` is the node's own broker, where it publishes without a connection. */
+  isHome(nodeId: string, broker: string): boolean {
+    return this.#records.get(nodeId)?.statements.get(broker)?.connection === OWN_CONNECTION;
   }
 
   /** Yields the claims that need to be probed. */
   *claims(): Generator<Claim> {
     for (const { nodeId, statements } of this.#records.values())
-      for (const [hub, { isClaim }] of statements) if (isClaim) yield { nodeId, hub };
+      for (const [broker, { isClaim }] of statements) if (isClaim) yield { nodeId, broker };
   }
 
   /** Confirms a claim, because the node has responded in this session to a probe through that broker. */
-  answered({ nodeId, hub }: Claim, session: number, nowMs: number): void {
+  answered({ nodeId, broker }: Claim, session: number, nowMs: number): void {
     const record = this.#records.get(nodeId);
-    const statement = record?.statements.get(hub);
+    const statement = record?.statements.get(broker);
     if (record?.session !== session || statement?.isClaim !== true) return;
-    record.statements.set(hub, { ...statement, isClaim: false });
+    record.statements.set(broker, { ...statement, isClaim: false });
     record.suspect = false;
     this.#settle(record, nowMs, false);
   }
@@ -126,9 +126,9 @@ export class PeerTable {
     const record = this.#records.get(nodeId);
     if (record?.session !== session) return;
     let isNews = false;
-    for (const [hub, statement] of record.statements) {
+    for (const [broker, statement] of record.statements) {
       if (!statement.isClaim) continue;
-      record.statements.set(hub, { ...statement, isClaim: false });
+      record.statements.set(broker, { ...statement, isClaim: false });
       isNews = true;
     }
     if (isNews) this.#settle(record, nowMs, false);
@@ -138,7 +138,7 @@ export class PeerTable {
    * Records a presence message from a broker. `isClaim` marks it as possibly stale. Returns false if the node is new and the table is full
    * of nodes that are up.
    */
-  observe(hub: string, message: PresenceMessage, nowMs: number, isClaim = false): boolean {
+  observe(broker: string, message: PresenceMessage, nowMs: number, isClaim = false): boolean {
     let record = this.#records.get(message.nodeId);
     if (record === undefined) {
       if (this.#records.size >= this.#peersMax && !this.#evict()) return false;
@@ -151,27 +151,27 @@ export class PeerTable {
     if (message.up && record.ended.has(message.connection)) return true;
     const changed = takeBody(record, message);
     const wasInTouch = isInTouch(record);
-    if (message.up) takePresence(record, hub, message.connection, isClaim);
-    else endConnection(record, hub, message.connection);
+    if (message.up) takePresence(record, broker, message.connection, isClaim);
+    else endConnection(record, broker, message.connection);
     if (wasInTouch && !isInTouch(record)) this.#suspect(record, "will");
     this.#settle(record, nowMs, changed);
     return true;
   }
 
   /** Discards the statements of a broker that has become unreachable. */
-  forgetHub(hub: string, nowMs: number): void {
+  forgetBroker(broker: string, nowMs: number): void {
     for (const record of this.#records.values()) {
       const wasInTouch = isInTouch(record);
-      if (!record.statements.delete(hub)) continue;
+      if (!record.statements.delete(broker)) continue;
       if (wasInTouch && !isInTouch(record)) this.#suspect(record, "link");
       this.#settle(record, nowMs, false);
     }
   }
 
   /** Discards a broker's statement about one node, for example because its retained presence was cleared. */
-  forgetStatement(hub: string, nodeId: string, nowMs: number): void {
+  forgetStatement(broker: string, nodeId: string, nowMs: number): void {
     const record = this.#records.get(nodeId);
-    if (record?.statements.delete(hub) === true) this.#settle(record, nowMs, false);
+    if (record?.statements.delete(broker) === true) this.#settle(record, nowMs, false);
   }
 
   /** Forgets the nodes that went down before `downBeforeMs`. */
@@ -202,8 +202,8 @@ export class PeerTable {
     if (wasUp !== record.up) record.suspect = false;
     if (wasUp && !record.up) record.downSinceMs = nowMs;
     this.#refresh(record);
-    if (wasUp !== record.up) this.#tell(record, record.up ? "up" : "down");
-    else if (changed && record.up) this.#tell(record, "changed");
+    if (wasUp !== record.up) this.#emitEvent(record, record.up ? "up" : "down");
+    else if (changed && record.up) this.#emitEvent(record, "changed");
   }
 
   #suspect(record: PeerRecord, sign: "link" | "will"): void {
@@ -213,7 +213,7 @@ export class PeerTable {
     this.#emit({ kind: "suspect", nodeId: record.nodeId, peer: record.view, sign });
   }
 
-  #tell(record: PeerRecord, kind: "up" | "changed" | "down"): void {
+  #emitEvent(record: PeerRecord, kind: "up" | "changed" | "down"): void {
     this.#emit({ kind, nodeId: record.nodeId, peer: record.view });
   }
 
@@ -258,8 +258,8 @@ function newRecord(message: PresenceMessage, nowMs: number): PeerRecord {
 /** True if there is a direct connection: the node is present on this node's broker, or is seen on its own. */
 function isInTouch({ statements }: PeerRecord): boolean {
   return [...statements].some(
-    ([hub, statement]) =>
-      isPresence(statement) && (hub === OWN_HUB || statement.connection === OWN_CONNECTION),
+    ([broker, statement]) =>
+      isPresence(statement) && (broker === OWN_BROKER || statement.connection === OWN_CONNECTION),
   );
 }
 
@@ -269,20 +269,20 @@ function isPresence({ connection, isClaim }: Statement): boolean {
 }
 
 /** Records an `up` message. It also clears suspicion, unless it is a claim, which may predate the sign of death. */
-function takePresence(record: PeerRecord, hub: string, connection: number, isClaim: boolean): void {
-  const known = record.statements.get(hub);
+function takePresence(record: PeerRecord, broker: string, connection: number, isClaim: boolean): void {
+  const known = record.statements.get(broker);
   // A broker may resend as retained a message that it has just delivered live.
   const isKnown = known?.connection === connection && !known.isClaim;
-  record.statements.set(hub, { connection, isClaim: isClaim && !isKnown });
+  record.statements.set(broker, { connection, isClaim: isClaim && !isKnown });
   if (!isClaim) record.suspect = false;
 }
 
-function endConnection({ statements, ended }: PeerRecord, hub: string, connection: number): void {
+function endConnection({ statements, ended }: PeerRecord, broker: string, connection: number): void {
   ended.add(connection);
   const [earliest] = ended;
   if (ended.size > ENDED_MAX && earliest !== undefined) ended.delete(earliest);
   for (const [name, present] of statements) if (present.connection === connection) statements.set(name, GONE);
-  if (!statements.has(hub)) statements.set(hub, GONE);
+  if (!statements.has(broker)) statements.set(broker, GONE);
 }
 
 /** Keeps the body of the newest revision. */

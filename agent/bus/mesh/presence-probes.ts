@@ -88,7 +88,7 @@ const SILENT_PINGS_MAX = 2;
  * partial hang. So if nothing was delivered between two pings, this node sends a message to its own inbox. It also sends one at the start,
  * and does not use the broker until that message returns.
  */
-export class HubProbe {
+export class DeliveryProbe {
   readonly #send: (payload: Buffer) => void;
   #hasDelivered = false;
   #silentPings = 0;
@@ -113,7 +113,7 @@ export class HubProbe {
   }
 }
 
-/** True for the test message of `HubProbe`. */
+/** True for the test message of `DeliveryProbe`. */
 export function isEcho(payload: Buffer): boolean {
   return payload.equals(ECHO);
 }

@@ -22,9 +22,9 @@ export type RequestHandler = (
 ) => Promise<Uint8Array> | Uint8Array;
 
 /** The number of `working` replies per `silenceMs`. There are several because some may be lost. */
-export const WORDS_PER_SILENCE = 4;
+export const KEEPALIVES_PER_SILENCE = 4;
 /** The minimum interval between `working` replies, regardless of the sender's `silenceMs`. */
-const WORD_MS_MIN = 50;
+const KEEPALIVE_MS_MIN = 50;
 
 /** Caps the timeout that a sender can request, which also keeps timers within Node's range. */
 const REMAINING_MS_MAX = 3_600_000;
@@ -92,10 +92,10 @@ export class RequestServer {
     const controller = new AbortController();
     const remainingMs = Math.min(request.remainingMs, REMAINING_MS_MAX);
     const timer = clock.setTimer(remainingMs, () => end());
-    const stopTelling = this.#tellThatItWorks(from, request);
+    const stopKeepalives = this.#startKeepalives(from, request);
     const end = (): void => {
       timer.cancel();
-      stopTelling();
+      stopKeepalives();
       controller.abort();
     };
     this.#running.add(end);
@@ -103,7 +103,7 @@ export class RequestServer {
     const context = { signal: controller.signal, deadlineMs: clock.nowMs() + remainingMs };
     const reply = await this.#answer(from, request, handler, context);
     timer.cancel();
-    stopTelling();
+    stopKeepalives();
     this.#running.delete(end);
     const left = (this.#runningByPeer.get(from) ?? 1) - 1;
     if (left > 0) this.#runningByPeer.set(from, left);
@@ -113,9 +113,9 @@ export class RequestServer {
   }
 
   /** Sends periodic `working` replies if the sender asked for them. Returns a function that stops them. */
-  #tellThatItWorks(from: string, { asker, id, silenceMs }: RequestMessage): () => void {
+  #startKeepalives(from: string, { asker, id, silenceMs }: RequestMessage): () => void {
     if (silenceMs === 0) return () => undefined;
-    const everyMs = Math.max(WORD_MS_MIN, silenceMs / WORDS_PER_SILENCE);
+    const everyMs = Math.max(KEEPALIVE_MS_MIN, silenceMs / KEEPALIVES_PER_SILENCE);
     const wait = (): Timer =>
       this.#options.clock.setTimer(everyMs, () => {
         this.#reply(from, { kind: "working", asker, id });

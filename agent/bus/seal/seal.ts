@@ -38,7 +38,7 @@ export type TlsPeer = string | null;
 export const SEALED_DATAGRAM = 1;
 export const SEALED_PRESENCE = 2;
 export const SIGNED_WILL = 3;
-/** 4 and 5 are `OPEN_QUESTION` and `OPEN_ANSWER`. */
+/** 4 and 5 are `UNAUTHENTICATED_REQUEST` and `UNAUTHENTICATED_RESPONSE`. */
 export const DIRECT_DATAGRAM = 6;
 
 export const CLUSTER_KEY_BYTES = 32;

@@ -1,4 +1,4 @@
-import { type NodeInSight, partOf } from "../../membership/view/nodes-in-sight.ts";
+import { type NodeSummary, partOf } from "../../membership/view/node-summaries.ts";
 import { describeBytes } from "../../placement/score.ts";
 import { callAgent, parseResponse, requestApi } from "../api-client.ts";
 import { API_FLAG, ONE_API_FLAG } from "../api-flags.ts";
@@ -31,7 +31,7 @@ export const nodesCommand: Command = {
   async run(given, io) {
     const request = { path: "/overview", timeoutMs: ANSWER_TIMEOUT_MS, repetition: "harmless" } as const;
     const answer = parseResponse(await requestApi(await clusterApisOf(given, io), request));
-    const nodes = (answer["nodes"] ?? []) as readonly NodeInSight[];
+    const nodes = (answer["nodes"] ?? []) as readonly NodeSummary[];
     const rows = nodes.map((node) => {
       const known = [partOf(node), node.host ?? "-", node.domain ?? "-", node.version ?? "-"];
       const cells = [node.name || "-", ...known, node.id.slice(0, 8)];

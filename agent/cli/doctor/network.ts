@@ -5,8 +5,8 @@ import { networkInterfaces } from "node:os";
 import { setTimeout as delay } from "node:timers/promises";
 import type { Settings } from "../../config/settings.ts";
 import { decodeMessage, encodeQuestion } from "../../discovery/announcement.ts";
-import { brokerLinks } from "../../discovery/broker-links.ts";
 import { LinkSockets } from "../../discovery/link-sockets.ts";
+import { servedNetworks } from "../../discovery/served-networks.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { type Finding, judgeMulticast, type Probes, skipped } from "./judge.ts";
@@ -56,7 +56,7 @@ export async function checkMulticast(
   logger: Logger,
 ): Promise<Finding[]> {
   if (discovery === "off" || mqtt === null) return [skipped("Discovery is disabled on this box.")];
-  const links = brokerLinks(mqtt.host, networkInterfaces());
+  const links = servedNetworks(mqtt.host, networkInterfaces());
   // An answer from this box says nothing about the network.
   const isNeighbour = (host: string): boolean =>
     links.some(({ has }) => has(host)) && links.every(({ broker }) => broker !== host);

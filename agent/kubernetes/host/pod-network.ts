@@ -1,6 +1,6 @@
 import { existsSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
-import { POD_BRIDGE } from "../../discovery/broker-links.ts";
+import { POD_BRIDGE } from "../../discovery/served-networks.ts";
 import { type BoxSpec, bridgeAddressOf, POD_NETWORK, podNetworkOf, SERVICE_NETWORK } from "../box-spec.ts";
 import { runTool } from "./run-tool.ts";
 

@@ -1,4 +1,4 @@
-import { POD_BRIDGE } from "../../discovery/broker-links.ts";
+import { POD_BRIDGE } from "../../discovery/served-networks.ts";
 import type { Subject } from "../authority.ts";
 import {
   API_SERVICE_ADDRESS,

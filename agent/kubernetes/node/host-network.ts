@@ -1,6 +1,6 @@
 import { isIPv4 } from "node:net";
 import { networkInterfaces } from "node:os";
-import { type BrokerLink, brokerLinks } from "../../discovery/broker-links.ts";
+import { type ServedNetwork, servedNetworks } from "../../discovery/served-networks.ts";
 import { addressInProc, systemFilesAt } from "../../platform/files/system-files.ts";
 import { listArchives } from "../archives.ts";
 import { type BoxPlace, isNameserver, POD_NETWORK, podNetworkOf, SERVICE_NETWORK } from "../box-spec.ts";
@@ -13,7 +13,7 @@ const FILES = systemFilesAt("");
 /** The state of the box that must be polled because the agent gets no events for it: the networks and the image archives. */
 export class HostNetwork {
   /** The box's networks, except loopback and the pod bridge. The one with the default route comes first. Null until the first read. */
-  links: readonly BrokerLink[] | null = null;
+  links: readonly ServedNetwork[] | null = null;
   /** The last known DNS servers. They are kept when the cable is unplugged, since a change would restart the pods' DNS. */
   nameservers: readonly string[] = [];
   /** The stamps of the archives; null while one is being written. */
@@ -24,7 +24,7 @@ export class HostNetwork {
   async readNetwork(): Promise<void> {
     const [resolver, routes] = await Promise.all([rowsOf("etc/resolv.conf"), rowsOf("proc/net/route")]);
     const [outward] = routes.find(([, destination]) => destination === ANYWHERE) ?? [];
-    this.links = brokerLinks("0.0.0.0", networkInterfaces())
+    this.links = servedNetworks("0.0.0.0", networkInterfaces())
       .filter(({ via }) => !via.startsWith("127."))
       .sort((a, b) => Number(b.name === outward) - Number(a.name === outward));
     const nameservers = resolver.flatMap(([word, address = ""]) =>
@@ -71,7 +71,7 @@ export class HostNetwork {
 }
 
 interface AddressFacts {
-  readonly links: readonly BrokerLink[];
+  readonly links: readonly ServedNetwork[];
   /** The box's current address in the roster. */
   readonly present: string | undefined;
   /** The addresses at which this box reaches other members of its cluster. */

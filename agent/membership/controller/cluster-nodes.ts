@@ -132,12 +132,12 @@ interface WatchClusterNodesOptions {
 }
 
 /**
- * Periodically calls `tell` with the names of the cluster's nodes by node ID, even without a quorum. A name is empty if the cluster has not
- * recorded it.
+ * Periodically calls `report` with the names of the cluster's nodes by node ID, even without a quorum. A name is empty if the cluster has
+ * not recorded it.
  */
 export function watchClusterNodes(
   { nodes, members, scope, logger }: WatchClusterNodesOptions,
-  tell: (names: ReadonlyMap<string, string>) => void,
+  report: (names: ReadonlyMap<string, string>) => void,
 ): void {
   const read = async (): Promise<ReadonlyMap<string, string>> => {
     try {
@@ -153,7 +153,7 @@ export function watchClusterNodes(
     const names = await read();
     // If nothing could be read, the last report still holds.
     if (names.size === 0 || scope.isClosed) return RETRY_MS;
-    tell(names);
+    report(names);
     return READ_MS;
   };
   scope.every(READ_MS, refresh, "now");

@@ -191,8 +191,8 @@ export class ClusterPlanner {
   #obstacleOf(nodeId: string): string | null {
     const { bus, replica, self } = this.#options;
     const isOwn = nodeId === nodeIdOf(replica.status().memberId);
-    const told = bus.peers().get(nodeId)?.presence?.extra?.["placement"];
-    const [obstacle = null] = (isOwn ? self().note : parseScoreNote(told)).ineligible;
+    const announced = bus.peers().get(nodeId)?.presence?.extra?.["placement"];
+    const [obstacle = null] = (isOwn ? self().note : parseScoreNote(announced)).ineligible;
     return obstacle;
   }
 

@@ -56,8 +56,8 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
     const ours = incarnationsOf(replica, nodeId);
     // A member ID that the node announces for another cluster does not count here.
     const isOurs = peer?.presence?.clusterId === input.clusterId;
-    const told = (isOurs && peer.presence?.memberId) || ours[0];
-    const present = nodeId === leader ? replica.memberId : told;
+    const announced = (isOurs && peer.presence?.memberId) || ours[0];
+    const present = nodeId === leader ? replica.memberId : announced;
     const isTooOld = isOurs && formatOf(peer.presence) < input.format;
     // An ineligible node may still get the only second copy. One that cannot read the data must not.
     const mayJoin =

@@ -242,12 +242,12 @@ export class DataDirectory {
 
   /**
    * Durably copies the log and the databases, which must be closed, into quarantine. Resolves with the path of the copy. Rejects with
-   * `no-backup-room` if they are larger than `roomBytes`.
+   * `no-backup-room` if they are larger than `freeBytes`.
    */
-  async backUp(roomBytes: number): Promise<string> {
+  async backUp(freeBytes: number): Promise<string> {
     this.#isQuarantineThin = false;
     const slot = await freeSlot(this.path, this.#record.session);
-    return copyToQuarantine(this.path, slot, [...LOG_DATA, ...DATABASE_DATA], roomBytes);
+    return copyToQuarantine(this.path, slot, [...LOG_DATA, ...DATABASE_DATA], freeBytes);
   }
 
   /** Call this once the new incarnation has a durable log, before it sends any message. */

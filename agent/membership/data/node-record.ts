@@ -84,8 +84,8 @@ export function writeNodeRecord(directory: Directory, record: NodeRecord): Promi
 }
 
 /**
- * A file that marks the data in its directory as damaged. The agent writes it when it finds damage while running, because the next start might
- * not detect the damage. The note is quarantined with the data.
+ * A file that marks the data in its directory as damaged. The agent writes it when it finds damage while running, because the next start
+ * might not detect the damage. The note is quarantined with the data.
  */
 interface DamageNote {
   readonly file: string;

@@ -78,13 +78,13 @@ async function move(from: string, to: string): Promise<void> {
 
 /**
  * Durably copies the existing files among `names` to an unused slot, and resolves with its path. Rejects with `no-backup-room` if they are
- * larger than `roomBytes`. A failed call leaves no partial copy.
+ * larger than `freeBytes`. A failed call leaves no partial copy.
  */
 export async function copyToQuarantine(
   dataPath: string,
   slot: number,
   names: readonly string[],
-  roomBytes: number,
+  freeBytes: number,
 ): Promise<string> {
   const parent = join(dataPath, QUARANTINE);
   const path = join(parent, String(slot));
@@ -92,7 +92,7 @@ export async function copyToQuarantine(
   const partial = join(parent, PARTIAL);
   const sizes = await Promise.all(names.map((name) => sizeOf(join(dataPath, name))));
   const bytes = sizes.reduce((sum, size) => sum + size, 0);
-  if (bytes > roomBytes) throw noBackupRoom(bytes - roomBytes);
+  if (bytes > freeBytes) throw noBackupRoom(bytes - freeBytes);
   await rm(partial, { recursive: true, force: true });
   await mkdir(partial, { recursive: true, mode: DIRECTORY_MODE });
   try {

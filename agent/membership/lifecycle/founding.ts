@@ -23,7 +23,7 @@ const INVITATION = struct({
 const MAY_NAME = "cluster/may-name";
 
 /** Newcomers retry at this interval, and whenever a peer changes. */
-const LOOK_MS = 500;
+const RETRY_MS = 500;
 const ASK_TIMEOUT_MS = 2_000;
 
 /** The result of `foundOrJoin`. */
@@ -66,7 +66,7 @@ export function foundOrJoin(options: FoundingOptions): Promise<Founded> {
     const settle = (founded: Founded | null): void => {
       if (founded !== null) resolve(founded);
     };
-    const attempts = scope.every(LOOK_MS, () => founding.attempt().then(settle, reject), "now");
+    const attempts = scope.every(RETRY_MS, () => founding.attempt().then(settle, reject), "now");
     scope.defer(options.bus.onPeer(attempts.wake));
   }).finally(() => scope.close());
 }
@@ -75,7 +75,7 @@ class Founding {
   readonly #options: FoundingOptions;
   readonly #promise: FoundingPromise;
   readonly #startedMs: number;
-  #told = "";
+  #lastLogged = "";
 
   constructor(options: FoundingOptions) {
     this.#options = options;
@@ -88,8 +88,8 @@ class Founding {
   async attempt(): Promise<Founded | null> {
     const { bus, nodeId, memberId } = this.#options;
     // This agent could take the other agent's place in its cluster, or be included in a new cluster instead of it.
-    if (bus.rival !== null) {
-      this.#tell("warn", "Another agent is using this node's identity. Waiting for it to stop.", {});
+    if (bus.duplicate !== null) {
+      this.#logOnce("warn", "Another agent is using this node's identity. Waiting for it to stop.", {});
       return null;
     }
     const up = [...bus.peers().values()].filter((peer) => peer.up);
@@ -102,7 +102,7 @@ class Founding {
     const { expect } = self;
     const newcomers = [self, ...others.flatMap(newcomerOf).sort(byNodeId)];
     if (newcomers.length < expect) {
-      this.#tell("info", "Waiting for more nodes before creating a cluster.", {
+      this.#logOnce("info", "Waiting for more nodes before creating a cluster.", {
         found: newcomers.length,
         expect,
       });
@@ -113,7 +113,7 @@ class Founding {
     if (clock.nowMs() < this.#startedMs + discoveryMs()) return null;
     const founder = founderAmong(newcomers);
     if (founder !== self) {
-      this.#tell("info", "Waiting for another node to create the cluster.", { founder: founder?.nodeId });
+      this.#logOnce("info", "Waiting for another node to create the cluster.", { founder: founder?.nodeId });
       return null;
     }
     return this.#found(newcomers.slice(0, expect));
@@ -123,7 +123,7 @@ class Founding {
   async #found(named: readonly Newcomer[]): Promise<Founded | null> {
     const { nodeId, clock } = this.#options;
     if (!(await this.#promise.give(nodeId))) {
-      this.#tell("info", "Another node is creating the cluster.", { founder: this.#promise.founder });
+      this.#logOnce("info", "Another node is creating the cluster.", { founder: this.#promise.founder });
       return null;
     }
     const endMs = clock.nowMs() + FOUNDING_MS_MAX;
@@ -133,7 +133,7 @@ class Founding {
     );
     if (refusals.length > 0) {
       const level = refusals.every(({ isPassing }) => isPassing) ? "info" : "warn";
-      this.#tell(level, "Cannot create the cluster yet.", {
+      this.#logOnce(level, "Cannot create the cluster yet.", {
         reasons: refusals.map(({ reason }) => reason),
       });
       return null;
@@ -183,7 +183,7 @@ class Founding {
     }
     const joined = await this.#join(reasons);
     if (joined !== null) return joined;
-    this.#tell("warn", "Found a cluster, but cannot join it yet.", {
+    this.#logOnce("warn", "Found a cluster, but cannot join it yet.", {
       reasons: reasons.sort(),
     });
     return null;
@@ -222,10 +222,10 @@ class Founding {
   }
 
   /** Logs the message unless it is the same as the previous one. */
-  #tell(level: "info" | "warn", message: string, fields: Readonly<Record<string, unknown>>): void {
+  #logOnce(level: "info" | "warn", message: string, fields: Readonly<Record<string, unknown>>): void {
     const line = `${message} ${JSON.stringify(fields)}`;
-    if (line === this.#told) return;
-    this.#told = line;
+    if (line === this.#lastLogged) return;
+    this.#lastLogged = line;
     this.#options.logger.log(level, message, fields);
   }
 }

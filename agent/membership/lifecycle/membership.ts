@@ -12,7 +12,7 @@ import { stopping } from "../../replica/sql-errors.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
 import type { JoinToken } from "../../security/keys/join-token.ts";
 import { KeyManager } from "../../security/keys/key-manager.ts";
-import { isOtherThan, successorInSight } from "../cluster-merge.ts";
+import { isOtherThan, reachableSuccessor } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
 import { plannerOf } from "../controller/cluster-planner.ts";
 import { removeNode, untilReleased } from "../controller/leave.ts";
@@ -39,7 +39,7 @@ const MEETING_MS = 10_000;
 
 /** Silencing takes effect as soon as this node applies the record, but a slow disk may delay that. */
 const SILENCE_MS_MAX = 5_000;
-const SILENCE_LOOK_MS = 50;
+const SILENCE_POLL_MS = 50;
 
 interface MembershipOptions extends Omit<NodeLifecycleOptions, "nodeName" | "scoreCard"> {
   readonly node: Pick<AgentStatus["node"], "name" | "broker"> & { readonly version: string };
@@ -191,7 +191,7 @@ export class Membership {
       // The node's record would be recreated as long as the node appears to be up.
       const deadline = new Deadline(clock, SILENCE_MS_MAX);
       while (bus.peers().get(nodeId)?.up === true && !deadline.hasPassed)
-        await pause(clock, SILENCE_LOOK_MS, this.#options.scope.signal);
+        await pause(clock, SILENCE_POLL_MS, this.#options.scope.signal);
       return true;
     };
     const ownNodeId = data.identity.nodeId;
@@ -262,7 +262,7 @@ export class Membership {
   async #maybeFollow(): Promise<void> {
     const { data, bus, random, logger } = this.#options;
     if (data.clusterId === null || this.#isAskingSuccessor) return;
-    const successor = successorInSight(bus.peers(), data.clusterId);
+    const successor = reachableSuccessor(bus.peers(), data.clusterId);
     if (successor !== null) {
       if (!(await this.#hasQuorum(successor))) return;
       const why = "The cluster was recovered on another node. Joining the recovered cluster.";
@@ -341,7 +341,7 @@ export class Membership {
   /** Announces this node's presence, and returns the status that it was built from. */
   #announce(): AgentStatus {
     const { bus, scoreCard, data, keys, services } = this.#options;
-    const told = {
+    const announced = {
       placement: scoreCard.note,
       cluster: this.#present?.openCluster ?? null,
       isAbsent: data.clusterId !== null && this.#present === null,
@@ -352,7 +352,7 @@ export class Membership {
     const status = this.status();
     const troubles = this.#troubles();
     services.onStatus(status, troubles);
-    bus.announce(presenceOf(status, troubles, told));
+    bus.announce(presenceOf(status, troubles, announced));
     return status;
   }
 
@@ -360,7 +360,7 @@ export class Membership {
     const { data, diskWatch, bus, services } = this.#options;
     const { member, damage } = this.#lifecycle;
     const own = troublesOf({
-      rival: bus.rival,
+      duplicate: bus.duplicate,
       damage,
       isRejoining: data.isRejoining,
       disk: diskWatch,

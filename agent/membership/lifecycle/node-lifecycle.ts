@@ -17,7 +17,7 @@ import { leadersOf } from "../ask-leaders.ts";
 import {
   clusterToFollow,
   isForgotten,
-  isOpenClusterInSight,
+  isOpenClusterReachable,
   isOutnumbered,
   wasBlank,
 } from "../cluster-merge.ts";
@@ -100,7 +100,7 @@ export class NodeLifecycle {
   #changing: Promise<void> | null = null;
   #isLeaving = false;
   /** See `PATIENT_DISCOVERY_MS`. */
-  #patienceEndMs = Number.POSITIVE_INFINITY;
+  #waitEndMs = Number.POSITIVE_INFINITY;
   /** The members of the cluster that this node has left but is still searching for. */
   #left: { readonly memberId: string; readonly members: readonly string[] } | null = null;
 
@@ -202,7 +202,7 @@ export class NodeLifecycle {
     if (clusterId === null || this.#member === null || !this.#member.isBlank) return false;
     const isUnled = (this.#membershipCheck?.unledMs ?? 0) >= ORPHAN_MS;
     if (!isUnled || leadersOf(bus.peers(), clusterId).length > 0) return false;
-    if (isOpenClusterInSight(bus.peers())) return true;
+    if (isOpenClusterReachable(bus.peers())) return true;
     if (this.#member.isUnborn) return copyHolders(bus.peers(), clusterId, data.identity.nodeId).length === 0;
     const { leadership } = this.#member.replica;
     const couldElect = leadership.couldElect.bind(leadership);
@@ -278,7 +278,7 @@ export class NodeLifecycle {
     // All former members are reachable, and none has data of that cluster.
     const isGone = this.#left !== null && isForgotten(bus.peers(), this.#left);
     const hasHost = (data.follows !== null && !isGone) || keys?.host != null;
-    return { expect, isPatient: hasHost && clock.nowMs() < this.#patienceEndMs };
+    return { expect, isPatient: hasHost && clock.nowMs() < this.#waitEndMs };
   }
 
   get #discoveryMs(): number {
@@ -291,7 +291,7 @@ export class NodeLifecycle {
     const { signal } = attempt;
     const { data, bus, clock, logger, random } = this.#options;
     const { memberId } = data;
-    this.#patienceEndMs = clock.nowMs() + PATIENT_DISCOVERY_MS;
+    this.#waitEndMs = clock.nowMs() + PATIENT_DISCOVERY_MS;
     const found = await foundOrJoin({
       ...{ bus, nodeId: data.identity.nodeId, memberId, promises: data },
       wish: () => this.#wish(),

@@ -53,15 +53,15 @@ export class OtherNodes {
 /** Tracks the leader through the other nodes' presence, for a node that does not receive the log. */
 class HeardLeaders implements LeaderTracker {
   readonly isLeader = false;
-  readonly #look: () => Leader | null;
+  readonly #findLeader: () => Leader | null;
   readonly #waiters: Waiters;
   readonly #listeners = new Set<(leader: string) => void>();
   #present: Leader | null;
 
   constructor(options: OtherNodesOptions) {
     const { bus, clusterId, scope, clock } = options;
-    this.#look = () => heardLeader(bus.peers(), clusterId);
-    this.#present = this.#look();
+    this.#findLeader = () => heardLeader(bus.peers(), clusterId);
+    this.#present = this.#findLeader();
     this.#waiters = new Waiters(clock);
     scope.defer(() => this.#waiters.fail(stopping()));
     scope.defer(bus.onPeer(() => this.#refresh()));
@@ -82,7 +82,7 @@ class HeardLeaders implements LeaderTracker {
 
   #refresh(): void {
     const before = this.#present;
-    const present = this.#look();
+    const present = this.#findLeader();
     this.#present = present;
     if (present?.member === before?.member && present?.term === before?.term) return;
     this.#waiters.changed();

@@ -9,7 +9,7 @@ import { nodeIdOf } from "../../replica/member-id.ts";
 import type { Transport } from "../../replica/ports.ts";
 import type { DiskWatch } from "../../replica/snapshot/disk-watch.ts";
 import { leadersOf } from "../ask-leaders.ts";
-import { successorInSight, successorOf } from "../cluster-merge.ts";
+import { reachableSuccessor, successorOf } from "../cluster-merge.ts";
 import { plannerOf } from "../controller/cluster-planner.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
 import { isExpendable } from "../data/expendable.ts";
@@ -43,7 +43,7 @@ export interface Recovered {
 }
 
 interface RecoveryOptions {
-  readonly bus: Pick<Bus, "peers" | "rival" | "unheard"> & Pick<Transport, "request" | "handle">;
+  readonly bus: Pick<Bus, "peers" | "duplicate" | "unheard"> & Pick<Transport, "request" | "handle">;
   readonly data: DataDirectory;
   readonly lifecycle: NodeLifecycle;
   readonly diskWatch: Pick<DiskWatch, "freeBytes" | "watermarkBytes">;
@@ -146,7 +146,7 @@ export class Recovery {
   /** Rejects if the cluster has a leader, was already recovered, or has a node that may hold newer data. */
   async #assertLastHope(clusterId: string, own: LeftCopy): Promise<void> {
     const { bus, lifecycle } = this.#options;
-    if (successorInSight(bus.peers(), clusterId) !== null) throw recovering();
+    if (reachableSuccessor(bus.peers(), clusterId) !== null) throw recovering();
     if (leadersOf(bus.peers(), clusterId).length > 0) throw isLed();
     // Anyone can publish undecryptable messages, so they only count if they come from a member, which could have newer data.
     const { member } = lifecycle;

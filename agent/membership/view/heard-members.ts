@@ -32,18 +32,18 @@ export interface HeardMembers extends PresentMembers {
 /** Returns null if no reachable leader announces a configuration. */
 export function heardMembers(peers: Peers, clusterId: string): HeardMembers | null {
   const leader = heardLeader(peers, clusterId);
-  const told = leader && membersToldBy(peers.get(nodeIdOf(leader.member)));
-  return told && { leader: leader.member, term: leader.term, ...told };
+  const announced = leader && membersAnnouncedBy(peers.get(nodeIdOf(leader.member)));
+  return announced && { leader: leader.member, term: leader.term, ...announced };
 }
 
 /** Returns the configuration announced with the highest term, even if that leader is down; null if there is none. */
 export function lastHeardMembers(peers: Peers, clusterId: string): PresentMembers | null {
-  const tellers = [...peers.values()]
+  const announcers = [...peers.values()]
     .filter(({ presence }) => presence?.clusterId === clusterId)
     .sort((one, other) => (other.presence?.raft.term ?? 0) - (one.presence?.raft.term ?? 0));
-  for (const peer of tellers) {
-    const told = membersToldBy(peer);
-    if (told !== null) return told;
+  for (const peer of announcers) {
+    const announced = membersAnnouncedBy(peer);
+    if (announced !== null) return announced;
   }
   return null;
 }
@@ -51,7 +51,7 @@ export function lastHeardMembers(peers: Peers, clusterId: string): PresentMember
 const memberIds = list(where(text, "a member ID", isMemberId));
 const MEMBERS = withDefault(nullable(object<Members>({ voters: memberIds, learners: memberIds })), null);
 
-function membersToldBy(peer: Peer | undefined): PresentMembers | null {
+function membersAnnouncedBy(peer: Peer | undefined): PresentMembers | null {
   const members = MEMBERS.read(peer?.presence?.extra?.["members"]);
   return members && { outgoing: [], ...members };
 }
@@ -87,8 +87,8 @@ export function isMember(
 ): boolean {
   const { memberId, leader } = replica;
   if (!isAmong(memberId, replica)) return false;
-  const told = leader === null ? heard() : null;
-  return told === null || isAmong(memberId, told);
+  const announced = leader === null ? heard() : null;
+  return announced === null || isAmong(memberId, announced);
 }
 
 /** Decides where this node's reads are served. If no other node has a sound replica, a faulty member rejects them locally. */

@@ -47,10 +47,10 @@ export function resourcesOf(peers: Iterable<Peer>, clusterId: string | null) {
 export function presenceOf(
   { version, node, cluster: { id: clusterId }, raft, members }: AgentStatus,
   troubles: readonly Trouble[],
-  told: PresenceExtras = { placement: null, cluster: null, keys: null },
+  announced: PresenceExtras = { placement: null, cluster: null, keys: null },
 ): PresenceBody {
   const codes = troubles.map(({ code }) => code);
-  const { placement, cluster, isAbsent = false, keys, founding, services } = told;
+  const { placement, cluster, isAbsent = false, keys, founding, services } = announced;
   const silent = members.filter(({ replication }) => replication?.isSilent).map(({ memberId }) => memberId);
   const extra = {
     ...services,

@@ -4,8 +4,8 @@ import type { AgentStatus } from "./agent-status.ts";
 import type { Trouble } from "./trouble.ts";
 
 /**
- * A part of the agent that the core does not know by name, such as fleet, failover or Kubernetes. A service implements only the members that
- * it needs. The methods that describe it answer from memory, and are called about once a second.
+ * A part of the agent that the core does not know by name, such as fleet, failover or Kubernetes. A service implements only the members
+ * that it needs. The methods that describe it answer from memory, and are called about once a second.
  */
 export interface Service {
   /** The base URLs that the service listens on, for `AgentStatus.node`. */

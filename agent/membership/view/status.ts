@@ -17,7 +17,7 @@ import {
   NO_CLUSTER_KEY,
 } from "./health.ts";
 import { copyHolders, heardMembers, isMember, lastHeardMembers, placeOfReads } from "./heard-members.ts";
-import { hostOf } from "./nodes-in-sight.ts";
+import { hostOf } from "./node-summaries.ts";
 import { mayStandIn, TROUBLES, type Trouble, type TroubleCode, troubleCodesOf } from "./trouble.ts";
 import { unreadyOf } from "./unready.ts";
 
@@ -64,12 +64,12 @@ export function statusOf(known: StatusInput): AgentStatus {
   const isSpare = !hasPart && known.replica !== null && known.replica.leader === null;
   // A spare does not receive the log, so it relies on the configuration that the leader announces.
   const others = isSpare && clusterId !== null ? (heard ?? lastHeardMembers(peers, clusterId)) : null;
-  const told = isSpare && others !== null ? { ...known.replica, ...others } : null;
-  const input = told === null ? known : { ...known, replica: told };
+  const announced = isSpare && others !== null ? { ...known.replica, ...others } : null;
+  const input = announced === null ? known : { ...known, replica: announced };
   const { version, name, api, https, etcd, broker } = input.node;
   const members = membersStatus(input);
   const { replica } = input;
-  const health = told === null ? clusterHealth(input, members) : spareHealth(input, told, members);
+  const health = announced === null ? clusterHealth(input, members) : spareHealth(input, announced, members);
   const cluster = withTroubles(input, health, members);
   const leader = leaderStatus(replica?.leader ?? null, members);
   return {
@@ -252,8 +252,8 @@ function nameOf({ name, nodeId }: MemberStatus): string {
 function isSilentAtLeader(replica: ReplicaStatus, peers: StatusInput["peers"], memberId: string): boolean {
   if (replica.peers !== null)
     return replica.peers.some(({ member, isSilent }) => member === memberId && isSilent);
-  const told = replica.leader && peers.get(nodeIdOf(replica.leader))?.presence?.extra?.["silent"];
-  return Array.isArray(told) && told.includes(memberId);
+  const announced = replica.leader && peers.get(nodeIdOf(replica.leader))?.presence?.extra?.["silent"];
+  return Array.isArray(announced) && announced.includes(memberId);
 }
 
 function membersStatus(input: StatusInput): readonly MemberStatus[] {

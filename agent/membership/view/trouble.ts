@@ -1,4 +1,4 @@
-import type { Rival } from "../../bus/mesh/own-session.ts";
+import type { DuplicateIdentity } from "../../bus/mesh/epoch.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
 import { isBehind } from "../../replica/consensus/apply-lag.ts";
@@ -82,7 +82,7 @@ const FREE_SPACE = "Free some space. Look for old data in quarantine/ in the dat
 /** Returns this node's conditions, worst first. */
 export function troublesOf(state: {
   /** Another agent that uses this node's identity. */
-  readonly rival: Rival | null;
+  readonly duplicate: DuplicateIdentity | null;
   readonly damage: Damage | null;
   readonly isRejoining: boolean;
   readonly disk: Pick<DiskWatch, "state" | "freeBytes" | "watermarkBytes">;
@@ -90,10 +90,10 @@ export function troublesOf(state: {
   readonly time?: ClockState | null;
   readonly exceededQuota?: ExceededQuota | null;
 }): readonly Trouble[] {
-  const { rival, damage, isRejoining, disk, replica, time } = state;
+  const { duplicate, damage, isRejoining, disk, replica, time } = state;
   const troubles: Trouble[] = [];
-  if (rival !== null) {
-    const text = `Another agent has this node's identity key: ${describeRival(rival)}. Stop the duplicate, and empty its data directory, including identity.key.`;
+  if (duplicate !== null) {
+    const text = `Another agent has this node's identity key: ${describeDuplicate(duplicate)}. Stop the duplicate, and empty its data directory, including identity.key.`;
     troubles.push({ code: "identity-shared", text });
   }
   if (damage !== null) {
@@ -109,10 +109,10 @@ export function troublesOf(state: {
   // A damaged member only remains to hand over leadership, and its damage is already reported.
   if (replica !== null && damage === null) troubles.push(...replicaTroublesOf(replica));
   if (disk.state === "low") {
-    const text = `Low disk space (${roomOf(disk)}): this node rejects writes and gives up leadership. ${FREE_SPACE}`;
+    const text = `Low disk space (${describeFreeSpace(disk)}): this node rejects writes and gives up leadership. ${FREE_SPACE}`;
     troubles.push({ code: "disk-low", text });
   } else if (disk.state === "critical") {
-    const text = `Disk full (${roomOf(disk)}): writes are blocked on this node. ${FREE_SPACE}`;
+    const text = `Disk full (${describeFreeSpace(disk)}): writes are blocked on this node. ${FREE_SPACE}`;
     troubles.push({ code: "disk-critical", text });
   }
   if (time) troubles.push(...timeTroublesOf(time));
@@ -196,11 +196,14 @@ function replicaTroublesOf(replica: ReplicaStatus): readonly Trouble[] {
   return troubles;
 }
 
-function describeRival({ name, address }: Rival): string {
+function describeDuplicate({ name, address }: DuplicateIdentity): string {
   const who = name === "" ? "an unnamed agent" : name;
   return address === null ? who : `${who} at ${address}`;
 }
 
-function roomOf({ freeBytes, watermarkBytes }: Pick<DiskWatch, "freeBytes" | "watermarkBytes">): string {
+function describeFreeSpace({
+  freeBytes,
+  watermarkBytes,
+}: Pick<DiskWatch, "freeBytes" | "watermarkBytes">): string {
   return `${describeSpace(freeBytes)} free, disk-watermark is ${describeSpace(watermarkBytes)}`;
 }

@@ -66,9 +66,9 @@ function storeObstacle({ replica, reads, troubles }: UnreadyInput): string | nul
   if (copyFault !== null || snapshot !== null) return TROUBLES.incomplete;
   if (appliedIndex === 0) return "has no data yet";
   if (isStuck(replica)) return `is ${isHung(replica) ? "stuck" : "busy"} at log entry ${appliedIndex}`;
-  const hasNoRoom = troubles.includes("disk-critical") || (entryWait?.ms ?? 0) > ENTRY_WAIT_MS;
+  const hasNoSpace = troubles.includes("disk-critical") || (entryWait?.ms ?? 0) > ENTRY_WAIT_MS;
   // The existing data stays readable until a new entry is committed.
-  if (lagMs > 0 && hasNoRoom) return `has no free space for entries after ${appliedIndex}`;
+  if (lagMs > 0 && hasNoSpace) return `has no free space for entries after ${appliedIndex}`;
   if (isBehind(replica)) return `is catching up from log entry ${appliedIndex}`;
   return null;
 }

@@ -21,7 +21,7 @@ interface KeyFetcherOptions {
   readonly keys: ClusterKeys;
   /** The join token that this node was started with, if any. */
   readonly token: JoinToken | null;
-  readonly bus: Pick<Bus, "unopened" | "askOpenly">;
+  readonly bus: Pick<Bus, "unopened" | "requestUnauthenticated">;
   /** Called when the key ring has changed. */
   readonly onRing: () => void;
   readonly scope: Scope;
@@ -78,7 +78,7 @@ export class KeyFetcher {
     const { signal } = this.#options.scope;
     const trusted = this.#trusted;
     const request = new KeyRequest({ cluster, identity: keys.identity, token: token?.key ?? null });
-    const grant = await bus.askOpenly({
+    const grant = await bus.requestUnauthenticated({
       ...{ timeoutMs: BROKER_TIMEOUT_MS, signal },
       ask: (to) => (trusted.includes(to) ? request.encode(to) : null),
       read: (answer) => {

@@ -129,7 +129,7 @@ const REQUESTS_PER_SECOND_MAX = 20;
 interface KeyGranterOptions {
   /** The cluster's name. */
   readonly cluster: string;
-  readonly bus: Pick<Bus, "onOpenQuestion" | "answerOpenly">;
+  readonly bus: Pick<Bus, "onUnauthenticatedRequest" | "respondUnauthenticated">;
   readonly keys: ClusterKeys;
   readonly tokens: Pick<JoinTokens, "redeem">;
   readonly scope: Scope;
@@ -154,7 +154,9 @@ export class KeyGranter {
       });
     };
     scope.defer(
-      bus.onOpenQuestion((question) => scope.spawn(this.#answer(Buffer.from(question)).catch(refuse))),
+      bus.onUnauthenticatedRequest((question) =>
+        scope.spawn(this.#answer(Buffer.from(question)).catch(refuse)),
+      ),
     );
   }
 
@@ -168,7 +170,7 @@ export class KeyGranter {
     if (place === null || origin !== "record") return;
     const nodeId = nodeIdOfKey(request.publicKey);
     logger.log("info", "Sent the cluster key to a node.", { node: nodeId, byToken: request.token !== null });
-    bus.answerOpenly(nodeId, encodeGrant(request, { ring, place }, keys.identity));
+    bus.respondUnauthenticated(nodeId, encodeGrant(request, { ring, place }, keys.identity));
   }
 
   async #isEntitled({ publicKey, token }: ReceivedKeyRequest): Promise<boolean> {

@@ -1,6 +1,6 @@
 import type { KeyObject } from "node:crypto";
-import type { HubLogin } from "../../bus/open-hub-client.ts";
-import { askOpenly, type OpenAsker } from "../../bus/open-question.ts";
+import type { BrokerLogin } from "../../bus/open-broker-client.ts";
+import { requestUnauthenticated, type UnauthenticatedClient } from "../../bus/unauthenticated-request.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
@@ -20,8 +20,8 @@ const KNOWN_MS = 15_000;
 interface KeysByTokenOptions {
   readonly token: JoinToken;
   /** The brokers through which the cluster may be reachable. */
-  readonly brokers: readonly { readonly url: string; readonly login: HubLogin | null }[];
-  readonly tls: OpenAsker["tls"];
+  readonly brokers: readonly { readonly url: string; readonly login: BrokerLogin | null }[];
+  readonly tls: UnauthenticatedClient["tls"];
   readonly identity: KeyObject;
   /** The directory in which to store the keys. */
   readonly directory: Directory;
@@ -49,7 +49,7 @@ export async function keysByToken(options: KeysByTokenOptions): Promise<ClusterK
     const answered = new AbortController();
     const ask = async ({ url, login }: (typeof brokers)[number]) => {
       const asker = { cluster, nodeId, tls, login, clock };
-      const grant = await askOpenly(url, asker, {
+      const grant = await requestUnauthenticated(url, asker, {
         ...{ timeoutMs: BROKER_TIMEOUT_MS, signal: AbortSignal.any([signal, answered.signal]) },
         ask: (to) => (members.includes(to) ? request.encode(to) : null),
         read: (answer) => request.read(answer, members),

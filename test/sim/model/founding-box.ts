@@ -149,7 +149,7 @@ export class FoundingBox {
 /** What `Membership` asks of the bus where nothing is sealed. */
 class FoundingBus
   extends SimTransport
-  implements Pick<Bus, "rival" | "announce" | "awayMs" | "links" | "unheard">
+  implements Pick<Bus, "duplicate" | "announce" | "awayMs" | "links" | "unheard">
 {
   told: PresenceBody | null = null;
 

@@ -1,7 +1,7 @@
 import { DEFAULT_BUS_LIMITS } from "../../../agent/bus/bus-limits.ts";
 import { ReplayGuard } from "../../../agent/bus/datagrams/replay-window.ts";
 import type { Peer, PeerEvent } from "../../../agent/bus/mesh/peer-table.ts";
-import { WORDS_PER_SILENCE } from "../../../agent/bus/requests/request-server.ts";
+import { KEEPALIVES_PER_SILENCE } from "../../../agent/bus/requests/request-server.ts";
 import type { MemberBus } from "../../../agent/membership/lifecycle/member.ts";
 import type { Clock, Timer } from "../../../agent/platform/clock.ts";
 import type { ErrorCode } from "../../../agent/platform/errors.ts";
@@ -48,7 +48,7 @@ type Request = Extract<Message, { kind: "request" }>;
  */
 export class SimTransport implements MemberBus {
   /** Nobody has a copy of the node's key. */
-  readonly rival = null;
+  readonly duplicate = null;
   readonly #options: SimTransportOptions;
   readonly #datagramHandlers = new Map<string, DatagramHandler>();
   readonly #requestHandlers = new Map<string, RequestHandler>();
@@ -214,7 +214,7 @@ export class SimTransport implements MemberBus {
     if (silenceMs === 0) return () => undefined;
     const { clock } = this.#options;
     const wait = (): Timer =>
-      clock.setTimer(silenceMs / WORDS_PER_SILENCE, () => {
+      clock.setTimer(silenceMs / KEEPALIVES_PER_SILENCE, () => {
         if (clock.nowMs() > deadlineMs) return;
         this.#send(from, { kind: "working", id });
         timer = wait();

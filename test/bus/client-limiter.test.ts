@@ -1,7 +1,7 @@
 import fc from "fast-check";
 import t from "tap";
 import { RetainedPresence } from "../../agent/bus/broker/broker-access.ts";
-import { ClientPace, ConnectionQuota } from "../../agent/bus/broker/client-gate.ts";
+import { ClientPace, ConnectionQuota } from "../../agent/bus/broker/client-limiter.ts";
 import { matchesFilter, TopicFanout } from "../../agent/bus/broker/topic-fanout.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
@@ -73,17 +73,17 @@ t.test("ClientPace", async (t) => {
 t.test("RetainedPresence has room for every address", async (t) => {
   const held = new RetainedPresence({ brokerRetainedMax: 3, brokerRetainedPerAddressMax: 2 });
   for (const topic of ["1", "2"]) {
-    t.ok(held.hasRoom(topic, "a"));
+    t.ok(held.hasCapacity(topic, "a"));
     held.note(topic, "a", 1);
   }
-  t.notOk(held.hasRoom("3", "a"));
-  t.ok(held.hasRoom("2", "a"), "what is held may change");
-  t.ok(held.hasRoom("3", "b"));
+  t.notOk(held.hasCapacity("3", "a"));
+  t.ok(held.hasCapacity("2", "a"), "what is held may change");
+  t.ok(held.hasCapacity("3", "b"));
   held.note("3", "b", 1);
-  t.notOk(held.hasRoom("4", "c"));
+  t.notOk(held.hasCapacity("4", "c"));
   held.note("1", "c", 0);
   t.equal(held.size, 2);
-  t.ok(held.hasRoom("4", "a"));
+  t.ok(held.hasCapacity("4", "a"));
 });
 
 t.test("TopicFanout delivers to every filter that matches, once", async () => {

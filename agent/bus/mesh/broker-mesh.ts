@@ -2,16 +2,16 @@ import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import type { EmbeddedBroker } from "../broker/embedded-broker.ts";
 import { type LinkStatus, OWN_BROKER_PATH, type Route } from "../datagrams/choose-routes.ts";
-import { type HubLogin, parseHubUrl } from "../open-hub-client.ts";
-import { askOpenly, type OpenQuestion } from "../open-question.ts";
+import { type BrokerLogin, parseBrokerUrl } from "../open-broker-client.ts";
 import { OWN_CONNECTION, type PresenceMessage } from "../presence.ts";
 import type { TlsPeer } from "../seal/seal.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../topics.ts";
+import { requestUnauthenticated, type UnauthenticatedRequest } from "../unauthenticated-request.ts";
 import type { Announcer } from "./announcer.ts";
+import { BrokerLink, type BrokerLinkOwner } from "./broker-link.ts";
+import type { Epoch } from "./epoch.ts";
 import { HeardPresence, type HeardPresenceOptions } from "./heard-presence.ts";
-import { HubLink, type HubLinkOwner } from "./hub-link.ts";
-import type { OwnSession } from "./own-session.ts";
-import { OWN_HUB, type PeerTable } from "./peer-table.ts";
+import { OWN_BROKER, type PeerTable } from "./peer-table.ts";
 import { isEcho } from "./presence-probes.ts";
 import type { UnheardNode } from "./unheard-nodes.ts";
 
@@ -19,12 +19,12 @@ const HOUSEKEEPING_MS = 5_000;
 
 const CLIENT_SECRET_BYTES = 32;
 
-interface HubsOptions extends HeardPresenceOptions {
+interface BrokerMeshOptions extends HeardPresenceOptions {
   readonly cluster: string;
-  readonly session: OwnSession;
+  readonly session: Epoch;
   readonly seeds: readonly string[];
   /** Credentials by URL. */
-  readonly logins: ReadonlyMap<string, HubLogin>;
+  readonly logins: ReadonlyMap<string, BrokerLogin>;
   readonly random: Random;
   readonly logger: Logger;
   readonly broker: EmbeddedBroker | null;
@@ -39,20 +39,20 @@ interface HubsOptions extends HeardPresenceOptions {
  * Manages this node's own broker and its links to other brokers. It decides which links to keep, and finds the routes to a node: that
  * node's broker (one hop), this node's broker (also one hop), and any other broker on which the node is present.
  */
-export class Hubs implements HubLinkOwner {
-  readonly #options: HubsOptions;
-  readonly #links = new Map<string, HubLink>();
+export class BrokerMesh implements BrokerLinkOwner {
+  readonly #options: BrokerMeshOptions;
+  readonly #links = new Map<string, BrokerLink>();
   readonly #heard: HeardPresence;
-  /** See `openHubClient`. */
+  /** See `openBrokerClient`. */
   readonly #clientSecret: string;
   #found: readonly string[] = [];
   #nextPath = OWN_BROKER_PATH + 1;
   #connections = OWN_CONNECTION;
 
-  constructor(options: HubsOptions) {
+  constructor(options: BrokerMeshOptions) {
     this.#options = options;
     this.#heard = new HeardPresence(options, {
-      ownerOf: (hub) => this.#links.get(hub)?.nodeId,
+      ownerOf: (name) => this.#links.get(name)?.nodeId,
       saidOfSelf: (message, isLive) => this.#saidOfSelf(message, isLive),
     });
     this.#clientSecret = Buffer.from(options.random.bytes(CLIENT_SECRET_BYTES)).toString("hex");
@@ -70,7 +70,7 @@ export class Hubs implements HubLinkOwner {
       (_topic, payload, tlsPeer) => isEcho(payload) || receive(payload, tlsPeer),
     );
     broker?.subscribe(presenceFilter(cluster), (topic, payload) => {
-      this.#heard.hear(OWN_HUB, topic, payload, true);
+      this.#heard.hear(OWN_BROKER, topic, payload, true);
       return true;
     });
     scope.every(HOUSEKEEPING_MS, () => this.#keepHouse(), "now");
@@ -96,8 +96,8 @@ export class Hubs implements HubLinkOwner {
   }
 
   /** Returns the route through this broker, or null if its link is down. */
-  routeOver(hub: string): Route | null {
-    const link = this.#links.get(hub);
+  routeOver(name: string): Route | null {
+    const link = this.#links.get(name);
     return link?.up === true ? link : null;
   }
 
@@ -129,7 +129,7 @@ export class Hubs implements HubLinkOwner {
     if (this.#options.scope.isClosed) return;
     const { seeds, limits, clock, broker, peers } = this.#options;
     const triedSinceMs = clock.nowMs() - limits.deadBrokerRetryMs;
-    const wanted = wantedHubs({
+    const wanted = wantedBrokers({
       seeds,
       ownUrl: broker?.url ?? null,
       peers,
@@ -147,7 +147,7 @@ export class Hubs implements HubLinkOwner {
     for (const url of wanted) {
       if (this.#links.has(url)) continue;
       const login = this.#options.logins.get(url) ?? null;
-      const link = new HubLink({
+      const link = new BrokerLink({
         ...{ ...this.#options, url, login, path: this.#nextPath++, owner: this },
         clientSecret: this.#clientSecret,
       });
@@ -169,26 +169,30 @@ export class Hubs implements HubLinkOwner {
   }
 
   /** Tries each broker that holds undecryptable presence. Resolves with the first response, or null if there is none. */
-  async askOpenly<Answer>(question: OpenQuestion<Answer>): Promise<Answer | null> {
+  async requestUnauthenticated<Result>(request: UnauthenticatedRequest<Result>): Promise<Result | null> {
     const { logins, broker } = this.#options;
-    for (const hub of this.#heard.unopenedHubs) {
-      const url = hub === OWN_HUB ? (broker?.localUrl ?? "") : hub;
-      const answer = await askOpenly(url, { ...this.#options, login: logins.get(hub) ?? null }, question);
-      if (answer !== null) return answer;
+    for (const name of this.#heard.unopenedBrokers) {
+      const url = name === OWN_BROKER ? (broker?.localUrl ?? "") : name;
+      const response = await requestUnauthenticated(
+        url,
+        { ...this.#options, login: logins.get(name) ?? null },
+        request,
+      );
+      if (response !== null) return response;
     }
     return null;
   }
 
   /** Retries undecryptable presence and refused links after the cluster keys have changed. */
   listenAgain(): void {
-    for (const hub of this.#heard.readAgain()) this.#links.get(hub)?.start();
+    for (const name of this.#heard.readAgain()) this.#links.get(name)?.start();
   }
 
   /** Discards the presence of these nodes on all brokers, because they have been revoked. */
   forgetNodes(nodeIds: readonly string[]): void {
     const { peers, clock } = this.#options;
     for (const nodeId of nodeIds)
-      for (const hub of peers.hubsOf(nodeId)) peers.forgetStatement(hub, nodeId, clock.nowMs());
+      for (const name of peers.brokersOf(nodeId)) peers.forgetStatement(name, nodeId, clock.nowMs());
   }
 
   /**
@@ -220,13 +224,13 @@ export class Hubs implements HubLinkOwner {
     return this.#connections;
   }
 
-  linkUp(link: HubLink): void {
+  linkUp(link: BrokerLink): void {
     this.#options.logger.log("info", "Connected to a broker.", { url: link.url });
     this.linkOwner(link);
     this.#options.onClaims();
   }
 
-  linkOwner(link: HubLink): void {
+  linkOwner(link: BrokerLink): void {
     const { nodeId, limits, broker } = this.#options;
     // The broker may retain a presence from the parked link, and no will replaces it. So republish over the remaining link.
     const first = this.#findUp((other) => other !== link && other.nodeId === link.nodeId);
@@ -239,13 +243,13 @@ export class Hubs implements HubLinkOwner {
     }
   }
 
-  linkDown(link: HubLink, wasUp: boolean): void {
+  linkDown(link: BrokerLink, wasUp: boolean): void {
     const { logger, pathLost } = this.#options;
     if (wasUp && !link.parked) {
       logger.log("info", "Lost the connection to a broker.", { url: link.url, reason: link.status.reason });
     }
     pathLost(link.path);
-    this.#heard.forgetHub(link.url);
+    this.#heard.forgetBroker(link.url);
     if (link.foreignNode !== null) this.#heard.refusedBy(link.url, link.foreignNode);
     // With no link left, the other links should not wait out their long backoff.
     if (wasUp && this.isAlone) for (const other of this.#links.values()) if (other !== link) other.start();
@@ -253,7 +257,7 @@ export class Hubs implements HubLinkOwner {
     for (const other of this.#links.values()) if (other.nodeId === link.nodeId) other.unpark();
   }
 
-  linkPresence(link: HubLink, topic: string, payload: Buffer, isLive: boolean): void {
+  linkPresence(link: BrokerLink, topic: string, payload: Buffer, isLive: boolean): void {
     this.#heard.hear(link.url, topic, payload, isLive);
   }
 
@@ -262,7 +266,7 @@ export class Hubs implements HubLinkOwner {
     this.#options.receive(payload, null);
   }
 
-  #findUp(isWanted: (link: HubLink) => boolean): HubLink | undefined {
+  #findUp(isWanted: (link: BrokerLink) => boolean): BrokerLink | undefined {
     for (const link of this.#links.values()) if (link.up && isWanted(link)) return link;
     return undefined;
   }
@@ -319,7 +323,7 @@ const FOUND_SHARE = 1 / 4;
  * Returns at most `max` broker URLs to link to, in this order: the seeds, the brokers of nodes that are up, the brokers of nodes that went
  * down after `triedSinceMs`, and discovered brokers. Within each group of nodes, spares come last.
  */
-export function wantedHubs(from: {
+export function wantedBrokers(from: {
   readonly seeds: readonly string[];
   /** The URL of this node's own broker, which is never linked to; null if there is none. */
   readonly ownUrl: string | null;
@@ -331,7 +335,7 @@ export function wantedHubs(from: {
   const ranked: { readonly url: string; readonly rank: number }[] = [];
   for (const peer of from.peers.peers.values()) {
     const url = peer.presence?.broker ?? null;
-    if (url === null || parseHubUrl(url) === null) continue;
+    if (url === null || parseBrokerUrl(url) === null) continue;
     const downSinceMs = from.peers.downSinceMs(peer.nodeId);
     if (downSinceMs !== null && downSinceMs < from.triedSinceMs) continue;
     ranked.push({ url, rank: (peer.up ? 0 : 2) + (peer.presence?.role === "spare" ? 1 : 0) });

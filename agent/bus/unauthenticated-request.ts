@@ -4,15 +4,15 @@ import { MqttClient } from "mqtt";
 import type { Clock } from "../platform/clock.ts";
 import type { TlsClient } from "../tls/tls-client.ts";
 import { leaveOutLargePackets } from "./mqtt-frames.ts";
-import { credentialsOf, type HubLogin, parseHubUrl } from "./open-hub-client.ts";
-import { HUB_TOPIC, inboxTopic, isNodeId, parseNodeTopic, presenceFilter } from "./topics.ts";
+import { type BrokerLogin, credentialsOf, parseBrokerUrl } from "./open-broker-client.ts";
+import { BROKER_ID_TOPIC, inboxTopic, isNodeId, parseNodeTopic, presenceFilter } from "./topics.ts";
 
 /**
  * The first bytes of unauthenticated requests and responses, which a node without a valid cluster key uses to obtain one. No other packet
  * starts with them. The bus only carries the payloads, so they must authenticate their sender and be useless to eavesdroppers.
  */
-export const OPEN_QUESTION = 4;
-export const OPEN_ANSWER = 5;
+export const UNAUTHENTICATED_REQUEST = 4;
+export const UNAUTHENTICATED_RESPONSE = 5;
 
 /** The maximum number of nodes to ask per broker. */
 const ASKED_MAX = 16;
@@ -22,20 +22,20 @@ const PACKET_BYTES_MAX = 64 * 1024;
 const KEEPALIVE_S = 10;
 
 /** The requesting node, and its means of connecting to the broker. */
-export interface OpenAsker {
+export interface UnauthenticatedClient {
   readonly cluster: string;
   readonly nodeId: string;
   readonly tls: TlsClient;
   /** Null if the broker needs no credentials. */
-  readonly login: HubLogin | null;
+  readonly login: BrokerLogin | null;
   readonly clock: Clock;
 }
 
-export interface OpenQuestion<Answer> {
+export interface UnauthenticatedRequest<Result> {
   /** Builds the request for the node `to`, or returns null to skip that node. */
   readonly ask: (to: string) => Uint8Array | null;
   /** Parses a response, or returns null if it is invalid. */
-  readonly read: (answer: Buffer) => Answer | null;
+  readonly read: (response: Buffer) => Result | null;
   /** The timeout per broker. */
   readonly timeoutMs: number;
   readonly signal: AbortSignal;
@@ -45,12 +45,12 @@ export interface OpenQuestion<Answer> {
  * Sends the request to the broker's own node, and to each node whose presence the broker delivers. A guest (see `BrokerGuests`) receives no
  * presence. Resolves with the first response, or with null on a timeout or if the broker is unreachable.
  */
-export function askOpenly<Answer>(
+export function requestUnauthenticated<Result>(
   url: string,
-  { cluster, nodeId, tls, login, clock }: OpenAsker,
-  { ask, read, timeoutMs, signal }: OpenQuestion<Answer>,
-): Promise<Answer | null> {
-  const address = parseHubUrl(url);
+  { cluster, nodeId, tls, login, clock }: UnauthenticatedClient,
+  { ask, read, timeoutMs, signal }: UnauthenticatedRequest<Result>,
+): Promise<Result | null> {
+  const address = parseBrokerUrl(url);
   if (address === null || signal.aborted) return Promise.resolve(null);
   return new Promise((resolve) => {
     // Send a password only to a trusted broker.
@@ -63,30 +63,34 @@ export function askOpenly<Answer>(
       ...{ reconnectPeriod: 0, connectTimeout: timeoutMs, resubscribe: false, timerVariant: "native" },
       ...credentialsOf(login, nodeId),
     });
-    const end = (answer: Answer | null): void => {
+    const end = (response: Result | null): void => {
       timer.cancel();
       signal.removeEventListener("abort", giveUp);
       client.end(true);
-      resolve(answer);
+      resolve(response);
     };
     const giveUp = (): void => end(null);
     const timer = clock.setTimer(timeoutMs, giveUp);
     signal.addEventListener("abort", giveUp, { once: true });
     const inbox = inboxTopic(cluster, nodeId);
     const asked = new Set([nodeId]);
-    client.on("connect", () => client.subscribe([inbox, HUB_TOPIC, presenceFilter(cluster)]));
+    client.on("connect", () => client.subscribe([inbox, BROKER_ID_TOPIC, presenceFilter(cluster)]));
     client.on("message", (topic, payload) => {
       if (topic === inbox) {
-        const answer = payload[0] === OPEN_ANSWER ? read(payload.subarray(1)) : null;
-        if (answer !== null) end(answer);
+        const response = payload[0] === UNAUTHENTICATED_RESPONSE ? read(payload.subarray(1)) : null;
+        if (response !== null) end(response);
         return;
       }
-      const to = topic === HUB_TOPIC ? payload.toString("latin1") : (parseNodeTopic(topic)?.nodeId ?? "");
+      const to =
+        topic === BROKER_ID_TOPIC ? payload.toString("latin1") : (parseNodeTopic(topic)?.nodeId ?? "");
       if (!isNodeId(to) || asked.has(to) || asked.size > ASKED_MAX) return;
-      const question = ask(to);
-      if (question === null) return;
+      const request = ask(to);
+      if (request === null) return;
       asked.add(to);
-      client.publish(inboxTopic(cluster, to), Buffer.concat([Buffer.from([OPEN_QUESTION]), question]));
+      client.publish(
+        inboxTopic(cluster, to),
+        Buffer.concat([Buffer.from([UNAUTHENTICATED_REQUEST]), request]),
+      );
     });
     // An error also closes the connection, which is handled below.
     client.on("error", () => undefined);
@@ -103,6 +107,6 @@ export function isAskerId(clientId: string): boolean {
   return /^[0-9a-f]{32}-asks-[0-9a-f]{8}$/.test(clientId);
 }
 
-export function openAnswer(answer: Uint8Array): Buffer {
-  return Buffer.concat([Buffer.from([OPEN_ANSWER]), answer]);
+export function unauthenticatedResponse(response: Uint8Array): Buffer {
+  return Buffer.concat([Buffer.from([UNAUTHENTICATED_RESPONSE]), response]);
 }

@@ -9,15 +9,21 @@ import { ForeignNodeError, type TlsClient } from "../../tls/tls-client.ts";
 import type { BusLimits } from "../bus-limits.ts";
 import type { LinkStatus, Route } from "../datagrams/choose-routes.ts";
 import { encodePublish } from "../mqtt-frames.ts";
-import { endOf, type HubAddress, type HubLogin, openHubClient, parseHubUrl } from "../open-hub-client.ts";
+import {
+  type BrokerAddress,
+  type BrokerLogin,
+  endOf,
+  openBrokerClient,
+  parseBrokerUrl,
+} from "../open-broker-client.ts";
 import type { Session } from "../presence.ts";
 import type { TlsPeer } from "../seal/seal.ts";
-import { HUB_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "../topics.ts";
+import { BROKER_ID_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "../topics.ts";
 import { LinkTimeouts } from "./link-timeouts.ts";
-import { HubProbe, isEcho } from "./presence-probes.ts";
+import { DeliveryProbe, isEcho } from "./presence-probes.ts";
 
 /** The callbacks that a link needs from its owner. */
-export interface HubLinkOwner {
+export interface BrokerLinkOwner {
   /** Returns this node's presence message for the given connection. */
   presence(state: "up" | "down", connection: number, localAddress: string | null): Buffer;
   /** Allocates the number of a new connection. */
@@ -27,33 +33,33 @@ export interface HubLinkOwner {
   /** True if no link is up. */
   readonly isAlone: boolean;
   /** Called once the link is connected and subscribed, and the broker has delivered a test message. */
-  linkUp(link: HubLink): void;
+  linkUp(link: BrokerLink): void;
   /** Called as soon as the socket closes. `wasUp` is false for a failed attempt. */
-  linkDown(link: HubLink, wasUp: boolean): void;
+  linkDown(link: BrokerLink, wasUp: boolean): void;
   /** Called when the link learns which node runs the broker. */
-  linkOwner(link: HubLink): void;
+  linkOwner(link: BrokerLink): void;
   /** `isLive` is true if the message was just published, and false if the broker had retained it [MQTT-3.3.1-8]. */
-  linkPresence(link: HubLink, topic: string, payload: Buffer, isLive: boolean): void;
+  linkPresence(link: BrokerLink, topic: string, payload: Buffer, isLive: boolean): void;
   linkDatagram(payload: Buffer): void;
 }
 
-interface HubLinkOptions {
+interface BrokerLinkOptions {
   readonly url: string;
   /** Null if the broker needs no credentials. */
-  readonly login: HubLogin | null;
+  readonly login: BrokerLogin | null;
   /** This node's path number for the link. */
   readonly path: number;
   readonly cluster: string;
   readonly nodeId: string;
   readonly session: Session;
-  /** See `openHubClient`. */
+  /** See `openBrokerClient`. */
   readonly clientSecret: string;
   readonly tls: TlsClient;
   readonly limits: BusLimits;
   readonly scope: Scope;
   readonly clock: Clock;
   readonly random: Random;
-  readonly owner: HubLinkOwner;
+  readonly owner: BrokerLinkOwner;
 }
 
 /** After this long on one connection, raised timeouts are halved. */
@@ -83,11 +89,11 @@ function faultOf(error: Error): LinkFault {
  *
  * The states cycle through `waiting`, `connecting` and `up`. A link is `parked`, and retried much later, if it is redundant.
  */
-export class HubLink implements Route {
+export class BrokerLink implements Route {
   readonly url: string;
   readonly path: number;
-  readonly #options: HubLinkOptions;
-  readonly #address: HubAddress | null;
+  readonly #options: BrokerLinkOptions;
+  readonly #address: BrokerAddress | null;
   readonly #inbox: string;
   readonly #backoff: Backoff;
   /** Ends the present state: the wait, the handshake, or the time with raised timeouts. */
@@ -96,7 +102,7 @@ export class HubLink implements Route {
   #state: "waiting" | "connecting" | "up" | "parked" | "closed" = "waiting";
   #client: MqttClient | null = null;
   #socket: Socket | null = null;
-  #probe: HubProbe | null = null;
+  #probe: DeliveryProbe | null = null;
   #fault = NOT_TRIED;
   #nodeId: string | null = null;
   #foreignNode: string | null = null;
@@ -104,12 +110,12 @@ export class HubLink implements Route {
   #unacked = 0;
   #connection = 0;
 
-  constructor(options: HubLinkOptions) {
+  constructor(options: BrokerLinkOptions) {
     const { url, path, cluster, nodeId, limits, random } = options;
     this.url = url;
     this.path = path;
     this.#options = options;
-    this.#address = parseHubUrl(url);
+    this.#address = parseBrokerUrl(url);
     this.#inbox = inboxTopic(cluster, nodeId);
     const late = { afterMs: limits.reconnectLateAfterMs, maxMs: limits.reconnectLateMs };
     this.#backoff = new Backoff(limits.reconnectMinMs, limits.reconnectMaxMs, random, late);
@@ -233,13 +239,13 @@ export class HubLink implements Route {
     return this.#state === "parked";
   }
 
-  /** Closes the link permanently. With `farewell`, it first announces that this node is down. Resolves within `closeTimeoutMs`. */
-  async close(farewell: boolean): Promise<void> {
-    if (farewell) this.publishPresence("down");
+  /** Closes the link permanently. With `announceDown`, it first announces that this node is down. Resolves within `closeTimeoutMs`. */
+  async close(announceDown: boolean): Promise<void> {
+    if (announceDown) this.publishPresence("down");
     this.#stateTimeout.cancel();
     this.#state = "closed";
     this.#fault = disconnected("closed");
-    await this.#end(farewell);
+    await this.#end(announceDown);
   }
 
   /** An orderly end waits for acknowledgements and sends DISCONNECT. Otherwise the socket closes at once, triggering the last will. */
@@ -255,13 +261,13 @@ export class HubLink implements Route {
     deadline.cancel();
   }
 
-  #connect(address: HubAddress): void {
+  #connect(address: BrokerAddress): void {
     this.#stateTimeout.cancel();
     this.#state = "connecting";
     this.#connection = this.#options.owner.nextConnection();
     const { cluster, nodeId, owner, clock } = this.#options;
     const attempt = { startMs: clock.nowMs(), wasAccepted: false };
-    const { socket, client } = openHubClient({
+    const { socket, client } = openBrokerClient({
       ...{ ...this.#options, address, limits: this.#timeouts.limits },
       will: {
         topic: presenceTopic(cluster, nodeId),
@@ -298,8 +304,8 @@ export class HubLink implements Route {
     if (this.#client !== client || this.#state !== "connecting") return;
     this.#nodeId = this.tlsPeer;
     this.#stateTimeout.set(this.#timeouts.limits.connectTimeoutMs, () => this.#giveUp(client));
-    this.#subscribe(client, { [HUB_TOPIC]: { qos: 1 }, [this.#inbox]: { qos: 0 } }, () => {
-      this.#probe = new HubProbe((payload) => client.publish(this.#inbox, payload));
+    this.#subscribe(client, { [BROKER_ID_TOPIC]: { qos: 1 }, [this.#inbox]: { qos: 0 } }, () => {
+      this.#probe = new DeliveryProbe((payload) => client.publish(this.#inbox, payload));
     });
   }
 
@@ -358,7 +364,7 @@ export class HubLink implements Route {
     if (topic === this.#inbox) {
       if (!isEcho(payload)) owner.linkDatagram(payload);
       else if (this.#state === "connecting") this.#becomeUp(client);
-    } else if (topic === HUB_TOPIC) {
+    } else if (topic === BROKER_ID_TOPIC) {
       if (tls.certificate !== null) return;
       const text = payload.toString("latin1");
       this.#nodeId = isNodeId(text) ? text : null;

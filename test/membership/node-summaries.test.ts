@@ -1,10 +1,10 @@
 import { t } from "tap";
 import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
-import { lagsOf, nodesInSight } from "../../agent/membership/view/nodes-in-sight.ts";
+import { lagsOf, nodeSummaries } from "../../agent/membership/view/node-summaries.ts";
 
 const CLUSTER = "c0ffee";
-const NOTE = { score: 50, labels: {} } as Parameters<typeof nodesInSight>[2];
+const NOTE = { score: 50, labels: {} } as Parameters<typeof nodeSummaries>[2];
 
 function statusOf(members: readonly Partial<AgentStatus["members"][number]>[]): AgentStatus {
   return {
@@ -21,18 +21,18 @@ function peer(nodeId: string, up: boolean): readonly [string, Peer] {
   return [nodeId, { nodeId, up, presence: { name: nodeId, clusterId: CLUSTER } } as unknown as Peer];
 }
 
-t.test("nodesInSight() leaves out who was taken out, and keeps a spare that is away", async (t) => {
+t.test("nodeSummaries() leaves out who was taken out, and keeps a spare that is away", async (t) => {
   const peers = new Map([peer("removed", false), peer("spare", false), peer("new", true)]);
   const idsIn = (recorded: ReadonlySet<string> | null): readonly string[] =>
-    nodesInSight(statusOf([]), peers, NOTE, new Map(), recorded).map(({ id }) => id);
+    nodeSummaries(statusOf([]), peers, NOTE, new Map(), recorded).map(({ id }) => id);
   t.strictSame(idsIn(new Set(["a", "spare"])), ["a", "spare", "new"]);
   t.strictSame(idsIn(null), ["a", "removed", "spare", "new"], "nobody knows yet");
 });
 
-t.test("nodesInSight() shows no lag for a node that is down", async (t) => {
+t.test("nodeSummaries() shows no lag for a node that is down", async (t) => {
   const peers = new Map([peer("dead", false), peer("alive", true)]);
   const lags = new Map([...peers.keys()].map((id) => [id, 0]));
-  const nodes = nodesInSight(statusOf([]), peers, NOTE, lags, null);
+  const nodes = nodeSummaries(statusOf([]), peers, NOTE, lags, null);
   t.match(nodes, [{ id: "a" }, { id: "dead", behind: null }, { id: "alive", behind: 0 }]);
 });
 

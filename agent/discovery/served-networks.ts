@@ -2,7 +2,7 @@ import { BlockList, isIPv6 } from "node:net";
 import type { networkInterfaces } from "node:os";
 
 /** A network on which others can reach this node's broker. */
-export interface BrokerLink {
+export interface ServedNetwork {
   /** The interface name, such as `eth0`. It stays the same when addresses change. */
   readonly name: string;
   /** The IPv4 address of the interface, used for sending multicasts. */
@@ -23,11 +23,11 @@ const WILDCARDS = ["0.0.0.0", "::"];
  * Returns the networks served by a broker that listens on the IP address `host`. A broker on loopback is announced only on this machine.
  * Interfaces without an IPv4 address are skipped, because multicasts use IPv4.
  */
-export function brokerLinks(
+export function servedNetworks(
   host: string,
   interfaces: ReturnType<typeof networkInterfaces>,
-): readonly BrokerLink[] {
-  const links: BrokerLink[] = [];
+): readonly ServedNetwork[] {
+  const links: ServedNetwork[] = [];
   for (const [name, addresses] of Object.entries(interfaces)) {
     const all = addresses?.filter(({ family }) => family === "IPv4");
     // Prefer another address to the site address, which is a /32 and moves from box to box.

@@ -13,17 +13,17 @@ const CLIENT_DIGITS = 16;
 const MESSAGES_AT_ONCE = 64;
 
 /** The credentials for a broker. */
-export interface HubLogin {
+export interface BrokerLogin {
   /** If empty, the node ID is used, so that a site broker's ACL can match this node's topics. */
   readonly user: string;
   readonly password: string;
 }
 
 /** Opens one connection to a broker, without automatic reconnection. */
-export function openHubClient(options: {
+export function openBrokerClient(options: {
   readonly url: string;
-  readonly address: HubAddress;
-  readonly login: HubLogin | null;
+  readonly address: BrokerAddress;
+  readonly login: BrokerLogin | null;
   readonly nodeId: string;
   readonly session: Session;
   /** A secret of this process; see `clientIdOf`. */
@@ -43,7 +43,7 @@ export function openHubClient(options: {
     clientId: clientIdOf(options),
     ...credentialsOf(login, nodeId),
     keepalive: limits.keepaliveS,
-    // Ping on schedule even if there is other traffic; see `HubProbe`.
+    // Ping on schedule even if there is other traffic; see `DeliveryProbe`.
     reschedulePings: false,
     reconnectPeriod: 0,
     connectTimeout: limits.connectTimeoutMs,
@@ -63,7 +63,7 @@ export function openHubClient(options: {
 }
 
 export function credentialsOf(
-  login: HubLogin | null,
+  login: BrokerLogin | null,
   nodeId: string,
 ): { readonly username?: string; readonly password?: string } {
   return login === null ? {} : { username: login.user || nodeId, password: login.password };
@@ -96,7 +96,7 @@ function clientIdOf({
   return `${nodeId}-${digest.slice(0, CLIENT_DIGITS)}`;
 }
 
-export interface HubAddress {
+export interface BrokerAddress {
   readonly host: string;
   readonly port: number;
   /** True if the broker uses TLS. */
@@ -107,7 +107,7 @@ export interface HubAddress {
 const PORTS: Readonly<Record<string, number>> = { "mqtt:": 1883, "mqtts:": 8883 };
 
 /** Parses an `mqtt://` or `mqtts://` URL. Returns null if it is invalid or has a wildcard host. */
-export function parseHubUrl(url: string): HubAddress | null {
+export function parseBrokerUrl(url: string): BrokerAddress | null {
   if (!URL.canParse(url)) return null;
   const { protocol, hostname, port } = new URL(url);
   const defaultPort = PORTS[protocol];

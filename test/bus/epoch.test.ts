@@ -1,7 +1,7 @@
 import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
 import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
-import { OwnSession } from "../../agent/bus/mesh/own-session.ts";
+import { Epoch } from "../../agent/bus/mesh/epoch.ts";
 import { isNewerSession, type PresenceMessage, SESSIONS } from "../../agent/bus/presence.ts";
 import { presenceTopic } from "../../agent/bus/topics.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
@@ -55,11 +55,11 @@ t.test("a node that another agent has spoken as is heard again", { timeout: 60_0
     copy.announce(presenceOf("copy", copy.brokerUrl));
     // One that nobody hears leaves without a word.
     await eventually("each knows of the other, and the copy is heard", () => {
-      return a.rival !== null && copy.rival !== null && b.peers().get(A)?.presence?.name === "copy";
+      return a.duplicate !== null && copy.duplicate !== null && b.peers().get(A)?.presence?.name === "copy";
     });
     await copy.close();
     await hearEachOther(a, b);
-    await eventually("the other one is known to have ended", () => a.rival === null);
+    await eventually("the other one is known to have ended", () => a.duplicate === null);
   });
 
   await t.test("where a hub remembers a process whose session is newer", async (t) => {
@@ -73,16 +73,16 @@ t.test("a node that another agent has spoken as is heard again", { timeout: 60_0
     next.handle("who", () => Buffer.from("a"));
     t.teardown(() => next.close());
     await hearEachOther(next, b);
-    t.equal(next.rival, null, "nobody else lives");
+    t.equal(next.duplicate, null, "nobody else lives");
   });
 });
 
-t.test("OwnSession", async (t) => {
+t.test("Epoch", async (t) => {
   const start = (session: number, isMember = true) => {
     const clock = new ManualClock();
     const kept: number[] = [];
     const scope = testScope(clock);
-    const own: OwnSession = new OwnSession({
+    const own: Epoch = new Epoch({
       scope,
       ...{
         session,
@@ -117,7 +117,7 @@ t.test("OwnSession", async (t) => {
     await say(9);
     t.equal(kept.length, 1);
     t.ok(isNewerSession(own.current, 9));
-    t.strictSame(own.rival, { name: "copy", address: "mqtt://10.0.0.8:1883" });
+    t.strictSame(own.duplicate, { name: "copy", address: "mqtt://10.0.0.8:1883" });
     for (let second = 0; second < 600; second++) {
       if (!own.isOvertaken) await say(own.current + 1);
       await pass(1_000);
@@ -134,15 +134,15 @@ t.test("OwnSession", async (t) => {
     await say(other, false);
     await pass(retakeAfterEndMs);
     t.equal(own.isOvertaken, false);
-    t.equal(own.rival, null);
+    t.equal(own.duplicate, null);
   });
 
   await t.test("knows that the other one has ended, whatever session it has taken meanwhile", async (t) => {
     const { own, say } = start(5);
     await say(9);
-    t.not(own.rival, null);
+    t.not(own.duplicate, null);
     await say(own.current + 1, false);
-    t.equal(own.rival, null);
+    t.equal(own.duplicate, null);
   });
 
   await t.test("a newcomer leaves it to a member that lives, not to what a hub remembers", async (t) => {
@@ -154,14 +154,14 @@ t.test("OwnSession", async (t) => {
     const remembered = start(5, false);
     await remembered.say(9, true, false);
     t.equal(remembered.own.isOvertaken, false);
-    t.equal(remembered.own.rival, null);
+    t.equal(remembered.own.duplicate, null);
   });
 
   await t.test("forgets the other one when it does not try any more", async (t) => {
     const { own, say, pass } = start(5);
     await say(9);
     await pass(3 * retakeMs);
-    t.equal(own.rival, null);
+    t.equal(own.duplicate, null);
   });
 
   await t.test("no stranger can say one that has no next", async (t) => {
@@ -176,7 +176,7 @@ t.test("OwnSession", async (t) => {
     const clock = new ManualClock();
     let tries = 0;
     const scope = testScope(clock);
-    const own = new OwnSession({
+    const own = new Epoch({
       scope,
       ...{
         session: 5,

@@ -5,13 +5,13 @@ import type { Random } from "../../platform/random.ts";
 import { isNewerSession, type PresenceMessage, type Session, sessionAfter } from "../presence.ts";
 
 /** Another agent that has a copy of this node's identity key. */
-export interface Rival {
+export interface DuplicateIdentity {
   readonly name: string;
   /** The URL of its broker or API; null if it has announced neither. */
   readonly address: string | null;
 }
 
-interface OwnSessionOptions {
+interface EpochOptions {
   /** The initial session. */
   readonly session: number;
   /** Persists a newer session, so that the next start does not fall behind it. */
@@ -27,29 +27,29 @@ interface OwnSessionOptions {
   readonly onTaken: () => void;
 }
 
-/** A rival counts as gone after this many `retakeMs` intervals without reclaiming the session. */
+/** A duplicate agent counts as gone after this many `retakeMs` intervals without reclaiming the session. */
 const TRIES_MISSED = 2.5;
 
 /**
- * This node's current session. Peers accept only a node's newest session, so another process that uses this identity with a newer session
- * cuts this node off until it takes an even newer one. It does so:
+ * This node's epoch, which is its current bus session. Peers accept only a node's newest session, so another process that uses this
+ * identity with a newer session cuts this node off until it takes an even newer one. It does so:
  * - promptly, if the other process has stopped or may be just an old retained message;
  * - promptly the first time and then at a slow pace, if the other process is alive. Two live agents therefore disrupt each other only
  *   briefly, because the one that held the session in between reclaims it at once. A non-member yields to a cluster member.
  *
  * While it is overtaken, this node announces nothing, because that would only overwrite the other agent's presence.
  */
-export class OwnSession implements Session {
-  readonly #options: OwnSessionOptions;
+export class Epoch implements Session {
+  readonly #options: EpochOptions;
   readonly #nextTake: Timeout;
   #current: number;
   /** The newest session that any process has used with this identity. */
   #newest: number;
   #takenMs = Number.NEGATIVE_INFINITY;
   #isTaking = false;
-  #rival: (Rival & { readonly session: number; readonly heardMs: number }) | null = null;
+  #duplicate: (DuplicateIdentity & { readonly session: number; readonly heardMs: number }) | null = null;
 
-  constructor(options: OwnSessionOptions) {
+  constructor(options: EpochOptions) {
     this.#options = options;
     this.#nextTake = options.scope.timeout();
     this.#current = options.session;
@@ -66,10 +66,10 @@ export class OwnSession implements Session {
   }
 
   /** Null if no other agent has used this identity recently, or if that agent has stopped. */
-  get rival(): Rival | null {
+  get duplicate(): DuplicateIdentity | null {
     const { clock, limits } = this.#options;
-    if (this.#rival === null) return null;
-    const { heardMs, name, address } = this.#rival;
+    if (this.#duplicate === null) return null;
+    const { heardMs, name, address } = this.#duplicate;
     return clock.nowMs() - heardMs > TRIES_MISSED * limits.retakeMs ? null : { name, address };
   }
 
@@ -77,33 +77,33 @@ export class OwnSession implements Session {
   hear(message: PresenceMessage, isLive: boolean): void {
     const { session, up, body } = message;
     const isOfAnother = isNewerSession(session, this.#current);
-    // The rival's will may carry a session that it never announced as up.
-    if (!up && (isOfAnother || session === this.#rival?.session)) this.#rival = null;
+    // The other agent's will may carry a session that it never announced as up.
+    if (!up && (isOfAnother || session === this.#duplicate?.session)) this.#duplicate = null;
     if (this.#options.scope.isClosed || !isOfAnother || isNewerSession(this.#newest, session)) return;
     this.#newest = session;
     const { clock, limits, isMember } = this.#options;
     const nowMs = clock.nowMs();
     // Only a running agent can publish a live message.
-    const isRival = up && isLive;
-    if (isRival) this.#meet(message);
+    const isDuplicate = up && isLive;
+    if (isDuplicate) this.#meet(message);
     if (!up) this.#takeAt(this.#takenMs + limits.retakeAfterEndMs);
-    else if (isRival && body?.clusterId != null && !isMember()) this.#takeAt(nowMs + limits.retakeMs);
+    else if (isDuplicate && body?.clusterId != null && !isMember()) this.#takeAt(nowMs + limits.retakeMs);
     else this.#takeAt(this.#takenMs + limits.retakeMs);
   }
 
   #meet({ session, body }: PresenceMessage): void {
     const { clock, logger } = this.#options;
-    const rival = { name: body?.name ?? "", address: body?.broker ?? body?.api ?? null };
-    if (this.rival === null)
+    const duplicate = { name: body?.name ?? "", address: body?.broker ?? body?.api ?? null };
+    if (this.duplicate === null)
       logger.log(
         "error",
         "Duplicate identity: another agent is using this node's identity key. Stop one of the two.",
-        rival,
+        duplicate,
       );
-    this.#rival = { ...rival, session, heardMs: clock.nowMs() };
+    this.#duplicate = { ...duplicate, session, heardMs: clock.nowMs() };
   }
 
-  /** An earlier plan stays in force. */
+  /** Schedules taking a new session at `dueMs`, unless it is already scheduled earlier. */
   #takeAt(dueMs: number): void {
     this.#nextTake.setIfSooner(Math.max(0, dueMs - this.#options.clock.nowMs()), () => {
       if (this.isOvertaken && !this.#isTaking) void this.#take();

@@ -1,7 +1,7 @@
 import { Socket } from "node:net";
 import type { Clock, Timer } from "../../platform/clock.ts";
 import type { BusLimits } from "../bus-limits.ts";
-import { endOf } from "../open-hub-client.ts";
+import { endOf } from "../open-broker-client.ts";
 
 /** The number of packets that a connection may process before it yields to other work, including Raft. */
 const PACKETS_AT_ONCE = 128;
@@ -18,7 +18,7 @@ const FAMILIAR_MAX = 512;
  * If certificates are required, connections that have not shown one have a separate quota. They can neither use up the members' quota nor
  * lock out a member that connects from an address where a member was seen before.
  */
-export class ClientGate {
+export class ClientLimiter {
   readonly #clock: Clock;
   readonly #quota: ConnectionQuota<Socket>;
   /** The quota for unauthenticated connections. Null if no certificates are required. */

@@ -7,7 +7,7 @@ import type { Transport } from "../../replica/ports.ts";
 import type { AgentStatus } from "./agent-status.ts";
 
 /** A node of the cluster, as described by its presence. */
-export interface NodeInSight {
+export interface NodeSummary {
   readonly id: string;
   /** Empty until the node's name is known. */
   readonly name: string;
@@ -37,13 +37,13 @@ type Known = Pick<AgentStatus, "version" | "node" | "cluster" | "raft" | "member
  * Lists all nodes of the cluster including spares, this node first. `note` is this node's score. `recorded` is the cluster's node list, or
  * null if unknown. It filters out removed nodes, whose presence lingers for a while. Pure.
  */
-export function nodesInSight(
+export function nodeSummaries(
   { version, node, cluster, raft, members, links }: Known,
   peers: ReadonlyMap<string, Peer>,
   note: ScoreNote,
   lags: Lags,
   recorded: ReadonlySet<string> | null,
-): readonly NodeInSight[] {
+): readonly NodeSummary[] {
   const ofCluster = [...peers.values()].filter(
     ({ nodeId, up, presence }) =>
       presence?.clusterId === cluster.id && (up || recorded === null || recorded.has(nodeId)),
@@ -58,8 +58,8 @@ export function nodesInSight(
     const peer = peers.get(id);
     const presence = peer?.presence ?? null;
     const member = members.find(({ nodeId }) => nodeId === id);
-    const told = isOwn ? note : parseScoreNote(presence?.extra?.["placement"]);
-    const { machine, score, labels, freeBytes } = told;
+    const announced = isOwn ? note : parseScoreNote(presence?.extra?.["placement"]);
+    const { machine, score, labels, freeBytes } = announced;
     const isUp = isOwn || peer?.up === true;
     return {
       id,
@@ -85,7 +85,7 @@ export function hostOf(url: string | null): string | null {
 }
 
 /** Describes the node's current role, or its absence, for display. */
-export function partOf({ isUp, isLeader, role, awayMs = null }: NodeInSight): string {
+export function partOf({ isUp, isLeader, role, awayMs = null }: NodeSummary): string {
   if (!isUp) return awayMs === null ? "unreachable" : `unreachable for ${describeTime(awayMs)}`;
   return isLeader ? "leader" : role;
 }
