@@ -1,5 +1,6 @@
 import { text } from "../../agent/platform/codec.ts";
-import { isTrivetError } from "../../agent/platform/trivet-error.ts";
+import type { ErrorCode } from "../../agent/platform/errors.ts";
+import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import {
   OPEN_REQUEST,
   OPEN_RESPONSE,
@@ -180,3 +181,27 @@ testMembers(
     await untilInstalled(members, "c");
   },
 );
+
+/** Makes "a" refuse every snapshot with `code`. */
+function refuseSnapshots(members: MemberSet, code: ErrorCode): void {
+  const refuse = (): Promise<never> => Promise.reject(new TrivetError(code, "The test refuses."));
+  members.network.transportOf("a".repeat(32)).handle(SNAPSHOT_OPEN, refuse);
+}
+
+testMembers("a source whose database has failed does not stop the receiver", async (t, members) => {
+  await members.write("a", 1, ROWS, 100);
+  refuseSnapshots(members, "store-failed");
+  members.get("c").replica.snapshots.quarantine("empty");
+  await untilInstalled(members, "c");
+  t.equal((await members.ids("c", "linearizable")).length, ROWS);
+});
+
+testMembers("a diverged replica returns to service if the leader's is corrupt", async (t, members) => {
+  await members.write("a", 1, ROWS, 100);
+  refuseSnapshots(members, "copy-damaged");
+  const { replica } = members.get("c");
+  replica.snapshots.quarantine("diverged");
+  await members.until("c is in service", () => replica.status().copyFault === null);
+  t.notOk(members.network.delivered.has(SNAPSHOT_READ), "nothing was downloaded");
+  t.equal((await members.ids("c", "linearizable")).length, ROWS);
+});
