@@ -92,29 +92,37 @@ testMembers("several waiting members all catch up while clients write at full sp
   for (const count of [1, 2, 3]) await members.until(`${count} follow the log`, () => following() >= count);
   isDone = true;
   await writing;
-  t.ok(logBytesMax > BOUND_BYTES, "writes had to wait");
+  t.ok(logBytesMax > BOUND_BYTES / 2, "writes had to wait");
   t.ok(logBytesMax < BOUND_BYTES + 8 * 9_000, `the log reached ${logBytesMax} bytes`);
   for (const letter of letters) t.equal((await members.ids(letter, "linearizable")).length, written);
 });
 
 testMembers(
-  "a receiver that makes no progress holds up writes for a few seconds only",
+  "writes keep pace with a receiver, and wait only a few seconds for one that stalls",
   async (t, members) => {
+    await members.write("a", 1, ROWS, ROW_BYTES);
     const id = await open(members, "e");
     const { replica: leader } = members.get("a");
-    let row = 1;
-    for (; leader.status().logBytes <= BOUND_BYTES; row++) {
-      await members.write("a", row, 1, ROW_BYTES);
+    let row = ROWS + 1;
+    for (; leader.status().logBytes <= BOUND_BYTES / 2; row++) {
       await readByte(members, "e", id, row);
+      await members.write("a", row, 1, ROW_BYTES);
     }
     const { lastIndex } = leader.status();
-    t.not(await members.tryWrite("a", row, 10, 100), "done");
+    t.not(await members.tryWrite("a", row++, 10, 100), "done");
     t.equal(leader.status().lastIndex, lastIndex, "the write waited outside the log");
+    await readByte(members, "e", id, (ROWS * ROW_BYTES) / 2);
+    t.equal(
+      await members.tryWrite("a", row++, 10, 2_000),
+      "done",
+      "it continues once the receiver has advanced",
+    );
     // The receiver stays alive, but asks for the same chunk again and again.
     const reading = (async () => {
       for (;;) await readByte(members, "e", id);
     })().catch((error: unknown) => isTrivetError(error, "snapshot-gone"));
-    t.equal(await members.tryWrite("a", row, 10, 15_000), "done");
+    for (let bytes = 0; bytes < BOUND_BYTES; bytes += ROW_BYTES)
+      t.equal(await members.tryWrite("a", row++, ROW_BYTES, 15_000), "done");
     t.ok(await reading, "the transfer was ended");
   },
 );

@@ -292,7 +292,10 @@ export class Replica {
       // mark: replica: writes wait for the leader's slow database
       return "database";
     }
-    if (!this.#retention.isFull || !this.#waitsForReceiver) return null;
+    if (!this.#waitsForReceiver) return null;
+    // The second half of the log is released as the transfer advances. Otherwise a full log would stop all writes until the transfer ends.
+    const allowedBytes = (boundOf(this.#options.logRetainBytes) * (1 + this.snapshots.server.sentShare)) / 2;
+    if (this.#consensus.raft.logBytes <= allowedBytes) return null;
     // mark: replica: writes wait for the receiver of a snapshot
     return "snapshot";
   }

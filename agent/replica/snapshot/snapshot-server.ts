@@ -62,7 +62,7 @@ interface Transfer {
 /**
  * Sends snapshots to other members, one receiver at a time. Other receivers get `busy`, and retry or use another source.
  *
- * A snapshot is useless without the log entries after it, so the log keeps them (`heldIndex`). If the log reaches its bound, the leader's
+ * A snapshot is useless without the log entries after it, so the log keeps them (`heldIndex`). If the log nears its bound, the leader's
  * writes wait for the receiver (`isActive`). Both apply only while the receiver makes progress. A stalled transfer ends when the log fills
  * up or another receiver arrives. Otherwise the receiver has `IDLE_MS` to resume.
  */
@@ -101,6 +101,13 @@ export class SnapshotServer {
     const { timing, peers, commitIndex } = raft();
     if (clock.nowMs() - transfer.progressMs >= STALL_TIMEOUTS * requestTimeoutMs(timing)) return false;
     return transfer.phase === "sending" || (peers !== null && this.#reachedIndex(transfer) < commitIndex);
+  }
+
+  /** The share of the snapshot that the receiver has read, from 0 to 1. */
+  get sentShare(): number {
+    const { phase, snapshot = null, sentBytes = 0 } = this.#transfer ?? {};
+    if (phase === "opening") return 0;
+    return snapshot === null ? 1 : sentBytes / bytesOf(snapshot);
   }
 
   /** The receiver needs the log entries after this index. Null if there is no receiver. */
