@@ -39,4 +39,42 @@ t.test("plannedNodes(): who is gone never passes for present, not even to a new 
     t.notMatch(String(planned(4)?.ineligible), /needs an upgrade/);
     t.equal(planned(4)?.memberId, memberId);
   });
+
+  t.test("a late presence does not get a node's current member removed", async (t) => {
+    const [old, current] = [memberIdOf(B, "00000002"), memberIdOf(B, "00000003")];
+    const planned = (state: { announced?: string; voter: string; learner?: string; active: string[] }) => {
+      const { announced, voter, learner, active } = state;
+      const learners = learner === undefined ? [] : [learner];
+      const peers = [voter, ...learners].map((member) => {
+        const isActive = active.includes(member);
+        return { member, isActive, match: isActive ? 1 : 0 };
+      });
+      const presence = { clusterId: "one", memberId: announced } as Peer["presence"];
+      return plannedNodes({
+        ...input,
+        replica: Object.assign({}, input.replica, { voters: [memberId, voter], learners, peers }),
+        isRetired: (member) => member === old && voter !== old,
+        peers: new Map([[B, { ...gone, up: true, presence }]]),
+      })[1];
+    };
+    const returning = { voter: old, learner: current };
+    const replaced = { memberId: current, formerMemberId: old };
+    t.has(planned({ ...returning, active: [] }), replaced, "no member is announced");
+    t.has(planned({ ...returning, announced: old, active: [current] }), replaced, "the old one still is");
+    t.has(
+      planned({ voter: old, announced: current, active: [] }),
+      replaced,
+      "the new one has not joined yet",
+    );
+    t.has(
+      planned({ voter: current, announced: old, active: [current] }),
+      { memberId: current, formerMemberId: null },
+      "a retired member is announced",
+    );
+    t.has(
+      planned({ ...returning, announced: old, active: [old] }),
+      { memberId: old, formerMemberId: current },
+      "the old member is really back",
+    );
+  });
 });

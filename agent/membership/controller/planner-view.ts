@@ -56,12 +56,11 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
     const ours = incarnationsOf(replica, nodeId);
     // A member ID that the node announces for another cluster does not count here.
     const isOurs = peer?.presence?.clusterId === input.clusterId;
-    const announced = (isOurs && peer.presence?.memberId) || ours[0];
-    const present = nodeId === leader ? replica.memberId : announced;
+    const announced = isOurs ? peer.presence?.memberId : undefined;
+    const present = nodeId === leader ? replica.memberId : currentMember(ours, announced, input);
     const isTooOld = isOurs && formatOf(peer.presence) < input.format;
     // An ineligible node may still get the only second copy. One that cannot read the data must not.
-    const mayJoin =
-      present !== undefined && !input.isRetired(present) && (!isTooOld || ours.includes(present));
+    const mayJoin = present !== undefined && (!isTooOld || ours.includes(present));
     const memberId = mayJoin ? present : null;
     const note = nodeId === leader ? self.note : parseScoreNote(peer?.presence?.extra?.["placement"]);
     const [obstacle] = note.ineligible.map(describeObstacle);
@@ -89,6 +88,20 @@ export function plannedNodes(input: PlannerViewInput): readonly PlannedNode[] {
   });
 }
 
+/**
+ * Returns the member that a node runs now. `configured` lists its members in the configuration, the newest last. The planner removes any
+ * other one for good, so a presence, which may be late, counts only if it announces a member that the cluster has never had.
+ */
+function currentMember(
+  configured: readonly string[],
+  announced: string | undefined,
+  { replica, isRetired }: PlannerViewInput,
+): string | undefined {
+  const responding = configured.find((member) => respondingPeer(member, replica) !== undefined);
+  const isNew = announced !== undefined && !configured.includes(announced) && !isRetired(announced);
+  return responding ?? (isNew ? announced : configured.at(-1));
+}
+
 /** The leader's view of another member. */
 interface PeerProgress {
   readonly member: string;
@@ -112,11 +125,15 @@ const LAG_MAX = 1_000;
  * True if both the member's log and its database are nearly up to date. The database may lag far behind the log, and a voter in that state
  * could become the leader before it can serve requests.
  */
-export function hasCaughtUp(memberId: string, { peers, commitIndex, reports }: LeaderView): boolean {
-  const peer = peers?.find(({ member }) => member === memberId);
-  // A new leader treats members as active even before they have responded.
-  if (peer === undefined || !peer.isActive || peer.match === 0) return false;
-  const report = reports.get(memberId);
+export function hasCaughtUp(memberId: string, view: LeaderView): boolean {
+  const peer = respondingPeer(memberId, view);
+  if (peer === undefined) return false;
+  const report = view.reports.get(memberId);
   const hasApplied = report !== undefined && !report.isBehind && !report.isStuck && report.digests.length > 0;
-  return hasApplied && peer.match + LAG_MAX >= commitIndex;
+  return hasApplied && peer.match + LAG_MAX >= view.commitIndex;
+}
+
+/** A new leader treats members as active even before they have responded, so this also requires a matched entry. */
+function respondingPeer(memberId: string, { peers }: Pick<LeaderView, "peers">): PeerProgress | undefined {
+  return peers?.find(({ member, isActive, match }) => member === memberId && isActive && match > 0);
 }
