@@ -1,4 +1,4 @@
-import type { FailoverReport } from "../failover/report.ts";
+import type { FailoverReport } from "../failover/failover.ts";
 import type { FleetNote, FleetReport } from "../fleet/site/fleet-report.ts";
 import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
 import type { AgentStatus, MemberStatus } from "../membership/view/agent-status.ts";

@@ -1,6 +1,6 @@
 import { useEffect, useState } from "preact/hooks";
 import type { Overview as CoreOverview } from "../api/observer.ts";
-import type { FailoverReport } from "../failover/report.ts";
+import type { FailoverReport } from "../failover/failover.ts";
 import type { FleetReport } from "../fleet/site/fleet-report.ts";
 import type { KubernetesReport } from "../kubernetes/report.ts";
 

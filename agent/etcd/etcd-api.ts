@@ -22,7 +22,7 @@ import {
   MEMBER_LIST_RESPONSE,
 } from "./messages.ts";
 import { rangeReader } from "./range.ts";
-import { watchMethod } from "./watch-stream.ts";
+import { watchMethod } from "./watch.ts";
 
 /** The default and maximum timeout of a request. */
 const TIMEOUT_MS = 10_000;

@@ -11,8 +11,7 @@ import { type Clock, nextTurn } from "../platform/clock.ts";
 import { GRPC_STATUS } from "../platform/errors.ts";
 import type { Logger } from "../platform/logger.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
-import { Backlog } from "./backlog.ts";
-import { CallStream, type Hold } from "./call-stream.ts";
+import { Backlog, CallStream, type Hold } from "./call-stream.ts";
 import {
   type GrpcCall,
   GrpcError,

@@ -64,7 +64,7 @@ const WATCH_CREATE_REQUEST: Message<WatchCreateRequest> = message<WatchCreateReq
 });
 
 /** Exactly one of the fields is set. */
-export interface WatchRequest {
+interface WatchRequest {
   readonly create: WatchCreateRequest | null;
   readonly cancel: { readonly watchId: Integer } | null;
   readonly progress: object | null;
@@ -97,7 +97,7 @@ export const WATCH_RESPONSE: Message<WatchResponse> = message<WatchResponse>({
   events: repeated(bytes(11)),
 });
 
-export interface LeaseTimeToLiveRequest {
+interface LeaseTimeToLiveRequest {
   readonly id: Integer;
   readonly keys: boolean;
 }
@@ -107,7 +107,7 @@ export const LEASE_TIME_TO_LIVE_REQUEST: Message<LeaseTimeToLiveRequest> = messa
   keys: bool(2),
 });
 
-export interface LeaseTimeToLiveResponse {
+interface LeaseTimeToLiveResponse {
   readonly id: Integer;
   /** The remaining seconds, or -1 if the lease does not exist. */
   readonly ttl: Integer;

@@ -11,7 +11,7 @@ import { Interruptions } from "./interruptions.ts";
 import { type EtcdTls, Listeners, SILENCE_MS } from "./listeners.ts";
 import { ETCD_VERSION } from "./maintenance.ts";
 
-export interface EtcdServer extends Service {
+interface EtcdServer extends Service {
   /** The URL is null if the server has only a unix socket. */
   readonly urls: { readonly etcd: string | null };
 }

@@ -1,8 +1,218 @@
+import { Semaphore } from "../platform/async/semaphore.ts";
+import { Budget } from "../platform/budget.ts";
+import { type Clock, nextTurn } from "../platform/clock.ts";
 import type { Integer } from "../platform/protobuf.ts";
 import type { KvChanges, KvService } from "../replica/kv-service.ts";
-import type { KvChange } from "../store/data/kv.ts";
+import type { ReadLevel } from "../replica/sql-service.ts";
+import { changeBytes, isOpen, type KvChange, REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
+import { KV_ERRORS } from "../store/data/kv-error.ts";
 import { type KeyRange, KV_EVENT } from "../store/data/kv-messages.ts";
-import type { WatchCreateRequest } from "./messages.ts";
+import type { GrpcCall, MessageStream, StreamingMethod } from "./grpc.ts";
+import {
+  type Header,
+  WATCH_REQUEST,
+  WATCH_RESPONSE,
+  type WatchCreateRequest,
+  type WatchResponse,
+} from "./messages.ts";
+
+/** The memory limit for all watches on a node. */
+const WATCHES_BYTES_MAX = 64 * 1024 * 1024;
+/** A page up to this size is covered by `Watch.bytes`. */
+const SMALL_PAGE_BYTES = 2 * 1024;
+/** The watch id in a progress response, and in the response that refuses a watch. */
+const NO_WATCH = -1;
+const TIMEOUT_MS = 10_000;
+const COMPACTED = KV_ERRORS["kv-compacted"];
+
+interface WatchOptions {
+  readonly kv: KvService;
+  readonly header: (revision: number) => Header;
+  readonly progressMs: number;
+  readonly clock: Clock;
+}
+
+/** The state that all streams of a node share. */
+interface Shared extends WatchOptions, Pick<GrpcCall, "untilDrained"> {
+  readonly budget: Budget;
+  /** Limits encoding to one large page per turn of the event loop, so that a large value with many watchers does not delay heartbeats. */
+  readonly largePages: Semaphore;
+}
+
+/** Implements etcd's Watch. */
+export function watchMethod(options: WatchOptions): StreamingMethod {
+  const budget = new Budget({ requestsMax: Infinity, bytesMax: WATCHES_BYTES_MAX });
+  const shared = { ...options, budget, largePages: new Semaphore(1) };
+  return (stream, { signal, untilDrained }) =>
+    new WatchStream({ ...shared, untilDrained }, stream).run(signal);
+}
+
+/**
+ * The watches of one stream. Each watch waits for its changes independently, and then for its turn to send. Responses to requests take
+ * turns in the same way. Nothing is buffered for a client that stops reading: its watches pause, and later resume from the history.
+ */
+class WatchStream {
+  readonly #shared: Shared;
+  readonly #stream: MessageStream;
+  readonly #watches = new Map<Integer, Watch>();
+  readonly #turns = new Semaphore(1);
+  #lastId = 0;
+  /** The highest revision in any header so far. */
+  #reportedRevision = 0;
+  #isOver = false;
+  #fail: (error: unknown) => void = () => undefined;
+
+  constructor(shared: Shared, stream: MessageStream) {
+    this.#shared = shared;
+    this.#stream = stream;
+  }
+
+  /**
+   * Resolves when the client disconnects. A client that only half-closes still gets events. Rejects if this node cannot serve the watches.
+   */
+  async run(signal: AbortSignal): Promise<void> {
+    const over = new Promise<void>((resolve, reject) => {
+      signal.addEventListener("abort", () => resolve());
+      this.#fail = reject;
+    }).finally(() => {
+      this.#isOver = true;
+      for (const watch of this.#watches.values()) this.#end(watch);
+    });
+    await Promise.all([over, this.#answerRequests().catch(this.#fail)]);
+  }
+
+  async #answerRequests(): Promise<void> {
+    for await (const bytes of this.#stream.requests) {
+      const { create, cancel, progress } = WATCH_REQUEST.decode(bytes, REQUEST_FIELDS_MAX);
+      if (create !== null) {
+        const revision = await this.#present(create.startRevision === 0 ? "linearizable" : "none");
+        await this.#turns.run(() => this.#create(create, revision));
+      } else if (cancel !== null) await this.#turns.run(() => this.#cancel(cancel.watchId));
+      else if (progress !== null) await this.#turns.run(() => this.#answerProgress());
+    }
+  }
+
+  async #create(request: WatchCreateRequest, revision: number): Promise<void> {
+    if (this.#isOver) return;
+    const { kv, budget } = this.#shared;
+    const watch = new Watch(kv, request.watchId || this.#freeId(), request, revision);
+    const cancelReason = this.#refusalOf(watch);
+    if (cancelReason !== null)
+      return this.#send(revision, { watchId: NO_WATCH, created: true, canceled: true, cancelReason });
+    this.#watches.set(watch.id, watch);
+    budget
+      .run((claim) => {
+        claim(watch.bytes);
+        return this.#follow(watch);
+      })
+      .catch(this.#fail);
+    await this.#send(revision, { watchId: watch.id, created: true });
+  }
+
+  /** Returns etcd's error message if the watch must be refused, or null. */
+  #refusalOf({ id, range: { key, rangeEnd }, start, bytes }: Watch): string | null {
+    if (start < 0) return COMPACTED;
+    if (id === NO_WATCH || this.#watches.has(id))
+      return "mvcc: duplicate watch ID provided on the WatchStream";
+    if (rangeEnd.byteLength > 0 && !isOpen(rangeEnd) && Buffer.compare(key, rangeEnd) >= 0)
+      return "mvcc: watcher range is empty";
+    return this.#shared.budget.bytes + bytes > WATCHES_BYTES_MAX ? "etcdserver: too many requests" : null;
+  }
+
+  #freeId(): Integer {
+    do this.#lastId += 1;
+    while (this.#watches.has(this.#lastId));
+    return this.#lastId;
+  }
+
+  async #follow(watch: Watch): Promise<void> {
+    while (!watch.isEnded)
+      await watch.wait(this.#shared.progressMs).then((found) => this.#takeTurn(watch, found));
+  }
+
+  /** Not async: a suspended function would keep `found` in memory. */
+  #takeTurn(watch: Watch, found: KvChanges | "quiet" | "woken"): Promise<void> | undefined {
+    if (found === "woken") return undefined;
+    if (found === "quiet") return this.#turns.run(() => this.#notifyProgress(watch));
+    // The client may never read, so a large page is not kept while waiting for a turn. It is read again instead.
+    const kept = this.#turns.isFull && isLarge(found) ? null : found;
+    return this.#turns.run(async () => {
+      if (!watch.isEnded) await this.#sendPage(watch, kept ?? (await watch.read()));
+    });
+  }
+
+  async #sendPage(watch: Watch, page: KvChanges, revisionMax = Infinity): Promise<void> {
+    const { largePages, untilDrained, clock } = this.#shared;
+    if (isLarge(page)) await largePages.run(() => nextTurn(clock).then(untilDrained));
+    if (watch.isEnded) return;
+    const { compactedRevision: compactRevision } = page;
+    const revision = Math.min(page.revision, revisionMax);
+    if (compactRevision !== null) {
+      this.#end(watch);
+      return this.#send(revision, {
+        watchId: watch.id,
+        canceled: true,
+        compactRevision,
+        cancelReason: COMPACTED,
+      });
+    }
+    const events = watch.take(page.changes, revision);
+    if (events.length > 0) return this.#send(revision, { watchId: watch.id, events });
+  }
+
+  async #notifyProgress(watch: Watch): Promise<void> {
+    if (!watch.wantsProgress || watch.isEnded) return;
+    const revision = watch.next - 1;
+    const isFuture = revision < watch.start && revision > (await this.#present("none"));
+    if (!isFuture) await this.#send(revision, { watchId: watch.id });
+  }
+
+  /**
+   * After a lost connection, the client resumes all its watches from the revision in this response. So all events up to that revision must
+   * be sent first, and no later ones. As in etcd, there is no response if that cannot be guaranteed, and the client asks again.
+   */
+  async #answerProgress(): Promise<void> {
+    const revision = Math.max(await this.#present("none"), this.#reportedRevision);
+    for (const watch of this.#watches.values()) {
+      if (watch.start > revision + 1) return;
+      if (watch.next > revision) continue;
+      await watch.wake();
+      while (!watch.isEnded && watch.next <= revision) {
+        const from = watch.next;
+        await this.#sendPage(watch, await watch.read(), revision);
+        // The store is busy, or the page came from a lagging node.
+        if (!watch.isEnded && watch.next === from) return;
+      }
+      await nextTurn(this.#shared.clock);
+    }
+    await this.#send(revision, { watchId: NO_WATCH });
+  }
+
+  async #cancel(watchId: Integer): Promise<void> {
+    const watch = this.#watches.get(watchId);
+    if (watch === undefined) return;
+    this.#end(watch);
+    await this.#send(await this.#present("none"), { watchId, canceled: true });
+  }
+
+  #end(watch: Watch): void {
+    this.#watches.delete(watch.id);
+    watch.end();
+  }
+
+  #present(level: ReadLevel): Promise<number> {
+    return this.#shared.kv.present({ level, timeoutMs: TIMEOUT_MS });
+  }
+
+  #send(revision: number, response: Partial<WatchResponse>): Promise<void> {
+    this.#reportedRevision = Math.max(this.#reportedRevision, revision);
+    return this.#stream.send(WATCH_RESPONSE.encode({ header: this.#shared.header(revision), ...response }));
+  }
+}
+
+function isLarge({ changes }: KvChanges): boolean {
+  return changes.reduce((sum, change) => sum + changeBytes(change), 0) > SMALL_PAGE_BYTES;
+}
 
 /** The long-poll timeout of a watch without `progress_notify`. */
 const WAIT_MS = 60_000;
@@ -12,7 +222,7 @@ const WATCH_BYTES = 8 * 1024;
 const EVENT_TYPES: readonly Integer[] = [0, 1];
 
 /** A cursor in the changes of a range of keys. */
-export class Watch {
+class Watch {
   readonly id: Integer;
   readonly range: KeyRange;
   /** The first revision that the client wants. */

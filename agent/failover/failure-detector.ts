@@ -51,7 +51,7 @@ export interface Observation {
 /** `accepted` means that the kernel accepted the connection, as it does even for a frozen process. `answered` includes a refusal. */
 export type ProbeResult = "accepted" | "answered";
 /** Probes the kubelet's port, and calls `onResult` for each stage that it reaches. */
-export type Probe = (address: string, onResult: (result: ProbeResult) => void) => void;
+type Probe = (address: string, onResult: (result: ProbeResult) => void) => void;
 
 /** Several probes must fail, since a packet or two may be lost. */
 const PROBES_MIN = 3;

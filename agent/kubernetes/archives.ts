@@ -4,7 +4,7 @@ import { unlessMissing } from "../platform/files/directory.ts";
 import { IMAGES_DIRECTORY } from "./box-spec.ts";
 
 /** A file with images, as `docker save` writes it. */
-export interface Archive {
+interface Archive {
   readonly name: string;
   /** Changes whenever the file changes. */
   readonly stamp: string;

@@ -1,7 +1,11 @@
 import { generateKeyPairSync, type KeyObject } from "node:crypto";
 import t from "tap";
-import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
-import { openSealedValues, sealValue } from "../../agent/fleet/sealed-value.ts";
+import {
+  type FleetDocument,
+  openSealedValues,
+  sealValue,
+  signDocument,
+} from "../../agent/fleet/document/fleet-document.ts";
 import { signJson } from "../../agent/fleet/signature.ts";
 import { admit, type Documents, type Known, knownFrom } from "../../agent/fleet/site/admission.ts";
 import { topicsOf } from "../../agent/fleet/site/uplink.ts";

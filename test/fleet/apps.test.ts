@@ -1,7 +1,7 @@
 import { generateKeyPairSync } from "node:crypto";
 import { chmod, readdir, stat } from "node:fs/promises";
 import t from "tap";
-import { sealValue } from "../../agent/fleet/sealed-value.ts";
+import { sealValue } from "../../agent/fleet/document/fleet-document.ts";
 import { appTexts, storeApps, writeAppFiles } from "../../agent/fleet/site/apps.ts";
 import type { Enrolment } from "../../agent/fleet/site/enrolment.ts";
 

@@ -5,8 +5,7 @@ import { join } from "node:path";
 import { Readable } from "node:stream";
 import { promisify } from "node:util";
 import { type Test, t } from "tap";
-import { openArtifact } from "../../agent/fleet/artifact/read-artifact.ts";
-import { buildArtifact, writeArtifact } from "../../agent/fleet/artifact/write-artifact.ts";
+import { buildArtifact, openArtifact, writeArtifact } from "../../agent/fleet/artifact.ts";
 import { parseTrustedKey, signWith, verifySigned } from "../../agent/fleet/signature.ts";
 import { runTrivet } from "../cli/run-trivet.ts";
 

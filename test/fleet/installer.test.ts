@@ -6,7 +6,7 @@ import { type ClientRequest, request } from "node:http";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { type Test, t } from "tap";
-import { buildArtifact, writeArtifact } from "../../agent/fleet/artifact/write-artifact.ts";
+import { buildArtifact, writeArtifact } from "../../agent/fleet/artifact.ts";
 import { PHASES } from "../../agent/fleet/firmware/transaction.ts";
 import { signWith } from "../../agent/fleet/signature.ts";
 import { type Outcome, runTrivet, startTrivet } from "../cli/run-trivet.ts";

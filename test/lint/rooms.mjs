@@ -68,7 +68,7 @@ const FOLDERS = {
     packages: ["node:*", "modern-tar"],
   },
   fleet: {
-    rooms: [".", "artifact", "firmware", "document", "broker-stream.ts", "sealed-value.ts", "site"],
+    rooms: [".", "firmware", "document", "broker-stream.ts", "site"],
     folders: [
       ...["config", "replica", "bus/mqtt-frames.ts", "tls", "security/keys/wrapped-key.ts"],
       ...["bus/bus.ts", "membership", "platform"],

@@ -1,8 +1,13 @@
 import { generateKeyPairSync } from "node:crypto";
 import { createReadStream, readFileSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
-import { type Artifact, type OpenArtifact, openArtifact } from "../../fleet/artifact/read-artifact.ts";
-import { buildArtifact, writeArtifact } from "../../fleet/artifact/write-artifact.ts";
+import {
+  type Artifact,
+  buildArtifact,
+  type OpenArtifact,
+  openArtifact,
+  writeArtifact,
+} from "../../fleet/artifact.ts";
 import { parseSigningKey, parseTrustedKey, signWith, verifySigned } from "../../fleet/signature.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { messageOf } from "../../platform/trivet-error.ts";

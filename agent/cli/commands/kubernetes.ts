@@ -14,8 +14,7 @@ import {
   PORTS,
   parseBoxSpec,
 } from "../../kubernetes/box-spec.ts";
-import { ADMIN_KUBECONFIG, Host, SPEC_FILE } from "../../kubernetes/host/host.ts";
-import { createHostServer } from "../../kubernetes/host/host-server.ts";
+import { ADMIN_KUBECONFIG, createHostServer, Host, SPEC_FILE } from "../../kubernetes/host/host.ts";
 import { pathOfTool } from "../../kubernetes/host/run-tool.ts";
 import { Children, SYSTEMD } from "../../kubernetes/host/supervisor.ts";
 import { askHost } from "../../kubernetes/host-client.ts";

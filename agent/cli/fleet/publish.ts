@@ -1,8 +1,12 @@
 import { isUtf8 } from "node:buffer";
 import { buffer } from "node:stream/consumers";
 import { didYouMean } from "../../config/config-error.ts";
-import { checkDocument, type FleetDocument, signDocument } from "../../fleet/document/fleet-document.ts";
-import { sealValue } from "../../fleet/sealed-value.ts";
+import {
+  checkDocument,
+  type FleetDocument,
+  sealValue,
+  signDocument,
+} from "../../fleet/document/fleet-document.ts";
 import { parseTrustedKey } from "../../fleet/signature.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { parseJsonObject } from "../../platform/text.ts";

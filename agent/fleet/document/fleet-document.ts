@@ -2,7 +2,9 @@ import type { KeyObject } from "node:crypto";
 import { didYouMean } from "../../config/config-error.ts";
 import { plainName } from "../../config/setting-kind.ts";
 import { SETTINGS, type Setting } from "../../config/settings.ts";
+import { publicKeyOf } from "../../platform/identity-key.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { openWith, sealFor } from "../../security/keys/wrapped-key.ts";
 import { parseCertificates } from "../../tls/server-trust.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { openJson, parseTrustedKey, SIGNATURES_MAX, type SignedJson, signJson } from "../signature.ts";
@@ -53,7 +55,7 @@ export interface CheckedDocument {
   readonly isRevoked?: boolean;
 }
 
-export interface OpenDocument extends CheckedDocument, Omit<SignedJson, "content"> {
+interface OpenDocument extends CheckedDocument, Omit<SignedJson, "content"> {
   /** The id of the operator key that signed the document. */
   readonly keyId: string;
 }
@@ -180,7 +182,7 @@ const ALL_SETTINGS: readonly Setting<unknown>[] = Object.values(SETTINGS);
 const REMOTE_SETTINGS = ALL_SETTINGS.filter(({ remote }) => remote !== undefined);
 
 /** Finds a setting by its name in documents, which is the same as in the agent's configuration file. */
-export function settingOf(name: string): Setting<unknown> | undefined {
+function settingOf(name: string): Setting<unknown> | undefined {
   return ALL_SETTINGS.find((setting) => (setting.fileKey ?? setting.name) === name);
 }
 
@@ -247,4 +249,34 @@ function tooLarge(bytes: Uint8Array): TrivetError {
 
 export function refused(faults: readonly string[]): TrivetError {
   return new TrivetError("document-refused", `Document rejected: ${faults.join("; ")}.`);
+}
+
+interface SiteKey {
+  readonly fleet: string;
+  readonly site: string;
+  /** The site's key. Sealing needs only the public key, and opening needs the private key. */
+  readonly identity: KeyObject;
+}
+
+const purposeOf = ({ fleet, site }: SiteKey): readonly string[] => ["sealed value", fleet, site];
+
+/** Encrypts a text so that only this site can read it. The result can be used anywhere in a document's `apps`. */
+export function sealValue(text: string, to: SiteKey): { readonly sealed: string } {
+  const packet = sealFor(publicKeyOf(to.identity), purposeOf(to), Buffer.from(text));
+  if (packet === null) throw refused([`the key of site ${to.site} cannot be used for encryption`]);
+  return { sealed: packet.toString("base64") };
+}
+
+/** Returns the JSON with every sealed value decrypted. Throws `document-refused` if a value was sealed for another site. */
+export function openSealedValues(value: unknown, own: SiteKey): unknown {
+  if (Array.isArray(value)) return value.map((item) => openSealedValues(item, own));
+  if (!isJsonObject(value)) return value;
+  if (isSealedValue(value)) {
+    const text = openWith(own.identity, purposeOf(own), Buffer.from(value.sealed, "base64"));
+    if (text !== null) return text.toString();
+    throw refused([`a \`sealed\` value cannot be decrypted with the key of site ${own.site}`]);
+  }
+  return Object.fromEntries(
+    Object.entries(value).map(([name, member]) => [name, openSealedValues(member, own)]),
+  );
 }

@@ -9,8 +9,7 @@ import type { SystemFiles } from "../../platform/files/system-files.ts";
 import { claimedUser, type Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { Manifest } from "../artifact/manifest.ts";
-import { type OpenArtifact, openArtifact } from "../artifact/read-artifact.ts";
+import { type Manifest, type OpenArtifact, openArtifact } from "../artifact.ts";
 import { parseTrustedKey, verifySigned } from "../signature.ts";
 import type { Installer } from "./installer.ts";
 

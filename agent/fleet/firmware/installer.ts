@@ -1,10 +1,8 @@
 import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { Manifest } from "../artifact/manifest.ts";
-import type { OpenArtifact } from "../artifact/read-artifact.ts";
-import { checkHooks, findHooks } from "./find-hooks.ts";
-import { type HookPlaces, runPhase } from "./run-phase.ts";
+import type { Manifest, OpenArtifact } from "../artifact.ts";
+import { checkHooks, findHooks, type HookPlaces, runPhase } from "./hooks.ts";
 import {
   advance,
   begin,

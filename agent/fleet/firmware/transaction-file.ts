@@ -7,7 +7,7 @@ import { type Directory, isDiskFullError, syncDirectory } from "../../platform/f
 import type { DiskSpace } from "../../platform/files/disk-space.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { OpenArtifact } from "../artifact/read-artifact.ts";
+import type { OpenArtifact } from "../artifact.ts";
 import { isTransaction, type Transaction } from "./transaction.ts";
 
 /** systemd starts the installer while this file exists (`systemd/trivet-firmware.path`). */

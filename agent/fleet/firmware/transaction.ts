@@ -1,4 +1,4 @@
-import type { Manifest } from "../artifact/manifest.ts";
+import type { Manifest } from "../artifact.ts";
 
 /**
  * The state of one installation. Only the functions in this file change it, and it is stored durably before each step. After a power cut

@@ -14,7 +14,7 @@ import { appTexts } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 
 /** The fleet's document is processed first, since it may introduce the keys that sign the site's document. */
-export const NAMES = ["fleet", "site"] as const;
+const NAMES = ["fleet", "site"] as const;
 export type DocumentName = (typeof NAMES)[number];
 /** The raw bytes of the signed documents. */
 export type Documents = { readonly [Name in DocumentName]?: Uint8Array };
@@ -74,7 +74,7 @@ export function knownFrom(enrolmentText: string, stored: Documents, before?: Kno
   return { enrolment, enrolmentText, rotations, documents, fault, etag };
 }
 
-export interface Admission {
+interface Admission {
   /** The accepted documents, which the caller must store. */
   readonly documents: Documents;
   /** The enrolment with the operator's new keys, or null if the keys are unchanged. */

@@ -7,9 +7,8 @@ import { TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import { stopping } from "../../replica/sql-errors.ts";
 import { APP_KIND, ENROLMENT, ENROLMENT_BYTES_MAX, FLEET_KIND, FLEET_OBJECTS_MAX } from "./fleet-objects.ts";
-import type { FleetReport, NodeFleetStatus } from "./fleet-report.ts";
+import type { FleetReport, NodeFleetStatus, SiteView } from "./fleet-report.ts";
 import type { FleetSite, FleetSiteOptions } from "./fleet-site.ts";
-import type { SiteView } from "./site-health.ts";
 
 interface FleetServiceOptions extends FleetSiteOptions, Pick<SiteView, "names" | "serviceProblems"> {
   readonly bus: Pick<Bus, "peers">;

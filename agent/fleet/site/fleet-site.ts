@@ -17,8 +17,7 @@ import {
 import { DOCUMENT_BYTES_MAX, type JsonObject } from "../document/fleet-document.ts";
 import { idOfKey, signJson } from "../signature.ts";
 import { admit, type DocumentName, type Documents, type Known, knownFrom } from "./admission.ts";
-import { AppHealth, type OutdatedHealth } from "./app-health.ts";
-import { appTexts, storeApps, unsealApp, writeAppFiles } from "./apps.ts";
+import { AppHealth, appTexts, type OutdatedHealth, storeApps, unsealApp, writeAppFiles } from "./apps.ts";
 import { type Enrolment, parseEnrolment } from "./enrolment.ts";
 import { ENROLMENT, FLEET_KIND, FLEET_OBJECTS_MAX } from "./fleet-objects.ts";
 import {
@@ -28,10 +27,11 @@ import {
   type NodeFleetStatus,
   reportFor,
   type SiteHealth,
+  type SiteView,
+  siteHealthOf,
 } from "./fleet-report.ts";
 import { LinkHolder } from "./link-holder.ts";
 import { QuorumAlarm } from "./quorum-alarm.ts";
-import { type SiteView, siteHealthOf } from "./site-health.ts";
 import { Uplink } from "./uplink.ts";
 
 /** `fleet//outdated-health` holds an `OutdatedHealth`, and is written together with the documents. */

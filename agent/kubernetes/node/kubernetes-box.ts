@@ -21,8 +21,6 @@ import { type BoxPlace, type BoxSpec, bridgeAddressOf, PORTS } from "../box-spec
 import { askHost } from "../host-client.ts";
 import { ETCD_SOCKET } from "../installation.ts";
 import type { BoxState, KubernetesReport } from "../report.ts";
-import { freeLeases, keepCluster } from "./cluster-keeper.ts";
-import { SQL_NAMES } from "./cluster-objects.ts";
 import {
   addMetrics,
   type BoxStates,
@@ -32,11 +30,11 @@ import {
   servingBoxes,
   shouldRunControllers,
 } from "./cluster-view.ts";
-import { drain } from "./drain.ts";
 import { AddressChoice, HostNetwork } from "./host-network.ts";
 import { ImageShare } from "./image-share.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
-import { deletePods } from "./move-pods.ts";
+import { deletePods, drain } from "./move-pods.ts";
+import { freeLeases, keepCluster, SQL_NAMES } from "./reconcile-cluster.ts";
 import { Reconciler } from "./reconciler.ts";
 import {
   addressOr,
@@ -50,7 +48,7 @@ import {
   withBox,
 } from "./roster.ts";
 
-export interface KubernetesBoxOptions {
+interface KubernetesBoxOptions {
   readonly settings: Pick<Settings, "name" | "labels" | "etcdSocket" | "kubernetesDatastore" | "siteAddress">;
   readonly identity: { readonly nodeId: string; readonly privateKey: KeyObject };
   /** Null without a cluster key. */

@@ -20,7 +20,7 @@ interface Job {
 }
 
 /** `running` includes waiting for an earlier attempt with a different input. */
-export type JobState = "running" | "done" | "failed";
+type JobState = "running" | "done" | "failed";
 
 /**
  * Lets a loop repeatedly declare the desired state without blocking. Each task has a name, and an input that describes its goal. A task

@@ -16,7 +16,7 @@ export interface Roster {
   readonly authority: (AuthorityCertificates & { readonly id: string }) | null;
 }
 
-export interface RosterBox extends BoxPlace {
+interface RosterBox extends BoxPlace {
   /** Its Kubernetes was turned off: its Node is to be deleted. */
   readonly isRetired?: true;
 }

@@ -1,0 +1,256 @@
+import { createHash } from "node:crypto";
+import { createReadStream, createWriteStream } from "node:fs";
+import { rename, rm, stat } from "node:fs/promises";
+import { basename } from "node:path";
+import { Readable } from "node:stream";
+import { pipeline } from "node:stream/promises";
+import { createTarDecoder, createTarPacker, type ParsedTarEntry, type TarPackController } from "modern-tar";
+import { messageOf, TrivetError } from "../platform/trivet-error.ts";
+import { formatSignature, parseSignature, SIGNATURES_MAX, type Signature } from "./signature.ts";
+
+/**
+ * An artifact is a tar file that contains exactly `manifest.json`, `manifest.sig` (one signature per line) and the files listed in the
+ * manifest, in that order. A reader can therefore check the signatures before it accepts any file.
+ */
+
+/** Describes an artifact's contents and target boards. The signatures cover the manifest, which covers the files through their hashes. */
+export interface Manifest {
+  /** The name of the software, such as `shop-app`. */
+  readonly name: string;
+  readonly version: string;
+  /** The supported boards, as named in the device tree (`raspberrypi,4-model-b`) or in `/etc/trivet/board`. Empty means any board. */
+  readonly compatible: readonly string[];
+  readonly files: readonly ArtifactFile[];
+}
+
+interface ArtifactFile {
+  /** The file name, without a directory. */
+  readonly name: string;
+  readonly bytes: number;
+  /** 64 hex digits. */
+  readonly sha256: string;
+}
+
+const FORMAT = 1;
+const MANIFEST_BYTES_MAX = 64 * 1024;
+const FILES_MAX = 64;
+/** Names end up in environment variables, paths and logs, so they must not contain characters that are special there. */
+const PLAIN = /^[A-Za-z0-9][A-Za-z0-9._+~,-]{0,99}$/;
+const SHA256 = /^[0-9a-f]{64}$/;
+
+function isPlainName(value: unknown): value is string {
+  return typeof value === "string" && PLAIN.test(value);
+}
+
+function encodeManifest(manifest: Manifest): Buffer {
+  return Buffer.from(`${JSON.stringify({ format: FORMAT, ...manifest }, null, 2)}\n`);
+}
+
+/** Throws `artifact-unusable`. */
+function parseManifest(bytes: Uint8Array): Manifest {
+  const found = fieldsOf(parseJson(bytes));
+  const { format, name, version, compatible, files } = found;
+  if (format !== FORMAT)
+    throw unusable(
+      `manifest format ${JSON.stringify(format)} is not supported (expected ${FORMAT}). Upgrade Trivet`,
+    );
+  if (!isPlainName(name) || !isPlainName(version))
+    throw unusable("the name or version is missing or invalid");
+  if (!Array.isArray(compatible) || !compatible.every(isPlainName))
+    throw unusable("the list of compatible boards is missing or invalid");
+  if (!Array.isArray(files) || files.length === 0 || files.length > FILES_MAX)
+    throw unusable(`the manifest must list 1 to ${FILES_MAX} files`);
+  const parsed = files.map(parseFile);
+  if (new Set(parsed.map((file) => file.name)).size < parsed.length)
+    throw unusable("two files have the same name");
+  return { name, version, compatible, files: parsed };
+}
+
+/** Creates an `artifact-unusable` error. */
+function unusable(reason: string, cause?: unknown): TrivetError {
+  return new TrivetError("artifact-unusable", `Invalid artifact: ${reason}.`, { cause });
+}
+
+function parseJson(bytes: Uint8Array): unknown {
+  try {
+    return JSON.parse(new TextDecoder("utf-8", { fatal: true }).decode(bytes));
+  } catch (error) {
+    throw unusable("the manifest is not valid JSON", error);
+  }
+}
+
+function parseFile(value: unknown): ArtifactFile {
+  const { name, bytes, sha256 } = fieldsOf(value);
+  if (!isPlainName(name)) throw unusable("the manifest contains an invalid file name");
+  if (!Number.isSafeInteger(bytes) || Number(bytes) < 0)
+    throw unusable(`the manifest has no valid size for ${name}`);
+  if (typeof sha256 !== "string" || !SHA256.test(sha256))
+    throw unusable(`the manifest has no valid SHA-256 for ${name}`);
+  return { name, bytes: Number(bytes), sha256 };
+}
+
+function fieldsOf(value: unknown): Readonly<Record<string, unknown>> {
+  if (typeof value !== "object" || value === null || Array.isArray(value))
+    throw unusable("expected a JSON object in the manifest");
+  return value as Readonly<Record<string, unknown>>;
+}
+
+/** Passes `body` through, and throws `artifact-unusable` at the end if its hash does not match the manifest. */
+async function* checkedBody(
+  file: ArtifactFile,
+  body: AsyncIterable<Uint8Array>,
+): AsyncGenerator<Uint8Array, void> {
+  const hash = createHash("sha256");
+  for await (const chunk of body) {
+    hash.update(chunk);
+    yield chunk;
+  }
+  if (hash.digest("hex") !== file.sha256) throw unusable(`checksum mismatch for ${file.name}`);
+}
+
+const MANIFEST_ENTRY = "manifest.json";
+const SIGNATURES_ENTRY = "manifest.sig";
+const SIGNATURES_BYTES_MAX = 4 * 1024;
+
+export interface Artifact {
+  /** The bytes that the signatures cover. */
+  readonly manifestBytes: Uint8Array;
+  readonly signatures: readonly Signature[];
+  /**
+   * Iterates over the files in order, and can be used only once. Read each body to its end, where it throws `artifact-unusable` if it does
+   * not match the manifest. The artifact is fully validated only when the iteration has finished.
+   */
+  files(): AsyncIterable<{ readonly file: ArtifactFile; readonly body: AsyncIterable<Uint8Array> }>;
+}
+
+export interface OpenArtifact extends Artifact {
+  readonly manifest: Manifest;
+}
+
+/** Reads the manifest and the signatures, without verifying them. Throws `artifact-unusable`. */
+export async function openArtifact(source: Readable): Promise<OpenArtifact> {
+  const entries = tarEntries(source);
+  const manifestBytes = await readSmall(await nextEntry(entries, MANIFEST_ENTRY), MANIFEST_BYTES_MAX);
+  const signatures = parseSignatures(
+    await readSmall(await nextEntry(entries, SIGNATURES_ENTRY), SIGNATURES_BYTES_MAX),
+  );
+  const manifest = parseManifest(manifestBytes);
+  return {
+    ...{ manifest, manifestBytes, signatures },
+    async *files() {
+      for (const file of manifest.files) {
+        const entry = await nextEntry(entries, file.name);
+        if (entry.header.size !== file.bytes)
+          throw unusable(`the size of ${file.name} does not match the manifest`);
+        yield { file, body: checkedBody(file, entry.body) };
+      }
+      if (!(await entries.next()).done)
+        throw unusable("the archive contains files that are not in the manifest");
+    },
+  };
+}
+
+async function* tarEntries(source: Readable): AsyncGenerator<ParsedTarEntry, void> {
+  const decoder = createTarDecoder({ strict: true });
+  try {
+    yield* Readable.toWeb(source).pipeThrough(decoder);
+  } catch (error) {
+    if (error instanceof TrivetError) throw error;
+    throw unusable(`truncated or corrupt tar file (${messageOf(error)})`, error);
+  }
+}
+
+async function nextEntry(
+  entries: AsyncGenerator<ParsedTarEntry, void>,
+  expected: string,
+): Promise<ParsedTarEntry> {
+  const { value: entry } = await entries.next();
+  if (entry?.header.name === expected && entry.header.type === "file") return entry;
+  throw unusable(
+    `expected ${expected}, found ${entry === undefined ? "the end of the archive" : JSON.stringify(entry.header.name)}`,
+  );
+}
+
+async function readSmall({ header, body }: ParsedTarEntry, bytesMax: number): Promise<Buffer> {
+  if (header.size > bytesMax) throw unusable(`${header.name} exceeds the limit of ${bytesMax} bytes`);
+  const chunks: Uint8Array[] = [];
+  for await (const chunk of body) chunks.push(chunk);
+  return Buffer.concat(chunks);
+}
+
+function parseSignatures(bytes: Uint8Array): readonly Signature[] {
+  const lines = Buffer.from(bytes).toString("latin1").split("\n").filter(Boolean);
+  if (lines.length > SIGNATURES_MAX) throw unusable(`more than ${SIGNATURES_MAX} signatures`);
+  return lines.map((line) => {
+    const signature = parseSignature(line);
+    if (signature === null) throw unusable("malformed signature");
+    return signature;
+  });
+}
+
+/** A fixed timestamp makes artifacts reproducible. */
+const MADE_AT = new Date(0);
+
+/** Writes the artifact to a temporary file, then renames it to `path`. */
+export async function writeArtifact(path: string, artifact: Artifact): Promise<void> {
+  const unfinished = `${path}.new`;
+  const { readable, controller } = createTarPacker();
+  const packed = pack(controller, artifact).catch((error: unknown) => {
+    controller.error(error);
+    throw error;
+  });
+  try {
+    await Promise.all([packed, pipeline(readable, createWriteStream(unfinished))]);
+    await rename(unfinished, path);
+  } finally {
+    await rm(unfinished, { force: true });
+  }
+}
+
+async function pack(controller: TarPackController, artifact: Artifact): Promise<void> {
+  const { manifestBytes, signatures } = artifact;
+  await addEntry(controller, MANIFEST_ENTRY, manifestBytes.length, [manifestBytes]);
+  const signed = Buffer.from(signatures.map((signature) => `${formatSignature(signature)}\n`).join(""));
+  await addEntry(controller, SIGNATURES_ENTRY, signed.length, [signed]);
+  for await (const { file, body } of artifact.files())
+    await addEntry(controller, file.name, file.bytes, body);
+  controller.finalize();
+}
+
+async function addEntry(
+  controller: TarPackController,
+  name: string,
+  size: number,
+  body: AsyncIterable<Uint8Array> | Iterable<Uint8Array>,
+): Promise<void> {
+  const writer = controller.add({ name, size, mode: 0o644, mtime: MADE_AT }).getWriter();
+  for await (const chunk of body) await writer.write(chunk);
+  await writer.close();
+}
+
+/** Builds an unsigned artifact from the files at `paths`. Throws `artifact-unusable` if boxes would reject it. */
+export async function buildArtifact(
+  description: Omit<Manifest, "files">,
+  paths: readonly string[],
+): Promise<Artifact> {
+  const files: ArtifactFile[] = [];
+  for (const path of paths) files.push(await describeFile(path));
+  const manifestBytes = encodeManifest({ ...description, files });
+  parseManifest(manifestBytes);
+  return {
+    ...{ manifestBytes, signatures: [] },
+    async *files() {
+      for (const [nth, file] of files.entries())
+        yield { file, body: checkedBody(file, createReadStream(paths[nth] ?? "")) };
+    },
+  };
+}
+
+async function describeFile(path: string): Promise<ArtifactFile> {
+  const name = basename(path);
+  if (!isPlainName(name))
+    throw unusable(`the file name of ${path} may only contain letters, digits and . _ + ~ , -`);
+  const hash = createHash("sha256");
+  await pipeline(createReadStream(path), hash);
+  return { name, bytes: (await stat(path)).size, sha256: hash.digest("hex") };
+}

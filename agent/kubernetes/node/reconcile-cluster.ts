@@ -1,0 +1,205 @@
+import type { Takeovers } from "../../failover/lease.ts";
+import { writeRecords } from "../../failover/records.ts";
+import { ClusterNodes } from "../../membership/controller/cluster-nodes.ts";
+import type { Clock } from "../../platform/clock.ts";
+import type { Logger } from "../../platform/logger.ts";
+import type { ObjectsService } from "../../replica/objects-service.ts";
+import { groupOf, ROLES } from "../authority.ts";
+import {
+  type AuthorityCertificates,
+  type BoxPlace,
+  bridgeAddressOf,
+  CONTROLLERS,
+  PORTS,
+} from "../box-spec.ts";
+import { withdrawOffers } from "./image-share.ts";
+import type { KubeClient, Manifest } from "./kube-client.ts";
+import type { LocalNode } from "./local-node.ts";
+import { PROVISIONER, STORAGE_CLASS } from "./local-path.ts";
+import { PodMove } from "./move-pods.ts";
+import type { Reconciler } from "./reconciler.ts";
+import { changeRoster, type Roster, withoutBox } from "./roster.ts";
+
+/** The cluster-wide work of the box with the controllers. Every step is idempotent, since two boxes may briefly both do it. */
+
+interface Cluster {
+  readonly local: LocalNode;
+  readonly roster: Roster;
+  /** The node ids of the boxes whose API server is ready. */
+  readonly serving: readonly string[];
+  /** False for a box that this node knows to be out of Trivet's cluster. */
+  readonly isMember: (nodeId: string) => boolean;
+  readonly objects: ObjectsService;
+  readonly takeovers: Takeovers;
+  readonly reconciler: Reconciler;
+  readonly clock: Clock;
+  readonly logger: Logger;
+}
+
+/** These objects are reapplied in case they were deleted or restored from a backup. Applying an unchanged object writes nothing. */
+const REPAIR_MS = 60_000;
+const ONCE = Number.POSITIVE_INFINITY;
+
+export function keepCluster(cluster: Cluster): void {
+  const { local, roster, serving, isMember, reconciler } = cluster;
+  const { client, installation } = local;
+  const boxes = serving.flatMap((nodeId) => roster.boxes[nodeId] ?? []);
+  const objects = [
+    ...endpointsOfApi(boxes),
+    ...baseObjects(),
+    endpointsOfSql(Object.values(roster.boxes)),
+    trustedAuthorities(installation.certificates),
+  ];
+  const setUp = async (): Promise<void> => {
+    for (const manifest of objects) await client.apply(manifest);
+    const storage = storageClass();
+    if ((await client.get(`${storage.at}/${storage.metadata.name}`)) === null) await client.create(storage);
+  };
+  reconciler.ensure("update Trivet's objects in Kubernetes", objects, setUp, REPAIR_MS);
+
+  for (const [nodeId, { name, isRetired = false }] of Object.entries(roster.boxes)) {
+    if (isRetired || !isMember(nodeId))
+      reconciler.ensure(`remove ${name} from Kubernetes`, nodeId, () =>
+        takeOut(cluster, nodeId, name, isRetired),
+      );
+    else moveIfOut(cluster, nodeId, name);
+  }
+}
+
+function moveIfOut(cluster: Cluster, nodeId: string, name: string): void {
+  const { local, takeovers, reconciler } = cluster;
+  const outage = takeovers.outageOf(nodeId);
+  if (outage === null) return;
+  const { mark, waitMs } = outage;
+  const move = new PodMove({ ...cluster, nodeId, name, mark, client: local.client });
+  if (
+    reconciler.ensure(`move the pods of ${name}`, mark.id, () => move.begin(), ONCE) === "done" &&
+    waitMs === 0
+  )
+    reconciler.ensure(`move the exclusive pods of ${name}`, mark.id, () => move.finish(), ONCE);
+}
+
+/**
+ * Releases the controllers' leases, for which new controllers would otherwise wait a minute. Call this only when the former controllers
+ * have stopped or lost their API server.
+ */
+export async function freeLeases(client: KubeClient): Promise<void> {
+  const leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+  for (const name of CONTROLLERS) await client.patch(`${leases}/${name}`, { spec: { holderIdentity: "" } });
+}
+
+/** Removes a box from Kubernetes. Its Node is deleted first, before another box can take its name. Kubernetes then deletes its pods. */
+async function takeOut(
+  { local, objects, logger }: Cluster,
+  nodeId: string,
+  name: string,
+  isRetired: boolean,
+): Promise<void> {
+  // This node may see a new box's roster entry before it sees the box as a member.
+  if (!isRetired && (await new ClusterNodes(objects).get(nodeId)) !== null) return;
+  await local.client.delete(`/api/v1/nodes/${name}`);
+  await writeRecords(objects, [{ nodeId, revision: null, record: null }]);
+  await withdrawOffers(objects, nodeId);
+  await changeRoster(objects, (roster) => withoutBox(roster, nodeId));
+  logger.log("info", "Removed a box from Kubernetes.", { name });
+}
+
+/** The rest of this file describes the objects that a cluster needs beyond Kubernetes' defaults. */
+
+const RBAC = "rbac.authorization.k8s.io";
+const NAMESPACE = "trivet";
+/** Pods reach SQL at `https://sql.trivet`. */
+export const SQL_NAMES = ["", ".svc", ".svc.cluster.local"].map((end) => `sql.${NAMESPACE}${end}`);
+
+/** Returns the RBAC objects and the Service for SQL. */
+function baseObjects(): readonly Manifest[] {
+  const rules = [
+    { apiGroups: [""], resources: ["endpoints", "services", "namespaces"], verbs: ["list", "watch"] },
+    { apiGroups: ["discovery.k8s.io"], resources: ["endpointslices"], verbs: ["list", "watch"] },
+  ];
+  return [
+    ...Object.entries(ROLES).map(([role, clusterRole]) => binding(clusterRole, "Group", groupOf(role))),
+    binding("system:kubelet-api-admin", "User", "kube-apiserver-kubelet-client"),
+    { ...head(`${RBAC}/v1`, "ClusterRole", "clusterroles", "trivet:coredns"), rules },
+    binding("trivet:coredns", "User", "coredns"),
+    head("v1", "Namespace", "namespaces", NAMESPACE),
+    {
+      ...head("v1", "Service", `namespaces/${NAMESPACE}/services`, "sql"),
+      // Each pod uses the agent on its own box, so its requests are unaffected when another box dies.
+      spec: { ports: [{ name: "https", port: 443, targetPort: PORTS.sql }], internalTrafficPolicy: "Local" },
+    },
+  ];
+}
+
+/** The storage class is created if missing but never updated, so that an operator can make another class the default. */
+function storageClass(): Manifest {
+  const annotations = { "storageclass.kubernetes.io/is-default-class": "true" };
+  return {
+    ...head("storage.k8s.io/v1", "StorageClass", "storageclasses", STORAGE_CLASS, { annotations }),
+    provisioner: PROVISIONER,
+    volumeBindingMode: "WaitForFirstConsumer",
+    reclaimPolicy: "Delete",
+  };
+}
+
+/** `serving`: the boxes whose API server is ready. */
+function endpointsOfApi(serving: readonly BoxPlace[]): readonly Manifest[] {
+  const ports = [{ name: "https", port: PORTS.api }];
+  const labels = { "endpointslice.kubernetes.io/skip-mirror": "true" };
+  return [
+    slice("default", "kubernetes", PORTS.api, serving),
+    // The older form, which Prometheus' usual configuration still reads.
+    {
+      ...head("v1", "Endpoints", "namespaces/default/endpoints", "kubernetes", { labels }),
+      subsets: [{ addresses: serving.map(({ address }) => ({ ip: address })), ports }],
+    },
+  ];
+}
+
+function endpointsOfSql(boxes: readonly BoxPlace[]): Manifest {
+  const bridges = boxes.map((box) => ({ ...box, address: bridgeAddressOf(box.subnet) }));
+  return slice(NAMESPACE, "sql", PORTS.sql, bridges);
+}
+
+/** API servers add their CAs to this object but never remove any. Unless it is reset, aggregated APIs would trust a removed box forever. */
+function trustedAuthorities({ root, frontProxy }: AuthorityCertificates): Manifest {
+  return {
+    ...head("v1", "ConfigMap", "namespaces/kube-system/configmaps", "extension-apiserver-authentication"),
+    data: { "client-ca-file": root, "requestheader-client-ca-file": frontProxy },
+  };
+}
+
+function slice(namespace: string, service: string, port: number, boxes: readonly BoxPlace[]): Manifest {
+  const labels = { "kubernetes.io/service-name": service };
+  const collection = `namespaces/${namespace}/endpointslices`;
+  return {
+    ...head("discovery.k8s.io/v1", "EndpointSlice", collection, service, { labels }),
+    addressType: "IPv4",
+    ports: [{ name: "https", port }],
+    endpoints: boxes.map(({ name, address }) => ({
+      addresses: [address],
+      nodeName: name,
+      conditions: { ready: true },
+    })),
+  };
+}
+
+function binding(clusterRole: string, kind: "User" | "Group", name: string): Manifest {
+  const own = name.startsWith("trivet:") ? name : `trivet:${name}`;
+  return {
+    ...head(`${RBAC}/v1`, "ClusterRoleBinding", "clusterrolebindings", own),
+    roleRef: { apiGroup: RBAC, kind: "ClusterRole", name: clusterRole },
+    subjects: [{ apiGroup: RBAC, kind, name }],
+  };
+}
+
+function head(
+  apiVersion: string,
+  kind: string,
+  collection: string,
+  name: string,
+  more: object = {},
+): Manifest {
+  const at = `/${apiVersion === "v1" ? "api" : "apis"}/${apiVersion}/${collection}`;
+  return { at, apiVersion, kind, metadata: { name, ...more } };
+}
