@@ -5,8 +5,7 @@ import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { Deadline } from "../replica/deadline.ts";
 import type { KvService, KvWritten } from "../replica/kv-service.ts";
 import { readTimeout } from "../replica/sql-errors.ts";
-import { REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
-import { KvError } from "../store/data/kv-error.ts";
+import { KvError, REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
 import { RANGE_REQUEST, RANGE_RESPONSE } from "../store/data/kv-messages.ts";
 import type { GrpcCall } from "./grpc.ts";
 

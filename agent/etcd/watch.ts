@@ -4,8 +4,7 @@ import { type Clock, nextTurn } from "../platform/clock.ts";
 import type { Integer } from "../platform/protobuf.ts";
 import type { KvChanges, KvService } from "../replica/kv-service.ts";
 import type { ReadLevel } from "../replica/sql-service.ts";
-import { changeBytes, isOpen, type KvChange, REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
-import { KV_ERRORS } from "../store/data/kv-error.ts";
+import { changeBytes, isOpen, KV_ERRORS, type KvChange, REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
 import { type KeyRange, KV_EVENT } from "../store/data/kv-messages.ts";
 import type { GrpcCall, MessageStream, StreamingMethod } from "./grpc.ts";
 import {

@@ -2,7 +2,6 @@ import { type Directory, isMediumError } from "../platform/files/directory.ts";
 import type { Logger } from "../platform/logger.ts";
 import { messageOf } from "../platform/trivet-error.ts";
 import type { Entry } from "../raft/types.ts";
-import { findFrames, readBatch } from "./batch-reader.ts";
 import { recordOfFrame } from "./log-record.ts";
 import { LogReplay } from "./log-replay.ts";
 import type { LogState } from "./log-state.ts";
@@ -13,7 +12,7 @@ import {
   segmentName,
   UNFINISHED_SEGMENT_NAME,
 } from "./log-types.ts";
-import { frameBytes, readFrameHeader, readFramePayload } from "./record-frame.ts";
+import { findFrames, frameBytes, readBatch, readFrameHeader, readFramePayload } from "./record-frame.ts";
 import type { OpenSegment } from "./segment-pool.ts";
 import { SEGMENT_BYTES_MIN, type Segment, SegmentSet } from "./segment-set.ts";
 

@@ -1,9 +1,9 @@
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
 import type { Entry } from "../raft/types.ts";
-import type { ValidBatch, ValidFrame } from "./batch-reader.ts";
 import { LOG_FORMAT, type LogRecord, recordOfFrame, type SegmentRecord } from "./log-record.ts";
 import { LogState } from "./log-state.ts";
 import { logCorrupt, segmentName } from "./log-types.ts";
+import type { ValidBatch, ValidFrame } from "./record-frame.ts";
 import type { Segment, SegmentSet } from "./segment-set.ts";
 
 /**

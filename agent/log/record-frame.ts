@@ -38,14 +38,14 @@ export interface FrameContent {
 }
 
 /** Locates a frame by its segment, its batch and its position in the batch. */
-export interface FramePlace {
+interface FramePlace {
   readonly segment: number;
   readonly sequence: number;
   readonly position: number;
   readonly isLast: boolean;
 }
 
-export interface FrameHeader extends Omit<FramePlace, "segment"> {
+interface FrameHeader extends Omit<FramePlace, "segment"> {
   readonly type: number;
   readonly index: number;
   readonly term: number;
@@ -109,14 +109,14 @@ export function readFramePayload(image: Buffer, offset: number, header: FrameHea
 }
 
 /** Returns the next aligned offset, at or after `offset`, that holds the frame magic. Returns -1 if there is none. */
-export function findFrameMagic(image: Buffer, offset: number): number {
+function findFrameMagic(image: Buffer, offset: number): number {
   let found = image.indexOf(MAGIC, offset);
   while (found % ALIGNMENT !== 0 && found !== -1) found = image.indexOf(MAGIC, found + 1);
   return found;
 }
 
 /** Rounds `offset` up to the frame alignment. */
-export function alignFrame(offset: number): number {
+function alignFrame(offset: number): number {
   return Math.ceil(offset / ALIGNMENT) * ALIGNMENT;
 }
 
@@ -133,4 +133,64 @@ export function writeUint53(target: Buffer, offset: number, value: number): void
 
 export function readUint53(source: Buffer, offset: number): number {
   return source.readUInt32LE(offset) + source.readUInt32LE(offset + 4) * UINT32_END;
+}
+
+interface PlacedFrame {
+  /** The byte offset in the segment. */
+  readonly offset: number;
+  readonly header: FrameHeader;
+}
+
+export interface ValidFrame extends PlacedFrame {
+  /** A view into the segment image, not a copy. */
+  readonly payload: Buffer;
+}
+
+/** A complete batch whose records all have valid checksums. */
+export interface ValidBatch {
+  readonly kind: "batch";
+  readonly sequence: number;
+  readonly offset: number;
+  readonly end: number;
+  readonly frames: readonly ValidFrame[];
+}
+
+interface NoBatch {
+  readonly kind: "none";
+  /** The offset at which reading failed. `found` describes the problem. */
+  readonly offset: number;
+  readonly found: string;
+}
+
+/** Reads the batch that starts at `offset` in the image of a segment file. */
+export function readBatch(image: Buffer, segment: number, offset: number): ValidBatch | NoBatch {
+  const frames: ValidFrame[] = [];
+  for (let at = offset; ; ) {
+    const none = (found: string): NoBatch => ({ kind: "none", offset: at, found });
+    const header = readFrameHeader(image, at, segment);
+    if (header === undefined) return none("no valid record header");
+    const sequence = frames[0]?.header.sequence ?? header.sequence;
+    if (header.sequence !== sequence || header.position !== frames.length) {
+      return none(`record ${header.position} of batch ${header.sequence}`);
+    }
+    const payload = readFramePayload(image, at, header);
+    if (payload === undefined) return none(`a corrupt or truncated record in batch ${sequence}`);
+    frames.push({ offset: at, header, payload });
+    at += frameBytes(header.payloadLength);
+    if (header.isLast) return { kind: "batch", sequence, offset, end: at, frames };
+  }
+}
+
+/**
+ * Yields every valid header from `offset` on, skipping any garbage between them. Payloads are not checked, because recovery needs only the
+ * batch sequence of a stray record.
+ */
+export function* findFrames(image: Buffer, segment: number, offset: number): Generator<PlacedFrame> {
+  let at = findFrameMagic(image, alignFrame(offset));
+  while (at !== -1) {
+    const header = readFrameHeader(image, at, segment);
+    if (header !== undefined) yield { offset: at, header };
+    // Skip the payload, because user data could resemble a header.
+    at = findFrameMagic(image, header === undefined ? at + 1 : at + frameBytes(header.payloadLength));
+  }
 }

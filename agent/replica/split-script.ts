@@ -1,10 +1,10 @@
 import { TrivetError } from "../platform/trivet-error.ts";
 import { STATEMENTS_MAX, TOKENS_MAX } from "../store/data/limits.ts";
 import type { SqlStatement } from "../store/data/types.ts";
-import { scopedPragmaOf } from "../store/sql/scoped-pragmas.ts";
+import { scopedPragmaOf } from "../store/sql/pragma-check.ts";
 import { checkStatement } from "../store/sql/sql-check.ts";
 import { FRAME, readSqlShape, statementsIn } from "../store/sql/sql-shape.ts";
-import { tokenizeSql } from "../store/sql/tokenize-sql.ts";
+import { tokenizeSql } from "../store/sql/sql-tokens.ts";
 
 /** Advice for a valid SQL script that cannot be run directly. */
 export const LOAD_AS_DATABASE =

@@ -1,6 +1,6 @@
 import { REQUEST_BYTES_MAX, TOKENS_MAX } from "../../agent/store/data/limits.ts";
 import { checkStatement } from "../../agent/store/sql/sql-check.ts";
-import { tokenizeSql } from "../../agent/store/sql/tokenize-sql.ts";
+import { tokenizeSql } from "../../agent/store/sql/sql-tokens.ts";
 
 /**
  * `npm run bench -- check`: what the check of one statement takes of the main thread, in CPU time. Texts of many small tokens are the

@@ -1,7 +1,7 @@
 import { readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import { readBatch } from "../../agent/log/batch-reader.ts";
 import { parseSegmentName } from "../../agent/log/log-types.ts";
+import { readBatch } from "../../agent/log/record-frame.ts";
 
 /** What stands in the file of a segment: its batches, oldest first. */
 interface WrittenSegment {

@@ -1,5 +1,4 @@
-import { type KvLease, type KvMethod, textOf } from "../../agent/store/data/kv.ts";
-import { KvError, type KvErrorCode } from "../../agent/store/data/kv-error.ts";
+import { KvError, type KvErrorCode, type KvLease, type KvMethod, textOf } from "../../agent/store/data/kv.ts";
 import {
   COMPACTION_REQUEST,
   type Compare,

@@ -2,9 +2,7 @@ import { deepEqual, equal } from "node:assert/strict";
 import { stat } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import type { KvChange, KvMethod } from "../../agent/store/data/kv.ts";
-import { checkKvRequest } from "../../agent/store/data/kv.ts";
-import { KvError } from "../../agent/store/data/kv-error.ts";
+import { checkKvRequest, type KvChange, KvError, type KvMethod } from "../../agent/store/data/kv.ts";
 import {
   COMPACTION_REQUEST,
   DELETE_RANGE_REQUEST,

@@ -10,12 +10,12 @@ import {
   OBJECT_WRITES_MAX,
   OBJECTS_READ_BYTES_MAX,
 } from "../../agent/store/data/limits.ts";
-import { UID_BYTES } from "../../agent/store/data/object-codec.ts";
-import type {
-  ObjectEvent,
-  ObjectKey,
-  ObjectPrecondition,
-  ObjectWrite,
+import {
+  type ObjectEvent,
+  type ObjectKey,
+  type ObjectPrecondition,
+  type ObjectWrite,
+  UID_BYTES,
 } from "../../agent/store/data/objects.ts";
 import type { CommandResult } from "../../agent/store/data/types.ts";
 import { SqliteConnection } from "../../agent/store/engine/sqlite-connection.ts";

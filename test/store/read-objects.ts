@@ -1,6 +1,10 @@
 import { ALL_KEYS, type PageLimits } from "../../agent/store/data/kv.ts";
-import { decodeObjectEvent } from "../../agent/store/data/object-codec.ts";
-import type { ObjectEvent, ObjectKey, ObjectRange } from "../../agent/store/data/objects.ts";
+import {
+  decodeObjectEvent,
+  type ObjectEvent,
+  type ObjectKey,
+  type ObjectRange,
+} from "../../agent/store/data/objects.ts";
 import type { Store } from "../../agent/store/store.ts";
 import { PATIENT_MS } from "./store-node.ts";
 

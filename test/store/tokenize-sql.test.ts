@@ -1,5 +1,5 @@
 import t from "tap";
-import { tokenizeSql } from "../../agent/store/sql/tokenize-sql.ts";
+import { tokenizeSql } from "../../agent/store/sql/sql-tokens.ts";
 
 /** Each token as its kind and text; a keyword in capitals behind them. */
 function tokensOf(sql: string, countMax?: number): readonly string[] {

@@ -7,7 +7,7 @@ import t, { type Test } from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { CommandResult } from "../../agent/store/data/types.ts";
 import { statementsIn } from "../../agent/store/sql/sql-shape.ts";
-import { tokenizeSql } from "../../agent/store/sql/tokenize-sql.ts";
+import { tokenizeSql } from "../../agent/store/sql/sql-tokens.ts";
 import { prepareLoad, readPieces } from "../../agent/store/worker/load-pieces.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { transfer } from "./copy-snapshot.ts";

@@ -6,7 +6,7 @@ import { isDumpStatement } from "../../replica/services/write-plan.ts";
 import { SqliteError, toErrorResult } from "../../store/data/statement-error.ts";
 import { SqliteConnection } from "../../store/engine/sqlite-connection.ts";
 import { loadSqliteWasm } from "../../store/engine/sqlite-wasm.ts";
-import { scopedPragmaOf } from "../../store/sql/scoped-pragmas.ts";
+import { scopedPragmaOf } from "../../store/sql/pragma-check.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import type { ApiAddress } from "../api-flags.ts";
 import type { CommandIo } from "../command.ts";

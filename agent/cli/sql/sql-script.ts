@@ -1,7 +1,7 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { joinInserts } from "../../replica/split-script.ts";
 import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../store/data/limits.ts";
-import { readScopedPragma, type ScopedPragma, scopedPragmaOf } from "../../store/sql/scoped-pragmas.ts";
+import { readScopedPragma, type ScopedPragma, scopedPragmaOf } from "../../store/sql/pragma-check.ts";
 import { checkStatement } from "../../store/sql/sql-check.ts";
 import { FRAME, readSqlShape, restoresStatistics, type SqlShape } from "../../store/sql/sql-shape.ts";
 

@@ -1,6 +1,6 @@
 import { PAGE_BYTES, WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
 import { parameterBytes } from "../../store/data/result-budget.ts";
-import { hasScopedPragma } from "../../store/sql/scoped-pragmas.ts";
+import { hasScopedPragma } from "../../store/sql/pragma-check.ts";
 import type { Store } from "../../store/store.ts";
 import type { SqlDraft } from "../command-draft.ts";
 import type { Consensus } from "../consensus/consensus.ts";

@@ -1,6 +1,5 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type KvMethod, textOf } from "../../store/data/kv.ts";
-import { KvError } from "../../store/data/kv-error.ts";
+import { KvError, type KvMethod, textOf } from "../../store/data/kv.ts";
 import { type PutRequest, TXN_REQUEST, type TxnRequest } from "../../store/data/kv-messages.ts";
 import type { CommandDraft } from "../command-draft.ts";
 

@@ -8,7 +8,7 @@ import {
   type SqlStatement,
   type StatementResult,
 } from "../../store/data/types.ts";
-import { scopedPragmaOf } from "../../store/sql/scoped-pragmas.ts";
+import { scopedPragmaOf } from "../../store/sql/pragma-check.ts";
 import { checkStatement, type SqlCheck } from "../../store/sql/sql-check.ts";
 import { readSqlShape, restoresStatistics } from "../../store/sql/sql-shape.ts";
 import type { SqlTokens } from "../../store/sql/sql-tokens.ts";

@@ -2,9 +2,8 @@ import { isNumeric, widen } from "../data/column-types.ts";
 import type { ResultBudget } from "../data/result-budget.ts";
 import { StatementError } from "../data/statement-error.ts";
 import type { SqlStatement, SqlValue, StatementResult } from "../data/types.ts";
-import type { DatabaseFile } from "../engine/database-file.ts";
+import type { CachedStatement, DatabaseFile } from "../engine/database-file.ts";
 import { type PreparedStatement, toNumberIfExact } from "../engine/prepared-statement.ts";
-import type { CachedStatement } from "../engine/statement-cache.ts";
 import { COUNTED_VERBS, readSqlShape } from "../sql/sql-shape.ts";
 
 interface RanStatement {

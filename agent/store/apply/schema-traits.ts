@@ -1,5 +1,5 @@
 import type { DatabaseFile } from "../engine/database-file.ts";
-import { tokenizeSql } from "../sql/tokenize-sql.ts";
+import { tokenizeSql } from "../sql/sql-tokens.ts";
 import type { PlainTable, SchemaTraits } from "../store.ts";
 
 const TABLES = `SELECT lower(t.name), t.sql, count(c.cid),

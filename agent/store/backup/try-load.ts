@@ -7,8 +7,7 @@ import {
   StatementError,
   toErrorResult,
 } from "../data/statement-error.ts";
-import { requireParents } from "../engine/database-check.ts";
-import { refuseDoubleQuotedText } from "../engine/double-quoted-text.ts";
+import { refuseDoubleQuotedText, requireParents } from "../engine/database-check.ts";
 import { type SqliteConnection, withReadOnly, withUnjournaled } from "../engine/sqlite-connection.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
 import { hasSavedKeySpace, IS_SAVED_TABLE, SavedKeySpace } from "../keyvalue/saved-key-space.ts";

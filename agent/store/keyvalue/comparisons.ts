@@ -1,5 +1,5 @@
 import type { Integer } from "../../platform/protobuf.ts";
-import { KvError } from "../data/kv-error.ts";
+import { KvError } from "../data/kv.ts";
 import type { Compare, KeyValue, RangeRequest } from "../data/kv-messages.ts";
 
 /** Sorting, filtering and comparing keys for etcd's requests. */

@@ -1,6 +1,13 @@
 import type { Integer } from "../../platform/protobuf.ts";
-import { ChangePage, changeOf, isOpen, type KvChange, type KvPage, type PageLimits } from "../data/kv.ts";
-import { KvError } from "../data/kv-error.ts";
+import {
+  ChangePage,
+  changeOf,
+  isOpen,
+  type KvChange,
+  KvError,
+  type KvPage,
+  type PageLimits,
+} from "../data/kv.ts";
 import type { KeyRange, KeyValue } from "../data/kv-messages.ts";
 import { EVENT_BYTES } from "../data/limits.ts";
 import type { SqlValue } from "../data/types.ts";

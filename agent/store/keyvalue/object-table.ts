@@ -10,16 +10,13 @@ import {
 import {
   decodeObject,
   encodeObjectKey,
-  encodeObjectValue,
+  type ObjectKey,
+  type ObjectPrecondition,
+  type ObjectRange,
+  type ObjectWrite,
   rangeOfObjects,
+  type StoredObject,
   UID_BYTES,
-} from "../data/object-codec.ts";
-import type {
-  ObjectKey,
-  ObjectPrecondition,
-  ObjectRange,
-  ObjectWrite,
-  StoredObject,
 } from "../data/objects.ts";
 import { errorResult } from "../data/statement-error.ts";
 import type { ObjectsCommand } from "../data/types.ts";
@@ -30,7 +27,7 @@ import { MvccStore, mvccSchema, whereIn } from "./mvcc-store.ts";
 export const OBJECT_SCHEMA = mvccSchema("object");
 
 /**
- * Stores the cluster's objects in an MVCC store (see `object-codec`). Revisions are log indexes, and the history is compacted automatically
+ * Stores the cluster's objects in an MVCC store (see `encodeObjectKey`). Revisions are log indexes, and the history is compacted automatically
  * at its limits. The history keeps only the uid of a previous value, because a small delete could otherwise produce a huge event.
  */
 export class ObjectTable {
@@ -120,7 +117,7 @@ export class ObjectTable {
       case "put": {
         const before = this.#head(write.key);
         const uid = before === null ? createObjectUid(index, nth, timeMs) : decodeObject(before).uid;
-        this.#store.put(encodeObjectKey(write.key), encodeObjectValue(uid, write.body), 0, before);
+        this.#store.put(encodeObjectKey(write.key), Buffer.concat([Buffer.from(uid), write.body]), 0, before);
         return uid;
       }
       case "delete": {

@@ -1,5 +1,4 @@
-import type { SqlTokens } from "./sql-tokens.ts";
-import { tokenizeSql } from "./tokenize-sql.ts";
+import { type SqlTokens, tokenizeSql } from "./sql-tokens.ts";
 
 /** Maps each of SQLite's catalog tables to the column that holds the table name. */
 const LISTS: ReadonlyMap<string, string> = new Map([

@@ -1,5 +1,4 @@
-import type { Keyword, SqlTokens } from "./sql-tokens.ts";
-import { tokenizeSql } from "./tokenize-sql.ts";
+import { type Keyword, type SqlTokens, tokenizeSql } from "./sql-tokens.ts";
 
 /** The properties of a statement that follow from its tokens, without the schema. */
 export interface SqlShape {

@@ -23,7 +23,7 @@ import {
   type WorkerResponse,
 } from "../worker-protocol.ts";
 import { StallTimer } from "./stall-timer.ts";
-import { threadActivity } from "./thread-activity.ts";
+import { threadActivity } from "./worker-control.ts";
 import { startWorker, type WorkerThread } from "./worker-thread.ts";
 
 interface WorkerSupervisorOptions {

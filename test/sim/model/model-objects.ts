@@ -1,11 +1,19 @@
-import { ChangePage, type HistoryRequest, isWithin, type KvPage } from "../../../agent/store/data/kv.ts";
-import { encodeObjectEvent, encodeObjectKey, UID_BYTES } from "../../../agent/store/data/object-codec.ts";
-import type {
-  ObjectEvent,
-  ObjectKey,
-  ObjectList,
-  ObjectWrite,
-  StoredObject,
+import {
+  ChangePage,
+  changeOf,
+  type HistoryRequest,
+  isWithin,
+  type KvChange,
+  type KvPage,
+} from "../../../agent/store/data/kv.ts";
+import {
+  encodeObjectKey,
+  type ObjectEvent,
+  type ObjectKey,
+  type ObjectList,
+  type ObjectWrite,
+  type StoredObject,
+  UID_BYTES,
 } from "../../../agent/store/data/objects.ts";
 import type { CommandResult, ObjectsCommand } from "../../../agent/store/data/types.ts";
 
@@ -177,4 +185,19 @@ function packBody(object: StoredObject): Packed<StoredObject> {
 
 function unpackBody(object: Packed<StoredObject>): StoredObject {
   return { ...object, body: Buffer.from(object.body, "base64") };
+}
+
+/** The change that the real store reports for an event. */
+export function encodeObjectEvent({ revision, type, object }: ObjectEvent): KvChange {
+  const key = encodeObjectKey(object);
+  const value = Buffer.concat([Buffer.from(object.uid), type === "put" ? object.body : new Uint8Array(0)]);
+  const kv = {
+    key,
+    value,
+    modRevision: revision,
+    createRevision: object.createdRevision,
+    version: 1,
+    lease: 0,
+  };
+  return type === "put" ? changeOf(revision, key, kv, null) : changeOf(revision, key, null, kv);
 }

@@ -1,7 +1,6 @@
 import { FORMAT } from "../../../agent/platform/format.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import type { Changes, KvChange, KvView, Space, SpaceView } from "../../../agent/store/data/kv.ts";
-import { encodeObjectEvent } from "../../../agent/store/data/object-codec.ts";
 import type {
   SnapshotFileName,
   SnapshotManifest,
@@ -35,6 +34,7 @@ import type { WrongResults } from "../faults/wrong-results.ts";
 import { operationOf } from "./kv-sql.ts";
 import { type Effect, type ModelFile, rowsOf } from "./model-file.ts";
 import type { ModelFiles } from "./model-files.ts";
+import { encodeObjectEvent } from "./model-objects.ts";
 import { ModelReceiver } from "./model-receiver.ts";
 import { imagesOf } from "./model-snapshot.ts";
 import type { ModelWork } from "./model-work.ts";
