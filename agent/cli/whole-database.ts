@@ -45,7 +45,7 @@ export function fetchBackup(
       isSql ? "fmt=sql" : `only=${hasKeys ? "all" : "sql"}`,
       path,
     ).catch(async (error: unknown) => {
-      if (!isTrivetError(error, "no-backup-room")) throw error;
+      if (!isTrivetError(error, "no-backup-space")) throw error;
       const { makeBackupHere } = await import("./local-backup.ts");
       return makeBackupHere(download, wanted, path, (backup) => saveAs(path, backup, io));
     });

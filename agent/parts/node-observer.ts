@@ -42,7 +42,7 @@ export function observeNode(options: NodeObserverOptions): Observer {
     journal,
     bus: () => ({ ...bus.counters() }),
     disk: async () => {
-      const freeBytes = await diskWatch.look();
+      const freeBytes = await diskWatch.poll();
       // If the disk hangs, only `diskWatch` returns in time.
       return { freeBytes, files: freeBytes === null ? {} : await sizesIn(data.path) };
     },

@@ -207,8 +207,8 @@ export const ERRORS = {
   // Backup and restore
   "backup-failed": FAILED,
   "load-superseded": refused(409),
-  "no-backup-room": refused(507),
-  "no-load-room": refused(507),
+  "no-backup-space": refused(507),
+  "no-load-space": refused(507),
   "not-a-database": refused(400),
   "not-loadable": refused(422),
 
@@ -222,7 +222,7 @@ export const ERRORS = {
   "member-retired": FAILED,
   "members-fixed": refused(409),
   "no-cluster": { outcome: "not-done", http: 409, grpc: NO_LEADER },
-  "no-copy": FAILED,
+  "no-replica": FAILED,
   "no-quorum": FAILED,
   "no-vote": FAILED,
   "node-alive": refused(409),
@@ -242,7 +242,7 @@ export const ERRORS = {
   "unusable-copy": refused(409),
 
   // Snapshots
-  "copy-damaged": FAILED,
+  "replica-damaged": FAILED,
   "other-history": FAILED,
   "piece-damaged": FAILED,
   "snapshot-corrupt": FAILED,
@@ -288,7 +288,7 @@ export const ERRORS = {
   "hook-unusable": refused(422),
   "installation-running": refused(409),
   "no-install-hook": refused(422),
-  "no-room": refused(507),
+  "no-space": refused(507),
   "report-untrusted": FAILED,
   "signing-key-unusable": refused(422),
   "wrong-board": refused(422),

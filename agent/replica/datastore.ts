@@ -3,9 +3,9 @@ import type { KeyRange } from "../store/data/kv-messages.ts";
 import type { ObjectReadRequest } from "../store/data/objects.ts";
 import type { CommandResult, ResponseTo, SqlStatement, StateResponse } from "../store/data/types.ts";
 import type { Store } from "../store/store.ts";
-import type { CommandDraft } from "./command-draft.ts";
 import type { Deadline } from "./deadline.ts";
 import type { KvChanges } from "./kv-service.ts";
+import type { Proposal } from "./proposal.ts";
 import type { ReadLevel } from "./sql-service.ts";
 
 /**
@@ -17,7 +17,7 @@ import type { ReadLevel } from "./sql-service.ts";
  */
 export interface Datastore {
   /** Replicates a command through the leader and applies it at most once. Rejects like `SqlService.execute`. */
-  write(command: CommandDraft, deadline: Deadline): Promise<CommandResult>;
+  write(command: Proposal, deadline: Deadline): Promise<CommandResult>;
   /** Reads from a replica that is as current as the level requires. Rejects like `SqlService.query`, or with a `KvError` code. */
   read<Request extends DatastoreRequest>(
     request: Request,

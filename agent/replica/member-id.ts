@@ -13,12 +13,6 @@ export function memberIdOf(nodeId: string, incarnation: string): MemberId {
   return memberId;
 }
 
-/** Throws `malformed-message` if `text` is not a valid member ID. */
-export function parseMemberId(text: string): MemberId {
-  splitMemberId(text);
-  return text;
-}
-
 export function nodeIdOf(member: MemberId): string {
   return splitMemberId(member).nodeId;
 }

@@ -83,7 +83,7 @@ export interface DatabaseService {
    * Atomically replaces the data on every node with the database at `path`, and modifies that file in the process. The file is first sent
    * through the log. Other writes then wait while each node installs it.
    *
-   * Rejects with `not-a-database`, `not-loadable`, `too-expensive`, `no-load-room`, `load-superseded`, or like a write in a session.
+   * Rejects with `not-a-database`, `not-loadable`, `too-expensive`, `no-load-space`, `load-superseded`, or like a write in a session.
    */
   load(path: string, request: LoadRequest): Promise<Loaded>;
 }

@@ -74,7 +74,7 @@ t.test(
       await write([["INSERT OR REPLACE INTO kept VALUES (?, ?)", id, "after"]]);
       for (const victim of victims) {
         const { raft } = await victim.status();
-        t.equal(raft.copyFault, null, `${victim.name} serves what it has`);
+        t.equal(raft.replicaFault, null, `${victim.name} serves what it has`);
         t.equal(raft.snapshot, null, "and fetches nothing");
       }
     }
@@ -83,7 +83,7 @@ t.test(
     for (const agent of agents)
       await until(`${agent.name} is whole`, DEADLINE_MS, async () => {
         const { raft, node } = await agent.status();
-        return raft.copyDamage === null && node.troubles.length === 0 ? true : null;
+        return raft.replicaDamage === null && node.troubles.length === 0 ? true : null;
       });
     await cluster.untilEqual();
     for (const agent of agents)

@@ -89,7 +89,7 @@ t.test(
     let seen: readonly string[] | undefined;
     const agent = createServer((request, response) => {
       if (request.url?.includes("fmt=raw")) seen = readdirSync(backups);
-      response.writeHead(507).end(JSON.stringify({ code: "no-backup-room", error: "The disk is full." }));
+      response.writeHead(507).end(JSON.stringify({ code: "no-backup-space", error: "The disk is full." }));
     });
     await once(agent.listen(0, "127.0.0.1"), "listening");
     t.teardown(() => agent.close());

@@ -55,7 +55,7 @@ for (const [what, damaged] of [
           "is whole again",
           ({ raft, node, cluster }) =>
             raft.leader !== null &&
-            raft.copyDamage === null &&
+            raft.replicaDamage === null &&
             node.troubles.length === 0 &&
             cluster.failuresTolerated === 1,
         );

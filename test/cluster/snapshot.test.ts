@@ -45,7 +45,7 @@ t.test(
     await source.kill();
     // Only once it has a copy is there a majority that can commit.
     await away.untilStatus("the copy is there", ({ raft }) => {
-      return raft.copyFault === null && raft.snapshot === null && raft.appliedIndex > behind;
+      return raft.replicaFault === null && raft.snapshot === null && raft.appliedIndex > behind;
     });
     source.start();
     await cluster.untilLed();

@@ -25,7 +25,7 @@ t.test("write() finds room for the next step on a disk that the installation has
   await file.write({ ...TRANSACTION, step: "rollback" });
   t.match(await file.read(), { step: "rollback" });
   isFull = true;
-  await t.rejects(new TransactionFile(full, loggerTo([])).reserve(), { code: "no-room" });
+  await t.rejects(new TransactionFile(full, loggerTo([])).reserve(), { code: "no-space" });
 });
 
 t.test("read() ends what a power cut has kept from its end", async (t) => {

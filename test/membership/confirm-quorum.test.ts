@@ -71,7 +71,7 @@ testConfirming(
   async (t, confirming) => {
     const { members, replica } = confirming;
     await members.write("a", 1, 120);
-    const fault = () => members.get("b").replica.status().copyFault;
+    const fault = () => members.get("b").replica.status().replicaFault;
     const isLogCut = () => members.get("b").replica.status().firstIndex > 1;
     await members.until("b's log is not whole any more", isLogCut);
     await confirming.confirm();

@@ -83,8 +83,8 @@ t.test("isMember() believes a log that a leader feeds, and else the leader", asy
 });
 
 t.test("placeOfReads() is here wherever nobody can do better", async (t) => {
-  const place = (isPart: boolean, copyFault: "diverged" | null, othersHaveCopy: boolean) =>
-    placeOfReads({ isMember: isPart, copyFault, othersHaveCopy });
+  const place = (isPart: boolean, replicaFault: "diverged" | null, othersHaveCopy: boolean) =>
+    placeOfReads({ isMember: isPart, replicaFault, othersHaveCopy });
   t.equal(place(true, null, true), "here");
   t.equal(place(true, "diverged", true), "elsewhere");
   t.equal(place(true, "diverged", false), "here");

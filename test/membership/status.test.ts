@@ -7,9 +7,9 @@ import { formatOf, presenceOf } from "../../agent/membership/view/presence-body.
 import { type StatusInput, statusOf } from "../../agent/membership/view/status.ts";
 import { type TroubleCode, troublesOf } from "../../agent/membership/view/trouble.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { SQL_MEMORY_BYTES } from "../../agent/replica/command-draft.ts";
 import type { ReplicaStatus } from "../../agent/replica/member/replica-status.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
+import { SQL_MEMORY_BYTES } from "../../agent/replica/proposal.ts";
 
 const [A, B, C] = ["a".repeat(32), "b".repeat(32), "c".repeat(32)] as const;
 const voters = [A, B, C].map((nodeId) => memberIdOf(nodeId, "00000001"));
@@ -52,9 +52,9 @@ function input(peers: readonly [string, Peer][]): StatusInput {
         outgoing: [],
         learners: [],
         snapshot: null,
-        copyFault: null,
-        copyLackBytes: 0,
-        copyDamage: null,
+        replicaFault: null,
+        snapshotLackBytes: 0,
+        replicaDamage: null,
         entryWait: null,
       },
       timing: { heartbeatMs: 150, electionMs: 900, electionMaxMs: 900 },
@@ -101,7 +101,7 @@ t.test(
     if (replica === null) throw new Error("a replica");
     const position = { index: 7, term: 1 };
     const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40 };
-    const { members, raft } = statusOf({ ...rest, replica: { ...replica, snapshot, copyFault: "empty" } });
+    const { members, raft } = statusOf({ ...rest, replica: { ...replica, snapshot, replicaFault: "empty" } });
     t.strictSame(
       members.map(({ replication }) => replication),
       [
@@ -115,7 +115,7 @@ t.test(
       logBytes: 900,
       heartbeatMs: 150,
       electionTimeoutMs: 900,
-      copyFault: "empty",
+      replicaFault: "empty",
     });
     t.strictSame(raft.snapshot, { from: B, index: 7, receivedBytes: 10, totalBytes: 40 });
   },
@@ -229,7 +229,7 @@ t.test("troublesOf() says what keeps a member from following", async (t) => {
   const position = { index: 7, term: 1 };
   const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40 };
   t.match(troubles({ snapshot }), [{ code: "behind" }]);
-  t.match(troubles({ snapshot, copyFault: "empty" }), [{ code: "incomplete" }], "which says as much");
+  t.match(troubles({ snapshot, replicaFault: "empty" }), [{ code: "incomplete" }], "which says as much");
 });
 
 t.test("troublesOf() tells of a wrong clock, which keeps nobody from standing in for another", async (t) => {
@@ -345,7 +345,7 @@ t.test("troublesOf() tells of damaged databases once, whoever has told of them",
       damage,
       isRejoining: false,
       disk,
-      replica: { ...replica, copyFault: "damaged" },
+      replica: { ...replica, replicaFault: "damaged" },
     }).map(({ code }) => code);
   t.strictSame(codesOf({ error, waitsFor: "the leader" }), ["damaged"]);
   t.strictSame(codesOf(null), ["damaged"]);
@@ -355,14 +355,14 @@ t.test("a damaged page that the others cannot mend now is told of, with what to 
   const { replica, ...rest } = input([peer(B, b), peer(C, c, { up: false })]);
   if (replica === null) throw new Error("a replica");
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
-  const copyDamage = "app.db: page 4 of 9 is not what was written";
-  const damaged = { ...replica, copyDamage };
+  const replicaDamage = "app.db: page 4 of 9 is not what was written";
+  const damaged = { ...replica, replicaDamage };
   const troubles = troublesOf({ duplicate: null, damage: null, isRejoining: false, disk, replica: damaged });
   t.match(troubles, [
     { code: "page-damaged", text: /app\.db: page 4 .* keeps serving .*Bring back the missing nodes/ },
   ]);
   const status = statusOf({ ...rest, replica: damaged, troubles });
-  t.equal(status.raft.copyDamage, copyDamage);
+  t.equal(status.raft.replicaDamage, replicaDamage);
   t.match(status.node.troubles, [/page 4/]);
   t.match(formatStatus(status), [
     /^degraded/,
@@ -373,7 +373,7 @@ t.test("a damaged page that the others cannot mend now is told of, with what to 
   const tolerated = (own: typeof troubles) =>
     statusOf({ ...rest, peers, replica: damaged, troubles: own }).cluster.failuresTolerated;
   t.strictSame([tolerated([]), tolerated(troubles)], [1, 0], "there may be no whole copy after one more");
-  const fetching = { ...damaged, copyFault: "doubtful" } as const;
+  const fetching = { ...damaged, replicaFault: "doubtful" } as const;
   t.match(troublesOf({ duplicate: null, damage: null, isRejoining: false, disk, replica: fetching }), [
     { code: "page-damaged", text: /serves no data until it has downloaded a snapshot/ },
   ]);
@@ -445,7 +445,7 @@ t.test("statusOf() says why a read or a write would not be served here", async (
   const position = { index: 7, term: 1 };
   const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40, isPaused: false };
   t.match(unready({ snapshot }), { leader: null, store: /^is downloading a snapshot/ });
-  t.strictSame(unready({ copyFault: "diverged" }), ready, "the others answer its reads");
+  t.strictSame(unready({ replicaFault: "diverged" }), ready, "the others answer its reads");
   t.match(unready({ appliedIndex: 0 }), { store: "has no data yet" });
   t.match(unready({ lagMs: Number.POSITIVE_INFINITY }), { store: /^is catching up from log entry 9/ });
   t.match(unready({ stalledMs: 60_000, hungMs: 60_000 }), { store: "is stuck at log entry 9" });
@@ -464,7 +464,7 @@ t.test("statusOf() says why a read or a write would not be served here", async (
   t.strictSame(statusOf(input([full(peer(B, b)), peer(C, c)])).unready, ready);
   for (const third of [full(peer(C, c)), full(peer(C, c), "disk-low"), peer(C, c, { up: false })])
     t.match(statusOf(input([full(peer(B, b)), third])).unready, { leader: /only 1 of 3 voters can store/ });
-  const diverged = { ...replica, copyFault: "diverged" } as const;
+  const diverged = { ...replica, replicaFault: "diverged" } as const;
   t.match(statusOf({ ...rest, peers: new Map(), replica: diverged }).unready, {
     store: /^is downloading a snapshot/,
   });

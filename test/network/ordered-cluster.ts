@@ -88,7 +88,7 @@ export class OrderedCluster {
   change(leader: AgentProcess, voters: readonly string[], learners: readonly string[]): Promise<string> {
     return until("the voters have told of their copies", DEADLINE_MS, async () => {
       const code = await give(this.#orders, leader, { kind: "change", voters, learners });
-      return code === "no-copy" ? null : code;
+      return code === "no-replica" ? null : code;
     });
   }
 

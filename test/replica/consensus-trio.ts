@@ -26,8 +26,8 @@ export class Trio {
   readonly scope = testScope(this.clock);
   readonly leaderships: Leadership[] = [];
   readonly failures: unknown[] = [];
-  /** Of the members: why their copy of the data is out of use. */
-  readonly copies: { fault: ReplicaFault | null }[] = [];
+  /** The fault of each member's replica. */
+  readonly states: { fault: ReplicaFault | null }[] = [];
   /** The logs of these members take no entries. */
   readonly full = new Set<number>();
   /** A command that was proposed to some member waits for its answer. */
@@ -69,9 +69,9 @@ export class Trio {
         onFailed: (error) => this.failures.push(error),
       });
       this.members.push(consensus);
-      const copy = { fault: null };
-      this.copies.push(copy);
-      const parts = { consensus, copy, waiters, scope: this.scope, clock, random, logger };
+      const state = { fault: null };
+      this.states.push(state);
+      const parts = { consensus, state, waiters, scope: this.scope, clock, random, logger };
       this.leaderships.push(new Leadership({ ...parts, isAnswering: () => this.isAnswering }));
     }
   }

@@ -23,7 +23,13 @@ class Damaged {
     new DamageAcceptance({
       replica: {
         status: () => ({
-          ...{ memberId: A, role: this.role, copyFault: null, copyDamage: this.damage, appliedIndex: 9 },
+          ...{
+            memberId: A,
+            role: this.role,
+            replicaFault: null,
+            replicaDamage: this.damage,
+            appliedIndex: 9,
+          },
           ...{ voters: [A, ...others], outgoing: [], learners: [] },
           peers: others.map((member) => {
             const state = this.states.get(member) ?? "replicate";

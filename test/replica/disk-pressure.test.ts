@@ -1,10 +1,10 @@
 import { t } from "tap";
 import { InvariantError } from "../../agent/platform/invariant.ts";
 import type { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { BARRIER, type CommandDraft } from "../../agent/replica/command-draft.ts";
 import type { DiskState } from "../../agent/replica/disk-state.ts";
 import { DiskPressure } from "../../agent/replica/health/disk-pressure.ts";
 import type { MemberReport } from "../../agent/replica/health/report-wire.ts";
+import { BARRIER, type Proposal } from "../../agent/replica/proposal.ts";
 import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
@@ -24,7 +24,7 @@ class Kept {
   free = 1_000;
   isLeader = true;
   wrongClocks: readonly string[] = [];
-  refusal: (draft?: CommandDraft) => TrivetError | null = () => null;
+  refusal: (proposal?: Proposal) => TrivetError | null = () => null;
 
   constructor() {
     const scope = testScope(this.clock, (error) => this.failures.push(error));
@@ -58,7 +58,7 @@ class Kept {
       proposer: {
         limitWrites: () => undefined,
         refuseWrites: (refusal) => {
-          this.refusal = (draft = BARRIER) => refusal(draft);
+          this.refusal = (proposal = BARRIER) => refusal(proposal);
         },
       },
       status: () => ({ voters: ["a", "b", "c", "d"], peers }),
@@ -71,7 +71,7 @@ class Kept {
       store: { size: this.size, vacuum: async () => true },
       ...{ replica, disk: this.watch, reports: () => this.reports, clock: this.clock },
       isClockWrong: (member) => this.wrongClocks.includes(member),
-      isNeeded: (draft) => draft.kind === "objects",
+      isNeeded: (proposal) => proposal.kind === "objects",
       onFailed: (error) => this.failures.push(error),
     });
   }
@@ -185,7 +185,7 @@ t.test("DiskPressure refuses writes where nobody has room, until there is some",
   for (const member of ["b", "c"]) kept.tell(member, "low");
   t.strictSame(await kept.have(50), []);
   t.match(kept.refusal(), { code: "disk-full", message: /Nothing was changed.*to unblock writes/ });
-  const needed: CommandDraft = { kind: "objects", session: null, writes: [] };
+  const needed: Proposal = { kind: "objects", session: null, writes: [] };
   t.equal(kept.refusal(needed), null, "what may make room is taken");
   t.strictSame(await kept.have(10), ["hold"], "and applies nothing when it is full");
   t.match(kept.refusal(), { code: "disk-full" });

@@ -1,6 +1,6 @@
 import t from "tap";
-import { acceptDraft, type SqlDraft } from "../../agent/replica/command-draft.ts";
 import { insertedBytesMax, isIndivisible } from "../../agent/replica/member/dry-run-rules.ts";
+import { checkProposal, type SqlProposal } from "../../agent/replica/proposal.ts";
 import { STATEMENTS_MAX, WRITTEN_BYTES_MAX } from "../../agent/store/data/limits.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { StoreNode, statement } from "../store/store-node.ts";
@@ -34,14 +34,14 @@ const created = await node.execute([
   ...Object.values(NOT_PLAIN).flat(),
 ]);
 
-function draftOf(...given: readonly Sql[]): SqlDraft {
+function proposalOf(...given: readonly Sql[]): SqlProposal {
   const statements = given.map((sql) => (typeof sql === "string" ? statement(sql) : sql));
-  return acceptDraft({ kind: "sql", session: null, transaction: false, statements }) as SqlDraft;
+  return checkProposal({ kind: "sql", session: null, transaction: false, statements }) as SqlProposal;
 }
 
 function skipsDryRun(dataBytes: number, ...statements: readonly Sql[]): boolean {
   return (
-    insertedBytesMax(draftOf(...statements), { schema: node.store.schema, dataBytes }) <= WRITTEN_BYTES_MAX
+    insertedBytesMax(proposalOf(...statements), { schema: node.store.schema, dataBytes }) <= WRITTEN_BYTES_MAX
   );
 }
 
@@ -160,7 +160,7 @@ t.test("only a schema change that cannot be split may block other writes for lon
     [index, "ALTER TABLE t DROP COLUMN b", "CREATE VIEW v AS SELECT 1", "DROP TABLE t", "ANALYZE", "REINDEX"],
     ["PRAGMA foreign_keys = OFF", "CREATE TABLE u (a)", "INSERT INTO u SELECT a FROM t"],
   ])
-    t.ok(isIndivisible(draftOf(...statements)), statements.join("; "));
+    t.ok(isIndivisible(proposalOf(...statements)), statements.join("; "));
   for (const statements of [
     ["UPDATE t SET a = 1"],
     [index, "INSERT INTO t (a) VALUES (1)"],
@@ -168,5 +168,5 @@ t.test("only a schema change that cannot be split may block other writes for lon
     ["CREATE TABLE u AS VALUES (1 IN endless_view)"],
     ["PRAGMA foreign_keys = OFF", "DELETE FROM t"],
   ])
-    t.notOk(isIndivisible(draftOf(...statements)), statements.join("; "));
+    t.notOk(isIndivisible(proposalOf(...statements)), statements.join("; "));
 });

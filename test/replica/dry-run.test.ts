@@ -198,8 +198,8 @@ t.test("the leader does not take another node's word for what a write may do", a
   const { lastIndex } = leader.replica.raft;
   const send = (...texts: readonly string[]): Promise<unknown> => {
     const statements = sql(...texts);
-    const draft = { kind: "sql", session: null, transaction: false, statements, traits: [] } as const;
-    return access.write(draft, new Deadline(systemClock, OPTIONS.timeoutMs));
+    const proposal = { kind: "sql", session: null, transaction: false, statements, traits: [] } as const;
+    return access.write(proposal, new Deadline(systemClock, OPTIONS.timeoutMs));
   };
   await t.rejects(send("INSERT INTO other VALUES (4)", "COMMIT"), { code: "transaction-control" });
   await t.rejects(send("UPDATE _trivet_meta SET value = 0"), { code: "reserved-name" });

@@ -1,8 +1,8 @@
 import { t } from "tap";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { acceptDraft, PROPOSAL } from "../../agent/replica/command-draft.ts";
 import { Deadline } from "../../agent/replica/deadline.ts";
+import { checkProposal, PROPOSE_REQUEST } from "../../agent/replica/proposal.ts";
 import { COMMAND } from "../../agent/store/command.ts";
 import { POSITION } from "../../agent/store/data/codecs.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
@@ -39,10 +39,15 @@ t.test("a copy of a forwarded write that comes once its leader leads anew does n
   const { term } = leader.replica.raft;
   const send = (id: number): Promise<Uint8Array> => {
     const guard = { id: session, sequence: id };
-    const draft = { kind: "sql", session: guard, transaction: false, statements: insert(id) } as const;
+    const proposal = { kind: "sql", session: guard, transaction: false, statements: insert(id) } as const;
     const transport = trio.network.transportOf(follower.nodeId);
     const options = { timeoutMs: DEADLINE_MS, signal: new AbortController().signal };
-    return transport.request(leader.nodeId, "command/propose", PROPOSAL.encode({ term, draft }), options);
+    return transport.request(
+      leader.nodeId,
+      "command/propose",
+      PROPOSE_REQUEST.encode({ term, proposal }),
+      options,
+    );
   };
   await send(1);
   t.equal(await count(1), 1);
@@ -141,10 +146,10 @@ t.test("only so many writes wait for an election, and a stop tells them that nob
   await trio.get(0).sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
   for (const index of [0, 2]) trio.get(index).stopReplica();
   await until("nobody leads", DEADLINE_MS, async () => (replica.leadership.present === null ? true : null));
-  const draft = acceptDraft({ kind: "sql", session: null, transaction: false, statements: insert(1) });
+  const proposal = checkProposal({ kind: "sql", session: null, transaction: false, statements: insert(1) });
   const deadline = new Deadline(systemClock, DEADLINE_MS);
   const write = (): Promise<unknown> =>
-    datastore.write(draft, deadline).catch(({ code }: TrivetError) => code);
+    datastore.write(proposal, deadline).catch(({ code }: TrivetError) => code);
   const waiting = Array.from({ length: 4096 }, write);
   t.equal(await write(), "overloaded");
   stopReplica();

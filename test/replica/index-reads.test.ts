@@ -15,7 +15,7 @@ function startedMember() {
       read: () => false,
       learnCommitted: () => undefined,
     },
-    copy: { fault: null, assertServing: () => undefined },
+    state: { fault: null, assertServing: () => undefined },
     appliedIndex: () => member.applied,
     hurry: () => undefined,
     replay: { committed: 7, last: { index: 9, term: 2 } },

@@ -126,7 +126,7 @@ async function leadWithoutCopy(trio: Trio, voters: readonly number[]): Promise<{
     if (work.turns > TURNS_MAX) throw new Error("It does not rest.");
     trio.leaderships[0]?.progressed();
   };
-  Object.assign(trio.copies[0] ?? {}, { fault: "empty" });
+  Object.assign(trio.states[0] ?? {}, { fault: "empty" });
   trio.leaderships[0]?.progressed();
   await trio.run(1_000);
   return work;
@@ -149,7 +149,7 @@ testTrio("a leader hands over to nobody that has told to be without a copy itsel
   for (const leadership of trio.leaderships) leadership.avoid((member) => member === second);
   await leadWithoutCopy(trio, [0, 1, 2]);
   t.strictSame(trio.roles(), ["follower", "follower", "leader"]);
-  Object.assign(trio.copies[0] ?? {}, { fault: null });
+  Object.assign(trio.states[0] ?? {}, { fault: null });
   const over = trio.leaderships[2]?.handOver(5_000);
   await trio.run(1_000);
   await over;

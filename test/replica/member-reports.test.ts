@@ -113,9 +113,9 @@ class ReportingMember {
         learners: [],
         peers,
         snapshot: null,
-        copyFault: this.fault,
-        copyLackBytes: 0,
-        copyDamage: null,
+        replicaFault: this.fault,
+        snapshotLackBytes: 0,
+        replicaDamage: null,
       },
       timing: { heartbeatMs: 1, electionMs: 10, electionMaxMs: 10 },
     };

@@ -90,7 +90,7 @@ export class MemberSet {
       timing: TIMING,
       logRetainBytes: RETAIN_BYTES,
       entryRefusal: () => null,
-      disk: { look: async () => null, watermarkBytes: 0 },
+      disk: { poll: async () => null, watermarkBytes: 0 },
       isFounder: voters !== null,
       onFailed: (error) => this.failures.push(error),
       ...{ recovered, log, store, transport, clock, random, logger },

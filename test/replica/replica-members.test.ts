@@ -9,7 +9,7 @@ testMembers(
     t.equal(replica.status().role, "leader");
     replica.snapshots.quarantine("diverged");
     t.equal(replica.leadership.leader, null, "nobody is sent there");
-    await members.until("a has a copy", () => replica.status().copyFault === null);
+    await members.until("a has a copy", () => replica.status().replicaFault === null);
     t.not(replica.status().role, "leader");
     await members.write("a", 21, 5);
     t.equal((await members.ids("a", "linearizable")).length, 25);
@@ -20,7 +20,7 @@ testMembers("two members without a copy do not give leadership back and forth", 
   await members.write("a", 1, 20);
   for (const letter of ["a", "b"]) members.get(letter).replica.snapshots.quarantine("diverged");
   await members.until("both have the copy of the third", () =>
-    ["a", "b"].every((letter) => members.get(letter).replica.status().copyFault === null),
+    ["a", "b"].every((letter) => members.get(letter).replica.status().replicaFault === null),
   );
   await members.write("a", 21, 5);
   for (const letter of ["a", "b"]) t.equal((await members.ids(letter, "linearizable")).length, 25);
@@ -30,7 +30,7 @@ testMembers("a member that is put out of use gives no more of its copy", async (
   await members.write("a", 1, 120);
   const [source, { replica }] = [members.get("a").replica, members.get("c")];
   members.network.alterAnswer = (method, body) => {
-    if (method !== "snapshot/read" || source.status().copyFault !== null) return body;
+    if (method !== "snapshot/read" || source.status().replicaFault !== null) return body;
     t.ok(source.snapshots.server.heldIndex, "it has begun to send");
     source.snapshots.pauseFetching();
     source.snapshots.quarantine("diverged");
@@ -38,8 +38,8 @@ testMembers("a member that is put out of use gives no more of its copy", async (
     return body;
   };
   replica.snapshots.quarantine("diverged");
-  await members.until("c has a copy", () => replica.status().copyFault === null);
-  t.equal(source.status().copyFault, "diverged");
+  await members.until("c has a copy", () => replica.status().replicaFault === null);
+  t.equal(source.status().replicaFault, "diverged");
   const opened = members.network.delivered.get("snapshot/open") ?? 0;
   t.ok(opened > 1, "c had to open another member's");
   t.equal((await members.ids("c", "linearizable")).length, 120);
@@ -67,7 +67,9 @@ testMembers(
     });
     await leader.members.change({ voters: [a, b, c], learners: [d] }, 10_000);
     t.strictSame(asked, [], "that moves no votes");
-    await t.rejects(leader.members.change({ voters: [a, b, d], learners: [] }, 10_000), { code: "no-copy" });
+    await t.rejects(leader.members.change({ voters: [a, b, d], learners: [] }, 10_000), {
+      code: "no-replica",
+    });
     t.ok(leader.status().voters.includes(c), "nothing was done");
     areCopied = true;
     await leader.members.change({ voters: [a, b, d], learners: [] }, 10_000);

@@ -26,9 +26,9 @@ testMembers(
     t.equal((await members.ids("c", "linearizable")).length, written + 60);
     // The log may have overtaken a second snapshot, which is then given up.
     await members.until("c fetches nothing", () => members.get("c").replica.status().snapshot === null);
-    const { firstIndex, copyFault } = members.get("c").replica.status();
+    const { firstIndex, replicaFault } = members.get("c").replica.status();
     t.ok(firstIndex > had + 1, "its log begins behind the snapshot");
-    t.equal(copyFault, null);
+    t.equal(replicaFault, null);
     // What came by the snapshot outlives a restart, together with what came behind it.
     await members.get("c").stop();
     await members.write("a", written + 61, 1);
@@ -61,7 +61,7 @@ testMembers(
     const { pendingInstall } = store;
     replica.snapshots.quarantine("diverged");
     // Nothing was written meanwhile: it ends where the first one did.
-    await members.until("c has another", () => installations === 2 && replica.status().copyFault === null);
+    await members.until("c has another", () => installations === 2 && replica.status().replicaFault === null);
     // Behind whatever the store was told.
     await store.checkpoint();
     t.strictSame(store.pendingInstall, pendingInstall, "a crash would find the log far behind its databases");
@@ -130,7 +130,7 @@ testMembers(
       return OPEN_RESPONSE.encode({ id, manifest: { ...manifest, terms } });
     };
     members.network.heal();
-    const isForked = (): boolean => members.get("c").replica.status().copyFault === "forked";
+    const isForked = (): boolean => members.get("c").replica.status().replicaFault === "forked";
     await members.until("c tells of it", isForked);
     await members.get("c").stop();
     await members.start("c");
@@ -152,11 +152,11 @@ testMembers("a member whose databases are lost serves nothing until it has anoth
   await members.emptyDatabases("c");
   members.cutOff("c");
   await members.start("c");
-  t.equal(members.get("c").replica.status().copyFault, "empty");
+  t.equal(members.get("c").replica.status().replicaFault, "empty");
   t.notOk(members.get("c").replica.hasIntactReplica);
   await t.rejects(members.ids("c"), { code: "not-serving" });
   members.network.heal();
-  await members.until("c has a copy", () => members.get("c").replica.status().copyFault === null);
+  await members.until("c has a copy", () => members.get("c").replica.status().replicaFault === null);
   t.equal((await members.ids("c", "linearizable")).length, 120);
   t.ok(members.get("c").replica.hasIntactReplica);
 });
@@ -189,8 +189,8 @@ testMembers(
     t.ok((peer?.match ?? rows) < lastIndex, "and it vouches for what it holds only");
     mayFetch = true;
     await members.until("c has a copy, and its log is short", () => {
-      const { copyFault, ...status } = replica.status();
-      return copyFault === null && status.logBytes <= 2 * RETAIN_BYTES;
+      const { replicaFault, ...status } = replica.status();
+      return replicaFault === null && status.logBytes <= 2 * RETAIN_BYTES;
     });
     t.equal((await members.ids("c", "linearizable")).length, rows);
   },
@@ -280,5 +280,5 @@ testMembers("a member without a copy votes, though entries wait before its vote"
   await members.start("a");
   const again = members.get("a").replica;
   await members.until("a leads with c's vote", () => again.status().role === "leader");
-  t.equal(replica.status().copyFault, "diverged");
+  t.equal(replica.status().replicaFault, "diverged");
 });

@@ -74,7 +74,7 @@ export class ServiceTrio {
       const replica = new Replica({
         scope: replicaScope,
         entryRefusal: () => null,
-        disk: { look: async () => null, watermarkBytes: 0 },
+        disk: { poll: async () => null, watermarkBytes: 0 },
         clusterId: "one",
         memberId: memberIds[nth] ?? "",
         timing: TIMING,

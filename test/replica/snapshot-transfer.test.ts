@@ -53,8 +53,8 @@ async function startDownload(members: MemberSet): Promise<void> {
 
 function untilInstalled(members: MemberSet, letter: string): Promise<true> {
   return members.until(`${letter} has a snapshot`, () => {
-    const { appliedIndex, copyFault } = members.get(letter).replica.status();
-    return appliedIndex > ROWS && copyFault === null;
+    const { appliedIndex, replicaFault } = members.get(letter).replica.status();
+    return appliedIndex > ROWS && replicaFault === null;
   });
 }
 
@@ -206,10 +206,10 @@ testMembers("a source whose database has failed does not stop the receiver", asy
 
 testMembers("a diverged replica returns to service if the leader's is corrupt", async (t, members) => {
   await members.write("a", 1, ROWS, 100);
-  refuseSnapshots(members, "copy-damaged");
+  refuseSnapshots(members, "replica-damaged");
   const { replica } = members.get("c");
   replica.snapshots.quarantine("diverged");
-  await members.until("c is in service", () => replica.status().copyFault === null);
+  await members.until("c is in service", () => replica.status().replicaFault === null);
   t.notOk(members.network.delivered.has(SNAPSHOT_READ), "nothing was downloaded");
   t.equal((await members.ids("c", "linearizable")).length, ROWS);
 });

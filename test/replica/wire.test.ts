@@ -1,12 +1,12 @@
 import { t } from "tap";
 import type { Codec } from "../../agent/platform/codec.ts";
 import type { Message } from "../../agent/raft/messages.ts";
-import { PROPOSAL } from "../../agent/replica/command-draft.ts";
 import { MEMBERSHIP_RECORD } from "../../agent/replica/consensus/membership-record.ts";
 import { decodeMessage, encodeMessage } from "../../agent/replica/consensus/message-codec.ts";
 import { MEMBER_REPORT, VERDICT } from "../../agent/replica/health/report-wire.ts";
 import { APPLIED } from "../../agent/replica/member/proposals.ts";
 import { memberIdOf, nodeIdOf } from "../../agent/replica/member-id.ts";
+import { PROPOSE_REQUEST } from "../../agent/replica/proposal.ts";
 import { READ_REQUEST } from "../../agent/replica/read-request.ts";
 import { OPEN_REQUEST, OPEN_RESPONSE, PIECE_REQUEST } from "../../agent/replica/snapshot/snapshot-wire.ts";
 import { KEY_RECORD_BODY } from "../../agent/security/keys/key-record.ts";
@@ -86,7 +86,9 @@ t.test("format 1: the order of the key space's methods", async (t) => {
     "put,delete-range,txn,compact,lease-grant,lease-revoke,lease-keep-alive,lease-expire,raise-revision",
   );
 });
-pin("proposals", PROPOSAL, [{ term: 2, draft: { kind: "sql", session, transaction: false, statements } }]);
+pin("proposals", PROPOSE_REQUEST, [
+  { term: 2, proposal: { kind: "sql", session, transaction: false, statements } },
+]);
 pin("results", APPLIED, [
   {
     position,

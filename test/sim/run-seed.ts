@@ -120,9 +120,9 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     const node = actor === NOBODY ? undefined : nodes[actor];
     const replica = node?.process?.replica;
     if (replica == null) return;
-    watch.observe(replica.raft, replica.copy.fault);
+    watch.observe(replica.raft, replica.state.fault);
     if (replica.raft.role === "leader") around.kv.leases.leads(replica.raft.term);
-    if (!watch.hasForked) copies.observe(replica.raft.id, replica.copy.fault);
+    if (!watch.hasForked) copies.observe(replica.raft.id, replica.state.fault);
   };
 
   const tally = new Tally();

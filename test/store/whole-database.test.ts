@@ -250,7 +250,7 @@ t.test("dryRun() takes no more memory than the smallest member has", async (t) =
 t.test("backUp() leaves nothing where it fails", async (t) => {
   const node = await createNode(t, ["CREATE TABLE t (a)"]);
   const path = await temporaryPath(t);
-  await t.rejects(node.store.backUp(path, { ...DATABASE, leaveBytes: 2 ** 60 }), { code: "no-backup-room" });
+  await t.rejects(node.store.backUp(path, { ...DATABASE, leaveBytes: 2 ** 60 }), { code: "no-backup-space" });
   await t.rejects(node.store.backUp(`${path}/missing/file`, DATABASE), { code: "backup-failed" });
   t.strictSame(await readdir(join(path, "..")), []);
 });

@@ -97,7 +97,7 @@ function describeRaft(text: MetricsText, { status, leaderChanges }: AgentFigures
   text.gauge(
     "trivet_raft_forked",
     "1 if the leader is missing log entries that are committed on this node. This means that a disk lost acknowledged writes.",
-    Number(raft.copyFault === "forked"),
+    Number(raft.replicaFault === "forked"),
   );
   text.gauge("trivet_raft_log_bytes", "Size of the retained log in memory.", raft.logBytes);
   const followers = members.flatMap(({ nodeId: node, replication }) =>

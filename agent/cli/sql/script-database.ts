@@ -99,7 +99,7 @@ export class ScriptDatabase {
     } catch (error) {
       if (error instanceof SqliteError && error.isEnvironmental)
         throw new TrivetError(
-          "no-room",
+          "no-space",
           `${this.#directory}: ${messageOf(error)}. ${UNTOUCHED} Set TMPDIR to a directory with more free space.`,
           { cause: error },
         );

@@ -73,7 +73,7 @@ export class Installer {
   /**
    * Starts installing an artifact whose signature has been verified. Resolves once its files are stored or the transaction has failed, and
    * continues in the background. Rejects without changing anything with `installation-running`, `hook-unusable`, `no-install-hook` or
-   * `no-room`.
+   * `no-space`.
    */
   async take(artifact: OpenArtifact, id: string): Promise<Transaction> {
     this.#reserve(id, artifact.manifest);

@@ -49,13 +49,13 @@ export class TransactionFile {
     if (transaction.step === "end") await this.#close();
   }
 
-  /** Creates the reserve file. Call this before an installation starts. Rejects with `no-room` if the disk is full. */
+  /** Creates the reserve file. Call this before an installation starts. Rejects with `no-space` if the disk is full. */
   async reserve(): Promise<void> {
     try {
       await replaceWholeFile(this.#directory, RESERVE_FILE, RESERVE);
     } catch (cause) {
       if (!isDiskFullError(cause)) throw cause;
-      throw new TrivetError("no-room", "Disk full. Free some space on this box, then install again.", {
+      throw new TrivetError("no-space", "Disk full. Free some space on this box, then install again.", {
         cause,
       });
     }
@@ -108,7 +108,7 @@ export class StagedFiles {
     this.#space = space;
   }
 
-  /** Stores the artifact's files. Resolves when all are verified and durable. Rejects with `no-room` or `artifact-unusable`. */
+  /** Stores the artifact's files. Resolves when all are verified and durable. Rejects with `no-space` or `artifact-unusable`. */
   async take(artifact: OpenArtifact): Promise<void> {
     await this.remove();
     await this.#checkFreeSpace(artifact.manifest.files.reduce((sum, { bytes }) => sum + bytes, 0));
@@ -126,7 +126,7 @@ export class StagedFiles {
     const free = await this.#space.freeBytes();
     if (free - bytes >= LEFT_FREE_BYTES) return;
     throw new TrivetError(
-      "no-room",
+      "no-space",
       `Not enough disk space: the artifact needs ${bytes} bytes plus a reserve of ${LEFT_FREE_BYTES}, but only ${free} are free.`,
     );
   }

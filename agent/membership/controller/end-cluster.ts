@@ -46,10 +46,10 @@ export async function maybeEndCluster(options: ClusterEndOptions, size: number):
   if (!isOutranked(bus.peers(), { id: clusterId, size }) || writes.areThere(lastIndex)) return;
   const body = bodyAt(lastIndex + 1);
   const write = { kind: "put", key: END_KEY, body, revision: null } as const;
-  const draft = { kind: "objects", session: null, writes: [write] } as const;
+  const proposal = { kind: "objects", session: null, writes: [write] } as const;
   // Propose only locally and in this term: in another leader's log, the entry could follow a write that this node has not seen.
   const deadline = new Deadline(clock, TIMEOUT_MS);
-  await deadline.race(replica.proposer.propose(draft, deadline, term), writeTimeout);
+  await deadline.race(replica.proposer.propose(proposal, deadline, term), writeTimeout);
 }
 
 /** True if this object, whose entry is in `log`, validly dissolves the cluster. */

@@ -242,7 +242,7 @@ export class DataDirectory {
 
   /**
    * Durably copies the log and the databases, which must be closed, into quarantine. Resolves with the path of the copy. Rejects with
-   * `no-backup-room` if they are larger than `freeBytes`.
+   * `no-backup-space` if they are larger than `freeBytes`.
    */
   async backUp(freeBytes: number): Promise<string> {
     this.#isQuarantineThin = false;

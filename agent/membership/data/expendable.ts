@@ -1,13 +1,13 @@
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { BARRIER } from "../../replica/command-draft.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import type { ReplicaCensus } from "../../replica/health/replica-census.ts";
 import type { Leadership } from "../../replica/member/leadership.ts";
 import type { Proposer } from "../../replica/member/proposer.ts";
 import type { Replica } from "../../replica/member/replica.ts";
 import type { Transport } from "../../replica/ports.ts";
+import { BARRIER } from "../../replica/proposal.ts";
 import { type AskedLeader, type Asker, askLeaders, readAsked } from "../ask-leaders.ts";
 
 /**

@@ -77,7 +77,7 @@ async function move(from: string, to: string): Promise<void> {
 }
 
 /**
- * Durably copies the existing files among `names` to an unused slot, and resolves with its path. Rejects with `no-backup-room` if they are
+ * Durably copies the existing files among `names` to an unused slot, and resolves with its path. Rejects with `no-backup-space` if they are
  * larger than `freeBytes`. A failed call leaves no partial copy.
  */
 export async function copyToQuarantine(
@@ -126,7 +126,7 @@ async function sizeOf(path: string): Promise<number> {
 
 function noBackupRoom(lackBytes: number): TrivetError {
   return new TrivetError(
-    "no-backup-room",
+    "no-backup-space",
     `Cannot back up this node's data before continuing: the data directory needs ${describeShortfall(lackBytes)}. Nothing was changed.`,
   );
 }

@@ -13,13 +13,13 @@ import type { OtherNodes } from "./other-nodes.ts";
  * A node that handles a write sends it to the leader that it replicates from. A spare learns the leader from the others' presence.
  */
 export function chooseServers(member: Pick<Member, "replica" | "datastore">, others: OtherNodes): Servers {
-  const { raft, copy } = member.replica;
+  const { raft, state } = member.replica;
   const { id: memberId, leader, configuration } = raft;
   const hasPart = isMember({ memberId, leader, ...configuration }, () => others.members);
-  const isSound = hasPart && copy.fault === null;
+  const isSound = hasPart && state.fault === null;
   // The short circuit saves most requests from scanning the peers.
   const othersHaveCopy = !isSound && others.haveCopy;
-  const reads = placeOfReads({ isMember: hasPart, copyFault: copy.fault, othersHaveCopy });
+  const reads = placeOfReads({ isMember: hasPart, replicaFault: state.fault, othersHaveCopy });
   return {
     writer: hasPart || leader !== null ? member.datastore : others.datastore,
     reader: reads === "here" ? member.datastore : others.datastore,

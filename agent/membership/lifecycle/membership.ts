@@ -210,7 +210,7 @@ export class Membership {
     const { damage } = this.#lifecycle;
     if (damage !== null) throw damaged(damage);
     if (clusterId === null || this.#present === null) throw noCluster();
-    if (this.#present.replica.copy.fault === "forked") {
+    if (this.#present.replica.state.fault === "forked") {
       if (kept === null) throw this.#recovery.twoHistories();
       return kept === "own" ? this.#recovery.run(clusterId, true) : this.#recovery.giveWay(clusterId);
     }

@@ -67,7 +67,7 @@ export class Recovery {
    * the checks of the other nodes, because the operator has chosen this history over theirs.
    *
    * Rejects with `members-fixed`, `unusable-copy`, `better-copy`, `silent-copy`, `unheard-nodes`, `recovering`, `not-lost`,
-   * `no-backup-room`, `busy` or a disk error. Nothing has changed in that case.
+   * `no-backup-space`, `busy` or a disk error. Nothing has changed in that case.
    */
   async run(clusterId: string, isChosen: boolean): Promise<Recovered> {
     const { lifecycle, data, random, clock, diskWatch } = this.#options;

@@ -61,9 +61,9 @@ export interface AgentStatus {
      * The reason why this node's replica is not served until a snapshot replaces it. `forked` means that it has committed entries that the
      * leader lacks, and lasts until an operator chooses which history to keep.
      */
-    readonly copyFault: "empty" | "diverged" | "damaged" | "doubtful" | "forked" | null;
+    readonly replicaFault: "empty" | "diverged" | "damaged" | "doubtful" | "forked" | null;
     /** Describes corruption in a replica that is still served until another node can send a snapshot; null if there is none. */
-    readonly copyDamage: string | null;
+    readonly replicaDamage: string | null;
   };
   /** The key space of etcd's clients. */
   readonly etcd: {

@@ -94,11 +94,11 @@ export function isMember(
 /** Decides where this node's reads are served. If no other node has a sound replica, a faulty member rejects them locally. */
 export function placeOfReads(state: {
   readonly isMember: boolean;
-  readonly copyFault: ReplicaFault | null;
+  readonly replicaFault: ReplicaFault | null;
   /** True if another node has a sound replica. */
   readonly othersHaveCopy: boolean;
 }): "here" | "elsewhere" | "nowhere" {
-  const { isMember, copyFault, othersHaveCopy } = state;
-  if (isMember && (copyFault === null || !othersHaveCopy)) return "here";
+  const { isMember, replicaFault, othersHaveCopy } = state;
+  if (isMember && (replicaFault === null || !othersHaveCopy)) return "here";
   return othersHaveCopy ? "elsewhere" : "nowhere";
 }

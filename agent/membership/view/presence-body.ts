@@ -2,7 +2,7 @@ import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { PresenceBody } from "../../bus/presence.ts";
 import { parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
 import { FORMAT } from "../../platform/format.ts";
-import { SQL_MEMORY_BYTES } from "../../replica/command-draft.ts";
+import { SQL_MEMORY_BYTES } from "../../replica/proposal.ts";
 import type { KeyReport } from "../../security/keys/cluster-keys.ts";
 import type { OpenCluster } from "../cluster-merge.ts";
 import type { FoundingWish } from "../founders.ts";

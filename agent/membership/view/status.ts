@@ -104,8 +104,8 @@ export function statusOf(known: StatusInput): AgentStatus {
       heartbeatMs: Math.round(replica?.timing.heartbeatMs ?? 0),
       electionTimeoutMs: Math.round(replica?.timing.electionMs ?? 0),
       snapshot: snapshotStatus(replica),
-      copyFault: replica?.copyFault ?? null,
-      copyDamage: replica?.copyDamage ?? null,
+      replicaFault: replica?.replicaFault ?? null,
+      replicaDamage: replica?.replicaDamage ?? null,
     },
     etcd: {
       ...(input.etcdSize ?? { bytes: 0, fileBytes: 0 }),
@@ -115,7 +115,7 @@ export function statusOf(known: StatusInput): AgentStatus {
       replica,
       reads: placeOfReads({
         isMember: hasPart,
-        copyFault: replica?.copyFault ?? null,
+        replicaFault: replica?.replicaFault ?? null,
         othersHaveCopy: holders.some(({ isSound }) => isSound),
       }),
       troubles: input.troubles.map(({ code }) => code),

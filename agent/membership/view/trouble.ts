@@ -20,7 +20,7 @@ export const TROUBLES = {
   incomplete: "is downloading a snapshot",
   behind: "is catching up",
   "page-damaged": "has a corrupt database page",
-  "no-copy-room": "has too little free space for a snapshot",
+  "no-snapshot-space": "has too little free space for a snapshot",
   stuck: "is stuck",
   "log-full": "cannot append to its log",
   "clock-off": "has a wrong clock",
@@ -161,9 +161,10 @@ function timeTroublesOf({ offMs, apartMs, steppedBackMs }: ClockState): readonly
 const LOG_FULL_MS = 10_000;
 
 function replicaTroublesOf(replica: ReplicaStatus): readonly Trouble[] {
-  const { copyFault, copyDamage, copyLackBytes, snapshot, entryWait, appliedIndex, stalledMs } = replica;
+  const { replicaFault, replicaDamage, snapshotLackBytes, snapshot, entryWait, appliedIndex, stalledMs } =
+    replica;
   const troubles: Trouble[] = [];
-  if (copyFault !== null) troubles.push(COPY_TROUBLES[copyFault]);
+  if (replicaFault !== null) troubles.push(COPY_TROUBLES[replicaFault]);
   else if (snapshot !== null)
     troubles.push({
       code: "behind",
@@ -174,13 +175,13 @@ function replicaTroublesOf(replica: ReplicaStatus): readonly Trouble[] {
       code: "behind",
       text: `This node is catching up: its database is at log entry ${appliedIndex}.`,
     });
-  if (copyFault === null && copyDamage !== null) {
-    const text = `Corrupt page on this node (${copyDamage}). The node keeps serving until another one can send a snapshot. Bring back the missing nodes, and check this disk.`;
+  if (replicaFault === null && replicaDamage !== null) {
+    const text = `Corrupt page on this node (${replicaDamage}). The node keeps serving until another one can send a snapshot. Bring back the missing nodes, and check this disk.`;
     troubles.push({ code: "page-damaged", text });
   }
-  if (copyLackBytes > 0) {
-    const text = `This node needs ${describeShortfall(copyLackBytes)} to download a snapshot. ${FREE_SPACE}`;
-    troubles.push({ code: "no-copy-room", text });
+  if (snapshotLackBytes > 0) {
+    const text = `This node needs ${describeShortfall(snapshotLackBytes)} to download a snapshot. ${FREE_SPACE}`;
+    troubles.push({ code: "no-snapshot-space", text });
   }
   if (isHung(replica)) {
     const text = `This node's database has been stuck at log entry ${appliedIndex} for ${Math.round(stalledMs / 1000)} s.`;

@@ -61,9 +61,9 @@ function storeObstacle({ replica, reads, troubles }: UnreadyInput): string | nul
   if (troubles.includes("damaged")) return "is corrupt, and is waiting for a snapshot";
   if (replica === null) return "is waiting to join a cluster";
   if (reads === "nowhere") return "has no data, and no replica is reachable";
-  const { copyFault, snapshot, appliedIndex, lagMs, entryWait } = replica;
-  if (copyFault === "forked") return TROUBLES.forked;
-  if (copyFault !== null || snapshot !== null) return TROUBLES.incomplete;
+  const { replicaFault, snapshot, appliedIndex, lagMs, entryWait } = replica;
+  if (replicaFault === "forked") return TROUBLES.forked;
+  if (replicaFault !== null || snapshot !== null) return TROUBLES.incomplete;
   if (appliedIndex === 0) return "has no data yet";
   if (isStuck(replica)) return `is ${isHung(replica) ? "stuck" : "busy"} at log entry ${appliedIndex}`;
   const hasNoSpace = troubles.includes("disk-critical") || (entryWait?.ms ?? 0) > ENTRY_WAIT_MS;

@@ -2,12 +2,12 @@ import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { POSITION } from "../../store/data/codecs.ts";
 import type { CommandResult, LogPosition } from "../../store/data/types.ts";
-import { acceptDraft, BARRIER, type CommandDraft, PROPOSAL } from "../command-draft.ts";
 import { Deadline } from "../deadline.ts";
 import { APPLIED } from "../member/proposals.ts";
 import type { Replica } from "../member/replica.ts";
 import { ParseQueue } from "../parse-queue.ts";
 import type { Transport } from "../ports.ts";
+import { BARRIER, checkProposal, PROPOSE_REQUEST, type Proposal } from "../proposal.ts";
 import { notLeader, outcomeUnknown } from "../sql-errors.ts";
 import type { ReadLevel } from "../sql-service.ts";
 import { LeaderClient, PROPOSE } from "./leader-client.ts";
@@ -38,12 +38,12 @@ export class LeaderAccess {
     this.#client = new LeaderClient({ leaders, proposer, transport, scope, clock });
     scope.defer(
       transport.handle(PROPOSE, async (_from, body, { deadlineMs }) => {
-        const { draft, term } = PROPOSAL.decode(body);
-        if (draft.kind === "sql") await this.parseQueue.wait(draft.statements);
+        const { proposal, term } = PROPOSE_REQUEST.decode(body);
+        if (proposal.kind === "sql") await this.parseQueue.wait(proposal.statements);
         // Reject a late duplicate from an earlier term, such as before a restart. Its sender may already consider the write not applied.
         if (!leaders.leadsIn(term)) throw notLeader();
         const deadline = Deadline.at(clock, deadlineMs);
-        const applied = proposer.propose(acceptDraft(draft), deadline);
+        const applied = proposer.propose(checkProposal(proposal), deadline);
         // The sender stops listening at the deadline. Waiting longer would occupy one of its request slots.
         return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
       }),
@@ -58,15 +58,15 @@ export class LeaderAccess {
   }
 
   /** See `Datastore.write`. */
-  write(draft: CommandDraft, deadline: Deadline): Promise<CommandResult> {
-    return this.#client.write(draft, deadline);
+  write(proposal: Proposal, deadline: Deadline): Promise<CommandResult> {
+    return this.#client.write(proposal, deadline);
   }
 
   /** Waits until this node has applied everything that a read at `level` must see. Rejects like `SqlService.query`. */
   async catchUp(level: ReadLevel, deadline: Deadline): Promise<void> {
     await this.#catchUp(level, deadline);
     // Check last, at every level. The replica may have been quarantined during the wait, and its data may be wrong.
-    this.#replica.copy.assertServing();
+    this.#replica.state.assertServing();
   }
 
   async #catchUp(level: ReadLevel, deadline: Deadline): Promise<void> {

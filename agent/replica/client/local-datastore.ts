@@ -4,7 +4,6 @@ import type { Space } from "../../store/data/kv.ts";
 import type { CommandResult, ResponseTo } from "../../store/data/types.ts";
 import { planQuery } from "../../store/sql/request-check.ts";
 import type { Store } from "../../store/store.ts";
-import type { CommandDraft } from "../command-draft.ts";
 import type {
   Datastore,
   DatastoreRequest,
@@ -16,6 +15,7 @@ import type {
 import type { Deadline } from "../deadline.ts";
 import type { KvChanges } from "../kv-service.ts";
 import type { Replica } from "../member/replica.ts";
+import type { Proposal } from "../proposal.ts";
 import { ChangeFeed, type FeedLimits } from "./change-feed.ts";
 import type { LeaderAccess } from "./leader-access.ts";
 
@@ -23,7 +23,7 @@ import type { LeaderAccess } from "./leader-access.ts";
 const PAGE_MS_MIN = 1_000;
 
 interface LocalDatastoreOptions {
-  readonly replica: Pick<Replica, "copy" | "onInstalled">;
+  readonly replica: Pick<Replica, "state" | "onInstalled">;
   readonly leader: LeaderAccess;
   readonly store: Store;
   readonly scope: Scope;
@@ -40,7 +40,7 @@ export class LocalDatastore implements Datastore {
   constructor({ replica, leader, store, scope, clock, feedLimits: limits }: LocalDatastoreOptions) {
     this.#leader = leader;
     this.#store = store;
-    const assertServing = (): void => replica.copy.assertServing();
+    const assertServing = (): void => replica.state.assertServing();
     const feedOf = (space: Space) => new ChangeFeed({ space, store, scope, clock, assertServing, limits });
     this.#feeds = { objects: feedOf("objects"), kv: feedOf("kv") };
     scope.defer(
@@ -50,7 +50,7 @@ export class LocalDatastore implements Datastore {
     );
   }
 
-  write(command: CommandDraft, deadline: Deadline): Promise<CommandResult> {
+  write(command: Proposal, deadline: Deadline): Promise<CommandResult> {
     return this.#leader.write(command, deadline);
   }
 

@@ -34,7 +34,7 @@ interface ApplierOptions {
 }
 
 /** A reason to pause the applier: a snapshot is being installed, the disk is full, or the store has failed (permanent). */
-type Holder = "copy" | "disk" | "failure";
+type Holder = "snapshot" | "disk" | "failure";
 
 /** The applied membership and the index of its log entry. */
 export interface AppliedMembership extends MembershipRecord {
@@ -109,10 +109,10 @@ export class Applier {
     await this.#running;
   }
 
-  /** Resumes from the store's current position, which the holder `copy` may have changed by installing a snapshot. */
+  /** Resumes from the store's current position, which an installed snapshot may have changed. */
   release(holder: Holder): void {
     this.#holders.delete(holder);
-    if (holder === "copy") {
+    if (holder === "snapshot") {
       invariant(this.#running === null, "the store is at work while the applier is held");
       this.#applied = this.#options.store.applied;
       this.#membership = membershipOf(this.#options.store);

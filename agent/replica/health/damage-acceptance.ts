@@ -23,8 +23,8 @@ interface DamageAcceptanceOptions {
       | "outgoing"
       | "learners"
       | "peers"
-      | "copyFault"
-      | "copyDamage"
+      | "replicaFault"
+      | "replicaDamage"
       | "appliedIndex"
     >;
   };
@@ -66,7 +66,8 @@ export class DamageAcceptance {
   #isBestThereIs(): boolean {
     const { replica, reports } = this.#options;
     const status = replica.status();
-    if (status.role !== "leader" || status.copyFault !== null || status.copyDamage === null) return false;
+    if (status.role !== "leader" || status.replicaFault !== null || status.replicaDamage === null)
+      return false;
     const others = [...membersOf(status)].filter((member) => nodeIdOf(member) !== nodeIdOf(status.memberId));
     const lacksCopy = (member: MemberId): boolean => {
       const peer = status.peers?.find((each) => each.member === member);
@@ -82,7 +83,7 @@ export class DamageAcceptance {
 
   #accept(): void {
     const { replica, store, scope, logger } = this.#options;
-    const { copyDamage: damage } = replica.status();
+    const { replicaDamage: damage } = replica.status();
     // mark: replica: a damaged copy is taken for right, as no member has a better one
     logger.log("error", "No member has an intact replica. Continuing with this leader's corrupt replica.", {
       damage,

@@ -3,7 +3,6 @@ import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { MemberId } from "../../raft/types.ts";
-import type { CommandDraft } from "../command-draft.ts";
 import { isBehind } from "../consensus/apply-lag.ts";
 import { describeSpace } from "../disk-state.ts";
 import { INDIVISIBLE_DRY_RUN_MS } from "../member/dry-run-rules.ts";
@@ -11,6 +10,7 @@ import type { Leadership } from "../member/leadership.ts";
 import type { Proposer } from "../member/proposer.ts";
 import type { Replica } from "../member/replica.ts";
 import { isStuck, type ReplicaStatus } from "../member/replica-status.ts";
+import type { Proposal } from "../proposal.ts";
 import type { DiskWatch } from "../snapshot/disk-watch.ts";
 import { notLeader } from "../sql-errors.ts";
 import type { MemberReport } from "./report-wire.ts";
@@ -34,7 +34,7 @@ interface DiskPressureOptions extends SpaceGuardOptions {
   /** Returns true if `member`, which may be this member, would write wrong timestamps as the leader. */
   readonly isClockWrong: (member: MemberId) => boolean;
   /** Returns true for essential writes, which are accepted unless the disk is critical. They are small and may lead to freeing space. */
-  readonly isNeeded: (draft: CommandDraft) => boolean;
+  readonly isNeeded: (proposal: Proposal) => boolean;
   readonly clock: Clock;
 }
 
@@ -54,7 +54,7 @@ export class DiskPressure {
     const { replica, disk, scope } = options;
     this.#options = options;
     this.#space = new SpaceGuard(options);
-    replica.proposer.refuseWrites((draft) => this.#refusal(draft));
+    replica.proposer.refuseWrites((proposal) => this.#refusal(proposal));
     replica.proposer.limitWrites(() => this.#space.limit(this.#space.isShort || this.#areVotersShort));
     scope.defer(disk.onChange(() => this.#act()));
     scope.every(TICK_MS, () => this.#act(), 0);
@@ -121,13 +121,13 @@ export class DiskPressure {
   }
 
   /** Returns the error with which this member, as the leader, rejects a client's write. Null if it accepts the write. */
-  #refusal(draft: CommandDraft): TrivetError | null {
+  #refusal(proposal: Proposal): TrivetError | null {
     const { disk, isNeeded } = this.#options;
     const { isShort } = this.#space;
     // The successor will accept the write shortly.
     if ((isShort || this.#isClockWrong) && this.#successor() !== null) return notLeader();
     if (!isShort && !this.#areVotersShort) return null;
-    if (disk.state !== "critical" && (isNeeded(draft) || this.#space.mayFreeSpace(draft))) return null;
+    if (disk.state !== "critical" && (isNeeded(proposal) || this.#space.mayFreeSpace(proposal))) return null;
     // mark: disk: a write is refused for lack of space
     return diskFull(disk, isShort);
   }

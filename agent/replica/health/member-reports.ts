@@ -152,12 +152,12 @@ export class MemberReports {
     const digests = this.#isTrusted ? this.#ring.reported : [];
     const at = { session, sentMs: this.#nowMs, replicaSinceMs: this.#replicaSinceMs };
     const store = { disk: disk(), isStuck: isStuck(status), isBehind: isBehind(status) };
-    const isWhole = this.#isTrusted && status.copyDamage === null;
+    const isWhole = this.#isTrusted && status.replicaDamage === null;
     return { member: status.memberId, term, ...at, ...store, isWhole, digests };
   }
 
   get #isTrusted(): boolean {
-    return this.#options.replica.status().copyFault === null;
+    return this.#options.replica.status().replicaFault === null;
   }
 
   #receive(fromNode: string, report: MemberReport): Verdict {
@@ -176,7 +176,7 @@ export class MemberReports {
       return "unknown";
     }
     // Verdicts that relied on the leader's corrupt replica must be made again.
-    if (replica.status().copyDamage !== null) this.#condemned.clear();
+    if (replica.status().replicaDamage !== null) this.#condemned.clear();
     const condemned = this.#condemned.get(member);
     if (condemned !== undefined && isSameReplica(condemned, report)) {
       // mark: divergence: a report speaks for a copy that is to be put out of use
@@ -245,7 +245,7 @@ export class MemberReports {
   }
 
   #judge(answering: ReadonlySet<MemberId>): Judgement {
-    const { memberId, voters, outgoing, learners, copyDamage } = this.#options.replica.status();
+    const { memberId, voters, outgoing, learners, replicaDamage } = this.#options.replica.status();
     const configuration = { voters, outgoing, learners };
     const members = membersOf(configuration);
     const told = [...this.#reports.values()].filter(({ member }) => members.has(member));
@@ -257,7 +257,7 @@ export class MemberReports {
         [memberId, this.#ring.digests],
       ]),
       answering,
-      isLeaderDamaged: copyDamage !== null,
+      isLeaderDamaged: replicaDamage !== null,
     });
   }
 

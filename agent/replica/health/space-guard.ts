@@ -1,9 +1,9 @@
 import type { Scope } from "../../platform/async/scope.ts";
 import { LOAD_PIECE_BYTES_MAX, PAGE_BYTES, VACUUM_STEP_PAGES } from "../../store/data/limits.ts";
 import { isStoreEnded, type Store, type WriteLimit } from "../../store/store.ts";
-import type { CommandDraft } from "../command-draft.ts";
 import { diskStateOf, reserveBytes } from "../disk-state.ts";
 import { mayAddData } from "../member/etcd-quota.ts";
+import type { Proposal } from "../proposal.ts";
 import type { DiskWatch } from "../snapshot/disk-watch.ts";
 
 /** While the disk has space, free pages are kept for reuse up to the larger of these two limits. */
@@ -59,18 +59,18 @@ export class SpaceGuard {
   }
 
   /** True for a command that is accepted below the watermark. The dry run then checks that SQL does not grow the database. */
-  mayFreeSpace(draft: CommandDraft): boolean {
-    switch (draft.kind) {
+  mayFreeSpace(proposal: Proposal): boolean {
+    switch (proposal.kind) {
       case "sql":
-        return draft.traits.some(({ mayRemove }) => mayRemove);
+        return proposal.traits.some(({ mayRemove }) => mayRemove);
       case "objects":
-        return draft.writes.every(({ kind }) => kind !== "put");
+        return proposal.writes.every(({ kind }) => kind !== "put");
       case "kv":
-        return !mayAddData(draft.method, draft.request);
+        return !mayAddData(proposal.method, proposal.request);
       case "load": {
         // The node that received the file has checked that it fits. The first piece is empty, and the last step needs no new space.
-        const fits = (draft.session.sequence - 1) * LOAD_PIECE_BYTES_MAX <= this.limit(true).bytesMax;
-        return draft.piece === null ? !draft.adds : fits;
+        const fits = (proposal.session.sequence - 1) * LOAD_PIECE_BYTES_MAX <= this.limit(true).bytesMax;
+        return proposal.piece === null ? !proposal.adds : fits;
       }
       default:
         // Clients open a session before they write, and the number of sessions is bounded.

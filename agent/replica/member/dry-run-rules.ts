@@ -2,8 +2,8 @@ import { PAGE_BYTES, WRITTEN_BYTES_MAX } from "../../store/data/limits.ts";
 import { parameterBytes } from "../../store/data/result-budget.ts";
 import { hasScopedPragma } from "../../store/sql/pragma-check.ts";
 import type { Store } from "../../store/store.ts";
-import type { SqlDraft } from "../command-draft.ts";
 import type { Consensus } from "../consensus/consensus.ts";
+import type { SqlProposal } from "../proposal.ts";
 
 /** The timeout of a dry run. A write that passes may take longer on a slower node, but it ends. */
 export const DRY_RUN_MS = 5_000;
@@ -14,10 +14,10 @@ export const INDIVISIBLE_DRY_RUN_MS = 60_000;
 const PAGES_PER_ROW = 2;
 
 /** True for a schema change that a client cannot split. That includes rebuilding a table with foreign keys off. */
-export function isIndivisible(draft: SqlDraft): boolean {
-  const { traits } = draft;
+export function isIndivisible(proposal: SqlProposal): boolean {
+  const { traits } = proposal;
   if (!traits.some(({ mayChangeSchema }) => mayChangeSchema)) return false;
-  return traits.every(({ isIndivisible }) => isIndivisible) || hasScopedPragma(draft);
+  return traits.every(({ isIndivisible }) => isIndivisible) || hasScopedPragma(proposal);
 }
 
 /**
@@ -25,7 +25,7 @@ export function isIndivisible(draft: SqlDraft): boolean {
  * time and memory are in proportion to its size. Infinite for any other write.
  */
 export function insertedBytesMax(
-  { statements, traits }: SqlDraft,
+  { statements, traits }: SqlProposal,
   { schema, dataBytes }: Pick<Store, "schema" | "dataBytes">,
 ): number {
   let [changedPages, newBytes] = [0, 0];
@@ -47,6 +47,6 @@ export function isSchemaFinal(raft: Consensus["raft"], appliedIndex: number, sch
 }
 
 /** An indivisible write may rewrite the whole database. Every node needs that much free space for a snapshot anyway. */
-export function writtenBytesMax(draft: SqlDraft, { dataBytes }: Pick<Store, "dataBytes">): number {
-  return Math.max(WRITTEN_BYTES_MAX, isIndivisible(draft) ? dataBytes : 0);
+export function writtenBytesMax(proposal: SqlProposal, { dataBytes }: Pick<Store, "dataBytes">): number {
+  return Math.max(WRITTEN_BYTES_MAX, isIndivisible(proposal) ? dataBytes : 0);
 }

@@ -1,14 +1,14 @@
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { KvError, type KvMethod, textOf } from "../../store/data/kv.ts";
 import { type PutRequest, TXN_REQUEST, type TxnRequest } from "../../store/data/kv-messages.ts";
-import type { CommandDraft } from "../command-draft.ts";
+import type { Proposal } from "../proposal.ts";
 
 /**
  * Returns the error for a command while the etcd key space is over its quota, or null if the command is allowed. Quotas and file sizes can
  * differ between nodes. The leader therefore decides before appending, so that no entry's result depends on them.
  */
-export function refusalOverQuota(draft: CommandDraft): TrivetError | null {
-  if (draft.kind !== "kv" || !mayAddData(draft.method, draft.request)) return null;
+export function refusalOverQuota(proposal: Proposal): TrivetError | null {
+  if (proposal.kind !== "kv" || !mayAddData(proposal.method, proposal.request)) return null;
   const { code, message } = new KvError("kv-no-space");
   return new TrivetError(code, message);
 }

@@ -14,7 +14,7 @@ const LEADER_TIMEOUT_MS = 30_000;
 
 interface IndexReadsOptions {
   readonly consensus: Pick<Consensus, "raft" | "read" | "learnCommitted">;
-  readonly copy: Pick<ReplicaState, "fault" | "assertServing">;
+  readonly state: Pick<ReplicaState, "fault" | "assertServing">;
   readonly appliedIndex: () => number;
   /** See `Applier.hurry`. */
   readonly hurry: (index: number) => void;
@@ -54,8 +54,8 @@ export class IndexReads {
 
   /** Returns the position that a linearizable read must wait for. Rejects with `not-leader`, `overloaded` or `stopping`. */
   async readIndex(): Promise<LogPosition> {
-    const { consensus, copy } = this.#options;
-    if (copy.fault !== null) throw notLeader();
+    const { consensus, state } = this.#options;
+    if (state.fault !== null) throw notLeader();
     return committedPosition(consensus.raft, await this.#ask());
   }
 
@@ -75,9 +75,9 @@ export class IndexReads {
    * `stopping`.
    */
   async waitApplied(position: LogPosition, timeoutMs: number): Promise<void> {
-    const { consensus, copy, appliedIndex, waiters } = this.#options;
+    const { consensus, state, appliedIndex, waiters } = this.#options;
     waiters.throwIfFailed();
-    copy.assertServing();
+    state.assertServing();
     const { index, term } = position;
     const ownTerm = consensus.raft.termAt(index);
     if (index <= consensus.raft.commitIndex && ownTerm !== undefined && ownTerm !== term) {
@@ -106,9 +106,9 @@ export class IndexReads {
    * no leader appears in time to settle the last entries, the known committed entries are enough. Rejects with `not-serving` or `stopping`.
    */
   async waitReplayed(timeoutMs: number): Promise<void> {
-    const { copy, appliedIndex, waiters } = this.#options;
+    const { state, appliedIndex, waiters } = this.#options;
     if (this.#isReplayed()) return;
-    copy.assertServing();
+    state.assertServing();
     await waiters.until(
       () => this.#isReplayed(),
       timeoutMs,

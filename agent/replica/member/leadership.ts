@@ -33,7 +33,7 @@ interface LeadershipOptions {
     leaderLost(leader: MemberId, delayMs: number): void;
     wake(member: MemberId): void;
   };
-  readonly copy: Pick<ReplicaState, "fault">;
+  readonly state: Pick<ReplicaState, "fault">;
   /** Returns true while local proposals are waiting for their results. */
   readonly isAnswering: () => boolean;
   readonly waiters: Waiters;
@@ -63,9 +63,9 @@ export class Leadership {
 
   /** Null while there is no leader that can serve requests, or during a leadership transfer. */
   get leader(): MemberId | null {
-    const { consensus, copy } = this.#options;
+    const { consensus, state } = this.#options;
     const { id, leader, isTransferring } = consensus.raft;
-    return isTransferring || (leader === id && copy.fault !== null) ? null : leader;
+    return isTransferring || (leader === id && state.fault !== null) ? null : leader;
   }
 
   /** The current leader and its term. */
@@ -169,10 +169,10 @@ export class Leadership {
   /** Call this when the role changes (see `StepChanges`), and after every step while the replica is out of service. */
   progressed(): void {
     this.#report();
-    const { consensus, copy } = this.#options;
+    const { consensus, state } = this.#options;
     const { role, isTransferring } = consensus.raft;
     // A leader without a usable replica cannot serve requests.
-    if (copy.fault === null || role !== "leader" || isTransferring) return;
+    if (state.fault === null || role !== "leader" || isTransferring) return;
     const successor = this.#drawSuccessor();
     // Do not request a transfer without a successor. Every request causes another step, which would call this method in a loop.
     if (successor === null) return;

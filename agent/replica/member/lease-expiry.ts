@@ -4,9 +4,9 @@ import type { Logger } from "../../platform/logger.ts";
 import type { KvLease } from "../../store/data/kv.ts";
 import { LEASE_REQUEST } from "../../store/data/kv-messages.ts";
 import type { Spaces } from "../../store/store.ts";
-import { BARRIER, type CommandDraft } from "../command-draft.ts";
 import { SLOWED_MS_MAX } from "../consensus/log-time.ts";
 import { Deadline } from "../deadline.ts";
+import { BARRIER, type Proposal } from "../proposal.ts";
 import { writeTimeout } from "../sql-errors.ts";
 import type { Leadership } from "./leadership.ts";
 import type { Proposer } from "./proposer.ts";
@@ -151,10 +151,10 @@ export class LeaseExpiry {
       .map(({ id }) => id);
   }
 
-  async #propose(draft: CommandDraft): Promise<void> {
+  async #propose(proposal: Proposal): Promise<void> {
     const { proposer, clock } = this.#options;
     const deadline = new Deadline(clock, TIMEOUT_MS);
-    await deadline.race(proposer.propose(draft, deadline), writeTimeout);
+    await deadline.race(proposer.propose(proposal, deadline), writeTimeout);
   }
 }
 

@@ -30,15 +30,15 @@ type ReplicaCheck = (voters: readonly MemberId[], timeoutMs: number) => Promise<
 /** Carries out membership changes, from the request to the applied result. */
 export class MemberChanges {
   readonly #options: MemberChangesOptions;
-  #isCopied: ReplicaCheck = async () => true;
+  #haveReplicas: ReplicaCheck = async () => true;
 
   constructor(options: MemberChangesOptions) {
     this.#options = options;
   }
 
   /** Sets the check that runs before every change to the voters. */
-  requireReplicas(isCopied: ReplicaCheck): void {
-    this.#isCopied = isCopied;
+  requireReplicas(haveReplicas: ReplicaCheck): void {
+    this.#haveReplicas = haveReplicas;
   }
 
   /** True if the member has left the cluster. Its ID can never rejoin, because its vote may have been lost. */
@@ -49,14 +49,14 @@ export class MemberChanges {
   /**
    * Changes the membership to `target` on the leader, and resolves once the change is applied locally. New voters should first catch up as
    * learners. After `timeout` or `outcome-unknown`, the change may still take effect. These errors mean that nothing changed: `not-leader`,
-   * `no-quorum`, `change-pending`, `member-retired`, `no-copy`, `invalid-configuration`, `overloaded`, `stopping`.
+   * `no-quorum`, `change-pending`, `member-retired`, `no-replica`, `invalid-configuration`, `overloaded`, `stopping`.
    */
   async change(target: ConfigurationTarget, timeoutMs: number): Promise<void> {
     const { waiters, membership, termAt, clock, confirmLeadership } = this.#options;
     const deadline = new Deadline(clock, timeoutMs);
     waiters.throwIfFailed();
     this.#assertPossible(target);
-    await this.#assertCopied(target, deadline);
+    await this.#assertReplicas(target, deadline);
     // Confirm leadership first. Followers adopt a configuration as soon as it is in their log, even if it is not committed. A leader that
     // can send but not receive could otherwise assign them voters that they cannot reach.
     await deadline.race(confirmLeadership(), noQuorum);
@@ -103,13 +103,13 @@ export class MemberChanges {
     }
   }
 
-  async #assertCopied({ voters }: ConfigurationTarget, deadline: Deadline): Promise<void> {
+  async #assertReplicas({ voters }: ConfigurationTarget, deadline: Deadline): Promise<void> {
     const applied = this.#options.membership();
     const movesVotes = applied === null || !isSameSet(applied.configuration.voters, voters);
     if (!movesVotes || voters.length === 0) return;
-    if (await this.#isCopied(voters, deadline.remainingMs)) return;
+    if (await this.#haveReplicas(voters, deadline.remainingMs)) return;
     // mark: replica: voters without a copy were refused
-    throw noCopy();
+    throw noReplica();
   }
 
   /** Returns the position of the change's first entry, or null if there is nothing to change. */
@@ -144,9 +144,9 @@ function isTarget(applied: AppliedMembership | null, target: ConfigurationTarget
 }
 
 /** Without replicas among the new voters, their leader might have no source for a snapshot after the old voters leave. */
-function noCopy(): TrivetError {
+function noReplica(): TrivetError {
   return new TrivetError(
-    "no-copy",
+    "no-replica",
     "Too few of the proposed voters report having a replica. Nothing was changed. Add them as learners, and retry once they have caught up.",
   );
 }

@@ -10,7 +10,7 @@ export interface Applied {
   readonly result: CommandResult;
 }
 
-interface Proposal {
+interface Pending {
   readonly index: number;
   readonly term: number;
   readonly resolve: (applied: Applied) => void;
@@ -27,7 +27,7 @@ interface Proposal {
  */
 export class Proposals {
   /** Ordered by log position, because a leader only appends and terms only increase. */
-  readonly #waiting = new Map<string, Proposal>();
+  readonly #waiting = new Map<string, Pending>();
   #appliedTerm = 0;
 
   get size(): number {

@@ -41,11 +41,11 @@ export interface ReplicaStatus {
   /** The progress of an incoming snapshot. */
   readonly snapshot: SnapshotProgress | null;
   /** The additional free space that a pending snapshot download needs, or 0 if none is blocked. */
-  readonly copyLackBytes: number;
+  readonly snapshotLackBytes: number;
   /** Why this member's replica is out of service, or null if it is in service. */
-  readonly copyFault: ReplicaFault | null;
+  readonly replicaFault: ReplicaFault | null;
   /** See `Store.toleratedDamage`. */
-  readonly copyDamage: string | null;
+  readonly replicaDamage: string | null;
 }
 
 /**
@@ -88,8 +88,8 @@ export function replicaStatusOf(parts: {
     ...configuration,
     ...{ timing, peers },
     snapshot: snapshots.progress,
-    copyLackBytes: snapshots.lackBytes,
-    copyFault: snapshots.state.fault,
-    copyDamage: store.toleratedDamage,
+    snapshotLackBytes: snapshots.lackBytes,
+    replicaFault: snapshots.state.fault,
+    replicaDamage: store.toleratedDamage,
   };
 }

@@ -70,7 +70,7 @@ export class Replica {
   readonly reads: IndexReads;
   readonly members: MemberChanges;
   readonly snapshots: SnapshotManager;
-  readonly copy: ReplicaState;
+  readonly state: ReplicaState;
   readonly logTime: LogTime;
   readonly #options: ReplicaOptions;
   readonly #consensus: Consensus;
@@ -109,7 +109,7 @@ export class Replica {
       configuration: placedConfiguration(store.configuration),
       onProgress: (changes) => this.#onProgress(changes),
       onSnapshotNeeded: (leader) => this.snapshots.needed(leader),
-      onRestored: (position) => this.copy.logRestored(position),
+      onRestored: (position) => this.state.logRestored(position),
       onRead: (id, index) => this.reads.answered(id, index),
       onFailed,
     });
@@ -139,8 +139,8 @@ export class Replica {
       },
     });
     this.snapshots = snapshots;
-    const copy = snapshots.state;
-    this.copy = copy;
+    const state = snapshots.state;
+    this.state = state;
     const appliedIndex = (): number => applier.appliedIndex;
     this.#retention = new LogRetention({
       ...options,
@@ -148,7 +148,7 @@ export class Replica {
       log: raft,
       appliedIndex,
       // Keep the log while it is the only record of the membership, or of all data because the replica is out of service.
-      mayDrop: () => copy.fault === null && store.configuration !== null,
+      mayDrop: () => state.fault === null && store.configuration !== null,
       checkpoint: () => store.checkpoint(),
       heldIndex: () => snapshots.server.heldIndex,
       waitsForReceiver: () => this.#waitsForReceiver,
@@ -157,7 +157,7 @@ export class Replica {
       compact: (base) => consensus.compact(base),
       scope: storeScope,
     });
-    const parts = { ...options, scope, consensus, copy, waiters, appliedIndex };
+    const parts = { ...options, scope, consensus, state, waiters, appliedIndex };
     const brake = (): Brake | null => this.#backpressure();
     this.logTime = new LogTime(clock, options.logger);
     this.proposer = new Proposer({ ...parts, brake, logTime: this.logTime });
@@ -205,7 +205,7 @@ export class Replica {
   get hasIntactReplica(): boolean {
     const { leader, term } = this.#consensus.raft;
     const appliedTerm = this.#consensus.raft.termAt(this.#applier.appliedIndex);
-    return this.copy.isWhole && leader !== null && appliedTerm === term;
+    return this.state.isWhole && leader !== null && appliedTerm === term;
   }
 
   /**
@@ -216,7 +216,7 @@ export class Replica {
     const { applied, terms } = this.#options.store;
     // The store may still know the terms of entries that the log has dropped.
     if (contradicts({ position: applied, terms }, position)) return false;
-    return this.copy.isWhole && this.#consensus.raft.holds(position);
+    return this.state.isWhole && this.#consensus.raft.holds(position);
   }
 
   /** Calls `listener` after each applied batch. Returns a function that unsubscribes. */
@@ -249,7 +249,7 @@ export class Replica {
   leaveStore(): void {
     void this.#storeScope.close();
     // The replica stays out of service until the agent has reopened the databases.
-    void this.copy.leaveService("damaged");
+    void this.state.leaveService("damaged");
   }
 
   #fail(error: unknown): void {
@@ -261,7 +261,7 @@ export class Replica {
     const { raft } = this.#consensus;
     this.snapshots.setForked(raft.isForked);
     // A leader without a usable replica searches for a successor on every step, because any response may reveal one.
-    if (role || this.copy.fault !== null) {
+    if (role || this.state.fault !== null) {
       this.leadership.progressed();
       this.proposer.progressed();
     }
@@ -277,7 +277,7 @@ export class Replica {
 
   #entryRefusal(): string | null {
     if (!this.#retention.isFull) return null;
-    if (this.copy.fault === null) return this.#lagRefusal();
+    if (this.state.fault === null) return this.#lagRefusal();
     // mark: replica: entries wait for a fresh copy
     return "The replica is out of service and the Raft log is full. New entries are blocked until a snapshot arrives.";
   }

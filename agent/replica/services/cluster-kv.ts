@@ -2,17 +2,17 @@ import type { Clock } from "../../platform/clock.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { acceptDraft } from "../command-draft.ts";
 import type { Datastore } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
 import type { KvService } from "../kv-service.ts";
+import { checkProposal } from "../proposal.ts";
 
 export function clusterKv(datastore: Datastore, clock: Clock): KvService {
   const within = (ms: number): Deadline => new Deadline(clock, ms);
   return {
     async write(method, request, { timeoutMs }) {
-      const draft = acceptDraft({ kind: "kv", session: null, method, request });
-      const [written] = await datastore.write(draft, within(timeoutMs));
+      const proposal = checkProposal({ kind: "kv", session: null, method, request });
+      const [written] = await datastore.write(proposal, within(timeoutMs));
       if (written?.kind === "error") throw new TrivetError(parseErrorCode(written.code), written.message);
       invariant(written?.kind === "kv", "a request to the key space was answered as something else");
       return written;

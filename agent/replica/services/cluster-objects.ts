@@ -3,10 +3,10 @@ import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { isWithin, type KvChange } from "../../store/data/kv.ts";
 import { decodeObjectEvent, type ObjectEvent, rangeOfObjects } from "../../store/data/objects.ts";
-import { acceptDraft } from "../command-draft.ts";
 import type { Datastore } from "../datastore.ts";
 import { Deadline } from "../deadline.ts";
 import type { ObjectChange, ObjectFilter, ObjectsService } from "../objects-service.ts";
+import { checkProposal } from "../proposal.ts";
 
 const REVISION = { kind: "revision", space: "objects" } as const;
 
@@ -22,7 +22,7 @@ export function clusterObjects(datastore: Datastore, clock: Clock): ObjectsServi
       ),
     async write(writes, { session = null, timeoutMs }) {
       const [written] = await datastore.write(
-        acceptDraft({ kind: "objects", session, writes }),
+        checkProposal({ kind: "objects", session, writes }),
         within(timeoutMs),
       );
       invariant(written?.kind === "objects", "a write of objects was answered as something else");

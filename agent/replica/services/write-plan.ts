@@ -12,7 +12,7 @@ import { scopedPragmaOf } from "../../store/sql/pragma-check.ts";
 import { checkStatement, type SqlCheck } from "../../store/sql/sql-check.ts";
 import { readSqlShape, restoresStatistics } from "../../store/sql/sql-shape.ts";
 import type { SqlTokens } from "../../store/sql/sql-tokens.ts";
-import { refusalOf } from "../command-draft.ts";
+import { refusalOf } from "../proposal.ts";
 
 /** The plan for a write request: the statements that go into the log, and the results that are known in advance. */
 interface WritePlan {

@@ -72,7 +72,7 @@ export class DiskWatch {
   }
 
   /** Reads the free bytes now, even if polling is disabled. Resolves with null if the call fails or times out, or if the scope closes. */
-  async look(): Promise<number | null> {
+  async poll(): Promise<number | null> {
     const { space, clock } = this.#options;
     const { signal } = this.#options.scope;
     // Allow only one call at a time. Each hung call occupies one of the few threads that all file operations share.
@@ -93,7 +93,7 @@ export class DiskWatch {
 
   /** Resolves with the time until the next check. */
   async #check(): Promise<number> {
-    const freeBytes = await this.look();
+    const freeBytes = await this.poll();
     if (freeBytes === null || this.#options.scope.isClosed) return POLL_MS;
     this.#take(freeBytes);
     return freeBytes - this.watermarkBytes >= SLOW_POLL_BYTES ? SLOW_POLL_MS : POLL_MS;

@@ -85,7 +85,7 @@ export class ReplicaState {
     if (this.isWhole) return;
     // mark: replica: a replica with a corrupt page is not sent
     throw new TrivetError(
-      "copy-damaged",
+      "replica-damaged",
       "This node's replica has a corrupt page. Fetch the snapshot from another node.",
     );
   }
@@ -93,14 +93,14 @@ export class ReplicaState {
   /** Stops applying entries. Resolves once the store has finished its current batch. */
   leaveService(fault: ReplicaFault): Promise<void> {
     this.#state = { kind: "faulty", fault };
-    return this.#options.applier.hold("copy");
+    return this.#options.applier.hold("snapshot");
   }
 
   /** Resumes with the same replica. The store must have finished its batch. */
   returnToService(): void {
     // Only a settled replica can become doubtful, so it returns as sound. Any other fault may have interrupted an installation.
     this.#state = { kind: this.fault === "doubtful" ? "sound" : "installed" };
-    this.#options.applier.release("copy");
+    this.#options.applier.release("snapshot");
     this.#maybeFinishInstall();
   }
 
@@ -114,7 +114,7 @@ export class ReplicaState {
     const { position } = manifest;
     // A snapshot that was requested for one fault may not be acceptable for a different fault.
     const repairsFault = (): boolean => this.fault === null || this.fault === request.reason;
-    await applier.hold("copy");
+    await applier.hold("snapshot");
     try {
       if (!repairsFault())
         throw new TrivetError(
@@ -143,7 +143,7 @@ export class ReplicaState {
       if (repairsFault() && !this.#options.scope.isClosed) this.#state = { kind: "installed" };
       onInstalled(position);
     } finally {
-      if (this.fault === null) applier.release("copy");
+      if (this.fault === null) applier.release("snapshot");
     }
     this.#maybeFinishInstall();
   }

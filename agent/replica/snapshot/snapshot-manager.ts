@@ -35,7 +35,7 @@ const LOGGED_FAILURES = 8;
 export interface SnapshotManagerOptions
   extends ReplicaStateOptions,
     Pick<SnapshotServerOptions, "clusterId" | "transport" | "clock" | "random"> {
-  readonly disk: Pick<DiskWatch, "look" | "watermarkBytes">;
+  readonly disk: Pick<DiskWatch, "poll" | "watermarkBytes">;
   /** The size that the log may reach while the replica applies nothing. */
   readonly logBytesMax: number;
   /** Called if the leader's snapshot lacks entries that this member has committed. */
@@ -126,7 +126,7 @@ export class SnapshotManager {
   pauseFetching(): void {
     this.#isPaused = true;
     this.#attempt?.download.abort(
-      new TrivetError("no-room", "Disk full: the snapshot download will restart when there is free space."),
+      new TrivetError("no-space", "Disk full: the snapshot download will restart when there is free space."),
     );
   }
 
@@ -162,7 +162,7 @@ export class SnapshotManager {
         } catch (error) {
           if (signal.aborted || !isTrivetError(error) || isStoreEnded(error)) throw error;
           this.#logFailure(error, source, failures);
-          if (error.code === "copy-damaged") await this.#acquit();
+          if (error.code === "replica-damaged") await this.#acquit();
           failures = error.code === "snapshot-outdone" ? 0 : failures + 1;
           if (failures === 0) backoff.reset();
         }
@@ -213,7 +213,7 @@ export class SnapshotManager {
     if (!(await this.#fits(this.#offeredBytes))) {
       // mark: replica: a snapshot does not fit on the disk
       const lack = describeShortfall(this.#lackBytes);
-      throw new TrivetError("no-room", `The snapshot needs ${lack} in the data directory.`);
+      throw new TrivetError("no-space", `The snapshot needs ${lack} in the data directory.`);
     }
     const { leader, committed } = raft();
     if (!contradicts(opened.manifest, committed)) return opened;
@@ -231,7 +231,7 @@ export class SnapshotManager {
    */
   async #fits(bytes: number): Promise<boolean> {
     const { disk, raft, logBytesMax } = this.#options;
-    const freeBytes = (await disk.look()) ?? Number.POSITIVE_INFINITY;
+    const freeBytes = (await disk.poll()) ?? Number.POSITIVE_INFINITY;
     const leftBytes = Math.max(disk.watermarkBytes, reserveBytes(disk.watermarkBytes) + logBytesMax);
     this.#lackBytes = Math.max(0, bytes + leftBytes - freeBytes - Math.min(raft().logBytes, logBytesMax));
     return this.#lackBytes === 0;
@@ -255,7 +255,7 @@ export class SnapshotManager {
   }
 
   #logFailure({ code, cause, message: reason }: TrivetError, from: string, failures: number): void {
-    const isFull = code === "no-room" || isDiskFullError(cause);
+    const isFull = code === "no-space" || isDiskFullError(cause);
     const isNews = this.#request?.reason !== "doubtful" || failures < LOGGED_FAILURES;
     const level = isFull ? "warn" : isNews ? "info" : "debug";
     const message =
@@ -279,7 +279,7 @@ export class SnapshotManager {
   async #acquit(): Promise<void> {
     const { raft, applier, logger } = this.#options;
     // The store may still be applying its last batch.
-    if (this.state.fault === "diverged") await applier.hold("copy");
+    if (this.state.fault === "diverged") await applier.hold("snapshot");
     if (
       this.state.fault !== "diverged" ||
       this.#options.scope.isClosed ||
@@ -297,7 +297,7 @@ export class SnapshotManager {
   async #rejoinHistory(): Promise<void> {
     const { raft, applier, logger } = this.#options;
     // The store may still be applying its last batch.
-    await applier.hold("copy");
+    await applier.hold("snapshot");
     if (this.state.fault !== "forked" || this.#isForked || this.#options.scope.isClosed) return;
     logger.log(
       "warn",

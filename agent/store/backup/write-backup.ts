@@ -14,7 +14,7 @@ interface WriteBackupOptions extends Omit<ExportOptions, "kind" | "draftPath"> {
 
 /**
  * Writes and syncs a backup, but does not sync its directory entry. `run` runs the job in another thread.
- * Rejects with `no-backup-room` or `backup-failed`, and then leaves no file.
+ * Rejects with `no-backup-space` or `backup-failed`, and then leaves no file.
  */
 export async function writeBackup(
   { bytes, leaveBytes, ...job }: WriteBackupOptions,
@@ -39,7 +39,7 @@ async function requireFreeSpace(directory: string, bytes: number): Promise<void>
   const lackBytes = bytes - (await diskSpaceAt(directory).freeBytes());
   if (lackBytes <= 0) return;
   throw new TrivetError(
-    "no-backup-room",
+    "no-backup-space",
     `The backup needs ${Math.ceil(lackBytes / 2 ** 20)} MiB more free space in ${directory}. Nothing was written. Use \`trivet backup FILE\` to save it to another disk.`,
   );
 }

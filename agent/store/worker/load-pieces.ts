@@ -35,7 +35,7 @@ const pack = promisify(deflateRaw);
 
 /**
  * Verifies that the database at `path` can be loaded, and writes one file per part for `readParts`. Resolves with the parts. Rejects with
- * `not-a-database`, `not-loadable`, `too-expensive` or `no-load-room`.
+ * `not-a-database`, `not-loadable`, `too-expensive` or `no-load-space`.
  */
 export async function prepareLoad(
   path: string,
@@ -75,12 +75,12 @@ export async function ownFreeSpace(path: string): Promise<FreeSpace> {
   return { name: "this node", freeBytes: await diskSpaceAt(dirname(path)).freeBytes() };
 }
 
-/** Throws `no-load-room` if the node has less than `bytes`. */
+/** Throws `no-load-space` if the node has less than `bytes`. */
 export function requireFreeSpace({ name, freeBytes }: FreeSpace, bytes: number): void {
   const lackBytes = bytes - freeBytes;
   if (lackBytes <= 0) return;
   throw new TrivetError(
-    "no-load-room",
+    "no-load-space",
     `The database was not loaded: ${name} needs at least ${Math.ceil(lackBytes / 2 ** 20)} MiB more free space. Free some space, for example with DROP TABLE.`,
   );
 }

@@ -118,14 +118,14 @@ export class ClusterWatch {
   }
 
   /** After every step of a member. */
-  observe(member: Standing, copyFault: ReplicaFault | null = null): void {
+  observe(member: Standing, replicaFault: ReplicaFault | null = null): void {
     const { id, role, commitIndex } = member;
     this.#members.set(id, member);
     if (this.hasForked) {
       if (role === "leader") this.#checkOnlyLeader(member);
       return;
     }
-    this.#checkInForce(member, copyFault);
+    this.#checkInForce(member, replicaFault);
     if (role === "leader") this.#observeLeader(member);
     const before = this.#commits.get(id) ?? 0;
     if (commitIndex === before) return;
@@ -259,11 +259,11 @@ export class ClusterWatch {
    * What a member goes by stands in its log, also when that was cut off and has grown again (Raft 6); or it is the last one of what the
    * log has forgotten. One that has lost its copy of the data may not know it.
    */
-  #checkInForce(member: Standing, copyFault: ReplicaFault | null): void {
+  #checkInForce(member: Standing, replicaFault: ReplicaFault | null): void {
     const { id, base, configurationIndex: index } = member;
     if (index <= base.index) {
       const last = this.#configurations.findLast((placed) => placed.index <= base.index);
-      const isUnknown = index === 0 && copyFault !== null;
+      const isUnknown = index === 0 && replicaFault !== null;
       check(
         isUnknown || index === (last?.index ?? 0),
         () =>

@@ -11,7 +11,7 @@ export interface ReadFloorOptions {
   readonly copies: CopyWatch;
 }
 
-const NOWHERE = { memberId: "", appliedIndex: 0, copyFault: null };
+const NOWHERE = { memberId: "", appliedIndex: 0, replicaFault: null };
 
 /**
  * What a read sees at least, though it promises little. On each level: what its node has applied when it is asked. A weak one also all
@@ -28,7 +28,7 @@ export class ReadFloor {
   /** To be called when the read is asked. What it returns is to be called when it is answered, and tells the index. */
   at({ replica }: SimProcess, level: ReadLevel): () => number {
     const { watch, copies } = this.#options;
-    const { memberId, appliedIndex, copyFault } = replica?.status() ?? NOWHERE;
+    const { memberId, appliedIndex, replicaFault } = replica?.status() ?? NOWHERE;
     const leader = level === "none" ? null : this.#onlyLeader();
     const commitIndex = leader?.replica?.raft.commitIndex ?? 0;
     const isLinearizable = level === "linearizable" || level === "strong";
@@ -37,8 +37,8 @@ export class ReadFloor {
     const { changes } = copies;
     return () => {
       const isStillOut =
-        copyFault !== null && replica?.copy.fault === copyFault && copies.changes === changes;
-      check(!isStillOut, () => `${memberId} answered a read from a copy that is out of use: ${copyFault}`);
+        replicaFault !== null && replica?.state.fault === replicaFault && copies.changes === changes;
+      check(!isStillOut, () => `${memberId} answered a read from a copy that is out of use: ${replicaFault}`);
       const isCertain = leader !== null && this.#onlyLeader() === leader && watch.elections === elections;
       return isCertain ? Math.max(promised, commitIndex) : promised;
     };

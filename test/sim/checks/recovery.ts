@@ -222,7 +222,7 @@ export class Recovery {
     const commits = new Set(states.map((status) => status?.commitIndex));
     const leaders = new Set(states.map((status) => status?.leader));
     const isApplied = states.every(
-      (status) => status?.appliedIndex === status?.commitIndex && status?.copyFault === null,
+      (status) => status?.appliedIndex === status?.commitIndex && status?.replicaFault === null,
     );
     const taints = new Set(this.#members().map(({ memberId }) => this.#options.copies.taintOf(memberId)));
     if (taints.size > 1) return false;

@@ -22,7 +22,7 @@ const CHANGE_REFUSALS = [
     "no-quorum",
     "change-pending",
     "member-retired",
-    "no-copy",
+    "no-replica",
     "overloaded",
     "disk-full",
     "store-stuck",

@@ -40,7 +40,7 @@ export async function drillDamage(options: DamageDrillOptions): Promise<void> {
   const stillMembers = () => members().filter((node) => damaged.includes(node));
   await until("all copies are whole again", () =>
     stillMembers().every(
-      ({ data, process }) => !data.files.isFlipped && process?.replica?.status().copyFault === null,
+      ({ data, process }) => !data.files.isFlipped && process?.replica?.status().replicaFault === null,
     ),
   );
 }

@@ -57,7 +57,7 @@ export async function drillDivergence(options: DivergenceDrillOptions): Promise<
   // No witness is left if the others were voted out meanwhile (seed 7295), or have got their copies from the odd one (seed 6916).
   await until("who is odd is put out of use", () => isFound() || isOut() || isAlike());
   if (isOut() || !isFound()) return;
-  const isServing = () => members().every(({ process }) => process?.replica?.status().copyFault === null);
+  const isServing = () => members().every(({ process }) => process?.replica?.status().replicaFault === null);
   await until("all copies are the same again", () => isAlike() && isServing());
   // Who has fetched a copy from the odd one meanwhile has the same wrong result (seed 8930).
   check(

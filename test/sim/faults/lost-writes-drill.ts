@@ -104,7 +104,7 @@ export async function drillLostWrites(options: LostWritesDrillOptions): Promise<
   for (let count = random.below(4); count > 0; count -= 1) await write();
   isolate(holder, false);
 
-  const isForked = ({ process }: SimNode) => process?.replica?.status().copyFault === "forked";
+  const isForked = ({ process }: SimNode) => process?.replica?.status().replicaFault === "forked";
   const counted = () => nodes.filter((node) => !isForked(node));
   await until("one history goes on", () => {
     if (!areVoters()) return true;

@@ -81,7 +81,7 @@ export class SimNode implements Machine {
     const { watch, copies } = this.around;
     const status = this.#process?.replica?.status();
     if (status === undefined || !status.voters.includes(this.memberId) || !copies.areAlike) return false;
-    return status.copyFault === null && status.lastIndex >= watch.commitIndex;
+    return status.replicaFault === null && status.lastIndex >= watch.commitIndex;
   }
 
   start(): void {

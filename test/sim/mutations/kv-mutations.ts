@@ -19,8 +19,8 @@ export const KV_MUTATIONS: readonly Mutation[] = [
   {
     name: "a write to the key space is repeated without its session",
     file: "replica/client/leader-client.ts",
-    find: "{ ...draft, session }",
-    replace: 'draft.kind === "kv" ? draft : { ...draft, session }',
+    find: "{ ...proposal, session }",
+    replace: 'proposal.kind === "kv" ? proposal : { ...proposal, session }',
     seeds: 200,
   },
   {

@@ -12,8 +12,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "send a write again whose answer was lost",
     file: "replica/client/leader-client.ts",
-    find: '{ ...draft, session }, deadline, "own"',
-    replace: 'draft, deadline, "own"',
+    find: '{ ...proposal, session }, deadline, "own"',
+    replace: 'proposal, deadline, "own"',
     seeds: 30,
   },
   {
@@ -50,9 +50,9 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "forget the session of a write that is sent to the leader",
     file: "replica/client/leader-client.ts",
-    find: "PROPOSAL.encode({ term: leader.term, draft })",
+    find: "PROPOSE_REQUEST.encode({ term: leader.term, proposal })",
     replace:
-      'PROPOSAL.encode({ term: leader.term, draft: draft.kind === "sql" ? { ...draft, session: null } : draft })',
+      'PROPOSE_REQUEST.encode({ term: leader.term, proposal: proposal.kind === "sql" ? { ...proposal, session: null } : proposal })',
     seeds: 30,
   },
   {

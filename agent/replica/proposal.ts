@@ -9,25 +9,22 @@ import { checkRequest, traitsOf } from "../store/sql/request-check.ts";
 import type { SqlCheck } from "../store/sql/sql-check.ts";
 import type { WriteTraits } from "../store/sql/write-traits.ts";
 
-/** A command as it is sent to the leader. The leader adds the timestamp and the random seed when it appends the command to the log. */
-type SentDraft = UnstampedCommand;
-
 /** This node announces its SQL memory limit, so that no leader accepts a write that needs more. */
 export const SQL_MEMORY_BYTES = QUERY_MEMORY_MAX;
 
-type SentSql = Extract<SentDraft, { kind: "sql" }>;
+type SentSql = Extract<UnstampedCommand, { kind: "sql" }>;
 
 /**
  * A command that this node has validated, together with the results of the check. The results are never sent to other nodes. The leader
- * checks SQL again, because the sender may run a different version.
+ * checks SQL again, because the sender may run a different version, and adds the timestamp and the random seed.
  */
-export type CommandDraft = SqlDraft | Exclude<SentDraft, SentSql>;
+export type Proposal = SqlProposal | Exclude<UnstampedCommand, SentSql>;
 
 /** `traits` has an element for each statement. */
-export type SqlDraft = SentSql & { readonly traits: readonly WriteTraits[] };
+export type SqlProposal = SentSql & { readonly traits: readonly WriteTraits[] };
 
 /** A command that changes nothing. Once it is applied, all earlier entries are applied too. */
-export const BARRIER: CommandDraft = {
+export const BARRIER: Proposal = {
   kind: "sql",
   session: null,
   transaction: false,
@@ -35,45 +32,45 @@ export const BARRIER: CommandDraft = {
   traits: [],
 };
 
-export function isBarrier(draft: CommandDraft): boolean {
-  return draft.kind === "sql" && draft.statements.length === 0;
+export function isBarrier(proposal: Proposal): boolean {
+  return proposal.kind === "sql" && proposal.statements.length === 0;
 }
 
 /** The request that a follower sends. Only the leader of `term` may accept it. */
-export const PROPOSAL = struct<{ readonly term: number; readonly draft: SentDraft }>({
+export const PROPOSE_REQUEST = struct<{ readonly term: number; readonly proposal: UnstampedCommand }>({
   term: uint,
-  draft: UNSTAMPED_COMMAND,
+  proposal: UNSTAMPED_COMMAND,
 });
 
 /** Validates a command. Throws the check's error code for an invalid command, which would otherwise burden every node. */
-export function acceptDraft(draft: SentDraft): CommandDraft {
-  switch (draft.kind) {
+export function checkProposal(proposal: UnstampedCommand): Proposal {
+  switch (proposal.kind) {
     case "sql": {
-      const checks = checkRequest(draft.statements);
+      const checks = checkRequest(proposal.statements);
       for (const check of checks) {
         const refusal = refusalOf(check);
         if (refusal !== null) throw new TrivetError(refusal.code, refusal.message);
       }
       // SQLite would ignore scoped PRAGMAs if the statements did not run as one transaction.
-      const transaction = draft.transaction || checks.some((check) => check.ok && check.isScopedPragma);
-      return { ...draft, transaction, traits: traitsOf(checks) };
+      const transaction = proposal.transaction || checks.some((check) => check.ok && check.isScopedPragma);
+      return { ...proposal, transaction, traits: traitsOf(checks) };
     }
     case "open-session":
     case "clock-leap":
     case "upgrade":
     case "load":
-      return draft;
+      return proposal;
     case "kv":
       try {
-        checkKvRequest(draft.method, draft.request);
-        return draft;
+        checkKvRequest(proposal.method, proposal.request);
+        return proposal;
       } catch (error) {
         throw error instanceof KvError ? new TrivetError(error.code, error.message) : error;
       }
     case "objects": {
-      const check = checkObjectWrites(draft.writes);
+      const check = checkObjectWrites(proposal.writes);
       if (!check.ok) throw new TrivetError(check.code, check.message);
-      return draft;
+      return proposal;
     }
   }
 }
