@@ -32,14 +32,13 @@ export async function runAgent(options: AgentOptions): Promise<void> {
   const { settings, manager, logger, signal } = options;
   const failure = new Failure();
   const onFailed = (error: unknown): void => failure.fail(failedRunning(error));
-  const opened: Scope = new Scope(clock, (error) => {
-    if (opened.isClosed)
-      logger.log("error", "A part of the agent failed during shutdown.", { reason: error });
+  const scope: Scope = new Scope(clock, (error) => {
+    if (scope.isClosed) logger.log("error", "A part of the agent failed during shutdown.", { reason: error });
     onFailed(error);
   });
   const services = new Services();
   const left = new AbortController();
-  const report = manager && new ServiceReport(manager, opened);
+  const report = manager && new ServiceReport(manager, scope);
   if (report !== null) services.add("systemd", report);
   let isServing = false;
   try {
@@ -49,7 +48,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
       ...options,
       clock,
       random,
-      opened,
+      scope,
       services,
       onFailed,
       onLeft: () => left.abort("the node has left its cluster"),
@@ -80,7 +79,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
     const isStop = signal.aborted && (error === signal.reason || isTrivetError(error, "stopping"));
     if (!isStop) failure.fail(error);
   }
-  await opened.close();
+  await scope.close();
   failure.throwIfAny();
 }
 

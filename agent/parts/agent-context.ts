@@ -1,9 +1,7 @@
 import type { Settings } from "../config/settings.ts";
 import type { Services } from "../membership/view/service.ts";
-import type { Scope } from "../platform/async/scope.ts";
-import type { Clock } from "../platform/clock.ts";
+import type { Context } from "../platform/async/context.ts";
 import type { Logger } from "../platform/logger.ts";
-import type { Random } from "../platform/random.ts";
 import type { ServiceManager } from "../platform/service-manager.ts";
 import type { JoinToken } from "../security/keys/join-token.ts";
 import type { LiveSettings } from "./live-settings.ts";
@@ -25,12 +23,8 @@ export interface AgentOptions {
   readonly signal: AbortSignal;
 }
 
-/** Every part of an agent is started with this context. */
-export interface AgentContext extends AgentOptions {
-  readonly clock: Clock;
-  readonly random: Random;
-  /** Each part takes a child of this scope, so the parts stop one after another, the newest first. */
-  readonly opened: Scope;
+/** Every part of an agent is started with this context. Each takes a child of `scope`, so the parts stop one after another, the newest first. */
+export interface AgentContext extends AgentOptions, Context {
   readonly services: Services;
   /** Stops the agent with an error. */
   readonly onFailed: (error: unknown) => void;

@@ -20,12 +20,12 @@ export interface OwnData {
 
 /** Opens this node's identity, its databases and the cluster's keys. With a join token, it may wait for another node to send the keys. */
 export async function openData(agent: AgentContext): Promise<OwnData> {
-  const { settings, clusterKey, siteAuthorities, token, opened, clock, random, logger, signal } = agent;
+  const { settings, clusterKey, siteAuthorities, token, scope, clock, random, logger, signal } = agent;
   const data = await DataDirectory.open(settings.data, random, clock);
-  opened.defer(() => data.close());
+  scope.defer(() => data.close());
   const syncTimes = new SyncTimes(clock);
   const storage = new NodeStorage({ data, logger, clock, syncTimes });
-  opened.defer(() => storage.close());
+  scope.defer(() => storage.close());
   if (token !== null) await maybeFollowToken({ token, data, storage, random, logger });
   await data.bindTo(settings.cluster);
   const { privateKey: identity } = data.identity;

@@ -19,7 +19,7 @@ export function openMembership(
   { bus, discovery }: Network,
   { diskWatch, scoreCard }: MeasuredBox,
 ): Membership {
-  const { settings, token, services, nodeNames, opened, clock, random, logger, onFailed, onLeft } = agent;
+  const { settings, token, services, nodeNames, scope, clock, random, logger, onFailed, onLeft } = agent;
   const membership = new Membership({
     node: { version: VERSION, name: settings.name, broker: bus.brokerUrl },
     clusterName: settings.cluster,
@@ -46,7 +46,7 @@ export function openMembership(
     diskWatch,
     scoreCard,
     services,
-    scope: opened.child(),
+    scope: scope.child(),
     clock,
     random,
     logger,
@@ -56,7 +56,7 @@ export function openMembership(
 
   const nodes = new ClusterNodes(membership.objects);
   const members = () => membership.status().members;
-  watchClusterNodes({ nodes, members, scope: opened.child(), logger }, (names) => {
+  watchClusterNodes({ nodes, members, scope: scope.child(), logger }, (names) => {
     for (const [nodeId, name] of names) if (name !== "") nodeNames.set(nodeId, name);
     discovery.setMembers(new Set(names.keys()));
     membership.setNames(names);

@@ -28,11 +28,11 @@ export async function measureBox(
   { data, syncTimes }: OwnData,
   { bus }: Network,
 ): Promise<MeasuredBox> {
-  const { settings, opened, clock } = agent;
+  const { settings, scope, clock } = agent;
   const watermarkBytes = settings.diskWatermarkBytes;
   const diskWatch = new DiskWatch({
     ...agent,
-    scope: opened.child(),
+    scope: scope.child(),
     space: diskSpaceAt(data.path),
     watermarkBytes,
   });
@@ -41,7 +41,7 @@ export async function measureBox(
   const dataPath = await realpath(data.path);
   const meter = new Meter({
     ...agent,
-    scope: opened.child(),
+    scope: scope.child(),
     dataPath,
     syncTimes,
     files: systemFilesAt(""),

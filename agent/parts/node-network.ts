@@ -19,13 +19,13 @@ export interface Network {
 
 /** Starts this node's broker, and connects to the other nodes. */
 export async function openNetwork(agent: AgentContext, { data, directory, keys }: OwnData): Promise<Network> {
-  const { settings, siteAuthorities, nodeNames, opened, clock, random, logger } = agent;
+  const { settings, siteAuthorities, nodeNames, scope, clock, random, logger } = agent;
   const { cluster, mqtt: listen, peers } = settings;
   const { nodeId, privateKey: identity } = data.identity;
   const lifeMs = 1_000 * settings.certificateLifeS;
   const certificate =
     keys &&
-    new NodeCertificate({ privateKey: identity, cluster, ring: keys.ring, scope: opened.child(), lifeMs });
+    new NodeCertificate({ privateKey: identity, cluster, ring: keys.ring, scope: scope.child(), lifeMs });
   const bus = await Bus.open({
     cluster,
     nodeId,
@@ -44,7 +44,7 @@ export async function openNetwork(agent: AgentContext, { data, directory, keys }
       ...limitsForElections(settings.electionTimeoutMsMax),
       keepaliveS: keepaliveSFor(settings.idleHeartbeatMs),
     },
-    scope: opened.child(),
+    scope: scope.child(),
     clock,
     random,
     logger,
@@ -61,7 +61,7 @@ export async function openNetwork(agent: AgentContext, { data, directory, keys }
     nodeId,
     cluster,
     bus,
-    scope: opened.child(),
+    scope: scope.child(),
   });
   return { certificate, bus, discovery };
 }

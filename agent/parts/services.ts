@@ -8,7 +8,6 @@ import { ETCD_SOCKET, findKubernetesMode } from "../kubernetes/installation.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
-import type { Scope } from "../platform/async/scope.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
 import { reserveBytes } from "../replica/disk-state.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
@@ -31,10 +30,8 @@ interface CoreParts extends AgentContext, OwnData, Network, MeasuredBox {
   readonly membership: Membership;
 }
 
-/** A service can take this as its options, and declare only the fields that it needs. */
+/** A service can take this as its options, and declare only the fields that it needs. Each service gets its own scope. */
 interface ServiceContext extends CoreParts {
-  /** Each service gets its own scope. */
-  readonly scope: Scope;
   readonly nodeId: string;
   readonly clusterId: () => string | null;
   readonly status: () => AgentStatus;
@@ -53,7 +50,7 @@ export async function startServices(core: CoreParts): Promise<void> {
     name: string,
     start: (context: ServiceContext) => Started | Promise<Started>,
   ): Promise<Started> => {
-    const service = await start({ ...node, scope: node.opened.child() });
+    const service = await start({ ...node, scope: node.scope.child() });
     if (service !== null) node.services.add(name, service);
     return service;
   };
@@ -67,7 +64,7 @@ export async function startServices(core: CoreParts): Promise<void> {
   node.services.add("time zone", new ClusterTimeZone(node));
 }
 
-async function contextFor(core: CoreParts): Promise<Omit<ServiceContext, "scope">> {
+async function contextFor(core: CoreParts): Promise<ServiceContext> {
   const { settings, data, membership } = core;
   return {
     ...core,
