@@ -1,14 +1,14 @@
 import { runSeed, type SeedResult } from "./run-seed.ts";
 
 /**
- * A process that runs seeds, one after the other, as its parent names them. The code that it loads may be rewritten
- * (`rewrite-sources.ts`), which is why it is a process of its own.
+ * A child process that runs the seeds that its parent sends, one at a time. It is a separate process because the code that it loads may be
+ * rewritten (`rewrite-sources.ts`).
  */
 export type ChildRequest = { readonly seed: number; readonly withLog: boolean };
 
 export interface ChildReply {
   readonly result: SeedResult;
-  /** Of all seeds so far in this process. */
+  /** The marks that all seeds in this process have reached so far. */
   readonly marks: readonly string[];
 }
 

@@ -16,8 +16,8 @@ import { SimRandom } from "./model/sim-random.ts";
 import { NOBODY, World } from "./model/world.ts";
 
 /**
- * One exclusive pod on three boxes. `Lease`, `Takeovers` and `FailureDetector` are the agent's. The store, Kubernetes and `fence.sh` are
- * models. Each box has two clocks with speeds of their own. Any agent may believe that it leads, at any time.
+ * Simulates one exclusive pod on three boxes. `Lease`, `Takeovers` and `FailureDetector` are the agent's real code. The store, Kubernetes
+ * and `fence.sh` are models. Each box has two clocks that drift independently. Any agent may believe that it leads, at any time.
  */
 
 /** The bounds that `lease.ts` states. */
@@ -54,13 +54,13 @@ class Site {
     return this.world.nowMs < BAD_TIME_MS;
   }
 
-  /** Of one way of a request. */
+  /** The one-way delay of a request. */
   delayMs(): number {
     const isSlow = this.isBad && this.random.isTrue(this.#slowRate);
     return isSlow ? this.random.between(1_000, 12_000) : this.random.magnitude(1, 50);
   }
 
-  /** As a judge does that had begun to doubt the box before its fault. */
+  /** Marks the box as out, like a failure detector that already suspected it before its fault. */
   mark(box: number): void {
     const object = this.objects.get(`${box}`);
     if (object === undefined) return;
@@ -71,7 +71,7 @@ class Site {
     this.objects.set(object.name, { ...object, body, revision: ++this.revision });
   }
 
-  /** Its controller makes the next pod once this one is gone. */
+  /** Deletes the pod. Its controller then creates the next one. */
   delete(uid: number): void {
     if (this.pod?.uid !== uid) return;
     this.pod = null;
@@ -79,7 +79,7 @@ class Site {
       const fit = this.boxes.filter((box) => box.isOn && !box.isCut);
       const { number: box } = this.random.pick(fit.length > 0 ? fit : this.boxes);
       this.pod = { uid: uid + 1, box };
-      this.log(`pod ${uid + 1} is for box ${box}`);
+      this.log(`pod ${uid + 1} is scheduled on box ${box}`);
     });
   }
 }
@@ -87,7 +87,7 @@ class Site {
 class FenceBox {
   readonly number: number;
   readonly #site: Site;
-  /** U, for the fence and the kubelet; and M, for the agent. */
+  /** Clock U serves the fence and the kubelet. Clock M serves the agent. */
   readonly #kernel: SimClock;
   readonly #agentClock: SimClock;
   isOn = false;
@@ -118,7 +118,7 @@ class FenceBox {
     return this.#site.world.nowMs < this.#cutUntilMs;
   }
 
-  /** Not counting what `lease.ts` says that no lease can cover: the moment after a suspension. */
+  /** Excludes the moment after a suspension, which no lease can cover (see `lease.ts`). */
   get writes(): boolean {
     return this.#running !== null && this.#site.world.nowMs > this.#wakesMs + FENCE_MS_MAX;
   }
@@ -212,7 +212,7 @@ class FenceBox {
     const agent = ++this.#agents;
     const isAlive = (): boolean => this.#agents === agent;
     const clock = this.#agentClock.forProcess(this.number, isAlive, () => 0);
-    /** What has left the box is done, whatever becomes of the agent. Its answer may be lost. */
+    /** A request that has left the box takes effect, whatever happens to the agent. Its response may be lost. */
     const ask = <T>(act: () => T): Promise<T> =>
       new Promise((resolve, reject) => {
         const answerMs = site.delayMs();
@@ -223,7 +223,7 @@ class FenceBox {
         site.world.at(site.delayMs(), NOBODY, () => {
           try {
             const result = act();
-            // The worst moment: behind an answer that is long on its way.
+            // Strike at the worst moment: while a slow response is in flight.
             if (answerMs > 6_000 && this.writes && site.random.isTrue(0.1)) this.strike();
             if (site.isBad && site.random.isTrue(0.02)) fail();
             else answer(() => resolve(result));
@@ -301,7 +301,7 @@ class FenceBox {
           ask(() => (site.pod?.box === number ? [{ namespace: "", name: "", uid: `${site.pod.uid}` }] : []));
         const taken = (await takeovers.take(`${number}`, list)) ?? [];
         if (taken.length > 0 && site.pod?.box === number && site.isBad && site.random.isTrue(0.3)) {
-          // The box comes back just then, and this agent pauses.
+          // The box returns at this very moment, and this agent pauses.
           (site.boxes[number] as FenceBox).#cutUntilMs = 0;
           await new Promise<void>((resolve) => clock.setTimer(15_000, resolve));
         }
@@ -321,7 +321,7 @@ class FenceBox {
 
 type Ask = <T>(act: () => T) => Promise<T>;
 
-/** A read that is not linearizable is answered from the box's own copy. */
+/** A read that is not linearizable is served from the box's own replica. */
 function storeOf(site: Site, ask: Ask, copy: () => ReadonlyMap<string, StoredObject>): RecordStore {
   return {
     async get({ name }, { level }) {
@@ -345,7 +345,7 @@ function storeOf(site: Site, ask: Ask, copy: () => ReadonlyMap<string, StoredObj
 
 /**
  * Boxes are cut off, pause, die and return, and the pod must never run twice. At the end its box dies for good, and it must run on another
- * one. Resolves with what went wrong; null if nothing did.
+ * one. Resolves with the failure, or null.
  */
 export async function runFence(seed: number, log: ((line: string) => void) | null): Promise<unknown> {
   const site = new Site(seed, log);

@@ -6,14 +6,14 @@ import { NOBODY, World } from "./model/world.ts";
 
 const BAD_TIME_MS_MIN = 2_000;
 const BAD_TIME_MS_MAX = 60_000;
-/** From the last return on. */
+/** Counted from the time when the last box returns. */
 const SETTLED_MS_MAX = 60_000;
 const LOOK_MS = 500;
 const LONG_MS = 5_000;
 
 /**
- * New boxes are switched on and found a cluster, on slow disks and a bad network, while some of them hang, die and return at each step of
- * it. Then nothing goes wrong any more, and a minute later all must be in one cluster that is led. Resolves with what went wrong; null if nothing did.
+ * New boxes start and found a cluster, on slow disks and a bad network, while some of them hang, die and return at each step. Then the
+ * faults end, and within a minute all boxes must be in one cluster with a leader. Resolves with the failure, or null.
  */
 export async function runFounding(seed: number, log: ((line: string) => void) | null): Promise<unknown> {
   const random = SimRandom.forPurpose(seed, "founding");
@@ -70,7 +70,7 @@ export async function runFounding(seed: number, log: ((line: string) => void) | 
   return end.error;
 }
 
-/** The founder is gone for long once some of the others have joined, before it can lead them; sometimes another one is, too. */
+/** Takes the founder down for a long time after some boxes have joined, but before it can lead them. Sometimes takes down a second box. */
 function strikeFounder({ world, random, boxes }: FoundingSite): void {
   const joinedCount = random.below(boxes.length);
   const alsoCount = random.pick([0, 0, 1]);

@@ -2,7 +2,7 @@ import { readdirSync, readFileSync } from "node:fs";
 import { basename, join } from "node:path";
 import { marksIn } from "./rewrite-source.ts";
 
-/** What the simulator runs of the agent as it is: whole folders, and of another one these files. */
+/** The agent code that the simulator runs unmodified: these whole folders, and the listed files of `membership`. */
 const FOLDERS = ["raft", "log", "replica"];
 const FILES = [
   "cluster-planner.js",
@@ -17,7 +17,7 @@ const OWN = ["model/model-store.js", "model/kv-clients.js", "checks/lease-watch.
   join("..", "test", "sim", name),
 );
 
-/** All marks in these, by name. `root` holds the compiled agent. */
+/** The names of all marks in those files. `root` holds the compiled agent. */
 export function listMarks(root: string): readonly string[] {
   const agent = join(root, "agent");
   const filesIn = (folder: string): readonly string[] =>

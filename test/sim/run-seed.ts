@@ -31,7 +31,7 @@ import { NOBODY, World } from "./model/world.ts";
 
 export interface SeedResult {
   readonly seed: number;
-  /** What was broken; null if nothing was. */
+  /** Describes the failure. Null if there was none. */
   readonly violation: string | null;
   readonly failure: FailureKind | null;
   readonly requests: Counts;
@@ -49,7 +49,10 @@ export type RunLog = (line: string) => void;
 const BAD_TIME_MS_MIN = 8_000;
 const BAD_TIME_MS_MAX = 60_000;
 
-/** One run: the founding of a cluster; the fence; then another cluster, a bad time, a good end. A function of the seed, and of the code under test. */
+/**
+ * Runs one seed: the founding scenario, the fence scenario, and then a cluster with a fault phase and a recovery phase. The result depends
+ * only on the seed and on the code under test.
+ */
 export async function runSeed(seed: number, log: RunLog | null): Promise<SeedResult> {
   const earlyError = (await runFounding(seed, log)) ?? (await runFence(seed, log));
   const random = new SimRandom(seed);
@@ -76,7 +79,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     { length: nodeCount + spareCount },
     (_, nth) => "abcdef0"[nth]?.repeat(32) ?? "",
   );
-  // The others join by themselves, where there is a planner.
+  // With a planner, the other nodes join by themselves.
   const isAlone = mix.placement.policy !== null && streamOf("founders").isTrue(0.5);
   const founderCount = isAlone ? 1 : nodeCount;
   const badTimeMs = random.magnitude(BAD_TIME_MS_MIN, BAD_TIME_MS_MAX);
@@ -84,7 +87,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
   const nodes: SimNode[] = [];
   const write = (who: string, text: string) => log?.(`${world.nowMs.toFixed(3).padStart(11)} ${who} ${text}`);
   log?.(
-    `seed ${seed}: ${founderCount} of ${nodeIds.length} nodes are founders, bad time ${Math.round(badTimeMs)} ms, ${JSON.stringify(mix)}`,
+    `seed ${seed}: ${founderCount} of ${nodeIds.length} nodes are founders, fault phase ${Math.round(badTimeMs)} ms, ${JSON.stringify(mix)}`,
   );
 
   const around: Surroundings = {

@@ -6,7 +6,7 @@ export interface SimulatorEnd {
   readonly lines: readonly string[];
 }
 
-/** `npm run sim -- ...args`, without the compiling. */
+/** Runs `npm run sim -- ...args` without compiling first. */
 export function runSimulator(...args: readonly string[]): Promise<SimulatorEnd> {
   return new Promise((resolve) => {
     const script = join(import.meta.dirname, "main.js");

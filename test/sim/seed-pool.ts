@@ -19,8 +19,8 @@ export class SeedPool {
   }
 
   /**
-   * Calls `onReply` for every seed, in any order, until it returns false or there are no more. Seeds that were not begun are left in
-   * an iterator.
+   * Calls `onReply` for every seed, in any order, until it returns false or the seeds run out. Seeds that were not started remain in the
+   * iterator.
    */
   async run(
     seeds: Iterable<number>,

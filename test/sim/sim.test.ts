@@ -10,7 +10,7 @@ import { marksIn, rewriteSource } from "./rewrite-source.ts";
 import { runSeed } from "./run-seed.ts";
 import { runSimulator } from "./run-simulator.ts";
 
-/** A bug that seeds find by doing wrong, by losing what was confirmed, and by standing still. `npm run sim -- --mutations` has all. */
+/** One bug each that causes wrong behaviour, loses acknowledged data, and stops progress. `npm run sim -- --mutations` runs all bugs. */
 const QUICK_MUTATIONS = [
   "acknowledge before the sync",
   "grant a vote to a log that is behind",
@@ -20,10 +20,10 @@ const QUICK_MUTATIONS = [
 /** A sample: `.ci/run` runs the first 400 seeds. */
 const SEEDS = IS_LONG ? 1_000 : 20;
 
-// On a busy machine they take minutes.
+// On a busy machine these tests take minutes.
 t.setTimeout(1_200_000);
 
-t.test("nothing that the agent promises is broken in some seeds", async (t) => {
+t.test("a sample of seeds finds no violation", async (t) => {
   const { code, lines } = await runSimulator("--first", "1", "--seeds", String(SEEDS));
   t.equal(code, 0, lines.join("\n"));
   t.match(lines.join("\n"), new RegExp(`^${SEEDS} seeds, 0 violations, `, "m"));
@@ -47,15 +47,15 @@ t.test("a seed replays exactly", async (t) => {
   t.match(lines.at(-2), new RegExp(`"traceHash":${other.traceHash},`), "--seed, in a process of its own");
 });
 
-/** Of a bug of the simulator itself. It replays that only as long as the mix stays as it is. */
-t.test("seed 782 stays mended", async (t) => {
+/** This seed exposed a bug in the simulator itself. It reproduces that scenario only while the fault mix is unchanged. */
+t.test("seed 782 still passes", async (t) => {
   const { violation } = await runSeed(782, null);
   t.equal(violation, null);
 });
 
 for (const mutation of QUICK_MUTATIONS) {
   t.test(`a planted bug is found: ${mutation}`, async (t) => {
-    // The first seeds find them: several at once would only do more than is needed.
+    // The first seeds find these bugs, so parallel jobs would only waste work.
     const { code, lines } = await runSimulator("--mutations", "--mutation", mutation, "--jobs", "1");
     t.equal(code, 0, lines.join("\n"));
     t.match(lines[0], /caught by seed \d+/);
@@ -69,7 +69,7 @@ t.test("--mutations exits with 1 and names the bug that no seed has found", asyn
   t.match(lines.at(-1), new RegExp(`^1 mutations, 0 caught, 1 survived in \\d+ s: ${rare}$`));
 });
 
-t.test("dismiss() counts no seed that fails without the bug, nor one that fails for another reason", (t) => {
+t.test("dismiss() rejects a seed that also fails without the bug, or that fails for another reason", (t) => {
   const wrong = { failure: "wrong" } as const;
   const sound = { violation: null };
   t.equal(dismiss({}, wrong, sound), null);
@@ -83,7 +83,7 @@ t.test("dismiss() counts no seed that fails without the bug, nor one that fails 
   t.end();
 });
 
-t.test("--mutation with a bug that a seed finds exits with 1 and says so", async (t) => {
+t.test("--mutation exits with 1 and reports the violation when a seed finds the bug", async (t) => {
   const mutation = "read before what was asked for is applied";
   const { code, lines } = await runSimulator("--seeds", "4", "--mutation", mutation);
   t.equal(code, 1);
@@ -91,7 +91,7 @@ t.test("--mutation with a bug that a seed finds exits with 1 and says so", async
   t.match(lines.at(-1), /^4 seeds, [1-9]\d* violations/);
 });
 
-t.test("rewriteSource() makes calls of the marks and plants the bug at its place", (t) => {
+t.test("rewriteSource() turns marks into calls and plants the bug", (t) => {
   const text = "if (a) {\n    // mark: raft: rare\n    b();\n}\nlet c = `// mark: not one`;\n";
   t.strictSame(marksIn(text), ["raft: rare"]);
   const mutation = { file: "f.ts", find: "b(); }", replace: "}" };

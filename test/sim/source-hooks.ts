@@ -10,7 +10,7 @@ export const initialize: InitializeHook<{ readonly mutation: string | null }> = 
   edits = data.mutation === null ? [] : editsOf(findMutation(data.mutation));
 };
 
-/** Where the compiler has put everything. */
+/** The compiler's output directory. */
 const ROOT = new URL("../../", import.meta.url).href;
 
 /** Rewrites the agent's code, and the simulator's model and checks, which have marks and planted bugs too. */

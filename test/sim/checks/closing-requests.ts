@@ -8,22 +8,22 @@ import { endOfChange, endOfRead, endOfWrite, type RequestEnd } from "./request-e
 import { check } from "./violation.ts";
 
 const TIMEOUT_MS = 5_000;
-/** Nobody else writes it. */
+/** No other client writes this key. */
 const KEY = "once";
 
 export interface ClosingRequestsOptions {
   readonly random: SimRandom;
-  /** Of the nodes that are well and belong to the cluster. */
+  /** Returns the healthy members of the cluster. */
   readonly members: () => readonly SimNode[];
   readonly leader: () => SimNode | undefined;
-  /** Resolves when it holds, in the time that there is. */
+  /** Resolves once the condition holds. The run fails if that takes too long. */
   readonly until: (what: string, isMet: () => Promise<boolean>) => Promise<void>;
   readonly log: (text: string) => void;
 }
 
 /**
- * One request of each kind when all is well, where none may fail for good: who promises much and does nothing breaks no promise that
- * could be watched.
+ * Sends one request of each kind to the healthy cluster. Each must succeed eventually: the safety checks alone would pass a cluster that
+ * never does anything.
  */
 export class ClosingRequests {
   readonly #options: ClosingRequestsOptions;
@@ -38,7 +38,7 @@ export class ClosingRequests {
     await this.#changeMembers();
   }
 
-  /** By the same session and sequence through every member: it applies once, and each is told what the first was. */
+  /** Sends a write with the same session and sequence through every member. It must apply once, and each must return the first result. */
   async #writeOnce(): Promise<void> {
     const { until, members, random } = this.#options;
     let id = 0;
@@ -51,17 +51,17 @@ export class ClosingRequests {
       if (typeof opened === "number") id = opened;
       return typeof opened === "number";
     });
-    // A second time it would find another value, and change nothing.
+    // If this were applied twice, the second time would find a different value and change nothing.
     const operation = { kind: "cas", key: KEY, from: null, to: KEY } as const;
     for (const node of members()) {
-      await until(`a write of a session is answered by node ${node.number}`, async () => {
+      await until(`node ${node.number} answers a write with a session`, async () => {
         if (!members().includes(node)) return true;
         const answer = await this.#write(node, operation, id);
         if (typeof answer === "string") return false;
         const [result] = answer;
         check(
           result?.kind === "changed" && result.rowsAffected === 1,
-          () => `a write of a session was answered ${JSON.stringify(result)} when it was repeated`,
+          () => `a retried write with a session returned ${JSON.stringify(result)}`,
         );
         return true;
       });
@@ -78,7 +78,7 @@ export class ClosingRequests {
     const answer = await process
       .whileAlive(process.sql.execute([statementOf(operation)], options))
       .catch((error: unknown) => {
-        // Nothing is lost any more that the session could have been told twice of.
+        // The faults have ended, so the session has no reason to expire.
         check(!isTrivetError(error, "session-expired"), () => `the session ${id} is gone`);
         return endOfWrite(error);
       });
@@ -105,20 +105,20 @@ export class ClosingRequests {
     }
   }
 
-  /** Who is lost goes; if nobody is, one changes between voter and learner, at times the leader. */
+  /** Removes lost members. If there are none, promotes or demotes one member, which may be the leader. */
   async #changeMembers(): Promise<void> {
     const { until, leader, members, log } = this.#options;
     await until("the members are changed", async () => {
       const replica = leader()?.process?.replica;
       if (replica == null) return false;
       const target = this.#target(replica.status());
-      // One that is alone has nobody to change with.
+      // A single member has no one to swap roles with.
       if (target === null) return members().length < 2;
-      log(`members are to be ${JSON.stringify(target)} in the end`);
+      log(`final membership change to ${JSON.stringify(target)}`);
       const change = replica.members.change(target, TIMEOUT_MS).then(() => "done", endOfChange);
       return (await change) === "done";
     });
-    await until("who is no voter leads no more", async () => {
+    await until("the leader is a voter", async () => {
       const { memberId, process } = leader() ?? {};
       return memberId !== undefined && process?.replica?.status().voters.includes(memberId) === true;
     });
@@ -143,7 +143,7 @@ export class ClosingRequests {
     const moved = random.pick(well);
     const without = (ids: readonly string[]) => ids.filter((id) => id !== moved);
     if (!voters.includes(moved)) return { voters: [...voters, moved], learners: without(learners) };
-    // One must stay: the last voter changes places with another member.
+    // One voter must remain, so the last voter swaps roles with another member.
     const remaining = voters.length > 1 ? without(voters) : [random.pick(without(well))];
     return { voters: remaining, learners: [...learners.filter((id) => !remaining.includes(id)), moved] };
   }

@@ -24,7 +24,7 @@ function holds(watch: ClusterWatch, memberIds: string, ...entries: readonly Entr
   }
 }
 
-/** What a member says of itself in term 2, with a log of four entries in its memory. */
+/** The Raft state of a member in term 2, with a log of four entries in memory. */
 function standing(
   id: string,
   role: Standing["role"],
@@ -41,7 +41,7 @@ function leads(watch: ClusterWatch, ...place: [index: number, Configuration, com
   watch.observe(standing("a", "leader", ...place));
 }
 
-/** A cluster of a, b and c that is led by a and has committed its founding. */
+/** A cluster of a, b and c. Its leader is a, and its founding entry is committed. */
 function foundedCluster(): ClusterWatch {
   const watch = new ClusterWatch();
   holds(watch, "abc", FOUNDING, NOOP);
@@ -50,7 +50,7 @@ function foundedCluster(): ClusterWatch {
   return watch;
 }
 
-t.test("observe() wants a majority of both sets while the leader goes by a joint configuration", (t) => {
+t.test("observe() requires a majority of both sets while the leader is in a joint configuration", (t) => {
   const watch = foundedCluster();
   holds(watch, "ade", FOUNDING, NOOP, JOINING);
   t.throws(() => leads(watch, 3, JOINT, 3), /a committed 3\/2, which 1 of 3 disks hold/);
@@ -61,7 +61,7 @@ t.test("observe() wants a majority of both sets while the leader goes by a joint
 });
 
 t.test(
-  "observe() wants one of the new set alone once the leader has left it, on its disk or not yet",
+  "observe() requires only the new set's majority once the leader has left the joint configuration, even before that is durable",
   (t) => {
     const watch = foundedCluster();
     holds(watch, "abcde", FOUNDING, NOOP, JOINING);
@@ -75,7 +75,7 @@ t.test(
   },
 );
 
-t.test("observe() wants of a new leader what was committed before its term, and no more (seed 831)", (t) => {
+t.test("observe() requires a new leader to hold only what was committed before its term (seed 831)", (t) => {
   const watch = foundedCluster();
   holds(watch, "ab", { kind: "noop", index: 3, term: 2 }, { kind: "noop", index: 4, term: 4 });
   const wins = (id: string, term: number, terms: readonly number[], commitIndex: number): void => {
@@ -88,11 +88,11 @@ t.test("observe() wants of a new leader what was committed before its term, and 
   t.end();
 });
 
-t.test("givenUp() goes by the configuration that the last commit was counted with", (t) => {
+t.test("givenUp() uses the configuration that the last commit was counted with", (t) => {
   const watch = foundedCluster();
   holds(watch, "abcde", NOOP, JOINING);
   leads(watch, 3, JOINT, 3);
-  // The joint configuration is left at 5: that is not committed itself, and the entry before it counts by the new set at once.
+  // Entry 5 leaves the joint configuration. It is not committed yet, but entry 4 is already counted with the new set.
   const entries = [{ kind: "noop", index: 4, term: 2 } as const, configurationAt(5, 2, NEW)];
   holds(watch, "ad", ...entries);
   const termAt = (index: number) => (index > 5 ? undefined : Math.min(index, 2));
@@ -104,7 +104,7 @@ t.test("givenUp() goes by the configuration that the last commit was counted wit
   t.end();
 });
 
-t.test("observe() wants the leader to go by what stands in its log", (t) => {
+t.test("observe() requires the leader to use the configuration in its log", (t) => {
   const watch = foundedCluster();
   holds(watch, "abcde", JOINING);
   t.throws(() => leads(watch, 1, OLD, 3), /goes by the configuration of 1, its log has one at 3/);
@@ -113,7 +113,7 @@ t.test("observe() wants the leader to go by what stands in its log", (t) => {
   t.end();
 });
 
-t.test("observe() wants a follower to fall back to the configuration before one that was cut off", (t) => {
+t.test("observe() requires a follower to revert to the previous configuration after a truncation", (t) => {
   const watch = foundedCluster();
   holds(watch, "b", { kind: "noop", index: 3, term: 2 });
   t.throws(
@@ -124,7 +124,7 @@ t.test("observe() wants a follower to fall back to the configuration before one 
   t.end();
 });
 
-t.test("observe() wants a member to know the last configuration of its snapshot", (t) => {
+t.test("observe() requires a member to know the last configuration of its snapshot", (t) => {
   const watch = foundedCluster();
   holds(watch, "abcde", JOINING);
   leads(watch, 3, JOINT, 3);
@@ -149,7 +149,7 @@ t.test("a joint configuration may be left once it is committed", (t) => {
   t.end();
 });
 
-t.test("observe() finds out who knows of a commit before a leader has counted it", (t) => {
+t.test("observe() rejects a commit index that no leader has reached", (t) => {
   const watch = foundedCluster();
   holds(watch, "abc", JOINING);
   t.throws(
@@ -171,7 +171,7 @@ t.test("hasQuorumWithout() keeps a disk with the founding entry", (t) => {
   t.end();
 });
 
-t.test("hasQuorumWithout() knows the voters that a leader is asked for", (t) => {
+t.test("hasQuorumWithout() includes the voters of a requested change", (t) => {
   const watch = foundedCluster();
   const isOver = watch.wanted(["a", "d", "e"]);
   t.equal(watch.hasQuorumWithout(new Set("de")), false);
@@ -181,7 +181,7 @@ t.test("hasQuorumWithout() knows the voters that a leader is asked for", (t) => 
   t.end();
 });
 
-t.test("hasQuorumWithout() knows the configuration that a member goes by and has not written yet", (t) => {
+t.test("hasQuorumWithout() includes a configuration that a member uses but has not written yet", (t) => {
   const watch = foundedCluster();
   t.equal(watch.hasQuorumWithout(new Set("d")), true);
   leads(watch, 3, { ...JOINT, voters: ["a", "d"] }, 2);

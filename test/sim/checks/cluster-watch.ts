@@ -11,49 +11,50 @@ import type { Effect } from "../model/model-file.ts";
 import { KnownEntries, LogWatch } from "./log-watch.ts";
 import { check } from "./violation.ts";
 
-/** Where a cluster's first configuration stands (`foundCluster`). */
+/** The index of a cluster's first configuration (`foundCluster`). */
 const FOUNDING_INDEX = 1;
 
-/** What a member says of itself, as far as it is watched: its memory, which its disk follows. */
+/** The part of a member's in-memory Raft state that is checked. Its disk may lag behind. */
 export type Standing = Pick<
   Raft,
   "id" | "role" | "term" | "configuration" | "configurationIndex" | "commitIndex" | "base" | "termAt"
 >;
 
 /**
- * Watches the cluster from above, with what no member can know, and fails at the first step that breaks a promise
- * (Raft figure 3: election safety, log matching, leader completeness, state machine safety).
+ * Observes the cluster with global knowledge that no member has, and fails at the first step that violates a safety property (Raft figure
+ * 3: election safety, log matching, leader completeness, state machine safety).
  */
 export class ClusterWatch {
   readonly #knownEntries = new KnownEntries();
   readonly #logs = new Map<string, LogWatch>();
   readonly #leaders = new Map<number, string>();
-  /** Who got whose vote: by term, by voter. */
+  /** The candidate that got each vote, by term and voter. */
   readonly #votes = new Map<number, Map<string, string>>();
-  /** The terms of what was ever committed, from index 0. It only grows. */
+  /** The terms of all entries ever committed, from index 0. Append-only. */
   readonly #committed: number[] = [0];
-  /** In which term each of them was committed: a leader commits what it has inherited, too. */
+  /** The term in which each of those entries was committed. A leader also commits entries of earlier terms. */
   readonly #committedIn: number[] = [0];
   /**
-   * So far some leader has committed by counting copies, and what it counted by: what any member knows to be committed stands before it.
+   * The highest index that a leader has committed by counting replicas, and the configuration it counted with. No member's commit index may
+   * be higher.
    */
   #counted: { readonly index: number; readonly by: Pick<Configuration, "voters" | "outgoing"> } = {
     index: 0,
     by: EMPTY_CONFIGURATION,
   };
-  /** All that were committed. A log that begins with a snapshot does not hold the last one. */
+  /** All committed configurations. A log that begins with a snapshot may not hold the last one. */
   readonly #configurations: PlacedConfiguration[] = [];
-  /** Members of old that none of the last configuration is. */
+  /** Former members, which are not in the last configuration. */
   readonly #left = new Set<string>();
   readonly #commits = new Map<string, number>();
-  /** Voters that were asked for and are not in anybody's log yet. */
+  /** Voter sets that were requested but are not in any log yet. */
   readonly #wanted = new Set<readonly string[]>();
-  /** As the last process of each has it. */
+  /** The state of each member's latest process. */
   readonly #members = new Map<string, Standing>();
-  /** How many answers to heartbeats and appends were sent to each member. */
+  /** How many heartbeat and append responses were sent to each member. */
   readonly #answers = new Map<string, number>();
   readonly #writtenAt = new Map<string, number>();
-  /** There is more than one truth from now on: see `drillLostWrites`. What was committed before proves nothing any more. */
+  /** True once the history has forked (see `drillLostWrites`). Earlier commits prove nothing after that. */
   hasForked = false;
 
   logOf(memberId: string): LogWatch {
@@ -73,12 +74,12 @@ export class ClusterWatch {
     return this.#committed.length - 1;
   }
 
-  /** Up to here some leader has committed by counting copies. */
+  /** The highest index that a leader has committed by counting replicas. */
   get countedIndex(): number {
     return this.#counted.index;
   }
 
-  /** The last one that was committed. */
+  /** The last committed configuration. */
   get #configuration(): Configuration {
     return this.#configurations.at(-1)?.configuration ?? EMPTY_CONFIGURATION;
   }
@@ -88,7 +89,7 @@ export class ClusterWatch {
     this.#members.delete(memberId);
   }
 
-  /** A vote has left its voter. It can never be taken back: not by a crash either (Raft 5.2). */
+  /** Records that a vote was sent. It can never be revoked, not even by a crash (Raft 5.2). */
   voted(voter: string, term: number, candidate: string): void {
     const votes = this.#votes.get(term) ?? new Map<string, string>();
     this.#votes.set(term, votes);
@@ -97,14 +98,14 @@ export class ClusterWatch {
     votes.set(voter, candidate);
   }
 
-  /** An answer to a heartbeat or an append has left for this member. */
+  /** Records that a heartbeat or append response was sent to this member. */
   answered(leader: string): void {
     this.#answers.set(leader, (this.#answers.get(leader) ?? 0) + 1);
   }
 
   /**
-   * A leader is asked for a read index. Returns what to call when it gives one: only answers that were sent after the question show that
-   * it still led then (Raft thesis 6.4). A stale read that follows from an older answer is far rarer than the mistake itself.
+   * Records a read index request, and returns a function to call when the leader grants it. Only responses sent after the request prove
+   * that it was still the leader (Raft thesis 6.4). This is checked directly, because the mistake rarely causes a stale read.
    */
   readAsked(leader: Pick<Standing, "id" | "configuration">): () => void {
     const { id } = leader;
@@ -113,11 +114,11 @@ export class ClusterWatch {
     return () =>
       check(
         wasAlone || isAlone() || this.#answers.get(id) !== before,
-        () => `${id} confirmed a read, and nobody has answered it since the read was asked`,
+        () => `${id} confirmed a read without any response since the read was requested`,
       );
   }
 
-  /** After every step of a member. */
+  /** Call this after every step of a member. */
   observe(member: Standing, replicaFault: ReplicaFault | null = null): void {
     const { id, role, commitIndex } = member;
     this.#members.set(id, member);
@@ -138,7 +139,7 @@ export class ClusterWatch {
     for (let index = before + 1; index <= commitIndex; index += 1) this.#commit(member, index);
   }
 
-  /** A member's store has applied an entry. */
+  /** Records that a member's store has applied an entry. */
   applied(memberId: string, entry: StoreEntry, { written }: Effect): void {
     if (this.hasForked) return;
     const { index, term } = entry;
@@ -158,8 +159,8 @@ export class ClusterWatch {
   }
 
   /**
-   * A member gives its data up: of those by whom the last commit was counted, a majority of others must hold it. The last committed
-   * configuration may be another one: a joint one is left by an entry that counts by the new set before it is committed itself.
+   * Checks that a member may discard its data: without it, a majority of the configuration that counted the last commit must hold that
+   * entry. This may not be the last committed configuration, because the entry that leaves a joint one takes effect before it commits.
    */
   givenUp(memberId: string): void {
     if (this.hasForked) return;
@@ -177,7 +178,7 @@ export class ClusterWatch {
     }
   }
 
-  /** A member's store was replaced by another's. */
+  /** Records that a member has installed a snapshot. */
   installed(memberId: string, { index, term }: LogPosition): void {
     if (this.hasForked) return;
     check(
@@ -186,7 +187,7 @@ export class ClusterWatch {
     );
   }
 
-  /** A leader is asked for these voters: it may propose them at any time, until what this returns is called. */
+  /** Records that a leader was asked for these voters. It may propose them at any time until the returned function is called. */
   wanted(voters: readonly string[]): () => void {
     const entry = [...voters];
     this.#wanted.add(entry);
@@ -197,7 +198,7 @@ export class ClusterWatch {
   hasQuorumWithout(lost: ReadonlySet<string>): boolean {
     if (!this.#isFoundedWithout(lost)) return false;
     const written = [...this.#logs.values()].flatMap((log) => log.configurationsFrom(this.commitIndex));
-    // A disk without room has not been given yet what its member goes by.
+    // A member with a full disk may use a configuration that it has not written yet.
     const inForce = [...this.#members.values()].map(({ configuration }) => configuration);
     const wanted = [...this.#wanted].map((voters) => ({ voters, outgoing: [] }));
     return [this.#configuration, ...written, ...inForce, ...wanted].every(
@@ -205,7 +206,7 @@ export class ClusterWatch {
     );
   }
 
-  /** A client was told that its write has happened. */
+  /** Records that a write was acknowledged to a client. */
   acknowledged(value: string): void {
     check(
       this.hasForked || this.#writtenAt.has(value),
@@ -213,7 +214,7 @@ export class ClusterWatch {
     );
   }
 
-  /** Until the founding entry is committed it may be on one disk only: without that nobody could ever campaign. */
+  /** Until the founding entry is committed, only one disk may hold it. If that disk were lost, no member could ever campaign. */
   #isFoundedWithout(lost: ReadonlySet<string>): boolean {
     if (this.commitIndex >= FOUNDING_INDEX) return true;
     return [...this.#logs].some(
@@ -225,7 +226,7 @@ export class ClusterWatch {
     const { id, term, commitIndex } = leader;
     if (this.#leaders.get(term) !== id) this.#newLeader(leader);
     if (commitIndex <= this.#counted.index) return;
-    // Counting copies commits only entries of the own term, and with them what stands before (Raft 5.4.2, figure 8).
+    // Counting replicas commits only entries of the current term, and with them all earlier ones (Raft 5.4.2, figure 8).
     const found = leader.termAt(commitIndex);
     check(found === term, () => `${id} committed ${commitIndex}/${found} by counting in term ${term}`);
     this.#checkConfiguration(leader);
@@ -239,7 +240,7 @@ export class ClusterWatch {
     this.#checkConfiguration(leader);
     this.#checkElected(leader);
     for (const [index, committedTerm] of this.#committed.entries()) {
-      // Votes may come so late that a later term has committed more by then (Raft 5.4.3 speaks of earlier terms only).
+      // Votes may arrive after a later term has committed more entries. Raft 5.4.3 covers earlier terms only.
       if (index < base.index || (this.#committedIn[index] ?? 0) >= term) continue;
       const found = leader.termAt(index);
       check(
@@ -256,8 +257,8 @@ export class ClusterWatch {
   }
 
   /**
-   * What a member goes by stands in its log, also when that was cut off and has grown again (Raft 6); or it is the last one of what the
-   * log has forgotten. One that has lost its copy of the data may not know it.
+   * A member's configuration must be in its log, even after a truncation (Raft 6), or be the last one in the compacted prefix. A member
+   * that has lost its databases may not know it.
    */
   #checkInForce(member: Standing, replicaFault: ReplicaFault | null): void {
     const { id, base, configurationIndex: index } = member;
@@ -279,19 +280,19 @@ export class ClusterWatch {
     );
   }
 
-  /** What a leader goes by is the last one in its log, committed or not (Raft 6). It may be about to be written. */
+  /** A leader must use the last configuration in its log, committed or not (Raft 6). That entry may not be written yet. */
   #checkConfiguration(leader: Standing): void {
     const { id, configuration, configurationIndex: index } = leader;
     const log = this.logOf(id);
     const term = leader.termAt(index);
-    // Where there is no room, the disk may hold one that its member's log has cut off since.
+    // A full disk may still hold a configuration that the member has since truncated in memory.
     const last = log.configurationIndex;
     const isCutOff = leader.termAt(last) !== log.term(last) && last > leader.base.index;
     check(
       index >= last || isCutOff,
       () => `${id} goes by the configuration of ${index}, its log has one at ${log.configurationIndex}`,
     );
-    // A snapshot takes the place of what stood before.
+    // A snapshot replaces all earlier entries.
     if (index <= log.baseIndex || (term !== undefined && log.term(index) !== term)) return;
     check(
       JSON.stringify(configuration) === JSON.stringify(log.configurationAt(index)),
@@ -299,7 +300,7 @@ export class ClusterWatch {
     );
   }
 
-  /** By a majority of each set of the configuration in force, every voter counted once. */
+  /** A leader needs votes from a majority of each set of its configuration. Every voter counts once. */
   #checkElected({ id, term, configuration }: Standing): void {
     const votes = this.#votes.get(term);
     for (const set of [configuration.voters, configuration.outgoing]) {
@@ -337,17 +338,17 @@ export class ClusterWatch {
     this.#configurations.push({ index, configuration });
   }
 
-  /** Who has left never comes back: its log may be older than what it has vouched for. */
+  /** A removed member must never return: its log may lack entries that it acknowledged. */
   #checkNewcomers(next: Configuration): void {
     const staying = membersOf(next);
     for (const id of staying)
-      check(!this.#left.has(id), () => `${id} has left the cluster, and is a member again`);
+      check(!this.#left.has(id), () => `${id} was removed from the cluster and is a member again`);
     for (const id of membersOf(this.#configuration)) if (!staying.has(id)) this.#left.add(id);
   }
 
   /**
-   * A majority of disks must hold what a leader commits; of a joint configuration one in each set. It changes the configuration by
-   * another step than the one that commits: so what it goes by after that is what it has counted with.
+   * A majority of disks must hold what a leader commits, in both sets of a joint configuration. A leader never changes its configuration in
+   * the step that commits, so the configuration seen here is the one that it counted with.
    */
   #checkDurable({ id, term, commitIndex, configuration }: Standing): void {
     for (const set of [configuration.voters, configuration.outgoing]) {

@@ -4,65 +4,65 @@ import { check } from "./violation.ts";
 
 interface Known {
   taint: string;
-  /** Before the last change, and when that was. */
+  /** The taint before the last change, and the time of that change. */
   before: string;
   changedMs: number;
   fault: ReplicaFault | null;
-  /** Infinite as long as it is a member that may speak. */
+  /** Infinite while the member still exists. */
   goneMs: number;
 }
 
-/** A verdict may be so old: it was asked for, and was on its way. */
+/** The maximum age of a divergence verdict, which takes time to request and to deliver. */
 const VERDICT_MS_MAX = 5_000;
 
 /**
- * Watches the copies of the data: at the same entry they are the same, unless one of them has computed a wrong result; and only a copy
- * that differs from another one is ever put out of use for that.
+ * Checks the replicas. They must be identical at each entry unless one has computed a wrong result, and a replica may be quarantined as
+ * diverged only if it really differs from another.
  */
 export class CopyWatch {
   readonly #nowMs: () => number;
-  /** By file and taint, by index. */
+  /** By file and taint, then by index. */
   readonly #hashes = new Map<string, Map<number, number>>();
   readonly #members = new Map<string, Known>();
-  /** Copies that were put out of use because they differ, in order. */
+  /** The replicas that were quarantined as diverged, in order. */
   readonly quarantined: { readonly memberId: string; readonly taint: string }[] = [];
-  /** How often a copy was put out of use, or into it again. */
+  /** How often a replica has entered or left quarantine. */
   changes = 0;
 
   constructor(nowMs: () => number) {
     this.#nowMs = nowMs;
   }
 
-  /** A process begins with what the disk has. */
+  /** Records the taint that a new process finds on its disk. */
   started(memberId: string, taint: string): void {
     this.#became(memberId, taint).fault = null;
   }
 
-  /** Has applied an entry, the next one, to a file. */
+  /** Records that a member has applied the next entry to a file. */
   applied(memberId: string, kind: FileKind, index: number, { hash, taint }: CopyState): void {
     if (kind === "app") this.#became(memberId, taint);
     const hashes = this.#hashesOf(kind + taint);
     const known = hashes.get(index);
     check(
       known === undefined || known === hash,
-      () => `${memberId} has another state at ${index} than others`,
+      () => `the state of ${memberId} at ${index} differs from that of other members`,
     );
     hashes.set(index, hash);
   }
 
-  /** A file was replaced by another member's. */
+  /** Records that a snapshot has replaced a file. */
   installed(memberId: string, kind: FileKind, index: number, { hash, taint }: CopyState): void {
     if (kind === "app") this.#became(memberId, taint);
     const hashes = this.#hashesOf(kind + taint);
-    // A copy may be given away with bits that have flipped since its last entry: nobody has applied anything to it as it is then.
+    // A snapshot may contain bits that flipped after its last entry. No member has applied an entry to that exact state.
     if (taint.includes(FLIP) && !hashes.has(index)) hashes.set(index, hash);
     check(
       hashes.get(index) === hash,
-      () => `${memberId} installed another state at ${index} than others had`,
+      () => `${memberId} installed a state at ${index} that differs from that of other members`,
     );
   }
 
-  /** After each step of a member. */
+  /** Call this after every step of a member. */
   observe(memberId: string, fault: ReplicaFault | null): void {
     const member = this.#members.get(memberId);
     if (member === undefined || member.fault === fault) return;
@@ -73,17 +73,17 @@ export class CopyWatch {
     this.quarantined.push({ memberId, taint });
     check(
       this.#isOdd(memberId, taint),
-      () => `${memberId} was put out of use, and its copy is as all others`,
+      () => `${memberId} was quarantined although its replica matches all others`,
     );
   }
 
-  /** It never speaks again. */
+  /** Records that the member is gone for good. */
   gone(memberId: string): void {
     const member = this.#members.get(memberId);
     if (member !== undefined) member.goneMs = this.#nowMs();
   }
 
-  /** True if no member has computed what another one has not. */
+  /** True if all remaining members have computed the same results. */
   get areAlike(): boolean {
     const present = [...this.#members.values()].filter(({ goneMs }) => goneMs === Infinity);
     return new Set(present.map(({ taint }) => taint)).size <= 1;

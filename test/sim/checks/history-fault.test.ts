@@ -21,16 +21,13 @@ t.test("historyFault() is null only if an order was found for every history", (t
   t.end();
 });
 
-t.test(
-  "historyFault() takes a search that gave up for a fault, and for a lesser one than a wrong answer",
-  (t) => {
-    const overlapping = { ...written, client: "c", input: { ...written.input, value: "2" } } as const;
-    const both = [written, overlapping, read("1")];
-    t.equal(historyFault([both]), null);
-    const open = historyFault([both], { statesMax: 1 });
-    t.equal(failureKindOf(historyFault([both, [written, read(null)]], { statesMax: 1 })), "wrong");
-    t.equal(failureKindOf(open), "undecided");
-    t.match(open?.message, /^undecided: k after \d+ states$/);
-    t.end();
-  },
-);
+t.test("historyFault() reports an undecided search as a failure, but prefers a real violation", (t) => {
+  const overlapping = { ...written, client: "c", input: { ...written.input, value: "2" } } as const;
+  const both = [written, overlapping, read("1")];
+  t.equal(historyFault([both]), null);
+  const open = historyFault([both], { statesMax: 1 });
+  t.equal(failureKindOf(historyFault([both, [written, read(null)]], { statesMax: 1 })), "wrong");
+  t.equal(failureKindOf(open), "undecided");
+  t.match(open?.message, /^undecided: k after \d+ states$/);
+  t.end();
+});

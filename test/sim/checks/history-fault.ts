@@ -3,7 +3,7 @@ import { REGISTER } from "../../linearizability/register.ts";
 import type { KvHistory } from "../model/client.ts";
 import { Undecided, Violation } from "./violation.ts";
 
-/** What is wrong with these histories; null if all are linearizable. That nobody knows is a fault too: the run has shown nothing. */
+/** Returns null if all histories are linearizable. An undecided search is a failure too, because the run has proved nothing. */
 export function historyFault(
   histories: readonly KvHistory[],
   options: { readonly statesMax?: number } = {},

@@ -18,10 +18,10 @@ import type { Effect } from "../model/model-file.ts";
 import type { LeaseWatch } from "./lease-watch.ts";
 import { check } from "./violation.ts";
 
-/** The key space as the log has it. Every member's revisions, every page of a watch and every stale read must agree with it. */
+/** The key space according to the log. Every member's revisions, every page of a watch and every stale read must agree with it. */
 export class KvWatch {
   readonly leases: LeaseWatch;
-  /** All there ever were, in log order. */
+  /** All events so far, in log order. */
   readonly events: ModelEvent[] = [];
   /** By the index of the entry. */
   readonly #revisions = new Map<number, number>();
@@ -33,12 +33,12 @@ export class KvWatch {
     this.leases = leases;
   }
 
-  /** After the newest entry that any member has applied. */
+  /** The state after the newest entry that any member has applied. */
   get state(): KvState {
     return this.#state;
   }
 
-  /** A member has applied an entry, which left its key space in `state`. */
+  /** Records that a member has applied an entry, which left its key space in `state`. */
   applied(memberId: string, entry: StoreEntry, state: KvState, { kvEvents }: Effect): void {
     const { index } = entry;
     const known = this.#revisions.get(index);
@@ -55,7 +55,7 @@ export class KvWatch {
     this.events.push(...kvEvents);
   }
 
-  /** A watcher has asked for the changes from revision `from` on. */
+  /** Checks the response to a watcher that asked for the changes from revision `from` on. */
   told(
     watcher: string,
     range: KeyRange,
@@ -82,12 +82,12 @@ export class KvWatch {
     );
   }
 
-  /** A range may be stale, but must be what the keys were at the revision that it reports. */
+  /** A range may be stale, but it must match the key space at the revision that it reports. */
   listed(reader: string, input: KvInput, output: Exclude<KvOutput, string>): void {
     const state = this.#states.get(output.revision);
     check(
       state !== undefined && isSameOutput(output, stepKv(state, input).output),
-      () => `${reader} read what never was: ${describeOperation(input, output)}`,
+      () => `${reader} read a state that never existed: ${describeOperation(input, output)}`,
     );
   }
 }

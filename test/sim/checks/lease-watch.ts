@@ -4,19 +4,19 @@ import type { KvState } from "../../store/kv-model.ts";
 import type { FaultMix } from "../faults/fault-mix.ts";
 import { check } from "./violation.ts";
 
-/** The leader does not notice that its clock is set by less than a second, back or ahead. */
+/** The leader does not notice a clock jump of less than a second in either direction. */
 const UNNOTICED_MS = 2_000;
 
 /**
- * A lease that is kept alive lasts its whole TTL in true time, whatever the wall clocks do. The TTL counts from the last keep-alive, and
- * again from each election.
+ * Checks that a lease lasts its whole TTL in real time, whatever the wall clocks do. The TTL restarts at each keep-alive and at each
+ * election.
  */
 export class LeaseWatch {
   readonly #nowMs: () => number;
   readonly #clocks: FaultMix["clock"];
   /** By term. */
   readonly #electedMs = new Map<number, number>();
-  /** By lease: when the last keep-alive was sent that succeeded. */
+  /** By lease: when the last successful keep-alive was sent. */
   readonly #keptMs = new Map<number, number>();
 
   constructor(nowMs: () => number, clocks: FaultMix["clock"]) {
@@ -32,7 +32,7 @@ export class LeaseWatch {
     this.#keptMs.set(id, Math.max(sentMs, this.#keptMs.get(id) ?? 0));
   }
 
-  /** The first member has applied this entry. */
+  /** Call this when the first member applies an entry. */
   applied({ term, command }: StoreEntry, before: KvState, after: KvState): void {
     if (command === null || after.leases.length >= before.leases.length) return;
     const decoded = COMMAND.decode(command);

@@ -9,16 +9,16 @@ import {
 } from "../../../agent/raft/types.ts";
 import { check } from "./violation.ts";
 
-/** What an entry is, but for where it stands. */
+/** Identifies the content of an entry, apart from its position. */
 interface Known {
   readonly fingerprint: number;
   readonly previousTerm: number | undefined;
 }
 
-/** The terms of a log by index; holes where a snapshot took the place of entries. */
+/** The terms of a log by index, with holes where a snapshot replaced entries. */
 type Terms = (number | undefined)[];
 
-/** All entries ever made, by index and term: the Log Matching Property (Raft 5.3) over all nodes and all times. */
+/** All entries ever created, by index and term. Checks the Log Matching Property (Raft 5.3) across all nodes and the whole run. */
 export class KnownEntries {
   readonly #known = new Map<string, Known>();
 
@@ -33,12 +33,12 @@ export class KnownEntries {
     check(known.fingerprint === fingerprint, () => `there are two different entries ${key}`);
     check(
       known.previousTerm === previousTerm || known.previousTerm === undefined || previousTerm === undefined,
-      () => `entry ${key} stands behind term ${previousTerm} and behind term ${known.previousTerm}`,
+      () => `entry ${key} follows both term ${previousTerm} and term ${known.previousTerm}`,
     );
   }
 }
 
-/** The log of one member, seen from its disk port: what it was told to write, and what it said is durable. */
+/** Tracks one member's log at its disk interface: what it was asked to write, and what it reported as durable. */
 export class LogWatch {
   readonly #name: string;
   readonly #entries: KnownEntries;
@@ -48,11 +48,11 @@ export class LogWatch {
   #hardState: HardState = { term: 0, vote: null, commit: 0 };
   #configurations: { readonly index: number; readonly configuration: Configuration }[] = [];
   readonly #inFlight: LogBatch[] = [];
-  /** Writes that were under way when everything went: their entries are gone when they are done. */
+  /** Writes that were in flight when the log was reset. Their entries are discarded when they complete. */
   readonly #overtaken = new WeakSet<LogBatch>();
-  /** Up to here the state machine stands for the entries. */
+  /** The state machine replaces the entries up to this index. */
   #baseIndex = 0;
-  /** A snapshot takes the place of the whole log, up to here, and is not known to be durable. */
+  /** The index of a snapshot that replaces the whole log and is not yet known to be durable. */
   #resetIndex: number | null = null;
 
   constructor(name: string, entries: KnownEntries, isCommitted: (index: number) => boolean) {
@@ -61,7 +61,7 @@ export class LogWatch {
     this.#isCommitted = isCommitted;
   }
 
-  /** The term of an entry that was written, durable or not yet. */
+  /** The term of a written entry, which may not be durable yet. */
   term(index: number): number | undefined {
     return this.#written[index];
   }
@@ -74,7 +74,7 @@ export class LogWatch {
     return this.#durable[index];
   }
 
-  /** Where the last one that was written stands; 0 if there is none. */
+  /** The index of the last configuration that was written, or 0. */
   get configurationIndex(): number {
     return this.#configurations.at(-1)?.index ?? 0;
   }
@@ -83,24 +83,24 @@ export class LogWatch {
     return this.#configurations.findLast((placed) => placed.index === index)?.configuration;
   }
 
-  /** Those that were written from the last one at or before `index` on: each may be in force, or come into it again. */
+  /** The written configurations, starting with the last one at or before `index`. Each may be in force now, or again later. */
   configurationsFrom(index: number): readonly Configuration[] {
     const first = this.#configurations.findLastIndex((placed) => placed.index <= index);
     return this.#configurations.slice(Math.max(0, first)).map(({ configuration }) => configuration);
   }
 
-  /** The disk has lost what it had confirmed, be it entries or votes: nothing is expected of it but what is found. */
+  /** Records that the disk has lost acknowledged entries or votes, so that the next open accepts whatever it finds. */
   forget(): void {
     this.#durable = [0];
     this.#hardState = INITIAL_HARD_STATE;
   }
 
-  /** A process has opened the log and found this. Nothing that was durable may be gone. */
+  /** Checks what a process found when it opened the log. Nothing durable may be missing. */
   opened({ base, entries, hardState }: Pick<RecoveredLog, "base" | "entries" | "hardState">): void {
     const found: Terms = [];
     found[base.index] = base.term;
     for (const { index, term } of entries) found[index] = term;
-    // What was on its way may have reached the disk or not.
+    // Writes in flight may or may not have reached the disk.
     const uncertainFrom = Math.min(Number.POSITIVE_INFINITY, ...this.#inFlight.map(firstIndexOf));
     const end = this.#resetIndex !== null ? 0 : Math.min(this.#durable.length, uncertainFrom);
     for (let index = base.index; index < end; index += 1) {
@@ -142,23 +142,23 @@ export class LogWatch {
     take(this.#written, entries);
   }
 
-  /** A write, of those that are under way the oldest, is durable. */
+  /** Records that the oldest write in flight is durable. */
   persisted(batch: LogBatch): void {
     const { base, entries, hardState } = batch;
     const oldest = this.#inFlight.shift();
-    check(oldest === batch, () => `${this.#name} told of a write before one that it follows`);
+    check(oldest === batch, () => `${this.#name} completed writes out of order`);
     if (!this.#overtaken.has(batch)) take(this.#durable, entries);
     if (hardState !== undefined) this.#hardState = hardState;
     if (this.#resetIndex !== null && (base?.index ?? 0) >= this.#resetIndex) this.#resetIndex = null;
   }
 
-  /** Nothing of the write has been done, nor will be: it is to be made again. */
+  /** Records that a write was rejected without any effect and will be retried. */
   refused(batch: LogBatch): void {
     const at = this.#inFlight.indexOf(batch);
     if (at !== -1) this.#inFlight.splice(at, 1);
   }
 
-  /** The log is told to forget what is up to `base`. If it does not hold that, everything goes: then nothing is certain until it has. */
+  /** Records a compaction up to `base`. A log that does not hold `base` is reset, and its content is uncertain until that is durable. */
   compact(base: LogPosition): void {
     if (base.index <= this.#baseIndex) return;
     this.#baseIndex = base.index;
@@ -172,7 +172,7 @@ export class LogWatch {
     for (const batch of this.#inFlight) this.#overtaken.add(batch);
   }
 
-  /** A joint configuration is left once it is committed: until then it may never come into force (Raft 6). */
+  /** A joint configuration may only be left once it is committed. Until then it can still be rolled back (Raft 6). */
   #checkJointLeft(): void {
     const [before, last] = this.#configurations.slice(-2);
     if (before === undefined || last === undefined || before.configuration.outgoing.length === 0) return;

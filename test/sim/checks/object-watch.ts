@@ -3,19 +3,19 @@ import type { ObjectEvent, ObjectHead, ObjectList, StoredObject } from "../../..
 import { OBJECT_KIND } from "../model/object-kind.ts";
 import { check } from "./violation.ts";
 
-/** All changes of objects that ever happened, as the log has them: what watchers and lists are held to. */
+/** All object changes according to the log. Watches and lists are checked against them. */
 export class ObjectWatch {
   /** In log order. */
   readonly #events: ObjectEvent[] = [];
   /** Each body is written once. */
   readonly #writtenAt = new Map<string, number>();
 
-  /** Up to here changes are known. */
+  /** The revision of the newest known change. */
   get newest(): number {
     return this.#events.at(-1)?.revision ?? 0;
   }
 
-  /** A member has applied these, of one entry; another one may have before. Objects that the cluster keeps for itself do not count. */
+  /** Records the events of one entry, which another member may have applied already. Ignores the cluster's internal objects. */
   happened(applied: readonly ObjectEvent[]): void {
     const events = applied.filter(({ object }) => object.kind === OBJECT_KIND);
     const revision = events[0]?.revision ?? 0;
@@ -33,11 +33,11 @@ export class ObjectWatch {
     }
   }
 
-  /** A watcher that has seen everything up to `place` is told of this. */
+  /** Checks a change delivered to a watcher that has seen everything up to `place`. */
   told(watcher: string, place: number, { revision, events }: ObjectChange): void {
     check(
       revision > place || (revision === place && events.length === 0),
-      () => `${watcher} was told of ${revision} after ${place}`,
+      () => `${watcher} received revision ${revision} after ${place}`,
     );
     const missed = this.#events.filter((event) => event.revision > place && event.revision <= revision);
     check(

@@ -14,9 +14,9 @@ export interface ReadFloorOptions {
 const NOWHERE = { memberId: "", appliedIndex: 0, replicaFault: null };
 
 /**
- * What a read sees at least, though it promises little. On each level: what its node has applied when it is asked. A weak one also all
- * that the leader knows to be committed then; that is certain where nobody else leads, or takes the lead, until the answer. A
- * linearizable or strong one all that any leader had committed, whether anybody was told of it or not.
+ * Computes the lowest index that a read must reflect. Every read must see what its node had applied when the read started. A weak read must
+ * also see the leader's commit index at that time, which can be checked if there is only that one leader until the response. A linearizable
+ * or strong read must see everything that any leader had committed, acknowledged or not.
  */
 export class ReadFloor {
   readonly #options: ReadFloorOptions;
@@ -25,7 +25,7 @@ export class ReadFloor {
     this.#options = options;
   }
 
-  /** To be called when the read is asked. What it returns is to be called when it is answered, and tells the index. */
+  /** Call this when the read starts. Call the returned function when the read completes, to get the index. */
   at({ replica }: SimProcess, level: ReadLevel): () => number {
     const { watch, copies } = this.#options;
     const { memberId, appliedIndex, replicaFault } = replica?.status() ?? NOWHERE;

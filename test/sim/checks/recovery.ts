@@ -17,10 +17,10 @@ import type { CopyWatch } from "./copy-watch.ts";
 import type { ObjectWatch } from "./object-watch.ts";
 import { Stuck } from "./violation.ts";
 
-/** Elections, catching up and what was still on its way take less than this, once a quorum is well. */
+/** Once a quorum is healthy, elections, catching up and requests in flight take less time than this. */
 const RECOVERY_MS_MAX = 60_000;
 const LOOK_MS = 100;
-/** How often only a bare quorum is healed, and the rest stays away. */
+/** The probability that only a bare quorum is healed, while the other nodes stay down. */
 const BARE_QUORUM_RATE = 0.4;
 
 export interface RecoveryOptions {
@@ -35,24 +35,24 @@ export interface RecoveryOptions {
   readonly clientOptions: Omit<ClientOptions, "name">;
   readonly copies: CopyWatch;
   readonly objects: ObjectWatch;
-  /** Null if there is to be no drill. */
+  /** Null if the run has no divergence drill. */
   readonly drillRandom: SimRandom | null;
-  /** Likewise. */
+  /** Null if the run has no damage drill. */
   readonly damageRandom: SimRandom | null;
   readonly leaderRandom: SimRandom;
   readonly closingRandom: SimRandom;
   readonly hangRandom: SimRandom;
-  /** Null if no disk is to lose what it had confirmed. */
+  /** Null if the run has no lost-writes drill. */
   readonly lostWritesRandom: SimRandom | null;
   readonly log: (text: string) => void;
 }
 
-/** The good end: a quorum is healed, and must elect, commit, answer everyone and converge, in bounded virtual time. */
+/** The recovery phase. A quorum is healed and must then elect, commit, serve every client and converge, in bounded virtual time. */
 export class Recovery {
   readonly #options: RecoveryOptions;
   #healed: readonly SimNode[] = [];
   #ailment: Ailment | null = null;
-  /** What is waited for. */
+  /** The condition that is being waited for. */
   #wanted = "anything";
 
   constructor(options: RecoveryOptions) {
@@ -77,12 +77,12 @@ export class Recovery {
       node.hang.end();
       node.clock.wake();
       if (this.#healed.includes(node)) node.start();
-      else if (!node.isOut) node.lose("it is not of the healed quorum");
+      else if (!node.isOut) node.lose("it is not in the healed quorum");
     }
     const { leaderRandom, hangRandom } = this.#options;
     const ails = { random, leaderRandom, hangRandom, network, nodes, log };
     this.#ailment = drawAilment({ ...ails, healed: this.#healed, leader: this.#leader() });
-    // Holds for what is waited for too: a request that never settles must not hold up the end.
+    // The deadline also covers awaited requests, so that one that never settles cannot keep the run from ending.
     const maxMs = RECOVERY_MS_MAX * (this.#options.lostWritesRandom === null ? 1 : 2);
     world.at(maxMs, NOBODY, () => world.end({ kind: "violation", error: this.#stuck() }));
     this.#goOn().then(
@@ -109,8 +109,10 @@ export class Recovery {
       });
     await write();
     await this.#cure();
-    await this.#until("all have applied the same", async () => this.#hasConverged());
-    await this.#until("logs are within their bytes", async () => this.#members().every(isLogBounded));
+    await this.#until("all members have converged", async () => this.#hasConverged());
+    await this.#until("all logs are within their size limit", async () =>
+      this.#members().every(isLogBounded),
+    );
     const { world, mix, copies, objects, watchers, drillRandom, log } = this.#options;
     for (const watcher of watchers) watcher.stayWith(() => this.#members());
     const isUpToDate = async () => watchers.every(({ place }) => place >= objects.newest);
@@ -134,15 +136,15 @@ export class Recovery {
         members: () => this.#members(),
         hasAll: () => {
           const status = this.#leader()?.process?.replica?.status();
-          // A known limit: who joins later, and comes up by a log that was never cut, lacks the damage that was accepted. No result
-          // shows that here, so nobody finds it (seed 1756).
+          // Known limitation: a member that joins later and replays an uncompacted log lacks the damage that the others accepted. No result
+          // reveals that here, so it is never detected (seed 1756).
           const isAnyToJoin = this.#members().length < this.#healed.length && status?.firstIndex === 1;
           return status !== undefined && membersOf(status).size === this.#members().length && !isAnyToJoin;
         },
         until: (what, isMet) => this.#until(what, async () => isMet()),
         log,
       });
-      // Whose damage was accepted tells of it with its next entry.
+      // A member whose damage was accepted reports it with its next entry.
       await write();
     }
     await drillFailover({
@@ -154,7 +156,7 @@ export class Recovery {
     });
     for (const node of this.#healed) {
       for (const key of ["k0", "k1", "k2", "k3", "last"]) {
-        // Each time anew: a change that was under way when all was healed may vote it out only now.
+        // Check membership each time: a change that was in flight at healing may still remove the node.
         const isDone = async () => !this.#members().includes(node) || client.ask(node, { kind: "get", key });
         await this.#until(`node ${node.number} reads ${key}`, isDone);
       }
@@ -174,7 +176,7 @@ export class Recovery {
     await this.#loseWrites();
   }
 
-  /** The last thing of all: nobody could judge what comes after it. */
+  /** This must run last, because nothing can be checked after the history has forked. */
   async #loseWrites(): Promise<void> {
     const { lostWritesRandom: random, world, watchers, clientOptions, network, log } = this.#options;
     if (random === null) return;
@@ -199,7 +201,7 @@ export class Recovery {
     this.#ailment = null;
   }
 
-  /** Of the members those that a request gets through to. */
+  /** The members that requests can reach. */
   #answering(): readonly SimNode[] {
     const deaf = this.#ailment?.answers === false ? this.#ailment.node : null;
     return this.#members().filter((node) => node !== deaf);
@@ -209,7 +211,7 @@ export class Recovery {
     return this.#healed.find(({ process }) => process?.replica?.leadership.isLeader === true);
   }
 
-  /** The healed ones that still, or already, belong to the cluster; all while nobody leads. */
+  /** The healed nodes that are currently members, or all of them while there is no leader. */
   #members(): readonly SimNode[] {
     const status = this.#leader()?.process?.replica?.status();
     if (status === undefined) return this.#healed;
@@ -239,8 +241,8 @@ export class Recovery {
 }
 
 /**
- * A log that could not be cut, for a snapshot that was being sent or a copy that was out of use, holds up to four times what it is to
- * retain. It is cut when it has grown by an eighth, then.
+ * When a snapshot transfer or a quarantined replica holds back compaction, a log grows to four times its retention size. It is then
+ * compacted each time it has grown by an eighth.
  */
 function isLogBounded({ process, around }: SimNode): boolean {
   const { logBytes } = process?.replica?.status() ?? {};

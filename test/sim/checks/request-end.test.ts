@@ -11,7 +11,7 @@ import { Violation } from "./violation.ts";
 
 const NONE = new BusRefusals(new SimRandom(1), { noRouteRate: 0, tooManyRate: 0, busyRate: 0 }, () => true);
 
-t.test("endOfWrite() tells what vouches for nothing done from what is in doubt", (t) => {
+t.test("endOfWrite() distinguishes a definite refusal from an unknown outcome", (t) => {
   t.equal(endOfWrite(new TrivetError("no-leader", "x")), "refused");
   t.equal(endOfWrite(new TrivetError("outcome-unknown", "x")), "unknown");
   t.equal(endOfWrite(new ProcessDied()), "unknown");
@@ -20,7 +20,7 @@ t.test("endOfWrite() tells what vouches for nothing done from what is in doubt",
   t.end();
 });
 
-t.test("no end is made of what a client is not to see", (t) => {
+t.test("errors that a client must never see are thrown", (t) => {
   t.throws(() => endOfWrite(new TrivetError("session-stale", "x")), Violation);
   t.throws(() => endOfRead(new TrivetError("malformed-message", "x")), Violation);
   t.throws(() => endOfChange(new TrivetError("invalid-configuration", "x")), Violation);
@@ -28,7 +28,7 @@ t.test("no end is made of what a client is not to see", (t) => {
   t.end();
 });
 
-t.test("SimTransport tells of a handler's bug, and answers with what is no bug", async (t) => {
+t.test("SimTransport reports a bug in a handler, and sends a TrivetError as a refusal", async (t) => {
   const sent: string[] = [];
   const bugs: unknown[] = [];
   const transport = new SimTransport({
@@ -54,7 +54,7 @@ t.test("SimTransport tells of a handler's bug, and answers with what is no bug",
   t.end();
 });
 
-t.test("SimTransport takes a doubled request once, and the process after it once more", async (t) => {
+t.test("SimTransport handles a duplicated request once per process", async (t) => {
   const start = (): { readonly transport: SimTransport; readonly asked: string[] } => {
     const asked: string[] = [];
     const transport = new SimTransport({
@@ -82,5 +82,5 @@ t.test("SimTransport takes a doubled request once, and the process after it once
   const next = start();
   for (const each of [packet(1, 0, "x"), packet(2, 0, "z"), packet(1, 1, "y")])
     next.transport.receive(1, each);
-  t.strictSame(next.asked, ["x", "z"], "until it hears of a newer process of the sender");
+  t.strictSame(next.asked, ["x", "z"], "until it has seen a newer session of the sender");
 });

@@ -2,10 +2,10 @@ import { isTrivetError } from "../../../agent/platform/trivet-error.ts";
 import { ProcessDied } from "../model/sim-process.ts";
 import { check } from "./violation.ts";
 
-/** What a request that was not answered came to: nothing was done, or nobody knows. */
+/** The outcome of a failed request: it had no effect, or its effect is unknown. */
 export type RequestEnd = "refused" | "unknown";
 
-/** The agent stops, or its database has failed: it ends soon, and what it was asked for did nothing. */
+/** The agent is stopping or its database has failed. It will exit soon, and the request had no effect. */
 const ENDING = ["stopping", "store-failed", "store-damaged", "store-closed"];
 
 const READ_REFUSALS = ["no-leader", "overloaded", "store-busy", "not-serving", "timeout", ...ENDING];
@@ -30,17 +30,17 @@ const CHANGE_REFUSALS = [
   ],
 ];
 
-/** How a read ended that rejected with `error`. Throws what no caller of `SqlService.query` is to see. */
+/** Classifies the error of a read. Throws if a caller of `SqlService.query` must never see it. */
 export function endOfRead(error: unknown): RequestEnd {
   return endAmong(error, READ_REFUSALS, []);
 }
 
-/** How a write ended that rejected with `error`. Throws what no caller of `SqlService.execute` is to see. */
+/** Classifies the error of a write. Throws if a caller of `SqlService.execute` must never see it. */
 export function endOfWrite(error: unknown): RequestEnd {
   return endAmong(error, WRITE_REFUSALS, DOUBTS);
 }
 
-/** How a change of members ended. Throws what no caller of `MemberChanges.change` is to see. */
+/** Classifies the error of a membership change. Throws if a caller of `MemberChanges.change` must never see it. */
 export function endOfChange(error: unknown): RequestEnd {
   return endAmong(error, CHANGE_REFUSALS, DOUBTS);
 }
@@ -50,6 +50,6 @@ function endAmong(error: unknown, refusals: readonly string[], doubts: readonly 
   if (!isTrivetError(error)) throw error;
   const { code, message } = error;
   const isRefusal = refusals.includes(code);
-  check(isRefusal || doubts.includes(code), () => `a client was told ${code}: ${message}`);
+  check(isRefusal || doubts.includes(code), () => `a client received ${code}: ${message}`);
   return isRefusal ? "refused" : "unknown";
 }

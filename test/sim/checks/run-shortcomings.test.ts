@@ -2,7 +2,7 @@ import { t } from "tap";
 import { SEEDS_OF_ALL_MARKS, SEEDS_OF_ALL_REQUESTS, shortcomingsOf } from "./run-shortcomings.ts";
 import { addCounts, type Counts, REQUEST_KINDS, type RequestKind, Tally } from "./tally.ts";
 
-/** As many of each kind, but of one. */
+/** The same count for every kind except `odd`. */
 function counts(answered: number, odd: RequestKind | null = null, answeredOdd = 0): Counts {
   const entries = REQUEST_KINDS.map((kind) => {
     return [kind, { asked: answered, answered: kind === odd ? answeredOdd : answered }] as const;
@@ -10,7 +10,7 @@ function counts(answered: number, odd: RequestKind | null = null, answeredOdd = 
   return Object.fromEntries(entries) as Counts;
 }
 
-t.test("shortcomingsOf() wants every mark of a run that is long enough for it", (t) => {
+t.test("shortcomingsOf() requires a long enough run to reach every mark", (t) => {
   const requests = counts(1e9);
   const missedMarks = ["raft: rare"];
   t.strictSame(shortcomingsOf({ seeds: SEEDS_OF_ALL_MARKS - 1, requests, missedMarks }), []);
@@ -20,7 +20,7 @@ t.test("shortcomingsOf() wants every mark of a run that is long enough for it", 
   t.end();
 });
 
-t.test("shortcomingsOf() wants requests of each kind to be answered", (t) => {
+t.test("shortcomingsOf() requires requests of each kind to succeed", (t) => {
   const seeds = SEEDS_OF_ALL_REQUESTS;
   const missedMarks: string[] = [];
   t.strictSame(shortcomingsOf({ seeds: seeds - 1, requests: counts(0), missedMarks }), []);
@@ -34,7 +34,7 @@ t.test("shortcomingsOf() wants requests of each kind to be answered", (t) => {
   t.end();
 });
 
-t.test("Tally counts what is asked, and what is answered", async (t) => {
+t.test("Tally counts sent and successful requests", async (t) => {
   const tally = new Tally();
   t.equal(await tally.count("write", Promise.resolve(7)), 7);
   await t.rejects(tally.count("write", Promise.reject(new Error("refused"))), { message: "refused" });

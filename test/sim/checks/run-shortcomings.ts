@@ -1,17 +1,17 @@
 import type { Counts, RequestKind } from "./tally.ts";
 
-/** From so many seeds on, every mark is to be reached. */
+/** A run with at least this many seeds must reach every mark. */
 export const SEEDS_OF_ALL_MARKS = 10_000;
-/** From so many seeds on, the requests of each kind are counted: fewer may happen to draw none. */
+/** A run with at least this many seeds must serve every kind of request. A shorter one may happen to send none of a kind. */
 export const SEEDS_OF_ALL_REQUESTS = 200;
 
-/** Of a kind, at least: answered of those that were asked, and in the mean of one run. */
+/** The minimum of successful requests of one kind: as a share of those sent, and as a mean per seed. */
 interface Minimum {
   readonly share: number;
   readonly perSeed: number;
 }
 
-/** About half of what 200 seeds showed: chance does not come so low, and a kind that is broken does. */
+/** About half of what 200 seeds achieved. Random variation does not go this low, but a broken kind of request does. */
 const MINIMA: Readonly<Record<RequestKind, Minimum>> = {
   write: { share: 0.4, perSeed: 40 },
   "compare-and-set": { share: 0.4, perSeed: 16 },
@@ -36,7 +36,7 @@ export interface WholeRun {
   readonly missedMarks: readonly string[];
 }
 
-/** What a run without a violation has not shown, though it was long enough for it. */
+/** Lists what a run without violations has failed to cover, although it was long enough. */
 export function shortcomingsOf({ seeds, requests, missedMarks }: WholeRun): string[] {
   const marks = seeds < SEEDS_OF_ALL_MARKS ? [] : missedMarks.map((mark) => `never reached: ${mark}`);
   return [...marks, ...(seeds < SEEDS_OF_ALL_REQUESTS ? [] : unanswered(seeds, requests))];

@@ -1,4 +1,4 @@
-/** What clients ask for, and operators. */
+/** The requests that clients and operators send. */
 export const REQUEST_KINDS = [
   "write",
   "compare-and-set",
@@ -18,7 +18,7 @@ export const REQUEST_KINDS = [
 ] as const;
 export type RequestKind = (typeof REQUEST_KINDS)[number];
 
-/** How many of each kind were answered, and how many asked: one that was refused, or lost, is not answered. */
+/** How many requests of each kind were sent, and how many succeeded. A refused or lost request does not count as answered. */
 export type Counts = Readonly<Record<RequestKind, { readonly asked: number; readonly answered: number }>>;
 
 /** Counts the requests of one run. */

@@ -2,11 +2,11 @@ import { t } from "tap";
 import { ValueWatch } from "./value-watch.ts";
 import { Violation } from "./violation.ts";
 
-t.test("read() wants a value that was in force somewhere in the range", (t) => {
+t.test("read() requires a value that the key had somewhere in the range", (t) => {
   const watch = new ValueWatch();
   watch.happened(3, [{ key: "k", value: "a" }]);
   watch.happened(5, [{ key: "k", value: "b" }]);
-  // Another member, later.
+  // Another member applies the same entry later.
   watch.happened(3, [{ key: "k", value: "a" }]);
   watch.read("none", "k", null, { from: 2, to: 9 });
   watch.read("none", "k", "a", { from: 4, to: 9 });

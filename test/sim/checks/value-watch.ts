@@ -1,7 +1,7 @@
 import type { Value } from "../../linearizability/register.ts";
 import { check } from "./violation.ts";
 
-/** What a write did: the value of this key is this one from then on. */
+/** The effect of a write: the key has this value from then on. */
 export interface Written {
   readonly key: string;
   readonly value: string;
@@ -14,12 +14,12 @@ interface Placed {
 
 const NEVER_WRITTEN: readonly Placed[] = [{ index: 0, value: null }];
 
-/** The values that each key ever had, as the log has them: also a read that promises little sees nothing that never was. */
+/** Every value that each key has had, according to the log. Even a stale read must not return a value that never existed. */
 export class ValueWatch {
   /** In log order. */
   readonly #values = new Map<string, Placed[]>();
 
-  /** A member has applied this entry; another one may have before. */
+  /** Records the writes of one entry, which another member may have applied already. */
   happened(index: number, written: readonly Written[]): void {
     for (const { key, value } of written) {
       const values = this.#values.get(key) ?? [...NEVER_WRITTEN];
@@ -28,7 +28,7 @@ export class ValueWatch {
     }
   }
 
-  /** A read was answered with what the key had at some time when everything up to `from` had happened, and nothing behind `to`. */
+  /** Checks that a read returned a value that the key had at some index between `from` and `to`. */
   read(
     reader: string,
     key: string,

@@ -1,15 +1,15 @@
-/** The code under test did what it promises never to do. */
+/** The code under test has broken one of its guarantees. */
 export class Violation extends Error {
   override readonly name = "Violation";
 }
 
-/** Nothing wrong was done, but too little: the cluster did not go on in time. */
+/** A liveness violation: the cluster did not make progress in time. */
 export class Stuck extends Violation {}
 
-/** Nobody knows whether something wrong was done. */
+/** The checker could not decide whether there was a violation. */
 export class Undecided extends Violation {}
 
-/** In which way a run failed: what its code does is wrong, or it does not go on, or does not run, or it could not be told. */
+/** How a run failed: a safety violation, no progress, a programming error, or an undecided check. */
 export type FailureKind = "wrong" | "stuck" | "program-error" | "undecided";
 
 export function failureKindOf(error: unknown): FailureKind {
@@ -22,7 +22,7 @@ export function check(condition: boolean, violation: () => string): asserts cond
   if (!condition) throw new Violation(violation());
 }
 
-/** An error of the language, itself or as the cause: the code does not run, rather than break what it promises. */
+/** True if the error or its cause is a built-in JavaScript error. That means a programming error rather than a broken guarantee. */
 export function isProgramError(error: unknown): boolean {
   const isOne = [TypeError, ReferenceError, RangeError, SyntaxError].some((kind) => error instanceof kind);
   return isOne || (error instanceof Error && error.cause !== undefined && isProgramError(error.cause));

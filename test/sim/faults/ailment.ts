@@ -3,23 +3,23 @@ import type { SimNetwork } from "../model/sim-network.ts";
 import type { SimNode } from "../model/sim-node.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 
-/** How often one disk without which there is a quorum gets room only later, when the others serve. */
+/** The probability that one node, which the quorum does not need, stays short of disk space until the others are serving. */
 const TIGHT_RATE = 0.3;
-/** Of the tight disks: the leader's, if it is one of those. */
+/** The probability that this node is the leader, if the quorum does not need the leader. */
 const TIGHT_LEADER_RATE = 0.7;
 const TIGHT_LEVELS = LEVEL_NAMES.filter((level) => level !== "roomy");
-/** Of the other times: how often a database hangs until the others serve, and of those: the leader's. */
+/** Otherwise, the probability that a database hangs until the others are serving. The next constant picks the leader's. */
 const HANG_RATE = 0.2;
 const HANG_LEADER_RATE = 0.7;
-/** Of the other times: how often the leader hears nobody until the others serve without it. */
+/** Otherwise, the probability that the leader receives nothing until the others are serving without it. */
 const DEAF_RATE = 0.6;
 
-/** What one of the healed, without which there is a quorum, still suffers from. The others must go on meanwhile. */
+/** A fault that persists on one healed node that the quorum does not need. The others must make progress meanwhile. */
 export interface Ailment {
   readonly node: SimNode;
-  /** Requests come to it, and are answered. */
+  /** True if the node still receives and answers requests. */
   readonly answers: boolean;
-  /** What must have come true, besides that the others serve, before it is cured. */
+  /** Describes what must hold before the fault ends, besides the others serving. */
   readonly wanted: string;
   isMet(leader: SimNode | undefined): boolean;
   cure(): void;
@@ -27,7 +27,7 @@ export interface Ailment {
 
 export interface AilmentOptions {
   readonly random: SimRandom;
-  /** Of what the leader suffers from. */
+  /** Decides on faults of the leader. */
   readonly leaderRandom: SimRandom;
   readonly hangRandom: SimRandom;
   readonly network: SimNetwork;
@@ -37,7 +37,7 @@ export interface AilmentOptions {
   readonly log: (text: string) => void;
 }
 
-/** Null: all are well. */
+/** Returns null if all nodes are healthy. */
 export function drawAilment(options: AilmentOptions): Ailment | null {
   const { random, leaderRandom, hangRandom, healed, leader } = options;
   const spare = (): readonly SimNode[] => healed.filter((node) => node.isSpare);
@@ -47,7 +47,7 @@ export function drawAilment(options: AilmentOptions): Ailment | null {
   return deafen(leader, options);
 }
 
-/** Its disk has no room: it may follow, and does not lead where another can. */
+/** Leaves a node short of disk space. It may follow, but must not lead if another node can. */
 function tighten(spare: readonly SimNode[], options: AilmentOptions): Ailment | null {
   const { random, leaderRandom, leader, log } = options;
   if (spare.length === 0) return null;
@@ -59,16 +59,16 @@ function tighten(spare: readonly SimNode[], options: AilmentOptions): Ailment | 
   return {
     node,
     answers: true,
-    wanted: "who has no room leads no more",
+    wanted: "the node that is short of disk space is not the leader",
     isMet: (leader) => leader !== undefined && leader !== node,
     cure: () => node.space.become("roomy"),
   };
 }
 
-/** Its database does nothing, though it answers heartbeats: it may follow, and does not lead where another can. */
+/** Hangs a node's database. The node still answers heartbeats and may follow, but must not lead if another node can. */
 function hang(spare: readonly SimNode[], options: AilmentOptions): Ailment | null {
   const { hangRandom, leader, healed, log } = options;
-  // Nobody could get a copy from there, either.
+  // Another node must be able to lead, because a hung database cannot serve snapshots either.
   const able = spare.filter((node) => healed.some((other) => other !== node && other.couldLead));
   if (able.length === 0) return null;
   const drawn = hangRandom.pick(able);
@@ -78,20 +78,20 @@ function hang(spare: readonly SimNode[], options: AilmentOptions): Ailment | nul
   return {
     node,
     answers: true,
-    wanted: "whose database hangs leads no more",
+    wanted: "the node with the hung database is not the leader",
     isMet: (leader) => leader !== undefined && leader !== node,
     cure: () => node.hang.end(),
   };
 }
 
-/** It is heard, and hears nobody: by what it says nobody could tell that it is of no use as a leader, so it must step down by itself. */
+/** Drops everything sent to the leader. Its own messages still arrive and look healthy, so it must step down by itself. */
 function deafen(node: SimNode, { network, nodes, log }: AilmentOptions): Ailment {
   log(`node ${node.number} hears nobody`);
   for (const { number } of nodes) if (number !== node.number) network.cut(number, node.number);
   return {
     node,
     answers: false,
-    wanted: "who hears nobody leads no more",
+    wanted: "the node that receives nothing is not the leader",
     isMet: (leader) => leader !== undefined && leader !== node,
     cure: () => network.healAll(),
   };

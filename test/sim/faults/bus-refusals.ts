@@ -1,12 +1,12 @@
 import type { SimRandom } from "../model/sim-random.ts";
 
-/** How often a bus says at once that it does not carry something: of what is sent, while the bad time lasts. */
+/** The probabilities that the bus rejects a message immediately, during the fault phase. */
 export interface BusMix {
-  /** Nobody knows a way to the node, or the way there is full. */
+  /** There is no route to the node, or the route is congested. */
   readonly noRouteRate: number;
-  /** Too many requests of this agent wait already. */
+  /** This agent has too many pending requests. */
   readonly tooManyRate: number;
-  /** Of the requests that arrive: the agent works on too many. */
+  /** For incoming requests: the agent is already handling too many. */
   readonly busyRate: number;
 }
 
@@ -15,7 +15,7 @@ export function drawBusMix(random: SimRandom): BusMix {
   return { noRouteRate: maybe(), tooManyRate: maybe(), busyRate: maybe() };
 }
 
-/** What the bus of one agent refuses. */
+/** Decides which messages the bus of one agent rejects. */
 export class BusRefusals {
   readonly #random: SimRandom;
   readonly #mix: BusMix;
@@ -31,7 +31,7 @@ export class BusRefusals {
     return !this.#isDrawn(this.#mix.noRouteRate);
   }
 
-  /** The code that a request is refused with before it leaves; null if it is not. */
+  /** The error code for a request that is rejected before it is sent, or null. */
   get ofRequest(): "no-route" | "too-many-requests" | null {
     if (!this.hasRoute) return "no-route";
     return this.#isDrawn(this.#mix.tooManyRate) ? "too-many-requests" : null;

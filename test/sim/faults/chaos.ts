@@ -5,17 +5,17 @@ import { NOBODY, type World } from "../model/world.ts";
 import type { DamageChaos } from "./damage-chaos.ts";
 import type { FaultMix } from "./fault-mix.ts";
 
-/** Of the parts that are cut off: the rest is told, as by a hub that they were linked to. */
+/** The probability that the other nodes are notified of a cut-off, as they would be by a broker. */
 const TOLD_OF_CUT_RATE = 0.5;
 
-/** How long it takes until others are told that a node is gone. */
+/** The delay until the other nodes are notified that a node is gone. */
 export const HINT_MS_MIN = 0.5;
 export const HINT_MS_MAX = 100;
 
 export interface ChaosOptions {
   readonly world: World;
   readonly random: SimRandom;
-  /** Of who is told of a cut. */
+  /** Decides who is notified of a cut-off. */
   readonly hintRandom: SimRandom;
   readonly mix: FaultMix;
   readonly network: SimNetwork;
@@ -25,7 +25,7 @@ export interface ChaosOptions {
   readonly log: (text: string) => void;
 }
 
-/** What happens to the cluster from outside, at random times, until the end of the bad time. */
+/** Injects external faults at random times until the fault phase ends. */
 export class Chaos {
   readonly #options: ChaosOptions;
 
@@ -66,7 +66,7 @@ export class Chaos {
     });
   }
 
-  /** Cuts the nodes in two, both ways or one way; sometimes only some of the links between. */
+  /** Partitions the nodes in two, in one or both directions. Sometimes only some of the links are cut. */
   #partition(): void {
     const { random, network, nodes, log } = this.#options;
     const isOneWay = random.isTrue(0.4);
@@ -84,7 +84,7 @@ export class Chaos {
     network.detour(random.below(nodes.length), random.below(nodes.length), random.magnitude(1, 400));
   }
 
-  /** The rest hears these nodes no more, nor they the rest, which may be told that their connections have died. */
+  /** Isolates these nodes in both directions. The others may be notified that the connections are lost. */
   cutOff(part: readonly SimNode[]): void {
     const { random, hintRandom, nodes, log } = this.#options;
     const areTold = hintRandom.isTrue(TOLD_OF_CUT_RATE);
@@ -109,7 +109,7 @@ export class Chaos {
     this.#after(lastingMs, () => network.heal(from, to));
   }
 
-  /** One link comes and goes. */
+  /** Makes one link go down and up repeatedly. */
   #flap(): void {
     const { random, nodes } = this.#options;
     const [from, to] = [random.below(nodes.length), random.below(nodes.length)];
@@ -121,7 +121,7 @@ export class Chaos {
     }
   }
 
-  /** Somebody hears that a node is gone, and it is not. */
+  /** Tells a node that another one is gone when it is not. */
   #hint(): void {
     const { random, nodes } = this.#options;
     random.pick(nodes).process?.replica?.leadership.nodeLost(random.pick(nodes).nodeId);

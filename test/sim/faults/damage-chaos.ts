@@ -3,7 +3,7 @@ import type { SimRandom } from "../model/sim-random.ts";
 import type { FaultMix } from "./fault-mix.ts";
 import { MEDIUM_FAULTS } from "./medium-damage.ts";
 
-/** Damages what nodes keep, as long as the cluster can do without it. */
+/** Damages the data of nodes, but only as much as the cluster can tolerate. */
 export class DamageChaos {
   readonly #random: SimRandom;
   readonly #silentRandom: SimRandom;
@@ -15,7 +15,7 @@ export class DamageChaos {
     this.#mix = mix;
   }
 
-  /** Before the node crashes. */
+  /** Call this before the node crashes. */
   crashing(node: SimNode): void {
     const { process, damage } = this.#mix;
     const { data, around } = node;
@@ -23,20 +23,20 @@ export class DamageChaos {
       data.mediumFault = this.#random.pick(MEDIUM_FAULTS);
       around.lost.add(node.memberId);
     }
-    // Where they alone tell that the log is damaged, nobody would know.
+    // If the databases are the only evidence that the log is damaged, damaging them too would be undetectable.
     if (this.#random.isTrue(damage.databaseRate) && this.#canLose(node) && !data.hasLostEnd) {
       data.files.isDamaged = true;
       around.lost.add(node.memberId);
     }
   }
 
-  /** Whether it is up or down; as often as not one that leads, from which most get their copies. */
+  /** Flips a bit on a node that is up or down. Half of the time that is the leader, which serves most snapshots. */
   flip(nodes: readonly SimNode[]): void {
     const leaders = nodes.filter(({ process }) => process?.replica?.leadership.isLeader);
     const isOfThem = leaders.length > 0 && this.#silentRandom.isTrue(0.5);
     const node = this.#silentRandom.pick(isOfThem ? leaders : nodes);
     const { data, around } = node;
-    // Bits that flip within a copy that comes are for its checksum to find.
+    // A flip in an incoming snapshot is a matter for the snapshot's checksum.
     if (!this.#canLose(node) || data.hasLostEnd || data.files.isSwapping) return;
     const file = this.#silentRandom.pick([data.files.app, data.files.state]);
     file.flip(`${this.#silentRandom.below(1e9)}`);
@@ -50,7 +50,7 @@ export class DamageChaos {
     else node.lose("its disk is wiped");
   }
 
-  /** Whatever configuration is in force, a majority of its voters must keep what they have. */
+  /** In every configuration that may be in force, a majority of the voters must keep their data. */
   #canLose({ memberId, isOut, around }: SimNode): boolean {
     return !isOut && around.watch.hasQuorumWithout(new Set([...around.lost, memberId]));
   }

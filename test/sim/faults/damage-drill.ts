@@ -5,26 +5,26 @@ const NONE_SPARED_RATE = 0.2;
 
 export interface DamageDrillOptions {
   readonly random: SimRandom;
-  /** Of the nodes that are well and belong to the cluster. */
+  /** Returns the healthy members of the cluster. */
   readonly members: () => readonly SimNode[];
-  /** These are all that belong to it, and no other can build a copy from its log. */
+  /** True if those are all of the members, and no other node can build a replica from the log. */
   readonly hasAll: () => boolean;
-  /** Resolves when it holds, in the time that there is. */
+  /** Resolves once the condition holds. The run fails if that takes too long. */
   readonly until: (what: string, isMet: () => boolean) => Promise<void>;
   readonly log: (text: string) => void;
 }
 
 /**
- * When all is well bits flip in several copies at once, maybe in all but one. However many they are, and whoever leads: each must be
- * replaced by a whole one, and no member may leave for it. Where all members are there, they may flip in every copy: then the leader's is
- * as good as any.
+ * Flips bits in several replicas of the healthy cluster at once, possibly in all but one. Each must be replaced by an intact one, whichever
+ * member leads, and no member may be removed. If all members are present, every replica may be damaged. The leader's is then as good as
+ * any.
  */
 export async function drillDamage(options: DamageDrillOptions): Promise<void> {
   const { random, members, hasAll, until, log } = options;
-  // What had flipped in bad times may not be found yet: then the one that is to stay whole would not be. And bits that flip within a copy
-  // that comes are for its checksum to find (seed 7734).
+  // Wait for flips from the fault phase to be repaired, or the replica that is meant to stay intact may not be. Also wait for snapshot
+  // installs: a flip in an incoming snapshot is a matter for its checksum (seed 7734).
   const isSound = ({ data: { files } }: SimNode) => !files.isFlipped && !files.isSwapping;
-  await until("what was damaged is mended", () => members().every(isSound));
+  await until("earlier damage is repaired", () => members().every(isSound));
   const all = members();
   const whole = random.pick(all);
   const others = all.filter((node) => node !== whole);
@@ -36,9 +36,9 @@ export async function drillDamage(options: DamageDrillOptions): Promise<void> {
     file.flip(`drilled ${random.below(1e9)}`);
     log(`a bit flips in the ${file.kind} database of node ${number}`);
   }
-  // A change that was under way when all was healed may vote some of them out.
+  // A change that was in flight at healing may remove some of them.
   const stillMembers = () => members().filter((node) => damaged.includes(node));
-  await until("all copies are whole again", () =>
+  await until("all replicas are intact again", () =>
     stillMembers().every(
       ({ data, process }) => !data.files.isFlipped && process?.replica?.status().replicaFault === null,
     ),

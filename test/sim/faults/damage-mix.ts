@@ -1,16 +1,16 @@
 import type { SimRandom } from "../model/sim-random.ts";
 
-/** What is damaged in one run besides what `FaultMix` says. */
+/** The kinds of damage in one run, in addition to those in `FaultMix`. */
 export interface DamageMix {
-  /** Of the crashes: the databases are found damaged. */
+  /** The probability that a crash damages the databases. */
   readonly databaseRate: number;
-  /** A bit flips in the databases of some node, which it takes for sound until it looks at the sums. */
+  /** A bit flips in a node's databases, and goes unnoticed until the node verifies the checksums. */
   readonly flipEveryMs: number;
-  /** Bits flip in several copies at once when all is well: see `drillDamage`. */
+  /** Bits flip in several replicas of the healthy cluster at once: see `drillDamage`. */
   readonly hasDrill: boolean;
-  /** In the end, a disk loses what it had confirmed: see `drillLostWrites`. */
+  /** At the end, a disk loses acknowledged writes: see `drillLostWrites`. */
   readonly hasLostWrites: boolean;
-  /** Of the disks that are wiped: only the log goes, and the node knows who it is. */
+  /** The probability that a wipe removes only the log, so that the node keeps its identity. */
   readonly logOnlyRate: number;
 }
 

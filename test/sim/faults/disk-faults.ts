@@ -6,18 +6,18 @@ import type { FaultMix } from "./fault-mix.ts";
 export interface DiskFaultsOptions {
   readonly mix: FaultMix["disk"];
   readonly random: SimRandom;
-  /** False once no fault may happen any more. */
+  /** False once the fault phase is over. */
   readonly isBad: () => boolean;
   readonly isFull: () => boolean;
-  /** Resolves after some time of the process; never if it dies before. */
+  /** Resolves after a delay. Never resolves if the process dies first. */
   readonly wait: (ms: number) => Promise<void>;
-  /** The process is to die in the middle of this call. */
+  /** Called when the process must die in the middle of this call. */
   readonly onDeath: (call: DiskCall) => void;
-  /** A call fails: the process may give up because of it. */
+  /** Called when a call fails, which gives the process a valid reason to exit. */
   readonly onFault: () => void;
 }
 
-/** What becomes of each call on one node's disk. */
+/** Decides the outcome of each call to one node's disk. */
 export function diskFaults(
   options: DiskFaultsOptions,
 ): (call: DiskCall) => DiskVerdict | Promise<DiskVerdict> {
@@ -37,7 +37,7 @@ export function diskFaults(
   };
 
   return (call) => {
-    // Zeros for segments to come are written page by page: no news in that, and it is most of the calls.
+    // Future segments are zero-filled page by page. Those writes are most of the calls, and not interesting.
     if (call.operation === "write" && call.name === UNFINISHED_SEGMENT_NAME && !isFull()) return undefined;
     const verdict = verdictOf(call);
     if (verdict !== undefined && verdict !== "halt") onFault();

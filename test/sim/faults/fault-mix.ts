@@ -10,23 +10,23 @@ import { drawResultMix, type ResultMix } from "./result-mix.ts";
 import { drawSpaceMix, type SpaceMix } from "./space-mix.ts";
 import { drawStoreFaultMix, type StoreFaultMix } from "./store-mix.ts";
 
-/** What goes wrong in one run, and how often. Probabilities are of one datagram, call or start; intervals are means. */
+/** The faults of one run and their frequencies. Probabilities are per datagram, call or start. Intervals are means. */
 export interface FaultMix {
   readonly network: {
     readonly lossRate: number;
     readonly duplicateRate: number;
-    /** Of the duplicated: comes minutes later. */
+    /** The probability that a duplicate arrives minutes later. */
     readonly lateRate: number;
-    /** Of requests and answers: another copy takes a slow path, on which a process may end and the next one lead. */
+    /** The probability that a request or response gets a duplicate so slow that a process may restart and be elected meanwhile. */
     readonly slowCopyRate: number;
     readonly delayMs: number;
-    /** Of all: delayed by up to `tailMs`, most of them far less. */
+    /** The probability of an extra delay of up to `tailMs`. Most such delays are far shorter. */
     readonly tailRate: number;
     readonly tailMs: number;
     readonly partitionEveryMs: number;
     readonly flapEveryMs: number;
     readonly falseHintEveryMs: number;
-    /** How often the death of a node is told to the others at once. */
+    /** The probability that another node is notified at once when a node dies. */
     readonly hintRate: number;
   };
   readonly disk: {
@@ -35,7 +35,7 @@ export interface FaultMix {
     readonly slowMs: number;
     readonly failedSyncRate: number;
     readonly failedWriteRate: number;
-    /** A call is begun, the process dies. */
+    /** The probability that the process dies in the middle of a call. */
     readonly diesInCallRate: number;
   };
   readonly space: SpaceMix;
@@ -47,17 +47,17 @@ export interface FaultMix {
   readonly kv: KvMix;
   readonly process: {
     readonly crashEveryMs: number;
-    /** Of the crashes: the power goes, and what was not synced with it. */
+    /** The probability that a crash is a power cut, which loses unsynced data. */
     readonly powerCutRate: number;
-    /** Of the crashes: all nodes at once. */
+    /** The probability that a crash hits all nodes at once. */
     readonly allRate: number;
-    /** Of the starts: dies again soon. */
+    /** The probability that a process dies again soon after it starts. */
     readonly crashLoopRate: number;
     readonly pauseEveryMs: number;
     readonly wipeEveryMs: number;
-    /** A node that was lost begins anew, as another member. */
+    /** A lost node returns as a new member. */
     readonly comeBackEveryMs: number;
-    /** Of the crashes: the medium of the log goes bad while the node is down (`MediumFault`). */
+    /** The probability that the log's medium is damaged while a crashed node is down (`MediumFault`). */
     readonly rotRate: number;
     /** See `LeadershipSwing`. */
     readonly swingEveryMs: number;
@@ -71,7 +71,7 @@ export interface FaultMix {
     readonly changeEveryMs: number;
     readonly handOverEveryMs: number;
     readonly stopEveryMs: number;
-    /** Of the changes of members: the leader that makes it is cut off from the others in the middle. */
+    /** The probability that the leader is cut off in the middle of a membership change. */
     readonly cutOffRate: number;
   };
   readonly clients: {
@@ -80,9 +80,9 @@ export interface FaultMix {
     readonly timeoutMs: number;
     readonly keys: number;
     readonly readRate: number;
-    /** Of the clients: their writes are guarded by a session, and sent again until they are answered. */
+    /** The probability that a client uses a session, and retries its writes until they are answered. */
     readonly sessionRate: number;
-    /** Up to so large are writes; 0: as small as they come. */
+    /** The maximum size that writes are padded to. 0 means no padding. */
     readonly writeBytesMax: number;
   };
   readonly store: {
@@ -99,12 +99,12 @@ export interface FaultMix {
 
 const NEVER = Number.POSITIVE_INFINITY;
 
-/** So many of the largest writes stay in the log at least: who is behind by a few is not to need a snapshot. */
+/** The log retains at least this many of the largest writes, so that a member that lags by a few does not need a snapshot. */
 const RETAINED_WRITES_MIN = 16;
 
 /**
- * Each fault is left out of most runs or of some: a bug may need that another fault is *not* there. `streamOf` gives each purpose a
- * stream of its own: what is added that way changes nothing of what else is drawn.
+ * Every fault is left out of some runs, because a bug may only show when another fault is *absent*. `streamOf` gives each purpose its own
+ * random stream, so that adding one does not change any other draw.
  */
 export function drawFaultMix(random: SimRandom, streamOf: (purpose: string) => SimRandom): FaultMix {
   const writes = streamOf("large writes");
@@ -189,7 +189,7 @@ export function drawFaultMix(random: SimRandom, streamOf: (purpose: string) => S
   };
 }
 
-/** Two who choose the members would undo each other's choice. */
+/** An operator and a planner would undo each other's membership changes. */
 function operatorEvery({ policy }: PlacementMix, everyMs: number): number {
   return policy === null ? everyMs : NEVER;
 }

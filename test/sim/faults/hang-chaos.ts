@@ -2,21 +2,21 @@ import type { SimNode } from "../model/sim-node.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 import { NOBODY, type World } from "../model/world.ts";
 
-/** A leader notices after 10 s. */
+/** A leader notices a hang after 10 s. */
 const HANG_MS_MIN = 500;
 const HANG_MS_MAX = 40_000;
 
 export interface HangChaosOptions {
   readonly world: World;
   readonly random: SimRandom;
-  /** Infinite: never. */
+  /** Infinite if there are no hangs. */
   readonly everyMs: number;
   readonly nodes: readonly SimNode[];
   readonly isBad: () => boolean;
   readonly log: (text: string) => void;
 }
 
-/** Has the databases of nodes hang, for a while. */
+/** Makes the databases of nodes hang for a while. */
 export class HangChaos {
   readonly #options: HangChaosOptions;
 
@@ -40,7 +40,7 @@ export class HangChaos {
     log(`the database of node ${node.number} hangs for ${Math.round(ms)} ms`);
     node.hang.begin();
     world.at(ms, NOBODY, () => {
-      // In the good end another one may be under way.
+      // The recovery phase may have started a hang of its own.
       if (isBad()) node.hang.end();
     });
   }

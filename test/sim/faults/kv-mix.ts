@@ -1,6 +1,6 @@
 import type { SimRandom } from "../model/sim-random.ts";
 
-/** Who uses the key space in one run. The limits of the change feeds are those of `ObjectMix`. */
+/** The clients of the key space in one run. The limits of the change feeds come from `ObjectMix`. */
 export interface KvMix {
   readonly clients: number;
   readonly watchers: number;
@@ -8,7 +8,7 @@ export interface KvMix {
   readonly timeoutMs: number;
   /** Seconds. */
   readonly ttlMax: number;
-  /** The share of requests and watches that a node passes on like a spare, even if it has a copy. */
+  /** The share of requests and watches that a node forwards like a spare, even if it has a replica. */
   readonly spareRate: number;
   /** The longest that a watcher stays with one node. */
   readonly patienceMs: number;

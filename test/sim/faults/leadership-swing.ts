@@ -6,16 +6,16 @@ import type { SimRandom } from "../model/sim-random.ts";
 import { NOBODY, type World } from "../model/world.ts";
 import type { FaultMix } from "./fault-mix.ts";
 
-/** How long the first leader goes on sending when it hears nobody any more. */
+/** How long the first leader can still send after it has stopped receiving. */
 const SENDING_MS_MIN = 5;
 const SENDING_MS_MAX = 200;
-/** By how much later than usual it hears the others then. */
+/** The extra delay with which it then receives the others' messages. */
 const LATE_MS_MIN = 50;
 const LATE_MS_MAX = 1_500;
-/** More than an election takes of which all are told. */
+/** Longer than an election takes when all nodes know that the leader is gone. */
 const ELECTION_MS_MAX = 600;
 const LOOK_MS = 10;
-/** The second leader is away for so long. */
+/** How long the second leader is cut off. */
 const CUT_MS_MIN = 300;
 const CUT_MS_MAX = 5_000;
 
@@ -26,7 +26,7 @@ export interface LeadershipSwingOptions {
   readonly network: SimNetwork;
   readonly nodes: readonly SimNode[];
   readonly isBad: () => boolean;
-  /** Of those who ask both leaders. */
+  /** For the clients that read from both leaders. */
   readonly clientOptions: Omit<ClientOptions, "name" | "random">;
   readonly log: (text: string) => void;
 }
@@ -38,15 +38,16 @@ interface Swing {
 }
 
 /**
- * Leadership goes to and fro:
+ * Moves leadership away and back:
  *
- *     first leads -> it hears nobody, and sends out a write -> nobody hears it, and it hears the others late
- *                 -> second leads, commits the write with its first entry and tells a reader of it; first still believes that it leads,
- *                    and is asked by the same reader
- *                 -> second is cut off, and its first entry comes to first only now -> first may lead again
+ *     1. The first leader stops receiving, and sends out a write.
+ *     2. Its messages stop arriving, and it receives the others' messages late.
+ *     3. A second leader commits the write with its first entry, and returns it to a reader.
+ *     4. The same reader asks the first, which still believes that it leads.
+ *     5. The second is cut off. Only now does its first entry reach the first, which may be elected again.
  *
- * So what was asked of a leader, or begun by it, meets its next term, in which it knows less than others were told meanwhile: it has
- * the write, but nobody has told it that this one is committed.
+ * Requests and work from a leader's old term thus reach its next term, in which it knows less than clients have seen meanwhile: it holds
+ * the write, but does not know that the write is committed.
  */
 export class LeadershipSwing {
   readonly #options: LeadershipSwingOptions;
@@ -77,7 +78,7 @@ export class LeadershipSwing {
     const { random, network, nodes, log } = this.#options;
     const [first] = nodes.filter(isLeading);
     if (first === undefined) return;
-    log(`node ${first.number} hears nobody, and is about to be heard by nobody`);
+    log(`node ${first.number} stops receiving, and will soon stop sending`);
     for (const { number } of nodes) if (number !== first.number) network.cut(number, first.number);
     const nth = random.below(this.#clients.length);
     this.#writes += 1;
@@ -88,7 +89,7 @@ export class LeadershipSwing {
   #silence(first: SimNode): void {
     const { random, network, nodes, log } = this.#options;
     const lateMs = random.magnitude(LATE_MS_MIN, LATE_MS_MAX);
-    log(`node ${first.number} is not heard, and hears the others ${Math.round(lateMs)} ms late`);
+    log(`node ${first.number} stops sending, and receives ${Math.round(lateMs)} ms late`);
     for (const other of nodes) {
       if (other === first) continue;
       network.cut(first.number, other.number);
@@ -108,7 +109,7 @@ export class LeadershipSwing {
     });
   }
 
-  /** What second has told, first must tell, too. It is asked before it hears that there is another leader. */
+  /** The first leader must return whatever the second has returned. It is asked before it learns of the new leader. */
   #askBoth(swing: Swing): void {
     const { random, isBad } = this.#options;
     let isAsked = false;
@@ -122,7 +123,7 @@ export class LeadershipSwing {
     this.#after(swing.lateMs * random.between(0.5, 1), askFirst);
   }
 
-  /** All there is. */
+  /** Reads every key. */
   async #read(node: SimNode): Promise<void> {
     await Promise.all(this.#clients.map((_, nth) => this.#ask(node, nth, { kind: "get", key: `k${nth}` })));
   }
@@ -149,7 +150,7 @@ export class LeadershipSwing {
         network.heal(second.number, number);
       });
     }
-    // When what it has sent has come, or most of it.
+    // By then, all or most of the second leader's messages have arrived.
     this.#after(lateMs * random.between(0.9, 1.3), () => {
       for (const { process } of nodes) process?.replica?.leadership.nodeLost(second.nodeId);
     });

@@ -11,10 +11,10 @@ const CHANGE_MS = 5_000;
 export interface LostWritesDrillOptions {
   readonly random: SimRandom;
   readonly network: SimNetwork;
-  /** Of the nodes that are well and belong to the cluster. */
+  /** Returns the healthy members of the cluster. */
   readonly members: () => readonly SimNode[];
   readonly leader: () => SimNode | undefined;
-  /** True if this node has answered. Nobody judges what came to pass. */
+  /** Resolves with true if the node answered. The result is not checked. */
   readonly ask: (node: SimNode, operation: KvOperation) => Promise<boolean>;
   readonly until: (what: string, isMet: () => boolean | Promise<boolean>) => Promise<void>;
   readonly wait: (ms: number) => Promise<void>;
@@ -23,21 +23,21 @@ export interface LostWritesDrillOptions {
 }
 
 /**
- * The power goes, and one disk has lost what it had confirmed, without a trace. With a node that was behind it makes a majority, which has
- * less than was acknowledged. That cannot be mended. But once the node is back that still has it, there are two histories, and what is
- * acknowledged from then on must be in most of the disks, and stay.
+ * After a power cut, one disk has silently lost acknowledged writes. Together with a lagging node it forms a majority that lacks them,
+ * which cannot be repaired. When the node that still has them returns, there are two histories. Every write that is acknowledged from then
+ * on must be on a majority of the disks, and must survive.
  */
 export async function drillLostWrites(options: LostWritesDrillOptions): Promise<void> {
   const { random, network, members, leader, ask, until, wait, hasConverged, log } = options;
-  await until("all have applied the same before a disk forgets", hasConverged);
+  await until("all members have converged before a disk loses writes", hasConverged);
   const replica = leader()?.process?.replica;
   const nodes = members().slice(0, 3);
   if (replica == null || nodes.length < 3) return;
   const voters = nodes.map(({ memberId }) => memberId);
-  // Where something else chooses the members, it need not have chosen three.
+  // A planner may have chosen other voters than these three.
   await replica.members.change({ voters, learners: [] }, CHANGE_MS).catch(() => undefined);
-  await until("all have applied the same before a disk forgets", hasConverged);
-  /** What is said below holds where these three vote. Who is silent for long may be given up meanwhile. */
+  await until("all members have converged before a disk loses writes", hasConverged);
+  /** The checks below need these three to be the voters. A member that is silent for long may be removed meanwhile. */
   const areVoters = (): boolean => {
     const status = leader()?.process?.replica?.status();
     if (status === undefined) return true;
@@ -55,14 +55,14 @@ export async function drillLostWrites(options: LostWritesDrillOptions): Promise<
   if (holder === undefined) return;
   const { watch } = loser.around;
   let writes = 0;
-  /** They may be done at any time, also after those that were answered. */
+  /** These writes may take effect at any time, even after later ones that were acknowledged. */
   const unanswered = new Set<string | null>();
   const put = async (node: SimNode, value: string): Promise<boolean> => {
     const isAnswered = await ask(node, { kind: "put", key: "drilled", value });
     if (!isAnswered) unanswered.add(value);
     return isAnswered;
   };
-  /** They would answer nothing, and take their time for it. */
+  /** Requests to these nodes would only time out. */
   const isolated = new Set<SimNode>();
   const reachable = (): readonly SimNode[] => members().filter((node) => !isolated.has(node));
   const write = async (): Promise<string> => {
@@ -85,16 +85,16 @@ export async function drillLostWrites(options: LostWritesDrillOptions): Promise<
     }
   };
 
-  log(`node ${loser.number} is to forget what it confirms, node ${behind.number} does not hear of it`);
+  log(`node ${loser.number} will lose the next writes, and node ${behind.number} will not receive them`);
   const remembered = loser.data.remember();
   isolate(behind, true);
-  // More than what comes in their place.
+  // Lose more entries than will be written in their place.
   for (let count = 10 + random.below(5); count > 0; count -= 1) await write();
   if (!areVoters()) {
     isolate(behind, false);
     return;
   }
-  // From here on there are two truths.
+  // From here on there are two histories.
   watch.hasForked = true;
   for (const node of nodes) node.crash({ isPowerCut: true });
   remembered();
@@ -106,16 +106,16 @@ export async function drillLostWrites(options: LostWritesDrillOptions): Promise<
 
   const isForked = ({ process }: SimNode) => process?.replica?.status().replicaFault === "forked";
   const counted = () => nodes.filter((node) => !isForked(node));
-  await until("one history goes on", () => {
+  await until("one history prevails", () => {
     if (!areVoters()) return true;
     const led = leader();
     return led !== undefined && !isForked(led) && (counted().length === 2 || hasConverged());
   });
-  // That an entry is committed may not have reached any disk: then nobody can tell that it was.
+  // If the commit index never reached a disk, no node can know that the entries were committed.
   if (counted().length === 3 || !areVoters()) return;
   const kept = await write();
   const missing = random.pick(counted());
-  log(`node ${missing.number} is cut off from who goes on with it`);
+  log(`node ${missing.number} is cut off from the other node of its history`);
   isolate(missing, true);
   const [left] = counted().filter((node) => node !== missing);
   if (left === undefined) return;
@@ -125,10 +125,10 @@ export async function drillLostWrites(options: LostWritesDrillOptions): Promise<
     () => `a write was acknowledged that only the disk of node ${left.number} holds`,
   );
   isolate(missing, false);
-  await until("the majority goes on", async () =>
+  await until("the majority makes progress", async () =>
     ask(left, { kind: "put", key: "last drilled", value: "x" }),
   );
-  // A follower applies it when it hears that it is committed.
+  // A follower applies the write only once it learns of the commit.
   const hasKept = ({ data }: SimNode): boolean => {
     const found = data.files.app.read("drilled");
     return found === kept || found === "on one disk" || unanswered.has(found);

@@ -9,7 +9,7 @@ import { rememberWrites, WriteMemory } from "./write-memory.ts";
 
 const SEEDS = 30;
 
-/** Resolves when a call of this kind is under way, which then never ends. */
+/** Resolves when a call of this kind has started. That call never completes. */
 function untilHangs(disk: MemoryDirectory, operation: DiskOperation): Promise<void> {
   return new Promise((resolve) => {
     disk.onCall = (call) => {
@@ -24,7 +24,7 @@ async function append(log: DurableLog, ...lengths: readonly number[]): Promise<v
   for (const [at, length] of lengths.entries()) await log.append({ entries: [command(at + 1, 1, length)] });
 }
 
-/** The entries that a log finds on the damaged disk; "damaged" if it says so. */
+/** The number of entries that a log recovers from the disk, or "damaged" if it reports corruption. */
 async function foundOn(disk: MemoryDirectory): Promise<number | "damaged"> {
   try {
     return (await openLog(disk)).recovered.entries.length;
@@ -34,7 +34,7 @@ async function foundOn(disk: MemoryDirectory): Promise<number | "damaged"> {
   }
 }
 
-/** What a log finds after each of many damages. `newestIndex`: of the databases. */
+/** What a log recovers after each of many random faults. `newestIndex` is the position of the databases. */
 async function findAfter(
   fault: MediumFault,
   disk: MemoryDirectory,
@@ -51,20 +51,20 @@ async function findAfter(
   return found;
 }
 
-/** Whatever is damaged, a log can tell: it finds all of its entries, or that they are damaged. */
+/** Checks that every fault is detectable: the log either recovers all of its entries or reports corruption. */
 async function checkTells(t: Test, disk: MemoryDirectory, memory: WriteMemory, entries: number) {
   for (const fault of MEDIUM_FAULTS) {
     const found = await findAfter(fault, disk, memory);
     t.same(
       found.filter((one) => one !== "damaged" && one !== entries),
       [],
-      `${fault}: no entry is missing without a word`,
+      `${fault}: no entry is lost silently`,
     );
     t.ok(found.includes("damaged"), `${fault}: something was damaged`);
   }
 }
 
-t.test("damageMedium() leaves the last batch alone while the next segment is made longer", async (t) => {
+t.test("damageMedium() spares the last batch while the next segment is being extended", async (t) => {
   const disk = new MemoryDirectory();
   const memory = new WriteMemory();
   const { log } = await openLog(rememberWrites(disk, memory));
@@ -75,7 +75,7 @@ t.test("damageMedium() leaves the last batch alone while the next segment is mad
   await checkTells(t, disk.kill(), memory, 6);
 });
 
-t.test("damageMedium() leaves a batch alone whose successor no start has made durable", async (t) => {
+t.test("damageMedium() spares a batch whose successor no start has made durable", async (t) => {
   const memory = new WriteMemory();
   let disk = new MemoryDirectory();
   const { log } = await openLog(rememberWrites(disk, memory));
@@ -100,11 +100,11 @@ t.test("damageMedium() damages the last batch only where the databases hold its 
   const disk = directory.kill();
   for (const fault of MEDIUM_FAULTS) {
     const told = await findAfter(fault, disk, memory, 6);
-    t.ok(told.includes(5), `${fault}: the log ends before its last entry, and says nothing`);
+    t.ok(told.includes(5), `${fault}: the log silently loses its last entry`);
     const unnoticed = told.filter((found) => found !== "damaged" && found < 5);
-    if (fault === "lost") t.ok(unnoticed.includes(3), "nor where the last three are gone");
-    else t.same(unnoticed, [], "what stands before another one is missed by the log");
+    if (fault === "lost") t.ok(unnoticed.includes(3), "the log also silently loses its last three entries");
+    else t.same(unnoticed, [], "the log detects damage to an entry that another one follows");
     const untold = await findAfter(fault, disk, memory, 5);
-    t.notOk(untold.includes(5), `${fault}: nobody could find that out`);
+    t.notOk(untold.includes(5), `${fault}: undetectable damage is not injected`);
   }
 });

@@ -6,13 +6,13 @@ import type { MemoryDirectory } from "../../platform/memory-directory.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 import type { WriteMemory, WrittenPlace } from "./write-memory.ts";
 
-/** What a medium does to a write that it has acknowledged and synced. */
+/** What a storage medium can do to a write that it has acknowledged and synced. */
 export const MEDIUM_FAULTS = [
-  /** A bit of it flips. */
+  /** One bit flips. */
   "rot",
-  /** It never arrived, and neither did those behind it where nobody but the databases tells of them. */
+  /** The write never reached the medium. If only the databases can reveal that, all later writes are lost too. */
   "lost",
-  /** It arrived in another place, and is missing in its own. */
+  /** The write went to the wrong offset. */
   "misdirected",
 ] as const;
 export type MediumFault = (typeof MEDIUM_FAULTS)[number];
@@ -24,14 +24,14 @@ export interface MediumDamage {
   readonly writes: WriteMemory;
   readonly fault: MediumFault;
   readonly random: SimRandom;
-  /** Null where they cannot be read. */
+  /** Null if the databases cannot be read. */
   readonly databases: StorePositions | null;
 }
 
 /**
- * Damages one of the writes of a log: a late one where the databases show that it is missing, which is seldom, else an old one. All
- * other late ones are left alone: nobody on this node could find out. To be called while no process uses the disk. True if it was
- * a late one.
+ * Damages one write of a log. It picks a recent write if the databases would reveal the loss, which is rare, and otherwise an old one.
+ * Other recent writes are spared, because this node could not detect their loss. Call it while no process uses the disk. Resolves with true
+ * if the write was a recent one.
  */
 export async function damageMedium(damage: MediumDamage): Promise<boolean> {
   const { disk, writes, fault, random } = damage;
@@ -47,7 +47,7 @@ export async function damageMedium(damage: MediumDamage): Promise<boolean> {
       disk.flipBit(place.name, place.offset + random.below(place.length), random.below(8));
       break;
     case "lost":
-      // Where a segment is new there were zeros.
+      // A new segment is filled with zeros.
       for (const lost of isLate ? late.slice(late.indexOf(place)) : [place])
         await overwrite(disk, lost, Buffer.alloc(lost.length));
       break;
@@ -62,7 +62,7 @@ export async function damageMedium(damage: MediumDamage): Promise<boolean> {
   return isLate;
 }
 
-/** Those of `late`, which are the newest writes, without which the log would end before what the databases hold. */
+/** Returns those of the recent writes in `late` whose loss would make the log end before the databases do. */
 async function toldPlaces(
   { disk, databases }: MediumDamage,
   late: readonly WrittenPlace[],
@@ -77,7 +77,7 @@ async function toldPlaces(
   return told;
 }
 
-/** Null if it is damaged already. */
+/** Returns null if the log is already corrupt. */
 async function contentOf(disk: MemoryDirectory): Promise<LogContent | null> {
   try {
     return (await DurableLog.read({ directory: disk, logger: SILENT })).content;
@@ -87,9 +87,9 @@ async function contentOf(disk: MemoryDirectory): Promise<LogContent | null> {
   }
 }
 
-/** Not by the agent's own judgement, which is under test. */
+/** Deliberately does not use the agent's own check, which is under test. */
 function isMissing({ newest, pendingInstall }: StorePositions, { base, entries }: LogContent): boolean {
-  // What came with a snapshot need not be in the log yet.
+  // The entries of an installed snapshot need not be in the log yet.
   if (newest.index <= base.index || newest.index === pendingInstall?.index) return false;
   return entries[newest.index - base.index - 1]?.term !== newest.term;
 }
@@ -108,7 +108,7 @@ async function sizeOf(disk: MemoryDirectory, name: string): Promise<number> {
   return size;
 }
 
-/** Durably, and never beyond the end of the file. */
+/** Writes durably, and never past the end of the file. */
 async function overwrite(
   disk: MemoryDirectory,
   { name, offset }: WrittenPlace,

@@ -2,24 +2,24 @@ import type { FeedLimits } from "../../../agent/replica/client/change-feed.ts";
 import type { HistoryLimits } from "../model/model-objects.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 
-/** Who uses objects in one run. */
+/** The clients of objects in one run. */
 export interface ObjectMix {
   readonly clients: number;
   readonly watchers: number;
   readonly thinkMs: number;
   readonly timeoutMs: number;
   readonly names: number;
-  /** How long a watcher stays with one node, at most. */
+  /** The longest that a watcher stays with one node. */
   readonly patienceMs: number;
-  /** What a watcher takes for a page, at most. */
+  /** The longest that a watcher takes to process a page. */
   readonly digestMs: number;
-  /** How long a watcher is away between two nodes, at most. */
+  /** The longest that a watcher is disconnected between two nodes. */
   readonly awayMs: number;
-  /** Of the clients: their writes are guarded by a session, and sent again until they are answered. */
+  /** The probability that a client uses a session, and retries its writes until they are answered. */
   readonly sessionRate: number;
-  /** Changes that a member keeps. */
+  /** How many changes a member retains. */
   readonly history: HistoryLimits;
-  /** What an agent keeps and tells of changes, scaled down with them: watchers fall behind the feed, and need many pages. */
+  /** The limits of the change feed, scaled down likewise, so that watchers fall behind the feed and need many pages. */
   readonly limits: FeedLimits;
 }
 
@@ -43,7 +43,7 @@ export function drawObjectMix(random: SimRandom, absences: SimRandom): ObjectMix
   };
 }
 
-/** Of a few changes at times: then a crash may leave a file that has forgotten what it must tell of again. */
+/** Sometimes the history holds only a few changes. A crash may then leave a file that has dropped changes that it must deliver again. */
 function drawHistory(random: SimRandom): HistoryLimits {
   const events = random.isTrue(0.4) ? 1 + random.below(3) : Math.round(random.magnitude(4, 2_000));
   return { events, bytes: random.magnitude(100, 50_000) };

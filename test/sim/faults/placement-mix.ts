@@ -1,17 +1,17 @@
 import type { PlacementPolicy } from "../../../agent/placement/plan/plan-types.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 
-/** Who chooses the members in one run. */
+/** How the members are chosen in one run. */
 export interface PlacementMix {
-  /** Of the planner; null: an operator does (`Operator`). */
+  /** The planner's policy, or null if an `Operator` chooses the members. */
   readonly policy: PlacementPolicy | null;
-  /** Between two looks of a box at itself; it may find itself far better or worse each time. */
+  /** The interval at which a box measures its score. The score may change greatly each time. */
   readonly measureEveryMs: number;
-  /** Of the looks: it finds that it must not vote. */
+  /** The probability that a measurement finds the box ineligible to vote. */
   readonly ineligibleRate: number;
 }
 
-/** Far less patient than an agent is: a run takes a minute or two. */
+/** The delays are far shorter than an agent's, because a run lasts only a minute or two. */
 export function drawPlacementMix(random: SimRandom): PlacementMix {
   const isPlanned = random.isTrue(0.35);
   const graceMs = random.magnitude(1_000, 5_000);

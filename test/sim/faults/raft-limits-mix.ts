@@ -2,15 +2,15 @@ import type { RestTiming } from "../../../agent/raft/pace.ts";
 import { DEFAULT_RAFT_LIMITS, type RaftLimits } from "../../../agent/raft/types.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 
-/** How often they are what an agent has, which a run never comes near. */
+/** The probability of using the agent's default limits, which a run never comes near. */
 const USUAL_RATE = 0.4;
 
-/** For one process. Most leaders rest far sooner than an agent does, so that faults meet pauses between the writes of clients. */
+/** Drawn per process. Most leaders go quiescent far sooner than an agent does, so that faults hit the pauses between client writes. */
 export function drawRest(random: SimRandom): RestTiming {
   return { afterMs: random.magnitude(10, 3_000), heartbeatMs: Math.round(random.magnitude(300, 3_000)) };
 }
 
-/** Scaled down: a log is caught up with append by append, windows fill, and a leader has too much that is not committed. */
+/** The limits are scaled down, so that catching up takes many appends, windows fill, and a leader reaches its limit of uncommitted data. */
 export function drawRaftLimits(random: SimRandom): RaftLimits {
   if (random.isTrue(USUAL_RATE)) return DEFAULT_RAFT_LIMITS;
   const { appendBytesMax, inFlightMessagesMax, inFlightBytesMax, gatheredBytesMax } = DEFAULT_RAFT_LIMITS;

@@ -1,10 +1,10 @@
 import type { SimRandom } from "../model/sim-random.ts";
 
-/** What goes wrong with results in one run. */
+/** The wrong results in one run. */
 export interface ResultMix {
-  /** Of the results of writes, on each member: wrong. */
+  /** The probability that a member computes a wrong result for a write. */
   readonly wrongRate: number;
-  /** One more is wrong in the end, when all is well. */
+  /** One more result is wrong at the end, in the healthy cluster: see `drillDivergence`. */
   readonly hasDrill: boolean;
 }
 

@@ -15,7 +15,7 @@ export interface SpaceChaosOptions {
   readonly log: (text: string) => void;
 }
 
-/** Fills the file systems of nodes, by and by, and makes room on them again. */
+/** Gradually fills the file systems of nodes, and frees them again. */
 export class SpaceChaos {
   readonly #options: SpaceChaosOptions;
 
@@ -34,7 +34,7 @@ export class SpaceChaos {
     });
   }
 
-  /** Goes through so many levels, and in the end there is room. */
+  /** Goes through this many levels of free space, and then frees the disk. */
   #fill(node: SimNode, levels: number): void {
     const { world, random, isBad, log } = this.#options;
     if (!isBad()) return;

@@ -1,12 +1,12 @@
 import type { SimRandom } from "../model/sim-random.ts";
 
-/** How file systems fill in one run. */
+/** How file systems fill up in one run. */
 export interface SpaceMix {
-  /** Mean of the times between two fillings; infinite if there are none. */
+  /** The mean interval at which a disk fills up. Infinite if none does. */
   readonly fillEveryMs: number;
-  /** Of the fillings: on all nodes at once. */
+  /** The probability that the disks of all nodes fill up at once. */
   readonly allRate: number;
-  /** Of the looks at the room that is left: fail. */
+  /** The probability that a query for free space fails. */
   readonly unreadableRate: number;
 }
 

@@ -1,6 +1,6 @@
-/** The disk under the databases of a node: now and then it does not answer for a while, though all else of the node goes on. */
+/** Models a hang of the disk under a node's databases. The rest of the node keeps running. */
 export class StoreHang {
-  /** Null while it answers. */
+  /** Null while there is no hang. */
   #waiting: (() => void)[] | null = null;
 
   get isOn(): boolean {
@@ -11,7 +11,7 @@ export class StoreHang {
     this.#waiting ??= [];
   }
 
-  /** What has waited goes on, in its order. */
+  /** Resumes the waiting work, in order. */
   end(): void {
     const waiting = this.#waiting ?? [];
     this.#waiting = null;

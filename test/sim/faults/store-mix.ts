@@ -1,17 +1,17 @@
 import type { WorkKind } from "../model/model-work.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 
-/** What the store is like in one run besides what `FaultMix` says. */
+/** The store's faults in one run, in addition to those in `FaultMix`. */
 export interface StoreFaultMix {
-  /** Of the pieces of work of each kind: go wrong. */
+  /** The probability that a task of each kind fails. */
   readonly rates: Readonly<Record<WorkKind, number>>;
-  /** What a piece of a snapshot takes longer than other work, so that much may happen while one is on its way. */
+  /** The extra delay for each chunk of a snapshot, so that a lot can happen during a transfer. */
   readonly transferMs: number;
-  /** Up to so many times slower are some stores than the others; 0: none is. */
+  /** The maximum factor by which some stores are slower than the others. 0 means that none is. */
   readonly slowestFactor: number;
-  /** Mean of the times between two hangs; infinite if there are none. */
+  /** The mean interval between hangs. Infinite if there are none. */
   readonly hangEveryMs: number;
-  /** What a pass over the files takes before a snapshot of them is open. */
+  /** The duration of the pass over the files that opens a snapshot. */
   readonly openMs: number;
 }
 

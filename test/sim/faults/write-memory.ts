@@ -2,40 +2,40 @@ import { parseSegmentName } from "../../../agent/log/log-types.ts";
 import { FRAME_HEADER_BYTES, readFrameHeader } from "../../../agent/log/record-frame.ts";
 import type { Directory, DiskFile } from "../../../agent/platform/files/directory.ts";
 
-/** A place that was written, of one file. */
+/** A written byte range of one file. */
 export interface WrittenPlace {
   readonly name: string;
   readonly offset: number;
   readonly length: number;
 }
 
-/** So many of the newest batches are late ones: no log can tell damage to its last one from a torn one. */
+/** This many of the newest batches count as late. No log can distinguish damage to its last batch from a torn write. */
 const LATE = 3;
 const REMEMBERED_MAX = 64;
 
-/** Remembers where batches of the log are, so that the medium can go bad in a place that matters. */
+/** Remembers where the log's batches are, so that damage can target a place that matters. */
 export class WriteMemory {
-  /** Oldest first; no two of them overlap. */
+  /** Oldest first, without overlaps. */
   #writes: WrittenPlace[] = [];
 
-  /** What it takes the place of is gone: a batch that each start writes again must not pass for several. */
+  /** Forgets the writes that this one overwrites, so that a batch that every start rewrites counts only once. */
   note(written: WrittenPlace): void {
     this.#writes = this.#writes.filter((earlier) => !overlap(earlier, written));
     this.#writes.push(written);
     if (this.#writes.length > REMEMBERED_MAX) this.#writes.shift();
   }
 
-  /** What was written to files that are there, and not lately. */
+  /** The writes to existing files, except the late ones. */
   oldPlaces(present: readonly string[]): readonly WrittenPlace[] {
     return this.#writes.filter((written) => present.includes(written.name) && !this.isLate(written));
   }
 
-  /** What was written lately to files that are there, oldest first. */
+  /** The late writes to existing files, oldest first. */
   latePlaces(present: readonly string[]): readonly WrittenPlace[] {
     return this.#writes.slice(-LATE).filter(({ name }) => present.includes(name));
   }
 
-  /** It was written lately, or a part of it was. */
+  /** True if the range overlaps a late write. */
   isLate(place: WrittenPlace): boolean {
     return this.#writes.slice(-LATE).some((late) => overlap(late, place));
   }
@@ -47,7 +47,7 @@ function overlap(one: WrittenPlace, other: WrittenPlace): boolean {
   return one.name === other.name && !isBefore && !isBehind;
 }
 
-/** `directory`, with every write of a batch of the log told to `memory`. */
+/** Wraps `directory` so that every write of a log batch is recorded in `memory`. */
 export function rememberWrites(directory: Directory, memory: WriteMemory): Directory {
   return {
     path: directory.path,
@@ -70,7 +70,7 @@ function remembering(file: DiskFile, name: string, segment: number, memory: Writ
     sync: () => file.sync(),
     close: () => file.close(),
     write: (offset, bytes) => {
-      // The zeros that make a segment longer, or wipe a torn batch, hold nothing: what will is noted when it comes.
+      // Ignore the zeros that extend a segment or wipe a torn batch. A batch is recorded when it is written there.
       const head = Buffer.from(bytes.subarray(0, FRAME_HEADER_BYTES));
       const isBatch = readFrameHeader(head, 0, segment) !== undefined;
       if (isBatch) memory.note({ name, offset, length: bytes.length });

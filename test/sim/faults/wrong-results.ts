@@ -2,8 +2,8 @@ import type { CommandResult } from "../../../agent/store/data/types.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 
 /**
- * Makes a member compute something else than the others do, now and then: a bit flips in its memory, its library has a bug. What
- * clients ask for stays right, so that everything else can still be held to it: wrong is the id of a row that they do not look at.
+ * Occasionally makes a member compute a different result than the others, as a memory error or a library bug would. Only a row ID that
+ * clients ignore is changed, so that all other checks still apply.
  */
 export class WrongResults {
   readonly #number: number;
@@ -12,7 +12,7 @@ export class WrongResults {
   readonly #mayErr: () => boolean;
   #isForced = false;
 
-  /** `rate` of the results of writes are wrong while `mayErr`. */
+  /** `rate` is the share of write results that are wrong while `mayErr` returns true. */
   constructor(options: {
     readonly number: number;
     readonly random: SimRandom;
@@ -25,12 +25,12 @@ export class WrongResults {
     this.#mayErr = options.mayErr;
   }
 
-  /** The next result that can be wrong is. */
+  /** Makes the next eligible result wrong. */
   force(): void {
     this.#isForced = true;
   }
 
-  /** Another result in place of `result`; or null, which it mostly is. */
+  /** Returns a wrong result to use instead of `result`, or (usually) null. */
   replacementOf(result: CommandResult): CommandResult | null {
     if (!result.some(({ kind }) => kind === "changed")) return null;
     const isDrawn = this.#rate > 0 && this.#random.isTrue(this.#rate) && this.#mayErr();

@@ -4,7 +4,7 @@ import type { SimDiskSpace } from "./sim-disk-space.ts";
 import type { SimRandom } from "./sim-random.ts";
 import type { World } from "./world.ts";
 
-/** What a box finds itself worth, in place of measuring it. In the end it is as good as any, unless its disk is nearly full. */
+/** A random score in place of a measured one. After the fault phase all boxes score the same, and only a nearly full disk is ineligible. */
 export class BoxScore {
   readonly #world: World;
   readonly #random: SimRandom;

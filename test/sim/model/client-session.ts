@@ -12,7 +12,7 @@ export interface ClientSessionOptions {
   readonly tally: Tally;
 }
 
-/** The session that guards the writes of one client: opened when one is needed, and anew when it has expired. */
+/** The session for one client's writes. It is opened on demand, and reopened when it has expired. */
 export class ClientSession {
   readonly #options: ClientSessionOptions;
   #id: number | null = null;
@@ -25,13 +25,13 @@ export class ClientSession {
     return this.#id !== null;
   }
 
-  /** For the write of this sequence; null if no session could be opened. */
+  /** Returns the guard for the write with this sequence, or null if no session could be opened. */
   async guard(sequence: number): Promise<SessionGuard | null> {
     this.#id ??= await this.#open();
     return this.#id === null ? null : { id: this.#id, sequence };
   }
 
-  /** A write that it guards was answered so. */
+  /** Call this when a write of the session fails. */
   failed(error: unknown): void {
     if (isTrivetError(error, "session-expired")) this.#id = null;
   }

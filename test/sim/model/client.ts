@@ -21,10 +21,10 @@ export type KvHistory = Operation<RegisterInput, RegisterOutput>[];
 
 type Write = Exclude<KvOperation, { readonly kind: "get" }>;
 
-/** How often a read asks for less than the history can be held to. */
+/** The probability that a read picks any level, including those too weak for the linearizability check. */
 const LESSER_READ_RATE = 0.15;
 const STRONG_READ_RATE = 0.15;
-/** How often a write of a session is given up rather than sent once more. */
+/** The probability that a write with a session is abandoned instead of retried. */
 const GIVE_UP_RATE = 0.1;
 
 export interface ClientOptions {
@@ -40,22 +40,21 @@ export interface ClientOptions {
   readonly tally: Tally;
 }
 
-/** What a request came to. */
 type Outcome = { readonly kind: "answered"; readonly output: RegisterOutput } | { readonly kind: RequestEnd };
 
 const REFUSAL: Outcome = { kind: "refused" };
 
-/** Sends one request after the other to nodes of its choice, and writes down what it saw. */
+/** Sends one request at a time to random nodes, and records the history. */
 export class Client {
   readonly #options: ClientOptions;
-  /** Its writes are to be guarded by a session, and repeated. */
+  /** True if the client's writes use a session and are retried. */
   readonly #usesSession: boolean;
   readonly #session: ClientSession;
   #writes = 0;
-  /** What was last seen of each key: a compare-and-set that asks for it may succeed. */
+  /** The last value seen for each key, which gives a compare-and-set a chance to succeed. */
   readonly #seen = new Map<string, Value>();
   #isStopped = false;
-  /** The write that is under way. */
+  /** The write in flight. */
   #open: { readonly operation: Write; readonly called: number } | null = null;
 
   constructor(options: ClientOptions) {
@@ -72,13 +71,13 @@ export class Client {
     this.#isStopped = true;
   }
 
-  /** The run is over: a write that is still under way may have happened. */
+  /** Call this at the end of the run. A write that is still in flight may have taken effect. */
   finish(): void {
     if (this.#open !== null) this.#record(this.#open.operation, this.#open.called, { kind: "unknown" });
     this.#open = null;
   }
 
-  /** One request to this node. True if it was answered. */
+  /** Sends one request to this node. Resolves with true if it was answered. */
   async ask(node: SimNode, operation: KvOperation): Promise<boolean> {
     if (operation.kind === "get") return this.#read(node, operation.key);
     const called = this.#options.world.nowMs;
@@ -126,13 +125,13 @@ export class Client {
     );
     if (outcome.kind !== "answered") return false;
     const range = { from: floor(), to: watch.commitIndex };
-    values.read(`what ${name} was told by a ${level} read`, key, outcome.output as Value, range);
+    values.read(`the result of a ${level} read by ${name}`, key, outcome.output as Value, range);
     this.#seen.set(key, random.isTrue(0.9) ? (outcome.output as Value) : null);
     if (level === "linearizable" || level === "strong") this.#record(operation, called, outcome);
     return true;
   }
 
-  /** With a session again and again, through any node, until it is answered. */
+  /** With a session, retries through random nodes until the write is answered. */
   async #write(operation: Write): Promise<void> {
     const { world, random, nodes } = this.#options;
     const guard = this.#usesSession ? await this.#session.guard(this.#writes) : null;

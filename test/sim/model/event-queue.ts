@@ -1,15 +1,15 @@
 /** Something that happens at a moment of virtual time. */
 export interface SimEvent {
   readonly atMs: number;
-  /** Events of one moment happen in the order they were made. */
+  /** Simultaneous events run in the order in which they were created. */
   readonly order: number;
-  /** Whose turn it is; -1 for the world itself. */
+  /** The node that acts, or -1 for the world itself. */
   readonly actor: number;
   /** Null once it is cancelled. */
   run: (() => void) | null;
 }
 
-/** What is to come, soonest first: a binary heap. */
+/** A binary heap of pending events, earliest first. */
 export class EventQueue {
   readonly #heap: SimEvent[] = [];
 

@@ -31,9 +31,9 @@ import { SimTransport } from "./sim-transport.ts";
 import type { World } from "./world.ts";
 
 const TIMING = { heartbeatMs: 150, electionMs: 900, electionMaxMs: 10_000 };
-/** How often a box looks what the others tell. */
+/** How often a box polls the presence of the others. */
 const HEAR_MS = 200;
-/** For so long a broker keeps the word of a process that hangs. */
+/** How long a broker keeps the presence of a hung process. */
 const KEEPALIVE_MS = 5_000;
 const SERVICE_RESTART_MS = 2_000;
 
@@ -49,7 +49,7 @@ export interface FoundingSite {
   readonly log: (box: number, text: string) => void;
 }
 
-/** A box that was just unpacked, with a real `Membership`: nobody has founded a cluster yet. */
+/** A brand-new box with a real `Membership`. No cluster has been founded yet. */
 export class FoundingBox {
   readonly number: number;
   readonly expect: number;
@@ -73,7 +73,7 @@ export class FoundingBox {
     return this.#process;
   }
 
-  /** As its disk has it. */
+  /** The cluster ID on its disk. */
   get clusterId(): string | null {
     return this.#disk.record.clusterId;
   }
@@ -82,7 +82,7 @@ export class FoundingBox {
     return this.#starts;
   }
 
-  /** What others hear of it; null once they know that it is gone. */
+  /** The presence that other boxes see. Null once they know that this box is gone. */
   get told(): PresenceBody | null {
     const hangsMs = this.clock.isPaused ? this.#site.world.nowMs - this.#hangsSinceMs : 0;
     return hangsMs > KEEPALIVE_MS ? null : (this.#process?.told ?? null);
@@ -96,7 +96,7 @@ export class FoundingBox {
     this.#process.run();
   }
 
-  /** The power goes, or the process is killed; it comes back after `awayMs`, maybe with nothing but its key. */
+  /** Cuts the power or kills the process. The box returns after `awayMs`, possibly with nothing but its key. */
   crash(awayMs: number, { isPowerCut = true, isWiped = false } = {}): void {
     if (this.#process === null) return;
     const { network, random, world, log } = this.#site;
@@ -119,7 +119,7 @@ export class FoundingBox {
     this.clock.pause(ms);
   }
 
-  /** Something is about to be durable, or has just become so. */
+  /** Called just before and just after a write becomes durable, where a fault may strike. */
   step(): void {
     const { random, disk, isBad, world } = this.#site;
     if (!isBad() || !random.isTrue(disk.diesInCallRate)) return;
@@ -129,7 +129,7 @@ export class FoundingBox {
     });
   }
 
-  /** What may happen to a box at any time. */
+  /** Injects a random hang or crash. */
   strike(msMin = 50): void {
     const { random } = this.#site;
     const ms = random.magnitude(msMin, 60_000);
@@ -140,13 +140,13 @@ export class FoundingBox {
   failed(process: FoundingProcess, error: unknown): void {
     if (this.#process !== process) return;
     this.#site.log(this.number, `fails: ${error}`);
-    // The service starts it again.
+    // The service manager restarts the agent.
     if (isTrivetError(error, "founding-late")) this.crash(SERVICE_RESTART_MS, { isPowerCut: false });
     else this.#site.world.end({ kind: "violation", error });
   }
 }
 
-/** What `Membership` asks of the bus where nothing is sealed. */
+/** The part of the bus that `Membership` uses without encryption. */
 class FoundingBus
   extends SimTransport
   implements Pick<Bus, "duplicate" | "announce" | "awayMs" | "links" | "unheard">
@@ -154,7 +154,7 @@ class FoundingBus
   told: PresenceBody | null = null;
 
   announce(presence: PresenceBody): void {
-    // The same object for as long as it says the same.
+    // Keep the same object while its content is unchanged.
     if (JSON.stringify(presence) !== JSON.stringify(this.told)) this.told = presence;
   }
 
@@ -225,7 +225,7 @@ class FoundingProcess implements MemberStorage {
       services: new Services(),
       ...{ clusterName: "shop", token: null, expect, placement: "auto", hasSeeds: true, timing: TIMING },
       ...{ logRetainBytes: 100_000, storage: this, clock, random, logger, onFailed, keys: null },
-      // They are all that it asks for here.
+      // `Membership` uses nothing else of these two here.
       data: this.#directory as unknown as DataDirectory,
       bus: this.#bus as unknown as Bus,
       diskWatch: new DiskWatch({ space, watermarkBytes: 0, scope, clock, logger }),
@@ -292,7 +292,7 @@ class FoundingProcess implements MemberStorage {
     return new Promise((resolve) => clock.after(ms, number, this.#alive, resolve));
   }
 
-  /** Who is there, and what it says: of one that is gone this stays known. */
+  /** Updates the peers and their presence. A peer that goes down keeps its last presence. */
   #hear(): void {
     const { boxes, network, nodeIds } = this.#site;
     for (const { number, starts: session, told } of boxes) {

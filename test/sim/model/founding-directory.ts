@@ -24,7 +24,7 @@ type Kept = Pick<
 
 const NEW = { clusterId: null, follows: null, promisedTo: null, hasCompanions: false, rejoin: null } as const;
 
-/** Everything that a box keeps (`DataDirectory`): outlives its processes. */
+/** A box's persistent state (`DataDirectory`), which outlives its processes. */
 export class FoundingDisk {
   readonly data: NodeData;
   record: {
@@ -39,7 +39,7 @@ export class FoundingDisk {
     this.data = new NodeData(nodeId, { events: 100, bytes: 10_000 });
   }
 
-  /** All but the key is gone. */
+  /** Erases everything except the key. */
   wipe(): void {
     this.record = NEW;
     this.data.renew();
@@ -47,7 +47,7 @@ export class FoundingDisk {
   }
 }
 
-/** As one process has it. `written` resolves once a small file is durable, and never if the process dies before. */
+/** One process's view of the disk. `written` resolves once a small file is durable, or never if the process dies first. */
 export class FoundingDirectory implements Kept {
   readonly isRecovering = false;
   readonly lostLog = null;
@@ -64,7 +64,7 @@ export class FoundingDirectory implements Kept {
     this.session = session;
     this.#written = written;
     const { clusterId, rejoin } = disk.record;
-    // As a start does: what a crash has left.
+    // Clean up after a crash, as a real start does.
     if (rejoin === "emptying" || clusterId === null) disk.data.clear();
     if (rejoin === "emptying") disk.record = { ...disk.record, rejoin: clusterId === null ? null : "empty" };
   }
@@ -98,7 +98,7 @@ export class FoundingDirectory implements Kept {
   }
 
   async becameWhole(): Promise<void> {
-    // Nothing is kept of what was put by.
+    // The model keeps no quarantined data.
   }
 
   joinCluster(clusterId: string, hasCompanions: boolean): Promise<void> {

@@ -17,9 +17,9 @@ import type { SimRandom } from "./sim-random.ts";
 import { NOBODY } from "./world.ts";
 
 const RETRY_MS = 50;
-/** How often a watcher that comes to another node starts a new watch: at the present, or at an old revision. */
+/** The probability that a watcher starts a new watch when it changes nodes, at the current or an old revision. */
 const NEW_WATCH_RATE = 0.15;
-/** In the good end, a watcher of quiet keys learns this soon how far the others are. */
+/** In the recovery phase, a watcher of idle keys gets a progress notification within this time. */
 const PROGRESS_MS = 500;
 
 interface Watcher {
@@ -27,7 +27,7 @@ interface Watcher {
   readonly range: KeyRange;
   /** The first revision that it has not seen. */
   next: number;
-  /** Ends its stay with one node. */
+  /** Ends its connection to the current node. */
   visit: AbortController;
 }
 
@@ -36,7 +36,7 @@ interface Connection {
   readonly service: KvService;
 }
 
-/** The clients and watchers of the key space. Each goes from node to node, members and spares alike. */
+/** The clients and watchers of the key space. Each moves from node to node, members and spares alike. */
 export class KvClients {
   readonly #around: Surroundings;
   readonly #tally: Tally;
@@ -45,7 +45,7 @@ export class KvClients {
   readonly #recorder: HistoryRecorder<KvInput, KvOutput>;
   readonly #watchers: readonly Watcher[];
   #nodes: () => readonly SimNode[];
-  /** The newest revision in any answer. */
+  /** The newest revision in any response. */
   #acknowledged = 0;
   #isClosed = false;
   #pendingCount = 0;
@@ -69,7 +69,7 @@ export class KvClients {
     return this.#recorder.history.length;
   }
 
-  /** Clients stop when the bad time is over, watchers at the end of `settle`. */
+  /** Clients stop when the fault phase ends, and watchers at the end of `settle`. */
   start(): void {
     const { world, mix } = this.#around;
     Promise.all([
@@ -78,7 +78,7 @@ export class KvClients {
     ]).catch((error: unknown) => world.end({ kind: "violation", error }));
   }
 
-  /** The good end: nobody keeps a lease alive, so all must expire. Then every watcher must have seen everything. */
+  /** In the recovery phase no client renews a lease, so all leases must expire. Then every watcher must have seen everything. */
   async settle(
     members: () => readonly SimNode[],
     until: (what: string, isMet: () => boolean) => Promise<void>,
@@ -96,10 +96,10 @@ export class KvClients {
     for (const { visit } of this.#watchers) visit.abort();
   }
 
-  /** What is wrong with the history of the whole run; null if nothing is. */
+  /** Checks the history of the whole run. Returns null if it is correct. */
   historyFault(): Violation | null {
     const { kv, world, mix } = this.#around;
-    // Leases end by the leader's wall clock, so they may be short by as much as two clocks differ.
+    // Leases expire by the leader's wall clock, so they may be short by the skew between two clocks.
     const skewMs = Number.isFinite(mix.clock.jumpEveryMs)
       ? Infinity
       : 2 * mix.clock.driftMax * world.nowMs + 1;
@@ -198,12 +198,12 @@ export class KvClients {
     const present = await process.whileAlive(service.present({ level: "linearizable", timeoutMs }));
     check(
       present >= least,
-      () => `${name} was told that the present is ${present}, after ${least} was acknowledged`,
+      () => `${name} got ${present} as the current revision after ${least} was acknowledged`,
     );
     return present + 1;
   }
 
-  /** As Kubernetes does after a compaction. Resolves with the revision of the list. */
+  /** Lists again, as Kubernetes does after a compaction. Resolves with the revision of the list. */
   async #list({ name, range }: Watcher, connection: Connection): Promise<number> {
     // mark: kv clients: a watcher lists again after a compaction
     const input = { method: "range", request: RANGE_REQUEST.encode(range) } as const;
@@ -212,7 +212,7 @@ export class KvClients {
     return output.revision;
   }
 
-  /** Null if the node that was drawn is down. */
+  /** Returns null if the randomly chosen node is down. */
   #connect(): Connection | null {
     const { mix, isBad } = this.#around;
     const nodes = this.#nodes();
@@ -226,7 +226,7 @@ export class KvClients {
   }
 }
 
-/** An error of etcd is an answer, which the history must explain. */
+/** An etcd error counts as a response, which the history must explain. */
 function endOf({ method }: KvInput, error: unknown): KvErrorCode | RequestEnd {
   if (isTrivetError(error) && error.code in KV_ERRORS) return error.code as KvErrorCode;
   return method === "range" ? endOfRead(error) : endOfWrite(error);

@@ -13,7 +13,7 @@ export type KvOperation =
   | { readonly kind: "put"; readonly key: string; readonly value: string }
   | { readonly kind: "cas"; readonly key: string; readonly from: string | null; readonly to: string };
 
-/** What a client sends. A value that it writes takes at least `bytesMin`: large writes have ways of their own. */
+/** The statement that a client sends. Values are padded to `bytesMin`, because large writes take different code paths. */
 export function statementOf(operation: KvOperation, bytesMin = 0): SqlStatement {
   switch (operation.kind) {
     case "get":

@@ -19,7 +19,7 @@ import type { World } from "./world.ts";
 export interface Surroundings {
   readonly world: World;
   readonly random: SimRandom;
-  /** The chance of one purpose, the same stream for as long as the run takes. */
+  /** Returns the random stream for a purpose, which is the same one throughout the run. */
   readonly streamOf: (purpose: string) => SimRandom;
   readonly mix: FaultMix;
   readonly network: SimNetwork;
@@ -29,22 +29,22 @@ export interface Surroundings {
   readonly kv: KvWatch;
   readonly values: ValueWatch;
   readonly nodeIds: readonly string[];
-  /** The members that the cluster is founded with. */
+  /** The founding members of the cluster. */
   readonly founders: readonly string[];
-  /** Members whose disks are lost, or may be found damaged. */
+  /** Members whose disks are lost or may be damaged. */
   readonly lost: Set<string>;
-  /** Which process of a node runs, or ran last. */
+  /** The number of a node's current or last process. */
   readonly sessionOf: (node: number) => number;
-  /** What a node has heard of the others. */
+  /** A node's view of the other nodes. */
   readonly peersOf: (node: number) => ReadonlyMap<string, Peer>;
-  /** False in the end, when nothing goes wrong any more. */
+  /** True during the fault phase. */
   readonly isBad: () => boolean;
-  /** The process of a node is gone: told to the others, sometimes. */
+  /** Called when a node's process ends. The other nodes are sometimes notified. */
   readonly onDown: (node: number) => void;
   readonly log: (node: number, text: string) => void;
 }
 
-/** What a process sees of the node that it runs on. */
+/** A process's view of the node that it runs on. */
 export interface Machine {
   readonly number: number;
   readonly around: Surroundings;
@@ -55,8 +55,8 @@ export interface Machine {
   readonly hang: StoreHang;
   readonly score: BoxScore;
   crash(options: { readonly isPowerCut: boolean }): void;
-  /** The cluster has put out the member that the process of this session is. */
+  /** Called when the cluster has removed the member that this session's process runs. */
   memberRetired(session: string): void;
-  /** The process of this session ended by itself. */
+  /** Called when this session's process exits with an error. */
   processFailed(session: string, error: unknown): void;
 }

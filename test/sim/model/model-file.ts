@@ -21,42 +21,42 @@ import { type KvOperation, operationOf } from "./kv-sql.ts";
 import { type HistoryLimits, ModelObjects, type PackedObjects } from "./model-objects.ts";
 import { ModelSessions } from "./model-sessions.ts";
 
-/** What is in a file of a copy of the data. */
+/** The state of one database file of a replica. */
 export interface CopyState {
-  /** Of everything that was applied to it. */
+  /** The hash of everything that was applied. */
   readonly hash: number;
-  /** The wrong results in it, which no member can know of: which member computed them, at which entries. "" if there are none. */
+  /** Lists the wrong results in the file, by member and entry, or is "". Members cannot see this. */
   readonly taint: string;
-  /** That bits in it have flipped. */
+  /** True if bits in the file have flipped. */
   readonly isFlipped: boolean;
 }
 
 /** What an entry did to a file. */
 export interface Effect {
   readonly result: CommandResult;
-  /** Each value a client writes once. */
+  /** Clients write each value only once. */
   readonly written: readonly Written[];
   readonly events: readonly ObjectEvent[];
   readonly kvEvents: readonly ModelEvent[];
 }
 
-/** An entry that was applied, and what came out if that was wrong. */
+/** An applied entry, and its result if that was wrong. */
 interface Taken {
   readonly entry: StoreEntry;
   readonly wrong: CommandResult | null;
 }
 
-/** Stands in the taint of a file with a flipped bit. */
+/** Appears in the taint of a file with a flipped bit. */
 export const FLIP = "flip";
 
 const NO_EFFECT: Effect = { result: [], written: [], events: [], kvEvents: [] };
 
-/** Everything that is in one database file at a position. */
+/** The content of one database file at a log position. */
 interface Content {
   position: LogPosition;
   /** See `TermRecord`. */
   terms: readonly LogPosition[];
-  /** Of all that was applied, results included. */
+  /** The hash of everything that was applied, including the results. */
   hash: number;
   /** See `CopyState`. */
   taint: string;
@@ -69,7 +69,7 @@ interface Content {
   configuration: StoredConfiguration | null;
 }
 
-/** As a snapshot carries it. */
+/** The content as it is serialized in a snapshot. */
 export interface PackedContent extends Omit<Content, "values" | "sessions" | "objects" | "configuration"> {
   readonly values: readonly (readonly [string, string])[];
   readonly sessions: ReturnType<ModelSessions["pack"]>;
@@ -77,12 +77,12 @@ export interface PackedContent extends Omit<Content, "values" | "sessions" | "ob
   readonly configuration: { readonly index: number; readonly hex: string } | null;
 }
 
-/** `app` holds what clients write by SQL, `state` the objects and the key space; each has its own sessions. */
+/** `app` holds the clients' SQL data, and `state` the objects and the key space. Each has its own sessions. */
 export type FileKind = "app" | "state";
 
 /**
- * One database file of a node, as it is on its disk. SQLite commits lazily and syncs at checkpoints only: a crash takes
- * the file back to any position between the last checkpoint and what was applied.
+ * One database file on a node's disk. SQLite commits lazily and syncs only at checkpoints, so a crash rolls the file back to any position
+ * between the last checkpoint and the last applied entry.
  */
 export class ModelFile {
   readonly kind: FileKind;
@@ -174,7 +174,7 @@ export class ModelFile {
     };
   }
 
-  /** Durably becomes what another node packed. */
+  /** Durably replaces the content with what another node packed. */
   unpack(packed: PackedContent): void {
     const { values, sessions, objects, configuration, ...rest } = packed;
     this.#durable = {
@@ -191,7 +191,7 @@ export class ModelFile {
     this.#since = [];
   }
 
-  /** A bit flips, at rest, in a row that no client looks at, and that changes no result. `name`: another one each time. */
+  /** Flips a bit at rest, in a row that no client reads and that affects no result. `name` must be unique. */
   flip(name: string): void {
     for (const content of [this.#durable, this.#current]) {
       content.taint += ` ${FLIP} ${name}`;
@@ -199,7 +199,7 @@ export class ModelFile {
     }
   }
 
-  /** Nobody knows any more that they are not what was written. */
+  /** Accepts the flipped bits, so that they can no longer be detected. */
   acceptFlips(): void {
     for (const content of [this.#durable, this.#current]) content.isFlipped = false;
   }
@@ -209,7 +209,7 @@ export class ModelFile {
     this.#since = [];
   }
 
-  /** `kept`: how much of it, from 0 to 1. */
+  /** `kept` is the fraction of the entries since the last checkpoint that survive, from 0 to 1. */
   crash(kept: number): void {
     this.#since = this.#since.slice(0, Math.round(kept * this.#since.length));
     this.#current = copyOf(this.#durable);
@@ -218,16 +218,16 @@ export class ModelFile {
   }
 }
 
-/** Carries an entry out. */
+/** Executes an entry. */
 function run(content: Content, { index, command }: StoreEntry, kind: FileKind): Effect {
   return command === null ? NO_EFFECT : runCommand(content, index, COMMAND.decode(command), kind);
 }
 
-/** What `run` has done stands for the entry; `wrong` is what came out instead. */
+/** Records the entry that `run` has executed. `wrong`, if set, replaces its result. */
 function take(content: Content, entry: StoreEntry, effect: Effect, wrong: CommandResult | null): Effect {
   const { index, term, command } = entry;
   if (index !== content.position.index + 1) {
-    throw new Error(`entry ${index} came to a file at ${content.position.index}`);
+    throw new Error(`entry ${index} was applied to a file at ${content.position.index}`);
   }
   if (term > content.position.term) content.terms = [...content.terms, { index, term }];
   content.position = { index, term };
@@ -246,7 +246,7 @@ function describeResult(result: CommandResult[number]): string {
 function runCommand(content: Content, index: number, command: Command, kind: FileKind): Effect {
   const { timeMs } = command;
   const backMs = content.timeMs - timeMs;
-  // Further back it follows a clock that was wrong.
+  // A larger step back corrects a clock that was wrong.
   if (backMs > 0 && backMs <= SLOWED_MS_MAX)
     throw new Error(`the log's clock went back a little, from ${content.timeMs} to ${timeMs}`);
   content.timeMs = timeMs;
@@ -334,7 +334,7 @@ function runOperation(
   }
 }
 
-/** What a SELECT of one value answers. */
+/** The result of a SELECT of one value. */
 export function rowsOf(value: string | null): CommandResult[number] {
   return { kind: "rows", columns: ["value"], types: [value === null ? "" : "text"], values: [[value]] };
 }

@@ -5,20 +5,20 @@ import { ModelFile, type PackedContent } from "./model-file.ts";
 import type { HistoryLimits } from "./model-objects.ts";
 import type { SimRandom } from "./sim-random.ts";
 
-/** Of the crashes: one file keeps all, and the other nothing. */
+/** The probability that one file keeps everything in a crash, and the other nothing. */
 const APART_RATE = 0.3;
 
-/** As the store's own marker (`InstallMarker`). */
+/** Models the store's `InstallMarker`. */
 interface Marker {
   readonly phase: "swapping" | "swapped";
   readonly position: LogPosition;
 }
 
-/** The two database files of a node, and what an installation keeps beside them. They outlive its processes. */
+/** A node's two database files, and the files of a snapshot install. They outlive the node's processes. */
 export class ModelFiles {
   readonly app: ModelFile;
   readonly state: ModelFile;
-  /** They are found not to be databases any more, or have been found to be flipped. */
+  /** True if the files are no longer valid databases, or a flipped bit has been detected. */
   isDamaged = false;
   readonly #staged = new Map<SnapshotFileName, PackedContent>();
   #marker: Marker | null = null;
@@ -28,12 +28,12 @@ export class ModelFiles {
     this.state = new ModelFile("state", history);
   }
 
-  /** Of a snapshot that was installed, until the log stands on it. */
+  /** The position of an installed snapshot, until the log is based on it. */
   get pendingInstall(): LogPosition | null {
     return this.#marker?.position ?? null;
   }
 
-  /** What the next process finds in them, an installation that was cut included. */
+  /** The positions that the next process will find, taking an interrupted install into account. */
   get positions(): StorePositions {
     const { app, state, pendingInstall } = this;
     if (this.#marker?.phase === "swapping") return { newest: this.#marker.position, pendingInstall };
@@ -41,12 +41,12 @@ export class ModelFiles {
     return { newest: isAppAhead ? app.position : state.position, pendingInstall };
   }
 
-  /** That a bit has flipped in one of them, as the sums of its pages tell whoever looks. */
+  /** True if a bit has flipped in either file. The page checksums would reveal it. */
   get isFlipped(): boolean {
     return this.app.state.isFlipped || this.state.state.isFlipped;
   }
 
-  /** What they hold stays, also if the power goes. */
+  /** Makes the current content survive a power cut. */
   makeDurable(): void {
     this.app.checkpoint();
     this.state.checkpoint();
@@ -56,24 +56,24 @@ export class ModelFiles {
     this.#marker = null;
   }
 
-  /** Of what was not checkpointed, the whole or nothing are as likely to be kept as everything in between. */
+  /** Keeping all or none of the changes since the checkpoint is as likely as keeping a part of them. */
   crash(random: SimRandom): void {
     const app = Math.min(1, Math.max(0, random.between(-0.5, 1.5)));
     const state = Math.min(1, Math.max(0, random.between(-0.5, 1.5)));
-    // One may be as far ahead of the other as can be: each has its own checkpoints.
+    // Each file has its own checkpoints, so one may be arbitrarily far ahead of the other.
     const areApart = random.isTrue(APART_RATE);
     this.app.crash(areApart ? Math.round(app) : app);
     this.state.crash(areApart ? 1 - Math.round(app) : state);
   }
 
-  /** While the new files take the place of the old ones: until then nobody has looked at what came. */
+  /** True while the new files are replacing the old ones. They have not been inspected yet. */
   get isSwapping(): boolean {
     return this.#marker?.phase === "swapping";
   }
 
   /**
-   * The steps of an installation, each durable, `onInstalled` being part of the last. A crash leaves the old files before the second
-   * one is done, and the new ones after it.
+   * The steps of a snapshot install. Each is durable, and the last one calls `onInstalled`. A crash leaves the old files until the second
+   * step is done, and the new ones after that.
    */
   installSteps(
     position: LogPosition,
@@ -96,7 +96,7 @@ export class ModelFiles {
     ];
   }
 
-  /** At the start: brings an installation to its end that a crash has cut. Its position; null if there was none. */
+  /** Completes, at startup, an install that a crash interrupted. Returns its position, or null if there was none. */
   recoverInstall(): LogPosition | null {
     const marker = this.#marker;
     if (marker?.phase !== "swapping") {
@@ -109,7 +109,7 @@ export class ModelFiles {
     return marker.position;
   }
 
-  /** A file whose staged one is gone is the new one already. */
+  /** If the staged file is gone, the swap has already happened. */
   #swap(name: SnapshotFileName, file: ModelFile): void {
     const staged = this.#staged.get(name);
     if (staged !== undefined) file.unpack(staged);

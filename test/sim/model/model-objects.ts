@@ -17,7 +17,7 @@ import {
 } from "../../../agent/store/data/objects.ts";
 import type { CommandResult, ObjectsCommand } from "../../../agent/store/data/types.ts";
 
-/** As the store's, which are larger: beyond either of them the oldest changes go. */
+/** Smaller versions of the store's limits. When either is exceeded, the oldest changes are dropped. */
 export interface HistoryLimits {
   readonly events: number;
   readonly bytes: number;
@@ -35,7 +35,7 @@ export interface PackedObjects {
   readonly compacted: number;
 }
 
-/** The cluster's objects and the newest of their changes, as the store promises them. */
+/** Models the cluster's objects and their recent changes, as the store specifies them. */
 export class ModelObjects {
   readonly #objects: Map<string, StoredObject>;
   #history: ObjectEvent[];
@@ -49,7 +49,7 @@ export class ModelObjects {
     this.#compacted = from === null ? 0 : from.#compacted;
   }
 
-  /** All writes of the command or none. */
+  /** Applies all writes of the command, or none. */
   write(
     { writes }: ObjectsCommand,
     index: number,
@@ -63,7 +63,7 @@ export class ModelObjects {
     const events = writes.flatMap((write, nth) => this.#writeOne(write, index, nth));
     this.#history.push(...events);
     for (let oldest = this.#history[0]; this.#isTooLong && oldest !== undefined; oldest = this.#history[0]) {
-      // The newest revision stays, whatever it weighs.
+      // The newest revision is kept, whatever its size.
       if (oldest.revision === index) break;
       this.#compact(oldest.revision);
     }
@@ -85,7 +85,7 @@ export class ModelObjects {
     return this.#compacted + 1;
   }
 
-  /** `newest`: the last entry that the file has. */
+  /** `newest` is the index of the last entry in the file. */
   history({ range, revision, limits }: HistoryRequest, newest: number): KvPage {
     const page = new ChangePage(limits);
     for (const event of this.#history) {

@@ -11,12 +11,12 @@ import type { SimDiskSpace } from "./sim-disk-space.ts";
 export interface ModelReceiverOptions {
   readonly manifest: SnapshotManifest;
   readonly space: Pick<SimDiskSpace, "stage" | "unstage">;
-  /** Runs after what the store has to do before; never if the process dies. */
+  /** Runs `act` after the store's pending work, or never if the process dies. */
   readonly later: <T>(act: () => T) => Promise<T>;
   readonly install: (images: ReadonlyMap<SnapshotFileName, Buffer>) => Promise<void>;
 }
 
-/** Takes in a snapshot and checks it as the store does. */
+/** Receives a snapshot and verifies it as the store does. */
 export class ModelReceiver implements SnapshotReceiver {
   readonly #options: ModelReceiverOptions;
   readonly #images: ReadonlyMap<SnapshotFileName, Buffer>;
@@ -56,7 +56,7 @@ export class ModelReceiver implements SnapshotReceiver {
   }
 
   async discard(): Promise<void> {
-    // Nothing was kept that a restart would find.
+    // The model keeps nothing that a restart would find.
     this.#isDiscarded = true;
     this.#options.space.unstage();
   }

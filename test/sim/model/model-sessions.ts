@@ -1,6 +1,6 @@
 import type { CommandResult, SessionGuard } from "../../../agent/store/data/types.ts";
 
-/** As the store has it. */
+/** The same value as in the store. */
 const SESSION_TTL_MS = 24 * 3_600_000;
 
 interface Session {
@@ -9,7 +9,7 @@ interface Session {
   readonly answer: CommandResult;
 }
 
-/** The client sessions of one file, as the store promises them: the last sequence of each, and what it was answered. */
+/** Models the client sessions of one file, as the store specifies them: the last sequence of each, and its result. */
 export class ModelSessions {
   readonly #sessions: Map<number, Session>;
 
@@ -37,13 +37,13 @@ export class ModelSessions {
       this.#sessions.set(id, { ...session, usedMs: session.usedMs + ms });
   }
 
-  /** True if `guard` would not carry the command out. */
+  /** True if `guard` would not execute the command. */
   hasAnswer({ id, sequence }: SessionGuard, timeMs: number): boolean {
     const session = this.#sessions.get(id);
     return session === undefined || session.usedMs < timeMs - SESSION_TTL_MS || sequence <= session.sequence;
   }
 
-  /** What is answered to a command; `run` carries it out, if it is the first of its sequence. */
+  /** Returns the result of a command. Calls `run` only the first time that a sequence is seen. */
   guard({ id, sequence }: SessionGuard, timeMs: number, run: () => CommandResult): CommandResult {
     const session = this.#sessions.get(id);
     if (session === undefined || session.usedMs < timeMs - SESSION_TTL_MS) return refusal("session-expired");
@@ -58,7 +58,7 @@ function refusal(code: string): CommandResult {
   return [{ kind: "error", code, message: `the model says ${code}` }];
 }
 
-/** JSON has made an object of the bytes. */
+/** JSON has turned the bytes into a plain object. */
 function reviveBytes(result: CommandResult[number]): CommandResult[number] {
   return result.kind === "kv" ? { ...result, answer: Uint8Array.from(Object.values(result.answer)) } : result;
 }

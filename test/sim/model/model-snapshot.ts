@@ -3,13 +3,13 @@ import type { SnapshotFileName, SnapshotManifest } from "../../../agent/store/da
 import { SNAPSHOT_FILES } from "../../../agent/store/data/snapshot.ts";
 import type { LogPosition, StoredConfiguration } from "../../../agent/store/data/types.ts";
 
-/** Both files as bytes, and what is said of them. */
+/** The bytes of both files, and their manifest. */
 export interface ModelImages {
   readonly manifest: SnapshotManifest;
   readonly images: Readonly<Record<SnapshotFileName, Buffer>>;
 }
 
-/** Files of at least `bytesMin`: a snapshot of one piece would say little. */
+/** Pads the files to `bytesMin`, because a snapshot with a single chunk would test little. */
 export function imagesOf(
   contents: Readonly<Record<SnapshotFileName, unknown>>,
   options: {

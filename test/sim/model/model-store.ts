@@ -42,18 +42,18 @@ import type { SimDiskSpace } from "./sim-disk-space.ts";
 
 export interface ModelStoreOptions {
   readonly files: ModelFiles;
-  /** At least so large are the files of a snapshot. */
+  /** The minimum size of a snapshot's files. */
   readonly snapshotBytesMin: number;
   /** Writes to these tables (see `kv-sql.ts`) need no dry run. */
   readonly plainTables: readonly string[];
   readonly work: ModelWork;
-  /** What a snapshot on its way here takes up. */
+  /** Accounts for the disk space of an incoming snapshot. */
   readonly space: Pick<SimDiskSpace, "stage" | "unstage">;
   readonly results: WrongResults;
-  /** Resolves after one pass over the files, of which `onProgress` is told. */
+  /** Resolves after one pass over the files, and reports its progress to `onProgress`. */
   readonly readOver: (onProgress: () => void) => Promise<void>;
   readonly onInstalled: (position: LogPosition) => void;
-  /** An entry has come into a file. */
+  /** Called when an entry has been applied to a file. */
   readonly onApplied: (entry: StoreEntry, file: ModelFile, effect: Effect) => void;
 }
 
@@ -64,7 +64,7 @@ export class ModelStore implements Store {
   #applied: LogPosition;
   readonly #work: ModelWork;
   readonly #listeners = new Set<ChangeListener>();
-  /** As the listeners were told last. */
+  /** The views as of the last notification of the listeners. */
   #views: Pick<Store, "objects" | "kv">;
   readonly #dryRuns = new DryRunWatch();
   #openSnapshots = 0;
@@ -121,7 +121,7 @@ export class ModelStore implements Store {
     return this.silentMs;
   }
 
-  /** The simulated disks do not count what the model holds. */
+  /** The simulated disks do not count the model's data. */
   readonly size = { fileBytes: 0, usedBytes: 0 };
 
   async vacuum(): Promise<boolean> {
@@ -240,7 +240,7 @@ export class ModelStore implements Store {
     return () => this.#listeners.delete(listener);
   }
 
-  /** Looks at the sums of all pages. */
+  /** Verifies the checksums of all pages. */
   scrub(): void {
     if (!this.#files.isFlipped) return;
     // mark: model of the store: a flipped bit was found
@@ -256,7 +256,7 @@ export class ModelStore implements Store {
         this.scrub();
         throw new TrivetError("snapshot-failed", "The model finds a flipped bit.");
       }
-      // What is applied now: the file goes on under the reader only behind its checkpoint.
+      // Take the current state. A real file changes under the reader only after its checkpoint.
       app.checkpoint();
       state.checkpoint();
       if (app.position.index !== state.position.index) {
@@ -339,7 +339,7 @@ export class ModelStore implements Store {
     this.#applied = { index, term };
     this.#dryRuns.applied(entry);
     let result: CommandResult = [];
-    // A crash may have left one file ahead of the other: what it has it does not take again.
+    // A crash may have left one file ahead of the other. A file skips the entries that it already has.
     if (state.position.index < index) {
       const effect = state.apply(entry);
       onApplied(entry, state, effect);

@@ -2,25 +2,25 @@ import type { ErrorCode } from "../../../agent/platform/errors.ts";
 import { TrivetError } from "../../../agent/platform/trivet-error.ts";
 import type { StallTimer } from "../../../agent/store/worker/stall-timer.ts";
 
-/** What is asked of the store; it goes wrong in other ways. */
+/** The kinds of task that the store performs. Each fails in a different way. */
 export type WorkKind =
-  /** Changes files: if that fails, the store has failed for good. */
+  /** Modifies files. If this fails, the store has failed for good. */
   | "change"
   | "question"
-  /** Gives or takes a part of a snapshot. */
+  /** Reads or writes a chunk of a snapshot. */
   | "transfer";
 
 export interface ModelWorkOptions {
-  /** Does things one after the other, each after some time; never again once the process has died. */
+  /** Runs tasks one at a time, each after a delay. Stops when the process dies. */
   readonly later: (act: () => void) => void;
   /** Calls `act` once, after `ms`. */
   readonly after: (ms: number, act: () => void) => { cancel(): void };
   readonly silence: StallTimer;
-  /** Resolves when a piece of a snapshot has come from the disk, or to it. Holds up nothing else. */
+  /** Resolves when a snapshot chunk has been read or written. Does not block other tasks. */
   readonly transferred: () => Promise<void>;
-  /** Asked before each piece of work. */
+  /** Called before each task. */
   readonly goesWrong: (kind: WorkKind) => boolean;
-  /** The store has failed for good: its owner hears of it at once, whoever asked for what went wrong. */
+  /** Notifies the owner at once when the store has failed for good, whoever requested the failed task. */
   readonly onFailed: (error: TrivetError) => void;
 }
 
@@ -30,20 +30,20 @@ const FAILURES: Readonly<Record<WorkKind, ErrorCode>> = {
   transfer: "snapshot-failed",
 };
 
-/** The work of the model of the store: one piece after the other, in order. */
+/** The task queue of the model store. Tasks run one at a time, in order. */
 export class ModelWork {
   readonly #options: ModelWorkOptions;
-  /** What ended it. */
+  /** The error that ended the queue. */
   #end: TrivetError | null = null;
   #waiting = 0;
-  /** Nothing is done meanwhile but what has the exclusive right. */
+  /** While this is set, only the exclusive task runs. */
   #exclusive: Promise<void> | null = null;
 
   constructor(options: ModelWorkOptions) {
     this.#options = options;
   }
 
-  /** Resolves with what `act` has given, behind all that was asked for before. Rejects with `store-busy` after `timeoutMs`. */
+  /** Runs `act` after all earlier tasks, and resolves with its result. Rejects with `store-busy` after `timeoutMs`. */
   async do<T>(kind: WorkKind, act: () => T, timeoutMs = Number.POSITIVE_INFINITY): Promise<T> {
     if (kind === "transfer") await this.#options.transferred();
     while (this.#exclusive !== null) await this.#exclusive;
@@ -55,7 +55,7 @@ export class ModelWork {
     return this.#options.silence.ms;
   }
 
-  /** Changes in steps that nobody else sees between, though a crash may come there. */
+  /** Runs the steps with no other task in between. A crash can still happen between them. */
   async doExclusively(steps: readonly (() => void)[]): Promise<void> {
     while (this.#exclusive !== null) await this.#exclusive;
     let done = (): void => undefined;
@@ -70,7 +70,7 @@ export class ModelWork {
     }
   }
 
-  /** The databases have been found damaged. */
+  /** Fails the store for good, for example because the databases are damaged. */
   fail(error: TrivetError): void {
     if (this.#end !== null) return;
     this.#end = error;

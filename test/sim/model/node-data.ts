@@ -6,10 +6,10 @@ import { ModelFiles } from "./model-files.ts";
 import type { HistoryLimits } from "./model-objects.ts";
 import type { SimRandom } from "./sim-random.ts";
 
-/** How far a node has come with beginning anew, as another member (`DataDirectory`). */
+/** A node's progress in rejoining as a new member (`DataDirectory`). */
 export type RejoinStage = "emptying" | "empty" | "begun";
 
-/** What a node keeps: its log, its databases, and which member it is. Outlives its processes. */
+/** A node's persistent state: its log, its databases and its member ID. It outlives the node's processes. */
 export class NodeData {
   readonly #nodeId: string;
   readonly #history: HistoryLimits;
@@ -17,12 +17,12 @@ export class NodeData {
   disk = new MemoryDirectory();
   files: ModelFiles;
   writes = new WriteMemory();
-  /** The member has a log and has spoken: from then on the log may never be found empty. */
+  /** True once the member has a log and has sent messages. From then on the log must never be found empty. */
   hasJoined = false;
   rejoin: RejoinStage | null = null;
-  /** The medium is bad, so the log may be found corrupt: at each start something else of it is damaged. */
+  /** Set if the medium is bad, so that the log may be found corrupt. Each start damages another part of it. */
   mediumFault: MediumFault | null = null;
-  /** The log has lost what only the databases tell of. */
+  /** True if the log has lost its end, and only the databases reveal that. */
   hasLostEnd = false;
   isLogLost = false;
 
@@ -40,7 +40,7 @@ export class NodeData {
     return !this.hasJoined || this.rejoin === "empty";
   }
 
-  /** From now on it is another member. */
+  /** Gives the node a new member ID. */
   renew(): void {
     this.#incarnation += 1;
   }
@@ -52,18 +52,18 @@ export class NodeData {
     this.isLogLost = false;
   }
 
-  /** Its databases are empty ones from now on. */
+  /** Replaces the databases with empty ones. */
   renewFiles(): void {
     this.files = new ModelFiles(this.#history);
   }
 
-  /** Somebody removes the files of the log. */
+  /** Deletes the log's files. */
   loseLog(): void {
     this.#clearLog();
     this.isLogLost = true;
   }
 
-  /** A call of what this returns brings back what is there now, as if nothing had been written since. To be called while no process runs. */
+  /** Returns a function that restores the current state, as if nothing had been written since. Call it while no process runs. */
   remember(): () => void {
     const disk = this.disk.copy();
     const [app, state] = [this.files.app, this.files.state].map((file) => JSON.stringify(file.pack()));
@@ -75,7 +75,7 @@ export class NodeData {
     };
   }
 
-  /** The machine stops, or only the process. */
+  /** Crashes the machine, or only the process. */
   crash(random: SimRandom, isPowerCut: boolean): void {
     this.disk = isPowerCut ? this.disk.crash(random) : this.disk.kill();
     this.files.crash(random);

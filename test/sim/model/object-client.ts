@@ -13,23 +13,23 @@ import type { SimRandom } from "./sim-random.ts";
 import { NOBODY, type World } from "./world.ts";
 
 const COMPACT_RATE = 0.02;
-/** How often a write of a session is given up rather than sent once more. */
+/** The probability that a write with a session is abandoned instead of retried. */
 const GIVE_UP_RATE = 0.1;
 
 export interface ObjectClientOptions {
   readonly name: string;
   readonly world: World;
   readonly random: SimRandom;
-  /** Of its sessions. */
+  /** The random stream for the client's sessions. */
   readonly sessionRandom: SimRandom;
   readonly mix: ObjectMix;
   readonly nodes: readonly SimNode[];
-  /** An object is a register: its body, or null. Bodies are never the same, so a revision stands for one. */
+  /** An object is a register that holds its body or null. Bodies are unique, so a revision identifies one. */
   readonly history: KvHistory;
   readonly tally: Tally;
 }
 
-/** What was last seen of an object. */
+/** The last state seen of an object. */
 interface Seen {
   readonly revision: number;
   readonly body: Value;
@@ -37,14 +37,14 @@ interface Seen {
 
 const NOTHING: Seen = { revision: 0, body: null };
 
-/** Reads and writes objects, mostly with preconditions, and writes down what it saw. */
+/** Reads and writes objects, mostly with preconditions, and records the history. */
 export class ObjectClient {
   readonly #options: ObjectClientOptions;
   readonly #seen = new Map<string, Seen>();
   #writes = 0;
   #isStopped = false;
   #open: { readonly input: RegisterInput; readonly called: number } | null = null;
-  /** Its writes are guarded by it, and repeated; null if they are not. */
+  /** Null if the client's writes use no session and are not retried. */
   readonly #session: ClientSession | null;
 
   constructor(options: ObjectClientOptions) {
@@ -64,7 +64,7 @@ export class ObjectClient {
     this.#isStopped = true;
   }
 
-  /** The run is over: a write that is still under way may have happened. */
+  /** Call this at the end of the run. A write that is still in flight may have taken effect. */
   finish(): void {
     if (this.#open !== null) this.#record(this.#open.input, this.#open.called, null);
     this.#open = null;
@@ -97,7 +97,7 @@ export class ObjectClient {
     this.#record({ kind: "read", key: name }, called, { output: body });
   }
 
-  /** With a session again and again, through any node, until it is answered. */
+  /** With a session, retries through random nodes until the write is answered. */
   async #write(node: SimNode, name: string): Promise<void> {
     const { world, random, nodes, name: client } = this.#options;
     if (node.process?.objects == null) return;
@@ -135,7 +135,7 @@ export class ObjectClient {
     this.#record(input, called, { output: input.kind === "cas" ? at !== null : null });
   }
 
-  /** Where it was written; null if its precondition did not hold. */
+  /** `at` is the revision of the write, or null if its precondition failed. */
   async #send(
     { process }: SimNode,
     write: ObjectWrite,

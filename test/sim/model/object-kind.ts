@@ -1,2 +1,2 @@
-/** Of all objects that clients write; the cluster keeps others for itself. */
+/** The kind of all objects that clients write. The cluster has other kinds for internal use. */
 export const OBJECT_KIND = "thing";

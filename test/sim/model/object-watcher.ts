@@ -13,18 +13,18 @@ import { NOBODY, type World } from "./world.ts";
 
 const RETRY_MS = 50;
 const PROGRESS_MS = 10_000;
-/** How often a watcher waits for a node's next change at once, before it has asked what there is. */
+/** The probability that a watcher long-polls a new node right away, without first asking for the existing changes. */
 const TRUSTING_RATE = 0.5;
-/** In the end it has come so far with a node before it tries another one that it cannot go on for ever like that. */
+/** In the recovery phase, a watcher stays with each node long enough to make progress. */
 const HASTY_PATIENCE_MS = 20_000;
-/** More than there are. */
+/** More than the number of objects. */
 const LIST_MAX = 1_000;
 
 export interface ObjectWatcherOptions {
   readonly name: string;
   readonly world: World;
   readonly random: SimRandom;
-  /** Of how it goes from node to node. */
+  /** Decides how the watcher moves from node to node. */
   readonly wayRandom: SimRandom;
   readonly mix: ObjectMix;
   readonly nodes: readonly SimNode[];
@@ -32,10 +32,10 @@ export interface ObjectWatcherOptions {
   readonly tally: Tally;
 }
 
-/** Follows all objects, through one node after the other: must be told of every change once, in order. */
+/** Watches all objects, through one node after another. It must receive every change exactly once, in order. */
 export class ObjectWatcher {
   readonly #options: ObjectWatcherOptions;
-  /** It has seen everything up to this revision. */
+  /** The watcher has seen everything up to this revision. */
   #place = 0;
   #nodes: () => readonly SimNode[];
   #ending = new AbortController();
@@ -50,7 +50,7 @@ export class ObjectWatcher {
     return this.#place;
   }
 
-  /** From now on it goes to these only: others may never hear of what happens. */
+  /** Restricts the watcher to these nodes, because the others may never learn of new changes. */
   stayWith(nodes: () => readonly SimNode[]): void {
     this.#nodes = nodes;
     this.#isInHaste = true;
@@ -71,14 +71,14 @@ export class ObjectWatcher {
     }
   }
 
-  /** Long enough at times to find that a node has started again meanwhile, or keeps no more what it has missed; not in the end. */
+  /** During the fault phase, sometimes stays away long enough for a node to restart or to drop the changes that were missed. */
   async #goAway(): Promise<void> {
     const { world, wayRandom, mix } = this.#options;
     const ms = this.#isInHaste ? RETRY_MS : RETRY_MS + mix.awayMs * wayRandom.float();
     await new Promise<void>((resolve) => world.at(ms, NOBODY, resolve));
   }
 
-  /** Until it has seen enough of this node, or the node has. */
+  /** Watches through one node until either side ends the watch. */
   async #follow(process: SimProcess, objects: ObjectsService): Promise<void> {
     const { world, random, mix, name, watch, tally } = this.#options;
     const ending = new AbortController();
@@ -103,27 +103,27 @@ export class ObjectWatcher {
         tell({ revision, events: [] });
       }
     } catch (error) {
-      // The place was told by the cluster itself.
+      // The revision came from the cluster itself, so it cannot be unknown.
       check(!isTrivetError(error, "revision-unknown"), () => `${name} is at ${this.#place}: ${error}`);
       if (isTrivetError(error, "revision-compacted")) await this.#list(process, objects);
       else endOfRead(error);
     }
   }
 
-  /** The API asks at once at first; others need not, and must miss nothing either. */
+  /** The API's first request does not wait. Other callers may wait, and must not miss anything either. */
   #firstWaitMs(): number {
     const { wayRandom } = this.#options;
     return !this.#isInHaste && wayRandom.isTrue(TRUSTING_RATE) ? PROGRESS_MS : 0;
   }
 
-  /** Slow enough at times to fall behind what the agent keeps at hand; not in the end. */
+  /** During the fault phase, is sometimes slow enough to fall behind the agent's buffer. */
   async #digest(): Promise<void> {
     const { world, random, mix } = this.#options;
     if (mix.digestMs === 0 || this.#isInHaste) return;
     await new Promise<void>((resolve) => world.at(mix.digestMs * random.float(), NOBODY, resolve));
   }
 
-  /** What it missed is not kept any more: begins anew from all that there is. */
+  /** The missed changes have been compacted, so the watcher starts over with a full list. */
   async #list(process: SimProcess, objects: ObjectsService): Promise<void> {
     const { name, watch, mix } = this.#options;
     const options = { level: "none", kind: OBJECT_KIND, limit: LIST_MAX, timeoutMs: mix.timeoutMs } as const;

@@ -12,13 +12,13 @@ interface Target {
 
 const CHANGE_TIMEOUT_MS = 5_000;
 
-/** When the leader is cut off: at times before it tells anybody of the change, at times behind. */
+/** The delay before the leader is cut off: sometimes before it has sent out the change, sometimes after. */
 const CUT_OFF_MS_MIN = 0.01;
 const CUT_OFF_MS_MAX = 100;
 
-/** Of the changes in which the leader is cut off: together with the new voters. */
+/** The probability that a leader is cut off together with the new voters. */
 const TOGETHER_RATE = 0.5;
-/** Of the same: it changes places with all other voters. */
+/** The probability that a change with a cut-off replaces all voters except the leader. */
 const TAKE_OVER_RATE = 0.4;
 
 export interface OperatorOptions {
@@ -26,19 +26,19 @@ export interface OperatorOptions {
   readonly random: SimRandom;
   readonly mix: FaultMix["operator"];
   readonly nodes: readonly SimNode[];
-  /** True if a majority of these voters is not lost. */
+  /** True if a majority of these voters still have their data. */
   readonly canRely: (voters: readonly string[]) => boolean;
-  /** These voters are asked for; to be called with that once they are not any more. */
+  /** Registers a requested set of voters. Call the returned function when the request has ended. */
   readonly wants: (voters: readonly string[]) => () => void;
   readonly isBad: () => boolean;
-  /** Of who is cut off together with the leader. */
+  /** Decides which nodes are cut off together with the leader. */
   readonly partRandom: SimRandom;
   readonly cutOff: (part: readonly SimNode[]) => void;
   readonly tally: Tally;
   readonly log: (text: string) => void;
 }
 
-/** Changes who belongs to the cluster: adds, promotes, demotes, removes, swaps; and lets who left come back as somebody new. */
+/** Changes the cluster's membership: adds, promotes, demotes, removes and swaps members, and lets removed nodes return as new members. */
 export class Operator {
   readonly #options: OperatorOptions;
 
@@ -58,7 +58,7 @@ export class Operator {
 
   async #act(): Promise<void> {
     const { nodes, random, mix, partRandom, tally, wants, log } = this.#options;
-    // A paused one answers nobody; what it is told would be known to it alone for as long.
+    // Skip a paused leader. It does not respond, and until it resumes no other node would know of the request.
     const node = nodes.find(
       ({ process, clock }) => process?.replica?.leadership.isLeader === true && !clock.isPaused,
     );
@@ -71,7 +71,7 @@ export class Operator {
     const mayTakeOver = isCutOff && partRandom.isTrue(TAKE_OVER_RATE);
     const takeOver = mayTakeOver ? this.#takeOver(node.memberId, voters, learners) : null;
     const target = takeOver ?? drawn;
-    log(`members are to be ${JSON.stringify(target)}`);
+    log(`membership change to ${JSON.stringify(target)}`);
     const isNew = (id: string) => target.voters.includes(id) && !voters.includes(id);
     const isTogether = takeOver !== null || partRandom.isTrue(TOGETHER_RATE);
     if (isCutOff) this.#cutOff(node, (id) => isTogether && isNew(id));
@@ -86,7 +86,7 @@ export class Operator {
     }
   }
 
-  /** So that others may lead without what it has begun; with those of whom it may think that they are enough. */
+  /** Lets the others elect a leader that lacks the change, while the old leader keeps the nodes that it may mistake for a quorum. */
   #cutOff(leader: SimNode, isWithIt: (member: string) => boolean): void {
     const { world, random, nodes, isBad, cutOff } = this.#options;
     world.at(random.magnitude(CUT_OFF_MS_MIN, CUT_OFF_MS_MAX), NOBODY, () => {
@@ -94,7 +94,7 @@ export class Operator {
     });
   }
 
-  /** Of the old voters only the leader stays: the new ones have a majority without any of the others. */
+  /** Keeps only the leader of the old voters, so that the new voters have a majority without any of the others. */
   #takeOver(leader: string, voters: readonly string[], learners: readonly string[]): Target | null {
     const target = { voters: [leader, ...learners], learners: voters.filter((id) => id !== leader) };
     return this.#options.canRely(target.voters) ? target : null;
@@ -103,7 +103,7 @@ export class Operator {
   #draw(voters: readonly string[], learners: readonly string[]): Target | null {
     const { random, nodes, canRely } = this.#options;
     const present = nodes.filter(({ isOut }) => !isOut).map(({ memberId }) => memberId);
-    // Who was lost goes first, so that a newcomer may take its place.
+    // Lost members are removed first, so that new ones can take their place.
     const next = {
       voters: voters.filter((id) => present.includes(id) || random.isTrue(0.3)),
       learners: learners.filter((id) => present.includes(id)),

@@ -1,12 +1,12 @@
 import type { Clock, Timer } from "../../../agent/platform/clock.ts";
 import type { World } from "./world.ts";
 
-/** When the wall clocks of all nodes begin: no year matters. */
+/** The initial wall time of all nodes. The exact date does not matter. */
 const WALL_START_MS = 1_700_000_000_000;
 
 /**
- * The clock of one node: runs a little fast or slow, and its wall clock jumps. While the node is paused (SIGSTOP, a
- * hypervisor that does something else) its time goes on and nothing of it runs.
+ * The clock of one node. It runs a little fast or slow, and its wall time jumps. While the node is paused (by SIGSTOP or a busy
+ * hypervisor), its time advances but none of its code runs.
  */
 export class SimClock {
   readonly #world: World;
@@ -15,7 +15,7 @@ export class SimClock {
   #wallOffsetMs = 0;
   #pausedUntilMs = 0;
 
-  /** `rate` 1 is exact, 1.01 gains a hundredth. */
+  /** A `rate` of 1 is exact, and 1.01 is one percent fast. */
   constructor(world: World, options: { readonly rate: number; readonly offsetMs: number }) {
     this.#world = world;
     this.#rate = options.rate;
@@ -46,7 +46,7 @@ export class SimClock {
     this.#pausedUntilMs = 0;
   }
 
-  /** Runs `act` after `delayMs` of world time; later if the node is paused then. Never if `isAlive` says no. */
+  /** Runs `act` after `delayMs` of world time, or later if the node is paused. Does not run it if `isAlive` returns false. */
   after(delayMs: number, actor: number, isAlive: () => boolean, act: () => void): { cancel(): void } {
     let isCancelled = false;
     const schedule = (waitMs: number) => this.#world.at(waitMs, actor, fire);
@@ -65,7 +65,7 @@ export class SimClock {
     };
   }
 
-  /** As one process sees it; nothing is called any more once `isAlive` says no. */
+  /** The clock for one process. No callback runs once `isAlive` returns false. */
   forProcess(actor: number, isAlive: () => boolean, deferMs: () => number): Clock {
     return {
       nowMs: () => this.nowMs(),

@@ -2,10 +2,10 @@ import type { DiskSpace } from "../../../agent/platform/files/disk-space.ts";
 import { systemError } from "../../platform/memory-directory.ts";
 import type { SimRandom } from "./sim-random.ts";
 
-/** Little more than a snapshot has in some runs: one on its way can make a disk full. */
+/** Only a little larger than the snapshots of some runs, so that an incoming snapshot can fill a disk. */
 export const WATERMARK_BYTES = 1024 * 1024;
 
-/** How full a file system may be, as parts of the watermark that are left free. */
+/** The ranges of free space, as multiples of the watermark. */
 const LEVELS = {
   // Enough for the longest log and the largest snapshot at once, and for writes without a dry run.
   roomy: [160, 1000],
@@ -17,34 +17,34 @@ export const LEVEL_NAMES = Object.keys(LEVELS) as readonly (keyof typeof LEVELS)
 export type SpaceLevel = keyof typeof LEVELS;
 
 /**
- * The room on a node's file system. Others fill it and make it free again; of what the node writes itself, only a snapshot on its way
- * here is much.
+ * The free space on a node's file system. Other programs fill it and free it again. Of the node's own writes, only an incoming snapshot is
+ * large enough to count.
  */
 export class SimDiskSpace implements DiskSpace {
   readonly #random: SimRandom;
   readonly #isUnreadable: () => boolean;
-  /** Without what is staged. */
+  /** Does not include the staged bytes. */
   #freeBytes = LEVELS.roomy[0] * WATERMARK_BYTES;
   #stagedBytes = 0;
 
-  /** `isUnreadable` is asked at each look. */
+  /** `isUnreadable` is called for each query of the free space. */
   constructor(random: SimRandom, isUnreadable: () => boolean) {
     this.#random = random;
     this.#isUnreadable = isUnreadable;
   }
 
-  /** No block is free: what needs one fails. */
+  /** True if no block is free, so that every allocation fails. */
   get isFull(): boolean {
     return this.#leftBytes === 0;
   }
 
-  /** Throws the system's error if there is no room for so much more of a snapshot. */
+  /** Throws ENOSPC if this many more bytes of a snapshot do not fit. */
   stage(bytes: number): void {
     if (bytes > this.#leftBytes) throw systemError("ENOSPC", "write", "snapshot");
     this.#stagedBytes += bytes;
   }
 
-  /** What was staged is removed, or has taken the place of what was there. */
+  /** Call this when the staged files are removed or have replaced the old ones. */
   unstage(): void {
     this.#stagedBytes = 0;
   }

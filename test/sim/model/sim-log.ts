@@ -12,11 +12,11 @@ export interface SimLogOptions {
   readonly machine: Machine;
   readonly isAlive: () => boolean;
   readonly logger: Logger;
-  /** A call on the disk fails: the process may give up because of it. */
+  /** Called when a disk call fails, which gives the process a valid reason to exit. */
   readonly onFault: () => void;
 }
 
-/** Reads the log on the disk of a node, with the faults of that disk, and with what happened to it while nobody looked. */
+/** Reads the log from a node's disk, with that disk's faults and with any damage done while the node was down. */
 export async function readSimLog(options: SimLogOptions): Promise<UnopenedLog> {
   const { machine, isAlive, logger, onFault } = options;
   const { data, around, number, clock, space } = machine;
@@ -49,12 +49,12 @@ async function damage({ data, around, number }: Machine): Promise<void> {
   const databases = files.isDamaged ? null : files.positions;
   const random = around.streamOf(`medium ${number}`);
   if (!(await damageMedium({ disk, writes, fault, random, databases }))) return;
-  // They alone tell: a power cut that takes that from them before anyone has looked leaves nobody who could.
+  // The databases are the only evidence of the loss. If a power cut rolled them back first, it would be undetectable.
   files.makeDurable();
   data.hasLostEnd = true;
 }
 
-/** The log as the replica has it; what is written to it is seen from above. */
+/** Wraps the log for the replica, so that `LogWatch` sees every write. */
 export function watchLog(log: DurableLog, machine: Machine, isAlive: () => boolean): ReplicaLog {
   const watch = machine.around.watch.logOf(machine.data.memberId);
   return {

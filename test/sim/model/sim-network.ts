@@ -3,14 +3,14 @@ import type { FaultMix } from "../faults/fault-mix.ts";
 import type { SimRandom } from "./sim-random.ts";
 import type { World } from "./world.ts";
 
-/** How much longer the slow path takes: a process ends, another starts, and is elected, in less and in more. */
+/** The delay of a slow duplicate. The range spans the time that a process needs to restart and be elected. */
 const SLOW_MS_MIN = 100;
 const SLOW_MS_MAX = 20_000;
 
 const LATE_MS_MIN = 1_000;
 const LATE_MS_MAX = 180_000;
 
-/** Takes what arrives at a node. The network asks for it anew each time: a node may have been started again. */
+/** Receives a node's packets. The network looks it up for each packet, because the node may have restarted. */
 export type Receiver = (from: number, packet: Packet) => void;
 
 export type Message =
@@ -21,7 +21,7 @@ export type Message =
       readonly method: string;
       /** How long the sender waits. */
       readonly timeoutMs: number;
-      /** See `RequestOptions`; 0: it waits for the answer only. */
+      /** See `RequestOptions`. 0 means that the sender waits only for the response. */
       readonly silenceMs: number;
       readonly body: Uint8Array;
     }
@@ -37,16 +37,16 @@ export interface Packet {
   readonly message: Message;
 }
 
-/** Carries packets between nodes, badly. Every direction of every link is cut by itself. */
+/** An unreliable network between nodes. Each direction of each link can be cut separately. */
 export class SimNetwork {
   readonly #world: World;
   readonly #random: SimRandom;
-  /** Of the slow copies. */
+  /** The random stream for slow duplicates. */
   readonly #copyRandom: SimRandom;
   readonly #receivers = new Map<number, Receiver>();
   readonly #cuts = new Set<number>();
   #mix: FaultMix["network"];
-  /** How much longer than usual each direction takes, in milliseconds: asymmetric routes. */
+  /** The extra delay of each direction, in milliseconds. Models asymmetric routes. */
   readonly #detours = new Map<number, number>();
 
   constructor(
@@ -81,7 +81,7 @@ export class SimNetwork {
     return this.#cuts.has(linkOf(from, to));
   }
 
-  /** From now on a network as one hopes for; what is on its way still arrives as it was to. */
+  /** Makes the network reliable from now on. Packets in flight still arrive as scheduled. */
   becomeGood(): void {
     this.healAll();
     this.#detours.clear();
@@ -108,7 +108,7 @@ export class SimNetwork {
     }
   }
 
-  /** The process that has had the first one drops it (`ReplayGuard`), so only what comes to the next one can do harm. */
+  /** The process that received the original drops the duplicate (`ReplayGuard`), so it can only harm the next process. */
   #copySlowly(from: number, to: number, packet: Packet): void {
     const { slowCopyRate } = this.#mix;
     if (slowCopyRate === 0 || !this.#copyRandom.isTrue(slowCopyRate)) return;

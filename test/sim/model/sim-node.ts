@@ -10,18 +10,18 @@ import { ProcessDied, SimProcess } from "./sim-process.ts";
 
 const RESTART_MS_MIN = 50;
 const RESTART_MS_MAX = 4_000;
-/** How long an agent that has failed takes to end. */
+/** How long a failed agent takes to exit. */
 const CLOSING_MS_MIN = 0.1;
 const CLOSING_MS_MAX = 500;
 
-/** A machine: its disk and its clock, and now and then a process that runs an agent's consensus on them. */
+/** A machine with a disk and a clock, and at times a process that runs an agent's consensus on them. */
 export class SimNode implements Machine {
   readonly number: number;
   readonly nodeId: string;
   readonly clock: SimClock;
   readonly around: Surroundings;
   readonly data: NodeData;
-  /** Never comes back: the disk is lost or damaged. */
+  /** True if the disk is lost or damaged, so that this member never returns. */
   isOut = false;
   readonly space: SimDiskSpace;
   readonly results: WrongResults;
@@ -42,7 +42,7 @@ export class SimNode implements Machine {
       number,
       random: streamOf(`results ${number}`),
       rate: mix.results.wrongRate,
-      // Two at once that differ leave nobody who could tell.
+      // If two members computed different wrong results at once, the correct one could not be determined.
       mayErr: () => isBad() && around.copies.areAlike,
     });
     this.score = new BoxScore(world, streamOf(`score ${number}`), mix.placement, isBad, this.space);
@@ -61,7 +61,7 @@ export class SimNode implements Machine {
     return this.#process;
   }
 
-  /** How many processes it has had. */
+  /** How many processes the node has started. */
   get starts(): number {
     return this.#starts;
   }
@@ -70,13 +70,13 @@ export class SimNode implements Machine {
     return this.#process?.replica != null;
   }
 
-  /** A quorum is left without it. */
+  /** True if there is a quorum without this node. */
   get isSpare(): boolean {
     const { watch, lost } = this.around;
     return watch.hasQuorumWithout(new Set([...lost, this.memberId]));
   }
 
-  /** It votes, and both its log and its copy of the data will do for a leader. */
+  /** True if the node is a voter, and its log and its databases are good enough for a leader. */
   get couldLead(): boolean {
     const { watch, copies } = this.around;
     const status = this.#process?.replica?.status();
@@ -100,7 +100,7 @@ export class SimNode implements Machine {
     process.run().catch((error: unknown) => this.processFailed(process.session, error));
   }
 
-  /** The process ended by itself, with an error. That is right only where the world gave it a reason. */
+  /** Called when the process exits with an error. That is a violation unless an injected fault explains it. */
   processFailed(session: string, error: unknown): void {
     const process = this.#process;
     if (error instanceof ProcessDied || process?.session !== session) return;
@@ -114,7 +114,7 @@ export class SimNode implements Machine {
       world.end({ kind: "violation", error: violation });
       return;
     }
-    // The agent closes its parts one after the other: meanwhile others still hear of it, and from it.
+    // The agent closes its parts one by one, and keeps sending and receiving meanwhile.
     const closingMs = streamOf(`closing ${this.number}`).magnitude(CLOSING_MS_MIN, CLOSING_MS_MAX);
     world.at(closingMs, this.number, () => {
       if (this.#process !== process) return;
@@ -123,10 +123,10 @@ export class SimNode implements Machine {
     });
   }
 
-  /** The agent goes on as another member, with nothing (`NodeLifecycle`). */
+  /** The agent continues as a new member without data (`NodeLifecycle`). */
   memberRetired(session: string): void {
     if (this.#process?.session !== session) return;
-    this.around.log(this.number, "was put out, and begins anew");
+    this.around.log(this.number, "was removed, and rejoins as a new member");
     this.around.lost.add(this.memberId);
     this.#end(false);
     this.around.copies.gone(this.memberId);
@@ -134,7 +134,7 @@ export class SimNode implements Machine {
     this.#restartLater();
   }
 
-  /** kill -9, or the power goes. Comes back by itself. */
+  /** Simulates kill -9 or a power cut. The node restarts by itself. */
   crash({ isPowerCut }: { readonly isPowerCut: boolean }): void {
     if (this.#process === null) return;
     this.around.log(this.number, isPowerCut ? "loses power" : "is killed");
@@ -142,7 +142,7 @@ export class SimNode implements Machine {
     this.#restartLater();
   }
 
-  /** A stop in good order, and a start again. */
+  /** Stops gracefully and starts again. */
   async restart(): Promise<void> {
     const process = this.#process;
     if (process === null) return;
@@ -153,7 +153,7 @@ export class SimNode implements Machine {
     this.#restartLater();
   }
 
-  /** The power goes, and when it comes back the log is gone; the node knows who it is. */
+  /** Simulates a power cut after which the log is gone. The node keeps its identity. */
   loseLog(): void {
     this.around.log(this.number, "loses its log");
     this.around.lost.add(this.memberId);
@@ -161,7 +161,7 @@ export class SimNode implements Machine {
     this.data.loseLog();
   }
 
-  /** The disk is gone for good, and with it this member. */
+  /** Loses the disk for good, and this member with it. */
   lose(why: string): void {
     this.around.log(this.number, `is lost: ${why}`);
     this.around.lost.add(this.memberId);
@@ -170,7 +170,7 @@ export class SimNode implements Machine {
     this.isOut = true;
   }
 
-  /** With an empty disk, as a new member. */
+  /** Returns as a new member with an empty disk. */
   comeBack(): void {
     if (!this.isOut) return;
     this.#becomeNew();

@@ -4,7 +4,7 @@ import { nodeIdOf } from "../../../agent/replica/member-id.ts";
 import type { SimNetwork } from "./sim-network.ts";
 import type { SimNode } from "./sim-node.ts";
 
-/** What a node has heard of the others, who tell all the time whom they follow: as long as something comes from there. */
+/** A node's view of the other nodes. Each continuously announces its leader, and is visible as long as its link is up. */
 export function peersSeenFrom(
   number: number,
   nodes: readonly SimNode[],

@@ -26,26 +26,26 @@ import { SimTransport } from "./sim-transport.ts";
 const CLUSTER_ID = "simulated-cluster";
 const TIMING = { heartbeatMs: 150, electionMs: 900, electionMaxMs: 10_000 };
 const HAND_OVER_MS = 2_000;
-/** How long a callback waits behind what is ready already. */
+/** The maximum delay of a deferred callback. */
 const DEFER_MS_MAX = 0.2;
-/** How often the databases are looked through, in bad times and in good ones. */
+/** The scrub intervals during and after the fault phase. */
 const SCRUB_MS_MIN = 1_000;
 const SCRUB_MS_MAX = 30_000;
 const SCRUB_MS_GOOD = 5_000;
-/** How often a node that came back looks whether it has the place of the member that it was. */
+/** How often a rejoining node checks whether it has replaced its former member. */
 const LOOK_MS = 500;
-/** How often a node hears the presence of the others. */
+/** How often a node receives the presence of the others. */
 const PRESENCE_MS = 400;
 
-/** Votes and answers are small: what is larger need not be decoded to know that it is neither. */
+/** Votes and responses are small, so larger messages need not be decoded. */
 const WATCHED_BYTES_MAX = 128;
 
-/** Whoever waited for a process that is gone. */
+/** Rejects the requests that were waiting on a process when it died. */
 export class ProcessDied extends Error {
   override readonly name = "ProcessDied";
 }
 
-/** One process of a node: a real member of the cluster, on this node's disk and the common network. */
+/** One process of a node: a real cluster member, on the node's disk and the shared network. */
 export class SimProcess {
   readonly #machine: Machine;
   readonly session: string;
@@ -63,7 +63,7 @@ export class SimProcess {
   #member: Member | null = null;
   #others: OtherNodes | null = null;
 
-  /** `start`: which process of its node this is. */
+  /** `start` is the number of this process on its node. */
   constructor(machine: Machine, start: number) {
     const { around, number } = machine;
     const session = `${number}.${start}`;
@@ -85,7 +85,7 @@ export class SimProcess {
     return this.#storage.clusterId;
   }
 
-  /** Null until it takes part. */
+  /** Null until the process has started its replica. */
   get replica(): Replica | null {
     return this.#member?.replica ?? null;
   }
@@ -107,7 +107,7 @@ export class SimProcess {
     return this.#services?.sql ?? null;
   }
 
-  /** Served here or by other nodes, as the agent chooses. `asSpare`: always by others. */
+  /** Served locally or by other nodes, as the agent chooses. With `asSpare`, always by other nodes. */
   kv({ asSpare }: { readonly asSpare: boolean }): Services["kv"] | null {
     const member = this.#member;
     if (member === null || this.#stopped !== null) return null;
@@ -117,12 +117,12 @@ export class SimProcess {
     return servicesOf(datastore, this.#clock).kv;
   }
 
-  /** Opens what is on the disk and takes part, as `Membership` does. Resolves when it does. */
+  /** Opens the storage and starts the member, as `Membership` does. */
   async run(): Promise<void> {
     try {
       await this.#run();
     } catch (error) {
-      // A stop takes back what the start has asked others for.
+      // A stop aborts the requests that the start has sent.
       const { aborted, reason } = this.#stopping.signal;
       throw aborted && isTrivetError(error, "request-aborted") ? reason : error;
     }
@@ -154,7 +154,7 @@ export class SimProcess {
     this.#keepMembershipCheck(memberId);
   }
 
-  /** As the agent does: hands over, then closes everything; once, however often it is told to. */
+  /** Hands leadership over and then closes everything, as the agent does. Idempotent. */
   stop(): Promise<void> {
     this.#stopped ??= this.#stop();
     return this.#stopped;
@@ -171,7 +171,7 @@ export class SimProcess {
     }
   }
 
-  /** Settles like `promise`; rejects with `ProcessDied` if the process dies before, or is dead already. */
+  /** Settles like `promise`, but rejects with `ProcessDied` if the process dies first or is already dead. */
   whileAlive<T>(promise: Promise<T>): Promise<T> {
     return new Promise((resolve, reject) => {
       const died = () => reject(new ProcessDied(`process ${this.session} died`));
@@ -197,7 +197,7 @@ export class SimProcess {
 
   readonly #alive = (): boolean => this.#isAlive;
 
-  /** What the replica starts from. */
+  /** Returns the log content that the replica starts from. */
   #begin({ log, store, recovered }: Storage, isFounder: boolean): Promise<Storage["recovered"]> {
     if (!isBlank(recovered)) return alignLog({ log, store, recovered });
     return isFounder ? foundCluster(log, this.#machine.around.founders) : beginLog(log);
@@ -210,7 +210,7 @@ export class SimProcess {
     const parts = { scope: this.#scope, clock: this.#clock, logger: this.#logger, onFailed };
     const diskWatch = new DiskWatch({ ...parts, space, watermarkBytes: WATERMARK_BYTES });
     await diskWatch.start();
-    // As `Membership` does: what was to run is closed by now.
+    // A stop has closed everything by now. `Membership` makes the same check.
     if (this.#stopping.signal.aborted) return;
     this.#member = new Member({
       ...parts,
@@ -243,7 +243,7 @@ export class SimProcess {
     return { name: around.nodeIds[number] ?? "", note: score.note, upMs };
   }
 
-  /** What is about to be proposed may come into force at any time: chaos must leave a majority of it, too. */
+  /** A requested configuration may come into force at any time, so the faults must leave a majority of it, too. */
   #watchPlanner({ members }: Replica): void {
     const change = members.change.bind(members);
     members.change = async (target, timeoutMs) => {
@@ -262,13 +262,13 @@ export class SimProcess {
     reads.readIndex = () => {
       const confirmed = watch.readAsked(raft);
       const position = readIndex();
-      // Whoever has asked hears of a refusal.
+      // The caller handles a rejection.
       position.then(confirmed, () => undefined).catch((error) => world.end({ kind: "violation", error }));
       return position;
     };
   }
 
-  /** A member that comes back in place of another says so until it has that place. */
+  /** A member that replaces its node's former member announces that until the replacement is complete. */
   #keepMembershipCheck(memberId: string): void {
     const { replica } = this;
     if (replica === null) return;
@@ -341,7 +341,7 @@ export class SimProcess {
     const message = decodeMessage(sent.body, nodeIds[this.#machine.number] ?? "", nodeIds[to] ?? "");
     const { kind, from, term } = message;
     if (kind === "vote-response" && message.granted) watch.voted(from, term, message.to);
-    // Who asks has voted for itself, and may forget it no more than a vote for another.
+    // A candidate has voted for itself, and that vote must be as durable as any other.
     if (kind === "vote-request") watch.voted(from, term, from);
     if (kind === "heartbeat-response" || kind === "append-response") watch.answered(message.to);
   }

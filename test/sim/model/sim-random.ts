@@ -2,7 +2,7 @@ import { crc32 } from "node:zlib";
 import type { Random } from "../../../agent/platform/random.ts";
 import { type Chance, chanceFrom } from "../../raft/chance.ts";
 
-/** Chance for the agent and for the world around it, from one number. */
+/** Seeded randomness for the agent and for the simulated world. */
 export class SimRandom implements Random, Chance {
   readonly #chance: Chance;
 
@@ -10,7 +10,7 @@ export class SimRandom implements Random, Chance {
     this.#chance = chanceFrom(seed);
   }
 
-  /** A stream that belongs to one purpose of a run: whatever else is drawn, or is added later, leaves it alone. */
+  /** Returns a stream for one purpose of a run. It is independent of all other draws, including any that are added later. */
   static forPurpose(seed: number, purpose: string): SimRandom {
     return new SimRandom(crc32(`${seed} ${purpose}`));
   }
@@ -39,12 +39,12 @@ export class SimRandom implements Random, Chance {
     return low + this.float() * (high - low);
   }
 
-  /** Evenly over the orders of magnitude between two positive numbers. */
+  /** Returns a log-uniform value between two positive numbers. */
   magnitude(low: number, high: number): number {
     return low * (high / low) ** this.float();
   }
 
-  /** A stream of its own, so that more or less chance in one place leaves the others alone. */
+  /** Returns an independent stream, so that extra draws in one place do not affect the others. */
   fork(): SimRandom {
     return new SimRandom(this.below(2 ** 31));
   }

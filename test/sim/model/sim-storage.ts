@@ -14,13 +14,13 @@ import { ModelStore } from "./model-store.ts";
 import { ModelWork } from "./model-work.ts";
 import { readSimLog, watchLog } from "./sim-log.ts";
 
-/** How long a small file takes to be written. */
+/** How long it takes to write a small file. */
 const RECORD_MS = 5;
 
-/** In which a pass over the files is made. */
+/** The number of steps in a pass over the files. */
 const OPENING_STEPS = 10;
 
-/** Of the stores, where some are slow: is. */
+/** The probability that a store is slow, in runs that have slow stores. */
 const SLOW_RATE = 0.4;
 
 /** Errors that a bad disk explains. */
@@ -34,7 +34,7 @@ export interface SimStorageOptions {
   readonly onStoreFailed: (error: unknown) => void;
 }
 
-/** The log and the databases of one process, as `NodeStorage` opens them; and the data that they are of, as `DataDirectory` keeps it. */
+/** Opens one process's log and databases as `NodeStorage` does, and manages their data as `DataDirectory` does. */
 export class SimStorage implements DamagedData {
   readonly #options: SimStorageOptions;
   #hadDiskFault = false;
@@ -50,7 +50,7 @@ export class SimStorage implements DamagedData {
     return this.#data.hasJoined ? this.#options.clusterId : null;
   }
 
-  /** That nobody else holds anything is the rule that chaos keeps to: it never damages what could be the last copy. */
+  /** Always true, because the faults never damage what could be the last replica. */
   readonly hasCompanions = true;
 
   get memberId(): string {
@@ -72,7 +72,7 @@ export class SimStorage implements DamagedData {
     if (data.rejoin === "emptying") this.#empty();
     const { content, wasClosed, open } = await this.#readLog();
     if (isBlank(content) && !data.mayBeBlank) {
-      // Of a log with a few batches only, damage may leave none.
+      // If a log has only a few batches, damage may destroy all of them.
       const mayBeGone = data.isLogLost || data.mediumFault !== null;
       check(mayBeGone, () => `node ${machine.number} finds its log empty`);
       throw logLost(data.disk.path, "the log is blank");
@@ -102,7 +102,7 @@ export class SimStorage implements DamagedData {
     await this.#log?.close();
   }
 
-  /** See `DataDirectory`. The record of who the node is comes first; a crash in the middle is made good by the next start. */
+  /** See `DataDirectory`. The identity record is written first, and the next start completes the job after a crash. */
   async beginAnew(): Promise<string> {
     this.#checkExpendable();
     await this.#recordWritten();
@@ -162,18 +162,18 @@ export class SimStorage implements DamagedData {
     this.#data.rejoin = "empty";
   }
 
-  /** Made anew from the log, without anyone. */
+  /** Rebuilds the databases from the local log, without help from other nodes. */
   #renewFiles(): void {
     const { around } = this.#options.machine;
     this.#data.renewFiles();
     if (this.#data.mediumFault === null) around.lost.delete(this.#data.memberId);
   }
 
-  /** The old member's data goes only if a quorum of others holds what it may hold. */
+  /** The old member's data may be discarded only if a quorum of others holds everything that it might hold. */
   #checkExpendable(): void {
     const { machine } = this.#options;
     machine.around.watch.givenUp(this.#data.memberId);
-    machine.around.log(machine.number, "gives its data up");
+    machine.around.log(machine.number, "discards its data");
   }
 
   #recordWritten(): Promise<void> {
@@ -189,13 +189,13 @@ export class SimStorage implements DamagedData {
     const installed = ({ index, term }: LogPosition) => {
       if (watch.hasForked) return;
       watch.installed(memberId, { index, term });
-      check(!files.isFlipped, () => `${memberId} has got a copy with a flipped bit`);
+      check(!files.isFlipped, () => `${memberId} installed a snapshot with a flipped bit`);
       for (const file of [files.app, files.state]) copies.installed(memberId, file.kind, index, file.state);
       if (data.mediumFault === null) around.lost.delete(memberId);
     };
     const recovered = files.recoverInstall();
     if (recovered !== null) installed(recovered);
-    // What an earlier process had staged goes at the start.
+    // A start removes whatever an earlier process had staged.
     space.unstage();
     return new ModelStore({
       ...{ files, space },
@@ -238,7 +238,7 @@ export class SimStorage implements DamagedData {
         const ms = mix.store.applyMs * random.between(0.5, 1.5) * (isBad() ? slowness : 1);
         freeMs = Math.max(freeMs, world.nowMs) + ms;
         clock.after(freeMs - world.nowMs, number, isAlive, () => {
-          // Behind what waits already.
+          // Queue after the tasks that are already waiting.
           if (hang.isOn) hang.wait(() => clock.after(0, number, isAlive, act));
           else act();
         });

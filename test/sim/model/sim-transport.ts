@@ -11,26 +11,26 @@ import type { BusRefusals } from "../faults/bus-refusals.ts";
 import type { Message, Packet } from "./sim-network.ts";
 
 export interface SimTransportOptions {
-  /** Which process of its node this is: each later one has a higher number. */
+  /** The number of this process on its node. Later processes have higher numbers. */
   readonly session: number;
   readonly nodeIds: readonly string[];
   readonly send: (to: number, packet: Packet) => void;
-  /** Of the process that runs on a node, or ran there last. */
+  /** Returns the session of a node's current or last process. */
   readonly sessionOf: (node: number) => number;
-  /** What is heard of the other nodes. */
+  /** This node's view of the other nodes. */
   readonly peers: () => ReadonlyMap<string, Peer>;
   readonly clock: Clock;
   readonly refusals: BusRefusals;
-  /** Something else than a `TrivetError` came out of a handler: a bug, which must not pass for one more lost answer. */
+  /** Called when a handler throws anything but a `TrivetError`. That is a bug, and must not look like just another lost response. */
   readonly onProgramError: (error: unknown) => void;
-  /** False once the process has died: nothing leaves any more. */
+  /** False once the process has died. Nothing is sent after that. */
   readonly isAlive: () => boolean;
 }
 
 interface Pending {
   readonly to: number;
   readonly isWorking: () => void;
-  /** Of the process that was asked. */
+  /** The session of the process that the request was sent to. */
   readonly session: number;
   readonly resolve: (body: Uint8Array) => void;
   readonly reject: (error: TrivetError) => void;
@@ -43,11 +43,11 @@ type RequestHandler = Parameters<MemberBus["handle"]>[1];
 type Request = Extract<Message, { kind: "request" }>;
 
 /**
- * The bus of one process: datagrams, requests and their answers, and the bus's errors. It drops doubled requests and answers as the
- * bus does, with the same guard, which knows what came to this process only. What is for Raft comes through doubled: it has to stand more.
+ * The bus of one process: datagrams, requests, responses and the bus's errors. It drops duplicate requests and responses with the real
+ * bus's guard, which only knows what this process has received. Duplicate Raft datagrams are delivered, as a harder test for Raft.
  */
 export class SimTransport implements MemberBus {
-  /** Nobody has a copy of the node's key. */
+  /** No other node has a copy of this node's key. */
   readonly duplicate = null;
   readonly #options: SimTransportOptions;
   readonly #datagramHandlers = new Map<string, DatagramHandler>();
@@ -62,7 +62,7 @@ export class SimTransport implements MemberBus {
     this.#options = options;
   }
 
-  /** Nothing is sealed here. */
+  /** The simulated bus does not encrypt. */
   publicKeyOf(): null {
     return null;
   }
@@ -138,7 +138,7 @@ export class SimTransport implements MemberBus {
     return () => this.#peerListeners.delete(listener);
   }
 
-  /** Something arrived from another node. */
+  /** Handles a packet from another node. */
   receive(from: number, packet: Packet): void {
     const fromNode = this.#options.nodeIds[from] ?? "";
     const { session, seq, message } = packet;
@@ -167,7 +167,7 @@ export class SimTransport implements MemberBus {
         return;
       case "refusal": {
         const pending = this.#settle(message.id);
-        // As the bus does (`RequestClient.receive`).
+        // The real bus does the same (`RequestClient.receive`).
         const isOfAnother = pending?.session !== session;
         pending?.reject(
           isOfAnother ? lost("peer-down", "a request") : new TrivetError(message.code, message.message),
@@ -176,7 +176,7 @@ export class SimTransport implements MemberBus {
     }
   }
 
-  /** The bus heard that the node is gone: nothing that waits for it is answered. */
+  /** Reports that a node is gone, and fails all pending requests to it. */
   peerDown(node: number): void {
     for (const [id, { to }] of this.#pending) {
       if (to === node) this.#settle(id)?.reject(lost("peer-down", "a request"));
@@ -186,7 +186,7 @@ export class SimTransport implements MemberBus {
     this.heard({ kind: "down", nodeId, peer });
   }
 
-  /** The bus has news of another node. */
+  /** Delivers an event about another node to the listeners. */
   heard(event: PeerEvent): void {
     for (const listener of this.#peerListeners) listener(event);
   }
@@ -209,7 +209,7 @@ export class SimTransport implements MemberBus {
     }
   }
 
-  /** As the bus does (`RequestServer`). */
+  /** Sends keepalives while a request is handled, as the real bus does (`RequestServer`). */
   #tellThatItWorks(from: number, { id, silenceMs }: Request, deadlineMs: number): () => void {
     if (silenceMs === 0) return () => undefined;
     const { clock } = this.#options;

@@ -2,7 +2,7 @@ import { t } from "tap";
 import { Stuck } from "../checks/violation.ts";
 import { NOBODY, World } from "./world.ts";
 
-t.test("World ends a run in which something goes on at once for ever", async (t) => {
+t.test("World ends a run that loops forever without advancing time", async (t) => {
   const world = new World();
   const again = (): void => {
     world.at(0, NOBODY, again);

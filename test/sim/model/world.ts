@@ -2,10 +2,10 @@ import { Stuck } from "../checks/violation.ts";
 import { EventQueue, type SimEvent } from "./event-queue.ts";
 
 const STEPS_PER_TURN = 4096;
-/** More than ever happens in one moment of virtual time, unless something goes on at once for ever. */
+/** Only an endless loop takes this many steps without advancing virtual time. */
 const STEPS_AT_ONCE_MAX = 100_000;
 
-/** The actor of what nobody in particular does. */
+/** The actor of events that belong to no node. */
 export const NOBODY = -1;
 
 export interface EndOfRun {
@@ -14,8 +14,8 @@ export interface EndOfRun {
 }
 
 /**
- * Virtual time. One event happens after the other, and everything that promises do because of it is done before the
- * next: so a run is a function of its seed.
+ * Virtual time. Events run one at a time, and all promise callbacks that one triggers finish before the next. A run is therefore a function
+ * of its seed.
  */
 export class World {
   readonly #queue = new EventQueue();
@@ -25,7 +25,7 @@ export class World {
   #lastActor = NOBODY;
   #order = 0;
   #steps = 0;
-  /** Without that time has passed. */
+  /** The number of steps since time last advanced. */
   #stepsAtOnce = 0;
   #trace = 0x811c9dc5;
   #end: ((end: EndOfRun) => void) | null = null;
@@ -38,7 +38,7 @@ export class World {
     return this.#steps;
   }
 
-  /** Of all that has happened so far: equal for equal runs. */
+  /** A hash of everything that has happened so far. Identical runs have the same hash. */
   get traceHash(): number {
     return this.#trace >>> 0;
   }
@@ -49,19 +49,19 @@ export class World {
     return event;
   }
 
-  /** Something that two runs of one seed must have in common. */
+  /** Adds a value to the trace hash. Two runs of one seed must add the same values. */
   note(value: number): void {
     this.#trace = Math.imul(this.#trace ^ (value | 0), 0x01000193);
   }
 
-  /** The run is over: nothing happens any more. */
+  /** Ends the run. No further events happen. */
   end(end: EndOfRun): void {
     const resolve = this.#end;
     this.#end = null;
     resolve?.(end);
   }
 
-  /** Resolves when `end` is called. What an event throws, and a promise that nobody handles, ends it as a violation. */
+  /** Resolves when `end` is called. An exception in an event, or an unhandled rejection, ends the run as a violation. */
   async run(): Promise<EndOfRun> {
     let unhandled: unknown = null;
     const onUnhandled = (error: unknown) => {
@@ -82,8 +82,8 @@ export class World {
   }
 
   /**
-   * The tick queue is looked at again only when no microtask is left; so this runs an event, and itself again when
-   * all that follows from the event has happened. Much cheaper than a turn of Node's event loop each.
+   * Runs one event, and runs again once all of its consequences have happened: Node drains the microtasks before it returns to the tick
+   * queue. This is much cheaper than one turn of the event loop per event.
    */
   readonly #turn = (): void => {
     if (this.#end === null) return;
@@ -104,7 +104,7 @@ export class World {
       this.end({ kind: "violation", error });
       return;
     }
-    // Node tells of a rejection that nobody handled only when it gets a turn.
+    // Node reports unhandled rejections only when the event loop gets a turn.
     if (this.#steps % STEPS_PER_TURN === 0) setImmediate(this.#turn);
     else this.#turn();
   };

@@ -2,7 +2,7 @@ import type { Mutation } from "./mutation.ts";
 
 const file = "failover/lease.ts";
 
-/** Each breaks one rule at the head of that file. */
+/** Each mutation breaks one of the rules at the top of that file. */
 export const FENCE_MUTATIONS: readonly Mutation[] = [
   {
     name: "count a lease from its answer",

@@ -4,19 +4,19 @@ import type { Mutation } from "./mutation.ts";
 
 export interface HuntAllOptions {
   readonly mutations: readonly Mutation[];
-  /** Where each hunt begins. */
+  /** The first seed of each hunt. */
   readonly first: number;
-  /** Null: each bug has its own number of seeds. */
+  /** Null if each bug uses its own number of seeds. */
   readonly seeds: number | null;
-  /** So many seeds run at once. */
+  /** How many seeds run in parallel. */
   readonly jobs: number;
   readonly onLine: (line: string) => void;
 }
 
-/** Hunts for planted bugs, several at once, and tells of each as it is caught. Resolves with the names of those that survived. */
+/** Hunts for several planted bugs in parallel, and reports each as it is caught. Resolves with the names of the survivors. */
 export async function huntAll(options: HuntAllOptions): Promise<readonly string[]> {
   const { mutations, first, jobs, onLine } = options;
-  // The rarest first: else the last hunt is the longest, and runs alone.
+  // Start with the rarest bugs. Otherwise the longest hunt would come last and run alone.
   const rest = [...mutations].sort((one, other) => other.seeds - one.seeds).values();
   const hunts = Math.min(jobs, mutations.length);
   const jobsEach = Math.max(1, Math.floor(jobs / hunts));

@@ -2,19 +2,19 @@ import type { SeedResult } from "../run-seed.ts";
 import { SeedPool } from "../seed-pool.ts";
 import type { Mutation } from "./mutation.ts";
 
-/** How the search for a planted bug has ended. */
+/** The outcome of the search for a planted bug. */
 export interface HuntResult {
-  /** Null: it survived. */
+  /** Null if the bug survived. */
   readonly caught: SeedResult | null;
-  /** Seeds that failed, and why that says nothing of the bug. */
+  /** The seeds that failed without proving anything about the bug, with the reasons. */
   readonly dismissed: readonly string[];
 }
 
 export interface HuntOptions {
-  /** It must be caught by one of these. */
+  /** One of these seeds must catch the bug. */
   readonly seeds: Iterator<number, undefined>;
   readonly jobs: number;
-  /** Runs the agent as it is. */
+  /** Runs the agent without the bug. */
   readonly control: SeedPool;
 }
 
@@ -42,7 +42,7 @@ export async function hunt(mutation: Mutation, options: HuntOptions): Promise<Hu
   }
 }
 
-/** Why a seed that failed with the bug, and did or did not without it, proves nothing; null if it does. */
+/** Returns why a seed's failure with the bug proves nothing, given its result without the bug. Returns null if the bug was caught. */
 export function dismiss(
   { stops = false }: Pick<Mutation, "stops">,
   planted: Pick<SeedResult, "failure">,

@@ -1,6 +1,6 @@
 import type { Mutation } from "./mutation.ts";
 
-/** Bugs that only the clients of the key space can find. Those of the change feed, which objects share, are in `REPLICA_MUTATIONS`. */
+/** Bugs that only the clients of the key space can find. Bugs in the change feed, which objects share, are in `REPLICA_MUTATIONS`. */
 export const KV_MUTATIONS: readonly Mutation[] = [
   {
     name: "a range is read from a stale copy",

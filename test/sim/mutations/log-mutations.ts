@@ -1,6 +1,6 @@
 import type { Mutation } from "./mutation.ts";
 
-/** Bugs of a durable log: a disk does what it likes with what was not synced. */
+/** Bugs in the durable log. A disk may do anything with data that was not synced. */
 export const LOG_MUTATIONS: readonly Mutation[] = [
   {
     name: "truncate the log at the first bad CRC",

@@ -1,21 +1,21 @@
-/** One place of the agent's compiled code, replaced. */
+/** One replacement in the agent's compiled code. */
 export interface Edit {
-  /** From agent/, such as "raft/core.ts". */
+  /** The path relative to agent/, such as "raft/core.ts". */
   readonly file: string;
-  /** Stands exactly once in what the compiler makes of the file, but for the white space. */
+  /** Must occur exactly once in the compiled file, ignoring white space. */
   readonly find: string;
-  /** Never empty: what takes nothing as the place of a statement may take the next one. */
+  /** Never empty: an `if` without braces would take the next statement as its body. */
   readonly replace: string;
 }
 
 /** A bug that can be planted in the agent. */
 export interface Mutation extends Edit {
   readonly name: string;
-  /** What else must go for the bug to do harm: a second safeguard. */
+  /** Further edits that remove a second safeguard, which would otherwise hide the bug. */
   readonly also?: readonly Edit[];
-  /** It keeps the cluster from going on. Any other bug counts as caught only where it does something wrong. */
+  /** True if the bug stops the cluster's progress. Any other bug counts as caught only by a safety violation. */
   readonly stops?: boolean;
-  /** It must be caught by one of so many seeds that follow each other, wherever they begin. */
+  /** Any run of this many consecutive seeds must catch the bug. */
   readonly seeds: number;
 }
 

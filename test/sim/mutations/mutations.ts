@@ -5,7 +5,7 @@ import type { Mutation } from "./mutation.ts";
 import { RAFT_MUTATIONS } from "./raft-mutations.ts";
 import { REPLICA_MUTATIONS } from "./replica-mutations.ts";
 
-/** Bugs that a replicated log of one's own may well have. The simulator must find each of them. */
+/** Bugs that are plausible in a home-grown replicated log. The simulator must find each of them. */
 export const MUTATIONS: readonly Mutation[] = [
   ...RAFT_MUTATIONS,
   ...LOG_MUTATIONS,

@@ -1,9 +1,9 @@
 import type { Mutation } from "./mutation.ts";
 
-/** Without it, no voter is asked twice for one term, whatever it has forgotten. */
+/** Disables term leaps. With them, a voter is never asked twice in one term, whatever it has forgotten. */
 const NO_TERM_LEAPS = { file: "raft/core.ts", find: "options.termLeapMax", replace: "0" };
 
-/** Bugs of a consensus of one's own. */
+/** Bugs in the consensus algorithm. */
 export const RAFT_MUTATIONS: readonly Mutation[] = [
   {
     name: "count a duplicated vote twice",
@@ -215,7 +215,7 @@ export const RAFT_MUTATIONS: readonly Mutation[] = [
     seeds: 1300,
   },
   {
-    // Where an append carries entries, they cut off first what they do not agree with.
+    // This needs an empty append, because one with entries first truncates whatever conflicts with them.
     name: "commit behind what a request vouches for, which carries no entries",
     file: "raft/follower.ts",
     find: "core.commitTo(Math.min(request.commit, agreedIndex));",

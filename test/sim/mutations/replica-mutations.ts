@@ -1,6 +1,6 @@
 import type { Mutation } from "./mutation.ts";
 
-/** Bugs between consensus and those who use it: answers, reads, sessions, snapshots. */
+/** Bugs in the layer between consensus and its users: responses, reads, sessions and snapshots. */
 export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "read before what was asked for is applied",
@@ -232,7 +232,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     seeds: 200,
   },
   {
-    // A disk that is known to be full takes no entries: what finds no room is what was on its way.
+    // A disk that is known to be full accepts no entries, so only writes that were already in flight run out of space.
     name: "a write that found no room counts as durable",
     file: "replica/consensus/log-writes.ts",
     find: "if (isOutOfSpace(error)) this.#onOutOfSpace(error.message);",
