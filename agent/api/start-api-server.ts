@@ -13,7 +13,7 @@ import { fitToMemory } from "../platform/memory-limit.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import type { DatabaseService, SqlService } from "../replica/sql-service.ts";
 import type { AccessTokens, Role } from "../security/access-tokens.ts";
-import type { CertificatePair } from "../tls/certificate-pair.ts";
+import type { CertificatePair } from "../tls/sign-certificate.ts";
 import { createRouter, isHotRoute } from "./create-router.ts";
 import { READING_PACE, type ReadingPace } from "./http/answer-deadline.ts";
 import { answerRequest } from "./http/answer-request.ts";

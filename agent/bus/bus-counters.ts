@@ -7,10 +7,10 @@ export interface BusCounters {
   received: number;
   /** Packets that are neither a valid envelope nor a valid presence message. */
   droppedMalformed: number;
-  /** These three count packets that failed to decrypt, by reason; see `SEAL_FAULTS`. */
-  droppedUnsealed: number;
-  droppedSealed: number;
-  droppedUnopened: number;
+  /** These three count packets that failed to decrypt, by reason; see `DECRYPT_FAILURES`. */
+  droppedSenderKeyless: number;
+  droppedReceiverKeyless: number;
+  droppedWrongKey: number;
   /** Packets encrypted for another process, such as this node's previous one. */
   droppedMisdirected: number;
   /** Datagrams for another cluster or node. */
@@ -37,9 +37,9 @@ export function newBusCounters(): BusCounters {
     detoured: 0,
     received: 0,
     droppedMalformed: 0,
-    droppedUnsealed: 0,
-    droppedSealed: 0,
-    droppedUnopened: 0,
+    droppedSenderKeyless: 0,
+    droppedReceiverKeyless: 0,
+    droppedWrongKey: 0,
     droppedMisdirected: 0,
     droppedForeign: 0,
     droppedReplayed: 0,

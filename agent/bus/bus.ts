@@ -10,22 +10,21 @@ import { TlsClient } from "../tls/tls-client.ts";
 import { EmbeddedBroker } from "./broker/embedded-broker.ts";
 import { type BusCounters, newBusCounters } from "./bus-counters.ts";
 import { type BusLimits, DEFAULT_BUS_LIMITS } from "./bus-limits.ts";
-import type { LinkStatus } from "./datagrams/choose-routes.ts";
 import { type DatagramHandler, Datagrams, type SendOptions } from "./datagrams/datagrams.ts";
-import { PathHealth } from "./datagrams/path-health.ts";
+import { type LinkStatus, PathHealth } from "./datagrams/paths.ts";
+import { ClusterCipher, type DecryptFailure, SealFaults, type TlsPeer } from "./encryption/cluster-cipher.ts";
+import { KEYLESS_RING, type KeyRing } from "./encryption/keys.ts";
 import { Announcer } from "./mesh/announcer.ts";
 import { BrokerMesh } from "./mesh/broker-mesh.ts";
 import { type DuplicateIdentity, Epoch } from "./mesh/epoch.ts";
+import type { KeyMismatch } from "./mesh/heard-presence.ts";
 import { type Peer, type PeerEvent, PeerTable } from "./mesh/peer-table.ts";
 import { PresenceProbes } from "./mesh/presence-probes.ts";
-import type { UnheardNode } from "./mesh/unheard-nodes.ts";
 import type { BrokerLogin } from "./open-broker-client.ts";
 import type { PresenceBody } from "./presence.ts";
-import { MessageBatches, messagesIn } from "./requests/message-batches.ts";
+import { MessageBatches, messagesIn } from "./requests/messages.ts";
 import { REPLY_KIND, REQUEST_KIND, RequestClient, type RequestOptions } from "./requests/request-client.ts";
 import { type RequestHandler, RequestServer } from "./requests/request-server.ts";
-import { ClusterSeal } from "./seal/cluster-seal.ts";
-import { KEYLESS_RING, type KeyRing, type SealFault, SealFaults, type TlsPeer } from "./seal/seal.ts";
 import { isClusterName, isNodeId } from "./topics.ts";
 import {
   UNAUTHENTICATED_REQUEST,
@@ -33,7 +32,7 @@ import {
   unauthenticatedResponse,
 } from "./unauthenticated-request.ts";
 
-/** The number of possible `asker` IDs. */
+/** The number of possible `requester` IDs. */
 const ASKERS = 2 ** 32;
 
 export interface BusOptions {
@@ -75,7 +74,7 @@ export interface BusOptions {
  * - `PresenceProbes`: checks whether a retained presence is still true
  * - `BrokerMesh`: the `EmbeddedBroker`, and a `BrokerLink` to each other broker
  * - `Datagrams`: best-effort, at-most-once delivery over working paths (`PathHealth`)
- * - `ClusterSeal`: encryption, so that brokers cannot read, forge or replay messages
+ * - `ClusterCipher`: encryption, so that brokers cannot read, forge or replay messages
  * - `RequestClient`, `RequestServer`: requests and responses, batched by `MessageBatches`
  */
 export class Bus {
@@ -83,7 +82,7 @@ export class Bus {
   readonly #clock: Clock;
   readonly #broker: EmbeddedBroker | null;
   readonly #tls: TlsClient;
-  readonly #seal: ClusterSeal;
+  readonly #cipher: ClusterCipher;
   readonly #session: Epoch;
   readonly #announcer: Announcer;
   readonly #peers: PeerTable;
@@ -137,11 +136,17 @@ export class Bus {
     const { cluster, ring = KEYLESS_RING } = options;
     const { tls = new TlsClient({ certificate: null, siteAuthorities: null }) } = options;
     this.#tls = tls;
-    const seal = new ClusterSeal({ cluster, identity: options.identity, ring, peersMax: limits.sendersMax });
-    this.#seal = seal;
-    this.#spokenWith = seal.inUse;
+    const cipher = new ClusterCipher({
+      cluster,
+      identity: options.identity,
+      ring,
+      peersMax: limits.sendersMax,
+    });
+    this.#cipher = cipher;
+    this.#spokenWith = cipher.inUse;
     const faults = new SealFaults({ counters, clock, logger });
-    const notOpened = (fault: SealFault, from: string | null = null): void => faults.note(fault, from);
+    const onDecryptFailed = (fault: DecryptFailure, from: string | null = null): void =>
+      faults.note(fault, from);
     this.#mesh = new BrokerMesh({
       ...options,
       logins: options.logins ?? new Map(),
@@ -155,9 +160,9 @@ export class Bus {
       pathLost: (path) => this.#health.forgetPath(path),
       onClaims: () => this.#probes.begin(),
       receive: (payload, tlsPeer) => this.#receive(payload, tlsPeer),
-      seal,
+      cipher,
       met: () => this.#met(),
-      notOpened,
+      onDecryptFailed,
       presenceDropped: () => {
         counters.droppedPresence += 1;
       },
@@ -165,7 +170,7 @@ export class Bus {
     const routesTo = (to: string) => this.#mesh.routesTo(to);
     this.#datagrams = new Datagrams({
       ...options,
-      ...{ session, limits, counters, routesTo, health: this.#health, seal, notOpened },
+      ...{ session, limits, counters, routesTo, health: this.#health, cipher, onDecryptFailed },
       onConfirmed: (from, session, paths) => {
         this.#peers.heardFrom(from, session, clock.nowMs());
         this.#probes.confirmed(from, session, paths);
@@ -188,7 +193,7 @@ export class Bus {
     scope.defer(() => this.#batches.flush());
     const send = (to: string, kind: string, message: Uint8Array) => this.#batches.send(to, kind, message);
     this.#client = new RequestClient({
-      ...{ asker: Math.floor(options.random.float() * ASKERS), limits, scope, clock, send },
+      ...{ requester: Math.floor(options.random.float() * ASKERS), limits, scope, clock, send },
       sessionOf: (nodeId) => this.#peers.peers.get(nodeId)?.session ?? null,
     });
     this.#server = new RequestServer({ limits, scope, clock, logger, send });
@@ -278,27 +283,27 @@ export class Bus {
   }
 
   /** Returns the nodes with this cluster's name that seem to be online, but use a different cluster key or none. */
-  unheard(): readonly UnheardNode[] {
+  keyMismatches(): readonly KeyMismatch[] {
     return this.#mesh.unheard;
   }
 
   /** Returns the nodes whose presence no key of this node decrypts. The messages may use a newer key or an older one, or be forged. */
-  unopened(): readonly string[] {
+  nodesWithOtherKey(): readonly string[] {
     return this.#mesh.unopened;
   }
 
   /** The public key that a node has proved its identity with; null until its presence has arrived. */
   publicKeyOf(nodeId: string): Uint8Array | null {
-    return this.#seal.publicKeyOf(nodeId);
+    return this.#cipher.publicKeyOf(nodeId);
   }
 
   /** Replaces the valid cluster keys. Revoked nodes go down immediately. `members` are the node IDs of the cluster. */
   setRing(ring: KeyRing, members: readonly string[]): void {
-    this.#seal.setRing(ring);
+    this.#cipher.setRing(ring);
     this.#tls.certificate?.useRing(ring);
     this.#broker?.endConnectionsOfOthers(members);
     this.#mesh.breakLinksToOthers(members);
-    this.#mesh.forgetNodes(ring.shutOut);
+    this.#mesh.forgetNodes(ring.revoked);
     this.#mesh.listenAgain();
     this.#speak();
   }
@@ -327,12 +332,12 @@ export class Bus {
 
   #met(): void {
     this.#datagrams.met();
-    if (this.#seal.inUse !== this.#spokenWith) this.#speak();
+    if (this.#cipher.inUse !== this.#spokenWith) this.#speak();
   }
 
   /** Republishes this node's presence, because the retained one may use a key that the others no longer have. */
   #speak(): void {
-    this.#spokenWith = this.#seal.inUse;
+    this.#spokenWith = this.#cipher.inUse;
     this.#mesh.publishPresence();
   }
 

@@ -8,7 +8,7 @@ import { isNodeId } from "./topics.ts";
  * [version, cluster, from, to, session, seq, path, heard, kind, body, ?messageId, ?index, ?count, ?totalBytes]
  *
  * The last four fields are all present or all absent. The whole envelope is encrypted, unless it goes directly to its receiver over TLS;
- * see `ClusterSeal`.
+ * see `ClusterCipher`.
  */
 const ENVELOPE_VERSION = 1;
 const PLAIN_FIELDS = 10;

@@ -91,11 +91,7 @@ export class FrameFilter {
 }
 
 /** Hides oversized packets from the reader of `socket`. Call this before reading starts. For `onLeftOut`, see `FrameFilter`. */
-export function leaveOutLargePackets(
-  socket: Readable,
-  remainingLengthMax: number,
-  onLeftOut?: () => void,
-): void {
+export function dropLargePackets(socket: Readable, remainingLengthMax: number, onLeftOut?: () => void): void {
   const filter = new FrameFilter(remainingLengthMax, onLeftOut);
   const push = socket.push.bind(socket);
   // All incoming data passes through `push`, with or without TLS. A separate transform stream would add overhead to every message.

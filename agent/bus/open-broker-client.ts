@@ -4,7 +4,7 @@ import { type IClientOptions, MqttClient } from "mqtt";
 import type { Clock } from "../platform/clock.ts";
 import type { TlsClient } from "../tls/tls-client.ts";
 import { type BusLimits, tcpKeepaliveMs } from "./bus-limits.ts";
-import { leaveOutLargePackets } from "./mqtt-frames.ts";
+import { dropLargePackets } from "./mqtt-frames.ts";
 import type { Session } from "./presence.ts";
 
 /** 64 bits are too many to guess over a network. */
@@ -36,7 +36,7 @@ export function openBrokerClient(options: {
   const { address, login, nodeId, tls, limits, clock, will } = options;
   const socket = address.isSecure ? tls.connect(address) : connect({ ...address, noDelay: true });
   socket.once("connect", () => socket.setKeepAlive(true, tcpKeepaliveMs(limits)));
-  leaveOutLargePackets(socket, limits.packetBytesMax);
+  dropLargePackets(socket, limits.packetBytesMax);
   const client = new MqttClient(() => socket, {
     protocolVersion: 4,
     clean: true,

@@ -3,7 +3,7 @@ import { connect } from "node:net";
 import { MqttClient } from "mqtt";
 import type { Clock } from "../platform/clock.ts";
 import type { TlsClient } from "../tls/tls-client.ts";
-import { leaveOutLargePackets } from "./mqtt-frames.ts";
+import { dropLargePackets } from "./mqtt-frames.ts";
 import { type BrokerLogin, credentialsOf, parseBrokerUrl } from "./open-broker-client.ts";
 import { BROKER_ID_TOPIC, inboxTopic, isNodeId, parseNodeTopic, presenceFilter } from "./topics.ts";
 
@@ -57,9 +57,9 @@ export function requestUnauthenticated<Result>(
     const socket = address.isSecure
       ? tls.connect(address, login === null ? "anyone" : "trusted")
       : connect({ ...address, noDelay: true });
-    leaveOutLargePackets(socket, PACKET_BYTES_MAX);
+    dropLargePackets(socket, PACKET_BYTES_MAX);
     const client = new MqttClient(() => socket, {
-      ...{ protocolVersion: 4, clean: true, clientId: newAskerId(nodeId), keepalive: KEEPALIVE_S },
+      ...{ protocolVersion: 4, clean: true, clientId: newRequesterId(nodeId), keepalive: KEEPALIVE_S },
       ...{ reconnectPeriod: 0, connectTimeout: timeoutMs, resubscribe: false, timerVariant: "native" },
       ...credentialsOf(login, nodeId),
     });
@@ -99,11 +99,11 @@ export function requestUnauthenticated<Result>(
 }
 
 /** Returns a client ID that no link uses. It is random, because a second client with the same ID would end the connection. */
-function newAskerId(nodeId: string): string {
+function newRequesterId(nodeId: string): string {
   return `${nodeId}-asks-${randomBytes(4).toString("hex")}`;
 }
 
-export function isAskerId(clientId: string): boolean {
+export function isRequesterId(clientId: string): boolean {
   return /^[0-9a-f]{32}-asks-[0-9a-f]{8}$/.test(clientId);
 }
 

@@ -11,8 +11,8 @@ import { isOpenToOthers } from "../platform/files/directory.ts";
 import { NodeDirectory } from "../platform/files/node-directory.ts";
 import { decodeUtf8 } from "../platform/text.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
-import { type JoinToken, parseJoinToken } from "../security/keys/join-token.ts";
-import { KEYS_FILE } from "../security/keys/kept-keys.ts";
+import { KEYS_FILE } from "../security/keys/cluster-keys.ts";
+import { type JoinToken, parseJoinToken } from "../security/keys/join-tokens.ts";
 import { parseCertificates } from "../tls/server-trust.ts";
 import type { CommandIo, FlagSpec, ParsedArguments } from "./command.ts";
 

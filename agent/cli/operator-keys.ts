@@ -1,13 +1,13 @@
 import type { KeyObject } from "node:crypto";
 import { closeSync, constants, existsSync, openSync, readFileSync } from "node:fs";
 import { join } from "node:path";
-import type { ClusterKey, KeyRing } from "../bus/seal/seal.ts";
+import type { ClusterKey, KeyRing } from "../bus/encryption/keys.ts";
 import { SETTINGS } from "../config/settings.ts";
 import { IDENTITY_FILE, parseIdentity } from "../membership/data/identity.ts";
 import { systemClock } from "../platform/clock.ts";
 import { firstValid, namesOfKept } from "../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../platform/trivet-error.ts";
-import { KEYS_FILE, parseKeptKeys } from "../security/keys/kept-keys.ts";
+import { KEYS_FILE, parseStoredKeys } from "../security/keys/cluster-keys.ts";
 import { operatorToken } from "../security/keys/operator-token.ts";
 import { type ApiAddress, apisOf, isLoopbackApi } from "./api-flags.ts";
 import type { CommandIo, FlagSpec, ParsedArguments } from "./command.ts";
@@ -26,7 +26,7 @@ export function dataOf(given: ParsedArguments, env: CommandIo["env"]): string {
 /** Reads the cluster keys from a data directory. Throws `no-keys` if there are none or this user may not read them. */
 export function keysIn(dataPath: string): KeyRing {
   const path = join(dataPath, KEYS_FILE);
-  return firstValid(read(path), (bytes) => parseKeptKeys(bytes, path)).ring;
+  return firstValid(read(path), (bytes) => parseStoredKeys(bytes, path)).ring;
 }
 
 /** Returns the key that the local agent currently encrypts with. Throws the same errors as `keysIn`. */

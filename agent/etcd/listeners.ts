@@ -6,8 +6,8 @@ import type { Clock } from "../platform/clock.ts";
 import { invariant } from "../platform/invariant.ts";
 import { type ListenAddress, listenOn, listenOnPath } from "../platform/listen.ts";
 import type { Logger } from "../platform/logger.ts";
-import type { CertificatePair } from "../tls/certificate-pair.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
+import type { CertificatePair } from "../tls/sign-certificate.ts";
 
 const CONNECTIONS_MAX = 2_000;
 /** The limit per remote address. A Kubernetes API server opens one connection for each kind of object. */

@@ -3,9 +3,9 @@ import { request } from "node:http";
 import { connect, isIP, type Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import { connect as connectTls, type TLSSocket } from "node:tls";
-import { leaveOutLargePackets } from "../bus/mqtt-frames.ts";
+import { dropLargePackets } from "../bus/mqtt-frames.ts";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
-import { distrustOf } from "../tls/server-trust.ts";
+import { whyUntrusted } from "../tls/server-trust.ts";
 import { BROKER_PORTS } from "./broker-url.ts";
 import { DOCUMENT_BYTES_MAX } from "./document/fleet-document.ts";
 
@@ -46,7 +46,7 @@ export async function prepareBrokerStream(
   const socket = await connectToBroker(access, signal);
   return () => {
     const stream = webSocket?.speakWebSocket(socket, url) ?? socket;
-    leaveOutLargePackets(stream, DOCUMENT_BYTES_MAX + HEADER_BYTES, onLeftOut);
+    dropLargePackets(stream, DOCUMENT_BYTES_MAX + HEADER_BYTES, onLeftOut);
     stream.once("data", ([type]: Buffer) => {
       if (type !== CONNACK)
         stream.destroy(new TrivetError("broker-unreachable", `the response is not MQTT: ${PORTAL}`));
@@ -80,7 +80,7 @@ export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal
     await until(secured, "secureConnect");
     // Verification is asynchronous. Without a listener, a socket error in the meantime would crash the agent.
     secured.on("error", () => undefined);
-    const distrust = await distrustOf(secured, target.host, access.authorities);
+    const distrust = await whyUntrusted(secured, target.host, access.authorities);
     if (distrust !== null || secured.destroyed)
       throw new Error(distrust ?? "the broker closed the connection");
     return secured;
@@ -117,7 +117,7 @@ function secure(
   const isAws = /^mqtts:.*\.amazonaws\.com(?:\.cn)?:443$/.test(broker);
   return connectTls({
     socket,
-    // `distrustOf` verifies the certificate before any data is sent.
+    // `whyUntrusted` verifies the certificate before any data is sent.
     rejectUnauthorized: false,
     ...(isIP(host) === 0 ? { servername: host } : {}),
     // For an IP address there is no `servername`, so the certificate is checked against `host`.

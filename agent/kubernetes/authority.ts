@@ -1,8 +1,13 @@
 import { createPublicKey, generateKeyPairSync, type KeyObject } from "node:crypto";
 import { derive } from "../platform/identity-key.ts";
 import { ALWAYS, derivePrivateKey } from "../tls/authority.ts";
-import type { CertificatePair } from "../tls/certificate-pair.ts";
-import { type CertificateName, keyIdOf, pemOf, signCertificate } from "../tls/sign-certificate.ts";
+import {
+  type CertificateName,
+  type CertificatePair,
+  keyIdOf,
+  signCertificate,
+  toPem,
+} from "../tls/sign-certificate.ts";
 
 /**
  * Kubernetes' certificate authority and its key for service accounts. Both are derived from the cluster key, like Trivet's own authority.
@@ -33,7 +38,7 @@ export class KubernetesAuthority {
   /** Signs the certificate of `authority` and returns it in PEM. If `authority` is this one, the result is its root certificate. */
   certify(authority: KubernetesAuthority): string {
     const { name: subject, publicKey } = authority.#signer;
-    return pemOf(signCertificate({ subject, publicKey, use: "chain", ...ALWAYS }, this.#signer));
+    return toPem(signCertificate({ subject, publicKey, use: "chain", ...ALWAYS }, this.#signer));
   }
 
   /** Generates a key and issues its certificate. */
@@ -42,7 +47,7 @@ export class KubernetesAuthority {
     const subject = { organization: group, commonName: user };
     const use = names === undefined ? ({ use: "client" } as const) : ({ use: "node", names } as const);
     const certificate = signCertificate({ subject, publicKey, ...use, fromMs: 0, untilMs }, this.#signer);
-    return { cert: pemOf(certificate), key: privateKeyPem(privateKey) };
+    return { cert: toPem(certificate), key: privateKeyPem(privateKey) };
   }
 }
 

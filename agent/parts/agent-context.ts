@@ -3,7 +3,7 @@ import type { Services } from "../membership/view/service.ts";
 import type { Context } from "../platform/async/context.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { ServiceManager } from "../platform/service-manager.ts";
-import type { JoinToken } from "../security/keys/join-token.ts";
+import type { JoinToken } from "../security/keys/join-tokens.ts";
 import type { LiveSettings } from "./live-settings.ts";
 
 export interface AgentOptions {

@@ -3,8 +3,8 @@ import { readFile } from "node:fs/promises";
 import { hostname, networkInterfaces } from "node:os";
 import type { Settings } from "../config/settings.ts";
 import { invariant } from "../platform/invariant.ts";
-import type { CertificatePair } from "../tls/certificate-pair.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
+import type { CertificatePair } from "../tls/sign-certificate.ts";
 
 /**
  * Returns a function that resolves with the API's current certificate. It comes from the files named in the settings, or is issued by the

@@ -4,7 +4,7 @@ import { DataDirectory } from "../membership/data/data-directory.ts";
 import { SyncTimes } from "../placement/measure/measure-syncs.ts";
 import { NodeDirectory } from "../platform/files/node-directory.ts";
 import { ClusterKeys } from "../security/keys/cluster-keys.ts";
-import { keysByToken } from "../security/keys/keys-by-token.ts";
+import { fetchKeysWithToken } from "../security/keys/key-fetcher.ts";
 import { TlsClient } from "../tls/tls-client.ts";
 import type { AgentContext } from "./agent-context.ts";
 import { NodeStorage } from "./node-storage.ts";
@@ -36,7 +36,7 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   // If the node's cluster has other members, the node asks them first: see `KeyFetcher`.
   if (!hasToken || (known !== null && data.hasCompanions)) return { ...own, keys: known };
   const tls = new TlsClient({ certificate: null, siteAuthorities });
-  const keys = await keysByToken({
+  const keys = await fetchKeysWithToken({
     identity,
     directory,
     tls,

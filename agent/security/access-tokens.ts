@@ -1,7 +1,9 @@
 import { createHash, randomBytes, timingSafeEqual } from "node:crypto";
 import type { Scope } from "../platform/async/scope.ts";
+import type { Clock } from "../platform/clock.ts";
 import { type Codec, json, object, text } from "../platform/codec.ts";
 import type { Logger } from "../platform/logger.ts";
+import { LruCache } from "../platform/lru-cache.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
@@ -19,7 +21,7 @@ const LISTED_MAX = 2 * TOKENS_MAX;
 interface RecordedAccess {
   readonly name: string;
   readonly role: TokenRole;
-  /** See `hashOfAccessToken`. */
+  /** See `hashAccessToken`. */
   readonly hash: string;
 }
 
@@ -59,7 +61,7 @@ export class AccessTokens {
       );
     }
     const record = known.get(name);
-    return record !== undefined && isSameSecret(record.hash, hashOfAccessToken(token)) ? record.role : null;
+    return record !== undefined && isSameSecret(record.hash, hashAccessToken(token)) ? record.role : null;
   }
 
   /** Calls `listener` whenever the result of `roleOf` may have changed. Spurious calls are possible. */
@@ -85,7 +87,7 @@ export class AccessTokens {
         "too-many-tokens",
         `Too many access tokens (limit ${TOKENS_MAX}). Revoke some first.`,
       );
-    const body = ACCESS_BODY.encode({ role, hash: hashOfAccessToken(token) });
+    const body = ACCESS_BODY.encode({ role, hash: hashAccessToken(token) });
     const taken = new TrivetError(
       "name-taken",
       `An access token named ${name} already exists. Revoke it first.`,
@@ -140,7 +142,7 @@ export function nameOfAccessToken(text: string): string | undefined {
 }
 
 /** Returns the token's SHA-256 in hex. The cluster stores only this hash. */
-export function hashOfAccessToken(text: string): string {
+export function hashAccessToken(text: string): string {
   return createHash("sha256").update(text).digest("hex");
 }
 
@@ -172,4 +174,49 @@ const LEVELS: Readonly<Record<Role, number>> = {
 /** Also returns false for an unknown role, which a later version may have created. */
 export function isEnough(has: Role, needed: Role): boolean {
   return LEVELS[has] >= LEVELS[needed];
+}
+
+const BEARER = /^Bearer +([\w.~+/-]+=*) *$/i;
+const BASIC = /^Basic +([A-Za-z0-9+/]+=*) *$/i;
+
+/**
+ * Extracts the token from an Authorization header, or returns null. The token is either a Bearer token (RFC 6750 2.1) or the password of
+ * Basic authentication (RFC 7617 2) with any user name. Browsers and rqlite's clients send the latter.
+ */
+export function tokenIn(authorization: string | undefined): string | null {
+  if (authorization === undefined) return null;
+  const bearer = BEARER.exec(authorization)?.[1];
+  if (bearer !== undefined) return bearer;
+  const basic = BASIC.exec(authorization)?.[1];
+  const login = basic === undefined ? "" : Buffer.from(basic, "base64").toString("utf8");
+  const colon = login.indexOf(":");
+  return colon < 0 ? null : login.slice(colon + 1);
+}
+
+/** An address may have a burst of `FAILURES_MAX` failures, and then one every `FORGIVEN_MS`. */
+const FAILURES_MAX = 20;
+const FORGIVEN_MS = 3_000;
+const ADDRESSES_MAX = 1_000;
+
+/**
+ * Rate-limits invalid tokens per address. Over the limit, the client gets `too-many-failures` and a warning is logged. Valid tokens are
+ * still accepted: tokens cannot be guessed (see `newAccessToken`), and one client must not lock out others that share its address.
+ */
+export class FailureLimiter {
+  readonly #clock: Clock;
+  /** When all failures of an address will be forgiven. */
+  readonly #forgivenMs = new LruCache<number>({ countMax: ADDRESSES_MAX, sizeMax: ADDRESSES_MAX });
+
+  constructor(clock: Clock) {
+    this.#clock = clock;
+  }
+
+  /** Counts a failure. Returns false if the address is over the limit. */
+  allows(address: string): boolean {
+    const nowMs = this.#clock.nowMs();
+    const forgivenMs = Math.max(this.#forgivenMs.get(address) ?? 0, nowMs) + FORGIVEN_MS;
+    if (forgivenMs - nowMs > FAILURES_MAX * FORGIVEN_MS) return false;
+    this.#forgivenMs.set(address, forgivenMs, 1);
+    return true;
+  }
 }

@@ -6,7 +6,7 @@ import {
   type X509Certificate,
 } from "node:crypto";
 import { derive, nodeIdOfKey, publicKeyOf } from "../platform/identity-key.ts";
-import { type CertificateName, keyIdOf, pemOf, signCertificate } from "./sign-certificate.ts";
+import { type CertificateName, keyIdOf, signCertificate, toPem } from "./sign-certificate.ts";
 
 /** The order of the P-256 group (SP 800-186, 3.2.1.3). */
 const ORDER = 0xffffffff00000000ffffffffffffffffbce6faada7179e84f3b9cac2fc632551n;
@@ -97,7 +97,7 @@ export class Authority {
 
   #sign(content: Parameters<typeof signCertificate>[0]): string {
     const signer = { name: this.#name, privateKey: this.#privateKey, publicKey: this.#publicKey };
-    return pemOf(signCertificate(content, signer));
+    return toPem(signCertificate(content, signer));
   }
 }
 

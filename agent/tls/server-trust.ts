@@ -37,7 +37,7 @@ export function parseCertificates(pem: string): readonly X509Certificate[] | nul
  * `secureConnect` of a socket with `rejectUnauthorized: false`, and write nothing until it resolves. `authorities` is PEM, or
  * null for Node's built-in CAs.
  */
-export async function distrustOf(
+export async function whyUntrusted(
   socket: TLSSocket,
   host: string,
   authorities: string | null,

@@ -81,6 +81,12 @@ function base128(value: number): readonly number[] {
   return bytes;
 }
 
+/** A certificate and its private key, both in PEM. Intermediate certificates may follow the certificate. */
+export interface CertificatePair {
+  readonly cert: string;
+  readonly key: string;
+}
+
 /** The two attributes of a distinguished name that Trivet uses. */
 export interface CertificateName {
   readonly organization: string;
@@ -147,7 +153,7 @@ export function signCertificate(content: CertificateContent, signer: Certificate
 }
 
 /** Converts a DER certificate to PEM (RFC 7468). */
-export function pemOf(der: Buffer): string {
+export function toPem(der: Buffer): string {
   const lines = der.toString("base64").match(/.{1,64}/g) ?? [];
   return ["-----BEGIN CERTIFICATE-----", ...lines, "-----END CERTIFICATE-----", ""].join("\n");
 }

@@ -4,7 +4,7 @@ import { connect, createSecureContext, type SecureContext, type TLSSocket } from
 import { TrivetError } from "../platform/trivet-error.ts";
 import { claimedNodeOf } from "./authority.ts";
 import type { NodeCertificate } from "./node-certificate.ts";
-import { distrustOf } from "./server-trust.ts";
+import { whyUntrusted } from "./server-trust.ts";
 
 const KEEP_ALIVE_MS = 10_000;
 
@@ -55,14 +55,14 @@ export class TlsClient {
     // Node happens to buffer these writes too, but does not guarantee it.
     socket.cork();
     socket.once("secureConnect", () => {
-      // `getPeerX509Certificate` would remove the certificate from the chain, which `distrustOf` needs.
+      // `getPeerX509Certificate` would remove the certificate from the chain, which `whyUntrusted` needs.
       const raw: Buffer | undefined = socket.getPeerCertificate().raw;
       const shown = raw && new X509Certificate(raw);
       const nodeId = shown === undefined ? null : (this.certificate?.nodeOf(shown) ?? null);
       if (nodeId !== null) this.#nodes.set(socket, nodeId);
       if (whom === "anyone" || socket.authorized || nodeId !== null) socket.uncork();
       else
-        void distrustOf(socket, host, this.#siteAuthorities).then((why) =>
+        void whyUntrusted(socket, host, this.#siteAuthorities).then((why) =>
           why === null ? socket.uncork() : socket.destroy(notTrusted(shown, why)),
         );
     });

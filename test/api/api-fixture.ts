@@ -12,7 +12,7 @@ import { createLineLogger } from "../../agent/platform/logger.ts";
 import type { ObjectsService } from "../../agent/replica/objects-service.ts";
 import type { SqlService } from "../../agent/replica/sql-service.ts";
 import type { AccessTokens, Role } from "../../agent/security/access-tokens.ts";
-import type { CertificatePair } from "../../agent/tls/certificate-pair.ts";
+import type { CertificatePair } from "../../agent/tls/sign-certificate.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { MemorySqlService } from "./memory-sql-service.ts";
 import { noControl } from "./no-control.ts";

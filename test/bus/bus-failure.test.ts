@@ -8,6 +8,7 @@ import {
   Cable,
   ChildNode,
   CLUSTER,
+  cipherOf,
   eventually,
   meshed,
   nextPeerEvent,
@@ -16,7 +17,6 @@ import {
   presenceMessageOf,
   presenceOf,
   rawClient,
-  sealOf,
   urlOf,
 } from "./bus-fixture.ts";
 
@@ -72,15 +72,15 @@ t.test("a node killed with SIGKILL", async (t) => {
 
   await t.test("is not taken down by a late will of its older session", async (t) => {
     const { client } = await rawClient(urlOf(a), { clientId: `${F}-late` });
-    const seal = sealOf("f");
-    const late = seal.sealPresence({ ...presenceMessageOf("f"), revision: 9, up: false });
+    const cipher = cipherOf("f");
+    const late = cipher.encryptPresence({ ...presenceMessageOf("f"), revision: 9, up: false });
     const events: string[] = [];
     const stop = a.onPeer((event) => events.push(event.kind));
     await client.publishAsync(presenceTopic(CLUSTER, F), late, { qos: 1, retain: true });
     // What is retained is what a latecomer hears, so the node itself must put it right.
     let retained: PresenceMessage | null = null;
     client.on("message", (_topic, payload) => {
-      const opened = seal.openPresence(F, payload);
+      const opened = cipher.decryptPresence(F, payload);
       retained = typeof opened === "string" ? null : opened;
     });
     await client.subscribeAsync(presenceTopic(CLUSTER, F));
@@ -96,7 +96,7 @@ t.test("a node killed with SIGKILL", async (t) => {
     const kinds: string[] = [];
     const stop = a.onPeer((event) => event.nodeId === F && kinds.push(`${event.kind} ${event.peer.session}`));
     const { client } = await rawClient(urlOf(a), { clientId: `${F}-early` });
-    const early = sealOf("f").sealPresence(presenceMessageOf("f", 3));
+    const early = cipherOf("f").encryptPresence(presenceMessageOf("f", 3));
     const up = nextPeerEvent(a, (event) => event.kind === "up" && event.nodeId === F);
     await client.publishAsync(presenceTopic(CLUSTER, F), early, { qos: 1, retain: false });
     await up;

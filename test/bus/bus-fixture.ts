@@ -7,11 +7,11 @@ import { createInterface } from "node:readline";
 import { setTimeout as delay } from "node:timers/promises";
 import { type IClientOptions, MqttClient } from "mqtt";
 import { Bus, type BusOptions } from "../../agent/bus/bus.ts";
+import { ClusterCipher, type ClusterCipherOptions } from "../../agent/bus/encryption/cluster-cipher.ts";
+import { KEYLESS_RING, ringOf } from "../../agent/bus/encryption/keys.ts";
 import type { EnvelopeCodec, Fragment } from "../../agent/bus/envelope.ts";
 import type { PeerEvent } from "../../agent/bus/mesh/peer-table.ts";
 import type { PresenceBody, PresenceMessage } from "../../agent/bus/presence.ts";
-import { ClusterSeal, type ClusterSealOptions } from "../../agent/bus/seal/cluster-seal.ts";
-import { KEYLESS_RING, ringOf } from "../../agent/bus/seal/seal.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import type { Logger } from "../../agent/platform/logger.ts";
@@ -43,9 +43,9 @@ export function identityOf(digit: string): Pick<BusOptions, "identity" | "nodeId
 }
 
 /** The encryption of a new process of the node `digit`, by default without a cluster key. */
-export function sealOf(digit: string, options: Partial<ClusterSealOptions> = {}): ClusterSeal {
+export function cipherOf(digit: string, options: Partial<ClusterCipherOptions> = {}): ClusterCipher {
   const { identity } = identityOf(digit);
-  return new ClusterSeal({ identity, ring: KEYLESS_RING, cluster: CLUSTER, peersMax: 4, ...options });
+  return new ClusterCipher({ identity, ring: KEYLESS_RING, cluster: CLUSTER, peersMax: 4, ...options });
 }
 
 /** The presence of a node that is up. */
@@ -61,8 +61,8 @@ export function presenceMessageOf(digit: string, session = 1): PresenceMessage {
 }
 
 /** Throws unless `from` has opened the presence of `to`. */
-export function sealed(from: ClusterSeal, to: string, plain: Uint8Array | string): Buffer {
-  const packet = from.sealDatagram(to, Buffer.from(plain));
+export function encrypted(from: ClusterCipher, to: string, plain: Uint8Array | string): Buffer {
+  const packet = from.encryptDatagram(to, Buffer.from(plain));
   if (packet === null) throw new Error(`nothing is known of ${to}`);
   return packet;
 }
@@ -119,7 +119,7 @@ export async function openBus(digit: string, options: Partial<BusOptions> = {}):
 }
 
 /** As `openBus`, for a node with a cluster key. */
-export function openSealedBus(
+export function openBusWithKey(
   digit: string,
   clusterKey: Uint8Array,
   options: Partial<BusOptions> = {},

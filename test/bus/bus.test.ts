@@ -5,14 +5,15 @@ import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
 import { CBOR_HEAD_BYTES_MAX, CborWriter } from "../../agent/bus/cbor-fields.ts";
 import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
-import { messagesIn } from "../../agent/bus/requests/message-batches.ts";
-import { REPLY, REQUEST } from "../../agent/bus/requests/request-codec.ts";
+import { messagesIn, REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
 import {
   Cable,
   CLUSTER,
+  cipherOf,
   encodePlain,
+  encrypted,
   eventually,
   meshed,
   nextPeerEvent,
@@ -21,8 +22,6 @@ import {
   presenceMessageOf,
   presenceOf,
   rawClient,
-  sealed,
-  sealOf,
   urlOf,
 } from "./bus-fixture.ts";
 
@@ -152,18 +151,18 @@ t.test("datagrams that a Bus would not send", async (t) => {
   const a = await openBus("a");
   /** A raw client that has exchanged presence with a, so that it can encrypt any bytes for a. */
   const meet = async (digit: string, session: number) => {
-    const [nodeId, seal] = [nodeIdOf(digit), sealOf(digit)];
+    const [nodeId, cipher] = [nodeIdOf(digit), cipherOf(digit)];
     const { client } = await rawClient(urlOf(a), { clientId: `${nodeId}-raw` });
-    client.on("message", (_topic, payload) => seal.openPresence(nodeIdOf("a"), payload));
+    client.on("message", (_topic, payload) => cipher.decryptPresence(nodeIdOf("a"), payload));
     await client.subscribeAsync(presenceFilter(CLUSTER));
-    client.publish(presenceTopic(CLUSTER, nodeId), seal.sealPresence(presenceMessageOf(digit, session)));
+    client.publish(presenceTopic(CLUSTER, nodeId), cipher.encryptPresence(presenceMessageOf(digit, session)));
     await eventually(
       "they have met",
-      () => a.peers().has(nodeId) && seal.publicKeyOf(nodeIdOf("a")) !== null,
+      () => a.peers().has(nodeId) && cipher.publicKeyOf(nodeIdOf("a")) !== null,
     );
-    return { client, seal };
+    return { client, cipher };
   };
-  const { client, seal } = await meet("d", 5);
+  const { client, cipher } = await meet("d", 5);
   const e = await meet("e", 1);
   t.teardown(async () => {
     for (const each of [client, e.client]) each.end(true);
@@ -174,7 +173,7 @@ t.test("datagrams that a Bus would not send", async (t) => {
   const received: string[] = [];
   a.onDatagram("x", (from, body) => received.push(`${from[0]} ${text(body)}`));
   let seq = 100;
-  const fromD = (plain: Buffer) => sealed(seal, nodeIdOf("a"), plain);
+  const fromD = (plain: Buffer) => encrypted(cipher, nodeIdOf("a"), plain);
   const publish = (...envelopes: readonly Buffer[]) => publishPackets(...envelopes.map(fromD));
   /** Publishes, then one good datagram: when that arrived, the others were dealt with. */
   const publishPackets = async (...payloads: readonly Buffer[]) => {
@@ -241,7 +240,7 @@ t.test("datagrams that a Bus would not send", async (t) => {
   await t.test("a reply counts only from the node that was asked, to the process that asked", async (t) => {
     const request = new Promise<Uint8Array>((resolve) =>
       client.on("message", (_topic, packet) => {
-        const opened = seal.openDatagram(packet);
+        const opened = cipher.decryptDatagram(packet);
         const envelope = typeof opened === "string" ? null : codec.decode(opened.plain);
         if (envelope?.kind === "$request") resolve(envelope.body);
       }),
@@ -250,16 +249,16 @@ t.test("datagrams that a Bus would not send", async (t) => {
     const answer = a.request(nodeIdOf("d"), "method", Buffer.from("q"), { timeoutMs: 5_000 });
     const asks = REQUEST.tryDecode(messagesIn(await request)[0] ?? Buffer.alloc(0));
     if (asks === null) throw new Error("that was no request");
-    const { asker, id } = asks;
+    const { requester, id } = asks;
     const other = new EnvelopeCodec({ cluster: CLUSTER, nodeId: nodeIdOf("e"), session: { current: 1 } });
-    const reply = (from: EnvelopeCodec, body: string, to = asker) => {
-      const bytes = REPLY.encode({ kind: "result", asker: to, id, body: Buffer.from(body) });
+    const reply = (from: EnvelopeCodec, body: string, to = requester) => {
+      const bytes = REPLY.encode({ kind: "result", requester: to, id, body: Buffer.from(body) });
       const batch = new CborWriter(bytes.length + CBOR_HEAD_BYTES_MAX).bytes(bytes).finish();
       return encodePlain(from, nodeIdOf("a"), seq++, "$reply", batch, null);
     };
     const dropped = await publishPackets(
-      sealed(e.seal, nodeIdOf("a"), reply(other, "forged")),
-      fromD(reply(codec, "to a request of the process before", asker - 1)),
+      encrypted(e.cipher, nodeIdOf("a"), reply(other, "forged")),
+      fromD(reply(codec, "to a request of the process before", requester - 1)),
       fromD(reply(codec, "true")),
       fromD(reply(codec, "again")),
     );

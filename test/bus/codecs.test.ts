@@ -9,7 +9,7 @@ import { type Envelope, EnvelopeCodec } from "../../agent/bus/envelope.ts";
 import { decodePublish, encodePublish, FrameFilter } from "../../agent/bus/mqtt-frames.ts";
 import { parseBrokerUrl } from "../../agent/bus/open-broker-client.ts";
 import { PRESENCE, SESSIONS, withSeenAddress } from "../../agent/bus/presence.ts";
-import { REPLY, REQUEST } from "../../agent/bus/requests/request-codec.ts";
+import { REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
 import { parseNodeTopic } from "../../agent/bus/topics.ts";
 import { RAW } from "../platform/raw-cbor.ts";
 import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
@@ -103,7 +103,7 @@ t.test("CborReader takes the shortest form of a number only, up to 2^53 - 1", as
 });
 
 t.test("a request rounds its times up, and a reply clips a long error message", async (t) => {
-  const key = { asker: 2 ** 40, id: 1 };
+  const key = { requester: 2 ** 40, id: 1 };
   const request = { method: "m", remainingMs: 0.5, silenceMs: -1, body: Buffer.from("q"), ...key };
   t.strictSame(REQUEST.decode(REQUEST.encode(request)), { ...request, remainingMs: 1, silenceMs: 0 });
   const error = { kind: "error", code: "internal", message: "x".repeat(5_000), ...key } as const;

@@ -10,6 +10,7 @@ import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 import {
   CLUSTER,
+  cipherOf,
   eventually,
   meshed,
   nodeIdOf,
@@ -18,7 +19,6 @@ import {
   presenceOf,
   quietLogger,
   rawClient,
-  sealOf,
   urlOf,
 } from "./bus-fixture.ts";
 
@@ -66,7 +66,7 @@ t.test("a node that another agent has spoken as is heard again", { timeout: 60_0
     await a.close();
     const session = b.peers().get(A)?.session ?? 0;
     const { client } = await rawClient(urlOf(b), { clientId: `${A}-old` });
-    const old = sealOf("a").sealPresence(presenceMessageOf("a", session + 1_000_000));
+    const old = cipherOf("a").encryptPresence(presenceMessageOf("a", session + 1_000_000));
     await client.publishAsync(presenceTopic(CLUSTER, A), old, { qos: 1, retain: true });
     client.end(true);
     const next = await openBus("a", { seeds: [urlOf(b)] });

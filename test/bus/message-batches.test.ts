@@ -1,7 +1,7 @@
 import fc from "fast-check";
 import t from "tap";
 import type { SendResult } from "../../agent/bus/datagrams/datagrams.ts";
-import { MessageBatches, messagesIn } from "../../agent/bus/requests/message-batches.ts";
+import { MessageBatches, messagesIn } from "../../agent/bus/requests/messages.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 function scene(fragmentBytes = 1_000) {

@@ -3,9 +3,14 @@ import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
 import { newBusCounters } from "../../agent/bus/bus-counters.ts";
 import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
-import { chooseRoutes, type Route } from "../../agent/bus/datagrams/choose-routes.ts";
 import { Datagrams } from "../../agent/bus/datagrams/datagrams.ts";
-import { PathConfirmations, PathHealth, type PathState } from "../../agent/bus/datagrams/path-health.ts";
+import {
+  chooseRoutes,
+  PathConfirmations,
+  PathHealth,
+  type PathState,
+  type Route,
+} from "../../agent/bus/datagrams/paths.ts";
 import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
 import { inboxTopic, presenceTopic } from "../../agent/bus/topics.ts";
 import { reaches } from "../platform/long-form.ts";
@@ -14,15 +19,15 @@ import { testScope } from "../platform/test-scope.ts";
 import {
   Cable,
   CLUSTER,
+  cipherOf,
   encodePlain,
+  encrypted,
   eventually,
   nodeIdOf,
   openBus,
   presenceMessageOf,
   presenceOf,
   rawClient,
-  sealed,
-  sealOf,
   urlOf,
 } from "./bus-fixture.ts";
 
@@ -173,10 +178,10 @@ t.test("PathConfirmations", async (t) => {
   });
 });
 
-const [sealOfA, sealOfB] = [sealOf("a"), sealOf("b")];
-sealOfA.openPresence(B, sealOfB.sealPresence(presenceMessageOf("b")));
-sealOfB.openPresence(A, sealOfA.sealPresence(presenceMessageOf("a")));
-const ofA = { seal: sealOfA, notOpened: () => undefined, onConfirmed: () => undefined };
+const [cipherOfA, cipherOfB] = [cipherOf("a"), cipherOf("b")];
+cipherOfA.decryptPresence(B, cipherOfB.encryptPresence(presenceMessageOf("b")));
+cipherOfB.decryptPresence(A, cipherOfA.encryptPresence(presenceMessageOf("a")));
+const ofA = { cipher: cipherOfA, onDecryptFailed: () => undefined, onConfirmed: () => undefined };
 
 t.test("Datagrams on a detour copy small ones until a way is proven; a large one goes one way", async (t) => {
   const clock = new ManualClock();
@@ -206,7 +211,7 @@ t.test("Datagrams on a detour copy small ones until a way is proven; a large one
   t.strictSame(routesOf(copyBytesMax), [1, 2]);
   t.strictSame(routesOf(copyBytesMax + 1), [2]);
   const common = { to: A, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
-  datagrams.receive(sealed(sealOfB, A, peer.encode({ ...common, heard: [1] })));
+  datagrams.receive(encrypted(cipherOfB, A, peer.encode({ ...common, heard: [1] })));
   t.strictSame(routesOf(copyBytesMax), [1], "proven");
   t.strictSame(routesOf(copyBytesMax + 1), [1]);
 });
@@ -225,7 +230,7 @@ t.test("Datagrams do not confirm the last one of an exchange, except on a detour
         ),
       health: new PathHealth(DEFAULT_BUS_LIMITS),
       ...ofA,
-      seal: nodeId === A ? sealOfA : sealOfB,
+      cipher: nodeId === A ? cipherOfA : cipherOfB,
     });
     datagrams.handle("x", () => undefined);
     return { datagrams, counters };
@@ -263,13 +268,13 @@ t.test("Datagrams drop nothing that counts where there is no way to confirm on",
   datagrams.handle("y", () => undefined);
   const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
   const common = { to: A, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
-  datagrams.receive(sealed(sealOfB, A, peer.encode({ ...common, heard: [] })));
+  datagrams.receive(encrypted(cipherOfB, A, peer.encode({ ...common, heard: [] })));
   clock.advance(DEFAULT_BUS_LIMITS.confirmDelayMs + 1);
   t.strictSame(counters, { ...newBusCounters(), received: 1 });
 });
 
 t.test("Datagrams keep an early one until its own sender's presence arrives", async (t) => {
-  const [seal, sender] = [sealOf("a"), sealOf("b")];
+  const [cipher, sender] = [cipherOf("a"), cipherOf("b")];
   const counters = newBusCounters();
   const scope = testScope();
   const datagrams = new Datagrams({
@@ -281,19 +286,19 @@ t.test("Datagrams keep an early one until its own sender's presence arrives", as
     limits: DEFAULT_BUS_LIMITS,
     clock: new ManualClock(),
     counters,
-    seal,
+    cipher,
     routesTo: () => [],
     health: new PathHealth(DEFAULT_BUS_LIMITS),
   });
   t.teardown(() => scope.close());
   datagrams.handle("y", () => undefined);
-  sender.openPresence(A, seal.sealPresence(presenceMessageOf("a")));
+  sender.decryptPresence(A, cipher.encryptPresence(presenceMessageOf("a")));
   const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
-  datagrams.receive(sealed(sender, A, encodePlain(peer, A, 0, "y", Buffer.alloc(0), null)));
-  seal.openPresence(nodeIdOf("c"), sealOf("c").sealPresence(presenceMessageOf("c")));
+  datagrams.receive(encrypted(sender, A, encodePlain(peer, A, 0, "y", Buffer.alloc(0), null)));
+  cipher.decryptPresence(nodeIdOf("c"), cipherOf("c").encryptPresence(presenceMessageOf("c")));
   datagrams.met();
   t.equal(counters.received, 0);
-  seal.openPresence(B, sender.sealPresence(presenceMessageOf("b")));
+  cipher.decryptPresence(B, sender.encryptPresence(presenceMessageOf("b")));
   datagrams.met();
   t.equal(counters.received, 1);
 });

@@ -1,11 +1,11 @@
 import fc from "fast-check";
 import t from "tap";
-import { FragmentAssembler, FragmentSender } from "../../agent/bus/datagrams/fragment-assembler.ts";
+import { FragmentAssembler, FragmentSender } from "../../agent/bus/datagrams/fragments.ts";
 import type { Envelope } from "../../agent/bus/envelope.ts";
 import { Announcer } from "../../agent/bus/mesh/announcer.ts";
 import { wantedBrokers } from "../../agent/bus/mesh/broker-mesh.ts";
+import { UnheardNodes } from "../../agent/bus/mesh/heard-presence.ts";
 import { OWN_BROKER, type PeerEvent, PeerTable } from "../../agent/bus/mesh/peer-table.ts";
-import { UnheardNodes } from "../../agent/bus/mesh/unheard-nodes.ts";
 import { OWN_CONNECTION, type PresenceMessage } from "../../agent/bus/presence.ts";
 import { Backoff } from "../../agent/platform/async/retry.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
@@ -403,7 +403,7 @@ t.test("UnheardNodes keeps what each broker says, however much another one makes
   const MEMBER = 7_000;
   const note = (broker: string, nth: number): void => {
     const nodeId = nth.toString(16).padStart(32, "0");
-    unheard.note({ broker, nodeId, fault: "unopened", payload: Buffer.alloc(9) }, nth === MEMBER);
+    unheard.note({ broker, nodeId, fault: "wrong-key", payload: Buffer.alloc(9) }, nth === MEMBER);
   };
   for (let nth = 0; nth < 1_000; nth++) note("hostile", nth);
   t.equal(unheard.words.length, 32);

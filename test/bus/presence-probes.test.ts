@@ -1,7 +1,7 @@
 import { randomBytes } from "node:crypto";
 import t from "tap";
+import { ringOf } from "../../agent/bus/encryption/keys.ts";
 import { PresenceProbes } from "../../agent/bus/mesh/presence-probes.ts";
-import { ringOf } from "../../agent/bus/seal/seal.ts";
 import { inboxTopic, presenceTopic } from "../../agent/bus/topics.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
@@ -10,18 +10,18 @@ import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 import {
   CLUSTER,
+  cipherOf,
   eventually,
   identityOf,
   nextPeerEvent,
   nodeIdOf,
   openBus,
-  openSealedBus,
+  openBusWithKey,
   openTestBus,
   presenceMessageOf,
   presenceOf,
   quietLogger,
   rawClient,
-  sealOf,
 } from "./bus-fixture.ts";
 
 const [A, B, C] = ["a", "b", "c"].map(nodeIdOf) as [string, string, string];
@@ -34,7 +34,7 @@ t.test("nodes that a site broker remembers", async (t) => {
   t.teardown(() => site.close());
 
   await t.test("count as soon as they have answered", async (t) => {
-    const b = await openSealedBus("b", clusterKey, onSite);
+    const b = await openBusWithKey("b", clusterKey, onSite);
     t.teardown(() => b.close());
     await eventually("b is linked", () => b.links()[0]?.up === true);
     const { identity, nodeId } = identityOf("a");
@@ -71,7 +71,7 @@ t.test("nodes that a site broker remembers", async (t) => {
     async (t) => {
       const { client } = await rawClient(url);
       t.teardown(() => client.end(true));
-      const packet = sealOf("c").sealPresence(presenceMessageOf("c"));
+      const packet = cipherOf("c").encryptPresence(presenceMessageOf("c"));
       const say = () => client.publishAsync(presenceTopic(CLUSTER, C), packet, { qos: 1, retain: true });
       await say();
       // The broker still holds the last wills of session 1.

@@ -1,6 +1,6 @@
 import { t } from "tap";
+import { SIGNED_WILL } from "../../agent/bus/encryption/cluster-cipher.ts";
 import { PresenceQueue } from "../../agent/bus/mesh/heard-presence.ts";
-import { SIGNED_WILL } from "../../agent/bus/seal/seal.ts";
 import { presenceTopic } from "../../agent/bus/topics.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
@@ -10,7 +10,7 @@ import {
   eventually,
   identityOf,
   nextPeerEvent,
-  openSealedBus,
+  openBusWithKey,
   presenceOf,
   rawClient,
   urlOf,
@@ -61,8 +61,8 @@ t.test("PresenceQueue", async (t) => {
 });
 
 t.test("a flood of forged presence is not looked at one by one", async (t) => {
-  const b = await openSealedBus("b", KEY);
-  const a = await openSealedBus("a", KEY, { listen: null, seeds: [urlOf(b)] });
+  const b = await openBusWithKey("b", KEY);
+  const a = await openBusWithKey("a", KEY, { listen: null, seeds: [urlOf(b)] });
   const { identity, nodeId } = identityOf("a");
   const { client } = await rawClient(urlOf(b), { clientId: `${nodeId}-x` });
   t.teardown(async () => {

@@ -1,6 +1,6 @@
 import t from "tap";
+import { REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
 import { RequestClient } from "../../agent/bus/requests/request-client.ts";
-import { REPLY, REQUEST } from "../../agent/bus/requests/request-codec.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { nodeIdOf } from "./bus-fixture.ts";
@@ -15,7 +15,7 @@ t.test("RequestClient takes a refusal from the process that it has asked only", 
   const scope = testScope(clock);
   const client = new RequestClient({
     scope,
-    asker: OURS,
+    requester: OURS,
     limits: { requestsMax: 4 },
     clock,
     sessionOf: () => known,
@@ -26,7 +26,7 @@ t.test("RequestClient takes a refusal from the process that it has asked only", 
   });
   const ask = (): Promise<Uint8Array> => client.request(B, "write", new Uint8Array(0), { timeoutMs: 1_000 });
   const refusalOf = (id = -1) =>
-    REPLY.encode({ kind: "error", asker: OURS, id, code: "not-leader", message: "x" });
+    REPLY.encode({ kind: "error", requester: OURS, id, code: "not-leader", message: "x" });
   const [asked, restarted, unknown, done] = [ask(), ask(), ask(), ask()];
   t.ok(client.receive(B, refusalOf(ids[0]), 7));
   await t.rejects(asked, { code: "not-leader" });
@@ -36,7 +36,7 @@ t.test("RequestClient takes a refusal from the process that it has asked only", 
   t.ok(
     client.receive(
       B,
-      REPLY.encode({ kind: "result", asker: OURS, id: ids[2] ?? -1, body: Buffer.from("r") }),
+      REPLY.encode({ kind: "result", requester: OURS, id: ids[2] ?? -1, body: Buffer.from("r") }),
       8,
     ),
   );
@@ -60,7 +60,7 @@ t.test("RequestClient waits for who is at work, and no longer for who is silent"
   const scope = testScope(clock);
   const client = new RequestClient({
     scope,
-    asker: OURS,
+    requester: OURS,
     limits: { requestsMax: 4 },
     clock,
     sessionOf: () => 7,
@@ -73,14 +73,14 @@ t.test("RequestClient waits for who is at work, and no longer for who is silent"
   const patience = { timeoutMs: 60_000, silenceMs: 1_000, onWorking: () => words++ };
   const ask = (): Promise<Uint8Array> => client.request(B, "write", new Uint8Array(0), patience);
   const say = (sender: number): boolean =>
-    client.receive(B, REPLY.encode({ kind: "working", asker: OURS, id }), sender);
+    client.receive(B, REPLY.encode({ kind: "working", requester: OURS, id }), sender);
   const answered = ask();
   for (let passedMs = 0; passedMs < 10_000; passedMs += 900) {
     clock.advance(900);
     t.ok(say(7));
   }
   t.equal(words, 12);
-  client.receive(B, REPLY.encode({ kind: "result", asker: OURS, id, body: Buffer.from("r") }), 7);
+  client.receive(B, REPLY.encode({ kind: "result", requester: OURS, id, body: Buffer.from("r") }), 7);
   t.equal(Buffer.from(await answered).toString(), "r");
   t.notOk(say(7), "nobody waits any more");
   const silent = t.rejects(ask(), { code: "request-timeout" });

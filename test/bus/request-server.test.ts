@@ -1,12 +1,12 @@
 import t from "tap";
-import { REPLY, REQUEST } from "../../agent/bus/requests/request-codec.ts";
+import { REPLY, REQUEST } from "../../agent/bus/requests/messages.ts";
 import { RequestServer } from "../../agent/bus/requests/request-server.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { nodeIdOf } from "./bus-fixture.ts";
 
 const SLOW = {
-  ...{ asker: 1, id: 1, method: "slow" },
+  ...{ requester: 1, id: 1, method: "slow" },
   ...{ remainingMs: 60_000, silenceMs: 0, body: new Uint8Array(0) },
 };
 

@@ -4,8 +4,8 @@ import { join } from "node:path";
 import { t } from "tap";
 import { agentSettings, SETTING_FLAGS } from "../../agent/cli/agent-settings.ts";
 import { parseArguments } from "../../agent/cli/command.ts";
-import { encodeJoinToken, newTokenKey } from "../../agent/security/keys/join-token.ts";
-import { KEYS_FILE } from "../../agent/security/keys/kept-keys.ts";
+import { KEYS_FILE } from "../../agent/security/keys/cluster-keys.ts";
+import { formatJoinToken, newTokenKey } from "../../agent/security/keys/join-tokens.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 
 const EXAMPLE = new URL("../../../configs/trivet.yaml", import.meta.url);
@@ -32,7 +32,7 @@ t.test("configs/trivet.yaml is what `trivet config example` prints, and its defa
 t.test("a join token that is left over from another cluster brings no brokers", async (t) => {
   const data = t.testdir({ [KEYS_FILE]: "" });
   const brokers = ["mqtts://127.0.0.1:8883"];
-  const token = encodeJoinToken({ cluster: "shop", key: newTokenKey(), members: [], brokers });
+  const token = formatJoinToken({ cluster: "shop", key: newTokenKey(), members: [], brokers });
   const peersIn = async (cluster: string): Promise<readonly string[]> => {
     const argv = ["--data", data, "--token", token, "--cluster", cluster];
     const given = parseArguments(

@@ -5,8 +5,7 @@ import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { setTimeout as delay } from "node:timers/promises";
 import { t } from "tap";
-import { SEALED_DATAGRAM } from "../../agent/bus/seal/seal.ts";
-import { CHANNEL_ID_BYTES } from "../../agent/bus/seal/sealer.ts";
+import { CHANNEL_ID_BYTES, ENCRYPTED_DATAGRAM } from "../../agent/bus/encryption/cluster-cipher.ts";
 import { inboxTopic } from "../../agent/bus/topics.ts";
 import { memoryOf } from "../bench/process-memory.ts";
 import { nodeIdOf, rawClient } from "../bus/bus-fixture.ts";
@@ -34,7 +33,7 @@ async function headerOf(agent: AgentProcess): Promise<Buffer> {
   const { client } = await rawClient(node.broker ?? "", { clientId: `${node.id}-x` });
   const datagram = new Promise<Buffer>((resolve) =>
     client.on("message", (_topic, payload) => {
-      if (payload[0] === SEALED_DATAGRAM) resolve(payload);
+      if (payload[0] === ENCRYPTED_DATAGRAM) resolve(payload);
     }),
   );
   await client.subscribeAsync(inboxTopic(CLUSTER, node.id));

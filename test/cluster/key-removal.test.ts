@@ -1,13 +1,13 @@
 import { cp, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { t } from "tap";
-import { ClusterSeal } from "../../agent/bus/seal/cluster-seal.ts";
-import type { KeyRing } from "../../agent/bus/seal/seal.ts";
+import { ClusterCipher } from "../../agent/bus/encryption/cluster-cipher.ts";
+import type { KeyRing } from "../../agent/bus/encryption/keys.ts";
 import { inboxTopic, parseNodeTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
 import { UNAUTHENTICATED_REQUEST } from "../../agent/bus/unauthenticated-request.ts";
 import { openIdentity } from "../../agent/membership/data/identity.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
-import { KEYS_FILE, parseKeptKeys } from "../../agent/security/keys/kept-keys.ts";
+import { KEYS_FILE, parseStoredKeys } from "../../agent/security/keys/cluster-keys.ts";
 import { presenceOf, rawClient } from "../bus/bus-fixture.ts";
 import { AgentProcess } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";
@@ -41,12 +41,14 @@ t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) =>
   // All but the socket that it was locked with.
   await cp(third.directory, loot, { recursive: true, filter: (path) => !path.endsWith("lock") });
   const identity = (await openIdentity(await NodeDirectory.open(loot))).privateKey;
-  const ring: KeyRing = parseKeptKeys(await readFile(join(loot, KEYS_FILE)), loot).ring;
-  const seal = new ClusterSeal({ cluster: CLUSTER, identity, ring, peersMax: 9 });
+  const ring: KeyRing = parseStoredKeys(await readFile(join(loot, KEYS_FILE)), loot).ring;
+  const cipher = new ClusterCipher({ cluster: CLUSTER, identity, ring, peersMax: 9 });
   const isOpened = ({ topic, payload }: (typeof records)[number]): boolean => {
     const subject = parseNodeTopic(topic);
     const opened =
-      subject?.kind === "presence" ? seal.openPresence(subject.nodeId, payload) : seal.openDatagram(payload);
+      subject?.kind === "presence"
+        ? cipher.decryptPresence(subject.nodeId, payload)
+        : cipher.decryptDatagram(payload);
     // A will says which node is gone, which is no secret.
     return typeof opened !== "string" && !("up" in opened && !opened.up);
   };
@@ -91,7 +93,7 @@ t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) =>
       up: true,
       body: presenceOf("forged", null),
     };
-    const word = seal.sealPresence({ nodeId: removed.id, ...message });
+    const word = cipher.encryptPresence({ nodeId: removed.id, ...message });
     await forger.publishAsync(presenceTopic(CLUSTER, removed.id), word, { qos: 1, retain: true });
     await first.untilStatus("it is seen to speak with another key", ({ cluster: { problems } }) =>
       problems.join().includes("another cluster key"),

@@ -1,7 +1,7 @@
 import { connect } from "node:net";
 import { MqttClient } from "mqtt";
 import { t } from "tap";
-import { SEALED_PRESENCE } from "../../agent/bus/seal/seal.ts";
+import { ENCRYPTED_PRESENCE } from "../../agent/bus/encryption/cluster-cipher.ts";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
 import { MOSQUITTO, Mosquitto } from "../network/mosquitto.ts";
 import { needPrograms } from "../network/need-programs.ts";
@@ -21,7 +21,7 @@ async function untilKept(url: string, count: number): Promise<void> {
   const client = new MqttClient(() => connect(port, "127.0.0.1"), { reconnectPeriod: 0 });
   const kept = new Set<string>();
   client.on("message", (topic, payload) => {
-    if (payload[0] === SEALED_PRESENCE) kept.add(topic);
+    if (payload[0] === ENCRYPTED_PRESENCE) kept.add(topic);
   });
   client.subscribe("trivet/1/cluster/+/presence/+");
   await until(`the broker says that ${count} nodes are up`, DEADLINE_MS, async () =>

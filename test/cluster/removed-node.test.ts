@@ -3,7 +3,7 @@ import { join } from "node:path";
 import { t } from "tap";
 import { leadersOf } from "../../agent/membership/ask-leaders.ts";
 import { askToJoin } from "../../agent/membership/controller/join.ts";
-import { KEYS_FILE, parseKeptKeys } from "../../agent/security/keys/kept-keys.ts";
+import { KEYS_FILE, parseStoredKeys } from "../../agent/security/keys/cluster-keys.ts";
 import { eventually, openBus } from "../bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../security/node-with-certificate.ts";
 import { AgentProcess } from "./agent-process.ts";
@@ -32,7 +32,7 @@ t.test("a removed node does not come back with what it has", { timeout: 180_000 
   await operate(first, "token", "create", "--uses", "9");
   await third.kill();
 
-  const loot = parseKeptKeys(await readFile(join(third.directory, KEYS_FILE)), third.directory).ring;
+  const loot = parseStoredKeys(await readFile(join(third.directory, KEYS_FILE)), third.directory).ring;
   const disguise = nodeWithCertificate(loot.keys[0]?.secret ?? Buffer.alloc(32), { cluster: CLUSTER });
   const { cluster, node: met } = await first.status();
   const clusterId = cluster.id ?? "";

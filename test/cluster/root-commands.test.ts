@@ -6,7 +6,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { join } from "node:path";
 import t from "tap";
-import { KEYS_FILE } from "../../agent/security/keys/kept-keys.ts";
+import { KEYS_FILE } from "../../agent/security/keys/cluster-keys.ts";
 import { BUNDLE } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
 

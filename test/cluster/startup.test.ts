@@ -4,7 +4,7 @@ import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { basename, dirname, join } from "node:path";
 import { t } from "tap";
-import { encodeJoinToken, newTokenKey } from "../../agent/security/keys/join-token.ts";
+import { formatJoinToken, newTokenKey } from "../../agent/security/keys/join-tokens.ts";
 import { AgentProcess, BUNDLE } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";
 import { runTrivet } from "./run-trivet.ts";
@@ -108,7 +108,7 @@ t.test("a cluster's data is not started under another cluster's name", { timeout
   await agent.execute(["CREATE TABLE t (x)"]);
   await agent.stop();
   const ports = ["--http", "127.0.0.1:0", "--mqtt", "127.0.0.1:0"];
-  const token = encodeJoinToken({ cluster: "store", key: newTokenKey(), members: [], brokers: [] });
+  const token = formatJoinToken({ cluster: "store", key: newTokenKey(), members: [], brokers: [] });
   for (const other of [
     ["--cluster", "store"],
     ["--token", token],

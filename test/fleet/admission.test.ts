@@ -10,7 +10,7 @@ import { signJson } from "../../agent/fleet/signature.ts";
 import { admit, type Documents, type Known, knownFrom } from "../../agent/fleet/site/admission.ts";
 import { topicsOf } from "../../agent/fleet/site/uplink.ts";
 
-const pemOf = (key: KeyObject): string => String(key.export({ type: "spki", format: "pem" }));
+const toPem = (key: KeyObject): string => String(key.export({ type: "spki", format: "pem" }));
 const [old, next, stranger] = [1, 2, 3].map(() => generateKeyPairSync("ed25519")) as [
   ReturnType<typeof generateKeyPairSync>,
   ReturnType<typeof generateKeyPairSync>,
@@ -18,7 +18,7 @@ const [old, next, stranger] = [1, 2, 3].map(() => generateKeyPairSync("ed25519")
 ];
 const identity = generateKeyPairSync("ed25519").privateKey;
 const ENROLMENT = JSON.stringify({
-  ...{ fleet: "shop", site: "0421", broker: "mqtt://broker:1883", operators: [pemOf(old.publicKey)] },
+  ...{ fleet: "shop", site: "0421", broker: "mqtt://broker:1883", operators: [toPem(old.publicKey)] },
   ...{ identity: identity.export({ type: "pkcs8", format: "pem" }), later: "kept" },
 });
 
@@ -66,7 +66,7 @@ t.test("a site takes what is newer, and what is for it", async (t) => {
 });
 
 t.test("an operator's key takes the place of another", async (t) => {
-  const keys = [pemOf(next.publicKey)];
+  const keys = [toPem(next.publicKey)];
   const bySelf = admit({ fleet: signed({ keys }, old.privateKey) }, knownAfter());
   t.match(
     bySelf.faults.get("fleet"),
@@ -79,7 +79,7 @@ t.test("an operator's key takes the place of another", async (t) => {
   const site = signed({ site: "0421" }, old.privateKey);
   const both = signed({ version: 2, keys }, old.privateKey, next.privateKey);
   const known = knownAfter({ fleet: signed({}, old.privateKey), site }, { fleet: both });
-  t.strictSame(known.enrolment.operators.map(pemOf), keys);
+  t.strictSame(known.enrolment.operators.map(toPem), keys);
   t.match(JSON.parse(known.enrolmentText), { later: "kept" });
   t.equal(known.documents.site?.content.site, "0421", "what was taken before still holds");
   t.match(
@@ -101,11 +101,11 @@ t.test("versions start anew once the key that signed them is revoked", async (t)
     site: signed({ site: "0421", version, broker }, old.privateKey),
   };
   const rotate = (version: number, from: typeof old, to: typeof old): Documents => ({
-    fleet: signed({ version, keys: [pemOf(to.publicKey)] }, from.privateKey, to.privateKey),
+    fleet: signed({ version, keys: [toPem(to.publicKey)] }, from.privateKey, to.privateKey),
   });
   const faultOf = (offered: Documents, known: Known) => [...admit(offered, known).faults.values()][0];
 
-  const keys = [old, next].map(({ publicKey }) => pemOf(publicKey));
+  const keys = [old, next].map(({ publicKey }) => toPem(publicKey));
   const added = { fleet: signed({ version: 2, keys }, old.privateKey, next.privateKey) };
   t.match(faultOf(added, knownAfter(stolen)), /not newer than/, "adding a key revokes none");
 
@@ -126,17 +126,17 @@ t.test("versions start anew once the key that signed them is revoked", async (t)
 });
 
 t.test("a new enrolment gets a site back from whoever has replaced its keys", async (t) => {
-  const taken = { version: Number.MAX_SAFE_INTEGER, keys: [pemOf(stranger.publicKey)] };
+  const taken = { version: Number.MAX_SAFE_INTEGER, keys: [toPem(stranger.publicKey)] };
   const before = knownAfter({ fleet: signed(taken, old.privateKey, stranger.privateKey) });
-  const enrolment = JSON.stringify({ ...JSON.parse(ENROLMENT), operators: [pemOf(next.publicKey)] });
+  const enrolment = JSON.stringify({ ...JSON.parse(ENROLMENT), operators: [toPem(next.publicKey)] });
   const fleet = signed({}, next.privateKey);
   t.strictSame(admit({ fleet }, knownFrom(enrolment, {}, before)).documents, { fleet });
 
-  const both = signed({ keys: [pemOf(next.publicKey)] }, old.privateKey, next.privateKey);
+  const both = signed({ keys: [toPem(next.publicKey)] }, old.privateKey, next.privateKey);
   const { enrolmentText } = admit({ fleet: both }, knownFrom(ENROLMENT, { fleet: both }));
   t.strictSame(
     JSON.parse(enrolmentText ?? "{}").operators,
-    [pemOf(next.publicKey)],
+    [toPem(next.publicKey)],
     "an outdated enrolment does not undo the change of keys in the stored document",
   );
 });

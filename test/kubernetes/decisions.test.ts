@@ -130,7 +130,7 @@ t.test("KnownSecrets settles on a new key only when the old one is gone, and rem
   const { privateKey } = generateKeyPairSync("ed25519");
   const [old, next] = [1, 2].map((number) => ({ number, secret: randomBytes(32) }));
   if (!old || !next) throw new Error("two keys");
-  const keys = { ring: { keys: [old], inUse: 1, shutOut: [] } };
+  const keys = { ring: { keys: [old], inUse: 1, revoked: [] } };
   const secrets = new KnownSecrets(privateKey, keys);
   t.equal(secrets.settled(), secretOf(old.secret));
   keys.ring.keys = [old, next];

@@ -17,7 +17,7 @@ const FOLDERS = {
   },
   tls: { folders: ["platform"], packages: ["node:crypto", "node:net", "node:tls"] },
   bus: {
-    rooms: [".", "seal", "datagrams", "broker", "mesh", "requests", "bus.ts"],
+    rooms: [".", "encryption", "datagrams", "broker", "mesh", "requests", "bus.ts"],
     folders: ["tls", "platform"],
     packages: ["node:crypto", "node:net", "node:stream", "mqtt", "mqtt-packet", "aedes"],
   },
@@ -45,8 +45,8 @@ const FOLDERS = {
   api: {
     rooms: ["http", "routes", "."],
     folders: [
-      ...["security/access-tokens.ts", "security/keys/operator-token.ts", "security/credentials.ts"],
-      ...["config/duration.ts", "tls/certificate-pair.ts", "replica", "membership", "platform"],
+      ...["security/access-tokens.ts", "security/keys/operator-token.ts"],
+      ...["config/duration.ts", "tls/sign-certificate.ts", "replica", "membership", "platform"],
     ],
     packages: ["node:crypto", "node:events", "node:http", "node:net", "node:stream", "node:tls", "node:zlib"],
   },

@@ -79,7 +79,7 @@ t.test("isOwnWork() tells what an operator has made from what the cluster writes
   const put = (kind: string, name = "x", body: Uint8Array = Buffer.from("{}")) =>
     isOwnWork({ kind: "put", key: { kind, namespace: "", name }, body, revision: null });
   const keys = (isDue: boolean): Uint8Array =>
-    KEY_RECORD_BODY.encode({ clusterId: "a", keys: [], inUse: 1, nodes: new Map(), shutOut: [], isDue });
+    KEY_RECORD_BODY.encode({ clusterId: "a", keys: [], inUse: 1, nodes: new Map(), revoked: [], isDue });
   for (const kind of ["access", "token", "setting", "anything"]) t.notOk(put(kind), kind);
   t.notOk(put("cluster", KEY_RECORD.name, keys(true)), "the order to replace the cluster key");
   t.notOk(isOwnWork({ kind: "compact", revision: 1 }));

@@ -258,7 +258,7 @@ t.test("troublesOf() tells of a wrong clock, which keeps nobody from standing in
 
 t.test("statusOf() says who cannot be heard for want of the same cluster key", async (t) => {
   const unheard = ["1", "2", "3", "4", "5"].map((digit) => {
-    return { nodeId: digit.repeat(32), fault: digit === "5" ? "unsealed" : "unopened" } as const;
+    return { nodeId: digit.repeat(32), fault: digit === "5" ? "sender-keyless" : "wrong-key" } as const;
   });
   const { health, problems } = statusOf({ ...input([peer(B, b), peer(C, c)]), unheard }).cluster;
   t.match(health, /^HA: yes/);
@@ -273,7 +273,7 @@ t.test(
   async (t) => {
     const { replica, ...rest } = input([]);
     if (replica === null) throw new Error("a replica");
-    const unheard = [{ nodeId: B, fault: "unopened" }] as const;
+    const unheard = [{ nodeId: B, fault: "wrong-key" }] as const;
     const keys = { inUse: 1, isChanging: false, lacking: [] };
     const outcast = statusOf({ ...rest, keys, unheard, replica: { ...replica, leader: null, peers: null } });
     t.match(
@@ -292,7 +292,7 @@ t.test(
       /^HA: no, 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create`/,
     );
     const lost = { ...replica, leader: null, peers: null };
-    const strangers = [{ nodeId: "9".repeat(32), fault: "unopened" }] as const;
+    const strangers = [{ nodeId: "9".repeat(32), fault: "wrong-key" }] as const;
     const stranded = describeHealth(statusOf({ ...rest, keys, unheard: strangers, replica: lost }).cluster);
     t.match(stranded, /^no quorum.* If the rest .* run `trivet recover` here, then .* run `trivet token/);
     const keyless = describeHealth(statusOf({ ...rest, replica: alone }).cluster);

@@ -118,7 +118,7 @@ function status(): AgentStatus {
     decision: [],
     names: new Map(),
     links: bus.links(),
-    unheard: bus.unheard(),
+    unheard: bus.keyMismatches(),
     keys: null,
   });
 }

@@ -1,5 +1,5 @@
+import { REQUEST } from "../../agent/bus/requests/messages.ts";
 import { RemoteError } from "../../agent/bus/requests/request-client.ts";
-import { REQUEST } from "../../agent/bus/requests/request-codec.ts";
 import { KEEPALIVES_PER_SILENCE } from "../../agent/bus/requests/request-server.ts";
 import type { Clock, Timer } from "../../agent/platform/clock.ts";
 import { isTrivetError, TrivetError } from "../../agent/platform/trivet-error.ts";
@@ -90,7 +90,14 @@ export class MemoryNetwork {
   ): Promise<Uint8Array> {
     return new Promise((resolve, reject) => {
       // What the bus could not say is a bug here, too.
-      REQUEST.encode({ asker: 0, id: 0, method, remainingMs: timeoutMs, silenceMs: silenceMs ?? 0, body });
+      REQUEST.encode({
+        requester: 0,
+        id: 0,
+        method,
+        remainingMs: timeoutMs,
+        silenceMs: silenceMs ?? 0,
+        body,
+      });
       const watchSilence = (): Timer | null => {
         if (silenceMs === undefined) return null;
         const silent = new TrivetError("request-timeout", `${method}: nothing heard for ${silenceMs} ms`);

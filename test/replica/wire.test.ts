@@ -188,7 +188,7 @@ pin("key records", KEY_RECORD_BODY, [
     keys: [{ number: 1, id: "i", wrapped: new Map([["n", data]]) }],
     inUse: 1,
     nodes: new Map([["n", data]]),
-    shutOut: ["x"],
+    revoked: ["x"],
     isDue: true,
   },
 ]);

@@ -1,13 +1,14 @@
 import { t } from "tap";
 import {
-  hashOfAccessToken,
+  FailureLimiter,
+  hashAccessToken,
   isEnough,
   isSameSecret,
   nameOfAccessToken,
   newAccessToken,
   type Role,
+  tokenIn,
 } from "../../agent/security/access-tokens.ts";
-import { FailureLimit, tokenIn } from "../../agent/security/credentials.ts";
 import { ipBytes } from "../../agent/tls/sign-certificate.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
@@ -16,10 +17,10 @@ t.test("an access token tells its name, and its hash tells nothing", (t) => {
   t.equal(nameOfAccessToken(token), "till-3.east");
   for (const text of ["", "trivet-abc", `${token}x`, token.slice(0, -1), "access..x"])
     t.equal(nameOfAccessToken(text), undefined, text);
-  t.match(hashOfAccessToken(token), /^[0-9a-f]{64}$/);
-  t.ok(isSameSecret(hashOfAccessToken(token), hashOfAccessToken(token)));
-  t.notOk(isSameSecret(hashOfAccessToken(token), hashOfAccessToken(newAccessToken("till-3.east"))));
-  t.notOk(isSameSecret("", hashOfAccessToken(token)));
+  t.match(hashAccessToken(token), /^[0-9a-f]{64}$/);
+  t.ok(isSameSecret(hashAccessToken(token), hashAccessToken(token)));
+  t.notOk(isSameSecret(hashAccessToken(token), hashAccessToken(newAccessToken("till-3.east"))));
+  t.notOk(isSameSecret("", hashAccessToken(token)));
   t.end();
 });
 
@@ -40,9 +41,9 @@ t.test("tokenIn() reads Bearer and Basic", (t) => {
   t.end();
 });
 
-t.test("FailureLimit allows some failures at once, and then one now and then", (t) => {
+t.test("FailureLimiter allows some failures at once, and then one now and then", (t) => {
   const clock = new ManualClock();
-  const limit = new FailureLimit(clock);
+  const limit = new FailureLimiter(clock);
   const count = (address: string): number => {
     for (let allowed = 0; ; allowed++) if (!limit.allows(address)) return allowed;
   };

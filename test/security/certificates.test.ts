@@ -4,7 +4,7 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
-import { ringOf } from "../../agent/bus/seal/seal.ts";
+import { ringOf } from "../../agent/bus/encryption/keys.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { Authority } from "../../agent/tls/authority.ts";
 import { NodeCertificate } from "../../agent/tls/node-certificate.ts";

@@ -63,8 +63,8 @@ t.test("who has no certificate of the cluster", async (t) => {
 
   await t.test("asks the node of the broker, and is answered", async (t) => {
     const tls = new TlsClient({ certificate: null, siteAuthorities: null });
-    const asker = { cluster: CLUSTER, nodeId: GUEST, tls, login: null, clock: systemClock };
-    const found = await requestUnauthenticated(urlOf(a), asker, {
+    const requester = { cluster: CLUSTER, nodeId: GUEST, tls, login: null, clock: systemClock };
+    const found = await requestUnauthenticated(urlOf(a), requester, {
       ask: (to) => Buffer.from(`to ${to}`),
       read: (bytes) => bytes.toString(),
       ...{ timeoutMs: 10_000, signal: new AbortController().signal },
@@ -157,7 +157,7 @@ t.test("who has no certificate of the cluster", async (t) => {
     ];
     for (const step of steps) {
       t.ok(client.connected);
-      for (const bus of [a, b]) bus.setRing({ ...step, shutOut: [] }, members);
+      for (const bus of [a, b]) bus.setRing({ ...step, revoked: [] }, members);
     }
     await isCutOff(client);
     const echo = await b.request(one.nodeId, "echo", Buffer.from("still here"), { timeoutMs: 5_000 });

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { ringOf } from "../../agent/bus/seal/seal.ts";
+import { ringOf } from "../../agent/bus/encryption/keys.ts";
 import { inboxTopic } from "../../agent/bus/topics.ts";
 import { UNAUTHENTICATED_REQUEST } from "../../agent/bus/unauthenticated-request.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
@@ -7,7 +7,7 @@ import { ClusterKeys } from "../../agent/security/keys/cluster-keys.ts";
 import { KeyGranter } from "../../agent/security/keys/key-manager.ts";
 import { KeyRequest } from "../../agent/security/keys/key-request.ts";
 import { nextKeyRecord } from "../../agent/security/keys/key-rotation.ts";
-import { CLUSTER, identityOf, openSealedBus, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
+import { CLUSTER, identityOf, openBusWithKey, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { scopeFor } from "../platform/test-scope.ts";
@@ -16,24 +16,24 @@ const SECRET = Buffer.alloc(32, 1);
 const CLUSTER_ID = "c".repeat(32);
 
 t.test("a node of the cluster gets the keys, whatever others ask in the same second", async (t) => {
-  const [asker, member, stranger] = [identityOf("a"), identityOf("b"), identityOf("c")];
+  const [requester, member, stranger] = [identityOf("a"), identityOf("b"), identityOf("c")];
   const keys = await ClusterKeys.open({
     ...{ directory: new MemoryDirectory(), identity: member.identity, fileKey: SECRET },
   });
   const first = nextKeyRecord({
-    ...{ clusterId: CLUSTER_ID, record: null, ring: ringOf(SECRET), isOperators: false, isOverdue: false },
-    nodes: new Map([asker, member].map(({ nodeId, identity }) => [nodeId, publicKeyOf(identity)])),
+    ...{ clusterId: CLUSTER_ID, record: null, ring: ringOf(SECRET), isFromOperator: false, isOverdue: false },
+    nodes: new Map([requester, member].map(({ nodeId, identity }) => [nodeId, publicKeyOf(identity)])),
     ...{ reports: [], newSecret: () => SECRET },
   });
   if (keys === null || first === null) throw new Error("there is no key");
   await keys.follow(first.record, { clusterId: CLUSTER_ID, revision: 1 });
-  const bus = await openSealedBus("b", SECRET);
+  const bus = await openBusWithKey("b", SECRET);
   new KeyGranter({
     ...{ cluster: CLUSTER, bus, keys, clock: new ManualClock(), logger: quietLogger },
     tokens: { redeem: async () => false },
     scope: scopeFor(t),
   });
-  const { client } = await rawClient(urlOf(bus), { clientId: `${asker.nodeId}-x` });
+  const { client } = await rawClient(urlOf(bus), { clientId: `${requester.nodeId}-x` });
   t.teardown(async () => {
     client.end(true);
     await bus.close();
@@ -43,11 +43,11 @@ t.test("a node of the cluster gets the keys, whatever others ask in the same sec
       inboxTopic(CLUSTER, member.nodeId),
       Buffer.concat([Buffer.from([UNAUTHENTICATED_REQUEST]), question]),
     );
-  await client.subscribeAsync(inboxTopic(CLUSTER, asker.nodeId));
+  await client.subscribeAsync(inboxTopic(CLUSTER, requester.nodeId));
   const answered = new Promise<Buffer>((resolve) =>
     client.once("message", (_topic, bytes) => resolve(bytes)),
   );
-  const request = new KeyRequest({ cluster: CLUSTER, identity: asker.identity, token: null });
+  const request = new KeyRequest({ cluster: CLUSTER, identity: requester.identity, token: null });
   const others = new KeyRequest({ cluster: CLUSTER, identity: stranger.identity, token: null });
   for (let nth = 0; nth < 100; nth++) {
     ask(Buffer.alloc(40, nth));

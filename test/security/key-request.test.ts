@@ -1,11 +1,11 @@
 import fc from "fast-check";
 import { t } from "tap";
-import { ringOf } from "../../agent/bus/seal/seal.ts";
+import { ringOf } from "../../agent/bus/encryption/keys.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ClusterKeys } from "../../agent/security/keys/cluster-keys.ts";
-import { encodeJoinToken, newTokenKey, parseJoinToken } from "../../agent/security/keys/join-token.ts";
+import { formatJoinToken, newTokenKey, parseJoinToken } from "../../agent/security/keys/join-tokens.ts";
+import { fetchKeysWithToken } from "../../agent/security/keys/key-fetcher.ts";
 import { encodeGrant, KeyRequest, readKeyRequest } from "../../agent/security/keys/key-request.ts";
-import { keysByToken } from "../../agent/security/keys/keys-by-token.ts";
 import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { identityOf } from "../bus/bus-fixture.ts";
 import { freePorts } from "../cluster/free-ports.ts";
@@ -13,7 +13,7 @@ import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 
 const CLUSTER = "shop";
-const [asker, member, other] = [identityOf("a"), identityOf("b"), identityOf("c")];
+const [requester, member, other] = [identityOf("a"), identityOf("b"), identityOf("c")];
 const to = { cluster: CLUSTER, nodeId: member.nodeId };
 const RETRY_MS = 2_000;
 const SECRET = Buffer.alloc(32, 5);
@@ -26,10 +26,10 @@ function changed(bytes: Uint8Array, bit: number): Buffer {
 }
 
 t.test("a request is answered for who has signed it, and by a member that it trusts", async (t) => {
-  const request = new KeyRequest({ cluster: CLUSTER, identity: asker.identity, token: null });
+  const request = new KeyRequest({ cluster: CLUSTER, identity: requester.identity, token: null });
   const read = readKeyRequest(request.encode(member.nodeId), to);
   if (read === null) throw new Error("it is a plea");
-  t.strictSame([nodeIdOfKey(read.publicKey), read.token], [asker.nodeId, null]);
+  t.strictSame([nodeIdOfKey(read.publicKey), read.token], [requester.nodeId, null]);
   t.equal(readKeyRequest(request.encode(other.nodeId), to), null, "to another node");
   t.equal(
     readKeyRequest(request.encode(member.nodeId), { ...to, cluster: "store" }),
@@ -42,7 +42,7 @@ t.test("a request is answered for who has signed it, and by a member that it tru
   t.equal(request.read(grant, [other.nodeId]), null, "from one that it does not know");
   t.equal(request.read(encodeGrant(read, GRANT, other.identity), [member.nodeId]), null);
   t.notOk(Buffer.from(grant).includes(SECRET));
-  const later = new KeyRequest({ cluster: CLUSTER, identity: asker.identity, token: null });
+  const later = new KeyRequest({ cluster: CLUSTER, identity: requester.identity, token: null });
   t.equal(later.read(grant, [member.nodeId]), null, "an answer to an earlier one");
   const thief = new KeyRequest({ cluster: CLUSTER, identity: other.identity, token: null });
   t.equal(thief.read(grant, [member.nodeId]), null, "nor does it open for who has heard it");
@@ -53,11 +53,11 @@ t.test(
   async (t) => {
     const clock = new ManualClock();
     const directory = new MemoryDirectory();
-    const { identity } = asker;
+    const { identity } = requester;
     const known = await ClusterKeys.open({ directory, identity, fileKey: SECRET });
     const told: string[] = [];
     const [port = 0] = await freePorts(1);
-    const asked = keysByToken({
+    const asked = fetchKeysWithToken({
       token: { cluster: CLUSTER, key: newTokenKey(), members: [member.nodeId], brokers: [] },
       brokers: [{ url: `mqtt://127.0.0.1:${port}`, login: null }],
       tls: new TlsClient({ certificate: null, siteAuthorities: null }),
@@ -84,7 +84,7 @@ t.test(
 );
 
 t.test("neither side takes anything that was changed, or made up, and none throws", async (t) => {
-  const request = new KeyRequest({ cluster: CLUSTER, identity: asker.identity, token: newTokenKey() });
+  const request = new KeyRequest({ cluster: CLUSTER, identity: requester.identity, token: newTokenKey() });
   const asked = request.encode(member.nodeId);
   const read = readKeyRequest(asked, to);
   if (read === null) throw new Error("it is a plea");
@@ -112,7 +112,7 @@ t.test("a join token is one word that says all", async (t) => {
   const key = newTokenKey();
   const brokers = ["mqtt://10.0.0.7:1883", "mqtt://[fd00::7]:1883"];
   const token = { cluster: CLUSTER, key, members: [member.nodeId, other.nodeId], brokers };
-  const text = encodeJoinToken(token);
+  const text = formatJoinToken(token);
   t.match(text, /^trivet-[A-Za-z0-9_-]+$/);
   const { key: parsedKey, ...parsed } = parseJoinToken(`${text}\n`) ?? { key: null };
   t.strictSame(parsed, { cluster: CLUSTER, members: token.members, brokers });

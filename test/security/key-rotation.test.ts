@@ -1,6 +1,6 @@
 import type { KeyObject } from "node:crypto";
 import { t } from "tap";
-import type { KeyRing } from "../../agent/bus/seal/seal.ts";
+import type { KeyRing } from "../../agent/bus/encryption/keys.ts";
 import { publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { ClusterKeys, type KeyReport } from "../../agent/security/keys/cluster-keys.ts";
 import { KeyFollower } from "../../agent/security/keys/key-fetcher.ts";
@@ -61,7 +61,7 @@ class TestKeys {
     const up = this.nodes.filter((node) => !this.away.has(node));
     const step = nextKeyRecord({
       ...{ clusterId: CLUSTER_ID, record: this.record, ring: leader.keys.ring },
-      isOperators: leader.keys.origin === "operator",
+      isFromOperator: leader.keys.origin === "operator",
       nodes: new Map(this.nodes.map((node) => [node.nodeId, this.away.has(node) ? null : node.publicKey])),
       reports: up.map(({ keys }): KeyReport => keys.report),
       isOverdue: false,
@@ -180,14 +180,14 @@ t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
     const remaining = new TestKeys([a, b]);
     remaining.revision = cluster.revision;
     await remaining.write(withoutNode(cluster.record as KeyRecord, c.nodeId));
-    t.strictSame(a.keys.ring.shutOut, [c.nodeId], "before the key is replaced");
+    t.strictSame(a.keys.ring.revoked, [c.nodeId], "before the key is replaced");
     for (let steps = 0; steps < 3; steps++) {
       t.ok(isKeyCompromised(remaining.record as KeyRecord), "it still knows one that is good");
       await remaining.step(a);
     }
     t.notOk(isKeyCompromised(remaining.record as KeyRecord));
     t.equal(await remaining.step(b), null);
-    t.strictSame([numbersOf(a.keys.ring), a.keys.ring.shutOut], [[6], []]);
+    t.strictSame([numbersOf(a.keys.ring), a.keys.ring.revoked], [[6], []]);
     t.notOk(remaining.record?.keys.some(({ wrapped }) => wrapped.has(c.nodeId)));
     await remaining.read(c);
     t.strictSame(numbersOf(c.keys.ring), [5], "also where it reads the record");
@@ -198,7 +198,7 @@ t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
     all.revision = 500;
     await all.write(withoutNode(cluster.record as KeyRecord, c.nodeId));
     await all.settle([a], { isOverdue: true });
-    t.strictSame(all.record?.shutOut, [c.nodeId]);
+    t.strictSame(all.record?.revoked, [c.nodeId]);
     t.notOk(all.record?.keys.some(({ wrapped }) => wrapped.has(c.nodeId)));
   });
 
@@ -207,7 +207,7 @@ t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
     remaining.revision = 1_000;
     const two = new TestKeys([a, b]);
     two.revision = remaining.revision;
-    await two.write({ ...(cluster.record as KeyRecord), isDue: true, shutOut: [] });
+    await two.write({ ...(cluster.record as KeyRecord), isDue: true, revoked: [] });
     await two.step(a);
     remaining.revision = two.revision;
     await remaining.write(withoutNode(two.record as KeyRecord, b.nodeId));
@@ -242,9 +242,9 @@ t.test("ClusterKeys at a start", async (t) => {
 
   await t.test("ignores an older record, which a log may bring once more", async (t) => {
     const keys = await start(null);
-    const record = { ...(cluster.record as KeyRecord), shutOut: ["x"] };
+    const record = { ...(cluster.record as KeyRecord), revoked: ["x"] };
     t.equal(await keys.follow(record, { clusterId: CLUSTER_ID, revision: 1 }), false);
-    t.strictSame(keys.ring.shutOut, []);
+    t.strictSame(keys.ring.revoked, []);
   });
 
   await t.test("goes on with new keys that the disk does not take", async (t) => {
@@ -301,7 +301,7 @@ t.test("KeyFollower takes the record also if it was there before the node knew i
   const [node] = cluster.nodes;
   if (node === undefined) throw new Error("one node");
   const record = nextKeyRecord({
-    ...{ clusterId: CLUSTER_ID, record: null, ring: node.keys.ring, isOperators: false, isOverdue: false },
+    ...{ clusterId: CLUSTER_ID, record: null, ring: node.keys.ring, isFromOperator: false, isOverdue: false },
     nodes: new Map([[node.nodeId, node.publicKey]]),
     reports: [node.keys.report],
     newSecret: () => SECRET,

@@ -6,13 +6,22 @@ import { MqttClient } from "mqtt";
 import { t } from "tap";
 import { EmbeddedBroker } from "../../agent/bus/broker/embedded-broker.ts";
 import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
-import { ringOf, type TlsPeer } from "../../agent/bus/seal/seal.ts";
+import type { TlsPeer } from "../../agent/bus/encryption/cluster-cipher.ts";
+import { ringOf } from "../../agent/bus/encryption/keys.ts";
 import { inboxTopic } from "../../agent/bus/topics.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { NodeCertificate } from "../../agent/tls/node-certificate.ts";
 import { signCertificate } from "../../agent/tls/sign-certificate.ts";
-import type { TestBus } from "../bus/bus-fixture.ts";
-import { CLUSTER, eventually, meshed, openBus, quietLogger, rawClient, urlOf } from "../bus/bus-fixture.ts";
+import {
+  CLUSTER,
+  eventually,
+  meshed,
+  openBus,
+  quietLogger,
+  rawClient,
+  type TestBus,
+  urlOf,
+} from "../bus/bus-fixture.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { nodeWithCertificate } from "./node-with-certificate.ts";
 
@@ -119,14 +128,14 @@ t.test("nodes with certificates of one cluster", async (t) => {
   });
 });
 
-t.test("a datagram on its receiver's own TLS link has no seal, and goes to no client", async (t) => {
+t.test("a datagram on its receiver's own TLS link is not encrypted, and goes to no client", async (t) => {
   const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
   const a = await openBus("a", one);
   const b = await openBus("b", { ...two, seeds: [urlOf(a)] });
   t.teardown(() => Promise.all([a.close(), b.close()]));
   await meshed(a, b);
   const inbox = inboxTopic(CLUSTER, one.nodeId);
-  // A copy of the receiver's identity may subscribe to its inbox, and would get a sealed datagram.
+  // A copy of the receiver's identity may subscribe to its inbox, and would get a encrypted datagram.
   const copy = await clientOf(urlOf(a), one);
   t.teardown(() => copy.endAsync());
   await copy.subscribeAsync(inbox);
@@ -236,9 +245,9 @@ t.test("nodes without the same cluster key say whom they cannot hear", async (t)
   const other = await openBus("b", { ...nodeWithCertificate(Buffer.alloc(32, 8)), seeds: [urlOf(a)] });
   const keyless = await openBus("c", { seeds: [urlOf(a)] });
   t.teardown(() => Promise.all([a.close(), other.close(), keyless.close()]));
-  await eventually("both know", () => [other, keyless].every((bus) => bus.unheard().length > 0));
-  t.same(other.unheard(), [{ nodeId: member.nodeId, fault: "unopened" }]);
-  t.same(keyless.unheard(), [{ nodeId: member.nodeId, fault: "sealed" }]);
+  await eventually("both know", () => [other, keyless].every((bus) => bus.keyMismatches().length > 0));
+  t.same(other.keyMismatches(), [{ nodeId: member.nodeId, fault: "wrong-key" }]);
+  t.same(keyless.keyMismatches(), [{ nodeId: member.nodeId, fault: "receiver-keyless" }]);
 });
 
 t.test("a node tells nothing to a server that is neither of the cluster nor trusted", async (t) => {

@@ -1,6 +1,6 @@
 import { generateKeyPairSync } from "node:crypto";
 import type { BusOptions } from "../../agent/bus/bus.ts";
-import { ringOf } from "../../agent/bus/seal/seal.ts";
+import { ringOf } from "../../agent/bus/encryption/keys.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { NodeCertificate, type NodeCertificateOptions } from "../../agent/tls/node-certificate.ts";
 import { TlsClient } from "../../agent/tls/tls-client.ts";

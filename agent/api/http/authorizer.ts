@@ -3,8 +3,14 @@ import type { IncomingHttpHeaders } from "node:http";
 import type { Clock } from "../../platform/clock.ts";
 import { claimedUser, type Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { type AccessTokens, isEnough, nameOfAccessToken, type Role } from "../../security/access-tokens.ts";
-import { FailureLimit, tokenIn } from "../../security/credentials.ts";
+import {
+  type AccessTokens,
+  FailureLimiter,
+  isEnough,
+  nameOfAccessToken,
+  type Role,
+  tokenIn,
+} from "../../security/access-tokens.ts";
 import { isOperatorToken } from "../../security/keys/operator-token.ts";
 import type { ApiRequest, Incoming, ListenerKind, Outgoing } from "./api-request.ts";
 
@@ -32,7 +38,7 @@ const WARN_MS = 60_000;
 export class Authorizer {
   readonly #options: GateOptions;
   readonly #openTo: Readonly<Record<ListenerKind, Role>>;
-  readonly #failures: FailureLimit;
+  readonly #failures: FailureLimiter;
   readonly #startedMs: number;
   /** Requests already in the audit log. A handler may check one again after a long upload, when its operator token has expired. */
   readonly #audited = new WeakMap<ApiRequest, Caller>();
@@ -49,7 +55,7 @@ export class Authorizer {
       socket: "admin",
     };
     this.#startedMs = options.clock.nowMs();
-    this.#failures = new FailureLimit(options.clock);
+    this.#failures = new FailureLimiter(options.clock);
     options.access?.onChanged(() => this.#disconnectRevoked());
   }
 

@@ -5,7 +5,7 @@ import type { Scope } from "../../platform/async/scope.ts";
 import { type ListenAddress, listenOn, listenOnPath } from "../../platform/listen.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
-import type { CertificatePair } from "../../tls/certificate-pair.ts";
+import type { CertificatePair } from "../../tls/sign-certificate.ts";
 import type { ListenerKind } from "./api-request.ts";
 
 const HANDSHAKE_MS = 10_000;

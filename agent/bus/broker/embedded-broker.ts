@@ -3,17 +3,25 @@ import { Aedes, type AedesOptions } from "aedes";
 import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { createMemberServer, type ShownCertificate } from "../../tls/member-server.ts";
-import type { NodeCertificate } from "../../tls/node-certificate.ts";
+import {
+  createMemberServer,
+  type NodeCertificate,
+  type ShownCertificate,
+} from "../../tls/node-certificate.ts";
 import { type BusLimits, tcpKeepaliveMs } from "../bus-limits.ts";
-import { OWN_BROKER_PATH, type Route } from "../datagrams/choose-routes.ts";
+import { OWN_BROKER_PATH, type Route } from "../datagrams/paths.ts";
+import { DIRECT_DATAGRAM, type TlsPeer } from "../encryption/cluster-cipher.ts";
 import { decodePublish } from "../mqtt-frames.ts";
 import { endOf } from "../open-broker-client.ts";
-import { DIRECT_DATAGRAM, type TlsPeer } from "../seal/seal.ts";
 import { BROKER_ID_TOPIC, parseNodeTopic } from "../topics.ts";
-import { isAskerId } from "../unauthenticated-request.ts";
-import { maySubscribe, RetainedPresence, refuseConnect, refusePublish } from "./broker-access.ts";
-import { BrokerGuests } from "./broker-guests.ts";
+import { isRequesterId } from "../unauthenticated-request.ts";
+import {
+  BrokerGuests,
+  maySubscribe,
+  RetainedPresence,
+  refuseConnect,
+  refusePublish,
+} from "./broker-access.ts";
 import { addressOf, ClientLimiter } from "./client-limiter.ts";
 import { InboxClients, TopicFanout } from "./topic-fanout.ts";
 
@@ -388,7 +396,7 @@ export class EmbeddedBroker implements Route {
   #listenToClients(): void {
     this.#aedes.on("subscribe", (subscriptions, client) => {
       // A client of `requestUnauthenticated` receives only responses, not datagrams.
-      if (isAskerId(client.id)) return;
+      if (isRequesterId(client.id)) return;
       const granted = subscriptions.filter(({ qos }) => qos < 128);
       this.#inboxes.add(
         client,

@@ -4,14 +4,17 @@ import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { BusCounters } from "../bus-counters.ts";
 import type { BusLimits } from "../bus-limits.ts";
+import type {
+  ClusterCipher,
+  DecryptedDatagram,
+  DecryptFailure,
+  TlsPeer,
+} from "../encryption/cluster-cipher.ts";
 import { type Envelope, EnvelopeCodec, type Fragment } from "../envelope.ts";
 import type { Session } from "../presence.ts";
-import type { ClusterSeal } from "../seal/cluster-seal.ts";
-import type { OpenedDatagram, SealFault, TlsPeer } from "../seal/seal.ts";
 import { inboxTopic } from "../topics.ts";
-import { type Choice, chooseRoutes, type Route } from "./choose-routes.ts";
-import { FragmentAssembler, FragmentSender } from "./fragment-assembler.ts";
-import { PathConfirmations, type PathHealth } from "./path-health.ts";
+import { FragmentAssembler, FragmentSender } from "./fragments.ts";
+import { type Choice, chooseRoutes, PathConfirmations, type PathHealth, type Route } from "./paths.ts";
 import { ReplayGuard } from "./replay-window.ts";
 
 /** `body` may be a view of the receive buffer, so copy it to keep it. `session` is the sender's session. */
@@ -28,9 +31,9 @@ interface DatagramsOptions {
   /** Returns all routes to a node, shortest first. */
   readonly routesTo: (nodeId: string) => Iterable<Route>;
   readonly health: PathHealth;
-  readonly seal: ClusterSeal;
+  readonly cipher: ClusterCipher;
   /** Called when a packet cannot be decrypted. */
-  readonly notOpened: (fault: SealFault) => void;
+  readonly onDecryptFailed: (fault: DecryptFailure) => void;
   /** Called when a node reports the paths on which it has received datagrams from this node. */
   readonly onConfirmed: (nodeId: string, session: number, paths: readonly number[]) => void;
 }
@@ -113,17 +116,17 @@ export class Datagrams {
   ask(to: string, route: Route): boolean {
     const { path } = route;
     const echo = { to, seq: this.#seq++, path, heard: [], kind: ECHO_KIND, body: NOTHING, fragment: null };
-    const packet = this.#options.seal.sealDatagram(to, this.#codec.encode(echo));
+    const packet = this.#options.cipher.encryptDatagram(to, this.#codec.encode(echo));
     return packet !== null && route.send(inboxTopic(this.#options.cluster, to), packet);
   }
 
   /** Handles a packet from the inbox, and never throws on bad input. Returns false if work was wasted on a failed decryption. */
   receive(payload: Buffer, tlsPeer: TlsPeer = null): boolean {
-    const opened = this.#options.seal.openDatagram(payload, tlsPeer);
+    const opened = this.#options.cipher.decryptDatagram(payload, tlsPeer);
     if (typeof opened === "string") {
       if (opened === "misdirected") this.#early.keep(payload, tlsPeer);
-      this.#options.notOpened(opened);
-      return opened !== "unopened";
+      this.#options.onDecryptFailed(opened);
+      return opened !== "wrong-key";
     }
     this.#take(opened);
     return true;
@@ -132,7 +135,7 @@ export class Datagrams {
   /** Call this when a presence has arrived. Delivers that sender's early datagrams, and keeps those of other senders. */
   met(): void {
     for (const { packet, tlsPeer, sinceMs } of this.#early.take()) {
-      const opened = this.#options.seal.openDatagram(packet, tlsPeer);
+      const opened = this.#options.cipher.decryptDatagram(packet, tlsPeer);
       if (opened === "misdirected") this.#early.keep(packet, tlsPeer, sinceMs);
       else if (typeof opened !== "string") this.#take(opened);
     }
@@ -143,7 +146,7 @@ export class Datagrams {
     return this.#assembler.dropped;
   }
 
-  #take({ plain, from }: OpenedDatagram): void {
+  #take({ plain, from }: DecryptedDatagram): void {
     const envelope = this.#codec.decode(plain);
     if (envelope === null) {
       this.#options.counters.droppedMalformed += 1;
@@ -173,7 +176,7 @@ export class Datagrams {
     fragment: Fragment | null,
     isLast = false,
   ): SendResult {
-    const { counters, cluster, clock, health, limits, seal } = this.#options;
+    const { counters, cluster, clock, health, limits, cipher } = this.#options;
     const { routes: all, isDetour } = this.#choose(to);
     // Heartbeats soon prove a route. Duplicating large datagrams would only add load to nodes that are already slow.
     const routes = body.byteLength > limits.copyBytesMax ? all.slice(-1) : all;
@@ -189,7 +192,7 @@ export class Datagrams {
       const path = isUnconfirmed ? UNCONFIRMED_PATH : route.path;
       // Each copy includes its path number, so each is encrypted separately.
       const plain = this.#codec.encode({ to, seq, path, heard, kind, body, fragment });
-      const packet = seal.sealDatagram(to, plain, route.tlsPeer);
+      const packet = cipher.encryptDatagram(to, plain, route.tlsPeer);
       if (packet === null) {
         // The receiver's presence has not arrived yet, so there is no channel.
         counters.droppedNoRoute += 1;
@@ -225,9 +228,9 @@ export class Datagrams {
     return route?.backlogBytes(inboxTopic(this.#options.cluster, to)) ?? null;
   }
 
-  #isForUs(envelope: Envelope, sealedBy: string): boolean {
+  #isForUs(envelope: Envelope, encryptedBy: string): boolean {
     const { cluster, nodeId, counters } = this.#options;
-    const isFrom = envelope.from !== nodeId && envelope.from === sealedBy;
+    const isFrom = envelope.from !== nodeId && envelope.from === encryptedBy;
     if (envelope.cluster === cluster && envelope.to === nodeId && isFrom) return true;
     counters.droppedForeign += 1;
     return false;

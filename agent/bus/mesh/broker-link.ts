@@ -7,7 +7,8 @@ import { systemErrorCode } from "../../platform/files/directory.ts";
 import type { Random } from "../../platform/random.ts";
 import { ForeignNodeError, type TlsClient } from "../../tls/tls-client.ts";
 import type { BusLimits } from "../bus-limits.ts";
-import type { LinkStatus, Route } from "../datagrams/choose-routes.ts";
+import type { LinkStatus, Route } from "../datagrams/paths.ts";
+import type { TlsPeer } from "../encryption/cluster-cipher.ts";
 import { encodePublish } from "../mqtt-frames.ts";
 import {
   type BrokerAddress,
@@ -17,7 +18,6 @@ import {
   parseBrokerUrl,
 } from "../open-broker-client.ts";
 import type { Session } from "../presence.ts";
-import type { TlsPeer } from "../seal/seal.ts";
 import { BROKER_ID_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "../topics.ts";
 import { LinkTimeouts } from "./link-timeouts.ts";
 import { DeliveryProbe, isEcho } from "./presence-probes.ts";

@@ -1,19 +1,18 @@
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import type { EmbeddedBroker } from "../broker/embedded-broker.ts";
-import { type LinkStatus, OWN_BROKER_PATH, type Route } from "../datagrams/choose-routes.ts";
+import { type LinkStatus, OWN_BROKER_PATH, type Route } from "../datagrams/paths.ts";
+import type { TlsPeer } from "../encryption/cluster-cipher.ts";
 import { type BrokerLogin, parseBrokerUrl } from "../open-broker-client.ts";
 import { OWN_CONNECTION, type PresenceMessage } from "../presence.ts";
-import type { TlsPeer } from "../seal/seal.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../topics.ts";
 import { requestUnauthenticated, type UnauthenticatedRequest } from "../unauthenticated-request.ts";
 import type { Announcer } from "./announcer.ts";
 import { BrokerLink, type BrokerLinkOwner } from "./broker-link.ts";
 import type { Epoch } from "./epoch.ts";
-import { HeardPresence, type HeardPresenceOptions } from "./heard-presence.ts";
+import { HeardPresence, type HeardPresenceOptions, type KeyMismatch } from "./heard-presence.ts";
 import { OWN_BROKER, type PeerTable } from "./peer-table.ts";
 import { isEcho } from "./presence-probes.ts";
-import type { UnheardNode } from "./unheard-nodes.ts";
 
 const HOUSEKEEPING_MS = 5_000;
 
@@ -205,7 +204,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   /** See `HeardPresence`. */
-  get unheard(): readonly UnheardNode[] {
+  get unheard(): readonly KeyMismatch[] {
     return this.#heard.unheard;
   }
 
@@ -215,8 +214,8 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   presence(state: "up" | "down", connection: number, localAddress: string | null): Buffer {
-    const { announcer, seal } = this.#options;
-    return seal.sealPresence(announcer.message(state, connection, localAddress));
+    const { announcer, cipher } = this.#options;
+    return cipher.encryptPresence(announcer.message(state, connection, localAddress));
   }
 
   nextConnection(): number {

@@ -2,12 +2,10 @@ import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { TlsClient } from "../../tls/tls-client.ts";
 import type { BusLimits } from "../bus-limits.ts";
+import { type ClusterCipher, type DecryptFailure, SIGNED_WILL } from "../encryption/cluster-cipher.ts";
 import type { PresenceMessage } from "../presence.ts";
-import type { ClusterSeal } from "../seal/cluster-seal.ts";
-import { type SealFault, SIGNED_WILL } from "../seal/seal.ts";
 import { parseNodeTopic } from "../topics.ts";
 import type { PeerTable } from "./peer-table.ts";
-import { type UnheardNode, UnheardNodes } from "./unheard-nodes.ts";
 
 export interface HeardPresenceOptions {
   readonly nodeId: string;
@@ -18,7 +16,7 @@ export interface HeardPresenceOptions {
   readonly scope: Scope;
   readonly clock: Clock;
   readonly peers: PeerTable;
-  readonly seal: ClusterSeal;
+  readonly cipher: ClusterCipher;
   /** Called when there may be new claims to probe, or a new route for probing them. */
   readonly onClaims: () => void;
   /** Called when a presence message is invalid or does not fit in the peer table. */
@@ -26,7 +24,7 @@ export interface HeardPresenceOptions {
   /** Called when a node's presence has arrived, so its datagrams can now be decrypted. */
   readonly met: () => void;
   /** Called when a node's presence cannot be decrypted. */
-  readonly notOpened: (fault: SealFault, nodeId: string) => void;
+  readonly onDecryptFailed: (fault: DecryptFailure, nodeId: string) => void;
 }
 
 interface BrokerDirectory {
@@ -80,8 +78,8 @@ export class HeardPresence {
 
   /** Records that a node's broker refused the connection. With TLS, a key mismatch shows up this way, before any presence is received. */
   refusedBy(broker: string, nodeId: string): void {
-    const fault = this.#options.tls.certificate !== null ? "unopened" : "sealed";
-    this.#options.notOpened(fault, nodeId);
+    const fault = this.#options.tls.certificate !== null ? "wrong-key" : "receiver-keyless";
+    this.#options.onDecryptFailed(fault, nodeId);
     this.#unheard.note({ broker, nodeId, fault, payload: null }, this.#isMember(nodeId));
   }
 
@@ -93,19 +91,19 @@ export class HeardPresence {
   }
 
   /** The nodes that seem to be online, but use a different cluster key or none. */
-  get unheard(): readonly UnheardNode[] {
+  get unheard(): readonly KeyMismatch[] {
     return this.#unheard.all.filter(({ nodeId }) => this.#options.peers.peers.get(nodeId)?.up !== true);
   }
 
   /** The nodes with a presence that no key of this node decrypts, even if they are also up in the peer table. */
   get unopened(): readonly string[] {
-    return this.#unheard.all.flatMap(({ nodeId, fault }) => (fault === "unopened" ? [nodeId] : []));
+    return this.#unheard.all.flatMap(({ nodeId, fault }) => (fault === "wrong-key" ? [nodeId] : []));
   }
 
   /** The brokers that hold such a presence. */
   get unopenedBrokers(): ReadonlySet<string> {
     return new Set(
-      this.#unheard.words.flatMap(({ broker, fault }) => (fault === "unopened" ? [broker] : [])),
+      this.#unheard.words.flatMap(({ broker, fault }) => (fault === "wrong-key" ? [broker] : [])),
     );
   }
 
@@ -145,12 +143,12 @@ export class HeardPresence {
   }
 
   #open(broker: string, subject: string, payload: Buffer): PresenceMessage | null {
-    const { seal, notOpened, nodeId } = this.#options;
-    const opened = seal.openPresence(subject, payload);
+    const { cipher, onDecryptFailed, nodeId } = this.#options;
+    const opened = cipher.decryptPresence(subject, payload);
     if (typeof opened !== "string") return opened;
     // A node that has gone needs no advice about keys.
     if (payload[0] === SIGNED_WILL) return null;
-    notOpened(opened, subject);
+    onDecryptFailed(opened, subject);
     const isOther = opened !== "malformed" && opened !== "misdirected" && subject !== nodeId;
     if (isOther)
       this.#unheard.note({ broker, nodeId: subject, fault: opened, payload }, this.#isMember(subject));
@@ -236,5 +234,54 @@ export class PresenceQueue {
       waiting.delete(word.nodeId);
       this.#take(word);
     }
+  }
+}
+
+/** A node that uses this cluster's name with a different cluster key. Either side may also have no key. */
+export interface KeyMismatch {
+  readonly nodeId: string;
+  readonly fault: Exclude<DecryptFailure, "misdirected" | "malformed">;
+}
+
+/** The limit is per broker, so that forged nodes on one broker cannot hide the nodes on another. */
+const UNHEARD_MAX = 32;
+
+/** A raw presence message that could not be decrypted. */
+interface UnheardPresence extends KeyMismatch {
+  readonly broker: string;
+  /** Null if the node runs the broker itself, and refused the connection. */
+  readonly payload: Buffer | null;
+}
+
+/** Tracks the nodes whose presence this node cannot decrypt. This is only a hint for operators, because anyone can forge such messages. */
+export class UnheardNodes {
+  readonly #words = new Map<string, UnheardPresence>();
+
+  get all(): readonly KeyMismatch[] {
+    const faults = new Map([...this.#words.values()].map(({ nodeId, fault }) => [nodeId, fault] as const));
+    return [...faults].map(([nodeId, fault]) => ({ nodeId, fault }));
+  }
+
+  /** The messages are kept so that a new key can decrypt them, because brokers do not send them again. */
+  get words(): readonly UnheardPresence[] {
+    return [...this.#words.values()];
+  }
+
+  /** Records a message. Members of the cluster (`isMember`) are exempt from the limit. */
+  note(word: UnheardPresence, isMember: boolean): void {
+    const { nodeId, broker, payload } = word;
+    const ofBroker = [...this.#words.values()].filter((known) => known.broker === broker);
+    if (!isMember && ofBroker.length >= UNHEARD_MAX) return;
+    // Copy the bytes, because a view would keep the whole receive buffer alive.
+    this.#words.set(`${nodeId} ${broker}`, { ...word, payload: payload && Buffer.from(payload) });
+  }
+
+  /** Call this when the broker delivers a newer message about the node. */
+  forget(broker: string, nodeId: string): void {
+    this.#words.delete(`${nodeId} ${broker}`);
+  }
+
+  forgetBroker(broker: string): void {
+    for (const [key, word] of this.#words) if (word.broker === broker) this.#words.delete(key);
   }
 }

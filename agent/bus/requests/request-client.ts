@@ -3,7 +3,7 @@ import type { Clock, Timer } from "../../platform/clock.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { SendResult } from "../datagrams/datagrams.ts";
-import { REPLY, REQUEST } from "./request-codec.ts";
+import { REPLY, REQUEST } from "./messages.ts";
 
 export const REQUEST_KIND = "$request";
 export const REPLY_KIND = "$reply";
@@ -38,7 +38,7 @@ interface Pending {
 
 interface RequestClientOptions {
   /** A random ID that distinguishes this process's requests from those of the node's other processes. */
-  readonly asker: number;
+  readonly requester: number;
   readonly limits: { readonly requestsMax: number };
   readonly scope: Scope;
   readonly clock: Clock;
@@ -66,9 +66,16 @@ export class RequestClient {
       if (refusal !== null) return reject(refusal);
       const id = this.#nextId++;
       const { timeoutMs, signal, silenceMs, onWorking } = options;
-      const { asker, clock, sessionOf, send } = this.#options;
+      const { requester, clock, sessionOf, send } = this.#options;
       const remainingMs = timeoutMs;
-      const question = REQUEST.encode({ asker, id, method, remainingMs, silenceMs: silenceMs ?? 0, body });
+      const question = REQUEST.encode({
+        requester,
+        id,
+        method,
+        remainingMs,
+        silenceMs: silenceMs ?? 0,
+        body,
+      });
       const sent = send(to, REQUEST_KIND, question);
       if (sent !== "sent") return reject(notSent(to, method, sent));
       const abort = () => this.#fail(id, aborted(method));
@@ -98,7 +105,7 @@ export class RequestClient {
    */
   receive(from: string, body: Uint8Array, sender: number): boolean {
     const reply = REPLY.tryDecode(body);
-    if (reply === null || reply.asker !== this.#options.asker) return false;
+    if (reply === null || reply.requester !== this.#options.requester) return false;
     const pending = this.#pending.get(reply.id);
     if (pending === undefined || pending.to !== from) return false;
     const { session } = pending;

@@ -4,8 +4,8 @@ import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { SendResult } from "../datagrams/datagrams.ts";
+import { REPLY, REQUEST, type ReplyMessage, type RequestMessage } from "./messages.ts";
 import { REPLY_KIND } from "./request-client.ts";
-import { REPLY, REQUEST, type ReplyMessage, type RequestMessage } from "./request-codec.ts";
 
 interface RequestContext {
   /** Aborts when the sender's deadline passes or the bus closes. */
@@ -113,12 +113,12 @@ export class RequestServer {
   }
 
   /** Sends periodic `working` replies if the sender asked for them. Returns a function that stops them. */
-  #startKeepalives(from: string, { asker, id, silenceMs }: RequestMessage): () => void {
+  #startKeepalives(from: string, { requester, id, silenceMs }: RequestMessage): () => void {
     if (silenceMs === 0) return () => undefined;
     const everyMs = Math.max(KEEPALIVE_MS_MIN, silenceMs / KEEPALIVES_PER_SILENCE);
     const wait = (): Timer =>
       this.#options.clock.setTimer(everyMs, () => {
-        this.#reply(from, { kind: "working", asker, id });
+        this.#reply(from, { kind: "working", requester, id });
         timer = wait();
       });
     let timer = wait();
@@ -131,9 +131,9 @@ export class RequestServer {
     handler: RequestHandler,
     context: RequestContext,
   ): Promise<ReplyMessage> {
-    const { asker, id } = request;
+    const { requester, id } = request;
     try {
-      return { kind: "result", asker, id, body: await handler(from, request.body, context) };
+      return { kind: "result", requester, id, body: await handler(from, request.body, context) };
     } catch (error) {
       return this.#errorReply(from, request, error);
     }
@@ -163,10 +163,10 @@ export class RequestServer {
 }
 
 function errorReply(
-  { asker, id }: Pick<RequestMessage, "asker" | "id">,
+  { requester, id }: Pick<RequestMessage, "requester" | "id">,
   { code, message }: Pick<TrivetError, "code" | "message">,
 ): ReplyMessage {
-  return { kind: "error", asker, id, code, message };
+  return { kind: "error", requester, id, code, message };
 }
 
 function unknownMethod(method: string): TrivetError {

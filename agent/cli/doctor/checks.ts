@@ -18,7 +18,7 @@ import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { systemFilesAt } from "../../platform/files/system-files.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
-import { KEYS_FILE, readKeptKeys } from "../../security/keys/kept-keys.ts";
+import { KEYS_FILE, readStoredKeys } from "../../security/keys/cluster-keys.ts";
 import { readAuthorities } from "../agent-settings.ts";
 import type { Box } from "./box.ts";
 import * as judge from "./judge.ts";
@@ -100,9 +100,10 @@ async function checkKeys({ config, dataPath }: Box): Promise<Finding[]> {
     if (isOpenToOthers((await lstat(path)).mode)) problems.push(describeExposed(path));
   const directory = await NodeDirectory.open(dataPath);
   const failures = await Promise.all(
-    [readKept(directory, IDENTITY_FILE, (pem) => parseIdentity(pem, dataPath)), readKeptKeys(directory)].map(
-      (reading) => reading.then(() => [], findingsOfError),
-    ),
+    [
+      readKept(directory, IDENTITY_FILE, (pem) => parseIdentity(pem, dataPath)),
+      readStoredKeys(directory),
+    ].map((reading) => reading.then(() => [], findingsOfError)),
   );
   const findings = [...problems.map(problem), ...failures.flat()];
   return findings.length > 0 ? findings : [ok(`The keys in ${dataPath} are intact and private.`)];

@@ -4,7 +4,7 @@ import { plainName } from "../../config/setting-kind.ts";
 import { SETTINGS, type Setting } from "../../config/settings.ts";
 import { publicKeyOf } from "../../platform/identity-key.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { openWith, sealFor } from "../../security/keys/wrapped-key.ts";
+import { decryptWith, encryptFor } from "../../security/keys/wrapped-key.ts";
 import { parseCertificates } from "../../tls/server-trust.ts";
 import { parseBrokerUrl } from "../broker-url.ts";
 import { openJson, parseTrustedKey, SIGNATURES_MAX, type SignedJson, signJson } from "../signature.ts";
@@ -262,7 +262,7 @@ const purposeOf = ({ fleet, site }: SiteKey): readonly string[] => ["sealed valu
 
 /** Encrypts a text so that only this site can read it. The result can be used anywhere in a document's `apps`. */
 export function sealValue(text: string, to: SiteKey): { readonly sealed: string } {
-  const packet = sealFor(publicKeyOf(to.identity), purposeOf(to), Buffer.from(text));
+  const packet = encryptFor(publicKeyOf(to.identity), purposeOf(to), Buffer.from(text));
   if (packet === null) throw refused([`the key of site ${to.site} cannot be used for encryption`]);
   return { sealed: packet.toString("base64") };
 }
@@ -272,7 +272,7 @@ export function openSealedValues(value: unknown, own: SiteKey): unknown {
   if (Array.isArray(value)) return value.map((item) => openSealedValues(item, own));
   if (!isJsonObject(value)) return value;
   if (isSealedValue(value)) {
-    const text = openWith(own.identity, purposeOf(own), Buffer.from(value.sealed, "base64"));
+    const text = decryptWith(own.identity, purposeOf(own), Buffer.from(value.sealed, "base64"));
     if (text !== null) return text.toString();
     throw refused([`a \`sealed\` value cannot be decrypted with the key of site ${own.site}`]);
   }

@@ -7,7 +7,7 @@ import { type Clock, pauseAtMost } from "../../platform/clock.ts";
 import type { ErrorCode } from "../../platform/errors.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { CertificatePair } from "../../tls/certificate-pair.ts";
+import type { CertificatePair } from "../../tls/sign-certificate.ts";
 import { PORTS } from "../box-spec.ts";
 
 /** A minimal client for the box's own API server. The official Kubernetes client would be larger than the whole agent. */

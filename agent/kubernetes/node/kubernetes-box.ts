@@ -15,7 +15,7 @@ import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
-import type { CertificatePair } from "../../tls/certificate-pair.ts";
+import type { CertificatePair } from "../../tls/sign-certificate.ts";
 import { KubernetesAuthority } from "../authority.ts";
 import { type BoxPlace, type BoxSpec, bridgeAddressOf, PORTS } from "../box-spec.ts";
 import { askHost } from "../host-client.ts";

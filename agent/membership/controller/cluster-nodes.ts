@@ -3,7 +3,7 @@ import { bool, int, json, lenientObject, text } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectListOptions, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
-import { revokeNode, silencingOf } from "../../security/keys/join-tokens.ts";
+import { revocationWrite, revokeNode } from "../../security/keys/join-tokens.ts";
 import type { MemberStatus } from "../view/agent-status.ts";
 
 /** Objects of this kind record the cluster's nodes, including those without a replica. */
@@ -90,7 +90,7 @@ export class ClusterNodes {
   async silence(nodeId: string): Promise<boolean> {
     // The leader writes the same record when it replaces the key.
     return retryConflict(async () => {
-      const silencing = await silencingOf(nodeId, this.#objects);
+      const silencing = await revocationWrite(nodeId, this.#objects);
       if (silencing !== null) await this.#write([silencing]);
       return silencing !== null;
     });

@@ -7,7 +7,7 @@ import { ClientWrites, type ReadLog } from "../../replica/member/client-writes.t
 import type { Replica, ReplicaOptions } from "../../replica/member/replica.ts";
 import type { ObjectFound } from "../../replica/objects-service.ts";
 import { writeTimeout } from "../../replica/sql-errors.ts";
-import type { JoinToken } from "../../security/keys/join-token.ts";
+import type { JoinToken } from "../../security/keys/join-tokens.ts";
 import { isOutranked } from "../cluster-merge.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
 import type { MemberStorage } from "../data/open-storage.ts";

@@ -10,7 +10,7 @@ import { clusterDatabase } from "../../replica/services/cluster-database.ts";
 import { servicesOf } from "../../replica/services/services.ts";
 import { stopping } from "../../replica/sql-errors.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
-import type { JoinToken } from "../../security/keys/join-token.ts";
+import type { JoinToken } from "../../security/keys/join-tokens.ts";
 import { KeyManager } from "../../security/keys/key-manager.ts";
 import { isOtherThan, reachableSuccessor } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
@@ -132,7 +132,7 @@ export class Membership {
       awayMs: (nodeId) => bus.awayMs(nodeId),
       decision: this.#present?.planner?.decision ?? [],
       links: bus.links(),
-      unheard: bus.unheard(),
+      unheard: bus.keyMismatches(),
       keys: this.keys?.status ?? null,
     });
   }

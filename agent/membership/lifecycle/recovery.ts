@@ -43,7 +43,7 @@ export interface Recovered {
 }
 
 interface RecoveryOptions {
-  readonly bus: Pick<Bus, "peers" | "duplicate" | "unheard"> & Pick<Transport, "request" | "handle">;
+  readonly bus: Pick<Bus, "peers" | "duplicate" | "keyMismatches"> & Pick<Transport, "request" | "handle">;
   readonly data: DataDirectory;
   readonly lifecycle: NodeLifecycle;
   readonly diskWatch: Pick<DiskWatch, "freeBytes" | "watermarkBytes">;
@@ -151,7 +151,7 @@ export class Recovery {
     // Anyone can publish undecryptable messages, so they only count if they come from a member, which could have newer data.
     const { member } = lifecycle;
     const members = member === null ? [] : everyoneOf(member.replica.raft.configuration).map(nodeIdOf);
-    const unheard = bus.unheard().find(({ nodeId }) => members.includes(nodeId));
+    const unheard = bus.keyMismatches().find(({ nodeId }) => members.includes(nodeId));
     if (unheard !== undefined) throw cannotHear(unheard.nodeId);
     const peers = [...bus.peers().values()];
     const others = peers.filter(({ up, presence }) => up && presence?.clusterId === clusterId);

@@ -1,4 +1,4 @@
-import type { UnheardNode } from "../../bus/mesh/unheard-nodes.ts";
+import type { KeyMismatch } from "../../bus/mesh/heard-presence.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
 import type { AgentStatus, LinkStatus } from "./agent-status.ts";
 
@@ -74,10 +74,10 @@ function more(failures: number): string {
 const NAMES_MAX = 3;
 
 const KEY_MISMATCH = {
-  unsealed: "the traffic is not encrypted with a cluster key",
-  sealed: "the traffic is encrypted with a cluster key, and this node has none",
-  unopened: "the traffic is encrypted with another cluster key",
-} as const satisfies Readonly<Record<UnheardNode["fault"], string>>;
+  "sender-keyless": "the traffic is not encrypted with a cluster key",
+  "receiver-keyless": "the traffic is encrypted with a cluster key, and this node has none",
+  "wrong-key": "the traffic is encrypted with another cluster key",
+} as const satisfies Readonly<Record<KeyMismatch["fault"], string>>;
 
 export const NO_CLUSTER_KEY =
   "This node has no cluster key, so it cannot join other boxes. Put the key (see `trivet key`) in /etc/credstore/trivet-key and restart the service, or use --key FILE.";
@@ -86,8 +86,8 @@ const GET_TOKEN =
   "To get a join token, run `trivet token create` on another node. Save the token as /etc/credstore/trivet-token and restart the service, or use --token-file FILE.";
 
 /** Advice for a node whose cluster may have removed it; null if no other node has a different key. */
-export function describeOutcast(nodes: readonly UnheardNode[]): readonly string[] | null {
-  if (!nodes.some(({ fault }) => fault === "unopened")) return null;
+export function describeOutcast(nodes: readonly KeyMismatch[]): readonly string[] | null {
+  if (!nodes.some(({ fault }) => fault === "wrong-key")) return null;
   return [
     "The other nodes use another cluster key. This node should receive that key within a minute. If not, this node was removed and needs a join token.",
     GET_TOKEN,
@@ -107,7 +107,7 @@ export const HOW_TO_MOVE = [
 ];
 
 /** One sentence for each kind of key mismatch, with the nodes whose messages are dropped because of it. */
-export function describeUnheard(nodes: readonly UnheardNode[]): readonly string[] {
+export function describeUnheard(nodes: readonly KeyMismatch[]): readonly string[] {
   const faults = [...new Set(nodes.map(({ fault }) => fault))];
   return faults.map((fault) => {
     const ids = nodes.filter((node) => node.fault === fault).map(({ nodeId }) => nodeId.slice(0, 8));

@@ -1,5 +1,5 @@
+import type { KeyMismatch } from "../../bus/mesh/heard-presence.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import type { UnheardNode } from "../../bus/mesh/unheard-nodes.ts";
 import { isHung, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { KeyStatus } from "../../security/keys/key-manager.ts";
@@ -49,8 +49,8 @@ export interface StatusInput {
   /** See `ClusterPlanner.decision`. */
   readonly decision: readonly string[];
   readonly links: readonly LinkStatus[];
-  /** See `Bus.unheard`. */
-  readonly unheard: readonly UnheardNode[];
+  /** See `Bus.keyMismatches`. */
+  readonly unheard: readonly KeyMismatch[];
   /** Null without a cluster key. */
   readonly keys: KeyStatus | null;
 }
@@ -142,7 +142,7 @@ function withTroubles(input: StatusInput, health: Health, members: readonly Memb
     problems.push(`${presence?.name || nodeId.slice(0, 8)} is in another cluster with the same name.`);
   }
   problems.push(...describeUnheard(input.unheard));
-  const hasOthers = strangers.length > 0 || input.unheard.some(({ fault }) => fault === "unopened");
+  const hasOthers = strangers.length > 0 || input.unheard.some(({ fault }) => fault === "wrong-key");
   if (members.length === 1 && hasOthers && input.keys !== null) problems.push(...HOW_TO_JOIN);
   // A member with another key may belong to a healthy cluster that removed this node: then there is nothing to recover.
   const isOutcast = input.unheard.some(({ nodeId }) => members.some((member) => member.nodeId === nodeId));

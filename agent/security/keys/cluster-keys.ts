@@ -1,12 +1,103 @@
-import type { KeyObject } from "node:crypto";
-import { type ClusterKey, type KeyRing, keyIdOf } from "../../bus/seal/seal.ts";
-import { lenientObject, uint } from "../../platform/codec.ts";
+import { createHash, type KeyObject } from "node:crypto";
+import { type ClusterKey, type KeyRing, keyIdOf, ringOf } from "../../bus/encryption/keys.ts";
+import { convert, lenientObject, list, literal, nullable, object, text, uint } from "../../platform/codec.ts";
+import { keepTwice, readKept } from "../../platform/files/atomic-file.ts";
+import { checksummedJson } from "../../platform/files/checksummed-json.ts";
 import { type Directory, systemErrorCode } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
-import { isTrivetError } from "../../platform/trivet-error.ts";
-import { type KeptKeys, keysAtStart, type RecordPlace, readKeptKeys, writeKeptKeys } from "./kept-keys.ts";
+import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { KeyRecord, RecordedKey } from "./key-record.ts";
 import { unwrapKey } from "./wrapped-key.ts";
+
+export const KEYS_FILE = "keys.json";
+
+/**
+ * The source of a node's cluster keys:
+ *
+ * - `file`: the key file that the node was started with;
+ * - `operator`: a key file that has changed since. Its key overrides the cluster's record until the cluster has recorded that key;
+ * - `record`: the replicated state;
+ * - `grant`: another node, on request.
+ */
+const ORIGINS = ["file", "operator", "record", "grant"] as const;
+
+/** Identifies a version of the key record: its cluster, and the revision of its object. */
+export interface RecordVersion {
+  readonly clusterId: string;
+  readonly revision: number;
+}
+
+/** The cluster keys as a node stores them, so that it uses the right one after a restart. */
+export interface StoredKeys {
+  readonly ring: KeyRing;
+  readonly origin: (typeof ORIGINS)[number];
+  /** The SHA-256 of the key file's last key, in hex, so that an unchanged file is not applied twice. Null if there was no file. */
+  readonly fileDigest: string | null;
+  /** The newest record that this node has read in the replicated state; null if none. */
+  readonly record: RecordVersion | null;
+  /** The record from which another node has granted the keys. Null once this node has read that record or a newer one. */
+  readonly granted: RecordVersion | null;
+  /** The ids of the cluster's nodes according to the last record. This node accepts newer keys from them. */
+  readonly trusted: readonly string[];
+}
+
+const hex = convert<Uint8Array, string>(
+  text,
+  (bytes) => Buffer.from(bytes).toString("hex"),
+  (digits) => Buffer.from(digits, "hex"),
+);
+const place = nullable(object<RecordVersion>({ clusterId: text, revision: uint }));
+
+const STORED_KEYS = checksummedJson(
+  1,
+  object<StoredKeys>({
+    ring: object<KeyRing>({
+      keys: list(object({ number: uint, secret: hex })),
+      inUse: uint,
+      revoked: list(text),
+    }),
+    origin: literal(ORIGINS),
+    fileDigest: nullable(text),
+    record: place,
+    granted: place,
+    trusted: list(text),
+  }),
+);
+
+/** Combines the stored keys with the key file at startup. Null if there is no key at all. */
+export function keysAtStart(kept: StoredKeys | null, fileKey: Uint8Array | null): StoredKeys | null {
+  if (fileKey === null) return kept;
+  const fileDigest = createHash("sha256").update(fileKey).digest("hex");
+  if (kept === null)
+    return { ring: ringOf(fileKey), origin: "file", fileDigest, record: null, granted: null, trusted: [] };
+  if (kept.fileDigest === fileDigest) return kept;
+  // A file that was merely updated to the cluster's current key is not an override.
+  const id = keyIdOf(fileKey);
+  if (kept.ring.keys.some(({ secret }) => keyIdOf(secret).equals(id))) return { ...kept, fileDigest };
+  const number = 1 + Math.max(...kept.ring.keys.map((key) => key.number));
+  const ring = { keys: [{ number, secret: fileKey }], inUse: number, revoked: [] };
+  return { ...kept, ring, origin: "operator", fileDigest, granted: null };
+}
+
+/** Returns null if no keys are stored. Rejects with `keys-unreadable` if both the file and its backup are corrupt. */
+export function readStoredKeys(directory: Directory): Promise<StoredKeys | null> {
+  return readKept(directory, KEYS_FILE, (bytes) => parseStoredKeys(bytes, `${directory.path}/${KEYS_FILE}`));
+}
+
+/** The keys are durable when the promise resolves. */
+export async function writeStoredKeys(directory: Directory, kept: StoredKeys): Promise<void> {
+  await keepTwice(directory, KEYS_FILE, STORED_KEYS.encode(kept));
+}
+
+/** Throws `keys-unreadable`. `path` is used only in the error message. */
+export function parseStoredKeys(bytes: Uint8Array, path: string): StoredKeys {
+  const kept = STORED_KEYS.tryDecode(bytes);
+  if (kept !== null) return kept;
+  throw new TrivetError(
+    "keys-unreadable",
+    `${path} and its backup are corrupt or from another version. Run \`trivet key show\` on another node, and start this node with that key (--key FILE).`,
+  );
+}
 
 /** The state of a node's keys, as announced in its presence. */
 export interface KeyReport {
@@ -27,7 +118,7 @@ export class ClusterKeys {
   readonly identity: KeyObject;
   readonly nodeId: string;
   readonly #directory: Directory;
-  #kept: KeptKeys;
+  #kept: StoredKeys;
   #isWritten = true;
 
   /**
@@ -42,13 +133,13 @@ export class ClusterKeys {
     readonly hasToken?: boolean;
   }): Promise<ClusterKeys | null> {
     const { directory, identity, fileKey, hasToken = false } = options;
-    const found = await readKeptKeys(directory).catch((error: unknown) => {
+    const found = await readStoredKeys(directory).catch((error: unknown) => {
       if (isTrivetError(error, "keys-unreadable") && (fileKey !== null || hasToken)) return null;
       throw error;
     });
     const kept = keysAtStart(found, fileKey);
     if (kept === null) return null;
-    await writeKeptKeys(directory, kept);
+    await writeStoredKeys(directory, kept);
     return new ClusterKeys(directory, identity, kept);
   }
 
@@ -56,7 +147,7 @@ export class ClusterKeys {
   static async begin(
     directory: Directory,
     identity: KeyObject,
-    grant: { readonly ring: KeyRing; readonly place: RecordPlace },
+    grant: { readonly ring: KeyRing; readonly place: RecordVersion },
     trusted: readonly string[],
     before: ClusterKeys | null,
   ): Promise<ClusterKeys> {
@@ -64,11 +155,11 @@ export class ClusterKeys {
     // Keep the digest, so that the old key file is not mistaken for a new key from the operator.
     const fileDigest = before === null ? null : before.#kept.fileDigest;
     const kept = { ring, trusted, origin: "grant", fileDigest, record: null, granted } as const;
-    await writeKeptKeys(directory, kept);
+    await writeStoredKeys(directory, kept);
     return new ClusterKeys(directory, identity, kept);
   }
 
-  private constructor(directory: Directory, identity: KeyObject, kept: KeptKeys) {
+  private constructor(directory: Directory, identity: KeyObject, kept: StoredKeys) {
     this.#directory = directory;
     this.identity = identity;
     this.nodeId = nodeIdOfKey(publicKeyOf(identity));
@@ -79,12 +170,12 @@ export class ClusterKeys {
     return this.#kept.ring;
   }
 
-  get origin(): KeptKeys["origin"] {
+  get origin(): StoredKeys["origin"] {
     return this.#kept.origin;
   }
 
-  /** See `KeptKeys`. */
-  get record(): RecordPlace | null {
+  /** See `StoredKeys`. */
+  get record(): RecordVersion | null {
     return this.#kept.record;
   }
 
@@ -111,7 +202,7 @@ export class ClusterKeys {
    * Adopts the keys in the cluster's record, and returns true if the key ring changed. The record is ignored if it is stale, if a key from
    * the operator overrides it, or if this node cannot unwrap the key in use.
    */
-  async follow(record: KeyRecord, place: RecordPlace): Promise<boolean> {
+  async follow(record: KeyRecord, place: RecordVersion): Promise<boolean> {
     const { record: known, granted, origin, ring: before, trusted: trustedBefore } = this.#kept;
     if (isBefore(place, known) || isBefore(place, granted)) return false;
     const isKnown = record.keys.some((each) => isSame(each, before));
@@ -132,15 +223,15 @@ export class ClusterKeys {
   }
 
   /** Adopts keys granted by a trusted node. They apply until this node reads the cluster's record. */
-  async accept(ring: KeyRing, granted: RecordPlace): Promise<void> {
+  async accept(ring: KeyRing, granted: RecordVersion): Promise<void> {
     const kept = { ...this.#kept, ring, origin: "grant", granted } as const;
     await this.#write(kept);
     this.#kept = kept;
   }
 
-  async #write(kept: KeptKeys): Promise<void> {
+  async #write(kept: StoredKeys): Promise<void> {
     try {
-      await writeKeptKeys(this.#directory, kept);
+      await writeStoredKeys(this.#directory, kept);
       this.#isWritten = true;
     } catch (error) {
       if (systemErrorCode(error) === undefined) throw error;
@@ -149,9 +240,9 @@ export class ClusterKeys {
   }
 
   /** Returns null if this node cannot obtain the key in use. */
-  #ringOf({ clusterId, keys: recorded, inUse, shutOut }: KeyRecord): KeyRing | null {
+  #ringOf({ clusterId, keys: recorded, inUse, revoked }: KeyRecord): KeyRing | null {
     const keys = recorded.flatMap((each) => this.#keyOf(each, clusterId) ?? []);
-    return keys.some(({ number }) => number === inUse) ? { keys, inUse, shutOut } : null;
+    return keys.some(({ number }) => number === inUse) ? { keys, inUse, revoked } : null;
   }
 
   #keyOf({ number, id, wrapped }: RecordedKey, clusterId: string): ClusterKey | null {
@@ -168,7 +259,7 @@ export function idOf(secret: Uint8Array): string {
   return keyIdOf(secret).toString("hex");
 }
 
-function isBefore(one: RecordPlace, other: RecordPlace | null): boolean {
+function isBefore(one: RecordVersion, other: RecordVersion | null): boolean {
   return other?.clusterId === one.clusterId && one.revision < other.revision;
 }
 
@@ -176,6 +267,6 @@ function isSame({ id }: RecordedKey, { keys, inUse }: KeyRing): boolean {
   return keys.some(({ number, secret }) => number === inUse && idOf(secret) === id);
 }
 
-function textOf({ keys, inUse, shutOut }: KeyRing): string {
-  return JSON.stringify([keys.map(({ number, secret }) => [number, idOf(secret)]), inUse, shutOut]);
+function textOf({ keys, inUse, revoked }: KeyRing): string {
+  return JSON.stringify([keys.map(({ number, secret }) => [number, idOf(secret)]), inUse, revoked]);
 }

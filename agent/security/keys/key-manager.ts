@@ -6,8 +6,13 @@ import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { type ClusterKeys, KEY_REPORT } from "./cluster-keys.ts";
-import { encodeJoinToken, type JoinToken, newTokenKey } from "./join-token.ts";
-import { JoinTokens, type RecordedToken } from "./join-tokens.ts";
+import {
+  formatJoinToken,
+  type JoinToken,
+  JoinTokens,
+  newTokenKey,
+  type RecordedToken,
+} from "./join-tokens.ts";
 import { KeyFetcher, KeyFollower, type KeyFollowerOptions } from "./key-fetcher.ts";
 import { KEY_RECORD, KEY_RECORD_BODY } from "./key-record.ts";
 import { encodeGrant, type ReceivedKeyRequest, readKeyRequest } from "./key-request.ts";
@@ -102,7 +107,7 @@ export class KeyManager {
     const members = [keys.nodeId, ...keys.trusted.filter((nodeId) => nodeId !== keys.nodeId)];
     const links = bus.links().filter(({ up }) => up);
     const brokers = [...new Set([...own(), ...links.map(({ url }) => url)])];
-    return { id, token: encodeJoinToken({ cluster, key, members, brokers }) };
+    return { id, token: formatJoinToken({ cluster, key, members, brokers }) };
   }
 
   listTokens(): Promise<readonly RecordedToken[]> {
@@ -177,7 +182,7 @@ export class KeyGranter {
     const { keys, tokens } = this.#options;
     const nodeId = nodeIdOfKey(publicKey);
     // A member does not use up a token that it may still present.
-    if (keys.trusted.includes(nodeId) && !keys.ring.shutOut.includes(nodeId)) return true;
+    if (keys.trusted.includes(nodeId) && !keys.ring.revoked.includes(nodeId)) return true;
     return token !== null && tokens.redeem(token, nodeId);
   }
 
@@ -186,9 +191,9 @@ export class KeyGranter {
     const second = Math.floor(clock.nowMs() / 1_000);
     if (second !== this.#second) this.#counts.clear();
     this.#second = second;
-    const asker = keys.trusted.includes(nodeId) ? nodeId : "others";
-    const count = (this.#counts.get(asker) ?? 0) + 1;
-    this.#counts.set(asker, count);
+    const requester = keys.trusted.includes(nodeId) ? nodeId : "others";
+    const count = (this.#counts.get(requester) ?? 0) + 1;
+    this.#counts.set(requester, count);
     return count <= REQUESTS_PER_SECOND_MAX;
   }
 }

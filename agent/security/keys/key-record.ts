@@ -24,7 +24,7 @@ export interface KeyRecord {
   /** The public keys of the nodes that the cluster keys are wrapped for, by node id. */
   readonly nodes: ReadonlyMap<string, Uint8Array>;
   /** Removed nodes that still know a valid key. All nodes ignore their messages. */
-  readonly shutOut: readonly string[];
+  readonly revoked: readonly string[];
   /** True if a rotation has been requested. */
   readonly isDue: boolean;
 }
@@ -40,14 +40,14 @@ export interface RecordedKey {
 /** Returns the record after the removal of a node. The node is ignored from then on, and a rotation will invalidate its key. */
 export function withoutNode(record: KeyRecord, nodeId: string): KeyRecord {
   // The node is already removed and its rotation is pending. A key created since then need not be rotated again.
-  if (isKeyCompromised(record) && record.shutOut.includes(nodeId) && !record.nodes.has(nodeId)) return record;
+  if (isKeyCompromised(record) && record.revoked.includes(nodeId) && !record.nodes.has(nodeId)) return record;
   const nodes = new Map([...record.nodes].filter(([known]) => known !== nodeId));
-  return { ...record, nodes, shutOut: [...new Set([...record.shutOut, nodeId])], isDue: true };
+  return { ...record, nodes, revoked: [...new Set([...record.revoked, nodeId])], isDue: true };
 }
 
 /** True while a removed node still knows a valid cluster key. The node itself is ignored, but it could use the key under a new identity. */
-export function isKeyCompromised({ shutOut, keys, isDue }: KeyRecord): boolean {
-  return shutOut.length > 0 && (isDue || keys.length > 1);
+export function isKeyCompromised({ revoked, keys, isDue }: KeyRecord): boolean {
+  return revoked.length > 0 && (isDue || keys.length > 1);
 }
 
 export const KEY_RECORD_BODY = struct<KeyRecord>({
@@ -55,6 +55,6 @@ export const KEY_RECORD_BODY = struct<KeyRecord>({
   keys: list(struct<RecordedKey>({ number: uint, id: text, wrapped: mapOf(bytes) })),
   inUse: uint,
   nodes: mapOf(bytes),
-  shutOut: list(text),
+  revoked: list(text),
   isDue: bool,
 });

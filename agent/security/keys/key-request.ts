@@ -1,8 +1,8 @@
 import { type KeyObject, randomBytes } from "node:crypto";
 import { CborReader, CborWriter } from "../../bus/cbor-fields.ts";
-import type { KeyRing } from "../../bus/seal/seal.ts";
+import type { KeyRing } from "../../bus/encryption/keys.ts";
 import { isSignedBy, nodeIdOfKey, publicKeyOf, signAs } from "../../platform/identity-key.ts";
-import type { RecordPlace } from "./kept-keys.ts";
+import type { RecordVersion } from "./cluster-keys.ts";
 import { unwrapKey, wrapKey } from "./wrapped-key.ts";
 
 /**
@@ -33,7 +33,7 @@ export interface ReceivedKeyRequest {
 interface Grant {
   readonly ring: KeyRing;
   /** The version of the key record that the keys come from. */
-  readonly place: RecordPlace;
+  readonly place: RecordVersion;
 }
 
 /** Context strings that bind each signature to its purpose. */
@@ -85,7 +85,7 @@ export class KeyRequest {
     const keys = wrapped.flatMap(([number, bytes]) => {
       return unwrapKey(bytes, { clusterId: place.clusterId, number }, this.#options.identity) ?? [];
     });
-    return keys.some(({ number }) => number === inUse) ? { ring: { keys, inUse, shutOut: [] }, place } : null;
+    return keys.some(({ number }) => number === inUse) ? { ring: { keys, inUse, revoked: [] }, place } : null;
   }
 }
 

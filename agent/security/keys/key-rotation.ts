@@ -1,5 +1,5 @@
 import type { Bus } from "../../bus/bus.ts";
-import { CLUSTER_KEY_BYTES, type ClusterKey, type KeyRing } from "../../bus/seal/seal.ts";
+import { CLUSTER_KEY_BYTES, type ClusterKey, type KeyRing } from "../../bus/encryption/keys.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { systemRandom } from "../../platform/random.ts";
@@ -61,7 +61,7 @@ export class KeyRotation {
     const text = JSON.stringify([record?.inUse, record?.keys.map(({ number }) => number)]);
     if (text !== this.#stage.text) this.#stage = { text, sinceMs: clock.nowMs() };
     const next = nextKeyRecord({
-      ...{ clusterId, record, ring: keys.ring, isOperators: keys.origin === "operator" },
+      ...{ clusterId, record, ring: keys.ring, isFromOperator: keys.origin === "operator" },
       nodes: new Map(nodeIds.map((nodeId) => [nodeId, bus.publicKeyOf(nodeId)])),
       reports: [keys.report, ...nodeIds.flatMap((nodeId) => this.#reportOf(nodeId) ?? [])],
       isOverdue: clock.nowMs() - this.#stage.sinceMs >= STAGE_MS_MAX,
@@ -115,7 +115,7 @@ export interface KeysView {
   /** The leader's own keys. */
   readonly ring: KeyRing;
   /** True if an operator has given the leader a key that is not in the record. */
-  readonly isOperators: boolean;
+  readonly isFromOperator: boolean;
   /** The members' public keys by node id. The value is null if this leader has not seen the key. */
   readonly nodes: ReadonlyMap<string, Uint8Array | null>;
   /** The reports of the reachable members. */
@@ -135,10 +135,10 @@ interface KeyStep {
  * must wait. Each step is self-contained, so a new leader can resume after any of them.
  */
 export function nextKeyRecord(view: KeysView): KeyStep | null {
-  const { record, ring, isOperators, isOverdue, reports } = view;
+  const { record, ring, isFromOperator, isOverdue, reports } = view;
   const inUse = ring.keys.find(({ number }) => number === ring.inUse);
   if (inUse === undefined) return null;
-  if (record === null || isOperators || record.clusterId !== view.clusterId)
+  if (record === null || isFromOperator || record.clusterId !== view.clusterId)
     return { record: firstRecord(view, inUse), why: "stored the current key" };
   // Wait until the leader's own key ring has caught up with the record.
   if (!record.keys.every(({ id }) => ring.keys.some(({ secret }) => idOf(secret) === id))) return null;
@@ -152,10 +152,10 @@ export function nextKeyRecord(view: KeysView): KeyStep | null {
     return isDone("newest") ? { record: { ...record, inUse: newest }, why: "switched to the new key" } : null;
   if (record.keys.length > 1) {
     if (!isDone("inUse")) return null;
-    // A node removed since the new key was created knows that key too, so it stays shut out. So does a removed node that is listed as a
+    // A node removed since the new key was created knows that key too, so it stays revoked. So does a removed node that is listed as a
     // member again: it can return only with a join token.
-    const shutOut = record.shutOut.filter((nodeId) => record.isDue || view.nodes.has(nodeId));
-    return { record: { ...record, keys: record.keys.slice(-1), shutOut }, why: "retired the old key" };
+    const revoked = record.revoked.filter((nodeId) => record.isDue || view.nodes.has(nodeId));
+    return { record: { ...record, keys: record.keys.slice(-1), revoked }, why: "retired the old key" };
   }
   if (!record.isDue) return null;
   const nodes = knownNodes(view);
@@ -170,8 +170,8 @@ function firstRecord(view: KeysView, inUse: ClusterKey): KeyRecord {
   const key = { ...inUse, number: Math.max(inUse.number, newest + 1) };
   const nodes = knownNodes(view);
   const keys = [recordedKey(key, nodes, clusterId)];
-  const { shutOut = [], isDue = false } = record ?? {};
-  return { clusterId, keys, inUse: key.number, nodes, shutOut, isDue };
+  const { revoked = [], isDue = false } = record ?? {};
+  return { clusterId, keys, inUse: key.number, nodes, revoked, isDue };
 }
 
 /** Null if every node has what it needs. */
@@ -187,7 +187,7 @@ function withMissing(record: KeyRecord, view: KeysView): KeyRecord | null {
 }
 
 function knownNodes({ nodes, record }: KeysView): ReadonlyMap<string, Uint8Array> {
-  const isIn = (nodeId: string): boolean => record?.shutOut.includes(nodeId) !== true;
+  const isIn = (nodeId: string): boolean => record?.revoked.includes(nodeId) !== true;
   const known = [...nodes].map(([nodeId, key]) => [nodeId, key ?? record?.nodes.get(nodeId)] as const);
   return new Map(known.flatMap(([nodeId, key]) => (key && isIn(nodeId) ? [[nodeId, key] as const] : [])));
 }

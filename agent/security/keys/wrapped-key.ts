@@ -4,9 +4,11 @@ import {
   agree,
   agreementKeyOf,
   type ClusterKey,
+  decrypt,
+  deriveKey,
+  Encryptor,
   newAgreementKey,
-} from "../../bus/seal/seal.ts";
-import { deriveKey, openSealed, Sealer } from "../../bus/seal/sealer.ts";
+} from "../../bus/encryption/keys.ts";
 
 /** The length of both public and private keys. */
 const KEY_BYTES = 32;
@@ -17,26 +19,34 @@ const KEY_BYTES = 32;
  *
  * Returns null if the receiver's public key is invalid.
  */
-export function sealFor(receiver: Uint8Array, purpose: readonly string[], plain: Uint8Array): Buffer | null {
+export function encryptFor(
+  receiver: Uint8Array,
+  purpose: readonly string[],
+  plain: Uint8Array,
+): Buffer | null {
   const once = newAgreementKey();
   const to = agreementKeyOfPublic(receiver);
   const shared = agree(once, to);
   if (shared === null) return null;
-  return new Sealer().seal(deriveKey(shared, [once.publicKey, to], purpose), once.publicKey, plain);
+  return new Encryptor().encrypt(deriveKey(shared, [once.publicKey, to], purpose), once.publicKey, plain);
 }
 
-/** Decrypts the result of `sealFor`. Returns null if it was encrypted for another identity or purpose. */
-export function openWith(identity: KeyObject, purpose: readonly string[], sealed: Uint8Array): Buffer | null {
-  const packet = Buffer.from(sealed);
+/** Decrypts the result of `encryptFor`. Returns null if it was encrypted for another identity or purpose. */
+export function decryptWith(
+  identity: KeyObject,
+  purpose: readonly string[],
+  encrypted: Uint8Array,
+): Buffer | null {
+  const packet = Buffer.from(encrypted);
   const once = packet.subarray(0, KEY_BYTES);
   const own = agreementKeyOfIdentity(identity);
   const shared = agree(own, once);
-  return shared && openSealed(deriveKey(shared, [once, own.publicKey], purpose), KEY_BYTES, packet);
+  return shared && decrypt(deriveKey(shared, [once, own.publicKey], purpose), KEY_BYTES, packet);
 }
 
 /** Encrypts a cluster key for one node, bound to the cluster id and key number. Returns null if the receiver's public key is invalid. */
 export function wrapKey(key: ClusterKey, clusterId: string, receiver: Uint8Array): Buffer | null {
-  return sealFor(receiver, purposeOf(clusterId, key.number), key.secret);
+  return encryptFor(receiver, purposeOf(clusterId, key.number), key.secret);
 }
 
 /** Returns null if the key was wrapped for another identity, cluster or key number. */
@@ -45,7 +55,7 @@ export function unwrapKey(
   { clusterId, number }: { readonly clusterId: string; readonly number: number },
   identity: KeyObject,
 ): ClusterKey | null {
-  const secret = openWith(identity, purposeOf(clusterId, number), wrapped);
+  const secret = decryptWith(identity, purposeOf(clusterId, number), wrapped);
   return secret && { number, secret };
 }
 

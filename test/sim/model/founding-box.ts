@@ -149,7 +149,7 @@ export class FoundingBox {
 /** The part of the bus that `Membership` uses without encryption. */
 class FoundingBus
   extends SimTransport
-  implements Pick<Bus, "duplicate" | "announce" | "awayMs" | "links" | "unheard">
+  implements Pick<Bus, "duplicate" | "announce" | "awayMs" | "links" | "keyMismatches">
 {
   told: PresenceBody | null = null;
 
@@ -166,7 +166,7 @@ class FoundingBus
     return [];
   }
 
-  unheard(): readonly [] {
+  keyMismatches(): readonly [] {
     return [];
   }
 }

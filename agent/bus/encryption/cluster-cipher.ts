@@ -1,5 +1,7 @@
-import type { KeyObject } from "node:crypto";
+import { createSecretKey, type KeyObject } from "node:crypto";
+import type { Clock } from "../../platform/clock.ts";
 import {
+  derive,
   isSignedBy,
   nodeIdOfKey,
   PUBLIC_KEY_BYTES,
@@ -8,26 +10,62 @@ import {
   signAs,
 } from "../../platform/identity-key.ts";
 import { invariant } from "../../platform/invariant.ts";
+import type { Logger } from "../../platform/logger.ts";
+import type { BusCounters } from "../bus-counters.ts";
 import { isNewerSession, PRESENCE, type PresenceMessage } from "../presence.ts";
 import {
   agree,
+  CIPHER_KEY_BYTES,
   type ClusterKey,
-  DIRECT_DATAGRAM,
+  decrypt,
+  deriveKey,
+  Encryptor,
   KEYLESS_RING,
   type KeyRing,
   keyIdOf,
   newAgreementKey,
-  type OpenedDatagram,
-  SEALED_DATAGRAM,
-  SEALED_PRESENCE,
-  type SealFault,
-  SIGNED_WILL,
-  type TlsPeer,
-} from "./seal.ts";
-import { CHANNEL_ID_BYTES, type Channel, channelBetween, deriveKey, openSealed, Sealer } from "./sealer.ts";
+} from "./keys.ts";
+
+/**
+ * The reason why a packet could not be decrypted:
+ *
+ * - `sender-keyless`: the sender has no cluster key (it uses `KEYLESS_RING`), and this node has one;
+ * - `receiver-keyless`: the sender has a cluster key, and this node has none;
+ * - `wrong-key`: the packet uses another cluster key, or is corrupt or forged;
+ * - `misdirected`: the packet is for a channel that this process does not have, for example one of this node's previous process;
+ * - `malformed`: the bytes are not a packet.
+ */
+export const DECRYPT_FAILURES = [
+  "sender-keyless",
+  "receiver-keyless",
+  "wrong-key",
+  "misdirected",
+  "malformed",
+] as const;
+export type DecryptFailure = (typeof DECRYPT_FAILURES)[number];
+
+export interface DecryptedDatagram {
+  readonly plain: Buffer;
+  /** The sender's node ID, as the channel proves it. */
+  readonly from: string;
+}
+
+/**
+ * The node at the other end of the connection that carries a packet, as its certificate proves. Null without TLS, and if a broker stands
+ * between the connection and this process.
+ */
+export type TlsPeer = string | null;
+
+/** The first byte of each kind of packet. */
+export const ENCRYPTED_DATAGRAM = 1;
+export const ENCRYPTED_PRESENCE = 2;
+export const SIGNED_WILL = 3;
+/** 4 and 5 are `UNAUTHENTICATED_REQUEST` and `UNAUTHENTICATED_RESPONSE`. */
+export const DIRECT_DATAGRAM = 6;
 
 /** This prefix of a key's ID is enough to distinguish the few keys in a ring. */
 const SHORT_ID_BYTES = 4;
+export const CHANNEL_ID_BYTES = 8;
 const PROCESS_BYTES = 32;
 const PROOF_BYTES = PUBLIC_KEY_BYTES + SIGNATURE_BYTES;
 const DATAGRAM_HEADER_BYTES = 1 + CHANNEL_ID_BYTES;
@@ -59,7 +97,7 @@ interface Peer {
   >;
 }
 
-export interface ClusterSealOptions {
+export interface ClusterCipherOptions {
   readonly cluster: string;
   /** The Ed25519 key from which the node ID is derived. */
   readonly identity: KeyObject;
@@ -82,8 +120,8 @@ export interface ClusterSealOptions {
  * A node signs its process key in its presence, so no member can impersonate another. A last will is only signed, because the broker stores
  * it at connect time and that cluster key may since have been retired. It reveals nothing except which connection ended.
  */
-export class ClusterSeal {
-  readonly #sealer = new Sealer();
+export class ClusterCipher {
+  readonly #encryptor = new Encryptor();
   readonly #agreement = newAgreementKey();
   readonly #cluster: string;
   readonly #identity: KeyObject;
@@ -95,9 +133,9 @@ export class ClusterSeal {
   readonly #receiving = new Map<string, { readonly from: string; readonly key: KeyObject }>();
   #ring: readonly RingKey[] = [];
   #inUse: RingKey;
-  #shutOut: ReadonlySet<string> = new Set();
+  #revoked: ReadonlySet<string> = new Set();
 
-  constructor({ cluster, identity, ring, peersMax }: ClusterSealOptions) {
+  constructor({ cluster, identity, ring, peersMax }: ClusterCipherOptions) {
     this.#cluster = cluster;
     this.#identity = identity;
     this.#publicKey = publicKeyOf(identity);
@@ -107,51 +145,51 @@ export class ClusterSeal {
   }
 
   /** Encrypts for the current process of the node `to`. Null until that node's presence has arrived. */
-  sealDatagram(to: string, plain: Buffer, tlsPeer: TlsPeer = null): Buffer | null {
+  encryptDatagram(to: string, plain: Buffer, tlsPeer: TlsPeer = null): Buffer | null {
     const channel = this.#peers.get(to)?.channels.get(this.#inUse.number);
     if (channel === undefined) return null;
     if (tlsPeer === to) return Buffer.concat([channel.directHeader, plain]);
-    return this.#sealer.seal(channel.sending.key, channel.header, plain);
+    return this.#encryptor.encrypt(channel.sending.key, channel.header, plain);
   }
 
-  openDatagram(packet: Buffer, tlsPeer: TlsPeer = null): OpenedDatagram | SealFault {
+  decryptDatagram(packet: Buffer, tlsPeer: TlsPeer = null): DecryptedDatagram | DecryptFailure {
     const isDirect = packet[0] === DIRECT_DATAGRAM;
-    if (packet[0] !== SEALED_DATAGRAM && !isDirect) return "malformed";
+    if (packet[0] !== ENCRYPTED_DATAGRAM && !isDirect) return "malformed";
     if (packet.length < DATAGRAM_HEADER_BYTES) return "malformed";
     const channel = this.#receiving.get(nameOf(packet.subarray(1, DATAGRAM_HEADER_BYTES)));
     if (channel === undefined) return "misdirected";
-    if (isDirect && tlsPeer !== channel.from) return "unopened";
+    if (isDirect && tlsPeer !== channel.from) return "wrong-key";
     const plain = isDirect
       ? packet.subarray(DATAGRAM_HEADER_BYTES)
-      : openSealed(channel.key, DATAGRAM_HEADER_BYTES, packet);
-    return plain === null ? "unopened" : { plain, from: channel.from };
+      : decrypt(channel.key, DATAGRAM_HEADER_BYTES, packet);
+    return plain === null ? "wrong-key" : { plain, from: channel.from };
   }
 
   /** Encrypts for all holders of the cluster key, including those that connect later. A last will is only signed. */
-  sealPresence(message: PresenceMessage): Buffer {
+  encryptPresence(message: PresenceMessage): Buffer {
     if (!message.up) {
       const brief = PRESENCE.encode({ ...message, body: null });
-      return Buffer.concat([Buffer.from([SIGNED_WILL]), this.#sign("farewell", [brief]), brief]);
+      return Buffer.concat([Buffer.from([SIGNED_WILL]), this.#sign("last will", [brief]), brief]);
     }
     const process = this.#agreement.publicKey;
     const plain = PRESENCE.encode(message);
-    const header = Buffer.concat([Buffer.from([SEALED_PRESENCE]), this.#inUse.shortId, process]);
+    const header = Buffer.concat([Buffer.from([ENCRYPTED_PRESENCE]), this.#inUse.shortId, process]);
     const proof = this.#sign("presence", [process, plain]);
     const key = this.#presenceKey(this.#inUse, this.#nodeId, process);
-    return this.#sealer.seal(key, header, Buffer.concat([proof, plain]));
+    return this.#encryptor.encrypt(key, header, Buffer.concat([proof, plain]));
   }
 
   /** Accepts only a message that the node `nodeId` has signed. Opens the channels to that node's process. */
-  openPresence(nodeId: string, packet: Buffer): PresenceMessage | SealFault {
+  decryptPresence(nodeId: string, packet: Buffer): PresenceMessage | DecryptFailure {
     if (packet[0] === SIGNED_WILL) return this.#openWill(nodeId, packet);
-    if (packet[0] !== SEALED_PRESENCE || packet.length < PRESENCE_HEADER_BYTES) return "malformed";
+    if (packet[0] !== ENCRYPTED_PRESENCE || packet.length < PRESENCE_HEADER_BYTES) return "malformed";
     const keyId = packet.subarray(1, PROCESS_AT);
     const ringKey = this.#ring.find(({ shortId }) => shortId.equals(keyId));
     if (ringKey === undefined) return mismatchOf(this.#inUse.shortId, keyId);
-    if (this.#shutOut.has(nodeId)) return "unopened";
+    if (this.#revoked.has(nodeId)) return "wrong-key";
     const process = packet.subarray(PROCESS_AT, PRESENCE_HEADER_BYTES);
-    const plain = openSealed(this.#presenceKey(ringKey, nodeId, process), PRESENCE_HEADER_BYTES, packet);
-    if (plain === null) return "unopened";
+    const plain = decrypt(this.#presenceKey(ringKey, nodeId, process), PRESENCE_HEADER_BYTES, packet);
+    if (plain === null) return "wrong-key";
     const message = this.#verify(nodeId, "presence", [process], plain);
     if (typeof message === "string") return message;
     // The others have completed a key rotation that this node missed while stopped, and may no longer accept the old key.
@@ -175,14 +213,14 @@ export class ClusterSeal {
     this.#inUse = this.#take(ring);
     for (const peer of this.#peers.values()) {
       this.#forgetChannels(peer);
-      if (this.#shutOut.has(peer.nodeId)) this.#peers.delete(peer.nodeId);
+      if (this.#revoked.has(peer.nodeId)) this.#peers.delete(peer.nodeId);
       else this.#openChannels(peer);
     }
   }
 
   /** Installs the ring, and returns the key in use. */
-  #take({ keys, inUse, shutOut }: KeyRing): RingKey {
-    this.#shutOut = new Set(shutOut);
+  #take({ keys, inUse, revoked }: KeyRing): RingKey {
+    this.#revoked = new Set(revoked);
     this.#ring = keys.map((key) => ({ ...key, shortId: shortIdOf(key) }));
     const found = this.#ring.find(({ number }) => number === inUse);
     invariant(found !== undefined, "the cluster key in use is not in the ring");
@@ -190,8 +228,8 @@ export class ClusterSeal {
   }
 
   /** Anyone with an identity key can sign a will without the cluster key, so a will may only say that a connection has ended. */
-  #openWill(nodeId: string, packet: Buffer): PresenceMessage | SealFault {
-    const message = this.#verify(nodeId, "farewell", [], packet.subarray(1));
+  #openWill(nodeId: string, packet: Buffer): PresenceMessage | DecryptFailure {
+    const message = this.#verify(nodeId, "last will", [], packet.subarray(1));
     return typeof message !== "string" && (message.up || message.body !== null) ? "malformed" : message;
   }
 
@@ -199,24 +237,24 @@ export class ClusterSeal {
     return deriveKey(secret, [process], ["presence", this.#cluster, nodeId]);
   }
 
-  #sign(what: "presence" | "farewell", parts: readonly Uint8Array[]): Buffer {
+  #sign(what: "presence" | "last will", parts: readonly Uint8Array[]): Buffer {
     return Buffer.concat([this.#publicKey, signAs(this.#identity, `${what} ${this.#cluster}`, parts)]);
   }
 
   /** `signed` consists of a public key, a signature and the message. The signature covers `before` and the message. */
   #verify(
     nodeId: string,
-    what: "presence" | "farewell",
+    what: "presence" | "last will",
     before: readonly Uint8Array[],
     signed: Buffer,
-  ): PresenceMessage | SealFault {
+  ): PresenceMessage | DecryptFailure {
     const publicKey = signed.subarray(0, PUBLIC_KEY_BYTES);
     const signature = signed.subarray(PUBLIC_KEY_BYTES, PROOF_BYTES);
     const plain = signed.subarray(PROOF_BYTES);
     const isProved =
       nodeIdOfKey(publicKey) === nodeId &&
       isSignedBy(publicKey, signature, `${what} ${this.#cluster}`, [...before, plain]);
-    return isProved ? (PRESENCE.tryDecode(plain) ?? "malformed") : "unopened";
+    return isProved ? (PRESENCE.tryDecode(plain) ?? "malformed") : "wrong-key";
   }
 
   #meet(said: {
@@ -255,7 +293,7 @@ export class ClusterSeal {
       const sending = channelBetween(own, peer, secrets);
       const receiving = channelBetween(peer, own, secrets);
       this.#receiving.set(nameOf(receiving.id), { from, key: receiving.key });
-      const header = Buffer.concat([Buffer.from([SEALED_DATAGRAM]), sending.id]);
+      const header = Buffer.concat([Buffer.from([ENCRYPTED_DATAGRAM]), sending.id]);
       const directHeader = Buffer.concat([Buffer.from([DIRECT_DATAGRAM]), sending.id]);
       return [number, { sending, header, directHeader, receiving }] as const;
     };
@@ -272,12 +310,97 @@ function shortIdOf({ secret }: ClusterKey): Buffer {
 }
 
 /** Classifies two different keys, given by their short IDs. */
-function mismatchOf(own: Buffer, other: Buffer): SealFault {
-  if (KEYLESS_IDS.some((id) => id.equals(other))) return "unsealed";
-  return KEYLESS_IDS.some((id) => id.equals(own)) ? "sealed" : "unopened";
+function mismatchOf(own: Buffer, other: Buffer): DecryptFailure {
+  if (KEYLESS_IDS.some((id) => id.equals(other))) return "sender-keyless";
+  return KEYLESS_IDS.some((id) => id.equals(own)) ? "receiver-keyless" : "wrong-key";
 }
 
 /** Turns an ID into a map key, with one character for each byte. */
 function nameOf(id: Buffer): string {
   return id.toString("latin1");
+}
+
+/** One end of a channel: a process of a node. */
+interface ChannelEnd {
+  readonly nodeId: string;
+  /** The public half of the process's `AgreementKey`, which is unique to that process. */
+  readonly process: Uint8Array;
+}
+
+/** A one-way channel for datagrams from one process to another, under one cluster key. */
+interface Channel {
+  /** An 8-byte ID that identifies the channel to its receiver, and reveals nothing to others. */
+  readonly id: Buffer;
+  readonly key: KeyObject;
+}
+
+/**
+ * Derives a channel from the secret that only the two processes share. No other member can send on it. Recorded traffic cannot be replayed
+ * once either process has ended, or decrypted by someone who later obtains the cluster key.
+ */
+function channelBetween(
+  from: ChannelEnd,
+  to: ChannelEnd,
+  secrets: { readonly cluster: string; readonly clusterKey: Uint8Array; readonly shared: Uint8Array },
+): Channel {
+  const { cluster, clusterKey, shared } = secrets;
+  const secret = Buffer.concat([clusterKey, shared]);
+  const purpose = ["datagram", cluster, from.nodeId, to.nodeId];
+  const derived = derive(secret, [from.process, to.process], purpose, CHANNEL_ID_BYTES + CIPHER_KEY_BYTES);
+  return {
+    id: derived.subarray(0, CHANNEL_ID_BYTES),
+    key: createSecretKey(derived.subarray(CHANNEL_ID_BYTES)),
+  };
+}
+
+const LOG_INTERVAL_MS = 60_000;
+
+const COUNTERS = {
+  "sender-keyless": "droppedSenderKeyless",
+  "receiver-keyless": "droppedReceiverKeyless",
+  "wrong-key": "droppedWrongKey",
+  misdirected: "droppedMisdirected",
+  malformed: "droppedMalformed",
+} as const satisfies Readonly<Record<DecryptFailure, keyof BusCounters>>;
+
+/** Advice for the operator; null if no action is needed. */
+const ADVICE: Readonly<Record<DecryptFailure, string | null>> = {
+  "sender-keyless":
+    "Ignoring an agent that uses this cluster's name but has no cluster key. Start it with this cluster's key (--key), or stop it.",
+  "receiver-keyless":
+    "This node has no cluster key, but other nodes with the same cluster name do. Start this node with their key (--key).",
+  "wrong-key":
+    "Cannot decrypt a message: it is forged or uses another cluster key. To join, a node needs a join token or the current key (trivet key show, then --key).",
+  // This is normal after a restart, until the others see the new process.
+  misdirected: null,
+  malformed: null,
+};
+
+/** Counts decryption failures by reason, and logs advice at most once a minute for each. */
+export class SealFaults {
+  readonly #counters: BusCounters;
+  readonly #clock: Clock;
+  readonly #logger: Logger;
+  readonly #loggedMs = new Map<DecryptFailure, number>();
+
+  constructor(options: {
+    readonly counters: BusCounters;
+    readonly clock: Clock;
+    readonly logger: Logger;
+  }) {
+    this.#counters = options.counters;
+    this.#clock = options.clock;
+    this.#logger = options.logger;
+  }
+
+  /** `from` is the claimed sender, or null if it is unknown. */
+  note(fault: DecryptFailure, from: string | null): void {
+    this.#counters[COUNTERS[fault]] += 1;
+    const advice = ADVICE[fault];
+    const nowMs = this.#clock.nowMs();
+    const loggedMs = this.#loggedMs.get(fault) ?? Number.NEGATIVE_INFINITY;
+    if (advice === null || nowMs - loggedMs < LOG_INTERVAL_MS) return;
+    this.#loggedMs.set(fault, nowMs);
+    this.#logger.log("warn", advice, from === null ? {} : { from });
+  }
 }

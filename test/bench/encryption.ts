@@ -1,7 +1,15 @@
 import type { Bus, BusOptions } from "../../agent/bus/bus.ts";
-import { ringOf } from "../../agent/bus/seal/seal.ts";
+import { ringOf } from "../../agent/bus/encryption/keys.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
-import { meshed, nodeIdOf, openBus, presenceMessageOf, sealed, sealOf, urlOf } from "../bus/bus-fixture.ts";
+import {
+  cipherOf,
+  encrypted,
+  meshed,
+  nodeIdOf,
+  openBus,
+  presenceMessageOf,
+  urlOf,
+} from "../bus/bus-fixture.ts";
 import { nodeWithCertificate } from "../security/node-with-certificate.ts";
 
 /**
@@ -57,16 +65,16 @@ function measure(a: Bus, to: string, body: Buffer, count: number): Promise<numbe
 const median = (figures: readonly number[]): number =>
   figures.toSorted((a, b) => a - b)[Math.floor(figures.length / 2)] ?? Number.NaN;
 
-const [sender, receiver] = [sealOf("a"), sealOf("b")];
-sender.openPresence(nodeIdOf("b"), receiver.sealPresence(presenceMessageOf("b")));
-receiver.openPresence(nodeIdOf("a"), sender.sealPresence(presenceMessageOf("a")));
+const [sender, receiver] = [cipherOf("a"), cipherOf("b")];
+sender.decryptPresence(nodeIdOf("b"), receiver.encryptPresence(presenceMessageOf("b")));
+receiver.decryptPresence(nodeIdOf("a"), sender.encryptPresence(presenceMessageOf("a")));
 
 /** Returns the microseconds of CPU that it takes to encrypt and decrypt an append and its answer. */
 function measureEncryption(bytes: number, count: number): number {
   const messages = [Buffer.alloc(bytes, 1), ANSWER];
   const before = process.cpuUsage();
   for (let nth = 0; nth < count; nth++)
-    for (const plain of messages) receiver.openDatagram(sealed(sender, nodeIdOf("b"), plain));
+    for (const plain of messages) receiver.decryptDatagram(encrypted(sender, nodeIdOf("b"), plain));
   const { user, system } = process.cpuUsage(before);
   return (user + system) / count;
 }

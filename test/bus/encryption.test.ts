@@ -1,18 +1,17 @@
 import fc from "fast-check";
 import t from "tap";
 import type { Bus } from "../../agent/bus/bus.ts";
+import {
+  ClusterCipher,
+  DECRYPT_FAILURES,
+  type DecryptedDatagram,
+  type DecryptFailure,
+  ENCRYPTED_PRESENCE,
+  SIGNED_WILL,
+} from "../../agent/bus/encryption/cluster-cipher.ts";
+import { type KeyRing, ringOf } from "../../agent/bus/encryption/keys.ts";
 import { EnvelopeCodec } from "../../agent/bus/envelope.ts";
 import { PRESENCE, type PresenceMessage } from "../../agent/bus/presence.ts";
-import { ClusterSeal } from "../../agent/bus/seal/cluster-seal.ts";
-import {
-  type KeyRing,
-  type OpenedDatagram,
-  ringOf,
-  SEAL_FAULTS,
-  SEALED_PRESENCE,
-  type SealFault,
-  SIGNED_WILL,
-} from "../../agent/bus/seal/seal.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../../agent/bus/topics.ts";
 import { publicKeyOf, signAs } from "../../agent/platform/identity-key.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
@@ -20,26 +19,26 @@ import {
   Cable,
   CLUSTER,
   encodePlain,
+  encrypted,
   eventually,
   identityOf,
-  sealOf as keylessSealOf,
+  cipherOf as keylessCipherOf,
   meshed,
   openBus,
-  openSealedBus,
+  openBusWithKey,
   presenceOf,
   rawClient,
-  sealed,
   urlOf,
 } from "./bus-fixture.ts";
 
 const [A, B, C] = ["a", "b", "c"].map((digit) => identityOf(digit).nodeId) as [string, string, string];
 const KEY = Buffer.alloc(32, 7);
 const OTHER_KEY = Buffer.alloc(32, 8);
-const BOTH = { keys: [...ringOf(KEY).keys, { number: 2, secret: OTHER_KEY }], shutOut: [] };
+const BOTH = { keys: [...ringOf(KEY).keys, { number: 2, secret: OTHER_KEY }], revoked: [] };
 
 /** Of the node whose id begins with `digit`. */
-const sealOf = (digit: string, over: { readonly cluster?: string; readonly ring?: KeyRing } = {}) =>
-  new ClusterSeal({
+const cipherOf = (digit: string, over: { readonly cluster?: string; readonly ring?: KeyRing } = {}) =>
+  new ClusterCipher({
     ...{ identity: identityOf(digit).identity, ring: ringOf(KEY), cluster: CLUSTER, peersMax: 4 },
     ...over,
   });
@@ -50,12 +49,12 @@ const said = (nodeId: string, over: Partial<PresenceMessage> = {}): PresenceMess
 };
 
 /** `one` hears the presence of `other`, as every node does before it sends there. */
-function introduce(one: ClusterSeal, other: ClusterSeal, otherId: string, session = 1): void {
-  const opened = one.openPresence(otherId, other.sealPresence(said(otherId, { session })));
+function introduce(one: ClusterCipher, other: ClusterCipher, otherId: string, session = 1): void {
+  const opened = one.decryptPresence(otherId, other.encryptPresence(said(otherId, { session })));
   if (typeof opened === "string") throw new Error(`it does not open: ${opened}`);
 }
 
-const textOf = (opened: OpenedDatagram | PresenceMessage | SealFault): string => {
+const textOf = (opened: DecryptedDatagram | PresenceMessage | DecryptFailure): string => {
   if (typeof opened === "string") return `fault: ${opened}`;
   return "plain" in opened ? opened.plain.toString() : `${opened.nodeId} is ${opened.up ? "up" : "down"}`;
 };
@@ -66,41 +65,41 @@ function flip(packet: Buffer, bit: number): Buffer {
   return copy;
 }
 
-t.test("ClusterSeal", async (t) => {
-  const a = sealOf("a");
-  const b = sealOf("b");
+t.test("ClusterCipher", async (t) => {
+  const a = cipherOf("a");
+  const b = cipherOf("b");
   introduce(a, b, B);
   introduce(b, a, A);
 
-  await t.test("opens what was sealed for it, and tells by whom", async () => {
+  await t.test("opens what was encrypted for it, and tells by whom", async () => {
     fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), (body) => {
-        const opened = b.openDatagram(sealed(a, B, body));
+        const opened = b.decryptDatagram(encrypted(a, B, body));
         return typeof opened !== "string" && opened.from === A && opened.plain.equals(body);
       }),
     );
   });
 
-  await t.test("seals the same bytes differently each time, and shows none of them", async (t) => {
+  await t.test("encrypts the same bytes differently each time, and shows none of them", async (t) => {
     const secret = "a text that nobody is to see";
-    const packets = [sealed(a, B, secret), sealed(a, B, secret)];
-    const presence = [true, true, false].map((up) => a.sealPresence(said(A, { up })));
+    const packets = [encrypted(a, B, secret), encrypted(a, B, secret)];
+    const presence = [true, true, false].map((up) => a.encryptPresence(said(A, { up })));
     t.equal(new Set([...packets, ...presence].map(String)).size, 5);
     t.notOk(packets.some((packet) => packet.includes(secret.slice(0, 4))));
     t.notOk(
       presence.some((packet) => packet.includes("a name")),
-      "nor a will, which is not sealed",
+      "nor a will, which is not encrypted",
     );
   });
 
   await t.test("opens nothing that was changed in any bit, cut, or made longer", async (t) => {
-    const datagram = sealed(a, B, "text");
-    const words = [true, false].map((up) => a.sealPresence(said(A, { up })));
-    const isOpened = (packet: Buffer): boolean => typeof b.openPresence(A, packet) !== "string";
+    const datagram = encrypted(a, B, "text");
+    const words = [true, false].map((up) => a.encryptPresence(said(A, { up })));
+    const isOpened = (packet: Buffer): boolean => typeof b.decryptPresence(A, packet) !== "string";
     for (let bit = 0; bit < 8 * datagram.length; bit++)
-      if (typeof b.openDatagram(flip(datagram, bit)) !== "string") t.fail(`bit ${bit} of a datagram`);
+      if (typeof b.decryptDatagram(flip(datagram, bit)) !== "string") t.fail(`bit ${bit} of a datagram`);
     for (let length = 0; length < datagram.length; length++)
-      if (typeof b.openDatagram(datagram.subarray(0, length)) !== "string") t.fail(`${length} bytes`);
+      if (typeof b.decryptDatagram(datagram.subarray(0, length)) !== "string") t.fail(`${length} bytes`);
     for (const word of words) {
       for (let bit = 0; bit < 8 * word.length; bit++)
         if (isOpened(flip(word, bit))) t.fail(`bit ${bit} of a word that begins with ${word[0]}`);
@@ -109,99 +108,107 @@ t.test("ClusterSeal", async (t) => {
       t.notOk(isOpened(Buffer.concat([word, Buffer.alloc(1)])));
       t.ok(isOpened(word), "and this is as it was");
     }
-    t.equal(textOf(b.openDatagram(Buffer.concat([datagram, Buffer.alloc(1)]))), "fault: unopened");
-    t.equal(textOf(b.openDatagram(datagram)), "text");
+    t.equal(textOf(b.decryptDatagram(Buffer.concat([datagram, Buffer.alloc(1)]))), "fault: wrong-key");
+    t.equal(textOf(b.decryptDatagram(datagram)), "text");
   });
 
   await t.test("leaves the encryption to a TLS connection between sender and receiver", async (t) => {
     const text = Buffer.from("a text");
-    const direct = a.sealDatagram(B, text, B) ?? Buffer.alloc(0);
+    const direct = a.encryptDatagram(B, text, B) ?? Buffer.alloc(0);
     t.ok(direct.includes(text));
-    t.notOk(a.sealDatagram(B, text, C)?.includes(text), "not to another node's broker");
-    t.equal(textOf(b.openDatagram(direct, A)), "a text");
-    t.equal(textOf(b.openDatagram(direct, C)), "fault: unopened", "from another member");
-    t.equal(textOf(b.openDatagram(direct, null)), "fault: unopened", "from a broker");
-    t.equal(textOf(sealOf("b").openDatagram(direct, A)), "fault: misdirected", "for another process");
-    const rotated = sealOf("b");
-    const c = sealOf("c");
+    t.notOk(a.encryptDatagram(B, text, C)?.includes(text), "not to another node's broker");
+    t.equal(textOf(b.decryptDatagram(direct, A)), "a text");
+    t.equal(textOf(b.decryptDatagram(direct, C)), "fault: wrong-key", "from another member");
+    t.equal(textOf(b.decryptDatagram(direct, null)), "fault: wrong-key", "from a broker");
+    t.equal(textOf(cipherOf("b").decryptDatagram(direct, A)), "fault: misdirected", "for another process");
+    const rotated = cipherOf("b");
+    const c = cipherOf("c");
     introduce(rotated, c, C);
     introduce(c, rotated, B);
-    rotated.setRing({ ...ringOf(KEY), shutOut: [C] });
+    rotated.setRing({ ...ringOf(KEY), revoked: [C] });
     t.equal(
-      textOf(rotated.openDatagram(c.sealDatagram(B, text, B) ?? direct, C)),
+      textOf(rotated.decryptDatagram(c.encryptDatagram(B, text, B) ?? direct, C)),
       "fault: misdirected",
       "shut out",
     );
   });
 
   await t.test("opens nothing that is for another node, process, cluster or key", async (t) => {
-    const datagram = sealed(a, B, "text");
-    const presence = a.sealPresence(said(A));
-    t.equal(textOf(sealOf("c").openDatagram(datagram)), "fault: misdirected");
-    t.equal(textOf(sealOf("b").openDatagram(datagram)), "fault: misdirected", "the node was started again");
-    t.equal(textOf(a.openDatagram(datagram)), "fault: misdirected", "sent back");
-    t.equal(textOf(b.openPresence(C, presence)), "fault: unopened", "said to be of another node");
+    const datagram = encrypted(a, B, "text");
+    const presence = a.encryptPresence(said(A));
+    t.equal(textOf(cipherOf("c").decryptDatagram(datagram)), "fault: misdirected");
+    t.equal(
+      textOf(cipherOf("b").decryptDatagram(datagram)),
+      "fault: misdirected",
+      "the node was started again",
+    );
+    t.equal(textOf(a.decryptDatagram(datagram)), "fault: misdirected", "sent back");
+    t.equal(textOf(b.decryptPresence(C, presence)), "fault: wrong-key", "said to be of another node");
     for (const over of [{ cluster: "other" }, { ring: ringOf(OTHER_KEY) }]) {
-      const stranger = sealOf("a", over);
-      t.equal(textOf(b.openPresence(A, stranger.sealPresence(said(A)))), "fault: unopened");
+      const stranger = cipherOf("a", over);
+      t.equal(textOf(b.decryptPresence(A, stranger.encryptPresence(said(A)))), "fault: wrong-key");
     }
-    const foreign = sealOf("a", { cluster: "other" }).sealPresence(said(A, { up: false }));
-    t.equal(textOf(b.openPresence(A, foreign)), "fault: unopened", "a will for another cluster");
+    const foreign = cipherOf("a", { cluster: "other" }).encryptPresence(said(A, { up: false }));
+    t.equal(textOf(b.decryptPresence(A, foreign)), "fault: wrong-key", "a will for another cluster");
   });
 
   await t.test("lets no member speak as another", async (t) => {
-    const c = sealOf("c");
+    const c = cipherOf("c");
     // It has the cluster key, and all that A has ever said.
     for (const up of [true, false])
-      t.equal(textOf(b.openPresence(A, c.sealPresence(said(A, { up })))), "fault: unopened");
+      t.equal(textOf(b.decryptPresence(A, c.encryptPresence(said(A, { up })))), "fault: wrong-key");
     introduce(c, b, B);
-    t.equal(textOf(b.openDatagram(sealed(c, B, "x"))), "fault: misdirected", "nor before it was introduced");
+    t.equal(
+      textOf(b.decryptDatagram(encrypted(c, B, "x"))),
+      "fault: misdirected",
+      "nor before it was introduced",
+    );
     introduce(b, c, C);
-    const opened = b.openDatagram(sealed(c, B, "x"));
+    const opened = b.decryptDatagram(encrypted(c, B, "x"));
     t.equal(typeof opened === "string" ? opened : opened.from, C);
   });
 
   await t.test("distinguishes a node without a cluster key, and accepts nothing unencrypted", async (t) => {
-    const keyless = keylessSealOf("c");
-    t.equal(textOf(b.openPresence(C, keyless.sealPresence(said(C)))), "fault: unsealed");
-    t.equal(textOf(keyless.openPresence(A, a.sealPresence(said(A)))), "fault: sealed");
-    t.equal(textOf(keyless.openDatagram(sealed(a, B, "x"))), "fault: misdirected");
+    const keyless = keylessCipherOf("c");
+    t.equal(textOf(b.decryptPresence(C, keyless.encryptPresence(said(C)))), "fault: sender-keyless");
+    t.equal(textOf(keyless.decryptPresence(A, a.encryptPresence(said(A)))), "fault: receiver-keyless");
+    t.equal(textOf(keyless.decryptDatagram(encrypted(a, B, "x"))), "fault: misdirected");
     const codec = new EnvelopeCodec({ cluster: CLUSTER, nodeId: A, session: { current: 1 } });
-    for (const seal of [b, keyless]) {
+    for (const cipher of [b, keyless]) {
       t.equal(
-        textOf(seal.openDatagram(encodePlain(codec, B, 1, "x", Buffer.alloc(0), null))),
+        textOf(cipher.decryptDatagram(encodePlain(codec, B, 1, "x", Buffer.alloc(0), null))),
         "fault: malformed",
       );
-      t.equal(textOf(seal.openPresence(A, PRESENCE.encode(said(A)))), "fault: malformed");
+      t.equal(textOf(cipher.decryptPresence(A, PRESENCE.encode(said(A)))), "fault: malformed");
     }
   });
 
   await t.test("speaks to the newest process of a node, whatever is repeated of earlier ones", async (t) => {
-    const later = sealOf("b");
+    const later = cipherOf("b");
     introduce(later, a, A);
     introduce(a, later, B, 2);
     introduce(a, b, B, 1);
-    t.equal(textOf(later.openDatagram(sealed(a, B, "x"))), "x");
+    t.equal(textOf(later.decryptDatagram(encrypted(a, B, "x"))), "x");
     introduce(a, b, B, 3);
-    t.equal(textOf(b.openDatagram(sealed(a, B, "x"))), "x");
+    t.equal(textOf(b.decryptDatagram(encrypted(a, B, "x"))), "x");
   });
 
   await t.test("keeps the keys of so many nodes", async (t) => {
-    for (const digit of ["1", "2", "3", "4"]) introduce(a, sealOf(digit), identityOf(digit).nodeId);
-    t.equal(a.sealDatagram(B, Buffer.alloc(0)), null, "it made room");
+    for (const digit of ["1", "2", "3", "4"]) introduce(a, cipherOf(digit), identityOf(digit).nodeId);
+    t.equal(a.encryptDatagram(B, Buffer.alloc(0)), null, "it made room");
     introduce(a, b, B);
-    t.equal(textOf(b.openDatagram(sealed(a, B, "back"))), "back");
+    t.equal(textOf(b.decryptDatagram(encrypted(a, B, "back"))), "back");
   });
 
   await t.test(
     "refuses what is forged without a stack trace, which would take most of the time",
     async (t) => {
-      const [one, other] = [sealOf("a"), sealOf("b")];
+      const [one, other] = [cipherOf("a"), cipherOf("b")];
       introduce(one, other, B);
       introduce(other, one, A);
-      const forged = flip(sealed(one, B, "x"), 8 * 30);
+      const forged = flip(encrypted(one, B, "x"), 8 * 30);
       const deepWithin = (frames: number): unknown =>
-        frames === 0 ? other.openDatagram(forged) : deepWithin(frames - 1);
+        frames === 0 ? other.decryptDatagram(forged) : deepWithin(frames - 1);
       const { stackTraceLimit } = Error;
       const costOf = (framesKept: number): number => {
         Error.stackTraceLimit = framesKept;
@@ -210,7 +217,7 @@ t.test("ClusterSeal", async (t) => {
         const { user, system } = process.cpuUsage(since);
         return user + system;
       };
-      t.equal(deepWithin(0), "unopened");
+      t.equal(deepWithin(0), "wrong-key");
       const costs = Array.from({ length: 9 }, () => [costOf(200), costOf(0)] as const);
       Error.stackTraceLimit = stackTraceLimit;
       const [kept, none] = [0, 1].map((at) => Math.min(...costs.map((pair) => pair[at] ?? 0))) as [
@@ -222,7 +229,7 @@ t.test("ClusterSeal", async (t) => {
   );
 
   await t.test("opens none of hundreds of thousands of garbled packets, and never throws", async (t) => {
-    const good = [sealed(a, B, "x".repeat(40)), a.sealPresence(said(A))] as const;
+    const good = [encrypted(a, B, "x".repeat(40)), a.encryptPresence(said(A))] as const;
     const splice = fc.record({
       which: fc.constantFrom(...good),
       at: fc.nat(100),
@@ -230,8 +237,8 @@ t.test("ClusterSeal", async (t) => {
       insert: fc.uint8Array({ maxLength: 20 }),
     });
     const isRefused = (packet: Buffer): boolean => {
-      const results = [b.openDatagram(packet), b.openPresence(A, packet)];
-      return results.every((result) => typeof result === "string" && SEAL_FAULTS.includes(result));
+      const results = [b.decryptDatagram(packet), b.decryptPresence(A, packet)];
+      return results.every((result) => typeof result === "string" && DECRYPT_FAILURES.includes(result));
     };
     const garbled = fc.property(splice, ({ which, at, remove, insert }) => {
       const packet = Buffer.concat([which.subarray(0, at), insert, which.subarray(at + remove)]);
@@ -248,70 +255,71 @@ t.test("ClusterSeal", async (t) => {
   });
 });
 
-t.test("ClusterSeal with several cluster keys", async (t) => {
-  const [a, b] = [sealOf("a"), sealOf("b")];
+t.test("ClusterCipher with several cluster keys", async (t) => {
+  const [a, b] = [cipherOf("a"), cipherOf("b")];
   introduce(a, b, B);
   introduce(b, a, A);
   const isHeard = (): boolean =>
-    textOf(b.openDatagram(sealed(a, B, "x"))) === "x" && textOf(a.openDatagram(sealed(b, A, "y"))) === "y";
+    textOf(b.decryptDatagram(encrypted(a, B, "x"))) === "x" &&
+    textOf(a.decryptDatagram(encrypted(b, A, "y"))) === "y";
 
   await t.test("changes from one to the next without a word lost, node by node", async (t) => {
-    const before = sealed(a, B, "sent before");
+    const before = encrypted(a, B, "sent before");
     for (const inUse of [1, 2]) {
       a.setRing({ ...BOTH, inUse });
       t.ok(isHeard(), "only one of them has made the step");
       b.setRing({ ...BOTH, inUse });
       t.ok(isHeard());
-      t.equal(textOf(b.openDatagram(before)), "sent before");
+      t.equal(textOf(b.decryptDatagram(before)), "sent before");
     }
   });
 
   await t.test("takes the newer one of its keys once another node does", async (t) => {
-    const late = sealOf("c", { ring: { ...BOTH, inUse: 1 } });
+    const late = cipherOf("c", { ring: { ...BOTH, inUse: 1 } });
     introduce(late, a, A);
     t.equal(late.inUse, 2);
   });
 
   await t.test("opens nothing of a key that is gone, but for wills", async (t) => {
-    const [one, other] = [sealOf("a"), sealOf("b")];
+    const [one, other] = [cipherOf("a"), cipherOf("b")];
     introduce(one, other, B);
     introduce(other, one, A);
-    const words = [sealed(one, B, "x"), one.sealPresence(said(A))] as const;
-    const will = one.sealPresence(said(A, { up: false }));
-    for (const seal of [one, other]) seal.setRing({ keys: BOTH.keys.slice(1), inUse: 2, shutOut: [] });
-    t.equal(textOf(other.openDatagram(words[0])), "fault: misdirected");
-    t.equal(textOf(other.openPresence(A, words[1])), "fault: unopened");
-    t.equal(textOf(other.openPresence(A, will)), `${A} is down`);
-    t.equal(textOf(other.openDatagram(sealed(one, B, "y"))), "y");
+    const words = [encrypted(one, B, "x"), one.encryptPresence(said(A))] as const;
+    const will = one.encryptPresence(said(A, { up: false }));
+    for (const cipher of [one, other]) cipher.setRing({ keys: BOTH.keys.slice(1), inUse: 2, revoked: [] });
+    t.equal(textOf(other.decryptDatagram(words[0])), "fault: misdirected");
+    t.equal(textOf(other.decryptPresence(A, words[1])), "fault: wrong-key");
+    t.equal(textOf(other.decryptPresence(A, will)), `${A} is down`);
+    t.equal(textOf(other.decryptDatagram(encrypted(one, B, "y"))), "y");
   });
 
   await t.test("hears of who needs no key to say it that a connection ends, and nothing else", async (t) => {
     const { identity, nodeId } = identityOf("5");
     const sign = (message: PresenceMessage): Buffer => {
       const plain = PRESENCE.encode(message);
-      const proof = [publicKeyOf(identity), signAs(identity, `farewell ${CLUSTER}`, [plain])];
+      const proof = [publicKeyOf(identity), signAs(identity, `last will ${CLUSTER}`, [plain])];
       return Buffer.concat([Buffer.from([SIGNED_WILL]), ...proof, plain]);
     };
     const hear = (over: Partial<PresenceMessage>) =>
-      textOf(sealOf("a").openPresence(nodeId, sign(said(nodeId, over))));
+      textOf(cipherOf("a").decryptPresence(nodeId, sign(said(nodeId, over))));
     t.equal(hear({ up: false, body: null }), `${nodeId} is down`);
     t.equal(hear({ up: true }), "fault: malformed");
     t.equal(hear({ up: false }), "fault: malformed");
   });
 
   await t.test("does not hear who is shut out", async (t) => {
-    const [one, out] = ["1", "3"].map((digit) => sealOf(digit, { ring: { ...BOTH, inUse: 2 } })) as [
-      ClusterSeal,
-      ClusterSeal,
+    const [one, out] = ["1", "3"].map((digit) => cipherOf(digit, { ring: { ...BOTH, inUse: 2 } })) as [
+      ClusterCipher,
+      ClusterCipher,
     ];
     const outId = identityOf("3").nodeId;
     introduce(one, out, outId);
     introduce(out, one, identityOf("1").nodeId);
-    const word = sealed(out, identityOf("1").nodeId, "x");
-    one.setRing({ ...BOTH, inUse: 2, shutOut: [outId] });
-    t.equal(textOf(one.openDatagram(word)), "fault: misdirected");
-    t.equal(textOf(one.openPresence(outId, out.sealPresence(said(outId)))), "fault: unopened");
-    t.equal(one.sealDatagram(outId, Buffer.alloc(0)), null);
+    const word = encrypted(out, identityOf("1").nodeId, "x");
+    one.setRing({ ...BOTH, inUse: 2, revoked: [outId] });
+    t.equal(textOf(one.decryptDatagram(word)), "fault: misdirected");
+    t.equal(textOf(one.decryptPresence(outId, out.encryptPresence(said(outId)))), "fault: wrong-key");
+    t.equal(one.encryptDatagram(outId, Buffer.alloc(0)), null);
   });
 });
 
@@ -327,9 +335,9 @@ async function record(bus: Bus, nodeId: string) {
 t.test("nodes with one cluster key", async (t) => {
   const lines: string[] = [];
   const logger = { log: (_level: string, message: string) => lines.push(message) };
-  const a = await openSealedBus("a", KEY, { logger });
+  const a = await openBusWithKey("a", KEY, { logger });
   const limits = { presenceCommitIntervalMs: 200 };
-  const b = await openSealedBus("b", KEY, { seeds: [urlOf(a)], limits });
+  const b = await openBusWithKey("b", KEY, { seeds: [urlOf(a)], limits });
   const heard: string[] = [];
   a.onDatagram("x", (from, body) => heard.push(`${from[0]} ${Buffer.from(body)}`));
   a.handle("echo", (_from, body) => body);
@@ -363,7 +371,7 @@ t.test("nodes with one cluster key", async (t) => {
     t.strictSame(heard, ["b one"]);
     t.strictSame(events, []);
 
-    const next = await openSealedBus("c", KEY);
+    const next = await openBusWithKey("c", KEY);
     t.teardown(() => next.close());
     const replayer = await rawClient(urlOf(next), { clientId: `${A}-replayer` });
     for (const { payload } of recorded) replayer.client.publish(inboxTopic(CLUSTER, C), payload);
@@ -372,21 +380,21 @@ t.test("nodes with one cluster key", async (t) => {
   });
 
   await t.test("do not hear who has another key or none, and say so", async (t) => {
-    const stranger = await openSealedBus("d", OTHER_KEY, { seeds: [urlOf(a)] });
+    const stranger = await openBusWithKey("d", OTHER_KEY, { seeds: [urlOf(a)] });
     const open = await openBus("e", { seeds: [urlOf(a)] });
     t.teardown(() => Promise.all([stranger.close(), open.close()]));
-    const faults = (bus: Bus) => bus.unheard().map(({ nodeId, fault }) => `${nodeId[0]} ${fault}`);
+    const faults = (bus: Bus) => bus.keyMismatches().map(({ nodeId, fault }) => `${nodeId[0]} ${fault}`);
     await eventually("a knows of both", () => faults(a).length === 2);
     await eventually("they know of a and b", () => faults(stranger).length >= 2 && faults(open).length >= 2);
-    t.strictSame(faults(a).sort(), ["d unopened", "e unsealed"]);
-    t.ok(faults(open).includes("a sealed"));
-    t.ok(faults(stranger).includes("a unopened"));
+    t.strictSame(faults(a).sort(), ["d wrong-key", "e sender-keyless"]);
+    t.ok(faults(open).includes("a receiver-keyless"));
+    t.ok(faults(stranger).includes("a wrong-key"));
     for (const bus of [stranger, open]) t.equal(bus.peers().size, 0);
     t.strictSame([...a.peers().keys()], [B]);
     t.equal(new Set(lines.filter((line) => line.includes("--key"))).size, 2);
     t.equal(lines.filter((line) => line.includes("--key")).length, 2, "each said once");
     await Promise.all([stranger.close(), open.close()]);
-    await eventually("they have gone", () => a.unheard().length === 0);
+    await eventually("they have gone", () => a.keyMismatches().length === 0);
   });
 
   await t.test("are not hidden by what a client leaves in their name", async (t) => {
@@ -408,14 +416,14 @@ t.test("nodes with one cluster key", async (t) => {
 });
 
 t.test("what a node has said of itself, said again by a client of a broker", async (t) => {
-  const b = await openSealedBus("b", KEY);
+  const b = await openBusWithKey("b", KEY);
   const cable = await Cable.to(urlOf(b));
   b.announce(presenceOf("b", cable.url));
   const { client, records } = await record(b, A);
   const words = (first: number) =>
     records.filter(({ topic, payload }) => topic === presenceTopic(CLUSTER, A) && payload[0] === first);
   const limits = { keepaliveS: 1 };
-  const a = await openSealedBus("a", KEY, { listen: null, seeds: [cable.url], limits });
+  const a = await openBusWithKey("a", KEY, { listen: null, seeds: [cable.url], limits });
   t.teardown(async () => {
     client.end(true);
     await Promise.all([a.close(), b.close()]);
@@ -436,9 +444,12 @@ t.test("what a node has said of itself, said again by a client of a broker", asy
     await eventually("a is back", isUp);
     const events: string[] = [];
     const stop = b.onPeer(({ kind }) => events.push(kind));
-    const said = words(SEALED_PRESENCE).length;
+    const said = words(ENCRYPTED_PRESENCE).length;
     await repeat(words(SIGNED_WILL).map(({ payload }) => payload));
-    await eventually("a puts it right for those who come later", () => words(SEALED_PRESENCE).length > said);
+    await eventually(
+      "a puts it right for those who come later",
+      () => words(ENCRYPTED_PRESENCE).length > said,
+    );
     stop();
     t.strictSame(events, []);
   });
@@ -446,7 +457,7 @@ t.test("what a node has said of itself, said again by a client of a broker", asy
   await t.test("does not bring a dead one to life", async (t) => {
     await a.close();
     await eventually("a is gone", () => !isUp());
-    const past = words(SEALED_PRESENCE).map(({ payload }) => payload);
+    const past = words(ENCRYPTED_PRESENCE).map(({ payload }) => payload);
     t.ok(past.length > 1);
     await repeat(past);
     t.notOk(isUp());
