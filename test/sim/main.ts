@@ -5,17 +5,16 @@ import { addCounts, type Counts } from "./checks/tally.ts";
 import { listMarks } from "./marks.ts";
 import { huntAll, range } from "./mutations/hunt-all.ts";
 import { findMutation, MUTATIONS } from "./mutations/mutations.ts";
-import { parseRunOptions, type RunOptions } from "./run-options.ts";
+import { type RunOptions, readRunOptions } from "./run-options.ts";
 import type { SeedResult } from "./run-seed.ts";
 import { SeedPool } from "./seed-pool.ts";
 
-/** Of a run that does not say how many. */
+/** The default for `--seeds`. */
 const SEEDS = 1_000;
-/** How often a long run says how far it is. */
-const TELL_MS = 60_000;
+const PROGRESS_INTERVAL_MS = 60_000;
 
-/** `npm run sim`: see `RunOptions`. Exits with 1 on a violation, if a planted bug was not found, or if a long run has shown too little. */
-const options = parseRunOptions(process.argv.slice(2), availableParallelism());
+/** `npm run sim`: see `RunOptions`. Exits with 1 on a violation, if a planted bug was not found, or if a long run has covered too little. */
+const options = readRunOptions(process.argv.slice(2), availableParallelism());
 const isGood = options.mutations ? await huntMutations(options) : await runSeeds(options);
 process.exitCode = isGood ? 0 : 1;
 
@@ -27,16 +26,16 @@ async function runSeeds({ seed, first, seeds, mutation, jobs, secondsMax }: RunO
   const began = performance.now();
   const count = seeds ?? SEEDS;
   const wanted = isReplay ? [seed] : range(first, count);
-  let toldMs = began;
+  let reportedMs = began;
   try {
     await pool.run(wanted, isReplay, ({ result, marks }) => {
       results.push(result);
       for (const mark of marks) reached.add(mark);
       if (result.violation !== null) console.log(`seed ${result.seed}: VIOLATION: ${result.violation}`);
       const nowMs = performance.now();
-      if (nowMs - toldMs >= TELL_MS) {
+      if (nowMs - reportedMs >= PROGRESS_INTERVAL_MS) {
         console.error(`${results.length} of ${count} seeds after ${Math.round((nowMs - began) / 1000)} s`);
-        toldMs = nowMs;
+        reportedMs = nowMs;
       }
       return nowMs - began < secondsMax * 1000;
     });
@@ -52,7 +51,7 @@ async function runSeeds({ seed, first, seeds, mutation, jobs, secondsMax }: RunO
     for (const result of results)
       console.log(JSON.stringify({ ...result, violation: result.violation !== null }));
   const shortcomings = shortcomingsOf({ seeds: results.length, requests, missedMarks });
-  // A planted bug makes of a run what it likes.
+  // A planted bug may prevent the coverage that a normal run must reach.
   if (mutation === null) for (const shortcoming of shortcomings) console.log(`TOO LITTLE: ${shortcoming}`);
   console.log(summarize(results, seconds, marks, missedMarks));
   return (

@@ -2,23 +2,33 @@ import { parseArgs } from "node:util";
 
 export interface RunOptions {
   readonly first: number;
-  /** How many; null: the usual number, or for each planted bug its own. */
+  /** The number of seeds. If null, a run uses its default, and each planted bug its own. */
   readonly seeds: number | null;
-  /** Only this seed, with its log. */
+  /** Replays only this seed, and prints its log. */
   readonly seed: number | null;
   /** The name of the bug to plant. */
   readonly mutation: string | null;
-  /** Plant one after the other; each must be caught. */
+  /** Plants each bug in turn, and fails if one is not caught. */
   readonly mutations: boolean;
   readonly jobs: number;
-  /** No seed is begun after this time. */
+  /** No seed starts after this time. */
   readonly secondsMax: number;
 }
 
 const USAGE =
-  "npm run sim -- [--seeds N] [--first K] [--seed N] [--mutation NAME] [--mutations] [--jobs J] [--seconds S]";
+  "Usage: npm run sim -- [--seeds N] [--first K] [--seed N] [--mutation NAME] [--mutations] [--jobs J] [--seconds S]";
 
-export function parseRunOptions(args: readonly string[], jobs: number): RunOptions {
+/** Prints the usage and exits with 2 if the arguments are wrong. `jobs` is the default for `--jobs`. */
+export function readRunOptions(args: readonly string[], jobs: number): RunOptions {
+  try {
+    return parseRunOptions(args, jobs);
+  } catch (error) {
+    console.error(args.includes("--help") ? USAGE : `${(error as Error).message}\n${USAGE}`);
+    process.exit(2);
+  }
+}
+
+function parseRunOptions(args: readonly string[], jobs: number): RunOptions {
   const { values } = parseArgs({
     args: [...args],
     options: {
@@ -44,7 +54,6 @@ export function parseRunOptions(args: readonly string[], jobs: number): RunOptio
 
 function parseCount(text: string): number {
   const count = Number(text);
-  if (!Number.isSafeInteger(count) || count < 0)
-    throw new Error(`"${text}" is no whole number. Usage: ${USAGE}`);
+  if (!Number.isSafeInteger(count) || count < 0) throw new Error(`"${text}" is not a whole number.`);
   return count;
 }
