@@ -9,7 +9,7 @@ import { diskSpaceAt } from "../platform/files/disk-space.ts";
 import { NodeDirectory } from "../platform/files/node-directory.ts";
 import { systemFilesAt } from "../platform/files/system-files.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
-import { DiskWatch } from "../replica/snapshot/disk-watch.ts";
+import { DiskWatch } from "../replica/disk-state.ts";
 import type { AgentContext } from "./agent-context.ts";
 import type { OwnData } from "./node-data.ts";
 import type { Network } from "./node-network.ts";

@@ -9,7 +9,7 @@ import type { Services } from "../membership/view/service.ts";
 import type { ScoreCard } from "../placement/score-note.ts";
 import type { Scope } from "../platform/async/scope.ts";
 import type { Clock } from "../platform/clock.ts";
-import type { DiskWatch } from "../replica/snapshot/disk-watch.ts";
+import type { DiskWatch } from "../replica/disk-state.ts";
 
 /** The entries of the data directory that grow. */
 const FILES = ["app.db", "app.db-wal", "state.db", "state.db-wal", "raft"] as const;

@@ -6,8 +6,7 @@ import { type SyncTimes, timedDirectory } from "../placement/measure/measure-syn
 import type { Clock } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
-import { assertOneHistory, endUnproven } from "../replica/consensus/align-log.ts";
-import { isBlank } from "../replica/consensus/found-cluster.ts";
+import { assertOneHistory, endUnproven, isBlank } from "../replica/consensus/log-startup.ts";
 import type { Store } from "../store/store.ts";
 import { openSqliteStore } from "../store/worker/sqlite-store.ts";
 

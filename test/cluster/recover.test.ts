@@ -6,7 +6,7 @@ import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
 import { NodeStorage } from "../../agent/parts/node-storage.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
-import { foundCluster } from "../../agent/replica/consensus/found-cluster.ts";
+import { foundCluster } from "../../agent/replica/consensus/log-startup.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { freePorts } from "./free-ports.ts";
 import { plugIn } from "./plug-in.ts";

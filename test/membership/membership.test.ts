@@ -10,7 +10,7 @@ import { NodeStorage } from "../../agent/parts/node-storage.ts";
 import { NO_NOTE } from "../../agent/placement/score-note.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
-import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";
+import { DiskWatch } from "../../agent/replica/disk-state.ts";
 import { sampleScore } from "../api/sample-score.ts";
 import { openTestBus } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";

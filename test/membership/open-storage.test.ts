@@ -12,7 +12,7 @@ import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../agent/platform/identity-key.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { foundCluster } from "../../agent/replica/consensus/found-cluster.ts";
+import { foundCluster } from "../../agent/replica/consensus/log-startup.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { identityOf, openTestBus, presenceOf } from "../bus/bus-fixture.ts";
 import { until } from "../cluster/until.ts";

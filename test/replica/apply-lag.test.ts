@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { ApplyLag, isBehind } from "../../agent/replica/consensus/apply-lag.ts";
+import { ApplyLag, isBehind } from "../../agent/replica/consensus/applier.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 /** A member that hears its leader, and what it says after `ms` more. */

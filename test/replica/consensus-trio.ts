@@ -3,7 +3,7 @@ import { DurableLog } from "../../agent/log/durable-log.ts";
 import { Waiters } from "../../agent/platform/async/waiters.ts";
 import { NO_CONFIGURATION } from "../../agent/raft/types.ts";
 import { Consensus } from "../../agent/replica/consensus/consensus.ts";
-import { foundCluster } from "../../agent/replica/consensus/found-cluster.ts";
+import { foundCluster } from "../../agent/replica/consensus/log-startup.ts";
 import { Leadership } from "../../agent/replica/member/leadership.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import type { ReplicaFault } from "../../agent/replica/snapshot-request.ts";

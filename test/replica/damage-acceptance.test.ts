@@ -1,7 +1,7 @@
 import { t } from "tap";
 import type { ProgressState } from "../../agent/raft/progress.ts";
 import { DamageAcceptance } from "../../agent/replica/health/damage-acceptance.ts";
-import type { MemberReport } from "../../agent/replica/health/report-wire.ts";
+import type { MemberReport } from "../../agent/replica/health/member-reports.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { scopeFor } from "../platform/test-scope.ts";

@@ -1,11 +1,10 @@
 import { t } from "tap";
 import { InvariantError } from "../../agent/platform/invariant.ts";
 import type { TrivetError } from "../../agent/platform/trivet-error.ts";
-import type { DiskState } from "../../agent/replica/disk-state.ts";
+import { type DiskState, DiskWatch } from "../../agent/replica/disk-state.ts";
 import { DiskPressure } from "../../agent/replica/health/disk-pressure.ts";
-import type { MemberReport } from "../../agent/replica/health/report-wire.ts";
+import type { MemberReport } from "../../agent/replica/health/member-reports.ts";
 import { BARRIER, type Proposal } from "../../agent/replica/proposal.ts";
-import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

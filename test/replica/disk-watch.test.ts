@@ -4,8 +4,7 @@ import { join } from "node:path";
 import { t } from "tap";
 import { diskSpaceAt } from "../../agent/platform/files/disk-space.ts";
 import { InvariantError } from "../../agent/platform/invariant.ts";
-import { type DiskState, diskStateOf } from "../../agent/replica/disk-state.ts";
-import { DiskWatch } from "../../agent/replica/snapshot/disk-watch.ts";
+import { type DiskState, DiskWatch, diskStateOf } from "../../agent/replica/disk-state.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

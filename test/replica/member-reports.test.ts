@@ -2,8 +2,12 @@ import { t } from "tap";
 import type { Scope } from "../../agent/platform/async/scope.ts";
 import type { Digest } from "../../agent/replica/consensus/divergence.ts";
 import type { DiskState } from "../../agent/replica/disk-state.ts";
-import { MemberReports } from "../../agent/replica/health/member-reports.ts";
-import { MEMBER_REPORT, type MemberReport, VERDICT } from "../../agent/replica/health/report-wire.ts";
+import {
+  MEMBER_REPORT,
+  type MemberReport,
+  MemberReports,
+  VERDICT,
+} from "../../agent/replica/health/member-reports.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { RAW } from "../platform/raw-cbor.ts";

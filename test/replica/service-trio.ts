@@ -7,9 +7,8 @@ import type { Scope } from "../../agent/platform/async/scope.ts";
 import { type Clock, systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { LeaderAccess } from "../../agent/replica/client/leader-access.ts";
-import { LocalDatastore } from "../../agent/replica/client/local-datastore.ts";
-import { foundCluster } from "../../agent/replica/consensus/found-cluster.ts";
+import { LeaderAccess, LocalDatastore } from "../../agent/replica/client/local-datastore.ts";
+import { foundCluster } from "../../agent/replica/consensus/log-startup.ts";
 import { Replica } from "../../agent/replica/member/replica.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import type { Transport } from "../../agent/replica/ports.ts";
@@ -18,8 +17,8 @@ import { isStoreEnded, type Store } from "../../agent/store/store.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { testScope } from "../platform/test-scope.ts";
-import "../store/keep-sqlite.ts";
 import { MemoryNetwork } from "./memory-network.ts";
+import "../store/keep-sqlite.ts";
 
 const NODES = ["a", "b", "c"].map((letter) => letter.repeat(32));
 /** A machine that is busy for a moment must not change the leader, which the tests know. */

@@ -9,7 +9,7 @@ import {
   SNAPSHOT_CLOSE,
   SNAPSHOT_OPEN,
   SNAPSHOT_READ,
-} from "../../agent/replica/snapshot/snapshot-wire.ts";
+} from "../../agent/replica/snapshot/snapshot-server.ts";
 import { MemberSet, RETAIN_BYTES, testMembers } from "./member-set.ts";
 
 /** Snapshot transfers between real replicas, with faults that the simulator meets only by chance. "a" leads at the start. */

@@ -2,7 +2,7 @@ import { t } from "tap";
 import type { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { DiskState } from "../../agent/replica/disk-state.ts";
 import { StoreWatchdog } from "../../agent/replica/health/disk-pressure.ts";
-import type { MemberReport } from "../../agent/replica/health/report-wire.ts";
+import type { MemberReport } from "../../agent/replica/health/member-reports.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 

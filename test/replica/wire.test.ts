@@ -1,14 +1,14 @@
 import { t } from "tap";
 import type { Codec } from "../../agent/platform/codec.ts";
 import type { Message } from "../../agent/raft/messages.ts";
+import { READ_REQUEST } from "../../agent/replica/client/serve-reads.ts";
 import { MEMBERSHIP_RECORD } from "../../agent/replica/consensus/membership-record.ts";
 import { decodeMessage, encodeMessage } from "../../agent/replica/consensus/message-codec.ts";
-import { MEMBER_REPORT, VERDICT } from "../../agent/replica/health/report-wire.ts";
+import { MEMBER_REPORT, VERDICT } from "../../agent/replica/health/member-reports.ts";
 import { APPLIED } from "../../agent/replica/member/proposals.ts";
 import { memberIdOf, nodeIdOf } from "../../agent/replica/member-id.ts";
 import { PROPOSE_REQUEST } from "../../agent/replica/proposal.ts";
-import { READ_REQUEST } from "../../agent/replica/read-request.ts";
-import { OPEN_REQUEST, OPEN_RESPONSE, PIECE_REQUEST } from "../../agent/replica/snapshot/snapshot-wire.ts";
+import { OPEN_REQUEST, OPEN_RESPONSE, PIECE_REQUEST } from "../../agent/replica/snapshot/snapshot-server.ts";
 import { KEY_RECORD_BODY } from "../../agent/security/keys/key-record.ts";
 import { COMMAND } from "../../agent/store/command.ts";
 import { KV_METHODS } from "../../agent/store/data/kv.ts";

@@ -2,7 +2,7 @@ import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { AttendanceList } from "../../placement/plan/attendance.ts";
 import type { PlannedNode } from "../../placement/plan/plan-types.ts";
 import { describeObstacle, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
-import type { MemberReport } from "../../replica/health/report-wire.ts";
+import type { MemberReport } from "../../replica/health/member-reports.ts";
 import type { ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { incarnationsOf } from "../member-sets.ts";

@@ -2,7 +2,7 @@ import type { Clock } from "../../platform/clock.ts";
 import type { Random } from "../../platform/random.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { ConsensusOptions } from "../../replica/consensus/consensus.ts";
-import { foundCluster } from "../../replica/consensus/found-cluster.ts";
+import { foundCluster } from "../../replica/consensus/log-startup.ts";
 import type { ReplicaLog } from "../../replica/ports.ts";
 import { newClusterId } from "../cluster-merge.ts";
 import type { DataDirectory } from "../data/data-directory.ts";

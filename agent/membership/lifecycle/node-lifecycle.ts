@@ -7,11 +7,16 @@ import { invariant } from "../../platform/invariant.ts";
 import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, type TrivetError } from "../../platform/trivet-error.ts";
-import { alignLog } from "../../replica/consensus/align-log.ts";
-import { beginLog, foundCluster, isBlank, recoverCluster } from "../../replica/consensus/found-cluster.ts";
+import {
+  alignLog,
+  beginLog,
+  foundCluster,
+  isBlank,
+  recoverCluster,
+} from "../../replica/consensus/log-startup.ts";
 import type { Servers } from "../../replica/datastore.ts";
+import type { DiskWatch } from "../../replica/disk-state.ts";
 import type { ReplicaOptions } from "../../replica/member/replica.ts";
-import type { DiskWatch } from "../../replica/snapshot/disk-watch.ts";
 import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
 import { leadersOf } from "../ask-leaders.ts";
 import {

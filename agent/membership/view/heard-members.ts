@@ -1,7 +1,7 @@
 import type { Bus } from "../../bus/bus.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { list, nullable, object, text, where, withDefault } from "../../platform/codec.ts";
-import type { ReplicaHolder } from "../../replica/client/replica-client.ts";
+import type { ReplicaHolder } from "../../replica/client/remote-datastore.ts";
 import type { Leader } from "../../replica/member/leadership.ts";
 import { isMemberId, nodeIdOf } from "../../replica/member-id.ts";
 import type { ReplicaFault } from "../../replica/snapshot-request.ts";

@@ -1,10 +1,9 @@
 import type { DuplicateIdentity } from "../../bus/mesh/epoch.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { describeTime } from "../../placement/plan/explain.ts";
-import { isBehind } from "../../replica/consensus/apply-lag.ts";
-import { describeShortfall, describeSpace } from "../../replica/disk-state.ts";
+import { isBehind } from "../../replica/consensus/applier.ts";
+import { type DiskWatch, describeShortfall, describeSpace } from "../../replica/disk-state.ts";
 import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
-import type { DiskWatch } from "../../replica/snapshot/disk-watch.ts";
 import type { ReplicaFault } from "../../replica/snapshot-request.ts";
 import type { Damage } from "../data/open-storage.ts";
 

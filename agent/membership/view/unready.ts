@@ -1,4 +1,4 @@
-import { isBehind } from "../../replica/consensus/apply-lag.ts";
+import { isBehind } from "../../replica/consensus/applier.ts";
 import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import type { placeOfReads } from "./heard-members.ts";
 import { TROUBLES, type TroubleCode } from "./trouble.ts";

@@ -7,7 +7,7 @@ import type { MemberId } from "../../raft/types.ts";
 import type { Store } from "../../store/store.ts";
 import type { ReplicaStatus } from "../member/replica-status.ts";
 import { nodeIdOf } from "../member-id.ts";
-import type { MemberReport } from "./report-wire.ts";
+import type { MemberReport } from "./member-reports.ts";
 
 const TICK_MS = 1_000;
 /** Long enough for several reports from each member, so that the reports are current. */

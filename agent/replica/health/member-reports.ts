@@ -1,14 +1,15 @@
 import { isNewerSession } from "../../bus/presence.ts";
 import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
+import { bool, bytes, list, oneOf, struct, text, uint, where } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { membersOf } from "../../raft/quorum.ts";
 import type { MemberId } from "../../raft/types.ts";
 import type { ResultDigest } from "../../store/data/types.ts";
-import { isBehind } from "../consensus/apply-lag.ts";
-import { DigestRing, digestsAgree, type Judgement, judge } from "../consensus/divergence.ts";
-import type { DiskState } from "../disk-state.ts";
+import { isBehind } from "../consensus/applier.ts";
+import { type Digest, DigestRing, digestsAgree, type Judgement, judge } from "../consensus/divergence.ts";
+import { DISK_STATES, type DiskState } from "../disk-state.ts";
 import type { Leadership } from "../member/leadership.ts";
 import type { Replica } from "../member/replica.ts";
 import { isStuck } from "../member/replica-status.ts";
@@ -16,7 +17,6 @@ import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
 import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
 import { notLeader } from "../sql-errors.ts";
-import { MEMBER_REPORT, type MemberReport, VERDICT, type Verdict } from "./report-wire.ts";
 
 /** Sends a member's health report to the leader. The response is the leader's verdict on the member's replica. */
 const REPORT = "replica/report";
@@ -29,6 +29,56 @@ const REPORT_TIMEOUT_MS = 2_000;
  * snapshot.
  */
 const UNDECIDED_MS = 10_000;
+
+/** More than a member sends; see `DigestRing.reported`. */
+const DIGESTS_MAX = 64;
+/** Enough for a SHA-256 hash. */
+const HASH_BYTES_MAX = 64;
+
+export interface MemberReport {
+  readonly member: MemberId;
+  /** The term of the leader that the report is for. The report is stale in any other term. */
+  readonly term: number;
+  /** Identifies the sending process. Increases each time its node starts. */
+  readonly session: number;
+  /** The send time on that process's monotonic clock. Datagrams can arrive out of order. */
+  readonly sentMs: number;
+  /** When the process opened or installed this replica, on the same clock. This identifies the replica within the session. */
+  readonly replicaSinceMs: number;
+  readonly disk: DiskState;
+  /** See `isStuck`. */
+  readonly isStuck: boolean;
+  /** See `isBehind`. */
+  readonly isBehind: boolean;
+  /** The member trusts its replica and knows of no corruption in it. */
+  readonly isWhole: boolean;
+  /** Oldest first. Empty while the member has no trusted replica. */
+  readonly digests: readonly Digest[];
+}
+
+const VERDICTS = ["same", "differs", "unknown"] as const;
+/** `unknown` means that there is nothing to compare yet, or that the divergence is undecided. The member should report again. */
+export type Verdict = (typeof VERDICTS)[number];
+
+export const VERDICT = oneOf(VERDICTS);
+
+const digest = struct<Digest>({
+  index: uint,
+  hash: where(bytes, "a hash", ({ length }) => length <= HASH_BYTES_MAX),
+});
+
+export const MEMBER_REPORT = struct<MemberReport>({
+  member: text,
+  term: uint,
+  session: uint,
+  sentMs: uint,
+  replicaSinceMs: uint,
+  disk: oneOf(DISK_STATES),
+  isStuck: bool,
+  isBehind: bool,
+  isWhole: bool,
+  digests: where(list(digest), `at most ${DIGESTS_MAX} digests`, ({ length }) => length <= DIGESTS_MAX),
+});
 
 interface MemberReportsOptions {
   readonly replica: Pick<Replica, "status" | "onApplied" | "onInstalled"> & {

@@ -1,11 +1,18 @@
 import type { Clock } from "../../platform/clock.ts";
+import { parseErrorCode } from "../../platform/errors.ts";
+import { invariant } from "../../platform/invariant.ts";
+import { TrivetError } from "../../platform/trivet-error.ts";
+import { isWithin, type KvChange } from "../../store/data/kv.ts";
+import { decodeObjectEvent, type ObjectEvent, rangeOfObjects } from "../../store/data/objects.ts";
+import { checkRequest, traitsOf } from "../../store/sql/request-check.ts";
 import type { Datastore } from "../datastore.ts";
+import { Deadline } from "../deadline.ts";
 import type { KvService } from "../kv-service.ts";
-import type { ObjectsService } from "../objects-service.ts";
+import type { ObjectChange, ObjectFilter, ObjectsService } from "../objects-service.ts";
+import { ParseQueue } from "../parse-queue.ts";
+import { checkProposal } from "../proposal.ts";
 import type { SqlService } from "../sql-service.ts";
-import { clusterKv } from "./cluster-kv.ts";
-import { clusterObjects } from "./cluster-objects.ts";
-import { clusterSql } from "./cluster-sql.ts";
+import { planWrite, type WriteContext } from "./write-plan.ts";
 
 export interface Services {
   readonly sql: SqlService;
@@ -19,5 +26,150 @@ export function servicesOf(datastore: Datastore, clock: Clock): Services {
     sql: clusterSql(datastore, clock),
     objects: clusterObjects(datastore, clock),
     kv: clusterKv(datastore, clock),
+  };
+}
+
+type KnownTables = Pick<WriteContext, "actsOnDelete" | "hasSequences">;
+
+/** A write's plan depends on the schema only if its SQL contains one of these words. */
+const NEEDS_TABLES = /\bdrop\b|\bsqlite_sequence\b/i;
+const ANY_TABLES: KnownTables = { actsOnDelete: () => true, hasSequences: true };
+
+export function clusterSql(datastore: Datastore, clock: Clock): SqlService {
+  const parseQueue = new ParseQueue(clock);
+  return {
+    openSession: ({ timeoutMs }) => openSession(datastore, new Deadline(clock, timeoutMs)),
+    async execute(statements, { transaction: isAsked, session = null, timeoutMs }) {
+      const deadline = new Deadline(clock, timeoutMs);
+      const needsTables = statements.some(({ sql }) => NEEDS_TABLES.test(sql));
+      const known = needsTables ? await readTables(datastore, deadline) : ANY_TABLES;
+      await parseQueue.wait(statements);
+      const checks = checkRequest(statements);
+      const plan = planWrite(statements, checks, { isAsked, ...known });
+      const { accepted, transaction } = plan;
+      if (accepted.length === 0) return plan.complete([]);
+      const traits = traitsOf(plan.checks);
+      const result = await datastore.write(
+        { kind: "sql", session, transaction, statements: accepted, traits },
+        deadline,
+      );
+      if (result.length === accepted.length || result.some(({ kind }) => kind === "error"))
+        return plan.complete(result);
+      // A retry gets the first attempt's results. That attempt may have dropped tables, so rebuild the plan for the earlier schema.
+      const hadMore = result.length > accepted.length;
+      return planWrite(statements, checks, { isAsked, ...known, actsOnDelete: () => hadMore }).complete(
+        result,
+      );
+    },
+    async query(statements, { level, timeoutMs, unwanted }) {
+      const deadline = new Deadline(clock, timeoutMs);
+      return (await datastore.read({ kind: "query", statements }, { level, deadline, unwanted })).results;
+    },
+  };
+}
+
+/** See `SqlService.openSession`. Idle sessions expire. */
+export async function openSession(writer: Pick<Datastore, "write">, deadline: Deadline): Promise<number> {
+  const [opened] = await writer.write({ kind: "open-session" }, deadline);
+  invariant(opened?.kind === "session", "open-session was not answered with a session");
+  return opened.id;
+}
+
+async function readTables(datastore: Datastore, deadline: Deadline): Promise<KnownTables> {
+  const { actingOnDelete, hasSequences } = await datastore.read(
+    { kind: "tables" },
+    { level: "linearizable", deadline },
+  );
+  return { actsOnDelete: (table) => actingOnDelete.includes(table), hasSequences };
+}
+
+const REVISION = { kind: "revision", space: "objects" } as const;
+
+export function clusterObjects(datastore: Datastore, clock: Clock): ObjectsService {
+  const within = (ms: number): Deadline => new Deadline(clock, ms);
+  return {
+    get: (key, { level, timeoutMs }) =>
+      datastore.read({ kind: "get-object", key }, { level, deadline: within(timeoutMs) }),
+    list: ({ kind, namespace = null, after = null, limit, level, timeoutMs }) =>
+      datastore.read(
+        { kind: "list-objects", range: { kind, namespace, after }, limit },
+        { level, deadline: within(timeoutMs) },
+      ),
+    async write(writes, { session = null, timeoutMs }) {
+      const [written] = await datastore.write(
+        checkProposal({ kind: "objects", session, writes }),
+        within(timeoutMs),
+      );
+      invariant(written?.kind === "objects", "a write of objects was answered as something else");
+      return { revision: written.revision, uids: written.uids };
+    },
+    async watchFrom({ from, timeoutMs }) {
+      const deadline = within(timeoutMs);
+      const applied = await datastore.read(REVISION, { level: "applied", deadline });
+      if (from === undefined || from <= applied.revision) return from ?? applied.revision;
+      // A linearizable read sees every earlier commit, so no client can have received a later revision from this cluster.
+      const { revision } = await datastore.read(REVISION, { level: "linearizable", deadline });
+      if (from > revision) throw revisionUnknown(from, revision);
+      return from;
+    },
+    async changes({ after, filter, waitMs, signal }) {
+      const watched = { space: "objects", range: rangeOfObjects(filter) } as const;
+      const page = await datastore.watch(watched, after + 1, { deadline: within(waitMs), signal });
+      if (page.compactedRevision !== null) throw revisionCompacted(after, page.compactedRevision - 1);
+      return { changes: objectChangesOf(page.changes, filter), revision: page.revision };
+    },
+  };
+}
+
+/** Groups the events that match the filter by log entry. */
+export function objectChangesOf(changes: readonly KvChange[], filter: ObjectFilter): readonly ObjectChange[] {
+  const entries: { readonly revision: number; readonly events: ObjectEvent[] }[] = [];
+  const range = rangeOfObjects(filter);
+  for (const event of changes.filter(({ key }) => isWithin(key, range)).map(decodeObjectEvent)) {
+    if (!passes(event, filter)) continue;
+    const last = entries.at(-1);
+    if (last?.revision === event.revision) last.events.push(event);
+    else entries.push({ revision: event.revision, events: [event] });
+  }
+  return entries;
+}
+
+function passes({ object }: ObjectEvent, filter: ObjectFilter): boolean {
+  return (["kind", "namespace", "name"] as const).every(
+    (part) => (filter[part] ?? object[part]) === object[part],
+  );
+}
+
+function revisionCompacted(revision: number, oldest: number): TrivetError {
+  return new TrivetError(
+    "revision-compacted",
+    `Revision ${revision} has been compacted (oldest available: ${oldest}). List the objects again, then watch from the list's revision.`,
+  );
+}
+
+function revisionUnknown(revision: number, newest: number): TrivetError {
+  return new TrivetError(
+    "revision-unknown",
+    `Unknown revision ${revision}: this cluster is at ${newest}. It may have been recreated, or be a different cluster. List the objects again, then watch from the list's revision.`,
+  );
+}
+
+export function clusterKv(datastore: Datastore, clock: Clock): KvService {
+  const within = (ms: number): Deadline => new Deadline(clock, ms);
+  return {
+    async write(method, request, { timeoutMs }) {
+      const proposal = checkProposal({ kind: "kv", session: null, method, request });
+      const [written] = await datastore.write(proposal, within(timeoutMs));
+      if (written?.kind === "error") throw new TrivetError(parseErrorCode(written.code), written.message);
+      invariant(written?.kind === "kv", "a request to the key space was answered as something else");
+      return written;
+    },
+    read: (request, { level, timeoutMs }) => datastore.read(request, { level, deadline: within(timeoutMs) }),
+    async present({ level, timeoutMs }) {
+      const options = { level, deadline: within(timeoutMs) };
+      return (await datastore.read({ kind: "revision", space: "kv" }, options)).revision;
+    },
+    changes: ({ range, revision, waitMs, signal }) =>
+      datastore.watch({ space: "kv", range }, revision, { deadline: within(waitMs), signal }),
   };
 }

@@ -27,7 +27,7 @@ import {
   SNAPSHOT_INSTALLING,
   SNAPSHOT_OPEN,
   SNAPSHOT_READ,
-} from "./snapshot-wire.ts";
+} from "./snapshot-server.ts";
 
 /** The number of chunks in flight: enough to saturate a link, but few enough not to delay heartbeats. */
 const WINDOW_PIECES = 4;

@@ -5,7 +5,7 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { MemberId } from "../../raft/types.ts";
 import { bytesOf, contradicts, type SnapshotReceiver } from "../../store/data/snapshot.ts";
 import { isStoreEnded } from "../../store/store.ts";
-import { describeShortfall, reserveBytes } from "../disk-state.ts";
+import { type DiskWatch, describeShortfall, reserveBytes } from "../disk-state.ts";
 import { nodeIdOf } from "../member-id.ts";
 import {
   chooseSource,
@@ -16,11 +16,14 @@ import {
   type SnapshotRequest,
   sourcesOf,
 } from "../snapshot-request.ts";
-import type { DiskWatch } from "./disk-watch.ts";
 import { ReplicaState, type ReplicaStateOptions } from "./replica-state.ts";
 import { SnapshotDownload, type SnapshotProgress } from "./snapshot-download.ts";
-import { SnapshotServer, type SnapshotServerOptions } from "./snapshot-server.ts";
-import { IDLE_MS, type OpenedSnapshot } from "./snapshot-wire.ts";
+import {
+  IDLE_MS,
+  type OpenedSnapshot,
+  SnapshotServer,
+  type SnapshotServerOptions,
+} from "./snapshot-server.ts";
 
 /** The pause between attempts. */
 const RETRY_MIN_MS = 100;

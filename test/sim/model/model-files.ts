@@ -1,4 +1,4 @@
-import type { StorePositions } from "../../../agent/replica/consensus/align-log.ts";
+import type { StorePositions } from "../../../agent/replica/consensus/log-startup.ts";
 import type { SnapshotFileName } from "../../../agent/store/data/snapshot.ts";
 import type { LogPosition } from "../../../agent/store/data/types.ts";
 import { ModelFile, type PackedContent } from "./model-file.ts";

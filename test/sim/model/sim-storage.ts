@@ -4,8 +4,7 @@ import { logLost } from "../../../agent/membership/data/data-directory-errors.ts
 import type { DamagedData, Storage } from "../../../agent/membership/data/open-storage.ts";
 import type { Logger } from "../../../agent/platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../../agent/platform/trivet-error.ts";
-import { assertOneHistory, endUnproven } from "../../../agent/replica/consensus/align-log.ts";
-import { isBlank } from "../../../agent/replica/consensus/found-cluster.ts";
+import { assertOneHistory, endUnproven, isBlank } from "../../../agent/replica/consensus/log-startup.ts";
 import type { LogPosition } from "../../../agent/store/data/types.ts";
 import { StallTimer } from "../../../agent/store/worker/stall-timer.ts";
 import { check } from "../checks/violation.ts";

@@ -4,7 +4,7 @@ import type { Mutation } from "./mutation.ts";
 export const KV_MUTATIONS: readonly Mutation[] = [
   {
     name: "a range is read from a stale copy",
-    file: "replica/services/cluster-kv.ts",
+    file: "replica/services/services.ts",
     find: "datastore.read(request, { level,",
     replace: 'datastore.read(request, { level: "none",',
     seeds: 100,

@@ -57,14 +57,14 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "a crash finds a snapshot installed, and the log is left as it was",
-    file: "replica/consensus/align-log.ts",
+    file: "replica/consensus/log-startup.ts",
     find: "if (installed === null) return recovered;",
     replace: "return recovered;",
     seeds: 800,
   },
   {
     name: "go on with a log that ends before its databases",
-    file: "replica/consensus/align-log.ts",
+    file: "replica/consensus/log-startup.ts",
     find: "return found?.term === newest.term;",
     replace: "return true;",
     seeds: 500,
@@ -108,7 +108,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "open no session",
     stops: true,
-    file: "replica/services/cluster-sql.ts",
+    file: "replica/services/services.ts",
     find: "openSession(datastore, new Deadline(clock, timeoutMs))",
     replace: "openSession(datastore, new Deadline(clock, 0))",
     seeds: 5,
@@ -116,7 +116,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "answer no strong read",
     stops: true,
-    file: "replica/client/leader-access.ts",
+    file: "replica/client/local-datastore.ts",
     find: "await this.#client.propose(BARRIER, deadline);",
     replace: `
       await this.#client.ask(deadline, {
@@ -137,14 +137,14 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     name: "a weak read asks nobody",
-    file: "replica/client/leader-access.ts",
+    file: "replica/client/local-datastore.ts",
     find: "return this.#catchUpWith(COMMIT_INDEX, async () => this.#replica.reads.committed, deadline);",
     replace: "return;",
     seeds: 30,
   },
   {
     name: "forget the session of a write of objects",
-    file: "replica/services/cluster-objects.ts",
+    file: "replica/services/services.ts",
     find: "session, writes }",
     replace: "session: null, writes }",
     // About one seed in 13 shows it.
@@ -226,7 +226,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "a disk that is full is not noticed",
     stops: true,
-    file: "replica/snapshot/disk-watch.ts",
+    file: "replica/disk-state.ts",
     find: "const state = diskStateOf(freeBytes, this.#state, watermarkBytes);",
     replace: "const state = this.#state;",
     seeds: 200,
