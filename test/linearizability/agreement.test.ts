@@ -8,9 +8,9 @@ import type { History, Model } from "./history.ts";
 import { KEY_VALUE, type KeyValueInput, type KeyValueOutput } from "./key-value.ts";
 import { REGISTER, type RegisterInput, type RegisterOutput, type Value } from "./register.ts";
 
-/** Few, so that the same value comes from several operations. */
+/** Few values, so that several operations produce the same one. */
 const value = fc.constantFrom<Value>(null, 1, 2, 3);
-// One key where the model is one register or list, for brute force knows of no parts.
+// The register and list models get a single key, because the brute-force checker does not partition.
 const key = fc.constant("x");
 
 const REGISTERS: Requests<Value, RegisterInput, RegisterOutput> = {
@@ -71,7 +71,7 @@ async function agrees<State, Input, Output>(
     counts[expected ? "good" : "bad"]++;
     const verdict = checkLinearizable(history, model);
     if (verdict.kind !== "violation") return expected && verdict.kind === "linearizable";
-    // The prefix is wrong, and without its last answer it is not.
+    // The prefix must be a violation, and must be linearizable without its last response.
     const { prefix, stuck } = verdict;
     const shorter = prefix.map((operation) =>
       operation === stuck ? { ...operation, answer: null } : operation,
@@ -81,7 +81,7 @@ async function agrees<State, Input, Output>(
   const spoilt = drawnHistory(model, requests, { operationsMax: 7, isSpoilt: true });
   fc.assert(fc.property(spoilt, isAgreed), { numRuns: runs });
   t.comment(`${counts.good} good and ${counts.bad} bad histories`);
-  t.ok(Math.min(counts.good, counts.bad) > runs / 10, "both verdicts were put to the test");
+  t.ok(Math.min(counts.good, counts.bad) > runs / 10, "both verdicts were exercised");
   const sound = drawnHistory(model, requests, { operationsMax: 40, isSpoilt: false });
   fc.assert(
     fc.property(sound, (history) => checkLinearizable(history, model).kind === "linearizable"),
@@ -89,10 +89,10 @@ async function agrees<State, Input, Output>(
   );
 }
 
-t.test("checkLinearizable() of registers agrees with brute force", (t) =>
+t.test("checkLinearizable() agrees with brute force on registers", (t) =>
   agrees(t, REGISTER, REGISTERS, 6_000),
 );
-t.test("checkLinearizable() of lists agrees with brute force", (t) => agrees(t, APPEND_LIST, LISTS, 2_000));
-t.test("checkLinearizable() of several keys at once agrees with brute force", (t) =>
+t.test("checkLinearizable() agrees with brute force on lists", (t) => agrees(t, APPEND_LIST, LISTS, 2_000));
+t.test("checkLinearizable() agrees with brute force on multi-key operations", (t) =>
   agrees(t, KEY_VALUE, KEY_VALUES, 4_000),
 );

@@ -5,14 +5,14 @@ export type AppendListInput =
   | { readonly kind: "append"; readonly key: string; readonly value: string | number }
   | { readonly kind: "read"; readonly key: string };
 
-/** Of a read the whole list, of an append null. */
+/** The whole list for a read, or null for an append. */
 export type AppendListOutput = readonly (string | number)[] | null;
 
 type List = readonly (string | number)[];
 
 /**
- * Independent lists by key, each empty at first. A read tells everything that happened before it and in which order, so this
- * finds more than a register does: an append that is lost, done twice or out of order shows in every later read.
+ * One independent list per key, initially empty. A read reveals all earlier appends and their order, so this model finds more than a
+ * register does: a lost, repeated or reordered append shows in every later read.
  */
 export const APPEND_LIST: Model<List, AppendListInput, AppendListOutput> = {
   initial: [],
@@ -36,7 +36,7 @@ export const APPEND_LIST: Model<List, AppendListInput, AppendListOutput> = {
 
   partition: (history) => partitionByKeys(history, ({ key }) => [key]),
 
-  /** Each value is a place of its own: what is appended takes nothing away. */
+  /** Each value has its own place, because an append replaces nothing. */
   leaves: (input) => (input.kind === "append" ? [traceOf(input.value)] : []),
 
   saw: (_, output) => (output ?? []).map(traceOf),

@@ -1,10 +1,10 @@
 const BITS = 16;
 
-/** A set of small integers whose content can be had as a short text: the memory of a search holds hundreds of thousands of them. */
+/** A set of small integers with a compact string form. The search caches hundreds of thousands of these strings. */
 export class BitSet {
   readonly #words: Uint16Array;
 
-  /** For 0 to `size - 1`. */
+  /** Holds the values from 0 to `size - 1`. */
   constructor(size: number) {
     this.#words = new Uint16Array(Math.ceil(size / BITS));
   }
@@ -23,7 +23,7 @@ export class BitSet {
     this.#words[at] = (this.#words[at] ?? 0) & ~(1 << (value % BITS));
   }
 
-  /** The members from `first` (rounded down to a whole word) up to `end`, as text: equal if and only if they are the same. */
+  /** Encodes the members from `first` (rounded down to a whole word) up to `end`. Two strings are equal if and only if the members are. */
   textOf(first: number, end: number): string {
     return String.fromCharCode(...this.#words.subarray(Math.floor(first / BITS), Math.ceil(end / BITS)));
   }

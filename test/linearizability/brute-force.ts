@@ -1,8 +1,8 @@
 import type { History, Model, Operation } from "./history.ts";
 
 /**
- * The definition, word for word and slowly: some of the operations without an answer, and all others, in every order that real time
- * allows. For histories of up to about seven operations, to check the real checker with.
+ * A literal and slow implementation of the definition. It tries all answered operations, plus any subset of the others, in every order that
+ * real time allows. It serves to test the real checker, on histories of up to about seven operations.
  */
 export function isLinearizableByForce<State, Input, Output>(
   history: History<Input, Output>,

@@ -7,22 +7,24 @@ const STATES_MAX = 500_000;
 export type Verdict<State, Input, Output> =
   | { readonly kind: "linearizable"; readonly states: number }
   | Violation<State, Input, Output>
-  /** Of this part it is not known, after this many states. No part is known to be wrong. */
+  /** The search gave up on this part after this many states, and found no violation in any other. */
   | { readonly kind: "undecided"; readonly part: string; readonly states: number };
 
 export interface Violation<State, Input, Output> {
   readonly kind: "violation";
   /** The part of the history, such as its key. */
   readonly part: string;
-  /** The shortest beginning of that part that no order explains: what was called up to the answer that fits nowhere. */
+  /** The shortest prefix of that part that no order explains: all calls up to the response that fits nowhere. */
   readonly prefix: History<Input, Output>;
-  /** The operation with that answer. */
+  /** The operation with that response. */
   readonly stuck: Operation<Input, Output>;
-  /** An order that explains all answers before that one, and what it leads to. Null if the search for it gave up. */
+  /** An order that explains all earlier responses, and the resulting state. Null if the search for it gave up. */
   readonly explained: { readonly order: History<Input, Output>; readonly state: State } | null;
 }
 
-/** Whether the answers of a history can be those of one object that does one thing at a time, in an order that real time allows. */
+/**
+ * Checks whether a single object that handles one request at a time could have given these responses, in an order that real time allows.
+ */
 export function checkLinearizable<State, Input, Output>(
   history: History<Input, Output>,
   model: Model<State, Input, Output>,
@@ -40,7 +42,7 @@ export function checkLinearizable<State, Input, Output>(
   return undecided ?? { kind: "linearizable", states };
 }
 
-/** Says what a person needs to see the fault. */
+/** Formats a verdict with the details that a person needs to understand it. */
 export function describeVerdict<State, Input, Output>(
   verdict: Verdict<State, Input, Output>,
   model: Model<State, Input, Output>,
@@ -75,7 +77,7 @@ function describeExplained<State, Input, Output>(
   ];
 }
 
-/** A beginning of a linearizable history is linearizable, so the shortest one that is not is found by halving. */
+/** Every prefix of a linearizable history is linearizable, so a binary search finds the shortest one that is not. */
 function shortestViolation<State, Input, Output>(
   part: string,
   history: History<Input, Output>,
@@ -87,7 +89,7 @@ function shortestViolation<State, Input, Output>(
     .sort((a, b) => answerTime(a) - answerTime(b));
   const beginning = (answers: number) => beginningOf(history, answered.slice(0, answers));
   let explained: Violation<State, Input, Output>["explained"] = { order: [], state: model.initial };
-  // So many answers can be explained, and so many cannot.
+  // The first `good` responses can be explained, and the first `bad` cannot.
   let [good, bad] = [0, answered.length];
   while (bad - good > 1) {
     const middle = Math.floor((good + bad) / 2);
@@ -104,7 +106,7 @@ function shortestViolation<State, Input, Output>(
   return { kind: "violation", part, prefix: beginning(bad), stuck, explained };
 }
 
-/** What was seen until the last of these answers: of what was answered later, only the call. */
+/** The history up to the last of these responses. Operations that were answered later keep only their call. */
 function beginningOf<Input, Output>(
   history: History<Input, Output>,
   answered: History<Input, Output>,

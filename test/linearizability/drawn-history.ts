@@ -1,15 +1,15 @@
 import fc from "fast-check";
 import type { History, Model, Operation } from "./history.ts";
 
-/** A kind of request to draw from, with what it answers in a state. */
+/** Generates requests, and gives the correct response to each in a given state. */
 export interface Requests<State, Input, Output> {
   readonly input: fc.Arbitrary<Input>;
   answer(state: State, input: Input): Output;
-  /** Anything that it could ever answer. */
+  /** Generates any response that the request could ever get. */
   anyAnswer(input: Input): fc.Arbitrary<Output>;
 }
 
-/** When a drawn operation was called, took effect and was answered; without an answer it may have none. */
+/** The times at which a generated operation was called, took effect and was answered. An unanswered one may have no effect. */
 interface Course<Input, Output> {
   readonly input: Input;
   readonly called: number;
@@ -22,9 +22,9 @@ interface Course<Input, Output> {
 const TIMES = 16;
 
 /**
- * What clients would see of one object that works, and perhaps one answer that is not its own: with only drawn answers hardly any history
- * would be linearizable, and those that are not would mostly be so at first sight. Half of the operations have no answer, so
- * that there is more than one way to explain what others saw.
+ * Generates the history of a correct object, optionally with one response replaced. With only random responses, hardly any history would be
+ * linearizable, and most violations would be trivial. Half of the operations are unanswered, so that there is more than one way to explain
+ * what the others saw.
  */
 export function drawnHistory<State, Input, Output>(
   model: Pick<Model<State, Input, Output>, "initial" | "step">,
@@ -69,7 +69,7 @@ function happen<State, Input, Output>(
       const { input, called, end, otherOutput } = course;
       const output = answer(state, input);
       const next = model.step(state, input, output);
-      if (next === undefined) throw new Error("The model forbids the answer that it is said to give");
+      if (next === undefined) throw new Error("The model rejects the response that was generated for it");
       if (end !== "lost request") state = next;
       const time = effectTime(course) + course.answerAfter;
       return {

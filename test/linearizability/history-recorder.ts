@@ -1,13 +1,13 @@
 import type { History, Operation } from "./history.ts";
 
-/** An operation that has been asked for. One that is never told about its end stays open: it may take effect at any time, or never. */
+/** A pending operation. If its outcome is never reported it stays open, and may take effect at any time or never. */
 export interface OpenOperation<Output> {
   answered(output: Output): void;
-  /** It was certainly not carried out and never will be: the history forgets it. */
+  /** The operation definitely had no effect and never will, so it is removed from the history. */
   refused(): void;
 }
 
-/** Writes down what clients ask and what they get. `now` must never go back; a counter will do where one thread sees everything. */
+/** Records the clients' requests and responses. `now` must be monotonic. A counter is enough if one thread sees everything. */
 export class HistoryRecorder<Input, Output> {
   readonly #now: () => number;
   readonly #operations = new Map<number, Operation<Input, Output>>();
@@ -21,7 +21,7 @@ export class HistoryRecorder<Input, Output> {
     return [...this.#operations.values()];
   }
 
-  /** Must be called before the request can reach anybody. */
+  /** Must be called before the request is sent. */
   call(client: string, input: Input): OpenOperation<Output> {
     const id = this.#nextId++;
     const operation = { client, input, called: this.#now(), answer: null };

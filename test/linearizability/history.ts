@@ -1,18 +1,18 @@
 /**
  * One request of one client, as the client saw it.
  *
- * Times come from one clock that never goes back, in any unit. Two operations whose times touch count as concurrent: a clock that is
- * too coarse makes the check weaker, never wrong.
+ * Times come from one monotonic clock, in any unit. Two operations whose times touch count as concurrent, so a coarse clock makes the check
+ * weaker but never wrong.
  */
 export interface Operation<Input, Output> {
-  /** For people: who asked. A client may have several operations open. */
+  /** The client's name, for messages only. A client may have several open operations. */
   readonly client: string;
   readonly input: Input;
-  /** When it was asked for. It takes effect later than this. */
+  /** When the request was made. It takes effect after this time. */
   readonly called: number;
   /**
-   * The answer, and when it came: the effect is earlier. Null if no answer came: it may take effect at any time after `called`, or never.
-   * A request that was certainly not carried out (refused) belongs in no history.
+   * The response and its time, which is after the effect. Null if there was no response: the operation may then take effect at any time
+   * after `called`, or never. A request that was definitely refused does not belong in a history.
    */
   readonly answer: Answer<Output> | null;
 }
@@ -22,34 +22,36 @@ export interface Answer<Output> {
   readonly output: Output;
 }
 
-/** The object that a history is checked against: what it answers when requests come one at a time. */
+/** The sequential specification that a history is checked against. */
 export interface Model<State, Input, Output> {
   readonly initial: State;
   /**
-   * The state after `input`; undefined if it cannot give this output in this state. An output of `undefined` is not known: every one
-   * will do, and there is always a next state.
+   * Returns the state after `input`, or undefined if this output is impossible in this state. An `undefined` output is unknown: it matches
+   * any output, so there is always a next state.
    */
   step(state: State, input: Input, output: Output | undefined): State | undefined;
   /**
-   * Equal for two states if and only if they are the same. With `isOfInterest`, two may also be called the same if what is of interest is
-   * the same in both, and stays so whatever is done to both.
+   * Returns the same string for two states if and only if they are equal. With `isOfInterest`, two states may also share a string if they
+   * agree on all traces of interest, and still do after any operations are applied to both.
    */
   describeState(state: State, isOfInterest?: (trace: Trace) => boolean): string;
   describeOperation(input: Input, output: Output | undefined): string;
-  /** True if an operation with this output changes nothing in any state. The search takes it as soon as it fits, and never back. */
+  /** True if an operation with this output never changes the state. The search takes it as soon as it fits, and tries no alternative. */
   isReadOnly(input: Input, output: Output | undefined): boolean;
-  /** Parts of the history that know nothing of each other, by name: a history is linearizable if every part is. */
+  /** Splits the history into independent, named parts. A history is linearizable if every part is. */
   partition(history: History<Input, Output>): ReadonlyMap<string, History<Input, Output>>;
-  /** What `input` leaves behind, if it has an effect. Nothing if this output says that it has none. */
+  /** The traces that `input` writes if it has an effect. Empty if this output shows that it had none. */
   leaves(input: Input, output: Output | undefined): readonly Trace[];
-  /** What was there, as this output shows; without an output: what must be there for `input` to have an effect. */
+  /** The traces that this output proves were present. Without an output, those that `input` needs in order to have an effect. */
   saw(input: Input, output: Output | undefined): readonly Trace[];
-  /** Of these at least one was not there, as this output shows. That, and what it saw, is all that an answer tells of a state. */
+  /**
+   * This output proves that at least one of these traces was absent. A response reveals nothing about a state beyond `saw` and `missed`.
+   */
   missed(input: Input, output: Output): readonly Trace[];
   valueAt(state: State, place: string): string;
 }
 
-/** A place in the state, such as a key, with the value there. They are what operations know one another by. */
+/** A place in the state, such as a key, and its value. Operations depend on each other only through traces. */
 export interface Trace {
   readonly place: string;
   readonly value: string;
@@ -57,7 +59,7 @@ export interface Trace {
 
 export type History<Input, Output> = readonly Operation<Input, Output>[];
 
-/** A text for people, one operation a line, in the order of the calls. */
+/** Formats a history with one operation per line, in the order of the calls. */
 export function describeHistory<Input, Output>(
   model: Pick<Model<unknown, Input, Output>, "describeOperation">,
   history: History<Input, Output>,

@@ -40,7 +40,7 @@ class Server implements KeySpaceRecord {
   state = EMPTY_KV;
   nowMs = 0;
 
-  /** No client sees it. */
+  /** Applies a request without recording it in the history. */
   run(input: KvInput, timeMs = this.nowMs): KvOutput {
     const { state, output, events } = stepKv(this.state, input, timeMs);
     this.state = state;
@@ -48,7 +48,7 @@ class Server implements KeySpaceRecord {
     return output;
   }
 
-  /** `output` is null if the answer is lost. Request and answer each take `wayMs`. */
+  /** `output` is null if the response is lost. The request and the response each take `wayMs`. */
   answer(input: KvInput, output: KvOutput | null, wayMs = 1): void {
     const answer = output === null ? null : { time: this.nowMs + wayMs, output };
     this.history.push({ client: "c", input, called: this.nowMs - wayMs, answer });
@@ -60,7 +60,7 @@ class Server implements KeySpaceRecord {
   }
 }
 
-/** Each gives a wrong history, and with `isWrong` false one that is nearly the same, and right. */
+/** Each produces a faulty history or, if `isWrong` is false, a nearly identical correct one. */
 const FAULTS: Readonly<Record<string, (server: Server, isWrong: boolean) => void>> = {
   "a stale range"(server, isWrong) {
     const old = server.run(list());
@@ -72,7 +72,7 @@ const FAULTS: Readonly<Record<string, (server: Server, isWrong: boolean) => void
     const { state } = stepKv(EMPTY_KV, isWrong ? put("a", "1") : create("1"));
     server.answer(list(), stepKv(state, list()).output, 20);
   },
-  "the present in place of an old revision"(server, isWrong) {
+  "the current state in place of an old revision"(server, isWrong) {
     server.serve(put("a", "1"), put("a", "2"));
     server.answer(list(2), server.run(list(isWrong ? 3 : 2)));
   },
@@ -87,11 +87,11 @@ const FAULTS: Readonly<Record<string, (server: Server, isWrong: boolean) => void
     server.run(put("a", "1"));
     if (isWrong) server.run(put("a", "1"));
   },
-  "a revision that is left out"(server, isWrong) {
+  "a skipped revision"(server, isWrong) {
     if (isWrong) server.state = { ...server.state, revision: 2 };
     server.serve(put("a", "1"));
   },
-  "a compaction that nobody asked for"(server, isWrong) {
+  "a compaction that no client requested"(server, isWrong) {
     server.serve(put("a", "1"), put("a", "2"));
     server.answer(inputOf("compact", { revision: isWrong ? 2 : 3 }), null);
     server.answer(list(2), "kv-compacted");
@@ -125,7 +125,7 @@ const FAULTS: Readonly<Record<string, (server: Server, isWrong: boolean) => void
     server.serve(create("1"));
     if (isWrong) server.events.pop();
   },
-  "an event that comes twice"(server, isWrong) {
+  "a duplicated event"(server, isWrong) {
     server.serve(put("a", "1"));
     if (isWrong) server.events.push(...server.events);
   },

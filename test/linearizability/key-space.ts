@@ -31,26 +31,26 @@ import { checkLinearizable, describeVerdict } from "./check-linearizable.ts";
 import type { History, Model, Operation, Trace } from "./history.ts";
 
 /**
- * Judges what etcd's clients and a watcher saw of a key space that began empty. One order of the requests must explain every answer, and
- * produce exactly the watcher's events. The events also keep the search small: they tell which writes without an answer took effect.
+ * Checks what etcd's clients and a watcher saw of a key space that began empty. One order of the requests must explain every response, and
+ * produce exactly the watcher's events. The events also keep the search small, because they show which unanswered writes took effect.
  *
- * No client asks for a lease to expire. So each expiry is added as an operation without an answer, called when the TTL has run out. If a
+ * No client requests the expiry of a lease. So each expiry is added as an unanswered operation that is called when the TTL runs out. If a
  * lease ends sooner, no order explains it.
  */
 export interface KeySpaceRecord {
-  /** Each lease id is granted once, and used only after that was answered. Ranges within transactions read the present. */
+  /** Each lease ID is granted once, and used only after the grant was answered. Ranges within transactions read the current revision. */
   readonly history: History<KvInput, KvOutput>;
-  /** Of all keys, from the first revision to at least the last one in an answer. */
+  /** The events of all keys, from the first revision to at least the last one in any response. */
   readonly events: readonly ModelEvent[];
-  /** When the watcher had them all, and no answer came any more. */
+  /** A time after the watcher's last event and after the last response. */
   readonly endTime: number;
-  /** The least that a lease of `ttl` seconds lasts, on the clock of the history. */
+  /** The minimum lifetime of a lease of `ttl` seconds, on the history's clock. */
   readonly lifeOf: (ttl: number) => number;
 }
 
 type Input =
   | KvInput
-  /** These leases end at once. `revision` deletes their keys; null if they have none. */
+  /** These leases end together. `revision` deletes their keys, and is null if they have none. */
   | { readonly method: "end-leases"; readonly ids: readonly number[]; readonly revision: number | null }
   /** The last operation. It makes the search explain all events. */
   | { readonly method: "end-watch"; readonly revision: number };
@@ -90,7 +90,7 @@ export function checkKeySpace(record: KeySpaceRecord): {
 
 type Revisions = ReadonlyMap<number, readonly ModelEvent[]>;
 
-/** The ways in which leases may have ended unseen: by their TTL, or by a revocation without an answer. */
+/** The ways in which leases may have ended unobserved: by their TTL, or by an unanswered revocation. */
 function leaseEnds({ history, lifeOf }: KeySpaceRecord, revisions: Revisions): History<Input, KvOutput> {
   const earliest = new Map<number, number>();
   for (const { input, called, answer } of history) {
@@ -117,7 +117,7 @@ function leaseEnds({ history, lifeOf }: KeySpaceRecord, revisions: Revisions): H
   return [...withKeys, ...Array.from(earliest.keys(), (id) => end([id], null))];
 }
 
-/** Any write may raise the revision, and any answer may need that. */
+/** Any write may raise the revision, and any response may depend on that. */
 const RAISED: Trace = { place: "revision", value: "raised" };
 const leaseTrace = (id: number, isThere: boolean): Trace => ({
   place: `lease ${id}`,
@@ -143,7 +143,7 @@ function keySpaceModel(
       if (input.method === "end-watch") return state.revision === input.revision ? state : undefined;
       if (input.method === "end-leases") {
         if (input.revision !== null && input.revision !== state.revision + 1) return state;
-        // A shortcut: the search would find out only at the later put with that lease.
+        // A shortcut. Otherwise the search would only notice at the later put with that lease.
         if (input.ids.some((id) => (lastUses.get(id) ?? 0) > state.revision)) return state;
         const step = expire(state, input.ids);
         return isWatched(step) && step.state.revision === (input.revision ?? state.revision)
@@ -175,7 +175,7 @@ function keySpaceModel(
     },
 
     saw(input, output) {
-      // An operation without an answer can stand in only for an equal one.
+      // An unanswered operation is interchangeable only with an identical one.
       if (output === undefined) return [{ place: "request", value: describeOperation(input, output) }];
       return [RAISED, ...shownBy(input, output)];
     },
@@ -190,13 +190,13 @@ function keySpaceModel(
   };
 }
 
-/** The model's clock stands at 0 here, so no other lease is due. */
+/** The model's clock is at 0 here, so no other lease is due. */
 function expire(state: KvState, ids: readonly number[]): KvStep {
   const leases = state.leases.map((lease) => (ids.includes(lease.id) ? { ...lease, expiresMs: 0 } : lease));
   return stepKv({ ...state, leases }, { method: "lease-expire", request: NO_BYTES });
 }
 
-/** What an answer tells of leases and compaction, of which events say nothing. */
+/** What a response reveals about leases and compaction, which events do not show. */
 function shownBy(input: Input, output: KvOutput): readonly Trace[] {
   if (output === "kv-lease-not-found") return leasesIn(input).map((id) => leaseTrace(id, false));
   if (output === "kv-compacted") return pastIn(input).map((revision) => pastTrace(revision, false));
@@ -245,7 +245,7 @@ function hasWritten({ responses }: TxnResponse): boolean {
 
 type Codec = Message<object>;
 
-/** By method. Some answers have nothing but a header. */
+/** The codecs by method. Some responses have only a header. */
 export const KV_MESSAGES: Readonly<Record<string, readonly [request: Codec, answer?: Codec]>> = {
   range: [RANGE_REQUEST, RANGE_RESPONSE],
   put: [PUT_REQUEST, PUT_RESPONSE],
@@ -267,7 +267,7 @@ export function describeOperation(input: Input, output: KvOutput | undefined): s
   return `${input.method} ${describeMessage(request?.decode(input.request) ?? {})} -> ${gives ?? "?"}`;
 }
 
-/** Without its empty fields. */
+/** Omits empty fields. */
 function describeMessage(value: unknown): string {
   if (value instanceof Uint8Array) return JSON.stringify(textOf(value));
   if (Array.isArray(value)) return `[${value.map(describeMessage).join(", ")}]`;

@@ -6,15 +6,15 @@ export type Values = Readonly<Record<string, Value>>;
 
 export type KeyValueInput =
   | { readonly kind: "read"; readonly keys: readonly string[] }
-  /** Sets all of `values` in one step if all keys of `expected` have those values; else nothing. */
+  /** Atomically sets all of `values` if the keys of `expected` have those values. Otherwise does nothing. */
   | { readonly kind: "update"; readonly expected: Values; readonly values: Values };
 
-/** Of a read the values in the order of its keys, of an update whether it was made. */
+/** For a read, the values in the order of its keys. For an update, whether it was applied. */
 export type KeyValueOutput = readonly Value[] | boolean;
 
 type State = ReadonlyMap<string, Value>;
 
-/** Many keys that are read and written several at a time, each step atomic; a key without a value has null. */
+/** A map whose operations read or write several keys atomically. A missing key reads as null. */
 export const KEY_VALUE: Model<State, KeyValueInput, KeyValueOutput> = {
   initial: new Map(),
 

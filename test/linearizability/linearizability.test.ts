@@ -8,7 +8,7 @@ import { REGISTER, type RegisterInput, type RegisterOutput, type Value } from ".
 
 type RegisterOperation = Operation<RegisterInput, RegisterOutput>;
 
-/** `[from, to]`: when it was called and answered; `to` null: no answer. */
+/** The times of the call and of the response. `to` is null if there was no response. */
 type Span = readonly [from: number, to: number | null];
 
 function read([called, to]: Span, output: Value = null, key = "x"): RegisterOperation {
@@ -33,12 +33,16 @@ function answerOf<Output>(time: number | null, output: Output): { time: number; 
 }
 
 const GOOD: Readonly<Record<string, readonly RegisterOperation[]>> = {
-  "nothing at all": [],
+  "an empty history": [],
   "a read of an empty register": [read([1, 2])],
-  "one after the other": [write([1, 2], 1), read([3, 4], 1), write([5, 6], 2), read([7, 8], 2)],
+  "sequential operations": [write([1, 2], 1), read([3, 4], 1), write([5, 6], 2), read([7, 8], 2)],
   "a read during a write may see it or not": [write([1, 9], 1), read([2, 3]), read([4, 5], 1)],
   "a read may see a write whose answer comes later": [write([1, 9], 1), read([2, 3], 1), read([4, 5], 1)],
-  "two writes at once, in the other order": [write([1, 5], 1), write([2, 4], 2), read([6, 7], 1)],
+  "two concurrent writes that take effect in reverse order": [
+    write([1, 5], 1),
+    write([2, 4], 2),
+    read([6, 7], 1),
+  ],
   "a read of a write that was never acknowledged": [write([1, null], 1), read([5, 6], 1)],
   "a write that took effect long after its client gave up": [
     write([1, null], 1),
@@ -49,15 +53,15 @@ const GOOD: Readonly<Record<string, readonly RegisterOperation[]>> = {
   ],
   "a write that never took effect": [write([1, 2], 1), write([3, null], 2), read([4, 5], 1), read([6, 7], 1)],
   "a read that was never answered": [write([1, 2], 1), read([3, null]), read([4, 5], 1)],
-  "keys of their own": [write([1, 2], 1), write([3, 4], 2, "y"), read([5, 6], 1), read([5, 6], 2, "y")],
-  "compare-and-set, one after the other": [cas([1, 2], [null, 1]), cas([3, 4], [1, 2]), read([5, 6], 2)],
-  "of two at once, one compare-and-set wins": [
+  "independent keys": [write([1, 2], 1), write([3, 4], 2, "y"), read([5, 6], 1), read([5, 6], 2, "y")],
+  "sequential compare-and-sets": [cas([1, 2], [null, 1]), cas([3, 4], [1, 2]), read([5, 6], 2)],
+  "one of two concurrent compare-and-sets wins": [
     write([1, 2], 1),
     cas([3, 6], [1, 2], false),
     cas([4, 5], [1, 3]),
     read([7, 8], 3),
   ],
-  "a compare-and-set fails for a write that nobody acknowledged": [
+  "a compare-and-set fails because of an unacknowledged write": [
     write([1, 2], 1),
     write([3, null], 2),
     cas([4, 5], [1, 3], false),
@@ -67,14 +71,14 @@ const GOOD: Readonly<Record<string, readonly RegisterOperation[]>> = {
     read([2, 3]),
     read([4, 5], 1),
   ],
-  "a write that would be wasted early is there for later": [
+  "an unanswered write must be saved for a later read": [
     read([0, 2], 1),
     cas([1, null], [null, 2]),
     write([1, null], 2),
     write([2, null], 1),
     read([3, 3], 2),
   ],
-  "of writes that nobody saw one more is left in another order": [
+  "only one order leaves enough unseen writes for the later failures": [
     write([1, null], 7),
     write([1, null], 8),
     write([1, 5], 1),
@@ -93,7 +97,7 @@ const BAD: Readonly<Record<string, readonly RegisterOperation[]>> = {
   "a read of nothing after a write": [write([1, 2], 1), read([3, 4])],
   "a value out of thin air": [write([1, 2], 1), read([3, 4], 7)],
   "a read of what is written only later": [read([1, 2], 1), write([3, 4], 1)],
-  "a read that goes back behind another one": [write([1, 9], 1), read([2, 3], 1), read([4, 5])],
+  "a read that returns older data than an earlier read": [write([1, 9], 1), read([2, 3], 1), read([4, 5])],
   "reads that see two writes in both orders": [
     write([1, 20], 1),
     write([1, 20], 2),
@@ -119,11 +123,8 @@ const BAD: Readonly<Record<string, readonly RegisterOperation[]>> = {
     read([6, 7], 2),
     read([8, 9], 1),
   ],
-  "a write without an answer that takes effect before it was asked for": [
-    read([1, 2], 1),
-    write([3, null], 1),
-  ],
-  "a compare-and-set that fails though nothing was in its way": [
+  "an unanswered write that takes effect before its call": [read([1, 2], 1), write([3, null], 1)],
+  "a compare-and-set that fails although the value matches": [
     write([1, 2], 1),
     cas([3, 4], [1, 2], false),
     read([5, 6], 1),
@@ -136,7 +137,7 @@ const BAD: Readonly<Record<string, readonly RegisterOperation[]>> = {
   ],
 };
 
-t.test("checkLinearizable() of registers", async (t) => {
+t.test("checkLinearizable() on registers", async (t) => {
   for (const [name, history] of Object.entries(GOOD)) {
     const verdict = checkLinearizable(history, REGISTER);
     t.equal(verdict.kind, "linearizable", `good: ${name}`);
@@ -147,7 +148,7 @@ t.test("checkLinearizable() of registers", async (t) => {
   }
 });
 
-t.test("checkLinearizable() of lists", async (t) => {
+t.test("checkLinearizable() on lists", async (t) => {
   const append = (called: number, to: number | null, value: number) =>
     ({
       client: "a",
@@ -168,16 +169,20 @@ t.test("checkLinearizable() of lists", async (t) => {
   t.equal(
     kindOf(append(1, 9, 1), append(2, 8, 2), list(10, 2, 1)),
     "linearizable",
-    "at once, in the other order",
+    "concurrent, in reverse order",
   );
   t.equal(kindOf(append(1, null, 1), list(2), list(4, 1)), "linearizable", "late, and never acknowledged");
   t.equal(kindOf(append(1, null, 1), list(2, 1), list(4, 1, 1)), "violation", "applied twice");
   t.equal(kindOf(append(1, 2, 1), list(3, 1, 1)), "violation", "applied twice, acknowledged once");
   t.equal(kindOf(append(1, 2, 1), append(3, 4, 2), list(5, 2, 1)), "violation", "out of order");
-  t.equal(kindOf(append(1, 2, 1), append(3, 4, 2), list(5, 2)), "violation", "an acknowledged one lost");
+  t.equal(
+    kindOf(append(1, 2, 1), append(3, 4, 2), list(5, 2)),
+    "violation",
+    "an acknowledged append is lost",
+  );
 });
 
-t.test("checkLinearizable() of several keys at once", async (t) => {
+t.test("checkLinearizable() on multi-key operations", async (t) => {
   const set = (
     called: number,
     to: number | null,
@@ -226,7 +231,7 @@ t.test("checkLinearizable() of several keys at once", async (t) => {
   );
 });
 
-t.test("a violation tells the shortest beginning that is wrong, and where it is stuck", async (t) => {
+t.test("a violation reports the shortest faulty prefix and the operation that does not fit", async (t) => {
   const history = [
     write([1, 2], 1),
     read([3, 4], 1),
@@ -252,8 +257,8 @@ t.test("a violation tells the shortest beginning that is wrong, and where it is 
   t.match(text, /where no continuation explains\n8 \.\. 9 {2}r: read x -> 1$/);
 });
 
-t.test("what the whole history forbids is not blamed on its beginning", async (t) => {
-  // Until its answer is known, the compare-and-set may be what wrote the 2.
+t.test("a violation that needs the whole history is not blamed on a prefix", async (t) => {
+  // Until its response is known, the compare-and-set could have written the 2.
   const history = [write([1, 2], 1), cas([3, 20], [1, 2], false), read([5, 6], 2), read([7, 8], 2)];
   const verdict = checkLinearizable(history, REGISTER);
   t.strictSame(verdict.kind === "violation" && verdict.prefix, history);
@@ -263,8 +268,8 @@ t.test("what the whole history forbids is not blamed on its beginning", async (t
   );
 });
 
-t.test("checkLinearizable() gives up after the number of states it was given", async (t) => {
-  // Nobody wrote what is read: every order of these has to be tried.
+t.test("checkLinearizable() gives up after statesMax states", async (t) => {
+  // No operation wrote the value that is read, so every order of these writes must be tried.
   const writes = Array.from({ length: 12 }, (_, value) => write([1, 100], value));
   const history = [...writes, read([101, 102], 99)];
   t.equal(checkLinearizable(history, REGISTER, { statesMax: 1_000 }).kind, "undecided");
@@ -273,11 +278,11 @@ t.test("checkLinearizable() gives up after the number of states it was given", a
   t.equal(
     checkLinearizable([...history, ...known], REGISTER, { statesMax: 1_000 }).kind,
     "violation",
-    "a part that is known to be wrong decides",
+    "a violation in one part outweighs an undecided part",
   );
 });
 
-t.test("two thousand operations, many at once, some without an answer, are quickly checked", async (t) => {
+t.test("two thousand operations, many concurrent and some unanswered, are checked quickly", async (t) => {
   const { history, stale } = longHistory(20, 100);
   const good = checkLinearizable(history, REGISTER);
   t.equal(good.kind, "linearizable");
@@ -285,15 +290,15 @@ t.test("two thousand operations, many at once, some without an answer, are quick
   t.equal(checkLinearizable([...history, stale], REGISTER).kind, "violation");
 });
 
-t.test("writes that nobody saw are not tried in every order", async (t) => {
+t.test("unobserved writes are not tried in every order", async (t) => {
   const statesMax = 2_000;
   t.equal(checkLinearizable(unseenWrites(20, 20), REGISTER, { statesMax }).kind, "linearizable");
-  // The last failure may be for what is read next. All others need a write that is not read.
+  // The write that is read next can explain the last failure. Each other failure needs a write that is never read.
   t.equal(checkLinearizable(unseenWrites(20, 19), REGISTER, { statesMax }).kind, "linearizable");
   t.equal(checkLinearizable(unseenWrites(20, 18), REGISTER, { statesMax }).kind, "violation");
 });
 
-t.test("HistoryRecorder keeps what was asked, answered, and left open", async (t) => {
+t.test("HistoryRecorder keeps answered and open operations, and drops refused ones", async (t) => {
   let now = 0;
   const recorder = new HistoryRecorder<RegisterInput, RegisterOutput>(() => ++now);
   const first = recorder.call("w", { kind: "write", key: "x", value: 1 });
@@ -305,8 +310,8 @@ t.test("HistoryRecorder keeps what was asked, answered, and left open", async (t
 });
 
 /**
- * What `clients` would see of a register that works, each with `length` operations one after the other, all of them overlapping
- * others; every tenth write gets no answer, and half of those take no effect. `stale` is a read that does not fit behind it.
+ * The history of a correct register. Each of the `clients` runs `length` operations in sequence, all overlapping with others. Every tenth
+ * write is unanswered, and half of those have no effect. `stale` is a read that is a violation if it is appended.
  */
 function longHistory(
   clients: number,
@@ -317,7 +322,7 @@ function longHistory(
   let writes = 0;
   for (let round = 0; round < length; round++) {
     for (let client = 0; client < clients; client++) {
-      // The effect is at `at`; the calls and answers of a round lie around all of its effects.
+      // The operation takes effect at `at`. Its call and its response surround the effects of the whole round.
       const at = (round * clients + client) * 10;
       const span = [at - client * 9, at + (clients - client) * 9] as const;
       if ((round + client) % 3 > 0) {
@@ -334,8 +339,8 @@ function longHistory(
 }
 
 /**
- * So many compare-and-sets fail for what was acknowledged just before, each for another write without an answer, of which there are
- * `unseen` that nobody reads; others, called before them, are read at the end.
+ * A history in which `failures` compare-and-sets fail on a value that was just acknowledged, so that each needs its own unanswered write as
+ * an explanation. `unseen` such writes are never read. Others, which are called before them, are read at the end.
  */
 function unseenWrites(failures: number, unseen: number): readonly RegisterOperation[] {
   const nths = (count: number) => Array.from({ length: count }, (_, nth) => nth);

@@ -1,14 +1,14 @@
 import type { History, Operation } from "./history.ts";
 
 /**
- * The parts of a history that share no key, each named by its keys. Keys that one operation touches together belong to one part, and
- * so does all else that touches one of them.
+ * Splits a history into parts that share no key, each named by its keys. Keys that one operation touches together belong to the same part,
+ * as does every operation that touches any of them.
  */
 export function partitionByKeys<Input, Output>(
   history: History<Input, Output>,
   keysOf: (input: Input) => readonly string[],
 ): ReadonlyMap<string, History<Input, Output>> {
-  /** A forest: keys of one tree belong together. */
+  /** A union-find forest: the keys of one tree belong together. */
   const parents = new Map<string, string | null>();
   const rootOf = (key: string): string => {
     let root = key;

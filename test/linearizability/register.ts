@@ -1,19 +1,19 @@
 import type { Model, Trace } from "./history.ts";
 import { partitionByKeys } from "./partition-by-keys.ts";
 
-/** A value, or null: there is none. */
+/** Null means that there is no value. */
 export type Value = string | number | null;
 
 export type RegisterInput =
   | { readonly kind: "read"; readonly key: string }
   | { readonly kind: "write"; readonly key: string; readonly value: Value }
-  /** Compare and set: writes `to` if the value is `from`, and says whether it was. */
+  /** Compare-and-set: writes `to` if the value is `from`, and returns whether it did. */
   | { readonly kind: "cas"; readonly key: string; readonly from: Value; readonly to: Value };
 
-/** Of a read the value, of a compare-and-set whether it wrote, of a write null. */
+/** The value for a read, whether it wrote for a compare-and-set, and null for a write. */
 export type RegisterOutput = Value | boolean;
 
-/** Independent registers by key, each empty (null) at first. */
+/** One independent register per key, initially null. */
 export const REGISTER: Model<Value, RegisterInput, RegisterOutput> = {
   initial: null,
 
@@ -65,7 +65,7 @@ export const REGISTER: Model<Value, RegisterInput, RegisterOutput> = {
   valueAt: (state) => traceOf(state).value,
 };
 
-/** A part of a history has one key, so there is one place. */
+/** Each part of a history has only one key, so there is only one place. */
 function traceOf(value: RegisterOutput): Trace {
   return { place: "", value: JSON.stringify(value) };
 }

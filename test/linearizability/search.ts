@@ -3,7 +3,7 @@ import type { Answer, History, Model, Operation } from "./history.ts";
 import { Traces } from "./traces.ts";
 
 export type SearchResult<State, Input, Output> =
-  /** All answered operations, and of those without an answer what they need, in an order that explains them. */
+  /** An order that explains the history. It contains all answered operations, and the unanswered ones that they need. */
   | {
       readonly kind: "found";
       readonly states: number;
@@ -14,7 +14,7 @@ export type SearchResult<State, Input, Output> =
 
 type Answered<Input, Output> = Operation<Input, Output> & { readonly answer: Answer<Output> };
 
-/** One step of the order that is being tried: where it was taken, what could stand there too, and what does. */
+/** One step of the order being tried: the state before it, the remaining alternatives, and the operation that was taken. */
 interface Frame<State> {
   readonly state: State;
   readonly choices: Iterator<number, undefined>;
@@ -22,23 +22,22 @@ interface Frame<State> {
 }
 
 /**
- * Looks for an order of the operations that the model allows and that keeps what was over before what began later: the algorithm of
- * Wing and Gong (1993), depth first, with Lowe's memory (2017): a set of operations done that leads to a state seen before is
- * not looked at again.
+ * Searches for an order of the operations that the model allows and that respects real time. This is the depth-first algorithm of Wing and
+ * Gong (1993) with Lowe's cache (2017): a set of done operations that leads to a known state is not explored again.
  *
- *   answered   |-- a --|    |-- b --|          The next in the order is one that was called before the first answer
- *              ^     |-- c --|                 still outstanding (here a or c: the deadline is the end of a).
+ *   answered   |-- a --|    |-- b --|          The next operation must have been called before the first outstanding
+ *              ^     |-- c --|                 response. Here that is a or c, because the deadline is the end of a.
  *              |       deadline
- *   open       |-- d ----- - - -               Without an answer: it may come at any time or not at all. So it is tried last, and
- *                                              only while it is of use.
+ *   open       |-- d ----- - - -               An unanswered operation may take effect at any time or never. So it is
+ *                                              tried last, and only while it is useful.
  *
- * An order is found when all answered operations stand in it. Operations are numbered by call: the answered ones 0..n-1, the
+ * An order is complete when it contains all answered operations. Operations are numbered in call order: the answered ones 0..n-1, and the
  * open ones from n.
  *
- * With nothing more, each subset of the open operations would make another set done, and their number is exponential. But nearly all of
- * them are seen by nobody and cannot be told apart (see `Traces`). So one of each sort is tried, only when the answered ones do not
- * fit; the memory holds how many of each sort are done, and of a state what is still of interest. And no step is taken that
- * makes an answer impossible for good.
+ * Each subset of the open operations would make a different done set, and there are exponentially many. But nearly all open operations are
+ * never observed, and are interchangeable (see `Traces`). So the search tries one of each sort, and only when no answered one fits. The
+ * cache holds the number of done operations of each sort, and only the part of a state that is still of interest. No step is taken that
+ * makes a later response impossible.
  */
 export class Search<State, Input, Output> {
   readonly #model: Model<State, Input, Output>;
@@ -46,7 +45,7 @@ export class Search<State, Input, Output> {
   readonly #answered: readonly Answered<Input, Output>[];
   readonly #statesMax: number;
   readonly #traces: Traces<Input, Output>;
-  /** Of the answered operations. */
+  /** The answered operations that are done. */
   readonly #done: BitSet;
   readonly #openDone = new Set<number>();
   readonly #seen = new Set<string>();
@@ -57,7 +56,7 @@ export class Search<State, Input, Output> {
   #doneEnd = 0;
   #doneCount = 0;
 
-  /** Beyond `statesMax` states it gives up. */
+  /** The search gives up after `statesMax` states. */
   constructor(model: Model<State, Input, Output>, history: History<Input, Output>, statesMax: number) {
     const byCall = [...history].sort((a, b) => a.called - b.called);
     this.#model = model;
@@ -91,7 +90,7 @@ export class Search<State, Input, Output> {
     }
   }
 
-  /** Takes the next choice of the newest frame that leads somewhere new. Undefined if there is none. */
+  /** Takes the next choice of the newest frame that leads to a new state. Returns undefined if there is none. */
   #stepOn(): State | undefined {
     const frame = this.#frames.at(-1);
     if (frame === undefined) return undefined;
@@ -110,7 +109,7 @@ export class Search<State, Input, Output> {
     return undefined;
   }
 
-  /** What could come next, the likely first. Only the one, where there is one that is right in any case. */
+  /** Yields the candidates for the next step, most likely first. If one is always safe, yields only that one. */
   *#choicesIn(state: State): Generator<number, undefined> {
     const choices: number[] = [];
     let deadline = Infinity;
@@ -118,7 +117,7 @@ export class Search<State, Input, Output> {
       const operation = this.#answered[nth];
       if (operation === undefined || operation.called > deadline) break;
       if (this.#done.has(nth)) continue;
-      // It forbids nothing that could be done without it, so no order needs it later.
+      // A read-only operation rules nothing out, so no order needs to take it later.
       if (this.#isReadOnly(operation) && this.#stateAfter(state, nth) !== undefined) {
         yield nth;
         return;
@@ -126,12 +125,12 @@ export class Search<State, Input, Output> {
       deadline = Math.min(deadline, operation.answer.time);
       choices.push(nth);
     }
-    // Earliest answer first: that is nearly always the order in which things happened.
+    // Try the earliest response first. That is nearly always the real order.
     yield* choices.sort((a, b) => this.#answerTime(a) - this.#answerTime(b));
     yield* this.#openChoicesIn(state, deadline);
   }
 
-  /** One of each sort that is of use now. */
+  /** Yields one open operation of each sort that is useful now. */
   *#openChoicesIn(state: State, deadline: number): Generator<number, undefined> {
     const sorts = new Set<string | null>();
     for (let nth = this.#answered.length; nth < this.#operations.length; nth++) {
@@ -148,7 +147,7 @@ export class Search<State, Input, Output> {
     if (operation === undefined) return undefined;
     const next = this.#model.step(state, operation.input, operation.answer?.output);
     if (operation.answer !== null || next === undefined) return next;
-    // One that may as well not happen is kept for later if it would change nothing now.
+    // An open operation that would change nothing now is saved for later.
     return this.#describe(next) === this.#describe(state) ? undefined : next;
   }
 
@@ -156,21 +155,21 @@ export class Search<State, Input, Output> {
     return (place) => this.#model.valueAt(state, place);
   }
 
-  /** Equal for two states that nothing to come tells apart. */
+  /** Returns the same string for states that no remaining operation can distinguish. */
   #describe(state: State): string {
     return this.#model.describeState(state, (trace) => this.#traces.isOfInterest(trace));
   }
 
   #isNew(state: State): boolean {
     const answered = this.#done.textOf(this.#firstOutstanding, this.#doneEnd);
-    // The lengths keep the parts apart.
+    // The lengths make the key unambiguous.
     const key = `${this.#firstOutstanding},${answered.length},${answered}${this.#doneSorts()};${this.#describe(state)}`;
     if (this.#seen.has(key)) return false;
     this.#seen.add(key);
     return true;
   }
 
-  /** How many open operations of each sort are done, as text. Those that are of no use any more may as well be to come. */
+  /** Encodes how many open operations of each sort are done. It omits those that are no longer useful, since they make no difference. */
   #doneSorts(): string {
     const counts = new Map<string, number>();
     for (const nth of this.#openDone) {

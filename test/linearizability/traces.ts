@@ -1,6 +1,6 @@
 import type { History, Model, Trace } from "./history.ts";
 
-/** What an operation has to do with, by the numbers of the traces. One without an answer "saw" what it needs to have an effect. */
+/** The traces of one operation, by number. For an unanswered operation, `saw` is what it needs in order to have an effect. */
 interface Tracks {
   readonly isOpen: boolean;
   readonly leaves: readonly number[];
@@ -11,27 +11,27 @@ interface Tracks {
 const NOTHING: Tracks = { isOpen: true, leaves: [], saw: [], missed: [] };
 
 /**
- * What the operations to come can tell of a state, and what those of them without an answer (the open ones) are good for.
+ * Tracks what the remaining operations can observe of a state, and which of the open (unanswered) ones are useful. A trace may be:
  *
- *   sought    an answered one saw it, so the order must lead to it; or an open one needs it that is of use itself
- *   shunned   an answered one missed it (a compare-and-set that failed), so the order may have to leave it
+ *   sought    an answered operation saw it, so the order must produce it; or a useful open operation needs it
+ *   shunned   an answered operation missed it (a failed compare-and-set), so the order may have to remove it
  *
- * Nothing else of a state is of interest. And an open one is of use only if it leaves what is sought or takes away what is shunned:
- * an order where it does neither is as good without it, and without the open ones that have an effect by it alone.
+ * Nothing else in a state is of interest. An open operation is useful only if it writes a sought trace or removes a shunned one. If it does
+ * neither, the order is just as good without it, and without the open operations that only it enables.
  */
 export class Traces<Input, Output> {
   readonly #tracks: readonly Tracks[];
   readonly #isOpenDone: (nth: number) => boolean;
   readonly #numbers = new Map<string, Map<string, number>>();
-  /** By trace: where it is. */
+  /** The place of each trace. */
   readonly #places: string[] = [];
   /** By trace: the open operations that need it. */
   readonly #needing: number[][] = [];
-  /** By trace, of the operations to come: how many answered ones saw it and missed it, and how many of all leave it. */
+  /** By trace, among the remaining operations: how many answered ones saw it, how many missed it, and how many of any kind write it. */
   readonly #seen: number[] = [];
   readonly #missed: number[] = [];
   readonly #sources: number[] = [];
-  /** By place: how often something there was missed. */
+  /** By place: how often a trace there was missed. */
   readonly #missedAt = new Map<string, number>();
 
   constructor(
@@ -53,12 +53,12 @@ export class Traces<Input, Output> {
     }
   }
 
-  /** It stands in the order now. */
+  /** Records that the operation has been placed in the order. */
   stands(nth: number): void {
     this.#count(nth, -1);
   }
 
-  /** It is to come (again). */
+  /** Records that the operation has not been placed yet, or was taken out again. */
   comes(nth: number): void {
     this.#count(nth, 1);
   }
@@ -68,7 +68,7 @@ export class Traces<Input, Output> {
     return trace !== undefined && this.#isOfInterest(trace);
   }
 
-  /** Whether this open operation is of use in a state with these values. */
+  /** Whether this open operation is useful in a state with these values. */
   isOfUse(nth: number, valueAt: (place: string) => string): boolean {
     return (
       this.#tracksOf(nth).leaves.some((trace) => this.#isSought(trace)) ||
@@ -76,7 +76,7 @@ export class Traces<Input, Output> {
     );
   }
 
-  /** What it takes away from a state with these values. */
+  /** The traces that the operation removes from a state with these values. */
   replacedBy(nth: number, valueAt: (place: string) => string): readonly number[] {
     const { leaves } = this.#tracksOf(nth);
     return leaves.flatMap((left) => {
@@ -86,20 +86,20 @@ export class Traces<Input, Output> {
     });
   }
 
-  /** Whether an answered operation to come saw one of these, and nothing can bring it back. */
+  /** Whether a remaining answered operation saw one of these traces, and no operation can restore it. */
   isMissing(traces: readonly number[]): boolean {
     return traces.some((trace) => (this.#seen[trace] ?? 0) > 0 && this.#sources[trace] === 0);
   }
 
   /**
-   * Open operations of the same sort are as good as one another, as far as they can be told apart by what is to come. Null: whatever
-   * comes, it is of no use any more.
+   * Open operations of the same sort are interchangeable, as far as the remaining operations can tell. Returns null if the operation can
+   * never be useful again.
    */
   sortOf(nth: number): string | null {
     const { leaves, saw } = this.#tracksOf(nth);
     if (!this.#canBeOfUse(nth, null)) return null;
     const left = leaves.map((trace) => {
-      // Places as JSON, which no number of a trace looks like.
+      // A place is written as JSON, so that it cannot be mistaken for the number of a trace.
       return this.#isOfInterest(trace) ? trace : JSON.stringify(this.#places[trace]);
     });
     return `${saw.join()}>${left.join()}`;
@@ -117,7 +117,7 @@ export class Traces<Input, Output> {
     return needing.some((open) => !this.#isOpenDone(open) && this.#canBeOfUse(open, trace, alsoAsked));
   }
 
-  /** In whatever state, for something else than that it takes away the trace `besides`. */
+  /** Whether the operation can be useful in any state, other than by removing the trace `besides`. */
   #canBeOfUse(open: number, besides: number | null, asked?: readonly number[]): boolean {
     const { leaves, saw } = this.#tracksOf(open);
     return leaves.some((left) => {

@@ -31,7 +31,7 @@ async function read(directory: Directory, name: string): Promise<string> {
 }
 
 for (const { name, make } of kinds) {
-  t.test(`${name}: write() and read() at any offset, zeros in between`, async (t) => {
+  t.test(`${name}: write() and read() work at any offset, and gaps read as zeros`, async (t) => {
     const file = await (await make("offsets")).open("a");
     t.equal(await file.size(), 0);
     await file.write(1000, Buffer.from("later"));
@@ -39,11 +39,11 @@ for (const { name, make } of kinds) {
     await file.sync();
     t.equal(await file.size(), 1005);
     t.equal((await file.read(1, 7)).toString(), "\0early\0");
-    t.equal((await file.read(1000, 100)).toString(), "later", "fewer bytes where the file ends");
-    t.equal((await file.read(2000, 10)).length, 0, "none behind the end");
+    t.equal((await file.read(1000, 100)).toString(), "later", "a read is short at the end of the file");
+    t.equal((await file.read(2000, 10)).length, 0, "a read past the end is empty");
     const bytes = await file.read(2, 5);
     bytes.fill(0);
-    t.equal((await file.read(2, 5)).toString(), "early", "what was read is a copy");
+    t.equal((await file.read(2, 5)).toString(), "early", "read() returns a copy");
     await file.close();
   });
 
@@ -64,7 +64,7 @@ for (const { name, make } of kinds) {
   });
 }
 
-t.test("NodeDirectory: holds no descriptor open that was not asked for", async (t) => {
+t.test("NodeDirectory: leaks no file descriptors", async (t) => {
   const directory = await NodeDirectory.open(join(scratch, "handles"));
   const before = (await readdir("/proc/self/fd")).length;
   for (let round = 0; round < 20; round += 1) {
@@ -75,7 +75,7 @@ t.test("NodeDirectory: holds no descriptor open that was not asked for", async (
 });
 
 t.test(
-  "NodeDirectory: writeDurably() writes through a descriptor with O_DSYNC, which ends with the file",
+  "NodeDirectory: writeDurably() uses a descriptor with O_DSYNC, which is closed with the file",
   async (t) => {
     const directory = await NodeDirectory.open(join(scratch, "synced"));
     const syncing = async (): Promise<number> => {
@@ -98,7 +98,7 @@ t.test(
   },
 );
 
-t.test("NodeDirectory: refuses a path for a name", async (t) => {
+t.test("NodeDirectory: refuses a path as a file name", async (t) => {
   const directory = await NodeDirectory.open(join(scratch, "paths"));
   await t.rejects(directory.open("../outside"), { name: "InvariantError" });
 });
@@ -120,7 +120,7 @@ t.test("MemoryDirectory: crash() keeps what was synced and any part of the rest"
   for (const outcome of ["ooo", "nnnn", "ono", "noo\0", "oon"]) t.ok(seen.has(outcome), `${outcome} happens`);
 });
 
-t.test("MemoryDirectory: crash() may lose names that were not synced, and their loss", async (t) => {
+t.test("MemoryDirectory: crash() may undo a creation or rename that was not synced", async (t) => {
   const seen = new Set<string>();
   for (let seed = 0; seed < 60; seed += 1) {
     const directory = new MemoryDirectory();
@@ -137,7 +137,7 @@ t.test("MemoryDirectory: crash() may lose names that were not synced, and their 
 });
 
 t.test(
-  "MemoryDirectory: what a failed sync() dropped is readable, and gone after a crash for all later syncs",
+  "MemoryDirectory: data that a failed sync() dropped stays readable, but a crash loses it despite later syncs",
   async (t) => {
     const directory = new MemoryDirectory();
     await write(directory, "a", "old");
@@ -154,18 +154,21 @@ t.test(
   },
 );
 
-t.test("MemoryDirectory: a failed write() leaves half of it, a halted call never settles", async (t) => {
-  const directory = new MemoryDirectory();
-  const file = await directory.open("a");
-  directory.onCall = ({ operation }) => (operation === "write" ? "ENOSPC" : undefined);
-  await t.rejects(file.write(0, Buffer.from("abcd")), { code: "ENOSPC" });
-  t.equal((await file.read(0, 9)).toString(), "ab");
-  t.equal(directory.count("write"), 1);
-  directory.onCall = ({ operation }) => (operation === "sync" ? "halt" : undefined);
-  let settled = false;
-  void file.sync().finally(() => {
-    settled = true;
-  });
-  for (let turn = 0; turn < 20; turn += 1) await null;
-  t.notOk(settled);
-});
+t.test(
+  "MemoryDirectory: a failed write() writes half of its bytes, and a halted call never settles",
+  async (t) => {
+    const directory = new MemoryDirectory();
+    const file = await directory.open("a");
+    directory.onCall = ({ operation }) => (operation === "write" ? "ENOSPC" : undefined);
+    await t.rejects(file.write(0, Buffer.from("abcd")), { code: "ENOSPC" });
+    t.equal((await file.read(0, 9)).toString(), "ab");
+    t.equal(directory.count("write"), 1);
+    directory.onCall = ({ operation }) => (operation === "sync" ? "halt" : undefined);
+    let settled = false;
+    void file.sync().finally(() => {
+      settled = true;
+    });
+    for (let turn = 0; turn < 20; turn += 1) await null;
+    t.notOk(settled);
+  },
+);

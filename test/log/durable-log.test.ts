@@ -21,13 +21,13 @@ const NOTHING = {
   tornBytes: 0,
 };
 
-t.test("open() makes an empty log, and finds it again", async (t) => {
+t.test("open() creates an empty log, which can be reopened", async (t) => {
   const directory = new MemoryDirectory();
   t.same((await openLog(directory)).recovered, NOTHING);
   t.same((await reopen(directory)).recovered, NOTHING);
 });
 
-t.test("read() changes nothing: what it takes for torn is cut by open() only", async (t) => {
+t.test("read() changes nothing, and only open() truncates a torn tail", async (t) => {
   const writing = new MemoryDirectory();
   const { log } = await openLog(writing);
   await log.append({ entries: commands(1, 2, 1), hardState: hardState(1, "a", 1) });
@@ -55,7 +55,7 @@ t.test("open() refuses segments that are too small", async (t) => {
   }
 });
 
-t.test("append() makes entries of every kind durable, as they were", async (t) => {
+t.test("append() makes entries of every kind durable, unchanged", async (t) => {
   const configuration: ConfigurationEntry = {
     kind: "configuration",
     index: 2,
@@ -76,20 +76,20 @@ t.test("append() makes entries of every kind durable, as they were", async (t) =
   t.same(recovered, { ...NOTHING, entries, hardState: hardState(2 ** 53 - 1, "a member", 5) });
 });
 
-t.test("append() gives an error for what cannot be written, and takes nothing after it", async (t) => {
+t.test("append() rejects an invalid batch, and leaves the log unchanged", async (t) => {
   const bad: readonly {
     readonly what: string;
     readonly entries: Entry[];
     readonly state?: ReturnType<typeof hardState>;
   }[] = [
     { what: "a gap", entries: [command(5, 1)] },
-    { what: "a gap among the new", entries: [command(4, 1), command(6, 1)] },
+    { what: "a gap between the new entries", entries: [command(4, 1), command(6, 1)] },
     { what: "an older term", entries: [command(4, 0)] },
     { what: "a committed entry replaced", entries: [command(2, 1)] },
-    { what: "a term that is no whole number", entries: [command(4, 1.5)] },
+    { what: "a term that is not an integer", entries: [command(4, 1.5)] },
     { what: "a term above 2^53 - 1", entries: [command(4, 2 ** 53)] },
     { what: "an entry that is too long", entries: [command(4, 1, 64 * 1024 * 1024 + 1)] },
-    { what: "a commit index behind the end", entries: [command(4, 1)], state: hardState(1, "a", 5) },
+    { what: "a commit index past the end", entries: [command(4, 1)], state: hardState(1, "a", 5) },
     { what: "a falling commit index", entries: [], state: hardState(1, "a", 1) },
     { what: "a falling term", entries: [], state: hardState(0, null, 2) },
     { what: "a changed vote", entries: [], state: hardState(1, "b", 2) },
@@ -109,7 +109,7 @@ t.test("append() gives an error for what cannot be written, and takes nothing af
   }
 });
 
-t.test("append() shares one sync among the calls that come together, and resolves in order", async (t) => {
+t.test("concurrent append() calls share one sync, and resolve in order", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory, 64 * 1024);
   const before = directory.count("sync");
@@ -130,7 +130,11 @@ t.test("append() shares one sync among the calls that come together, and resolve
   t.same(order, [], "nothing is acknowledged before its sync");
   release();
   await Promise.all(calls);
-  t.equal(directory.count("sync") - before, 2, "one for the first three, one for those that came meanwhile");
+  t.equal(
+    directory.count("sync") - before,
+    2,
+    "one sync for the first three calls, and one for all later ones",
+  );
   t.equal(directory.count("write") - writesBefore, 2);
   t.same(
     order,
@@ -140,7 +144,7 @@ t.test("append() shares one sync among the calls that come together, and resolve
   t.equal((await reopen(directory)).recovered.entries.length, 100);
 });
 
-t.test("append() of a commit index alone costs no sync and goes out with the next batch", async (t) => {
+t.test("append() with only a commit index costs no sync, and is written with the next batch", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   await log.append({ entries: commands(1, 3, 1), hardState: hardState(1, "a", 0) });
@@ -153,7 +157,7 @@ t.test("append() of a commit index alone costs no sync and goes out with the nex
   t.same((await reopen(directory)).recovered.hardState, hardState(1, "a", 3));
 });
 
-t.test("append() of a commit index alone does not overtake the calls before it", async (t) => {
+t.test("append() with only a commit index does not overtake earlier calls", async (t) => {
   const { log } = await openLog(new MemoryDirectory());
   const order: string[] = [];
   const entry = log.append({ entries: [command(1, 1)] }).then(() => order.push("entry"));
@@ -172,7 +176,7 @@ t.test("append() syncs a new term and a new vote", async (t) => {
   t.same((await reopen(directory)).recovered.hardState, hardState(1, "b", 0));
 });
 
-t.test("append() replaces a suffix, also one in older segments", async (t) => {
+t.test("append() replaces a suffix, even one that starts in an older segment", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   for (let index = 1; index <= 60; index += 1) await log.append({ entries: [command(index, 1, 200)] });
@@ -183,7 +187,7 @@ t.test("append() replaces a suffix, also one in older segments", async (t) => {
   t.same(recovered.entries, [...commands(1, 6, 1, 200), ...commands(7, 3, 2)]);
 });
 
-t.test("append() takes entries larger than a segment, and many of them", async (t) => {
+t.test("append() accepts several entries that are larger than a segment", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   const entries = [
@@ -206,10 +210,10 @@ t.test("append() takes entries larger than a segment, and many of them", async (
     [1024 * 1024, 3, 5000, 3 * 1024 * 1024],
   );
   await next.compact({ index: 4, term: 1 });
-  t.ok(next.bytes <= 6 * 1024 * 1024, "a segment of unusual size is not kept for later");
+  t.ok(next.bytes <= 6 * 1024 * 1024, "an oversized segment is not kept for reuse");
 });
 
-t.test("append() rejects with log-busy when too much waits, and goes on after that", async (t) => {
+t.test("append() rejects with log-busy when too much is queued, and recovers afterwards", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   const shared = new Uint8Array(16 * 1024 * 1024);
@@ -219,7 +223,7 @@ t.test("append() rejects with log-busy when too much waits, and goes on after th
       hardState: hardState(1, "a", 0),
     }),
   );
-  // It would fit, and must not overtake what was turned away.
+  // This batch would fit, but it must not overtake the rejected ones.
   const small = log.append({ entries: [command(7, 1)], hardState: hardState(1, "a", 0) });
   await t.rejects(small, { code: "log-busy" });
   const outcomes = await Promise.allSettled(calls);
@@ -231,7 +235,7 @@ t.test("append() rejects with log-busy when too much waits, and goes on after th
   t.equal((await reopen(directory)).recovered.entries.length, taken + 1);
 });
 
-t.test("compact() forgets entries, keeps the hard state, uses segments again", async (t) => {
+t.test("compact() drops entries, keeps the hard state, and reuses segments", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   let most = 0;
@@ -254,9 +258,9 @@ t.test("compact() forgets entries, keeps the hard state, uses segments again", a
   });
 });
 
-t.test("compact() to a snapshot that the log does not lead to forgets everything", async (t) => {
+t.test("compact() to a snapshot that does not match the log drops all entries", async (t) => {
   const snapshots = [
-    { what: "behind the last entry", base: { index: 20, term: 3 } },
+    { what: "past the last entry", base: { index: 20, term: 3 } },
     { what: "of another term", base: { index: 5, term: 3 } },
   ];
   for (const { what, base } of snapshots) {
@@ -283,7 +287,7 @@ t.test("compact() to a base that is not ahead changes nothing", async (t) => {
   t.same((await reopen(directory)).recovered.base, { index: 6, term: 1 });
 });
 
-t.test("append() with a base resolves before the calls behind it: segments are put by later", async (t) => {
+t.test("append() with a base resolves before later calls, and recycles segments afterwards", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   for (let index = 1; index <= 60; index += 1) await log.append({ entries: [command(index, 1, 200)] });
@@ -332,7 +336,7 @@ t.test("every file is closed again", async (t) => {
   }
 });
 
-t.test("DurableLog holds what the simple model holds, through restarts", async () => {
+t.test("DurableLog matches a simple model across restarts", async () => {
   await fc.assert(
     fc.asyncProperty(
       fc.nat(),
@@ -350,7 +354,8 @@ t.test("DurableLog holds what the simple model holds, through restarts", async (
           if (choice === 0) await log.close();
           directory = directory.crash(random);
           const opened = await openLog(directory);
-          if (!isRecoveredAs(state, opened.recovered)) throw new Error("not what was written");
+          if (!isRecoveredAs(state, opened.recovered))
+            throw new Error("the recovered log differs from what was written");
           state = { ...state, hardState: opened.recovered.hardState };
           log = opened.log;
         }
@@ -360,7 +365,7 @@ t.test("DurableLog holds what the simple model holds, through restarts", async (
   );
 });
 
-t.test("open() reports through the logger what it cut, and nothing after a clean start", async (t) => {
+t.test("open() logs what it truncated, and nothing after a clean start", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   await log.append({ entries: commands(1, 3, 1) });
@@ -368,7 +373,7 @@ t.test("open() reports through the logger what it cut, and nothing after a clean
   const clean = new RecordingLogger();
   await DurableLog.open({ directory: directory.copy(), logger: clean });
   t.same(clean.lines, []);
-  // The second record of the last batch: 3 records of 80 bytes each.
+  // Damage the second record of the last batch, which has 3 records of 80 bytes.
   const file = await directory.open("0000000001.log");
   const image = await file.read(0, 4096);
   const end = image.findLastIndex((byte) => byte !== 0);

@@ -13,7 +13,7 @@ import {
   randomStep,
 } from "./log-model.ts";
 
-/** All that a log may hold after a crash: `states[acknowledged]` or a later one. */
+/** The states that a log may be in after a crash: `states[acknowledged]` or any later one. */
 class History {
   readonly states: ModelState[];
   acknowledged = 0;
@@ -39,7 +39,7 @@ class History {
   }
 }
 
-/** One life of a process: opens the log, does its steps in bursts. Resolves when all is done or the log has failed. */
+/** Simulates one process, which opens the log and runs its steps in bursts. Resolves when they are done or the log has failed. */
 async function live(
   directory: MemoryDirectory,
   history: History,
@@ -62,7 +62,7 @@ interface Ending {
   readonly calls: number;
 }
 
-/** Lets a process live until its `number`th call of the disk, which is the last thing it does. */
+/** Runs a process until its `number`th disk call, which halts or fails. */
 async function liveUntil(
   directory: MemoryDirectory,
   number: number,
@@ -101,30 +101,27 @@ function check(
   return { base, entries, hardState };
 }
 
-t.test(
-  "DurableLog: a crash at each call of the disk loses nothing acknowledged and invents nothing",
-  async (t) => {
-    let crashes = 0;
-    for (let workload = 0; workload < 6; workload += 1) {
-      for (let number = 1; ; number += 1) {
-        const directory = new MemoryDirectory();
-        const history = new History(EMPTY_MODEL);
-        const { ended } = await liveUntil(directory, number, "halt", () =>
-          live(directory, history, seededRandom(workload), 30),
-        );
-        const after = directory.crash(seededRandom(number * 1000 + workload));
-        const { recovered } = await openLog(after);
-        check(t, history, recovered, `workload ${workload}, call ${number}`);
-        crashes += 1;
-        if (ended) break;
-      }
+t.test("DurableLog: a crash at any disk call loses nothing acknowledged and invents nothing", async (t) => {
+  let crashes = 0;
+  for (let workload = 0; workload < 6; workload += 1) {
+    for (let number = 1; ; number += 1) {
+      const directory = new MemoryDirectory();
+      const history = new History(EMPTY_MODEL);
+      const { ended } = await liveUntil(directory, number, "halt", () =>
+        live(directory, history, seededRandom(workload), 30),
+      );
+      const after = directory.crash(seededRandom(number * 1000 + workload));
+      const { recovered } = await openLog(after);
+      check(t, history, recovered, `workload ${workload}, call ${number}`);
+      crashes += 1;
+      if (ended) break;
     }
-    t.ok(crashes > 500, `${crashes} crashes`);
-  },
-);
+  }
+  t.ok(crashes > 500, `${crashes} crashes`);
+});
 
 t.test(
-  "DurableLog: many lives, crashes, kills and failed calls on one disk, recovery included",
+  "DurableLog survives a series of crashes, kills and failed calls on one disk, even during recovery",
   async (t) => {
     let torn = 0;
     let failed = 0;
@@ -138,21 +135,21 @@ t.test(
         const number = 1 + randomInt(random, 80);
         await liveUntil(directory, number, verdict, () =>
           live(directory, history, random, 20).catch((error: unknown) => {
-            // The start itself failed; it may have failed for what the disk said, and for nothing else.
+            // The start itself failed. Only the injected disk error is a valid reason for that.
             if (!isTrivetError(error, "log-failed") && !isTrivetError(error, "log-corrupt")) throw error;
             if (isTrivetError(error, "log-corrupt") && !/EIO/.test(error.message)) throw error;
           }),
         );
         failed += history.failures;
         directory = random.float() < 0.3 ? directory.kill() : directory.crash(random);
-        // What was read once must be there after any later crash too.
+        // Whatever was recovered once must also survive any later crash.
         const { recovered } = await openLog(directory);
         torn += recovered.tornBytes > 0 ? 1 : 0;
         state = check(t, history, recovered, `seed ${seed}, life ${life}`);
         directory = directory.crash(random);
         const again = await openLog(directory);
         if (!isRecoveredAs(state, again.recovered))
-          t.fail(`seed ${seed}, life ${life}: read twice, not the same`);
+          t.fail(`seed ${seed}, life ${life}: two recoveries differ`);
         directory = directory.crash(random);
       }
     }

@@ -4,38 +4,35 @@ import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { command, hardState, openLog, reopen, seededRandom } from "./log-fixture.ts";
 
 for (const operation of ["write", "sync"] as const) {
-  t.test(
-    `a failed ${operation} is not tried again: log-failed for all that wait and all that come`,
-    async (t) => {
-      const directory = new MemoryDirectory();
-      const { log } = await openLog(directory);
-      await log.append({ entries: [command(1, 1)], hardState: hardState(1, "a", 0) });
-      let failures = 0;
-      directory.onCall = (call) => {
-        if (call.operation !== operation) return undefined;
-        failures += 1;
-        return "EIO";
-      };
-      const calls = [2, 3].map((index) => log.append({ entries: [command(index, 1)] }));
-      await null;
-      const later = [4, 5].map((index) => log.append({ entries: [command(index, 1)] }));
-      for (const outcome of await Promise.allSettled([...calls, ...later])) {
-        t.match(outcome, { status: "rejected", reason: { code: "log-failed", cause: { code: "EIO" } } });
-      }
-      directory.onCall = undefined;
-      await t.rejects(log.append({ entries: [command(2, 1)] }), { code: "log-failed" });
-      await t.rejects(log.append({ entries: [], hardState: hardState(1, "a", 1) }), { code: "log-failed" });
-      await t.rejects(log.compact({ index: 1, term: 1 }), { code: "log-failed" });
-      t.equal(failures, 1);
-      await log.close();
-      const { recovered } = await reopen(directory);
-      t.same(recovered.entries.slice(0, 1), [command(1, 1)]);
-      t.same(recovered.hardState, hardState(1, "a", 0));
-    },
-  );
+  t.test(`a failed ${operation} is not retried: all pending and later calls get log-failed`, async (t) => {
+    const directory = new MemoryDirectory();
+    const { log } = await openLog(directory);
+    await log.append({ entries: [command(1, 1)], hardState: hardState(1, "a", 0) });
+    let failures = 0;
+    directory.onCall = (call) => {
+      if (call.operation !== operation) return undefined;
+      failures += 1;
+      return "EIO";
+    };
+    const calls = [2, 3].map((index) => log.append({ entries: [command(index, 1)] }));
+    await null;
+    const later = [4, 5].map((index) => log.append({ entries: [command(index, 1)] }));
+    for (const outcome of await Promise.allSettled([...calls, ...later])) {
+      t.match(outcome, { status: "rejected", reason: { code: "log-failed", cause: { code: "EIO" } } });
+    }
+    directory.onCall = undefined;
+    await t.rejects(log.append({ entries: [command(2, 1)] }), { code: "log-failed" });
+    await t.rejects(log.append({ entries: [], hardState: hardState(1, "a", 1) }), { code: "log-failed" });
+    await t.rejects(log.compact({ index: 1, term: 1 }), { code: "log-failed" });
+    t.equal(failures, 1);
+    await log.close();
+    const { recovered } = await reopen(directory);
+    t.same(recovered.entries.slice(0, 1), [command(1, 1)]);
+    t.same(recovered.hardState, hardState(1, "a", 0));
+  });
 }
 
-t.test("open() makes durable again what a failed sync has left in memory only", async (t) => {
+t.test("open() makes data durable that a failed sync left only in memory", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   directory.onCall = ({ operation }) => (operation === "sync" ? "EIO" : undefined);
@@ -43,14 +40,14 @@ t.test("open() makes durable again what a failed sync has left in memory only", 
   const next = directory.kill();
   const { recovered } = await openLog(next);
   t.same(recovered.entries, [command(1, 1)], "the next process can read it");
-  t.same((await reopen(next)).recovered.entries, [command(1, 1)], "and so has made it durable");
+  t.same((await reopen(next)).recovered.entries, [command(1, 1)], "and has therefore made it durable");
 });
 
-t.test("the length that a segment says it has is durable before it says so", async (t) => {
+t.test("a segment's length is durable before its header states that length", async (t) => {
   const SECOND = "0000000002.log";
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
-  /** Resolves when a sync of the second segment is under way, which then never ends. */
+  /** Resolves when a sync of the second segment has started. That sync never completes. */
   const untilSyncHangs = (disk: MemoryDirectory): Promise<void> =>
     new Promise((resolve) => {
       disk.onCall = ({ operation, name }) => {
@@ -62,7 +59,7 @@ t.test("the length that a segment says it has is durable before it says so", asy
   const made = untilSyncHangs(directory);
   void log.append({ entries: [command(1, 1, 20_000)] });
   await made;
-  // The process is killed: the next one finds the segment longer than the disk has it.
+  // The process is killed, so the next one sees a length that is not durable yet.
   const next = directory.kill();
   const again = await openLog(next);
   const used = untilSyncHangs(next);
@@ -78,7 +75,7 @@ t.test("the length that a segment says it has is durable before it says so", asy
 });
 
 t.test(
-  "a full disk: log-full before anything is written, term and base still go in, then it goes on",
+  "a full disk: entries get log-full before any write, a term and a base still fit, and the log recovers",
   async (t) => {
     const directory = new MemoryDirectory();
     const { log } = await openLog(directory);
@@ -94,7 +91,7 @@ t.test(
       for (;;) await append();
     })().catch((error: unknown) => error);
     t.match(full, { code: "log-full", cause: { code: "ENOSPC" } });
-    t.notOk((await directory.list()).includes("next.tmp"), "the unfinished segment gives its space back");
+    t.notOk((await directory.list()).includes("next.tmp"), "the unfinished segment is removed");
     await t.rejects(append(), { code: "log-full" });
     await log.append({ entries: [], hardState: hardState(2, "b", written) });
     t.same((await openLog(directory.copy())).recovered.hardState, hardState(2, "b", written));
@@ -105,12 +102,12 @@ t.test(
     t.same(
       recovered.entries,
       [command(written, 1, 200), command(written + 1, 2, 200)],
-      "in a segment used again",
+      "the entry is in a reused segment",
     );
   },
 );
 
-t.test("a full disk: after elections without end a base still goes in, and the log closes", async (t) => {
+t.test("a full disk: after endless elections a base still fits, and the log closes", async (t) => {
   const vote = "m".repeat(41);
   for (const [segmentBytes, bytes, electionsMin] of [
     [4_096, 200, 1],
@@ -129,7 +126,7 @@ t.test("a full disk: after elections without end a base still goes in, and the l
     };
     await t.rejects(fill(), { code: "log-full" });
     let term = 1;
-    // Each time somebody campaigns, and gets this member's vote.
+    // In each round another member campaigns, and gets this member's vote.
     const elect = async (): Promise<never> => {
       for (; ; term += 1) {
         await log.append({ entries: [], hardState: hardState(term + 1, null, 0) });
@@ -142,11 +139,11 @@ t.test("a full disk: after elections without end a base still goes in, and the l
     await log.close();
     const { recovered } = await reopen(directory);
     t.strictSame(recovered.base, { index: written, term: 1 });
-    t.ok(recovered.hardState.term >= term, "what was acknowledged");
+    t.ok(recovered.hardState.term >= term, "the acknowledged term is kept");
   }
 });
 
-t.test("a full disk: what was refused does not pass for written", async (t) => {
+t.test("a full disk: a refused batch does not count as written", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   directory.onCall = ({ operation, name }) =>
@@ -158,7 +155,7 @@ t.test("a full disk: what was refused does not pass for written", async (t) => {
   t.match((await reopen(directory)).recovered, { entries: [], hardState: hardState(1, "a", 0) });
 });
 
-t.test("a segment that cannot be made is one failure, told once", async (t) => {
+t.test("a failure to create a segment is reported as one error, without nesting", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   directory.onCall = ({ name }) => (name === "next.tmp" ? "EIO" : undefined);
@@ -177,7 +174,7 @@ t.test("open() on a full disk rejects with log-full", async (t) => {
 
 for (const operation of ["rename", "remove", "sync-directory"] as const) {
   t.test(
-    `segments that a failed ${operation} has left are used again or removed by the next compact()`,
+    `segments that a failed ${operation} left behind are reused or removed by the next compact()`,
     async (t) => {
       const directory = new MemoryDirectory();
       const { log } = await openLog(directory);
@@ -185,7 +182,7 @@ for (const operation of ["rename", "remove", "sync-directory"] as const) {
         for (let index = from; index <= to; index += 1) {
           await log.append({ entries: [command(index, 1, 200)], hardState: hardState(1, "a", index) });
         }
-        // Only here: a segment that is to be written to must have its name.
+        // Inject the failure only here, because a segment cannot be written until it has its name.
         directory.onCall = (call) => (call.operation === operation && from > 1 ? "EIO" : undefined);
         await log.compact({ index: to, term: 1 });
         directory.onCall = undefined;
@@ -193,7 +190,7 @@ for (const operation of ["rename", "remove", "sync-directory"] as const) {
       await compact(1, 100);
       const { bytes } = log;
       await compact(101, 300);
-      t.equal(log.bytes, (await directory.list()).length * 4096, "what is left is told");
+      t.equal(log.bytes, (await directory.list()).length * 4096, "the leftover segments are counted");
       await log.compact({ index: 300, term: 1 });
       t.equal(log.bytes, bytes);
       t.equal((await directory.list()).length, log.segments);

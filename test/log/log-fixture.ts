@@ -24,15 +24,15 @@ export function openLog(
   return DurableLog.open({ directory, logger: new RecordingLogger(), segmentBytes });
 }
 
-/** For a power cut that loses all that was not synced. */
+/** Makes a power cut lose everything that was not synced. */
 export const LOSES_ALL: Random = { float: () => 0.01, bytes: () => new Uint8Array() };
 
-/** What the next process finds after such a one. */
+/** Opens the log after such a power cut. */
 export async function reopen(directory: MemoryDirectory): ReturnType<typeof openLog> {
   return await openLog(directory.crash(LOSES_ALL));
 }
 
-/** mulberry32: one seed, one sequence. */
+/** A seeded mulberry32 generator. */
 export function seededRandom(seed: number): Random {
   let state = seed >>> 0;
   const float = (): number => {
@@ -48,7 +48,7 @@ export function randomInt(random: Random, below: number): number {
   return Math.floor(random.float() * below);
 }
 
-/** A command whose bytes follow from its position: a mix-up shows. */
+/** A command whose bytes depend on its position, so that a mix-up is detected. */
 export function command(index: number, term: number, length = 32): CommandEntry {
   const bytes = new Uint8Array(length);
   for (let at = 0; at < length; at += 1) bytes[at] = (index * 31 + term * 7 + at) % 251;

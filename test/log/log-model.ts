@@ -3,7 +3,7 @@ import type { Random } from "../../agent/platform/random.ts";
 import type { Entry, HardState, LogPosition } from "../../agent/raft/types.ts";
 import { command, randomInt } from "./log-fixture.ts";
 
-/** What a log holds, kept the simple way. */
+/** A simple in-memory model of a log's content. */
 export interface ModelState {
   readonly base: LogPosition;
   readonly entries: readonly Entry[];
@@ -54,7 +54,7 @@ export function randomStep(random: Random, state: ModelState): ModelStep {
     return { kind: "compact", base: { index, term } };
   }
   if (choice < 0.1) {
-    // A snapshot, often of a term that this log does not know yet, and what stands behind it.
+    // A snapshot, often with a term that is new to this log, and some entries after it.
     const term = hardState.term + randomInt(random, 2);
     const from = choice < 0.09 ? last.index + 1 : hardState.commit + 1;
     const base = { index: Math.max(from, state.base.index + 1) + randomInt(random, 9), term };
@@ -82,7 +82,7 @@ export function randomStep(random: Random, state: ModelState): ModelStep {
   return { kind: "append", batch: { entries, hardState: { term, vote, commit } } };
 }
 
-/** Whether this was recovered, where `commit` is only a lower bound. */
+/** Whether `recovered` matches `state`. The recovered commit index may be lower. */
 export function isRecoveredAs(state: ModelState, recovered: RecoveredLog): boolean {
   const { commit } = recovered.hardState;
   return (

@@ -21,14 +21,14 @@ const FIRST = "0000000001.log";
 const SECOND = "0000000002.log";
 const THIRD = "0000000003.log";
 
-/** Where in a file the bytes of a batch are. */
+/** The byte range of a batch in its file. */
 interface Extent {
   readonly name: string;
   readonly from: number;
   readonly to: number;
 }
 
-/** A log of some batches, one write each; `extents` says where they went. */
+/** Writes a log with one write per batch. `extents` holds the location of each batch. */
 async function writeLog(options: {
   readonly batches: number;
   readonly bytes?: number;
@@ -57,7 +57,7 @@ async function contentOf(directory: Directory): Promise<ReadonlyMap<string, Buff
   return content;
 }
 
-/** Frames are padded to 8 bytes and never end in zeros alone, so the extent is rounded to them. */
+/** Rounds the extent up to 8 bytes: frames are padded to that, and their last 8 bytes are never all zeros. */
 function changeBetween(before: ReadonlyMap<string, Buffer>, after: ReadonlyMap<string, Buffer>): Extent {
   for (const [name, now] of after) {
     const was = before.get(name) ?? Buffer.alloc(now.length);
@@ -73,7 +73,7 @@ function entriesOf(batches: number, bytes?: number): RecoveredLog["entries"] {
   return commands(1, batches * 2, 1, bytes);
 }
 
-/** The recovered log, or the sentence of the corruption that was found; anything else fails. */
+/** Returns the recovered log, or the message of a corruption error. Throws any other error. */
 async function outcomeOf(directory: Directory): Promise<RecoveredLog | string> {
   try {
     const { log, recovered } = await openLog(directory);
@@ -88,11 +88,11 @@ async function outcomeOf(directory: Directory): Promise<RecoveredLog | string> {
 async function rejectsAsCorrupt(t: Test, directory: Directory, message: RegExp): Promise<void> {
   const before = await contentOf(directory);
   await t.rejects(openLog(directory), { code: "log-corrupt", message });
-  await t.rejects(openLog(directory), { code: "log-corrupt", message }, "it stays so");
+  await t.rejects(openLog(directory), { code: "log-corrupt", message }, "a second open fails too");
   t.same(await contentOf(directory), before, "nothing was changed");
 }
 
-/** A directory with these files, durably. */
+/** Creates a directory that durably holds these files. */
 async function holding(content: ReadonlyMap<string, Uint8Array>): Promise<Directory> {
   const directory = new MemoryDirectory();
   for (const [name, bytes] of content) await overwrite(directory, name, 0, bytes);
@@ -113,7 +113,7 @@ async function overwrite(
 }
 
 t.test(
-  "real files: the last batch torn at every byte, zeroed or overwritten, costs that batch alone",
+  "real files: tearing the last batch at any byte, with zeros or garbage, loses only that batch",
   async (t) => {
     const scratch = await mkdtemp(join(tmpdir(), "trivet-log-"));
     t.teardown(() => rm(scratch, { recursive: true }));
@@ -122,7 +122,7 @@ t.test(
     const last = extents[2];
     if (last === undefined) throw new Error("no last batch");
     t.equal(last.name, FIRST);
-    // Behind it are the zeros that pad the last record.
+    // Only the zero padding of the last record follows this offset.
     const contentEnd = image.findLastIndex((byte) => byte !== 0);
     const random = seededRandom(7);
     const damages: readonly { readonly what: string; readonly damage: (from: number) => Buffer }[] = [
@@ -150,7 +150,7 @@ t.test(
           found.hardState.term === 1 &&
           found.tornBytes <= last.to - last.from;
         if (!isRight) wrong += 1;
-        // What was cut stays cut, also behind a new batch.
+        // The truncated bytes must not reappear after a new batch.
         if (from % 32 !== 0) continue;
         const { log } = await openLog(real);
         await log.append({ entries: [command(5, 2, 9)] });
@@ -162,7 +162,7 @@ t.test(
   },
 );
 
-t.test("a segment that is shorter than it was made is corruption, wherever it ends", async (t) => {
+t.test("a truncated segment is corruption, wherever it ends", async (t) => {
   const { directory, extents } = await writeLog({ batches: 3, bytes: 21 });
   const image = (await contentOf(directory)).get(FIRST) ?? Buffer.alloc(0);
   const ends = [0, 1, 40, 100, ...extents.flatMap(({ from, to }) => [from, from + 1, to]), image.length - 1];
@@ -172,7 +172,7 @@ t.test("a segment that is shorter than it was made is corruption, wherever it en
   }
 });
 
-t.test("a segment that was made longer for a large batch is not to be cut to the usual length", async (t) => {
+t.test("truncating an extended segment to the usual length is corruption", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   await log.append({ entries: commands(1, 1, 1, 20_000) });
@@ -187,7 +187,7 @@ t.test("a segment that was made longer for a large batch is not to be cut to the
   await rejectsAsCorrupt(t, await holding(content), /the file is truncated to 4096 bytes/);
 });
 
-t.test("a prepared segment that lost its content may have been a used one", async (t) => {
+t.test("an emptied preallocated segment is corruption, because it may have been in use", async (t) => {
   const { directory } = await writeLog({ batches: 1 });
   const content = new Map(await contentOf(directory));
   content.set(SECOND, Buffer.alloc(0));
@@ -214,45 +214,48 @@ t.test("real files: a log survives being copied, and a missing or foreign file i
   t.ok((await readFile(join(scratch, "log", SECOND))).length === 4096);
 });
 
-t.test("one bit flipped anywhere: corruption, or the last batch is lost, or nothing is", async (t) => {
-  for (const closed of [true, false]) {
-    const { directory, extents } = await writeLog({ batches: 24, bytes: 20, closed });
-    const whole = JSON.stringify(entriesOf(24, 20));
-    const short = JSON.stringify(entriesOf(23, 20));
-    const last = extents.at(-1);
-    const seen = { corrupt: 0, short: 0, whole: 0 };
-    for (const [name, image] of await contentOf(directory)) {
-      const end = image.findLastIndex((byte) => byte !== 0);
-      for (let at = 0; at < image.length; at += at < end ? 1 : 64) {
-        // Each bit of each byte in use takes long; each byte in one bit, and all bits of the first and last batches.
-        const isFull = (name === FIRST && at < 400) || (name === last?.name && at >= last.from - 200);
-        for (let bit = isFull ? 0 : at % 8; bit < 8; bit += isFull && at < end ? 1 : 8) {
-          const damaged = directory.copy();
-          damaged.flipBit(name, at, bit);
-          const found = await outcomeOf(damaged);
-          if (typeof found === "string") {
-            seen.corrupt += 1;
-            continue;
+t.test(
+  "a bit flip anywhere is reported as corruption, loses only the last batch, or is harmless",
+  async (t) => {
+    for (const closed of [true, false]) {
+      const { directory, extents } = await writeLog({ batches: 24, bytes: 20, closed });
+      const whole = JSON.stringify(entriesOf(24, 20));
+      const short = JSON.stringify(entriesOf(23, 20));
+      const last = extents.at(-1);
+      const seen = { corrupt: 0, short: 0, whole: 0 };
+      for (const [name, image] of await contentOf(directory)) {
+        const end = image.findLastIndex((byte) => byte !== 0);
+        for (let at = 0; at < image.length; at += at < end ? 1 : 64) {
+          // Testing every bit would be slow. Flip one bit of each byte, and all bits of the first and last batches.
+          const isFull = (name === FIRST && at < 400) || (name === last?.name && at >= last.from - 200);
+          for (let bit = isFull ? 0 : at % 8; bit < 8; bit += isFull && at < end ? 1 : 8) {
+            const damaged = directory.copy();
+            damaged.flipBit(name, at, bit);
+            const found = await outcomeOf(damaged);
+            if (typeof found === "string") {
+              seen.corrupt += 1;
+              continue;
+            }
+            const entries = JSON.stringify(found.entries);
+            const isInLast = name === last?.name && at >= last.from && at < last.to;
+            const isInUse = at < end;
+            const isUnused = !isInUse || (closed && name === last?.name && at >= last.to);
+            if (entries === whole && isUnused) seen.whole += 1;
+            else if (entries === short && isInLast && !closed) seen.short += 1;
+            else t.fail(`${name}, byte ${at}, bit ${bit}: not detected`, { entries: found.entries.length });
           }
-          const entries = JSON.stringify(found.entries);
-          const isInLast = name === last?.name && at >= last.from && at < last.to;
-          const isInUse = at < end;
-          const isUnused = !isInUse || (closed && name === last?.name && at >= last.to);
-          if (entries === whole && isUnused) seen.whole += 1;
-          else if (entries === short && isInLast && !closed) seen.short += 1;
-          else t.fail(`${name}, byte ${at}, bit ${bit}: not seen`, { entries: found.entries.length });
         }
       }
+      t.ok(seen.corrupt > 3000, `${seen.corrupt} flips were reported as corruption`);
+      t.ok(seen.whole > 10, `${seen.whole} flips were harmless`);
+      if (closed) t.equal(seen.short, 0, "after a clean stop the last batch is never treated as torn");
+      else t.ok(seen.short > 500, `${seen.short} flips lost the last batch`);
     }
-    t.ok(seen.corrupt > 3000, `${seen.corrupt} times corruption`);
-    t.ok(seen.whole > 10, `${seen.whole} times nothing lost`);
-    if (closed) t.equal(seen.short, 0, "after a clean stop the last batch is never taken for torn");
-    else t.ok(seen.short > 500, `${seen.short} times the last batch lost`);
-  }
-});
+  },
+);
 
 t.test(
-  "a batch destroyed with later ones behind it is corruption, in its segment and in later ones",
+  "a destroyed batch is corruption if later batches follow, in the same or a later segment",
   async (t) => {
     const { directory, extents } = await writeLog({ batches: 40, bytes: 100 });
     t.ok(new Set(extents.map(({ name }) => name)).size > 2, "in several segments");
@@ -278,34 +281,31 @@ t.test("a segment whose content is gone is corruption while a later one is in us
   }
 });
 
-t.test(
-  "the middle of the last batch gone, with the end of it there, is a torn tail that stays cut",
-  async (t) => {
-    const directory = new MemoryDirectory();
-    const { log } = await openLog(directory, 64 * 1024);
-    await log.append({ entries: commands(1, 2, 1, 500) });
-    const before = await contentOf(directory);
-    await log.append({ entries: commands(3, 20, 1, 500) });
-    const { from, to } = changeBetween(before, await contentOf(directory));
-    for (let lost = 1; lost * 512 < to - from; lost += 1) {
-      const torn = directory.copy();
-      const at = Math.floor(from / 512) * 512 + lost * 512;
-      await overwrite(torn, FIRST, at, Buffer.alloc(Math.min(512, to - at)));
-      const { log: next, recovered } = await openLog(torn, 64 * 1024);
-      t.same(recovered.entries, commands(1, 2, 1, 500));
-      t.ok(recovered.tornBytes > 9000 && recovered.tornBytes <= to - from, `${recovered.tornBytes} bytes`);
-      await next.append({ entries: commands(3, 3, 2, 100) });
-      await next.append({ entries: commands(6, 1, 2, 100) });
-      const again = await openLog(torn.crash(seededRandom(lost)), 64 * 1024);
-      t.same(again.recovered.entries, [...commands(1, 2, 1, 500), ...commands(3, 4, 2, 100)]);
-    }
-  },
-);
+t.test("a hole in the middle of the last batch is a torn tail, and stays truncated", async (t) => {
+  const directory = new MemoryDirectory();
+  const { log } = await openLog(directory, 64 * 1024);
+  await log.append({ entries: commands(1, 2, 1, 500) });
+  const before = await contentOf(directory);
+  await log.append({ entries: commands(3, 20, 1, 500) });
+  const { from, to } = changeBetween(before, await contentOf(directory));
+  for (let lost = 1; lost * 512 < to - from; lost += 1) {
+    const torn = directory.copy();
+    const at = Math.floor(from / 512) * 512 + lost * 512;
+    await overwrite(torn, FIRST, at, Buffer.alloc(Math.min(512, to - at)));
+    const { log: next, recovered } = await openLog(torn, 64 * 1024);
+    t.same(recovered.entries, commands(1, 2, 1, 500));
+    t.ok(recovered.tornBytes > 9000 && recovered.tornBytes <= to - from, `${recovered.tornBytes} bytes`);
+    await next.append({ entries: commands(3, 3, 2, 100) });
+    await next.append({ entries: commands(6, 1, 2, 100) });
+    const again = await openLog(torn.crash(seededRandom(lost)), 64 * 1024);
+    t.same(again.recovered.entries, [...commands(1, 2, 1, 500), ...commands(3, 4, 2, 100)]);
+  }
+});
 
 t.test(
-  "a torn tail stays cut, though the disk has failed to take that and the kernel does not know",
+  "a torn tail stays truncated even if the first attempt failed to sync and is only in the page cache",
   async (t) => {
-    // In the segment of the last whole batch, and as the first one of the next segment.
+    // The torn batch is either in the same segment as the last whole one, or the first of the next segment.
     for (const [segmentBytes, name] of [
       [64 * 1024, FIRST],
       [SMALL_SEGMENT_BYTES, SECOND],
@@ -333,7 +333,7 @@ t.test(
   },
 );
 
-t.test("a start that is cut short while it cuts a torn tail is taken up by the next one", async (t) => {
+t.test("if a start crashes while it truncates a torn tail, the next start completes the job", async (t) => {
   for (let number = 1; ; number += 1) {
     const { directory, extents } = await writeLog({ batches: 3, bytes: 600 });
     const last = extents[2];
@@ -344,7 +344,7 @@ t.test("a start that is cut short while it cuts a torn tail is taken up by the n
       halted = () => resolve("halted");
     });
     directory.onCall = (call) => {
-      // Counted from the first call of the start: the fixture's own came before.
+      // Count from the first call of the start, skipping the fixture's own calls.
       if (call.number < number + 4) return undefined;
       halted();
       return "halt";
@@ -356,7 +356,7 @@ t.test("a start that is cut short while it cuts a torn tail is taken up by the n
   }
 });
 
-t.test("a crash while the first segment is made leaves an empty log", async (t) => {
+t.test("a crash while the first segment is being created leaves an empty log", async (t) => {
   const directory = new MemoryDirectory();
   await openLog(directory);
   const image = (await contentOf(directory)).get(FIRST) ?? Buffer.alloc(0);
@@ -375,7 +375,7 @@ t.test("a crash while the first segment is made leaves an empty log", async (t) 
   }
 });
 
-t.test("segments in front of a gap that are not needed any more are removed", async (t) => {
+t.test("obsolete segments before a gap are removed", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   for (let index = 1; index <= 60; index += 1) await log.append({ entries: [command(index, 1, 200)] });
@@ -388,24 +388,21 @@ t.test("segments in front of a gap that are not needed any more are removed", as
   t.notOk((await mixed.list()).includes(FIRST));
 });
 
-t.test(
-  "segments at the front missing: corruption; a prepared one missing before another: corruption",
-  async (t) => {
-    const { directory } = await writeLog({ batches: 40, bytes: 100 });
-    const headless = directory.copy();
-    await headless.remove(FIRST);
-    await rejectsAsCorrupt(t, headless, /an earlier segment is missing/);
-    const names = await directory.list();
-    const tailless = directory.copy();
-    const last = names.at(-1) ?? "";
-    const next = `${String(names.length + 2).padStart(10, "0")}.log`;
-    await tailless.rename(last, next);
-    await overwrite(tailless, next, 0, Buffer.alloc(4096));
-    await rejectsAsCorrupt(t, tailless, /earlier segments are missing/);
-  },
-);
+t.test("a missing first segment is corruption, and so is a gap before a preallocated one", async (t) => {
+  const { directory } = await writeLog({ batches: 40, bytes: 100 });
+  const headless = directory.copy();
+  await headless.remove(FIRST);
+  await rejectsAsCorrupt(t, headless, /an earlier segment is missing/);
+  const names = await directory.list();
+  const tailless = directory.copy();
+  const last = names.at(-1) ?? "";
+  const next = `${String(names.length + 2).padStart(10, "0")}.log`;
+  await tailless.rename(last, next);
+  await overwrite(tailless, next, 0, Buffer.alloc(4096));
+  await rejectsAsCorrupt(t, tailless, /earlier segments are missing/);
+});
 
-t.test("a log of another format is refused with log-version, not taken for damage", async (t) => {
+t.test("a log in another format is refused with log-version, and not treated as damaged", async (t) => {
   const { directory } = await writeLog({ batches: 1 });
   const { writeFrame } = await import("../../agent/log/record-frame.ts");
   const payload = Buffer.alloc(80);
@@ -425,14 +422,14 @@ t.test("a log of another format is refused with log-version, not taken for damag
   });
 });
 
-t.test("a sound record that makes no sense is corruption", async (t) => {
+t.test("a record with a valid checksum but invalid content is corruption", async (t) => {
   const { writeFrame } = await import("../../agent/log/record-frame.ts");
   const senseless = [
     { what: "an unknown type", type: 99, index: 3, term: 1, payload: Buffer.alloc(0) },
     { what: "a gap", type: 6, index: 4, term: 1, payload: Buffer.alloc(0) },
     { what: "a falling term", type: 6, index: 3, term: 0, payload: Buffer.alloc(0) },
     { what: "a head in the middle", type: 1, index: 3, term: 1, payload: Buffer.alloc(40, 1) },
-    { what: "a configuration that is none", type: 7, index: 3, term: 1, payload: Buffer.from([0xff, 0xff]) },
+    { what: "an invalid configuration", type: 7, index: 3, term: 1, payload: Buffer.from([0xff, 0xff]) },
   ];
   for (const { what, ...content } of senseless) {
     const { directory, extents } = await writeLog({ batches: 1 });
@@ -444,7 +441,7 @@ t.test("a sound record that makes no sense is corruption", async (t) => {
   }
 });
 
-t.test("a medium that cannot be read is corruption; a file that may not be opened is not", async (t) => {
+t.test("an unreadable medium is corruption, but a permission error is not", async (t) => {
   const { directory } = await writeLog({ batches: 2 });
   directory.onCall = ({ operation }) => (operation === "read" ? "EIO" : undefined);
   await t.rejects(openLog(directory), {
@@ -456,7 +453,7 @@ t.test("a medium that cannot be read is corruption; a file that may not be opene
   await t.rejects(openLog(directory), { code: "log-failed", cause: { code: "EACCES" } });
 });
 
-t.test("what is left in a segment that is used again never comes back", async (t) => {
+t.test("old content of a reused segment never reappears", async (t) => {
   const directory = new MemoryDirectory();
   const { log } = await openLog(directory);
   let index = 0;
@@ -470,5 +467,5 @@ t.test("what is left in a segment that is used again never comes back", async (t
     t.same(recovered.entries, commands(index - 1, 2, 1, 200));
     t.equal(recovered.tornBytes, 0);
   }
-  t.ok(directory.count("rename") > 8, "segments were used again");
+  t.ok(directory.count("rename") > 8, "segments were reused");
 });

@@ -3,7 +3,7 @@ import { join } from "node:path";
 import { parseSegmentName } from "../../agent/log/log-types.ts";
 import { readBatch } from "../../agent/log/record-frame.ts";
 
-/** What stands in the file of a segment: its batches, oldest first. */
+/** A segment file and its batches, oldest first. */
 interface WrittenSegment {
   readonly path: string;
   readonly image: Buffer;
@@ -11,8 +11,8 @@ interface WrittenSegment {
 }
 
 /**
- * The newest `count` batches of a log that nobody uses are gone, as if they had never reached the medium: no log can tell, it ends
- * before them.
+ * Erases the newest `count` batches of a closed log, as if they had never reached the medium. The log cannot detect this, and simply ends
+ * earlier.
  */
 export async function loseLastBatches(directory: string, count: number): Promise<void> {
   const { path, image, batches } = await newestSegment(directory);
@@ -21,7 +21,7 @@ export async function loseLastBatches(directory: string, count: number): Promise
   await writeFile(path, image.fill(0, first.offset, batches.at(-1)?.end));
 }
 
-/** The one that was written last. */
+/** Returns the segment that was written last. */
 async function newestSegment(directory: string): Promise<WrittenSegment> {
   for (const name of (await readdir(directory)).sort().reverse()) {
     const number = parseSegmentName(name);

@@ -13,11 +13,11 @@ function emptyPool(directory: MemoryDirectory, logger = new RecordingLogger()): 
   });
 }
 
-t.test("take() and reclaim() at once do not give one number to two files", async (t) => {
+t.test("concurrent take() and reclaim() do not give two files the same number", async (t) => {
   const directory = new MemoryDirectory();
   const pool = emptyPool(directory);
   const first = await pool.take(0);
-  // The name of what is reclaimed takes longer to become durable than a new file to be made.
+  // Syncing the name of the reclaimed segment takes longer than creating a new file.
   directory.onCall = ({ operation }) =>
     operation === "sync-directory" ? new Promise((resolve) => setImmediate(resolve, undefined)) : undefined;
   const taken = pool.take(0);
@@ -30,7 +30,7 @@ t.test("take() and reclaim() at once do not give one number to two files", async
   t.same(await directory.list(), ["0000000002.log", "0000000003.log"]);
 });
 
-t.test("reclaim() goes on behind a take() that found no room", async (t) => {
+t.test("reclaim() proceeds after a take() that ran out of space", async (t) => {
   const directory = new MemoryDirectory();
   const pool = emptyPool(directory);
   const first = await pool.take(0);
@@ -39,10 +39,10 @@ t.test("reclaim() goes on behind a take() that found no room", async (t) => {
   pool.reclaim([first]);
   await t.rejects(taken, { code: "log-full" });
   await pool.settle();
-  t.equal((await pool.take(0)).number, 2, "what was reclaimed is used");
+  t.equal((await pool.take(0)).number, 2, "the reclaimed segment is reused");
 });
 
-t.test("prepare() tells of a failure once, and when it has ended", async (t) => {
+t.test("prepare() logs a failure once, and logs the recovery", async (t) => {
   const directory = new MemoryDirectory();
   const logger = new RecordingLogger();
   const pool = emptyPool(directory, logger);
@@ -56,13 +56,13 @@ t.test("prepare() tells of a failure once, and when it has ended", async (t) => 
   const told = (): readonly string[] =>
     logger.lines.splice(0).map(({ level, message }) => `${level} ${message.replace(/\..*/, "")}`);
 
-  // As on a disk without inodes.
+  // This is how a disk without free inodes behaves.
   await prepareOften("open", "ENOSPC");
-  t.same(told(), ["warn Raft log: failed to preallocate a segment"], "nothing was there to be removed");
+  t.same(told(), ["there was no file to remove"], "nothing was there to be removed");
   await prepareOften("write", "ENOSPC");
   t.same(told(), []);
   await prepareOften("open", "EACCES");
-  t.same(told(), ["warn Raft log: failed to preallocate a segment"], "another reason");
+  t.same(told(), ["a different error is logged again"], "another reason");
   directory.onCall = ({ operation }) =>
     operation === "write" ? "ENOSPC" : operation === "remove" ? "EACCES" : undefined;
   pool.prepare();

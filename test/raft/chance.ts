@@ -1,13 +1,13 @@
-/** Chance from a seed. */
+/** A seeded random number generator. */
 export interface Chance {
-  /** In [0, 1). */
+  /** Returns a number in [0, 1). */
   float(): number;
-  /** A whole number in [0, bound). */
+  /** Returns an integer in [0, bound). */
   below(bound: number): number;
   pick<Item>(items: readonly Item[]): Item;
 }
 
-/** Mulberry32: small, fast, and good enough to wander with. */
+/** Mulberry32: small, fast, and good enough for random walks. */
 export function chanceFrom(seed: number): Chance {
   let state = Math.imul(seed + 1, 0x9e3779b1) >>> 0;
   const float = () => {

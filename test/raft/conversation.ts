@@ -7,47 +7,46 @@ import { bootstrapDisk, type Disk, type Store, votersOnly } from "./disk.ts";
 import { Member } from "./member.ts";
 
 export interface ConversationOptions {
-  /** Each with its disk, or only names: then all of them are voters and hold the configuration that says so. */
+  /** The members with their disks, or only their names. With names only, all are voters and hold that configuration. */
   readonly members: readonly MemberId[] | Readonly<Record<MemberId, Disk>>;
   /**
-   * Where in [T, 2T) each member's election timeouts fall, as a float in [0, 1). By default in the order of the
-   * members, so that the first one campaigns first.
+   * Where in [T, 2T) each member's election timeouts fall, as a float in [0, 1). By default they follow the order of the members, so that
+   * the first one campaigns first.
    */
   readonly chance?: Readonly<Record<MemberId, number>>;
-  /** See `RaftOptions`. Without it terms count up by one. */
+  /** See `RaftOptions`. By default, terms increase by one. */
   readonly termLeapMax?: number;
   readonly limits?: RaftLimits;
-  /** Without it no leader offers a pause. */
+  /** By default, leaders never go quiescent. */
   readonly rest?: RestTiming;
 }
 
-/** Messages of this kind, from this member, to this one: all that is named must fit. */
+/** Selects messages by kind, sender and recipient. All given fields must match. */
 export type Selection = Partial<Pick<Message, "kind" | "from" | "to">>;
 
-/** What becomes of a message when it is sent. */
+/** What happens to a message when it is sent. */
 export type Fate = "arrives" | "is lost" | "arrives twice" | "waits";
 
 const ARROWS: Record<Fate, string> = { arrives: "->", "is lost": "-x", "arrives twice": "=>", waits: "-|" };
 
-/** Round figures, so that a reader can count. */
+/** Round numbers, so that the times in tests are easy to follow. */
 export const HEARTBEAT_MS = 100;
 export const ELECTION_MS = 1000;
 export const ELECTION_MAX_MS = 10_000;
 
 /**
- * Members that talk, and what they said.
+ * A scripted cluster that records a transcript of its messages.
  *
- * Nothing happens by itself: time moves with `run`, and after each step messages are delivered in the order they
- * were sent and disks finish their writes, until all is quiet. `fate` decides over each message; `holdDisk` lets
- * writes wait; `crash` loses them.
+ * Nothing happens by itself. Time advances with `run`. After each step, messages are delivered in the order they were sent and disks finish
+ * their writes, until nothing is left to do. `fate` decides what happens to each message, `holdDisk` delays writes, and `crash` loses them.
  *
- *     a -> b  text      sent, and delivered later (-x lost, => doubled, -| held until `release`)
+ *     a -> b  text      sent, and delivered later (-x lost, => duplicated, -| held until `release`)
  *     a disk  text      a write became durable
- *     a: text           what became of a
+ *     a: text           an event on a
  */
 export class Conversation {
   readonly #members = new Map<MemberId, Member>();
-  /** Decides over each message as it is sent. */
+  /** Decides what happens to each message as it is sent. */
   fate: (message: Message) => Fate = () => "arrives";
   readonly #heldDisks = new Set<MemberId>();
   readonly #said = new Map<MemberId, string>();
@@ -81,12 +80,12 @@ export class Conversation {
     return this.#member(id).disk;
   }
 
-  /** What the state machine of `id` has come to: a snapshot of it. */
+  /** The current state machine of `id`, which also serves as its snapshot. */
   store(id: MemberId): Store {
     return this.#member(id).store;
   }
 
-  /** `id` makes its state machine durable and forgets the log up to there. */
+  /** `id` makes its state machine durable and compacts its log up to there. */
   compact(id: MemberId): void {
     this.#member(id).compact();
     const { index, term } = this.raft(id).base;
@@ -100,7 +99,7 @@ export class Conversation {
     return this.act(id, (raft) => raft.restore(snapshot));
   }
 
-  /** Lets `id` act, then everyone, until all is quiet. */
+  /** Lets `id` act, and then runs the cluster until it is idle. */
   act<Result>(id: MemberId, input: (raft: Raft) => Result): Result {
     const member = this.#member(id);
     member.advance(this.#nowMs);
@@ -110,7 +109,7 @@ export class Conversation {
     return result;
   }
 
-  /** Time passes: everyone acts at their deadlines. */
+  /** Advances time. Each member acts at its deadlines. */
   run(ms: number): void {
     const endMs = this.#nowMs + ms;
     for (;;) {
@@ -123,7 +122,7 @@ export class Conversation {
     this.#nowMs = endMs;
   }
 
-  /** Delivers and writes until all is quiet. */
+  /** Delivers messages and completes writes until the cluster is idle. */
   settle(): void {
     for (;;) {
       const message = this.#network.shift();
@@ -139,19 +138,19 @@ export class Conversation {
     }
   }
 
-  /** Delivers a message that nobody sent just now: an old one, or one of the test's making. */
+  /** Delivers an old message, or one that the test has made up. */
   inject(message: Message): void {
     this.#line(message.from, message.to, "late", describeMessage(message));
     this.#network.push(message);
     this.settle();
   }
 
-  /** What waits for `release`. */
+  /** The messages that are waiting for `release`. */
   get held(): readonly Message[] {
     return this.#held;
   }
 
-  /** Delivers what was held, in the given order; without one, in the order it was sent. What is left out is lost. */
+  /** Delivers the held messages in the given order, by default as they were sent. Those that `order` leaves out are lost. */
   release(order: (held: readonly Message[]) => readonly Message[] = (held) => held): void {
     const messages = order(this.#held);
     this.#held = [];
@@ -173,28 +172,28 @@ export class Conversation {
     this.#member(id).forgetVoidWrites();
   }
 
-  /** Only one write of a held disk becomes durable. */
+  /** Completes a single write of a held disk. */
   persistOne(id: MemberId): void {
     this.#persist(this.#member(id));
     this.settle();
   }
 
-  /** These messages are lost from now on; all others arrive. `heal` ends it. */
+  /** Drops the selected messages until `heal`. All others arrive. */
   lose(selection: Selection): void {
     this.fate = (message) => (fits(message, selection) ? "is lost" : "arrives");
   }
 
-  /** These messages wait for `release`; all others arrive. */
+  /** Holds the selected messages until `release`. All others arrive. */
   hold(selection: Selection): void {
     this.fate = (message) => (fits(message, selection) ? "waits" : "arrives");
   }
 
-  /** Nothing reaches or leaves these any more, not even each other. `heal` ends it. */
+  /** Drops all messages to and from these members until `heal`, even those between them. */
   cutOff(...ids: readonly MemberId[]): void {
     this.fate = ({ from, to }) => (ids.includes(from) || ids.includes(to) ? "is lost" : "arrives");
   }
 
-  /** Everything arrives again. */
+  /** Lets all messages arrive again. */
   heal(): void {
     this.fate = () => "arrives";
   }
@@ -221,7 +220,7 @@ export class Conversation {
     );
   }
 
-  /** `id` hears from outside that `leader` is gone, and campaigns after `delayMs`. */
+  /** Notifies `id` that `leader` is gone, so that it campaigns after `delayMs`. */
   leaderLost(id: MemberId, leader: MemberId, delayMs: number): void {
     this.act(id, (raft) => raft.leaderLost(leader, delayMs));
   }
@@ -231,7 +230,7 @@ export class Conversation {
     return this.act(id, (raft) => raft.transferLeadership(to));
   }
 
-  /** Makes `id` lead; everyone hears of it and of what is committed. None of it is told. */
+  /** Makes `id` the leader, and lets all members learn that and the commit index. Clears the transcript. */
   elect(id: MemberId): void {
     this.campaign(id);
     if (this.raft(id).role !== "leader") throw new Error(`${id} was not elected`);
@@ -245,14 +244,14 @@ export class Conversation {
     if (kind !== "proposed") this.#note(id, `refuses "${command}"`);
   }
 
-  /** Asks the leader `id` to make these the members. */
+  /** Asks the leader `id` to change the membership. */
   change(id: MemberId, voters: readonly MemberId[], learners: readonly MemberId[] = []): string {
     this.#note(id, `is asked for ${describeConfiguration({ voters, outgoing: [], learners })}`);
     const result = this.act(id, (raft) => raft.changeConfiguration({ voters, learners }));
     return result.kind === "proposed" ? "proposed" : result.reason;
   }
 
-  /** Somebody new, who knows nobody. */
+  /** Adds a new member with an empty log. */
   join(id: MemberId, chance = 0.9): void {
     this.#add(id, { entries: [], hardState: { term: 0, vote: null, commit: 0 } }, chance);
   }
@@ -262,7 +261,7 @@ export class Conversation {
     return this.act(id, (raft) => raft.read(read));
   }
 
-  /** What was said since the last call, as text; with `only`, what that member said, heard and did. */
+  /** Returns the transcript since the last call. With `only`, returns just what that member sent, received and did. */
   takeTranscript(only?: MemberId): string {
     const text = this.#lines
       .map(({ to, ...line }) => ({
@@ -293,7 +292,7 @@ export class Conversation {
 
   #member(id: MemberId): Member {
     const member = this.#members.get(id);
-    if (member === undefined) throw new Error(`nobody is called ${id}`);
+    if (member === undefined) throw new Error(`unknown member ${id}`);
     return member;
   }
 
@@ -330,7 +329,7 @@ export class Conversation {
     }
   }
 
-  /** Notes what has changed for the world. */
+  /** Adds changes of role, commit index and membership to the transcript. */
   #observe({ id, raft }: Member): void {
     const role = raft.role === "follower" ? `follower of ${raft.leader ?? "nobody"}` : raft.role;
     this.#noteChange(id, "role", `${role}, term ${raft.term}`);
@@ -350,7 +349,7 @@ export class Conversation {
     this.#line(id, "", "", `: ${text}`);
   }
 
-  /** The same words to several members are one line. */
+  /** Merges identical messages to several members into one line. */
   #line(from: string, to: string, arrow: string, text: string): void {
     const last = this.#lines.at(-1);
     if (arrow !== "" && last?.from === from && last.arrow === arrow && last.text === text) last.to.push(to);
@@ -358,7 +357,7 @@ export class Conversation {
   }
 }
 
-/** Of these voters, the first one leads, and everyone knows. */
+/** A cluster of these voters, in which all know that the first one leads. */
 export function ledByFirst(...ids: readonly [MemberId, ...MemberId[]]): Conversation {
   const conversation = new Conversation({ members: ids });
   conversation.elect(ids[0]);

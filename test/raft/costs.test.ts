@@ -9,7 +9,7 @@ t.test("a backlog of many small entries is committed at once", async (t) => {
     for (let nth = 0; nth < 100_000; nth++) raft.propose(new Uint8Array(1));
   });
   const { lastIndex } = conversation.raft("a");
-  // Of this process alone: another one that is busy at the time says nothing.
+  // Measure this process's CPU time, so that other load on the machine does not affect the result.
   const before = process.cpuUsage();
   conversation.act("a", (raft) =>
     raft.step({
@@ -25,10 +25,10 @@ t.test("a backlog of many small entries is committed at once", async (t) => {
   const { user, system } = process.cpuUsage(before);
   const tookMs = (user + system) / 1000;
   t.equal(conversation.raft("a").commitIndex, lastIndex);
-  t.ok(tookMs < 400, `took ${tookMs} ms of the CPU`);
+  t.ok(tookMs < 400, `took ${tookMs} ms of CPU time`);
 });
 
-t.test("reads and commit notices do not repeat appends that are under way", async (t) => {
+t.test("reads and commit notices do not resend appends that are in flight", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.holdDisk("c");
   conversation.propose("a", "x");
@@ -40,16 +40,16 @@ t.test("reads and commit notices do not repeat appends that are under way", asyn
   for (let read = 0; read < 100; read++) conversation.read("a", read);
   conversation.run(500);
   t.ok(sent.length <= 6, `${sent.length} in five heartbeats`);
-  t.ok(sent.length >= 2, "but it is asked again, in case it was lost");
+  t.ok(sent.length >= 2, "the append is still retried, in case it was lost");
 });
 
-t.test("a member whose disk hangs gathers one answer to each, not one for each question", async (t) => {
+t.test("a member whose disk hangs queues one response per peer, not one per request", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.holdDisk("b");
   conversation.propose("a", "x");
   conversation.run(60_000);
   t.equal(conversation.raft("a").role, "leader");
-  t.equal(conversation.raft("b").leader, "a", "its heartbeats are answered meanwhile");
+  t.equal(conversation.raft("b").leader, "a", "it still answers heartbeats");
   const sent: Message[] = [];
   conversation.fate = (message) => {
     sent.push(message);
@@ -62,7 +62,7 @@ t.test("a member whose disk hangs gathers one answer to each, not one for each q
   );
 });
 
-t.test("a candidate whose disk hangs gathers one request to each", async (t) => {
+t.test("a candidate whose disk hangs queues one vote request per peer", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0, b: 0.95, c: 0.95 } });
   conversation.holdDisk("a");
   conversation.run(1900);

@@ -1,7 +1,7 @@
 import type { MemberId } from "../../agent/raft/types.ts";
 import type { Chance } from "./chance.ts";
 
-/** Which members cannot speak to which: a link may be cut in one direction only. */
+/** The network links that are cut. A link may be cut in one direction only. */
 export class Cuts {
   readonly #chance: Chance;
   #links = new Set<string>();
@@ -18,7 +18,7 @@ export class Cuts {
     this.#links = new Set();
   }
 
-  /** Those inside and those outside do not hear each other any more; all else is healed. */
+  /** Cuts all links between `inside` and the rest, and heals all others. */
   separate(ids: readonly MemberId[], inside: ReadonlySet<MemberId>): void {
     this.heal();
     for (const from of ids) {
@@ -26,7 +26,7 @@ export class Cuts {
     }
   }
 
-  /** A side is cut off by chance, or is not heard though it hears; all else is healed. */
+  /** Cuts off a random group, sometimes only in the outgoing direction, and heals all other links. */
   draw(ids: readonly MemberId[]): void {
     const inside = new Set(ids.filter(() => this.#chance.float() < 0.4));
     this.separate(ids, inside);

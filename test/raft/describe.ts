@@ -2,7 +2,7 @@ import type { Message } from "../../agent/raft/messages.ts";
 import type { LogWrite } from "../../agent/raft/outbox.ts";
 import type { Configuration, Entry } from "../../agent/raft/types.ts";
 
-/** Text for transcripts. An entry or a place in the log is `index/term`. */
+/** Formats a message for a transcript. An entry or a log position is written as `index/term`. */
 
 export function describeMessage(message: Message): string {
   const head = `${message.kind} ${message.term}`;
@@ -57,7 +57,7 @@ function describeEntry(entry: Entry): string {
   }
 }
 
-/** The voters; `-` before those of the outgoing set of a joint one, `~` before learners. */
+/** Lists the voters, then the outgoing voters of a joint configuration with `-`, then the learners with `~`. */
 export function describeConfiguration({ voters, outgoing, learners }: Configuration): string {
   return [voters, outgoing.map((id) => `-${id}`), learners.map((id) => `~${id}`)].flat().join(" ");
 }

@@ -10,7 +10,7 @@ import {
   type PlacedConfiguration,
 } from "../../agent/raft/types.ts";
 
-/** What a state machine has come to, as far as consensus cares: also what is in a snapshot of it. */
+/** The part of a state machine that matters to consensus. It is also the content of a snapshot. */
 export interface Store extends LogPosition {
   /** The last configuration that it has applied. */
   readonly configuration: PlacedConfiguration;
@@ -18,10 +18,10 @@ export interface Store extends LogPosition {
 
 export const EMPTY_STORE: Store = { index: 0, term: 0, configuration: NO_CONFIGURATION };
 
-/** What survives a crash: the log, and what the state machine has made durable. */
+/** The state that survives a crash: the log, and the state machine's last checkpoint. */
 export interface Disk {
   base?: LogPosition;
-  /** Behind the base. */
+  /** The entries after the base. */
   entries: Entry[];
   hardState: HardState;
   store?: Store;
@@ -29,7 +29,7 @@ export interface Disk {
 
 export const EMPTY_DISK: Disk = { entries: [], hardState: INITIAL_HARD_STATE };
 
-/** A log that holds one configuration entry, and the term it was made in: what a bootstrap leaves behind. */
+/** The disk after a bootstrap: a log with one configuration entry, and the term of that entry. */
 export function bootstrapDisk(configuration: Configuration): Disk {
   const term = 1;
   return {
@@ -42,7 +42,7 @@ export function votersOnly(voters: readonly MemberId[]): Configuration {
   return { voters, outgoing: [], learners: [] };
 }
 
-/** A log whose entries have these terms, from index 1, the way the Raft paper draws logs; the first is the configuration. */
+/** A log whose entries have these terms from index 1, as the Raft paper draws logs. The first entry is the configuration. */
 export function diskOfTerms(configuration: Configuration, terms: readonly number[]): Disk {
   const entries = terms.map(
     (term, at): Entry =>
@@ -75,7 +75,7 @@ export function termAt(disk: Disk, index: number): number | undefined {
   return index === base.index ? base.term : entryAt(disk, index)?.term;
 }
 
-/** Raft figure 13, steps 6 and 7: what `LogBatch.base` promises. */
+/** Implements the contract of `LogBatch.base` (Raft figure 13, steps 6 and 7). */
 export function compactDisk(disk: Disk, to: LogPosition): void {
   const base = baseOf(disk);
   if (to.index <= base.index) return;
@@ -83,7 +83,7 @@ export function compactDisk(disk: Disk, to: LogPosition): void {
   disk.base = { index: to.index, term: to.term };
 }
 
-/** What `DurableLog` does with a batch. */
+/** Applies a batch as `DurableLog` does. */
 export function writeToDisk(disk: Disk, { restored, entries, hardState }: LogWrite): void {
   if (restored !== null) compactDisk(disk, restored);
   const first = entries[0];

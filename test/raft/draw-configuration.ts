@@ -1,7 +1,7 @@
 import type { Configuration } from "../../agent/raft/types.ts";
 import type { Chance } from "./chance.ts";
 
-/** What a cluster begins with: one to five voters, sometimes a learner, sometimes in the middle of a change. */
+/** Draws an initial configuration: one to five voters, sometimes with a learner, and sometimes in the middle of a change. */
 export function drawConfiguration(chance: Chance): Configuration {
   const voters = chance.pick([
     ["a"],
@@ -11,7 +11,7 @@ export function drawConfiguration(chance: Chance): Configuration {
     ["a", "b", "c", "d", "e"],
   ]);
   const learners = chance.float() < 0.3 ? ["x"] : [];
-  // Joint: the cluster stands in the middle of replacing c by d.
+  // A joint configuration, in which c is replacing d.
   if (voters.length === 3 && chance.float() < 0.2) return { voters, outgoing: ["a", "b", "d"], learners };
   return { voters, outgoing: [], learners };
 }

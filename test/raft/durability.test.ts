@@ -25,7 +25,7 @@ t.test("a leader sends before its own write is durable, and counts itself only a
 });
 
 t.test(
-  "two followers commit without the disk of the leader, but it applies nothing that it could lose",
+  "two followers commit without the leader's disk, but the leader applies nothing that it could lose",
   async (t) => {
     const conversation = ledByFirst("a", "b", "c");
     conversation.holdDisk("a");
@@ -37,24 +37,24 @@ t.test(
 );
 
 t.test(
-  "a member holds an entry once it is durable there, also before it knows that it is committed",
+  "a member holds an entry once it is durable there, even before it knows that it is committed",
   async (t) => {
     const conversation = ledByFirst("a", "b", "c");
     const holds = (member: string, term = 2): boolean => conversation.raft(member).holds({ index: 3, term });
     conversation.cutOff("c");
     conversation.holdDisk("a");
     conversation.propose("a", "x");
-    t.notOk(holds("a"), "it is on its way to the disk");
+    t.notOk(holds("a"), "the write is still in flight");
     t.equal(conversation.raft("b").commitIndex, 2);
     t.ok(holds("b"));
-    t.notOk(holds("b", 3), "that would be another one");
+    t.notOk(holds("b", 3), "an entry of another term is a different entry");
     t.notOk(holds("c"));
     conversation.releaseDisk("a");
     t.ok(holds("a"));
   },
 );
 
-t.test("an append is answered when it is durable, a heartbeat at once", async (t) => {
+t.test("an append is answered once it is durable, and a heartbeat at once", async (t) => {
   const conversation = ledByFirst("a", "b");
   const says = listen(t, conversation);
   conversation.holdDisk("b");
@@ -81,7 +81,7 @@ t.test("an append is answered when it is durable, a heartbeat at once", async (t
   `);
 });
 
-t.test("a vote leaves when it is durable, and asks for votes when its own vote is", async (t) => {
+t.test("votes and vote requests are sent only once the vote is durable", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"] });
   const says = listen(t, conversation);
   for (const id of ["a", "b", "c"]) conversation.holdDisk(id);
@@ -113,7 +113,7 @@ t.test("a vote leaves when it is durable, and asks for votes when its own vote i
   `);
 });
 
-t.test("a candidate asks for votes when the log is durable that it asks for", async (t) => {
+t.test("a candidate requests votes only once the log that it advertises is durable", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.holdDisk("b");
@@ -128,7 +128,7 @@ t.test("a candidate asks for votes when the log is durable that it asks for", as
     c -> b  pre-vote-response 3, granted
     b: candidate, term 3
   `);
-  // The first of the two writes holds the entry, the second the vote.
+  // The first of the two writes holds the entry, and the second the vote.
   conversation.persistOne("b");
   says(`
     b disk  term 2, vote a, 3/2"x"
@@ -145,7 +145,7 @@ t.test("a candidate asks for votes when the log is durable that it asks for", as
   `);
 });
 
-t.test("what was not durable is gone after a crash, and nobody was told otherwise", async (t) => {
+t.test("a crash loses entries that were not durable, and none of them was acknowledged", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.holdDisk("b");
@@ -176,31 +176,28 @@ t.test("what was not durable is gone after a crash, and nobody was told otherwis
   t.equal(conversation.disk("b").entries.length, 3);
 });
 
-t.test(
-  "answers for an old term leave in order when the term changes while writes are under way",
-  async (t) => {
-    const conversation = ledByFirst("a", "b", "c");
-    const says = listen(t, conversation);
-    conversation.holdDisk("c");
-    conversation.propose("a", "x");
-    // b takes over while the write of "x" is under way on c, and c votes for it.
-    conversation.campaign("b");
-    conversation.takeTranscript();
-    conversation.persistOne("c");
-    says(`
+t.test("responses for an old term are sent in order when the term changes during writes", async (t) => {
+  const conversation = ledByFirst("a", "b", "c");
+  const says = listen(t, conversation);
+  conversation.holdDisk("c");
+  conversation.propose("a", "x");
+  // b takes over while c is still writing "x", and c votes for b.
+  conversation.campaign("b");
+  conversation.takeTranscript();
+  conversation.persistOne("c");
+  says(`
     c disk  term 2, vote a, 3/2"x"
     c -> a  append-response 2, holds 3
   `);
-    conversation.persistOne("c");
-    says(`
+  conversation.persistOne("c");
+  says(`
     c disk  term 3, vote b, no entries
     c -> b  vote-response 3, granted
     c -> b  heartbeat-response 3, round 0
   `);
-  },
-);
+});
 
-t.test("an entry that is replaced before it is durable is not taken for durable", async (t) => {
+t.test("an entry that is replaced before it is durable does not count as durable", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.cutOff("a");
@@ -209,7 +206,7 @@ t.test("an entry that is replaced before it is durable is not taken for durable"
   conversation.run(1500);
   t.equal(conversation.raft("b").role, "leader");
   conversation.takeTranscript();
-  // While its write of "lost" is under way, a hears of what b has put in its place.
+  // While it is still writing "lost", a receives the entry that b has put in its place.
   conversation.inject({
     kind: "append-request",
     from: "b",
@@ -223,7 +220,7 @@ t.test("an entry that is replaced before it is durable is not taken for durable"
   conversation.heal();
   t.match(conversation.raft("a"), { commitIndex: 3, applicableIndex: 2 });
   conversation.persistOne("a");
-  t.equal(conversation.raft("a").applicableIndex, 2, "only what was replaced is durable");
+  t.equal(conversation.raft("a").applicableIndex, 2, "only the replaced entry is durable");
   conversation.persistOne("a");
   t.equal(conversation.raft("a").applicableIndex, 3);
   says(`
@@ -236,18 +233,18 @@ t.test("an entry that is replaced before it is durable is not taken for durable"
   `);
 });
 
-t.test("the commit index that is written speaks of entries that are durable already", async (t) => {
+t.test("the persisted commit index covers only entries that are already durable", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.cutOff("c");
   conversation.propose("a", "x");
   conversation.heal();
-  // c gets the entry and the news that it is committed at once, and both go into one write.
+  // c receives the entry and its commit together, and both go into one write.
   conversation.run(200);
   t.equal(conversation.raft("c").commitIndex, 3);
   t.match(conversation.disk("c"), { entries: { length: 3 }, hardState: { commit: 2 } });
 });
 
-t.test("an entry that was cut off and came back is durable with the write that brings it back", async (t) => {
+t.test("an entry that is truncated and appended again is durable only after the last write", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.holdDisk("b");
   const { lastIndex: previousIndex, term: previousTerm } = conversation.raft("b");
@@ -272,7 +269,7 @@ t.test("an entry that was cut off and came back is durable with the write that b
   append("a", 4, 2, index);
   t.equal(conversation.raft("b").commitIndex, index);
   conversation.persistOne("b");
-  t.equal(conversation.raft("b").applicableIndex, previousIndex, "the next write cuts it off again");
+  t.equal(conversation.raft("b").applicableIndex, previousIndex, "the next write truncates it again");
   conversation.persistOne("b");
   t.equal(conversation.raft("b").applicableIndex, previousIndex, "the disk holds another entry");
   conversation.persistOne("b");
@@ -280,7 +277,7 @@ t.test("an entry that was cut off and came back is durable with the write that b
 });
 
 t.test(
-  "a vote leaves when it is durable, though entries before it wait; their answer does not",
+  "a vote is sent once it is durable, while the response to earlier entries still waits for them",
   async (t) => {
     const conversation = new Conversation({ members: ["a", "b", "c"] });
     conversation.elect("a");
@@ -301,35 +298,32 @@ t.test(
       raft.persisted(second.write?.sequence ?? 0);
       const [answer, ...others] = raft.takeEffects().messages;
       t.match(answer, { kind: "append-response", to: "a", index: previousIndex + 1 });
-      t.strictSame(others, [], "the vote is not given twice");
+      t.strictSame(others, [], "the vote is not sent twice");
     });
   },
 );
 
-t.test(
-  "a member that has lost what it acknowledged hears of it from the leader, and says nothing more",
-  async (t) => {
-    const conversation = ledByFirst("a", "b", "c");
-    conversation.propose("a", "x");
-    conversation.run(HEARTBEAT_MS);
-    conversation.crash("b");
-    const disk = conversation.disk("b");
-    disk.entries.pop();
-    disk.hardState = { ...disk.hardState, commit: 0 };
-    conversation.restart("b");
-    t.throws(() => conversation.run(HEARTBEAT_MS), {
-      name: "LostEntries",
-      message: "this member acknowledged entry 3, but its log ends at 2",
-    });
-  },
-);
+t.test("a member that has lost acknowledged entries finds out from the leader, and stops", async (t) => {
+  const conversation = ledByFirst("a", "b", "c");
+  conversation.propose("a", "x");
+  conversation.run(HEARTBEAT_MS);
+  conversation.crash("b");
+  const disk = conversation.disk("b");
+  disk.entries.pop();
+  disk.hardState = { ...disk.hardState, commit: 0 };
+  conversation.restart("b");
+  t.throws(() => conversation.run(HEARTBEAT_MS), {
+    name: "LostEntries",
+    message: "this member acknowledged entry 3, but its log ends at 2",
+  });
+});
 
 /**
- * All lose power. The disk of `a` has lost what it had confirmed, `b` was behind: they elect each other. Then `c` comes back with more,
- * committed, than `b` has.
+ * All members lose power. The disk of `a` has lost acknowledged entries and `b` was behind, so these two elect a leader. Then `c` returns
+ * with committed entries that they lack.
  */
 function forked({ isCompacted = false }: { readonly isCompacted?: boolean } = {}): Conversation {
-  // Fractions that add up, whenever a member starts.
+  // These fractions add up exactly, whenever a member starts.
   const chance = { a: 0, b: 0.25, c: 0.5 };
   const conversation = new Conversation({ members: ["a", "b", "c"], chance });
   conversation.elect("a");
@@ -348,7 +342,7 @@ function forked({ isCompacted = false }: { readonly isCompacted?: boolean } = {}
   return conversation;
 }
 
-/** The disk forgets what it has confirmed behind `lastIndex`. */
+/** Makes the disk lose its acknowledged entries after `lastIndex`. */
 function loseEnd(disk: Disk, lastIndex: number): void {
   disk.entries = disk.entries.filter(({ index }) => index <= lastIndex);
   const term = disk.entries.at(-1)?.term ?? 0;
@@ -361,7 +355,7 @@ function leaderOf(conversation: Conversation): "a" | "b" {
 
 for (const isCompacted of [false, true]) {
   t.test(
-    `who has committed what the leader does not have counts for nothing${isCompacted ? ", though its log has forgotten that" : ""}`,
+    `a member with committed entries that the leader lacks does not count${isCompacted ? ", even if compacted" : ""}`,
     async (t) => {
       const conversation = forked({ isCompacted });
       const leader = leaderOf(conversation);
@@ -371,7 +365,7 @@ for (const isCompacted of [false, true]) {
       t.ok(isForked);
       t.notOk(conversation.raft(other).isForked);
       conversation.propose(leader, "6");
-      t.equal(raft.commitIndex, raft.lastIndex, "the others are enough");
+      t.equal(raft.commitIndex, raft.lastIndex, "the others form a quorum");
       conversation.takeTranscript();
 
       conversation.cutOff(other);
@@ -386,25 +380,28 @@ for (const isCompacted of [false, true]) {
         { state: "forked", match: 0 },
       );
       conversation.run(5 * ELECTION_MS);
-      t.equal(raft.leader, null, "it hears no majority, and gets no vote from there");
+      t.equal(raft.leader, null, "it reaches no majority, and gets no vote from the forked member");
       conversation.heal();
       conversation.run(5 * ELECTION_MS);
       t.equal(raft.commitIndex, conversation.raft(other).commitIndex);
       t.ok(raft.commitIndex > before);
-      t.match(conversation.raft("c"), { isForked, commitIndex }, "it keeps what it has");
+      t.match(conversation.raft("c"), { isForked, commitIndex }, "it keeps its entries");
       const { index, term } = { index: 5, term: raft.termAt(5) ?? 0 };
-      t.notOk(conversation.raft("c").holds({ index, term }), "it does not hold what the others have there");
+      t.notOk(
+        conversation.raft("c").holds({ index, term }),
+        "it does not hold the others' entry at that index",
+      );
     },
   );
 }
 
 for (const isCompacted of [false, true]) {
-  const title = "a leader that lacks what a majority has committed gives way to them";
-  t.test(`${title}${isCompacted ? ", though its log has forgotten that" : ""}`, async (t) => {
+  const title = "a leader that lacks entries committed by a majority yields to that majority";
+  t.test(`${title}${isCompacted ? ", even if its log is compacted" : ""}`, async (t) => {
     const conversation = forked();
     for (const command of ["6", "7"]) conversation.propose(leaderOf(conversation), command);
     const { commitIndex } = conversation.raft("c");
-    // It comes to lead by a vote that nobody remembers.
+    // c becomes the leader through a vote that no disk remembers.
     const { term } = conversation.raft("c");
     for (const id of ["a", "b", "c"]) conversation.crash(id);
     const disk = conversation.disk("c");
@@ -415,7 +412,7 @@ for (const isCompacted of [false, true]) {
     conversation.campaign("c");
     t.equal(conversation.raft("c").role, "leader");
     conversation.run(HEARTBEAT_MS);
-    // The replica finds that out by the leader's snapshot.
+    // A real replica detects the fork from the leader's snapshot.
     if (isCompacted) for (const id of ["a", "b"]) conversation.act(id, (raft) => raft.foundForked());
     conversation.run(20 * ELECTION_MS);
     const leader = leaderOf(conversation);
@@ -426,7 +423,7 @@ for (const isCompacted of [false, true]) {
   });
 }
 
-t.test("a member is forked no more once others have followed it", async (t) => {
+t.test("a member is no longer forked once others have followed it", async (t) => {
   const chance = { a: 0, b: 0.25, c: 0.5 };
   const conversation = new Conversation({ members: ["a", "b", "c"], chance });
   conversation.elect("a");
@@ -436,7 +433,7 @@ t.test("a member is forked no more once others have followed it", async (t) => {
   for (const id of ["a", "b", "c"]) conversation.crash(id);
   conversation.heal();
   loseEnd(conversation.disk("a"), 2);
-  // What `a` writes as the leader gets to nobody: so `b` votes for `c` later.
+  // The entries that `a` writes as the leader reach no other member, so `b` later votes for `c`.
   conversation.fate = ({ kind, to }) => (kind === "append-request" && to === "b" ? "is lost" : "arrives");
   conversation.restart("a");
   conversation.restart("b");
@@ -454,7 +451,7 @@ t.test("a member is forked no more once others have followed it", async (t) => {
   t.notOk(conversation.raft("c").isForked);
 });
 
-t.test("a term that a voter has forgotten does not come again", async (t) => {
+t.test("a term that a voter has forgotten is not reused", async (t) => {
   const conversation = new Conversation({
     members: ["a", "b", "c"],
     chance: { a: 0, b: 0.25, c: 0.5 },
@@ -475,35 +472,41 @@ t.test("a term that a voter has forgotten does not come again", async (t) => {
   t.not(leader.term, term);
 });
 
-t.test("the only voter of another history does not take the others' from them by its own vote", async (t) => {
-  const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0, b: 0.25, c: 0.5 } });
-  conversation.elect("c");
-  conversation.cutOff("b");
-  t.equal(conversation.change("c", ["c"], ["a", "b"]), "proposed");
-  conversation.run(HEARTBEAT_MS);
-  t.strictSame(conversation.raft("c").configuration.voters, ["c"]);
-  for (const id of ["a", "b", "c"]) conversation.crash(id);
-  conversation.heal();
-  loseEnd(conversation.disk("a"), 2);
-  conversation.restart("a");
-  conversation.restart("b");
-  conversation.run(3 * ELECTION_MS);
-  conversation.propose(leaderOf(conversation), "acknowledged");
-  conversation.restart("c");
-  conversation.run(2 * HEARTBEAT_MS);
-  t.ok(conversation.raft("c").isForked);
-  const [leader, other] = leaderOf(conversation) === "a" ? (["a", "b"] as const) : (["b", "a"] as const);
-  const { lastIndex } = conversation.raft(leader);
-  conversation.crash(leader);
-  conversation.run(10 * ELECTION_MS);
-  t.not(conversation.raft("c").role, "leader");
-  t.notOk(conversation.raft(other).isForked);
-  conversation.restart(leader);
-  conversation.run(10 * ELECTION_MS);
-  t.ok((conversation.raft(leaderOf(conversation)).commitIndex ?? 0) > lastIndex, "they go on with theirs");
-});
+t.test(
+  "the sole voter of a forked history cannot override the others' history by electing itself",
+  async (t) => {
+    const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0, b: 0.25, c: 0.5 } });
+    conversation.elect("c");
+    conversation.cutOff("b");
+    t.equal(conversation.change("c", ["c"], ["a", "b"]), "proposed");
+    conversation.run(HEARTBEAT_MS);
+    t.strictSame(conversation.raft("c").configuration.voters, ["c"]);
+    for (const id of ["a", "b", "c"]) conversation.crash(id);
+    conversation.heal();
+    loseEnd(conversation.disk("a"), 2);
+    conversation.restart("a");
+    conversation.restart("b");
+    conversation.run(3 * ELECTION_MS);
+    conversation.propose(leaderOf(conversation), "acknowledged");
+    conversation.restart("c");
+    conversation.run(2 * HEARTBEAT_MS);
+    t.ok(conversation.raft("c").isForked);
+    const [leader, other] = leaderOf(conversation) === "a" ? (["a", "b"] as const) : (["b", "a"] as const);
+    const { lastIndex } = conversation.raft(leader);
+    conversation.crash(leader);
+    conversation.run(10 * ELECTION_MS);
+    t.not(conversation.raft("c").role, "leader");
+    t.notOk(conversation.raft(other).isForked);
+    conversation.restart(leader);
+    conversation.run(10 * ELECTION_MS);
+    t.ok(
+      (conversation.raft(leaderOf(conversation)).commitIndex ?? 0) > lastIndex,
+      "the others continue their own history",
+    );
+  },
+);
 
-t.test("where one voter decides alone, a write is also on the disk of a learner that keeps up", async (t) => {
+t.test("with a single voter, a write also waits for the disk of a learner that keeps up", async (t) => {
   const disk = bootstrapDisk({ ...votersOnly(["a"]), learners: ["b"] });
   const conversation = new Conversation({ members: { a: disk, b: disk } });
   const commit = (): number => conversation.raft("a").commitIndex;
@@ -514,7 +517,7 @@ t.test("where one voter decides alone, a write is also on the disk of a learner 
   conversation.releaseDisk("b");
   t.equal(commit(), 3);
 
-  await t.test("and not if its disk hangs", async (t) => {
+  await t.test("but not if the learner's disk hangs", async (t) => {
     conversation.holdDisk("b");
     conversation.propose("a", "y");
     conversation.run(ELECTION_MS - HEARTBEAT_MS);
@@ -522,15 +525,15 @@ t.test("where one voter decides alone, a write is also on the disk of a learner 
     conversation.run(2 * HEARTBEAT_MS);
     t.equal(commit(), 4);
     conversation.propose("a", "z");
-    t.equal(commit(), 5, "nobody waits for one that is behind");
+    t.equal(commit(), 5, "the leader does not wait for a lagging learner");
   });
 
-  await t.test("nor if it is silent", async (t) => {
+  await t.test("nor if the learner is silent", async (t) => {
     conversation.releaseDisk("b");
     conversation.run(HEARTBEAT_MS);
     conversation.cutOff("b");
     conversation.propose("a", "x");
-    t.equal(commit(), 5, "it had caught up");
+    t.equal(commit(), 5, "the learner had caught up");
     conversation.run(ELECTION_MS + HEARTBEAT_MS);
     t.equal(commit(), 6);
   });

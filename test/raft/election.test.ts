@@ -5,7 +5,7 @@ import { Conversation } from "./conversation.ts";
 import { bootstrapDisk, diskOfTerms, EMPTY_DISK, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";
 
-t.test("elects the first of three that runs out of patience", async (t) => {
+t.test("elects the first of three voters whose election timeout expires", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"] });
   const says = listen(t, conversation);
   conversation.run(999);
@@ -42,7 +42,7 @@ t.test("elects the first of three that runs out of patience", async (t) => {
   t.equal(conversation.raft("c").leader, "a");
 });
 
-t.test("elects a lone voter without a word", async (t) => {
+t.test("elects a lone voter without any messages", async (t) => {
   const conversation = new Conversation({ members: ["a"] });
   const says = listen(t, conversation);
   conversation.run(1000);
@@ -55,7 +55,7 @@ t.test("elects a lone voter without a word", async (t) => {
   `);
 });
 
-t.test("elects one of two with the consent of both", async (t) => {
+t.test("elects one of two voters only with both votes", async (t) => {
   const conversation = new Conversation({ members: ["a", "b"] });
   const says = listen(t, conversation);
   conversation.cutOff("b");
@@ -114,7 +114,7 @@ t.test("elects one of five while two are down", async (t) => {
   t.equal(conversation.raft("a").commitIndex, 2);
 });
 
-t.test("elects nobody of five while three are down, and raises no term", async (t) => {
+t.test("elects no leader while three of five are down, and raises no term", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c", "d", "e"] });
   for (const id of ["c", "d", "e"]) conversation.crash(id);
   conversation.run(60_000);
@@ -123,15 +123,13 @@ t.test("elects nobody of five while three are down, and raises no term", async (
   t.equal(conversation.raft("a").leader, null);
 });
 
-t.test(
-  "makes voters of empty newcomers, which vote for the bootstrapper and learn it from the log",
-  async (t) => {
-    const disk = bootstrapDisk(votersOnly(["a", "b", "c"]));
-    const conversation = new Conversation({ members: { a: disk, b: EMPTY_DISK, c: EMPTY_DISK } });
-    const says = listen(t, conversation);
-    t.same(conversation.raft("b").configuration, EMPTY_CONFIGURATION);
-    conversation.run(1000);
-    says(`
+t.test("empty new members vote for the founder, and learn from the log that they are voters", async (t) => {
+  const disk = bootstrapDisk(votersOnly(["a", "b", "c"]));
+  const conversation = new Conversation({ members: { a: disk, b: EMPTY_DISK, c: EMPTY_DISK } });
+  const says = listen(t, conversation);
+  t.same(conversation.raft("b").configuration, EMPTY_CONFIGURATION);
+  conversation.run(1000);
+  says(`
       a: pre-candidate, term 1
       a -> b, c  pre-vote-request 2, log ends 1/1
       b -> a  pre-vote-response 2, granted
@@ -162,19 +160,18 @@ t.test(
       c -> a  append-response 2, holds 2
       a: commit 2
     `);
-    t.ok(conversation.raft("b").isVoter);
-    t.same(conversation.raft("c").configuration, votersOnly(["a", "b", "c"]));
-  },
-);
+  t.ok(conversation.raft("b").isVoter);
+  t.same(conversation.raft("c").configuration, votersOnly(["a", "b", "c"]));
+});
 
-t.test("lets an empty newcomer wait for ever", async (t) => {
+t.test("an empty new member never campaigns", async (t) => {
   const conversation = new Conversation({ members: { a: EMPTY_DISK, b: EMPTY_DISK } });
   const says = listen(t, conversation);
   conversation.run(60_000);
   says("");
 });
 
-t.test("counts a doubled grant once", async (t) => {
+t.test("counts a duplicated pre-vote once", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c", "d", "e"] });
   const says = listen(t, conversation);
   for (const id of ["c", "d", "e"]) conversation.crash(id);
@@ -189,17 +186,17 @@ t.test("counts a doubled grant once", async (t) => {
   t.equal(conversation.raft("a").role, "pre-candidate");
 });
 
-t.test("counts a doubled vote once", async (t) => {
+t.test("counts a duplicated vote once", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c", "d", "e"] });
   for (const id of ["d", "e"]) conversation.crash(id);
-  // c grants the pre-vote and is not heard of again.
+  // c grants the pre-vote, but never receives the vote request.
   conversation.fate = ({ kind, to }) => (kind === "vote-request" && to === "c" ? "is lost" : "arrives twice");
   conversation.run(1000);
   t.equal(conversation.raft("a").role, "candidate");
   t.equal(conversation.raft("b").term, 2);
 });
 
-t.test("counts a vote of an earlier term for nothing", async (t) => {
+t.test("ignores a vote from an earlier term", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0, b: 0.9, c: 0.9 } });
   const says = listen(t, conversation);
   conversation.hold({ kind: "vote-response" });
@@ -215,7 +212,7 @@ t.test("counts a vote of an earlier term for nothing", async (t) => {
   t.match(conversation.raft("a"), { role: "candidate", term: 3 });
 });
 
-t.test("counts a pre-vote for an earlier term for nothing", async (t) => {
+t.test("ignores a pre-vote for an earlier term", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"] });
   const says = listen(t, conversation);
   conversation.hold({ kind: "pre-vote-response" });
@@ -234,7 +231,7 @@ t.test("counts a pre-vote for an earlier term for nothing", async (t) => {
   t.equal(conversation.raft("a").role, "pre-candidate");
 });
 
-t.test("refuses a candidate whose log is older, be it longer", async (t) => {
+t.test("refuses a candidate whose log is older, even if it is longer", async (t) => {
   const abc = votersOnly(["a", "b", "c"]);
   const longer = diskOfTerms(abc, [1, 1, 1]);
   const newer = diskOfTerms(abc, [1, 2]);
@@ -251,7 +248,7 @@ t.test("refuses a candidate whose log is older, be it longer", async (t) => {
   `);
 });
 
-t.test("gives one vote a term, also after a crash", async (t) => {
+t.test("grants one vote per term, even across a crash", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"] });
   const says = listen(t, conversation);
   conversation.act("c", (raft) => raft.step(voteRequest("a", "c", 5)));
@@ -274,23 +271,21 @@ t.test("gives one vote a term, also after a crash", async (t) => {
   `);
 });
 
-t.test(
-  "settles a split vote in the next term, also if the candidates do not hear of each other",
-  async (t) => {
-    const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0.2, b: 0.25, c: 0 } });
-    const says = listen(t, conversation);
-    conversation.crash("c");
-    // Both get their pre-vote, then each votes for itself before it hears of the other.
-    conversation.hold({ kind: "pre-vote-response" });
-    conversation.run(1250);
-    conversation.lose({ kind: "vote-request" });
-    conversation.release();
-    t.same([conversation.raft("a").role, conversation.raft("b").role], ["candidate", "candidate"]);
-    conversation.run(1199);
-    conversation.heal();
-    conversation.takeTranscript();
-    conversation.run(1);
-    says.first(`
+t.test("settles a split vote in the next term, even if the candidates cannot reach each other", async (t) => {
+  const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0.2, b: 0.25, c: 0 } });
+  const says = listen(t, conversation);
+  conversation.crash("c");
+  // Both win their pre-vote. Then each votes for itself before it hears from the other.
+  conversation.hold({ kind: "pre-vote-response" });
+  conversation.run(1250);
+  conversation.lose({ kind: "vote-request" });
+  conversation.release();
+  t.same([conversation.raft("a").role, conversation.raft("b").role], ["candidate", "candidate"]);
+  conversation.run(1199);
+  conversation.heal();
+  conversation.takeTranscript();
+  conversation.run(1);
+  says.first(`
     a: pre-candidate, term 2
     a -> b, c  pre-vote-request 3, log ends 1/1
     b -> a  pre-vote-response 3, granted
@@ -303,11 +298,10 @@ t.test(
     b -> a  vote-response 3, granted
     a: leader, term 3
   `);
-    t.equal(conversation.raft("a").commitIndex, 2);
-  },
-);
+  t.equal(conversation.raft("a").commitIndex, 2);
+});
 
-t.test("candidates that hear of each other settle a split vote without an election timeout", async (t) => {
+t.test("candidates that can reach each other settle a split vote without an election timeout", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0.25, b: 0.2, c: 0 } });
   const roles = (): readonly string[] => ["a", "b"].map((id) => conversation.raft(id).role);
   conversation.crash("c");
@@ -323,7 +317,7 @@ t.test("candidates that hear of each other settle a split vote without an electi
   t.same(roles(), ["leader", "follower"]);
 });
 
-t.test("where votes are slow, a candidate leaves its rival the time to win", async (t) => {
+t.test("when votes are slow, a candidate gives its rival time to win", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"] });
   const roles = (): readonly string[] => ["a", "b"].map((id) => conversation.raft(id).role);
   for (const id of ["a", "b", "c"]) conversation.holdDisk(id);
@@ -332,17 +326,17 @@ t.test("where votes are slow, a candidate leaves its rival the time to win", asy
   conversation.run(150);
   conversation.releaseDisk("b");
   conversation.releaseDisk("a");
-  // c has voted for b, and takes twice as long to write that down.
+  // c has voted for b, but takes twice as long to persist its vote.
   conversation.run(299);
   t.same(roles(), ["candidate", "candidate"]);
   conversation.releaseDisk("c");
   t.same(roles(), ["follower", "leader"]);
 });
 
-t.test("a candidate follows the one that has won its term", async (t) => {
+t.test("a candidate follows the winner of its term", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"] });
   const says = listen(t, conversation);
-  // a and b are candidates of one term, and c votes for b.
+  // a and b are candidates in the same term, and c votes for b.
   conversation.lose({ kind: "vote-request", from: "a" });
   conversation.campaign("a");
   conversation.heal();
@@ -372,7 +366,7 @@ t.test("a candidate follows the one that has won its term", async (t) => {
   `);
 });
 
-t.test("lets a learner neither campaign nor count", async (t) => {
+t.test("a learner neither campaigns nor counts towards a quorum", async (t) => {
   const disk = bootstrapDisk({ voters: ["a", "b"], outgoing: [], learners: ["x"] });
   const conversation = new Conversation({ members: { x: disk, a: disk, b: disk } });
   conversation.cutOff("b");
@@ -399,7 +393,7 @@ t.test("needs both majorities of a joint configuration to elect and to commit", 
     [1, 1, 1],
     "a majority of the incoming voters is not enough",
   );
-  // Enough to elect; but what the leader appends reaches only a majority of the incoming voters.
+  // These members can elect a leader, but its appends reach only a majority of the incoming voters.
   const isOut = (id: string) => id === "c" || id === "d";
   conversation.fate = ({ kind, from, to }) =>
     isOut(from) || isOut(to) || (kind === "append-request" && to !== "b") ? "is lost" : "arrives";

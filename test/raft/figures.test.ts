@@ -3,7 +3,7 @@ import { Conversation } from "./conversation.ts";
 import { type Disk, diskOfTerms, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";
 
-/** What the leader of figure 7, whose log ends 10/6, and each follower say to each other in term 8. */
+/** The messages between each follower and the leader of figure 7, whose log ends at 10/6, in term 8. */
 const FIGURE_7: Readonly<Record<string, readonly string[]>> = {
   a: [
     "L -> a  append-request 8, behind 10/6: 11/8, commit 0",
@@ -22,7 +22,7 @@ const FIGURE_7: Readonly<Record<string, readonly string[]>> = {
   e: [
     "L -> e  append-request 8, behind 10/6: 11/8, commit 0",
     "e -> L  append-response 8, rejects 10, try 7/4",
-    // Term 5 cannot be in a log that has term 4 at 7: all of it is skipped at once.
+    // A log with term 4 at index 7 cannot contain term 5 before that, so the whole term is skipped.
     "L -> e  append-request 8, behind 5/4: 6 entries, commit 0",
     "e -> L  append-response 8, holds 11",
   ],
@@ -60,7 +60,7 @@ for (const [id, terms] of Object.entries({
   });
 }
 
-/** Figure 8 (c): a has come back and leads term 4, with its entry 2 of term 2 on a and b. Its appends are lost. */
+/** Figure 8 (c): a has returned and leads term 4. Entry 2 of term 2 is on a and b. The leader's appends are lost. */
 function figure8(): Conversation {
   const voters = votersOnly(["a", "b", "c", "d", "e"]);
   const disk = (terms: readonly number[], vote: string | null = null): Disk => ({
@@ -75,12 +75,12 @@ function figure8(): Conversation {
   return conversation;
 }
 
-t.test("figure 8: an entry of an old term is not committed by counting its copies", async (t) => {
+t.test("figure 8: an entry of an old term is not committed by counting replicas", async (t) => {
   const conversation = figure8();
   const says = listen(t, conversation);
   t.match(conversation.raft("a"), { role: "leader", term: 4, commitIndex: 0 });
   conversation.takeTranscript();
-  // The entry of the own term reaches nobody; entry 2 reaches c, and with a and b that is a majority.
+  // The entry of the leader's term reaches no follower. Entry 2 reaches c, which makes a majority with a and b.
   for (const to of ["b", "c"]) {
     const entries = [{ kind: "noop", index: 2, term: 2 } as const];
     const position = { previousIndex: 1, previousTerm: 1, entries, commit: 0 };
@@ -109,7 +109,7 @@ t.test("figure 8: an entry of an old term is not committed by counting its copie
 });
 
 t.test(
-  "figure 8: one entry of its own term on a majority commits all, and e cannot win any more",
+  "figure 8: an entry of the leader's term on a majority commits all earlier ones, and e can no longer win",
   async (t) => {
     const conversation = figure8();
     const says = listen(t, conversation);

@@ -43,7 +43,7 @@ t.test("swaps a voter through a joint configuration, which the leader leaves by 
     d -> a  append-response 2, holds 4
     a: commit 4
   `);
-  // Who has left hears of it, and then of nothing more.
+  // The removed member learns of its removal, and receives nothing after that.
   conversation.run(3000);
   t.match(conversation.raft("c"), {
     commitIndex: 4,
@@ -55,7 +55,7 @@ t.test("swaps a voter through a joint configuration, which the leader leaves by 
   t.notMatch(conversation.takeTranscript(), /-> (., )*c/);
 });
 
-t.test("a change of learners alone is one entry", async (t) => {
+t.test("a change that affects only learners takes one entry", async (t) => {
   const conversation = ledByFirst("a", "b");
   const says = listen(t, conversation);
   conversation.join("x");
@@ -87,7 +87,7 @@ t.test("a change of learners alone is one entry", async (t) => {
   t.equal(conversation.raft("b").peers, null);
 });
 
-t.test("changeConfiguration() says why it does nothing", async (t) => {
+t.test("changeConfiguration() returns the reason for a refusal", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"] });
   t.equal(conversation.change("a", ["a"]), "not-leader");
   conversation.elect("a");
@@ -108,7 +108,7 @@ t.test("changeConfiguration() says why it does nothing", async (t) => {
   t.equal(conversation.change("a", ["a"]), "transferring");
 });
 
-t.test("a leader that is voted out commits that, hands over and steps down", async (t) => {
+t.test("a leader that removes itself commits the change, hands over and steps down", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   t.equal(conversation.change("a", ["b", "c"]), "proposed");
@@ -166,7 +166,7 @@ t.test("a leader that is voted out commits that, hands over and steps down", asy
   });
 });
 
-t.test("a leader that is voted out goes though nobody takes over, and does not come back", async (t) => {
+t.test("a removed leader steps down even if the handover fails, and is not elected again", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.lose({ kind: "timeout-now" });
   conversation.change("a", ["b", "c"]);
@@ -238,7 +238,7 @@ t.test("confirms a read in a joint configuration only with both majorities", asy
   t.match(conversation.takeTranscript(), /a: read 2 is good at 2/);
 });
 
-t.test("a crash before the joint configuration is committed: it is rolled back with the log", async (t) => {
+t.test("an uncommitted joint configuration is rolled back with the log after a crash", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.cutOff("b", "c");
@@ -266,11 +266,11 @@ t.test("a crash before the joint configuration is committed: it is rolled back w
   t.same(conversation.raft("a").configuration, { voters: ["a", "b", "c"], outgoing: [], learners: [] });
 });
 
-t.test("a crash in the middle, and an old voter leads: it finishes the change", async (t) => {
+t.test("an old voter that is elected after a crash completes the change", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   for (const id of ["d", "e"]) conversation.join(id);
-  // The joint configuration is committed, and nobody hears more of this leader.
+  // The joint configuration is committed, but the leader's next entry reaches no follower.
   conversation.fate = (message) =>
     message.kind === "append-request" && message.entries.some(({ index }) => index === 4)
       ? "is lost"
@@ -343,33 +343,36 @@ t.test("a crash in the middle, and an old voter leads: it finishes the change", 
   t.same(conversation.raft("d").configuration, { voters: ["a", "d", "e"], outgoing: [], learners: [] });
 });
 
-t.test("a crash in the middle, and a new voter leads: it needs both majorities for that", async (t) => {
-  const conversation = ledByFirst("a", "b", "c");
-  for (const id of ["d", "e"]) conversation.join(id);
-  conversation.fate = (message) =>
-    message.kind === "append-request" && message.entries.some(({ index }) => index === 4)
-      ? "is lost"
-      : "arrives";
-  conversation.change("a", ["a", "d", "e"]);
-  conversation.crash("a");
-  conversation.cutOff("b", "c");
-  conversation.run(5000);
-  t.notOk(
-    ["d", "e"].some((id) => conversation.raft(id).role === "leader"),
-    "without b and c, nobody leads",
-  );
-  conversation.heal();
-  conversation.elect("d");
-  t.match(conversation.raft("d"), {
-    role: "leader",
-    configuration: { voters: ["a", "d", "e"], outgoing: [] },
-  });
-  conversation.restart("a");
-  conversation.run(200);
-  t.match(conversation.raft("a").configuration, { voters: ["a", "d", "e"], outgoing: [] });
-});
+t.test(
+  "a new voter needs both majorities to be elected after a crash in the middle of a change",
+  async (t) => {
+    const conversation = ledByFirst("a", "b", "c");
+    for (const id of ["d", "e"]) conversation.join(id);
+    conversation.fate = (message) =>
+      message.kind === "append-request" && message.entries.some(({ index }) => index === 4)
+        ? "is lost"
+        : "arrives";
+    conversation.change("a", ["a", "d", "e"]);
+    conversation.crash("a");
+    conversation.cutOff("b", "c");
+    conversation.run(5000);
+    t.notOk(
+      ["d", "e"].some((id) => conversation.raft(id).role === "leader"),
+      "there is no leader without b and c",
+    );
+    conversation.heal();
+    conversation.elect("d");
+    t.match(conversation.raft("d"), {
+      role: "leader",
+      configuration: { voters: ["a", "d", "e"], outgoing: [] },
+    });
+    conversation.restart("a");
+    conversation.run(200);
+    t.match(conversation.raft("a").configuration, { voters: ["a", "d", "e"], outgoing: [] });
+  },
+);
 
-t.test("a new leader commits a configuration of an old term by an entry of its own", async (t) => {
+t.test("a new leader commits a configuration of an old term through an entry of its own term", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.join("d");
@@ -409,26 +412,29 @@ t.test("a new leader commits a configuration of an old term by an entry of its o
   `);
 });
 
-t.test("one that is voted out campaigns while it alone may hold the entry that says so", async (t) => {
-  // a leaves, and has made the entry that leaves the joint configuration; x needs a's vote, and has less.
-  const joint = { voters: ["x"], outgoing: ["a"], learners: [] };
-  const { entries } = bootstrapDisk(joint);
-  const hardState = { term: 1, vote: null, commit: 1 };
-  const last = {
-    kind: "configuration",
-    index: 2,
-    term: 1,
-    configuration: { ...joint, outgoing: [] },
-  } as const;
-  const conversation = new Conversation({
-    members: { x: { entries, hardState }, a: { entries: [...entries, last], hardState } },
-  });
-  conversation.run(5000);
-  t.match(conversation.raft("x"), { role: "leader", configuration: { voters: ["x"], outgoing: [] } });
-  t.match(conversation.raft("a"), { role: "follower", isVoter: false });
-});
+t.test(
+  "a removed member still campaigns while it may be the only one with the entry that removes it",
+  async (t) => {
+    // a is being removed, and has appended the entry that leaves the joint configuration. x needs a's vote, but has a shorter log.
+    const joint = { voters: ["x"], outgoing: ["a"], learners: [] };
+    const { entries } = bootstrapDisk(joint);
+    const hardState = { term: 1, vote: null, commit: 1 };
+    const last = {
+      kind: "configuration",
+      index: 2,
+      term: 1,
+      configuration: { ...joint, outgoing: [] },
+    } as const;
+    const conversation = new Conversation({
+      members: { x: { entries, hardState }, a: { entries: [...entries, last], hardState } },
+    });
+    conversation.run(5000);
+    t.match(conversation.raft("x"), { role: "leader", configuration: { voters: ["x"], outgoing: [] } });
+    t.match(conversation.raft("a"), { role: "follower", isVoter: false });
+  },
+);
 
-t.test("one that is voted out for good disturbs nobody", async (t) => {
+t.test("a removed member does not disrupt the cluster", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.cutOff("c");
   conversation.change("a", ["a", "b"]);
@@ -439,17 +445,17 @@ t.test("one that is voted out for good disturbs nobody", async (t) => {
   t.match(
     conversation.raft("a"),
     { role: "leader", term },
-    "c has never heard that it is out, and asks for votes",
+    "c never learned of its removal, and keeps requesting votes",
   );
 });
 
-t.test("leadership goes to a voter of the new configuration only", async (t) => {
+t.test("leadership can only be transferred to a voter of the new configuration", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.join("d");
   conversation.lose({ kind: "append-response", from: "d" });
   conversation.change("a", ["a", "d"]);
   t.match(conversation.raft("a").configuration, { voters: ["a", "d"], outgoing: ["a", "b", "c"] });
-  t.notOk(conversation.transfer("a", "b"), "it is on its way out");
+  t.notOk(conversation.transfer("a", "b"), "b is being removed");
   t.ok(conversation.transfer("a", "d"));
   conversation.heal();
   conversation.run(200);
@@ -467,7 +473,7 @@ t.test("a learner that becomes a voter keeps its progress", async (t) => {
   t.equal(conversation.raft("b").commitIndex, 5);
 });
 
-/** They hear that a is lost; the first one campaigns. */
+/** Notifies these members that a is gone. The first one campaigns. */
 function loseLeader(conversation: Conversation, ids: readonly string[]): void {
   for (const [rank, id] of ids.entries()) {
     conversation.leaderLost(id, "a", 10 + 500 * rank);

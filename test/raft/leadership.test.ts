@@ -3,7 +3,7 @@ import type { Message } from "../../agent/raft/messages.ts";
 import { Conversation, ledByFirst } from "./conversation.ts";
 import { listen } from "./listen.ts";
 
-t.test("pre-vote: a member that was cut off does not disturb when it comes back", async (t) => {
+t.test("pre-vote: a member that was cut off does not disrupt the cluster when it returns", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0, b: 0.1, c: 0.2 } });
   const says = listen(t, conversation);
   conversation.elect("a");
@@ -21,7 +21,7 @@ t.test("pre-vote: a member that was cut off does not disturb when it comes back"
   `);
 });
 
-t.test("pre-vote: a member that hears nobody, and is heard, disturbs nobody", async (t) => {
+t.test("pre-vote: a member that can send but not receive does not disrupt the cluster", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.lose({ to: "c" });
@@ -37,7 +37,7 @@ t.test("pre-vote: a member that hears nobody, and is heard, disturbs nobody", as
   t.match(conversation.raft("a"), { role: "leader", term: 2 });
 });
 
-t.test("check-quorum: a candidate is ignored by those that hear the leader", async (t) => {
+t.test("check-quorum: members that hear from the leader ignore a candidate", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   const request = { kind: "vote-request", from: "c", term: 7, lastIndex: 9, lastTerm: 6 } as const;
@@ -48,23 +48,26 @@ t.test("check-quorum: a candidate is ignored by those that hear the leader", asy
   t.match(conversation.raft("b"), { leader: "a", term: 2 });
 });
 
-t.test("check-quorum: a leader that hears nobody, and is heard, makes room for another", async (t) => {
-  const conversation = ledByFirst("a", "b", "c");
-  const says = listen(t, conversation);
-  conversation.lose({ to: "a" });
-  conversation.run(1899);
-  t.match(conversation.raft("b"), { leader: "a", term: 2 });
-  conversation.takeTranscript();
-  conversation.run(1);
-  says.last(`
+t.test(
+  "check-quorum: a leader that can send but not receive steps down, and another is elected",
+  async (t) => {
+    const conversation = ledByFirst("a", "b", "c");
+    const says = listen(t, conversation);
+    conversation.lose({ to: "a" });
+    conversation.run(1899);
+    t.match(conversation.raft("b"), { leader: "a", term: 2 });
+    conversation.takeTranscript();
+    conversation.run(1);
+    says.last(`
     a: follower of nobody, term 2
   `);
-  conversation.run(1500);
-  t.match(conversation.raft("b"), { role: "leader", term: 3 });
-});
+    conversation.run(1500);
+    t.match(conversation.raft("b"), { role: "leader", term: 3 });
+  },
+);
 
 t.test(
-  "check-quorum: a leader steps down that hears only one of the two majorities of a change",
+  "check-quorum: a leader steps down if it hears from only one majority of a joint configuration",
   async (t) => {
     const conversation = ledByFirst("a", "b", "c");
     for (const id of ["d", "e"]) conversation.join(id);
@@ -90,14 +93,14 @@ t.test("check-quorum: a leader that is cut off steps down within two election ti
   t.match(conversation.raft("a"), { leader: null, term: 2 });
 });
 
-t.test("a leader that comes back finds its successor, and its unheard entry is replaced", async (t) => {
+t.test("a returning leader follows its successor, and its unreplicated entry is replaced", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.cutOff("a");
   conversation.propose("a", "unheard");
   conversation.run(1500);
   t.equal(conversation.raft("b").role, "leader");
-  t.equal(conversation.raft("a").commitIndex, 2, "nobody else holds it");
+  t.equal(conversation.raft("a").commitIndex, 2, "no other member holds it");
   conversation.takeTranscript();
   conversation.heal();
   conversation.run(100);
@@ -119,11 +122,11 @@ t.test("a leader that comes back finds its successor, and its unheard entry is r
   `);
 });
 
-t.test("a member of a higher term deposes the leader, or it could never follow", async (t) => {
+t.test("a member with a higher term deposes the leader, because it could never follow it", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0.5, b: 0, c: 0.9 } });
   const says = listen(t, conversation);
   conversation.elect("a");
-  // c campaigned in a term that nobody else has heard of.
+  // c campaigns in a term that no other member has seen.
   conversation.cutOff("c");
   conversation.campaign("c");
   conversation.takeTranscript();
@@ -145,7 +148,7 @@ t.test("a member of a higher term deposes the leader, or it could never follow",
   `);
 });
 
-t.test("leaderLost() elects at once where it is true", async (t) => {
+t.test("leaderLost() causes an immediate election if the leader is really gone", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.crash("a");
@@ -182,7 +185,7 @@ t.test("leaderLost() elects at once where it is true", async (t) => {
   t.match(conversation.raft("b"), { role: "leader", term: 3 });
 });
 
-t.test("leaderLost() elects as soon as the last voter has heard of it", async (t) => {
+t.test("leaderLost() causes an election as soon as the last voter is notified", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.crash("a");
   conversation.leaderLost("b", "a", 5);
@@ -193,7 +196,7 @@ t.test("leaderLost() elects as soon as the last voter has heard of it", async (t
   t.equal(conversation.raft("b").role, "leader");
 });
 
-t.test("leaderLost() changes nothing where it is false", async (t) => {
+t.test("leaderLost() changes nothing if the leader is alive", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.leaderLost("b", "a", 5);
@@ -207,7 +210,7 @@ t.test("leaderLost() changes nothing where it is false", async (t) => {
   t.match(conversation.raft("b"), { role: "follower", leader: "a", term: 2 });
 });
 
-t.test("leaderLost() of somebody else, or to somebody else, does nothing", async (t) => {
+t.test("leaderLost() does nothing if it names a member that is not the leader", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   for (const id of ["a", "b"]) conversation.leaderLost(id, "c", 0);
   conversation.run(50);
@@ -215,20 +218,23 @@ t.test("leaderLost() of somebody else, or to somebody else, does nothing", async
   t.equal(conversation.raft("b").leader, "a");
 });
 
-t.test("tick() after a long stall: the leader steps down, a follower asks before it disturbs", async (t) => {
-  const conversation = ledByFirst("a", "b", "c");
-  // b stands still for a minute of its own time while the others go on.
-  conversation.raft("b").tick(60_000);
-  t.equal(conversation.raft("b").role, "pre-candidate");
-  t.equal(conversation.raft("b").term, 2);
-  conversation.raft("a").tick(60_000);
-  t.match(
-    { role: conversation.raft("a").role, term: conversation.raft("a").term },
-    { role: "follower", term: 2 },
-  );
-});
+t.test(
+  "tick() after a long stall: the leader steps down, and a follower starts with a pre-vote",
+  async (t) => {
+    const conversation = ledByFirst("a", "b", "c");
+    // b stalls for a minute of its own time while the others keep running.
+    conversation.raft("b").tick(60_000);
+    t.equal(conversation.raft("b").role, "pre-candidate");
+    t.equal(conversation.raft("b").term, 2);
+    conversation.raft("a").tick(60_000);
+    t.match(
+      { role: conversation.raft("a").role, term: conversation.raft("a").term },
+      { role: "follower", term: 2 },
+    );
+  },
+);
 
-t.test("what a dead leader has said before does not hold up the election of another", async (t) => {
+t.test("replayed messages of a dead leader do not delay the next election", async (t) => {
   const conversation = new Conversation({ members: ["a", "b", "c"] });
   const said: Message[] = [];
   conversation.fate = (message) => {
@@ -245,7 +251,7 @@ t.test("what a dead leader has said before does not hold up the election of anot
   const others = () => ["b", "c"].map((id) => conversation.raft(id));
   let waitedMs = 0;
   for (; !others().some(({ role }) => role === "leader") && waitedMs < 10_000; waitedMs += 100) {
-    // All of it again, ten times a second: a slow broker, or one that repeats itself.
+    // Replay all messages ten times a second, as a slow or repeating broker might.
     for (const message of said) conversation.inject(message);
     conversation.run(100);
   }

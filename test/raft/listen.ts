@@ -1,16 +1,16 @@
 import type { Test } from "tap";
 import type { Conversation } from "./conversation.ts";
 
-/** Each call expects everything since the one before, as a text that is indented like the code around it. */
+/** Each call asserts the transcript since the previous call. The expected text may be indented like the surrounding code. */
 export interface Says {
   (expected: string): void;
-  /** How it began; the rest is told by another test. */
+  /** Asserts only the first lines. Another test covers the rest. */
   first(expected: string): void;
-  /** How it ended, likewise. */
+  /** Asserts only the last lines. */
   last(expected: string): void;
 }
 
-/** Lets a test say what is said. */
+/** Returns the assertions on a conversation's transcript. */
 export function listen(t: Test, conversation: Conversation): Says {
   const expectThat = (expected: string, choose: (said: string[], count: number) => readonly string[]) => {
     const lines = expected.split("\n").slice(1, -1);

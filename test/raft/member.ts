@@ -31,18 +31,18 @@ export interface MemberOptions {
 }
 
 /**
- * One real `Raft` on a pretended disk, played by hand: every message, write and crash happens when the test says so.
- * It does what an owner must do and nothing else.
+ * One real `Raft` on a fake disk, driven by hand: every message, write and crash happens when the test says so. It does what the owner of a
+ * `Raft` must do, and nothing else.
  *
- * `disk` holds what is durable; `writes` what was handed out and is not: a crash loses it. `store` has applied what may
- * be applied; of that, `disk.store` is durable, as the databases' last checkpoint is.
+ * `disk` holds the durable state. `writes` holds the pending writes, which a crash loses. `store` has applied everything that is
+ * applicable, and `disk.store` is its durable part, like the databases' last checkpoint.
  */
 export class Member {
   readonly id: MemberId;
   readonly disk: Disk;
   store: Store = EMPTY_STORE;
   writes: LogWrite[] = [];
-  /** Of the last `collect`. */
+  /** The results of the last `collect`. */
   reads: readonly ReadResult[] = [];
   snapshotFrom: MemberId | null = null;
   readonly #options: MemberOptions;
@@ -69,11 +69,11 @@ export class Member {
     if (this.#raft === null) return Number.POSITIVE_INFINITY;
     const { deadlineMs } = this.#raft;
     const atMs = this.#startedMs + deadlineMs;
-    // A sum of fractions may fall just short of it, and time would stand still.
+    // With floating-point rounding, the sum may fall just short of the deadline, and time would stand still.
     return atMs - this.#startedMs < deadlineMs ? atMs + 1e-6 : atMs;
   }
 
-  /** The state machine was lost, and the log does not reach back to its beginning. */
+  /** True if the state machine was lost, and the log no longer reaches back far enough to rebuild it. */
   get isIncomplete(): boolean {
     return this.store.index < this.raft.base.index;
   }
@@ -81,7 +81,7 @@ export class Member {
   start(nowMs: number): void {
     this.store = storeOf(this.disk);
     const { index, configuration } = this.store;
-    // A snapshot was installed, and the crash came before the log knew: as `alignLog` does.
+    // A crash came after a snapshot was installed, but before the log recorded that. `alignLog` makes the same repair.
     if (termAt(this.disk, index) !== this.store.term) {
       compactDisk(this.disk, this.store);
       const { term } = this.store;
@@ -105,12 +105,12 @@ export class Member {
     this.reads = [];
   }
 
-  /** Before each input. */
+  /** Call this before each input. */
   advance(nowMs: number): void {
     this.raft.advance(nowMs - this.#startedMs);
   }
 
-  /** After one or more inputs: keeps the write and the reads, returns what is to be sent. */
+  /** Call this after one or more inputs. Stores the write and the reads, and returns the messages to send. */
   collect(nowMs: number): readonly Message[] {
     this.raft.tick(nowMs - this.#startedMs);
     const { messages, write, reads, snapshotFrom } = this.raft.takeEffects();
@@ -121,45 +121,45 @@ export class Member {
     return messages;
   }
 
-  /** Writes that a snapshot makes void before they reach the disk: an owner may leave them out. */
+  /** Drops the pending writes that a later snapshot supersedes, as an owner may. */
   forgetVoidWrites(): void {
     const at = this.writes.findLastIndex(({ restored }) => restored !== null);
     if (at > 0) this.writes = this.writes.slice(at);
   }
 
-  /** The oldest write reaches the disk, without an answer yet. */
+  /** Makes the oldest write durable without notifying Raft. */
   writeOldest(): LogWrite | undefined {
     const write = this.writes.shift();
     if (write !== undefined) writeToDisk(this.disk, write);
     return write;
   }
 
-  /** The oldest write reaches the disk, and raft is told. */
+  /** Makes the oldest write durable and notifies Raft. */
   persistOldest(): LogWrite | undefined {
     const write = this.writeOldest();
     if (write !== undefined) this.raft.persisted(write.sequence);
     return write;
   }
 
-  /** The state machine is checkpointed, and the log forgets all but its last `kept` applied entries. */
+  /** Checkpoints the state machine, and compacts all but the last `kept` applied entries. */
   compact(kept = 0): void {
     this.disk.store = this.store;
     const index = this.store.index - kept;
     const term = this.raft.termAt(index);
     if (term === undefined || this.isIncomplete) return;
     this.raft.compact({ index, term });
-    // The log does it in turn, behind what is being written; what is there by now can be taken at once.
+    // The real log compacts after its pending writes. If none of them touches the compacted range, it can be done at once.
     const isBehind = this.writes.some(({ entries }) => (entries[0]?.index ?? index + 1) <= index);
     if (!isBehind) compactDisk(this.disk, { index, term });
   }
 
-  /** A snapshot was fetched: it takes the place of the state machine, durably, before consensus hears of it. */
+  /** Durably replaces the state machine with a fetched snapshot, before consensus is notified. */
   install(snapshot: Store): void {
     this.store = snapshot;
     this.disk.store = snapshot;
   }
 
-  /** The state machine is gone; the log is not. To be called while the member is down. */
+  /** Loses the state machine but not the log. Call this while the member is down. */
   loseStore(): void {
     this.disk.store = { ...EMPTY_STORE, configuration: NO_CONFIGURATION };
   }

@@ -17,7 +17,7 @@ import { bootstrapDisk, diskOfTerms, votersOnly } from "./disk.ts";
 const JOINT: Configuration = { voters: ["a", "b", "c"], outgoing: ["c", "d", "e"], learners: ["x"] };
 
 t.test(
-  "hasQuorum() takes more than half, and of a joint configuration more than half of each set",
+  "hasQuorum() needs more than half of the voters, and of each set of a joint configuration",
   async (t) => {
     const agrees = (configuration: Configuration, ...members: string[]) =>
       hasQuorum(configuration, (member) => members.includes(member));
@@ -44,7 +44,7 @@ t.test("a configuration without voters decides nothing", async (t) => {
   );
 });
 
-t.test("quorumWatermark() is the highest value that hasQuorum() agrees to, for any values", async (t) => {
+t.test("quorumWatermark() is the highest value that a quorum has reached, for random values", async (t) => {
   const chance = chanceFrom(1);
   for (const configuration of [
     JOINT,
@@ -63,7 +63,7 @@ t.test("quorumWatermark() is the highest value that hasQuorum() agrees to, for a
   }
 });
 
-t.test("blocksQuorum() is true as soon as the rest is too few", async (t) => {
+t.test("blocksQuorum() is true as soon as the remaining voters are too few", async (t) => {
   const four = votersOnly(["a", "b", "c", "d"]);
   t.notOk(blocksQuorum(four, (member) => member === "a"));
   t.ok(blocksQuorum(four, (member) => member === "a" || member === "b"));
@@ -71,12 +71,12 @@ t.test("blocksQuorum() is true as soon as the rest is too few", async (t) => {
   t.notOk(blocksQuorum(JOINT, (member) => member === "a" || member === "d" || member === "x"));
 });
 
-t.test("votersOf() and membersOf() name each once", async (t) => {
+t.test("votersOf() and membersOf() list each member once", async (t) => {
   t.same([...votersOf(JOINT)], ["a", "b", "c", "d", "e"]);
   t.same([...membersOf(JOINT)], ["a", "b", "c", "d", "e", "x"]);
 });
 
-t.test("ConfigurationHistory falls back to what stands before the cut", async (t) => {
+t.test("ConfigurationHistory reverts to the last configuration before a truncation", async (t) => {
   const history = new ConfigurationHistory(NO_CONFIGURATION);
   const entry = (index: number, configuration: Configuration): Entry => ({
     kind: "configuration",
@@ -95,7 +95,7 @@ t.test("ConfigurationHistory falls back to what stands before the cut", async (t
   t.same(history.current, EMPTY_CONFIGURATION);
 });
 
-t.test("a configuration is in force from the log, and is rolled back with it", async (t) => {
+t.test("a configuration takes effect once it is in the log, and is rolled back with it", async (t) => {
   const old = votersOnly(["a", "b", "c"]);
   const disk = bootstrapDisk(old);
   const conversation = new Conversation({ members: { a: disk, b: disk, c: disk } });
@@ -129,7 +129,7 @@ t.test("a configuration is in force from the log, and is rolled back with it", a
   t.ok(conversation.raft("c").isVoter);
 });
 
-t.test("EntryLog.slice() gives what fits, and at least one", async (t) => {
+t.test("EntryLog.slice() returns the entries that fit, and at least one", async (t) => {
   const entries = [1, 2, 3].map(
     (index): Entry => ({
       kind: "command",
@@ -148,7 +148,7 @@ t.test("EntryLog.slice() gives what fits, and at least one", async (t) => {
   t.throws(() => log.append([{ kind: "noop", index: 4, term: 0 }]), /term below/);
 });
 
-t.test("EntryLog.lastIndexWithin() skips the terms that the other cannot have", async (t) => {
+t.test("EntryLog.lastIndexWithin() skips the terms that the other log cannot have", async (t) => {
   const log = new EntryLog({ index: 0, term: 0 }, diskOfTerms(EMPTY_CONFIGURATION, [1, 1, 4, 4, 6]).entries);
   t.equal(log.lastIndexWithin(5, 6), 5);
   t.equal(log.lastIndexWithin(5, 5), 4);
@@ -157,30 +157,27 @@ t.test("EntryLog.lastIndexWithin() skips the terms that the other cannot have", 
   t.equal(log.lastIndexWithin(5, 0), 0);
 });
 
-t.test(
-  "Progress: a late accept of a repaired peer ends the probe, a stale rejection is ignored",
-  async (t) => {
-    const progress = new Progress({ next: 10, nowMs: 0, limits: DEFAULT_RAFT_LIMITS });
-    progress.sent(12, 100);
-    t.notOk(progress.canSend, "one probe at a time");
-    progress.rejected(5, 3);
-    t.match(progress, { next: 10, canSend: false }, "that is not the probe that is out");
-    progress.rejected(9, 4);
-    t.match(progress, { next: 5, state: "probe", canSend: true });
-    t.ok(progress.accepted(7, 0));
-    t.match(progress, { match: 7, next: 8, state: "replicate" });
-    progress.sent(9, 100);
-    t.equal(progress.next, 10);
-    progress.rejected(7, 3);
-    t.match(progress, { next: 10, state: "replicate" }, "durable entries are never refused");
-    t.notOk(progress.accepted(6, 0));
-    t.equal(progress.match, 7);
-    progress.rejected(9, 8);
-    t.match(progress, { next: 8, state: "probe" });
-  },
-);
+t.test("Progress: a late acceptance ends the probe, and a stale rejection is ignored", async (t) => {
+  const progress = new Progress({ next: 10, nowMs: 0, limits: DEFAULT_RAFT_LIMITS });
+  progress.sent(12, 100);
+  t.notOk(progress.canSend, "one probe at a time");
+  progress.rejected(5, 3);
+  t.match(progress, { next: 10, canSend: false }, "the rejection is not for the current probe");
+  progress.rejected(9, 4);
+  t.match(progress, { next: 5, state: "probe", canSend: true });
+  t.ok(progress.accepted(7, 0));
+  t.match(progress, { match: 7, next: 8, state: "replicate" });
+  progress.sent(9, 100);
+  t.equal(progress.next, 10);
+  progress.rejected(7, 3);
+  t.match(progress, { next: 10, state: "replicate" }, "durable entries are never refused");
+  t.notOk(progress.accepted(6, 0));
+  t.equal(progress.match, 7);
+  progress.rejected(9, 8);
+  t.match(progress, { next: 8, state: "probe" });
+});
 
-t.test("Progress: a hint never leads below what is known, nor stands still", async (t) => {
+t.test("Progress: a hint never moves below the match index, and always makes progress", async (t) => {
   const progress = new Progress({ next: 10, nowMs: 0, limits: DEFAULT_RAFT_LIMITS });
   progress.accepted(4, 0);
   progress.rejected(9, 1);
@@ -190,7 +187,7 @@ t.test("Progress: a hint never leads below what is known, nor stands still", asy
   t.equal(other.next, 9);
 });
 
-t.test("Raft.learnCommitted() commits where the entry stands, and once it does", async (t) => {
+t.test("Raft.learnCommitted() commits an entry that is in the log, or once it arrives", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.propose("a", "x");
   t.equal(conversation.raft("b").commitIndex, 2);

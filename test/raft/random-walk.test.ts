@@ -1,12 +1,12 @@
 import t from "tap";
 import { walk } from "./walk.ts";
 
-/** RAFT_SEED=n replays one seed and prints what happened; RAFT_SEEDS=n takes more of them. */
+/** RAFT_SEED=n replays one seed and prints its trace. RAFT_SEEDS=n sets the number of seeds. */
 const SEED = process.env["RAFT_SEED"];
 const SEEDS = Number(process.env["RAFT_SEEDS"] ?? 300);
 const TRACE_LINES = 60;
 
-t.test("stays safe through a random walk of trouble, and recovers from it", async (t) => {
+t.test("stays safe through a random walk of faults, and recovers afterwards", async (t) => {
   const seeds = SEED === undefined ? Array.from({ length: SEEDS }, (_, seed) => seed) : [Number(SEED)];
   const results = seeds.map((seed) => {
     try {
@@ -22,11 +22,11 @@ t.test("stays safe through a random walk of trouble, and recovers from it", asyn
   t.comment(
     `${results.length} seeds: ${total(({ elections }) => elections)} elections, ` +
       `${total(({ committed }) => committed)} entries, ${total(({ confirmedReads }) => confirmedReads)} reads, ` +
-      `${total(({ crashes }) => crashes)} crashes, ${total(({ changes }) => changes)} changes of members, ` +
+      `${total(({ crashes }) => crashes)} crashes, ${total(({ changes }) => changes)} membership changes, ` +
       `${total(({ restores }) => restores)} snapshots, slowest recovery ` +
       `${Math.round(Math.max(...results.map(({ recoveryMs }) => recoveryMs)))} ms`,
   );
-  // A walk that gets nowhere finds nothing.
+  // A walk that makes no progress would find no bugs.
   t.ok(total(({ elections }) => elections) > 2 * results.length);
   t.ok(total(({ changes }) => changes) > results.length);
   t.ok(total(({ restores }) => restores) > results.length);
@@ -44,5 +44,5 @@ function traceOf(seed: number): string {
   } catch {
     return lines.join("\n");
   }
-  return "nothing: it does not fail again";
+  return "no trace: the failure did not repeat";
 }

@@ -2,7 +2,7 @@ import t from "tap";
 import { ledByFirst } from "./conversation.ts";
 import { listen } from "./listen.ts";
 
-t.test("read() is good when a quorum has heard of its round", async (t) => {
+t.test("read() is confirmed once a quorum has answered its round", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.cutOff("c");
@@ -16,7 +16,7 @@ t.test("read() is good when a quorum has heard of its round", async (t) => {
   `);
 });
 
-t.test("read() of a lone voter is good at once", async (t) => {
+t.test("read() on a lone voter is confirmed at once", async (t) => {
   const conversation = ledByFirst("a");
   const says = listen(t, conversation);
   conversation.read("a", 1);
@@ -26,11 +26,11 @@ t.test("read() of a lone voter is good at once", async (t) => {
   `);
 });
 
-t.test("read() waits for an entry of the own term to be committed", async (t) => {
+t.test("read() waits until an entry of the leader's term is committed", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.propose("a", "x");
-  // b has "x", but does not know that it is committed; as the new leader it must find out first.
+  // b has "x" but does not know that it is committed. As the new leader, it must find that out first.
   conversation.lose({ kind: "append-request" });
   conversation.campaign("b");
   t.match(conversation.raft("b"), { role: "leader", commitIndex: 2 });
@@ -44,7 +44,7 @@ t.test("read() waits for an entry of the own term to be committed", async (t) =>
   t.match(conversation.takeTranscript(), /b: read 1 is good at 4/);
 });
 
-t.test("reads that come together share one round", async (t) => {
+t.test("simultaneous reads share one round", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.act("a", (raft) => [1, 2, 3].map((read) => raft.read(read)));
@@ -58,7 +58,7 @@ t.test("reads that come together share one round", async (t) => {
   `);
 });
 
-t.test("a doubled answer to an old round does not release a newer read", async (t) => {
+t.test("a duplicated response to an old round does not confirm a newer read", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.cutOff("c");
@@ -78,7 +78,7 @@ t.test("a doubled answer to an old round does not release a newer read", async (
   `);
 });
 
-t.test("an answer that the network doubles counts once", async (t) => {
+t.test("a duplicated response counts once", async (t) => {
   const conversation = ledByFirst("a", "b", "c", "d", "e");
   const says = listen(t, conversation);
   conversation.fate = ({ from, to }) =>
@@ -92,7 +92,7 @@ t.test("an answer that the network doubles counts once", async (t) => {
   `);
 });
 
-t.test("a read that comes while a round is under way waits for the next one", async (t) => {
+t.test("a read that arrives during a round waits for the next one", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.hold({ kind: "heartbeat-response" });
@@ -117,7 +117,7 @@ t.test("a read that comes while a round is under way waits for the next one", as
   `);
 });
 
-t.test("an answer to a round of an earlier term says nothing of the present one", async (t) => {
+t.test("a response to a round of an earlier term does not confirm the current round", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.hold({ kind: "heartbeat-response" });
@@ -136,7 +136,7 @@ t.test("an answer to a round of an earlier term says nothing of the present one"
   `);
 });
 
-t.test("an old answer does not take back what a newer one has confirmed", async (t) => {
+t.test("an old response does not undo what a newer one has confirmed", async (t) => {
   const conversation = ledByFirst("a", "b", "c", "d", "e");
   conversation.cutOff("b", "c", "d", "e");
   conversation.read("a", 1);
@@ -157,27 +157,24 @@ t.test("reads of a leader that is cut off are aborted when it steps down", async
   conversation.cutOff("a");
   conversation.read("a", 1);
   conversation.takeTranscript();
-  // Meanwhile the others elect and commit: to answer from a would be stale.
+  // Meanwhile the others elect a leader and commit, so a read from a would be stale.
   conversation.run(2000);
   t.equal(conversation.raft("b").role, "leader");
   t.match(conversation.takeTranscript(), /a: read 1 is aborted/);
   t.notOk(conversation.raft("a").read(2));
 });
 
-t.test("read() of a follower is refused", async (t) => {
+t.test("read() on a follower is refused", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   t.notOk(conversation.raft("b").read(1));
 });
 
-t.test(
-  "a round that nobody answers ends once the leader is the only voter, and the next one begins",
-  async (t) => {
-    const conversation = ledByFirst("a", "b", "c");
-    conversation.lose({ kind: "heartbeat-response" });
-    conversation.read("a", 1);
-    conversation.change("a", ["a"]);
-    conversation.read("a", 2);
-    conversation.run(100);
-    t.match(conversation.takeTranscript(), /read 1 is good.*read 2 is good/s);
-  },
-);
+t.test("an unanswered round ends once the leader is the only voter, and the next round begins", async (t) => {
+  const conversation = ledByFirst("a", "b", "c");
+  conversation.lose({ kind: "heartbeat-response" });
+  conversation.read("a", 1);
+  conversation.change("a", ["a"]);
+  conversation.read("a", 2);
+  conversation.run(100);
+  t.match(conversation.takeTranscript(), /read 1 is good.*read 2 is good/s);
+});

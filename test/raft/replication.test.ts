@@ -5,7 +5,7 @@ import { Conversation, ledByFirst } from "./conversation.ts";
 import { diskOfTerms, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";
 
-/** Each command leaves at once, as large ones do. `a` leads `b`. */
+/** A cluster in which `a` leads `b`, and sends each command at once, as it does with large ones. */
 function withoutGathering(): Conversation {
   const conversation = new Conversation({
     members: ["a", "b"],
@@ -15,7 +15,7 @@ function withoutGathering(): Conversation {
   return conversation;
 }
 
-t.test("commands gather while a batch waits for its commit, and go as one", async (t) => {
+t.test("commands accumulate while a batch awaits its commit, and are then sent together", async (t) => {
   const conversation = ledByFirst("a", "b");
   const says = listen(t, conversation);
   conversation.hold({ kind: "append-response" });
@@ -41,7 +41,7 @@ t.test("commands gather while a batch waits for its commit, and go as one", asyn
   `);
 });
 
-t.test("commands gather no longer than until the next heartbeat, and only up to their bound", async (t) => {
+t.test("commands accumulate only until the next heartbeat, and only up to a size limit", async (t) => {
   const conversation = ledByFirst("a", "b");
   const written = (): number | undefined => conversation.disk("b").entries.at(-1)?.index;
   conversation.lose({ kind: "append-response" });
@@ -56,7 +56,7 @@ t.test("commands gather no longer than until the next heartbeat, and only up to 
   t.equal(written(), 6);
 });
 
-t.test("replicates, commits at a majority, and tells of the commit within 20 ms", async (t) => {
+t.test("replicates, commits at a majority, and announces the commit within 20 ms", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.propose("a", "x");
@@ -79,7 +79,7 @@ t.test("replicates, commits at a majority, and tells of the commit within 20 ms"
   `);
 });
 
-t.test("tells of the commit with the next append, if one comes first", async (t) => {
+t.test("announces the commit with the next append, if that comes first", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.propose("a", "x");
@@ -117,7 +117,7 @@ t.test("a burst of proposals is one append and one write", async (t) => {
 });
 
 t.test(
-  "a follower commits only what the append vouches for, not what an older leader left behind it",
+  "a follower commits only up to the end of the append, not an older leader's entries after it",
   async (t) => {
     const abc = votersOnly(["a", "b", "c"]);
     const disk = diskOfTerms(abc, [1, 2, 2]);
@@ -137,7 +137,7 @@ t.test(
   },
 );
 
-t.test("a doubled append is acknowledged no sooner than the first", async (t) => {
+t.test("a duplicated append is acknowledged no sooner than the original", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.hold({ kind: "append-request", to: "c" });
   conversation.propose("a", "x");
@@ -201,7 +201,7 @@ t.test("a lost last append is repaired by the heartbeat", async (t) => {
   `);
 });
 
-t.test("a lost answer is repaired by the heartbeat, without sending the entry again", async (t) => {
+t.test("a lost response is repaired by the heartbeat, without resending the entry", async (t) => {
   const conversation = ledByFirst("a", "b");
   const says = listen(t, conversation);
   conversation.lose({ kind: "append-response" });
@@ -221,7 +221,7 @@ t.test("a lost answer is repaired by the heartbeat, without sending the entry ag
   `);
 });
 
-t.test("reordered and doubled appends leave the same log as those in order", async (t) => {
+t.test("reordered and duplicated appends produce the same log as appends in order", async (t) => {
   const conversation = withoutGathering();
   const says = listen(t, conversation);
   conversation.hold({ kind: "append-request" });
@@ -250,7 +250,7 @@ t.test("reordered and doubled appends leave the same log as those in order", asy
   t.same(conversation.disk("b").entries, conversation.disk("a").entries);
 });
 
-t.test("a late append of the same term cuts nothing", async (t) => {
+t.test("a late append of the same term truncates nothing", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.hold({ kind: "append-request", to: "b" });
   conversation.propose("a", "x");
@@ -264,7 +264,7 @@ t.test("a late append of the same term cuts nothing", async (t) => {
   t.equal(conversation.disk("b").entries.length, 4);
 });
 
-t.test("the window bounds what is under way, in messages and in bytes", async (t) => {
+t.test("the window limits the appends in flight, by count and by bytes", async (t) => {
   const { inFlightMessagesMax, inFlightBytesMax } = DEFAULT_RAFT_LIMITS;
   const conversation = withoutGathering();
   conversation.lose({ kind: "append-response" });
@@ -275,7 +275,7 @@ t.test("the window bounds what is under way, in messages and in bytes", async (t
   t.equal(conversation.raft("a").lastIndex, 2 + 2 * inFlightMessagesMax);
   conversation.heal();
   conversation.run(200);
-  t.equal(conversation.raft("a").commitIndex, conversation.raft("a").lastIndex, "and it opens again");
+  t.equal(conversation.raft("a").commitIndex, conversation.raft("a").lastIndex, "the window opens again");
 
   conversation.lose({ kind: "append-response" });
   const large = watchAppends(conversation);
@@ -284,11 +284,11 @@ t.test("the window bounds what is under way, in messages and in bytes", async (t
   t.equal(large.length, Math.ceil(inFlightBytesMax / (size + 32)));
   t.ok(
     large.every(({ entries }) => entries.length === 1),
-    "two do not fit one datagram",
+    "two entries do not fit in one datagram",
   );
 });
 
-t.test("a proposal beyond what may wait for its commit is refused", async (t) => {
+t.test("a proposal over the limit of uncommitted bytes is refused", async (t) => {
   const conversation = ledByFirst("a", "b");
   conversation.crash("b");
   const propose = () => conversation.act("a", (raft) => raft.propose(bytes(1024 * 1024)));
@@ -308,7 +308,7 @@ function bytes(length: number): Uint8Array {
   return new Uint8Array(length);
 }
 
-/** The appends with entries that are sent from now on. */
+/** Collects the non-empty appends that are sent from now on. */
 function watchAppends(conversation: Conversation): readonly AppendRequest[] {
   const sent: AppendRequest[] = [];
   const { fate } = conversation;

@@ -4,7 +4,7 @@ import { Conversation, ELECTION_MS, HEARTBEAT_MS } from "./conversation.ts";
 import { listen } from "./listen.ts";
 
 const AFTER_MS = 1_000;
-/** Longer than any election timeout: a member that does not count the pause loses patience. */
+/** Longer than any election timeout, so a member that ignores the pause would campaign. */
 const REST_MS = 5_000;
 
 function ledByA(members = ["a", "b", "c"], heartbeatMs = REST_MS): Conversation {
@@ -13,7 +13,7 @@ function ledByA(members = ["a", "b", "c"], heartbeatMs = REST_MS): Conversation 
   return conversation;
 }
 
-/** a leads, and a whole pause began `sinceMs` ago. */
+/** A cluster that a leads, in which a full pause began `sinceMs` ago. */
 function resting(sinceMs = 0, members = ["a", "b", "c"]): Conversation {
   const conversation = ledByA(members);
   conversation.run(REST_MS + sinceMs - conversation.nowMs);
@@ -21,7 +21,7 @@ function resting(sinceMs = 0, members = ["a", "b", "c"]): Conversation {
   return conversation;
 }
 
-t.test("an idle leader announces a pause, and nobody loses patience during it", async (t) => {
+t.test("an idle leader announces a pause, and no follower campaigns during it", async (t) => {
   const conversation = ledByA();
   const says = listen(t, conversation);
   conversation.run(AFTER_MS);
@@ -43,12 +43,12 @@ t.test("an idle leader announces a pause, and nobody loses patience during it", 
   }
 });
 
-t.test("a resting leader needs no tick before the pause ends, also alone", async (t) => {
+t.test("a quiescent leader needs no tick before the pause ends, even when it is alone", async (t) => {
   t.equal(resting().raft("a").deadlineMs, 2 * REST_MS);
   t.equal(resting(0, ["a"]).raft("a").deadlineMs, 2 * REST_MS);
 });
 
-t.test("a write ends the rest on both sides", async (t) => {
+t.test("a write ends quiescence on the leader and on its followers", async (t) => {
   const conversation = resting(2_000);
   const says = listen(t, conversation);
   conversation.propose("a", "x");
@@ -66,19 +66,22 @@ t.test("a write ends the rest on both sides", async (t) => {
   t.equal(conversation.raft("b").role, "leader");
 });
 
-t.test("a write whose append is lost does not wait for the pause, though agreements come late", async (t) => {
-  const conversation = resting();
-  conversation.hold({ kind: "heartbeat-response" });
-  conversation.run(REST_MS);
-  conversation.cutOff("a");
-  conversation.propose("a", "x");
-  conversation.release();
-  conversation.heal();
-  conversation.run(HEARTBEAT_MS);
-  t.equal(conversation.raft("a").commitIndex, 3);
-});
+t.test(
+  "a write whose append is lost does not wait for the pause, even if followers accept the pause late",
+  async (t) => {
+    const conversation = resting();
+    conversation.hold({ kind: "heartbeat-response" });
+    conversation.run(REST_MS);
+    conversation.cutOff("a");
+    conversation.propose("a", "x");
+    conversation.release();
+    conversation.heal();
+    conversation.run(HEARTBEAT_MS);
+    t.equal(conversation.raft("a").commitIndex, 3);
+  },
+);
 
-t.test("a read is confirmed at once, and the rest goes on", async (t) => {
+t.test("a read is confirmed at once, and does not end quiescence", async (t) => {
   const conversation = resting(2_000);
   conversation.read("a", 1);
   conversation.run(2_000);
@@ -94,7 +97,7 @@ t.test("a read is confirmed at once, and the rest goes on", async (t) => {
   `);
 });
 
-t.test("a doubled agreement does not delay a read whose round was lost", async (t) => {
+t.test("a duplicated acceptance of a pause does not delay a read whose round was lost", async (t) => {
   for (const sinceMs of [0, 10]) {
     const conversation = resting(sinceMs);
     conversation.cutOff("a");
@@ -129,7 +132,7 @@ t.test("a lost heartbeat is repeated at the usual interval, to that follower onl
   `);
 });
 
-t.test("a follower that does not agree to a pause gets every heartbeat", async (t) => {
+t.test("a follower that does not accept a pause gets every heartbeat", async (t) => {
   const conversation = resting(REST_MS - HEARTBEAT_MS);
   conversation.hold({ to: "c" });
   for (let beat = 0; beat < 30; beat++) {
@@ -141,21 +144,18 @@ t.test("a follower that does not agree to a pause gets every heartbeat", async (
   t.equal(said.match(/^b -> a/gm)?.length, 1);
 });
 
-t.test(
-  "no pause is offered to a follower that lacks entries, and none that is too long is taken",
-  async (t) => {
-    const behind = resting();
-    behind.holdDisk("c");
-    behind.propose("a", "x");
-    behind.run(REST_MS);
-    t.notMatch(behind.takeTranscript("c"), ", rest");
-    const endless = ledByA(["a", "b"], REST_MS_MAX + 1);
-    endless.run(REST_MS);
-    t.notMatch(endless.takeTranscript(), "resting");
-  },
-);
+t.test("a follower that lacks entries is offered no pause, and an overlong pause is refused", async (t) => {
+  const behind = resting();
+  behind.holdDisk("c");
+  behind.propose("a", "x");
+  behind.run(REST_MS);
+  t.notMatch(behind.takeTranscript("c"), ", rest");
+  const endless = ledByA(["a", "b"], REST_MS_MAX + 1);
+  endless.run(REST_MS);
+  t.notMatch(endless.takeTranscript(), "resting");
+});
 
-t.test("a silent cut is noticed one pause later than usual, on both sides", async (t) => {
+t.test("a silent partition is detected one pause later than usual, on both sides", async (t) => {
   const conversation = resting();
   conversation.cutOff("a");
   conversation.run(REST_MS + ELECTION_MS - 1);
@@ -175,7 +175,7 @@ t.test("leaderLost() does not wait for the pause", async (t) => {
   t.equal(conversation.raft("b").role, "leader");
 });
 
-t.test("a follower that restarts during a pause deposes nobody, and finds its leader", async (t) => {
+t.test("a follower that restarts during a pause finds its leader without deposing it", async (t) => {
   const conversation = resting();
   conversation.crash("b");
   conversation.restart("b");
@@ -192,7 +192,7 @@ t.test("wake() finds a dead follower without waiting for the pause", async (t) =
   t.match(conversation.raft("a").peers, [{ isActive: true }, { isActive: false }]);
 });
 
-t.test("a handover ends the rest, so a lost timeout-now is repeated", async (t) => {
+t.test("a handover ends quiescence, so a lost timeout-now is repeated", async (t) => {
   const conversation = resting();
   conversation.lose({ kind: "timeout-now" });
   conversation.transfer("a", "c");

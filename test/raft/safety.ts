@@ -10,24 +10,24 @@ import {
 import { baseOf, type Disk, entryAt, lastIndexOf, storeOf, termAt } from "./disk.ts";
 import type { Member } from "./member.ts";
 
-/** Says what rule was broken, and by whom. */
+/** Names the rule that was broken, and the member that broke it. */
 export class SafetyError extends Error {
   override readonly name = "SafetyError";
 }
 
 /**
- * Watches a cluster from above, with what no member can know, and fails at the first step that breaks a rule
- * (Raft figure 3, and what the design adds: nothing leaves before it is durable, reads are linearizable).
+ * Observes a cluster with global knowledge that no member has, and fails at the first step that breaks a rule. The rules are those of Raft
+ * figure 3, plus two from this design: nothing is sent before it is durable, and reads are linearizable.
  *
- * It does not trust the code under test: it counts majorities itself, on the disks.
+ * It does not trust the code under test, and counts majorities on the disks itself.
  */
 export class Safety {
   readonly #disks = new Map<MemberId, Disk>();
-  /** What has ever been committed by anyone, from index 1. It may only grow. */
+  /** All entries that any member has ever committed, from index 1. Append-only. */
   readonly committed: Entry[] = [];
   readonly #leaders = new Map<number, MemberId>();
   readonly #votes = new Map<string, MemberId>();
-  /** Every entry ever made by (index, term), with the term of the one before it. */
+  /** Every entry ever created, by index and term, with the term of the previous entry. */
   readonly #entries = new Map<string, { readonly entry: Entry; readonly previousTerm: number | undefined }>();
   readonly #reads = new Map<number, number>();
   readonly #commits = new Map<MemberId, number>();
@@ -38,7 +38,7 @@ export class Safety {
     this.#disks.set(id, disk);
   }
 
-  /** Of the last committed entry that holds one. */
+  /** The last committed configuration. */
   get configuration(): Configuration {
     return configurationIn(this.committed) ?? EMPTY_CONFIGURATION;
   }
@@ -59,7 +59,7 @@ export class Safety {
     this.#commits.delete(id);
   }
 
-  /** After every input: nothing that this member believes contradicts what the others believe. */
+  /** Checks, after every input, that this member's state does not contradict that of the others. */
   observe(member: Member): void {
     const { id, raft, writes, reads, disk } = member;
     this.#checkBase(id, raft);
@@ -77,7 +77,7 @@ export class Safety {
     for (const { id: read, index } of reads) this.#checkRead(id, read, index);
   }
 
-  /** What a message says must be on the sender's disk already. */
+  /** Checks that whatever a message claims is already on the sender's disk. */
   checkSent({ raft }: Member, message: Message): void {
     const { from, to, term, kind } = message;
     const disk = this.#diskOf(from);
@@ -88,8 +88,8 @@ export class Safety {
     check(hardState.term >= term, () => `${what}, but only term ${hardState.term} is durable`);
     if (kind === "vote-response" && message.granted) this.#checkVote(from, term, to);
     if (kind === "vote-request") this.#checkVote(from, term, from);
-    // A request that waited for the disk may leave after its sender has given up, and cut its log for the leader that
-    // won: harmless, as its answers are for nobody.
+    // A request that waited for the disk may be sent after its sender has conceded and truncated its log for the winner. That is harmless,
+    // because the responses are ignored.
     const hasConceded = kind === "vote-request" && raft.role !== "candidate";
     const isTermOver = hardState.term > term || hasConceded;
     const heldIndex =
@@ -104,13 +104,13 @@ export class Safety {
     );
   }
 
-  /** A disk forgets nothing that is committed. */
+  /** Checks that a disk has lost no committed entry. */
   checkDisk(id: MemberId): void {
     const disk = this.#diskOf(id);
     const last = Math.min(lastIndexOf(disk), this.committed.length);
     for (let index = Math.max(1, baseOf(disk).index); index <= last; index++) {
       if (termAt(disk, index) === this.committed[index - 1]?.term) continue;
-      // A leftover of an older term may stand where others have committed, until the leader or a snapshot repairs it.
+      // An entry of an older term may remain at a committed index until the leader or a snapshot repairs it.
       const applied = Math.max(baseOf(disk).index, this.appliedIndex(id));
       const isInstalled = storeOf(disk).index >= applied;
       check(
@@ -121,26 +121,23 @@ export class Safety {
     }
   }
 
-  /** What a log has forgotten was committed. */
+  /** Checks that a log has compacted only committed entries. */
   #checkBase(id: MemberId, { base: { index, term } }: Raft): void {
     const committed = index === 0 ? 0 : this.committed[index - 1]?.term;
-    check(
-      committed === term,
-      () => `the log of ${id} begins behind ${index}/${term}, which is not committed`,
-    );
+    check(committed === term, () => `the log of ${id} begins after ${index}/${term}, which is not committed`);
   }
 
-  /** A configuration is in force from where it stands in the log, and rolled back with it. */
+  /** Checks that a configuration takes effect once it is in the log, and is rolled back with it. */
   #checkConfiguration({ id, raft, isIncomplete }: Member): void {
     if (isIncomplete) return;
     const expected = this.#configurationInForce(raft);
     check(
       raft.configuration === expected,
-      () => `${id} goes by ${JSON.stringify(raft.configuration)}, not by ${JSON.stringify(expected)}`,
+      () => `${id} uses ${JSON.stringify(raft.configuration)} instead of ${JSON.stringify(expected)}`,
     );
   }
 
-  /** By the log itself: what has been forgotten is known to be committed. */
+  /** Derives the configuration from the log itself. The compacted prefix is known to be committed. */
   #configurationInForce(raft: Raft): Configuration {
     return (
       configurationIn(raft.entries(raft.firstIndex, raft.lastIndex, 1e9)) ??
@@ -155,7 +152,7 @@ export class Safety {
     check(known === undefined || known === id, () => `${id} and ${known} both lead term ${term}`);
     if (known !== undefined) return;
     this.#leaders.set(term, id);
-    // Leader completeness. A leader of an old term may arrive late; it must hold what older terms committed.
+    // Leader completeness. A leader of an old term may be elected late, so it need only hold what earlier terms committed.
     for (const committed of this.committed.slice(raft.base.index)) {
       if (committed.term >= term) break;
       const { index } = committed;
@@ -172,12 +169,15 @@ export class Safety {
         this.#entries.set(key, { entry, previousTerm });
         continue;
       }
-      check(known.entry === entry, () => `${id} has another entry ${key} than others`);
-      check(known.previousTerm === previousTerm, () => `${id} has another entry before ${key} than others`);
+      check(known.entry === entry, () => `entry ${key} of ${id} differs from that of other members`);
+      check(
+        known.previousTerm === previousTerm,
+        () => `the entry before ${key} on ${id} differs from other members`,
+      );
     }
   }
 
-  /** After every input, even if its effects are not taken yet: a configuration may come behind what is committed. */
+  /** Call this after every input, even before its effects are taken, because a new configuration may follow a commit. */
   observeCommit({ id, raft }: Member): void {
     const commit = raft.commitIndex;
     const before = this.#commits.get(id) ?? 0;
@@ -189,11 +189,11 @@ export class Safety {
       if (known === undefined) {
         this.#checkDurable(id, entry, this.#configurationInForce(raft));
         this.committed.push(entry);
-      } else check(known === entry, () => `${id} committed another entry ${entry.index} than others`);
+      } else check(known === entry, () => `${id} committed a different entry ${entry.index} than others`);
     }
   }
 
-  /** The first to commit needs a majority of disks; for a joint configuration one in each set. */
+  /** The first commit of an entry needs a majority of disks, in both sets of a joint configuration. */
   #checkDurable(id: MemberId, { index, term }: Entry, { voters, outgoing }: Configuration): void {
     for (const set of [voters, outgoing]) {
       const holders = set.filter((voter) => entryAt(this.#diskOf(voter), index)?.term === term);
@@ -212,7 +212,7 @@ export class Safety {
     );
     for (let index = Math.max(this.appliedIndex(id), baseOf(disk).index) + 1; index <= store.index; index++) {
       const isSame = storeOf(disk).index >= index || entryAt(disk, index) === this.committed[index - 1];
-      check(isSame, () => `${id} applied another entry ${index} than was committed`);
+      check(isSame, () => `${id} applied an entry ${index} that was not committed`);
     }
     const { index, term, configuration } = store;
     check(
@@ -220,7 +220,7 @@ export class Safety {
       () => `${id} has applied ${index}/${term}`,
     );
     const expected = configurationIn(this.committed.slice(0, index)) ?? EMPTY_CONFIGURATION;
-    check(configuration.configuration === expected, () => `${id} holds another configuration at ${index}`);
+    check(configuration.configuration === expected, () => `${id} holds the wrong configuration at ${index}`);
     this.#applied.set(id, Math.max(index, this.appliedIndex(id)));
   }
 
@@ -247,12 +247,12 @@ export class Safety {
 
   #diskOf(id: MemberId): Disk {
     const disk = this.#disks.get(id);
-    if (disk === undefined) throw new SafetyError(`nobody is called ${id}`);
+    if (disk === undefined) throw new SafetyError(`unknown member ${id}`);
     return disk;
   }
 }
 
-/** The term of what stands before `index` when the writes that are under way are done. */
+/** The term of the entry before `index`, once the pending writes are done. */
 function previousTermOf(index: number, disk: Disk, writes: readonly LogWrite[]): number | undefined {
   for (const [at, { entries, restored }] of [...writes.entries()].reverse()) {
     const first = entries[0]?.index ?? Number.POSITIVE_INFINITY;

@@ -3,7 +3,7 @@ import { Conversation, ledByFirst } from "./conversation.ts";
 import { bootstrapDisk, diskOfTerms, type Store, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";
 
-/** Three members; c missed what a has committed and forgotten since: 3/2"x" and 4/2"y". */
+/** Three members. c has missed 3/2"x" and 4/2"y", which a has committed and compacted. */
 function behind(): { readonly conversation: Conversation; readonly snapshot: Store } {
   const conversation = ledByFirst("a", "b", "c");
   conversation.cutOff("c");
@@ -15,11 +15,13 @@ function behind(): { readonly conversation: Conversation; readonly snapshot: Sto
   return { conversation, snapshot: conversation.store("a") };
 }
 
-t.test("a follower behind the log fetches a snapshot, and then the entries behind it", async (t) => {
-  const { conversation, snapshot } = behind();
-  const says = listen(t, conversation);
-  conversation.propose("a", "z");
-  says(`
+t.test(
+  "a follower that is behind the compacted log fetches a snapshot, and then the entries after it",
+  async (t) => {
+    const { conversation, snapshot } = behind();
+    const says = listen(t, conversation);
+    conversation.propose("a", "z");
+    says(`
     a: proposes "z"
     a -> b, c  append-request 2, behind 4/2: 5/2"z", commit 4
     c -> a  append-response 2, rejects 4, try 2/2
@@ -30,8 +32,8 @@ t.test("a follower behind the log fetches a snapshot, and then the entries behin
     b -> a  append-response 2, holds 5
     a: commit 5
   `);
-  conversation.run(100);
-  says(`
+    conversation.run(100);
+    says(`
     a -> b  heartbeat-request 2, commit 5, round 0
     a -> c  heartbeat-request 2, commit 2, round 0
     b: commit 5
@@ -40,18 +42,18 @@ t.test("a follower behind the log fetches a snapshot, and then the entries behin
     a -> c  snapshot-request 2, log begins behind 4/2
     c: needs a snapshot from a
   `);
-  t.match(conversation.raft("a").peers, [
-    { member: "b", state: "replicate" },
-    { member: "c", match: 2, next: 3, state: "snapshot" },
-  ]);
-  conversation.holdDisk("c");
-  t.ok(conversation.restore("c", snapshot));
-  says(`
+    t.match(conversation.raft("a").peers, [
+      { member: "b", state: "replicate" },
+      { member: "c", match: 2, next: 3, state: "snapshot" },
+    ]);
+    conversation.holdDisk("c");
+    t.ok(conversation.restore("c", snapshot));
+    says(`
     c: installs the snapshot 4/2
     c: commit 4
   `);
-  conversation.releaseDisk("c");
-  says(`
+    conversation.releaseDisk("c");
+    says(`
     c disk  snapshot 4/2, term 2, vote a, no entries
     c -> a  append-response 2, holds 4
     a -> c  append-request 2, behind 4/2: 5/2"z", commit 5
@@ -59,8 +61,9 @@ t.test("a follower behind the log fetches a snapshot, and then the entries behin
     c disk  term 2, vote a, 5/2"z"
     c -> a  append-response 2, holds 5
   `);
-  t.match(conversation.raft("c"), { base: { index: 4, term: 2 }, firstIndex: 5, lastIndex: 5 });
-});
+    t.match(conversation.raft("c"), { base: { index: 4, term: 2 }, firstIndex: 5, lastIndex: 5 });
+  },
+);
 
 t.test("a snapshot in the middle of appends: nothing is acknowledged before all is durable", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
@@ -70,7 +73,7 @@ t.test("a snapshot in the middle of appends: nothing is acknowledged before all 
   conversation.propose("a", "y");
   conversation.propose("a", "z");
   conversation.takeTranscript();
-  // c holds up to 5 in memory, and nothing of it durably; a snapshot of 4 comes.
+  // c holds entries up to 5 in memory, but none of the new ones durably. Then a snapshot at 4 arrives.
   const { configuration } = conversation.store("a");
   t.ok(conversation.restore("c", { index: 4, term: 2, configuration }));
   t.match(conversation.raft("c"), { base: { index: 4 }, lastIndex: 5, applicableIndex: 4 });
@@ -89,7 +92,7 @@ t.test("a snapshot in the middle of appends: nothing is acknowledged before all 
     c -> a  append-response 2, holds 5
   `);
   conversation.releaseDisk("c");
-  // What goes on behind the snapshot comes with it once more: what was on its way might have waited for room without end.
+  // The entries after the snapshot are written again with it, because the earlier writes might wait for disk space forever.
   says(`
     c disk  snapshot 4/2, term 2, vote a, 5/2"z"
     c -> a  append-response 2, holds 4
@@ -97,7 +100,7 @@ t.test("a snapshot in the middle of appends: nothing is acknowledged before all 
   t.match(conversation.disk("c"), { base: { index: 4, term: 2 }, entries: [{ index: 5 }] });
 });
 
-t.test("a snapshot makes void what is on its way to the disk before it", async (t) => {
+t.test("a snapshot supersedes the pending writes before it", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.holdDisk("c");
@@ -117,7 +120,7 @@ t.test("a snapshot makes void what is on its way to the disk before it", async (
   t.match(conversation.disk("c"), { base: { index: 4, term: 2 }, entries: [{ index: 5 }] });
 });
 
-t.test("a snapshot that replaces a log of another history takes its configurations along", async (t) => {
+t.test("a snapshot that replaces a conflicting log also replaces its configurations", async (t) => {
   const abc = votersOnly(["a", "b", "c"]);
   const stray = { kind: "configuration", index: 2, term: 2, configuration: votersOnly(["c"]) } as const;
   const leftover = { ...bootstrapDisk(abc), hardState: { term: 2, vote: null, commit: 1 } };
@@ -136,7 +139,7 @@ t.test("a snapshot that replaces a log of another history takes its configuratio
   });
 });
 
-t.test("the same snapshot again, and an older one, change nothing", async (t) => {
+t.test("a repeated or older snapshot changes nothing", async (t) => {
   const { conversation, snapshot } = behind();
   conversation.restore("c", snapshot);
   conversation.run(200);
@@ -148,7 +151,7 @@ t.test("the same snapshot again, and an older one, change nothing", async (t) =>
   t.equal(conversation.takeTranscript(), "");
 });
 
-t.test("a request for a snapshot that comes late is answered by what is held", async (t) => {
+t.test("a late snapshot request is answered with the follower's current position", async (t) => {
   const { conversation, snapshot } = behind();
   const says = listen(t, conversation);
   conversation.hold({ kind: "snapshot-request" });
@@ -179,7 +182,7 @@ t.test("a snapshot older than the leader's log is not enough: the leader asks ag
   t.match(conversation.raft("a").peers, [{ member: "b" }, { member: "c", match: 5, state: "replicate" }]);
 });
 
-t.test("the leader changes while a snapshot is on its way: the new one goes on from there", async (t) => {
+t.test("if the leader changes during a snapshot transfer, the new leader continues from there", async (t) => {
   const { conversation, snapshot } = behind();
   const says = listen(t, conversation);
   conversation.propose("a", "z");
@@ -197,14 +200,14 @@ t.test("the leader changes while a snapshot is on its way: the new one goes on f
     c: needs a snapshot from b
     b disk  term 3, vote b, 7/3"w"
   `);
-  // The one of the old leader arrives; then one that reaches the new leader's log.
+  // The old leader's snapshot arrives, and then one that reaches the new leader's log.
   t.ok(conversation.restore("c", snapshot));
   t.ok(conversation.restore("c", conversation.store("b")));
   conversation.run(100);
   t.match(conversation.raft("c"), { leader: "b", lastIndex: 7, commitIndex: 7 });
 });
 
-t.test("a snapshot that comes to a candidate ends its campaign", async (t) => {
+t.test("a snapshot ends a candidate's campaign", async (t) => {
   const { conversation, snapshot } = behind();
   conversation.cutOff("c");
   conversation.run(3000);
@@ -213,14 +216,14 @@ t.test("a snapshot that comes to a candidate ends its campaign", async (t) => {
   t.match(conversation.raft("c"), { role: "follower", term: 2, lastIndex: 4 });
 });
 
-t.test("a leader that was overtaken, and has not heard of it, may learn it from a snapshot", async (t) => {
+t.test("a leader may learn from a snapshot that it has been deposed", async (t) => {
   const configuration = votersOnly(["a", "b", "c"]);
   const disk = (terms: readonly number[]) => ({
     ...diskOfTerms(configuration, terms),
     hardState: { term: 2, vote: null, commit: 0 },
   });
   const conversation = new Conversation({ members: { a: disk([1]), b: disk([1]), c: disk([1, 2]) } });
-  // As in figure 8: nobody but a gets 2/3, and c commits 2/2 with the first entry of its own term.
+  // As in figure 8: only a gets 2/3, and c commits 2/2 with the first entry of its own term.
   conversation.lose({ kind: "append-request", from: "a" });
   conversation.campaign("a");
   t.match(conversation.raft("a"), { role: "leader", term: 3, lastIndex: 2 });
@@ -238,7 +241,7 @@ t.test("a leader that was overtaken, and has not heard of it, may learn it from 
   t.match(conversation.raft("a"), { role: "follower", leader: "c", commitIndex: 3 });
 });
 
-t.test("an append from before the snapshot says only how far the follower has come", async (t) => {
+t.test("an append from before the snapshot is only answered with the follower's position", async (t) => {
   const { conversation, snapshot } = behind();
   const says = listen(t, conversation);
   conversation.restore("c", snapshot);
@@ -253,7 +256,7 @@ t.test("an append from before the snapshot says only how far the follower has co
   `);
 });
 
-t.test("what is committed elsewhere, learned before the snapshot, is taken up behind it", async (t) => {
+t.test("a commit that is learned before a snapshot takes effect after it", async (t) => {
   const { conversation, snapshot } = behind();
   conversation.act("c", (raft) => raft.learnCommitted({ index: 5, term: 2 }));
   conversation.act("c", (raft) => raft.learnCommitted({ index: 3, term: 2 }));
@@ -267,7 +270,7 @@ t.test("what is committed elsewhere, learned before the snapshot, is taken up be
   t.match(conversation.raft("c"), { lastIndex: 5, commitIndex: 5 });
 });
 
-t.test("compact() keeps the configuration that it forgets the entry of", async (t) => {
+t.test("compact() keeps a configuration whose entry it removes", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.change("a", ["a", "b"]);
   conversation.run(100);
@@ -299,10 +302,10 @@ t.test(
       applicableIndex: 4,
     });
     other.run(5000);
-    t.equal(other.raft("b").role, "leader", "by the vote of a");
+    t.equal(other.raft("b").role, "leader", "b is elected with a's vote");
     t.notOk(
       other.act("a", (raft) => raft.restore(other.store("b"))),
-      "the log needs nothing",
+      "the log needs no change",
     );
     t.same(other.raft("a").configuration, votersOnly(["a", "b", "c"]));
   },

@@ -13,7 +13,7 @@ t.test("Pace follows the median of the last writes, within its limits", async (t
   const pace = new Pace(CONFIGURED);
   for (const ms of [5, 5, 5, 3000]) pace.wrote(ms);
   pace.follow(0);
-  t.same(pace.timing, CONFIGURED, "one stall says nothing");
+  t.same(pace.timing, CONFIGURED, "a single stall is ignored");
   for (let write = 0; write < 15; write++) pace.wrote(300);
   pace.follow(0);
   t.match(pace.timing, { electionMs: 3000, heartbeatMs: 300 });
@@ -25,7 +25,7 @@ t.test("Pace follows the median of the last writes, within its limits", async (t
   t.same(pace.timing, CONFIGURED);
 });
 
-t.test("Pace takes what the leader announces, and forgets it with the next word", async (t) => {
+t.test("Pace adopts the timeout that the leader announces, until the next announcement", async (t) => {
   const pace = new Pace(CONFIGURED);
   pace.follow(4000);
   t.equal(pace.timing.electionMs, 4000);
@@ -35,7 +35,7 @@ t.test("Pace takes what the leader announces, and forgets it with the next word"
   t.equal(pace.timing.electionMs, 1000);
 });
 
-t.test("Pace of a leader grows step by step, and falls at once", async (t) => {
+t.test("a leader's Pace grows step by step, and falls at once", async (t) => {
   const pace = new Pace(CONFIGURED);
   const grown = Array.from({ length: 4 }, () => {
     pace.lead(200);
@@ -43,12 +43,12 @@ t.test("Pace of a leader grows step by step, and falls at once", async (t) => {
   });
   t.same(grown, [1250, 1562.5, 1953.125, 2000]);
   pace.lead(null);
-  t.equal(pace.timing.electionMs, 2000, "not known: no reason to change");
+  t.equal(pace.timing.electionMs, 2000, "an unknown round trip changes nothing");
   pace.lead(1);
   t.equal(pace.timing.electionMs, 1000);
 });
 
-t.test("Progress smooths round trips, and counts each answer once", async (t) => {
+t.test("Progress smooths round trips, and counts each response once", async (t) => {
   const progress = new Progress({ next: 1, nowMs: 0, limits: DEFAULT_RAFT_LIMITS });
   t.equal(progress.rttMs, null);
   progress.echoed(1000, 1080);
@@ -56,12 +56,12 @@ t.test("Progress smooths round trips, and counts each answer once", async (t) =>
   progress.echoed(1000, 90_000);
   progress.echoed(900, 90_000);
   progress.echoed(99_000, 90_000);
-  t.equal(progress.rttMs, 80, "neither doubled, nor overtaken, nor of the future");
+  t.equal(progress.rttMs, 80, "duplicated, reordered and future echoes are ignored");
   progress.echoed(2000, 2160);
   t.equal(progress.rttMs, 90);
 });
 
-/** The round trip of these takes `ms`, in both directions together. */
+/** Gives these members a round-trip time of `ms`. */
 function slowLinks(conversation: Conversation, ms: number, ...ids: readonly string[]): () => void {
   const waiting: { readonly atMs: number; readonly message: Message }[] = [];
   const isSlow = ({ from, to }: Message) => ids.includes(from) || ids.includes(to);
@@ -95,21 +95,18 @@ t.test("timeouts follow the round trip to a quorum, on the leader and on its fol
   t.ok(b?.rttMs != null && b.rttMs >= 300 && b.rttMs < 330, `${b?.rttMs} ms`);
 });
 
-t.test(
-  "voters whose round trip is longer than their election timeout elect a leader all the same",
-  async (t) => {
-    const conversation = new Conversation({ members: ["a", "b", "c"] });
-    const deliver = slowLinks(conversation, 4 * ELECTION_MS, "a", "b", "c");
-    for (let ms = 0; ms < 180_000; ms += 50) {
-      conversation.run(50);
-      deliver();
-    }
-    const leaders = ["a", "b", "c"].map((id) => conversation.raft(id).leader);
-    t.match(leaders.join(), /^(\w),\1,\1$/);
-  },
-);
+t.test("voters whose round trip is longer than their election timeout still elect a leader", async (t) => {
+  const conversation = new Conversation({ members: ["a", "b", "c"] });
+  const deliver = slowLinks(conversation, 4 * ELECTION_MS, "a", "b", "c");
+  for (let ms = 0; ms < 180_000; ms += 50) {
+    conversation.run(50);
+    deliver();
+  }
+  const leaders = ["a", "b", "c"].map((id) => conversation.raft(id).leader);
+  t.match(leaders.join(), /^(\w),\1,\1$/);
+});
 
-t.test("one slow member slows down nobody", async (t) => {
+t.test("one slow member does not slow down the others", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const deliver = slowLinks(conversation, 600, "c");
   for (let ms = 0; ms < 5000; ms += 10) {
@@ -120,7 +117,7 @@ t.test("one slow member slows down nobody", async (t) => {
   t.equal(conversation.raft("c").leader, "a");
 });
 
-t.test("a follower with slow writes waits longer by itself", async (t) => {
+t.test("a follower with slow writes raises only its own election timeout", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   for (let nth = 0; nth < 15; nth++) {
     conversation.holdDisk("b");
@@ -139,7 +136,7 @@ t.test("a leader whose disk hangs hands over, and follows", async (t) => {
   conversation.holdDisk("a");
   conversation.propose("a", "x");
   conversation.run(2 * ELECTION_MS - 1);
-  t.equal(conversation.raft("a").role, "leader", "a stall of less than that is borne");
+  t.equal(conversation.raft("a").role, "leader", "a shorter stall is tolerated");
   conversation.takeTranscript();
   conversation.run(1);
   t.match(conversation.takeTranscript(), /a -> b {2}timeout-now 2/);
@@ -152,23 +149,26 @@ t.test("a leader whose disk hangs hands over, and follows", async (t) => {
   t.equal(conversation.raft("a").applicableIndex, 4);
 });
 
-t.test("a leader whose disk hangs steps down though nobody takes over, and does not campaign", async (t) => {
-  const conversation = ledByFirst("a", "b");
-  conversation.holdDisk("a");
-  conversation.propose("a", "x");
-  conversation.lose({ kind: "timeout-now" });
-  conversation.run(3 * ELECTION_MS);
-  t.match(conversation.raft("a"), { role: "follower", term: 2 });
-  conversation.cutOff("b");
-  conversation.run(20_000);
-  t.match(conversation.raft("a"), { role: "follower", term: 2 }, "its votes would wait for the disk");
-  conversation.heal();
-  conversation.releaseDisk("a");
-  conversation.run(5000);
-  t.ok(["a", "b"].some((id) => conversation.raft(id).role === "leader"));
-});
+t.test(
+  "a leader whose disk hangs steps down even if the handover fails, and does not campaign",
+  async (t) => {
+    const conversation = ledByFirst("a", "b");
+    conversation.holdDisk("a");
+    conversation.propose("a", "x");
+    conversation.lose({ kind: "timeout-now" });
+    conversation.run(3 * ELECTION_MS);
+    t.match(conversation.raft("a"), { role: "follower", term: 2 });
+    conversation.cutOff("b");
+    conversation.run(20_000);
+    t.match(conversation.raft("a"), { role: "follower", term: 2 }, "its votes would wait for the disk");
+    conversation.heal();
+    conversation.releaseDisk("a");
+    conversation.run(5000);
+    t.ok(["a", "b"].some((id) => conversation.raft(id).role === "leader"));
+  },
+);
 
-t.test("a lone leader bears a hanging disk: there is nobody to hand over to", async (t) => {
+t.test("a lone leader stays despite a hung disk, because it cannot hand over", async (t) => {
   const conversation = ledByFirst("a");
   conversation.holdDisk("a");
   conversation.propose("a", "x");
@@ -178,7 +178,7 @@ t.test("a lone leader bears a hanging disk: there is nobody to hand over to", as
   t.equal(conversation.raft("a").commitIndex, 3);
 });
 
-t.test("SignsOfLife: behind a heartbeat only newer ones and new entries count", async (t) => {
+t.test("SignsOfLife: after a heartbeat, only newer heartbeats and new entries count", async (t) => {
   const signs = new SignsOfLife();
   const log = new EntryLog({ index: 0, term: 0 }, []);
   const header = { from: "a", to: "b", term: 1 };
@@ -204,15 +204,15 @@ t.test("SignsOfLife: behind a heartbeat only newer ones and new entries count", 
     );
   const entry: Entry = { kind: "noop", index: 1, term: 1 };
   t.ok(append());
-  t.ok(append(), "before the first heartbeat, also what comes again");
+  t.ok(append(), "before the first heartbeat, even a repeat counts");
   t.ok(heartbeat(5));
-  t.notOk(heartbeat(5), "doubled");
-  t.notOk(heartbeat(4), "overtaken");
+  t.notOk(heartbeat(5), "duplicated");
+  t.notOk(heartbeat(4), "reordered");
   t.ok(heartbeat(6));
   t.notOk(append());
   t.ok(append(entry));
   log.append([entry]);
-  t.notOk(append(entry), "it is here by now");
+  t.notOk(append(entry), "the entry is already in the log");
   signs.termBegins();
-  t.ok(heartbeat(1), "another leader has another clock");
+  t.ok(heartbeat(1), "a new leader has a different clock");
 });

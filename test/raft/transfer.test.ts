@@ -3,7 +3,7 @@ import { Conversation, ledByFirst } from "./conversation.ts";
 import { bootstrapDisk, votersOnly } from "./disk.ts";
 import { listen } from "./listen.ts";
 
-t.test("transferLeadership() hands over at once to one that has everything", async (t) => {
+t.test("transferLeadership() hands over at once to a target that is up to date", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   t.ok(conversation.transfer("a", "c"));
@@ -68,21 +68,19 @@ t.test(
   },
 );
 
-t.test(
-  "transferLeadership() to a member that needs a snapshot waits until it has that, and the rest",
-  async (t) => {
-    const conversation = ledByFirst("a", "b", "c");
-    const says = listen(t, conversation);
-    conversation.cutOff("c");
-    conversation.propose("a", "x");
-    conversation.run(100);
-    conversation.compact("a");
-    conversation.heal();
-    conversation.run(100);
-    conversation.takeTranscript();
-    t.ok(conversation.transfer("a", "c"));
-    conversation.run(100);
-    says(`
+t.test("transferLeadership() to a member that needs a snapshot waits until it has caught up", async (t) => {
+  const conversation = ledByFirst("a", "b", "c");
+  const says = listen(t, conversation);
+  conversation.cutOff("c");
+  conversation.propose("a", "x");
+  conversation.run(100);
+  conversation.compact("a");
+  conversation.heal();
+  conversation.run(100);
+  conversation.takeTranscript();
+  t.ok(conversation.transfer("a", "c"));
+  conversation.run(100);
+  says(`
     a -> b  heartbeat-request 2, commit 3, round 0
     a -> c  heartbeat-request 2, commit 2, round 0
     b -> a  heartbeat-response 2, round 0
@@ -90,8 +88,8 @@ t.test(
     a -> c  snapshot-request 2, log begins behind 3/2
     c: needs a snapshot from a
   `);
-    conversation.restore("c", conversation.store("a"));
-    says.first(`
+  conversation.restore("c", conversation.store("a"));
+  says.first(`
     c: installs the snapshot 3/2
     c: commit 3
     c disk  snapshot 3/2, term 2, vote a, no entries
@@ -99,9 +97,8 @@ t.test(
     a -> c  timeout-now 2
     c: candidate, term 3
   `);
-    t.equal(conversation.raft("c").role, "leader");
-  },
-);
+  t.equal(conversation.raft("c").role, "leader");
+});
 
 t.test("transferLeadership() to a dead target ends after an election timeout", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
@@ -115,7 +112,7 @@ t.test("transferLeadership() to a dead target ends after an election timeout", a
   t.equal(conversation.raft("b").lastIndex, 3);
 });
 
-t.test("transferLeadership() asked for again and again ends no later", async (t) => {
+t.test("repeating transferLeadership() does not extend its deadline", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.lose({ kind: "timeout-now" });
   for (const to of ["c", null, "b", "c"]) {
@@ -123,11 +120,11 @@ t.test("transferLeadership() asked for again and again ends no later", async (t)
     conversation.run(250);
   }
   t.notOk(conversation.raft("a").isTransferring);
-  t.ok(conversation.transfer("a", "c"), "it may be tried anew");
+  t.ok(conversation.transfer("a", "c"), "a new attempt is allowed");
   t.ok(conversation.raft("a").isTransferring);
 });
 
-t.test("transferLeadership() asks again when timeout-now is lost", async (t) => {
+t.test("transferLeadership() resends a lost timeout-now", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   const says = listen(t, conversation);
   conversation.lose({ kind: "timeout-now" });
@@ -148,7 +145,7 @@ t.test("transferLeadership() of a lone voter, to itself or to a learner is refus
   t.notOk(conversation.raft("x").transferLeadership());
 });
 
-t.test("transferLeadership() without a target takes a voter that answers", async (t) => {
+t.test("transferLeadership() without a target picks a responsive voter", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   // b holds as much as c does, but it is dead.
   conversation.crash("b");
@@ -157,7 +154,7 @@ t.test("transferLeadership() without a target takes a voter that answers", async
   t.equal(conversation.raft("c").role, "leader");
 });
 
-t.test("timeout-now turns a pre-candidate into a candidate that the leader stands behind", async (t) => {
+t.test("timeout-now turns a pre-candidate into a candidate that requests transfer votes", async (t) => {
   const conversation = ledByFirst("a", "b", "c");
   conversation.leaderLost("b", "a", 0);
   t.equal(conversation.raft("b").role, "pre-candidate");
@@ -166,7 +163,7 @@ t.test("timeout-now turns a pre-candidate into a candidate that the leader stand
   t.match(conversation.held, [{ kind: "vote-request", transfer: true }, { to: "c" }]);
 });
 
-t.test("timeout-now means nothing to a learner", async (t) => {
+t.test("a learner ignores timeout-now", async (t) => {
   const disk = bootstrapDisk({ ...votersOnly(["a"]), learners: ["x"] });
   const conversation = new Conversation({ members: { x: disk, a: disk } });
   const says = listen(t, conversation);
@@ -181,7 +178,7 @@ t.test("timeout-now means nothing to a learner", async (t) => {
 });
 
 t.test(
-  "timeout-now means nothing to a member whose disk hangs: its votes would come at any time",
+  "a member whose disk hangs ignores timeout-now, because its vote requests could leave at any time",
   async (t) => {
     const conversation = ledByFirst("a", "b", "c");
     const says = listen(t, conversation);

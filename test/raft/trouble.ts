@@ -1,13 +1,13 @@
 import type { Upheaval } from "./upheaval.ts";
 import type { WalkWorld } from "./walk-world.ts";
 
-/** From one trouble to the next, at most. */
+/** The maximum interval between two events. */
 const TROUBLE_EVERY_MS = 50;
 
-/** What happens to a cluster while it walks: clients that ask, members that crash, networks that break. One after the other. */
+/** Injects random events into a walk, one at a time: client requests, crashes and network faults. */
 export class Trouble {
   readonly #world: WalkWorld;
-  /** One of these is picked: who stands here more often comes more often. */
+  /** One of these is picked at random. An event that is listed more often happens more often. */
   readonly #kinds: readonly (() => void)[];
   #reads = 0;
   #commands = 0;
@@ -37,14 +37,14 @@ export class Trouble {
     ];
   }
 
-  /** The next one, and so on until all is to recover. */
+  /** Injects the next event, and continues until the recovery starts. */
   begin(): void {
     if (!this.#world.isTrouble) return;
     this.#world.chance.pick(this.#kinds)();
     this.#world.at(this.#world.nowMs + this.#world.chance.float() * TROUBLE_EVERY_MS, () => this.begin());
   }
 
-  /** The index of the entry; null if nobody takes it. */
+  /** Returns the index of the entry, or null if no leader accepted it. */
   propose(): number | null {
     const leader = this.#world.any((member) => member.raft.role === "leader");
     if (leader === undefined) return null;
@@ -81,7 +81,7 @@ export class Trouble {
     this.#world.input(member, () => member.raft.leaderLost(leader, delayMs));
   }
 
-  /** The leader is cut off with a few others, or crashes, and the rest hears of it: now two may think they lead. */
+  /** Cuts the leader off with a few others, and notifies the rest. Two members may then believe that they lead. */
   #depose(): void {
     const leader = this.#world.any((member) => member.raft.role === "leader");
     if (leader === undefined) return;
@@ -108,7 +108,7 @@ export class Trouble {
     this.#world.input(leader, () => leader.raft.transferLeadership(to));
   }
 
-  /** Somebody hears from outside what is committed, maybe long before the entry itself. */
+  /** Tells a member out of band that an entry is committed, possibly long before it receives the entry. */
   #learn(): void {
     const { committed } = this.#world.safety;
     const member = this.#world.any(() => true);

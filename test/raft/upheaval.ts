@@ -4,13 +4,13 @@ import { EMPTY_DISK, type Store } from "./disk.ts";
 import type { Member } from "./member.ts";
 import type { WalkWorld } from "./walk-world.ts";
 
-/** How many new members may turn up in one walk. */
+/** The maximum number of new members in one walk. */
 const NEWCOMERS_MAX = 6;
 
-/** A fetched snapshot arrives after this many milliseconds, or much sooner. */
+/** The maximum time to fetch a snapshot. Most arrive much sooner. */
 const FETCH_MS_MAX = 1500;
 
-/** Logs that forget, state machines that are replaced or lost, members that come and go. */
+/** Injects log compactions, snapshot installs and membership changes. */
 export class Upheaval {
   readonly #chance: Chance;
   readonly #world: WalkWorld;
@@ -28,10 +28,10 @@ export class Upheaval {
     const member = this.#world.any(() => true);
     if (member === undefined) return;
     this.#world.input(member, () => member.compact(this.#chance.below(4)));
-    this.#world.trace(() => `${member.id}: log begins behind ${member.raft.base.index}`);
+    this.#world.trace(() => `${member.id}: log begins after ${member.raft.base.index}`);
   }
 
-  /** `member` was told to fetch a snapshot, or lacks a state machine. One at a time, as the real one does. */
+  /** Fetches a snapshot for a member that was told to, or that lacks a state machine. Only one fetch runs at a time, as in the agent. */
   fetch(member: Member, from: MemberId | null): void {
     if (this.#fetching.has(member.id)) return;
     const source = from === null ? this.#world.any(() => true) : this.#world.find(from);
@@ -42,7 +42,7 @@ export class Upheaval {
     this.#world.at(this.#world.nowMs + delayMs, () => this.#arrived(member.id, snapshot));
   }
 
-  /** Somebody replaces its state machine though nobody asked for it: it differed from the others'. */
+  /** Makes a member replace its state machine unprompted, as it would after diverging from the others. */
   refetch(): void {
     const member = this.#world.any(() => true);
     if (member !== undefined) this.fetch(member, null);
@@ -70,7 +70,7 @@ export class Upheaval {
     else this.#world.input(member, () => member.raft.restore(snapshot));
   }
 
-  /** Some of those that are there, and sometimes somebody new. Who has left never comes back. */
+  /** Draws some of the current members, and sometimes a new one. A removed member never returns. */
   #drawTarget({ voters, learners }: Configuration): { voters: MemberId[]; learners: MemberId[] } {
     const target: { voters: MemberId[]; learners: MemberId[] } = { voters: [], learners: [] };
     for (const id of [...voters, ...learners]) {

@@ -16,29 +16,26 @@ export const TIMING = {
 
 export interface WalkWorldOptions {
   readonly chance: Chance;
-  /** Gets a line for each thing that happens. */
+  /** Receives one line for each event. */
   readonly trace?: (line: string) => void;
-  /** `member` was told to fetch a snapshot, or lacks a state machine. */
+  /** Called when `member` was told to fetch a snapshot, or lacks a state machine. */
   readonly onSnapshotNeeded: (member: Member) => void;
 }
 
-/**
- * Members, the network between them and the disks below them, in virtual time: every delay, loss and stall is drawn, and
- * all that anybody does is checked by `Safety`.
- */
+/** The members, their network and their disks, in virtual time. Every delay, loss and stall is random, and `Safety` checks every step. */
 export class WalkWorld {
   readonly chance: Chance;
   readonly safety = new Safety();
   readonly cuts: Cuts;
   readonly members = new Map<MemberId, Member>();
-  /** Members, logs and state machines change too. */
+  /** True if the walk includes membership changes, compactions and snapshots. */
   readonly isUpset: boolean;
-  /** False once all is to recover. */
+  /** False once the recovery has started. */
   isTrouble = true;
   nowMs = 0;
   crashes = 0;
   readonly #options: WalkWorldOptions;
-  /** In order of time. */
+  /** Sorted by time. */
   readonly #events: { readonly atMs: number; readonly act: () => void }[] = [];
   readonly #diskFreeMs = new Map<MemberId, number>();
   readonly #pausedToMs = new Map<MemberId, number>();
@@ -52,7 +49,7 @@ export class WalkWorld {
     this.#options = options;
     this.chance = chance;
     this.cuts = new Cuts(chance);
-    // Some runs are nearly calm, some are a storm.
+    // Some runs have almost no faults, and some have many.
     this.#loss = chance.pick([0, 0.02, 0.2]);
     this.#doubling = chance.pick([0, 0.05, 0.3]);
     this.#delayMsMax = chance.pick([2, 20, 200]);
@@ -60,7 +57,7 @@ export class WalkWorld {
     this.isUpset = chance.float() < 0.7;
   }
 
-  /** Everything works again, and everybody is there. */
+  /** Ends all faults, and restarts all members that are down. */
   calm(): void {
     this.isTrouble = false;
     this.heal();
@@ -75,7 +72,7 @@ export class WalkWorld {
     this.trace(() => `healed`);
   }
 
-  /** Until `endMs`, or `isDone` after some input. */
+  /** Runs until `endMs`, or until `isDone` returns true after an input. */
   runTo(endMs: number, isDone: () => boolean): void {
     while (this.nowMs < endMs) {
       const due = this.#nextTick();
@@ -91,7 +88,7 @@ export class WalkWorld {
     }
   }
 
-  /** Once time has come to `dueMs`. */
+  /** Runs `act` at the time `dueMs`. */
   at(dueMs: number, act: () => void): void {
     const atMs = onGrid(dueMs);
     let at = this.#events.length;
@@ -106,25 +103,25 @@ export class WalkWorld {
     return member;
   }
 
-  /** Undefined while it is down or stands still. */
+  /** Returns undefined while the member is down or paused. */
   find(id: MemberId): Member | undefined {
     const member = this.#memberOf(id);
     return member.isUp && (this.#pausedToMs.get(id) ?? 0) <= this.nowMs ? member : undefined;
   }
 
-  /** True if another state machine, on a disk, makes good for the loss of this one. */
+  /** True if another member has a durable state machine that can replace this one. */
   #isCopied({ id, disk }: Member): boolean {
     return [...this.members.values()].some(
       (other) => other.id !== id && storeOf(other.disk).index >= Math.max(1, baseOf(disk).index),
     );
   }
 
-  /** Everything that happens to a member goes through here. */
+  /** Every input to a member goes through here. */
   input<Result>(member: Member, act: () => Result): Result {
     member.advance(this.nowMs);
     const result = act();
     this.safety.observeCommit(member);
-    // Now and then several inputs are taken together.
+    // Sometimes several inputs are batched.
     if (this.isTrouble && this.chance.float() < 0.2) return result;
     const writes = member.writes.length;
     const messages = member.collect(this.nowMs);
@@ -145,7 +142,7 @@ export class WalkWorld {
     if (isLost) return;
     const copies = this.chance.float() < this.#doubling ? 2 : 1;
     for (let copy = 0; copy < copies; copy++) {
-      // Mostly quick, sometimes very late.
+      // Most messages are quick, but some are very late.
       const delayMs = this.chance.float() ** 4 * this.#delayMsMax * (this.chance.float() < 0.01 ? 10 : 1);
       this.at(this.nowMs + delayMs, () => this.#deliver(message));
     }
@@ -159,7 +156,7 @@ export class WalkWorld {
     else this.input(member, () => member.raft.step(message));
   }
 
-  /** The newest write of `member` goes to its disk, which takes one after the other. */
+  /** Sends the newest write of `member` to its disk, which completes one write at a time. */
   #write(member: Member): void {
     const write = member.writes.at(-1);
     const startMs = Math.max(this.nowMs, this.#diskFreeMs.get(member.id) ?? 0);
@@ -168,7 +165,7 @@ export class WalkWorld {
     this.#diskFreeMs.set(member.id, endMs);
     this.at(endMs, () => {
       if (this.chance.float() < 0.5) member.forgetVoidWrites();
-      // Lost in a crash, void, or covered by the answer to a later one.
+      // The write was lost in a crash, superseded, or covered by the completion of a later one.
       if (write === undefined || !member.writes.includes(write)) return;
       let last = member.writeOldest();
       while (last !== undefined && last.sequence < write.sequence) last = member.writeOldest();
@@ -187,12 +184,12 @@ export class WalkWorld {
   crash(member: Member | undefined): void {
     if (member === undefined) return;
     this.crashes++;
-    // What was being written may have reached the disk without an answer, up to any batch.
+    // Any prefix of the pending writes may have reached the disk without being reported.
     const reached = this.chance.below(member.writes.length + 1);
     for (let write = 0; write < reached; write++) member.writeOldest();
     this.trace(() => `${member.id}: crashes, ${reached} of its open writes reached the disk`);
     member.crash();
-    // The databases come back as the last checkpoint left them, or newer; rarely, not at all.
+    // The databases return at their last checkpoint or later. Rarely, they are lost.
     const draw = this.chance.float();
     if (draw < 0.7) member.disk.store = member.store;
     else if (draw > 0.97 && this.isUpset && this.#isCopied(member)) member.loseStore();
@@ -201,14 +198,14 @@ export class WalkWorld {
     this.#pausedToMs.delete(member.id);
   }
 
-  /** The process stands still: what comes meanwhile waits, then time jumps. */
+  /** Pauses the process. Its messages wait, and its clock jumps when it resumes. */
   pause(member: Member | undefined): void {
     if (member === undefined) return;
     this.#pausedToMs.set(member.id, onGrid(this.nowMs + this.chance.float() ** 2 * 3000));
     this.trace(() => `${member.id}: pauses to ${this.#pausedToMs.get(member.id)}`);
   }
 
-  /** One that is up, not paused, and as asked for. */
+  /** Picks a random member that is up, is not paused, and satisfies `isWanted`. */
   any(isWanted: (member: Member) => boolean): Member | undefined {
     const found = [...this.members.values()].filter(
       (member) => member.isUp && (this.#pausedToMs.get(member.id) ?? 0) <= this.nowMs && isWanted(member),
@@ -218,7 +215,7 @@ export class WalkWorld {
 
   #memberOf(id: MemberId): Member {
     const member = this.members.get(id);
-    if (member === undefined) throw new Error(`nobody is called ${id}`);
+    if (member === undefined) throw new Error(`unknown member ${id}`);
     return member;
   }
 
@@ -237,7 +234,7 @@ export class WalkWorld {
   }
 }
 
-/** The next eighth of a millisecond: sums and differences of such times are exact. */
+/** Rounds up to the next eighth of a millisecond, so that sums and differences of times are exact. */
 function onGrid(ms: number): number {
   return Math.floor(ms * 8 + 1) / 8;
 }

@@ -7,7 +7,7 @@ import { Trouble } from "./trouble.ts";
 import { Upheaval } from "./upheaval.ts";
 import { TIMING, WalkWorld } from "./walk-world.ts";
 
-/** Virtual milliseconds of trouble, and what is given to recover from it afterwards. */
+/** The virtual durations of the fault phase and of the recovery that follows. */
 const TROUBLE_MS = 10_000;
 const RECOVERY_MS = 20_000;
 
@@ -18,11 +18,11 @@ export interface WalkResult {
   readonly crashes: number;
   readonly changes: number;
   readonly restores: number;
-  /** From the end of the trouble to a new entry that everyone has applied. */
+  /** The time from the end of the faults until all members have applied a new entry. */
   readonly recoveryMs: number;
 }
 
-/** One run of a cluster through trouble and recovery; the same seed is the same run. Throws at a broken rule. */
+/** Runs a cluster through faults and recovery. The same seed gives the same run. Throws if a rule is broken. */
 export function walk(seed: number, trace?: (line: string) => void): WalkResult {
   const chance = chanceFrom(seed);
   const configuration = drawConfiguration(chance);
@@ -49,7 +49,7 @@ export function walk(seed: number, trace?: (line: string) => void): WalkResult {
   };
 }
 
-/** All start: with the configuration in their logs, or, sometimes, all but one with nothing. */
+/** Starts all members with the configuration in their logs. Sometimes only the first has it, and the others are empty. */
 function found(world: WalkWorld, configuration: Configuration): void {
   const isFresh = world.chance.float() < 0.5;
   const genesis = bootstrapDisk(configuration);
@@ -57,7 +57,7 @@ function found(world: WalkWorld, configuration: Configuration): void {
   for (const member of world.members.values()) world.start(member);
 }
 
-/** Everything works again: all must come to agree, and soon. Returns how long it took; throws if it took too long. */
+/** Ends all faults, and waits for the members to agree. Returns how long that took, and throws if it took too long. */
 function recover(world: WalkWorld, trouble: Trouble): number {
   world.calm();
   const { safety } = world;
@@ -66,13 +66,13 @@ function recover(world: WalkWorld, trouble: Trouble): number {
   let retryMs = startMs;
   world.runTo(startMs + RECOVERY_MS, () => {
     if (world.nowMs >= retryMs && safety.committed.length < proposed) {
-      // The entry of a leader that lost its term may never come to be: try again with the next one.
+      // The entry of a deposed leader may never commit, so retry with the next leader.
       const index = trouble.propose();
       if (index !== null) [proposed, retryMs] = [index, world.nowMs + TIMING.electionMs];
     }
     const { configuration } = safety;
     return (
-      // Not only that all of nobody have it: a cluster that has never committed has no members either.
+      // Without this, the check below would pass for a cluster that has never committed, because it has no members.
       safety.committed.length >= proposed &&
       configuration.outgoing.length === 0 &&
       [...membersOf(configuration)].every((id) => (world.members.get(id)?.store.index ?? 0) >= proposed)
