@@ -28,14 +28,14 @@ function networkUrlOf(agent: AgentProcess): Promise<string> {
   });
 }
 
-/** Its API for the network, and how others know it. */
+/** The URL of the agent's network API, and what a client needs to verify it. */
 async function networkOf(agent: AgentProcess): Promise<ApiAddress> {
   const url = await networkUrlOf(agent);
   const { stdout } = await runTrivet(["authority", "--data", agent.directory]);
   return { url, token: null, authorities: stdout };
 }
 
-/** `proof`: an access token, or a whole Authorization header. POSTs if there is a body. */
+/** Sends a GET, or a POST if there is a body. `proof` is an access token or a complete Authorization header. */
 async function ask(api: ApiAddress, path: string, proof: string | null, body?: string): Promise<Answer> {
   const authorization = proof?.includes(" ") ? proof : `Bearer ${proof}`;
   const incoming = await sendRequest(api, {
@@ -61,14 +61,14 @@ async function clusterOfTwo(t: Test, directory: string): Promise<readonly [Agent
   await first.untilStatus("it leads", ({ raft }) => raft.role === "leader");
   second.start();
   await second.untilStatus(
-    "it has a copy",
+    "it has a replica",
     ({ raft }) => raft.role === "follower" || raft.role === "learner",
   );
   await first.execute(["CREATE TABLE t (x)"]);
   return [first, second];
 }
 
-t.test("the API on the network takes TLS and access tokens", { timeout: 270_000 }, async (t) => {
+t.test("the network API requires TLS and access tokens", { timeout: 270_000 }, async (t) => {
   const directory = t.testdir();
   const [first, second] = await clusterOfTwo(t, directory);
   const [here, there] = [await networkOf(first), await networkOf(second)];
@@ -88,7 +88,7 @@ t.test("the API on the network takes TLS and access tokens", { timeout: 270_000 
     (await asks(there, "/status", admin)).status === 200 ? true : null,
   );
 
-  await t.test("which let their bearers do what their roles say, on every node", async (t) => {
+  await t.test("a token grants what its role allows, on every node", async (t) => {
     for (const api of [here, there]) {
       t.match(await asks(api, "/status", null), { status: 401, text: /"no-token".*trivet access/ });
       t.match((await asks(api, "/status", null)).headers, { "www-authenticate": /^Basic / });
@@ -111,7 +111,7 @@ t.test("the API on the network takes TLS and access tokens", { timeout: 270_000 
     });
   });
 
-  await t.test("and which tells clients of rqlite where the others serve the network", async (t) => {
+  await t.test("rqlite clients get the network addresses of the other nodes", async (t) => {
     const { text } = await asks(here, "/nodes?ver=2&nonvoters", reader);
     const told = (JSON.parse(text) as { nodes: { api_addr: string }[] }).nodes;
     t.strictSame(new Set(told.map(({ api_addr }) => api_addr)), new Set([here.url, there.url]));
@@ -120,7 +120,7 @@ t.test("the API on the network takes TLS and access tokens", { timeout: 270_000 
     t.match(redirected, { status: 301, headers: { location: `${here.url}/db/query?q=SELECT+1&redirect` } });
   });
 
-  await t.test("with which all data can be taken out, and replaced", async (t) => {
+  await t.test("a token can be used to back up and restore all data", async (t) => {
     const backup = await asks(there, "/db/backup?fmt=sql", reader);
     t.match(backup, { status: 200, text: /CREATE TABLE t / });
     const script = "CREATE TABLE loaded (x);";
@@ -128,7 +128,7 @@ t.test("the API on the network takes TLS and access tokens", { timeout: 270_000 
     t.match(await asks(there, "/db/load", admin, script), { status: 200 });
   });
 
-  await t.test("which the commands send", async (t) => {
+  await t.test("the CLI sends the token", async (t) => {
     const [tokenFile, caFile] = [join(directory, "token"), join(directory, "ca.pem")];
     await writeFile(tokenFile, `${writer}\n`);
     await writeFile(caFile, here.authorities ?? "");
@@ -142,14 +142,14 @@ t.test("the API on the network takes TLS and access tokens", { timeout: 270_000 
     t.match(await operate(first, "access", "list"), /till-3 +writer\n.*wall +reader/);
   });
 
-  await t.test("and tells who tries too many to wait, but not who has a good one", async (t) => {
+  await t.test("repeated bad tokens are rate-limited, but a valid token is not", async (t) => {
     const wrong = `access.wall.${"x".repeat(43)}`;
     const tried = await Promise.all(Array.from({ length: 60 }, () => asks(here, "/status", wrong)));
     t.ok(tried.some(({ status, text }) => status === 429 && text.includes("too-many-failures")));
     t.match(await asks(here, "/status", reader), { status: 200 });
   });
 
-  await t.test("which are worth nothing once they are revoked, in the middle of a watch, too", async (t) => {
+  await t.test("a revoked token stops working, even in the middle of a watch", async (t) => {
     const watch = await sendRequest(there, {
       method: "GET",
       path: "/objects?watch",
@@ -167,7 +167,7 @@ t.test("the API on the network takes TLS and access tokens", { timeout: 270_000 
     await t.rejects(operate(first, "access", "revoke", "wall"), { message: /no access token named "wall"/ });
   });
 
-  await t.test("and are told to nobody, and written nowhere", async (t) => {
+  await t.test("tokens are never shown or stored", async (t) => {
     const secrets = [reader, writer, admin].map((token) => token.split(".").at(-1) ?? "");
     const files = [first, second].map(({ directory: data }) => filesBelow(data));
     const texts = [
@@ -189,7 +189,7 @@ t.test("the API on the network takes TLS and access tokens", { timeout: 270_000 
       );
   });
 
-  await t.test("nor does an agent show the cluster key, or a join token", async (t) => {
+  await t.test("an agent does not reveal the cluster key or a join token either", async (t) => {
     const key = Buffer.from((await readFile(join(directory, "cluster.key"), "utf8")).trim(), "hex");
     const token = await operate(first, "token", "create");
     const secrets = [key.toString("hex"), key.toString("base64"), token, token.slice("trivet-".length)];
@@ -209,19 +209,19 @@ t.test("the API on the network takes TLS and access tokens", { timeout: 270_000 
       t.equal(status, 200, path);
       t.notOk(
         secrets.some((secret) => text.includes(secret)),
-        `what ${path} shows`,
+        `${path} reveals no secret`,
       );
     }
     const logs = [first, second].flatMap(({ lines }) => lines).join("\n");
     t.notOk(
       secrets.some((secret) => logs.includes(secret)),
-      "the logs",
+      "the logs contain no secret",
     );
   });
 });
 
-t.test("an agent can ask for tokens on loopback, and show a certificate of one's own", async (t) => {
-  // A path of a socket must be short.
+t.test("an agent can require tokens on loopback and serve a custom certificate", async (t) => {
+  // Socket paths must be short.
   const directory = await mkdtemp(join(tmpdir(), "trivet-access-"));
   t.teardown(() => rm(directory, { recursive: true }));
   const [certFile, keyFile, socket] = [join(directory, "c"), join(directory, "k"), join(directory, "s")];

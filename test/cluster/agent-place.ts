@@ -13,17 +13,17 @@ export interface PlaceAnswer {
   readonly body: string;
 }
 
-/** Where an agent runs, and how one gets there from this process. */
+/** Where an agent runs, and how this process reaches it. */
 export interface AgentPlace {
   /** The address that its broker listens on. */
   readonly address: string;
-  /** The command that starts another one there. */
+  /** The command prefix that runs a program there. */
   readonly enter: readonly string[];
-  /** Rejects if there is no answer within the deadline. */
+  /** Rejects if there is no response within the deadline. */
   request(url: string, request: PlaceRequest): Promise<PlaceAnswer>;
 }
 
-/** The command that starts another one such that it is killed when this process is gone, however that ends; empty where there is none. */
+/** The command prefix that kills a program when this process exits for any reason. Empty if `setpriv` is not installed. */
 export const LEASH: readonly string[] = existsSync("/usr/bin/setpriv")
   ? ["/usr/bin/setpriv", "--pdeathsig", "KILL"]
   : [];

@@ -11,7 +11,7 @@ import { operatorToken } from "../../agent/security/keys/operator-token.ts";
 import { type AgentPlace, HERE } from "./agent-place.ts";
 import { until } from "./until.ts";
 
-/** The bundle that `npm run build` made: `dist/` stands beside the folder that the tests are compiled to. */
+/** The bundle from `npm run build`. `dist/` is next to the directory that the tests are compiled to. */
 export const BUNDLE = fileURLToPath(new URL("../../../dist/trivet.mjs", import.meta.url));
 
 const DEADLINE_MS = 30_000;
@@ -27,7 +27,7 @@ export interface QueryResult {
   readonly code?: string;
 }
 
-/** The answer to a request that was understood; `status` other than 200 comes with `code`. */
+/** A parsed API response. If `status` is not 200, `code` is set. */
 export interface Answer {
   readonly status: number;
   readonly code?: string;
@@ -41,15 +41,15 @@ export interface AgentProcessOptions {
   readonly name: string;
   readonly directory: string;
   readonly http: number;
-  /** Port of its broker; null: it has none. */
+  /** The port of the agent's broker, or null if it runs none. */
   readonly mqtt: number | null;
   readonly args: readonly string[];
   readonly place?: AgentPlace;
-  /** What runs, if it is not the bundle's `trivet agent`: a script that takes its flags. */
+  /** A script to run instead of the bundle's `trivet agent`. It takes the same flags. */
   readonly program?: readonly string[];
-  /** The command that runs it, if it is not the Node that runs this. */
+  /** The Node command to use. Defaults to the Node that runs the test. */
   readonly node?: readonly string[];
-  /** Longest wait for anything that a healthy agent does there. */
+  /** The longest that any operation of a healthy agent may take. */
   readonly deadlineMs?: number;
 }
 
@@ -84,7 +84,7 @@ export class AgentProcess {
     ];
   }
 
-  /** What all its processes have logged, the newest last; of very many only those. */
+  /** The log lines of all runs of this agent, oldest first. Only the most recent lines are kept. */
   get lines(): readonly string[] {
     return this.#lines;
   }
@@ -97,7 +97,6 @@ export class AgentProcess {
     return this.#child !== null && this.#child.exitCode === null && this.#child.signalCode === null;
   }
 
-  /** Of the running process. */
   get pid(): number {
     const pid = this.#child?.pid;
     if (pid === undefined) throw new Error(`${this.name} does not run`);
@@ -126,7 +125,7 @@ export class AgentProcess {
     return child.exitCode;
   }
 
-  /** Nobody reads what the agent logs from now on. */
+  /** Stops reading the agent's log. */
   closeLog(): void {
     this.#child?.stderr?.destroy();
   }
@@ -154,7 +153,7 @@ export class AgentProcess {
     return JSON.parse(body) as AgentStatus;
   }
 
-  /** Resolves with the first status that `isMet` accepts; a node that does not answer (yet) counts as not met. */
+  /** Resolves with the first status that satisfies `isMet`. Keeps polling while the node does not respond. */
   untilStatus(what: string, isMet: (status: AgentStatus) => boolean): Promise<AgentStatus> {
     return until(`${this.name}: ${what}`, this.deadlineMs, async () => {
       const status = await this.status().catch(() => null);
@@ -170,14 +169,14 @@ export class AgentProcess {
     return this.post(`/db/query?level=${level}`, JSON.stringify([sql]));
   }
 
-  /** The headers that make this one request an admin's, as `trivet --data DIR` does. */
+  /** The headers that authorize this one request as admin, as `trivet --data DIR` does. */
   adminHeaders(method: string, path: string): Record<string, string> {
     const identity = createPrivateKey(readFileSync(join(this.directory, IDENTITY_FILE)));
     const order = { port: Number(new URL(this.url).port), method, path };
     return { authorization: `Bearer ${operatorToken(identity, order, Date.now())}` };
   }
 
-  /** For `trivet`, to be an admin of this agent. */
+  /** The flags that make `trivet` an admin of this agent. */
   get adminFlags(): readonly string[] {
     return ["--api", this.url, "--data", this.directory];
   }
@@ -187,14 +186,14 @@ export class AgentProcess {
     return this.post(path, "", this.adminHeaders("POST", path));
   }
 
-  /** Without a token, unless `headers` has one. */
+  /** Sends no token unless `headers` contains one. */
   async post(path: string, body: string, headers: Record<string, string> = {}): Promise<Answer> {
     const request = { method: "POST", body, headers, deadlineMs: REQUEST_MS } as const;
     const answer = await this.#place.request(`${this.url}${path}`, request);
     return { status: answer.status, ...(JSON.parse(answer.body) as object) };
   }
 
-  /** The rows of a query on this node's own copy. */
+  /** Runs a query on this node's local replica and returns the rows. */
   async rows(sql: string): Promise<readonly (readonly unknown[])[]> {
     const answer = await this.query(sql);
     const [result] = answer.results ?? [];

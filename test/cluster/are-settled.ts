@@ -1,6 +1,6 @@
 import type { MemberStatus } from "../../agent/membership/view/agent-status.ts";
 
-/** True where no change of the members is under way. */
+/** True if no membership change is in progress. */
 export function areSettled(members: readonly Pick<MemberStatus, "role">[]): boolean {
   return members.every(({ role }) => role === "voter" || role === "learner");
 }

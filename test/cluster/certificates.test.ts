@@ -15,12 +15,12 @@ const LIFE_S = IS_LONG ? 60 : 10;
 const LIVES = IS_LONG ? 10 : 1;
 const LOOK_MS = 500;
 
-/** The certificate of the agent's broker. Rejects if it is not in order for whoever trusts the authority and looks at the dates. */
+/** The certificate of the agent's broker. Rejects unless it is signed by `authority` and currently valid. */
 async function certificateOf(agent: AgentProcess, authority: string): Promise<X509Certificate> {
   const { hostname, port } = new URL((await agent.status()).node.broker ?? "");
   const socket = connect({
     ...{ host: hostname, port: Number(port), ca: authority },
-    // The name in it is the node's, not the host's.
+    // The certificate names the node, not the host.
     checkServerIdentity: () => undefined,
   });
   await once(socket, "secureConnect");
@@ -31,7 +31,7 @@ async function certificateOf(agent: AgentProcess, authority: string): Promise<X5
 }
 
 t.test(
-  "certificates that end soon disturb nobody",
+  "short-lived certificates cause no disruption",
   { timeout: 1_000 * LIFE_S * LIVES + 120_000 },
   async (t) => {
     const keyFile = await newKeyFile(t.testdir());
@@ -54,17 +54,20 @@ t.test(
           seen.get(agent.name)?.add((await certificateOf(agent, authority)).serialNumber);
         await delay(LOOK_MS);
       }
-      // New connections, with certificates that were renewed since the old ones were made.
+      // Force new connections, which use certificates that were renewed after the old connections were made.
       t.equal(await restarted.stop(), 0);
       restarted.start();
       await cluster.untilLed();
       const { links } = await restarted.untilStatus("linked", ({ links }) => links.every(({ up }) => up));
-      t.ok(links.length >= 2 && links.every(({ url }) => url.startsWith("mqtts://")), `after life ${life}`);
+      t.ok(
+        links.length >= 2 && links.every(({ url }) => url.startsWith("mqtts://")),
+        `after certificate lifetime ${life}`,
+      );
     }
     await Promise.all(writers.map((writer) => writer.stop()));
 
     for (const { name } of [leader, other])
-      t.ok((seen.get(name)?.size ?? 0) > LIVES, `${name} has shown ${seen.get(name)?.size} certificates`);
+      t.ok((seen.get(name)?.size ?? 0) > LIVES, `${name} has presented ${seen.get(name)?.size} certificates`);
     for (const { agent, acknowledged, failures } of writers) {
       t.same([...failures], [], `${agent.name}: no write has failed`);
       t.ok(acknowledged.length > 0);

@@ -12,7 +12,7 @@ import { until } from "./until.ts";
 const HOUR_S = 3_600;
 const YEAR_S = 365 * 24 * HOUR_S;
 const DEADLINE_MS = 60_000;
-/** Where Debian has the libraries of each architecture, and what is in one of them. */
+/** Debian has one library directory per architecture under `LIBRARIES`. `FAKETIME` is relative to one of them. */
 const LIBRARIES = "/usr/lib";
 const FAKETIME = "faketime/libfaketimeMT.so.1";
 
@@ -46,14 +46,14 @@ async function startWithClocks() {
   return { cluster: await TestCluster.startAll(directory, agents), setClock };
 }
 
-t.test("clocks that are wrong", { skip, timeout: 180_000 }, async (t) => {
+t.test("wrong clocks", { skip, timeout: 180_000 }, async (t) => {
   const { cluster, setClock } = await startWithClocks();
   t.teardown(() => cluster.end());
   const { agents } = cluster;
   const [first] = agents;
   if (first === undefined) throw new Error("no agent");
   await first.execute(["CREATE TABLE dated (id INTEGER PRIMARY KEY, at DEFAULT (unixepoch()))"]);
-  /** How far the next row's time is from the real one. */
+  /** Inserts a row and returns how far its timestamp is from the real time, in seconds. */
   const offBy = async (parameters = ""): Promise<number> => {
     const sql = "INSERT INTO dated DEFAULT VALUES RETURNING at";
     const answer = await first.execute([sql], parameters);
@@ -61,20 +61,23 @@ t.test("clocks that are wrong", { skip, timeout: 180_000 }, async (t) => {
   };
   const isNear = (offS: number, wantedS: number): boolean => Math.abs(offS - wantedS) < HOUR_S / 2;
 
-  await t.test("a leader whose clock leaps gives leadership to one whose clock is right", async (t) => {
-    const leader = await cluster.untilLed();
-    await setClock(leader.name, HOUR_S);
-    const status = await leader.untilStatus("another one leads", ({ raft, node }) => {
-      return raft.leader !== null && raft.leader.nodeId !== node.id && node.troubles.length > 0;
-    });
-    t.match(status.node.troubles, [/^This node's clock is 1 h ahead of most other nodes/]);
-    t.match(status.cluster.health, /^HA: yes/);
-    t.ok(isNear(await offBy(), 0));
-    await setClock(leader.name, 0);
-    await leader.untilStatus("nothing is wrong", ({ node }) => node.troubles.length === 0);
-  });
+  await t.test(
+    "a leader whose clock jumps transfers leadership to a node with a correct clock",
+    async (t) => {
+      const leader = await cluster.untilLed();
+      await setClock(leader.name, HOUR_S);
+      const status = await leader.untilStatus("another one leads", ({ raft, node }) => {
+        return raft.leader !== null && raft.leader.nodeId !== node.id && node.troubles.length > 0;
+      });
+      t.match(status.node.troubles, [/^This node's clock is 1 h ahead of most other nodes/]);
+      t.match(status.cluster.health, /^HA: yes/);
+      t.ok(isNear(await offBy(), 0));
+      await setClock(leader.name, 0);
+      await leader.untilStatus("it reports no problems", ({ node }) => node.troubles.length === 0);
+    },
+  );
 
-  await t.test("a time that all had wrong ends with it, and no session does", async (t) => {
+  await t.test("the cluster's time recovers after all clocks were wrong, and sessions survive", async (t) => {
     const { session } = await first.post("/db/session", "");
     const guard = `?session=${session}&sequence=1`;
     const written = await offBy(guard);
@@ -82,9 +85,9 @@ t.test("clocks that are wrong", { skip, timeout: 180_000 }, async (t) => {
     await until("a row from the future", DEADLINE_MS, async () =>
       isNear(await offBy(), 3 * YEAR_S) ? true : null,
     );
-    t.ok(isNear(await offBy(guard), written), "the first answer");
+    t.ok(isNear(await offBy(guard), written), "the retry gets the original response");
     for (const { name } of agents) await setClock(name, 0);
-    t.ok(isNear(await offBy(), 0), "the first row under right clocks");
+    t.ok(isNear(await offBy(), 0), "the first row after the clocks are corrected has the right time");
     t.ok(isNear(await offBy(guard), written));
     const leader = await cluster.untilLed();
     await until("the log says so", DEADLINE_MS, async () =>

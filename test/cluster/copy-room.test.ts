@@ -21,7 +21,7 @@ function bodyOf(id: number): string {
 }
 
 t.test(
-  "two of three copies are damaged, and their disks have no room for another: all goes on, and they say what they need",
+  "two of three replicas are damaged and lack space for a snapshot: service continues, and they report how much they need",
   { timeout: 200_000, skip },
   async (t) => {
     const volumes = [await Volume.create(VOLUME_MIB), await Volume.create(VOLUME_MIB)];
@@ -32,7 +32,7 @@ t.test(
       await cluster?.end();
       for (const volume of volumes) await volume.end();
     });
-    // With a small log no log makes the databases anew.
+    // Keep the log short, so that the databases cannot be rebuilt from it.
     const args = ["--disk-watermark", String(WATERMARK), "--log-retain", String(64 * 1024)];
     cluster = await TestCluster.start(3, args, {
       prepare: async (directory) => {
@@ -55,14 +55,14 @@ t.test(
     for (const [nth, volume] of volumes.entries()) {
       const path = join(cluster.directory, `n${nth + 1}`, "app.db");
       await flipInRow(path, bodyOf(17));
-      // It would fit, and leave less than what a node needs to store anything.
+      // A snapshot would fit, but would leave less free space than a node needs to accept writes.
       await volume.fill((await stat(path)).size + MIB);
     }
 
     for (const agent of agents) agent.start();
     const victims = agents.slice(0, volumes.length);
     for (const victim of victims) {
-      await victim.untilStatus("says how much room it needs", ({ node }) =>
+      await victim.untilStatus("reports how much free space it needs", ({ node }) =>
         node.troubles.some((trouble) => /needs \d+ MiB more free space/.test(trouble)),
       );
       t.ok(
@@ -81,7 +81,7 @@ t.test(
 
     for (const volume of volumes) await volume.empty();
     for (const agent of agents)
-      await until(`${agent.name} is whole`, DEADLINE_MS, async () => {
+      await until(`${agent.name} is repaired`, DEADLINE_MS, async () => {
         const { raft, node } = await agent.status();
         return raft.replicaDamage === null && node.troubles.length === 0 ? true : null;
       });

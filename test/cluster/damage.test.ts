@@ -10,21 +10,21 @@ import type { AgentProcess } from "./agent-process.ts";
 import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
-/** Rows enough that the databases have pages to damage, and the log has a middle. */
+/** Enough rows that the databases have pages to damage, and the log can be damaged in the middle. */
 const WRITES = 30;
 const ROWS_PER_WRITE = 10;
 const TEXT = "x".repeat(500);
-/** So little that no log reaches back to its first entry: alone, it does not make the databases anew. */
+/** Small enough that every log is compacted, so the databases cannot be rebuilt from the log alone. */
 const RETAIN_BYTES = 64 * 1024;
 const WHOLE_MS = 90_000;
 
-t.test("damaged data comes back without a person", { timeout: 580_000 }, async (t) => {
+t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t) => {
   const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
   t.teardown(() => cluster.end());
   const [first] = cluster.agents;
   await first?.execute(["CREATE TABLE kept (id INTEGER NOT NULL, body TEXT NOT NULL)"]);
   let lastId = 0;
-  /** `count` entries of some rows each. */
+  /** Writes `count` entries of several rows each. */
   const write = async (agent: AgentProcess, count: number): Promise<void> => {
     for (let nth = 0; nth < count; nth++) {
       const rows = Array.from({ length: ROWS_PER_WRITE }, () => [
@@ -38,11 +38,11 @@ t.test("damaged data comes back without a person", { timeout: 580_000 }, async (
   if (first !== undefined) await write(first, WRITES);
   await cluster.untilEqual();
 
-  /** All nodes have the same rows, three voters that are reachable, and nothing is wrong with any. */
+  /** Waits until all nodes have the same rows, see three reachable voters, and report no problems. */
   const untilWhole = async (): Promise<void> => {
     for (const agent of cluster.agents) {
-      // Nodes may have to come back as other members first, one after the other.
-      await until(`${agent.name}: three voters, no trouble`, WHOLE_MS, async () => {
+      // Nodes may first have to rejoin as new members, one at a time.
+      await until(`${agent.name}: three voters, no problems`, WHOLE_MS, async () => {
         const { cluster, node, members } = (await agent.status().catch(() => null)) ?? {};
         return cluster?.votersReachable === 3 && members?.length === 3 && node?.troubles.length === 0
           ? true
@@ -66,7 +66,7 @@ t.test("damaged data comes back without a person", { timeout: 580_000 }, async (
       const damaged = await readLog(victim.directory);
       victim.start();
       const anew = await victim.untilStatus(
-        "is a voter again, as another member",
+        "is a voter again, as a new member",
         ({ node, members }) =>
           node.memberId !== memberId &&
           members.some((member) => member.memberId === node.memberId && member.role === "voter"),
@@ -77,29 +77,29 @@ t.test("damaged data comes back without a person", { timeout: 580_000 }, async (
       const { members } = await witness.status();
       t.notOk(
         members.some((member) => member.memberId === memberId),
-        "the old member is none any more",
+        "the old member has been removed",
       );
       const [slot = ""] = await quarantineOf(victim);
       t.strictSame(
         await readLog(join(victim.directory, "quarantine", slot)),
         damaged,
-        "what was damaged is kept",
+        "the damaged log is quarantined",
       );
     });
   }
 
-  await t.test("a log has lost its last writes, as only the databases can tell", async (t) => {
+  await t.test("a log has lost its last writes, which only the databases reveal", async (t) => {
     const leader = await cluster.untilLed();
     const victim = other(cluster, [leader]);
     const { memberId } = (await victim.status()).node;
     await write(leader, 3);
     await cluster.untilEqual();
     t.equal(await victim.stop(), 0);
-    // That it was closed, and these; a base may be among them.
+    // Drop the clean-shutdown record and these writes. One of the batches may be a base record.
     await loseLastBatches(join(victim.directory, "raft"), 4);
     const damaged = await readLog(victim.directory);
     victim.start();
-    await victim.untilStatus("is a voter again, as another member", ({ node, members }) =>
+    await victim.untilStatus("is a voter again, as a new member", ({ node, members }) =>
       members.some((member) => member.memberId === node.memberId && member.memberId !== memberId),
     );
     await untilWhole();
@@ -107,99 +107,115 @@ t.test("damaged data comes back without a person", { timeout: 580_000 }, async (
       victim.lines.some((line) => /applied entry \d+ of term \d+, but the log lacks that entry/.test(line)),
     );
     const [slot = ""] = await quarantineOf(victim);
-    t.strictSame(await readLog(join(victim.directory, "quarantine", slot)), damaged, "what is left is kept");
+    t.strictSame(
+      await readLog(join(victim.directory, "quarantine", slot)),
+      damaged,
+      "the rest of the log is quarantined",
+    );
   });
 
-  await t.test("a power cut takes what a card had confirmed: only the leader can tell", async (t) => {
-    const leader = await cluster.untilLed();
-    const victim = other(cluster, [leader]);
-    const { memberId } = (await victim.status()).node;
-    t.equal(await victim.stop(), 0);
-    // SQLite syncs nothing until a checkpoint: these are what such a cut leaves of it.
-    const databases = (await readdir(victim.directory)).filter((name) => /^(app|state)\.db/.test(name));
-    const saved = join(cluster.directory, "saved");
-    await copyFiles(databases, victim.directory, saved);
-    victim.start();
-    await untilWhole();
-    await write(leader, 3);
-    await cluster.untilEqual();
-    await victim.kill();
-    await copyFiles(databases, saved, victim.directory);
-    await loseLastBatches(join(victim.directory, "raft"), 2);
-    victim.start();
-    const { pid } = victim;
-    await victim.untilStatus("is a voter again, as another member", ({ node, members }) =>
-      members.some((member) => member.memberId === node.memberId && member.memberId !== memberId),
-    );
-    await untilWhole();
-    t.equal(victim.pid, pid, "in the same process");
-    t.ok(victim.lines.some((line) => /acknowledged entry \d+, but its log ends at \d+/.test(line)));
-    const [slot = ""] = await quarantineOf(victim);
-    t.ok((await readdir(join(victim.directory, "quarantine", slot))).includes("log-lost.txt"));
-  });
+  await t.test(
+    "a power cut loses writes that the SD card had acknowledged, which only the leader can detect",
+    async (t) => {
+      const leader = await cluster.untilLed();
+      const victim = other(cluster, [leader]);
+      const { memberId } = (await victim.status()).node;
+      t.equal(await victim.stop(), 0);
+      // SQLite syncs nothing until a checkpoint, so these files are what such a power cut leaves of the databases.
+      const databases = (await readdir(victim.directory)).filter((name) => /^(app|state)\.db/.test(name));
+      const saved = join(cluster.directory, "saved");
+      await copyFiles(databases, victim.directory, saved);
+      victim.start();
+      await untilWhole();
+      await write(leader, 3);
+      await cluster.untilEqual();
+      await victim.kill();
+      await copyFiles(databases, saved, victim.directory);
+      await loseLastBatches(join(victim.directory, "raft"), 2);
+      victim.start();
+      const { pid } = victim;
+      await victim.untilStatus("is a voter again, as a new member", ({ node, members }) =>
+        members.some((member) => member.memberId === node.memberId && member.memberId !== memberId),
+      );
+      await untilWhole();
+      t.equal(victim.pid, pid, "in the same process");
+      t.ok(victim.lines.some((line) => /acknowledged entry \d+, but its log ends at \d+/.test(line)));
+      const [slot = ""] = await quarantineOf(victim);
+      t.ok((await readdir(join(victim.directory, "quarantine", slot))).includes("log-lost.txt"));
+    },
+  );
 
   for (const kept of ["others", "own"] as const) {
-    await t.test(`a card loses what it had confirmed, and two go on without it: ${kept}`, async (t) => {
-      const leader = await cluster.untilLed();
-      const loser = other(cluster, [leader]);
-      const behind = kept === "own" ? leader : other(cluster, [leader, loser]);
-      const holder = other(cluster, [loser, behind]);
-      assert.equal(await loser.stop(), 0);
-      const saved = join(cluster.directory, `before ${kept}`);
-      const data = (await readdir(loser.directory)).filter((name) => /^(raft$|app|state)/.test(name));
-      for (const name of data) await cp(join(loser.directory, name), join(saved, name), { recursive: true });
-      loser.start();
-      await untilWhole();
-      await behind.kill();
-      const before = lastId;
-      await write(holder, 5);
-      await Promise.all([loser.kill(), holder.kill()]);
-      for (const name of data) {
-        await rm(join(loser.directory, name), { recursive: true });
-        await cp(join(saved, name), join(loser.directory, name), { recursive: true });
-      }
-      const held = lastId;
-      lastId = before;
-      loser.start();
-      behind.start();
-      await cluster.untilLed();
-      await write(behind, 1);
-      holder.start();
-      await holder.untilStatus("says what is wrong", ({ node }) =>
-        node.troubles.some((trouble) => /committed entries that the leader does not have/.test(trouble)),
-      );
-      await behind.untilStatus("others say it, too", ({ cluster: { problems, failuresTolerated } }) => {
-        return problems.join().includes(`${holder.name} has a log that conflicts`) && failuresTolerated === 0;
-      });
-      await write(behind, 1);
-      await loser.kill();
-      const onOneDisk = await behind.execute(["UPDATE kept SET id = id WHERE id = 1"], "?timeout=2s");
-      t.not(onOneDisk.status, 200);
-      await behind.untilStatus("there is no quorum", ({ cluster }) => cluster.failuresTolerated === -1);
-      loser.start();
-      await cluster.untilLed();
-      // The cluster may have written something by itself before the power went.
-      const { lastIndex } = (await holder.status()).raft;
-      t.match(await holder.administer("/cluster/recover"), {
-        ...{ status: 409, code: "two-histories" },
-        error: new RegExp(
-          `is at entry ${lastIndex}, .*leader \\((${behind.name}|${loser.name})\\) is at entry`,
-        ),
-      });
-      await until("a person has chosen", 60_000, async () => {
-        const answer = await holder.administer(`/cluster/recover?keep=${kept}`);
-        return answer.status === 200 ? answer : null;
-      });
-      if (kept === "own") lastId = held;
-      await untilWhole();
-    });
+    await t.test(
+      `an SD card loses acknowledged writes, and two nodes continue without them: ${kept}`,
+      async (t) => {
+        const leader = await cluster.untilLed();
+        const loser = other(cluster, [leader]);
+        const behind = kept === "own" ? leader : other(cluster, [leader, loser]);
+        const holder = other(cluster, [loser, behind]);
+        assert.equal(await loser.stop(), 0);
+        const saved = join(cluster.directory, `before ${kept}`);
+        const data = (await readdir(loser.directory)).filter((name) => /^(raft$|app|state)/.test(name));
+        for (const name of data)
+          await cp(join(loser.directory, name), join(saved, name), { recursive: true });
+        loser.start();
+        await untilWhole();
+        await behind.kill();
+        const before = lastId;
+        await write(holder, 5);
+        await Promise.all([loser.kill(), holder.kill()]);
+        for (const name of data) {
+          await rm(join(loser.directory, name), { recursive: true });
+          await cp(join(saved, name), join(loser.directory, name), { recursive: true });
+        }
+        const held = lastId;
+        lastId = before;
+        loser.start();
+        behind.start();
+        await cluster.untilLed();
+        await write(behind, 1);
+        holder.start();
+        await holder.untilStatus("reports the problem", ({ node }) =>
+          node.troubles.some((trouble) => /committed entries that the leader does not have/.test(trouble)),
+        );
+        await behind.untilStatus(
+          "the others report it too",
+          ({ cluster: { problems, failuresTolerated } }) => {
+            return (
+              problems.join().includes(`${holder.name} has a log that conflicts`) && failuresTolerated === 0
+            );
+          },
+        );
+        await write(behind, 1);
+        await loser.kill();
+        const onOneDisk = await behind.execute(["UPDATE kept SET id = id WHERE id = 1"], "?timeout=2s");
+        t.not(onOneDisk.status, 200);
+        await behind.untilStatus("there is no quorum", ({ cluster }) => cluster.failuresTolerated === -1);
+        loser.start();
+        await cluster.untilLed();
+        // The cluster may have written entries of its own before the power cut.
+        const { lastIndex } = (await holder.status()).raft;
+        t.match(await holder.administer("/cluster/recover"), {
+          ...{ status: 409, code: "two-histories" },
+          error: new RegExp(
+            `is at entry ${lastIndex}, .*leader \\((${behind.name}|${loser.name})\\) is at entry`,
+          ),
+        });
+        await until("an operator has chosen", 60_000, async () => {
+          const answer = await holder.administer(`/cluster/recover?keep=${kept}`);
+          return answer.status === 200 ? answer : null;
+        });
+        if (kept === "own") lastId = held;
+        await untilWhole();
+      },
+    );
   }
 
   await t.test("the database of a node is damaged, its log is not", async (t) => {
     const victim = other(cluster, [await cluster.untilLed()]);
     const { memberId } = (await victim.status()).node;
     const before = await quarantineOf(victim);
-    t.ok((await victim.status()).raft.firstIndex > 1, "its log does not make them anew");
+    t.ok((await victim.status()).raft.firstIndex > 1, "the databases cannot be rebuilt from its log");
     t.equal(await victim.stop(), 0);
     await spoil(join(victim.directory, "app.db"));
     await write(other(cluster, [victim]), 3);
@@ -209,17 +225,17 @@ t.test("damaged data comes back without a person", { timeout: 580_000 }, async (
     t.ok(
       victim.lines.some((line) => /A quorum of other nodes has the data\. Fetching a snapshot/.test(line)),
     );
-    t.not((await quarantineOf(victim))[0], before[0], "what was damaged is kept");
+    t.not((await quarantineOf(victim))[0], before[0], "the damaged database is quarantined");
   });
 
-  await t.test("a query meets a damaged page that no start had looked for", async (t) => {
+  await t.test("a query hits a damaged page that was not checked at startup", async (t) => {
     const victim = other(cluster, [await cluster.untilLed()]);
     const { memberId } = (await victim.status()).node;
     const before = await quarantineOf(victim);
-    // A clean end leaves nothing that a start would be wary of.
+    // After a clean shutdown, the next start does not check the databases.
     t.equal(await victim.stop(), 0);
     await spoilTable(join(victim.directory, "app.db"), "kept");
-    // Else these may tell first; and without them, a start looks at all of it.
+    // Stale checksums might reveal the damage first, and missing checksums would trigger a full check at startup.
     await acceptPages(join(victim.directory, "app.db"));
     victim.start();
     const { pid } = victim;
@@ -235,7 +251,7 @@ t.test("damaged data comes back without a person", { timeout: 580_000 }, async (
     t.equal(victim.pid, pid, "in the same process");
     t.ok(victim.isRunning);
     const [slot = ""] = await quarantineOf(victim);
-    t.not(slot, before[0], "what was damaged is kept");
+    t.not(slot, before[0], "the damaged database is quarantined");
     const kept = await readdir(join(victim.directory, "quarantine", slot));
     t.strictSame(
       ["app.db", "state.db", "databases-damaged.txt"].filter((name) => !kept.includes(name)),
@@ -244,28 +260,31 @@ t.test("damaged data comes back without a person", { timeout: 580_000 }, async (
     );
   });
 
-  await t.test("a row is gone from one copy: the results tell, and it gets another copy", async (t) => {
-    const victim = other(cluster, [await cluster.untilLed()]);
-    const witness = other(cluster, [victim]);
-    t.equal(await victim.stop(), 0);
-    deleteRow(join(victim.directory, "app.db"), 1);
-    // Else these tell, and first.
-    await rm(join(victim.directory, "app.db-sums"));
-    victim.start();
-    await victim.untilStatus("follows", ({ raft }) => raft.role === "follower" && raft.leader !== null);
-    // One row on every other node, none here.
-    const update = [["UPDATE kept SET body = ? WHERE id = ?", "after", 1]];
-    t.match(await witness.execute(update), { status: 200, results: [{ rows_affected: 1 }] });
-    const found = await until("the row is back", 30_000, async () => {
-      const answer = await victim.query("SELECT body FROM kept WHERE id = 1");
-      return (answer.results?.[0]?.values?.length ?? 0) > 0 ? answer : null;
-    });
-    t.match(found, { results: [{ values: [["after"]] }] });
-    await untilWhole();
-    t.ok(victim.lines.some((line) => line.includes("differ from the leader's for the same log entry")));
-  });
+  await t.test(
+    "a row is missing from one replica: the digest reveals it, and the node fetches a snapshot",
+    async (t) => {
+      const victim = other(cluster, [await cluster.untilLed()]);
+      const witness = other(cluster, [victim]);
+      t.equal(await victim.stop(), 0);
+      deleteRow(join(victim.directory, "app.db"), 1);
+      // Otherwise the page checksums would reveal the change first.
+      await rm(join(victim.directory, "app.db-sums"));
+      victim.start();
+      await victim.untilStatus("follows", ({ raft }) => raft.role === "follower" && raft.leader !== null);
+      // This updates one row on the other nodes, but none on the victim.
+      const update = [["UPDATE kept SET body = ? WHERE id = ?", "after", 1]];
+      t.match(await witness.execute(update), { status: 200, results: [{ rows_affected: 1 }] });
+      const found = await until("the row is back", 30_000, async () => {
+        const answer = await victim.query("SELECT body FROM kept WHERE id = 1");
+        return (answer.results?.[0]?.values?.length ?? 0) > 0 ? answer : null;
+      });
+      t.match(found, { results: [{ values: [["after"]] }] });
+      await untilWhole();
+      t.ok(victim.lines.some((line) => line.includes("differ from the leader's for the same log entry")));
+    },
+  );
 
-  await t.test("all but the key of a node is lost: it comes back as another member", async (t) => {
+  await t.test("a node that has lost everything but its key rejoins as a new member", async (t) => {
     const victim = other(cluster, [await cluster.untilLed()]);
     const { memberId, id } = (await victim.status()).node;
     await victim.kill();
@@ -281,67 +300,70 @@ t.test("damaged data comes back without a person", { timeout: 580_000 }, async (
     await untilWhole();
   });
 
-  await t.test("a log and another node's database are damaged: they wait, and touch nothing", async (t) => {
-    const leader = await cluster.untilLed();
-    const victims = cluster.agents.filter((agent) => agent !== leader);
-    const [restored, repaired] = victims;
-    if (!restored || !repaired) throw new Error("two victims");
-    // A log that came with a snapshot holds little that can be damaged.
-    await write(leader, 3);
-    await cluster.untilEqual();
-    await Promise.all(cluster.agents.map((agent) => agent.stop()));
-    const backup = join(cluster.directory, "backup");
-    await copyData(restored.directory, backup);
-    for (const slot of ["1", "2", "3"])
-      await mkdir(join(repaired.directory, "quarantine", slot), { recursive: true });
-    const slots = await Promise.all(victims.map(quarantineOf));
-    await flipInLog(restored.directory);
-    await spoil(join(repaired.directory, "app.db"));
-    const database = await readFile(join(repaired.directory, "app.db"));
-    const log = await readLog(restored.directory);
-    for (const agent of cluster.agents) agent.start();
-    for (const victim of victims) {
-      const { cluster: health, node } = await victim.untilStatus("waits for a quorum", ({ node }) =>
-        node.troubles.some((trouble) => /enough other nodes confirm/.test(trouble)),
+  await t.test(
+    "one node's log and another node's database are damaged: both wait and change nothing",
+    async (t) => {
+      const leader = await cluster.untilLed();
+      const victims = cluster.agents.filter((agent) => agent !== leader);
+      const [restored, repaired] = victims;
+      if (!restored || !repaired) throw new Error("two victims");
+      // A log that starts at a recent snapshot has too few entries to damage.
+      await write(leader, 3);
+      await cluster.untilEqual();
+      await Promise.all(cluster.agents.map((agent) => agent.stop()));
+      const backup = join(cluster.directory, "backup");
+      await copyData(restored.directory, backup);
+      for (const slot of ["1", "2", "3"])
+        await mkdir(join(repaired.directory, "quarantine", slot), { recursive: true });
+      const slots = await Promise.all(victims.map(quarantineOf));
+      await flipInLog(restored.directory);
+      await spoil(join(repaired.directory, "app.db"));
+      const database = await readFile(join(repaired.directory, "app.db"));
+      const log = await readLog(restored.directory);
+      for (const agent of cluster.agents) agent.start();
+      for (const victim of victims) {
+        const { cluster: health, node } = await victim.untilStatus("waits for a quorum", ({ node }) =>
+          node.troubles.some((trouble) => /enough other nodes confirm/.test(trouble)),
+        );
+        t.match(health.health, /^damaged: /);
+        t.match(node.troubles.join(), /corrupt.*restore the files and restart/s);
+        t.match(await victim.query("SELECT 1"), { status: 503, code: "damaged" });
+      }
+      await leader.untilStatus(
+        "sees both, and counts neither",
+        ({ cluster: { problems, votersReachable, failuresTolerated } }) =>
+          victims.every(({ name }) => problems.includes(`${name} has corrupt data.`)) &&
+          votersReachable === 1 &&
+          failuresTolerated === -1,
       );
-      t.match(health.health, /^damaged: /);
-      t.match(node.troubles.join(), /corrupt.*restore the files and restart/s);
-      t.match(await victim.query("SELECT 1"), { status: 503, code: "damaged" });
-    }
-    await leader.untilStatus(
-      "sees both, and counts neither",
-      ({ cluster: { problems, votersReachable, failuresTolerated } }) =>
-        victims.every(({ name }) => problems.includes(`${name} has corrupt data.`)) &&
-        votersReachable === 1 &&
-        failuresTolerated === -1,
-    );
-    t.strictSame(await readLog(restored.directory), log);
-    t.ok(database.equals(await readFile(join(repaired.directory, "app.db"))));
-    t.strictSame(await Promise.all(victims.map(quarantineOf)), slots, "nothing was put away");
+      t.strictSame(await readLog(restored.directory), log);
+      t.ok(database.equals(await readFile(join(repaired.directory, "app.db"))));
+      t.strictSame(await Promise.all(victims.map(quarantineOf)), slots, "nothing was quarantined");
 
-    // A person brings one of them back; the other one needs nobody then.
-    t.equal(await restored.stop(), 0);
-    await rm(restored.directory, { recursive: true });
-    await copyData(backup, restored.directory);
-    restored.start();
-    await cluster.agents[0]?.untilStatus("has a leader", ({ raft }) => raft.leader !== null);
-    await untilWhole();
-    await write(repaired, 3);
-    await untilWhole();
-    await until("old data is removed, now that there is a whole copy", 10_000, async () =>
-      (await quarantineOf(repaired)).length === 2 ? true : null,
-    );
-  });
+      // An operator restores one of them. The other then recovers automatically.
+      t.equal(await restored.stop(), 0);
+      await rm(restored.directory, { recursive: true });
+      await copyData(backup, restored.directory);
+      restored.start();
+      await cluster.agents[0]?.untilStatus("has a leader", ({ raft }) => raft.leader !== null);
+      await untilWhole();
+      await write(repaired, 3);
+      await untilWhole();
+      await until("old data is removed now that the replica is intact", 10_000, async () =>
+        (await quarantineOf(repaired)).length === 2 ? true : null,
+      );
+    },
+  );
 });
 
-/** One that is none of `others`. */
+/** Returns an agent that is not in `others`. */
 function other(cluster: TestCluster, others: readonly AgentProcess[]): AgentProcess {
   const found = cluster.agents.find((agent) => !others.includes(agent));
   if (found === undefined) throw new Error("nobody else");
   return found;
 }
 
-/** In the middle of what is written to the newest segment that holds something. */
+/** Flips a bit in the middle of the data of the newest non-empty segment. */
 async function flipInLog(directory: string): Promise<void> {
   for (const name of (await readdir(join(directory, "raft"))).sort().reverse()) {
     const path = join(directory, "raft", name);
@@ -355,7 +377,7 @@ async function flipInLog(directory: string): Promise<void> {
   throw new Error(`no segment to damage in ${directory}`);
 }
 
-/** The header of every page but the first is zeroed: what SQLite reads first of each. */
+/** Zeroes the header of every page but the first. SQLite reads a page's header before anything else. */
 async function spoil(path: string): Promise<void> {
   const bytes = await readFile(path);
   const pageBytes = bytes.readUInt16BE(16);
@@ -363,7 +385,7 @@ async function spoil(path: string): Promise<void> {
   await writeFile(path, bytes);
 }
 
-/** The first page of one table only: what else there is can be read, so that nobody notices before that table is. */
+/** Damages only the first page of one table, so the damage goes unnoticed until that table is read. */
 async function spoilTable(path: string, table: string): Promise<void> {
   const database = new sqlite.Database(path);
   let rootPage: unknown;
@@ -379,7 +401,7 @@ async function spoilTable(path: string, table: string): Promise<void> {
   await writeFile(path, bytes.fill(0xaa, at, at + pageBytes));
 }
 
-/** The sums of all pages become right, as if what is wrong had been so before it was written. */
+/** Recomputes all page checksums, as if the damage had happened before the pages were written. */
 async function acceptPages(path: string): Promise<void> {
   const bytes = await readFile(path);
   const sums = PageSums.open(`${path}-sums`);
@@ -389,11 +411,11 @@ async function acceptPages(path: string): Promise<void> {
   sums.save();
 }
 
-/** Behind the back of the agent, which does not run. */
+/** Deletes a row directly in the database file. The agent must be stopped. */
 function deleteRow(path: string, id: number): void {
   const database = new sqlite.Database(path);
   try {
-    // Or else it cannot be opened: see `DatabaseFile`.
+    // The database cannot be opened in any other locking mode: see `DatabaseFile`.
     database.exec("PRAGMA locking_mode = EXCLUSIVE");
     database.run("DELETE FROM kept WHERE id = ?", [id]);
     database.exec("PRAGMA wal_checkpoint(TRUNCATE)");
@@ -402,7 +424,7 @@ function deleteRow(path: string, id: number): void {
   }
 }
 
-/** The files of the log that hold something, by name. */
+/** The non-empty log files, by name. */
 async function readLog(directory: string): Promise<Readonly<Record<string, string>>> {
   const log: Record<string, string> = {};
   for (const name of await readdir(join(directory, "raft"))) {
@@ -416,7 +438,7 @@ async function quarantineOf(agent: AgentProcess): Promise<readonly string[]> {
   const path = join(agent.directory, "quarantine");
   const isThere = await stat(path).catch(() => null);
   if (isThere === null) return [];
-  // What a person has given up stays for good.
+  // Skip data that an operator has abandoned: it is never cleaned up.
   const slots = (await readdir(path)).filter((slot) => !slot.endsWith("-left"));
   return slots.sort((a, b) => Number(b) - Number(a));
 }
@@ -426,7 +448,7 @@ async function copyFiles(names: readonly string[], from: string, to: string): Pr
   for (const name of names) await copyFile(join(from, name), join(to, name));
 }
 
-/** All but the lock, which is a socket. */
+/** Copies everything except the lock, which is a socket. */
 function copyData(from: string, to: string): Promise<void> {
   return cp(from, to, { recursive: true, filter: (path) => basename(path) !== "lock" });
 }

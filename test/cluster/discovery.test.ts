@@ -13,9 +13,9 @@ t.setTimeout(300_000);
 
 const VOTE_DEADLINE_MS = 120_000;
 
-t.test("agents that are told of nobody", { skip: await withoutMulticast() }, async (t) => {
+t.test("agents without configured peers", { skip: await withoutMulticast() }, async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
-  /** Other clusters may be on this machine. */
+  /** The name is unique because other clusters may be running on this machine. */
   const cluster = `discovery-${randomUUID()}`;
   const onFreePorts = async (): Promise<readonly AgentProcess[]> => {
     const ports = await freePorts(6);
@@ -47,7 +47,7 @@ t.test("agents that are told of nobody", { skip: await withoutMulticast() }, asy
     });
   });
 
-  await t.test("meet again after all their ports have changed at once", async (t) => {
+  await t.test("find each other again after all their ports change at once", async (t) => {
     await Promise.all(agents.map((agent) => agent.kill()));
     agents = await onFreePorts();
     const again = await TestCluster.startAll(directory, agents);

@@ -11,15 +11,15 @@ import { Volume } from "./volume.ts";
 
 const MIB = 1024 * 1024;
 const WATERMARK = 12 * MIB;
-/** Below the watermark, above the quarter of it that is kept back. */
+/** Below the watermark, but above the reserve, which is a quarter of the watermark. */
 const LOW = 7 * MIB;
 const VOLUME_MIB = 64;
 const DEADLINE_MS = 30_000;
 
-/** Why there can be no such test here; false if there can. */
+/** The reason why these tests cannot run here, or false if they can. */
 const skip = await Volume.whyNot();
 
-/** Three agents, the first `small` of them each on a file system of its own. */
+/** Starts three agents. The first `small` of them each get a small file system of their own. */
 async function start(
   t: Test,
   small: number,
@@ -27,7 +27,7 @@ async function start(
   const volumes: Volume[] = [];
   let cluster: TestCluster | null = null;
   t.teardown(async () => {
-    // What the agents said tells more than what was expected of them.
+    // The agents' logs explain a failure better than the failed assertion does.
     if (!t.passing())
       for (const { name, lines } of cluster?.agents ?? []) t.comment(name, ...lines.slice(-25));
     await cluster?.end();
@@ -46,7 +46,7 @@ async function start(
 
 let lastId = 0;
 
-/** Through `agent`, until it is taken. */
+/** Writes through `agent`, retrying until the write is accepted. */
 function write(agent: AgentProcess): Promise<true> {
   return until(`a write through ${agent.name}`, DEADLINE_MS, async () => {
     lastId += 1;
@@ -70,7 +70,8 @@ t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
   const [volume] = volumes;
   if (!small || !second || !third || !volume) throw new Error("three agents and a volume");
 
-  // Let the small one lead. Who comes back is soon as good a successor as the small one is: so the others are away together.
+  // Make the node with the small disk the leader. A restarted node soon becomes an equally good successor, so the other two have to
+  // be down at the same time.
   for (let leader = await cluster.untilLed(); leader !== small; leader = await cluster.untilLed()) {
     await leader.stop();
     const next = await cluster.untilLed();
@@ -89,7 +90,7 @@ t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
   );
   for (const agent of cluster.agents) await write(agent);
   await cluster.untilEqual();
-  t.equal(await idsOf(small), await idsOf(third), "it follows on while there is a reserve");
+  t.equal(await idsOf(small), await idsOf(third), "it keeps replicating while the reserve lasts");
 
   const large = join(cluster.directory, "large.db");
   await second.execute(["CREATE TABLE large AS SELECT zeroblob(2000000)"]);
@@ -113,9 +114,9 @@ t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
   await volume.fill(0);
   await small.untilStatus("says that its disk is full", troubles(/^Disk full/));
   for (let count = 0; count < 30; count++) await write(second);
-  t.ok(small.isRunning, "a full disk does not end the agent");
+  t.ok(small.isRunning, "a full disk does not crash the agent");
 
-  // Nor does it keep one from coming back after a power cut, once there is room.
+  // After a power cut on a full disk, the agent starts again as soon as there is free space.
   await small.kill();
   await volume.fill(0);
   small.start();
@@ -126,7 +127,7 @@ t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
   for (let count = 0; count < 3; count++) await write(second);
 
   await volume.empty();
-  await small.untilStatus("has room again", hasNoTrouble);
+  await small.untilStatus("has free space again", hasNoTrouble);
   await cluster.untilEqual();
   t.equal(await idsOf(small), await idsOf(third), "it has all that it missed");
 });
@@ -138,7 +139,7 @@ t.test("all three disks fill up", { timeout: 120_000, skip }, async (t) => {
   await write(first);
   for (const leftBytes of [LOW, 0]) {
     await Promise.all(volumes.map((volume) => volume.fill(leftBytes)));
-    // Else the databases of some may meet the full disk just when there is room again, and take it for a broken one.
+    // Wait for this. Otherwise a database might hit the full disk just as space is freed, and conclude that the disk is broken.
     const trouble = leftBytes === 0 ? /^Disk full/ : /Free some space/;
     for (const agent of cluster.agents) await agent.untilStatus("is short of space", troubles(trouble));
     for (const agent of cluster.agents) {
@@ -148,7 +149,7 @@ t.test("all three disks fill up", { timeout: 120_000, skip }, async (t) => {
       });
       t.match(refused, { status: 507, code: "disk-full", error: /Nothing was changed.*to unblock writes/s });
       t.match(await runTrivet(["status", "--check", "--api", agent.url]), { code: 4 });
-      // Without any room, a database that was at work waits for some.
+      // With no free space at all, a database that was in the middle of a write blocks until space is freed.
       if (leftBytes === 0) continue;
       t.match(await agent.query("SELECT count(*) FROM kept", "linearizable"), { status: 200 });
     }
@@ -160,15 +161,15 @@ t.test("all three disks fill up", { timeout: 120_000, skip }, async (t) => {
   await cluster.untilEqual();
   const copies = await Promise.all(cluster.agents.map(idsOf));
   for (const copy of copies.slice(1)) t.equal(copy, copies[0]);
-  for (const agent of cluster.agents) await agent.untilStatus("has no trouble", hasNoTrouble);
+  for (const agent of cluster.agents) await agent.untilStatus("reports no problems", hasNoTrouble);
 });
 
-/** The first fills the disk far faster than the log grows. */
+/** `GENERATED` fills the disk much faster than it grows the log. */
 const GENERATED = "INSERT INTO photo (jpeg) VALUES (zeroblob(1000000))";
 const SENT = ["INSERT INTO photo (jpeg) VALUES (?)", "x".repeat(1_000_000)];
 
 t.test(
-  "the database fills all three disks, and its user gets out again",
+  "the database fills all three disks, and the user can recover",
   { timeout: 240_000, skip },
   async (t) => {
     const { cluster, volumes } = await start(t, 3);
@@ -185,7 +186,7 @@ t.test(
       const table = "CREATE TABLE IF NOT EXISTS photo (id INTEGER PRIMARY KEY, jpeg BLOB)";
       await until("a table", DEADLINE_MS, async () => (await first.execute([table])).status === 200 || null);
       const add = () => first.execute([insert]);
-      // The write-ahead log and the checkpoints move the free space about the watermark for a while.
+      // The write-ahead log and checkpoints make the free space fluctuate around the watermark for a while.
       const refusal = await until("the disks stay full", 120_000, async () => {
         while ((await add()).status === 200);
         const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
@@ -202,7 +203,7 @@ t.test(
         await until("the file system has the space back", DEADLINE_MS, async () =>
           (await volume.freeBytes()) > 2 * WATERMARK ? true : null,
         );
-      for (const agent of cluster.agents) await agent.untilStatus("has no trouble", hasNoTrouble);
+      for (const agent of cluster.agents) await agent.untilStatus("reports no problems", hasNoTrouble);
     };
     t.match(await trivet("backup", "small.db"), { code: 0 });
 

@@ -15,7 +15,7 @@ interface Recorded {
   readonly payload: Buffer;
 }
 
-/** A client of the agent's broker that takes down all that it can get there: all presence, and what is sent to the agent. */
+/** Connects to the agent's broker and records everything that it can read: all presence, and the datagrams for the agent. */
 async function recorderAt(agent: AgentProcess) {
   const { node } = await agent.status();
   const { client } = await rawClient(node.broker ?? "", { clientId: `${node.id}-recorder` });
@@ -26,7 +26,7 @@ async function recorderAt(agent: AgentProcess) {
   return { client, records, inbox, agent };
 }
 
-/** What can be read in a payload as it is, or as text of it, is not sealed. */
+/** True if a payload contains `text` unencrypted, either verbatim or encoded. */
 function finds(records: readonly Recorded[], text: string): boolean {
   const forms = [Buffer.from(text), Buffer.from(Buffer.from(text).toString("base64").slice(0, 24))];
   return records.some(({ payload }) => forms.some((form) => payload.includes(form)));
@@ -36,9 +36,9 @@ t.test("a cluster with a key", { timeout: 240_000 }, async (t) => {
   const keys = t.testdir();
   const [key, otherKey] = [join(keys, "key"), join(keys, "other-key")];
   for (const path of [key, otherKey]) await writeFile(path, randomBytes(32).toString("hex"), { mode: 0o600 });
-  // A machine that is busy for a moment must not look like a leader that somebody has brought down.
+  // A brief CPU spike must not be mistaken for a successful attack on the leader.
   const patience = ["--election-timeout-ms", "3000"];
-  // Over TLS a broker takes only members: this is what others see and do who run one, or break it.
+  // With TLS, a broker only accepts members. Turn it off to test what an attacker who runs or compromises a broker can do.
   const plain = ["--mqtt-tls", "off"];
   const cluster = await TestCluster.start(3, ["--cluster", CLUSTER, "--key", key, ...plain, ...patience]);
   t.teardown(() => cluster.end());
@@ -51,7 +51,7 @@ t.test("a cluster with a key", { timeout: 240_000 }, async (t) => {
   const states = async () =>
     (await cluster.untilEqual()).map(({ raft }) => [raft.term, raft.leader?.nodeId, raft.appliedIndex]);
 
-  await t.test("serves, and its brokers see none of it", async (t) => {
+  await t.test("serves requests, and its brokers see no plaintext", async (t) => {
     const secret = `secret ${randomBytes(16).toString("hex")}`;
     t.equal((await follower.execute(["CREATE TABLE t (x TEXT)"])).status, 200);
     t.match(await follower.execute([["INSERT INTO t VALUES (?)", secret]]), { status: 200 });
@@ -61,15 +61,15 @@ t.test("a cluster with a key", { timeout: 240_000 }, async (t) => {
       t.ok(records.filter(({ topic }) => topic === inbox).length > 2, `${agent.name} was sent something`);
     t.notOk(finds(recorded(), secret));
     t.notOk(finds(recorded(), "INSERT INTO"));
-    t.notOk(finds(recorded(), "clusterId"), "nor who is what");
+    t.notOk(finds(recorded(), "clusterId"), "presence is encrypted too");
   });
 
-  await t.test("is not moved by all that it has said, said again", async (t) => {
+  await t.test("is unaffected by a replay of all its messages", async (t) => {
     const before = await states();
     for (const { client, records, inbox } of recorders) {
       const past = records.filter(({ topic }) => topic === inbox);
       for (const { payload } of past) await client.publishAsync(inbox, payload);
-      // To the others, too.
+      // Replay them to the other nodes too.
       for (const other of recorders) {
         for (const { payload } of past.slice(0, 100)) await other.client.publishAsync(other.inbox, payload);
       }
@@ -85,7 +85,7 @@ t.test("a cluster with a key", { timeout: 240_000 }, async (t) => {
     t.equal(cluster.termsWithSeveralLeaders().size, 0);
   });
 
-  await t.test("does not let in who has another key, or none", async (t) => {
+  await t.test("rejects nodes with a different key or no key", async (t) => {
     const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
     const urls = statuses.flatMap(({ node }) => ["--peer", node.broker ?? ""]);
     const ports = await freePorts(4);
@@ -122,7 +122,7 @@ t.test("a cluster with a key", { timeout: 240_000 }, async (t) => {
     );
   });
 
-  await t.test("has a node back that was killed, which hears nothing of what was said before", async (t) => {
+  await t.test("readmits a killed node, which ignores messages from before its restart", async (t) => {
     const recorder = recorders.find(({ agent }) => agent === follower);
     const past = recorder?.records.filter(({ topic }) => topic === recorder.inbox) ?? [];
     await follower.kill();

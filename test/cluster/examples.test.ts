@@ -16,7 +16,7 @@ const EXAMPLES = fileURLToPath(new URL("../../../examples/", import.meta.url));
 const PATIENCE_MS = 60_000;
 const run = promisify(execFile);
 
-/** How each is started, and what has to be there. */
+/** The command that runs each type of example. Its program must be installed. */
 const PROGRAMS: Readonly<Record<string, readonly [program: string, ...args: string[]]>> = {
   ".py": ["python3"],
   ".mjs": [process.execPath],
@@ -38,7 +38,7 @@ t.test("every program in examples/ does what it says", async (t) => {
   const cwd = join(cluster.directory, "examples");
   await mkdir(cwd);
   const names = await readdir(EXAMPLES);
-  // One writes into the table that another makes.
+  // One example writes to a table that another creates.
   for (const name of names.sort((a, b) => Number(a.endsWith(".sh")) - Number(b.endsWith(".sh")))) {
     const [program, ...args] =
       PROGRAMS[name.slice(name.lastIndexOf("."))] ?? (name.endsWith(".sh") ? ["bash"] : []);
@@ -51,7 +51,7 @@ t.test("every program in examples/ does what it says", async (t) => {
       }
       let path = join(EXAMPLES, name);
       if (name === "drizzle.mjs") {
-        // Its package cannot stand among the project's own: it asks for too many others.
+        // This package has too many dependencies to be a dependency of the project.
         await run("npm", [
           "install",
           "--prefix",
@@ -155,8 +155,8 @@ async function askPrometheus(t: Test, cluster: TestCluster, directory: string): 
     await until(query, PATIENCE_MS, async () =>
       (await ask(query).catch(() => [])).length > 0 ? true : null,
     );
-  t.pass(`${queries.length} queries find something`);
-  // An alert that does not fire finds nothing: so what it looks at has to be there.
+  t.pass(`${queries.length} queries return data`);
+  // An alert that is not firing returns no data, so check that the metrics it uses exist.
   const expressions = [...(await readFile(rules, "utf8")).matchAll(/expr: (.*)$/gm)].map(
     ([, expr = ""]) => expr,
   );

@@ -21,7 +21,7 @@ import { runTrivet } from "./run-trivet.ts";
 import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
-/** A site that has lost the broker comes back within a minute, at random. */
+/** A site that has lost the broker reconnects after a random delay of up to a minute. */
 const RETURN_MS = 90_000;
 const ROLLOUT_MS = 120_000;
 const KILLS = IS_LONG ? 20 : 3;
@@ -46,7 +46,7 @@ function untilAll(
   }).catch((error: Error) => Promise.reject(new Error(`${error.message}: ${JSON.stringify(unmet)}`)));
 }
 
-t.test("sites do what their operator publishes on a broker", async (t) => {
+t.test("sites apply what their operator publishes on a broker", async (t) => {
   const missing = await needPrograms({ ...MOSQUITTO, openssl: "openssl", python3: "python3" });
   if (missing !== null) {
     t.plan(0, missing);
@@ -71,7 +71,7 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     return stdout;
   };
   const publish = async (document: Partial<FleetDocument>): Promise<number> => {
-    // JSON is YAML.
+    // JSON is valid YAML.
     await writeFile(join(desk, "shop.yaml"), JSON.stringify({ fleet: "shop", ...document }));
     const { version } = JSON.parse(
       await fleet("publish", "shop.yaml", "--key", "shop.key", "--replace", "--json"),
@@ -81,7 +81,7 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
 
   await runTrivet(["fleet", "keygen", "shop.key"], { cwd: desk });
   const broker = ["--broker", mosquitto.url, "--broker-ca", "tls.crt", "--password-file", "password"];
-  // Agents write there until they end.
+  // The agents write to this directory until they exit.
   const files = await mkdtemp(join(tmpdir(), "trivet-apps-"));
   t.teardown(() => rm(files, { recursive: true, force: true }));
   const sites: TestCluster[] = [];
@@ -89,13 +89,13 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     await runTrivet(["fleet", "enrol", site, "--fleet", "shop", "--key", "shop.key", ...broker], {
       cwd: desk,
     });
-    // Each site has its own.
+    // Each site has its own cluster key.
     const keyFile = await newKeyFile(await mkdtemp(join(desk, "site-")));
     const cluster = await TestCluster.start(3, (name) => [
       ...["--key", keyFile, "--app-dir", join(files, site, name)],
-      // Whoever is on the box has the last word.
+      // A local setting overrides the fleet's.
       ...(site === "0008" && name === "n3" ? ["--log-level", "info"] : []),
-      // One site gets its file with one of its boxes, the others by a command.
+      // One site gets its site file through a flag on one box. The others get theirs through a command.
       ...(site === "0007" && name === "n2" ? ["--site-file", join(desk, "0007.site")] : []),
     ]);
     t.teardown(() => cluster.end());
@@ -115,21 +115,21 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     const counts = countLines();
     await (await follower(cluster)).administer("/cluster/lead");
     await cluster.untilLed();
-    t.strictSame(countLines(), counts, "nobody tells of the new leader");
+    t.strictSame(countLines(), counts, "no node logs the new leader");
     const reports = await Promise.all(sites.flatMap(({ agents }) => agents.map(reportOf)));
-    t.equal(new Set(reports.map((report) => report?.etag)).size, 1, "all nine say the same");
+    t.equal(new Set(reports.map((report) => report?.etag)).size, 1, "all nine report the same ETag");
     t.match(await fleet("status"), new RegExp(`0421 +ok +applied +${version}`));
     const { stdout } = await runTrivet(["config", "show", "--origin", ...first.adminFlags]);
     t.match(stdout, /^log-level +error +fleet$/m);
     t.match(stdout, /^name +n1 +--name$/m);
     const [, , own] = sites[2]?.agents ?? [];
     const shown = await runTrivet(["config", "show", "--origin", ...(own?.adminFlags ?? [])]);
-    t.match(shown.stdout, /^log-level +info +--log-level$/m, "what a box sets itself goes before");
+    t.match(shown.stdout, /^log-level +info +--log-level$/m, "a local setting takes precedence");
     const status = await runTrivet(["status", "--api", first.url]);
     t.match(status.stdout, new RegExp(`^fleet +site 0421: applied, version ${version}`, "m"));
   });
 
-  await t.test("it is there at once", async (t) => {
+  await t.test("a change is applied immediately", async (t) => {
     const versions: number[] = [];
     const tookMs: number[] = [];
     for (let round = 0; round < 5; round++) {
@@ -151,11 +151,11 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     checkApps(t, { publish, sites, first, files: join(files, "0421", "n1") }),
   );
 
-  await t.test("what a site refuses stays out, and the operator reads why", (t) =>
+  await t.test("a site does not apply a document that it rejects, and the operator sees why", (t) =>
     checkRefusals(t, { cluster, fleet, broker: { url: operatorUrl, ca: certificate } }),
   );
 
-  await t.test("a broker that goes back to an older document is noticed, and put right", async (t) => {
+  await t.test("a broker that reverts to an older document is detected and corrected", async (t) => {
     const version = await publish({ apps: { saved: false } });
     await untilAll(sites, "the newer one is applied", ({ seen }) => seen.fleet === version);
     const operatorKey = createPrivateKey(await readFile(join(desk, "shop.key")));
@@ -172,7 +172,7 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     await untilAll(sites, "it is applied again", ({ state }) => state === "applied");
   });
 
-  await t.test("the newest one arrives, however often the leaders die", async (t) => {
+  await t.test("the newest document arrives no matter how often the leaders die", async (t) => {
     let newest = 0;
     const seen = new Map<string, number>();
     for (let round = 0; round < KILLS; round++) {
@@ -193,7 +193,7 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     t.ok(await untilAll(sites, "the newest is applied", isNewest));
   });
 
-  await t.test("after a theft, rekey leaves the card's key and password worthless", async (t) => {
+  await t.test("after a theft, rekey invalidates the key and password on the stolen card", async (t) => {
     const leader = await cluster.untilLed();
     const stolen = cluster.agents.find((agent) => agent !== leader && agent !== first);
     if (stolen === undefined) throw new Error("three agents");
@@ -222,7 +222,7 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
       ),
     );
     await operate(leader, "fleet", "join", join(desk, "0421.site"));
-    t.ok(await untilState("failed"), "the site says that it cannot open what was sealed for the old key");
+    t.ok(await untilState("failed"), "the site reports that it cannot decrypt values sealed for the old key");
     await publish({ site: "0421", apps: { pin: await seal("5678") } });
     await untilState("applied");
     t.match(await readFile(join(files, "0421", leader.name, "pin.json"), "utf8"), "5678");
@@ -239,12 +239,12 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
     t.ok(version > (before?.seen.fleet ?? 0));
     for (const agent of other?.agents ?? []) agent.start();
     const isThere = ({ seen, state }: FleetReport): boolean => seen.fleet === version && state === "applied";
-    // The others may take a minute to come back to the broker.
+    // The other sites may take a minute to reconnect to the broker.
     const awaited = IS_LONG ? sites : sites.filter((site) => site === other);
     await untilAll(awaited, "the next one is applied", isThere);
   });
 
-  await t.test("status shows a lost box, and tells a lost quorum from a lost uplink", async (t) => {
+  await t.test("status shows a lost box, and distinguishes a lost quorum from a lost uplink", async (t) => {
     const [, other] = sites;
     if (other === undefined) throw new Error("three sites");
     const untilShown = (wanted: RegExp): Promise<string> =>
@@ -258,184 +258,190 @@ t.test("sites do what their operator publishes on a broker", async (t) => {
       await untilShown(new RegExp(`^problem +${lost.name} is unreachable$`, "m")),
       /exit code 3.*health +degraded/s,
     );
-    // The leader holds the link, so the last one has to connect.
+    // The leader holds the broker connection, so the last box now has to connect.
     await (await other.untilLed()).kill();
     t.match(await untilShown(/health +no quorum/), /exit code 4.*problem +1 of 3 voters are reachable/s);
   });
 });
 
-t.test("a rollout goes from the pilots to all, and back if they fail", async (t) => {
-  const missing = await needPrograms(MOSQUITTO);
-  if (missing !== null) {
-    t.plan(0, missing);
-    return;
-  }
-  const desk = t.testdir({});
-  const [port = 0] = await freePorts(1);
-  const mosquitto = await Mosquitto.start({ port, users: null });
-  t.teardown(() => mosquitto.end());
-  const fleet = (...args: readonly string[]) =>
-    runTrivet(["fleet", ...args], { cwd: desk, timeoutMs: ROLLOUT_MS });
-  await fleet("keygen", "shop.key");
-  const names = ["0001", "0002", "0003"];
-  const sites: AgentProcess[] = [];
-  for (const name of names) {
-    const cluster = await TestCluster.start(1, ["--key", await newKeyFile(desk)]);
-    t.teardown(() => cluster.end());
-    const [agent] = cluster.agents;
-    if (agent === undefined) throw new Error("one agent");
-    await fleet("enrol", name, "--fleet", "shop", "--broker", mosquitto.url, "--key", "shop.key");
-    await operate(agent, "fleet", "join", join(desk, `${name}.site`));
-    sites.push(agent);
-  }
-  const write = async (settings: object, isFirst = false, apps = {}): Promise<void> => {
-    const path = join(desk, "shop.yaml");
-    const { version } = isFirst ? {} : JSON.parse((await fleet("get", "--json")).stdout);
-    await writeFile(path, JSON.stringify({ fleet: "shop", version, settings, apps }));
-  };
-  const settingOf = async (agent: AgentProcess, name: string): Promise<unknown> => {
-    const headers = agent.adminHeaders("GET", "/settings");
-    const settings = (await (await fetch(`${agent.url}/settings`, { headers })).json()) as {
-      name: string;
-      value: unknown;
-    }[];
-    return settings.find((setting) => setting.name === name)?.value;
-  };
-  const untilSet = (name: string, values: readonly unknown[]): Promise<true> =>
-    until(`${name} is ${values}`, RETURN_MS, async () => {
-      const found = await Promise.all(sites.map((site) => settingOf(site, name)));
-      return JSON.stringify(found) === JSON.stringify(values) ? true : null;
-    });
-  const rollout = async (soak: string, ...flags: readonly string[]) => {
-    const prepared = await fleet(
-      "prepare",
-      "shop.yaml",
-      "--pilots",
-      "0002",
-      "--steps",
-      "50",
-      "--key",
-      "shop.key",
-    );
-    t.equal(prepared.code, 0, prepared.stderr);
-    return fleet("rollout", "shop.yaml.rollout", "--soak", soak, ...flags);
-  };
-
-  await write({ "backup-keep": 7 }, true);
-  t.equal((await fleet("publish", "shop.yaml", "--key", "shop.key")).code, 0);
-  await untilSet("backup-keep", [7, 7, 7]);
-
-  await t.test("good", async (t) => {
-    await write({ "backup-keep": 3 });
-    const { code, stderr } = await rollout("5s");
-    t.equal(code, 0, stderr);
-    t.match(stderr, /^pilots 0002: 1 good$/m);
-    t.match(stderr, /^all sites: 3 good$/m);
-    await untilSet("backup-keep", [3, 3, 3]);
-  });
-
-  await t.test("bad", async (t) => {
-    // More than the longest deadline that the boxes allow.
-    await write({ "backup-keep": 9, "query-timeout-ms": 600_000 });
-    const { code, stderr, stdout } = await rollout("1m");
-    t.equal(code, 1, stderr);
-    t.match(stderr, /^pilots 0002: 0 good, 1 failed \(0002\)$/m);
-    t.match(stdout, /being rolled back/);
-    await untilSet("backup-keep", [3, 3, 3]);
-  });
-
-  await t.test(
-    "an application that rejects its configuration, or dies of it, stops it at the pilot",
-    async (t) => {
-      const [other, pilot] = sites;
-      const configAt = async (site?: AgentProcess): Promise<string> =>
-        (await fetch(`${site?.url}/objects/fleet-app/-/till`)).text();
-      const report = (health: object): Promise<unknown> =>
-        fetch(`${pilot?.url}/objects/app-health/-/till`, { method: "PUT", body: JSON.stringify(health) });
-      await report({ ok: true });
-      await write({ "backup-keep": 3 }, false, { till: { vat: "nineteen" } });
-      const rejected = rollout("1m");
-      await until("the pilot waits for the application", RETURN_MS, async () => {
-        const notes = (pilot && (await reportOf(pilot)))?.notes ?? [];
-        return notes.some(({ what, is }) => what === "apps/till" && is === "not confirmed") || null;
+t.test(
+  "a rollout proceeds from the pilots to all sites, and is rolled back if the pilots fail",
+  async (t) => {
+    const missing = await needPrograms(MOSQUITTO);
+    if (missing !== null) {
+      t.plan(0, missing);
+      return;
+    }
+    const desk = t.testdir({});
+    const [port = 0] = await freePorts(1);
+    const mosquitto = await Mosquitto.start({ port, users: null });
+    t.teardown(() => mosquitto.end());
+    const fleet = (...args: readonly string[]) =>
+      runTrivet(["fleet", ...args], { cwd: desk, timeoutMs: ROLLOUT_MS });
+    await fleet("keygen", "shop.key");
+    const names = ["0001", "0002", "0003"];
+    const sites: AgentProcess[] = [];
+    for (const name of names) {
+      const cluster = await TestCluster.start(1, ["--key", await newKeyFile(desk)]);
+      t.teardown(() => cluster.end());
+      const [agent] = cluster.agents;
+      if (agent === undefined) throw new Error("one agent");
+      await fleet("enrol", name, "--fleet", "shop", "--broker", mosquitto.url, "--key", "shop.key");
+      await operate(agent, "fleet", "join", join(desk, `${name}.site`));
+      sites.push(agent);
+    }
+    const write = async (settings: object, isFirst = false, apps = {}): Promise<void> => {
+      const path = join(desk, "shop.yaml");
+      const { version } = isFirst ? {} : JSON.parse((await fleet("get", "--json")).stdout);
+      await writeFile(path, JSON.stringify({ fleet: "shop", version, settings, apps }));
+    };
+    const settingOf = async (agent: AgentProcess, name: string): Promise<unknown> => {
+      const headers = agent.adminHeaders("GET", "/settings");
+      const settings = (await (await fetch(`${agent.url}/settings`, { headers })).json()) as {
+        name: string;
+        value: unknown;
+      }[];
+      return settings.find((setting) => setting.name === name)?.value;
+    };
+    const untilSet = (name: string, values: readonly unknown[]): Promise<true> =>
+      until(`${name} is ${values}`, RETURN_MS, async () => {
+        const found = await Promise.all(sites.map((site) => settingOf(site, name)));
+        return JSON.stringify(found) === JSON.stringify(values) ? true : null;
       });
-      await report({ ok: false, reason: "vat is no number" });
-      t.match(await rejected, { code: 1, stderr: /0002: apps\/till failed: vat is no number/ });
+    const rollout = async (soak: string, ...flags: readonly string[]) => {
+      const prepared = await fleet(
+        "prepare",
+        "shop.yaml",
+        "--pilots",
+        "0002",
+        "--steps",
+        "50",
+        "--key",
+        "shop.key",
+      );
+      t.equal(prepared.code, 0, prepared.stderr);
+      return fleet("rollout", "shop.yaml.rollout", "--soak", soak, ...flags);
+    };
 
-      await report({ ok: true });
-      await write({ "backup-keep": 3 }, false, { till: { vat: "twenty" } });
-      const stderr = /0002: still applying after 1 s: apps\/till not confirmed/;
-      t.match(await rollout("0s", "--deadline", "1s"), { code: 1, stderr }, "its last report is outdated");
-      t.notMatch(await configAt(other), /twenty/);
-    },
-  );
+    await write({ "backup-keep": 7 }, true);
+    t.equal((await fleet("publish", "shop.yaml", "--key", "shop.key")).code, 0);
+    await untilSet("backup-keep", [7, 7, 7]);
 
-  await t.test("join says so if the broker does not take the site", async (t) => {
-    const [nowhere = 0] = await freePorts(1);
-    const cwd = t.testdir({});
-    const flags = [
-      "--fleet",
-      "other",
-      "--broker",
-      `mqtt://127.0.0.1:${nowhere}`,
-      "--key",
-      join(desk, "shop.key"),
-    ];
-    await runTrivet(["fleet", "enrol", "0008", ...flags], { cwd });
-    const { directory = "", url = "" } = sites[0] ?? {};
-    const joinFleet = () =>
-      runTrivet(["fleet", "join", "0008.site", "--data", directory, "--api", url], { cwd });
-    t.match(await joinFleet(), { code: 3, stdout: /cannot connect to the broker: .*ECONNREFUSED/ });
-    const late = await Mosquitto.start({ port: nowhere, users: null });
-    t.teardown(() => late.end());
-    t.match(await joinFleet(), { code: 0 }, "the same file again is tried at once");
-  });
-
-  await t.test("a site goes to another operator, whose key has signed nothing of what it has", async (t) => {
-    const [site] = sites;
-    if (site === undefined) throw new Error("three sites");
-    const cwd = t.testdir({});
-    const other = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
-    await other("keygen", "other.key");
-    await other("enrol", "0009", "--fleet", "other", "--broker", mosquitto.url, "--key", "other.key");
-    await operate(site, "fleet", "join", join(cwd, "0009.site"));
-    await writeFile(
-      join(cwd, "other.yaml"),
-      JSON.stringify({ fleet: "other", settings: { "backup-keep": 5 } }),
-    );
-    t.equal((await other("publish", "other.yaml", "--key", "other.key")).code, 0);
-    await untilSet("backup-keep", [5, 3, 3]);
-    await until("it says so", RETURN_MS, async () =>
-      (await reportOf(site))?.state === "applied" ? true : null,
-    );
-    t.match(await reportOf(site), { site: "0009", notes: [] });
-    const told = JSON.parse((await runTrivet(["fleet", "status", "--json"], { cwd: desk })).stdout);
-    const online = told.filter(({ isOnline }: { readonly isOnline: boolean }) => isOnline);
-    t.strictSame(online.map((each: { readonly site: string }) => each.site).sort(), ["0002", "0003"]);
-  });
-
-  await t.test("status shows a site that has applied everything, and rejects every write", async (t) => {
-    const [, , site] = sites;
-    if (site === undefined) throw new Error("three sites");
-    await site.kill();
-    const [http = 0] = await freePorts(1);
-    const args = ["--disk-watermark", String(2 ** 40), "--backup-dir", join(desk, "shop.key", "no-folder")];
-    const full = new AgentProcess({ name: "n1", directory: site.directory, http, mqtt: null, args });
-    full.start();
-    t.teardown(() => full.kill());
-    const shown = await until("the site reports its disk and its backups", RETURN_MS, async () => {
-      const answer = await fleet("status", "0003");
-      return /^problem +the leader cannot accept writes: n1 .*disk.*n1 has no recent backup/ms.test(
-        answer.stdout,
-      )
-        ? answer
-        : null;
+    await t.test("good", async (t) => {
+      await write({ "backup-keep": 3 });
+      const { code, stderr } = await rollout("5s");
+      t.equal(code, 0, stderr);
+      t.match(stderr, /^pilots 0002: 1 good$/m);
+      t.match(stderr, /^all sites: 3 good$/m);
+      await untilSet("backup-keep", [3, 3, 3]);
     });
-    t.match(shown, { code: 4, stdout: /^health +no writes$/m });
-  });
-});
 
-t.test("docs/fleet.md begins with two sites on a laptop", async (t) => {
+    await t.test("bad", async (t) => {
+      // This timeout exceeds the maximum that the boxes allow.
+      await write({ "backup-keep": 9, "query-timeout-ms": 600_000 });
+      const { code, stderr, stdout } = await rollout("1m");
+      t.equal(code, 1, stderr);
+      t.match(stderr, /^pilots 0002: 0 good, 1 failed \(0002\)$/m);
+      t.match(stdout, /being rolled back/);
+      await untilSet("backup-keep", [3, 3, 3]);
+    });
+
+    await t.test(
+      "an application that rejects its configuration or crashes on it stops the rollout at the pilot",
+      async (t) => {
+        const [other, pilot] = sites;
+        const configAt = async (site?: AgentProcess): Promise<string> =>
+          (await fetch(`${site?.url}/objects/fleet-app/-/till`)).text();
+        const report = (health: object): Promise<unknown> =>
+          fetch(`${pilot?.url}/objects/app-health/-/till`, { method: "PUT", body: JSON.stringify(health) });
+        await report({ ok: true });
+        await write({ "backup-keep": 3 }, false, { till: { vat: "nineteen" } });
+        const rejected = rollout("1m");
+        await until("the pilot waits for the application", RETURN_MS, async () => {
+          const notes = (pilot && (await reportOf(pilot)))?.notes ?? [];
+          return notes.some(({ what, is }) => what === "apps/till" && is === "not confirmed") || null;
+        });
+        await report({ ok: false, reason: "vat is no number" });
+        t.match(await rejected, { code: 1, stderr: /0002: apps\/till failed: vat is no number/ });
+
+        await report({ ok: true });
+        await write({ "backup-keep": 3 }, false, { till: { vat: "twenty" } });
+        const stderr = /0002: still applying after 1 s: apps\/till not confirmed/;
+        t.match(await rollout("0s", "--deadline", "1s"), { code: 1, stderr }, "its last report is outdated");
+        t.notMatch(await configAt(other), /twenty/);
+      },
+    );
+
+    await t.test("join reports that the broker rejects the site", async (t) => {
+      const [nowhere = 0] = await freePorts(1);
+      const cwd = t.testdir({});
+      const flags = [
+        "--fleet",
+        "other",
+        "--broker",
+        `mqtt://127.0.0.1:${nowhere}`,
+        "--key",
+        join(desk, "shop.key"),
+      ];
+      await runTrivet(["fleet", "enrol", "0008", ...flags], { cwd });
+      const { directory = "", url = "" } = sites[0] ?? {};
+      const joinFleet = () =>
+        runTrivet(["fleet", "join", "0008.site", "--data", directory, "--api", url], { cwd });
+      t.match(await joinFleet(), { code: 3, stdout: /cannot connect to the broker: .*ECONNREFUSED/ });
+      const late = await Mosquitto.start({ port: nowhere, users: null });
+      t.teardown(() => late.end());
+      t.match(await joinFleet(), { code: 0 }, "joining again with the same file retries immediately");
+    });
+
+    await t.test(
+      "a site moves to another operator, whose key has signed none of the site's documents",
+      async (t) => {
+        const [site] = sites;
+        if (site === undefined) throw new Error("three sites");
+        const cwd = t.testdir({});
+        const other = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
+        await other("keygen", "other.key");
+        await other("enrol", "0009", "--fleet", "other", "--broker", mosquitto.url, "--key", "other.key");
+        await operate(site, "fleet", "join", join(cwd, "0009.site"));
+        await writeFile(
+          join(cwd, "other.yaml"),
+          JSON.stringify({ fleet: "other", settings: { "backup-keep": 5 } }),
+        );
+        t.equal((await other("publish", "other.yaml", "--key", "other.key")).code, 0);
+        await untilSet("backup-keep", [5, 3, 3]);
+        await until("it says so", RETURN_MS, async () =>
+          (await reportOf(site))?.state === "applied" ? true : null,
+        );
+        t.match(await reportOf(site), { site: "0009", notes: [] });
+        const told = JSON.parse((await runTrivet(["fleet", "status", "--json"], { cwd: desk })).stdout);
+        const online = told.filter(({ isOnline }: { readonly isOnline: boolean }) => isOnline);
+        t.strictSame(online.map((each: { readonly site: string }) => each.site).sort(), ["0002", "0003"]);
+      },
+    );
+
+    await t.test("status shows a site that has applied everything, and rejects every write", async (t) => {
+      const [, , site] = sites;
+      if (site === undefined) throw new Error("three sites");
+      await site.kill();
+      const [http = 0] = await freePorts(1);
+      const args = ["--disk-watermark", String(2 ** 40), "--backup-dir", join(desk, "shop.key", "no-folder")];
+      const full = new AgentProcess({ name: "n1", directory: site.directory, http, mqtt: null, args });
+      full.start();
+      t.teardown(() => full.kill());
+      const shown = await until("the site reports its disk and its backups", RETURN_MS, async () => {
+        const answer = await fleet("status", "0003");
+        return /^problem +the leader cannot accept writes: n1 .*disk.*n1 has no recent backup/ms.test(
+          answer.stdout,
+        )
+          ? answer
+          : null;
+      });
+      t.match(shown, { code: 4, stdout: /^health +no writes$/m });
+    });
+  },
+);
+
+t.test("the opening example of docs/fleet.md runs two sites on a laptop", async (t) => {
   const missing = await needPrograms(MOSQUITTO);
   if (missing !== null) {
     t.plan(0, missing);
@@ -451,7 +457,7 @@ t.test("docs/fleet.md begins with two sites on a laptop", async (t) => {
   const cwd = await mkdtemp(join(tmpdir(), "trivet-laptop-"));
   const shell = spawn("bash", ["-c", `${scriptOf(begin)}wait`], { cwd, stdio: "ignore", detached: true });
   t.teardown(async () => {
-    // What it has started, too.
+    // Kill the shell's children too.
     if (shell.pid !== undefined) process.kill(-shell.pid, "SIGKILL");
     await rm(cwd, { recursive: true, force: true, maxRetries: 10 });
   });
@@ -488,7 +494,7 @@ async function checkApps(
 ): Promise<void> {
   await publish({ apps: { till: { currency: "EUR" }, old: 1 } });
   const path = join(files, "till.json");
-  // The examples run this, and start it again: it tells what it has been started with.
+  // The examples start and restart this program, which records the configuration that it was started with.
   const told = t.testdir({ sh: "", py: "" });
   const env = { ...process.env, TRIVET_API: first.url };
   const programs = [
@@ -496,7 +502,7 @@ async function checkApps(
     ["python3", join(EXAMPLES, "restart.py"), "till", "sh", "-c", `cat >>${told}/py; exec sleep 1000`],
   ].map(([program = "", ...args]) => spawn(program, args, { env, stdio: "ignore", detached: true }));
   t.teardown(() => {
-    // What they have started, too.
+    // Kill their children too.
     for (const { pid } of programs) if (pid !== undefined) process.kill(-pid, "SIGKILL");
   });
   const untilTold = (currencies: RegExp): Promise<true> =>
@@ -520,7 +526,7 @@ async function checkApps(
   });
   const till = { method: "PUT", body: "mine" };
   const refused = await fetch(`${first.url}/objects/fleet-app/-/till`, till);
-  t.equal(refused.status, 403, "programs only read it");
+  t.equal(refused.status, 403, "it is read-only for programs");
   await untilTold(/EUR[\s\S]*SEK/);
 }
 

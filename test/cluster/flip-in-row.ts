@@ -1,6 +1,6 @@
 import { readFile, writeFile } from "node:fs/promises";
 
-/** A bit flips within `row`, which stands once in the database at `path`: to SQLite that is as sound as before. */
+/** Flips a bit in `row`, which must occur exactly once in the database at `path`. SQLite cannot detect this damage. */
 export async function flipInRow(path: string, row: string): Promise<void> {
   const bytes = await readFile(path);
   const at = bytes.indexOf(row);

@@ -8,7 +8,7 @@ t.setTimeout(300_000);
 t.jobs = 2;
 
 t.test(
-  "the founder hangs just after the others have joined: they serve, and it returns to them",
+  "the founder hangs just after the others have joined: they keep serving, and it rejoins them",
   async (t) => {
     const agents = await plugIn(t, 3, { known: "all", args: ["--bootstrap-expect", "3"] });
     for (const agent of agents) agent.start();
@@ -34,7 +34,7 @@ t.test(
     await untilWritten(founder, "INSERT INTO t VALUES (1)");
     const isMember = ({ node, members }: AgentStatus) =>
       members.some(({ memberId }) => memberId === node.memberId);
-    await founder.untilStatus("it is the member that it was named as", isMember);
+    await founder.untilStatus("it has the member ID that it was assigned", isMember);
 
     await founder.kill();
     await rm(founder.directory, { recursive: true });
@@ -45,7 +45,7 @@ t.test(
 );
 
 t.test(
-  "the founder is lost for good before the others have got anything: they found another cluster",
+  "the founder is lost for good before the others have received any data: they found a new cluster",
   async (t) => {
     const agents = await plugIn(t, 4, { known: "all" });
     for (const agent of agents) agent.start();
@@ -77,7 +77,7 @@ t.test(
 );
 
 t.test(
-  "the founder is lost for good when one other has a copy of nothing: they found another one, too",
+  "the founder is lost for good while one other node has an empty replica: they also found a new cluster",
   async (t) => {
     const agents = await plugIn(t, 4, { known: "all" });
     for (const agent of agents) agent.start();

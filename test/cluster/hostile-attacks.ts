@@ -6,13 +6,13 @@ import { nodeIdOf } from "../bus/bus-fixture.ts";
 const KIB = 1024;
 const STRANGER = nodeIdOf("e");
 
-/** What one connection sends: `first` once, then `again` for as long as the other end takes it. */
+/** What one connection sends: `first` once, then `again` for as long as the broker accepts it. */
 export interface Attack {
   readonly name: string;
   readonly connections: number;
   readonly first: () => Buffer;
   readonly again?: Buffer;
-  /** Reads nothing that it is sent. */
+  /** The attacker never reads from the connection. */
   readonly isDeaf?: true;
 }
 
@@ -43,7 +43,7 @@ function publish(topic: string, payload: Buffer, isPresence = false): Packet {
 export interface Victim {
   readonly cluster: string;
   readonly nodeId: string;
-  /** What a datagram to it begins with: that the rest is forged shows only when it is opened. */
+  /** The header of a datagram for this agent. The agent only finds out that the rest is forged when it decrypts it. */
   readonly header: Buffer;
 }
 

@@ -3,11 +3,11 @@ import { connect } from "node:net";
 import { attacksOn } from "./hostile-attacks.ts";
 
 /**
- * Attacks the broker on a port of this machine: `ATTACK PORT CLUSTER NODE HEADER MILLISECONDS`. Who is thrown out comes back. Says in the end
- * how many connections there were.
+ * Attacks the broker on a local port. Arguments: `ATTACK PORT CLUSTER NODE HEADER MILLISECONDS`. Reconnects whenever it is
+ * disconnected, and prints the number of connections at the end.
  */
 const [name = "", port = "", cluster = "", nodeId = "", header = "", lastsMs = ""] = process.argv.slice(2);
-/** The others of the cluster come from 127.0.0.1. */
+/** The attacker's source address. The cluster's nodes connect from 127.0.0.1. */
 const ADDRESS = "127.0.0.66";
 
 const attack = attacksOn({ cluster, nodeId, header: Buffer.from(header, "hex") }).find(
@@ -23,7 +23,7 @@ async function runOne(): Promise<void> {
   socket.on("error", () => undefined);
   count++;
   socket.write(first());
-  // Who sends more than a little before CONNECT was answered is thrown out.
+  // The broker disconnects a client that sends more than a few bytes before CONNACK.
   if (again !== undefined) await Promise.race([once(socket, "data").catch(() => null), closed]);
   if (isDeaf) socket.pause();
   else socket.resume();

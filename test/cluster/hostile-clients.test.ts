@@ -16,18 +16,21 @@ import { createKept, startWriters, stopWriters } from "./kept-rows.ts";
 import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
-/** Of so many attacks, `npm test` takes one; CI takes all of them, by themselves. */
+/** `npm test` runs one in `SAMPLE` attacks. CI runs all of them in a separate step. */
 const SAMPLE = IS_LONG || process.env["TRIVET_EVERY_ATTACK"] === "1" ? 1 : 3;
 const ATTACKER = join(import.meta.dirname, "hostile-child.js");
 const CLUSTER = "attacked";
 const ATTACK_MS = IS_LONG ? 20_000 : 3_000;
 const ECHO_MS_MAX = 10_000;
-/** Through each node. The attacker takes what the machine has. */
+/** The minimum number of writes through each node. It is low because the attacker uses all available CPU. */
 const WRITES = 10;
-/** What waits for clients that do not read (`brokerQueueBytesMax`), and garbage that is yet to be collected. Without a bound it is more than 400 in 3 seconds. */
+/**
+ * Allows for data queued for clients that do not read (`brokerQueueBytesMax`) and for uncollected garbage. Without a limit, the
+ * agent grows by more than 400 MiB in 3 seconds.
+ */
 const GROWTH_MIB_MAX = 192;
 
-/** Of a datagram that another node sends to this one, as anybody who may connect can read it. */
+/** The header of a datagram that another node sends to this one. Any client that can connect can read it. */
 async function headerOf(agent: AgentProcess): Promise<Buffer> {
   const { node } = await agent.status();
   const { client } = await rawClient(node.broker ?? "", { clientId: `${node.id}-x` });
@@ -50,7 +53,7 @@ t.test("an agent whose broker is attacked", { timeout: IS_LONG ? 900_000 : 240_0
     CLUSTER,
     "--key",
     key,
-    // The attackers have no certificate, and are to get further than to the door.
+    // The attackers have no certificate, and must get past the TLS handshake.
     ...["--mqtt-tls", "off"],
     "--election-timeout-ms",
     "3000",

@@ -5,7 +5,7 @@ import { t } from "tap";
 import { IS_LONG } from "../platform/long-form.ts";
 import { TestCluster } from "./test-cluster.ts";
 
-/** Whatever a client sends to a real agent, it gets an answer that is no failure of the agent's. */
+/** Whatever a client sends, a real agent responds without an internal error. */
 
 const RUNS = IS_LONG ? 50_000 : 1_500;
 const ANSWER_MS = 20_000;
@@ -171,7 +171,7 @@ t.test("an agent answers whatever it is sent", { timeout: 3_000_000 }, async (t)
 
   await fc.assert(
     fc.asyncProperty(sent, async ({ method, path, query, headers, body }) => {
-      // What no URL may have is encoded; what is odd and may be there stays.
+      // Encode characters that are illegal in a URL, but keep the unusual ones that are legal.
       const target = encodeURI(`/${path.join("/")}`)
         .replace(/%25/g, "%")
         .replaceAll("#", "%23");
@@ -184,7 +184,7 @@ t.test("an agent answers whatever it is sent", { timeout: 3_000_000 }, async (t)
       const { status, answer } = await new Promise<{ status: number; answer: string }>((resolve, reject) => {
         const signal = AbortSignal.timeout(ANSWER_MS);
         const outgoing = request(agent.url, { ...options, signal }, (incoming) => {
-          // A watch goes on for ever.
+          // A watch never ends by itself.
           if (query.some(([name]) => name === "watch")) incoming.once("data", () => outgoing.destroy());
           const end = (answer: string): void => resolve({ status: incoming.statusCode ?? 0, answer });
           text(incoming).then(end, () => end(""));

@@ -8,7 +8,7 @@ import { freePorts } from "./free-ports.ts";
 import { plugIn } from "./plug-in.ts";
 import { TestCluster } from "./test-cluster.ts";
 
-/** An agent that has nothing of `node` but its key, and meets the others. */
+/** Creates an agent that has only the identity key of `node`, and connects to the other nodes. */
 async function copyOf(cluster: TestCluster, node: AgentProcess, name: string): Promise<AgentProcess> {
   const directory = join(cluster.directory, name);
   await mkdir(directory);
@@ -33,26 +33,28 @@ t.test("an agent with a copy of a node's key does not cut that node off", { time
   copy.start();
   const isTold = /Another agent has this node's identity key: \S+ at mqtt:\S+\. Stop the duplicate/;
   for (const agent of [node, copy]) {
-    const { cluster } = await agent.untilStatus("there are two of it", ({ node: { troubles } }) =>
+    const { cluster } = await agent.untilStatus("it reports a duplicate identity", ({ node: { troubles } }) =>
       troubles.some((trouble) => isTold.test(trouble)),
     );
     t.match(cluster.problems.join(), isTold);
   }
-  await leader.untilStatus("the node is there all the same", ({ cluster }) => cluster.votersReachable === 3);
-  t.equal((await node.execute(["INSERT INTO t VALUES (1)"])).status, 200, "a write through it is done");
+  await leader.untilStatus("the node is still reachable", ({ cluster }) => cluster.votersReachable === 3);
+  t.equal((await node.execute(["INSERT INTO t VALUES (1)"])).status, 200, "a write through it succeeds");
 
   await copy.stop();
   for (const agent of cluster.agents)
-    await agent.untilStatus("all is well", ({ cluster }) => cluster.health.startsWith("HA: yes, 3 of 3"));
+    await agent.untilStatus("it reports no problems", ({ cluster }) =>
+      cluster.health.startsWith("HA: yes, 3 of 3"),
+    );
   t.strictSame((await node.status()).node.troubles, []);
   t.equal((await node.execute(["INSERT INTO t VALUES (2)"])).status, 200);
   const membersAfter = (await leader.status()).members.map(({ memberId }) => memberId);
-  t.strictSame(membersAfter, membersBefore, "the copy has taken nobody's place");
+  t.strictSame(membersAfter, membersBefore, "the clone has not replaced any member");
   if (!t.passing()) for (const { name, lines } of [node, copy, leader]) t.comment(name, lines.join("\n"));
 });
 
 t.test(
-  "an old copy of a whole disk does not put out the box that it is of",
+  "an old clone of a whole disk does not evict the original box",
   {
     timeout: 180_000,
   },
@@ -79,17 +81,20 @@ t.test(
     t.teardown(() => (copy.isRunning ? copy.kill() : null));
     copy.start();
     for (const agent of [node, copy])
-      await agent.untilStatus("there are two of it", ({ node: { troubles } }) => troubles.length > 0);
+      await agent.untilStatus(
+        "it reports a duplicate identity",
+        ({ node: { troubles } }) => troubles.length > 0,
+      );
     const endMs = performance.now() + 10_000;
     while (performance.now() < endMs)
-      t.equal((await node.execute(["INSERT INTO t VALUES (0)"])).status, 200, "a write through it is done");
+      t.equal((await node.execute(["INSERT INTO t VALUES (0)"])).status, 200, "a write through it succeeds");
     const membersAfter = (await leader.status()).members.map(({ memberId }) => memberId);
-    t.strictSame(membersAfter, membersBefore, "the copy has taken nobody's place");
+    t.strictSame(membersAfter, membersBefore, "the clone has not replaced any member");
     if (!t.passing()) for (const { name, lines } of [node, copy, leader]) t.comment(name, lines.join("\n"));
   },
 );
 
-t.test("newcomers do not wait for two that share the lowest id", { timeout: 120_000 }, async (t) => {
+t.test("new nodes do not wait for two nodes that share the lowest ID", { timeout: 120_000 }, async (t) => {
   const agents = await plugIn(t, 4);
   const ids = new Map<AgentProcess, string>();
   for (const agent of agents.slice(1)) {

@@ -10,13 +10,13 @@ import { keysOf, newKeyFile, operate, untilOneKey } from "./key-cluster.ts";
 import { runTrivet } from "./run-trivet.ts";
 import { until } from "./until.ts";
 
-/** A box whose clock stands in 1970 when it starts. */
+/** Simulates a box whose clock starts in 1970. */
 const WITHOUT_CLOCK = "data:text/javascript,const now=Date.now;const start=now();Date.now=()=>now()-start;";
 const DEADLINE_MS = 60_000;
 
 interface Boxes {
   readonly directory: string;
-  /** Starts an agent. `isHub`: it has a broker. */
+  /** Starts an agent, which runs a broker if `isHub` is set. */
   readonly open: (
     name: string,
     args: readonly string[],
@@ -48,7 +48,10 @@ async function boxesOf(t: Test): Promise<Boxes> {
 }
 
 const isIn = (agent: AgentProcess) =>
-  agent.untilStatus("it is led", ({ raft, cluster }) => cluster.name === "shop" && raft.leader !== null);
+  agent.untilStatus(
+    "it has a leader",
+    ({ raft, cluster }) => cluster.name === "shop" && raft.leader !== null,
+  );
 
 t.test("new nodes join with a token", { timeout: 270_000 }, async (t) => {
   const { directory, open } = await boxesOf(t);
@@ -57,42 +60,45 @@ t.test("new nodes join with a token", { timeout: 270_000 }, async (t) => {
   await untilOneKey([first], 1);
   const tokenFile = join(directory, "token");
   const isRefused = (agent: AgentProcess) =>
-    until("nobody lets it in", DEADLINE_MS, async () =>
+    until("no node admits it", DEADLINE_MS, async () =>
       agent.lines.some((line) => line.includes("join token yet")) ? true : null,
     );
 
-  await t.test("also a box that was in use, and whoever lets it in keeps his cluster", async (t) => {
-    await operate(first, "access", "create", "till-3", "--role", "reader");
-    const { cluster } = await first.status();
-    const tried = await open("n0", ["--cluster", "shop"]);
-    await tried.untilStatus("it leads alone", ({ raft }) => raft.role === "leader");
-    t.match(await tried.execute(["CREATE TABLE tried (x)"]), { status: 200 });
-    await tried.stop();
-    await writeFile(tokenFile, await operate(first, "token", "create"));
-    const admitted = await open("n0", ["--token-file", tokenFile]);
-    await admitted.untilStatus("it follows the other", ({ raft }) => raft.leader?.name === "n1");
-    t.equal((await admitted.status()).cluster.id, cluster.id);
-    t.equal((await first.status()).cluster.id, cluster.id);
-    t.match(await operate(first, "access", "list"), "till-3");
-    const [slot = ""] = await readdir(join(admitted.directory, "quarantine"));
-    t.ok(existsSync(join(admitted.directory, "quarantine", slot, "app.db")), "what it held is put by");
-    t.match(await admitted.administer("/cluster/leave"), { status: 200, left: true });
-    await admitted.exited();
+  await t.test(
+    "a box that was already in use can join, and the admitting node keeps its own cluster",
+    async (t) => {
+      await operate(first, "access", "create", "till-3", "--role", "reader");
+      const { cluster } = await first.status();
+      const tried = await open("n0", ["--cluster", "shop"]);
+      await tried.untilStatus("it leads alone", ({ raft }) => raft.role === "leader");
+      t.match(await tried.execute(["CREATE TABLE tried (x)"]), { status: 200 });
+      await tried.stop();
+      await writeFile(tokenFile, await operate(first, "token", "create"));
+      const admitted = await open("n0", ["--token-file", tokenFile]);
+      await admitted.untilStatus("it follows the other", ({ raft }) => raft.leader?.name === "n1");
+      t.equal((await admitted.status()).cluster.id, cluster.id);
+      t.equal((await first.status()).cluster.id, cluster.id);
+      t.match(await operate(first, "access", "list"), "till-3");
+      const [slot = ""] = await readdir(join(admitted.directory, "quarantine"));
+      t.ok(existsSync(join(admitted.directory, "quarantine", slot, "app.db")), "its old data is quarantined");
+      t.match(await admitted.administer("/cluster/leave"), { status: 200, left: true });
+      await admitted.exited();
 
-    // A service manager starts it again: then it is alone, with a key that is good no more.
-    const again = await open("n0", ["--cluster", "shop"]);
-    await again.untilStatus("it leads alone once more", ({ raft }) => raft.role === "leader");
-    await again.stop();
-    await writeFile(tokenFile, await operate(first, "token", "create"));
-    const back = await open("n0", ["--token-file", tokenFile]);
-    await back.untilStatus("it is back", ({ raft }) => raft.leader?.name === "n1");
-    t.match(await back.administer("/cluster/leave"), { status: 200, left: true });
-  });
+      // A service manager restarts it. It is then alone, with a key that is no longer valid.
+      const again = await open("n0", ["--cluster", "shop"]);
+      await again.untilStatus("it leads alone once more", ({ raft }) => raft.role === "leader");
+      await again.stop();
+      await writeFile(tokenFile, await operate(first, "token", "create"));
+      const back = await open("n0", ["--token-file", tokenFile]);
+      await back.untilStatus("it is back", ({ raft }) => raft.leader?.name === "n1");
+      t.match(await back.administer("/cluster/leave"), { status: 200, left: true });
+    },
+  );
 
   await first.execute(["CREATE TABLE t (x)"]);
 
   await t.test(
-    "also without a clock, from an empty cluster of another name, and need it no more then",
+    "a node can join without a clock, from an empty cluster of another name, and then no longer needs the token",
     async (t) => {
       const alone = await open("n2", []);
       await alone.untilStatus("it has its own", ({ raft, cluster }) => {
@@ -105,11 +111,11 @@ t.test("new nodes join with a token", { timeout: 270_000 }, async (t) => {
       const second = await open("n2", ["--token-file", tokenFile], { program });
       await isIn(second);
       t.match(await operate(first, "token", "list"), /1 of 1/);
-      await until("it has noted where the others are", DEADLINE_MS, async () =>
+      await until("it has saved the addresses of its peers", DEADLINE_MS, async () =>
         existsSync(join(second.directory, "peers.json")) ? true : null,
       );
       await second.kill();
-      // Nor a key file, though its settings still name both.
+      // It does not need a key file either, although its settings still name both files.
       const none = join(directory, "none");
       const again = await open("n2", ["--token-file", none, "--key", none]);
       await isIn(again);
@@ -118,20 +124,20 @@ t.test("new nodes join with a token", { timeout: 270_000 }, async (t) => {
     },
   );
 
-  await t.test("but not with one that is used up, revoked, or too old", async (t) => {
+  await t.test("a token that is used up, revoked or expired is rejected", async (t) => {
     const [id = ""] = /^[0-9a-f]{8}/m.exec(await operate(first, "token", "list")) ?? [];
     const late = await open("n3", ["--token-file", tokenFile]);
     await isRefused(late);
     t.match(await operate(first, "token", "revoke", id), id);
     await operate(first, "token", "create", "--ttl", "1ms");
-    await until("it is too old", DEADLINE_MS, async () =>
+    await until("the token has expired", DEADLINE_MS, async () =>
       /\d of \d/.test(await operate(first, "token", "list")) ? null : true,
     );
-    t.ok(late.isRunning, "it goes on asking");
+    t.ok(late.isRunning, "it keeps retrying");
     t.equal(await late.stop(), 0, "it can be stopped while it waits");
   });
 
-  await t.test("which only who may read the keys can make", async (t) => {
+  await t.test("only a user who can read the keys can create a token", async (t) => {
     const asked = await runTrivet([
       "token",
       "create",
@@ -145,7 +151,7 @@ t.test("new nodes join with a token", { timeout: 270_000 }, async (t) => {
     t.match(await first.post("/cluster/tokens", ""), { status: 403, code: "not-operator" });
   });
 
-  await t.test("says what is wrong with one that is none", async (t) => {
+  await t.test("a malformed token gets a clear error", async (t) => {
     const { code, stderr } = await runTrivet([
       "agent",
       "--data",
@@ -171,7 +177,7 @@ t.test("a node joins, and comes back, over a broker of the site", { timeout: 120
   const token = await operate(first, "token", "create");
   await first.kill();
   const second = await open("n2", ["--token", token], { isHub: false });
-  await until("it has asked in vain", DEADLINE_MS, async () =>
+  await until("its request has gone unanswered", DEADLINE_MS, async () =>
     second.lines.some((line) => line.includes("join token yet")) ? true : null,
   );
   first.start();

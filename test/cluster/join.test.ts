@@ -18,7 +18,7 @@ t.test("boxes that are plugged in one after the other become one cluster of thre
   t.match(await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]), { status: 200 });
   second.start();
   third.start();
-  // Who is new has to stay for a while first.
+  // A new node has to be up for a while before it gets a vote.
   await until("three voters", VOTE_DEADLINE_MS, async () => {
     const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
     return statuses.every((status) => status !== null && votersIn(status) === 3) ? true : null;

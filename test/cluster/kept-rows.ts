@@ -4,13 +4,13 @@ import type { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 import { Writer } from "./writer.ts";
 
-/** Ids of one writer never meet those of another. */
+/** Gives each writer its own range of IDs. */
 const IDS_PER_WRITER = 10_000_000;
 
-/** Makes the table that `Writer` writes to, empty. Without a key: a row that was applied twice must show. */
+/** Creates the empty table that `Writer` writes to. It has no primary key, so a write that was applied twice shows up as a duplicate. */
 export async function createKept({ agents: [agent] }: TestCluster): Promise<void> {
   await until("a table", agent?.deadlineMs ?? 0, async () => {
-    // Again, if it came too late to be answered.
+    // Drop the table first, in case an earlier attempt was applied but timed out.
     const statements = [
       "DROP TABLE IF EXISTS kept",
       "CREATE TABLE kept (id INTEGER NOT NULL, writer TEXT NOT NULL)",
@@ -20,7 +20,7 @@ export async function createKept({ agents: [agent] }: TestCluster): Promise<void
   });
 }
 
-/** A writer at each of them. To be stopped with `stopWriters`. */
+/** Starts one writer per agent. Stop them with `stopWriters`. */
 export function startWriters(agents: readonly AgentProcess[]): readonly Writer[] {
   return agents.map((agent, nth) => new Writer(agent, nth * IDS_PER_WRITER + 1));
 }

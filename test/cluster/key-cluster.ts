@@ -8,14 +8,14 @@ import { until } from "./until.ts";
 
 const DEADLINE_MS = 60_000;
 
-/** The path of a new key file in `directory`. */
+/** Creates a key file in `directory` and returns its path. */
 export async function newKeyFile(directory: string): Promise<string> {
   const path = join(directory, "cluster.key");
   await writeFile(path, randomBytes(32).toString("hex"), { mode: 0o600 });
   return path;
 }
 
-/** Runs `trivet` on the machine of `agent`, as who may read its data. Resolves with what it prints. */
+/** Runs `trivet` on the agent's machine, as a user who can read its data. Resolves with the output. */
 export async function operate(agent: AgentProcess, ...args: readonly string[]): Promise<string> {
   const answer = await runTrivet([...args, ...agent.adminFlags]);
   if (answer.code !== 0) throw new Error(`trivet ${args.join(" ")}: ${answer.stderr}`);
@@ -27,7 +27,7 @@ export function keysOf({ cluster }: AgentStatus): NonNullable<AgentStatus["clust
   return cluster.keys;
 }
 
-/** Resolves with the number of the one key that all of `agents` use, once that is at least `number` and nobody lacks it. */
+/** Waits until all `agents` use the same key, numbered at least `number`, and no node lacks it. Resolves with the key's number. */
 export function untilOneKey(agents: readonly AgentProcess[], number: number): Promise<number> {
   return until(`key ${number} everywhere`, DEADLINE_MS, async () => {
     const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));

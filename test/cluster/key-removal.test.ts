@@ -18,9 +18,9 @@ import { until } from "./until.ts";
 const CLUSTER = "removing";
 const DEADLINE_MS = 60_000;
 
-t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) => {
+t.test("an attacker with all the data of a removed node", { timeout: 270_000 }, async (t) => {
   const key = await newKeyFile(t.testdir());
-  // Over TLS a broker takes only members: this is what others see and do who run one, or break it.
+  // With TLS, a broker only accepts members. Turn it off to test what an attacker who runs or compromises a broker can do.
   const plain = ["--mqtt-tls", "off"];
   const agents = await plugIn(t, 3, { args: ["--cluster", CLUSTER, "--key", key, ...plain] });
   const [first, second, third] = agents;
@@ -38,7 +38,7 @@ t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) =>
   await client.subscribeAsync([presenceFilter(CLUSTER), inboxTopic(CLUSTER, node.id)]);
   await until("something is recorded", DEADLINE_MS, async () => (records.length > 5 ? true : null));
   await third.kill();
-  // All but the socket that it was locked with.
+  // Copy everything except the lock socket.
   await cp(third.directory, loot, { recursive: true, filter: (path) => !path.endsWith("lock") });
   const identity = (await openIdentity(await NodeDirectory.open(loot))).privateKey;
   const ring: KeyRing = parseStoredKeys(await readFile(join(loot, KEYS_FILE)), loot).ring;
@@ -49,12 +49,12 @@ t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) =>
       subject?.kind === "presence"
         ? cipher.decryptPresence(subject.nodeId, payload)
         : cipher.decryptDatagram(payload);
-    // A will says which node is gone, which is no secret.
+    // A last will only says which node is gone, which is not secret.
     return typeof opened !== "string" && !("up" in opened && !opened.up);
   };
 
   await t.test(
-    "reads what was said of the nodes before, and none of what they said to each other",
+    "can read earlier presence messages, but none of the datagrams between other nodes",
     async (t) => {
       const opened = records.filter(isOpened).map(({ topic }) => parseNodeTopic(topic)?.kind);
       t.ok(opened.length > 0);
@@ -62,7 +62,7 @@ t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) =>
     },
   );
 
-  await t.test("reads nothing of what is said from then on", async (t) => {
+  await t.test("cannot read anything sent after the removal", async (t) => {
     await until("n3 is removed", DEADLINE_MS, async () => {
       const { status } = await first.administer(`/cluster/remove?node=${removed.id}`);
       return status === 200 ? true : null;
@@ -82,7 +82,7 @@ t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) =>
     t.strictSame(records.filter(isOpened), []);
   });
 
-  await t.test("forges nothing", async (t) => {
+  await t.test("cannot forge messages", async (t) => {
     const statusOf = async () => (await first.status()).raft;
     const { term, leader } = await statusOf();
     const { client: forger } = await rawClient(node.broker ?? "", { clientId: `${removed.id}-forger` });
@@ -95,7 +95,7 @@ t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) =>
     };
     const word = cipher.encryptPresence({ nodeId: removed.id, ...message });
     await forger.publishAsync(presenceTopic(CLUSTER, removed.id), word, { qos: 1, retain: true });
-    await first.untilStatus("it is seen to speak with another key", ({ cluster: { problems } }) =>
+    await first.untilStatus("it is detected as using another key", ({ cluster: { problems } }) =>
       problems.join().includes("another cluster key"),
     );
     forger.end(true);
@@ -103,13 +103,13 @@ t.test("who has all that a removed node had", { timeout: 270_000 }, async (t) =>
     t.strictSame([after.term, after.leader], [term, leader]);
   });
 
-  await t.test("does not come back with it", async (t) => {
+  await t.test("cannot rejoin", async (t) => {
     const [http = 0, mqtt = 0] = await freePorts(2);
     const args = [...plain, "--cluster", CLUSTER, "--key", key, "--peer", node.broker ?? ""];
     const thief = new AgentProcess({ name: "thief", directory: loot, http, mqtt, args });
     thief.start();
     t.teardown(() => (thief.isRunning ? thief.kill() : null));
-    await thief.untilStatus("it sees that it is not heard", ({ cluster: { problems } }) =>
+    await thief.untilStatus("it notices that it is being ignored", ({ cluster: { problems } }) =>
       problems.join().includes("another cluster key"),
     );
     await until("it has asked for the new key, and asks again", DEADLINE_MS, async () => {

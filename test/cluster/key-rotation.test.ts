@@ -13,7 +13,7 @@ async function showKey({ directory }: AgentProcess): Promise<string> {
   return (await runTrivet(["key", "show", "--data", directory])).stdout.trim();
 }
 
-t.test("the cluster key is replaced while the cluster is at work", { timeout: 270_000 }, async (t) => {
+t.test("the cluster key is rotated under load", { timeout: 270_000 }, async (t) => {
   const keys = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const key = await newKeyFile(keys);
   const cluster = await TestCluster.start(3, ["--cluster", "rotating", "--key", key]);
@@ -48,7 +48,7 @@ t.test("the cluster key is replaced while the cluster is at work", { timeout: 27
     t.equal(cluster.termsWithSeveralLeaders().size, 0);
   });
 
-  await t.test("a node that was away comes back by itself", async () => {
+  await t.test("a node that was down catches up automatically", async () => {
     await third.kill();
     for (let times = 0; times < 2; times++) {
       await operate(first, "key", "rotate");
@@ -60,11 +60,11 @@ t.test("the cluster key is replaced while the cluster is at work", { timeout: 27
       inUse += 1;
     }
     third.start();
-    await third.untilStatus("it is led", ({ raft }) => raft.leader !== null);
+    await third.untilStatus("it has a leader", ({ raft }) => raft.leader !== null);
     inUse = await untilOneKey(agents, inUse);
   });
 
-  await t.test("a node that hangs is not waited for, and comes back by itself", async () => {
+  await t.test("a hung node does not block the rotation, and catches up automatically", async () => {
     third.signal("SIGSTOP");
     await operate(first, "key", "rotate");
     inUse += 1;
@@ -77,7 +77,7 @@ t.test("the cluster key is replaced while the cluster is at work", { timeout: 27
   });
 
   for (const step of ["started a key rotation", "switched to the new key", "retired the old key"])
-    await t.test(`a leader that dies when it has ${step} leaves nothing undone`, async () => {
+    await t.test(`the rotation completes if the leader dies when it has ${step}`, async () => {
       const leader = await cluster.untilLed();
       const said = (): number => leader.lines.filter((line) => line.includes(step)).length;
       const before = said();
@@ -88,7 +88,7 @@ t.test("the cluster key is replaced while the cluster is at work", { timeout: 27
       inUse = await untilOneKey(agents, inUse + 1);
     });
 
-  await t.test("a key file that has changed is obeyed", async (t) => {
+  await t.test("a changed key file takes effect", async (t) => {
     await Promise.all(agents.map((agent) => agent.stop()));
     await newKeyFile(keys);
     for (const agent of agents) agent.start();
@@ -97,10 +97,13 @@ t.test("the cluster key is replaced while the cluster is at work", { timeout: 27
     t.equal(await showKey(first), await readFile(key, "utf8"));
   });
 
-  await t.test("`trivet key show` tells the present one to who may read the node's data", async (t) => {
-    const shown = new Set(await Promise.all(agents.map(showKey)));
-    t.equal(shown.size, 1);
-    t.match([...shown][0], /^[0-9a-f]{64}$/);
-    t.match(await first.post("/cluster/key/rotate", ""), { status: 403, code: "not-operator" });
-  });
+  await t.test(
+    "`trivet key show` prints the current key for a user who can read the node's data",
+    async (t) => {
+      const shown = new Set(await Promise.all(agents.map(showKey)));
+      t.equal(shown.size, 1);
+      t.match([...shown][0], /^[0-9a-f]{64}$/);
+      t.match(await first.post("/cluster/key/rotate", ""), { status: 403, code: "not-operator" });
+    },
+  );
 });

@@ -6,15 +6,15 @@ import { until } from "./until.ts";
 import { Writer } from "./writer.ts";
 
 const RETAIN_BYTES = 64 * 1024;
-/** More than SQLite keeps in memory of a database, and more than the log. */
+/** More data than fits in SQLite's page cache or in the log. */
 const BALLAST_ROWS = 30;
 const BALLAST_BYTES = 200_000;
-/** Ids of one writer never meet those of another. */
+/** Gives each writer its own range of IDs. */
 const IDS_PER_WRITER = 10_000_000;
 const DEADLINE_MS = 30_000;
 
 t.test(
-  "the leader meets a damaged page of app.db: the others go on, and it comes back with a fresh copy",
+  "the leader hits a damaged page of app.db: the others continue, and it recovers from a snapshot",
   { timeout: 120_000 },
   async (t) => {
     const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
@@ -35,7 +35,7 @@ t.test(
     for (const name of ["app.db", "app.db-wal"]) await spoil(join(leader.directory, name));
     const spoiltMs = performance.now();
     const { pid } = leader;
-    // A write may meet it first: then the node takes no part already.
+    // A write may hit the damage first, in which case the node is already out of service.
     t.match(await leader.query("SELECT count(*) FROM ballast WHERE body LIKE '%c%'"), {
       status: 503,
       code: /^(store-)?damaged$/,
@@ -50,14 +50,18 @@ t.test(
     );
 
     await leader.untilStatus(
-      "has a leader and a whole copy",
+      "has a leader and an intact replica",
       ({ raft, node }) => raft.leader !== null && raft.replicaFault === null && node.troubles.length === 0,
     );
     t.equal(leader.pid, pid, "in the same process");
     t.ok(leader.lines.some((line) => /node's database is corrupt/.test(line)));
     t.ok(leader.isRunning);
-    t.equal((await leader.status()).node.memberId, memberId, "its log was sound: it is the same member");
-    t.equal((await readdir(join(leader.directory, "quarantine"))).length, 1, "what was damaged is kept");
+    t.equal((await leader.status()).node.memberId, memberId, "its log was intact, so it is the same member");
+    t.equal(
+      (await readdir(join(leader.directory, "quarantine"))).length,
+      1,
+      "the damaged database is quarantined",
+    );
     const backMs = performance.now();
     await until("writes through all", DEADLINE_MS, async () =>
       writers.every((writer) => writer.firstSentAfter(backMs) !== null) ? true : null,
@@ -76,7 +80,7 @@ t.test(
   },
 );
 
-/** All but the first page is zeroed, as a failing card may do under an agent that runs. */
+/** Zeroes all but the first page, as a failing SD card might while the agent is running. */
 async function spoil(path: string): Promise<void> {
   const bytes = await readFile(path);
   await writeFile(path, bytes.fill(0, 4096), { flag: "r+" });

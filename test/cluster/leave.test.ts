@@ -9,7 +9,7 @@ t.setTimeout(300_000);
 
 const DEADLINE_MS = 120_000;
 
-/** Resolves with the status of `agent` once all of `members`, and no others, belong to the cluster, with a copy or on the way to one. */
+/** Resolves with the status of `agent` once the cluster consists of exactly `members`, each with a replica or fetching one. */
 function untilMembers(agent: AgentProcess, members: readonly AgentProcess[]): Promise<AgentStatus> {
   const wanted = members.map(({ name }) => name).sort();
   return until(`${agent.name} sees ${wanted}`, DEADLINE_MS, async () => {
@@ -20,7 +20,7 @@ function untilMembers(agent: AgentProcess, members: readonly AgentProcess[]): Pr
   });
 }
 
-t.test("boxes leave the cluster, or are taken out of it, and may come back as new ones", async (t) => {
+t.test("boxes can leave or be removed from the cluster, and rejoin as new members", async (t) => {
   const agents = await plugIn(t, 3);
   const [first, second, third] = agents;
   if (!first || !second || !third) throw new Error("three agents");
@@ -29,7 +29,7 @@ t.test("boxes leave the cluster, or are taken out of it, and may come back as ne
   t.match(
     await first.administer("/cluster/leave"),
     { status: 409, code: "last-node" },
-    "the only copy of the data does not leave",
+    "the node with the only replica cannot leave",
   );
   second.start();
   third.start();
@@ -50,16 +50,16 @@ t.test("boxes leave the cluster, or are taken out of it, and may come back as ne
   for (const agent of [first, second]) await untilMembers(agent, [first, second]);
   third.start();
   const back = await untilMembers(second, agents);
-  t.not(back.members.find(({ name }) => name === "n3")?.memberId, before, "it came back as another member");
+  t.not(back.members.find(({ name }) => name === "n3")?.memberId, before, "it came back as a new member");
 
-  // Also the leader, and a node without a vote.
+  // The leader can leave too, and so can a node without a vote.
   t.match(await first.administer("/cluster/leave"), { status: 200, left: true });
   t.equal(await first.exited(), 0);
   t.match(await second.execute(["INSERT INTO t VALUES (2)"]), { status: 200 });
   await untilMembers(second, [second, third]);
   first.start();
   await untilMembers(second, agents);
-  await first.untilStatus("it has its copy", ({ raft }) => raft.leader !== null && raft.appliedIndex > 0);
+  await first.untilStatus("it has its replica", ({ raft }) => raft.leader !== null && raft.appliedIndex > 0);
   t.strictSame((await first.query("SELECT x FROM t ORDER BY x", "linearizable")).results?.[0]?.values, [
     [1],
     [2],
@@ -77,5 +77,9 @@ t.test("the last box that may vote does not leave", async (t) => {
   await untilMembers(first, [first, other]);
   const refused = await first.administer("/cluster/leave");
   t.match(refused, { status: 409, code: "last-node", error: /: n1 is configured never to vote\. / });
-  t.match(await other.administer("/cluster/leave"), { status: 200, left: true }, "it has no vote to give");
+  t.match(
+    await other.administer("/cluster/leave"),
+    { status: 200, left: true },
+    "a node without a vote can leave",
+  );
 });

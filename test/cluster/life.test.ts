@@ -9,7 +9,7 @@ import { slowReplay } from "./life/slow-replay.ts";
 
 await live([
   ["what an operator types", operatorCommands],
-  // Before any AUTOINCREMENT: it leaves `sqlite_sequence` for good, which SQLAlchemy lists.
+  // This must run before any AUTOINCREMENT, which permanently creates `sqlite_sequence`. SQLAlchemy would list that table.
   ["rqlite's own client", rqliteClient],
   ["good requests and bad ones", requests],
   ["statements of chance and time", deterministic],

@@ -10,7 +10,7 @@ t.setTimeout(300_000);
 
 const DEADLINE_MS = 60_000;
 
-/** Two agents that founded a cluster each; `meet` starts the second one again, such that it sees the first. */
+/** Starts two agents that each found a cluster. `meet` restarts the second one so that it sees the first. */
 async function twoClusters(t: Test) {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const [http = 0, mqtt = 0, otherHttp = 0, otherMqtt = 0] = await freePorts(4);
@@ -38,11 +38,11 @@ async function twoClusters(t: Test) {
 const clusterOf = async (agent: AgentProcess): Promise<string | null | undefined> =>
   (await agent.status().catch(() => null))?.cluster.id;
 
-t.test("clusters of one name that meet become one, as long as one of them holds nothing", async (t) => {
+t.test("clusters with the same name merge when they meet, if one of them is empty", async (t) => {
   const { first, meet } = await twoClusters(t);
   t.match(await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]), { status: 200 });
   const before = await clusterOf(first);
-  // What ends a cluster is not for clients to write.
+  // Clients must not be able to write the object that dissolves a cluster.
   const forged = await fetch(`${first.url}/objects/cluster/-/farewell`, {
     method: "PUT",
     body: '{"index":9}',
@@ -50,11 +50,11 @@ t.test("clusters of one name that meet become one, as long as one of them holds 
   t.equal(forged.status, 403);
   const second = await meet();
   await second.untilStatus("it has the data of the first", ({ raft }) => raft.leader?.name === "n1");
-  t.equal(await clusterOf(second), before, "that with data stays");
+  t.equal(await clusterOf(second), before, "the cluster with data survives");
   t.strictSame((await second.query("SELECT x FROM t", "linearizable")).results?.[0]?.values, [[1]]);
 });
 
-t.test("of two that hold nothing, one stays", async (t) => {
+t.test("if both are empty, one survives", async (t) => {
   const { first, meet } = await twoClusters(t);
   const second = await meet();
   await until("both are in one cluster, and follow one leader", DEADLINE_MS, async () => {
@@ -65,26 +65,26 @@ t.test("of two that hold nothing, one stays", async (t) => {
   });
 });
 
-t.test("where both hold something, neither moves, and both say so", async (t) => {
+t.test("if both have data, they do not merge, and both report it", async (t) => {
   const { first, second: before, meet } = await twoClusters(t);
   for (const agent of [first, before]) t.match(await agent.execute(["CREATE TABLE t (x)"]), { status: 200 });
   const ids = [await clusterOf(first), await clusterOf(before)];
   const second = await meet();
   await Promise.all(
     [first, second].map((agent) =>
-      agent.untilStatus("it tells of the other", ({ cluster }) =>
+      agent.untilStatus("it reports the other cluster", ({ cluster }) =>
         /is in another cluster with the same name/.test(cluster.problems.join()),
       ),
     ),
   );
-  await until("the log tells, too", DEADLINE_MS, async () =>
+  await until("it logs the other cluster", DEADLINE_MS, async () =>
     first.lines.some((line) => /Another cluster has the same name/.test(line)) ? true : null,
   );
   t.strictSame([await clusterOf(first), await clusterOf(second)], ids);
   t.match(await second.execute(["INSERT INTO t VALUES (1)"]), { status: 200 });
 });
 
-t.test("all nodes of a cluster that held nothing go on in the other one", async (t) => {
+t.test("all nodes of an empty cluster move to the other cluster", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const ports = await freePorts(6);
   const agentOf = (nth: number, peer?: number): AgentProcess => {
@@ -106,7 +106,7 @@ t.test("all nodes of a cluster that held nothing go on in the other one", async 
   t.match(await other.execute(["CREATE TABLE t (x)"]), { status: 200 });
   second.start();
   await second.untilStatus(
-    "it has a copy",
+    "it has a replica",
     ({ raft }) => raft.leader?.name === "n0" && raft.appliedIndex > 0,
   );
   await other.stop();

@@ -1,7 +1,7 @@
 import t from "tap";
 import { TestCluster } from "./test-cluster.ts";
 
-t.test("status tells of a frozen voter, although metered links are seldom pinged", async (t) => {
+t.test("status reports a frozen voter, although metered links are rarely pinged", async (t) => {
   const cluster = await TestCluster.start(3, [
     "--idle-heartbeat-ms",
     "30000",

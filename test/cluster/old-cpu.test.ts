@@ -5,7 +5,7 @@ import { AgentProcess } from "./agent-process.ts";
 import { freePorts } from "./free-ports.ts";
 import { until } from "./until.ts";
 
-/** V8 can pretend to have such a CPU. qemu's default one really faults on the instructions. */
+/** V8 can simulate such a CPU. qemu's default CPU really does fault on these instructions. */
 const node = IS_LONG
   ? ["qemu-x86_64-static", "-cpu", "qemu64", process.execPath]
   : [process.execPath, "--no-enable-sse4-1"];

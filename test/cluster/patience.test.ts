@@ -4,10 +4,10 @@ import { newKeyFile } from "./key-cluster.ts";
 import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
-/** So long the others would wait for a leader that they only do not hear. */
+/** The election timeout: how long followers wait for a leader that is merely silent. */
 const PATIENCE_MS = 20_000;
 
-t.test("a leader that is killed is replaced long before anybody loses patience", async (t) => {
+t.test("a killed leader is replaced long before the election timeout", async (t) => {
   const key = await newKeyFile(t.testdir());
   const patience = ["--election-timeout-ms", String(PATIENCE_MS), "--election-timeout-max-ms", "60000"];
   const cluster = await TestCluster.start(3, ["--key", key, ...patience]);

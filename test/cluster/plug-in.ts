@@ -8,17 +8,17 @@ import { schemeOf } from "./test-cluster.ts";
 
 export interface PlugInOptions {
   readonly args?: readonly string[];
-  /** More of them, for single agents by their names. */
+  /** Extra arguments for individual agents, by name. */
   readonly ownArgs?: Readonly<Record<string, readonly string[]>>;
   readonly program?: AgentProcessOptions["program"];
-  /** Whose broker all are told of. */
+  /** Which brokers the agents get as peers. */
   readonly known?: "first" | "all";
 }
 
-/** Of each agent, told where a test fails. */
+/** How many log lines of each agent are printed when a test fails. */
 const LINES = 60;
 
-/** Agents that choose their members themselves. None of them is started. */
+/** Creates agents that manage the membership automatically, without starting them. */
 export async function plugIn(
   t: Test,
   count: number,

@@ -20,74 +20,77 @@ const withEtcdctl = { skip: (await needPrograms({ etcdctl: "etcd-client" })) ?? 
 
 const votersIn = ({ members }: AgentStatus): number => members.filter(({ role }) => role === "voter").length;
 
-t.test("two of three are lost for good: the survivor goes on, and who comes back joins it", async (t) => {
-  const endpoint = `127.0.0.1:${await freePorts(1)}`;
-  const etcdctl = async (...args: readonly string[]) => {
-    const flags = [`--endpoints=${endpoint}`, "--dial-timeout=60s", "--command-timeout=60s", "-w", "json"];
-    return JSON.parse((await promisify(execFile)("etcdctl", [...flags, ...args])).stdout);
-  };
-  const agents = await plugIn(t, 3, { known: "all", ownArgs: { n3: ["--etcd", endpoint] } });
-  const [first, second, third] = agents;
-  if (!first || !second || !third) throw new Error("three agents");
-  for (const agent of agents) agent.start();
-  await until("three voters", DEADLINE_MS, async () => {
-    const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
-    return statuses.every((status) => status !== null && votersIn(status) === 3) ? true : null;
-  });
-  t.match(await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]), { status: 200 });
-  t.match(await third.administer("/cluster/recover"), { status: 409, code: "not-lost" });
-  await t.test("the survivor has a key of etcd's", withEtcdctl, async (t) => {
-    await etcdctl("put", "a", "1");
-    t.match(await etcdctl("get", "a"), { header: { revision: 2 } });
-  });
+t.test(
+  "two of three nodes are lost for good: the survivor recovers, and returning nodes join it",
+  async (t) => {
+    const endpoint = `127.0.0.1:${await freePorts(1)}`;
+    const etcdctl = async (...args: readonly string[]) => {
+      const flags = [`--endpoints=${endpoint}`, "--dial-timeout=60s", "--command-timeout=60s", "-w", "json"];
+      return JSON.parse((await promisify(execFile)("etcdctl", [...flags, ...args])).stdout);
+    };
+    const agents = await plugIn(t, 3, { known: "all", ownArgs: { n3: ["--etcd", endpoint] } });
+    const [first, second, third] = agents;
+    if (!first || !second || !third) throw new Error("three agents");
+    for (const agent of agents) agent.start();
+    await until("three voters", DEADLINE_MS, async () => {
+      const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
+      return statuses.every((status) => status !== null && votersIn(status) === 3) ? true : null;
+    });
+    t.match(await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]), { status: 200 });
+    t.match(await third.administer("/cluster/recover"), { status: 409, code: "not-lost" });
+    await t.test("the survivor has an etcd key", withEtcdctl, async (t) => {
+      await etcdctl("put", "a", "1");
+      t.match(await etcdctl("get", "a"), { header: { revision: 2 } });
+    });
 
-  await Promise.all([first.kill(), second.kill()]);
-  // As long as it leads, it takes writes, which it finds in its log again when it goes on alone.
-  await third.untilStatus("it has no quorum, and does not lead", ({ cluster, raft }) => {
-    return cluster.failuresTolerated < 0 && raft.leader === null;
-  });
-  t.match(await third.execute(["INSERT INTO t VALUES (2)"], "?timeout=300ms"), { status: 503 });
-  // It may have just started, and the others be there all the same.
-  await third.kill();
-  third.start();
-  await third.untilStatus("it is there again", ({ cluster }) => cluster.voters === 3);
-  t.match(await third.administer("/cluster/recover"), {
-    code: "busy",
-    error: /started less than/,
-  });
-  await until("it goes on alone", DEADLINE_MS, async () => {
-    const recovered = await third.administer("/cluster/recover");
-    return recovered.status === 200 ? true : null;
-  });
-  t.match(await third.execute(["INSERT INTO t VALUES (3)"]), { status: 200 });
-  await t.test("no revision is used that the lost ones may have given out", withEtcdctl, async (t) => {
-    t.match(await etcdctl("get", "a"), { header: { revision: 1_000_000_002 }, count: 1 });
-    await t.rejects(etcdctl("get", "a", "--rev=3"), /has been compacted/);
-  });
+    await Promise.all([first.kill(), second.kill()]);
+    // While it is still leader it accepts writes, which would reappear from its log after the recovery.
+    await third.untilStatus("it has no quorum, and does not lead", ({ cluster, raft }) => {
+      return cluster.failuresTolerated < 0 && raft.leader === null;
+    });
+    t.match(await third.execute(["INSERT INTO t VALUES (2)"], "?timeout=300ms"), { status: 503 });
+    // A node that has just started cannot know yet whether the others are really gone.
+    await third.kill();
+    third.start();
+    await third.untilStatus("it is there again", ({ cluster }) => cluster.voters === 3);
+    t.match(await third.administer("/cluster/recover"), {
+      code: "busy",
+      error: /started less than/,
+    });
+    await until("it continues alone", DEADLINE_MS, async () => {
+      const recovered = await third.administer("/cluster/recover");
+      return recovered.status === 200 ? true : null;
+    });
+    t.match(await third.execute(["INSERT INTO t VALUES (3)"]), { status: 200 });
+    await t.test("revisions that the lost nodes may have issued are not reused", withEtcdctl, async (t) => {
+      t.match(await etcdctl("get", "a"), { header: { revision: 1_000_000_002 }, count: 1 });
+      await t.rejects(etcdctl("get", "a", "--rev=3"), /has been compacted/);
+    });
 
-  // It has a vote of the old cluster, and a log that says so.
-  second.start();
-  await second.untilStatus(
-    "it has the new data",
-    ({ raft }) => raft.leader?.name === "n3" && raft.appliedIndex > 0,
-  );
-  t.strictSame((await second.query("SELECT x FROM t ORDER BY x", "linearizable")).results?.[0]?.values, [
-    [1],
-    [3],
-  ]);
-  t.ok(second.lines.some((line) => /Quarantined this node's old data/.test(line)));
-  first.start();
-  await until("three voters again", DEADLINE_MS, async () => {
-    const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
-    const clusters = new Set(statuses.map((status) => status?.cluster.id));
-    return clusters.size === 1 && statuses.every((status) => status !== null && votersIn(status) === 3)
-      ? true
-      : null;
-  });
-});
+    // According to its log, this node is still a voter of the old cluster.
+    second.start();
+    await second.untilStatus(
+      "it has the new data",
+      ({ raft }) => raft.leader?.name === "n3" && raft.appliedIndex > 0,
+    );
+    t.strictSame((await second.query("SELECT x FROM t ORDER BY x", "linearizable")).results?.[0]?.values, [
+      [1],
+      [3],
+    ]);
+    t.ok(second.lines.some((line) => /Quarantined this node's old data/.test(line)));
+    first.start();
+    await until("three voters again", DEADLINE_MS, async () => {
+      const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
+      const clusters = new Set(statuses.map((status) => status?.cluster.id));
+      return clusters.size === 1 && statuses.every((status) => status !== null && votersIn(status) === 3)
+        ? true
+        : null;
+    });
+  },
+);
 
-// SQLite commits once a minute, so a young cluster has nothing else after a power cut.
-t.test("a survivor with a whole log and empty databases has a copy to go on with", async (t) => {
+// SQLite commits once a minute, so after a power cut a young cluster has only its log.
+t.test("a survivor with a complete log and empty databases can recover", async (t) => {
   const [survivor] = await plugIn(t, 1);
   if (!survivor) throw new Error("one agent");
   const data = await DataDirectory.open(survivor.directory, systemRandom, clock);

@@ -15,7 +15,7 @@ const DEADLINE_MS = 120_000;
 
 const votersIn = ({ members }: AgentStatus): number => members.filter(({ role }) => role === "voter").length;
 
-/** Resolves once the broker repeats to newcomers that so many nodes are up. */
+/** Waits until the broker's retained messages say that `count` nodes are up. */
 async function untilKept(url: string, count: number): Promise<void> {
   const port = Number(new URL(url).port);
   const client = new MqttClient(() => connect(port, "127.0.0.1"), { reconnectPeriod: 0 });
@@ -31,7 +31,7 @@ async function untilKept(url: string, count: number): Promise<void> {
 }
 
 t.test(
-  "nodes that a site broker remembers from before a power cut are not there",
+  "presence that a site broker retained from before a power cut is ignored",
   { skip: (await needPrograms(MOSQUITTO)) ?? false },
   async (t) => {
     const [port = 0] = await freePorts(1);
@@ -52,29 +52,26 @@ t.test(
     await site.start();
     await untilKept(site.url, 3);
 
-    await t.test(
-      "for the box that comes back: it says what is lost, and goes on alone if told to",
-      async (t) => {
-        third.start();
-        const { cluster } = await third.untilStatus(
-          "it takes part, and the broker has told it of the others",
-          ({ links, cluster }) =>
-            cluster.votersReachable > 0 && links.some((link) => link.url === site.url && link.up),
-        );
-        t.equal(cluster.votersReachable, 1);
-        t.match(cluster, { health: /^no quorum: 1 of 3 voters/, problems: [/ unreachable/] });
-        const onceItKnowsWhoIsThere = (path: string) =>
-          until(path, DEADLINE_MS, async () => {
-            const answer = await third.administer(path);
-            return answer.code === "busy" ? null : answer;
-          });
-        t.match(await onceItKnowsWhoIsThere("/cluster/recover"), { status: 200 });
-        t.match(await third.execute(["INSERT INTO t VALUES (2)"]), { status: 200 });
-        t.match(await onceItKnowsWhoIsThere("/cluster/remove?node=n1"), { status: 200 });
-      },
-    );
+    await t.test("a returning box reports what is lost, and continues alone on request", async (t) => {
+      third.start();
+      const { cluster } = await third.untilStatus(
+        "it takes part, and has the others' presence from the broker",
+        ({ links, cluster }) =>
+          cluster.votersReachable > 0 && links.some((link) => link.url === site.url && link.up),
+      );
+      t.equal(cluster.votersReachable, 1);
+      t.match(cluster, { health: /^no quorum: 1 of 3 voters/, problems: [/ unreachable/] });
+      const onceItKnowsWhoIsThere = (path: string) =>
+        until(path, DEADLINE_MS, async () => {
+          const answer = await third.administer(path);
+          return answer.code === "busy" ? null : answer;
+        });
+      t.match(await onceItKnowsWhoIsThere("/cluster/recover"), { status: 200 });
+      t.match(await third.execute(["INSERT INTO t VALUES (2)"]), { status: 200 });
+      t.match(await onceItKnowsWhoIsThere("/cluster/remove?node=n1"), { status: 200 });
+    });
 
-    await t.test("for a new box: it waits for none of them", async (t) => {
+    await t.test("a new box does not wait for the old nodes", async (t) => {
       await site.kill();
       await third.kill();
       await site.start();

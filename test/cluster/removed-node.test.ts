@@ -15,7 +15,7 @@ import { until } from "./until.ts";
 const DEADLINE_MS = 60_000;
 const CLUSTER = "removing";
 
-t.test("a removed node does not come back with what it has", { timeout: 180_000 }, async (t) => {
+t.test("a removed node cannot rejoin with its old credentials", { timeout: 180_000 }, async (t) => {
   const key = await newKeyFile(t.testdir());
   const args = ["--cluster", CLUSTER, "--key", key, "--log-level", "debug"];
   const agents = await plugIn(t, 3, { args });
@@ -67,12 +67,12 @@ t.test("a removed node does not come back with what it has", { timeout: 180_000 
   t.notMatch(status.cluster.problems.join(), /trivet recover/);
   t.ok(
     status.links.every(({ up }) => !up),
-    "no broker lets it in",
+    "no broker accepts it",
   );
   t.equal((await first.status()).members.length, 2);
   t.match(await second.execute(["CREATE TABLE t (x)"]), { status: 200 });
 
-  await t.test("but with a join token", async () => {
+  await t.test("it can rejoin with a join token", async () => {
     await third.kill();
     const token = await operate(first, "token", "create");
     const [http = 0, mqtt = 0] = await freePorts(2);
@@ -80,13 +80,13 @@ t.test("a removed node does not come back with what it has", { timeout: 180_000 
     const again = new AgentProcess({ ...place, args: [...args, "--token", token] });
     again.start();
     t.teardown(() => again.kill());
-    await again.untilStatus("it is led", ({ raft }) => raft.leader !== null);
+    await again.untilStatus("it has a leader", ({ raft }) => raft.leader !== null);
     await first.untilStatus("all three belong to the cluster", ({ members }) => members.length === 3);
     const number = await untilOneKey([first, second, again], before + 1);
 
     const remove = (how: string) => first.administer(`/cluster/remove?node=${removed.id}${how}`);
     t.match(await remove(""), { status: 409, code: "node-alive" });
-    t.match(await remove("&force"), { status: 200 }, "one that runs, in whatever hands");
+    t.match(await remove("&force"), { status: 200 }, "a running node can be removed by force");
     await again.untilStatus("nobody talks to it", ({ raft }) => raft.leader === null);
     await untilOneKey([first, second], number + 1);
     await again.untilStatus("it knows why", ({ cluster }) =>

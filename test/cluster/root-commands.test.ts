@@ -10,7 +10,7 @@ import { KEYS_FILE } from "../../agent/security/keys/cluster-keys.ts";
 import { BUNDLE } from "./agent-process.ts";
 import { runTrivet } from "./run-trivet.ts";
 
-/** Commands that root runs, against an agent that somebody has taken over. */
+/** Tests commands that root runs against a compromised agent. */
 const skip = process.getuid?.() !== 0 && "it needs root";
 const AGENT_UID = 65_534;
 
@@ -33,7 +33,7 @@ t.test("trivet backup follows no link in the agent's backup directory", async (t
   t.ok(stderr.includes("title") && !stderr.includes("\u001b"), "an error cannot control the terminal");
 });
 
-t.test("trivet key show follows no link, and waits for no pipe", async (t) => {
+t.test("trivet key show does not follow links or block on a pipe", async (t) => {
   const directory = t.testdir({
     other: "",
     linked: { [KEYS_FILE]: t.fixture("symlink", "../other") },
@@ -47,7 +47,7 @@ t.test("trivet key show follows no link, and waits for no pipe", async (t) => {
   t.match(await runTrivet(["key", "show", "--data", join(directory, "piped")]), { code: Number });
 });
 
-t.test("root runs no agent in the data directory of another user", { skip }, async (t) => {
+t.test("root cannot run an agent in another user's data directory", { skip }, async (t) => {
   const data = t.testdir();
   await chown(data, AGENT_UID, AGENT_UID);
   const ended = await runTrivet(["agent", "--data", data, "--http", "127.0.0.1:0", "--mqtt", "off"]);

@@ -5,7 +5,7 @@ import { BUNDLE } from "./agent-process.ts";
 
 const DEADLINE_MS = 20_000;
 
-/** Runs `trivet` to its end, which must come by itself, with `input` on its standard input. */
+/** Runs `trivet` with `input` on its standard input, and waits for it to exit. */
 export async function runTrivet(
   args: readonly string[],
   options: {

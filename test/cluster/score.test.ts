@@ -11,7 +11,7 @@ import { until } from "./until.ts";
 
 const DEADLINE_MS = 60_000;
 
-/** What `trivet score` says of the agent's box, once `isMet`. */
+/** Resolves with the output of `trivet score` for the agent's box once it satisfies `isMet`. */
 function untilScored(agent: AgentProcess, isMet: (score: AgentScore) => boolean): Promise<AgentScore> {
   return until(`the score of ${agent.name}`, DEADLINE_MS, async () => {
     const { code, stdout } = await runTrivet(["score", "--json", "--api", agent.url]);
@@ -26,7 +26,7 @@ function figureOf({ dimensions }: AgentScore, name: string): string | undefined 
 
 const failures = (score: AgentScore): string => figureOf(score, "time between failures") ?? "";
 
-t.test("three agents measure their boxes, and tell one another", { timeout: 240_000 }, async (t) => {
+t.test("three agents measure their boxes and announce their scores", { timeout: 240_000 }, async (t) => {
   const cluster = await TestCluster.start(3, ["--label", "domain=rack-2", "--voter", "never"]);
   t.teardown(() => cluster.end());
   const [agent] = cluster.agents;
@@ -38,7 +38,7 @@ t.test("three agents measure their boxes, and tell one another", { timeout: 240_
   t.match(score, { mayVote: false, obstacles: [{ code: "voter-never" }], labels: { domain: "rack-2" } });
   t.notMatch(failures(score), /failure/);
 
-  await t.test("any node hears of it", async (t) => {
+  await t.test("every node learns the scores", async (t) => {
     const { node } = await agent.status();
     const bus = await openTestBus({
       ...{
@@ -61,7 +61,7 @@ t.test("three agents measure their boxes, and tell one another", { timeout: 240_
     t.match(notes, Array(3).fill({ ineligible: ["voter-never"], labels: { domain: "rack-2" } }));
   });
 
-  await t.test("a kill -9 is remembered, a stop is none", async (t) => {
+  await t.test("a kill -9 counts as a crash, but a clean stop does not", async (t) => {
     await agent.kill();
     agent.start();
     t.match(failures(await untilScored(agent, (found) => found.score !== null)), /, 1 failure\)$/);

@@ -15,7 +15,7 @@ const [PIN, PASSWORD] = ["the-pin-of-the-till", "the-password-of-the-site"];
 const APP = "/objects/fleet-app/-/till";
 const skip = (await needPrograms({ ...MOSQUITTO, openssl: "openssl" })) ?? false;
 
-/** Each shows something to at least one role below `admin`, or would if it leaked. */
+/** Each path shows something to at least one role below `admin`, or would if it leaked. */
 const PATHS = [
   ...["/status", "/nodes", "/overview", "/score", "/metrics", "/fleet", "/settings", "/db/backup"],
   ...["/db/backup?fmt=sql", "/objects?watch&from=0", "/objects/fleet", "/objects/fleet/-/enrolment"],
@@ -55,7 +55,7 @@ t.test("a site without a cluster key, and with default settings", { skip, timeou
   const [agent] = await plugIn(t, 1, { args });
   if (agent === undefined) throw new Error("there is no agent");
   agent.start();
-  /** Of a watch, it reads the first lines. */
+  /** For a watch, this reads only the first lines. */
   const get = async (path: string, token: string | null = null) => {
     const headers = token === null ? {} : { authorization: `Bearer ${token}` };
     const response = await fetch(`${agent.url}${path}`, { headers });
@@ -143,7 +143,7 @@ t.test("a site without a cluster key, and with default settings", { skip, timeou
     t.notMatch(report, new RegExp(`${PIN}|${PASSWORD}`));
   });
 
-  await t.test("says so if a value was sealed for the key that it had before", async (t) => {
+  await t.test("reports a value that was sealed for its previous key", async (t) => {
     await runTrivet(["fleet", "rekey", "0421"], { cwd: desk });
     // It fails, since the broker does not know the new password.
     await runTrivet(["fleet", "join", join(desk, "0421.site"), ...agent.adminFlags]);

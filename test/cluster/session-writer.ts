@@ -2,20 +2,17 @@ import type { AgentProcess } from "./agent-process.ts";
 
 const REQUEST_MS = 5_000;
 
-/** What a session's client sends: the id is new with each write, the attempt with each time that it is sent. */
+/** Sends one write of a session. `id` changes with each write, and `attempt` with each retry. */
 export type SendWrite = (
   agent: AgentProcess,
   write: { readonly id: number; readonly attempt: number; readonly guard: string },
 ) => Promise<Response>;
 
-/**
- * A client that writes one id after the other in a session of its own, and sends each again, through another node, until it is
- * acknowledged.
- */
+/** A client that writes consecutive IDs in its own session, and retries each write through another node until it is acknowledged. */
 export class SessionWriter {
   /** Ids in order, each with the attempt that was acknowledged. */
   readonly acknowledged: { readonly id: number; readonly attempt: number }[] = [];
-  /** Answers that no client with a session should get. */
+  /** Responses that a client with a session should never get. */
   readonly refusals: string[] = [];
   readonly #agents: readonly AgentProcess[];
   readonly #firstId: number;
@@ -61,7 +58,7 @@ export class SessionWriter {
     }
   }
 
-  /** Of the next node that answers within the time; null if this one did not. */
+  /** Sends a request to the next node. Resolves with null if that node does not respond in time. */
   async #ask(
     send: (agent: AgentProcess) => Promise<Response>,
   ): Promise<{ readonly status: number; readonly body: unknown } | null> {
@@ -71,7 +68,7 @@ export class SessionWriter {
       const response = await send(agent);
       return { status: response.status, body: await response.json() };
     } catch {
-      // A node that is down refuses at once: let others run.
+      // A node that is down refuses the connection immediately, so yield to the event loop.
       await new Promise((resolve) => setImmediate(resolve));
       return null;
     }
@@ -79,8 +76,8 @@ export class SessionWriter {
 }
 
 /**
- * A row without a key, so that one that is applied twice shows, with the attempt that was applied. Some clients hang up early:
- * kills alone do not lose many answers.
+ * Inserts a row with the attempt number and no key, so a write that is applied twice shows up. Some requests are aborted early,
+ * because kills alone lose too few responses.
  */
 export const insertKept: SendWrite = (agent, { id, attempt, guard }) =>
   fetch(`${agent.url}/db/execute?timeout=3s&${guard}`, {
@@ -89,7 +86,7 @@ export const insertKept: SendWrite = (agent, { id, attempt, guard }) =>
     signal: AbortSignal.timeout(attempt === 1 && id % 3 === 0 ? 1 + 2 * (id % 20) : REQUEST_MS),
   });
 
-/** An object that is written over and over, so that a change that is applied twice shows in its history. */
+/** Overwrites an object repeatedly, so a change that is applied twice shows up in its history. */
 export const putNote: SendWrite = (agent, { id, attempt, guard }) =>
   fetch(`${agent.url}/objects/note/-/n${id % 10}?timeout=3s&${guard}`, {
     method: "PUT",

@@ -4,12 +4,12 @@ import { flipInRow } from "./flip-in-row.ts";
 import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
-/** So little that no log makes the databases anew. */
+/** Small enough that the databases cannot be rebuilt from the log. */
 const RETAIN_BYTES = 64 * 1024;
 const DEADLINE_MS = 60_000;
 const WRITES = 40;
 const ROWS_PER_WRITE = 10;
-/** In every row, behind its number. */
+/** Every row contains this text after its number. */
 const TEXT = "x".repeat(400);
 const CONTENT = "SELECT id, body FROM kept ORDER BY id";
 
@@ -18,7 +18,7 @@ for (const [what, damaged] of [
   ["two of three agents", 2],
 ] as const)
   t.test(
-    `a bit flips in a row of ${what} while they are down: nobody gets it`,
+    `a bit flips in a row of ${what} while they are down: the bad row is never served`,
     { timeout: 150_000 },
     async (t) => {
       const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
@@ -36,23 +36,23 @@ for (const [what, damaged] of [
       const before = await cluster.untilEqual();
       t.ok(
         before.every(({ raft }) => raft.firstIndex > 1),
-        "no log makes them anew",
+        "the databases cannot be rebuilt from any log",
       );
-      // Also the one that led, and is likely to lead again.
+      // The victims include the previous leader, which is likely to be elected again.
       const victims = [leader, ...cluster.agents.filter((agent) => agent !== leader)].slice(0, damaged);
       await Promise.all(cluster.agents.map((agent) => agent.stop()));
       for (const victim of victims) await flipInRow(join(victim.directory, "app.db"), bodyOf(17));
 
       for (const agent of cluster.agents) agent.start();
       for (const victim of victims) {
-        await until("another copy has come", DEADLINE_MS, async () =>
+        await until("a snapshot has arrived", DEADLINE_MS, async () =>
           victim.lines.some((line) => /Snapshot installed.*doubtful/.test(line)) ? true : null,
         );
         t.ok(victim.lines.some((line) => /app\.db: checksum mismatch on page \d+/.test(line)));
       }
       for (const agent of cluster.agents)
         await agent.untilStatus(
-          "is whole again",
+          "is repaired",
           ({ raft, node, cluster }) =>
             raft.leader !== null &&
             raft.replicaDamage === null &&
@@ -63,7 +63,7 @@ for (const [what, damaged] of [
       t.strictSame(
         after.map(({ node }) => node.memberId),
         before.map(({ node }) => node.memberId),
-        "they are the members that they were",
+        "they are still the same members",
       );
       t.match(await leader.execute([["INSERT INTO kept VALUES (?, ?)", -1, "after"]]), { status: 200 });
       await cluster.untilEqual();

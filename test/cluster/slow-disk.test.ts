@@ -8,9 +8,9 @@ import { until } from "./until.ts";
 
 t.setTimeout(1_800_000);
 
-/** Each box has to stay for a while before it votes. */
+/** Each box has to be up for a while before it gets a vote. */
 const START_DEADLINE_MS = 180_000;
-/** A slow disk shows within 90 seconds, and a box has to be better for 5 minutes, in which nothing else is changed. */
+/** A slow disk is detected within 90 seconds. Another box then has to score better for 5 minutes, with no other change in that time. */
 const SWAP_DEADLINE_MS = 900_000;
 const WRITE_EVERY_MS = 500;
 
@@ -39,7 +39,7 @@ t.test("a voter whose disk becomes slow gives its vote to a better box", { skip 
   let written = 0;
   const startMs = performance.now();
   let nextMs = startMs;
-  await until(`${slow.name} votes no more`, SWAP_DEADLINE_MS, async () => {
+  await until(`${slow.name} is no longer a voter`, SWAP_DEADLINE_MS, async () => {
     if (performance.now() >= nextMs) {
       nextMs += WRITE_EVERY_MS;
       written += 1;

@@ -2,14 +2,14 @@ import fs from "node:fs";
 import { syncBuiltinESMExports } from "node:module";
 
 /**
- * To be loaded into an agent (`node --import`): its log's disk is slow while there is a file beside the data directory with `-slow` at the
- * end of its name. Nothing in the agent knows of it.
+ * Load this into an agent with `node --import`. It slows down the log's disk while a file named after the data directory plus
+ * `-slow` exists. The agent needs no support for it.
  */
 const SYNC_MS = 250;
 
 const marker = `${process.argv[process.argv.indexOf("--data") + 1]}-slow`;
 
-/** See proc(5). */
+/** True if `fd` was opened for synchronous writes. See proc(5). */
 function syncsItself(fd: number): boolean {
   const [, flags = ""] = /^flags:\s+(\d+)/m.exec(fs.readFileSync(`/proc/self/fdinfo/${fd}`, "latin1")) ?? [];
   return (Number.parseInt(flags, 8) & fs.constants.O_DSYNC) !== 0;

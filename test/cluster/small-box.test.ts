@@ -48,7 +48,7 @@ t.test("an agent with 256 MB", { skip, timeout: 900_000 }, async (t) => {
       timeoutMs: 600_000,
     });
 
-  await t.test("refuses to sort 240 MB, and lives", async (t) => {
+  await t.test("refuses to sort 240 MB, and survives", async (t) => {
     const sorted = `${series(2_400)} SELECT zeroblob(100000) || i AS a FROM n ORDER BY 1`;
     const refusal = { code: "query-failed", error: /out of memory/ };
     t.match(await agent.post("/db/query?timeout=25s", JSON.stringify([sorted])), refusal);

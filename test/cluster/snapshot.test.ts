@@ -5,12 +5,12 @@ import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
 const RETAIN_BYTES = 64 * 1024;
-/** So much that a snapshot takes many pieces: the kills fall into its middle. Each row is more than the log retains. */
+/** Enough data that a snapshot takes many chunks, so the kills happen mid-transfer. Each row is larger than the log retains. */
 const BALLAST_ROWS = 24;
 const BALLAST_BYTES = 400_000;
 
 t.test(
-  "a member that was down for long gets a snapshot while writes go on, whoever is killed meanwhile",
+  "a member that was down for a long time gets a snapshot under load, even if nodes are killed meanwhile",
   { timeout: 240_000 },
   async (t) => {
     const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
@@ -28,7 +28,7 @@ t.test(
       await leader.execute([["INSERT INTO ballast VALUES (?, ?)", row, `${row} `.repeat(BALLAST_BYTES / 3)]]);
     const writers = startWriters(cluster.agents.filter((agent) => agent !== away));
     t.teardown(() => stopWriters(writers));
-    await leader.untilStatus("the log begins behind what the others have", ({ raft }) => {
+    await leader.untilStatus("the log starts after the others' last entry", ({ raft }) => {
       return raft.firstIndex > behind + 1;
     });
 
@@ -38,13 +38,13 @@ t.test(
       await untilReceiving(away);
       await away.kill();
     }
-    // Then its source, which leads.
+    // Then kill the sender, which is the leader.
     away.start();
     await untilReceiving(away);
     const source = await leaderAmong(cluster.agents.filter((agent) => agent !== away));
     await source.kill();
-    // Only once it has a copy is there a majority that can commit.
-    await away.untilStatus("the copy is there", ({ raft }) => {
+    // A majority can only commit once this node has the snapshot.
+    await away.untilStatus("the snapshot is installed", ({ raft }) => {
       return raft.replicaFault === null && raft.snapshot === null && raft.appliedIndex > behind;
     });
     source.start();
@@ -56,11 +56,11 @@ t.test(
     await stopWriters(writers);
     const statuses = await cluster.untilEqual();
     for (const { raft } of statuses) t.ok(raft.firstIndex > behind, `a log begins at ${raft.firstIndex}`);
-    // A transaction may come on top before the next checkpoint has made room.
+    // The log may exceed its limit by one transaction until the next checkpoint frees space.
     t.ok(Math.max(...bytes) < 4 * RETAIN_BYTES, `the logs take ${bytes} bytes`);
 
     const contents = await Promise.all(cluster.agents.map(contentOf));
-    t.equal(new Set(contents).size, 1, "the copies are the same");
+    t.equal(new Set(contents).size, 1, "the replicas are identical");
     await checkKept(t, cluster.agents, writers);
     const acknowledged = writers.reduce((sum, writer) => sum + writer.acknowledged.length, 0);
     t.ok(acknowledged > 20, `${acknowledged} rows were written meanwhile`);
@@ -68,7 +68,7 @@ t.test(
   },
 );
 
-/** In the middle: something has come, not all of it. */
+/** Waits until the agent has received part of a snapshot. */
 async function untilReceiving(agent: AgentProcess): Promise<void> {
   await agent.untilStatus("a snapshot is on its way", ({ raft: { snapshot } }) => {
     return snapshot !== null && snapshot.receivedBytes > 0 && snapshot.receivedBytes < snapshot.totalBytes;

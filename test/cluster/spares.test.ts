@@ -12,7 +12,7 @@ const KILLS = 3;
 const NOTE_IDS = 10_000_000;
 const DEADLINE_MS = 30_000;
 
-/** Three voters, and a node that is to hold no data: it may never vote, and the cluster has copies enough. */
+/** Starts three voters and a spare. The spare holds no data because it may never vote and the cluster has enough replicas. */
 async function startWithSpare(): Promise<{ readonly cluster: TestCluster; readonly spare: AgentProcess }> {
   const cluster = await TestCluster.start(3, ["--placement", "auto"]);
   const brokers = await Promise.all(cluster.agents.map(async (agent) => (await agent.status()).node.broker));
@@ -25,7 +25,7 @@ async function startWithSpare(): Promise<{ readonly cluster: TestCluster; readon
   return { cluster, spare };
 }
 
-/** Each has so many more writes acknowledged. */
+/** Waits until each writer has had `more` further writes acknowledged. */
 function untilMore(writers: readonly SessionWriter[], more: number): Promise<true> {
   const counts = writers.map(({ acknowledged }) => acknowledged.length + more);
   return until(`${more} more writes`, DEADLINE_MS, async () =>
@@ -101,7 +101,7 @@ t.test("a node without data serves the whole API, also while leaders are killed"
   );
   await watcher.stop();
   const seen = watcher.seen.filter(({ name }) => name.startsWith("n")).map(({ body }) => JSON.parse(body)[0]);
-  t.strictSame(seen, written, "the watch has no gap and no double");
+  t.strictSame(seen, written, "the watch has no gaps or duplicates");
   t.strictSame(watcher.failures, []);
   t.comment(`${ids.length} rows, ${written.length} notes, ${watcher.resumed} resumed watches`);
 });

@@ -22,7 +22,7 @@ t.test(
     agent.start();
     await agent.untilStatus("it leads", ({ raft }) => raft.role === "leader");
     const history = join(dirname(agent.directory), "history");
-    // Gives the program a terminal, which a test has not.
+    // `script` gives the program a terminal, which a test does not have.
     const terminal = spawn(
       "script",
       ["-qec", `${process.execPath} ${BUNDLE} sql --api ${agent.url}`, "/dev/null"],
@@ -35,7 +35,7 @@ t.test(
     terminal.stdout.on("data", (chunk: Buffer) => {
       shown += chunk;
     });
-    /** Types a line, and waits until `answer` is shown behind it. */
+    /** Types a line and waits until `answer` appears after it. */
     const type = async (line: string, answer: string, end = "\n"): Promise<void> => {
       const before = shown.length;
       terminal.stdin.write(`${line}${end}`);

@@ -12,8 +12,8 @@ import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
 /**
- * Every cut starts an agent, so `npm test` takes some of them, odd and even, in headers and in payloads (the tests of
- * the log take every byte); `npm test -- cuts` takes all.
+ * Each truncation starts an agent, so `npm test` takes a sample: odd and even offsets, in headers and in payloads. The log's own
+ * tests cover every byte, and so does `npm test -- cuts`.
  */
 const IS_EVERY_CUT = process.env["TRIVET_EVERY_CUT"] === "1";
 const CUT_STRIDE = 29;
@@ -36,7 +36,7 @@ t.test(
       t.match(await runTrivet(["agent", "--http", "nowhere"]), { code: 78, stderr: /--http/ });
     });
 
-    await t.test("a port that another program has", async (t) => {
+    await t.test("a port that is in use", async (t) => {
       const server = createServer();
       await new Promise<void>((resolve) => server.listen({ host: "127.0.0.1", port: 0 }, resolve));
       t.teardown(() => new Promise((resolve) => server.close(resolve)));
@@ -80,7 +80,7 @@ t.test(
         const answer = await runTrivet(["agent", "--data", foreign, ...anyPorts], options);
         t.match(answer, { code: 78, stderr: /Cannot use the data directory .* \(EACCES\)/ });
 
-        // What an agent of root leaves after a kill: a socket that nobody has open, and its files.
+        // Recreate what an agent run by root leaves after a kill: a stale socket and its files.
         const killed = createServer().listen(join(foreign, "left"));
         await once(killed, "listening");
         await rename(join(foreign, "left"), join(foreign, "lock"));
@@ -94,7 +94,7 @@ t.test(
         await rm(join(foreign, "lock"));
         t.match(await start(), { code: 78, stderr: new RegExp(`foreign/keys.json ${remedy}`) });
         await rm(join(foreign, "keys.json"));
-        t.match(await start(), { stderr: /--mqtt/ }, "then it comes as far as its broker");
+        t.match(await start(), { stderr: /--mqtt/ }, "then it gets as far as starting its broker");
       },
     );
   },
@@ -131,7 +131,7 @@ t.test("one agent and its data directory", { timeout: IS_EVERY_CUT ? 1_800_000 :
   await t.test("a second agent on the same directory is refused", async (t) => {
     const second = ["agent", "--data", agent.directory, "--http", "127.0.0.1:0", "--mqtt", "127.0.0.1:0"];
     t.match(await runTrivet(second), { code: 78, stderr: /is in use by another agent/ });
-    t.match(await agent.status(), { raft: { role: "leader" } }, "the first one goes on");
+    t.match(await agent.status(), { raft: { role: "leader" } }, "the first one keeps running");
   });
 
   await t.test("a log whose last record is cut at any byte: nothing acknowledged is lost", async (t) => {
@@ -188,29 +188,32 @@ t.test("one agent and its data directory", { timeout: IS_EVERY_CUT ? 1_800_000 :
       const answer = await startOn(copy);
       t.match(answer, { code: 78, stderr: /log/ }, `${content.length} bytes of zeros`);
     }
-    // Also where the databases do not give it away.
+    // This also holds when the databases do not reveal the loss.
     for (const file of ["app.db", "app.db-wal", "state.db", "state.db-wal"])
       await rm(join(copy, file), { force: true });
     const answer = await startOn(copy);
     t.match(answer, { code: 78, stderr: /the log in raft\/ is empty/ });
   });
 
-  await t.test("after a power cut, the first backup of the own copy has what the log has", async (t) => {
-    for (const file of ["app.db-wal", "state.db-wal"]) await rm(join(agent.directory, file));
-    agent.start();
-    const backup = await until("a backup", 60_000, async () => {
-      const answer = await fetch(`${agent.url}/db/backup?noleader&fmt=sql`).catch(() => null);
-      return answer?.status === 200 ? answer.text() : null;
-    });
-    t.equal(backup.match(/^INSERT INTO "kept"/gm)?.length, 21);
-    await agent.kill();
-  });
+  await t.test(
+    "after a power cut, the first backup of the local replica includes everything in the log",
+    async (t) => {
+      for (const file of ["app.db-wal", "state.db-wal"]) await rm(join(agent.directory, file));
+      agent.start();
+      const backup = await until("a backup", 60_000, async () => {
+        const answer = await fetch(`${agent.url}/db/backup?noleader&fmt=sql`).catch(() => null);
+        return answer?.status === 200 ? answer.text() : null;
+      });
+      t.equal(backup.match(/^INSERT INTO "kept"/gm)?.length, 21);
+      await agent.kill();
+    },
+  );
 
-  await t.test("an agent goes on when nobody reads its log any more", async (t) => {
+  await t.test("an agent keeps running when its log output is no longer read", async (t) => {
     agent.start();
     await cluster.untilLed();
     agent.closeLog();
-    // Each makes it say something: another link, another client, and at last its own stop.
+    // Each of these makes the agent log something: a new link, a new client, and finally its own shutdown.
     t.match(await agent.execute(["INSERT INTO kept VALUES (22)"]), { status: 200 });
     t.equal(await agent.stop(), 0);
   });
@@ -222,7 +225,7 @@ t.test("one agent and its data directory", { timeout: IS_EVERY_CUT ? 1_800_000 :
   }
 });
 
-/** The newest segment that holds something, and where its zeros begin. */
+/** The newest non-empty segment, and the offset where its trailing zeros begin. */
 async function readSegment(directory: string): Promise<{ name: string; bytes: Buffer; end: number }> {
   for (const name of (await readdir(join(directory, "raft"))).sort().reverse()) {
     const bytes = await readFile(join(directory, "raft", name));
@@ -261,12 +264,12 @@ function range(from: number, to: number): readonly number[] {
   return Array.from({ length: Math.max(0, to - from + 1) }, (_, nth) => from + nth);
 }
 
-/** All but the lock, which is a socket. */
+/** Copies everything except the lock, which is a socket. */
 function copyData(from: string, to: string): Promise<void> {
   return cp(from, to, { recursive: true, filter: (path) => basename(path) !== "lock" });
 }
 
-/** An agent that is expected to end by itself. */
+/** Starts an agent that is expected to exit by itself. */
 function startOn(directory: string): ReturnType<typeof runTrivet> {
   return runTrivet(["agent", "--data", directory, "--http", "127.0.0.1:0", "--mqtt", "127.0.0.1:0"]);
 }

@@ -66,7 +66,7 @@ t.test(
     const { lastIndex } = (await behind.status()).raft;
     await behind.kill();
     await leader.execute(["CREATE TABLE t (a)"]);
-    // A snapshot of a few pieces gets through by luck.
+    // A snapshot of only a few chunks could get through by luck.
     for (let row = 0; row < 30; row++)
       await leader.execute([["INSERT INTO t VALUES (?)", "x".repeat(100_000)]]);
     await leader.untilStatus("the log is compacted", ({ raft }) => raft.firstIndex > lastIndex + 1);

@@ -6,40 +6,37 @@ import { systemRandom as random } from "../../agent/platform/random.ts";
 import { identityOf, openTestBus } from "../bus/bus-fixture.ts";
 import { plugIn } from "./plug-in.ts";
 
-/** An agent looks around twice a second. */
+/** An agent reconciles twice a second. */
 const LOOKS_MS = 3_000;
 
-t.test(
-  "a node keeps what it holds where nobody answers for the cluster that goes on from its own",
-  async (t) => {
-    const [agent] = await plugIn(t, 1);
-    if (agent === undefined) throw new Error("one agent");
-    agent.start();
-    const { cluster, node } = await agent.untilStatus("it leads", ({ raft }) => raft.role === "leader");
-    await agent.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]);
-    const { nodeId, identity } = identityOf("0");
-    const bus = await openTestBus({
-      ...{
-        cluster: cluster.name,
-        nodeId,
-        identity,
-        session: 1,
-        keepSession: async () => undefined,
-        listen: null,
-      },
-      ...{ seeds: [node.broker ?? ""], clock, random, logger: { log: () => undefined } },
-    });
-    t.teardown(() => bus.close());
-    bus.announce({
-      ...{ name: "old tale", version: "1", memberId: `${nodeId}.00000001`, api: null, broker: null },
-      ...{ clusterId: successorOf(cluster.id ?? "", random), role: "voter" },
-      ...{ raft: { term: 9, commit: 9, leader: nodeId }, extra: { cluster: { isBlank: false, size: 1 } } },
-    });
-    await agent.untilStatus("it has heard of that", ({ cluster: { problems } }) =>
-      problems.join().includes("old tale"),
-    );
-    await delay(LOOKS_MS);
-    t.equal((await agent.status()).cluster.id, cluster.id);
-    t.strictSame(await agent.rows("SELECT x FROM t"), [[1]]);
-  },
-);
+t.test("a node keeps its data if the claimed successor of its cluster does not respond", async (t) => {
+  const [agent] = await plugIn(t, 1);
+  if (agent === undefined) throw new Error("one agent");
+  agent.start();
+  const { cluster, node } = await agent.untilStatus("it leads", ({ raft }) => raft.role === "leader");
+  await agent.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]);
+  const { nodeId, identity } = identityOf("0");
+  const bus = await openTestBus({
+    ...{
+      cluster: cluster.name,
+      nodeId,
+      identity,
+      session: 1,
+      keepSession: async () => undefined,
+      listen: null,
+    },
+    ...{ seeds: [node.broker ?? ""], clock, random, logger: { log: () => undefined } },
+  });
+  t.teardown(() => bus.close());
+  bus.announce({
+    ...{ name: "old tale", version: "1", memberId: `${nodeId}.00000001`, api: null, broker: null },
+    ...{ clusterId: successorOf(cluster.id ?? "", random), role: "voter" },
+    ...{ raft: { term: 9, commit: 9, leader: nodeId }, extra: { cluster: { isBlank: false, size: 1 } } },
+  });
+  await agent.untilStatus("it has seen the claim", ({ cluster: { problems } }) =>
+    problems.join().includes("old tale"),
+  );
+  await delay(LOOKS_MS);
+  t.equal((await agent.status()).cluster.id, cluster.id);
+  t.strictSame(await agent.rows("SELECT x FROM t"), [[1]]);
+});

@@ -7,7 +7,7 @@ import { until } from "./until.ts";
 
 t.setTimeout(900_000);
 
-/** Longer than the planner waits before it gives up the place of a voter that nobody can take. */
+/** Longer than the planner waits before it drops a voter that it cannot replace. */
 const SETTLED_DEADLINE_MS = 180_000;
 const WRITE = "?timeout=20s";
 
@@ -25,7 +25,7 @@ class Boxes {
     return this.#agents.filter((agent) => agent.isRunning);
   }
 
-  /** Resolves with what the leader tells once all follow it, and `voters` of them vote, all there. */
+  /** Resolves with the leader's status once all nodes follow it and it has `voters` reachable voters. */
   untilSettled(voters: number, standbys: number): Promise<AgentStatus> {
     return until(`${voters} voters and ${standbys} standbys`, SETTLED_DEADLINE_MS, async () => {
       const statuses = await Promise.all(this.running.map((agent) => agent.status().catch(() => null)));
@@ -43,7 +43,7 @@ class Boxes {
     return members.flatMap(({ name }) => this.#agents.find((agent) => agent.name === name) ?? []);
   }
 
-  /** Through any that is left. */
+  /** Writes through any remaining node. */
   async write(test: Test): Promise<void> {
     this.#written += 1;
     const [agent] = this.running;
@@ -77,7 +77,7 @@ t.test("ten boxes plugged in at once, then lost one after the other", { skip }, 
   await Promise.all(both.map((agent) => agent.kill()));
   await boxes.write(t);
 
-  // Eight are left, then seven, and so on, down to one: of two, the one that votes cannot be lost.
+  // Go from eight boxes down to one. When two are left, the only voter must not be the one that is lost.
   for (let left = 8; left > 1; left--) {
     const voters = Math.min(5, left % 2 === 1 ? left : left - 1);
     const standbys = Math.min(left - voters, (voters - 1) / 2 + 1);

@@ -86,7 +86,7 @@ export class TestCluster {
     }
   }
 
-  /** Every running agent follows the same leader, which knows itself to be one. Resolves with it. */
+  /** Waits until every running agent follows the same leader, which considers itself leader too. Resolves with the leader. */
   untilLed(): Promise<AgentProcess> {
     return until("one leader that all follow", this.#deadlineMs, async () => {
       const running = this.agents.filter((agent) => agent.isRunning);
@@ -99,7 +99,7 @@ export class TestCluster {
     });
   }
 
-  /** Every running agent has applied all that any of them has in its log. */
+  /** Waits until every running agent has applied every entry that any of them has. */
   untilEqual(): Promise<readonly AgentStatus[]> {
     return until("equal applied indexes", this.#deadlineMs, async () => {
       const running = this.agents.filter((agent) => agent.isRunning);
@@ -127,7 +127,7 @@ export class TestCluster {
     return Math.max(...this.agents.map(({ deadlineMs }) => deadlineMs));
   }
 
-  /** Ends every process and removes the data. */
+  /** Kills every process and removes the data. */
   async end(): Promise<void> {
     await Promise.all(this.agents.filter((agent) => agent.isRunning).map((agent) => agent.kill()));
     await rm(this.directory, { recursive: true, force: true });

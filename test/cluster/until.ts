@@ -1,14 +1,14 @@
 import { setTimeout as delay } from "node:timers/promises";
 
-/** Between two polls, at first. */
+/** The initial polling interval. */
 export const POLL_MS = 15;
 /** A long wait polls less often, as a share of the time waited: each poll costs CPU that other tests need. */
 const POLL_SHARE = 0.02;
 const POLL_MS_MAX = 250;
 
 /**
- * Resolves with the first value other than null that `look` gives. For what another process does and does not announce:
- * looks again until the deadline.
+ * Polls `look` until it returns a value other than null, or the deadline passes. Use it for changes that another process does not
+ * announce.
  */
 export async function until<T>(what: string, deadlineMs: number, look: () => Promise<T | null>): Promise<T> {
   const startMs = performance.now();

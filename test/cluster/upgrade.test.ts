@@ -34,7 +34,7 @@ async function buildNext(directory: string): Promise<string> {
   return join(directory, "dist/trivet.mjs");
 }
 
-t.test("a cluster is upgraded box by box while clients write, and one box goes back", async (t) => {
+t.test("a cluster is upgraded box by box while clients write, and one box is downgraded", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-upgrade-"));
   const before = [BUNDLE, "agent"];
   const now = [await buildNext(join(directory, "next")), "agent", "--upgrade-delay", "0"];
@@ -54,7 +54,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box goes b
       args,
       program,
     });
-    /** As a package does it. */
+    /** Installs a release the way a package upgrade does. */
     const install = async (release: readonly string[]): Promise<void> => {
       if (agent.isRunning) t.equal(await agent.stop(), 0, `${name} stops cleanly`);
       program.splice(0, program.length, ...release);
@@ -108,7 +108,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box goes b
       t.strictSame(await agent.rows("SELECT 1"), [[1]]);
     }
     t.equal(lists.size, 1, "all have the same objects");
-    // From the very beginning: each release reads the history that the other wrote.
+    // Watch from the first revision, so that each release reads the history that the other wrote.
     const late = boxes.map(({ agent }) => new Watcher([agent]));
     try {
       for (const { seen, failures } of [...watchers, ...late]) {
@@ -120,13 +120,13 @@ t.test("a cluster is upgraded box by box while clients write, and one box goes b
     }
     for (const { acknowledged, agent } of writers) {
       const count = acknowledged.length;
-      await agent.untilStatus("writes on", () => acknowledged.length > count);
+      await agent.untilStatus("writes continue", () => acknowledged.length > count);
     }
   };
   const upgraded = new RegExp(`All nodes run this release.*format\\W+${NEXT_FORMAT}`);
   const isClosed = (): boolean => agents.some(({ lines }) => lines.some((line) => upgraded.test(line)));
 
-  // The spare is newer than all members at first, and older than all at last.
+  // The spare starts out newer than all members and ends up older than all of them.
   const steps = [
     [spare, now],
     [n1, now],
@@ -147,7 +147,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box goes b
   await useAll();
 
   await n1.install(before);
-  t.equal(await n1.agent.exited(), 1, "now the release before refuses the data");
+  t.equal(await n1.agent.exited(), 1, "the previous release now refuses the data");
   t.match(n1.agent.lines.slice(-5).join("\n"), /needs a newer release/);
   await n1.install(now);
   await cluster.untilLed();
@@ -158,7 +158,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box goes b
   await checkKept(t, agents, writers);
   t.strictSame(cluster.termsWithSeveralLeaders(), new Map());
   for (const agent of agents) {
-    t.strictSame((await agent.status()).node.troubles, [], `${agent.name} has no troubles`);
+    t.strictSame((await agent.status()).node.troubles, [], `${agent.name} reports no problems`);
     t.strictSame(
       agent.lines.filter((line) => /differs|diverged/.test(line)),
       [],

@@ -18,7 +18,7 @@ export class Volume {
     this.path = join(directory, "mounted");
   }
 
-  /** Why this machine cannot have one; false if it can. */
+  /** The reason why this machine cannot create a volume, or false if it can. */
   static async whyNot(): Promise<string | false> {
     try {
       await (await Volume.create(8)).end();
@@ -36,7 +36,7 @@ export class Volume {
       await mkdir(volume.path);
       await (await open(image, "w")).close();
       await truncate(image, mib * MIB);
-      // Without a journal and reserved blocks: what is free is what is there.
+      // With no journal and no reserved blocks, all free space is usable.
       await run("mkfs.ext4", ["-q", "-F", "-m", "0", "-O", "^has_journal", image]);
       await run("mount", ["-o", "loop", image, volume.path]);
       return volume;
@@ -61,7 +61,7 @@ export class Volume {
         await file.write(block.subarray(0, Math.min(block.length, bytes - done)));
       await file.sync();
     } catch (error) {
-      // Somebody else was faster: full is what it was to be.
+      // Another writer filled the disk first, which is fine.
       if (!(error instanceof Error && "code" in error && error.code === "ENOSPC")) throw error;
     } finally {
       await file.close();
@@ -72,7 +72,7 @@ export class Volume {
     await rm(join(this.path, "ballast"));
   }
 
-  /** Nothing may have a file of it open. */
+  /** No file on the volume may be open. */
   async end(): Promise<void> {
     await run("umount", [this.path]);
     await rm(this.#directory, { recursive: true });

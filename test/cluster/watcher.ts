@@ -17,12 +17,12 @@ export interface Seen {
   readonly body: string;
 }
 
-/** A client that follows all objects through one node, and goes on through the next one, from the last revision that it was told, when that one is gone. */
+/** A client that watches all objects through one node. If that node goes away, it resumes from its last revision through the next node. */
 export class Watcher {
   readonly seen: Seen[] = [];
-  /** How often it went on through another node. */
+  /** How often it resumed through another node. */
   resumed = 0;
-  /** Lines that told of an error, or answers that were none. */
+  /** Error lines and unexpected responses. */
   readonly failures: string[] = [];
   readonly #agents: readonly AgentProcess[];
   readonly #abort = new AbortController();
@@ -56,7 +56,7 @@ export class Watcher {
       try {
         await this.#follow(`${this.#agent?.url}/objects?watch&from=${this.#revision}`);
       } catch {
-        // It is down, or was killed: the next one.
+        // The node is down or was killed, so try the next one.
         await new Promise((resolve) => setImmediate(resolve));
       }
     }
@@ -67,7 +67,7 @@ export class Watcher {
     const response = await fetch(url, { signal });
     if (response.status !== 200 || response.body === null) {
       const text = await response.text();
-      // 504: that node is behind, and did not catch up with this place in time.
+      // 504 means that the node lags and did not reach this revision in time.
       if (response.status !== 503 && response.status !== 504)
         this.failures.push(`${response.status} ${text}`);
       return;
@@ -81,7 +81,7 @@ export class Watcher {
         return;
       }
       for (const { object } of told.events) {
-        // The cluster's own.
+        // Skip the cluster's own objects.
         if (object.kind === "node" || object.kind === "time-zone") continue;
         const body = Buffer.from(object.body ?? "", "base64").toString();
         this.seen.push({ revision: told.revision, name: object.name, body });

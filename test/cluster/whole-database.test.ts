@@ -10,14 +10,14 @@ import { runTrivet } from "./run-trivet.ts";
 import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
-/** Some 20 MiB: dozens of entries. */
+/** About 20 MiB, which takes dozens of entries. */
 const ROWS = 40_000;
 const FILL = `WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 10000)
   INSERT INTO sale (what) SELECT hex(randomblob(250)) FROM n`;
 
 const SUMS = "SELECT count(*), sum(id), min(what), max(what) FROM sale";
 
-/** Every node shows the same, and none has found another to differ. */
+/** Checks that every node returns `expected`, and that none has detected a divergence. */
 async function requireSame(t: Test, cluster: TestCluster, expected: unknown): Promise<void> {
   await cluster.untilEqual();
   for (const agent of cluster.agents) {
@@ -38,7 +38,7 @@ async function post(agent: AgentProcess, path: string, body: Uint8Array): Promis
   return { status: response.status, ...((await response.json()) as object) };
 }
 
-t.test("the data as a whole leaves a cluster and comes back", { timeout: 280_000 }, async (t) => {
+t.test("the whole database can be backed up and restored", { timeout: 280_000 }, async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-backups-"));
   t.teardown(() => rm(directory, { recursive: true }));
   const cluster = await TestCluster.start(3, ["--backup-dir", directory, "--http-admin", "on"]);
@@ -55,7 +55,7 @@ t.test("the data as a whole leaves a cluster and comes back", { timeout: 280_000
   const backup = await buffer(await clients.backup());
   t.equal(backup.toString("latin1", 0, 15), "SQLite format 3");
 
-  await t.test("packed, and as SQL", async (t) => {
+  await t.test("backups are available compressed and as SQL", async (t) => {
     const packed = await fetch(`${second.url}/db/backup?compress&vacuum`);
     t.equal(gunzipSync(await packed.arrayBuffer()).toString("latin1", 0, 15), "SQLite format 3");
     const text = await (await fetch(`${second.url}/db/backup?fmt=sql`)).text();
@@ -63,14 +63,14 @@ t.test("the data as a whole leaves a cluster and comes back", { timeout: 280_000
     t.equal(text.match(/^INSERT INTO "sale"/gm)?.length, ROWS);
   });
 
-  await t.test("it takes the place of what every node has", async (t) => {
+  await t.test("a restore replaces the data on every node", async (t) => {
     await second.execute(["DELETE FROM sale WHERE id > 5", "CREATE TABLE later (a)"]);
     t.match(await buffer(await clients.load(backup, "dump")), /rows_affected/);
     await requireSame(t, cluster, sums);
     t.match(await second.query("SELECT * FROM later"), { results: [{ error: /no such table/ }] });
   });
 
-  await t.test("SQL adds to it, all or nothing", async (t) => {
+  await t.test("loading SQL adds to the data atomically", async (t) => {
     const script = "BEGIN;\nCREATE TABLE more (a);\nINSERT INTO more VALUES (';');\nCOMMIT;\n";
     const added = await post(first, "/db/load", Buffer.from(script));
     t.match(added, { status: 200, results: [{}, { rows_affected: 1 }] });
@@ -81,7 +81,7 @@ t.test("the data as a whole leaves a cluster and comes back", { timeout: 280_000
     t.match(await more(), { results: [{ values: [[";"]] }] });
   });
 
-  await t.test("a dump of any size is added, or nothing of it", async (t) => {
+  await t.test("a dump of any size is loaded atomically", async (t) => {
     const till = "CREATE TABLE till (id INTEGER PRIMARY KEY)";
     const sold = "CREATE TABLE sold (id INTEGER PRIMARY KEY, till REFERENCES till, what TEXT)";
     const rows = Array.from(
@@ -90,7 +90,7 @@ t.test("the data as a whole leaves a cluster and comes back", { timeout: 280_000
     );
     const tills = Array.from({ length: 9 }, (_, nth) => `INSERT INTO till VALUES(${nth});`);
     const trigger = "CREATE TRIGGER counts AFTER INSERT ON sold BEGIN DELETE FROM till WHERE id = 77; END";
-    // Rows come before those that they refer to, as in the dumps of Python.
+    // Rows precede the rows that they reference, as in Python's dumps.
     const dump = ["BEGIN TRANSACTION;", `${sold};`, ...rows, `${till};`, ...tills, `${trigger};`, "COMMIT;"];
     const send = (lines: readonly string[]) =>
       runTrivet(["sql", "--api", second.url], { input: lines.join("\n"), timeoutMs: 100_000 });
@@ -109,21 +109,21 @@ t.test("the data as a whole leaves a cluster and comes back", { timeout: 280_000
     await requireSame(t, cluster, sums);
   });
 
-  await t.test("what is no database changes nothing", async (t) => {
+  await t.test("a file that is not a database changes nothing", async (t) => {
     const torn = backup.subarray(0, backup.length - 100_000);
     t.match(await post(second, "/db/load", torn), { status: 400, code: "not-a-database" });
     t.match(await post(second, "/boot", Buffer.from("SELECT 1")), { status: 400, code: "not-a-database" });
     await requireSame(t, cluster, sums);
   });
 
-  await t.test("the leader is killed while it comes", async (t) => {
+  await t.test("the leader is killed during a restore", async (t) => {
     await first.execute(["DELETE FROM sale WHERE id > 7"]);
     const leader = await cluster.untilLed();
     const [asked] = cluster.agents.filter((agent) => agent !== leader);
     if (asked === undefined) throw new Error("a follower");
     const { lastIndex } = (await leader.status()).raft;
     const loading = post(asked, "/db/load", backup);
-    await until("some pieces are in the log", 60_000, async () =>
+    await until("some chunks are in the log", 60_000, async () =>
       (await leader.status()).raft.lastIndex > lastIndex + 5 ? true : null,
     );
     await leader.kill();
@@ -133,7 +133,7 @@ t.test("the data as a whole leaves a cluster and comes back", { timeout: 280_000
     await requireSame(t, cluster, sums);
   });
 
-  await t.test("it founds another cluster, also from a backup that was made by itself", async (t) => {
+  await t.test("a backup, including an automatic one, can seed a new cluster", async (t) => {
     const names = await until("a backup of each node", 30_000, async () => {
       const found = (await readdir(directory)).filter((name) => name.endsWith(".db"));
       return found.length >= 3 ? found : null;
@@ -153,7 +153,7 @@ t.test("the data as a whole leaves a cluster and comes back", { timeout: 280_000
   });
 });
 
-t.test("what a node has put by can be loaded as it is", { timeout: 60_000 }, async (t) => {
+t.test("a quarantined database can be loaded as it is", { timeout: 60_000 }, async (t) => {
   const cluster = await TestCluster.start(1);
   t.teardown(() => cluster.end());
   const agent = await cluster.untilLed();
@@ -169,7 +169,7 @@ t.test("what a node has put by can be loaded as it is", { timeout: 60_000 }, asy
   t.match(
     await post(agent, "/boot", state ?? Buffer.of()),
     { error: /reserved/ },
-    "it has no data of a user",
+    "it contains no user data",
   );
   t.strictSame(await agent.rows("SELECT id FROM sale"), [[1], [2]]);
 });

@@ -2,7 +2,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import type { AgentProcess } from "./agent-process.ts";
 import { POLL_MS } from "./until.ts";
 
-/** When a write was sent and when its answer came, in milliseconds of `performance.now()`. */
+/** When a write was sent and when its response arrived, in milliseconds of `performance.now()`. */
 export interface Acknowledged {
   readonly id: number;
   readonly sentMs: number;
@@ -10,13 +10,13 @@ export interface Acknowledged {
 }
 
 /**
- * A client that writes one row after the other through one node, without a pause, and remembers what was acknowledged. It repeats
- * nothing: an id that failed is given up, and may or may not be there later.
+ * A client that writes rows back to back through one node and records which were acknowledged. It never retries, so a failed ID may
+ * or may not be in the database later.
  */
 export class Writer {
   readonly agent: AgentProcess;
   readonly acknowledged: Acknowledged[] = [];
-  /** Answers other than success, by code. */
+  /** The number of error responses, by code. */
   readonly failures = new Map<string, number>();
   readonly #firstId: number;
   #nextId: number;
@@ -52,12 +52,12 @@ export class Writer {
       const failure = await this.#write(id);
       if (failure === null) this.acknowledged.push({ id, sentMs, acknowledgedMs: performance.now() });
       else this.failures.set(failure, (this.failures.get(failure) ?? 0) + 1);
-      // A node that is down refuses at once: asked without a pause, it would have less time to start.
+      // A node that is down refuses the connection immediately. Retrying without a pause would take CPU from its startup.
       if (failure === "unreachable") await delay(POLL_MS);
     }
   }
 
-  /** Null if it was acknowledged. */
+  /** Resolves with the error code, or null if the write was acknowledged. */
   async #write(id: number): Promise<string | null> {
     try {
       const answer = await this.agent.execute([

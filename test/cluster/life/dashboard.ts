@@ -4,7 +4,7 @@ import { needPrograms, pathOf } from "../../network/need-programs.ts";
 import type { AgentProcess } from "../agent-process.ts";
 import type { TestCluster } from "../test-cluster.ts";
 
-/** The dashboard in a real browser, before real agents. */
+/** Tests the dashboard in a real browser against real agents. */
 
 const DEADLINE_MS = 60_000;
 const [PHONE, DESK] = [
@@ -19,7 +19,7 @@ async function open(browser: Browser, { url }: AgentProcess): Promise<Page> {
   return page;
 }
 
-/** Resolves once the table says so of a node. */
+/** Waits until the table shows `part` for the named node. */
 async function untilPart(page: Page, name: string, part: string): Promise<void> {
   await page.getByRole("row", { name: `${name} ${part}` }).waitFor();
 }
@@ -39,18 +39,18 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
   const page = await open(browser, watched);
   page.on("pageerror", (error) => faults.push(String(error)));
   page.on("console", (line) => {
-    // What a node that is down does not answer, the browser tells by itself.
+    // The browser itself logs failed requests to a node that is down. Ignore those.
     if (line.type() === "error" && !line.text().includes("Failed to load resource")) faults.push(line.text());
   });
 
-  await t.test("shows who leads, and the cluster's health", async () => {
+  await t.test("shows the leader and the cluster's health", async () => {
     await untilPart(page, leader.name, "leader");
     await untilPart(page, other.name, "voter");
     await page.getByText("HA: yes, 3 of 3 voters").waitFor();
     await page.waitForFunction("/: healthy$/.test(document.title)");
   });
 
-  await t.test("shows who is behind, though it is no leader's", async () => {
+  await t.test("shows which nodes lag, even when a follower serves it", async () => {
     await cluster.untilEqual();
     for (const { name } of [watched, other])
       await page
@@ -58,18 +58,18 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
         .waitFor();
   });
 
-  await t.test("has the figures of its node beside it", async (t) => {
+  await t.test("shows the metrics of its node", async (t) => {
     t.match(await (await fetch(`${watched.url}/metrics`)).text(), /^trivet_cluster_failures_tolerated 1$/m);
   });
 
-  await t.test("suggests a look at the user's own tables", async (t) => {
+  await t.test("suggests queries on the user's own tables", async (t) => {
     await watched.execute(["CREATE TABLE mine (id INTEGER)"]);
     await page.getByRole("button", { name: "Run" }).click();
     await page.getByRole("cell", { name: "mine", exact: true }).waitFor();
     t.equal(await page.getByRole("cell", { name: "_trivet_" }).count(), 0);
   });
 
-  await t.test("runs SQL, which changes nothing unless it is allowed to", async (t) => {
+  await t.test("runs SQL, read-only unless writes are enabled", async (t) => {
     const run = async (sql: string): Promise<string> => {
       await page.getByRole("textbox", { name: "SQL" }).fill(sql);
       await page.keyboard.press("Control+Enter");
@@ -83,12 +83,16 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
     await page.getByRole("checkbox").uncheck();
     t.match(await run("SELECT id FROM shown"), /9007199254740993/);
     t.match(await run("SELECT 'a;b' AS x; SELECT 'c'"), /a;b[\s\S]*c/, "several statements");
-    t.match(await run("SELECT '<img src=x onerror=alert(1)>' AS x"), /<img src=x/, "a value is a text");
+    t.match(
+      await run("SELECT '<img src=x onerror=alert(1)>' AS x"),
+      /<img src=x/,
+      "a value is rendered as text",
+    );
   });
 
-  await t.test("fits a phone, and takes the colours that its user likes", async (t) => {
+  await t.test("fits a phone screen and follows the user's colour scheme", async (t) => {
     await page.setViewportSize(PHONE);
-    // The charts follow a moment later.
+    // The charts resize a moment later.
     await page.waitForFunction(`document.documentElement.scrollWidth === ${PHONE.width}`);
     const colour = "getComputedStyle(document.body).backgroundColor";
     await page.emulateMedia({ colorScheme: "dark" });
@@ -111,18 +115,21 @@ export async function dashboard(t: Test, cluster: TestCluster): Promise<void> {
       .waitFor();
   });
 
-  await t.test("says that its node is away if no other lives, and goes on when it is back", async (t) => {
-    await other.kill();
-    await watched.kill();
-    await page.getByText(`${watched.name} is not responding`).waitFor();
-    watched.start();
-    await page.getByText(`as seen by ${watched.name}`).waitFor();
-    leader.start();
-    other.start();
-    await page.getByText("HA: yes, 3 of 3 voters").waitFor();
-    await Promise.all(cluster.agents.map((agent) => agent.kill()));
-    await page.getByText("last known: HA: yes").waitFor();
-    t.equal(await page.locator("header.good").count(), 0, "nobody knows whether all is still well");
-  });
+  await t.test(
+    "reports that its node is down if no other node is up, and resumes when it returns",
+    async (t) => {
+      await other.kill();
+      await watched.kill();
+      await page.getByText(`${watched.name} is not responding`).waitFor();
+      watched.start();
+      await page.getByText(`as seen by ${watched.name}`).waitFor();
+      leader.start();
+      other.start();
+      await page.getByText("HA: yes, 3 of 3 voters").waitFor();
+      await Promise.all(cluster.agents.map((agent) => agent.kill()));
+      await page.getByText("last known: HA: yes").waitFor();
+      t.equal(await page.locator("header.good").count(), 0, "the cluster is no longer shown as healthy");
+    },
+  );
   t.strictSame(faults, []);
 }

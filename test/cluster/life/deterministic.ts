@@ -1,7 +1,7 @@
 import type { Test } from "tap";
 import type { TestCluster } from "../test-cluster.ts";
 
-/** Each makes content that depends on chance or time; all nodes must come to the same. */
+/** Each statement writes values that depend on randomness or time. All nodes must end up with the same data. */
 const STATEMENTS = [
   "CREATE TABLE chance (id INTEGER PRIMARY KEY, number, moment)",
   "INSERT INTO chance (number, moment) VALUES (random(), datetime('now'))",
@@ -18,7 +18,7 @@ const STATEMENTS = [
 
 const TABLES = ["chance", "stamped", "tokens", "shuffled"];
 
-/** Statements of chance and time leave the same on all nodes. */
+/** Statements that use randomness or time produce the same data on all nodes. */
 export async function deterministic(t: Test, cluster: TestCluster): Promise<void> {
   for (const [nth, statement] of STATEMENTS.entries()) {
     const answer = await cluster.agents[nth % 3]?.execute([statement]);
@@ -26,10 +26,10 @@ export async function deterministic(t: Test, cluster: TestCluster): Promise<void
   }
   await cluster.untilEqual();
   const before = await contentOfAll(cluster);
-  t.equal(new Set(before).size, 1, "the three copies are identical");
+  t.equal(new Set(before).size, 1, "the three replicas are identical");
   t.not(contentOf(before[0] ?? "", "tokens").length, 0);
 
-  // What is applied again from the log after a crash must come to the same once more.
+  // Replaying the log after a crash must produce the same data again.
   for (const agent of cluster.agents) agent.signal("SIGKILL");
   await Promise.all(cluster.agents.map((agent) => agent.exited()));
   for (const agent of cluster.agents) agent.start();

@@ -11,12 +11,12 @@ import { BUNDLE } from "../agent-process.ts";
 import type { TestCluster } from "../test-cluster.ts";
 
 const ROOT = fileURLToPath(new URL("../../../../", import.meta.url));
-/** The address of an agent's API without settings, which the pages use. */
+/** The default API address, which the documents use. */
 const USUAL = "127.0.0.1:4001";
-/** `sh` runs. `sh boxes` needs root or other boxes, and `sh npm` takes long: only their words are checked. */
+/** `sh` blocks are run. `sh boxes` needs root or other boxes, and `sh npm` is slow, so only their commands and flags are checked. */
 const BLOCK = /^```(sh(?: \w+)?)\n(.*?)^```$/gms;
 
-/** README and docs: their commands do what they are there for, and their links lead somewhere. */
+/** Checks that the commands in the README and docs work, and that their links resolve. */
 export async function documents(t: Test, cluster: TestCluster): Promise<void> {
   const missing = await needPrograms({ curl: "curl", sqlite3: "sqlite3" });
   if (missing !== null) {
@@ -65,7 +65,7 @@ async function run(t: Test, cluster: TestCluster, page: string, blocks: readonly
   t.comment(stdout);
 }
 
-/** The command is there, and so are its flags. */
+/** Checks that the command and its flags exist. */
 async function checkWords(t: Test, page: string, line: string): Promise<void> {
   const [command = "", ...words] = line.trim().split(/\s+/);
   const { code, stdout } = await runTrivet([
@@ -74,7 +74,7 @@ async function checkWords(t: Test, page: string, line: string): Promise<void> {
     ...words.slice(0, 1).filter((word) => /^[a-z]+$/.test(word)),
   ]);
   t.equal(code, 0, `${page}: trivet ${command}`);
-  // Its flags are kubectl's.
+  // These flags belong to kubectl.
   if (command === "kubectl") return;
   for (const flag of words.filter((word) => /^--[a-z]/.test(word)))
     t.ok(stdout.includes(`  ${flag} `), `${page}: trivet ${command} ${flag}`);

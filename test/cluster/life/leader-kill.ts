@@ -54,7 +54,7 @@ export async function leaderKilled(t: Test, cluster: TestCluster): Promise<void>
   const strangers = ids.filter((id) => !writers.some((writer) => writer.hasSent(id)));
   t.strictSame(strangers, [], "nothing is there that was not sent");
 
-  // All at once, too.
+  // Now kill all nodes at once.
   await Promise.all(cluster.agents.map((agent) => agent.kill()));
   for (const agent of cluster.agents) agent.start();
   await cluster.untilLed();
@@ -65,7 +65,7 @@ export async function leaderKilled(t: Test, cluster: TestCluster): Promise<void>
   }
 }
 
-/** All are killed at once, in the middle of writes. */
+/** Kills all nodes at once in the middle of writes. */
 export async function allKilled(t: Test, cluster: TestCluster): Promise<void> {
   await createKept(cluster);
   const writers = startWriters(cluster.agents);
@@ -84,7 +84,7 @@ export async function allKilled(t: Test, cluster: TestCluster): Promise<void> {
   await checkKept(t, cluster.agents, writers);
 }
 
-/** A leader that is frozen, with its sockets open, is replaced; thawed, it follows. */
+/** A frozen leader whose sockets stay open is replaced, and becomes a follower when it resumes. */
 export async function leaderFrozen(t: Test, cluster: TestCluster): Promise<void> {
   await createKept(cluster);
   const frozen = await cluster.untilLed();

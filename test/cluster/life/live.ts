@@ -8,8 +8,8 @@ type Chapter = readonly [title: string, chapter: (t: Test, cluster: TestCluster)
 const TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite_%'";
 
 /**
- * The life of one cluster: three agents with a key and otherwise default settings, and what a shop does to them, one thing after the
- * other. Each chapter finds what the last one has left.
+ * Runs the chapters in order against one cluster of three agents, which have a key and otherwise default settings. Each chapter
+ * starts from the state that the previous one left.
  */
 export async function live(chapters: readonly Chapter[]): Promise<void> {
   t.setTimeout(IS_LONG ? 3_600_000 : 600_000);
@@ -20,8 +20,8 @@ export async function live(chapters: readonly Chapter[]): Promise<void> {
     t.test(title, async (t) => {
       for (const agent of cluster.agents) if (!agent.isRunning) agent.start();
       const leader = await cluster.untilLed();
-      await leader.untilStatus("all is well", ({ cluster }) => cluster.failuresTolerated === 1);
-      // Chapters make tables of the same names.
+      await leader.untilStatus("the cluster is healthy", ({ cluster }) => cluster.failuresTolerated === 1);
+      // Different chapters use the same table names.
       const tables = await leader.rows(TABLES);
       if (tables.length > 0)
         t.match(await leader.execute(tables.map(([name]) => `DROP TABLE "${name}"`)), { status: 200 });

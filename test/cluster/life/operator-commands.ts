@@ -6,7 +6,7 @@ import type { Test } from "tap";
 import { runTrivet } from "../run-trivet.ts";
 import type { TestCluster } from "../test-cluster.ts";
 
-/** What an operator types. */
+/** Tests the CLI commands that an operator uses. */
 export async function operatorCommands(t: Test, cluster: TestCluster): Promise<void> {
   const agent = await cluster.untilLed();
   const file = join(cluster.directory, "shop.db");
@@ -26,12 +26,12 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
     t.strictSame(
       await agent.rows("SELECT name FROM sqlite_schema WHERE type = 'table'"),
       [["other"]],
-      "the way back",
+      "the restore can be undone",
     );
     t.match(await runTrivet(["restore", "--no-backup", file, ...agent.adminFlags]), { code: 0 });
   });
 
-  await t.test("what cannot be done changes nothing, and says why", async (t) => {
+  await t.test("a command that fails changes nothing and says why", async (t) => {
     const none = join(cluster.directory, "none.db");
     t.match(await runTrivet(["restore", none, ...api]), { code: 2, stderr: /cannot read .*none\.db/ });
     await writeFile(none, "no database");
@@ -51,14 +51,10 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
     const [follower] = cluster.agents.filter(({ url }) => url !== agent.url);
     const asked = await runTrivet(["nodes", "--json", "--api", follower?.url ?? ""]);
     const behind = (JSON.parse(asked.stdout) as { behind: number | null }[]).map((node) => node.behind);
-    t.strictSame(
-      behind.filter(Number.isInteger).length,
-      2,
-      "any node tells how far the leader's followers are",
-    );
+    t.strictSame(behind.filter(Number.isInteger).length, 2, "any node reports how far the followers lag");
   });
 
-  await t.test("a table of any size goes out as CSV and comes in again", async (t) => {
+  await t.test("a table of any size can be exported as CSV and imported again", async (t) => {
     const rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 120)";
     await agent.execute(["CREATE TABLE wide (i INTEGER, texts TEXT)"]);
     await agent.execute([`${rows} INSERT INTO wide SELECT i, hex(zeroblob(40000)) || ',"' || i FROM n`]);
@@ -80,7 +76,7 @@ export async function operatorCommands(t: Test, cluster: TestCluster): Promise<v
     t.match(await agent.execute(["DROP TABLE wide", "DROP TABLE again"]), { status: 200 });
   });
 
-  await t.test("what an agent answers can be had as JSON", async (t) => {
+  await t.test("an agent's responses are available as JSON", async (t) => {
     const json = async (...args: readonly string[]): Promise<unknown> =>
       JSON.parse((await runTrivet([...args, "--json", ...api])).stdout);
     t.match(await json("backup", file), { path: file, bytes: Number });

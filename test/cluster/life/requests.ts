@@ -4,7 +4,7 @@ import type { AgentProcess, Answer } from "../agent-process.ts";
 import { runTrivet } from "../run-trivet.ts";
 import type { TestCluster } from "../test-cluster.ts";
 
-/** Counts for a long while without touching a table; no clever planner ends it early. */
+/** Counts forever without touching a table, in a way that the query planner cannot optimize away. */
 const ENDLESS_QUERY =
   "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n WHERE i < 0";
 
@@ -17,7 +17,7 @@ const SHOP = [
   "INSERT INTO post VALUES (1, 1), (2, 1), (3, 2)",
 ];
 
-/** That make a table anew, in the forms that tools give them. */
+/** Migrations that recreate a table, as various tools generate them. */
 const MIGRATIONS = [
   `PRAGMA foreign_keys=OFF;--> statement-breakpoint
 CREATE TABLE \`__new_user\` (
@@ -48,7 +48,7 @@ CREATE UNIQUE INDEX "User_nick_key" ON "User"("nick");
 PRAGMA foreign_keys=ON;
 PRAGMA defer_foreign_keys=OFF;
 `,
-  // drizzle-kit once more: where it changes several tables, it has PRAGMAs around the first only.
+  // drizzle-kit again: when it changes several tables, it puts PRAGMAs around the first one only.
   `CREATE TABLE \`__new_user\` (\`id\` integer PRIMARY KEY NOT NULL, \`nick\` text NOT NULL);
 --> statement-breakpoint
 INSERT INTO \`__new_user\`("id", "nick") SELECT "id", "name" || '!' FROM \`user\`;--> statement-breakpoint
@@ -56,10 +56,10 @@ DROP TABLE \`user\`;--> statement-breakpoint
 ALTER TABLE \`__new_user\` RENAME TO \`user\`;`,
 ];
 
-/** Writers at the same time while the leader stops. */
+/** The number of concurrent writers while the leader stops. */
 const CLIENTS = 32;
 
-/** Requests to three agents, good ones and bad ones. */
+/** Sends valid and invalid requests to three agents. */
 export async function requests(t: Test, cluster: TestCluster): Promise<void> {
   const [first, second, third] = cluster.agents;
   if (first === undefined || second === undefined || third === undefined) throw new Error("three agents");
@@ -80,7 +80,7 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
 
   await t.test("a parameter keeps its type", async (t) => {
     await first.execute(["CREATE TABLE loose (x)"]);
-    // As Python writes a float. JavaScript would drop the fraction.
+    // This is how Python writes a float. JavaScript would drop the `.0`.
     await second.post("/db/execute", '[["INSERT INTO loose VALUES (?), (?)", 5.0, 5]]');
     const kept = await first.query("SELECT typeof(x) FROM loose", "linearizable");
     t.strictSame(kept.results?.[0]?.values, [["real"], ["integer"]]);
@@ -105,8 +105,8 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
       const big = JSON.stringify([["INSERT INTO kept VALUES (?, ?)", 1, "x".repeat(10_000_000)]]);
       t.match(await postLarge(agent, big), { status: 413, code: String, error: /bytes|large/ });
     }
-    t.equal(await rowCount(first), before, "no row came or went");
-    t.match(await leader.status(), { raft: { role: "leader", term } }, "nobody lost leadership over it");
+    t.equal(await rowCount(first), before, "no row was added or removed");
+    t.match(await leader.status(), { raft: { role: "leader", term } }, "the leader did not change");
   });
 
   await t.test("a short write that would fill the disks of all nodes is refused", async (t) => {
@@ -118,7 +118,7 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
       t.match(await agent.execute([["UPDATE many SET note = ?", text]]), {
         status: 422,
         code: "too-expensive",
-        // A slow disk has not written so much within its time.
+        // On a slow disk, the write times out before it reaches the size limit.
         error:
           /not applied: it would write more than 64 MiB|write timed out after 5000 ms and was not applied/,
       });
@@ -151,7 +151,11 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
     const latin = Buffer.from(dump(["1,'Zürich'"]), "latin1");
     t.match(await load(latin), { code: 1, stdout: "", stderr: /not UTF-8.*iconv/ });
     const many = Array.from({ length: 50_000 }, (_, nth) => `${nth},'a'`);
-    t.match(await load(dump(many)), { code: 0, stdout: "50000 rows affected\n" }, "more than a request has");
+    t.match(
+      await load(dump(many)),
+      { code: 0, stdout: "50000 rows affected\n" },
+      "a dump that is larger than one request",
+    );
     await third.execute(["DROP TABLE sale"]);
     t.match(await load(dump(["1,'a;'", "7,'line\nbreak'"])), { code: 0, stderr: "" });
     t.match(await third.execute(["INSERT INTO sale (what) VALUES ('next')"]), {
@@ -179,33 +183,30 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
     },
   );
 
-  await t.test(
-    "a query that would run for ever is cut at its deadline and costs no leadership",
-    async (t) => {
-      const leader = await cluster.untilLed();
-      const { term } = (await leader.status()).raft;
-      const startedMs = performance.now();
-      const query = leader.post("/db/query?level=none&timeout=3s", JSON.stringify([ENDLESS_QUERY]));
-      // The main thread goes on: status answers while the store is busy.
-      t.match(await leader.status(), { raft: { role: "leader", term } });
-      const answer = await query;
-      const tookMs = performance.now() - startedMs;
-      t.match(answer, { status: 504, code: "query-timeout", error: String });
-      t.ok(tookMs >= 2_900, `it had its time (${tookMs.toFixed(0)} ms)`);
-      t.match(await leader.status(), { raft: { role: "leader", term } });
-      t.match(await second.execute([["INSERT INTO kept VALUES (?, ?)", 100, "after"]]), { status: 200 });
-      t.strictSame(
-        (await third.query("SELECT note FROM kept WHERE id = 100", "linearizable")).results?.[0]?.values,
-        [["after"]],
-      );
-      for (const agent of cluster.agents) {
-        t.match(await agent.status(), { raft: { term } }, "no election was held");
-      }
-    },
-  );
+  await t.test("an endless query is cancelled at its deadline and causes no leader change", async (t) => {
+    const leader = await cluster.untilLed();
+    const { term } = (await leader.status()).raft;
+    const startedMs = performance.now();
+    const query = leader.post("/db/query?level=none&timeout=3s", JSON.stringify([ENDLESS_QUERY]));
+    // The main thread is not blocked: status responds while the store is busy.
+    t.match(await leader.status(), { raft: { role: "leader", term } });
+    const answer = await query;
+    const tookMs = performance.now() - startedMs;
+    t.match(answer, { status: 504, code: "query-timeout", error: String });
+    t.ok(tookMs >= 2_900, `it ran until its deadline (${tookMs.toFixed(0)} ms)`);
+    t.match(await leader.status(), { raft: { role: "leader", term } });
+    t.match(await second.execute([["INSERT INTO kept VALUES (?, ?)", 100, "after"]]), { status: 200 });
+    t.strictSame(
+      (await third.query("SELECT note FROM kept WHERE id = 100", "linearizable")).results?.[0]?.values,
+      [["after"]],
+    );
+    for (const agent of cluster.agents) {
+      t.match(await agent.status(), { raft: { term } }, "no election was held");
+    }
+  });
 
   await t.test(
-    "a write that would never end is refused before it is an entry, and writes go on",
+    "an endless write is rejected before it reaches the log, and other writes continue",
     async (t) => {
       const leader = await cluster.untilLed();
       const { term, lastIndex } = (await leader.status()).raft;
@@ -216,7 +217,7 @@ export async function requests(t: Test, cluster: TestCluster): Promise<void> {
     },
   );
 
-  await t.test("a slow query does not hold up writes for long: it gives way", async (t) => {
+  await t.test("a slow query is cancelled rather than blocking writes for long", async (t) => {
     const leader = await cluster.untilLed();
     const query = leader.post("/db/query?level=none&timeout=60s", JSON.stringify([ENDLESS_QUERY]));
     const write = await leader.execute([["INSERT INTO kept VALUES (?, ?)", 102, "meanwhile"]]);
@@ -260,7 +261,7 @@ async function rowCount(agent: AgentProcess): Promise<unknown> {
   return answer.results?.[0]?.values?.[0]?.[0];
 }
 
-/** fetch() gives up when the answer comes before the whole body is sent; this reads it. */
+/** fetch() fails if the response arrives before the whole body is sent. This function reads such a response. */
 function postLarge(agent: AgentProcess, body: string): Promise<Answer> {
   return new Promise((resolve, reject) => {
     const sent = request(`${agent.url}/db/execute`, { method: "POST" }, (response) => {

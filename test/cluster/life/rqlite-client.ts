@@ -6,10 +6,10 @@ import type { Test } from "tap";
 import { needPrograms } from "../../network/need-programs.ts";
 import type { TestCluster } from "../test-cluster.ts";
 
-/** Writes at the same time, while the leader dies. */
+/** The number of concurrent writers while the leader dies. */
 const CLIENTS = 8;
 const WRITES_AFTER_KILL = 25;
-/** Of Debian's own Python, which alone has its packages. */
+/** The path under Debian's system Python, the only Python that sees Debian's packages. */
 const SQLALCHEMY = "/usr/lib/python3/dist-packages/sqlalchemy/__init__.py";
 const SCRIPT = fileURLToPath(new URL("../../../../test/cluster/life/rqlite-sqlalchemy.py", import.meta.url));
 
@@ -42,7 +42,7 @@ export async function rqliteClient(t: Test, cluster: TestCluster): Promise<void>
     t.strictSame(rows.toArray(), [{ id: 1 }]);
   });
 
-  await t.test("undoes all of what fails as one", async (t) => {
+  await t.test("rolls back a failed transaction completely", async (t) => {
     const statements = ["INSERT INTO sale VALUES (8, 'oil')", "INSERT INTO sale VALUES (1, 'twice')"];
     const failed = await client.execute(statements, { atomic: true });
     t.match(failed.getFirstError()?.message, /UNIQUE constraint/);
@@ -67,7 +67,7 @@ export async function rqliteClient(t: Test, cluster: TestCluster): Promise<void>
     }
   });
 
-  await t.test("is sent to the leader where it asks for that", async (t) => {
+  await t.test("is redirected to the leader on request", async (t) => {
     const leader = await cluster.untilLed();
     const [follower] = cluster.agents.filter((agent) => agent !== leader);
     const target = "/db/query?q=SELECT+1&redirect";
@@ -87,14 +87,14 @@ export async function rqliteClient(t: Test, cluster: TestCluster): Promise<void>
     t.match(mixed, { status: 200, results });
   });
 
-  await t.test("queues writes, and waits for them if it is told to", async (t) => {
+  await t.test("queues writes, and waits for them on request", async (t) => {
     const first = await cluster.agents[0]?.execute(["INSERT INTO sale VALUES (20, 'queued')"], "?queue");
     t.match(first, { status: 200, results: [], sequence_number: Number });
     t.match(await cluster.agents[0]?.execute(["INSERT INTO sale VALUES (21, 'too')"], "?queue&wait"), {
       results: [],
     });
     const found = await client.query("SELECT id FROM sale WHERE id >= 20 ORDER BY id");
-    t.strictSame(found.toArray(), [{ id: 20 }, { id: 21 }], "in their order");
+    t.strictSame(found.toArray(), [{ id: 20 }, { id: 21 }], "in order");
   });
 
   const withoutSqlalchemy = await needPrograms({ [SQLALCHEMY]: "python3-sqlalchemy" });
@@ -108,38 +108,35 @@ export async function rqliteClient(t: Test, cluster: TestCluster): Promise<void>
     },
   );
 
-  await t.test(
-    "goes on through a kill -9 of the leader, without an error that it does not retry",
-    async (t) => {
-      const leader = await cluster.untilLed();
-      const first = hosts.indexOf(leader.url);
-      // The one that is to die comes first: every client is at it.
-      const order = [...hosts.slice(first), ...hosts.slice(0, first)];
-      await client.execute("CREATE TABLE kept (id INTEGER PRIMARY KEY)");
-      let isKilled = false;
-      const writeAll = async (nth: number): Promise<readonly number[]> => {
-        const writer = new DataApiClient(order);
-        const ids: number[] = [];
-        for (let left = WRITES_AFTER_KILL; left > 0; left -= isKilled ? 1 : 0) {
-          const id = nth * 1_000_000 + ids.length;
-          // It sends again what has no answer, and so may write it twice.
-          const results = await writer.execute([["INSERT OR IGNORE INTO kept VALUES (?)", id]]);
-          t.equal(results.getFirstError(), undefined);
-          ids.push(id);
-          if (nth === 0 && ids.length === 10) {
-            leader.signal("SIGKILL");
-            isKilled = true;
-          }
+  await t.test("survives a kill -9 of the leader with only retryable errors", async (t) => {
+    const leader = await cluster.untilLed();
+    const first = hosts.indexOf(leader.url);
+    // List the node that will be killed first, so that every client is connected to it.
+    const order = [...hosts.slice(first), ...hosts.slice(0, first)];
+    await client.execute("CREATE TABLE kept (id INTEGER PRIMARY KEY)");
+    let isKilled = false;
+    const writeAll = async (nth: number): Promise<readonly number[]> => {
+      const writer = new DataApiClient(order);
+      const ids: number[] = [];
+      for (let left = WRITES_AFTER_KILL; left > 0; left -= isKilled ? 1 : 0) {
+        const id = nth * 1_000_000 + ids.length;
+        // The client resends a request that got no response, so it may write twice.
+        const results = await writer.execute([["INSERT OR IGNORE INTO kept VALUES (?)", id]]);
+        t.equal(results.getFirstError(), undefined);
+        ids.push(id);
+        if (nth === 0 && ids.length === 10) {
+          leader.signal("SIGKILL");
+          isKilled = true;
         }
-        return ids;
-      };
-      const written = (await Promise.all(Array.from({ length: CLIENTS }, (_, nth) => writeAll(nth)))).flat();
-      await leader.exited();
-      const found = await new DataApiClient(order).query("SELECT id FROM kept ORDER BY id");
-      t.strictSame(
-        found.toArray().map(({ id }) => id),
-        written.sort((a, b) => a - b),
-      );
-    },
-  );
+      }
+      return ids;
+    };
+    const written = (await Promise.all(Array.from({ length: CLIENTS }, (_, nth) => writeAll(nth)))).flat();
+    await leader.exited();
+    const found = await new DataApiClient(order).query("SELECT id FROM kept ORDER BY id");
+    t.strictSame(
+      found.toArray().map(({ id }) => id),
+      written.sort((a, b) => a - b),
+    );
+  });
 }

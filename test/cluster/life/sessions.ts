@@ -8,7 +8,7 @@ const KILLS = 6;
 const WRITERS = 15;
 const IDS_PER_WRITER = 10_000_000;
 
-/** Leaders killed under load: a write of a session applies once, a watch has no gap and no double. */
+/** Kills leaders under load. Each write in a session is applied exactly once, and watches have no gaps or duplicates. */
 export async function sessions(t: Test, cluster: TestCluster): Promise<void> {
   const { agents } = cluster;
   await agents[0]?.execute(["CREATE TABLE kept (id INTEGER NOT NULL, attempt INTEGER NOT NULL)"]);
@@ -20,7 +20,7 @@ export async function sessions(t: Test, cluster: TestCluster): Promise<void> {
   );
   const objects = await fetch(`${agents[0]?.url}/objects/note`);
   const { revision: from } = (await objects.json()) as { revision: number };
-  // One: the history keeps so many changes, and a watcher that begins after the others is to see all of them.
+  // Use only one note writer: the history is limited, and a watcher that starts late must still see every change.
   const noteWriter = new SessionWriter(turn(0), WRITERS * IDS_PER_WRITER, putNote);
   const writers = [...sqlWriters, noteWriter];
   const watchers = [0, 1, 2].map((nth) => new Watcher(turn(nth), from));
@@ -31,7 +31,7 @@ export async function sessions(t: Test, cluster: TestCluster): Promise<void> {
       writers.every(({ acknowledged }, nth) => acknowledged.length >= (counts[nth] ?? 0) + 5) ? true : null,
     );
     const leader = await cluster.untilLed();
-    // Frozen for a moment, it leaves entries at the others that it cannot answer for any more.
+    // Freezing the leader briefly leaves entries on the followers that it can no longer acknowledge to clients.
     leader.signal("SIGSTOP");
     await Promise.all(agents.filter((agent) => agent !== leader).map((agent) => agent.status()));
     await leader.kill();
@@ -62,7 +62,10 @@ export async function sessions(t: Test, cluster: TestCluster): Promise<void> {
       `${agent.name}: every write was applied`,
     );
     const repeated = rows.filter(([id, , attempt]) => Number(attempt) < (attempts.get(Number(id)) ?? 0));
-    t.ok(repeated.length > 0, `${agent.name}: ${repeated.length} answers were lost and had by a repetition`);
+    t.ok(
+      repeated.length > 0,
+      `${agent.name}: ${repeated.length} responses were lost and recovered by a retry`,
+    );
   }
 
   // A watch that was never interrupted shows what the others should have seen.
@@ -81,7 +84,7 @@ export async function sessions(t: Test, cluster: TestCluster): Promise<void> {
     "every note was written once, in order",
   );
   for (const [nth, { seen, failures }] of watchers.entries()) {
-    t.strictSame(failures, [], `watcher ${nth} was refused nothing`);
+    t.strictSame(failures, [], `watcher ${nth} got no errors`);
     t.strictSame(seen, calm.seen, `watcher ${nth} saw each change once, in order`);
   }
   const resumed = watchers.reduce((sum, watcher) => sum + watcher.resumed, 0);

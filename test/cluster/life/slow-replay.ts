@@ -4,12 +4,12 @@ import type { Test } from "tap";
 import type { TestCluster } from "../test-cluster.ts";
 import { until } from "../until.ts";
 
-/** So much that the log, which is short, takes seconds to replay. */
+/** Enough rows that even a short log takes seconds to replay. */
 const ROWS = 50_000;
 const UPDATES = 60;
 const DEADLINE_MS = 120_000;
 
-/** A wiped node votes, and says that it serves, once it has applied the log. */
+/** A wiped node votes and reports ready once it has applied the log. */
 export async function slowReplay(t: Test, cluster: TestCluster): Promise<void> {
   const leader = await cluster.untilLed();
   const victim = cluster.agents.find((agent) => agent !== leader);
@@ -34,7 +34,7 @@ export async function slowReplay(t: Test, cluster: TestCluster): Promise<void> {
     if (ready === null || own === null) return null;
     const hasAll = own.raft.appliedIndex >= written;
     const { health } = own.cluster;
-    // Others may answer for it, as long as what comes back is all there is.
+    // The node may forward the query, as long as the result is up to date.
     if (ready.status === 200) {
       const { status, results } = await victim.query("SELECT price FROM s WHERE id = 1", "weak");
       const price = results?.[0]?.values?.[0]?.[0];
@@ -47,7 +47,7 @@ export async function slowReplay(t: Test, cluster: TestCluster): Promise<void> {
     return isVoter ? true : null;
   });
   t.strictSame([...new Set(untrue)], []);
-  await victim.untilStatus("all is well", ({ cluster, node }) => {
+  await victim.untilStatus("the cluster is healthy", ({ cluster, node }) => {
     return cluster.failuresTolerated === 1 && node.troubles.length === 0;
   });
   t.equal((await fetch(`${victim.url}/readyz`)).status, 200);
