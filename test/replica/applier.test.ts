@@ -5,7 +5,7 @@ import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { StoreNode } from "../store/store-node.ts";
 
-t.test("Applier gathers entries for 10 ms after a batch, unless somebody waits for them", async (t) => {
+t.test("Applier collects entries for 10 ms after a batch, unless a caller is waiting for them", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   const clock = new ManualClock();
@@ -26,12 +26,12 @@ t.test("Applier gathers entries for 10 ms after a batch, unless somebody waits f
     await settle();
     return applier.appliedIndex;
   };
-  t.equal(await after(() => applier.advance(1)), 1, "a lone one does not wait");
+  t.equal(await after(() => applier.advance(1)), 1, "a single entry does not wait");
   t.equal(await after(() => applier.advance(2)), 1);
   t.equal(await after(() => applier.advance(3)), 1);
   t.equal(await after(() => clock.advance(10)), 3);
   t.equal(await after(() => applier.advance(4)), 3);
-  t.equal(await after(() => applier.hurry(6)), 4, "only what may be applied");
+  t.equal(await after(() => applier.hurry(6)), 4, "only entries that may be applied");
   t.equal(await after(() => applier.advance(6)), 6);
   t.equal(await after(() => applier.advance(7)), 6);
 });

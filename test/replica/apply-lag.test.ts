@@ -2,7 +2,7 @@ import { t } from "tap";
 import { ApplyLag, isBehind } from "../../agent/replica/consensus/applier.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
-/** A member that hears its leader, and what it says after `ms` more. */
+/** A member that is in contact with its leader. `after` advances the time by `ms` and returns whether the member lags. */
 class Lagging {
   readonly #clock = new ManualClock();
   readonly #lag = new ApplyLag(this.#clock);
@@ -14,27 +14,27 @@ class Lagging {
   }
 }
 
-t.test("a member that has just come is behind until it has applied what there was", async (t) => {
+t.test("a member that has just joined lags until it has applied the existing entries", async (t) => {
   const member = new Lagging();
   t.ok(member.after(0, 0, 363));
   t.ok(member.after(60_000, 362, 400), "however many entries are left");
-  t.ok(member.after(0, 363, 400), "that was all a minute ago");
-  t.notOk(member.after(1_000, 400, 401), "and this a second ago");
+  t.ok(member.after(0, 363, 400), "it has all entries from a minute ago");
+  t.notOk(member.after(1_000, 400, 401), "and now all entries from a second ago");
 });
 
-t.test("under load a member is never up to date, and is not behind", async (t) => {
+t.test("under load a member is never fully up to date, but does not count as lagging", async (t) => {
   const member = new Lagging();
   member.after(0, 1, 1);
   member.after(1_000, 1, 1);
   for (let index = 100; index < 10_000; index += 100) t.notOk(member.after(300, index, index + 100));
 });
 
-t.test("a member that was cut off is behind as soon as it hears what it has missed", async (t) => {
+t.test("a member that was cut off lags as soon as it learns what it has missed", async (t) => {
   const member = new Lagging();
   member.after(0, 5, 5);
   t.notOk(member.after(2_000, 5, 5));
-  t.notOk(member.after(60_000, 5, 5, false), "nobody tells");
-  t.notOk(member.after(10, 5, 5), "the first heartbeat speaks of what it has");
+  t.notOk(member.after(60_000, 5, 5, false), "no leader reports anything");
+  t.notOk(member.after(10, 5, 5), "the first heartbeat only covers entries that it has");
   t.ok(member.after(10, 5, 90));
   t.notOk(member.after(100, 90, 90));
 });

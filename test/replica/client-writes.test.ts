@@ -18,35 +18,35 @@ const OWN = put("node");
 const SESSION = COMMAND.encode({ kind: "open-session", timeMs: 1 });
 const CLIENTS = put("thing");
 
-/** A log from index 1 on. */
+/** A log that starts at index 1. */
 function logOf(commands: readonly Uint8Array[], commitIndex: number) {
   const entries = commands.map(
     (command, nth): Entry => ({ kind: "command", index: nth + 1, term: 1, command }),
   );
-  // One at a time: more may not fit.
+  // Return one entry at a time, as a real log does when no more fit.
   return { firstIndex: 1, commitIndex, entries: (from: number) => entries.slice(from - 1, from) };
 }
 
-t.test("areThere() finds what a client wrote, and nothing else", async (t) => {
+t.test("areThere() finds client writes, and nothing else", async (t) => {
   let log = logOf([OWN, SESSION, OWN], 2);
   const writes = new ClientWrites(() => log, isOwn);
   t.notOk(writes.areThere(3));
   log = logOf([OWN, SESSION, CLIENTS, OWN], 2);
-  t.notOk(writes.areThere(2), "before the place that is asked for there is none");
-  t.ok(writes.areThere(3), "another leader's entry took the place of one that was looked at");
+  t.notOk(writes.areThere(2), "there is none before the given index");
+  t.ok(writes.areThere(3), "another leader's entry replaced one that was already scanned");
   log = logOf([OWN, SESSION, OWN, OWN], 4);
-  t.notOk(writes.areThere(4), "it was taken back, too");
+  t.notOk(writes.areThere(4), "that entry was truncated too");
   log = logOf([OWN, SESSION, OWN, OWN, CLIENTS], 5);
   t.ok(writes.areThere(5));
-  t.ok(writes.areThere(1), "once it is committed, it is there for good");
+  t.ok(writes.areThere(1), "a committed write counts permanently");
 });
 
-t.test("areThere() does not vouch for what the log has forgotten", async (t) => {
+t.test("areThere() does not rule out writes in the compacted part of the log", async (t) => {
   const log = { ...logOf([OWN], 1), firstIndex: 2 };
   t.ok(new ClientWrites(() => log, isOwn).areThere(2));
 });
 
-t.test("areThere() passes over what the agents' own Kubernetes writes by itself", async (t) => {
+t.test("areThere() ignores the automatic writes of the built-in Kubernetes", async (t) => {
   const create = (key: string): Uint8Array => {
     const request = TXN_REQUEST.encode({
       success: [{ put: { key: Buffer.from(key) } }],
@@ -57,7 +57,7 @@ t.test("areThere() passes over what the agents' own Kubernetes writes by itself"
     new ClientWrites(() => logOf([first, create(key)], 2), isOwn).areThere(2);
   for (const key of ["minions/shop-1", "clusterroles/admin", "configmaps/default/kube-root-ca.crt"]) {
     t.notOk(counts(put("kubernetes"), `/registry/${key}`), key);
-    t.ok(counts(OWN, `/registry/${key}`), "somebody else's Kubernetes");
+    t.ok(counts(OWN, `/registry/${key}`), "an external Kubernetes counts");
   }
   for (const key of [
     ...[

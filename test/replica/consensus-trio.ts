@@ -16,21 +16,21 @@ import { MemoryNetwork } from "./memory-network.ts";
 export const ELECTION_MS = 900;
 export const NODES = ["a", "b", "c"].map((letter) => letter.repeat(32));
 
-/** The consensus of three members on disks and a network in memory. Time passes only in `run`. */
+/** The consensus layer of three members, with in-memory disks and network. Time only advances in `run`. */
 export class Trio {
   readonly clock = new ManualClock();
   readonly network = new MemoryNetwork(this.clock);
   readonly members: Consensus[] = [];
-  /** Of the member in the same place. */
+  /** Each member's leadership, at the same index as the member. */
   /** The lifetime of the leaderships. */
   readonly scope = testScope(this.clock);
   readonly leaderships: Leadership[] = [];
   readonly failures: unknown[] = [];
   /** The fault of each member's replica. */
   readonly states: { fault: ReplicaFault | null }[] = [];
-  /** The logs of these members take no entries. */
+  /** The logs of these members accept no entries. */
   readonly full = new Set<number>();
-  /** A command that was proposed to some member waits for its answer. */
+  /** Whether a proposal to some member is still waiting for its response. */
   isAnswering = false;
   /** Called by each member after every batch of inputs. */
   onProgress: (nth: number) => void = () => undefined;
@@ -76,11 +76,11 @@ export class Trio {
     }
   }
 
-  /** Lets `ms` pass, millisecond by millisecond, with everything that this brings. */
+  /** Advances the time by `ms`, one millisecond at a time, and runs everything that this triggers. */
   async run(ms: number): Promise<void> {
     for (let passed = 0; passed < ms; passed++) {
       this.clock.advance(1);
-      // Appends to the log in memory end with promises only.
+      // Appends to the in-memory log only need microtasks to complete.
       await new Promise((resolve) => setImmediate(resolve));
     }
   }
@@ -99,7 +99,7 @@ export class Trio {
   }
 }
 
-/** A test on a fresh trio, in which no invariant may break. */
+/** Defines a test that runs on a new trio and fails if an invariant is violated. */
 export function testTrio(
   name: string,
   run: (t: Test, trio: Trio) => Promise<void>,
@@ -110,11 +110,11 @@ export function testTrio(
     const trio = new Trio();
     await trio.start(clusterIds, electionMs);
     await run(t, trio);
-    t.strictSame(trio.failures, [], "no invariant broke");
+    t.strictSame(trio.failures, [], "no invariant was violated");
     trio.stop();
-    // What was under way before arrives, and has no effect.
+    // Messages that were in flight still arrive, and must have no effect.
     await trio.run(5);
     t.equal(trio.clock.timers, 0, "no timer is left");
-    t.equal(trio.network.listeners, 0, "nobody listens any more");
+    t.equal(trio.network.listeners, 0, "no listener is left");
   });
 }

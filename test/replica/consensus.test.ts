@@ -11,18 +11,18 @@ testTrio("a founder leads at once, and its configuration makes the others voters
 });
 
 testTrio(
-  "members of another cluster are not heard, though they name the same node",
+  "members of another cluster are ignored, even if they name the same node",
   async (t, trio) => {
     await trio.run(3_000);
     t.strictSame(trio.roles(), ["leader", "follower", "follower"]);
     const [, other] = trio.members;
-    t.equal(other?.raft.term, 0, "the node of cluster two gave no vote and took no entry");
+    t.equal(other?.raft.term, 0, "the node of cluster two neither voted nor accepted entries");
     t.equal(other?.raft.lastIndex, 0);
   },
   ["one", "two", "one"],
 );
 
-testTrio("a stall of all is not taken for silence", async (t, trio) => {
+testTrio("a stall of all members is not mistaken for a silent leader", async (t, trio) => {
   await trio.run(300);
   const terms = trio.terms();
   // As after SIGSTOP: much time has passed, and every timer is late at once.
@@ -34,26 +34,29 @@ testTrio("a stall of all is not taken for silence", async (t, trio) => {
   t.strictSame(trio.roles(), ["leader", "follower", "follower"]);
 });
 
-testTrio("a leader that hears nobody steps down, and leads or follows again once healed", async (t, trio) => {
-  await trio.run(300);
-  for (const other of NODES.slice(1)) {
-    trio.network.cut(NODES[0] ?? "", other);
-    trio.network.cut(other, NODES[0] ?? "");
-  }
-  await trio.run(3_000);
-  t.not(trio.members[0]?.raft.role, "leader");
-  t.ok(trio.roles().slice(1).includes("leader"));
-  trio.network.heal();
-  await trio.run(2_000);
-  t.equal(trio.roles().filter((role) => role === "leader").length, 1);
-  t.equal(new Set(trio.terms()).size, 1);
-});
+testTrio(
+  "an isolated leader steps down, and leads or follows again once the partition heals",
+  async (t, trio) => {
+    await trio.run(300);
+    for (const other of NODES.slice(1)) {
+      trio.network.cut(NODES[0] ?? "", other);
+      trio.network.cut(other, NODES[0] ?? "");
+    }
+    await trio.run(3_000);
+    t.not(trio.members[0]?.raft.role, "leader");
+    t.ok(trio.roles().slice(1).includes("leader"));
+    trio.network.heal();
+    await trio.run(2_000);
+    t.equal(trio.roles().filter((role) => role === "leader").length, 1);
+    t.equal(new Set(trio.terms()).size, 1);
+  },
+);
 
-testTrio("of those that are left, one whose log has no room may be the only one to lead", async (t, trio) => {
+testTrio("a survivor with a full disk may be the only member that can become leader", async (t, trio) => {
   await trio.run(300);
   const [a, b, c] = trio.members;
   trio.full.add(1);
-  // The last entry reaches b only, where it waits for room, longer than a disk may hang; then a dies.
+  // The last entry reaches only b, where it waits for free space for longer than a disk may hang. Then a dies.
   trio.network.cut(NODES[0] ?? "", NODES[2] ?? "");
   a?.propose(new Uint8Array(10));
   await trio.run(4 * ELECTION_MS);
@@ -80,20 +83,20 @@ testTrio("a burst of proposals is one append and one sync", async (t, trio) => {
   t.ok(datagrams <= 8, `${datagrams} datagrams`);
 });
 
-testTrio("a member that is stopped while it tells of its progress arms no timer", async (t, trio) => {
+testTrio("a member that is stopped while it reports progress sets no timer", async (t, trio) => {
   await trio.run(300);
-  // From here on, only its timer moves it.
+  // From here on, only its timer drives it.
   for (const from of NODES) for (const to of NODES) trio.network.cut(from, to);
   await trio.run(50);
   let stopped = 0;
   trio.onProgress = (nth) => {
     if (nth !== 0) return;
-    // As when what it leads to fails.
+    // This is what happens when the progress handler fails.
     trio.members[0]?.stop();
     stopped += 1;
   };
   await trio.run(200);
-  t.equal(stopped, 1, "and tells of nothing more");
+  t.equal(stopped, 1, "and reports no further progress");
   for (const other of trio.members.slice(1)) other.stop();
   t.equal(trio.clock.timers, 0);
 });

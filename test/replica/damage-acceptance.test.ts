@@ -9,7 +9,7 @@ import { scopeFor } from "../platform/test-scope.ts";
 const memberOf = (letter: string, incarnation = "00000001") => memberIdOf(letter.repeat(32), incarnation);
 const [A, B, C] = [memberOf("a"), memberOf("b"), memberOf("c")];
 
-/** A leader with a damaged copy, and two others of whom it knows nothing yet. */
+/** A leader with a damaged replica, and two other members whose state it does not know yet. */
 class Damaged {
   readonly clock = new ManualClock();
   readonly reports = new Map<string, MemberReport>();
@@ -64,7 +64,7 @@ class Damaged {
     this.reports.set(member, { member, ...at, ...store, digests: [] });
   }
 
-  /** How often it has accepted the damage by then. */
+  /** Advances the time, and returns how often the leader has accepted the damage so far. */
   after(seconds: number): number {
     for (let passed = 0; passed < seconds; passed++) this.clock.advance(1_000);
     return this.accepted;
@@ -72,26 +72,26 @@ class Damaged {
 }
 
 t.test(
-  "a damaged copy is accepted once all others have said for a while that they have no whole one",
+  "a damaged replica is accepted once all other members have reported for a while that theirs is not intact either",
   async (t) => {
     const leader = new Damaged();
     leader.tell(B, false);
-    t.equal(leader.after(60), 0, "c has said nothing");
+    t.equal(leader.after(60), 0, "c has not reported");
     leader.tell(C, true);
-    t.equal(leader.after(60), 0, "c has a whole one");
+    t.equal(leader.after(60), 0, "c has an intact replica");
     leader.states.set(C, "snapshot");
     t.equal(leader.after(9), 0);
     leader.tell(B, true);
     t.equal(leader.after(1), 0);
     leader.tell(B, false);
-    t.equal(leader.after(10), 0, "not for long enough at a time");
+    t.equal(leader.after(10), 0, "the condition has not held long enough without a break");
     t.equal(leader.after(2), 1);
     t.equal(leader.after(60), 1, "once");
   },
 );
 
 t.test(
-  "a damaged copy is accepted neither while another member is away, nor by a follower, nor alone",
+  "a damaged replica is not accepted while another member is down, by a follower, or by a lone member",
   async (t) => {
     const leader = new Damaged();
     for (const member of [B, C]) leader.tell(member, false);
@@ -100,11 +100,11 @@ t.test(
     leader.silent.clear();
     leader.role = "follower";
     t.equal(leader.after(60), 0);
-    t.equal(new Damaged([]).after(60), 0, "nobody would get it");
+    t.equal(new Damaged([]).after(60), 0, "no other member would receive it");
   },
 );
 
-t.test("a node that has come back as a new member answers for its former one", async (t) => {
+t.test("a node that has rejoined as a new member responds for its former member", async (t) => {
   const returned = memberOf("c", "00000002");
   const leader = new Damaged([B, C, returned]);
   leader.silent.add(C);

@@ -10,14 +10,14 @@ import { testScope } from "../platform/test-scope.ts";
 
 type ReplicaPart = ConstructorParameters<typeof DiskPressure>[0]["replica"];
 
-/** A member whose disk has as much room as is said, and what was asked of its replica. */
+/** A member with a configurable amount of free space. Records the calls to its replica. */
 class Kept {
   readonly clock = new ManualClock();
   readonly asked: string[] = [];
   readonly reports = new Map<string, MemberReport>();
   readonly failures: unknown[] = [];
   readonly watch: DiskWatch;
-  /** What becomes of a hand-over. */
+  /** The outcome of a leadership transfer. */
   handOver: () => Promise<void> = async () => undefined;
   readonly size = { fileBytes: 0, usedBytes: 0 };
   free = 1_000;
@@ -81,7 +81,7 @@ class Kept {
     this.reports.set(member, { member, ...at, disk, isStuck, isBehind: false, isWhole: true, digests });
   }
 
-  /** Until the disk was looked at again. */
+  /** Sets the free space and waits for the next disk check. */
   async have(free: number): Promise<readonly string[]> {
     this.free = free;
     this.asked.length = 0;
@@ -94,7 +94,7 @@ class Kept {
   }
 }
 
-t.test("DiskPressure hands over to the voter with room that is furthest", async (t) => {
+t.test("DiskPressure transfers leadership to the most up-to-date voter with free space", async (t) => {
   const kept = new Kept();
   await kept.watch.start();
   kept.tell("b", "ok");
@@ -103,7 +103,7 @@ t.test("DiskPressure hands over to the voter with room that is furthest", async 
   t.strictSame(await kept.have(1_000), []);
   t.equal(kept.refusal(), null);
   t.strictSame(await kept.have(50), ["hand over to b"]);
-  t.match(kept.refusal(), { code: "not-leader" }, "a write goes to the other one");
+  t.match(kept.refusal(), { code: "not-leader" }, "writes are redirected to the new leader");
   kept.tell("c", "ok", { isStuck: true });
   t.strictSame(await kept.have(50), ["hand over to b"], "c is stuck");
   kept.tell("c", "ok");
@@ -113,7 +113,7 @@ t.test("DiskPressure hands over to the voter with room that is furthest", async 
 });
 
 t.test(
-  "DiskPressure hands over while this leader's clock is wrong, and another one's is right",
+  "DiskPressure transfers leadership if the leader's clock is wrong and another voter's is right",
   async (t) => {
     const kept = new Kept();
     await kept.watch.start();
@@ -127,17 +127,21 @@ t.test(
         end = resolve;
       });
     t.strictSame(await kept.have(1_000), ["hand over to b"]);
-    t.match(kept.refusal(), { code: "not-leader" }, "a write gets the other one's time");
+    t.match(kept.refusal(), { code: "not-leader" }, "writes are redirected, so they get the right time");
     end();
     t.strictSame(await kept.have(1_000), []);
-    t.equal(kept.refusal(), null, "nobody has taken over");
+    t.equal(kept.refusal(), null, "no voter has taken over");
     kept.handOver = async () => undefined;
     kept.clock.advance(60_000);
-    t.strictSame(kept.asked, ["hand over to b"], "it asks again");
+    t.strictSame(kept.asked, ["hand over to b"], "it retries");
     kept.isLeader = false;
     await kept.have(1_000);
     kept.isLeader = true;
-    t.strictSame(await kept.have(1_000), ["hand over to b"], "at once after another one has led");
+    t.strictSame(
+      await kept.have(1_000),
+      ["hand over to b"],
+      "it retries immediately after another node has led",
+    );
     kept.wrongClocks = ["a", "b", "c"];
     t.strictSame(await kept.have(1_000), []);
     t.equal(kept.refusal(), null, "a wrong time is better than none");
@@ -145,7 +149,7 @@ t.test(
 );
 
 t.test(
-  "DiskPressure hands over to a voter with room and a wrong clock where nobody else has room",
+  "DiskPressure transfers leadership to a voter with a wrong clock if no other has free space",
   async (t) => {
     const kept = new Kept();
     await kept.watch.start();
@@ -157,17 +161,17 @@ t.test(
   },
 );
 
-t.test("DiskPressure keeps leadership where the others have room, and no copy to serve from", async (t) => {
+t.test("DiskPressure keeps leadership if the others have free space but no usable replica", async (t) => {
   const kept = new Kept();
   await kept.watch.start();
   for (const member of ["b", "c"]) kept.tell(member, "ok", { hasReplica: false });
-  t.strictSame(await kept.have(50), [], "who gets it would give it back");
+  t.strictSame(await kept.have(50), [], "the new leader would only transfer it back");
   t.match(kept.refusal(), { code: "disk-full" });
   kept.tell("b", "ok");
-  t.strictSame(await kept.have(50), ["hand over to b"], "once its copy is there");
+  t.strictSame(await kept.have(50), ["hand over to b"], "it transfers once that replica is usable");
 });
 
-t.test("DiskPressure tells of a hand-over that broke, and goes on", async (t) => {
+t.test("DiskPressure logs a failed transfer and continues", async (t) => {
   const kept = new Kept();
   await kept.watch.start();
   kept.tell("b", "ok");
@@ -178,20 +182,24 @@ t.test("DiskPressure tells of a hand-over that broke, and goes on", async (t) =>
   t.ok(kept.failures.every((failure) => failure === broken));
 });
 
-t.test("DiskPressure refuses writes where nobody has room, until there is some", async (t) => {
+t.test("DiskPressure rejects writes while no voter has free space", async (t) => {
   const kept = new Kept();
   await kept.watch.start();
   for (const member of ["b", "c"]) kept.tell(member, "low");
   t.strictSame(await kept.have(50), []);
   t.match(kept.refusal(), { code: "disk-full", message: /Nothing was changed.*to unblock writes/ });
   const needed: Proposal = { kind: "objects", session: null, writes: [] };
-  t.equal(kept.refusal(needed), null, "what may make room is taken");
+  t.equal(kept.refusal(needed), null, "a write that may free space is accepted");
   t.strictSame(await kept.have(10), ["hold"], "and applies nothing when it is full");
   t.match(kept.refusal(), { code: "disk-full" });
   t.match(kept.refusal(needed), { code: "disk-full" });
   t.strictSame(await kept.have(60), ["release"]);
   await kept.have(200);
-  t.match(kept.refusal(), { code: "disk-full", message: /most voters/ }, "the others would fill up for good");
+  t.match(
+    kept.refusal(),
+    { code: "disk-full", message: /most voters/ },
+    "the other disks would fill up permanently",
+  );
   kept.tell("b", "ok");
   await kept.have(200);
   t.equal(kept.refusal(), null);

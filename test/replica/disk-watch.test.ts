@@ -10,7 +10,7 @@ import { testScope } from "../platform/test-scope.ts";
 
 const WATERMARK = 64_000;
 
-t.test("diskStateOf() goes by the watermark and a quarter of it", async (t) => {
+t.test("diskStateOf() uses the watermark and a quarter of it as thresholds", async (t) => {
   for (const [freeBytes, state] of [
     [Number.MAX_SAFE_INTEGER, "ok"],
     [64_000, "ok"],
@@ -23,7 +23,7 @@ t.test("diskStateOf() goes by the watermark and a quarter of it", async (t) => {
   }
 });
 
-t.test("diskStateOf() leaves a state only well above where it began", async (t) => {
+t.test("diskStateOf() leaves a state only well above its threshold", async (t) => {
   t.equal(diskStateOf(64_000, "low", WATERMARK), "low");
   t.equal(diskStateOf(72_000, "low", WATERMARK), "ok");
   t.equal(diskStateOf(16_000, "critical", WATERMARK), "critical");
@@ -36,14 +36,14 @@ t.test("diskStateOf() with a watermark of 0 is always ok", async (t) => {
   for (const before of ["ok", "low", "critical"] as const) t.equal(diskStateOf(0, before, 0), "ok");
 });
 
-t.test("diskSpaceAt() counts what this process may write", async (t) => {
+t.test("diskSpaceAt() counts the space available to this process", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   t.teardown(() => rm(directory, { recursive: true, force: true }));
   t.ok((await diskSpaceAt(directory).freeBytes()) > 0);
   await t.rejects(diskSpaceAt(join(directory, "missing")).freeBytes(), { code: "ENOENT" });
 });
 
-t.test("DiskWatch tells each change, and keeps what it knows while it cannot look", async (t) => {
+t.test("DiskWatch reports each change, and keeps the last state while checks fail", async (t) => {
   const clock = new ManualClock();
   const lines: string[] = [];
   let free: number | Error = 70_000;
@@ -62,7 +62,7 @@ t.test("DiskWatch tells each change, and keeps what it knows while it cannot loo
   });
   const told: DiskState[] = [];
   watch.onChange((state) => told.push(state));
-  /** Lets the next look end. */
+  /** Waits for the next check to finish. */
   const look = async (): Promise<void> => {
     clock.advance(1_000);
     await new Promise((resolve) => setImmediate(resolve));
@@ -75,8 +75,8 @@ t.test("DiskWatch tells each change, and keeps what it knows while it cannot loo
   await look();
   await look();
   t.equal(watch.state, "low");
-  t.equal(watch.freeBytes, null, "nobody is told how much it was once");
-  t.equal(lines.filter((line) => line.includes("Failed to check free space")).length, 1, "said once");
+  t.equal(watch.freeBytes, null, "a stale free space is not reported");
+  t.equal(lines.filter((line) => line.includes("Failed to check free space")).length, 1, "logged once");
   free = 100;
   await look();
   free = 90_000;
@@ -86,7 +86,7 @@ t.test("DiskWatch tells each change, and keeps what it knows while it cannot loo
   t.equal(clock.timers, 0);
 });
 
-t.test("DiskWatch with a watermark of 0 never looks", async (t) => {
+t.test("DiskWatch with a watermark of 0 never checks", async (t) => {
   const clock = new ManualClock();
   const space = { freeBytes: async () => t.fail("looked") as never };
   const scope = testScope(clock);
@@ -100,7 +100,7 @@ t.test("DiskWatch with a watermark of 0 never looks", async (t) => {
   t.equal(clock.timers, 0);
 });
 
-t.test("DiskWatch goes on when a disk hangs: its room is unknown until it answers again", async (t) => {
+t.test("DiskWatch survives a hung disk: the free space is unknown until it responds again", async (t) => {
   const clock = new ManualClock();
   const lines: string[] = [];
   const questions: ((bytes: number) => void)[] = [];
@@ -112,7 +112,7 @@ t.test("DiskWatch goes on when a disk hangs: its room is unknown until it answer
     logger: { log: (_level, message) => lines.push(message) },
     scope,
   });
-  /** Seconds in which the disk says nothing. */
+  /** Advances the time while the disk does not respond. */
   const hang = async (seconds: number): Promise<void> => {
     for (let ms = 0; ms < seconds * 1_000; ms += 100) {
       clock.advance(100);
@@ -122,20 +122,20 @@ t.test("DiskWatch goes on when a disk hangs: its room is unknown until it answer
   const started = watch.start();
   await hang(3);
   await started;
-  t.strictSame([watch.state, watch.freeBytes], ["ok", null], "the start does not wait for it");
+  t.strictSame([watch.state, watch.freeBytes], ["ok", null], "startup does not wait for it");
   await hang(30);
-  t.equal(questions.length, 1, "a question that hangs is not asked twice");
-  t.equal(lines.length, 1, "said once");
+  t.equal(questions.length, 1, "a hung check is not repeated");
+  t.equal(lines.length, 1, "logged once");
   questions[0]?.(100);
   await hang(1);
   t.strictSame([watch.state, watch.freeBytes], ["critical", 100]);
-  t.equal(questions.length, 2, "and it looks on");
+  t.equal(questions.length, 2, "and it keeps checking");
   void scope.close();
   await new Promise((resolve) => setImmediate(resolve));
-  t.equal(clock.timers, 0, "the question that is under way holds nothing");
+  t.equal(clock.timers, 0, "the pending check holds no timer");
 });
 
-t.test("DiskWatch hides no error of its listeners", async (t) => {
+t.test("DiskWatch does not swallow errors from its listeners", async (t) => {
   const failures: unknown[] = [];
   const clock = new ManualClock();
   let free = 70_000;
@@ -157,7 +157,7 @@ t.test("DiskWatch hides no error of its listeners", async (t) => {
   void scope.close();
 });
 
-t.test("DiskWatch that a listener stops looks no more", async (t) => {
+t.test("DiskWatch stops checking when a listener stops it", async (t) => {
   const clock = new ManualClock();
   const scope = testScope(clock);
   const watch = new DiskWatch({

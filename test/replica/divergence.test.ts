@@ -13,7 +13,7 @@ function digestsOf(...texts: readonly string[]): readonly Digest[] {
   return texts.map((text) => ({ index: parseInt(text, 10), hash: Buffer.from(text.replace(/\d+/, "")) }));
 }
 
-/** The first member leads; all vote and answer unless said otherwise. */
+/** The first member is the leader. All members vote and are reachable unless specified otherwise. */
 function judgeOf(
   told: Readonly<Record<string, string>>,
   others: {
@@ -33,17 +33,17 @@ function judgeOf(
   return judge({ leader: members[0] ?? "", configuration, digests, answering, isLeaderDamaged });
 }
 
-t.test("digestsAgree() goes by the newest index that both know", async (t) => {
+t.test("digestsAgree() compares the newest index that both have", async (t) => {
   t.ok(digestsAgree(digestsOf("1a", "5b"), digestsOf("1a", "5b", "9c")));
   t.notOk(digestsAgree(digestsOf("1a", "5x"), digestsOf("1a", "5b")));
   t.ok(digestsAgree(digestsOf("1a", "6x"), digestsOf("1a", "5b")));
   t.notOk(digestsAgree(digestsOf("1a", "6x"), digestsOf("1a", "5b"), 2), "that index is too old");
   t.notOk(digestsAgree(digestsOf("6x"), digestsOf("5b")));
   t.notOk(digestsAgree([], []));
-  t.notOk(digestsAgree(digestsOf("5bb"), digestsOf("5b")), "a longer hash is another one");
+  t.notOk(digestsAgree(digestsOf("5bb"), digestsOf("5b")), "a longer hash is a different hash");
 });
 
-t.test("DigestRing keeps the newest, one for each index", async (t) => {
+t.test("DigestRing keeps the newest digests, one per index", async (t) => {
   const ring = new DigestRing();
   for (let index = 1; index <= 300; index++) ring.record({ index, hash: Buffer.from("a") });
   t.equal(ring.digests.length, 256);
@@ -54,51 +54,51 @@ t.test("DigestRing keeps the newest, one for each index", async (t) => {
   t.same(ring.digests, []);
 });
 
-t.test(
-  "DigestRing lets busy members be compared, although their batches end at different entries",
-  async (t) => {
-    /** Batches end at each stride, and at the indexes with this remainder of 7. */
-    const ringAt = (strides: number, remainder: number): DigestRing => {
-      const ring = new DigestRing();
-      for (let index = 1; index <= strides * DIGEST_STRIDE; index++)
-        if (index % 7 === remainder || index % DIGEST_STRIDE === 0)
-          ring.record({ index, hash: Buffer.from(`${index}`) });
-      return ring;
-    };
-    const { reported } = ringAt(100.5, 1);
-    t.ok(reported.length <= 64);
-    t.strictSame(
-      reported.toSorted((a, b) => a.index - b.index),
-      reported,
-      "oldest first",
-    );
-    for (const ahead of [0.25, 1.5, 10, 50, 200]) {
-      const ring = ringAt(100.5 + ahead, 2);
-      t.ok(digestsAgree(reported, ring.digests), `the leader is ${ahead} strides ahead`);
-      if (ahead <= 10) t.ok(digestsAgree(reported, ring.reported), "and so is another follower");
-    }
-  },
-);
+t.test("DigestRing can compare busy members whose batches end at different entries", async (t) => {
+  /** Batches end at each stride, and at each index that equals `remainder` modulo 7. */
+  const ringAt = (strides: number, remainder: number): DigestRing => {
+    const ring = new DigestRing();
+    for (let index = 1; index <= strides * DIGEST_STRIDE; index++)
+      if (index % 7 === remainder || index % DIGEST_STRIDE === 0)
+        ring.record({ index, hash: Buffer.from(`${index}`) });
+    return ring;
+  };
+  const { reported } = ringAt(100.5, 1);
+  t.ok(reported.length <= 64);
+  t.strictSame(
+    reported.toSorted((a, b) => a.index - b.index),
+    reported,
+    "oldest first",
+  );
+  for (const ahead of [0.25, 1.5, 10, 50, 200]) {
+    const ring = ringAt(100.5 + ahead, 2);
+    t.ok(digestsAgree(reported, ring.digests), `the leader is ${ahead} strides ahead`);
+    if (ahead <= 10) t.ok(digestsAgree(reported, ring.reported), "and so is another follower");
+  }
+});
 
-t.test("judge() goes by the oldest entry that differs, which others come to tell of", async (t) => {
-  // Each tells of newer entries than the one before it: there is never one that is the newest of all.
+t.test("judge() uses the oldest differing entry, which the others will eventually report", async (t) => {
+  // Each member reports newer entries than the previous one, so they never share their newest entry.
   const told = { A: "1024x 2048x 2100x 2200x", B: "1024y 2048y 2100y", C: "1024y 2048y 2070y" };
   t.same(judgeOf(told), { kind: "odd-leader", successor: "B" });
   const follower = { A: "1024x 2048x 2100x 2200x", B: "1024y 2048y 2100y", C: "1024x 2048x 2070x" };
   t.same(judgeOf(follower), { kind: "odd-members", members: ["B"] });
 });
 
-t.test("judge() takes no word of a leader with a damaged copy that nobody else confirms", async (t) => {
-  const told = { a: "5a", b: "5x", c: "" };
-  const silent = ["c"];
-  t.strictSame(judgeOf(told, { silent }), { kind: "odd-members", members: ["b"] });
-  t.strictSame(judgeOf(told, { silent, isLeaderDamaged: true }), { kind: "undecided", members: ["b"] });
-  const standby = { voters: ["a"], isLeaderDamaged: true };
-  t.match(judgeOf({ a: "5a", b: "5x" }, standby), { kind: "undecided" });
-  t.strictSame(judgeOf({ a: "5a", b: "5x", c: "5a" }, standby), { kind: "odd-members", members: ["b"] });
-});
+t.test(
+  "judge() does not trust a leader with a damaged replica unless another member confirms it",
+  async (t) => {
+    const told = { a: "5a", b: "5x", c: "" };
+    const silent = ["c"];
+    t.strictSame(judgeOf(told, { silent }), { kind: "odd-members", members: ["b"] });
+    t.strictSame(judgeOf(told, { silent, isLeaderDamaged: true }), { kind: "undecided", members: ["b"] });
+    const standby = { voters: ["a"], isLeaderDamaged: true };
+    t.match(judgeOf({ a: "5a", b: "5x" }, standby), { kind: "undecided" });
+    t.strictSame(judgeOf({ a: "5a", b: "5x", c: "5a" }, standby), { kind: "odd-members", members: ["b"] });
+  },
+);
 
-t.test("judge() finds nobody where nobody differs", async (t) => {
+t.test("judge() blames no member if none differs", async (t) => {
   t.same(judgeOf({ A: "5a", B: "5a", C: "4z" }), { kind: "odd-members", members: [] });
   t.same(judgeOf({ A: "5a" }), { kind: "odd-members", members: [] });
 });
@@ -111,54 +111,58 @@ t.test("judge() names a follower that differs from leader and majority", async (
   });
 });
 
-t.test("judge() waits for a voter that answers and has not told yet", async (t) => {
+t.test("judge() waits for a reachable voter that has not reported yet", async (t) => {
   t.same(judgeOf({ A: "5a", B: "5x", C: "" }), { kind: "undecided", members: ["B"] });
   t.same(judgeOf({ A: "5a", B: "5x", C: "" }, { silent: ["C"] }), { kind: "odd-members", members: ["B"] });
 });
 
-t.test("judge() takes no word on an earlier entry for agreement on a later one", async (t) => {
+t.test("judge() does not take agreement on an earlier entry as agreement on a later one", async (t) => {
   const open = judgeOf({ A: "4o 5a", B: "5x", C: "4o" });
-  t.same(open, { kind: "undecided", members: ["B"] }, "C may be with B");
+  t.same(open, { kind: "undecided", members: ["B"] }, "C may agree with B");
   t.same(judgeOf({ A: "4o 5a", B: "5x", C: "4o 5x" }), { kind: "odd-leader", successor: "B" });
   t.same(judgeOf({ A: "4o 5a", B: "5x", C: "4o 5a" }), { kind: "odd-members", members: ["B"] });
   const told = { A: "4o 5a", B: "4o 5x", C: "4o 5y", D: "4o", E: "4o" };
-  t.same(judgeOf(told), { kind: "undecided", members: ["B", "C"] }, "what B and C had in common is over");
+  t.same(
+    judgeOf(told),
+    { kind: "undecided", members: ["B", "C"] },
+    "the earlier agreement of B and C no longer counts",
+  );
 });
 
-t.test("judge() waits for a voter that was odd before, and has not told of the entry", async (t) => {
-  // b was odd at 270 and has another copy since: it says nothing of 303 yet (simulator seed 7508).
+t.test("judge() waits for a voter that diverged before and has not reported this entry", async (t) => {
+  // B diverged at 270 and has fetched a snapshot since. It has not reported 303 yet (simulator seed 7508).
   const before = { A: "270a 303x", B: "270b", C: "270a 303c" };
-  t.same(judgeOf(before), { kind: "odd-members", members: ["B"] }, "what it told is odd, and C is not yet");
+  t.same(judgeOf(before), { kind: "odd-members", members: ["B"] }, "B has diverged, but C is not blamed yet");
   t.same(judgeOf(before, { silent: ["B"] }), { kind: "odd-members", members: ["B", "C"] });
   t.same(judgeOf({ ...before, B: "303c" }), { kind: "odd-leader", successor: "B" });
   t.same(judgeOf({ ...before, B: "303x" }), { kind: "odd-members", members: ["C"] });
 });
 
 t.test(
-  "judge() condemns nobody of whom two that differ from the leader have told nothing in common",
+  "judge() blames no member if two that differ from the leader have reported no common entry",
   async (t) => {
     const told = { A: "275x 303x", B: "260b 275b", C: "288c 303c" };
     t.same(judgeOf(told), { kind: "undecided", members: ["B", "C"] });
   },
 );
 
-t.test("judge() finds the leader odd when a majority agrees on another state", async (t) => {
+t.test("judge() blames the leader when a majority agrees on a different state", async (t) => {
   t.same(judgeOf({ A: "5a", B: "5x", C: "5x" }), { kind: "odd-leader", successor: "B" });
   t.same(judgeOf({ A: "5a", B: "5x", C: "4z 5x", D: "5x", E: "5a" }), { kind: "odd-leader", successor: "B" });
 });
 
-t.test("judge() gives leadership to one of the majority that answers", async (t) => {
+t.test("judge() picks a reachable member of the majority as the new leader", async (t) => {
   const told = { A: "5a", B: "5a", C: "5x", D: "5x", E: "5x" };
   t.same(judgeOf(told, { silent: ["C"] }), { kind: "odd-leader", successor: "D" });
   t.same(judgeOf(told, { silent: ["C", "D", "E"] }), { kind: "odd-leader", successor: "C" });
 });
 
-t.test("judge() does not let leadership go round among members that all differ", async (t) => {
+t.test("judge() does not pass leadership around among members that all differ", async (t) => {
   t.same(judgeOf({ A: "5a", B: "5x", C: "5y" }), { kind: "odd-members", members: ["B", "C"] });
   t.same(judgeOf({ A: "5a", B: "5x" }), { kind: "odd-members", members: ["B"] }, "nor between two");
 });
 
-t.test("judge() gives learners no say, but finds them", async (t) => {
+t.test("judge() gives learners no vote, but detects their divergence", async (t) => {
   const voters = ["A", "B", "C"];
   t.same(judgeOf({ A: "5a", B: "5a", C: "5a", D: "5x", E: "5x", F: "5x" }, { voters }), {
     kind: "odd-members",

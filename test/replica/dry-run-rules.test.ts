@@ -9,7 +9,7 @@ type Sql = string | SqlStatement;
 
 const MIB = 1024 * 1024;
 
-/** By table. An INSERT into one of these runs code. */
+/** The schema of each table for which an INSERT runs code. */
 const NOT_PLAIN = {
   triggered: ["CREATE TABLE triggered (a)", "CREATE TRIGGER g AFTER INSERT ON TRIGGERED BEGIN SELECT 1; END"],
   checked: ["CREATE TABLE checked (a check (instr(a, a)))"],
@@ -45,13 +45,13 @@ function skipsDryRun(dataBytes: number, ...statements: readonly Sql[]): boolean 
   );
 }
 
-/** `part` repeated, with || in between. */
+/** `part` repeated `count` times, joined with ||. */
 function joined(part: string, count: number): string {
   return Array(count).fill(part).join(" || ");
 }
 
 t.test(
-  "an INSERT of constants into a plain table skips the dry run, whatever other tables have",
+  "an INSERT of constants into a plain table skips the dry run, regardless of other tables",
   async (t) => {
     t.notOk(created.find(({ kind }) => kind === "error"));
     for (const sql of [
@@ -63,7 +63,7 @@ t.test(
       t.ok(skipsDryRun(1000 * MIB, sql), sql.slice(0, 80));
     const insert = statement("INSERT INTO t (a) VALUES (?)", ["x".repeat(256)]);
     t.ok(skipsDryRun(1000 * MIB, ...Array(STATEMENTS_MAX).fill(insert)));
-    t.notOk(skipsDryRun(0, insert, "DELETE FROM t"), "only if all statements are such");
+    t.notOk(skipsDryRun(0, insert, "DELETE FROM t"), "only if all statements qualify");
   },
 );
 

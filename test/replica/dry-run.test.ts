@@ -7,7 +7,7 @@ import { TOKENS_MAX } from "../../agent/store/data/limits.ts";
 import type { CommandResult, SqlStatement } from "../../agent/store/data/types.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
-/** Writes that may take for ever, on the leader of a real trio: what is tried out must be what is applied. */
+/** Tests potentially endless writes on the leader of a real trio. The dry run must see the state that the write is applied to. */
 
 const OPTIONS = { transaction: false, timeoutMs: 20_000 } as const;
 
@@ -23,7 +23,7 @@ const execute = (...texts: readonly string[]): Promise<CommandResult> =>
 
 await execute("CREATE TABLE todo (a)", "CREATE TABLE done (steps)", "CREATE TABLE other (a)");
 
-/** Ends soon while `todo` is empty, and never once it is not. */
+/** Finishes quickly while `todo` is empty, and never otherwise. */
 const WALK =
   "INSERT INTO done WITH RECURSIVE w (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM w WHERE i < (SELECT CASE WHEN (SELECT count(*) FROM todo) = 0 THEN 100 ELSE 1000000000000000 END)) SELECT max(i) FROM w";
 
@@ -34,7 +34,7 @@ async function countOf(table: string): Promise<unknown> {
 }
 
 t.test(
-  "a write that comes while another one is tried out does not change what that is applied to",
+  "a write that arrives during another's dry run does not change the state that the other is applied to",
   async (t) => {
     const answers = await Promise.all([execute(WALK), execute("INSERT INTO todo VALUES (1)")]);
     t.match(answers, [[changed(1)], [changed(1)]]);
@@ -42,32 +42,29 @@ t.test(
   },
 );
 
-t.test(
-  "a write is tried out on what was proposed before it, and for a second while others wait",
-  async (t) => {
-    await execute("DELETE FROM todo");
-    const before = execute("INSERT INTO todo VALUES (2)");
-    const walk = t.rejects(execute(WALK), {
-      code: "too-expensive",
-      message: /was not applied.*blocking other writes for 1\d{3} ms/,
-    });
-    const after = execute("INSERT INTO other VALUES (1)");
-    t.match(await Promise.all([before, after]), [[changed(1)], [changed(1)]]);
-    await walk;
-    t.strictSame([await countOf("done"), await countOf("other")], [1, 1]);
-  },
-);
+t.test("a dry run sees all earlier proposals, and gets one second while other writes wait", async (t) => {
+  await execute("DELETE FROM todo");
+  const before = execute("INSERT INTO todo VALUES (2)");
+  const walk = t.rejects(execute(WALK), {
+    code: "too-expensive",
+    message: /was not applied.*blocking other writes for 1\d{3} ms/,
+  });
+  const after = execute("INSERT INTO other VALUES (1)");
+  t.match(await Promise.all([before, after]), [[changed(1)], [changed(1)]]);
+  await walk;
+  t.strictSame([await countOf("done"), await countOf("other")], [1, 1]);
+});
 
-t.test("a write of a session that takes too long is refused through a follower, too", async (t) => {
+t.test("a session's write that takes too long is also rejected through a follower", async (t) => {
   await execute("INSERT INTO todo VALUES (3)");
   const { sql: follower } = trio.get(1);
   const session = { id: await follower.openSession({ timeoutMs: 20_000 }), sequence: 1 };
-  // The leader gives its answer after five seconds, and until then says that it is at work.
+  // The leader responds after five seconds, and reports that it is still working until then.
   await t.rejects(follower.execute(sql(WALK), { ...OPTIONS, session }), { code: "too-expensive" });
   await execute("DELETE FROM todo");
 });
 
-t.test("a lost answer to a write that is tried out is missed as soon as any other", async (t) => {
+t.test("a lost response to a write with a dry run is detected as quickly as any other", async (t) => {
   const { sql: follower } = trio.get(1);
   const session = { id: await follower.openSession({ timeoutMs: 20_000 }), sequence: 1 };
   trio.network.answersToDrop.add("command/propose");
@@ -78,24 +75,27 @@ t.test("a lost answer to a write that is tried out is missed as soon as any othe
   t.ok(tookMs > 900 && tookMs < 4_000, `${Math.round(tookMs)} ms`);
 });
 
-t.test("a plain write behind a trigger that is not applied yet is tried out with it", async (t) => {
-  // Each row makes ten in the next table, without a SELECT anywhere.
-  const levels = Array.from({ length: 15 }, (_, nth) => nth);
-  await execute(...levels.map((nth) => `CREATE TABLE level${nth} (a)`));
-  const body = (next: number): string => `INSERT INTO level${next} VALUES ${Array(10).fill("(1)").join()}`;
-  const triggers = levels
-    .slice(1)
-    .map((next) => `CREATE TRIGGER t${next} AFTER INSERT ON level${next - 1} BEGIN ${body(next)}; END`);
-  const made = execute(...triggers);
-  const cascade = t.rejects(execute("INSERT INTO level0 VALUES (1)"), { code: "too-expensive" });
-  // It waits in the same line, and so gives the write a second.
-  const after = leader.sql.query(sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
-  await Promise.all([made, cascade, after]);
-  t.equal(await countOf("level1"), 0);
-  await execute(...triggers.map((_, nth) => `DROP TRIGGER t${nth + 1}`));
-});
+t.test(
+  "a plain write after a trigger that is not applied yet gets a dry run with that trigger",
+  async (t) => {
+    // Each row makes ten in the next table, without a SELECT anywhere.
+    const levels = Array.from({ length: 15 }, (_, nth) => nth);
+    await execute(...levels.map((nth) => `CREATE TABLE level${nth} (a)`));
+    const body = (next: number): string => `INSERT INTO level${next} VALUES ${Array(10).fill("(1)").join()}`;
+    const triggers = levels
+      .slice(1)
+      .map((next) => `CREATE TRIGGER t${next} AFTER INSERT ON level${next - 1} BEGIN ${body(next)}; END`);
+    const made = execute(...triggers);
+    const cascade = t.rejects(execute("INSERT INTO level0 VALUES (1)"), { code: "too-expensive" });
+    // This query waits in the same queue, which limits the write to one second.
+    const after = leader.sql.query(sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
+    await Promise.all([made, cascade, after]);
+    t.equal(await countOf("level1"), 0);
+    await execute(...triggers.map((_, nth) => `DROP TRIGGER t${nth + 1}`));
+  },
+);
 
-t.test("writes whose text is short and whose work is not are refused on the leader alone", async (t) => {
+t.test("short but expensive writes are rejected by the leader, and never reach the followers", async (t) => {
   const rows = "WITH RECURSIVE n (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n WHERE x < 20000) SELECT x";
   await execute("CREATE TABLE parent (id INTEGER PRIMARY KEY)");
   await execute("CREATE TABLE child (id INTEGER PRIMARY KEY, up INTEGER REFERENCES parent)");
@@ -110,7 +110,7 @@ t.test("writes whose text is short and whose work is not are refused on the lead
   const joined = Array.from({ length: 900 }, () => "a").join(" || ");
   for (const text of ["DELETE FROM parent", `UPDATE large SET a = ${joined}`]) {
     const refused = t.rejects(execute(text), { code: "too-expensive" }, text.slice(0, 40));
-    // It waits in the same line, and so gives the write a second.
+    // This query waits in the same queue, which limits the write to one second.
     await leader.sql.query(sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
     await refused;
   }
@@ -165,35 +165,38 @@ t.test("a new leader trusts its schema once it has applied the entries of the pr
   t.ok(isSchemaFinal(replica.raft, inherited, 0), "the leader's own first entry does not");
 });
 
-t.test("a write of a session that was done is answered, whatever it would cost now", async (t) => {
-  await execute("DELETE FROM todo", "DELETE FROM done");
-  const session = { id: await leader.sql.openSession(OPTIONS), sequence: 1 };
-  const walk = (): Promise<CommandResult> => leader.sql.execute(sql(WALK), { ...OPTIONS, session });
-  const { lastIndex } = leader.replica.raft;
-  t.match(await Promise.all([walk(), walk()]), [[changed(1)], [changed(1)]]);
-  t.equal(leader.replica.raft.lastIndex, lastIndex + 1, "a repetition waits for the same entry");
-  await execute("INSERT INTO todo VALUES (3)");
-  t.match(await walk(), [changed(1)]);
-  t.equal(await countOf("done"), 1);
+t.test(
+  "a retry of a session's completed write gets its response, whatever the write would cost now",
+  async (t) => {
+    await execute("DELETE FROM todo", "DELETE FROM done");
+    const session = { id: await leader.sql.openSession(OPTIONS), sequence: 1 };
+    const walk = (): Promise<CommandResult> => leader.sql.execute(sql(WALK), { ...OPTIONS, session });
+    const { lastIndex } = leader.replica.raft;
+    t.match(await Promise.all([walk(), walk()]), [[changed(1)], [changed(1)]]);
+    t.equal(leader.replica.raft.lastIndex, lastIndex + 1, "a retry waits for the same entry");
+    await execute("INSERT INTO todo VALUES (3)");
+    t.match(await walk(), [changed(1)]);
+    t.equal(await countOf("done"), 1);
 
-  let refusal: TrivetError | null = new TrivetError("disk-full", "Nothing was done: the disk is full.");
-  leader.replica.proposer.refuseWrites(() => refusal);
-  t.teardown(() => {
-    refusal = null;
-  });
-  t.match(await walk(), [changed(1)], "also while nothing is taken");
-  const next = { ...OPTIONS, session: { ...session, sequence: 2 } };
-  await t.rejects(leader.sql.execute(sql("INSERT INTO other VALUES (3)"), next), {
-    code: "disk-full",
-    message: /an earlier attempt with the same session and sequence may have been applied/,
-  });
-  t.equal(await countOf("other"), 1);
-});
+    let refusal: TrivetError | null = new TrivetError("disk-full", "Nothing was done: the disk is full.");
+    leader.replica.proposer.refuseWrites(() => refusal);
+    t.teardown(() => {
+      refusal = null;
+    });
+    t.match(await walk(), [changed(1)], "even while writes are being rejected");
+    const next = { ...OPTIONS, session: { ...session, sequence: 2 } };
+    await t.rejects(leader.sql.execute(sql("INSERT INTO other VALUES (3)"), next), {
+      code: "disk-full",
+      message: /an earlier attempt with the same session and sequence may have been applied/,
+    });
+    t.equal(await countOf("other"), 1);
+  },
+);
 
-t.test("the leader does not take another node's word for what a write may do", async (t) => {
+t.test("the leader does not trust another node's claim about what a write may do", async (t) => {
   const { leader: access, sql: service } = trio.get(1);
   await execute("DELETE FROM todo");
-  // Its first write opens the session that guards the next ones, too.
+  // The first write also opens the session that protects the following ones.
   await service.execute(sql("INSERT INTO todo VALUES (4)"), OPTIONS);
   const { lastIndex } = leader.replica.raft;
   const send = (...texts: readonly string[]): Promise<unknown> => {
@@ -205,7 +208,7 @@ t.test("the leader does not take another node's word for what a write may do", a
   await t.rejects(send("UPDATE _trivet_meta SET value = 0"), { code: "reserved-name" });
   await t.rejects(send("EXPLAIN SELECT 1"), { code: "query-only" });
   await t.rejects(send(`INSERT INTO other VALUES ${"(4),".repeat(TOKENS_MAX / 4)}`), { code: "too-large" });
-  // It waits in the same line, and so gives the write a second.
+  // A strong query waits in the same queue, which limits the write to one second.
   const endless = t.rejects(send(WALK), { code: "too-expensive" });
   await leader.sql.query(sql("SELECT 1"), { level: "strong", timeoutMs: 20_000 });
   await endless;

@@ -5,7 +5,7 @@ import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import { until } from "../cluster/until.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
-/** What clients hear of a leader's store that fails: nothing, where another node can do what they ask for. */
+/** Clients do not notice a failure of the leader's store as long as another node can serve their request. */
 
 const OPTIONS = { transaction: false, timeoutMs: 20_000 } as const;
 const faultyWorker = new URL("../store/faulty-worker.js", import.meta.url);
@@ -29,7 +29,7 @@ t.test("if the disk of the leader fails during a dry run, the next leader runs t
   t.not(follower.replica.leadership.leader, leader.replica.raft.id);
 });
 
-t.test("a leader without room says so, also where its store waits for the same room", async (t) => {
+t.test("a leader with a full disk reports it, even while its store is waiting for free space", async (t) => {
   // The clock's timers do not keep a process alive.
   const awake = setInterval(() => undefined, 1_000);
   t.teardown(() => clearInterval(awake));

@@ -9,7 +9,7 @@ import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { until } from "../cluster/until.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
-/** Writes that a follower sends to the leader: each is done once, in the time that it was sent for. */
+/** Tests writes that a follower forwards to the leader: each is applied once, and only before its deadline. */
 
 const DEADLINE_MS = 20_000;
 const OPTIONS = { transaction: false, timeoutMs: DEADLINE_MS } as const;
@@ -34,36 +34,39 @@ function untilLeads({ replica }: ServiceNode): Promise<true> {
   return until("it leads", DEADLINE_MS, async () => (replica.leadership.isLeader ? true : null));
 }
 
-t.test("a copy of a forwarded write that comes once its leader leads anew does nothing", async (t) => {
-  const session = await follower.sql.openSession(OPTIONS);
-  const { term } = leader.replica.raft;
-  const send = (id: number): Promise<Uint8Array> => {
-    const guard = { id: session, sequence: id };
-    const proposal = { kind: "sql", session: guard, transaction: false, statements: insert(id) } as const;
-    const transport = trio.network.transportOf(follower.nodeId);
-    const options = { timeoutMs: DEADLINE_MS, signal: new AbortController().signal };
-    return transport.request(
-      leader.nodeId,
-      "command/propose",
-      PROPOSE_REQUEST.encode({ term, proposal }),
-      options,
-    );
-  };
-  await send(1);
-  t.equal(await count(1), 1);
+t.test(
+  "a duplicate of a forwarded write has no effect if it arrives after its leader was re-elected",
+  async (t) => {
+    const session = await follower.sql.openSession(OPTIONS);
+    const { term } = leader.replica.raft;
+    const send = (id: number): Promise<Uint8Array> => {
+      const guard = { id: session, sequence: id };
+      const proposal = { kind: "sql", session: guard, transaction: false, statements: insert(id) } as const;
+      const transport = trio.network.transportOf(follower.nodeId);
+      const options = { timeoutMs: DEADLINE_MS, signal: new AbortController().signal };
+      return transport.request(
+        leader.nodeId,
+        "command/propose",
+        PROPOSE_REQUEST.encode({ term, proposal }),
+        options,
+      );
+    };
+    await send(1);
+    t.equal(await count(1), 1);
 
-  await leader.replica.leadership.handOver(DEADLINE_MS, follower.replica.raft.id);
-  await t.rejects(send(1), { code: "not-leader" });
-  await t.rejects(send(2), { code: "not-leader" });
-  await follower.replica.leadership.handOver(DEADLINE_MS, leader.replica.raft.id);
-  await untilLeads(leader);
-  await t.rejects(send(2), { code: "not-leader" }, "its sender knows that nothing was done");
-  await t.rejects(send(1), { code: "not-leader" });
-  t.strictSame([await count(1), await count(2)], [1, 0]);
-});
+    await leader.replica.leadership.handOver(DEADLINE_MS, follower.replica.raft.id);
+    await t.rejects(send(1), { code: "not-leader" });
+    await t.rejects(send(2), { code: "not-leader" });
+    await follower.replica.leadership.handOver(DEADLINE_MS, leader.replica.raft.id);
+    await untilLeads(leader);
+    await t.rejects(send(2), { code: "not-leader" }, "its sender knows that nothing was done");
+    await t.rejects(send(1), { code: "not-leader" });
+    t.strictSame([await count(1), await count(2)], [1, 0]);
+  },
+);
 
-t.test("a forwarded write does not enter the log after its time", async (t) => {
-  // Behind a table that is not applied yet, a write waits: the table may bring triggers.
+t.test("a forwarded write does not enter the log after its deadline", async (t) => {
+  // A write waits for an earlier schema change to be applied, because that may add triggers.
   leader.replica.pauseStoring();
   const made = leader.sql.execute([{ sql: "CREATE TABLE other (id)", parameters: [] }], OPTIONS);
   const late = (node: ServiceNode, id: number): Promise<unknown> =>
@@ -71,7 +74,7 @@ t.test("a forwarded write does not enter the log after its time", async (t) => {
       code: /timeout|store-busy|overloaded/,
     });
   await late(follower, 2);
-  // Over for the leader, too, which has heard of it a little later.
+  // Let the deadline pass on the leader too, which received the write slightly later.
   await late(leader, 3);
   leader.replica.resumeStoring();
   await made;
@@ -79,17 +82,17 @@ t.test("a forwarded write does not enter the log after its time", async (t) => {
   t.strictSame([await count(2), await count(3), await count(4)], [0, 0, 1]);
 });
 
-t.test("a forwarded write that its sender gave up on holds no place at the leader", async (t) => {
+t.test("a forwarded write that its sender has abandoned holds no slot on the leader", async (t) => {
   leader.replica.pauseStoring();
   await t.rejects(follower.sql.execute(insert(6), { ...OPTIONS, timeoutMs: 1_000 }), { code: "timeout" });
   const isLet = async (): Promise<true | null> => (trio.network.answering === 0 ? true : null);
-  await until("nobody is being answered", DEADLINE_MS, isLet);
+  await until("no request is being handled", DEADLINE_MS, isLet);
   leader.replica.resumeStoring();
   await follower.sql.execute(insert(7), OPTIONS);
   t.equal(await count(6), 1, "it was in the log");
 });
 
-t.test("a write that is sent again does not end with the time of its first try", async (t) => {
+t.test("a retried write is not bound by the deadline of its first attempt", async (t) => {
   const session = { id: await follower.sql.openSession(OPTIONS), sequence: 1 };
   leader.replica.pauseStoring();
   const made = leader.sql.execute([{ sql: "CREATE TABLE third (id)", parameters: [] }], OPTIONS);
@@ -101,7 +104,7 @@ t.test("a write that is sent again does not end with the time of its first try",
   t.equal(await count(5), 1);
 });
 
-t.test("a leader that stays silent is asked again after twice the time", async (t) => {
+t.test("a request to a silent leader is retried with a doubled timeout", async (t) => {
   trio.network.answerMs = (method) => (method === "command/read-index" ? DEADLINE_MS : 1);
   const asked = (): number => trio.network.delivered.get("command/read-index") ?? 0;
   const before = asked();
@@ -111,9 +114,9 @@ t.test("a leader that stays silent is asked again after twice the time", async (
   t.ok([2, 3].includes(asked() - before), `${asked() - before} times: at once, after 1 s, after 3 s`);
 });
 
-t.test("a leader that refuses at once, again and again, is asked until it answers", async (t) => {
+t.test("a request that the leader keeps refusing immediately is retried until it succeeds", async (t) => {
   let refusals = 0;
-  // In place of its own answer: as one that a partition has left with too few others.
+  // Replace the leader's handler, to act like a leader that a partition has left without a quorum.
   trio.network.transportOf(leader.nodeId).handle("command/read-index", async () => {
     if (refusals === 60) return POSITION.encode(leader.replica.reads.committed);
     refusals += 1;
@@ -140,18 +143,23 @@ t.test("a write that waits for an election needs a session only if another node 
   t.equal(unguarded.length, 1);
 });
 
-t.test("only so many writes wait for an election, and a stop tells them that nobody led", async (t) => {
-  const trio = await ServiceTrio.start(t);
-  const { replica, stopReplica, datastore } = trio.get(1);
-  await trio.get(0).sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
-  for (const index of [0, 2]) trio.get(index).stopReplica();
-  await until("nobody leads", DEADLINE_MS, async () => (replica.leadership.present === null ? true : null));
-  const proposal = checkProposal({ kind: "sql", session: null, transaction: false, statements: insert(1) });
-  const deadline = new Deadline(systemClock, DEADLINE_MS);
-  const write = (): Promise<unknown> =>
-    datastore.write(proposal, deadline).catch(({ code }: TrivetError) => code);
-  const waiting = Array.from({ length: 4096 }, write);
-  t.equal(await write(), "overloaded");
-  stopReplica();
-  t.strictSame([...new Set(await Promise.all(waiting))], ["no-leader"]);
-});
+t.test(
+  "the number of writes waiting for an election is limited, and a stop fails them with no leader",
+  async (t) => {
+    const trio = await ServiceTrio.start(t);
+    const { replica, stopReplica, datastore } = trio.get(1);
+    await trio.get(0).sql.execute([{ sql: "CREATE TABLE kept (id)", parameters: [] }], OPTIONS);
+    for (const index of [0, 2]) trio.get(index).stopReplica();
+    await until("there is no leader", DEADLINE_MS, async () =>
+      replica.leadership.present === null ? true : null,
+    );
+    const proposal = checkProposal({ kind: "sql", session: null, transaction: false, statements: insert(1) });
+    const deadline = new Deadline(systemClock, DEADLINE_MS);
+    const write = (): Promise<unknown> =>
+      datastore.write(proposal, deadline).catch(({ code }: TrivetError) => code);
+    const waiting = Array.from({ length: 4096 }, write);
+    t.equal(await write(), "overloaded");
+    stopReplica();
+    t.strictSame([...new Set(await Promise.all(waiting))], ["no-leader"]);
+  },
+);

@@ -6,7 +6,7 @@ function never(signal: AbortSignal): Promise<never> {
   return new Promise((_, reject) => signal.addEventListener("abort", () => reject(new Error("given up"))));
 }
 
-t.test("Forwards: a request at a leader that lost its lead is given up after a grace", async (t) => {
+t.test("Forwards: a request to a deposed leader is abandoned after a grace period", async (t) => {
   const clock = new ManualClock();
   const forwards = new Forwards(clock);
   let isOver = false;
@@ -18,17 +18,17 @@ t.test("Forwards: a request at a leader that lost its lead is given up after a g
   forwards.leaderChanged("a");
   clock.advance(60_000);
   await Promise.resolve();
-  t.notOk(isOver, "the same node leads on: it may take its time");
+  t.notOk(isOver, "the same node is still leader, so it may take its time");
   forwards.leaderChanged("b");
   clock.advance(499);
   await Promise.resolve();
-  t.notOk(isOver, "who handed over still answers");
+  t.notOk(isOver, "a leader that has stepped down can still respond");
   clock.advance(1);
   await ended;
   t.equal(clock.timers, 0);
 });
 
-t.test("Forwards: an answer within the grace counts", async (t) => {
+t.test("Forwards: a response within the grace period counts", async (t) => {
   const clock = new ManualClock();
   const forwards = new Forwards(clock);
   const answered = forwards.follow("a", async () => {

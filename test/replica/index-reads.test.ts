@@ -4,7 +4,7 @@ import { IndexReads } from "../../agent/replica/member/index-reads.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 
-/** A member that has started with a log up to entry 9, all of term 2, of which 7 are known to be committed, and has applied none. */
+/** A member that has just started. Its log has 9 entries of term 2, of which 7 are known to be committed and none is applied. */
 function startedMember() {
   const clock = new ManualClock();
   const waiters = new Waiters(clock);
@@ -28,7 +28,7 @@ function startedMember() {
   return { clock, reads, change };
 }
 
-t.test("waitReplayed() waits for all of the log, or for a leader that has settled its end", async (t) => {
+t.test("waitReplayed() waits for the whole log, or until a leader has settled where it ends", async (t) => {
   for (const now of [{ applied: 9 }, { applied: 8, term: 3 }]) {
     const { clock, reads, change } = startedMember();
     const refused = t.rejects(reads.waitReplayed(1_000), { code: "not-serving", message: /entry 7 of 9/ });
@@ -44,7 +44,7 @@ t.test("waitReplayed() waits for all of the log, or for a leader that has settle
   }
 });
 
-t.test("waitReplayed() is content with what is known to be committed where no leader comes", async () => {
+t.test("waitReplayed() settles for the known committed entries if no leader appears", async () => {
   const { clock, reads, change } = startedMember();
   const waits = reads.waitReplayed(60_000);
   change({ applied: 7 });

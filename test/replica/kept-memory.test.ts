@@ -4,7 +4,7 @@ import { until } from "../cluster/until.ts";
 import { RAW } from "../platform/raw-cbor.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
-t.test("ownBytes() copies what holds much more memory than it needs, and nothing else", (t) => {
+t.test("ownBytes() copies only views into much larger buffers", (t) => {
   const large = new Uint8Array(1024 * 1024).fill(7);
   const small = large.subarray(10, 20);
   t.equal(ownBytes(large), large);
@@ -13,18 +13,18 @@ t.test("ownBytes() copies what holds much more memory than it needs, and nothing
   t.end();
 });
 
-t.test("an entry of the log does not keep what was encoded or received beside it", async (t) => {
+t.test("a log entry does not retain the buffer that it was encoded or received in", async (t) => {
   const trio = await ServiceTrio.start(t);
   const { sql, replica } = trio.get(0);
   const options = { transaction: false, timeoutMs: 10_000 };
-  // As the pieces of a snapshot do: the encoder goes on with the buffer that this needed.
+  // Grow the encoder's buffer as a snapshot chunk would. The encoder keeps using that buffer.
   const piece = RAW.encode([new Uint8Array(1024 * 1024)]);
   t.ok(Array.isArray(RAW.decode(piece)));
   await sql.execute([{ sql: "CREATE TABLE t (x)", parameters: [] }], options);
   await trio.follower().sql.execute([{ sql: "INSERT INTO t VALUES (1)", parameters: [] }], options);
   const { commitIndex } = replica.raft;
   for (const { replica: each } of trio.nodes) {
-    // Two of three are enough for an acknowledged write; the third has it a little later.
+    // A write is acknowledged once two of three members have it. The third gets it slightly later.
     await until("it has the writes", 10_000, async () =>
       each.raft.commitIndex >= commitIndex ? true : null,
     );

@@ -20,7 +20,7 @@ const ALL = { key: new Uint8Array(1), rangeEnd: new Uint8Array(1) };
 const put = (key: string, size = 1): Uint8Array =>
   PUT_REQUEST.encode({ key: Buffer.from(key), value: new Uint8Array(size) });
 
-t.test("watches of every node see each change once, also those that are far behind, or slow", async (t) => {
+t.test("watches on every node see each change once, even if they are slow or far behind", async (t) => {
   const trio = await ServiceTrio.start(t);
   const { signal } = new AbortController();
   const seenBy = async (nth: number, isSlow: boolean): Promise<readonly string[]> => {
@@ -35,14 +35,14 @@ t.test("watches of every node see each change once, also those that are far behi
     return seen;
   };
   const early = [seenBy(0, false), seenBy(1, true), seenBy(2, false)];
-  // More than the feed keeps.
+  // Write more than the feed keeps.
   for (let nth = 0; nth < 300; nth++)
     await trio.get(nth % 3).kv.write("put", put(`k${nth % 7}`, 30_000), TIMEOUT);
   const wanted = Array.from({ length: 300 }, (_, nth) => `${nth + 2} k${nth % 7}`);
   for (const seen of [...early, seenBy(1, false)]) t.strictSame(await seen, wanted);
 });
 
-t.test("a watch is woken by its own keys only, and one for the future waits", async (t) => {
+t.test("a watch is woken only by its own keys, and a watch from a future revision waits", async (t) => {
   const trio = await ServiceTrio.start(t);
   const { kv } = trio.get(0);
   const { signal } = new AbortController();
@@ -51,10 +51,14 @@ t.test("a watch is woken by its own keys only, and one for the future waits", as
   for (const key of ["b", "a", "a", "b"]) await kv.write("put", put(key), TIMEOUT);
   t.match(await next, { changes: [{ revision: 5 }] });
   const nothing = await kv.changes({ range, revision: 6, waitMs: 50, signal });
-  t.strictSame(nothing, { changes: [], revision: 5, compactedRevision: null }, "how far this node is");
+  t.strictSame(
+    nothing,
+    { changes: [], revision: 5, compactedRevision: null },
+    "it reports this node's revision",
+  );
 });
 
-t.test("the leader's work for the key space", async (t) => {
+t.test("the leader's background work on the key space", async (t) => {
   const trio = await ServiceTrio.start(t);
   const clock = { ...systemClock, wallMs: () => systemClock.wallMs() + trio.wallAheadMs };
   for (const {
@@ -83,25 +87,33 @@ t.test("the leader's work for the key space", async (t) => {
 
   await grant(2, 2);
   trio.wallAheadMs += 900_000;
-  t.strictSame(await leasesOnceGone(2), [1], "a clock that is set forward ends no lease that is kept alive");
+  t.strictSame(
+    await leasesOnceGone(2),
+    [1],
+    "setting the clock forward does not expire a lease that is kept alive",
+  );
 
   await grant(3, 600);
   trio.wallAheadMs += 900_000;
   await replica.leadership.handOver(TIMEOUT.timeoutMs);
-  t.strictSame(await leasesOnceGone(3), [1], "nor does a new leader, while the others keep their end");
+  t.strictSame(
+    await leasesOnceGone(3),
+    [1],
+    "nor does a leader change, and the other leases still expire on time",
+  );
 
   // Three slices of 4 MiB.
   for (let nth = 0; nth < 6; nth++) await kv.write("put", put("large", 1_000_000), TIMEOUT);
   const { revision } = await kv.write("put", put("large"), TIMEOUT);
   await kv.write("compact", COMPACTION_REQUEST.encode({ revision }), TIMEOUT);
   const isSwept = async () => (store.kv.compactedRevision === revision && !store.kv.hasGarbage) || null;
-  t.ok(await until("all is swept", 60_000, isSwept), "a compaction ends without further writes of clients");
+  t.ok(await until("all is swept", 60_000, isSwept), "a compaction finishes without further client writes");
   const { signal } = new AbortController();
   const late = await kv.changes({ range: ALL, revision: revision - 1, waitMs: 0, signal });
   t.equal(late.compactedRevision, revision);
 });
 
-t.test("leases end although the leader refuses some of its renewals each time", async (t) => {
+t.test("leases expire although the leader refuses some of its renewals each time", async (t) => {
   const trio = await ServiceTrio.start(t);
   const { kv, store, replica } = trio.get(0);
   const grant = (id: number, ttl: number) =>
@@ -110,7 +122,7 @@ t.test("leases end although the leader refuses some of its renewals each time", 
     await grant(id, 1);
     await kv.write("lease-keep-alive", LEASE_REQUEST.encode({ id }), TIMEOUT);
   }
-  // As a log does that takes few uncommitted bytes (simulator seed 70145).
+  // Act like a log that accepts only a few uncommitted bytes (simulator seed 70145).
   let waiting = 0;
   const propose: typeof replica.proposer.propose = async (...command) => {
     if (waiting >= 2) throw overloaded();

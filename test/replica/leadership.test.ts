@@ -3,7 +3,7 @@ import { NODES, type Trio, testTrio } from "./consensus-trio.ts";
 
 const TURNS_MAX = 1_000;
 
-testTrio("nodeLost() of the leader brings a new one long before an election timeout", async (t, trio) => {
+testTrio("nodeLost() for the leader elects a new one long before the election timeout", async (t, trio) => {
   await trio.run(300);
   trio.members[0]?.stop();
   for (const leadership of trio.leaderships.slice(1)) leadership.nodeLost(NODES[0] ?? "");
@@ -12,7 +12,7 @@ testTrio("nodeLost() of the leader brings a new one long before an election time
 });
 
 testTrio(
-  "nodeLost() splits no vote where messages take long",
+  "nodeLost() causes no split vote when messages are slow",
   async (t, trio) => {
     await trio.run(300);
     trio.network.datagramMs = 100;
@@ -27,7 +27,7 @@ testTrio(
   20_000,
 );
 
-testTrio("nodeLost() that was wrong deposes nobody", async (t, trio) => {
+testTrio("a mistaken nodeLost() does not depose the leader", async (t, trio) => {
   await trio.run(300);
   const terms = trio.terms();
   trio.leaderships[1]?.nodeLost(NODES[0] ?? "");
@@ -36,22 +36,25 @@ testTrio("nodeLost() that was wrong deposes nobody", async (t, trio) => {
   t.strictSame(trio.terms(), terms);
 });
 
-testTrio("handOver() ends when another leads and what was proposed is answered", async (t, trio) => {
-  await trio.run(300);
-  trio.isAnswering = true;
-  let isOver = false;
-  const over = trio.leaderships[0]?.handOver(5_000).then(() => {
-    isOver = true;
-  });
-  await trio.run(600);
-  t.not(trio.leaderships[0]?.isLeader, true);
-  t.notOk(isOver, "its answer is still to come");
-  trio.isAnswering = false;
-  await trio.run(600);
-  await over;
-});
+testTrio(
+  "handOver() resolves once another member leads and pending proposals are answered",
+  async (t, trio) => {
+    await trio.run(300);
+    trio.isAnswering = true;
+    let isOver = false;
+    const over = trio.leaderships[0]?.handOver(5_000).then(() => {
+      isOver = true;
+    });
+    await trio.run(600);
+    t.not(trio.leaderships[0]?.isLeader, true);
+    t.notOk(isOver, "the proposal's response is still pending");
+    trio.isAnswering = false;
+    await trio.run(600);
+    await over;
+  },
+);
 
-testTrio("yieldTo() makes that very member the leader", async (t, trio) => {
+testTrio("yieldTo() makes the given member the leader", async (t, trio) => {
   await trio.run(300);
   const [, , last] = trio.members;
   trio.leaderships[0]?.yieldTo(last?.raft.id ?? "");
@@ -59,7 +62,7 @@ testTrio("yieldTo() makes that very member the leader", async (t, trio) => {
   t.strictSame(trio.roles(), ["follower", "follower", "leader"]);
 });
 
-testTrio("handOver() gives up after its time, when nobody takes over", async (t, trio) => {
+testTrio("handOver() times out if no member takes over", async (t, trio) => {
   await trio.run(300);
   for (const other of NODES.slice(1)) trio.network.cut(NODES[0] ?? "", other);
   const over = trio.leaderships[0]?.handOver(500);
@@ -67,7 +70,7 @@ testTrio("handOver() gives up after its time, when nobody takes over", async (t,
   await t.resolves(over ?? Promise.reject(new Error("no hand-over")));
 });
 
-testTrio("handOver() has one time for all that it waits for", async (t, trio) => {
+testTrio("handOver() uses one deadline for all its steps", async (t, trio) => {
   await trio.run(300);
   trio.isAnswering = true;
   for (const other of NODES.slice(1)) trio.network.cut(NODES[0] ?? "", other);
@@ -79,12 +82,12 @@ testTrio("handOver() has one time for all that it waits for", async (t, trio) =>
   trio.network.heal();
   await trio.run(190);
   t.ok(trio.roles().slice(1).includes("leader"), `another one leads: ${trio.roles()}`);
-  t.notOk(isOver, "it waits for its answers");
+  t.notOk(isOver, "it waits for its pending responses");
   await trio.run(400);
   t.ok(isOver);
 });
 
-testTrio("handOver() takes a broken invariant for no matter of time", async (t, trio) => {
+testTrio("handOver() does not mistake a violated invariant for a timeout", async (t, trio) => {
   await trio.run(300);
   const broken = new InvariantError("broken");
   const [leadership] = trio.leaderships;
@@ -98,7 +101,7 @@ testTrio("handOver() takes a broken invariant for no matter of time", async (t, 
   await refused;
 });
 
-testTrio("handOver() lingers no longer than its member takes part", async (t, trio) => {
+testTrio("handOver() stops waiting when its member stops", async (t, trio) => {
   await trio.run(300);
   const over = trio.leaderships[0]?.handOver(5_000) ?? Promise.reject(new Error("no leadership"));
   let isOver = false;
@@ -107,12 +110,12 @@ testTrio("handOver() lingers no longer than its member takes part", async (t, tr
   });
   await trio.run(150);
   t.not(trio.leaderships[0]?.isLeader, true, "another one leads");
-  t.notOk(isOver, "it turns away what is still on its way");
+  t.notOk(isOver, "it stays to reject requests that are still in flight");
   void trio.scope.close();
   await t.resolves(over);
 });
 
-/** The first member leads, as `voters` say, and has no copy of the data; counts how often it has work. */
+/** Makes the first member the leader of `voters`, without a replica. Counts how often it is woken. */
 async function leadWithoutCopy(trio: Trio, voters: readonly number[]): Promise<{ turns: number }> {
   const [leader] = trio.members;
   await trio.run(300);
@@ -132,19 +135,19 @@ async function leadWithoutCopy(trio: Trio, voters: readonly number[]): Promise<{
   return work;
 }
 
-testTrio("a leader without a copy and without another voter rests while it waits", async (t, trio) => {
+testTrio("a leader without a replica or another voter waits without spinning", async (t, trio) => {
   const { turns } = await leadWithoutCopy(trio, [0]);
   t.strictSame(trio.members[0]?.raft.configuration.voters.length, 1);
   t.equal(trio.members[0]?.raft.role, "leader");
   t.ok(turns < 50, `${turns} turns of the event loop in a second`);
 });
 
-testTrio("a leader without a copy hands over to a voter that answers", async (t, trio) => {
+testTrio("a leader without a replica hands over to a reachable voter", async (t, trio) => {
   await leadWithoutCopy(trio, [0, 2]);
   t.strictSame(trio.roles(), ["follower", "follower", "leader"]);
 });
 
-testTrio("a leader hands over to nobody that has told to be without a copy itself", async (t, trio) => {
+testTrio("a leader does not hand over to a member that has reported having no replica", async (t, trio) => {
   const second = trio.members[1]?.raft.id;
   for (const leadership of trio.leaderships) leadership.avoid((member) => member === second);
   await leadWithoutCopy(trio, [0, 1, 2]);
@@ -153,5 +156,5 @@ testTrio("a leader hands over to nobody that has told to be without a copy itsel
   const over = trio.leaderships[2]?.handOver(5_000);
   await trio.run(1_000);
   await over;
-  t.strictSame(trio.roles(), ["leader", "follower", "follower"], "likewise where it stops");
+  t.strictSame(trio.roles(), ["leader", "follower", "follower"], "the same when it stops");
 });

@@ -7,14 +7,14 @@ import { command, commands, hardState, openLog, reopen, seededRandom } from "../
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 
-/** As the agent's: several batches fit into one. */
+/** The same size as in the agent. Several batches fit into one segment. */
 const SEGMENT_BYTES = 4 * 1024 * 1024;
 
 async function turns(count: number): Promise<void> {
   for (let turn = 0; turn < count; turn++) await new Promise((resolve) => setImmediate(resolve));
 }
 
-/** Writes to a real log on a disk in memory, whose room for further segments can be taken away. */
+/** Writes to a real log on an in-memory disk, which can be made too full for further segments. */
 class Scene {
   readonly directory: MemoryDirectory;
   readonly clock = new ManualClock();
@@ -50,12 +50,12 @@ class Scene {
     return new Scene(directory, log);
   }
 
-  /** Entries wait for room. */
+  /** True while entries are waiting for free space. */
   get isFull(): boolean {
     return this.writes.wait !== null;
   }
 
-  /** There is no room for another segment; a sync takes so many turns of the event loop. */
+  /** Sets whether the disk is too full for another segment. A sync takes `syncTurns` turns of the event loop. */
   setFull(isFull: boolean, syncTurns = 0): void {
     this.directory.onCall = isFull
       ? async ({ operation, name }) => {
@@ -65,7 +65,7 @@ class Scene {
       : undefined;
   }
 
-  /** Sequences grow by one. */
+  /** Each write gets the next sequence number. */
   write(entries: readonly Entry[], state: HardState, restored: LogPosition | null = null): number {
     const write: LogWrite = { sequence: ++this.#sequence, restored, hardState: state, entries };
     this.writes.write(write);
@@ -77,7 +77,7 @@ class Scene {
     await turns(count);
   }
 
-  /** Entries of 200 bytes from `from` on until the disk is full; resolves with the last one that was written. */
+  /** Writes entries of 200 bytes, starting at `from`, until the disk is full. Resolves with the last one written. */
   async fill(from: number, commit: number): Promise<number> {
     this.setFull(true);
     for (let index = from; index < from + 200; index++) {
@@ -90,23 +90,23 @@ class Scene {
 }
 
 t.test(
-  "LogWrites: a log without room is no failure; what waits goes in, in order, once there is some",
+  "LogWrites: a full disk is not fatal, and waiting writes go in order once space is freed",
   async (t) => {
     const scene = await Scene.open();
     const last = await scene.fill(1, 0);
     const before = scene.persisted.at(-1);
-    t.equal(before, last - 1, "the last one found no room");
-    // Elections go on, an uncommitted tail is replaced: all of it waits, and gathers in one write.
+    t.equal(before, last - 1, "the last one did not fit");
+    // Elections continue and an uncommitted tail is replaced. All of this waits, and is merged into one write.
     for (let term = 2; term <= 50; term++) scene.write([], hardState(term, null, 0));
     scene.write(commands(last - 3, 3, 50), hardState(50, "b", 0));
     const sequence = scene.write([command(last, 50)], hardState(50, "b", 0));
     await scene.settle(5_000);
     await scene.settle(5_000);
     t.ok(scene.isFull);
-    t.equal(scene.persisted.at(-1), before, "nothing goes out of turn");
-    t.equal(scene.hardStates.at(-1), sequence, "but for terms and votes");
+    t.equal(scene.persisted.at(-1), before, "nothing is written out of order");
+    t.equal(scene.hardStates.at(-1), sequence, "except terms and votes");
     const voted = await reopen(scene.directory.copy());
-    t.match(voted.recovered.hardState, { term: 50, vote: "b", commit: 0 }, "which outlive a power cut");
+    t.match(voted.recovered.hardState, { term: 50, vote: "b", commit: 0 }, "which survive a power cut");
     t.equal(voted.recovered.entries.length, last - 1);
     scene.setFull(false);
     await scene.settle(5_000);
@@ -122,48 +122,54 @@ t.test(
   },
 );
 
-t.test("LogWrites: on a full disk a base still goes in, and what it frees takes what waits", async (t) => {
-  const scene = await Scene.open();
-  // Several segments, so that a base frees one; then none is left.
-  let index = 1;
-  for (; scene.log.segments < 4; index++) {
-    scene.write([command(index, 1, 200)], hardState(1, "a", 0));
+t.test(
+  "LogWrites: a base is written even on a full disk, and waiting writes use the space that it frees",
+  async (t) => {
+    const scene = await Scene.open();
+    // Write several segments, so that a base frees one. Then fill the disk.
+    let index = 1;
+    for (; scene.log.segments < 4; index++) {
+      scene.write([command(index, 1, 200)], hardState(1, "a", 0));
+      await scene.settle();
+    }
+    const last = await scene.fill(index, 0);
+    // This write is in flight at the same time, and predates the base.
+    const term = scene.write([], hardState(2, null, 0));
+    await scene.writes.compact({ index: index - 2, term: 1 });
+    await scene.settle(5_000);
+    t.notOk(scene.isFull);
+    t.strictSame(scene.failures, []);
+    t.equal(scene.persisted.at(-1), term);
+    const { recovered } = await reopen(scene.directory);
+    t.strictSame(recovered.base, { index: index - 2, term: 1 });
+    t.equal(recovered.entries.at(-1)?.index, last);
+    t.strictSame(
+      recovered.hardState,
+      hardState(2, null, index - 2),
+      "a base counts as committed, even if an older write was waiting",
+    );
+  },
+);
+
+t.test(
+  "LogWrites: a snapshot's position is written before the entries after it, and is reported",
+  async (t) => {
+    const scene = await Scene.open();
+    scene.write(commands(1, 5, 1), hardState(1, "a", 2));
+    scene.write([command(91, 3)], hardState(3, null, 90), { index: 90, term: 2 });
     await scene.settle();
-  }
-  const last = await scene.fill(index, 0);
-  // On its way at the same time, and from before the base.
-  const term = scene.write([], hardState(2, null, 0));
-  await scene.writes.compact({ index: index - 2, term: 1 });
-  await scene.settle(5_000);
-  t.notOk(scene.isFull);
-  t.strictSame(scene.failures, []);
-  t.equal(scene.persisted.at(-1), term);
-  const { recovered } = await reopen(scene.directory);
-  t.strictSame(recovered.base, { index: index - 2, term: 1 });
-  t.equal(recovered.entries.at(-1)?.index, last);
-  t.strictSame(
-    recovered.hardState,
-    hardState(2, null, index - 2),
-    "a base is committed, also where an older write waited",
-  );
-});
+    t.strictSame(scene.persisted, [1, 2]);
+    t.strictSame(scene.restored, [{ index: 90, term: 2 }]);
+    const { recovered } = await reopen(scene.directory);
+    t.strictSame(recovered.base, { index: 90, term: 2 });
+    t.strictSame(
+      recovered.entries.map(({ index }) => index),
+      [91],
+    );
+  },
+);
 
-t.test("LogWrites: a snapshot's position goes before the entries behind it, and is told of", async (t) => {
-  const scene = await Scene.open();
-  scene.write(commands(1, 5, 1), hardState(1, "a", 2));
-  scene.write([command(91, 3)], hardState(3, null, 90), { index: 90, term: 2 });
-  await scene.settle();
-  t.strictSame(scene.persisted, [1, 2]);
-  t.strictSame(scene.restored, [{ index: 90, term: 2 }]);
-  const { recovered } = await reopen(scene.directory);
-  t.strictSame(recovered.base, { index: 90, term: 2 });
-  t.strictSame(
-    recovered.entries.map(({ index }) => index),
-    [91],
-  );
-});
-
-t.test("LogWrites: a disk that fails is the end", async (t) => {
+t.test("LogWrites: a disk failure is fatal", async (t) => {
   const scene = await Scene.open();
   scene.directory.onCall = ({ operation }) => (operation === "sync" ? "EIO" : undefined);
   scene.write([command(1, 1)], hardState(1, "a", 0));
@@ -176,20 +182,20 @@ t.test("LogWrites: a disk that fails is the end", async (t) => {
 });
 
 t.test(
-  "LogWrites: a snapshot goes ahead of entries that wait for room, and makes void what it covers",
+  "LogWrites: a snapshot overtakes entries that wait for space, and discards those that it covers",
   async (t) => {
     const scene = await Scene.open(SEGMENT_BYTES);
     scene.write(commands(1, 3, 1), hardState(1, "a", 3));
     await scene.settle();
     scene.refusal = "There is no room.";
-    // More than goes to the disk in one batch.
+    // Write more than fits in one batch.
     scene.write(commands(4, 30, 1, 40_000), hardState(1, "a", 3));
     scene.write([command(20, 2)], hardState(2, null, 3));
     await scene.settle(5_000);
     t.ok(scene.isFull);
     const last = scene.write([], hardState(2, "b", 500), { index: 500, term: 2 });
     await scene.settle();
-    t.strictSame(scene.restored, [{ index: 500, term: 2 }], "it needs no room, and makes some");
+    t.strictSame(scene.restored, [{ index: 500, term: 2 }], "it needs no space, and frees some");
     const { recovered } = await reopen(scene.directory.copy());
     t.match(recovered, { base: { index: 500, term: 2 }, hardState: hardState(2, "b", 500) });
     t.strictSame(recovered.entries, []);
@@ -200,7 +206,7 @@ t.test(
   },
 );
 
-t.test("LogWrites: what goes on behind a snapshot waits for room, while that is durable", async (t) => {
+t.test("LogWrites: a snapshot becomes durable while the entries after it wait for space", async (t) => {
   const scene = await Scene.open();
   scene.write(commands(1, 3, 1), hardState(1, "a", 3));
   await scene.settle();
@@ -209,7 +215,7 @@ t.test("LogWrites: what goes on behind a snapshot waits for room, while that is 
   await scene.settle();
   scene.write(commands(9, 5, 1), hardState(1, "a", 8), { index: 8, term: 1 });
   await scene.settle();
-  // A second one, before what is behind the first has found room.
+  // A second snapshot arrives while the entries after the first are still waiting for space.
   scene.write(commands(11, 3, 1), hardState(1, "a", 10), { index: 10, term: 1 });
   const last = scene.write([command(13, 2), command(14, 2)], hardState(2, null, 10));
   for (let tries = 0; tries < 3; tries++) await scene.settle(5_000);
@@ -225,7 +231,7 @@ t.test("LogWrites: what goes on behind a snapshot waits for room, while that is 
   await scene.settle(5_000);
   t.equal(scene.persisted.at(-1), last);
   t.strictSame(scene.failures, []);
-  t.strictSame(scene.restored.length, 2, "each is told of once");
+  t.strictSame(scene.restored.length, 2, "each is reported once");
   const { recovered } = await reopen(scene.directory);
   t.strictSame(
     recovered.entries.map(({ index, term }) => [index, term]),
@@ -239,7 +245,7 @@ t.test("LogWrites: what goes on behind a snapshot waits for room, while that is 
 });
 
 t.test(
-  "LogWrites: a snapshot that is refused together with the entries before it goes in by itself",
+  "LogWrites: a snapshot that is refused together with earlier entries is written separately",
   async (t) => {
     const scene = await Scene.open();
     let index = 1;
@@ -248,7 +254,7 @@ t.test(
       await scene.settle();
     }
     const last = await scene.fill(index, index - 1);
-    // While the retry of the first is on its way, another and a snapshot come.
+    // While the first write is being retried, another write and a snapshot arrive.
     scene.setFull(true, 10);
     await scene.settle(5_000, 3);
     scene.write([command(last + 1, 1, 200)], hardState(1, "a", index - 1));
@@ -260,7 +266,7 @@ t.test(
   },
 );
 
-t.test("LogWrites: a base that finds the log busy waits, and is no failure", async (t) => {
+t.test("LogWrites: a base waits instead of failing if the log is busy", async (t) => {
   const scene = await Scene.open(SEGMENT_BYTES);
   scene.write(commands(1, 20, 1), hardState(1, "a", 20));
   await scene.settle();
@@ -284,15 +290,15 @@ t.test("LogWrites: a base that finds the log busy waits, and is no failure", asy
   t.equal(recovered.entries.at(-1)?.index, last);
 });
 
-t.test("LogWrites: where entries are refused, all behind them wait, but for terms and votes", async (t) => {
+t.test("LogWrites: when entries are refused, all later writes wait, except terms and votes", async (t) => {
   const scene = await Scene.open();
   scene.write(commands(1, 3, 1), hardState(1, "a", 0));
   await scene.settle();
   scene.refusal = "There is no room.";
-  // Of a leader whose term comes with its first entry: nothing else may follow for long.
+  // A new leader's term arrives with its first entry, and nothing else may follow for a long time.
   const first = scene.write([command(4, 2)], hardState(2, null, 3));
   await scene.settle();
-  t.equal(scene.hardStates.at(-1), first, "the term has gone ahead by itself");
+  t.equal(scene.hardStates.at(-1), first, "the term was written separately");
   t.strictSame(scene.writes.wait, { ms: 0, reason: "There is no room." });
   const behind = scene.write([], hardState(2, "b", 3));
   await scene.settle();
@@ -308,14 +314,14 @@ t.test("LogWrites: where entries are refused, all behind them wait, but for term
   t.strictSame(scene.failures, []);
 });
 
-t.test("LogWrites: a retry does not overtake a term that is going ahead on a slow disk", async (t) => {
+t.test("LogWrites: a retry does not overtake a term that is being written to a slow disk", async (t) => {
   const scene = await Scene.open();
   scene.setFull(true);
   const last = await scene.fill(1, 0);
   scene.setFull(true, 200);
   scene.write([], hardState(2, "b", 0));
   await scene.settle(50);
-  t.strictSame(scene.hardStates, [last], "the vote is still on its way");
+  t.strictSame(scene.hardStates, [last], "the vote is still being written");
   scene.write([command(last + 1, 2)], hardState(2, "b", 0));
   await scene.settle(50, 1_000);
   t.strictSame(scene.failures, []);
@@ -326,8 +332,8 @@ t.test("LogWrites: a retry does not overtake a term that is going ahead on a slo
   t.equal(scene.persisted.at(-1), last + 2);
 });
 
-t.test("LogWrites: of what is refused together the newest term is kept", async (t) => {
-  // Where the log becomes full is found out first: both must be on their way then.
+t.test("LogWrites: the newest term of a refused batch is persisted", async (t) => {
+  // First find the index at which the log fills up: both writes must be in flight at that point.
   const full = await (await Scene.open()).fill(1, 0);
   const scene = await Scene.open();
   scene.setFull(true);
@@ -350,8 +356,8 @@ t.test("LogWrites: of what is refused together the newest term is kept", async (
   t.match(recovered.entries.at(-1), { index: full + 1, term: 2 });
 });
 
-t.test("LogWrites: a base that is refused together with entries goes in by itself", async (t) => {
-  // Where the log becomes full is found out first: the base must come in the same turn.
+t.test("LogWrites: a base that is refused together with entries is written separately", async (t) => {
+  // First find the index at which the log fills up: the base must arrive in the same turn.
   const attempt = async (compactAt: number) => {
     const scene = await Scene.open();
     let index = 1;
@@ -371,24 +377,21 @@ t.test("LogWrites: a base that is refused together with entries goes in by itsel
   const { scene } = await attempt(last);
   await scene.settle(5_000);
   await scene.settle(5_000);
-  t.equal(scene.persisted.at(-1), last, "and what it frees takes the entries");
+  t.equal(scene.persisted.at(-1), last, "and the entries use the space that it frees");
   t.strictSame((await reopen(scene.directory)).recovered.base, { index: last - 3, term: 1 });
 });
 
-t.test(
-  "LogWrites: a disk that has been full for long is tried again soon when it is full anew",
-  async (t) => {
-    const scene = await Scene.open();
-    const last = await scene.fill(1, 0);
-    // The waits grow up to two seconds.
-    for (let tries = 0; tries < 20; tries++) await scene.settle(2_000);
-    scene.setFull(false);
-    await scene.settle(2_000);
-    t.notOk(scene.isFull);
-    await scene.fill(last + 1, 0);
-    scene.setFull(false);
-    await scene.settle(50);
-    t.notOk(scene.isFull);
-    t.strictSame(scene.failures, []);
-  },
-);
+t.test("LogWrites: the retry delay is reset after a disk has been full for a long time", async (t) => {
+  const scene = await Scene.open();
+  const last = await scene.fill(1, 0);
+  // The retry delay grows to two seconds.
+  for (let tries = 0; tries < 20; tries++) await scene.settle(2_000);
+  scene.setFull(false);
+  await scene.settle(2_000);
+  t.notOk(scene.isFull);
+  await scene.fill(last + 1, 0);
+  scene.setFull(false);
+  await scene.settle(50);
+  t.notOk(scene.isFull);
+  t.strictSame(scene.failures, []);
+});

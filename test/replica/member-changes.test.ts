@@ -8,10 +8,10 @@ import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 const TARGET = { voters: ["a", "b", "c"], learners: [] };
-/** Where the change is put. */
+/** The log position of the change. */
 const POSITION = { index: 5, term: 2 };
 
-/** A leader that has proposed the change to `TARGET`; what it applies, and of which terms its log is, is told. */
+/** A leader that has proposed the change to `TARGET`. The test controls what it applies and the terms in its log. */
 class Scene {
   readonly clock = new ManualClock();
   readonly waiters = new Waiters(this.clock);
@@ -54,7 +54,7 @@ function appliedAt(index: number, configuration: Configuration): AppliedMembersh
 }
 
 t.test(
-  "change() proposes nothing where no quorum answers: it would bind the others all the same",
+  "change() proposes nothing if no quorum responds, because the entry would still bind the others",
   async (t) => {
     const scene = new Scene();
     scene.hasQuorum = false;
@@ -65,34 +65,34 @@ t.test(
   },
 );
 
-t.test("change() resolves once the target is applied, and not while two sets of voters decide", async () => {
+t.test("change() resolves once the target is applied, not during joint consensus", async () => {
   const scene = await Scene.begin();
   scene.apply(5, { ...TARGET, outgoing: ["a", "b"] });
   scene.apply(6, { ...TARGET, outgoing: [] });
   await scene.done;
 });
 
-t.test("change() that was done is not taken for undone because another change followed at once", async () => {
+t.test("change() reports success even if another change follows immediately", async () => {
   const scene = await Scene.begin();
   scene.apply(9, { voters: ["a"], outgoing: [], learners: [] });
   await scene.done;
 });
 
-t.test("change() rejects with not-leader where a newer leader's entry took its place", async (t) => {
+t.test("change() rejects with not-leader if a newer leader's entry replaced it", async (t) => {
   const scene = await Scene.begin();
   scene.terms.set(5, 3);
   scene.apply(7, { voters: ["a"], outgoing: [], learners: [] });
   await t.rejects(scene.done, { code: "not-leader", message: /Nothing was changed/ });
 });
 
-t.test("change() does not vouch for what the log does not hold any more", async (t) => {
+t.test("change() does not guess the outcome of an entry that is no longer in the log", async (t) => {
   const scene = await Scene.begin();
   scene.terms.clear();
   scene.apply(900, { voters: ["a"], outgoing: [], learners: [] });
   await t.rejects(scene.done, { code: "outcome-unknown", message: /may or may not/ });
 });
 
-t.test("change() says that nothing was done only where a stop came before it was proposed", async (t) => {
+t.test("change() reports that nothing was done only if it was stopped before proposing", async (t) => {
   const scene = await Scene.begin();
   const stopping = new TrivetError("stopping", "This node is stopping: nothing was done.");
   scene.waiters.fail(stopping);

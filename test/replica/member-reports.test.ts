@@ -16,20 +16,20 @@ import { MemoryNetwork } from "./memory-network.ts";
 
 type ReplicaPart = ConstructorParameters<typeof MemberReports>[0]["replica"];
 
-/** A member as far as reports see it: who leads, what it has applied, whether it was put out of use. */
+/** The parts of a member that reports depend on: the leader, the applied entries, and whether it is quarantined. */
 class ReportingMember {
   readonly scope: Scope;
   readonly reports: MemberReports;
   readonly memberId: string;
   readonly lines: string[] = [];
   leader: string | null = null;
-  /** Leads, and hands over: nobody is told that it leads. */
+  /** True while this leader is transferring leadership, and so does not present itself as leader. */
   isTransferring = false;
   term = 1;
   disk: DiskState = "ok";
   stalledMs = 0;
   fault: "diverged" | null = null;
-  /** To whom it has handed over. */
+  /** The member that it has transferred leadership to. */
   successor: string | null = null;
   active: readonly string[] = [];
   #digest: Digest = { index: 0, hash: new Uint8Array(0) };
@@ -158,7 +158,7 @@ class Group {
     }
   }
 
-  /** To the first of the members, from a node. */
+  /** Sends a report from the node `from` to the first member. */
   send(from: string, report: MemberReport): Promise<Uint8Array> {
     const options = { timeoutMs: 10_000, signal: new AbortController().signal };
     return this.network
@@ -166,14 +166,14 @@ class Group {
       .request("a".repeat(32), "replica/report", MEMBER_REPORT.encode(report), options);
   }
 
-  /** The same; resolves with the answer. */
+  /** Sends a report from the member `letter`, and resolves with the response. */
   async tell(letter: string, report: MemberReport): Promise<Uint8Array> {
     const answer = this.send(letter.repeat(32), report);
     await Promise.all([this.pass(0.25), answer.catch(() => undefined)]);
     return answer;
   }
 
-  /** Lets time pass, and what is under way arrive. */
+  /** Advances the time and delivers the messages in flight. */
   async pass(seconds: number): Promise<void> {
     for (let ms = 0; ms < seconds * 1_000; ms += 250) {
       this.clock.advance(250);
@@ -189,7 +189,7 @@ class Group {
   }
 }
 
-t.test("followers report what is new, and only that", async (t) => {
+t.test("followers report only changes", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   for (const member of group.members) member.apply(7, "x");
@@ -207,26 +207,30 @@ t.test("followers report what is new, and only that", async (t) => {
   t.equal(a.reports.reports.get(b.memberId)?.isStuck, true);
   group.lead(c);
   await group.pass(2);
-  t.equal(group.requests, 6, "a new leader is told anew");
-  t.equal(a.reports.reports.size, 0, "and the old one forgets");
+  t.equal(group.requests, 6, "they report again to a new leader");
+  t.equal(a.reports.reports.size, 0, "and the old leader forgets their reports");
   t.ok(group.members.every(({ fault }) => fault === null));
 });
 
-t.test("a hand-over that fails leaves the leader with what it was told", async (t) => {
+t.test("the leader keeps its reports after a failed leadership transfer", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   for (const member of group.members) member.apply(7, "x");
   await group.pass(2);
   a.isTransferring = true;
-  t.strictSame([...a.reports.reports.keys()], [b.memberId, c.memberId], "a write asks who could take over");
+  t.strictSame(
+    [...a.reports.reports.keys()],
+    [b.memberId, c.memberId],
+    "a write needs them to find a successor",
+  );
   await group.pass(2);
   a.isTransferring = false;
   await group.pass(2);
   t.strictSame([...a.reports.reports.keys()], [b.memberId, c.memberId]);
-  t.equal(group.requests, 2, "for nobody tells twice what has been heard");
+  t.equal(group.requests, 2, "because followers do not repeat a delivered report");
 });
 
-t.test("a follower that differs is put out of use, and whole again with another copy", async (t) => {
+t.test("a diverged follower is quarantined, and recovers with a snapshot", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   a.apply(7, "x");
@@ -243,7 +247,7 @@ t.test("a follower that differs is put out of use, and whole again with another 
   t.strictSame([a.fault, b.fault, c.fault], [null, null, null]);
 });
 
-t.test("a follower that goes on with the copy that differs tells of it again", async (t) => {
+t.test("a follower that resumes using its diverged replica reports it again", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   a.apply(7, "x");
@@ -251,13 +255,13 @@ t.test("a follower that goes on with the copy that differs tells of it again", a
   b.apply(7, "y");
   for (let round = 0; round < 20 && b.fault === null; round++) await group.pass(0.25);
   t.equal(b.fault, "diverged");
-  // The leader's copy turned out to be damaged, so this one is used again at once; later the leader has a fresh one.
+  // The leader's replica turned out to be damaged, so this one is back in service at once. Later the leader gets a new one.
   b.fault = null;
   await group.pass(2);
   t.equal(b.fault, "diverged", "though nothing was written since");
 });
 
-t.test("a verdict over a copy that was replaced meanwhile is not taken for the fresh one's", async (t) => {
+t.test("a verdict on a replica that has since been replaced does not apply to the new one", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   a.apply(7, "x");
@@ -274,10 +278,10 @@ t.test("a verdict over a copy that was replaced meanwhile is not taken for the f
   };
   await group.pass(6);
   t.strictSame([a.fault, b.fault, c.fault], [null, null, null]);
-  t.equal(replaced, 1, "the fresh copy was judged anew, and is the same");
+  t.equal(replaced, 1, "the new replica was checked again, and matches");
 });
 
-t.test("who was told that it differs has no say until it has told of its fresh copy", async (t) => {
+t.test("a member that was found to diverge has no vote until it has reported its new replica", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   a.apply(6, "o");
@@ -291,13 +295,13 @@ t.test("who was told that it differs has no say until it has told of its fresh c
   b.apply(7, "z");
   c.apply(7, "z");
   await group.pass(3);
-  t.strictSame([a.fault, b.fault, c.fault], [null, null, null], "b may be with c");
+  t.strictSame([a.fault, b.fault, c.fault], [null, null, null], "b may agree with c");
   group.network.heal();
   await group.pass(4);
   t.strictSame([a.fault, b.fault, c.fault], ["diverged", null, null]);
 });
 
-t.test("a leader whose copy is out of use judges nobody", async (t) => {
+t.test("a leader with a quarantined replica judges no other member", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   a.apply(7, "x");
@@ -306,10 +310,14 @@ t.test("a leader whose copy is out of use judges nobody", async (t) => {
   a.active = [b.memberId];
   group.network.cut("c".repeat(32), "a".repeat(32));
   await group.pass(4);
-  t.strictSame([b.fault, c.fault], [null, null], "its word would be the leader's, before it has handed over");
+  t.strictSame(
+    [b.fault, c.fault],
+    [null, null],
+    "its digest would count as the leader's until it has stepped down",
+  );
 });
 
-t.test("who is right does not show from what a voter told of an earlier entry", async (t) => {
+t.test("a voter's report of an earlier entry does not decide which replica is right", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   for (const member of group.members) member.apply(6, "o");
@@ -323,7 +331,7 @@ t.test("who is right does not show from what a voter told of an earlier entry", 
   t.strictSame([a.fault, b.fault, c.fault], ["diverged", null, null]);
 });
 
-t.test("who is right waits for a voter that has not told yet", async (t) => {
+t.test("the verdict waits for a voter that has not reported yet", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   a.apply(7, "x");
@@ -337,12 +345,12 @@ t.test("who is right waits for a voter that has not told yet", async (t) => {
   t.strictSame([a.fault, b.fault, c.fault], ["diverged", null, null], "here it is the leader");
 });
 
-t.test("who is right is not waited for without end: who tells nothing new takes nothing up", async (t) => {
+t.test("the verdict does not wait forever for a voter that has stopped applying entries", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   for (const member of group.members) member.apply(6, "o");
   await group.pass(2);
-  // It answers, and its database does nothing any more.
+  // The member responds, but its database has stalled.
   c.stalledMs = 60_000;
   a.apply(7, "x");
   b.apply(7, "y");
@@ -351,13 +359,13 @@ t.test("who is right is not waited for without end: who tells nothing new takes 
   t.strictSame(
     a.lines.filter((line) => line.includes("Waiting for a majority to decide")).length,
     1,
-    "it is told of at once, and once",
+    "the wait is logged immediately, and only once",
   );
   await group.pass(4);
   t.strictSame(
     [a.fault, b.fault, c.fault],
     [null, "diverged", null],
-    "the leader's is what clients have seen",
+    "the leader's replica wins, because clients have seen it",
   );
   c.apply(7, "x");
   b.install(7, "x");
@@ -369,27 +377,30 @@ t.test("who is right is not waited for without end: who tells nothing new takes 
   t.strictSame([a.fault, b.fault, c.fault], [null, "diverged", null]);
 });
 
-t.test("who was told that it differs does not side with one that tells of the same later", async (t) => {
-  const group = new Group();
-  const [a, b, c] = group.members;
-  for (const member of [b, c]) member.leader = null;
-  const toldBy = (member: string, sentMs: number, state: string, replicaSinceMs = 0): MemberReport => {
-    const digests = [{ index: 7, hash: Buffer.from(state) }];
-    return { ...REPORT, member, sentMs, replicaSinceMs, digests };
-  };
-  const verdict = async (letter: string, report: MemberReport) =>
-    VERDICT.decode(await group.tell(letter, report));
-  a.apply(7, "x");
-  a.active = [a.memberId, b.memberId];
-  t.equal(await verdict("b", toldBy(b.memberId, 1, "y")), "differs");
-  a.active = [a.memberId, b.memberId, c.memberId];
-  t.equal(await verdict("c", toldBy(c.memberId, 1, "y")), "unknown");
-  t.equal(a.fault, null, "b is being given the leader's copy");
-  t.equal(await verdict("b", toldBy(b.memberId, 2, "x", 1)), "same");
-  t.equal(await verdict("c", toldBy(c.memberId, 2, "y")), "differs");
-});
+t.test(
+  "a member that was found to diverge does not support one that later reports the same digest",
+  async (t) => {
+    const group = new Group();
+    const [a, b, c] = group.members;
+    for (const member of [b, c]) member.leader = null;
+    const toldBy = (member: string, sentMs: number, state: string, replicaSinceMs = 0): MemberReport => {
+      const digests = [{ index: 7, hash: Buffer.from(state) }];
+      return { ...REPORT, member, sentMs, replicaSinceMs, digests };
+    };
+    const verdict = async (letter: string, report: MemberReport) =>
+      VERDICT.decode(await group.tell(letter, report));
+    a.apply(7, "x");
+    a.active = [a.memberId, b.memberId];
+    t.equal(await verdict("b", toldBy(b.memberId, 1, "y")), "differs");
+    a.active = [a.memberId, b.memberId, c.memberId];
+    t.equal(await verdict("c", toldBy(c.memberId, 1, "y")), "unknown");
+    t.equal(a.fault, null, "b is fetching the leader's snapshot");
+    t.equal(await verdict("b", toldBy(b.memberId, 2, "x", 1)), "same");
+    t.equal(await verdict("c", toldBy(c.memberId, 2, "y")), "differs");
+  },
+);
 
-t.test("a fresh copy is told of, though it ends where the one before did", async (t) => {
+t.test("a new replica is reported even if it ends at the same entry as the old one", async (t) => {
   const group = new Group();
   const [, b, c] = group.members;
   for (const member of group.members) member.apply(7, "x");
@@ -400,21 +411,24 @@ t.test("a fresh copy is told of, though it ends where the one before did", async
   t.strictSame([b.fault, c.fault], ["diverged", null]);
 });
 
-t.test("a leader against a majority puts its own copy out of use, and one of them leads", async (t) => {
-  const group = new Group();
-  const [a, b, c] = group.members;
-  a.apply(7, "x");
-  b.apply(7, "y");
-  c.apply(7, "y");
-  await group.pass(4);
-  t.strictSame([a.fault, b.fault, c.fault], ["diverged", null, null]);
-  t.equal(a.successor, b.memberId);
-  group.lead(b);
-  await group.pass(4);
-  t.strictSame([b.fault, c.fault], [null, null], "nobody else follows");
-});
+t.test(
+  "a leader that differs from the majority quarantines its replica, and one of the majority takes over",
+  async (t) => {
+    const group = new Group();
+    const [a, b, c] = group.members;
+    a.apply(7, "x");
+    b.apply(7, "y");
+    c.apply(7, "y");
+    await group.pass(4);
+    t.strictSame([a.fault, b.fault, c.fault], ["diverged", null, null]);
+    t.equal(a.successor, b.memberId);
+    group.lead(b);
+    await group.pass(4);
+    t.strictSame([b.fault, c.fault], [null, null], "no other replica is quarantined");
+  },
+);
 
-t.test("a report that comes too late changes nothing, of an earlier process neither", async (t) => {
+t.test("a late report is ignored, also one from an earlier process", async (t) => {
   const group = new Group();
   const [a, b] = group.members;
   const known = () => a.reports.reports.get(b.memberId)?.disk;
@@ -430,11 +444,11 @@ t.test("a report that comes too late changes nothing, of an earlier process neit
   await tell({ session: 2, sentMs: 1, disk: "critical" });
   t.equal(known(), "critical");
   await tell({ session: 1, sentMs: 4, disk: "low" });
-  t.equal(known(), "critical", "of the process before");
+  t.equal(known(), "critical", "a report from the previous process");
   for (const member of group.members) void member.scope.close();
 });
 
-t.test("a report of another term is not taken for one of the present leadership", async (t) => {
+t.test("a report from another term is rejected", async (t) => {
   const group = new Group();
   const [a, b] = group.members;
   b.leader = null;
@@ -448,7 +462,7 @@ t.test("a report of another term is not taken for one of the present leadership"
   t.equal(a.reports.reports.get(b.memberId)?.disk, "low");
 });
 
-t.test("a report that was on its way when its copy was condemned does not speak for it", async (t) => {
+t.test("a report that was in flight when its replica was quarantined does not count", async (t) => {
   const group = new Group();
   const [a, b, c] = group.members;
   for (const member of [b, c]) member.leader = null;
@@ -462,13 +476,13 @@ t.test("a report that was on its way when its copy was condemned does not speak 
   t.equal(VERDICT.decode(await group.tell("b", { ...told, sentMs: 2, digests })), "differs");
   const later = { ...REPORT, member: c.memberId, sentMs: 2, digests: [{ index: 9, hash: hash("v") }] };
   await group.tell("c", later);
-  t.equal(a.fault, null, "b's old copy does not side with c's");
+  t.equal(a.fault, null, "b's old replica does not support c's");
   const fresh = { ...told, sentMs: 3, replicaSinceMs: 1, digests: [{ index: 9, hash: hash("v") }] };
   await group.tell("b", fresh);
-  t.equal(a.fault, "diverged", "its fresh one does");
+  t.equal(a.fault, "diverged", "its new one does");
 });
 
-t.test("a report is for oneself", async (t) => {
+t.test("a node can only report for itself", async (t) => {
   const group = new Group();
   const [a, b] = group.members;
   const send = (from: string, member: string): Promise<Uint8Array> => group.send(from, { ...REPORT, member });

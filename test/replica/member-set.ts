@@ -27,10 +27,10 @@ const WRITES_AT_ONCE = 8;
 const ROW_BYTES = 2_000;
 const logger = { log: () => undefined };
 
-/** The log that is retained: small, so that little work drops some. */
+/** How much log is retained. It is small, so that a few writes trigger compaction. */
 export const RETAIN_BYTES = 64 * 1024;
 
-/** One running member: real log and databases, a network in memory. */
+/** One running member, with a real log and databases and an in-memory network. */
 export interface RunningMember {
   readonly memberId: string;
   readonly replica: Replica;
@@ -39,14 +39,14 @@ export interface RunningMember {
   stop(): Promise<void>;
 }
 
-/** Members that can be stopped and started again with what they hold. */
+/** Members that can be stopped and restarted with their data. */
 export class MemberSet {
   readonly network = new MemoryNetwork(clock);
   readonly failures: unknown[] = [];
   readonly #root: string;
   readonly #logs = new Map<string, MemoryDirectory>();
   readonly #running = new Map<string, RunningMember>();
-  /** What the databases of a member wait for before they take up entries. */
+  /** For each member, the promise that its databases wait for before they apply entries. */
   readonly #applying = new Map<string, Promise<void>>();
 
   private constructor(root: string) {
@@ -115,7 +115,7 @@ export class MemberSet {
     this.#applying.set(letter, promise);
   }
 
-  /** From now on nothing that the member writes to its log becomes durable before `promise` has resolved. */
+  /** From now on, the member's log writes do not become durable until `promise` resolves. */
   syncAfter(letter: string, promise: Promise<void>): void {
     const disk = this.#logs.get(letter);
     if (disk === undefined) throw new Error(`${letter} has no log`);
@@ -140,13 +140,13 @@ export class MemberSet {
     });
   }
 
-  /** What a member that does not run has in its databases is lost. */
+  /** Wipes the databases of a stopped member. */
   async emptyDatabases(letter: string): Promise<void> {
     const directory = join(this.#root, letter);
     for (const name of await readdir(directory)) await rm(join(directory, name), { recursive: true });
   }
 
-  /** A database of a member that does not run, as bytes; with `bytes`, it is replaced by them. */
+  /** Reads a database file of a stopped member. If `bytes` is given, replaces the file with them. */
   async database(
     letter: string,
     name: "app.db" | "state.db",
@@ -157,7 +157,7 @@ export class MemberSet {
     return await readFile(path);
   }
 
-  /** Nobody hears it, and it hears nobody. */
+  /** Cuts the member off from all others, in both directions. */
   cutOff(letter: string): void {
     for (const other of "abcdef") {
       this.network.cut(letter.repeat(32), other.repeat(32));
@@ -169,7 +169,7 @@ export class MemberSet {
     return until(what, DEADLINE_MS, async () => (isMet() ? true : null));
   }
 
-  /** Rows through "a", which leads, until its log begins behind all that `letter` has. Resolves with the last id. */
+  /** Writes rows through the leader "a" until its log starts after the last entry of `letter`. Resolves with the last ID. */
   async outgrow(letter: string, firstId: number): Promise<number> {
     const { lastIndex } = this.get(letter).replica.status();
     let id = firstId;
@@ -178,7 +178,7 @@ export class MemberSet {
     return id - 1;
   }
 
-  /** Rows through `letter`, some at a time. */
+  /** Writes rows through `letter`, a few at a time. */
   async write(letter: string, firstId: number, count: number, rowBytes = ROW_BYTES): Promise<void> {
     const row = new Uint8Array(rowBytes).fill(7);
     const ids = Array.from({ length: count }, (_, nth) => firstId + nth);
@@ -195,7 +195,7 @@ export class MemberSet {
     if (result?.kind !== "changed") throw new Error(`row ${id}: ${JSON.stringify(result)}`);
   }
 
-  /** One row through `letter`; resolves with what its client is told: `done`, or the code of the error. */
+  /** Writes one row through `letter`. Resolves with `done` or the error code. */
   async tryWrite(letter: string, id: number, rowBytes: number, timeoutMs: number): Promise<string> {
     try {
       await this.#writeRow(letter, id, new Uint8Array(rowBytes).fill(7), timeoutMs);
@@ -214,7 +214,7 @@ export class MemberSet {
     });
   }
 
-  /** The ids of the member's own copy. */
+  /** The row IDs in the member's local replica. */
   async ids(letter: string, level: "none" | "linearizable" = "none"): Promise<readonly SqlValue[]> {
     const statement = { sql: "SELECT id FROM kept ORDER BY id", parameters: [] };
     const [result] = await this.get(letter).sql.query([statement], { timeoutMs: DEADLINE_MS, level });
@@ -228,9 +228,9 @@ export class MemberSet {
   }
 }
 
-/** A test on three members with one table, of which none may fail. */
+/** Defines a test with three members and one table. The test fails if any member does. */
 export function testMembers(name: string, play: (t: Test, members: MemberSet) => Promise<void>): void {
-  // Of the whole file: each test in it has a minute.
+  // This is the timeout for the whole file. Each test gets a minute.
   t.setTimeout(300_000);
   t.test(name, { timeout: 60_000 }, async (t) => {
     const members = await MemberSet.open();
@@ -240,6 +240,6 @@ export function testMembers(name: string, play: (t: Test, members: MemberSet) =>
     await members.start("c");
     await members.run("a", "CREATE TABLE kept (id INTEGER PRIMARY KEY, body)");
     await play(t, members);
-    t.strictSame(members.failures, [], "nobody failed");
+    t.strictSame(members.failures, [], "no member failed");
   });
 }

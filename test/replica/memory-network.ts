@@ -11,27 +11,27 @@ interface Request {
   readonly method: string;
   readonly body: Uint8Array;
   readonly timeoutMs: number;
-  /** Called now and then while it is worked on; null: the sender does not ask for that. */
+  /** The keep-alive that is sent periodically while the request is handled, or null if the sender did not ask for one. */
   readonly word: { readonly everyMs: number; readonly say: () => void } | null;
 }
 
 type Outcome = { readonly body: Uint8Array } | { readonly code: string; readonly message: string };
 
-/** Nodes in one process that send each other datagrams and requests; any pair can be cut, one way too. */
+/** Nodes in one process that exchange datagrams and requests. The link between any two can be cut, also in one direction only. */
 export class MemoryNetwork {
   readonly #clock: Clock;
   readonly #handlers = new Map<string, (fromNode: string, body: Uint8Array) => void>();
   readonly #requestHandlers = new Map<string, RequestHandler>();
   readonly #cuts = new Set<string>();
-  /** Datagrams that arrived, by kind; requests that arrived, by method. */
+  /** The number of delivered datagrams by kind, and of delivered requests by method. */
   readonly delivered = new Map<string, number>();
-  /** Requests that are being answered. */
+  /** The number of requests being handled. */
   answering = 0;
-  /** Methods of which the next answer does not arrive; nobody is told. */
+  /** The next response to each of these methods is silently dropped. */
   readonly answersToDrop = new Set<string>();
-  /** How long a datagram is on its way. */
+  /** The latency of a datagram. */
   datagramMs = 1;
-  /** How long an answer is on its way, and what it becomes there. */
+  /** The latency of a response, and a hook to alter it in transit. */
   answerMs: (method: string) => number = () => 1;
   alterAnswer: (method: string, body: Uint8Array) => Uint8Array = (_method, body) => body;
 
@@ -39,7 +39,7 @@ export class MemoryNetwork {
     this.#clock = clock;
   }
 
-  /** Handlers of datagrams and of requests that have not been ended. */
+  /** The number of datagram and request handlers that are still registered. */
   get listeners(): number {
     return this.#handlers.size + this.#requestHandlers.size;
   }
@@ -75,7 +75,7 @@ export class MemoryNetwork {
     };
   }
 
-  /** Does not arrive if the way is cut when it leaves. */
+  /** Drops the message if the link is cut at the time of sending. */
   #carry(fromNode: string, toNode: string, ms: number, arrive: () => void): void {
     if (this.#cuts.has(`${fromNode} ${toNode}`)) return;
     this.#clock.setTimer(ms, arrive);
@@ -89,7 +89,7 @@ export class MemoryNetwork {
     { timeoutMs, signal, silenceMs, onWorking }: RequestOptions,
   ): Promise<Uint8Array> {
     return new Promise((resolve, reject) => {
-      // What the bus could not say is a bug here, too.
+      // A request that the real bus could not encode is a bug here too.
       REQUEST.encode({
         requester: 0,
         id: 0,
@@ -160,7 +160,7 @@ export class MemoryNetwork {
     }
   }
 
-  /** As the bus does (`RequestServer`). */
+  /** Sends keep-alives as the bus does (`RequestServer`). */
   #sayEvery({ everyMs, say }: NonNullable<Request["word"]>, deadlineMs: number): () => void {
     const wait = (): Timer =>
       this.#clock.setTimer(everyMs, () => {

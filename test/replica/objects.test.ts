@@ -26,7 +26,7 @@ interface Watching {
   readonly onChange?: (change: ObjectChange) => Promise<void>;
 }
 
-/** What a watch tells of, and where it is when there is nothing, page after page, as a client sees it. */
+/** Yields a watch's changes page by page, as a client sees them. For an empty page, yields only the position. */
 async function* follow(
   { objects }: ServiceNode,
   options: { readonly from?: number; readonly filter?: ObjectFilter; readonly signal: AbortSignal },
@@ -44,7 +44,7 @@ async function* follow(
   }
 }
 
-/** Collects the bodies that a watch tells of, in order, up to the one that reads `last`. */
+/** Collects the bodies that a watch reports, in order, up to the one that equals `last`. */
 async function watchUntil(
   node: ServiceNode,
   last: string,
@@ -56,7 +56,7 @@ async function watchUntil(
   const filter = kind === undefined ? {} : { kind };
   const watch = { filter, signal: abort.signal, ...(from === undefined ? {} : { from }) };
   for await (const change of follow(node, watch)) {
-    // Or else a watcher that resumes from here would miss or repeat some of them.
+    // Otherwise a watcher that resumes from here would miss or repeat events.
     if (change.events.some(({ revision }) => revision !== change.revision))
       throw new Error("entries are mixed");
     seen.push(...texts(change));
@@ -97,7 +97,7 @@ t.test("objects.write() is refused as a whole when one precondition does not hol
   t.equal(outcomes.filter(({ status }) => status === "fulfilled").length, 1, "one of three racers wins");
 });
 
-t.test("objects.write() of a session applies once, though its answer got lost", async (t) => {
+t.test("objects.write() in a session applies once, even if its response is lost", async (t) => {
   const id = await trio.get(1).sql.openSession({ timeoutMs });
   trio.answersToLose = 1;
   const options = { timeoutMs, session: { id, sequence: 1 } };
@@ -106,11 +106,12 @@ t.test("objects.write() of a session applies once, though its answer got lost", 
   t.equal((await trio.get(0).objects.get(key("once"), READ)).object?.revision, revision);
 });
 
-t.test("objects.changes() have no gap and no double between history and what happens now", async (t) => {
+t.test("objects.changes() has no gaps or duplicates between the history and live changes", async (t) => {
   const written: { readonly text: string; readonly revision: number }[] = [];
   const watches: { readonly from: number; readonly seen: Promise<readonly string[]> }[] = [];
   const last = "29 2";
-  // Watches begin from every place, on every node, while more is written: three entries at once, that are applied together.
+  // Start watches from every revision on every node while writes continue. Each round writes three entries that are applied
+  // together.
   for (let nth = 0; nth < 30; nth++) {
     const texts = ["0", "1"].concat(nth === 29 ? [] : ["2"]).map((part) => `${nth} ${part}`);
     const revisions = await Promise.all(texts.map((text) => write(trio.get(0), put(`n${text}`, text))));
@@ -127,7 +128,7 @@ t.test("objects.changes() have no gap and no double between history and what hap
   }
 });
 
-t.test("objects.changes() tell at once how far they are, and show an entry as a whole", async (t) => {
+t.test("objects.changes() reports its position immediately, and never splits an entry", async (t) => {
   const memo = (name: string, text: string): ObjectWrite => put(name, text, null, "memo");
   const task = put("a", "other", null, "task");
   const revision = await write(trio.get(0), memo("a", "one"), memo("b", "two"), task);
@@ -139,17 +140,17 @@ t.test("objects.changes() tell at once how far they are, and show an entry as a 
       if (changes.length === 1) await write(trio.get(0), task, memo("a", "last"));
     },
   });
-  t.strictSame(await seen, ["last"], "without from, what comes now; other kinds are left out");
+  t.strictSame(await seen, ["last"], "without from, it reports only new changes of the requested kind");
   t.match(changes[0], { revision, events: [] });
   const first = await watchUntil(trio.get(0), "two", { from: 0, kind: "memo" });
   t.strictSame(first, ["one", "two"]);
 });
 
-t.test("objects.changes() of a consumer that stalls go on from the history", async (t) => {
+t.test("objects.changes() resumes from the history after its consumer stalls", async (t) => {
   const abort = new AbortController();
   const changes = follow(trio.get(0), { signal: abort.signal });
   await changes.next();
-  // More than the feed keeps: 128 writes in an entry is the most there may be.
+  // Write more than the feed keeps. An entry can hold at most 128 writes.
   const names = Array.from({ length: 128 }, (_, nth) => `n${nth}`);
   const entries = Array.from({ length: 12 }, (_, nth) => `${nth}`);
   for (const text of entries) await write(trio.get(0), ...names.map((name) => put(name, text)));
@@ -182,7 +183,7 @@ t.test("a watch from a revision that only its node has not reached waits for it"
   for (const other of trio.nodes) trio.network.cut(other.nodeId, nodeId);
   const revision = await write(leader, put("a", "after"));
   t.ok(behind.replica.status().appliedIndex < revision);
-  // What it tells is what it has, whatever the client hopes for.
+  // The node reports its own revision, not the one that the client asked for.
   const { signal } = new AbortController();
   const told = await objects.changes({ after: before, filter: {}, waitMs: 0, signal });
   t.match(told, { changes: [], revision: before });
@@ -212,7 +213,7 @@ t.test("pages of changes are small, from the feed and from the history", async (
   }
 });
 
-t.test("a watch has no gap where a snapshot takes the place of the node's copy", async (t) => {
+t.test("a watch has no gap when a snapshot replaces the node's replica", async (t) => {
   const node = trio.nodes.find(({ replica }) => !replica.leadership.isLeader) ?? trio.get(0);
   const from = await write(node, put("copy", "before"));
   let tell = (): void => undefined;
@@ -221,12 +222,12 @@ t.test("a watch has no gap where a snapshot takes the place of the node's copy",
   });
   const seen = watchUntil(node, "after", { from, onChange: async () => tell() });
   await told;
-  // Now it waits for what comes next.
+  // Let the watch start waiting for the next change.
   await new Promise((resolve) => setImmediate(resolve));
   const installed = new Promise<void>((resolve) => node.replica.onInstalled(resolve));
   node.replica.snapshots.quarantine("diverged");
   const read = node.objects.get(key("copy"), { level: "none", timeoutMs });
-  await t.rejects(read, { code: "not-serving" }, "not even what may be of any age");
+  await t.rejects(read, { code: "not-serving" }, "even a stale read is refused");
   await t.rejects(watchUntil(node, "after", { from }), { code: "not-serving" });
   const other = trio.nodes.find((each) => each !== node) ?? trio.get(0);
   await write(other, put("copy", "meanwhile"));
@@ -235,19 +236,22 @@ t.test("a watch has no gap where a snapshot takes the place of the node's copy",
   t.strictSame(await seen, ["meanwhile", "after"]);
 });
 
-t.test("objects.changes() from before the history say where to begin, and stop() ends all", async (t) => {
-  const first = await write(trio.get(0), put("a", "one"));
-  const second = await write(trio.get(0), put("a", "two"));
-  await write(trio.get(0), { kind: "compact", revision: first });
-  await t.rejects(watchUntil(trio.get(0), "two", { from: 0 }), {
-    code: "revision-compacted",
-    message: `oldest available: ${first})`,
-  });
-  t.strictSame(await watchUntil(trio.get(0), "two", { from: first }), ["two"]);
-  const { signal } = new AbortController();
-  const changes = follow(trio.get(0), { from: second, signal });
-  await changes.next();
-  const waiting = changes.next();
-  void trio.get(0).scope.close();
-  await t.rejects(waiting, { code: "stopping" });
-});
+t.test(
+  "objects.changes() from before the history reports the oldest revision, and stop() ends all watches",
+  async (t) => {
+    const first = await write(trio.get(0), put("a", "one"));
+    const second = await write(trio.get(0), put("a", "two"));
+    await write(trio.get(0), { kind: "compact", revision: first });
+    await t.rejects(watchUntil(trio.get(0), "two", { from: 0 }), {
+      code: "revision-compacted",
+      message: `oldest available: ${first})`,
+    });
+    t.strictSame(await watchUntil(trio.get(0), "two", { from: first }), ["two"]);
+    const { signal } = new AbortController();
+    const changes = follow(trio.get(0), { from: second, signal });
+    await changes.next();
+    const waiting = changes.next();
+    void trio.get(0).scope.close();
+    await t.rejects(waiting, { code: "stopping" });
+  },
+);

@@ -4,7 +4,7 @@ import { ParseQueue } from "../../agent/replica/parse-queue.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
-/** Says when its text is looked at for the `nth` time. */
+/** A statement that calls `onLook` when its text is read for the `nth` time. */
 function watched(text: string, nth: number, onLook: () => void): SqlStatement {
   let looks = 0;
   return {
@@ -30,14 +30,14 @@ t.test("wait() gives timers a turn between two long texts, and does not hold up 
   const check = async (name: string, statements: readonly SqlStatement[]): Promise<void> => {
     await turns.wait(statements);
     order.push(name);
-    // It takes its time.
+    // Simulate slow work.
     for (const start = performance.now(); performance.now() < start + 3; );
   };
   await Promise.all([check("a", long), check("b", long), check("c", long), check("d", short)]);
   t.same(order, ["a", "d", "heartbeat", "b", "heartbeat", "c"]);
 });
 
-t.test("query() checks long texts in turns of their own, before it waits for what it must see", async (t) => {
+t.test("query() checks each long text in its own turn, before it waits for the read index", async (t) => {
   const trio = await ServiceTrio.start(t);
   const { sql } = trio.get(0);
   const options = { level: "linearizable", timeoutMs: 20_000 } as const;
@@ -47,7 +47,7 @@ t.test("query() checks long texts in turns of their own, before it waits for wha
     if (order.at(-1) !== "heartbeat") order.push("heartbeat");
   }, 1);
   t.teardown(() => clearInterval(heartbeat));
-  // First it is asked how long it is, then it is checked.
+  // The text is read twice: first for its length, then to check it.
   const read = (name: string, text: string) => sql.query([watched(text, 2, () => order.push(name))], options);
   const text = long[0]?.sql ?? "";
   const answers = await Promise.all([

@@ -14,7 +14,7 @@ import { RAW } from "../platform/raw-cbor.ts";
 import { scopeFor } from "../platform/test-scope.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
-/** A node without a copy of the data, and three that have one. */
+/** Tests a spare without a replica, together with three nodes that have one. */
 
 const DEADLINE_MS = 20_000;
 const OPTIONS = { transaction: false, timeoutMs: DEADLINE_MS } as const;
@@ -25,13 +25,13 @@ const sqlOf = (sql: string, ...parameters: readonly number[]): readonly SqlState
 
 const trio = await ServiceTrio.start(t);
 const transport = trio.network.transportOf("d".repeat(32));
-/** Nodes that say that they have no copy of the data, either. */
+/** These nodes claim that they have no replica either. */
 const empty = new Set<string>();
 for (const { nodeId, datastore } of trio.nodes) {
   const isMember = (): boolean => !empty.has(nodeId);
   t.teardown(serveReads({ transport: trio.network.transportOf(nodeId), datastore, isMember, clock }));
 }
-// It hears of the leader by what one of them knows.
+// The spare learns the leader from one of the members.
 const { leadership } = trio.get(1).replica;
 const leaders: LeaderTracker = {
   isLeader: false,
@@ -49,7 +49,7 @@ const { sql, objects, kv } = servicesOf(new RemoteDatastore(parts), clock);
 
 const asked = (method: string): number => trio.network.delivered.get(method) ?? 0;
 
-t.test("a spare writes once, whatever becomes of the answer, and reads at every level", async (t) => {
+t.test("a spare applies a write once even if the response is lost, and reads at every level", async (t) => {
   await sql.execute(sqlOf("CREATE TABLE kept (id, big)"), OPTIONS);
   const session = { id: await sql.openSession(OPTIONS), sequence: 1 };
   trio.network.answersToDrop.add("command/propose");
@@ -62,22 +62,22 @@ t.test("a spare writes once, whatever becomes of the answer, and reads at every 
     { kind: "rows", values: [[1, 2.5, "a", new Uint8Array([1]), null]] },
   ]);
   t.match(await sql.query(sqlOf("SELECT * FROM missing"), READ), [{ kind: "error", message: /missing/ }]);
-  t.match(await sql.execute(sqlOf("BEGIN"), OPTIONS), [{ kind: "error" }], "it was refused here");
+  t.match(await sql.execute(sqlOf("BEGIN"), OPTIONS), [{ kind: "error" }], "it was rejected locally");
 });
 
-t.test("a read goes on at another node where one cannot answer", async (t) => {
+t.test("a read fails over to another node", async (t) => {
   const [first, second] = trio.nodes;
   if (first === undefined || second === undefined) throw new Error("three nodes");
   empty.add(first.nodeId);
   t.match(await sql.query(sqlOf("SELECT 1"), READ), [{ values: [[1]] }], "it has no data");
   empty.clear();
   trio.network.answersToDrop.add(READ_METHOD);
-  t.match(await sql.query(sqlOf("SELECT 2"), READ), [{ values: [[2]] }], "its answer got lost");
+  t.match(await sql.query(sqlOf("SELECT 2"), READ), [{ values: [[2]] }], "its response was lost");
   const all = holders;
   holders = [{ nodeId: "e".repeat(32), isSound: false }, ...all];
   const before = asked(READ_METHOD);
   t.match(await sql.query(sqlOf("SELECT 3"), READ), [{ values: [[3]] }]);
-  t.equal(asked(READ_METHOD), before + 1, "who is not sound is asked last");
+  t.equal(asked(READ_METHOD), before + 1, "an unhealthy node is tried last");
   holders = [];
   await t.rejects(sql.query([], { ...READ, timeoutMs: 50 }), {
     code: "not-serving",
@@ -89,7 +89,7 @@ t.test("a read goes on at another node where one cannot answer", async (t) => {
   empty.clear();
 });
 
-t.test("reads at the same time are spread over the nodes", async (t) => {
+t.test("concurrent reads are spread across the nodes", async (t) => {
   const answering = new Set<string>();
   const asking = {
     ...transport,
@@ -104,13 +104,13 @@ t.test("reads at the same time are spread over the nodes", async (t) => {
   t.equal(answering.size, 3);
 });
 
-t.test("what the request itself is wrong in is told at once", async (t) => {
+t.test("an invalid request fails immediately", async (t) => {
   const before = asked(READ_METHOD);
   await t.rejects(sql.query(sqlOf("SELECT zeroblob(9000000)"), READ), { code: "result-too-large" });
   t.equal(asked(READ_METHOD), before + 1);
 });
 
-t.test("objects: written, listed, watched from node to node, without a gap", async (t) => {
+t.test("objects can be written, listed, and watched across nodes without a gap", async (t) => {
   const key = { kind: "note", namespace: "", name: "a" };
   const put = async (text: string): Promise<number> =>
     (await objects.write([{ kind: "put", key, body: Buffer.from(text), revision: null }], OPTIONS)).revision;
@@ -132,7 +132,7 @@ t.test("objects: written, listed, watched from node to node, without a gap", asy
   const second = await put("two");
   t.match(await coming, { revision: second, changes: [{ revision: second, events: [{ type: "put" }] }] });
   await objects.write([{ kind: "delete", key, revision: second }], OPTIONS);
-  // Each page from another node.
+  // Fetch each page from a different node.
   let place = from;
   const seen: string[] = [];
   while (seen.length < 2) {
@@ -145,10 +145,10 @@ t.test("objects: written, listed, watched from node to node, without a gap", asy
 
   const before = asked(READ_METHOD);
   const waiting = [next(place), next(place), next(place)];
-  await until("it is asked", DEADLINE_MS, async () => (asked(READ_METHOD) > before ? true : null));
+  await until("the request arrives", DEADLINE_MS, async () => (asked(READ_METHOD) > before ? true : null));
   const third = await put("three");
   for (const { revision } of await Promise.all(waiting)) t.equal(revision, third);
-  t.equal(asked(READ_METHOD), before + 1, "one question for all who are at the same place");
+  t.equal(asked(READ_METHOD), before + 1, "watches at the same revision share one request");
 
   const left = next(third);
   abort.abort();
@@ -162,7 +162,7 @@ setMaxListeners(0);
 const NO_BYTES = new Uint8Array(0);
 const putKey = (key: string) => kv.write("put", PUT_REQUEST.encode({ key: Buffer.from(key) }), OPTIONS);
 
-t.test("a spare has far more watches than other nodes have places for", async (t) => {
+t.test("a spare serves far more watches than the other nodes have slots for", async (t) => {
   const { signal } = new AbortController();
   const first = (await kv.present(READ)) + 1;
   const keys = Array.from({ length: 1_000 }, (_, nth) => `key ${nth}`);
@@ -178,10 +178,10 @@ t.test("a spare has far more watches than other nodes have places for", async (t
   await putKey("a key of nobody");
   await putKey("x");
   t.strictSame(new Set(await Promise.all(watches)), new Set(["x"]));
-  t.ok(asked(READ_METHOD) - before < 100, "they share their questions");
+  t.ok(asked(READ_METHOD) - before < 100, "they share their requests");
 });
 
-t.test("watches at many different revisions keep no other watch of a spare waiting", async (t) => {
+t.test("watches at many different revisions do not delay a spare's other watches", async (t) => {
   const leaving = new AbortController();
   const { signal } = leaving;
   const first = (await kv.present(READ)) + 1;
@@ -197,19 +197,22 @@ t.test("watches at many different revisions keep no other watch of a spare waiti
   t.equal(winner, "the event");
   t.match(await busy, { changes: [{ revision: first }] });
   leaving.abort();
-  t.match(await idle[99], { changes: { length: 0 }, revision: first + 900 }, "each keeps its place");
+  t.match(await idle[99], { changes: { length: 0 }, revision: first + 900 }, "each keeps its position");
 });
 
-t.test("a page of keys is not cut off at a near deadline: that would cost the store's thread", async (t) => {
-  const { kv } = trio.get(0);
-  const value = new Uint8Array(1_000_000);
-  for (const key of ["page 1", "page 2"])
-    await kv.write("put", PUT_REQUEST.encode({ key: Buffer.from(key), value }), OPTIONS);
-  const request = RANGE_REQUEST.encode({ key: Buffer.from("page "), rangeEnd: Buffer.from("page!") });
-  await t.resolves(kv.read({ kind: "kv-range", request }, { level: "none", timeoutMs: 1 }));
-});
+t.test(
+  "a page of keys is not interrupted at a short deadline, which would restart the store's worker",
+  async (t) => {
+    const { kv } = trio.get(0);
+    const value = new Uint8Array(1_000_000);
+    for (const key of ["page 1", "page 2"])
+      await kv.write("put", PUT_REQUEST.encode({ key: Buffer.from(key), value }), OPTIONS);
+    const request = RANGE_REQUEST.encode({ key: Buffer.from("page "), rangeEnd: Buffer.from("page!") });
+    await t.resolves(kv.read({ kind: "kv-range", request }, { level: "none", timeoutMs: 1 }));
+  },
+);
 
-t.test("a node answers no question that is malformed, or meant for itself only", async (t) => {
+t.test("a node rejects remote reads that are malformed or local-only", async (t) => {
   const { signal } = new AbortController();
   // An unknown kind, then a revision of an unknown space, an object without a key, and a lease ID that is text.
   for (const question of [["files"], [99], [2, 9], [4, null], [8, "1"], null]) {

@@ -12,15 +12,15 @@ const POSITION = { index: 7, term: 2 };
 const HOLDS = "replica/holds";
 const ROUND_TRIP_MS = 2;
 
-/** Four members and what each holds. The first one counts. */
+/** Four members and the entries that each holds. The first one runs the census. */
 class Group {
   readonly clock = new ManualClock();
   readonly network = new MemoryNetwork(this.clock);
-  /** Whose node is down has no census. */
+  /** A member whose node is down has no census. */
   readonly #censuses = new Map<string, ReplicaCensus>();
   readonly #scopes = new Map<string, Scope>();
   readonly held = new Map<string, LogPosition>();
-  /** Whose log begins behind the entry. */
+  /** The members whose log starts after the entry. */
   readonly compacted = new Set<string>();
 
   constructor() {
@@ -49,7 +49,7 @@ class Group {
     void this.#scopes.get(letter)?.close();
   }
 
-  /** What the count says, and after how many milliseconds. */
+  /** Runs a census, and returns its result and its duration in milliseconds. */
   async count(
     configuration: Partial<Configuration>,
     {
@@ -93,48 +93,45 @@ function idsOf(letters: string): readonly string[] {
   return [...letters].map((letter) => memberIdOf(nodeOf(letter), "00000001"));
 }
 
-t.test("a quorum of all voters counts, of both sets while the configuration is joint", async (t) => {
+t.test("a quorum of the voters is required, in both sets during joint consensus", async (t) => {
   const group = new Group();
   const abc = { voters: idsOf("abc") };
   t.ok(await group.isHeld(abc));
   group.held.delete("b");
   t.ok(await group.isHeld(abc));
-  t.notOk(await group.isHeld(abc, { without: "c" }), "who asks does not count");
-  t.ok(await group.isHeld({ voters: idsOf("bcd") }), "nor does who counts, if it has no vote");
-  t.notOk(await group.isHeld({ voters: idsOf("acd"), outgoing: idsOf("ab") }), "one of two is none");
+  t.notOk(await group.isHeld(abc, { without: "c" }), "the requesting member does not count");
+  t.ok(await group.isHeld({ voters: idsOf("bcd") }), "nor does the counting member, if it has no vote");
+  t.notOk(await group.isHeld({ voters: idsOf("acd"), outgoing: idsOf("ab") }), "one of two is no quorum");
   t.ok(await group.isHeld({ voters: idsOf("ab").slice(0, 1), outgoing: idsOf("acd") }));
-  t.notOk(await group.isHeld({ voters: [] }), "nobody decides nothing");
+  t.notOk(await group.isHeld({ voters: [] }), "an empty set of voters is no quorum");
 });
 
-t.test("it is asked anew each time: what was so before does not count", async (t) => {
+t.test("each census asks again and ignores earlier results", async (t) => {
   const group = new Group();
   const ab = { voters: idsOf("ab") };
   t.ok(await group.isHeld(ab));
   group.held.delete("b");
   t.notOk(await group.isHeld(ab));
   group.held.set("b", { index: 6, term: 2 });
-  t.notOk(await group.isHeld(ab), "up to the entry, not only before it");
+  t.notOk(await group.isHeld(ab), "a member must hold the entry itself, not just earlier ones");
   group.held.set("b", { index: 8, term: 3 });
-  t.notOk(await group.isHeld(ab), "and that one, no other in its place");
+  t.notOk(await group.isHeld(ab), "and not a different entry at the same index");
   group.held.set("b", POSITION);
   t.ok(await group.isHeld(ab));
   group.held.delete("a");
-  t.notOk(await group.isHeld(ab), "whoever counts is no exception");
+  t.notOk(await group.isHeld(ab), "the counting member is no exception");
 });
 
-t.test(
-  "who has dropped an entry cannot tell whether it was that one: it may be of another history",
-  async (t) => {
-    const group = new Group();
-    const b = { voters: idsOf("b") };
-    t.ok(await group.isHeld(b, { isDoubtful: true }));
-    group.compacted.add("b");
-    t.notOk(await group.isHeld(b, { isDoubtful: true }));
-    t.ok(await group.isHeld(b), "of one that is committed, it is sure");
-  },
-);
+t.test("a member cannot confirm a compacted entry, which may be from a different history", async (t) => {
+  const group = new Group();
+  const b = { voters: idsOf("b") };
+  t.ok(await group.isHeld(b, { isDoubtful: true }));
+  group.compacted.add("b");
+  t.notOk(await group.isHeld(b, { isDoubtful: true }));
+  t.ok(await group.isHeld(b), "unless the entry is known to be committed");
+});
 
-t.test("a node that runs as another member says nothing for the one that it was", async (t) => {
+t.test("a node that runs as a new member does not respond for its former member", async (t) => {
   const group = new Group();
   group.stop("b");
   group.start("b", "00000002");
@@ -144,10 +141,10 @@ t.test("a node that runs as another member says nothing for the one that it was"
   const both = { voters: [...idsOf("ac"), b2], outgoing: idsOf("abc") };
   t.ok(await group.isHeld(both));
   group.held.delete("c");
-  t.notOk(await group.isHeld(both, { without: "b" }), "without a node, none of its members counts");
+  t.notOk(await group.isHeld(both, { without: "b" }), "excluding a node excludes all its members");
 });
 
-t.test("it takes no longer than needed, and never longer than allowed", async (t) => {
+t.test("a census ends as soon as it is decided, or at its timeout", async (t) => {
   const group = new Group();
   group.network.cut(nodeOf("c"), nodeOf("a"));
   const abc = { voters: idsOf("abc") };
@@ -155,7 +152,7 @@ t.test("it takes no longer than needed, and never longer than allowed", async (t
   t.strictSame(
     await group.count(abc, { without: "b" }),
     { isHeld: false, ms: 2_000 },
-    "here it is, for a while",
+    "here c is waited for, until the timeout",
   );
   t.strictSame(await group.count(abc, { without: "b", timeoutMs: 100 }), { isHeld: false, ms: 100 });
   group.held.delete("b");
@@ -164,11 +161,11 @@ t.test("it takes no longer than needed, and never longer than allowed", async (t
   const { delivered } = group.network;
   const asked = delivered.get(HOLDS);
   t.notOk(await group.isHeld({ voters: idsOf("ab") }, { without: "b" }));
-  t.equal(delivered.get(HOLDS), asked, "where nobody can help, nobody is asked");
-  t.equal(group.clock.timers, 0, "nothing is left behind");
+  t.equal(delivered.get(HOLDS), asked, "no request is sent if it cannot change the result");
+  t.equal(group.clock.timers, 0, "no timer is left");
 });
 
-t.test("stop() ends a count, and the answers", async (t) => {
+t.test("stop() ends a running census and stops responding", async (t) => {
   const group = new Group();
   group.network.cut(nodeOf("b"), nodeOf("a"));
   const counted = group.count({ voters: idsOf("ab") });
@@ -179,7 +176,7 @@ t.test("stop() ends a count, and the answers", async (t) => {
   t.notOk(await group.isHeld({ voters: idsOf("ab") }));
 });
 
-t.test("an answer of another kind is none", async (t) => {
+t.test("a response of the wrong type does not count", async (t) => {
   const group = new Group();
   t.ok(await group.isHeld({ voters: idsOf("ab") }));
   group.network.alterAnswer = () => new Uint8Array([0x80]);

@@ -2,31 +2,31 @@ import { isTrivetError } from "../../agent/platform/trivet-error.ts";
 import { MemberSet, testMembers } from "./member-set.ts";
 
 testMembers(
-  "a leader that is put out of use hands over, and comes back with the new leader's copy",
+  "a quarantined leader hands over, and recovers with the new leader's snapshot",
   async (t, members) => {
     await members.write("a", 1, 20);
     const { replica } = members.get("a");
     t.equal(replica.status().role, "leader");
     replica.snapshots.quarantine("diverged");
-    t.equal(replica.leadership.leader, null, "nobody is sent there");
-    await members.until("a has a copy", () => replica.status().replicaFault === null);
+    t.equal(replica.leadership.leader, null, "no client is directed to it");
+    await members.until("a has a replica", () => replica.status().replicaFault === null);
     t.not(replica.status().role, "leader");
     await members.write("a", 21, 5);
     t.equal((await members.ids("a", "linearizable")).length, 25);
   },
 );
 
-testMembers("two members without a copy do not give leadership back and forth", async (t, members) => {
+testMembers("two members without a replica do not pass leadership back and forth", async (t, members) => {
   await members.write("a", 1, 20);
   for (const letter of ["a", "b"]) members.get(letter).replica.snapshots.quarantine("diverged");
-  await members.until("both have the copy of the third", () =>
+  await members.until("both have the third member's snapshot", () =>
     ["a", "b"].every((letter) => members.get(letter).replica.status().replicaFault === null),
   );
   await members.write("a", 21, 5);
   for (const letter of ["a", "b"]) t.equal((await members.ids(letter, "linearizable")).length, 25);
 });
 
-testMembers("a member that is put out of use gives no more of its copy", async (t, members) => {
+testMembers("a quarantined member stops sending its snapshot", async (t, members) => {
   await members.write("a", 1, 120);
   const [source, { replica }] = [members.get("a").replica, members.get("c")];
   members.network.alterAnswer = (method, body) => {
@@ -38,15 +38,15 @@ testMembers("a member that is put out of use gives no more of its copy", async (
     return body;
   };
   replica.snapshots.quarantine("diverged");
-  await members.until("c has a copy", () => replica.status().replicaFault === null);
+  await members.until("c has a replica", () => replica.status().replicaFault === null);
   t.equal(source.status().replicaFault, "diverged");
   const opened = members.network.delivered.get("snapshot/open") ?? 0;
-  t.ok(opened > 1, "c had to open another member's");
+  t.ok(opened > 1, "c had to open another member's snapshot");
   t.equal((await members.ids("c", "linearizable")).length, 120);
 });
 
 testMembers(
-  "a voter is swapped for a newcomer in one step, and never comes back under its id",
+  "a voter is replaced by a new member in one step, and its ID is never reused",
   async (t, members) => {
     await members.write("a", 1, 120);
     const [a, b, c, d] = ["a", "b", "c", "d"].map(MemberSet.memberId) as [string, string, string, string];
@@ -54,7 +54,7 @@ testMembers(
     await members.start("d");
     await leader.members.change({ voters: [a, b, c], learners: [d] }, 10_000);
     t.equal(leader.status().learners.includes(d), true);
-    await members.until("d is level, by a snapshot", () => {
+    await members.until("d has caught up through a snapshot", () => {
       const peer = leader.status().peers?.find(({ member }) => member === d);
       return peer?.match === leader.status().lastIndex;
     });
@@ -66,7 +66,7 @@ testMembers(
       return areCopied;
     });
     await leader.members.change({ voters: [a, b, c], learners: [d] }, 10_000);
-    t.strictSame(asked, [], "that moves no votes");
+    t.strictSame(asked, [], "that changes no votes");
     await t.rejects(leader.members.change({ voters: [a, b, d], learners: [] }, 10_000), {
       code: "no-replica",
     });
@@ -91,14 +91,14 @@ testMembers(
     await members.get("c").stop();
     await members.get("b").stop();
     await members.write("a", 121, 1);
-    t.equal((await members.ids("d", "linearizable")).length, 121, "a and d decide");
+    t.equal((await members.ids("d", "linearizable")).length, 121, "a and d form a quorum");
   },
 );
 
-testMembers("who leads and is voted out finishes the change and leaves", async (t, members) => {
+testMembers("a leader that is removed finishes the change and leaves", async (t, members) => {
   const [a, b, c] = ["a", "b", "c"].map(MemberSet.memberId) as [string, string, string];
   const { replica: leader } = members.get("a");
-  // Where another leads before the change is done, who is out does not hear of its end.
+  // If a new leader takes over before the change completes, the removed member never learns the outcome.
   await leader.members.change({ voters: [b, c], learners: [] }, 5_000).catch((error: unknown) => {
     if (!isTrivetError(error, "outcome-unknown") && !isTrivetError(error, "timeout")) throw error;
   });
@@ -114,13 +114,13 @@ testMembers("who leads and is voted out finishes the change and leaves", async (
 });
 
 testMembers(
-  "a copy whose files a crash has left at different entries becomes level with nobody to ask",
+  "a replica whose files a crash left at different entries recovers without other members",
   async (t, members) => {
     await members.write("a", 1, 10);
     await members.get("a").stop();
     const old = await members.database("a", "state.db");
     await members.start("a");
-    await members.until("somebody leads", () => members.get("a").replica.leadership.leader !== null);
+    await members.until("there is a leader", () => members.get("a").replica.leadership.leader !== null);
     await members.write("a", 11, 10);
     const { lastIndex } = members.get("a").replica.status();
     await members.until("a has applied", () => members.get("a").replica.status().appliedIndex >= lastIndex);
@@ -129,37 +129,34 @@ testMembers(
     members.cutOff("a");
     await members.start("a");
     const { replica } = members.get("a");
-    await members.until("both files are where one was", () => replica.status().appliedIndex >= lastIndex);
+    await members.until("both files are at the same entry", () => replica.status().appliedIndex >= lastIndex);
     t.equal((await members.ids("a")).length, 20);
   },
 );
 
-testMembers(
-  "after a power cut, a read of the own copy waits until it has what the log had",
-  async (t, members) => {
-    await members.write("a", 1, 20);
-    await members.until("c has all", () => {
-      const [a, c] = ["a", "c"].map((letter) => members.get(letter).replica.status());
-      return a?.appliedIndex === c?.appliedIndex;
-    });
-    for (const letter of ["a", "b", "c"]) await members.get(letter).stop();
-    // What SQLite had not synced is gone.
-    await members.emptyDatabases("c");
-    let replay = (): void => undefined;
-    const replaying = new Promise<void>((resolve) => {
-      replay = resolve;
-    });
-    members.applyAfter("c", replaying);
-    const { replica } = await members.start("c");
-    const read = members.ids("c");
-    replay();
-    // Without a leader, nobody can say what became of the last write.
-    await members.until("c has what it knows to be committed", () => {
-      const { appliedIndex, commitIndex } = replica.status();
-      return appliedIndex > 0 && appliedIndex === commitIndex;
-    });
-    await members.start("a");
-    t.equal((await read).length, 20);
-    await members.start("b");
-  },
-);
+testMembers("after a power cut, a local read waits until the log has been replayed", async (t, members) => {
+  await members.write("a", 1, 20);
+  await members.until("c has all entries", () => {
+    const [a, c] = ["a", "c"].map((letter) => members.get(letter).replica.status());
+    return a?.appliedIndex === c?.appliedIndex;
+  });
+  for (const letter of ["a", "b", "c"]) await members.get(letter).stop();
+  // Lose everything that SQLite had not synced.
+  await members.emptyDatabases("c");
+  let replay = (): void => undefined;
+  const replaying = new Promise<void>((resolve) => {
+    replay = resolve;
+  });
+  members.applyAfter("c", replaying);
+  const { replica } = await members.start("c");
+  const read = members.ids("c");
+  replay();
+  // Without a leader, the outcome of the last write is unknown.
+  await members.until("c has what it knows to be committed", () => {
+    const { appliedIndex, commitIndex } = replica.status();
+    return appliedIndex > 0 && appliedIndex === commitIndex;
+  });
+  await members.start("a");
+  t.equal((await read).length, 20);
+  await members.start("b");
+});

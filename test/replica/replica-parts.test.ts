@@ -20,17 +20,17 @@ t.test("RaftTime follows the clock while nothing is late", async (t) => {
   t.equal(time.advance(1_900, 900), 900);
 });
 
-t.test("RaftTime counts a stall only up to the slack behind the deadline", async (t) => {
+t.test("RaftTime counts a stall only up to the slack after the deadline", async (t) => {
   const time = new RaftTime({ nowMs: 0, slackMs: 150 });
   t.equal(time.advance(60_000, 900), 1_050, "a minute of SIGSTOP is not a minute of silence");
-  t.equal(time.advance(60_100, 2_000), 1_150, "and time goes on from there");
+  t.equal(time.advance(60_100, 2_000), 1_150, "and time continues from there");
 });
 
 t.test("RaftTime never goes back", async (t) => {
   const time = new RaftTime({ nowMs: 500, slackMs: 150 });
   t.equal(time.advance(700, 900), 200);
   t.equal(time.advance(600, 900), 200);
-  t.equal(time.advance(700, 900), 200, "what was counted is not counted again");
+  t.equal(time.advance(700, 900), 200, "no time is counted twice");
 });
 
 type ReadableLog = Parameters<LogTime["next"]>[0];
@@ -53,7 +53,7 @@ function logWith(term: number, timesMs: readonly number[]): ReadableLog {
 
 const HOUR_MS = 3_600_000;
 
-/** A wall clock that can be set, while time goes on as it does. */
+/** A clock whose wall time can be set without affecting its monotonic time. */
 class SetClock extends ManualClock {
   aheadMs = 0;
 
@@ -65,7 +65,7 @@ class SetClock extends ManualClock {
 function logTimeOf(clock: Clock) {
   const said: string[] = [];
   const time = new LogTime(clock, { log: (level, text) => said.push(`${level}: ${text}`) });
-  /** Of a command that enters the log. */
+  /** The timestamp of the next command that enters the log. */
   const next = (log: ReadableLog, appliedMs: number): number => {
     const timeMs = time.next(log, appliedMs);
     time.entered();
@@ -74,7 +74,7 @@ function logTimeOf(clock: Clock) {
   return { said, time, next };
 }
 
-t.test("a command that was refused has not moved the time of the log", async (t) => {
+t.test("a rejected command does not advance the log's time", async (t) => {
   const clock = new SetClock();
   clock.advance(100_000);
   const { time, said, next } = logTimeOf(clock);
@@ -83,11 +83,11 @@ t.test("a command that was refused has not moved the time of the log", async (t)
   clock.advance(3_000);
   t.equal(time.next(log, 0), 103_000);
   clock.aheadMs = -6_000;
-  t.equal(next(log, 0), 100_000, "the last one that others may have seen is not so far ahead");
+  t.equal(next(log, 0), 100_000, "the last time that others may have seen is not that far ahead");
   t.strictSame(said, []);
 });
 
-t.test("LogTime runs slowly where the leader's clock is a little behind the last command", async (t) => {
+t.test("LogTime runs slowly if the leader's clock is slightly behind the last command", async (t) => {
   const clock = new SetClock();
   clock.advance(5_000);
   const { time, said, next } = logTimeOf(clock);
@@ -98,7 +98,7 @@ t.test("LogTime runs slowly where the leader's clock is a little behind the last
     clock.advance(ms);
     return next(log, 0);
   });
-  t.strictSame(seen, [7_500, 8_000, 8_500, 9_000], "at half its speed until both are level");
+  t.strictSame(seen, [7_500, 8_000, 8_500, 9_000], "at half speed until the clock has caught up");
   clock.advance(1_000);
   t.equal(next(log, 0), 10_000);
   clock.aheadMs = -2_000;
@@ -108,7 +108,7 @@ t.test("LogTime runs slowly where the leader's clock is a little behind the last
   t.strictSame([said, time.steppedBackMs], [[], 0]);
 });
 
-t.test("LogTime steps back at once where the last command's time was wrong, and says so", async (t) => {
+t.test("LogTime steps back immediately if the last command's time was wrong, and reports it", async (t) => {
   const clock = new SetClock();
   clock.advance(5_000);
   const { time, said, next } = logTimeOf(clock);
@@ -116,34 +116,38 @@ t.test("LogTime steps back at once where the last command's time was wrong, and 
   t.match(said, [/^warn: Cluster time moved back/]);
   t.equal(time.steppedBackMs, 10 * HOUR_MS - 5_000);
   clock.advance(HOUR_MS);
-  t.equal(time.steppedBackMs, 0, "that is long ago");
+  t.equal(time.steppedBackMs, 0, "the step back is no longer reported");
   clock.aheadMs = 60_000;
   t.equal(next(logWith(1, []), 0), HOUR_MS + 65_000);
   clock.aheadMs = 0;
-  t.equal(next(logWith(1, []), 0), HOUR_MS + 5_000, "this leader's own was ahead");
+  t.equal(next(logWith(1, []), 0), HOUR_MS + 5_000, "this leader's own clock was ahead");
   t.equal(said.length, 2);
 });
 
-t.test("LogTime tells how far the clock leapt, not how much time has passed", async (t) => {
+t.test("LogTime reports how far the clock jumped, not how much time has passed", async (t) => {
   const clock = new SetClock();
   clock.advance(5_000);
   const { time, next } = logTimeOf(clock);
   const log = logWith(1, []);
-  t.equal(time.leapMs(log, 0), 0, "there is nothing yet that has a date");
+  t.equal(time.leapMs(log, 0), 0, "no entry has a timestamp yet");
   next(log, 0);
   clock.advance(50 * HOUR_MS);
   t.equal(time.leapMs(log, 0), 0);
   clock.aheadMs = 30 * HOUR_MS;
   t.equal(time.leapMs(log, 0), 30 * HOUR_MS);
   next(log, 0);
-  t.equal(time.leapMs(log, 0), 0, "told once");
+  t.equal(time.leapMs(log, 0), 0, "reported once");
   clock.aheadMs = 0;
   t.equal(time.leapMs(log, 0), -30 * HOUR_MS);
   next(log, 0);
-  t.equal(time.leapMs(logWith(2, [clock.nowMs() - 9 * HOUR_MS]), 0), 9 * HOUR_MS, "since another one led");
+  t.equal(
+    time.leapMs(logWith(2, [clock.nowMs() - 9 * HOUR_MS]), 0),
+    9 * HOUR_MS,
+    "relative to the previous leader's time",
+  );
 });
 
-t.test("LogTime tells of a clock that is set by a minute, so that no lease ends early or late", async (t) => {
+t.test("LogTime reports a clock change of one minute, so that no lease expires early or late", async (t) => {
   const clock = new SetClock();
   clock.advance(HOUR_MS);
   const { time, next } = logTimeOf(clock);
@@ -154,35 +158,36 @@ t.test("LogTime tells of a clock that is set by a minute, so that no lease ends 
     t.equal(time.leapMs(log, 0), ms);
     next(log, 0);
   }
-  t.equal(time.leapMs(logWith(2, [clock.nowMs() + 60_000]), 0), 0, "the leap to that clock was not followed");
+  t.equal(time.leapMs(logWith(2, [clock.nowMs() + 60_000]), 0), 0, "the jump to that clock was not followed");
   t.equal(time.leapMs(logWith(3, [clock.nowMs() + 3_000]), 0), 0, "log time only slows down");
-  t.equal(time.leapMs(logWith(4, [clock.nowMs() - 60_000]), 0), 0, "nobody may have written for a minute");
+  t.equal(
+    time.leapMs(logWith(4, [clock.nowMs() - 60_000]), 0),
+    0,
+    "there may just have been no writes for a minute",
+  );
 });
 
-t.test(
-  "LogTime goes on from the database's time where the log has begun behind its last command",
-  async (t) => {
-    const clock = new ManualClock();
-    clock.advance(5_000);
-    const { next } = logTimeOf(clock);
-    t.equal(next({ ...logWith(3, []), firstIndex: 1 }, 8_000), 8_000);
-  },
-);
+t.test("LogTime continues from the database's time if the last command has been compacted", async (t) => {
+  const clock = new ManualClock();
+  clock.advance(5_000);
+  const { next } = logTimeOf(clock);
+  t.equal(next({ ...logWith(3, []), firstIndex: 1 }, 8_000), 8_000);
+});
 
-t.test("Proposals whose entries a snapshot has skipped do not wait for ever", async (t) => {
+t.test("Proposals whose entries a snapshot has skipped do not wait forever", async (t) => {
   const proposals = new Proposals();
   const skipped = proposals.wait(5, 1);
   const cut = proposals.wait(9, 1);
   const open = proposals.wait(9, 3);
   proposals.restored({ index: 7, term: 2 });
   await t.rejects(skipped, { code: "outcome-unknown" }, "it may have happened");
-  await t.rejects(cut, { code: "not-leader" }, "behind an entry of term 2 none of term 1 can stand");
+  await t.rejects(cut, { code: "not-leader" }, "no entry of term 1 can follow an entry of term 2");
   t.equal(proposals.size, 1);
   proposals.applied(9, 3, []);
   t.strictSame((await open).position, { index: 9, term: 3 });
 });
 
-t.test("Proposals tell what became of each", async (t) => {
+t.test("Proposals report the outcome of each proposal", async (t) => {
   const proposals = new Proposals();
   const first = proposals.wait(1, 1);
   const second = proposals.wait(2, 1);
@@ -191,21 +196,26 @@ t.test("Proposals tell what became of each", async (t) => {
   proposals.applied(1, 1, result);
   t.strictSame(await first, { position: { index: 1, term: 1 }, result });
   proposals.applied(2, 2, []);
-  await t.rejects(second, { code: "not-leader" }, "another leader's entry stands there: it never happens");
+  await t.rejects(
+    second,
+    { code: "not-leader" },
+    "another leader's entry has that index, so it will never be applied",
+  );
   proposals.fail(new TrivetError("outcome-unknown", "stopped"));
   await t.rejects(third, { code: "outcome-unknown" });
   t.equal(proposals.size, 0);
 });
 
 t.test(
-  "Proposals: what was cut from the own log may still happen, until another entry is applied there",
+  "Proposals: an entry truncated from the local log may still commit until another is applied at its index",
   async (t) => {
     const proposals = new Proposals();
-    // Led in term 1, lost entries 7 and 8 to the leader of term 2, led again in term 3 (Raft figure 8, with 5 voters).
+    // This member led in term 1, lost entries 7 and 8 to the leader of term 2, and led again in term 3 (Raft figure 8, with 5
+    // voters).
     const first = proposals.wait(7, 1);
     const second = proposals.wait(8, 1);
     const third = proposals.wait(7, 3);
-    // Then the member that held them won term 4 and committed them, and its own first entry behind.
+    // Then the member that held them won term 4 and committed them, followed by its own first entry.
     proposals.applied(7, 1, []);
     proposals.applied(8, 1, []);
     t.strictSame((await first).position, { index: 7, term: 1 });
@@ -216,7 +226,7 @@ t.test(
   },
 );
 
-t.test("Proposals: the first entry of a new term settles all that are behind it, at once", async (t) => {
+t.test("Proposals: the first entry of a new term immediately settles all later proposals", async (t) => {
   const proposals = new Proposals();
   const lost = Array.from({ length: 100 }, (_, nth) => proposals.wait(nth + 5, 1));
   const settled = Promise.allSettled(lost);
@@ -225,7 +235,7 @@ t.test("Proposals: the first entry of a new term settles all that are behind it,
   for (const each of await settled) t.match(each, { status: "rejected", reason: { code: "not-leader" } });
 });
 
-t.test("Waiters let go when the condition holds, at the deadline, or at the end", async (t) => {
+t.test("Waiters are released when the condition holds, at the deadline, or on stop", async (t) => {
   const clock = new ManualClock();
   const waiters = new Waiters(clock);
   let level = 0;
@@ -259,12 +269,12 @@ t.test("Deadline.race() gives up in time and leaves no timer behind", async (t) 
   const ended = next.race(new Promise<number>(() => undefined), late, ending.signal);
   ending.abort(new TrivetError("stopping", "the end"));
   await t.rejects(ended, { code: "stopping" });
-  t.equal(clock.timers, 0, "nor when it is not waited for any more");
+  t.equal(clock.timers, 0, "nor when the wait is abandoned");
   await t.rejects(next.race(Promise.resolve(1), late, ending.signal), { code: "stopping" });
   t.equal(clock.timers, 0);
 });
 
-t.test("toSqlError() promises that nothing was done only where that is certain", async (t) => {
+t.test("toSqlError() promises that nothing was done only if that is certain", async (t) => {
   const told = (code: ErrorCode): unknown => {
     const error = toSqlError(new TrivetError(code, "..."));
     return error instanceof TrivetError ? error.code : error;
@@ -283,7 +293,7 @@ t.test("toSqlError() promises that nothing was done only where that is certain",
   t.notOk(isMisdirected(new RangeError("not-leader")));
 });
 
-t.test("committedPosition() names the base where a read was overtaken by the log's end", async (t) => {
+t.test("committedPosition() returns the base if the read index has been compacted", async (t) => {
   const terms = new Map([
     [7, 2],
     [8, 3],
@@ -291,6 +301,10 @@ t.test("committedPosition() names the base where a read was overtaken by the log
   const log = { base: { index: 7, term: 2 }, termAt: (index: number) => terms.get(index) };
   t.strictSame(committedPosition(log, 8), { index: 8, term: 3 });
   t.strictSame(committedPosition(log, 7), { index: 7, term: 2 });
-  t.strictSame(committedPosition(log, 5), { index: 7, term: 2 }, "dropped while the read was confirmed");
+  t.strictSame(
+    committedPosition(log, 5),
+    { index: 7, term: 2 },
+    "compacted while the read was being confirmed",
+  );
   t.throws(() => committedPosition(log, 9), /no term at 9/);
 });

@@ -2,7 +2,7 @@ import { OPEN_RESPONSE, SNAPSHOT_OPEN } from "../../agent/replica/snapshot/snaps
 import { RETAIN_BYTES, testMembers } from "./member-set.ts";
 
 testMembers(
-  "a member that was away for long is brought back by a snapshot, while writes go on",
+  "a member that was down for a long time catches up from a snapshot while writes continue",
   async (t, members) => {
     members.cutOff("c");
     const written = await members.outgrow("c", 1);
@@ -24,12 +24,12 @@ testMembers(
       return peer?.state === "replicate" && peer.match === leader.status().lastIndex;
     });
     t.equal((await members.ids("c", "linearizable")).length, written + 60);
-    // The log may have overtaken a second snapshot, which is then given up.
+    // The log may have overtaken a second snapshot, which is then abandoned.
     await members.until("c fetches nothing", () => members.get("c").replica.status().snapshot === null);
     const { firstIndex, replicaFault } = members.get("c").replica.status();
-    t.ok(firstIndex > had + 1, "its log begins behind the snapshot");
+    t.ok(firstIndex > had + 1, "its log starts after the snapshot");
     t.equal(replicaFault, null);
-    // What came by the snapshot outlives a restart, together with what came behind it.
+    // The snapshot and the entries after it survive a restart.
     await members.get("c").stop();
     await members.write("a", written + 61, 1);
     await members.start("c");
@@ -38,7 +38,7 @@ testMembers(
 );
 
 testMembers(
-  "the store's word of an installation stays until the log stands on it, whatever is installed meanwhile",
+  "the store keeps its pending installation until the log has caught up, even across another one",
   async (t, members) => {
     const { replica, store } = members.get("c");
     let resume = (): void => undefined;
@@ -47,7 +47,7 @@ testMembers(
     });
     members.cutOff("c");
     const written = await members.outgrow("c", 1);
-    // Not before it is in the leader's term: that goes to the disk as well.
+    // Block syncs only once c is in the leader's term, because the term has to be written to disk too.
     members.network.alterAnswer = (method, body) => {
       if (method === "snapshot/read") members.syncAfter("c", held);
       return body;
@@ -60,14 +60,14 @@ testMembers(
     await members.until("c has a snapshot", () => installations === 1);
     const { pendingInstall } = store;
     replica.snapshots.quarantine("diverged");
-    // Nothing was written meanwhile: it ends where the first one did.
+    // Nothing was written in between, so the second snapshot ends at the same entry as the first.
     await members.until("c has another", () => installations === 2 && replica.status().replicaFault === null);
-    // Behind whatever the store was told.
+    // A checkpoint waits for all earlier calls to the store.
     await store.checkpoint();
     t.strictSame(store.pendingInstall, pendingInstall, "a crash would find the log far behind its databases");
     t.not(pendingInstall, null);
     resume();
-    await members.until("the log has followed", () => store.pendingInstall === null);
+    await members.until("the log has caught up", () => store.pendingInstall === null);
     await members.get("c").stop();
     await members.start("c");
     t.equal((await members.ids("c", "linearizable")).length, written);
@@ -81,7 +81,7 @@ testMembers(
     members.cutOff("c");
     let written = await members.outgrow("c", 21);
     const before = written;
-    // Half a second for 2 MB: the log would grow far beyond what is kept meanwhile.
+    // 2 MB take half a second, during which the log would grow far beyond what is retained.
     members.network.answerMs = (method) => (method === "snapshot/read" ? 60 : 1);
     // Each of the first rows is larger than the log that is kept, so they may have taken snapshots of their own.
     members.network.delivered.delete("snapshot/open");
@@ -93,7 +93,7 @@ testMembers(
       for (; !isDone; written += 8) await members.write("a", written + 1, 8);
     };
     const wrote = writing();
-    await members.until("c follows by the log", () => {
+    await members.until("c replicates from the log", () => {
       const peers = ["a", "b"].flatMap((letter) => members.get(letter).replica.status().peers ?? []);
       const peer = peers.find(({ member }) => member === memberId);
       return (
@@ -106,13 +106,13 @@ testMembers(
     await wrote;
     const opened = members.network.delivered.get("snapshot/open") ?? 0;
     t.ok(opened <= 3, `a snapshot was opened ${opened} times`);
-    t.ok(written > before + 8, `${written - before} rows: writes went on`);
+    t.ok(written > before + 8, `${written - before} rows: writes continued`);
     t.equal((await members.ids("c", "linearizable")).length, written);
   },
 );
 
 testMembers(
-  "what a member alone has committed is not replaced by a snapshot without it",
+  "entries that only this member has committed are not replaced by a snapshot that lacks them",
   async (t, members) => {
     await members.write("a", 1, 3);
     await members.until("c has it", () => {
@@ -122,7 +122,7 @@ testMembers(
     const had = await members.ids("c");
     members.cutOff("c");
     await members.outgrow("c", 4);
-    // As if the disks of the others had lost what they had confirmed, before their log forgot where that was.
+    // Pretend that the other disks lost acknowledged entries, and that their logs have since been compacted past that point.
     members.network.alterAnswer = (method, body) => {
       if (method !== SNAPSHOT_OPEN) return body;
       const { id, manifest } = OPEN_RESPONSE.decode(body);
@@ -131,10 +131,10 @@ testMembers(
     };
     members.network.heal();
     const isForked = (): boolean => members.get("c").replica.status().replicaFault === "forked";
-    await members.until("c tells of it", isForked);
+    await members.until("c reports it", isForked);
     await members.get("c").stop();
     await members.start("c");
-    await members.until("c tells of it after a restart, too", isForked);
+    await members.until("c also reports it after a restart", isForked);
     members.cutOff("c");
     members.network.alterAnswer = (_, body) => body;
     await members.get("c").stop();
@@ -143,61 +143,61 @@ testMembers(
   },
 );
 
-testMembers("a member whose databases are lost serves nothing until it has another's", async (t, members) => {
-  await members.write("a", 1, 120);
-  // Else its own log would bring everything back.
-  const { replica } = members.get("c");
-  await members.until("c's log is not whole any more", () => replica.status().firstIndex > 1);
-  await members.get("c").stop();
-  await members.emptyDatabases("c");
-  members.cutOff("c");
-  await members.start("c");
-  t.equal(members.get("c").replica.status().replicaFault, "empty");
-  t.notOk(members.get("c").replica.hasIntactReplica);
-  await t.rejects(members.ids("c"), { code: "not-serving" });
-  members.network.heal();
-  await members.until("c has a copy", () => members.get("c").replica.status().replicaFault === null);
-  t.equal((await members.ids("c", "linearizable")).length, 120);
-  t.ok(members.get("c").replica.hasIntactReplica);
-});
-
 testMembers(
-  "a member without a copy takes no more entries than a bounded log holds, until it has one",
+  "a member that has lost its databases serves nothing until it has a snapshot",
   async (t, members) => {
-    const { replica, memberId } = members.get("c");
-    // More than the bound, and what is on its way to a member at once (1 MiB).
-    const [rows, rowBytes] = [60, 30_000];
-    let [mayFetch, written] = [false, 0];
-    members.network.alterAnswer = (method, body) =>
-      method === "snapshot/open" && !mayFetch ? new Uint8Array(0) : body;
-    replica.snapshots.quarantine("diverged");
-    const leader = members.get("a").replica;
-    // The leader forgets soon what it has written: who falls behind now would wait for a snapshot, with a log that is not full.
-    for (let id = 1; replica.status().logBytes <= 4 * RETAIN_BYTES; id++) {
-      await members.write("a", id, 1, rowBytes);
-      const { lastIndex } = leader.status();
-      await members.until("c has come so far", () => replica.status().lastIndex >= lastIndex);
-      written = id;
-    }
-    await members.write("a", written + 1, rows - written, rowBytes);
-    const boundBytes = 4 * RETAIN_BYTES + 1024 * 1024;
-    const { logBytes, lastIndex } = replica.status();
-    t.ok(logBytes > 4 * RETAIN_BYTES, "as many as it may");
-    t.ok(logBytes < boundBytes + 48 * 1024, `${logBytes} bytes are kept`);
-    t.ok(lastIndex < rows, `it ends at ${lastIndex}`);
-    const peer = leader.status().peers?.find(({ member }) => member === memberId);
-    t.ok((peer?.match ?? rows) < lastIndex, "and it vouches for what it holds only");
-    mayFetch = true;
-    await members.until("c has a copy, and its log is short", () => {
-      const { replicaFault, ...status } = replica.status();
-      return replicaFault === null && status.logBytes <= 2 * RETAIN_BYTES;
-    });
-    t.equal((await members.ids("c", "linearizable")).length, rows);
+    await members.write("a", 1, 120);
+    // Otherwise c could rebuild everything from its own log.
+    const { replica } = members.get("c");
+    await members.until("c's log is compacted", () => replica.status().firstIndex > 1);
+    await members.get("c").stop();
+    await members.emptyDatabases("c");
+    members.cutOff("c");
+    await members.start("c");
+    t.equal(members.get("c").replica.status().replicaFault, "empty");
+    t.notOk(members.get("c").replica.hasIntactReplica);
+    await t.rejects(members.ids("c"), { code: "not-serving" });
+    members.network.heal();
+    await members.until("c has a replica", () => members.get("c").replica.status().replicaFault === null);
+    t.equal((await members.ids("c", "linearizable")).length, 120);
+    t.ok(members.get("c").replica.hasIntactReplica);
   },
 );
 
+testMembers("a member without a replica stops accepting entries at the log's limit", async (t, members) => {
+  const { replica, memberId } = members.get("c");
+  // Write more than the log's limit plus what can be in flight to a member (1 MiB).
+  const [rows, rowBytes] = [60, 30_000];
+  let [mayFetch, written] = [false, 0];
+  members.network.alterAnswer = (method, body) =>
+    method === "snapshot/open" && !mayFetch ? new Uint8Array(0) : body;
+  replica.snapshots.quarantine("diverged");
+  const leader = members.get("a").replica;
+  // The leader compacts quickly, so a member that fell behind now would wait for a snapshot without having a full log.
+  for (let id = 1; replica.status().logBytes <= 4 * RETAIN_BYTES; id++) {
+    await members.write("a", id, 1, rowBytes);
+    const { lastIndex } = leader.status();
+    await members.until("c has caught up this far", () => replica.status().lastIndex >= lastIndex);
+    written = id;
+  }
+  await members.write("a", written + 1, rows - written, rowBytes);
+  const boundBytes = 4 * RETAIN_BYTES + 1024 * 1024;
+  const { logBytes, lastIndex } = replica.status();
+  t.ok(logBytes > 4 * RETAIN_BYTES, "it has accepted as many entries as it may");
+  t.ok(logBytes < boundBytes + 48 * 1024, `${logBytes} bytes are kept`);
+  t.ok(lastIndex < rows, `it ends at ${lastIndex}`);
+  const peer = leader.status().peers?.find(({ member }) => member === memberId);
+  t.ok((peer?.match ?? rows) < lastIndex, "and it acknowledges only the entries that it holds");
+  mayFetch = true;
+  await members.until("c has a replica, and its log is short", () => {
+    const { replicaFault, ...status } = replica.status();
+    return replicaFault === null && status.logBytes <= 2 * RETAIN_BYTES;
+  });
+  t.equal((await members.ids("c", "linearizable")).length, rows);
+});
+
 testMembers(
-  "a member whose database is slow takes no more entries than a bounded log holds",
+  "a member with a slow database stops accepting entries at the log's limit",
   async (t, members) => {
     const { replica } = members.get("c");
     const [rows, rowBytes] = [60, 30_000];
@@ -206,18 +206,18 @@ testMembers(
       resume = resolve;
     });
     members.applyAfter("c", held);
-    // It could not install one yet, and writes would be slowed for it meanwhile.
+    // Refuse snapshots: c could not install one yet, and writes would be throttled for it in the meantime.
     members.network.alterAnswer = (method, body) => (method === "snapshot/open" ? new Uint8Array(0) : body);
     const leader = members.get("a").replica;
     let id = 1;
     for (; replica.status().logBytes <= 4 * RETAIN_BYTES; id++) {
       await members.write("a", id, 1, rowBytes);
       const { lastIndex } = leader.status();
-      await members.until("c has come so far", () => replica.status().lastIndex >= lastIndex);
+      await members.until("c has caught up this far", () => replica.status().lastIndex >= lastIndex);
     }
     await members.write("a", id, rows - id + 1, rowBytes);
     const { logBytes, lastIndex } = replica.status();
-    // The bound, and what is on its way to a member at once (1 MiB).
+    // Allow for the log's limit plus what can be in flight to a member (1 MiB).
     t.ok(logBytes < 4 * RETAIN_BYTES + 1024 * 1024 + 48 * 1024, `${logBytes} bytes are kept`);
     t.ok(lastIndex < rows, `it ends at ${lastIndex}`);
     members.network.alterAnswer = (_, body) => body;
@@ -227,58 +227,56 @@ testMembers(
   },
 );
 
+testMembers("a leader with a slow database stops accepting writes at the log's limit", async (t, members) => {
+  const { replica } = members.get("a");
+  let resume = (): void => undefined;
+  const held = new Promise<void>((resolve) => {
+    resume = resolve;
+  });
+  members.applyAfter("a", held);
+  // The callers time out quickly, while the followers keep committing.
+  const [rows, rowBytes, atOnce] = [40, 30_000, 8];
+  const ended: unknown[] = [];
+  for (let id = 1; id <= rows; id += atOnce) {
+    const writes = Array.from({ length: atOnce }, (_, nth) => members.tryWrite("a", id + nth, rowBytes, 100));
+    ended.push(...(await Promise.all(writes)));
+  }
+  const { logBytes } = replica.status();
+  // Allow for the log's limit plus the writes that were in flight.
+  t.ok(logBytes < 4 * RETAIN_BYTES + atOnce * 2 * rowBytes, `${logBytes} bytes are kept`);
+  t.ok(ended.includes("timeout"), "writes before the limit entered the log");
+  t.ok(ended.includes("store-busy"), "writes after the limit were rejected");
+  t.notOk(ended.includes("done"));
+  resume();
+  await members.until("its log is short", () => replica.status().logBytes <= 2 * RETAIN_BYTES);
+  await members.write("a", rows + 1, 8);
+  const there = await members.ids("a", "linearizable");
+  const refused = ended.flatMap((code, nth) => (code === "store-busy" ? [nth + 1] : []));
+  t.strictSame(
+    refused.filter((id) => there.includes(id)),
+    [],
+    "no rejected write was applied",
+  );
+});
+
 testMembers(
-  "a leader whose database is slow takes no more writes than a bounded log holds",
+  "a member without a replica votes even while earlier entries are waiting to be written",
   async (t, members) => {
-    const { replica } = members.get("a");
-    let resume = (): void => undefined;
-    const held = new Promise<void>((resolve) => {
-      resume = resolve;
-    });
-    members.applyAfter("a", held);
-    // Their callers leave soon; the followers go on committing.
-    const [rows, rowBytes, atOnce] = [40, 30_000, 8];
-    const ended: unknown[] = [];
-    for (let id = 1; id <= rows; id += atOnce) {
-      const writes = Array.from({ length: atOnce }, (_, nth) =>
-        members.tryWrite("a", id + nth, rowBytes, 100),
-      );
-      ended.push(...(await Promise.all(writes)));
+    const { replica } = members.get("c");
+    members.network.alterAnswer = (method, body) => (method === "snapshot/open" ? new Uint8Array(0) : body);
+    replica.snapshots.quarantine("diverged");
+    const leader = members.get("a").replica;
+    for (let id = 1; replica.status().logBytes <= 4 * RETAIN_BYTES; id++) {
+      await members.write("a", id, 1, 30_000);
+      const { lastIndex } = leader.status();
+      await members.until("c has caught up this far", () => replica.status().lastIndex >= lastIndex);
     }
-    const { logBytes } = replica.status();
-    // The bound, and what was on its way to the others.
-    t.ok(logBytes < 4 * RETAIN_BYTES + atOnce * 2 * rowBytes, `${logBytes} bytes are kept`);
-    t.ok(ended.includes("timeout"), "those before the bound were in the log");
-    t.ok(ended.includes("store-busy"), "those behind it were not carried out");
-    t.notOk(ended.includes("done"));
-    resume();
-    await members.until("its log is short", () => replica.status().logBytes <= 2 * RETAIN_BYTES);
-    await members.write("a", rows + 1, 8);
-    const there = await members.ids("a", "linearizable");
-    const refused = ended.flatMap((code, nth) => (code === "store-busy" ? [nth + 1] : []));
-    t.strictSame(
-      refused.filter((id) => there.includes(id)),
-      [],
-      "what was told not to be carried out was not",
-    );
+    await members.write("a", 100, 8, 30_000);
+    await members.get("b").stop();
+    await members.get("a").stop();
+    await members.start("a");
+    const again = members.get("a").replica;
+    await members.until("a leads with c's vote", () => again.status().role === "leader");
+    t.equal(replica.status().replicaFault, "diverged");
   },
 );
-
-testMembers("a member without a copy votes, though entries wait before its vote", async (t, members) => {
-  const { replica } = members.get("c");
-  members.network.alterAnswer = (method, body) => (method === "snapshot/open" ? new Uint8Array(0) : body);
-  replica.snapshots.quarantine("diverged");
-  const leader = members.get("a").replica;
-  for (let id = 1; replica.status().logBytes <= 4 * RETAIN_BYTES; id++) {
-    await members.write("a", id, 1, 30_000);
-    const { lastIndex } = leader.status();
-    await members.until("c has come so far", () => replica.status().lastIndex >= lastIndex);
-  }
-  await members.write("a", 100, 8, 30_000);
-  await members.get("b").stop();
-  await members.get("a").stop();
-  await members.start("a");
-  const again = members.get("a").replica;
-  await members.until("a leads with c's vote", () => again.status().role === "leader");
-  t.equal(replica.status().replicaFault, "diverged");
-});

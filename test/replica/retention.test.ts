@@ -43,7 +43,7 @@ class SomeLog {
 }
 
 t.test(
-  "chooseBase() keeps about the bytes that it is told, and never drops what is not durable",
+  "chooseBase() keeps about the requested bytes, and never drops entries that are not durable",
   async (t) => {
     const log = new SomeLog(11, 110);
     t.strictSame(chooseBase(log, 132 * 40, 1_000), { index: 70, term: 2 });
@@ -53,7 +53,7 @@ t.test(
   },
 );
 
-/** A retention over a log that `compact` really shortens; `durable` is what the next checkpoint says. */
+/** A `LogRetention` over a log that `compact` really shortens. `durable` is the result of the next checkpoint. */
 function retentionOf(
   log: SomeLog,
   state: {
@@ -99,16 +99,16 @@ function retentionOf(
   return { retention, run, compacted, failures, checkpoints: () => checkpoints };
 }
 
-t.test("LogRetention drops down to half, so that it has rest for a while", async (t) => {
+t.test("LogRetention compacts to half the limit, so that it does not run again soon", async (t) => {
   const log = new SomeLog(1, 51);
   const { run, compacted, checkpoints } = retentionOf(log, { durable: 51, snapshot: null });
   await run();
   t.strictSame(compacted, [26]);
   await run();
-  t.equal(checkpoints(), 1, "within its bytes: no checkpoint");
+  t.equal(checkpoints(), 1, "no checkpoint while within the limit");
 });
 
-t.test("LogRetention does not ask for a checkpoint again and again where it frees nothing", async (t) => {
+t.test("LogRetention does not repeat a checkpoint that frees nothing", async (t) => {
   const { run, compacted, checkpoints } = retentionOf(new SomeLog(1, 60), { durable: 0, snapshot: null });
   for (let time = 0; time < 5; time++) await run();
   t.strictSame(compacted, []);
@@ -116,7 +116,7 @@ t.test("LogRetention does not ask for a checkpoint again and again where it free
 });
 
 t.test(
-  "LogRetention tries again once what came at once is applied, though the log stands still",
+  "LogRetention retries once a burst of entries is applied, even if the log has stopped growing",
   async (t) => {
     const state = { durable: 0, snapshot: null, applied: 0 };
     const { run, compacted, checkpoints } = retentionOf(new SomeLog(1, 60), state);
@@ -132,7 +132,7 @@ t.test(
   },
 );
 
-t.test("LogRetention drops nothing of a copy that is put out of use during its checkpoint", async (t) => {
+t.test("LogRetention compacts nothing if the replica is quarantined during the checkpoint", async (t) => {
   const state = {
     durable: 60,
     snapshot: null,
@@ -149,18 +149,18 @@ t.test("LogRetention drops nothing of a copy that is put out of use during its c
   t.equal(checkpoints(), 1);
 });
 
-t.test("LogRetention keeps the log behind a snapshot that is being sent, but not without end", async (t) => {
+t.test("LogRetention keeps the entries after a snapshot that is being sent, up to a limit", async (t) => {
   const state = { durable: 300, snapshot: { index: 10, term: 2 } };
   const held = retentionOf(new SomeLog(1, 150), state);
   await held.run();
-  t.strictSame(held.compacted, [10], "what the snapshot holds may go");
+  t.strictSame(held.compacted, [10], "entries covered by the snapshot can be dropped");
   const long = retentionOf(new SomeLog(11, 300), state);
   await long.run();
   t.equal(state.snapshot, null, "the snapshot was ended");
   t.strictSame(long.compacted, [275]);
 });
 
-t.test("LogRetention keeps what a follower still comes up by, but not without end", async (t) => {
+t.test("LogRetention keeps the entries that a follower needs to catch up, up to a limit", async (t) => {
   const following = retentionOf(new SomeLog(1, 150), { durable: 150, snapshot: null, needed: 40 });
   await following.run();
   t.strictSame(following.compacted, [40]);
@@ -173,7 +173,7 @@ t.test("LogRetention keeps what a follower still comes up by, but not without en
 });
 
 t.test(
-  "LogRetention keeps a full log for a receiver that writes wait for, and cuts it as that catches up",
+  "LogRetention keeps a full log for a receiver that writes wait for, and compacts as it catches up",
   async (t) => {
     const state = { durable: 201, snapshot: { index: 0, term: 2 }, waitsForReceiver: true };
     const { retention, run, compacted, checkpoints } = retentionOf(new SomeLog(1, 201), state);
@@ -186,19 +186,22 @@ t.test(
   },
 );
 
-t.test("LogRetention cuts a full log once its receiver stalls or leaves, though nothing grows", async (t) => {
-  for (const change of [{ waitsForReceiver: false }, { snapshot: null }]) {
-    const state = { durable: 201, snapshot: { index: 0, term: 2 }, waitsForReceiver: true };
-    const { run, compacted } = retentionOf(new SomeLog(1, 201), state);
-    await run();
-    Object.assign(state, change);
-    await run();
-    t.equal(state.snapshot, null);
-    t.strictSame(compacted, [176]);
-  }
-});
+t.test(
+  "LogRetention compacts a full log once its receiver stalls or leaves, even without new entries",
+  async (t) => {
+    for (const change of [{ waitsForReceiver: false }, { snapshot: null }]) {
+      const state = { durable: 201, snapshot: { index: 0, term: 2 }, waitsForReceiver: true };
+      const { run, compacted } = retentionOf(new SomeLog(1, 201), state);
+      await run();
+      Object.assign(state, change);
+      await run();
+      t.equal(state.snapshot, null);
+      t.strictSame(compacted, [176]);
+    }
+  },
+);
 
-t.test("nextRecord() remembers who left, and forgets nobody's id too soon", async (t) => {
+t.test("nextRecord() remembers removed members, and does not forget their IDs too soon", async (t) => {
   const configuration = (voters: string[], outgoing: string[] = [], learners: string[] = []) => ({
     voters,
     outgoing,

@@ -1,18 +1,18 @@
-/** SQL in the form of well-known sample databases: their tables and numbers of rows, with data that is made here. */
+/** SQL modelled on well-known sample databases: the same tables and row counts, with generated data. */
 
 interface SampleTable {
   readonly name: string;
-  /** Without the name; what `references` tells is added. */
+  /** The column definitions. The foreign key columns from `references` are added to them. */
   readonly columns: readonly string[];
   readonly references: readonly string[];
   readonly rows: number;
-  /** Values of the row `n`, from 1. */
+  /** The values of row `n`, counting from 1. */
   readonly row: (n: number) => readonly (string | number | null)[];
 }
 
 const of = (n: number, count: number): number => (n % count) + 1;
 
-/** In the order of their names: rows come before those that they refer to, employees refer to one another. */
+/** The tables are in alphabetical order, so rows precede the rows that they reference. Employees reference each other. */
 const NORTHWIND: readonly SampleTable[] = [
   {
     name: "Categories",
@@ -107,7 +107,7 @@ const NORTHWIND: readonly SampleTable[] = [
   },
 ];
 
-/** Its 15,607 rows. */
+/** Chinook has 15,607 rows. */
 const CHINOOK: readonly SampleTable[] = [
   ["Album", 347, "Artist"],
   ["Artist", 275],
@@ -154,7 +154,7 @@ function literalOf(value: string | number | null): string {
   return typeof value === "number" ? String(value) : `'${value.replaceAll("'", "''")}'`;
 }
 
-/** Each table with its rows behind it, one statement a row. */
+/** Each table followed by its rows, one statement per row. */
 export function sampleStatements(sample: keyof typeof SAMPLES): readonly string[] {
   return SAMPLES[sample].flatMap(({ name, columns, references, rows, row }) => [
     `DROP TABLE IF EXISTS [${name}]`,
@@ -169,7 +169,7 @@ export function sampleStatements(sample: keyof typeof SAMPLES): readonly string[
   ]);
 }
 
-/** How many rows each table has. */
+/** A query for the row count of each table. */
 export function sampleCounts(sample: keyof typeof SAMPLES): string {
   return `SELECT ${SAMPLES[sample].map(({ name }) => `(SELECT count(*) FROM [${name}])`).join(" + ")}`;
 }

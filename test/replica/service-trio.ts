@@ -21,16 +21,16 @@ import { MemoryNetwork } from "./memory-network.ts";
 import "../store/keep-sqlite.ts";
 
 const NODES = ["a", "b", "c"].map((letter) => letter.repeat(32));
-/** A machine that is busy for a moment must not change the leader, which the tests know. */
+/** A brief CPU spike must not change the leader, because the tests rely on which node leads. */
 const TIMING = { heartbeatMs: 100, electionMs: 1_000, electionMaxMs: 3_000 };
-/** Watchers soon fall behind what is kept for them. */
+/** The feed is small, so that watchers quickly fall behind it. */
 const feedLimits = { keptBytes: 128 * 1024, page: { limit: 256, bytesMax: 64 * 1024 } };
 const HAND_OVER_MS = 5_000;
 const logger = { log: () => undefined };
 
 export interface ServiceNode extends Services {
   readonly nodeId: string;
-  /** Of its databases. */
+  /** The directory of the node's databases. */
   readonly directory: string;
   readonly replica: Replica;
   readonly store: Store;
@@ -41,18 +41,18 @@ export interface ServiceNode extends Services {
   readonly datastore: LocalDatastore;
 }
 
-/** Three nodes with all that serves clients: real logs and databases, a network in memory. The first one leads at the start. */
+/** Three nodes with all client-facing services, real logs and databases, and an in-memory network. The first one starts as leader. */
 export class ServiceTrio {
   readonly network = new MemoryNetwork(systemClock);
   readonly nodes: ServiceNode[] = [];
-  /** So many answers to proposals get lost on their way back. */
+  /** The number of responses to proposals that will be lost. */
   answersToLose = 0;
-  /** Called when one got lost, and waited for before anybody is told. */
+  /** Called when a response is lost. The sender only notices the loss after this has finished. */
   onAnswerLost = (): void | Promise<void> => undefined;
   /** How far the wall clocks of all nodes are ahead. */
   wallAheadMs = 0;
 
-  /** `faultyWorker`: of all stores, which may fail then. */
+  /** If `faultyWorker` is given, all stores use it and are allowed to fail. */
   static async start(t: Test, { faultyWorker }: { readonly faultyWorker?: URL } = {}): Promise<ServiceTrio> {
     const trio = new ServiceTrio();
     const clock: Clock = { ...systemClock, wallMs: () => systemClock.wallMs() + trio.wallAheadMs };
@@ -110,7 +110,7 @@ export class ServiceTrio {
     return node;
   }
 
-  /** One that follows the leader of the moment. */
+  /** A node that follows the current leader. */
   follower(): ServiceNode {
     const node = this.nodes.find(
       ({ replica }) => replica.leadership.leader !== null && !replica.leadership.isLeader,
@@ -119,12 +119,12 @@ export class ServiceTrio {
     return node;
   }
 
-  /** Nobody hears anybody. */
+  /** Cuts all links. */
   cutAll(): void {
     for (const from of NODES) for (const to of NODES) if (from !== to) this.network.cut(from, to);
   }
 
-  /** As an agent does whose store has failed. */
+  /** Takes a node out of service, as an agent does when its store fails. */
   #leave(nth: number): void {
     const { replica, stopReplica } = this.get(nth);
     void replica.leadership.handOver(HAND_OVER_MS).then(stopReplica);

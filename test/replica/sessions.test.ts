@@ -25,7 +25,7 @@ async function count(id: number): Promise<unknown> {
   return valuesOf(results)[0]?.[0];
 }
 
-/** As if they had not been used for a day. */
+/** Ages the sessions as if they had been idle for a day. */
 async function ageSessions(): Promise<void> {
   const leader = trio.nodes.find(({ replica }) => replica.leadership.isLeader);
   await leader?.replica.proposer.propose(
@@ -39,7 +39,7 @@ function valuesOf([result]: CommandResult): readonly (readonly unknown[])[] {
   return result.values;
 }
 
-t.test("execute() of a session whose answers get lost is asked for again, and applies once", async (t) => {
+t.test("execute() in a session retries when responses are lost, and applies once", async (t) => {
   const { sql } = trio.get(1);
   const id = await sql.openSession(OPTIONS);
   const sent = trio.network.delivered.get("command/propose") ?? 0;
@@ -50,7 +50,7 @@ t.test("execute() of a session whose answers get lost is asked for again, and ap
   t.equal(await count(11), 1);
 });
 
-t.test("what may be asked again does not wait until its deadline for an answer that got lost", async (t) => {
+t.test("a request that can be retried does not wait until its deadline for a lost response", async (t) => {
   const { sql } = trio.get(1);
   const session = { id: await sql.openSession(OPTIONS), sequence: 1 };
   const startMs = performance.now();
@@ -67,7 +67,7 @@ t.test("what may be asked again does not wait until its deadline for an answer t
   );
 });
 
-t.test("execute() keeps out of the log what every node would answer differently", async (t) => {
+t.test("execute() keeps statements out of the log whose results would differ between nodes", async (t) => {
   const { sql } = trio.get(1);
   const statements = [statement("EXPLAIN SELECT 1"), ...insert(13), statement("SELECT unused FROM dbstat")];
   const refused = { kind: "error", code: "query-only", message: /Send it to \/db\/query/ };
@@ -78,7 +78,7 @@ t.test("execute() keeps out of the log what every node would answer differently"
   t.match(asked, [{ kind: "rows" }]);
 });
 
-t.test("execute() without a session applies once, too, though answers get lost", async (t) => {
+t.test("execute() without a session also applies once when responses are lost", async (t) => {
   const { sql } = trio.follower();
   const sent = trio.network.delivered.get("command/propose") ?? 0;
   trio.answersToLose = 2;
@@ -91,7 +91,7 @@ t.test("execute() without a session applies once, too, though answers get lost",
   t.equal(await count(22), 1);
 });
 
-t.test("execute() without a session goes on when the sessions of its node have expired", async (t) => {
+t.test("execute() without a session still works after its node's sessions have expired", async (t) => {
   const { sql } = trio.follower();
   const writes = (from: number): Promise<readonly CommandResult[]> =>
     Promise.all(Array.from({ length: 100 }, (_, nth) => sql.execute(insert(from + nth), OPTIONS)));
@@ -104,7 +104,7 @@ t.test("execute() without a session goes on when the sessions of its node have e
   );
 });
 
-t.test("a clock that leaps ends no session, and a wrong time ends with it", async (t) => {
+t.test("a clock jump expires no session, and the log's time recovers with the clock", async (t) => {
   const { sql, objects } = trio.get(1);
   const YEAR_MS = 365 * SESSION_TTL_MS;
   await sql.execute([statement("CREATE TABLE dated (id, at DEFAULT (unixepoch()))")], OPTIONS);
@@ -122,24 +122,24 @@ t.test("a clock that leaps ends no session, and a wrong time ends with it", asyn
   let written = await put(1);
   for (const [nth, aheadMs] of [0, 3 * YEAR_MS, 0, -50 * YEAR_MS, 0].entries()) {
     trio.wallAheadMs = aheadMs;
-    // The clock was set between a write and its repetition.
-    if (nth > 0) t.match(valuesOf(await write(nth)), [[nth]], "the first answer");
-    t.strictSame(await put(nth + 1), written, "of objects, too");
+    // The clock was changed between a write and its retry.
+    if (nth > 0) t.match(valuesOf(await write(nth)), [[nth]], "the retry gets the original response");
+    t.strictSame(await put(nth + 1), written, "the same for objects");
     written = await put(nth + 2);
     const [[row, at] = []] = valuesOf(await write(nth + 1));
     const lateMs = systemClock.wallMs() + aheadMs - Number(at) * 1_000;
     t.ok(row === nth + 1 && lateMs >= 0 && lateMs < 60_000, `row ${row} is dated ${lateMs} ms ago`);
-    // One more makes room for itself.
+    // Opening another session evicts expired ones.
     await sql.openSession(OPTIONS);
   }
   t.strictSame(valuesOf(await sql.query([statement("SELECT count(*) FROM dated")], READ)), [[5]]);
 });
 
-t.test("execute() never says that nothing was done once an answer got lost", async (t) => {
+t.test("execute() never reports that nothing was done after a response was lost", async (t) => {
   const { sql } = trio.follower();
   const id = await sql.openSession(OPTIONS);
   trio.answersToLose = 1;
-  // The next ones find no leader: alone, that would promise that nothing was done.
+  // The retries find no leader. On its own, that error would promise that nothing was done.
   trio.onAnswerLost = () => trio.cutAll();
   const session = { id, sequence: 1 };
   await t.rejects(sql.execute(insert(31), { ...OPTIONS, timeoutMs: 1_500, session }), { code: "timeout" });
@@ -148,12 +148,12 @@ t.test("execute() never says that nothing was done once an answer got lost", asy
   t.match(
     result,
     { kind: "changed", rowsAffected: 1 },
-    "sent again through another node, it has the first answer",
+    "a retry through another node gets the original response",
   );
   t.equal(await count(31), 1);
 });
 
-t.test("execute() tells of a session that is unknown or further on", async (t) => {
+t.test("execute() reports an unknown session or an outdated sequence number", async (t) => {
   const { sql } = trio.get(0);
   const id = await sql.openSession(OPTIONS);
   await sql.execute(insert(41), { ...OPTIONS, session: { id, sequence: 5 } });
@@ -165,7 +165,7 @@ t.test("execute() tells of a session that is unknown or further on", async (t) =
 });
 
 t.test(
-  "a session that is gone or further on does not say of a lost answer that nothing was done",
+  "after a lost response, an expired or advanced session does not report that nothing was done",
   async (t) => {
     const { sql } = trio.follower();
     const incidents = [
@@ -177,18 +177,18 @@ t.test(
     for (const [nth, incident] of incidents.entries()) {
       const id = await sql.openSession(OPTIONS);
       trio.answersToLose = 1;
-      // It is asked for again, and what is asked has forgotten it.
+      // The write is retried, but by then the session has forgotten it.
       trio.onAnswerLost = () => incident(id);
       const row = 51 + nth;
       const lost = sql.execute(insert(row), { ...OPTIONS, session: { id, sequence: 1 } });
       await t.rejects(lost, { code: "outcome-unknown", message: /Check before you retry with/ });
-      t.equal(await count(row), 1, "it had been done");
+      t.equal(await count(row), 1, "the write was applied");
     }
   },
 );
 
 t.test(
-  "the time of commands does not go back when one was tried out while others were proposed",
+  "command timestamps do not go backwards when other commands are proposed during a dry run",
   async (t) => {
     const { sql } = trio.get(0);
     const table = "CREATE TABLE timed (nth INTEGER PRIMARY KEY, at DEFAULT (unixepoch('subsec')))";

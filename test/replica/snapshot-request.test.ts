@@ -25,23 +25,30 @@ const MEMBER: RequestingMember = {
 const DIVERGED = { reason: "diverged", judge: a } as const satisfies SnapshotRequest;
 const BEHIND: SnapshotRequest = { reason: "behind", leader: a, commitIndex: 50 };
 
-t.test("who is behind needs a snapshot until the log brings what follows", async (t) => {
+t.test("a lagging member needs a snapshot until the log delivers the next entries", async (t) => {
   t.ok(isNeeded(BEHIND, MEMBER));
   t.notOk(isNeeded(BEHIND, { ...MEMBER, commitIndex: 51 }));
-  t.equal(minIndexOf(BEHIND, MEMBER), 46, "what is applied is no help");
-  t.strictSame(sourcesOf(BEHIND, MEMBER), [A, B], "who said so comes first");
+  t.equal(minIndexOf(BEHIND, MEMBER), 46, "a snapshot of entries that it has applied is no use");
+  t.strictSame(sourcesOf(BEHIND, MEMBER), [A, B], "the member that reported the lag is tried first");
 });
 
-t.test("a copy that is out of use needs one until it is replaced, and none from before reads", async (t) => {
-  for (const want of [{ reason: "empty" }, DIVERGED] as const) {
-    t.ok(isNeeded(want, { ...MEMBER, commitIndex: 99, fault: want.reason }));
-    t.notOk(isNeeded(want, MEMBER));
-    t.equal(minIndexOf(want, MEMBER), 45);
-    t.equal(minIndexOf(want, { ...MEMBER, appliedIndex: 0 }), 40, "the log must go on behind it");
-  }
-});
+t.test(
+  "a quarantined replica needs a snapshot until it is replaced, and not one older than earlier reads",
+  async (t) => {
+    for (const want of [{ reason: "empty" }, DIVERGED] as const) {
+      t.ok(isNeeded(want, { ...MEMBER, commitIndex: 99, fault: want.reason }));
+      t.notOk(isNeeded(want, MEMBER));
+      t.equal(minIndexOf(want, MEMBER), 45);
+      t.equal(
+        minIndexOf(want, { ...MEMBER, appliedIndex: 0 }),
+        40,
+        "the log must continue after the snapshot",
+      );
+    }
+  },
+);
 
-t.test("what is lost any member may give, what is diverged only the leader", async (t) => {
+t.test("any member can replace a lost replica, but only the leader a diverged one", async (t) => {
   t.strictSame(sourcesOf({ reason: "empty" }, MEMBER), [B, A]);
   t.strictSame(sourcesOf({ reason: "empty" }, { ...MEMBER, leader: null }), [A, B]);
   t.strictSame(sourcesOf(DIVERGED, MEMBER), [B]);
@@ -50,20 +57,24 @@ t.test("what is lost any member may give, what is diverged only the leader", asy
   t.strictSame(
     sourcesOf(DIVERGED, { ...MEMBER, leader: c }),
     [A],
-    "who leads alone asks its judge, who may have left",
+    "a lone leader asks the member that judged it, which may have left",
   );
 });
 
-t.test("what is doubtful needs one while it is, and any member may give it", async (t) => {
+t.test("a doubtful replica needs a snapshot while in doubt, and any member can send it", async (t) => {
   const doubtful = { ...MEMBER, hasDamage: true };
   t.ok(isNeeded({ reason: "doubtful" }, doubtful));
   t.notOk(isNeeded({ reason: "doubtful" }, MEMBER));
-  t.equal(minIndexOf({ reason: "doubtful" }, doubtful), 45, "reads have seen what is applied");
+  t.equal(minIndexOf({ reason: "doubtful" }, doubtful), 45, "reads have seen the applied entries");
   t.strictSame(sourcesOf({ reason: "doubtful" }, doubtful), [B, A]);
-  t.strictSame(sourcesOf({ reason: "doubtful" }, { ...doubtful, leader: c }), [A, B], "also where it leads");
+  t.strictSame(
+    sourcesOf({ reason: "doubtful" }, { ...doubtful, leader: c }),
+    [A, B],
+    "even if it is the leader",
+  );
 });
 
-t.test("a node is not asked for what it has lost itself", async (t) => {
+t.test("a node is not asked for data that it has lost itself", async (t) => {
   const id = memberIdOf(C, "00000002");
   const configuration = { ...MEMBER.configuration, learners: [id] };
   t.strictSame(sourcesOf({ reason: "empty" }, { ...MEMBER, id, configuration }), [B, A]);

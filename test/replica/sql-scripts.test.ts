@@ -9,7 +9,7 @@ import type { CommandResult } from "../../agent/store/data/types.ts";
 import { sampleCounts, sampleStatements } from "./sample-scripts.ts";
 import { type ServiceNode, ServiceTrio } from "./service-trio.ts";
 
-/** Lists of statements whose order and PRAGMAs matter: migrations and loads, as tools make them. Any node takes them. */
+/** Tests statement lists whose order and PRAGMAs matter: migrations and dumps, as tools generate them. Any node accepts them. */
 
 const DEADLINE_MS = 20_000;
 const trio = await ServiceTrio.start(t);
@@ -28,11 +28,11 @@ async function requireDone(t: Test, sql: readonly string[], transaction = false)
     results.filter(({ kind }) => kind === "error"),
     [],
   );
-  t.equal(results.length, sql.length, "an answer for each");
+  t.equal(results.length, sql.length, "one result per statement");
   return results;
 }
 
-/** The same on every node, or it fails. */
+/** Runs a query on every node, checks that the results are equal, and returns them. */
 async function ask(t: Test, sql: string): Promise<unknown> {
   const all: unknown[] = [];
   for (const { sql: service } of trio.nodes) {
@@ -41,7 +41,7 @@ async function ask(t: Test, sql: string): Promise<unknown> {
     all.push(result?.kind === "rows" ? result.values : result);
   }
   const [first] = all;
-  t.strictSame(all, [first, first, first], "all nodes have the same");
+  t.strictSame(all, [first, first, first], "all nodes return the same result");
   return first;
 }
 
@@ -62,7 +62,7 @@ const REBUILD = [
 const [OFF, ON] = ["PRAGMA foreign_keys=OFF", "PRAGMA foreign_keys=ON"];
 const COUNTS = "SELECT (SELECT count(*) FROM till), (SELECT count(*) FROM sale)";
 
-t.test("a dump loads that forgets the sequences of tables which are gone", async (t) => {
+t.test("a dump that clears the sequences of dropped tables loads", async (t) => {
   const clear = "DELETE FROM sqlite_sequence";
   await requireDone(t, ["BEGIN", "CREATE TABLE plain (a)", clear, "COMMIT", "DROP TABLE plain"]);
   const counted = [
@@ -70,24 +70,24 @@ t.test("a dump loads that forgets the sequences of tables which are gone", async
     "INSERT INTO counted VALUES (5)",
   ];
   await requireDone(t, ["BEGIN", ...counted, clear, "COMMIT"]);
-  t.strictSame(await ask(t, "SELECT count(*) FROM sqlite_sequence"), [[0]], "where there are any, it does");
+  t.strictSame(await ask(t, "SELECT count(*) FROM sqlite_sequence"), [[0]], "existing sequences are cleared");
   await requireDone(t, ["INSERT INTO counted VALUES (6)"]);
   await requireDone(t, [clear, "DROP TABLE counted"], true);
   t.strictSame(await ask(t, "SELECT count(*) FROM sqlite_sequence"), [[0]]);
 });
 
-t.test("a table that is made anew with foreign keys off keeps what refers to it", async (t) => {
+t.test("recreating a table with foreign keys off keeps the rows that reference it", async (t) => {
   const forms: readonly (readonly string[])[] = [
     [OFF, "BEGIN", ...REBUILD, "COMMIT", ON],
     [OFF, ...REBUILD, ON],
     [OFF, ...REBUILD],
     ["BEGIN", OFF, ...REBUILD, "COMMIT"],
-    // Foreign keys are off in SQLite until somebody switches them on, and tools count on that.
+    // SQLite has foreign keys off by default, and tools rely on that.
     REBUILD,
     ["BEGIN", ...REBUILD, "COMMIT", "SELECT 1"],
     [...REBUILD, ON],
     [...REBUILD, OFF, "UPDATE sale SET till = till", ON],
-    // As drizzle-kit has it where several tables change.
+    // drizzle-kit generates this when several tables change.
     [OFF, "UPDATE sale SET till = till", ON, ...REBUILD, "CREATE INDEX by_till ON sale (till)"],
     ["-- a comment\npragma main.foreign_keys(0);", "begin immediate;", ...REBUILD, "End transaction", ON],
   ];
@@ -104,12 +104,12 @@ t.test("a table that is made anew with foreign keys off keeps what refers to it"
   t.match(await send([...lost, "SELECT 1"]), { length: 5, 3: { code: "constraint" }, 4: { code: "undone" } });
   t.match(await send(["INSERT INTO sale VALUES (4, 9)"]), [{ code: "constraint" }], "keys are checked again");
   await requireDone(t, ["DELETE FROM till WHERE id = 1"]);
-  t.strictSame(await ask(t, COUNTS), [[1, 1]], "and do what they say");
+  t.strictSame(await ask(t, COUNTS), [[1, 1]], "and their actions run");
 });
 
-t.test("a table that is dropped by itself takes no rows of others along", async (t) => {
+t.test("dropping a table on its own does not delete rows of other tables", async (t) => {
   await requireDone(t, SHOP);
-  // As Alembic builds a table anew: a request for each statement.
+  // Alembic recreates a table this way, with one request per statement.
   for (const sql of REBUILD.slice(0, 2)) await requireDone(t, [sql]);
   const kept = {
     code: "constraint",
@@ -128,7 +128,7 @@ t.test("a table that is dropped by itself takes no rows of others along", async 
   t.strictSame(await ask(t, COUNTS), [[2, 3]]);
   const [, , make = "", , fill = ""] = SHOP;
   await requireDone(t, ["DROP TABLE IF EXISTS till", make.replace("TABLE", "TABLE IF NOT EXISTS"), fill]);
-  t.strictSame(await ask(t, COUNTS), [[2, 3]], "or is made and filled again");
+  t.strictSame(await ask(t, COUNTS), [[2, 3]], "or it is created and filled again");
   t.match(await send(["EXPLAIN DROP TABLE till"]), [{ code: "query-only" }]);
   await requireDone(t, ['ALTER TABLE till RENAME TO "Übergabe"']);
   t.match(await send(['DROP TABLE "Übergabe"']), [{ message: /rowid 1 in .*foreign key: till/ }]);
@@ -138,7 +138,7 @@ t.test("a table that is dropped by itself takes no rows of others along", async 
   await requireDone(t, ["DROP TABLE sale", "DROP TABLE new_till"]);
 });
 
-t.test("a repetition gets the first answer, also where that has dropped a table", async (t) => {
+t.test("a retry gets the original response, even if the write dropped a table", async (t) => {
   await requireDone(t, SHOP);
   const { sql } = trio.get(1);
   const session = { id: await sql.openSession({ timeoutMs: DEADLINE_MS }), sequence: 1 };
@@ -155,36 +155,33 @@ t.test("a repetition gets the first answer, also where that has dropped a table"
   t.strictSame(await sql.execute(statements, options), first);
 });
 
-t.test(
-  "foreign keys are checked where they are switched on again, and a row that breaks one is named",
-  async (t) => {
-    await requireDone(t, SHOP);
-    const orphans = [OFF, "INSERT INTO sale VALUES (8, 8), (7, 7)", "SELECT 1"];
-    const named = /rowid 7 in sale references a missing row in till \(foreign key: till\)/;
-    t.match(await send([...orphans, ON, "DELETE FROM sale"], { transaction: true }), {
-      length: 4,
-      3: { code: "constraint", message: named },
-    });
-    t.match(await send(orphans, { transaction: true }), {
-      length: 3,
-      2: { code: "constraint", message: named },
-    });
-    t.match(await send([...orphans, ON]), {
-      0: { code: "undone", message: /not applied.*statement 4 failed/ },
-      3: { code: "constraint", message: named },
-    });
-    t.strictSame(await ask(t, COUNTS), [[2, 3]]);
-    await requireDone(t, [
-      ...orphans,
-      "INSERT INTO till VALUES (7, ''), (8, '')",
-      ON,
-      "DELETE FROM till WHERE id = 8",
-    ]);
-    t.strictSame(await ask(t, COUNTS), [[3, 4]], "behind it they work as ever");
-  },
-);
+t.test("foreign keys are checked when they are switched back on, and a violating row is named", async (t) => {
+  await requireDone(t, SHOP);
+  const orphans = [OFF, "INSERT INTO sale VALUES (8, 8), (7, 7)", "SELECT 1"];
+  const named = /rowid 7 in sale references a missing row in till \(foreign key: till\)/;
+  t.match(await send([...orphans, ON, "DELETE FROM sale"], { transaction: true }), {
+    length: 4,
+    3: { code: "constraint", message: named },
+  });
+  t.match(await send(orphans, { transaction: true }), {
+    length: 3,
+    2: { code: "constraint", message: named },
+  });
+  t.match(await send([...orphans, ON]), {
+    0: { code: "undone", message: /not applied.*statement 4 failed/ },
+    3: { code: "constraint", message: named },
+  });
+  t.strictSame(await ask(t, COUNTS), [[2, 3]]);
+  await requireDone(t, [
+    ...orphans,
+    "INSERT INTO till VALUES (7, ''), (8, '')",
+    ON,
+    "DELETE FROM till WHERE id = 8",
+  ]);
+  t.strictSame(await ask(t, COUNTS), [[3, 4]], "afterwards they work as usual");
+});
 
-t.test("a switch that its request does not need is refused, and nothing behind it is done", async (t) => {
+t.test("a PRAGMA that its request does not need is rejected, and nothing after it runs", async (t) => {
   await requireDone(t, SHOP);
   const refused = { code: "pragma", message: /no write follows it.*in one request/ };
   t.match(await send([OFF]), [refused]);
@@ -210,7 +207,7 @@ t.test("a switch that its request does not need is refused, and nothing behind i
 
 t.test("a dump loads without a PRAGMA, and half a dump does not", async (t) => {
   await requireDone(t, SHOP.slice(0, 2));
-  // As Python's iterdump() makes it.
+  // Python's iterdump() generates this.
   const dump = [
     "BEGIN TRANSACTION",
     'CREATE TABLE "sale" (id INTEGER PRIMARY KEY AUTOINCREMENT, till INTEGER REFERENCES till(id) ON UPDATE CASCADE)',
@@ -243,17 +240,17 @@ t.test("a dump loads without a PRAGMA, and half a dump does not", async (t) => {
   ];
   for (const nth of [1, 2]) {
     await requireDone(t, [begin, ...drops, ...rest]);
-    t.strictSame(await ask(t, COUNTS), [[1, 1]], `in the place of what was there, load ${nth}`);
+    t.strictSame(await ask(t, COUNTS), [[1, 1]], `replaces the existing data, load ${nth}`);
   }
 });
 
-t.test("a column that a write returns has a type that is right for all of its values", async (t) => {
+t.test("a column that a write returns has a type that fits all its values", async (t) => {
   await requireDone(t, [...SHOP, "CREATE TABLE item (price DECIMAL)", "INSERT INTO item VALUES (5), (2.5)"]);
   t.match(await send(["UPDATE item SET price = price * 3 RETURNING price"]), [{ types: ["numeric"] }]);
   await requireDone(t, ["DROP TABLE item"]);
 });
 
-t.test("a text that reads like a PRAGMA ends nobody else's writes", async (t) => {
+t.test("text that looks like a PRAGMA does not break other clients' writes", async (t) => {
   await requireDone(t, [...SHOP, "INSERT INTO till (name) VALUES ('pragma_check')"]);
   const refused = "INSERT INTO till (name) SELECT name FROM till WHERE name = 'pragma_check'";
   const done = { kind: "changed", rowsAffected: 1 };
@@ -264,7 +261,7 @@ t.test("a text that reads like a PRAGMA ends nobody else's writes", async (t) =>
   ]);
 });
 
-t.test("PRAGMA defer_foreign_keys holds to the end of its request", async (t) => {
+t.test("PRAGMA defer_foreign_keys lasts until the end of its request", async (t) => {
   await requireDone(t, SHOP);
   const childFirst = ["INSERT INTO sale VALUES (4, 4)", "INSERT INTO till VALUES (4, 'new')"];
   t.match(await send(childFirst, { transaction: true }), [{ code: "constraint" }]);
@@ -286,16 +283,16 @@ t.test("PRAGMA defer_foreign_keys holds to the end of its request", async (t) =>
     "INSERT INTO sale VALUES (1, 1), (2, 2)",
   ]);
   await requireDone(t, ["PRAGMA defer_foreign_keys=ON", ...REBUILD, "PRAGMA defer_foreign_keys=OFF"]);
-  t.strictSame(await ask(t, COUNTS), [[2, 2]], "a table may take the place of another meanwhile");
+  t.strictSame(await ask(t, COUNTS), [[2, 2]], "one table can replace another in the meantime");
 });
 
-t.test("the other PRAGMAs that change what a statement does hold in their request only", async (t) => {
+t.test("the other PRAGMAs that affect statements apply only within their request", async (t) => {
   await requireDone(t, [
     ...SHOP,
     "CREATE VIEW seen AS SELECT name FROM till",
     "CREATE TABLE checked (a CHECK (a > 0))",
   ]);
-  // The way before SQLite's manual advised against it.
+  // This was the usual procedure before SQLite's manual advised against it.
   await requireDone(t, [
     "PRAGMA legacy_alter_table=ON",
     OFF,
@@ -315,36 +312,42 @@ t.test("the other PRAGMAs that change what a statement does hold in their reques
   await requireDone(t, ["DROP VIEW seen", "DROP TABLE sale", "DROP TABLE renamed", "DROP TABLE checked"]);
 });
 
-t.test("a dump with a text in double quotes is refused: its trigger would stop every write", async (t) => {
-  await requireDone(t, SHOP);
-  const trigger = (text: string): string =>
-    `CREATE TRIGGER names AFTER INSERT ON sale BEGIN INSERT INTO till (name) VALUES (${text}); END`;
-  t.match(await send([OFF, "BEGIN", trigger('"sold"'), "COMMIT"], { transaction: true }), {
-    2: { message: /trigger "names" would always fail: "sold" is in double quotes/ },
-  });
-  const wrong = {
-    code: "sql-error",
-    message: /trigger "names" would always fail: "sold" is in double quotes/,
-  };
-  await t.rejects(send([trigger('"sold"')]), wrong, "by itself, too");
-  await requireDone(t, [
-    trigger('"name"').replace("(name) VALUES", "(name) SELECT").replace('("name")', '"name" FROM till'),
-    "DROP TRIGGER names",
-  ]);
-  await requireDone(t, [OFF, "BEGIN", trigger("'sold'"), "COMMIT"]);
-  await requireDone(t, ["INSERT INTO sale VALUES (4, 1)", "DROP TRIGGER names"]);
-});
+t.test(
+  "a dump with a double-quoted string is rejected, because its trigger would break every write",
+  async (t) => {
+    await requireDone(t, SHOP);
+    const trigger = (text: string): string =>
+      `CREATE TRIGGER names AFTER INSERT ON sale BEGIN INSERT INTO till (name) VALUES (${text}); END`;
+    t.match(await send([OFF, "BEGIN", trigger('"sold"'), "COMMIT"], { transaction: true }), {
+      2: { message: /trigger "names" would always fail: "sold" is in double quotes/ },
+    });
+    const wrong = {
+      code: "sql-error",
+      message: /trigger "names" would always fail: "sold" is in double quotes/,
+    };
+    await t.rejects(send([trigger('"sold"')]), wrong, "also as a single statement");
+    await requireDone(t, [
+      trigger('"name"').replace("(name) VALUES", "(name) SELECT").replace('("name")', '"name" FROM till'),
+      "DROP TRIGGER names",
+    ]);
+    await requireDone(t, [OFF, "BEGIN", trigger("'sold'"), "COMMIT"]);
+    await requireDone(t, ["INSERT INTO sale VALUES (4, 1)", "DROP TRIGGER names"]);
+  },
+);
 
-t.test("what fails in a transaction has its own place, also if it is refused before", async (t) => {
-  await requireDone(t, SHOP);
-  const failing = (sql: string) =>
-    send(["DELETE FROM sale", "SELECT 1", sql, "SELECT 2"], { transaction: true });
-  for (const wrong of ["VACUUM", "INSERT INTO nowhere VALUES (1)", "SELEC", "PRAGMA query_only=1"])
-    t.match(await failing(wrong), { length: 3, 2: { kind: "error" } }, wrong);
-  t.strictSame(await ask(t, COUNTS), [[2, 3]]);
-});
+t.test(
+  "an error in a transaction is reported at its statement, even if that is rejected up front",
+  async (t) => {
+    await requireDone(t, SHOP);
+    const failing = (sql: string) =>
+      send(["DELETE FROM sale", "SELECT 1", sql, "SELECT 2"], { transaction: true });
+    for (const wrong of ["VACUUM", "INSERT INTO nowhere VALUES (1)", "SELEC", "PRAGMA query_only=1"])
+      t.match(await failing(wrong), { length: 3, 2: { kind: "error" } }, wrong);
+    t.strictSame(await ask(t, COUNTS), [[2, 3]]);
+  },
+);
 
-/** As `trivet sql` does it. */
+/** Runs a script as `trivet sql` does. */
 async function runScript(t: Test, text: string): Promise<void> {
   const script = new SqlScript(() => undefined);
   const requests = splitStatements(text).statements.map((sql) => script.take(sql));
@@ -357,7 +360,7 @@ async function runScript(t: Test, text: string): Promise<void> {
 }
 
 t.test(
-  "what is consistent at its end loads, and loads again from its own dump",
+  "a script that is consistent at its end loads, and so does its dump",
   { timeout: 120_000 },
   async (t) => {
     const directory = await mkdtemp(join(tmpdir(), "trivet-dump-"));
@@ -377,7 +380,7 @@ t.test(
       const empty = `PRAGMA foreign_keys=OFF; ${drops.join(" ")}`;
       await runScript(t, empty);
       if (sample === "northwind") await runScript(t, dump);
-      // As `POST /db/load` does it.
+      // Load it as `POST /db/load` does.
       else t.notMatch(await send(splitScript(dump), { transaction: true }), { 0: { kind: "error" } });
       t.strictSame(await ask(t, sampleCounts(sample)), [[rows]], "from its dump");
       await runScript(t, empty);

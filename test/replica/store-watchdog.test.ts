@@ -8,7 +8,7 @@ import { testScope } from "../platform/test-scope.ts";
 
 type ReplicaPart = ConstructorParameters<typeof StoreWatchdog>[0]["replica"];
 
-/** A leader that has applied entry 5 and is at the entries up to 8, for as long as is said; and to whom it has yielded. */
+/** A leader that has applied entry 5 and has been working on the entries up to 8 for a configurable time. Records its transfers. */
 class Kept {
   readonly clock = new ManualClock();
   readonly reports = new Map<string, MemberReport>();
@@ -57,7 +57,7 @@ class Kept {
     this.reports.set(member, { member, ...at, disk, isStuck, isBehind, isWhole: true, digests });
   }
 
-  /** To whom it yields in the next two looks. */
+  /** The members that it yields to during the next two checks. */
   next(): readonly string[] {
     this.yieldedTo = [];
     this.clock.advance(2_000);
@@ -65,7 +65,7 @@ class Kept {
   }
 }
 
-t.test("a leader whose database is stuck yields to a voter that is past what it is at", async (t) => {
+t.test("a leader with a stuck database yields to a voter that has applied those entries", async (t) => {
   const kept = new Kept();
   for (const member of ["b", "c", "learner"]) kept.tell(member, 8);
   kept.stalledMs = 9_000;
@@ -73,17 +73,17 @@ t.test("a leader whose database is stuck yields to a voter that is past what it 
   t.equal(kept.refusal(), null);
   kept.stalledMs = 11_000;
   t.strictSame(kept.next(), ["c"]);
-  t.match(kept.refusal(), { code: "not-leader" }, "a write goes to the other one");
+  t.match(kept.refusal(), { code: "not-leader" }, "writes are redirected to the new leader");
   kept.isLeader = false;
   t.strictSame(kept.next(), []);
   kept.stalledMs = 0;
   kept.next();
   t.equal(kept.refusal(), null);
-  t.equal(kept.lines.length, 2, "it is said once, and that it is over");
+  t.equal(kept.lines.length, 2, "the stall and its end are each logged once");
 });
 
 t.test(
-  "an entry that takes long everywhere moves no leader, and writes are refused in the end",
+  "an entry that is slow on all nodes causes no leader change, and writes are eventually rejected",
   async (t) => {
     const kept = new Kept();
     for (const member of ["b", "c"]) kept.tell(member, 7);
@@ -94,11 +94,11 @@ t.test(
     kept.next();
     t.match(kept.refusal(), { code: "store-stuck", message: /stuck for 80 s.*Nothing was changed/ });
     kept.tell("b", 8);
-    t.strictSame(kept.next(), ["b"], "until somebody is past it");
+    t.strictSame(kept.next(), ["b"], "until a voter has applied it");
   },
 );
 
-t.test("who is stuck, or short of space, or has told nothing takes nothing over", async (t) => {
+t.test("a voter that is stuck, short of space or has not reported does not take over", async (t) => {
   const kept = new Kept();
   kept.tell("b", 9, { isStuck: true });
   kept.stalledMs = 60_000;
@@ -106,20 +106,20 @@ t.test("who is stuck, or short of space, or has told nothing takes nothing over"
   kept.tell("b", 9, { disk: "low" });
   t.strictSame(kept.next(), []);
   kept.reports.set("b", { ...(kept.reports.get("b") as MemberReport), disk: "ok", digests: [] });
-  t.strictSame(kept.next(), [], "its copy is out of use");
+  t.strictSame(kept.next(), [], "its replica is quarantined");
 });
 
-t.test("one look does not make a database stuck", async (t) => {
+t.test("a single check is not enough to consider a database stuck", async (t) => {
   const kept = new Kept();
   kept.tell("b", 8);
   kept.stalledMs = 60_000;
   kept.clock.advance(1_000);
-  t.strictSame(kept.yieldedTo, [], "the answer to a long query may have come this moment");
+  t.strictSame(kept.yieldedTo, [], "a long query may have finished just now");
   kept.stalledMs = 0;
   t.strictSame(kept.next(), []);
 });
 
-t.test("a leader that has much to catch up with yields to a voter that has not", async (t) => {
+t.test("a leader with a large backlog yields to a voter without one", async (t) => {
   const kept = new Kept();
   kept.tell("b", 9, { isBehind: true });
   kept.tell("c", 7);
@@ -129,7 +129,7 @@ t.test("a leader that has much to catch up with yields to a voter that has not",
   t.strictSame(kept.next(), [], "all of them are at the same entries");
   Object.assign(kept, { lagMs: 9_000, stalledMs: 8_900 });
   kept.tell("c", 9);
-  t.strictSame(kept.next(), [], "it is at one long statement, which others have just done");
+  t.strictSame(kept.next(), [], "it is running one long statement that the others have just finished");
   Object.assign(kept, { lagMs: Number.POSITIVE_INFINITY, stalledMs: 300 });
   kept.tell("c", 7);
   t.equal(kept.refusal(), null, "writes wait for them");

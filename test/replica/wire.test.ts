@@ -210,7 +210,7 @@ t.test("a snapshot manifest is rejected if its receiver could not continue from 
     t.throws(() => OPEN_RESPONSE.encode({ id: "1", manifest: { ...manifest, ...fault } }), MALFORMED);
 });
 
-t.test("memberIdOf() takes only what nodeIdOf() can take apart", async (t) => {
+t.test("memberIdOf() accepts only what nodeIdOf() can parse", async (t) => {
   t.equal(nodeIdOf(from), A);
   t.throws(() => memberIdOf("short", "00000001"), { code: "malformed-message" });
   t.throws(() => nodeIdOf("x.y"), { code: "malformed-message" });

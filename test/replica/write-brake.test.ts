@@ -5,7 +5,7 @@ import { Deadline } from "../../agent/replica/deadline.ts";
 import { Backpressure } from "../../agent/replica/member/backpressure.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
-/** A log with room for so many writes. */
+/** A log with space for a configurable number of writes. */
 function brakeScene() {
   const clock = new ManualClock();
   const waiters = new Waiters(clock);
@@ -50,7 +50,7 @@ function brakeScene() {
   };
 }
 
-t.test("writes that wait go on one after the other, as far as there is room", async (t) => {
+t.test("waiting writes proceed in order as space becomes available", async (t) => {
   const scene = brakeScene();
   const writes = ["a", "b", "c", "d"].map((name) => scene.write(name));
   t.equal(scene.brake.waiting, 4);
@@ -60,14 +60,14 @@ t.test("writes that wait go on one after the other, as far as there is room", as
   t.strictSame(scene.entered, ["a", "b", "c"]);
   const late = scene.write("e");
   await scene.makeRoom(5);
-  t.strictSame(scene.entered, ["a", "b", "c", "d", "e"], "who came later does not get ahead");
+  t.strictSame(scene.entered, ["a", "b", "c", "d", "e"], "a later write does not overtake");
   await Promise.all([...writes, late]);
   t.equal(scene.brake.waiting, 0);
   await scene.write("f");
-  t.equal(scene.entered.at(-1), "f", "with nobody before it and room, none waits");
+  t.equal(scene.entered.at(-1), "f", "a write does not wait if there is space and no queue");
 });
 
-t.test("who waits too long leaves its place to the next, first or not", async (t) => {
+t.test("a write that times out leaves the queue, wherever it is", async (t) => {
   const scene = brakeScene();
   const first = t.rejects(scene.write("first", 100), { code: "store-busy", message: /is still applying/ });
   const second = t.rejects(scene.write("second", 50), { code: "store-busy" });
@@ -82,7 +82,7 @@ t.test("who waits too long leaves its place to the next, first or not", async (t
   t.strictSame(scene.entered, ["third"]);
 });
 
-t.test("who need not wait any more goes on, however many there are", async (t) => {
+t.test("all writes that no longer need to wait proceed, however many there are", async (t) => {
   const scene = brakeScene();
   const writes = ["a", "b", "c"].map((name) => scene.write(name));
   await scene.end();
@@ -90,7 +90,7 @@ t.test("who need not wait any more goes on, however many there are", async (t) =
   t.strictSame(scene.entered, ["a", "b", "c"]);
 });
 
-t.test("an owner that stops rejects all of them", async (t) => {
+t.test("stopping the owner rejects all waiting writes", async (t) => {
   const scene = brakeScene();
   const all = ["a", "b", "c"].map((name) => t.rejects(scene.write(name), { message: "stops" }));
   await scene.settle();
@@ -99,7 +99,7 @@ t.test("an owner that stops rejects all of them", async (t) => {
   t.strictSame(scene.entered, []);
 });
 
-t.test("one more that goes on costs the same, however many wait", async (t) => {
+t.test("releasing one write takes constant time, however many are waiting", async (t) => {
   const looksWith = async (count: number): Promise<number> => {
     const scene = brakeScene();
     const writes = Array.from({ length: count }, (_, nth) => scene.write(`${nth}`));
