@@ -7,7 +7,7 @@ import { MemoryNetwork } from "../replica/memory-network.ts";
 
 const HOUR_MS = 3_600_000;
 
-/** Nodes whose wall clocks are ahead by so much. */
+/** Nodes whose wall clocks are ahead by configurable amounts. */
 class Clocks {
   readonly #time = new ManualClock();
   readonly network = new MemoryNetwork(this.#time);
@@ -51,12 +51,12 @@ class Clocks {
   }
 }
 
-t.test("ClockWatch tells whose clock is wrong, once most others agree on another time", async (t) => {
+t.test("ClockWatch identifies a wrong clock once most other nodes agree on a different time", async (t) => {
   const clocks = new Clocks(0, 2_000, 0);
   await clocks.pass(10_000);
   t.strictSame(clocks.off, [0, 0, 0]);
   clocks.aheadMs[2] = 10 * HOUR_MS;
-  t.strictSame(clocks.off, [0, 0, 0], "it asks the others first, which may have been set, too");
+  t.strictSame(clocks.off, [0, 0, 0], "it asks the others first, because their clocks may have been set too");
   await clocks.pass(3_000);
   t.strictSame(clocks.off, [0, 0, 600]);
   await clocks.pass(70_000);
@@ -73,7 +73,7 @@ t.test("ClockWatch tells whose clock is wrong, once most others agree on another
   t.match(clocks.said, [/^2: Clock skew/, /^2: This node's clock is back in sync/]);
 });
 
-t.test("ClockWatch asks again soon where an answer got lost", async (t) => {
+t.test("ClockWatch retries soon if a response is lost", async (t) => {
   const clocks = new Clocks(0, 0, 10 * HOUR_MS);
   for (const id of ["0", "1"]) clocks.network.cut(id, "2");
   await clocks.pass(4_000);
@@ -83,7 +83,7 @@ t.test("ClockWatch asks again soon where an answer got lost", async (t) => {
   t.strictSame(clocks.off, [0, 0, 600]);
 });
 
-t.test("ClockWatch blames nobody where all clocks are set together", async (t) => {
+t.test("ClockWatch blames no node if all clocks are set together", async (t) => {
   const clocks = new Clocks(0, 0, 0);
   await clocks.pass(10_000);
   clocks.aheadMs.fill(500_000 * HOUR_MS);
@@ -93,12 +93,15 @@ t.test("ClockWatch blames nobody where all clocks are set together", async (t) =
   }
 });
 
-t.test("ClockWatch blames nobody where no majority agrees, and tells how far they are apart", async (t) => {
-  for (const aheadMs of [[0], [0, HOUR_MS], [0, HOUR_MS, 2 * HOUR_MS], [0, 0, HOUR_MS, HOUR_MS]]) {
-    const clocks = new Clocks(...aheadMs);
-    await clocks.pass(10_000);
-    t.ok(clocks.off.every((minutes) => minutes === 0));
-    const apart = Math.max(...aheadMs);
-    t.ok(clocks.watches.every(({ apartMs }) => Math.abs(apartMs - apart) < 5_000));
-  }
-});
+t.test(
+  "ClockWatch blames no node without a majority, and reports how far apart the clocks are",
+  async (t) => {
+    for (const aheadMs of [[0], [0, HOUR_MS], [0, HOUR_MS, 2 * HOUR_MS], [0, 0, HOUR_MS, HOUR_MS]]) {
+      const clocks = new Clocks(...aheadMs);
+      await clocks.pass(10_000);
+      t.ok(clocks.off.every((minutes) => minutes === 0));
+      const apart = Math.max(...aheadMs);
+      t.ok(clocks.watches.every(({ apartMs }) => Math.abs(apartMs - apart) < 5_000));
+    }
+  },
+);

@@ -10,7 +10,7 @@ const TIMEOUT_MS = 8_000;
 const C = "c".repeat(32);
 const [A, B, D] = ["a", "b", "d"].map(MemberSet.memberId) as [string, string, string];
 
-/** Members that say what they hold; `a` leads. */
+/** Members that respond to a census. `a` is the leader. */
 class Confirming {
   readonly members: MemberSet;
   readonly #scopes = new Map<string, Scope>();
@@ -46,7 +46,7 @@ class Confirming {
     return census;
   }
 
-  /** That the cluster does without `c`. */
+  /** Confirms that the cluster has a quorum without `c`. */
   confirm(): Promise<void> {
     return confirmQuorum({ replica: this.replica, census: this.census, clock }, C, TIMEOUT_MS);
   }
@@ -62,18 +62,18 @@ function testConfirming(name: string, play: (t: Test, confirming: Confirming) =>
     await confirming.start("c");
     await members.run("a", "CREATE TABLE kept (id INTEGER PRIMARY KEY, body)");
     await play(t, confirming);
-    t.strictSame(members.failures, [], "nobody failed");
+    t.strictSame(members.failures, [], "no member failed");
   });
 }
 
 testConfirming(
-  "who acknowledges entries and has no copy of the data does not count",
+  "a member that acknowledges entries but has no replica does not count",
   async (t, confirming) => {
     const { members, replica } = confirming;
     await members.write("a", 1, 120);
     const fault = () => members.get("b").replica.status().replicaFault;
     const isLogCut = () => members.get("b").replica.status().firstIndex > 1;
-    await members.until("b's log is not whole any more", isLogCut);
+    await members.until("b's log is compacted", isLogCut);
     await confirming.confirm();
 
     members.get("b").replica.leaveStore();
@@ -83,17 +83,17 @@ testConfirming(
 
     await members.get("b").stop();
     await members.emptyDatabases("b");
-    // What it fetches it does not get, for now.
+    // Make its snapshot downloads fail for now.
     members.network.alterAnswer = (method, body) =>
       method.startsWith("snapshot/") ? new Uint8Array([0x80]) : body;
     await confirming.start("b");
     await members.until("b follows", () => members.get("b").replica.leadership.leader === A);
     await members.get("c").stop();
-    // Without b's log there would be no quorum for the entry by which the leader asks.
+    // The leader's barrier needs b's log to reach a quorum.
     await t.rejects(confirming.confirm(), { code: "no-quorum" });
     t.equal(fault(), "empty");
     members.network.alterAnswer = (_method, body) => body;
-    await members.until("b has a copy", () => fault() === null);
+    await members.until("b has a replica", () => fault() === null);
     await confirming.confirm();
 
     replica.leaveStore();
@@ -103,48 +103,51 @@ testConfirming(
   },
 );
 
-testConfirming("members that are being changed are not counted", async (t, { members, replica, census }) => {
-  const change = () => replica.members.change({ voters: [A, B], learners: [] }, TIMEOUT_MS);
-  let asked = 0;
-  const { proposer, leadership, raft } = replica;
-  const slow = {
-    proposer: {
-      propose: async (...command: Parameters<typeof proposer.propose>) => {
-        const applied = await proposer.propose(...command);
-        await change();
-        return applied;
+testConfirming(
+  "members are not counted during a membership change",
+  async (t, { members, replica, census }) => {
+    const change = () => replica.members.change({ voters: [A, B], learners: [] }, TIMEOUT_MS);
+    let asked = 0;
+    const { proposer, leadership, raft } = replica;
+    const slow = {
+      proposer: {
+        propose: async (...command: Parameters<typeof proposer.propose>) => {
+          const applied = await proposer.propose(...command);
+          await change();
+          return applied;
+        },
       },
-    },
-    ...{ leadership, raft },
-  };
-  const counting = { isHeldByQuorum: async () => ++asked > 0 };
-  await t.rejects(confirmQuorum({ replica: slow, census: counting, clock }, C, TIMEOUT_MS), {
-    code: "change-pending",
-  });
-  t.equal(asked, 0);
-  const back = () => replica.members.change({ voters: [A, B], learners: [D] }, TIMEOUT_MS);
-  const changing = {
-    isHeldByQuorum: async () => {
-      await back();
-      return true;
-    },
-  };
-  await t.rejects(confirmQuorum({ replica, census: changing, clock }, C, TIMEOUT_MS), {
-    code: "change-pending",
-  });
-  const losing = {
-    isHeldByQuorum: async () => {
-      await replica.leadership.handOver(TIMEOUT_MS);
-      return true;
-    },
-  };
-  await t.rejects(confirmQuorum({ replica, census: losing, clock }, C, TIMEOUT_MS), { code: "no-quorum" });
-  t.notOk(replica.leadership.isLeader);
-  t.ok(members.get("b").replica.leadership.isLeader);
-  await t.rejects(confirmQuorum({ replica, census, clock }, C, TIMEOUT_MS), { code: "not-leader" });
-});
+      ...{ leadership, raft },
+    };
+    const counting = { isHeldByQuorum: async () => ++asked > 0 };
+    await t.rejects(confirmQuorum({ replica: slow, census: counting, clock }, C, TIMEOUT_MS), {
+      code: "change-pending",
+    });
+    t.equal(asked, 0);
+    const back = () => replica.members.change({ voters: [A, B], learners: [D] }, TIMEOUT_MS);
+    const changing = {
+      isHeldByQuorum: async () => {
+        await back();
+        return true;
+      },
+    };
+    await t.rejects(confirmQuorum({ replica, census: changing, clock }, C, TIMEOUT_MS), {
+      code: "change-pending",
+    });
+    const losing = {
+      isHeldByQuorum: async () => {
+        await replica.leadership.handOver(TIMEOUT_MS);
+        return true;
+      },
+    };
+    await t.rejects(confirmQuorum({ replica, census: losing, clock }, C, TIMEOUT_MS), { code: "no-quorum" });
+    t.notOk(replica.leadership.isLeader);
+    t.ok(members.get("b").replica.leadership.isLeader);
+    await t.rejects(confirmQuorum({ replica, census, clock }, C, TIMEOUT_MS), { code: "not-leader" });
+  },
+);
 
-testConfirming("who led in another term meanwhile knows nothing of this one", async (t, confirming) => {
+testConfirming("a confirmation fails if the leader's term has changed meanwhile", async (t, confirming) => {
   const { members, replica } = confirming;
   const { leadership } = replica;
   const returning = {

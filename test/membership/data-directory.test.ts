@@ -24,14 +24,14 @@ async function newPath(t: Test): Promise<string> {
 
 const open = (path: string): Promise<DataDirectory> => DataDirectory.open(path, systemRandom, systemClock);
 
-/** As the log does at its first opening. */
+/** Creates a segment, as the log does when it is first opened. */
 const makeLog = (path: string): Promise<void> => writeFile(join(path, "raft", "segment"), "x");
 
 async function loseRecord(path: string): Promise<void> {
   for (const name of ["node.json", "node.json.copy"]) await rm(join(path, name));
 }
 
-t.test("open() makes an identity once, and a new session each time", async (t) => {
+t.test("open() creates the identity once, and a new session each time", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
   await makeLog(path);
@@ -44,11 +44,11 @@ t.test("open() makes an identity once, and a new session each time", async (t) =
   t.equal(second.clusterId, "c");
   t.ok(second.session > first.session);
   const { mode } = await stat(join(path, "identity.key"));
-  t.equal(mode & 0o777, 0o600, "nobody else may read the key");
+  t.equal(mode & 0o777, 0o600, "only the owner may read the key");
   await second.close();
 });
 
-t.test("open() refuses a directory that another holds, until that one lets go", async (t) => {
+t.test("open() refuses a directory that is in use, until it is released", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
   await t.rejects(open(path), { code: "data-locked", message: /--data/ });
@@ -73,7 +73,7 @@ function openerOf(path: string): string {
     d.DataDirectory.open(${JSON.stringify(path)}, r.systemRandom, c.systemClock))`;
 }
 
-t.test("the lock dies with its process, however that ends", async (t) => {
+t.test("the lock is released however its process exits", async (t) => {
   const path = await newPath(t);
   const script = `await (${openerOf(path)}); console.log("open"); setInterval(() => undefined, 1_000);`;
   const child = spawn(process.execPath, ["--input-type=module", "-e", script], {
@@ -86,7 +86,7 @@ t.test("the lock dies with its process, however that ends", async (t) => {
   await (await open(path)).close();
 });
 
-t.test("a member that lost its log, or its record, is not itself any more", async (t) => {
+t.test("a member that has lost its log or its record cannot continue as the same member", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
   await makeLog(path);
@@ -99,7 +99,7 @@ t.test("a member that lost its log, or its record, is not itself any more", asyn
   t.match(second.lostLog, { code: "log-lost", message: /the log in raft\/ is missing/ });
   await second.close();
   const again = await open(path);
-  t.match(again.lostLog, { code: "log-lost" }, "and stays so");
+  t.match(again.lostLog, { code: "log-lost" }, "also after a restart");
   await again.close();
   await makeLog(path);
   await loseRecord(path);
@@ -107,7 +107,7 @@ t.test("a member that lost its log, or its record, is not itself any more", asyn
   t.equal(await readFile(log, "utf8"), "x", "the log is left alone");
 });
 
-t.test("beginAnew() keeps what was damaged and makes another member of the node", async (t) => {
+t.test("beginAnew() quarantines the damaged data and gives the node a new member ID", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
   await makeLog(path);
@@ -118,7 +118,7 @@ t.test("beginAnew() keeps what was damaged and makes another member of the node"
   const old = first.memberId;
   const slot = await first.beginAnew(systemRandom);
   t.not(first.memberId, old);
-  t.equal(first.promisedTo, null, "what the old one has promised does not keep the new one from being named");
+  t.equal(first.promisedTo, null, "the old member's promise does not prevent the new one from being named");
   t.equal(first.memberId.slice(0, 32), old.slice(0, 32), "on the same node");
   t.ok(first.isRejoining && first.mayBeBlank);
   t.equal(await readFile(join(slot, "raft", "segment"), "utf8"), "x");
@@ -129,7 +129,7 @@ t.test("beginAnew() keeps what was damaged and makes another member of the node"
   await first.close();
 
   const second = await open(path);
-  t.equal(second.lostLog, null, "it has said nothing yet, so it may begin its log again");
+  t.equal(second.lostLog, null, "it has sent nothing yet, so it may recreate its log");
   t.equal(second.memberId, anew);
   await makeLog(path);
   await second.beganLog();
@@ -137,21 +137,21 @@ t.test("beginAnew() keeps what was damaged and makes another member of the node"
   await second.close();
   await rm(join(path, "raft", "segment"));
   const third = await open(path);
-  t.match(third.lostLog, { code: "log-lost" }, "from then on it is lost with its log");
+  t.match(third.lostLog, { code: "log-lost" }, "from then on, losing the log loses the member");
   t.ok(third.isRejoining);
   await third.tookPlace();
   t.notOk(third.isRejoining);
   await third.close();
 });
 
-t.test("a move to quarantine that was cut off is finished at the next start", async (t) => {
+t.test("an interrupted move to quarantine is finished at the next start", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
   await makeLog(path);
   await writeFile(join(path, "app.db"), "a");
   await first.joinCluster("c", true);
   await first.close();
-  // As after a crash: the record is written, one of the two has moved.
+  // Simulate a crash: the record is written, but only one of the two has been moved.
   const directory = await NodeDirectory.open(path);
   const record = await readNodeRecord(directory);
   if (record === null) throw new Error("there is no record");
@@ -160,7 +160,7 @@ t.test("a move to quarantine that was cut off is finished at the next start", as
   const slot = join(path, "quarantine", "7-left");
   await mkdir(slot, { recursive: true });
   await rename(join(path, "raft"), join(slot, "raft"));
-  // And once more, just before the start that mended it had written so.
+  // Crash again, just before the start that finished the move has recorded it.
   await mkdir(join(path, "raft"));
   const second = await open(path);
   t.match(second.memberId, /\.00000002$/);
@@ -172,21 +172,24 @@ t.test("a move to quarantine that was cut off is finished at the next start", as
   await second.close();
 });
 
-t.test("the quarantine keeps everything until the copy is whole, then the two newest", async (t) => {
-  const path = await newPath(t);
-  await mkdir(path);
-  await thinOutQuarantine(path);
-  for (const slot of [9, 10, 11]) {
-    await writeFile(join(path, "app.db"), String(slot));
-    await moveToQuarantine(path, slot, ["app.db", "state.db"]);
-  }
-  t.equal((await readdir(join(path, "quarantine"))).length, 3, "any of them may be the last");
-  await thinOutQuarantine(path);
-  t.strictSame((await readdir(join(path, "quarantine"))).sort(), ["10", "11"]);
-  t.equal(await readFile(join(path, "quarantine", "11", "app.db"), "utf8"), "11");
-});
+t.test(
+  "the quarantine keeps everything until the replica is intact, then only the two newest slots",
+  async (t) => {
+    const path = await newPath(t);
+    await mkdir(path);
+    await thinOutQuarantine(path);
+    for (const slot of [9, 10, 11]) {
+      await writeFile(join(path, "app.db"), String(slot));
+      await moveToQuarantine(path, slot, ["app.db", "state.db"]);
+    }
+    t.equal((await readdir(join(path, "quarantine"))).length, 3, "any of them may be the last copy");
+    await thinOutQuarantine(path);
+    t.strictSame((await readdir(join(path, "quarantine"))).sort(), ["10", "11"]);
+    t.equal(await readFile(join(path, "quarantine", "11", "app.db"), "utf8"), "11");
+  },
+);
 
-t.test("what a node held of a cluster that it has left for another one is kept for good", async (t) => {
+t.test("the data of a cluster that a node has left for another is kept permanently", async (t) => {
   const path = await newPath(t);
   const data = await open(path);
   const left: string[] = [];
@@ -202,34 +205,37 @@ t.test("what a node held of a cluster that it has left for another one is kept f
   await data.close();
 });
 
-t.test("a founding that did not end is forgotten: nothing of it was ever said", async (t) => {
+t.test("an unfinished founding is forgotten, because it was never announced", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
   await makeLog(path);
   await first.promiseTo("f".repeat(32));
   await first.close();
   const second = await open(path);
-  t.equal(second.memberId, first.memberId, "so the member may be named as before");
+  t.equal(second.memberId, first.memberId, "so the member can be named under the same ID");
   t.equal(second.promisedTo, "f".repeat(32), "by the founder that it was promised to");
   await t.rejects(stat(join(path, "raft", "segment")), { code: "ENOENT" });
   await second.close();
 });
 
-t.test("a node that lost all but its key is heard again: its session goes on", async (t) => {
-  const path = await newPath(t);
-  const first = await open(path);
-  await first.close();
-  await loseRecord(path);
-  const clock = { ...systemClock, wallMs: () => first.session + 5_000 };
-  const second = await DataDirectory.open(path, systemRandom, clock);
-  t.equal(second.identity.nodeId, first.identity.nodeId);
-  t.ok(second.session > first.session);
-  await second.close();
-  // And where node.json is there, a clock that went back by years does no harm.
-  const third = await DataDirectory.open(path, systemRandom, { ...systemClock, wallMs: () => 0 });
-  t.ok(third.session > second.session);
-  await third.close();
-});
+t.test(
+  "a node that has lost all but its key is accepted again, because its session number still increases",
+  async (t) => {
+    const path = await newPath(t);
+    const first = await open(path);
+    await first.close();
+    await loseRecord(path);
+    const clock = { ...systemClock, wallMs: () => first.session + 5_000 };
+    const second = await DataDirectory.open(path, systemRandom, clock);
+    t.equal(second.identity.nodeId, first.identity.nodeId);
+    t.ok(second.session > first.session);
+    await second.close();
+    // If node.json exists, even a clock that went back by years does no harm.
+    const third = await DataDirectory.open(path, systemRandom, { ...systemClock, wallMs: () => 0 });
+    t.ok(third.session > second.session);
+    await third.close();
+  },
+);
 
 t.test("bindTo() keeps the name of the cluster, and refuses another one", async (t) => {
   const path = await newPath(t);
@@ -246,7 +252,7 @@ t.test("bindTo() keeps the name of the cluster, and refuses another one", async 
   await second.close();
 });
 
-t.test("takeSession() holds: the next start is newer still", async (t) => {
+t.test("takeSession() is durable: the next start gets an even newer session", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
   const taken = first.session + 1_000_000_000;
@@ -257,7 +263,7 @@ t.test("takeSession() holds: the next start is newer still", async (t) => {
   await second.close();
 });
 
-t.test("joinCluster() holds, whatever else is being written", async (t) => {
+t.test("joinCluster() is durable despite concurrent writes", async (t) => {
   const path = await newPath(t);
   const first = await open(path);
   await makeLog(path);
@@ -280,21 +286,21 @@ t.test("open() refuses data whose key was lost or swapped: the member is bound t
   await t.rejects(open(path), { code: "identity-mismatch", message: /identity\.key and node\.json/ });
 });
 
-t.test("open() says so where no directory can be made", async (t) => {
-  // The kernel says ENOENT here, though /proc is there.
+t.test("open() reports a directory that cannot be created", async (t) => {
+  // The kernel returns ENOENT here, although /proc exists.
   await t.rejects(open("/proc/trivet-test"), {
     code: "data-unreadable",
     message: /\/proc\/trivet-test.*ENOENT/,
   });
 });
 
-t.test("InstanceLock.take() names the flag of who asks", async (t) => {
+t.test("InstanceLock.take() names the caller's flag in its error", async (t) => {
   const user = { program: "installer", flag: "--state" };
-  // The kernel lets nobody make a file there.
+  // The kernel does not allow creating files in /proc.
   await t.rejects(InstanceLock.take("/proc", user), { code: "data-unreadable", message: /with --state\.$/ });
 });
 
-t.test("a path that is too long for a socket is locked all the same", async (t) => {
+t.test("a path that is too long for a socket can still be locked", async (t) => {
   const path = join(await newPath(t), "d".repeat(120), "data");
   const first = await open(path);
   await t.rejects(open(path), { code: "data-locked" });
@@ -316,7 +322,7 @@ t.test(
 );
 
 t.test(
-  "what decides over the data may be damaged or gone: it is there twice, and the start mends it",
+  "the critical files are stored twice, and a damaged or missing one is repaired at startup",
   async (t) => {
     const files = ["node.json", "identity.key"];
     const path = await newPath(t);
@@ -344,35 +350,29 @@ t.test(
   },
 );
 
-t.test(
-  "NodeDirectory.open() makes the directories above it, also where several agents do so at once",
-  async (t) => {
-    for (let round = 0; round < 10; round++) {
-      const parent = join(await newPath(t), "a", "b", "c");
-      await Promise.all(["1", "2", "3"].map((name) => NodeDirectory.open(join(parent, name))));
-      t.strictSame(await readdir(parent), ["1", "2", "3"]);
-    }
-  },
-);
+t.test("NodeDirectory.open() creates parent directories, even if several agents do so at once", async (t) => {
+  for (let round = 0; round < 10; round++) {
+    const parent = join(await newPath(t), "a", "b", "c");
+    await Promise.all(["1", "2", "3"].map((name) => NodeDirectory.open(join(parent, name))));
+    t.strictSame(await readdir(parent), ["1", "2", "3"]);
+  }
+});
 
-t.test(
-  "openIdentity() finds the key of the data, whichever byte of its file or copy is another",
-  async (t) => {
-    const directory = new MemoryDirectory();
-    const { nodeId } = await openIdentity(directory);
-    for (const name of ["identity.key", "identity.key.copy"]) {
-      const bytes = await readWholeFile(directory, name);
-      if (bytes === null) throw new Error("it is there");
-      for (let at = 0; at < bytes.length; at++) {
-        const file = await directory.open(name);
-        await file.write(at, Buffer.of((bytes[at] ?? 0) ^ 1));
-        if ((await openIdentity(directory, nodeId)).nodeId !== nodeId) t.fail(`${name}, byte ${at}`);
-      }
+t.test("openIdentity() finds the right key whichever byte of its file or backup is corrupt", async (t) => {
+  const directory = new MemoryDirectory();
+  const { nodeId } = await openIdentity(directory);
+  for (const name of ["identity.key", "identity.key.copy"]) {
+    const bytes = await readWholeFile(directory, name);
+    if (bytes === null) throw new Error("it is there");
+    for (let at = 0; at < bytes.length; at++) {
+      const file = await directory.open(name);
+      await file.write(at, Buffer.of((bytes[at] ?? 0) ^ 1));
+      if ((await openIdentity(directory, nodeId)).nodeId !== nodeId) t.fail(`${name}, byte ${at}`);
     }
-  },
-);
+  }
+});
 
-t.test("node.json may lie in a block that the medium has lost: its copy counts", async (t) => {
+t.test("if node.json is in an unreadable block, its backup is used", async (t) => {
   const record: NodeRecord = {
     ...{ nodeId: "n", incarnation: "00000001", clusterId: "c", follows: null, promisedTo: null },
     ...{ session: 1, clusterName: null, hasCompanions: true, isRecovering: false, rejoin: null },

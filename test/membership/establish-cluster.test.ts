@@ -15,7 +15,7 @@ import { MemoryDirectory } from "../platform/memory-directory.ts";
 
 const VOTERS = ["a", "b", "c"];
 
-/** A founder whose promises last for 10 s from now on, and whose disk takes its time. */
+/** A founder that holds promises for the next 10 s, and has a slow disk. */
 async function founder(t: Test, slow: { readonly logMs?: number; readonly recordMs?: number }) {
   const path = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const clock = new ManualClock();
@@ -39,7 +39,7 @@ async function founder(t: Test, slow: { readonly logMs?: number; readonly record
   return { data, options };
 }
 
-t.test("establishCluster() makes the log and the record of the founder", async (t) => {
+t.test("establishCluster() creates the founder's log and record", async (t) => {
   const { data, options } = await founder(t, { logMs: 4_000, recordMs: 4_000 });
   const { clusterId, recovered } = await establishCluster(options);
   t.match(clusterId, /^[0-9a-f]{32}$/);
@@ -50,16 +50,16 @@ t.test("establishCluster() makes the log and the record of the founder", async (
 
 for (const slow of [{ logMs: 20_000 }, { recordMs: 20_000 }, { logMs: 6_000, recordMs: 6_000 }])
   t.test(
-    `establishCluster() founds none on a disk that outlives the promises: ${JSON.stringify(slow)}`,
+    `establishCluster() founds no cluster if the promises expire during a slow write: ${JSON.stringify(slow)}`,
     async (t) => {
       const { data, options } = await founder(t, slow);
       await t.rejects(establishCluster(options), { code: "founding-late" });
-      t.equal(data.clusterId, null, "the next start looks around again");
+      t.equal(data.clusterId, null, "the next start looks for peers again");
       t.notOk(data.hasCompanions);
     },
   );
 
-t.test("establishCluster() of a founder that nobody promised anything has no deadline", async (t) => {
+t.test("establishCluster() has no deadline if the founder holds no promises", async (t) => {
   const { data, options } = await founder(t, { logMs: 20_000 });
   const { clusterId } = await establishCluster({ ...options, voters: ["a"], endMs: null });
   t.equal(data.clusterId, clusterId);

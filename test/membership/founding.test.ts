@@ -17,9 +17,9 @@ class Newcomer {
   readonly nodeId: string;
   readonly memberId: string;
   readonly #told = new EventEmitter();
-  /** What was told, with its level. */
+  /** The logged messages, each with its level. */
   readonly #messages = new Map<string, string>();
-  /** As its process before this one left it. */
+  /** The promise that the previous process left on disk. */
   promisedTo: string | null = null;
   readonly #scope = testScope();
   wish: FoundingWish = { expect: 1, isPatient: false };
@@ -55,7 +55,7 @@ class Newcomer {
     bus.announce({ ...known, name: nodeId.slice(0, 1), raft, ...(founding && { extra: { founding } }) });
   }
 
-  /** Resolves with how it came to a cluster. */
+  /** Resolves with how it founded or joined a cluster. */
   found(expect: number, isPatient = false): Promise<Founded> {
     this.wish = { expect, isPatient };
     this.announce(null, this.wish);
@@ -79,7 +79,7 @@ class Newcomer {
     });
   }
 
-  /** Resolves with the level at which it was told last. */
+  /** Waits until `message` is logged, and resolves with its latest level. */
   async untilTold(message: string): Promise<string | undefined> {
     if (!this.#messages.has(message)) {
       await once(this.#told, message, { signal: AbortSignal.timeout(DEADLINE_MS) });
@@ -121,16 +121,19 @@ t.test(
   },
 );
 
-t.test("foundOrJoin(): a node whose patience has ended founds where the other waits for it", async (t) => {
-  const a = await Newcomer.open(t, "a", []);
-  // Of a release that does not know of patience: the lowest is to found.
-  const b = await Newcomer.open(t, "b", [a]);
-  await a.untilUp([b]);
-  const founded = a.found(1, true);
-  await a.untilTold("Waiting for another node to create the cluster.");
-  a.wish = { expect: 1, isPatient: false };
-  t.match(await founded, { kind: "founder", voters: [a.memberId] });
-});
+t.test(
+  "foundOrJoin(): a node whose wait has timed out founds the cluster if the other is waiting for it",
+  async (t) => {
+    const a = await Newcomer.open(t, "a", []);
+    // This node acts like a release without that timeout: it waits for the lowest ID to found the cluster.
+    const b = await Newcomer.open(t, "b", [a]);
+    await a.untilUp([b]);
+    const founded = a.found(1, true);
+    await a.untilTold("Waiting for another node to create the cluster.");
+    a.wish = { expect: 1, isPatient: false };
+    t.match(await founded, { kind: "founder", voters: [a.memberId] });
+  },
+);
 
 t.test("foundOrJoin(): a node that one founder has named is not named by another", async (t) => {
   const b = await Newcomer.open(t, "b", []);
@@ -138,7 +141,7 @@ t.test("foundOrJoin(): a node that one founder has named is not named by another
   const d = await Newcomer.open(t, "d", [b]);
   const waiting = [c, d].map((newcomer) => newcomer.found(3));
   t.match(await b.found(3), { kind: "founder", voters: [b.memberId, c.memberId, d.memberId] });
-  // The lowest of all comes while the founder has not told anyone yet: its disk is slow.
+  // The node with the lowest ID appears before the founder, whose disk is slow, has announced the cluster.
   const a = await Newcomer.open(t, "a", [b, c, d]);
   await a.untilUp([b, c, d]);
   const late = a.found(3);
@@ -156,35 +159,32 @@ t.test("foundOrJoin(): a node that one founder has named is not named by another
   await ended;
 });
 
-t.test(
-  "foundOrJoin(): nobody waits for a node that waits for more nodes, or for a certain cluster",
-  async (t) => {
-    const a = await Newcomer.open(t, "a", []);
-    const b = await Newcomer.open(t, "b", [a]);
-    const c = await Newcomer.open(t, "c", [a]);
-    await b.untilUp([a, c]);
-    const others = Promise.allSettled([a.found(5), b.found(2, true)]);
-    const voters = [c, a, b].map(({ memberId }) => memberId);
-    t.match(await c.found(3), { kind: "founder", voters });
-    await Promise.all([a.close(), b.close(), others]);
-  },
-);
-
-t.test("foundOrJoin(): a node that is only remembered is not named", async (t) => {
+t.test("foundOrJoin(): no node waits for one that expects more nodes or a specific cluster", async (t) => {
   const a = await Newcomer.open(t, "a", []);
   const b = await Newcomer.open(t, "b", [a]);
   const c = await Newcomer.open(t, "c", [a]);
-  // It is there, as its presence says, but answers nobody: its agent is not looking for a cluster.
+  await b.untilUp([a, c]);
+  const others = Promise.allSettled([a.found(5), b.found(2, true)]);
+  const voters = [c, a, b].map(({ memberId }) => memberId);
+  t.match(await c.found(3), { kind: "founder", voters });
+  await Promise.all([a.close(), b.close(), others]);
+});
+
+t.test("foundOrJoin(): a node that has a presence but does not respond is not named", async (t) => {
+  const a = await Newcomer.open(t, "a", []);
+  const b = await Newcomer.open(t, "b", [a]);
+  const c = await Newcomer.open(t, "c", [a]);
+  // Its presence says that it is up, but it does not respond, because its agent is not looking for a cluster.
   await a.untilUp([b, c]);
   const invited = b.found(3);
   const founding = a.found(3);
-  t.equal(await a.untilTold("Cannot create the cluster yet."), "info", "as any agent that starts");
+  t.equal(await a.untilTold("Cannot create the cluster yet."), "info", "this is normal for a starting agent");
   const others = Promise.allSettled([invited, c.found(3)]);
   t.match(await founding, { kind: "founder", voters: [a.memberId, b.memberId, c.memberId] });
   await Promise.all([b.close(), c.close(), others]);
 });
 
-t.test("foundOrJoin(): a promise holds over a restart", async (t) => {
+t.test("foundOrJoin(): a promise survives a restart", async (t) => {
   const a = await Newcomer.open(t, "a", []);
   const b = await Newcomer.open(t, "b", [a]);
   b.promisedTo = nodeIdOf("c");

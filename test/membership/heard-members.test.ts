@@ -18,23 +18,23 @@ const [A, B, C, D] = ["a", "b", "c", "d"].map((letter) => letter.repeat(32)) as 
 const idOf = (nodeId: string): string => memberIdOf(nodeId, "00000001");
 const members = { voters: [A, B, C].map(idOf), learners: [] };
 
-t.test("heardLeader() is who leads in the newest term, while it is there", async (t) => {
+t.test("heardLeader() returns the leader of the newest term, as long as it is up", async (t) => {
   const leader = (told: Readonly<Record<string, ToldPeer>>) => heardLeader(peersOf(told), "one");
   t.strictSame(leader({ [A]: {}, [B]: {} }), { member: idOf(A), term: 5 });
   t.strictSame(leader({ [A]: {}, [B]: { leader: B, term: 6 } }), { member: idOf(B), term: 6 });
   t.equal(leader({ [A]: { up: false }, [B]: {} }), null, "the others have not noticed yet");
-  t.equal(leader({ [A]: {}, [C]: { leader: B, term: 6 } }), null, "an older one is none any more");
+  t.equal(leader({ [A]: {}, [C]: { leader: B, term: 6 } }), null, "a leader of an older term does not count");
   t.equal(leader({ [A]: { memberId: "" } }), null, "it takes no part");
 });
 
-t.test("heardMembers() takes only what members can be", async (t) => {
+t.test("heardMembers() accepts only valid members", async (t) => {
   const heard = (told: unknown) => heardMembers(peersOf({ [A]: { extra: { members: told } } }), "one");
   t.strictSame(heard(members), { ...members, outgoing: [], leader: idOf(A), term: 5 });
   for (const told of [null, "a", {}, { voters: ["x"], learners: [] }, { voters: members.voters }])
     t.equal(heard(told), null);
 });
 
-t.test("copyHolders() are asked in another order by each node, who is in trouble last", async (t) => {
+t.test("copyHolders() returns a different order on each node, with unhealthy nodes last", async (t) => {
   const peers = peersOf({
     [A]: {},
     [B]: { extra: { troubles: ["diverged"] } },
@@ -59,30 +59,33 @@ t.test("copyHolders() are asked in another order by each node, who is in trouble
   t.strictSame(lost, [{ nodeId: A, isSound: false }], "without a leader, it may be out of the cluster");
 });
 
-t.test("isMember() believes a log that a leader feeds, and else the leader", async (t) => {
-  const heard = { ...members, outgoing: [], leader: idOf(A), term: 5 };
-  const own = { ...members, outgoing: [], memberId: idOf(C), leader: null };
-  t.ok(isMember(own, () => heard));
-  t.ok(
-    isMember(own, () => null),
-    "nobody leads",
-  );
-  const without = { ...heard, voters: [A, B].map(idOf) };
-  t.notOk(
-    isMember(own, () => without),
-    "it was put out while it was away",
-  );
-  t.ok(
-    isMember({ ...own, leader: idOf(A) }, () => without),
-    "what the leader tells may be late",
-  );
-  t.notOk(
-    isMember({ ...own, memberId: idOf(D), leader: idOf(A) }, () => heard),
-    "it has yet to join",
-  );
-});
+t.test(
+  "isMember() trusts the local log while it follows a leader, and otherwise the leader's presence",
+  async (t) => {
+    const heard = { ...members, outgoing: [], leader: idOf(A), term: 5 };
+    const own = { ...members, outgoing: [], memberId: idOf(C), leader: null };
+    t.ok(isMember(own, () => heard));
+    t.ok(
+      isMember(own, () => null),
+      "there is no leader",
+    );
+    const without = { ...heard, voters: [A, B].map(idOf) };
+    t.notOk(
+      isMember(own, () => without),
+      "it was removed while it was down",
+    );
+    t.ok(
+      isMember({ ...own, leader: idOf(A) }, () => without),
+      "the leader's presence may be outdated",
+    );
+    t.notOk(
+      isMember({ ...own, memberId: idOf(D), leader: idOf(A) }, () => heard),
+      "it has yet to join",
+    );
+  },
+);
 
-t.test("placeOfReads() is here wherever nobody can do better", async (t) => {
+t.test("placeOfReads() reads locally unless another node can do better", async (t) => {
   const place = (isPart: boolean, replicaFault: "diverged" | null, othersHaveCopy: boolean) =>
     placeOfReads({ isMember: isPart, replicaFault, othersHaveCopy });
   t.equal(place(true, null, true), "here");

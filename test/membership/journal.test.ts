@@ -18,7 +18,7 @@ t.test("the journal names a node that was first known by its id alone", async (t
   t.strictSame(texts(), ["shop-2 became the leader", "shop-2 is unreachable"]);
 });
 
-t.test("a member keeps its name when what it did is long past", async (t) => {
+t.test("a member keeps its name long after its last event", async (t) => {
   const journal = new Journal(systemClock);
   const { raft, members } = sampleStatus();
   const [member] = members;
@@ -40,14 +40,14 @@ t.test("a member keeps its name when what it did is long past", async (t) => {
   t.equal(journal.events.at(-1)?.text, "name-quiet is reachable");
 });
 
-t.test("a voter that becomes a standby is told of once for each step", async (t) => {
+t.test("a voter that becomes a standby gets one event per step", async (t) => {
   const journal = new Journal(systemClock);
   const { raft, members } = sampleStatus();
   const [member] = members;
   if (member === undefined) throw new Error("a member");
   const as = (role: typeof member.role) => ({ ...member, name: "shop-2", role });
   journal.look({ raft, members: [as("voter")] });
-  // While both sets of voters have to agree, it belongs to the old one and to those that listen.
+  // During joint consensus, it is both an outgoing voter and a learner.
   for (let nth = 0; nth < 3; nth++) journal.look({ raft, members: [as("outgoing"), as("learner")] });
   journal.look({ raft, members: [as("learner")] });
   const texts = journal.events.map(({ text }) => text).filter((text) => !text.includes("leader"));

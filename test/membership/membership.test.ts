@@ -20,7 +20,7 @@ import { testScope } from "../platform/test-scope.ts";
 const logger = { log: () => undefined };
 
 for (const { expect, state, listenersMin } of [
-  // What a member listens to, down to its snapshots.
+  // A member registers many listeners, including those for snapshots.
   { expect: 1, state: "takes part", listenersMin: 10 },
   { expect: 2, state: "waits for another node", listenersMin: 3 },
 ])
@@ -63,7 +63,7 @@ for (const { expect, state, listenersMin } of [
       scoreCard: { report: sampleScore(), note: NO_NOTE },
       ...{ data, storage, bus, keys: null, clock, random, logger, onFailed },
       brokers: () => [],
-      onLeft: () => t.fail("nobody told it to leave"),
+      onLeft: () => t.fail("it was not asked to leave"),
     });
     const started = membership.start();
     if (expect === 1) await started;
@@ -72,13 +72,13 @@ for (const { expect, state, listenersMin } of [
     t.ok(clock.timers > 1);
     void scope.close();
     if (expect > 1) await t.rejects(started, { code: "stopping" });
-    // What consensus had put off for a moment has no effect.
+    // Work that consensus had deferred must have no effect.
     clock.advance(0);
     t.equal(clock.timers, 0);
     t.equal(listeners.size, 0);
   });
 
-/** Who listens on the bus, to peers, datagrams and requests, kept up to date. */
+/** A live set of the bus's peer, datagram and request listeners. */
 function countListeners(bus: Bus): ReadonlySet<unknown> {
   const listeners = new Set<unknown>();
   const counted = (stop: () => void): (() => void) => {

@@ -21,12 +21,12 @@ function peer(nodeId: string, up: boolean): readonly [string, Peer] {
   return [nodeId, { nodeId, up, presence: { name: nodeId, clusterId: CLUSTER } } as unknown as Peer];
 }
 
-t.test("nodeSummaries() leaves out who was taken out, and keeps a spare that is away", async (t) => {
+t.test("nodeSummaries() omits removed nodes, and keeps a spare that is down", async (t) => {
   const peers = new Map([peer("removed", false), peer("spare", false), peer("new", true)]);
   const idsIn = (recorded: ReadonlySet<string> | null): readonly string[] =>
     nodeSummaries(statusOf([]), peers, NOTE, new Map(), recorded).map(({ id }) => id);
   t.strictSame(idsIn(new Set(["a", "spare"])), ["a", "spare", "new"]);
-  t.strictSame(idsIn(null), ["a", "removed", "spare", "new"], "nobody knows yet");
+  t.strictSame(idsIn(null), ["a", "removed", "spare", "new"], "the membership is not known yet");
 });
 
 t.test("nodeSummaries() shows no lag for a node that is down", async (t) => {
@@ -36,7 +36,7 @@ t.test("nodeSummaries() shows no lag for a node that is down", async (t) => {
   t.match(nodes, [{ id: "a" }, { id: "dead", behind: null }, { id: "alive", behind: 0 }]);
 });
 
-t.test("lagsOf() does not guess how far a node is that this leader has never heard", async (t) => {
+t.test("lagsOf() does not guess the lag of a node that this leader has never heard from", async (t) => {
   const fed = { state: "probe", isResting: false, rttMs: null } as const;
   const status = statusOf([
     { nodeId: "away", replication: { ...fed, matchIndex: 0, isActive: false } },

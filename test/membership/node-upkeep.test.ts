@@ -18,7 +18,7 @@ const node = (nodeId: string, change: Partial<ClusterNode> = {}): ClusterNode =>
   ...change,
 });
 
-/** Of nodes a and b, which have the data and are here, and c, which has none and is gone. */
+/** Nodes a and b have replicas and are up. Node c has none and is down. */
 function input(nodes: readonly ClusterNode[], change: Partial<UpkeepInput> = {}): UpkeepInput {
   return {
     nodes,
@@ -35,7 +35,7 @@ function input(nodes: readonly ClusterNode[], change: Partial<UpkeepInput> = {})
 
 t.test("nextUpkeep()", async (t) => {
   const all = [node("a"), node("b"), node("c")];
-  t.equal(nextUpkeep(input(all)), null, "nothing is written while all is as recorded");
+  t.equal(nextUpkeep(input(all)), null, "nothing is written while the records are up to date");
   t.match(nextUpkeep(input([], { isHere: () => false })), {
     kind: "add",
     nodes: [{ nodeId: "a" }, { nodeId: "b" }],
@@ -43,17 +43,17 @@ t.test("nextUpkeep()", async (t) => {
   t.match(
     nextUpkeep(input([node("a")])),
     { kind: "add", nodes: [{ nodeId: "b", seenDay: TODAY }] },
-    "a living member whose record somebody removed",
+    "a live member whose record was removed is added again",
   );
   const isHere = (nodeId: string) => nodeId === "a";
-  t.equal(nextUpkeep(input([node("a")], { isHere })), null, "one that is gone was removed for good");
+  t.equal(nextUpkeep(input([node("a")], { isHere })), null, "a removed node that is down stays removed");
   t.match(nextUpkeep(input([node("a", { seenDay: TODAY - 1 }), node("b")])), {
     kind: "change",
     node: { nodeId: "a" },
     change: { seenDay: TODAY },
   });
   const isPresent = (nodeId: string) => nodeId === "a";
-  t.equal(nextUpkeep(input([node("a")], { isPresent })), null, "nor does one come back that has just died");
+  t.equal(nextUpkeep(input([node("a")], { isPresent })), null, "so does one that has just died");
   t.match(nextUpkeep(input([node("a"), node("b", { name: "before" })])), { change: { name: "name of b" } });
   const gone = (days: number) => [node("a"), node("b"), node("c", { seenDay: TODAY - days })];
   t.equal(nextUpkeep(input(gone(7))), null);
@@ -73,22 +73,22 @@ t.test("nextUpkeep()", async (t) => {
   t.match(
     nextUpkeep(input(gone(8), { holders: everyone })),
     { kind: "remove" },
-    "it may never have got its copy",
+    "it may never have received its replica",
   );
   const returning = { holders: everyone, isSettled: false };
   t.equal(
     nextUpkeep(input(gone(8), returning)),
     null,
-    "the whole site may have been off, and it is on its way",
+    "the whole site may have been off, and the node may still be starting",
   );
   const leaving = [node("a"), node("b", { isLeaving: true })];
   t.equal(nextUpkeep(input(leaving)), null, "others have yet to take over");
   const released = { holders: new Set(["a"]) };
-  t.equal(nextUpkeep(input(leaving, released)), null, "it has yet to hear that it may go");
+  t.equal(nextUpkeep(input(leaving, released)), null, "it has not yet learned that it may leave");
   t.match(nextUpkeep(input(leaving, { ...released, isHere })), { kind: "expel", node: { nodeId: "b" } });
 });
 
-t.test("removeNode() finds a node by its name, its id or the beginning of that", async (t) => {
+t.test("removeNode() finds a node by its name, its ID or a prefix of its ID", async (t) => {
   const [one, two] = ["1234aa".padEnd(32, "0"), "1234bb".padEnd(32, "0")];
   const removed: string[] = [];
   let conflicts = 1;
@@ -110,9 +110,9 @@ t.test("removeNode() finds a node by its name, its id or the beginning of that",
   await removeNode(one, cluster);
   t.strictSame(removed, [one, one, one]);
   await t.rejects(removeNode("1234", cluster), { code: "ambiguous-node" });
-  await t.rejects(removeNode("123", cluster), { code: "unknown-node" }, "too short to be meant");
+  await t.rejects(removeNode("123", cluster), { code: "unknown-node" }, "the prefix is too short");
   await t.rejects(removeNode("shop-2", cluster), { code: "node-alive" });
-  await t.rejects(removeNode("3333", cluster), { code: "node-alive" }, "the node that is asked");
+  await t.rejects(removeNode("3333", cluster), { code: "node-alive" }, "the node that handles the request");
   t.equal(removed.length, 3);
 
   let isSilenced = false;
@@ -123,13 +123,13 @@ t.test("removeNode() finds a node by its name, its id or the beginning of that",
   t.match(await removeNode("shop-2", forced), { nodeId: two });
 });
 
-t.test("a cluster that was given up goes on under an id that fences it", async (t) => {
+t.test("a recovered cluster continues under an ID that fences off the old one", async (t) => {
   const first = newClusterId(random);
   t.match(first, /^[0-9a-f]{32}$/);
   const second = successorOf(first, random);
   const third = successorOf(second, random);
   t.match(third, /^[0-9a-f]+$/);
-  // Members hear each other by the beginning.
+  // Members recognize each other by a prefix of the ID.
   t.not(second.slice(0, 16), first.slice(0, 16));
   t.strictSame(
     [
@@ -140,11 +140,14 @@ t.test("a cluster that was given up goes on under an id that fences it", async (
     ],
     [true, true, false, false],
   );
-  t.notOk(isSuccessor(successorOf(newClusterId(random), random), first), "of another line");
+  t.notOk(isSuccessor(successorOf(newClusterId(random), random), first), "a different lineage");
   const beside = successorOf(first, random);
-  t.notOk(isSuccessor(beside, second), "two that were recovered side by side are equals");
-  t.notOk(isSuccessor(third, beside), "also when one of them is recovered once more");
+  t.notOk(
+    isSuccessor(beside, second),
+    "neither of two clusters that were recovered in parallel succeeds the other",
+  );
+  t.notOk(isSuccessor(third, beside), "even if one of them is recovered again");
   let last = first;
   for (let nth = 0; nth < 100; nth++) last = successorOf(last, random);
-  t.ok(last.length <= 200, "it does not grow for ever");
+  t.ok(last.length <= 200, "the ID does not grow forever");
 });

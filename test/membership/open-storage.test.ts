@@ -41,7 +41,7 @@ async function openBus(t: Test, identity: BusOptions["identity"], seeds: readonl
   return bus;
 }
 
-/** A member that does not run, of a cluster of three. Its log begins behind the first entry, if that `isCompacted`. */
+/** Creates a stopped member of a three-node cluster. If `isCompacted`, its log starts after the first entry. */
 async function newMember(
   t: Test,
   { isCompacted, isAlone = false }: { readonly isCompacted: boolean; readonly isAlone?: boolean },
@@ -66,7 +66,7 @@ async function newMember(
   return path;
 }
 
-/** The files of the log, with what is in them. */
+/** The log's files and their contents. */
 async function logOf(path: string): Promise<Readonly<Record<string, string>>> {
   const content: Record<string, string> = {};
   for (const name of await readdir(join(path, "raft")))
@@ -74,10 +74,10 @@ async function logOf(path: string): Promise<Readonly<Record<string, string>>> {
   return content;
 }
 
-/** The last entry, and that the log was closed in good order: then its end is as a crash may leave it. */
+/** Drops the last entry and the clean-shutdown record, so the log ends as it might after a crash. */
 const loseLastEntry = (path: string): Promise<void> => loseLastBatches(join(path, "raft"), 2);
 
-/** The files of a data directory that stay the same from start to start, with what is in them. */
+/** The contents of those files in a data directory that do not change between starts. */
 async function contentOf(path: string): Promise<Readonly<Record<string, string>>> {
   const content: Record<string, string> = {};
   for (const name of ["app.db", "state.db"])
@@ -87,7 +87,7 @@ async function contentOf(path: string): Promise<Readonly<Record<string, string>>
 
 const spoil = (path: string): Promise<void> => writeFile(join(path, "app.db"), Buffer.alloc(8_192, 7));
 
-/** The node's storage, and nobody in sight. */
+/** Opens the node's storage with no peers reachable. */
 async function open(path: string) {
   const data = await DataDirectory.open(path, random, clock);
   const storage = new NodeStorage({ data, logger, clock });
@@ -98,7 +98,7 @@ async function open(path: string) {
   return { data, storage, close };
 }
 
-/** Opens the storage of the member with a leader in sight that vouches for a quorum once it is told to. */
+/** Opens the member's storage with a reachable leader, which confirms a quorum when the test tells it to. */
 async function reopen(t: Test, path: string) {
   const data = await DataDirectory.open(path, random, clock);
   t.teardown(() => data.close());
@@ -137,7 +137,7 @@ t.test("damaged databases stay where they are until a quorum of others holds the
   const before = await contentOf(path);
   const { data, opening, state } = await reopen(t, path);
   const { memberId } = data;
-  await until("it is told why it waits", 20_000, async () => {
+  await until("it logs why it waits", 20_000, async () => {
     return state.damage?.waitsFor.includes("no quorum of the others") === true ? true : null;
   });
   t.match(state.damage?.error, { code: "store-damaged" });
@@ -147,14 +147,14 @@ t.test("damaged databases stay where they are until a quorum of others holds the
   state.hasQuorum = true;
   const { store, recovered } = await opening;
   t.equal(state.damage, null);
-  t.equal(data.memberId, memberId, "its log has kept what it promised");
+  t.equal(data.memberId, memberId, "its log still has its promises");
   t.strictSame(recovered.base, BASE);
-  t.equal(store.applied.index, 0, "what the log does not hold is to be fetched");
+  t.equal(store.applied.index, 0, "entries that the log lacks must be fetched");
   const [slot = ""] = await readdir(join(path, "quarantine"));
-  t.strictSame(await contentOf(join(path, "quarantine", slot)), before, "what was damaged is kept");
+  t.strictSame(await contentOf(join(path, "quarantine", slot)), before, "the damaged data is quarantined");
 });
 
-t.test("a log that is damaged as well, and found so later, makes another member of the node", async (t) => {
+t.test("if the log later turns out to be damaged too, the node becomes a new member", async (t) => {
   const path = await newMember(t, { isCompacted: true });
   await spoil(path);
   const { data, opening, state } = await reopen(t, path);
@@ -164,12 +164,12 @@ t.test("a log that is damaged as well, and found so later, makes another member 
   state.hasQuorum = true;
   const { recovered } = await opening;
   t.equal(state.damage, null);
-  t.not(data.memberId, memberId, "what it promised may be lost");
+  t.not(data.memberId, memberId, "its promises may be lost");
   t.strictSame(recovered.entries, []);
   t.equal((await readdir(join(path, "quarantine"))).length, 2);
 });
 
-t.test("damaged databases that the log makes anew need nobody's word", async (t) => {
+t.test("damaged databases that can be rebuilt from the log need no confirmation", async (t) => {
   const path = await newMember(t, { isCompacted: false });
   await spoil(path);
   const { opening, state } = await reopen(t, path);
@@ -179,28 +179,31 @@ t.test("damaged databases that the log makes anew need nobody's word", async (t)
   t.equal((await readdir(join(path, "quarantine"))).length, 1);
 });
 
-t.test("damaged databases that alone could tell of a lost end make another member of the node", async (t) => {
-  for (const isCompacted of [true, false]) {
-    const path = await newMember(t, { isCompacted });
-    await loseLastEntry(path);
-    await spoil(path);
-    const before = await logOf(path);
-    const { data, opening, state } = await reopen(t, path);
-    const { memberId } = data;
-    await until("it is told why it waits", 20_000, async () => {
-      return state.damage?.waitsFor.includes("no quorum of the others") === true ? true : null;
-    });
-    t.match(state.damage?.error, { code: "log-unproven", message: /unclean shutdown/ });
-    t.strictSame(await logOf(path), before);
+t.test(
+  "if only the damaged databases could reveal a lost log tail, the node becomes a new member",
+  async (t) => {
+    for (const isCompacted of [true, false]) {
+      const path = await newMember(t, { isCompacted });
+      await loseLastEntry(path);
+      await spoil(path);
+      const before = await logOf(path);
+      const { data, opening, state } = await reopen(t, path);
+      const { memberId } = data;
+      await until("it logs why it waits", 20_000, async () => {
+        return state.damage?.waitsFor.includes("no quorum of the others") === true ? true : null;
+      });
+      t.match(state.damage?.error, { code: "log-unproven", message: /unclean shutdown/ });
+      t.strictSame(await logOf(path), before);
 
-    state.hasQuorum = true;
-    const { recovered } = await opening;
-    t.not(data.memberId, memberId, "what it promised may be lost");
-    t.strictSame(recovered.entries, []);
-  }
-});
+      state.hasQuorum = true;
+      const { recovered } = await opening;
+      t.not(data.memberId, memberId, "its promises may be lost");
+      t.strictSame(recovered.entries, []);
+    }
+  },
+);
 
-t.test("a node that is alone makes damaged databases anew from what its log has", async (t) => {
+t.test("a lone node rebuilds damaged databases from its log", async (t) => {
   const path = await newMember(t, { isCompacted: false, isAlone: true });
   await loseLastBatches(join(path, "raft"), 1);
   await spoil(path);
@@ -210,29 +213,33 @@ t.test("a node that is alone makes damaged databases anew from what its log has"
   t.strictSame([store.applied.index, recovered.entries.length], [0, 2]);
 });
 
-t.test("a log that has lost its end, as the databases tell, makes another member of the node", async (t) => {
+t.test("if the databases show that the log has lost its tail, the node becomes a new member", async (t) => {
   const path = await newMember(t, { isCompacted: false });
   await loseLastEntry(path);
   const before = await logOf(path);
   const { data, opening, state } = await reopen(t, path);
   const { memberId } = data;
-  await until("it is told why it waits", 20_000, async () => {
+  await until("it logs why it waits", 20_000, async () => {
     return state.damage?.waitsFor.includes("no quorum of the others") === true ? true : null;
   });
   t.match(state.damage?.error, { code: "log-behind-store", message: /applied entry 2 .*last index: 1/ });
-  t.strictSame(await logOf(path), before, "what passes for torn is not cut: it may be the last copy");
+  t.strictSame(
+    await logOf(path),
+    before,
+    "a tail that looks torn is not truncated, because it may be the last copy",
+  );
   t.notOk((await readdir(path)).includes("quarantine"));
 
   state.hasQuorum = true;
   const { store, recovered } = await opening;
   t.equal(state.damage, null);
-  t.not(data.memberId, memberId, "what it promised may be lost");
+  t.not(data.memberId, memberId, "its promises may be lost");
   t.strictSame([recovered.entries.length, store.newest.index], [0, 0]);
   const [slot = ""] = await readdir(join(path, "quarantine"));
-  t.strictSame(await logOf(join(path, "quarantine", slot)), before, "what was damaged is kept");
+  t.strictSame(await logOf(join(path, "quarantine", slot)), before, "the damaged data is quarantined");
 });
 
-t.test("a batch that is damaged and passes for torn is not cut while databases have its entry", async (t) => {
+t.test("a damaged batch that looks torn is not truncated if the databases have its entry", async (t) => {
   const path = await newMember(t, { isCompacted: false });
   await loseLastBatches(join(path, "raft"), 1);
   const [name = ""] = await readdir(join(path, "raft"));
@@ -249,7 +256,7 @@ t.test("a batch that is damaged and passes for torn is not cut while databases h
   }
 });
 
-t.test("a node that is alone in its cluster, and whose log has lost its end, needs a person", async (t) => {
+t.test("a lone node whose log has lost its tail needs an operator", async (t) => {
   const path = await newMember(t, { isCompacted: false, isAlone: true });
   await loseLastEntry(path);
   const before = await logOf(path);
@@ -263,14 +270,14 @@ t.test("a node that is alone in its cluster, and whose log has lost its end, nee
   t.strictSame(await logOf(path), before, "it is the last copy");
 });
 
-t.test("a node that is alone, and whose log cannot rebuild its databases, says how to go on", async (t) => {
+t.test("a lone node whose log cannot rebuild its databases says how to proceed", async (t) => {
   const path = await newMember(t, { isCompacted: true, isAlone: true });
   await spoil(path);
   const { opening } = await reopen(t, path);
   await t.rejects(opening, { code: "store-damaged", message: /`trivet restore` with your newest backup/ });
 });
 
-t.test("databases of another directory, next to a node without a cluster, need a person", async (t) => {
+t.test("databases from another directory, on a node without a cluster, need an operator", async (t) => {
   const path = await mkdtemp(join(tmpdir(), "trivet-test-"));
   t.teardown(() => rm(path, { recursive: true }));
   const source = await newMember(t, { isCompacted: false });

@@ -7,7 +7,7 @@ import { memberIdOf } from "../../agent/replica/member-id.ts";
 
 const [A, B] = ["a".repeat(32), "b".repeat(32)] as const;
 
-t.test("plannedNodes(): who is gone never passes for present, not even to a new leader", async (t) => {
+t.test("plannedNodes(): a node that is down is never considered up, even by a new leader", async (t) => {
   const memberId = memberIdOf(A, "00000001");
   const members = { voters: [memberId], outgoing: [], learners: [] };
   const replica = { memberId, ...members, peers: [], commitIndex: 1 } as Partial<PlannerViewInput["replica"]>;
@@ -27,7 +27,7 @@ t.test("plannedNodes(): who is gone never passes for present, not even to a new 
   t.match(leader, { lostMs: 0 });
   t.ok(other !== undefined && other.lostMs > 0);
 
-  t.test("a node that could not read the data gets no copy of it", async (t) => {
+  t.test("a node that could not read the data gets no replica", async (t) => {
     const memberId = memberIdOf(B, "00000002");
     const planned = (format: number) => {
       const presence = { clusterId: "one", memberId, extra: { format } } as unknown as Peer["presence"];
@@ -35,7 +35,7 @@ t.test("plannedNodes(): who is gone never passes for present, not even to a new 
       return plannedNodes({ ...input, peers, format: 4 })[1];
     };
     t.match(planned(3)?.ineligible, /needs an upgrade/);
-    t.equal(planned(3)?.memberId, null, "not even as the only second copy");
+    t.equal(planned(3)?.memberId, null, "even if it would be the only second replica");
     t.notMatch(String(planned(4)?.ineligible), /needs an upgrade/);
     t.equal(planned(4)?.memberId, memberId);
   });

@@ -63,7 +63,7 @@ t.test(
     answerDamaged(leader, {
       ...asking,
       confirmQuorum: async (withoutNode) => {
-        t.equal(withoutNode, C, "who asks does not count");
+        t.equal(withoutNode, C, "the requesting node does not count");
         if (quorum !== null) throw quorum;
       },
     });
@@ -114,13 +114,13 @@ t.test(
     leadsInTerm = 2;
     reasons.length = 0;
     await waitFor(/is not the leader/);
-    t.notOk(isExpendable, "it was asked as the leader that it was before");
+    t.notOk(isExpendable, "the request was for its earlier leadership");
     announce(leader, A);
     await waitFor(/no quorum/);
     t.notOk(isExpendable, "without a quorum of others it may be the last copy");
     quorum = null;
     await expendable;
-    t.strictSame(asked, [], "nothing has changed by asking");
+    t.strictSame(asked, [], "the request has changed nothing");
 
     const join = (memberId: string, clusterId = "one"): Promise<Joining> =>
       askToJoin({ ...options, clusterId }, memberId);
@@ -130,25 +130,25 @@ t.test(
       duplicate: { name: "copy", address: null },
     };
     const refused = { kind: "refused", reason: /another agent has this node's identity key/ };
-    t.match(await askToJoin({ ...options, bus }, c2), refused, "the one that lives may be the member");
+    t.match(await askToJoin({ ...options, bus }, c2), refused, "the live node may be the real member");
     t.match(await join(c2), { kind: "refused", reason: /still an active member/ });
-    t.strictSame(asked, [], "a copy of its key puts out no member that lives");
+    t.strictSame(asked, [], "a node with a copy of the key cannot evict a live member");
     active.clear();
     t.match(await join(c2), { kind: "refused", reason: /too old/ });
     isTooOld = false;
     t.strictSame(await join(c2), { kind: "returned" });
     t.strictSame(asked, [{ voters: [a, b, c], learners: [c2] }]);
-    // What is not committed may be taken back: then nobody would make the node a member any more.
+    // An uncommitted change may be rolled back, and then nothing would make the node a member.
     pending = new TrivetError("change-pending", "not committed");
     t.match(await join(c2), { kind: "refused", reason: /not committed/ });
     pending = null;
     t.strictSame(await join(c2), { kind: "returned" });
-    t.strictSame(asked[1], asked[0], "to ask again changes nothing");
-    t.strictSame(await join(c3), { kind: "retired" }, "who has left does not come back as who it was");
+    t.strictSame(asked[1], asked[0], "repeating the request changes nothing");
+    t.strictSame(await join(c3), { kind: "retired" }, "a removed member cannot return under its old ID");
 
     t.match(await join(b), { kind: "refused", reason: /on behalf of another node/ });
     announce(leader, A, "two");
-    await until("the leader tells of the other cluster", 10_000, async () =>
+    await until("the leader announces the other cluster", 10_000, async () =>
       node.peers().get(A)?.presence?.clusterId === "two" ? true : null,
     );
     t.match(await join(c2, "two"), { kind: "refused", reason: /different cluster/ });
@@ -162,7 +162,7 @@ t.test(
   },
 );
 
-t.test("leadersOf() takes the word of those that are up and of the cluster", async (t) => {
+t.test("leadersOf() only considers nodes that are up and in the cluster", async (t) => {
   const peer = (nodeId: string, term: number, leader: string | null, clusterId: string, up = true) => {
     const raft = { term, commit: 1, leader };
     const presence = {
@@ -185,7 +185,7 @@ t.test("leadersOf() takes the word of those that are up and of the cluster", asy
   t.strictSame(leadersOf(peers, "one"), leaders, "each with its term, the newest first");
 });
 
-t.test("withReturner() leaves one learner of a node, incarnationsOf() finds all", async (t) => {
+t.test("withReturner() keeps one learner per node, and incarnationsOf() finds all its members", async (t) => {
   const once = withReturner({ voters: [a, b, c], learners: [] }, c2);
   t.strictSame(withReturner(once, c3), { voters: [a, b, c], learners: [c3] });
   t.strictSame(incarnationsOf({ ...once, outgoing: [] }, C), [c, c2]);
@@ -216,16 +216,20 @@ t.test("nextRepair() swaps a node's new member for its old one once it has caugh
   t.equal(
     nextRepair({ ...members, reports: new Map(), peers: peersWith(5_000) }),
     null,
-    "it has told nothing",
+    "it has not reported",
   );
   const joint = { ...members, outgoing: [a, b], peers: peersWith(4_900) };
   t.equal(nextRepair(joint), null, "another change is under way");
-  t.equal(nextRepair({ ...members, peers: peersWith(5_000, false) }), null, "it does not answer");
+  t.equal(nextRepair({ ...members, peers: peersWith(5_000, false) }), null, "it does not respond");
   const young = { ...members, commitIndex: 500 };
-  t.equal(nextRepair({ ...young, peers: peersWith(0) }), null, "it has not told what it holds");
+  t.equal(nextRepair({ ...young, peers: peersWith(0) }), null, "it has not reported what it holds");
   t.match(nextRepair({ ...young, peers: peersWith(1) }), { voters: [a, b, c2], learners: [] });
   t.equal(nextRepair({ ...members, peers: null }), null, "this node does not lead");
   const other = memberIdOf("d".repeat(32), "00000001");
   const peers = [{ member: other, match: 5_000, isActive: true }];
-  t.equal(nextRepair({ ...members, learners: [other], peers }), null, "a learner of another node stays one");
+  t.equal(
+    nextRepair({ ...members, learners: [other], peers }),
+    null,
+    "a learner of another node stays a learner",
+  );
 });

@@ -11,7 +11,7 @@ import { scopeFor } from "../platform/test-scope.ts";
 const HOUR_S = 3_600;
 const HOUR_MS = 3_600_000;
 
-/** A node that writes `content` for its data, or fails if there is none. */
+/** A node whose backups contain `content`, or fail if that is null. */
 async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
   const node = { content: "data" as string | null, log: [] as string[] };
   const scope = scopeFor(t, clock);
@@ -20,7 +20,7 @@ async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
     database: {
       async backUp(path) {
         await writeFile(path, node.content ?? "half of it").catch((error: unknown) => {
-          // As the store says it.
+          // Throw the same error as the store.
           throw new TrivetError("backup-failed", String(error));
         });
         if (node.content === null) throw new Error("the disk is tired");
@@ -35,7 +35,7 @@ async function start(t: Test, clock: ManualClock, directory: string, keep = 2) {
 const asleep = (clock: ManualClock): Promise<true> =>
   until("it waits for the next one", 5_000, async () => (clock.timers > 0 ? true : null));
 
-t.test("ScheduledBackups makes one each time it is due, and keeps the newest", async (t) => {
+t.test("ScheduledBackups makes a backup whenever one is due, and keeps the newest", async (t) => {
   const clock = new ManualClock();
   const directory = join(t.testdir(), "new");
   const { scope } = await start(t, clock, directory);
@@ -54,7 +54,7 @@ t.test("ScheduledBackups makes one each time it is due, and keeps the newest", a
   t.equal(clock.timers, 0);
 });
 
-t.test("ScheduledBackups goes on where an earlier process ended", async (t) => {
+t.test("ScheduledBackups continues the schedule of an earlier process", async (t) => {
   const clock = new ManualClock();
   clock.jump(HOUR_MS);
   const directory = t.testdir({
@@ -73,7 +73,7 @@ t.test("ScheduledBackups goes on where an earlier process ended", async (t) => {
   t.strictSame(await readdir(directory), left, "the one with the wrong date goes first");
 });
 
-t.test("ScheduledBackups tries again after a failure, and removes nothing for it", async (t) => {
+t.test("ScheduledBackups retries after a failure, and removes no old backup", async (t) => {
   const clock = new ManualClock();
   const directory = t.testdir({ "shop-n1-19700101T000000Z.db": "old" });
   const { node, backups } = await start(t, clock, directory, 1);
@@ -99,28 +99,25 @@ t.test("ScheduledBackups tries again after a failure, and removes nothing for it
   t.match(metrics.toString(), /^trivet_backup_failures_total 1$/m);
 });
 
-t.test(
-  "ScheduledBackups looks at the clock each hour, and tells no age where the node has no data",
-  async (t) => {
-    const clock = new ManualClock();
-    clock.jump(9 * HOUR_MS);
-    const backups = new ScheduledBackups({
-      scope: scopeFor(t, clock),
-      database: { backUp: () => Promise.reject(new TrivetError("not-serving", "It has no data.")) },
-      ...{ directory: t.testdir({ "n-19700101T000000Z.db": "" }), clock, prefix: "n" },
-      ...{ schedule: { backupIntervalS: 24 * HOUR_S, backupKeep: 1 }, logger: { log: () => undefined } },
-    });
-    await asleep(clock);
-    t.equal(clock.nextTimerMs, HOUR_MS, "it may be set to the next day at any time");
-    t.equal(backups.report.newestMs, 0);
-    clock.jump(15 * HOUR_MS);
-    clock.advance(0);
-    await asleep(clock);
-    t.strictSame(backups.report, { newestMs: null, failures: 0, fault: null });
-  },
-);
+t.test("ScheduledBackups checks the clock hourly, and reports no age if the node has no data", async (t) => {
+  const clock = new ManualClock();
+  clock.jump(9 * HOUR_MS);
+  const backups = new ScheduledBackups({
+    scope: scopeFor(t, clock),
+    database: { backUp: () => Promise.reject(new TrivetError("not-serving", "It has no data.")) },
+    ...{ directory: t.testdir({ "n-19700101T000000Z.db": "" }), clock, prefix: "n" },
+    ...{ schedule: { backupIntervalS: 24 * HOUR_S, backupKeep: 1 }, logger: { log: () => undefined } },
+  });
+  await asleep(clock);
+  t.equal(clock.nextTimerMs, HOUR_MS, "the clock may be set to the next day at any time");
+  t.equal(backups.report.newestMs, 0);
+  clock.jump(15 * HOUR_MS);
+  clock.advance(0);
+  await asleep(clock);
+  t.strictSame(backups.report, { newestMs: null, failures: 0, fault: null });
+});
 
-t.test("ScheduledBackups notices a disk that hangs, and no fault where the node has no data", async (t) => {
+t.test("ScheduledBackups detects a hung disk, and reports no fault if the node has no data", async (t) => {
   const clock = new ManualClock();
   const directory = t.testdir();
   const start = (backUp: () => Promise<void>) => {

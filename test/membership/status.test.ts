@@ -80,7 +80,7 @@ function input(peers: readonly [string, Peer][]): StatusInput {
   };
 }
 
-t.test("statusOf() counts the voters that are there", async (t) => {
+t.test("statusOf() counts the reachable voters", async (t) => {
   const { cluster, members, raft } = statusOf(input([peer(B, b), peer(C, c)]));
   t.match(cluster, { health: "HA: yes, 3 of 3 voters, tolerates 1 more failure", failuresTolerated: 1 });
   t.strictSame(
@@ -94,34 +94,31 @@ t.test("statusOf() counts the voters that are there", async (t) => {
   t.strictSame(raft.leader, { nodeId: A, name: "name-a", api: "http://a" });
 });
 
-t.test(
-  "statusOf() tells what the leader knows of the others' logs, and what is on its way here",
-  async (t) => {
-    const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
-    if (replica === null) throw new Error("a replica");
-    const position = { index: 7, term: 1 };
-    const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40 };
-    const { members, raft } = statusOf({ ...rest, replica: { ...replica, snapshot, replicaFault: "empty" } });
-    t.strictSame(
-      members.map(({ replication }) => replication),
-      [
-        null,
-        { matchIndex: 9, state: "replicate", isActive: true, isResting: false, rttMs: 0.3 },
-        { matchIndex: 2, state: "snapshot", isActive: true, isResting: false, rttMs: null },
-      ],
-    );
-    t.match(raft, {
-      firstIndex: 1,
-      logBytes: 900,
-      heartbeatMs: 150,
-      electionTimeoutMs: 900,
-      replicaFault: "empty",
-    });
-    t.strictSame(raft.snapshot, { from: B, index: 7, receivedBytes: 10, totalBytes: 40 });
-  },
-);
+t.test("statusOf() reports the leader's view of the other logs, and an incoming snapshot", async (t) => {
+  const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
+  if (replica === null) throw new Error("a replica");
+  const position = { index: 7, term: 1 };
+  const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40 };
+  const { members, raft } = statusOf({ ...rest, replica: { ...replica, snapshot, replicaFault: "empty" } });
+  t.strictSame(
+    members.map(({ replication }) => replication),
+    [
+      null,
+      { matchIndex: 9, state: "replicate", isActive: true, isResting: false, rttMs: 0.3 },
+      { matchIndex: 2, state: "snapshot", isActive: true, isResting: false, rttMs: null },
+    ],
+  );
+  t.match(raft, {
+    firstIndex: 1,
+    logBytes: 900,
+    heartbeatMs: 150,
+    electionTimeoutMs: 900,
+    replicaFault: "empty",
+  });
+  t.strictSame(raft.snapshot, { from: B, index: 7, receivedBytes: 10, totalBytes: 40 });
+});
 
-t.test("statusOf() does not count a node that came back as another member: its vote is lost", async (t) => {
+t.test("statusOf() does not count a node that came back as a new member: its vote is lost", async (t) => {
   const { cluster } = statusOf(input([peer(B, b), peer(C, memberIdOf(C, "99999999"))]));
   t.match(cluster, {
     votersReachable: 2,
@@ -150,7 +147,7 @@ t.test("statusOf() counts both sets while the voters are being changed", async (
   t.strictSame(
     extra,
     { format: 1, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters: [a, b], learners: [] } },
-    "the leader tells who votes after it",
+    "the leader announces the new set of voters",
   );
   t.match(joint.cluster, {
     ...{ voters: 3, votersReachable: 1, failuresTolerated: -1 },
@@ -170,7 +167,7 @@ t.test("statusOf() says what is missing without a quorum, and before there is a 
   t.match(
     describeHealth(statusOf(restarted).cluster),
     /^no quorum: 1 of 3 voters\. shop-2 and cccccccc are unreachable \(for 40 s\)/,
-    "who was not heard of since the start is called by its name",
+    "a node that has not been seen since startup is still shown by name",
   );
   const [, other] = peer(B, b);
   const newcomer: Peer = { ...other, presence: other.presence && { ...other.presence, clusterId: null } };
@@ -187,7 +184,7 @@ t.test("statusOf() says what is missing without a quorum, and before there is a 
   t.match(met.cluster.health, /^waiting: a cluster was found/);
 });
 
-t.test("statusOf() counts nobody who could not stand in for another", async (t) => {
+t.test("statusOf() does not count a voter that could not take over", async (t) => {
   const told = (...troubles: string[]): string => {
     const [, other] = peer(B, b);
     const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra: { troubles } } };
@@ -219,7 +216,7 @@ t.test("troublesOf() says what keeps a member from following", async (t) => {
     { code: "stuck", text: /stuck at log entry 9 for 61 s/ },
   ]);
   t.match(troubles({ stalledMs: 61_000 }), [{ code: "behind", text: /applying one large write for 61 s/ }]);
-  t.strictSame(troubles({ lagMs: 300 }), [], "as under any load");
+  t.strictSame(troubles({ lagMs: 300 }), [], "normal under load");
   t.match(troubles({ lagMs: 30_000, appliedIndex: 2 }), [
     { code: "behind", text: /catching up: .* entry 2\./ },
   ]);
@@ -229,10 +226,14 @@ t.test("troublesOf() says what keeps a member from following", async (t) => {
   const position = { index: 7, term: 1 };
   const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40 };
   t.match(troubles({ snapshot }), [{ code: "behind" }]);
-  t.match(troubles({ snapshot, replicaFault: "empty" }), [{ code: "incomplete" }], "which says as much");
+  t.match(
+    troubles({ snapshot, replicaFault: "empty" }),
+    [{ code: "incomplete" }],
+    "the snapshot condition already covers it",
+  );
 });
 
-t.test("troublesOf() tells of a wrong clock, which keeps nobody from standing in for another", async (t) => {
+t.test("troublesOf() reports a wrong clock, which does not stop a node from taking over", async (t) => {
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
   const told = (offMs: number, steppedBackMs = 0, apartMs = 0) =>
     troublesOf({
@@ -256,7 +257,7 @@ t.test("troublesOf() tells of a wrong clock, which keeps nobody from standing in
   t.equal(unready.leader, null);
 });
 
-t.test("statusOf() says who cannot be heard for want of the same cluster key", async (t) => {
+t.test("statusOf() names nodes that are unreachable because their cluster key differs", async (t) => {
   const unheard = ["1", "2", "3", "4", "5"].map((digit) => {
     return { nodeId: digit.repeat(32), fault: digit === "5" ? "sender-keyless" : "wrong-key" } as const;
   });
@@ -268,40 +269,37 @@ t.test("statusOf() says who cannot be heard for want of the same cluster key", a
   ]);
 });
 
-t.test(
-  "statusOf() tells a node that was taken out of its cluster, or is alone, how to come in",
-  async (t) => {
-    const { replica, ...rest } = input([]);
-    if (replica === null) throw new Error("a replica");
-    const unheard = [{ nodeId: B, fault: "wrong-key" }] as const;
-    const keys = { inUse: 1, isChanging: false, lacking: [] };
-    const outcast = statusOf({ ...rest, keys, unheard, replica: { ...replica, leader: null, peers: null } });
-    t.match(
-      describeHealth(outcast.cluster),
-      /^no quorum: 1 of 3 voters.*needs a join token.*run `trivet token create`/,
-    );
-    t.notMatch(
-      describeHealth(outcast.cluster),
-      /recover/,
-      "the cluster is well: there is nothing to recover",
-    );
-    const alone = { ...replica, voters: [a] };
-    const apart = describeHealth(statusOf({ ...rest, keys, unheard, replica: alone }).cluster);
-    t.match(
-      apart,
-      /^HA: no, 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create`/,
-    );
-    const lost = { ...replica, leader: null, peers: null };
-    const strangers = [{ nodeId: "9".repeat(32), fault: "wrong-key" }] as const;
-    const stranded = describeHealth(statusOf({ ...rest, keys, unheard: strangers, replica: lost }).cluster);
-    t.match(stranded, /^no quorum.* If the rest .* run `trivet recover` here, then .* run `trivet token/);
-    const keyless = describeHealth(statusOf({ ...rest, replica: alone }).cluster);
-    t.match(keyless, /^HA: no, 1 of 1 voter.* This node has no cluster key.*\/etc\/credstore\/trivet-key/);
-    t.strictSame(statusOf({ ...rest, keys, replica: alone }).cluster.problems, []);
-  },
-);
+t.test("statusOf() tells a removed or lone node how to join", async (t) => {
+  const { replica, ...rest } = input([]);
+  if (replica === null) throw new Error("a replica");
+  const unheard = [{ nodeId: B, fault: "wrong-key" }] as const;
+  const keys = { inUse: 1, isChanging: false, lacking: [] };
+  const outcast = statusOf({ ...rest, keys, unheard, replica: { ...replica, leader: null, peers: null } });
+  t.match(
+    describeHealth(outcast.cluster),
+    /^no quorum: 1 of 3 voters.*needs a join token.*run `trivet token create`/,
+  );
+  t.notMatch(
+    describeHealth(outcast.cluster),
+    /recover/,
+    "the cluster is healthy, so there is nothing to recover",
+  );
+  const alone = { ...replica, voters: [a] };
+  const apart = describeHealth(statusOf({ ...rest, keys, unheard, replica: alone }).cluster);
+  t.match(
+    apart,
+    /^HA: no, 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create`/,
+  );
+  const lost = { ...replica, leader: null, peers: null };
+  const strangers = [{ nodeId: "9".repeat(32), fault: "wrong-key" }] as const;
+  const stranded = describeHealth(statusOf({ ...rest, keys, unheard: strangers, replica: lost }).cluster);
+  t.match(stranded, /^no quorum.* If the rest .* run `trivet recover` here, then .* run `trivet token/);
+  const keyless = describeHealth(statusOf({ ...rest, replica: alone }).cluster);
+  t.match(keyless, /^HA: no, 1 of 1 voter.* This node has no cluster key.*\/etc\/credstore\/trivet-key/);
+  t.strictSame(statusOf({ ...rest, keys, replica: alone }).cluster.problems, []);
+});
 
-t.test("statusOf() says that the database is stuck, and that another cluster has the name", async (t) => {
+t.test("statusOf() reports a stuck database, and another cluster with the same name", async (t) => {
   const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
   if (replica === null) throw new Error("a replica");
   t.ok(statusOf({ ...rest, replica: { ...replica, stalledMs: 61_000, hungMs: 61_000 } }).raft.isStuck);
@@ -316,7 +314,7 @@ t.test("statusOf() says that the database is stuck, and that another cluster has
   );
 });
 
-t.test("statusOf() tells what is wrong with this node, and with which others", async (t) => {
+t.test("statusOf() reports the problems of this node and of others", async (t) => {
   const [, other] = peer(B, b);
   const extra = { troubles: ["disk-low", "from-a-later-version", 7] };
   const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra } };
@@ -328,13 +326,13 @@ t.test("statusOf() tells what is wrong with this node, and with which others", a
   t.notMatch(
     statusOf(input([[B, gone], peer(C, c)])).cluster.problems.join(),
     /disk/,
-    "nor what it said before",
+    "the earlier problems of a node that is down are not shown",
   );
   const alone = statusOf({ ...input([]), replica: null, troubles });
   t.match(alone.cluster.health, /^damaged: .* out of service/);
 });
 
-t.test("troublesOf() tells of damaged databases once, whoever has told of them", async (t) => {
+t.test("troublesOf() reports damaged databases once, whichever part detected them", async (t) => {
   const disk = { state: "ok", freeBytes: 1, watermarkBytes: 0 } as const;
   const error = new TrivetError("store-damaged", "a bit flipped");
   const { replica } = input([]);
@@ -351,7 +349,7 @@ t.test("troublesOf() tells of damaged databases once, whoever has told of them",
   t.strictSame(codesOf(null), ["damaged"]);
 });
 
-t.test("a damaged page that the others cannot mend now is told of, with what to do", async (t) => {
+t.test("a damaged page that the others cannot repair now is reported, with advice", async (t) => {
   const { replica, ...rest } = input([peer(B, b), peer(C, c, { up: false })]);
   if (replica === null) throw new Error("a replica");
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
@@ -372,21 +370,21 @@ t.test("a damaged page that the others cannot mend now is told of, with what to 
   const { peers } = input([peer(B, b), peer(C, c)]);
   const tolerated = (own: typeof troubles) =>
     statusOf({ ...rest, peers, replica: damaged, troubles: own }).cluster.failuresTolerated;
-  t.strictSame([tolerated([]), tolerated(troubles)], [1, 0], "there may be no whole copy after one more");
+  t.strictSame([tolerated([]), tolerated(troubles)], [1, 0], "one more failure may leave no intact replica");
   const fetching = { ...damaged, replicaFault: "doubtful" } as const;
   t.match(troublesOf({ duplicate: null, damage: null, isRejoining: false, disk, replica: fetching }), [
     { code: "page-damaged", text: /serves no data until it has downloaded a snapshot/ },
   ]);
 });
 
-t.test("presenceOf() does not speak for a member that is damaged", async (t) => {
+t.test("presenceOf() does not announce a damaged member", async (t) => {
   const status = statusOf(input([]));
   t.equal(presenceOf(status, []).memberId, a);
   const { extra } = presenceOf(status, []);
   t.strictSame(
     extra,
     { format: 1, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters, learners: [] } },
-    "a leader tells who the members are",
+    "a leader announces the members",
   );
   const absent = { placement: null, cluster: null, keys: null, isAbsent: true };
   const told = presenceOf(status, [{ code: "damaged", text: "" }], absent);
@@ -397,7 +395,7 @@ t.test("presenceOf() does not speak for a member that is damaged", async (t) => 
   t.notOk(formatOf(null), "a node that was never seen has none");
 });
 
-t.test("statusOf() says how a new member is before it knows who belongs to its cluster", async (t) => {
+t.test("statusOf() reports the state of a new member before it knows the membership", async (t) => {
   const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
   if (replica === null) throw new Error("a replica");
   const healthOf = (change: Partial<ReplicaStatus>) =>
@@ -405,13 +403,13 @@ t.test("statusOf() says how a new member is before it knows who belongs to its c
   const nobody = { voters: [], appliedIndex: 0 };
   t.match(healthOf(nobody).health, /^waiting: this node is downloading the data/);
   t.match(healthOf({ ...nobody, leader: null }).health, /^waiting: .* has not reached a leader yet$/);
-  // The log begins with the members of long ago, all of whom were replaced since.
+  // The log starts with an old configuration, whose members have all been replaced since.
   const old = [A, B, C].map((nodeId) => memberIdOf(nodeId, "99999999"));
   t.match(healthOf({ voters: old }), { voters: 0, health: /^waiting: this node is downloading/ });
   t.match(healthOf({}).health, /^HA: yes/);
 });
 
-t.test("statusOf() says that no broker is there, where this node has none of its own", async (t) => {
+t.test("statusOf() reports that no broker is reachable if this node runs none", async (t) => {
   const { node, ...rest } = input([peer(B, b, { up: false }), peer(C, c, { up: false })]);
   const links = [1, 2].map((port) => ({
     url: `mqtt://site:${port}`,
@@ -440,12 +438,12 @@ t.test("statusOf() says why a read or a write would not be served here", async (
   };
   const ready = { leader: null, store: null };
   t.strictSame(unready({}), ready);
-  t.strictSame(unready({ lagMs: 300 }), ready, "as under any load");
+  t.strictSame(unready({ lagMs: 300 }), ready, "normal under load");
   t.match(unready({ leader: null }), { leader: /^is missing \(no leader: 3 of 3/, store: null });
   const position = { index: 7, term: 1 };
   const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40, isPaused: false };
   t.match(unready({ snapshot }), { leader: null, store: /^is downloading a snapshot/ });
-  t.strictSame(unready({ replicaFault: "diverged" }), ready, "the others answer its reads");
+  t.strictSame(unready({ replicaFault: "diverged" }), ready, "other nodes serve its reads");
   t.match(unready({ appliedIndex: 0 }), { store: "has no data yet" });
   t.match(unready({ lagMs: Number.POSITIVE_INFINITY }), { store: /^is catching up from log entry 9/ });
   t.match(unready({ stalledMs: 60_000, hungMs: 60_000 }), { store: "is stuck at log entry 9" });
@@ -456,7 +454,7 @@ t.test("statusOf() says why a read or a write would not be served here", async (
   t.match(unready({ leader: a }, ["disk-low"]), {
     leader: "cannot accept writes: name-a is low on disk space",
   });
-  t.match(unready({ leader: a }, ["page-damaged"]), ready, "it serves all the same");
+  t.match(unready({ leader: a }, ["page-damaged"]), ready, "it still serves");
   const full = ([nodeId, { presence, ...known }]: [string, Peer], code = "disk-critical"): [string, Peer] => [
     nodeId,
     { ...known, presence: presence && { ...presence, extra: { troubles: [code] } } },
@@ -474,48 +472,51 @@ t.test("statusOf() says why a read or a write would not be served here", async (
   });
 });
 
-t.test("statusOf() of a spare tells what the leader tells everyone, and passes none of it on", async (t) => {
-  const { replica, ...rest } = input([]);
-  if (replica === null) throw new Error("a replica");
-  const nothing = { voters: [], appliedIndex: 0, lastIndex: 0, commitIndex: 0, peers: null } as const;
-  const blank: ReplicaStatus = { ...replica, ...nothing, role: "learner", leader: null, term: 0 };
-  const statusWith = (peers: readonly [string, Peer][], change: Partial<ReplicaStatus> = {}) =>
-    statusOf({ ...rest, peers: new Map(peers), replica: { ...blank, ...change } });
+t.test(
+  "statusOf() of a spare reports what the leader announces, but does not announce it itself",
+  async (t) => {
+    const { replica, ...rest } = input([]);
+    if (replica === null) throw new Error("a replica");
+    const nothing = { voters: [], appliedIndex: 0, lastIndex: 0, commitIndex: 0, peers: null } as const;
+    const blank: ReplicaStatus = { ...replica, ...nothing, role: "learner", leader: null, term: 0 };
+    const statusWith = (peers: readonly [string, Peer][], change: Partial<ReplicaStatus> = {}) =>
+      statusOf({ ...rest, peers: new Map(peers), replica: { ...blank, ...change } });
 
-  const told = { members: { voters: [b, c], learners: [] as string[] } };
-  const leaderIs = (nodeId: string, [id, { presence, ...known }]: [string, Peer]): [string, Peer] => {
-    if (presence === null) throw new Error("a presence");
-    const raft = { term: 7, commit: 1, leader: nodeId };
-    const extra = id === nodeId ? { extra: told } : {};
-    return [id, { ...known, presence: { ...presence, raft, ...extra } }];
-  };
-  const cluster = [leaderIs(B, peer(B, b)), leaderIs(B, peer(C, c))];
-  const status = statusWith(cluster);
-  t.match(status, {
-    raft: { role: "spare", term: 7, leader: { nodeId: B, name: "name-b" }, appliedIndex: 0 },
-    cluster: { health: /^HA: no, 2 of 2 voters, .*; this node holds no data/, votersReachable: 2 },
-    unready: { leader: null, store: null },
-  });
-  t.strictSame(
-    status.members.map(({ name }) => name),
-    ["name-b", "name-c"],
-  );
-  t.match(presenceOf(status, []), { role: "spare", raft: { leader: null } });
+    const told = { members: { voters: [b, c], learners: [] as string[] } };
+    const leaderIs = (nodeId: string, [id, { presence, ...known }]: [string, Peer]): [string, Peer] => {
+      if (presence === null) throw new Error("a presence");
+      const raft = { term: 7, commit: 1, leader: nodeId };
+      const extra = id === nodeId ? { extra: told } : {};
+      return [id, { ...known, presence: { ...presence, raft, ...extra } }];
+    };
+    const cluster = [leaderIs(B, peer(B, b)), leaderIs(B, peer(C, c))];
+    const status = statusWith(cluster);
+    t.match(status, {
+      raft: { role: "spare", term: 7, leader: { nodeId: B, name: "name-b" }, appliedIndex: 0 },
+      cluster: { health: /^HA: no, 2 of 2 voters, .*; this node holds no data/, votersReachable: 2 },
+      unready: { leader: null, store: null },
+    });
+    t.strictSame(
+      status.members.map(({ name }) => name),
+      ["name-b", "name-c"],
+    );
+    t.match(presenceOf(status, []), { role: "spare", raft: { leader: null } });
 
-  // Nobody has told it that it left.
-  t.equal(statusWith(cluster, { voters: [a, b, c], appliedIndex: 9 }).raft.role, "spare");
-  const away = [leaderIs(B, peer(B, b, { up: false })), peer(C, c, { up: false })];
-  t.match(statusWith(away), {
-    raft: { role: "spare", leader: null },
-    cluster: {
-      health: /^no quorum: 0 of 2 voters/,
-      problems: ["name-b and name-c are unreachable"],
-      votersReachable: 0,
-    },
-    unready: { leader: /^is missing/, store: "has no data, and no replica is reachable" },
-  });
+    // The node has not learned that it was removed.
+    t.equal(statusWith(cluster, { voters: [a, b, c], appliedIndex: 9 }).raft.role, "spare");
+    const away = [leaderIs(B, peer(B, b, { up: false })), peer(C, c, { up: false })];
+    t.match(statusWith(away), {
+      raft: { role: "spare", leader: null },
+      cluster: {
+        health: /^no quorum: 0 of 2 voters/,
+        problems: ["name-b and name-c are unreachable"],
+        votersReachable: 0,
+      },
+      unready: { leader: /^is missing/, store: "has no data, and no replica is reachable" },
+    });
 
-  // The leader was about to give it a copy, and is gone: others would wait for what it does not have.
-  told.members.learners.push(a);
-  t.equal(presenceOf(statusWith(away), []).role, "spare");
-});
+    // The leader was about to give it a replica, and is gone. Other nodes must not wait for data that it does not have.
+    told.members.learners.push(a);
+    t.equal(presenceOf(statusWith(away), []).role, "spare");
+  },
+);

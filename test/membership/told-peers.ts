@@ -1,7 +1,7 @@
 import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 
-/** What a test says of another node; the rest is as usual. */
+/** The properties of a peer that a test overrides. */
 export interface ToldPeer {
   readonly up?: boolean;
   readonly clusterId?: string | null;
@@ -12,7 +12,7 @@ export interface ToldPeer {
   readonly extra?: Readonly<Record<string, unknown>>;
 }
 
-/** Other nodes by their ids, as the bus knows them: by default they are up, in the cluster "one", and follow node "aaa...". */
+/** Peers by ID, as the bus sees them. By default they are up, belong to the cluster "one", and follow node "aaa...". */
 export function peersOf(told: Readonly<Record<string, ToldPeer>>): ReadonlyMap<string, Peer> {
   const peers = Object.entries(told).map(([nodeId, each]): [string, Peer] => {
     const { up = true, leader = "a".repeat(32), term = 5, extra, ...body } = each;

@@ -21,9 +21,9 @@ export class Trio {
   readonly clock = new ManualClock();
   readonly network = new MemoryNetwork(this.clock);
   readonly members: Consensus[] = [];
-  /** Each member's leadership, at the same index as the member. */
   /** The lifetime of the leaderships. */
   readonly scope = testScope(this.clock);
+  /** Each member's leadership, at the same index as the member. */
   readonly leaderships: Leadership[] = [];
   readonly failures: unknown[] = [];
   /** The fault of each member's replica. */

@@ -2,7 +2,7 @@
 
 interface SampleTable {
   readonly name: string;
-  /** The column definitions. The foreign key columns from `references` are added to them. */
+  /** The column definitions. `references` adds a FOREIGN KEY clause for each of its elements. */
   readonly columns: readonly string[];
   readonly references: readonly string[];
   readonly rows: number;

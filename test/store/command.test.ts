@@ -28,7 +28,7 @@ t.test("COMMAND.encode() keeps the type of every value", async (t) => {
   t.same([...decoded.seed], [...seed]);
 });
 
-t.test("COMMAND.encode() keeps parameters by name, and none", async (t) => {
+t.test("COMMAND.encode() keeps named parameters, and empty ones", async (t) => {
   t.same(roundTrip(commandWith({ a: 1, b: "x" })).statements[0]?.parameters, {
     a: 1,
     b: "x",
@@ -45,7 +45,7 @@ t.test("COMMAND.encode() rejects what SQLite cannot hold", async (t) => {
   });
 });
 
-t.test("COMMAND.encode() rejects a session and a revision that are none", async (t) => {
+t.test("COMMAND.encode() rejects an invalid session or revision", async (t) => {
   for (const session of [
     { id: 0, sequence: 1 },
     { id: 7, sequence: 0 },

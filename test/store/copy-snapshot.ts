@@ -2,15 +2,15 @@ import { createHash } from "node:crypto";
 import type { SnapshotFileName, SnapshotReceiver, StoreSnapshot } from "../../agent/store/data/snapshot.ts";
 import type { Store } from "../../agent/store/store.ts";
 
-/** As a manifest has it. */
+/** The hash in the format that a manifest uses. */
 export function sha256(bytes: Uint8Array): string {
   return createHash("sha256").update(bytes).digest("hex");
 }
 
-/** Odd, so that pieces begin and end anywhere in a page. */
+/** An odd size, so that chunks begin and end anywhere in a page. */
 const PIECE_BYTES = 10_007;
 
-/** Reads all of `snapshot` into `receiver`, last piece first; `between` runs before each piece. */
+/** Copies all of `snapshot` into `receiver`, last chunk first. `between` runs before each chunk. */
 export async function copySnapshot(
   snapshot: StoreSnapshot,
   receiver: SnapshotReceiver,
@@ -25,13 +25,13 @@ export async function copySnapshot(
   }
 }
 
-/** All of one file. */
+/** Reads one whole file of a snapshot. */
 export async function readSnapshot(snapshot: StoreSnapshot, name: SnapshotFileName): Promise<Uint8Array> {
   const bytes = snapshot.files.find((file) => file.name === name)?.bytes ?? 0;
   return await snapshot.read(name, 0, bytes);
 }
 
-/** A snapshot of `from` takes the place of what `to` has. */
+/** Replaces the data of `to` with a snapshot of `from`. */
 export async function transfer(from: Store, to: Store): Promise<void> {
   const snapshot = await from.openSnapshot();
   const receiver = await to.receiveSnapshot(snapshot);

@@ -4,8 +4,8 @@ import { join } from "node:path";
 import { workerData } from "node:worker_threads";
 
 /**
- * The store's worker, which saves what a kill would leave. While there is a directory `DATA-killed`, the data directory is copied into it
- * before each sync and each rename.
+ * A store worker that saves what a kill would leave behind. While the directory `DATA-killed` exists, the data directory is copied
+ * into it before each sync and each rename.
  */
 const directory: string = workerData.directory;
 const copies = `${directory}-killed`;

@@ -2,7 +2,7 @@ import { systemClock } from "../../agent/platform/clock.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { crashEntry } from "./crash-log.ts";
 
-/** Applies entries of the crash log from where the store in argv[2] stands, until it is killed. */
+/** Applies the crash log to the store in argv[2], starting at its current position, until this process is killed. */
 const [, , directory = ""] = process.argv;
 const store = await openSqliteStore({ directory, logger: { log: () => undefined }, clock: systemClock });
 process.stdout.write(`opened ${store.applied.index}\n`);

@@ -5,8 +5,8 @@ import { configurationEntry, entry, objectsEntry, sessionEntry, statement } from
 const SESSION = 2;
 
 /**
- * The entry at `index` of an endless log: every row says which entry made it, and how many there were before. Commands
- * belong to a session, and some of them come twice.
+ * The entry at `index` of an endless log. Every row records which entry inserted it and how many rows existed before. The commands
+ * belong to a session, and some are duplicates.
  */
 export function crashEntry(index: number): StoreEntry {
   if (index === 1) return entry(1, ["CREATE TABLE log (entry INTEGER, count INTEGER, noise)"]);
@@ -25,7 +25,7 @@ export function crashEntry(index: number): StoreEntry {
   }
 }
 
-/** True if the entry adds a row: it is an insertion, and not one for the second time. */
+/** True if the entry adds a row: it is an INSERT and not a duplicate. */
 export function addsRow(index: number): boolean {
   return index > SESSION && ![3, 5, 6].includes(index % 7);
 }

@@ -11,8 +11,9 @@ type Change =
   | { readonly kind: "truncate"; readonly size: number };
 
 /**
- * A directory of real files on a disk that can stop at any call, with what was not synced kept or lost sector by sector. The calls of
- * `node:fs` that change a file go through it, those of SQLite as well, so there can be one a process. Names are durable at once.
+ * A directory of real files on a simulated disk that can fail at any call. Each unsynced sector is then either kept or lost. It
+ * intercepts the `node:fs` calls that change files, including SQLite's, so a process can only have one. File names are durable
+ * immediately.
  */
 export class CutDisk {
   readonly directory: string;
@@ -33,12 +34,12 @@ export class CutDisk {
     return this.#isCut;
   }
 
-  /** The call after so many others fails in the middle, and so do all after it. */
+  /** Lets `calls` calls succeed. The next one fails halfway, and all later ones fail too. */
   cutAfter(calls: number): void {
     this.#callsLeft = calls;
   }
 
-  /** One bit of a file changes, as a medium may bring it about. Not while anything waits to be synced there. */
+  /** Flips one bit of a file, as failing storage might. The file must have no unsynced writes. */
   flip(path: string, offset: number, bit: number): void {
     const file = openSync(path, "r+");
     try {
@@ -52,12 +53,12 @@ export class CutDisk {
     this.#durable.set(path, fs.readFileSync(path));
   }
 
-  /** The process is gone: what the files hold stays. Nothing fails any more. */
+  /** Simulates a killed process: the files keep their contents, and calls succeed again. */
   kill(): void {
     this.#restart();
   }
 
-  /** The power was gone: of what was not synced, any part is there. */
+  /** Simulates a power cut: an arbitrary part of the unsynced data survives. */
   loseThePower(): void {
     this.#isCut = false;
     this.#callsLeft = Number.POSITIVE_INFINITY;
@@ -96,7 +97,7 @@ export class CutDisk {
     return next;
   }
 
-  /** False if the disk stops in the middle of it. */
+  /** Starts a call. Returns false if the disk fails halfway through it. */
   #begin(): boolean {
     if (this.#isCut) throw stopped();
     this.#callsLeft -= 1;
@@ -161,7 +162,7 @@ export class CutDisk {
       return;
     }
     if (!this.#begin()) throw stopped();
-    // Slow, and of no effect here: `loseThePower` decides what is there.
+    // Skip the real sync. It is slow and has no effect here, because `loseThePower` decides what survives.
     if (path === this.directory) return;
     this.#durable.set(path, fs.readFileSync(path));
     this.#pending.delete(path);

@@ -17,7 +17,7 @@ async function createNode(t: Test): Promise<StoreNode> {
   return node;
 }
 
-/** Overwrites all pages from the middle of the file on: rows, and nothing that is read when it is opened. */
+/** Overwrites the second half of the file, which holds only rows and nothing that is read on opening. */
 async function spoilRows(path: string): Promise<void> {
   const pages = (await stat(path)).size / PAGE_BYTES;
   const file = await open(path, "r+");
@@ -26,7 +26,7 @@ async function spoilRows(path: string): Promise<void> {
   await file.close();
 }
 
-/** The files of an open store, as a process leaves them that is killed now. */
+/** Copies the files of an open store, as a kill would leave them right now. */
 async function copyOfKilled(t: Test, node: StoreNode): Promise<string> {
   const directory = await mkdtemp(join(tmpdir(), "trivet-killed-"));
   t.teardown(() => rm(directory, { recursive: true }));
@@ -34,7 +34,7 @@ async function copyOfKilled(t: Test, node: StoreNode): Promise<string> {
   return directory;
 }
 
-t.test("openSqliteStore() rejects files that are no sound databases", async (t) => {
+t.test("openSqliteStore() rejects files that are not valid databases", async (t) => {
   const node = await createNode(t);
   for (const [what, name, damage] of [
     ["something else", "state.db", (path: string) => writeFile(path, "no database at all".repeat(1000))],
@@ -47,11 +47,11 @@ t.test("openSqliteStore() rejects files that are no sound databases", async (t) 
       await t.rejects(StoreNode.open(node.directory), DAMAGED, what);
       await writeFile(path, whole);
     });
-    t.same(await node.rows("SELECT count(*) FROM t"), [[ROWS]], "the other files are as they were");
+    t.same(await node.rows("SELECT count(*) FROM t"), [[ROWS]], "the other files are unchanged");
   }
 });
 
-t.test("openSqliteStore() finds damage that nothing reads, if the last process was cut off", async (t) => {
+t.test("openSqliteStore() finds damage in unread pages after a crash", async (t) => {
   const node = await createNode(t);
   await node.store.checkpoint();
   await node.execute(["CREATE TABLE u (a)"]);
@@ -60,7 +60,7 @@ t.test("openSqliteStore() finds damage that nothing reads, if the last process w
   await sound.store.close();
   await spoilRows(join(sound.directory, "app.db"));
   const unchecked = await StoreNode.open(sound.directory);
-  t.same(await unchecked.rows("SELECT 1"), [[1]], "after a clean end the start is not held up");
+  t.same(await unchecked.rows("SELECT 1"), [[1]], "after a clean shutdown, no check delays the start");
   await unchecked.store.close();
 
   const cutOff = await copyOfKilled(t, node);
@@ -68,35 +68,41 @@ t.test("openSqliteStore() finds damage that nothing reads, if the last process w
   await t.rejects(StoreNode.open(cutOff), { code: "store-damaged", message: /malformed/ });
 });
 
-t.test("apply() refuses to write the tables of a full-text index, which would stop every node", async (t) => {
-  const node = await createNode(t);
-  await node.execute(["CREATE VIRTUAL TABLE words USING fts5 (a)", "INSERT INTO words VALUES ('one two')"]);
-  for (const breaking of ["DELETE FROM words_data", "DROP TABLE words_data"]) {
-    t.match(await node.execute([breaking]), [{ kind: "error", code: "sql-error" }], breaking);
-  }
-  t.match(await node.execute(["INSERT INTO words VALUES ('three')"]), [{ kind: "changed" }]);
-  t.match(await node.execute(["INSERT INTO words (words) VALUES ('rebuild')"]), [{ kind: "changed" }]);
-  t.same(await node.rows("SELECT a FROM words ('three')"), [["three"]]);
-  const changes = ["ALTER TABLE words RENAME TO text", "DROP TABLE text"];
-  t.match(await node.execute(changes), [{ kind: "changed" }, { kind: "changed" }]);
-});
+t.test(
+  "apply() refuses to write to the shadow tables of a full-text index, which would stop every node",
+  async (t) => {
+    const node = await createNode(t);
+    await node.execute(["CREATE VIRTUAL TABLE words USING fts5 (a)", "INSERT INTO words VALUES ('one two')"]);
+    for (const breaking of ["DELETE FROM words_data", "DROP TABLE words_data"]) {
+      t.match(await node.execute([breaking]), [{ kind: "error", code: "sql-error" }], breaking);
+    }
+    t.match(await node.execute(["INSERT INTO words VALUES ('three')"]), [{ kind: "changed" }]);
+    t.match(await node.execute(["INSERT INTO words (words) VALUES ('rebuild')"]), [{ kind: "changed" }]);
+    t.same(await node.rows("SELECT a FROM words ('three')"), [["three"]]);
+    const changes = ["ALTER TABLE words RENAME TO text", "DROP TABLE text"];
+    t.match(await node.execute(changes), [{ kind: "changed" }, { kind: "changed" }]);
+  },
+);
 
-t.test("a full-text index that the user has broken is an answer, and no damage", async (t) => {
-  const node = await createNode(t);
-  await node.execute([
-    "CREATE VIRTUAL TABLE words USING fts5 (b, content='t', content_rowid='a')",
-    "INSERT INTO words (words) VALUES ('rebuild')",
-    "DELETE FROM t WHERE a > 50",
-    "INSERT INTO words (words, rowid, b) VALUES ('delete', 7, 'never there')",
-  ]);
-  const check = "INSERT INTO words (words, rank) VALUES ('integrity-check', 1)";
-  t.match(await node.execute([check]), [{ kind: "error", code: "broken-index", message: /rebuild/ }]);
-  const again = await StoreNode.open(await copyOfKilled(t, node));
-  t.same(await again.rows("SELECT count(*) FROM t"), [[50]], "and the next start is none the worse");
-  await again.store.close();
-});
+t.test(
+  "a full-text index that the user has broken returns an error and does not count as damage",
+  async (t) => {
+    const node = await createNode(t);
+    await node.execute([
+      "CREATE VIRTUAL TABLE words USING fts5 (b, content='t', content_rowid='a')",
+      "INSERT INTO words (words) VALUES ('rebuild')",
+      "DELETE FROM t WHERE a > 50",
+      "INSERT INTO words (words, rowid, b) VALUES ('delete', 7, 'never there')",
+    ]);
+    const check = "INSERT INTO words (words, rank) VALUES ('integrity-check', 1)";
+    t.match(await node.execute([check]), [{ kind: "error", code: "broken-index", message: /rebuild/ }]);
+    const again = await StoreNode.open(await copyOfKilled(t, node));
+    t.same(await again.rows("SELECT count(*) FROM t"), [[50]], "and the next start is unaffected");
+    await again.store.close();
+  },
+);
 
-t.test("a damaged page that is met at run time ends the store with store-damaged", async (t) => {
+t.test("hitting a damaged page at run time fails the store with store-damaged", async (t) => {
   for (const [what, meet] of [
     ["query()", (node: StoreNode): Promise<unknown> => node.queryOne("SELECT sum(length(b)) FROM t")],
     ["apply()", (node: StoreNode): Promise<unknown> => node.execute(["UPDATE t SET b = b || 'x'"])],

@@ -13,7 +13,7 @@ import {
   sessionEntry,
 } from "./store-node.ts";
 
-// Every run starts threads, which takes its time on a busy machine.
+// Every run starts threads, which is slow on a busy machine.
 t.setTimeout(IS_LONG ? 1_800_000 : 300_000);
 
 const name = fc.constantFrom("t1", "t2", "t3");
@@ -54,7 +54,7 @@ const anyStatement = fc.oneof(
   name.map((t) => `INSERT OR IGNORE INTO ${t} (a, b) SELECT id, block FROM f_data`),
   fc.constant("NONSENSE"),
 );
-/** Of any of the first sessions, if they are there, and now and then again. */
+/** A command belongs to one of the first sessions, which may not exist, and is sometimes a duplicate. */
 const anySession = fc.option(
   fc.record({ id: fc.integer({ min: 1, max: 4 }), sequence: fc.integer({ min: 1, max: 6 }) }),
 );
@@ -102,13 +102,13 @@ const anyBatches = fc.array(fc.tuple(fc.integer({ min: 1, max: 12 }), fc.constan
   maxLength: 5,
 });
 
-t.test("apply() of any commands is the same for any batches and restarts", async (t) => {
+t.test("apply() gives the same results for any commands, regardless of batches and restarts", async (t) => {
   await fc.assert(
     fc.asyncProperty(
       fc.array(anyEntry, { minLength: 1, maxLength: 40 }),
       anyBatches,
       async (commands, batches) => {
-        // A session at the beginning, or few commands would have one.
+        // Open a session first, or few commands would have one.
         const entries = [sessionEntry, ...commands].map((create, nth) => create(nth + 1));
         const [one, other] = await Promise.all([StoreNode.create(), StoreNode.create()]);
         const expected: CommandResult[] = [];

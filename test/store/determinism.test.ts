@@ -3,10 +3,10 @@ import { IS_LONG } from "../platform/long-form.ts";
 import { applyInBatches, INCIDENTS, type Incident } from "./incidents.ts";
 import { entry, logOf, StoreNode } from "./store-node.ts";
 
-// Every restart starts a thread, which takes its time on a busy machine.
+// Every restart starts a thread, which is slow on a busy machine.
 t.setTimeout(300_000);
 
-/** Everything the issue lists, and every other source of chance, time and memory of the connection known. */
+/** Covers every known source of nondeterminism: randomness, time and connection state. */
 const LOG = logOf(
   [
     "CREATE TABLE t (a, b)",
@@ -29,7 +29,7 @@ const LOG = logOf(
   ["CREATE TABLE big (id INTEGER PRIMARY KEY, x)", "INSERT INTO big VALUES (9223372036854775807, 'last')"],
   "INSERT INTO big (x) VALUES ('at random?')",
   ["INSERT INTO big (x) VALUES ('again?')", "INSERT INTO big VALUES (5, 'chosen')"],
-  // What last_insert_rowid() has seen of a rowid that was refused must not show.
+  // A rejected rowid must not leak through last_insert_rowid().
   [
     "INSERT INTO big (x) VALUES ('at random?')",
     "CREATE TABLE IF NOT EXISTS big (x)",
@@ -57,7 +57,7 @@ const LOG = logOf(
   "INSERT INTO q SELECT p2.* FROM p2 JOIN q USING (b)",
   ["CREATE VIRTUAL TABLE f USING fts5 (words)", "INSERT INTO f VALUES ('one two'), ('two three')"],
   "INSERT INTO f VALUES ('three ' || hex(randomblob(2)))",
-  // A full-text table writes down at a savepoint what it has gathered since the transaction began, and counts it.
+  // At a savepoint, a full-text table flushes what it has buffered since the transaction began, and that counts as changes.
   ["CREATE TABLE counted (a, b)", "INSERT INTO counted SELECT changes(), last_insert_rowid()"],
   "INSERT INTO f VALUES ('five')",
   "INSERT INTO counted SELECT changes(), last_insert_rowid()",
@@ -69,8 +69,8 @@ const LOG = logOf(
     "SELECT rowid, rank FROM f WHERE f MATCH 'three' ORDER BY rank",
     "UPDATE f SET words = 'four' WHERE rowid = 2",
   ],
-  // The statistics of a table that was renamed wait in the file for the next one of its name: the planner of a node
-  // that starts knows them, and joins in another order.
+  // The statistics of a renamed table stay in the file and apply to the next table with that name. A restarted node's planner loads
+  // them, and would join in a different order.
   [
     "CREATE TABLE j1 (a, x)",
     "CREATE INDEX j1a ON j1 (a)",
@@ -103,7 +103,7 @@ t.test("apply() gives the same results and data, however the entries arrive", as
   t.equal(expected.length, LOG.length);
 
   for (const incident of INCIDENTS) {
-    t.test(`one at a time, after some: ${incident}`, async (t) => {
+    t.test(`one at a time, some followed by: ${incident}`, async (t) => {
       const node = await StoreNode.create();
       t.teardown(() => node.remove());
       const results = await applyInBatches(
@@ -119,8 +119,8 @@ t.test("apply() gives the same results and data, however the entries arrive", as
 });
 
 /**
- * Every second entry has each incident after it. The two that start a thread take turns there in `npm test`: what the
- * memory of a connection could change shows after either.
+ * Each incident follows every second entry. In `npm test`, the two incidents that start a thread alternate, because either one
+ * reveals a dependency on connection state.
  */
 function comesAfter(nth: number, incident: Incident): boolean {
   if (IS_LONG || (incident !== "reopen" && incident !== "kill")) return nth % 2 === 0;
@@ -155,11 +155,11 @@ t.test("apply() uses the time and the seed of the entry", async (t) => {
   ]);
   const [[other] = []] = await node.store.apply([entry(3, ["SELECT unixepoch('subsec'), random()"])]);
   t.same(first, same);
-  t.match(first, { values: [[1_700_000_001.234, 8117451300273366607n]] }, "fixed for ever");
+  t.match(first, { values: [[1_700_000_001.234, 8117451300273366607n]] }, "these values must never change");
   t.notSame(first, other);
 });
 
-t.test("apply() takes UTC for local time in any time zone", async (t) => {
+t.test("apply() uses UTC as local time, whatever the time zone of the process", async (t) => {
   const zone = process.env["TZ"];
   process.env["TZ"] = "Asia/Kolkata";
   t.teardown(() => {
@@ -168,7 +168,7 @@ t.test("apply() takes UTC for local time in any time zone", async (t) => {
   });
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  t.not(new Date(0).getHours(), 0, "the process is elsewhere");
+  t.not(new Date(0).getHours(), 0, "the process is not in UTC");
   t.match(
     await node.executeOne(
       "SELECT datetime('now', 'localtime') = datetime('now'), datetime(0, 'unixepoch', 'utc')",

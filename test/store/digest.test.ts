@@ -35,7 +35,7 @@ t.test("format 1: Store.digest", async (t) => {
   t.equal(await digestOf(LOG), "5 be1548d9639774786f822fa590652c64fc60846e13a7bfa6fe19b9265901ef08");
 });
 
-t.test("Store.digest tells every difference in what was answered", async (t) => {
+t.test("Store.digest reflects every difference in the results", async (t) => {
   const withChanged = (changed: StoreEntry) =>
     LOG.map((each) => (each.index === changed.index ? changed : each));
   const variants = [
@@ -64,7 +64,7 @@ t.test("Store.configuration is the newest that was applied", async (t) => {
   }
 });
 
-t.test("Store.lastTimeMs is that of the newest command, also when the log has none any more", async (t) => {
+t.test("Store.lastTimeMs is the time of the newest command, even if the log no longer has it", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   t.equal(node.store.lastTimeMs, 0);

@@ -14,7 +14,7 @@ import {
   statement,
 } from "./store-node.ts";
 
-// Every restart starts a thread, which takes its time on a busy machine.
+// Every restart starts a thread, which is slow on a busy machine.
 t.setTimeout(300_000);
 
 const MIB = 1024 * 1024;
@@ -30,7 +30,7 @@ t.test("dryRun() of an endless write", async (t) => {
   t.teardown(() => node.remove());
   await node.execute(["CREATE TABLE t (a)"]);
 
-  t.test("is too-expensive, and every apply() before and after is there once", async (t) => {
+  t.test("fails with too-expensive, and every apply() before and after takes effect once", async (t) => {
     const applied = [2, 3].map((index) =>
       node.store.apply([entry(index, [`INSERT INTO t VALUES (${index})`])]),
     );
@@ -47,12 +47,12 @@ t.test("dryRun() of an endless write", async (t) => {
       [1, 2, 3, 4].map((lastInsertId) => ({ lastInsertId })),
     );
     await dryRunResult;
-    t.same(await other, [[4]], "a query that waited behind it is answered");
+    t.same(await other, [[4]], "a query that was queued after it is answered");
     t.same(await node.rows("SELECT a FROM t"), [[2], [3], [4], [5]]);
     t.same(node.store.applied, { index: 5, term: 1 });
   });
 
-  t.test("is found in any statement of a command, whatever the ones before it do", async (t) => {
+  t.test("is detected in any statement of a command, whatever the earlier ones do", async (t) => {
     await node.execute([
       "CREATE TABLE full (id INTEGER PRIMARY KEY AUTOINCREMENT, b)",
       "INSERT INTO full VALUES (9223372036854775807, 0)",
@@ -71,7 +71,7 @@ t.test("dryRun() of an endless write", async (t) => {
     await t.resolves(node.dryRun(inTransaction, { transaction: true }), "ends at its first error");
   });
 
-  t.test("is found with the time of the command", async (t) => {
+  t.test("is detected using the command's timestamp", async (t) => {
     const atZero = statement(
       "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c WHERE unixepoch('now') = 0) SELECT count(*) FROM c",
     );
@@ -80,7 +80,7 @@ t.test("dryRun() of an endless write", async (t) => {
     await t.resolves(node.dryRun([atZero], { timeMs: 1_000 }));
   });
 
-  t.test("that takes too much memory takes only itself along", async (t) => {
+  t.test("that uses too much memory affects nothing else", async (t) => {
     const greedy = statement(
       "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 40) SELECT count(DISTINCT randomblob(x + 9000000)) FROM c",
     );
@@ -91,7 +91,7 @@ t.test("dryRun() of an endless write", async (t) => {
     t.same(await node.rows("SELECT count(*) FROM t"), [[4]]);
   });
 
-  t.test("that cannot begin in time is store-busy", async (t) => {
+  t.test("that cannot start in time fails with store-busy", async (t) => {
     const slow = node.execute([
       "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 400000) SELECT x FROM c",
     ]);
@@ -156,7 +156,7 @@ t.test("dryRun() leaves no trace", async (t) => {
     t.same(await node.dump(), before);
   }
   t.ok(node.store.schema.plainTables.has("p"));
-  t.notOk(node.store.schema.plainTables.has("u"), "the table was never there");
+  t.notOk(node.store.schema.plainTables.has("u"), "the table never existed");
   for (const sql of after) {
     await node.dryRun(write(sql));
     const result = await node.execute([sql]);
@@ -274,10 +274,10 @@ t.test("dryRun() of expressions that cost far more than their text", async (t) =
     code: "query-failed",
     message: /out of memory/,
   });
-  t.same(await node.rows("SELECT count(*) FROM t"), [[0]], "the store goes on");
+  t.same(await node.rows("SELECT count(*) FROM t"), [[0]], "the store still works");
 });
 
-t.test("dryRun() ends what writes more than it may, and the store goes on as if it never was", async (t) => {
+t.test("dryRun() aborts a write that exceeds its size limit, and leaves the store unaffected", async (t) => {
   const store = await StoreNode.create();
   t.teardown(() => store.remove());
   await store.execute([
@@ -305,35 +305,38 @@ t.test("dryRun() ends what writes more than it may, and the store goes on as if 
   t.match(await store.queryOne("PRAGMA integrity_check"), { values: [["ok"]] });
 });
 
-t.test("dryRun() counts what is rewritten again and again", async (t) => {
+t.test("dryRun() counts data that is rewritten repeatedly", async (t) => {
   const store = await StoreNode.create();
   t.teardown(() => store.remove());
   await store.execute([
     "CREATE TABLE t (id INTEGER PRIMARY KEY, b, n)",
     "INSERT INTO t VALUES (1, zeroblob(16000000), 0)",
   ]);
-  // Of the same length it would be changed where it stands.
+  // Vary the length, because a value of the same length would be updated in place.
   const rows = Array.from({ length: 2000 }, (_, nth) => `(1, 0, '${"x".repeat(nth % 2)}')`).join(",");
   const upsert = statement(`INSERT INTO t VALUES ${rows} ON CONFLICT (id) DO UPDATE SET n = excluded.n`);
   await t.rejects(store.dryRun([upsert]), { code: "too-expensive", message: /64 MiB/ });
 });
 
-t.test("apply() commits what has spilled much, and keeps the write-ahead log short", async (t) => {
-  const store = await StoreNode.create();
-  t.teardown(() => store.remove());
-  await store.execute(["CREATE TABLE t (b)"]);
-  const large = Array.from({ length: 60 }, (_, nth) =>
-    entry(nth + 2, ["INSERT INTO t VALUES (zeroblob(8000000))"]),
-  );
-  let longest = 0;
-  for (const each of large) {
-    await store.store.apply([each]);
-    longest = Math.max(longest, (await stat(join(store.directory, "app.db-wal"))).size);
-  }
-  t.ok(longest < 48 * MIB, `${longest} bytes`);
-});
+t.test(
+  "apply() commits a transaction that has spilled a lot, and keeps the write-ahead log short",
+  async (t) => {
+    const store = await StoreNode.create();
+    t.teardown(() => store.remove());
+    await store.execute(["CREATE TABLE t (b)"]);
+    const large = Array.from({ length: 60 }, (_, nth) =>
+      entry(nth + 2, ["INSERT INTO t VALUES (zeroblob(8000000))"]),
+    );
+    let longest = 0;
+    for (const each of large) {
+      await store.store.apply([each]);
+      longest = Math.max(longest, (await stat(join(store.directory, "app.db-wal"))).size);
+    }
+    t.ok(longest < 48 * MIB, `${longest} bytes`);
+  },
+);
 
-t.test("a CREATE or DROP that does nothing does not have the schema read again", async (t) => {
+t.test("a CREATE or DROP that does nothing does not reload the schema", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   let index = 0;

@@ -3,9 +3,10 @@ import { join } from "node:path";
 import { workerData } from "node:worker_threads";
 
 /**
- * The store's worker on a disk that fails on command: SQLite's files go through these functions. `faults` in the data
- * directory names the calls that fail now, with their error ("writeSync ENOSPC"), or "exit" to end the thread at the
- * next call, or "hang" to have it wait in the system for a writer of the pipe `pipe`: until then nothing can end it. Every sync is written down in `syncs`, and every start in `starts`.
+ * A store worker whose disk fails on demand: SQLite's file access goes through these functions. The file `faults` in the data
+ * directory lists the calls that currently fail, with their error ("writeSync ENOSPC"). "exit" ends the thread at the next call.
+ * "hang" blocks it in a system call, where it cannot be terminated, until the pipe `pipe` gets a writer. Every sync is recorded in
+ * `syncs`, and every start in `starts`.
  */
 const directory: string = workerData.directory;
 const { readlinkSync, existsSync, readFileSync, appendFileSync, openSync, closeSync } = fs;
@@ -20,7 +21,7 @@ function failIfTold(call: string): void {
   if (told === call) throw Object.assign(new Error(`${code}: told to fail`), { code });
 }
 
-/** By the system's own calls: `readFileSync` reads a pipe through `fs.readSync`, which is told to fail here, and would wait again. */
+/** Uses the original calls: `readFileSync` would read the pipe through the patched `fs.readSync`, and hang again. */
 function waitForWriter(pipe: string): void {
   const fd = openSync(pipe, "r");
   readSync(fd, Buffer.alloc(1), 0, 1, null);

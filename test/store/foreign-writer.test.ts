@@ -17,7 +17,7 @@ const SCHEMA = ["CREATE TABLE IF NOT EXISTS t (a INTEGER PRIMARY KEY, b BLOB)"];
 const wasm = await loadSqliteWasm();
 const internals = findEngineInternals(wasm);
 
-/** A directory of its own with a database that has been checkpointed, which an agent has open. */
+/** A temporary directory with a checkpointed database that an agent has open. */
 class Box {
   readonly directory: string;
   readonly path: string;
@@ -38,7 +38,7 @@ class Box {
     return box;
   }
 
-  /** One more commit, over all pages; it stays in the write-ahead log. */
+  /** Commits a change to all pages, which stays in the write-ahead log. */
   put(text: string): void {
     const index = this.file.committed.index + 1;
     this.file.begin();
@@ -57,7 +57,7 @@ class Box {
     this.file.close();
   }
 
-  /** Where its files are as a process leaves them that is killed now. */
+  /** Copies the files as a kill would leave them right now, and returns the directory of the copy. */
   leftByKill(t: Test): string {
     return copyFiles(t, this.directory);
   }
@@ -84,7 +84,7 @@ function scrub(file: DatabaseFile): void {
   for (let page: number | null = 1; page !== null; ) page = file.pages.scrub(page).next;
 }
 
-/** Everything that looks at pages. */
+/** Runs every page check and returns the findings. */
 function findings(file: DatabaseFile): readonly string[] {
   scrub(file);
   file.checkpoint();
@@ -95,7 +95,7 @@ function findings(file: DatabaseFile): readonly string[] {
 const LOOK =
   "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('SELECT count(*) FROM t').fetchone()";
 
-/** What a technician does. */
+/** Opens the database with another program, as a technician might. */
 function look(path: string): void {
   execFileSync("python3", ["-c", `${LOOK}; c.close()`, path]);
 }
@@ -105,7 +105,7 @@ function lookAndBeKilled(path: string): void {
   if (signal !== "SIGKILL") throw new Error("python3 did not get as far as to be killed");
 }
 
-/** It is sound, somebody else wrote it, and what changes by itself from now on is found. */
+/** Checks that the database is accepted as intact but written by another program, and that later corruption is still detected. */
 function isTakenAsForeign(t: Test, path: string): void {
   const file = open(path);
   t.match(findings(file), [MADE_ANEW], "one line says so");
@@ -120,7 +120,7 @@ function isTakenAsForeign(t: Test, path: string): void {
   flipped.close();
 }
 
-/** The B-tree stays sound. */
+/** Flips a bit in a row, leaving the B-tree valid. */
 function flipInRow(path: string): void {
   const bytes = fs.readFileSync(path);
   const at = bytes.lastIndexOf(" 42 ");
@@ -128,29 +128,32 @@ function flipInRow(path: string): void {
   fs.writeFileSync(path, bytes);
 }
 
-t.test("another program looks into a database whose agent was cut off", async (t) => {
+t.test("another program opens a database whose agent crashed", async (t) => {
   const box = Box.create(t);
   box.put("second");
   const path = box.leftByKill(t);
   look(path);
-  t.notOk(fs.existsSync(`${path}-wal`), "it has moved the write-ahead log");
+  t.notOk(fs.existsSync(`${path}-wal`), "it has checkpointed the write-ahead log");
   isTakenAsForeign(t, path);
 });
 
-t.test("another program looks when the agent was cut off before its first checkpoint", async (t) => {
-  const box = Box.create(t);
-  box.restart();
-  const path = box.leftByKill(t);
-  look(path);
-  isTakenAsForeign(t, path);
-});
+t.test(
+  "another program opens the database after the agent crashed before its first checkpoint",
+  async (t) => {
+    const box = Box.create(t);
+    box.restart();
+    const path = box.leftByKill(t);
+    look(path);
+    isTakenAsForeign(t, path);
+  },
+);
 
-t.test("another program is cut off itself", async (t) => {
+t.test("the other program crashes too", async (t) => {
   const box = Box.create(t);
   box.put("second");
   const path = box.leftByKill(t);
   lookAndBeKilled(path);
-  // So far it had got with moving the log: half of a page.
+  // Its checkpoint had only written half a page.
   const wal = fs.readFileSync(`${path}-wal`);
   const page = wal.readUInt32BE(32);
   const file = fs.openSync(path, "r+");
@@ -159,7 +162,7 @@ t.test("another program is cut off itself", async (t) => {
   isTakenAsForeign(t, path);
 });
 
-t.test("another program looks into a database whose agent was stopped: nobody need know", async (t) => {
+t.test("another program opens a database whose agent stopped cleanly: nothing is reported", async (t) => {
   const box = Box.create(t);
   box.stop();
   look(box.path);
@@ -167,29 +170,32 @@ t.test("another program looks into a database whose agent was stopped: nobody ne
   t.strictSame(findings(box.file), []);
 });
 
-t.test("another program looks into a database that an agent has open", async (t) => {
+t.test("another program opens a database that an agent has open", async (t) => {
   const box = Box.create(t);
   box.put("second");
   look(box.path);
   box.put("third");
   t.match(findings(box.file), [MADE_ANEW]);
   box.put("fourth");
-  t.strictSame(findings(box.file), [], "it is said once");
+  t.strictSame(findings(box.file), [], "it is reported once");
   box.stop();
   box.file = open(box.path);
   t.notMatch(findings(box.file), [/damage/]);
 });
 
-t.test("a database was taken away without its sums: the next one begins with none", async (t) => {
-  const box = Box.create(t);
-  box.stop();
-  fs.rmSync(box.path);
-  box.file = open(box.path);
-  box.put("another");
-  t.strictSame(findings(box.file), []);
-});
+t.test(
+  "if a database is removed but its checksums are not, the next database starts without them",
+  async (t) => {
+    const box = Box.create(t);
+    box.stop();
+    fs.rmSync(box.path);
+    box.file = open(box.path);
+    box.put("another");
+    t.strictSame(findings(box.file), []);
+  },
+);
 
-t.test("what somebody else has written is checked before it is served", async (t) => {
+t.test("data written by another program is checked before it is served", async (t) => {
   const box = Box.create(t);
   box.put("second");
   const path = box.leftByKill(t);

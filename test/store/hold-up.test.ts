@@ -4,20 +4,23 @@ import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { HoldUpAllowance } from "../../agent/store/worker/call-timeouts.ts";
 import { entry, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
 
-t.test("queries may hold up writes for a second at once, and a share of the time", async (t) => {
-  const allowance = new HoldUpAllowance(5_000);
-  t.equal(allowance.leftMs(5_000), WRITE_WAIT_MS_MAX);
-  allowance.take(WRITE_WAIT_MS_MAX - HOLD_UP_MS_MIN, 5_000);
-  t.equal(allowance.pauseMs(5_000), 0);
-  allowance.take(WRITE_WAIT_MS_MAX, 5_000);
-  t.equal(allowance.leftMs(5_000), 0, "it never owes anything");
-  t.equal(allowance.pauseMs(5_000), HOLD_UP_MS_MIN / HOLD_UP_SHARE);
-  t.equal(allowance.leftMs(6_000), 1_000 * HOLD_UP_SHARE);
-  t.equal(allowance.pauseMs(5_000 + HOLD_UP_MS_MIN / HOLD_UP_SHARE), 0);
-  t.equal(allowance.leftMs(1e9), WRITE_WAIT_MS_MAX);
-});
+t.test(
+  "queries may block writes for one second at a time, and for a limited share of the time",
+  async (t) => {
+    const allowance = new HoldUpAllowance(5_000);
+    t.equal(allowance.leftMs(5_000), WRITE_WAIT_MS_MAX);
+    allowance.take(WRITE_WAIT_MS_MAX - HOLD_UP_MS_MIN, 5_000);
+    t.equal(allowance.pauseMs(5_000), 0);
+    allowance.take(WRITE_WAIT_MS_MAX, 5_000);
+    t.equal(allowance.leftMs(5_000), 0, "the allowance never goes negative");
+    t.equal(allowance.pauseMs(5_000), HOLD_UP_MS_MIN / HOLD_UP_SHARE);
+    t.equal(allowance.leftMs(6_000), 1_000 * HOLD_UP_SHARE);
+    t.equal(allowance.pauseMs(5_000 + HOLD_UP_MS_MIN / HOLD_UP_SHARE), 0);
+    t.equal(allowance.leftMs(1e9), WRITE_WAIT_MS_MAX);
+  },
+);
 
-t.test("who asks one endless query after the other holds up writes less each time", async (t) => {
+t.test("a series of endless queries blocks writes for less time with each query", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   const { store } = node;

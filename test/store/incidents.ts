@@ -46,7 +46,7 @@ async function dryRun(node: StoreNode, next: readonly StoreEntry[]): Promise<voi
   }
 }
 
-/** A query at its deadline takes its thread along, with all that SQLite has not committed. */
+/** A query that hits its deadline kills the worker, along with everything that SQLite has not committed. */
 export async function killWorker(node: StoreNode): Promise<void> {
   try {
     await node.store.query(planQuery([ENDLESS]), { timeoutMs: 1 });

@@ -7,13 +7,13 @@ import { interceptedDirectory } from "../platform/intercepted-directory.ts";
 import type { DiskOperation } from "../platform/memory-directory.ts";
 
 /**
- * Installs the snapshot in argv[3] (its files and `manifest.json`) into the store in argv[2], and kills this process
- * before call number argv[4] that changes the disk. Says how many calls there were if it gets to the end.
+ * Installs the snapshot in argv[3] (its files and `manifest.json`) into the store in argv[2]. Kills this process just before the
+ * argv[4]-th call that changes the disk. Prints the number of calls if it finishes.
  */
 const [, , directory = "", snapshot = "", killAt = ""] = process.argv;
 let calls = 0;
 
-/** What another process would see. */
+/** The operations whose effect another process can see. */
 const CHANGING: ReadonlySet<DiskOperation> = new Set(["open", "write", "rename", "remove", "sync-directory"]);
 
 const killing = interceptedDirectory(await NodeDirectory.open(directory), (operation) => {

@@ -44,7 +44,7 @@ async function createOld(): Promise<MemoryDirectory> {
   return directory;
 }
 
-/** What the next start would open: all of the one, or all of the other. */
+/** Which databases the next start would open. They must be all old or all new. */
 async function stateOf(directory: MemoryDirectory): Promise<"old" | "new" | "mixed"> {
   const names = await directory.list();
   const found = await Promise.all(
@@ -60,7 +60,7 @@ async function stateOf(directory: MemoryDirectory): Promise<"old" | "new" | "mix
   return found.every((state) => state === found[0]) ? (found[0] ?? "mixed") : "mixed";
 }
 
-/** The databases are no real ones, so all that arrive are sound. */
+/** The databases are fakes, so every received one passes the check. */
 function createInstaller(directory: MemoryDirectory): SnapshotInstaller {
   return new SnapshotInstaller({
     directory,
@@ -90,7 +90,7 @@ function receiveAndInstall(directory: MemoryDirectory): Promise<void> {
   return receiveInto(createInstaller(directory));
 }
 
-/** Lets `run` go on up to its call `number`, which halts; false if it has no such call. */
+/** Runs `run` until its call `number`, which halts. Returns false if it makes fewer calls. */
 async function haltAt(
   directory: MemoryDirectory,
   number: number,
@@ -110,7 +110,7 @@ async function haltAt(
   return isHalted;
 }
 
-/** The disks that a process may leave which ends in any way at any call of `run`. */
+/** Yields every disk state that any kind of crash at any call of `run` can leave. */
 async function* crashes(
   create: () => Promise<MemoryDirectory>,
   run: (directory: MemoryDirectory) => Promise<unknown>,
@@ -125,7 +125,7 @@ async function* crashes(
   }
 }
 
-/** The result of the next start. */
+/** Recovers as the next start would, and checks that the state is entirely old or entirely new. */
 async function requireWhole(t: Test, directory: MemoryDirectory, how: string): Promise<"old" | "new"> {
   const pending = await recoverInstall(directory);
   const state = await stateOf(directory);
@@ -138,23 +138,20 @@ async function requireWhole(t: Test, directory: MemoryDirectory, how: string): P
   return state === "new" ? "new" : "old";
 }
 
-t.test(
-  "a process that ends at any call of an installation leaves the old state or the new one",
-  async (t) => {
-    const seen = { old: 0, new: 0 };
-    for await (const { directory, how } of crashes(createOld, receiveAndInstall)) {
-      seen[await requireWhole(t, directory, how)] += 1;
-    }
-    t.ok(seen.old > 100 && seen.new > 100, JSON.stringify(seen));
-  },
-);
+t.test("a crash at any call of an installation leaves either the old state or the new one", async (t) => {
+  const seen = { old: 0, new: 0 };
+  for await (const { directory, how } of crashes(createOld, receiveAndInstall)) {
+    seen[await requireWhole(t, directory, how)] += 1;
+  }
+  t.ok(seen.old > 100 && seen.new > 100, JSON.stringify(seen));
+});
 
-t.test("a process that ends at any call of the recovery leaves it to the next one", async (t) => {
+t.test("after a crash at any call of the recovery, the next start recovers", async (t) => {
   const cut: MemoryDirectory[] = [];
   const staged = await createOld();
   for (const name of SNAPSHOT_FILES) await put(staged, stagedName(name), NEW.get(name) ?? Buffer.alloc(0));
   await staged.sync();
-  // One disk for each call of the swap, as the power cut that loses least leaves it.
+  // Take one disk for each call of the swap, in the state after the least destructive power cut.
   for (let number = 1; ; number += 1) {
     const directory = staged.copy();
     if (!(await haltAt(directory, number, () => installStaged(directory, POSITION)))) break;
@@ -197,18 +194,18 @@ t.test("a disk error at any call", async (t) => {
       outcomes.add(`${state} ${error instanceof Error && "code" in error ? error.code : error}`);
     }
     t.ok(outcomes.has("old snapshot-failed"), [...outcomes].join(", "));
-    t.ok(outcomes.has(`new ${code}`), "after the commit point it is the store that fails");
+    t.ok(outcomes.has(`new ${code}`), "after the commit point, the store fails");
   }
 });
 
-t.test("finishInstall() never takes away the marker of the next installation", async (t) => {
+t.test("finishInstall() never removes the marker of the next installation", async (t) => {
   for (let number = 1; number <= 3; number += 1) {
     const directory = await createOld();
     const installer = createInstaller(directory);
     await receiveInto(installer);
     const receiver = await installer.receive(MANIFEST);
     await writeAll(receiver);
-    // Its call `number` is held up until the second snapshot is installed, or waits for it.
+    // Block its call `number` until the second snapshot is installed or is waiting for it.
     let calls = 0;
     let release: (verdict: undefined) => void = () => undefined;
     const held = new Promise<undefined>((resolve) => {

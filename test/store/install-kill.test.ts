@@ -10,14 +10,14 @@ import { readSnapshot } from "./copy-snapshot.ts";
 import { entry, StoreNode } from "./store-node.ts";
 
 const script = fileURLToPath(new URL("./install-child.js", import.meta.url));
-/** `install-crash.test.ts` goes through every call; in `npm test` each fourth one stands for its neighbours here. */
+/** `install-crash.test.ts` covers every call, so `npm test` only samples every fourth one here. */
 const STEP = IS_LONG ? 1 : 4;
 
 const insert = (index: number) => entry(index, [`INSERT INTO t VALUES (${index}, hex(randomblob(300)))`]);
 const log = [entry(1, ["CREATE TABLE t (a, b)"]), ...Array.from({ length: 60 }, (_, nth) => insert(nth + 2))];
 
 t.test(
-  "install() killed anywhere leaves databases that go on from the old state or the new one",
+  "install() killed at any point leaves databases that continue from the old state or the new one",
   async (t) => {
     const root = await mkdtemp(join(tmpdir(), "trivet-install-"));
     t.teardown(() => rm(root, { recursive: true }));
@@ -63,7 +63,7 @@ t.test(
       if (applied.index < 50) t.ok(applied.index <= 10, `the old state at ${applied.index}`);
       if (applied.index < 50) t.equal(pendingInstall, null);
       await node.store.apply(log.slice(applied.index));
-      t.same(await node.dump(), expected, `killed at ${killAt}: went on from ${applied.index}`);
+      t.same(await node.dump(), expected, `killed at ${killAt}: continued from ${applied.index}`);
       await node.remove();
     }
     t.ok(outcomes.has(50) && outcomes.size > 1, [...outcomes].join(" "));

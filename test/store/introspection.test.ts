@@ -13,7 +13,7 @@ const SCHEMA = [
   "ANALYZE",
 ];
 
-/** What tools ask when they look at a database. */
+/** The queries that tools use to inspect a database. */
 const ASKED = [
   "SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name",
   "SELECT count(*) FROM sqlite_schema",
@@ -58,7 +58,7 @@ const ASKED = [
   "PRAGMA main.index_list('sqlite_schema')",
 ];
 
-/** Settings that most programs send when they connect, with what SQLite answers where it is not in force. */
+/** Settings that most programs send when they connect, each with SQLite's response when the setting has no effect. */
 const TAKEN = [
   "PRAGMA read_uncommitted = 0",
   "PRAGMA synchronous = OFF",
@@ -74,7 +74,7 @@ const TAKEN = [
   "PRAGMA shrink_memory",
 ];
 
-t.test("introspection is answered as SQLite does", async (t) => {
+t.test("introspection queries return what SQLite returns", async (t) => {
   const node = await StoreNode.create();
   const plain = new sqlite.Database();
   t.teardown(async () => {
@@ -122,17 +122,14 @@ t.test("introspection is answered as SQLite does", async (t) => {
   t.strictSame(await node.rows("PRAGMA synchronous"), [[1]], "nothing of that had an effect");
 });
 
-t.test(
-  "a query of the schema may be in the log, where a leader of any version checks it again",
-  async (t) => {
-    for (const sql of [
-      "SELECT name FROM sqlite_schema",
-      "PRAGMA table_list",
-      "SELECT * FROM pragma_table_list",
-    ]) {
-      const check = checkStatement(sql);
-      t.match(check, { ok: true, isNodeSpecific: false });
-      t.match(check.ok && checkStatement(check.sql), { ok: true, isNodeSpecific: false, isReadOnly: true });
-    }
-  },
-);
+t.test("a schema query may be in the log, where a leader of any version checks it again", async (t) => {
+  for (const sql of [
+    "SELECT name FROM sqlite_schema",
+    "PRAGMA table_list",
+    "SELECT * FROM pragma_table_list",
+  ]) {
+    const check = checkStatement(sql);
+    t.match(check, { ok: true, isNodeSpecific: false });
+    t.match(check.ok && checkStatement(check.sql), { ok: true, isNodeSpecific: false, isReadOnly: true });
+  }
+});

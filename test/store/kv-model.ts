@@ -27,14 +27,14 @@ import {
 } from "../../agent/store/data/kv-messages.ts";
 
 /**
- * The key space of etcd's clients as a pure function: a state and a request give the next state and an answer. It keeps all keys of every
- * revision, and has no limits. `kv.test.ts` compares the real store with it. The simulator runs it in place of that store, and the
- * linearizability checker judges histories by it.
+ * A model of the etcd key space as a pure function: a state and a request give the next state and a response. It keeps all keys of
+ * every revision, and has no limits. `kv.test.ts` compares the real store with it. The simulator runs it in place of that store, and
+ * the linearizability checker checks histories against it.
  */
 
 export interface KvInput {
   readonly method: KvMethod | "range";
-  /** Protobuf, as are the answers. */
+  /** Encoded as protobuf, like the responses. */
   readonly request: Uint8Array;
 }
 
@@ -60,15 +60,15 @@ export interface ModelLease extends Required<Omit<KvLease, "keys">> {
   readonly id: number;
 }
 
-/** Never changed, and fit for JSON. */
+/** Immutable, and serializable as JSON. */
 export interface KvState {
   readonly revision: number;
   readonly compactedRevision: number;
-  /** In the order of their keys. */
+  /** Sorted by key. */
   readonly rows: readonly Row[];
   /** The rows of the earlier revisions that are not compacted, oldest first. */
   readonly past: readonly (readonly Row[])[];
-  /** From `compactedRevision` on. */
+  /** The events since `compactedRevision`. */
   readonly events: readonly ModelEvent[];
   readonly leases: readonly ModelLease[];
 }
@@ -102,7 +102,7 @@ export function stepKv(before: KvState, input: KvInput, timeMs = 0): KvStep {
   }
 }
 
-/** One request. */
+/** The execution of one request. */
 class Run {
   state: KvState;
   readonly events: ModelEvent[] = [];
@@ -192,7 +192,7 @@ class Run {
     return { deleted: rows.length, prevKvs: request.prevKv ? rows.map(keyValueOf) : [] };
   }
 
-  /** An inner transaction, too, compares with the state before the whole request. */
+  /** A nested transaction also compares against the state before the whole request. */
   #txn({ compare, success, failure }: TxnRequest): Omit<TxnResponse, "header"> {
     const succeeded = compare.every((each) => holds(each, within(each, this.#before.rows)));
     const headed = <T>(response: T) => ({ ...response, header: { revision: this.state.revision } });
@@ -293,7 +293,7 @@ export function isSameOutput(one: KvOutput, other: KvOutput): boolean {
   return one.revision === other.revision && Buffer.compare(one.answer, other.answer) === 0;
 }
 
-/** Equal if the events are the same and their revisions come in the same order. The keys of one revision may come in any order. */
+/** Two results are equal if they have the same events in the same revision order. The keys within a revision may be in any order. */
 export function describeEvents(events: readonly ModelEvent[]): string {
   const lines = events.map(
     ({ revision, key, before, after }) =>

@@ -18,7 +18,7 @@ import {
 import type { SimRandom } from "../sim/model/sim-random.ts";
 import { bytesOf, type KvInput, type KvOutput } from "./kv-model.ts";
 
-/** In their order. One is the prefix of another, and one is not UTF-8. */
+/** The keys are sorted. One is a prefix of another, and one is not valid UTF-8. */
 const KEYS = ["a", "a/1", "b", "c", "\xff"];
 const NO_BYTES = new Uint8Array(0);
 export const NO_OPERATION: RequestOp = { range: null, put: null, deleteRange: null, txn: null };
@@ -31,17 +31,17 @@ export function drawKeyRange(random: SimRandom): KeyRange {
   return { key: bytesOf(key), rangeEnd: bytesOf(random.pick(ends)) };
 }
 
-/** Draws valid requests of all kinds on a few keys. The clients of a test share one, so that no value and no lease id comes twice. */
+/** Generates random valid requests of all kinds on a few keys. A test's clients share one instance, so values and lease IDs are unique. */
 export class KvRequests {
   readonly #random: SimRandom;
   readonly #ttlMax: number;
-  /** The newest that any answer had. */
+  /** The newest revision in any response. */
   #revision = 1;
-  /** Their grants were answered. They may have ended since. */
+  /** The leases that were granted. They may have ended since. */
   #leases: readonly number[] = [];
   #serial = 0;
 
-  /** `ttlMax` in seconds. */
+  /** `ttlMax` is in seconds. */
   constructor(random: SimRandom, ttlMax: number) {
     this.#random = random;
     this.#ttlMax = ttlMax;
@@ -108,7 +108,7 @@ export class KvRequests {
     return { ...range, prevKv: this.#random.isTrue(0.5) };
   }
 
-  /** It writes only these keys, each at most once. */
+  /** A transaction that writes only `keys`, each at most once. */
   #txn(keys: readonly string[]): TxnRequest {
     const random = this.#random;
     const branch = () => keys.filter(() => random.isTrue(2 / keys.length)).map((key) => this.#operation(key));
@@ -147,7 +147,7 @@ export class KvRequests {
     return this.#random.isTrue(rate) ? this.#recentRevision() : 0;
   }
 
-  /** It may be compacted, or in the future. */
+  /** The revision may be compacted, or in the future. */
   #recentRevision(): number {
     return Math.max(1, this.#revision + 2 - Math.floor(this.#random.magnitude(1, 40)));
   }

@@ -75,7 +75,7 @@ function inShort({ key, value, modRevision, createRevision, version }: KeyValue)
   return `${textOf(key)}=${textOf(value)} @${modRevision} from ${createRevision}, version ${version}`;
 }
 
-t.test("the store answers as the model does, and tells of the same changes", async (t) => {
+t.test("the store returns the same responses and changes as the model", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   const random = new SimRandom(7);
@@ -163,17 +163,17 @@ t.test("a transaction does all of one branch, or nothing", async (t) => {
   t.strictSame([succeeded, lost.revision, responses[0]?.range?.kvs.length], [false, 2, 2]);
   const endless = { ...NO_OPERATION, range: { ...read.range, limit: 2n ** 63n - 1n } };
   t.match(await write(node, "txn", txn([], [endless])), { kind: "kv", revision: 2 }, "any limit will do");
-  // The second write fails, after the first was done.
+  // The second write fails after the first has been applied.
   const failed = await write(node, "txn", txn([], [putOf("a", "3"), putOf("c", "1", 99)]));
   t.match(failed, { kind: "error", code: "kv-lease-not-found" });
   t.strictSame((await range(node, ALL)).kvs.map(inShort), [
     "a=1 @2 from 2, version 1",
     "b=1 @2 from 2, version 1",
   ]);
-  t.match(await put(node, "d", "1"), { revision: 3 }, "no revision is left out");
+  t.match(await put(node, "d", "1"), { revision: 3 }, "no revision is skipped");
 });
 
-t.test("no number in a request stops a node", async (t) => {
+t.test("no number in a request can crash a node", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   const random = new SimRandom(11);
@@ -219,7 +219,7 @@ t.test("no number in a request stops a node", async (t) => {
   );
 });
 
-t.test("what cannot be in a request is refused before it enters the log", async (t) => {
+t.test("an invalid request is rejected before it enters the log", async (t) => {
   const codeOf = (method: KvMethod, request: Uint8Array): string | null => {
     try {
       checkKvRequest(method, request);
@@ -259,28 +259,31 @@ t.test("what cannot be in a request is refused before it enters the log", async 
   );
 });
 
-t.test("a lease takes its keys along, some at a time, and the revisions survive all of them", async (t) => {
-  const node = await StoreNode.create();
-  t.teardown(() => node.remove());
-  await grant(node, 7);
-  t.match(await grant(node, 7), {
-    code: "kv-lease-exists",
-  });
-  for (let nth = 0; nth < 600; nth++) await put(node, `k${nth}`, "x", 7);
-  const left = async (): Promise<unknown> => (await range(node, { ...ALL, countOnly: true })).count;
-  t.ok(node.store.kv.leaseEndMs !== null);
-  await expire(node);
-  t.equal(await left(), 100);
-  await expire(node);
-  t.strictSame([await left(), node.store.kv.leaseEndMs], [0, null]);
-  const { revision } = node.store.kv;
-  // Nothing in the tables tells of the revision any more.
-  await write(node, "compact", COMPACTION_REQUEST.encode({ revision }));
-  for (let nth = 0; nth < 3; nth++) await expire(node);
-  await node.reopen();
-  t.equal(node.store.kv.revision, revision);
-  t.match(await put(node, "a", "1"), { revision: revision + 1 });
-});
+t.test(
+  "an ended lease deletes its keys in batches, and the revision survives when all are gone",
+  async (t) => {
+    const node = await StoreNode.create();
+    t.teardown(() => node.remove());
+    await grant(node, 7);
+    t.match(await grant(node, 7), {
+      code: "kv-lease-exists",
+    });
+    for (let nth = 0; nth < 600; nth++) await put(node, `k${nth}`, "x", 7);
+    const left = async (): Promise<unknown> => (await range(node, { ...ALL, countOnly: true })).count;
+    t.ok(node.store.kv.leaseEndMs !== null);
+    await expire(node);
+    t.equal(await left(), 100);
+    await expire(node);
+    t.strictSame([await left(), node.store.kv.leaseEndMs], [0, null]);
+    const { revision } = node.store.kv;
+    // After this, no row in the tables carries the revision.
+    await write(node, "compact", COMPACTION_REQUEST.encode({ revision }));
+    for (let nth = 0; nth < 3; nth++) await expire(node);
+    await node.reopen();
+    t.equal(node.store.kv.revision, revision);
+    t.match(await put(node, "a", "1"), { revision: revision + 1 });
+  },
+);
 
 t.test(
   "more than 64 MiB: old pages are read, a transaction cannot read it all, and its lease ends",
@@ -332,7 +335,7 @@ t.test("no request makes SQLite sort more values than a query has memory for", a
   t.match(await write(node, "txn", txn), { code: "kv-write-too-large" }, "it would undo all those puts");
 });
 
-t.test("what a transaction counts or undoes is bounded, like what it reads", async (t) => {
+t.test("the keys that a transaction counts or undoes are limited, like those that it reads", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   const txnOf = (success: readonly RequestOp[]) => ({ compare: [], success, failure: [] });
@@ -357,7 +360,7 @@ t.test("the largest deletion that is allowed is no more work than writing its ke
   const [count, value] = [65_536, new Uint8Array(240)];
   const atStart = process.cpuUsage();
   for (let first = 0; first < count; first += 128) {
-    // Not in the order of their keys, so that each deletion changes another page.
+    // Write the keys out of order, so that each deletion changes a different page.
     const success = Array.from({ length: 128 }, (_, nth) => ({
       put: { key: bytesOf(`k${((first + nth) * 7_919) % count}`), value },
     }));
@@ -368,13 +371,14 @@ t.test("the largest deletion that is allowed is no more work than writing its ke
   t.match(await remove(node, "k", "m"), { code: "kv-write-too-large" });
   const before = process.cpuUsage();
   const deleted = await remove(node, "k", "l");
-  // CPU, not time, so a busy machine does not matter. With a journal for each statement the work was quadratic, and stalled all nodes.
+  // Measure CPU time, so that a busy machine does not matter. With a journal per statement the work was quadratic, and stalled all
+  // nodes.
   const ratio = process.cpuUsage(before).user / writing;
   t.ok(ratio < 2, `${ratio.toFixed(1)} times the CPU`);
   t.equal(deleted?.kind === "kv" && DELETE_RANGE_RESPONSE.decode(deleted.answer).deleted, count);
 });
 
-t.test("a lease that has lost some of its keys never lives again", async (t) => {
+t.test("a lease that has lost some of its keys cannot be revived", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   await grant(node, 7);
@@ -392,7 +396,7 @@ t.test("a lease that has lost some of its keys never lives again", async (t) => 
 });
 
 t.test(
-  "a day of renewals leaves small files, and a start after all is deleted and compacted goes on",
+  "a day of renewals leaves small files, and the revision continues after a full compaction and restart",
   async (t) => {
     const node = await StoreNode.create();
     t.teardown(() => node.remove());

@@ -10,13 +10,13 @@ t.setTimeout(300_000);
 
 const countingWorker = new URL("./faulty-worker.js", import.meta.url);
 
-/** SQLite would end the whole transaction with an INSERT into `full` that leaves the rowid to it. */
+/** With this schema, an INSERT into `full` without an explicit rowid would make SQLite roll back the whole transaction. */
 const EXHAUSTED = [
   "CREATE TABLE full (a INTEGER PRIMARY KEY AUTOINCREMENT, b)",
   "INSERT INTO full VALUES (9223372036854775807, 0)",
 ] as const;
 const INTO_FULL = "INSERT INTO full (b) VALUES (1)";
-/** And with this one it does, because it compiles it once more, for the value of the parameter. */
+/** This statement does lose the transaction, because SQLite recompiles it for the value of the parameter. */
 const LOSES = statement("INSERT INTO full (b) SELECT b FROM full LIMIT ?", [5]);
 const FAILED = { kind: "error", code: "rowid-exhausted" } as const;
 
@@ -35,7 +35,7 @@ function kindsOf(results: CommandResult): readonly string[] {
   return results.map(({ kind }) => kind);
 }
 
-t.test("an INSERT that finds no rowid left costs nothing but itself", async (t) => {
+t.test("an INSERT that runs out of rowids affects nothing else", async (t) => {
   const node = await createNode(t);
   await node.execute([...EXHAUSTED, "CREATE TABLE u (a)"]);
 
@@ -49,7 +49,7 @@ t.test("an INSERT that finds no rowid left costs nothing but itself", async (t) 
     t.same(await node.rows("SELECT count(*), count(DISTINCT a) FROM u"), [[20, 20]]);
   });
 
-  await t.test("between other statements, whatever it does on a conflict", async (t) => {
+  await t.test("between other statements, with any conflict clause", async (t) => {
     const failing = ["", "OR IGNORE", "OR FAIL", "OR REPLACE", "OR ABORT"].map(
       (conflict) => `INSERT ${conflict} INTO full (b) VALUES (1), (2)`,
     );
@@ -59,13 +59,13 @@ t.test("an INSERT that finds no rowid left costs nothing but itself", async (t) 
     t.same(await node.rows("SELECT count(*) FROM u WHERE a = 'between'"), [[failing.length]]);
   });
 
-  await t.test("in a transaction, of which nothing remains", async (t) => {
+  await t.test("in a transaction, which is rolled back", async (t) => {
     const results = await node.execute(["INSERT INTO u VALUES ('undone')", INTO_FULL], true);
     t.match(results, [{ kind: "changed" }, FAILED]);
     t.same(await node.rows("SELECT count(*) FROM u WHERE a = 'undone'"), [[0]]);
   });
 
-  await t.test("behind changes of the schema: done, failed and undone", async (t) => {
+  await t.test("after schema changes that succeeded, failed or were rolled back", async (t) => {
     for (const [change, kind] of [
       ["CREATE TABLE v (a)", "changed"],
       ["CREATE TABLE v (a)", "error"],
@@ -93,12 +93,12 @@ t.test("an INSERT that finds no rowid left costs nothing but itself", async (t) 
   t.equal(await countWorkers(node), 1);
 });
 
-t.test("a lost transaction costs a worker, and no entry is lost or done twice", async (t) => {
+t.test("a lost transaction restarts the worker, and no entry is lost or applied twice", async (t) => {
   const node = await createNode(t);
   const other = await createNode(t);
   const log = [
     entry(1, ["CREATE VIRTUAL TABLE f USING fts5 (a)", "CREATE TABLE u (a)", ...EXHAUSTED]),
-    // The second of these has the first committed, in the middle of what is applied at once.
+    // The second of these entries commits the first, in the middle of a batch.
     entry(2, ["INSERT INTO f VALUES ('one')"]),
     entry(3, ["INSERT INTO f VALUES ('two')"]),
     entry(4, ["INSERT INTO u VALUES (1)", LOSES, "INSERT INTO u VALUES (2)"]),
@@ -120,7 +120,7 @@ t.test("a lost transaction costs a worker, and no entry is lost or done twice", 
   t.same(await node.rows("SELECT a FROM u"), [[1], [2]]);
 });
 
-t.test("dryRun() refuses what would cost every node a worker", async (t) => {
+t.test("dryRun() rejects a statement that would restart the worker on every node", async (t) => {
   const node = await createNode(t);
   await node.execute([...EXHAUSTED, "CREATE TABLE u (a)"]);
   const dryRun = (...statements: readonly SqlStatement[]) => node.dryRun(statements);
@@ -130,5 +130,5 @@ t.test("dryRun() refuses what would cost every node a worker", async (t) => {
   await t.resolves(dryRun(create, statement(INTO_FULL), statement("INSERT INTO u VALUES (1)")));
   t.same(await node.rows("SELECT count(*) FROM u"), [[0]]);
   t.match(await node.execute([INTO_FULL, "CREATE TABLE w (a)"]), [FAILED, { kind: "changed" }]);
-  t.equal(await countWorkers(node), 2, "only the dry run has cost one");
+  t.equal(await countWorkers(node), 2, "only the dry run restarted a worker");
 });

@@ -24,7 +24,7 @@ import { killWorker } from "./incidents.ts";
 import { getObject, listObjects, objectHistory, onObjectEvents } from "./read-objects.ts";
 import { objectsEntry, StoreNode } from "./store-node.ts";
 
-// Some restarts start threads, which takes its time on a busy machine.
+// Some restarts start threads, which is slow on a busy machine.
 t.setTimeout(300_000);
 
 function keyOf(name: string, namespace = "", kind = "role"): ObjectKey {
@@ -58,7 +58,7 @@ t.test("writes of objects", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
 
-  t.test("apply() of a put makes an object that get() reads back, with its revisions", async (t) => {
+  t.test("apply() of a put creates an object that get() reads back, with its revisions", async (t) => {
     const [made] = await write(node, put(keyOf("a"), "one"));
     t.match(made, { kind: "objects", revision: 1, uids: [/^[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[89ab]/] });
     const [changed] = await write(node, put(keyOf("a"), "two"));
@@ -70,24 +70,27 @@ t.test("writes of objects", async (t) => {
     t.match(await getObject(node.store, keyOf("missing")), { revision: 2, object: null });
   });
 
-  t.test("apply() of a delete ends an object: the next of its name is another", async (t) => {
-    const before = await getObject(node.store, keyOf("a"));
-    t.match(await write(node, remove(keyOf("a"))), [{ kind: "objects", uids: [] }]);
-    t.equal(await read(node, keyOf("a")), null);
-    const [made] = await write(node, put(keyOf("a"), "three"));
-    t.not(made?.kind === "objects" && made.uids[0], before.object?.uid);
-    const { object } = await getObject(node.store, keyOf("a"));
-    t.equal(object?.createdRevision, node.store.applied.index);
-  });
+  t.test(
+    "apply() of a delete removes an object, and the next one with its name is a new object",
+    async (t) => {
+      const before = await getObject(node.store, keyOf("a"));
+      t.match(await write(node, remove(keyOf("a"))), [{ kind: "objects", uids: [] }]);
+      t.equal(await read(node, keyOf("a")), null);
+      const [made] = await write(node, put(keyOf("a"), "three"));
+      t.not(made?.kind === "objects" && made.uids[0], before.object?.uid);
+      const { object } = await getObject(node.store, keyOf("a"));
+      t.equal(object?.createdRevision, node.store.applied.index);
+    },
+  );
 
-  t.test("apply() keeps apart what differs in one part of the key", async (t) => {
+  t.test("apply() distinguishes keys that differ in one part", async (t) => {
     const keys = [keyOf("x", "n", "k"), keyOf("x", "m", "k"), keyOf("x", "n", "l"), keyOf("n", "x", "k")];
     const [made] = await write(node, ...keys.map((key, nth) => put(key, `${nth}`)));
     t.equal(new Set(made?.kind === "objects" ? made.uids : []).size, 4);
     t.same(await Promise.all(keys.map((key) => read(node, key))), ["0", "1", "2", "3"]);
   });
 
-  t.test("apply() writes only where every precondition holds", async (t) => {
+  t.test("apply() writes only if every precondition holds", async (t) => {
     const a = keyOf("a");
     const b = keyOf("b");
     const revision = (await getObject(node.store, a)).object?.revision ?? 0;
@@ -105,7 +108,7 @@ t.test("writes of objects", async (t) => {
     for (const [writes, message] of conflicts) {
       t.match(await write(node, ...writes), [{ kind: "error", code: "conflict", message }]);
     }
-    t.same([await read(node, a), await read(node, b)], ["three", null], "nothing of them");
+    t.same([await read(node, a), await read(node, b)], ["three", null], "none of the writes was applied");
     const held = await write(node, put(a, "four", revision), put(b, "new", 0), {
       kind: "require",
       key: keyOf("x", "n", "k"),
@@ -119,7 +122,7 @@ t.test("writes of objects", async (t) => {
     t.equal(await read(node, a), "five");
   });
 
-  t.test("apply() of a delete of nothing changes nothing", async (t) => {
+  t.test("apply() of a delete for a missing object changes nothing", async (t) => {
     t.match(await write(node, remove(keyOf("nothing"))), [{ kind: "objects", uids: [] }]);
     t.match(await write(node, remove(keyOf("nothing"), 0)), [{ kind: "objects", uids: [] }]);
     const { events } = await objectHistory(node.store, node.store.applied.index - 2, {
@@ -156,11 +159,11 @@ t.test("objects.list()", async (t) => {
     return [objects.map(({ namespace, name }) => `${namespace}/${name}`).join(" "), isComplete];
   };
 
-  t.test("gives a kind, or a namespace of it, in order", async (t) => {
+  t.test("lists a kind, or one of its namespaces, in order", async (t) => {
     t.same(await list({}), ["/z n1/a n1/b n1/ž n10/a n2/a", true]);
     t.same(await list({ namespace: "n1" }), ["n1/a n1/b n1/ž", true]);
     t.same(await list({ namespace: "" }), ["/z", true]);
-    t.same(await list({ kind: "role\0n1" }), ["", true], "no other name leads to a kind");
+    t.same(await list({ kind: "role\0n1" }), ["", true], "no other name matches the kind");
     t.same(await list({ kind: "none" }), ["", true]);
     t.match(await listObjects(node.store, { kind: "none", limit: 1 }), {
       revision: 7,
@@ -168,7 +171,7 @@ t.test("objects.list()", async (t) => {
     });
   });
 
-  t.test("gives page after page", async (t) => {
+  t.test("returns multiple pages", async (t) => {
     t.same(await list({ limit: 2 }), ["/z n1/a", false]);
     t.same(await list({ limit: 2, after: { namespace: "n1", name: "a" } }), ["n1/b n1/ž", false]);
     t.same(await list({ limit: 2, after: { namespace: "n1", name: "ž" } }), ["n10/a n2/a", true]);
@@ -176,7 +179,7 @@ t.test("objects.list()", async (t) => {
     t.same(await list({ namespace: "n1", after: { namespace: "n1", name: "ž" } }), ["", true]);
   });
 
-  t.test("ends a page at its bytes", async (t) => {
+  t.test("ends a page at its byte limit", async (t) => {
     const body = "x".repeat(OBJECT_BODY_BYTES_MAX);
     const fit = OBJECTS_READ_BYTES_MAX / OBJECT_BODY_BYTES_MAX;
     for (let nth = 0; nth <= fit; nth += 1) await write(node, put(keyOf(`${nth}`, "", "large"), body));
@@ -196,7 +199,7 @@ t.test("objects.history()", async (t) => {
     return { ...page, events: page.events.map(inShort) };
   };
 
-  t.test("gives the changes after a revision, deletions with the last body", async (t) => {
+  t.test("returns the changes after a revision, and deletions include the last body", async (t) => {
     t.match(await history(0), {
       revision: 3,
       compactedRevision: 0,
@@ -207,20 +210,20 @@ t.test("objects.history()", async (t) => {
     t.same((await history(3)).events, []);
   });
 
-  t.test("gives page after page, and cuts no revision", async (t) => {
+  t.test("returns multiple pages, and never splits a revision", async (t) => {
     t.match(await history(0, 1), { events: ["1 put a=1", "1 put b=1"], isComplete: false });
     t.match(await history(1, 2), { events: ["2 put a=2", "3 delete b", "3 put c=3"], isComplete: true });
     t.match(await history(1, 1), { events: ["2 put a=2"], isComplete: false });
   });
 
-  t.test("ends a page with the revision that reaches its bytes", async (t) => {
+  t.test("ends a page with the revision that reaches its byte limit", async (t) => {
     t.match(await history(0, 99, 0), { events: ["1 put a=1", "1 put b=1"], isComplete: false });
     t.match(await history(1, 99, EVENT_BYTES), { events: { length: 1 }, isComplete: false });
     t.match(await history(1, 99, 2 * EVENT_BYTES), { events: { length: 3 }, isComplete: true });
     t.match(await history(3, 99, 0), { events: [], isComplete: true });
   });
 
-  t.test("forgets what a command compacts, never its own changes", async (t) => {
+  t.test("drops what a command compacts, but never that command's own changes", async (t) => {
     await write(node, { kind: "compact", revision: 2 });
     t.match(await history(0), { compactedRevision: 2, events: ["3 delete b", "3 put c=3"] });
     await write(node, { kind: "compact", revision: 1 });
@@ -231,7 +234,7 @@ t.test("objects.history()", async (t) => {
     t.equal(await read(node, keyOf("a")), "2", "objects stay");
   });
 
-  t.test("is bounded in events and bytes, with every change that fits", async (t) => {
+  t.test("is limited in events and bytes, and keeps every change that fits", async (t) => {
     const first = node.store.applied.index + 1;
     const many = Array.from({ length: OBJECT_WRITES_MAX }, (_, nth) => put(keyOf(`many ${nth}`), ""));
     const entries = Math.floor(HISTORY_EVENTS_MAX / OBJECT_WRITES_MAX) + 2;
@@ -248,7 +251,7 @@ t.test("objects.history()", async (t) => {
   });
 });
 
-t.test("a deletion weighs nothing, however large the objects were", async (t) => {
+t.test("a deletion does not count towards the byte limit, however large the objects were", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   // More than the history may hold.
@@ -270,10 +273,10 @@ t.test("a deletion weighs nothing, however large the objects were", async (t) =>
   t.match(page, { isComplete: true, compactedRevision: keys.length - fit });
 });
 
-t.test("history keeps the newest revision, whatever it weighs", async (t) => {
+t.test("history keeps the newest revision, however large it is", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
-  // Beyond what the check lets into the log.
+  // This is larger than the request check would allow into the log.
   const body = "x".repeat(OBJECT_BODY_BYTES_MAX);
   const count = HISTORY_BYTES_MAX / OBJECT_BODY_BYTES_MAX + 1;
   await write(node, put(keyOf("old"), "1"));
@@ -285,7 +288,7 @@ t.test("history keeps the newest revision, whatever it weighs", async (t) => {
 });
 
 t.test("onObjectEvents()", async (t) => {
-  t.test("tells of every change once and in order, whatever happens to the worker", async (t) => {
+  t.test("reports every change once and in order, whatever happens to the worker", async (t) => {
     const node = await StoreNode.create();
     t.teardown(() => node.remove());
     const heard: string[] = [];
@@ -303,7 +306,7 @@ t.test("onObjectEvents()", async (t) => {
     }
   });
 
-  t.test("tells before apply() answers, until it is told to end", async (t) => {
+  t.test("reports before apply() resolves, until it is unsubscribed", async (t) => {
     const node = await StoreNode.create();
     t.teardown(() => node.remove());
     const order: string[] = [];
@@ -314,7 +317,7 @@ t.test("onObjectEvents()", async (t) => {
     t.same(order, ["1 put a=1", "answered"]);
   });
 
-  t.test("leaves to the history what only state.db had before a crash", async (t) => {
+  t.test("does not report again what only state.db had before a crash", async (t) => {
     const node = await StoreNode.create();
     t.teardown(() => node.remove());
     await write(node, put(keyOf("a"), "1"));
@@ -331,7 +334,7 @@ t.test("onObjectEvents()", async (t) => {
     onObjectEvents(node.store, (events) => heard.push(...events.map(inShort)));
     t.match(await getObject(node.store, keyOf("a")), { revision: 3, object: { revision: 3 } });
     t.equal(node.store.objects.revision, 3);
-    t.equal(node.store.digest.index, 0, "the files are not level");
+    t.equal(node.store.digest.index, 0, "the files are at different entries");
     await node.store.apply(entries.slice(0, 1));
     t.equal(node.store.digest.index, 0);
     await node.store.apply(entries.slice(1));

@@ -15,11 +15,11 @@ t.setTimeout(300_000);
 
 const SEEDS = Number(process.env["TRIVET_PAGE_SEEDS"] ?? 40);
 const STEPS_PER_SEED = 40;
-/** In a checkpoint there are some dozens. */
+/** A checkpoint makes a few dozen calls. */
 const CALLS_UNTIL_CUT_MAX = 60;
 const SCHEMA = ["CREATE TABLE IF NOT EXISTS t (a INTEGER PRIMARY KEY, b BLOB)"];
 
-/** A database of random rows on a disk that may stop, and what it holds after each commit. */
+/** A database of random rows on a disk that may fail. Records its contents after each commit. */
 class Subject {
   readonly path: string;
   readonly disk: CutDisk;
@@ -47,7 +47,7 @@ class Subject {
     return fs.statSync(this.path).size / PAGE_BYTES;
   }
 
-  /** Some rows change, of some kilobytes at times. */
+  /** Changes some rows, occasionally by several kilobytes. */
   change(): void {
     const random = this.#random;
     const index = this.#file.committed.index + 1;
@@ -58,7 +58,7 @@ class Subject {
       if (random.isTrue(0.25)) this.#file.run("DELETE FROM t WHERE a = ?", [a]);
       else this.#file.run("INSERT OR REPLACE INTO t VALUES (?, ?)", [a, bytes]);
     }
-    // It may be cut in the middle, and be there.
+    // Record this first: a commit that is interrupted may still take effect.
     this.#contents.set(index, this.content());
     this.#file.commit({ index, term: 1 }, index);
   }
@@ -71,7 +71,7 @@ class Subject {
     for (let page: number | null = 1; page !== null; ) page = this.#file.pages.scrub(page).next;
   }
 
-  /** What was found since the last call, also by those that have been cut off since. */
+  /** The findings since the last call, including those of instances that have crashed since. */
   findings(): readonly string[] {
     this.#collect();
     return this.#found.splice(0);
@@ -90,7 +90,7 @@ class Subject {
     return rows.join("\n");
   }
 
-  /** True if the file holds what it held after the commit at which it stands. */
+  /** True if the file's contents match those recorded for its last commit. */
   isAsCommitted(): boolean {
     return this.content() === this.#contents.get(this.#file.committed.index);
   }
@@ -107,17 +107,17 @@ class Subject {
     this.#isClosed = false;
   }
 
-  /** What a process leaves that is cut off. The files of this one must be let go of. */
+  /** Simulates a crash. The open files still have to be released. */
   abandon(): void {
     this.#collect();
     this.disk.cutAfter(0);
-    // What SQLite has freed must not be used again.
+    // Memory that SQLite has freed must not be used again.
     if (this.#isClosed) return;
     this.#isClosed = true;
     try {
       this.#file.close();
     } catch {
-      // Closing it writes.
+      // Closing writes to the disk, which may fail.
     }
   }
 
@@ -125,7 +125,7 @@ class Subject {
     const { wasm, internals } = this.#engine;
     return new DatabaseFile(wasm, internals, {
       path: this.path,
-      // So little that pages are read again.
+      // A small cache, so that pages are read from disk again.
       cacheKib: 40,
       schema: SCHEMA,
       mayBeDamaged: false,
@@ -133,7 +133,7 @@ class Subject {
   }
 }
 
-/** Does something; false if the disk stopped meanwhile. */
+/** Runs `act`. Returns false if the disk failed meanwhile. */
 function attempt(subject: Subject, act: () => void): boolean {
   try {
     act();
@@ -144,7 +144,7 @@ function attempt(subject: Subject, act: () => void): boolean {
   }
 }
 
-/** Opens the files that a cut has left, which may be cut again. */
+/** Reopens the files after a crash. Reopening may crash too. */
 function comeBack(subject: Subject, random: SimRandom, atRest: () => void): void {
   for (;;) {
     if (random.isTrue(0.5)) subject.disk.kill();
@@ -155,7 +155,7 @@ function comeBack(subject: Subject, random: SimRandom, atRest: () => void): void
   }
 }
 
-/** One of the things that happen to a database. `atRest` is called while nobody has it open. */
+/** Performs one random action on the database. `atRest` is called while the database is closed. */
 function step(subject: Subject, random: SimRandom, atRest: () => void): void {
   const act = random.pick([
     () => subject.change(),
@@ -187,13 +187,12 @@ t.test("PageGuard", async (t) => {
     return { subject, random };
   };
 
-  t.test("finds nothing wrong, wherever a process or the power is cut off", async (t) => {
+  t.test("reports no damage after a crash or power cut at any point", async (t) => {
     for (let seed = 1; seed <= SEEDS; seed += 1) {
       const { subject, random } = await begin(seed);
       for (let nth = 0; nth < STEPS_PER_SEED; nth += 1) {
         step(subject, random, () => undefined);
-        if (!subject.isAsCommitted())
-          t.fail(`seed ${seed}, step ${nth}: the rows are not those of its position`);
+        if (!subject.isAsCommitted()) t.fail(`seed ${seed}, step ${nth}: the rows do not match its position`);
         const found = subject.findings();
         if (found.length > 0) t.fail(`seed ${seed}, step ${nth}: ${found.join("; ")}`);
       }
@@ -203,7 +202,7 @@ t.test("PageGuard", async (t) => {
     t.pass(`${SEEDS * STEPS_PER_SEED} steps`);
   });
 
-  t.test("finds a flipped bit in any page, whatever is done after it", async (t) => {
+  t.test("finds a flipped bit in any page, whatever happens afterwards", async (t) => {
     for (let seed = 1; seed <= SEEDS; seed += 1) {
       const { subject, random } = await begin(seed);
       for (let nth = random.below(STEPS_PER_SEED); nth > 0; nth -= 1) step(subject, random, () => undefined);
@@ -213,16 +212,17 @@ t.test("PageGuard", async (t) => {
       const page = random.below(subject.pageCount);
       subject.disk.flip(subject.path, page * PAGE_BYTES + random.below(PAGE_BYTES), random.below(8));
       const [found, foundAtLast] = lookAfter(subject, random);
-      if (found.length === 0) t.fail(`seed ${seed}: page ${page + 1} has a flipped bit, and nobody noticed`);
-      // It may have been overwritten by what SQLite had read before.
+      if (found.length === 0)
+        t.fail(`seed ${seed}: page ${page + 1} has a flipped bit that was not detected`);
+      // The page may have been overwritten from SQLite's cache.
       const isMended = foundAtLast.length === 0 && subject.isAsCommitted();
       if (foundAtLast.length === 0 && !isMended)
-        t.fail(`seed ${seed}: page ${page + 1} is wrong, and believed`);
+        t.fail(`seed ${seed}: page ${page + 1} is wrong, but trusted`);
     }
   });
 });
 
-/** What is found while more happens to the database, and at last, when all of it is looked at. */
+/** Returns the findings during further activity, and those of a final full scrub. */
 function lookAfter(subject: Subject, random: SimRandom): readonly [readonly string[], readonly string[]] {
   const found: string[] = [];
   try {
@@ -231,14 +231,14 @@ function lookAfter(subject: Subject, random: SimRandom): readonly [readonly stri
     subject.checkpoint();
     subject.scrub();
     found.push(...subject.findings());
-    // Another process tells of it again.
+    // After a restart, the damage is reported again.
     subject.close();
     subject.reopen();
     subject.scrub();
     const last = subject.findings();
     return [[...found, ...last], last];
   } catch (error) {
-    // SQLite notices what makes no sense.
+    // SQLite itself detects structural damage.
     if (!(error instanceof SqliteError && error.isDamage)) throw error;
     return [[error.message], [error.message]];
   }

@@ -11,7 +11,7 @@ import { SimRandom } from "../sim/model/sim-random.ts";
 t.setTimeout(60_000);
 
 const MIB = 1024 * 1024;
-/** Of a database of 32 GiB. */
+/** The number of pages in a 32 GiB database. */
 const MANY_PAGES = 8 * MIB;
 const SEEDS = 10;
 const RECORDS_PER_SEED = 20;
@@ -22,12 +22,12 @@ async function pathOf(t: Test): Promise<string> {
   return join(directory, "app.db-sums");
 }
 
-/** Of every page another one. */
+/** A different checksum for every page. */
 function manySums(): Uint32Array {
   return new Uint32Array(MANY_PAGES).map((_, at) => at + 1);
 }
 
-t.test("the sums of a database of 32 GiB take 4 bytes a page, on the disk and in memory", async (t) => {
+t.test("the checksums of a 32 GiB database take 4 bytes per page, on disk and in memory", async (t) => {
   const path = await pathOf(t);
   const sums = manySums();
   await writeFile(path, encodeSums(sums));
@@ -36,22 +36,22 @@ t.test("the sums of a database of 32 GiB take 4 bytes a page, on the disk and in
   const before = process.memoryUsage();
   const opened = PageSums.open(path);
   const after = process.memoryUsage();
-  t.ok(after.arrayBuffers - before.arrayBuffers < atMost, "the table is read into its place");
-  t.ok(after.heapUsed - before.heapUsed < 8 * MIB, "no object for every page");
+  t.ok(after.arrayBuffers - before.arrayBuffers < atMost, "the table is read in place");
+  t.ok(after.heapUsed - before.heapUsed < 8 * MIB, "no object is allocated per page");
   t.equal(opened.origin, "read");
   t.equal(Buffer.compare(Buffer.from(opened.toTable().buffer), Buffer.from(sums.buffer)), 0);
 });
 
-t.test("encodeSums() gives a large table in pieces, without a copy of it", async (t) => {
+t.test("encodeSums() returns a large table in chunks, without copying it", async (t) => {
   const sums = manySums();
   const before = process.memoryUsage();
   const lengths = [...encodeSums(sums)].map(({ byteLength }) => byteLength);
   const after = process.memoryUsage();
-  t.ok(Math.max(...lengths) <= MIB / 4, "each is written in some milliseconds");
+  t.ok(Math.max(...lengths) <= MIB / 4, "each chunk takes only milliseconds to write");
   t.ok(after.arrayBuffers - before.arrayBuffers < MIB);
 });
 
-t.test("a table that grows page by page is copied seldom", async (t) => {
+t.test("a table that grows page by page is rarely copied", async (t) => {
   const table = new SumTable(new Uint32Array(1_000));
   const buffers = new Set<ArrayBufferLike>();
   for (let pageCount = 1_001; pageCount <= 3_000; pageCount += 1) {
@@ -61,7 +61,7 @@ t.test("a table that grows page by page is copied seldom", async (t) => {
   t.ok(buffers.size <= 3, `${buffers.size} times`);
 });
 
-/** What `PageSums` is to hold. */
+/** A model of the expected contents of `PageSums`. */
 class Model {
   #sums: number[] = [];
 
@@ -75,7 +75,7 @@ class Model {
   }
 }
 
-/** Of a database that grows, and shrinks; some of its sums are of pages that are gone at its end. */
+/** A random record of a database that grows and shrinks. Some of its checksums are for pages beyond the final size. */
 function drawRecord(random: SimRandom): SumsRecord {
   const pageCount = Math.floor(random.magnitude(1, 3_000)) - 1;
   const count = random.below(500);
@@ -86,7 +86,7 @@ function drawRecord(random: SimRandom): SumsRecord {
   return { mark, pageCount, sums };
 }
 
-t.test("PageSums keeps what is recorded, however often its file is put together", async (t) => {
+t.test("PageSums keeps what is recorded, however often its file is rewritten", async (t) => {
   for (let seed = 1; seed <= SEEDS; seed += 1) {
     const path = await pathOf(t);
     const random = new SimRandom(seed);
@@ -106,14 +106,14 @@ t.test("PageSums keeps what is recorded, however often its file is put together"
   }
 });
 
-t.test("PageSums reads back that nothing is known", async (t) => {
+t.test("PageSums reads back an empty table", async (t) => {
   const path = await pathOf(t);
   PageSums.open(path).forget();
   const sums = PageSums.open(path);
   t.strictSame([sums.origin, sums.pageCount], ["read", 0]);
 });
 
-t.test("what a crash has cut of the last record is as if it had not been there", async (t) => {
+t.test("a last record that a crash has truncated is ignored", async (t) => {
   const path = await pathOf(t);
   const sums = PageSums.open(path);
   const mark = { restart: 1, salts: 2n, frames: 3, checksum: 4n };
@@ -132,7 +132,7 @@ t.test("what a crash has cut of the last record is as if it had not been there",
   t.equal(PageSums.open(path).origin, "damaged", "the table was written whole or not at all");
 });
 
-t.test("any changed byte of the table is damage, and asks for no memory that there is not", async (t) => {
+t.test("any changed byte in the table counts as damage, and causes no huge allocation", async (t) => {
   const path = await pathOf(t);
   PageSums.open(path).record({ mark: null, pageCount: 2, sums: new Map([[1, 11]]) });
   const whole = await readFile(path);

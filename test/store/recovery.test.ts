@@ -26,30 +26,33 @@ t.test("query deadlines", async (t) => {
   t.teardown(() => node.remove());
   await node.execute(["CREATE TABLE t (a)"]);
 
-  t.test("query() is cut at its deadline, and every apply() before and after is there once", async (t) => {
-    const applied = [1, 2, 3].map((a) =>
-      node.store.apply([entry(node.store.applied.index + a, [`INSERT INTO t VALUES (${a})`])]),
-    );
-    const cut = t.rejects(node.store.query(planQuery([ENDLESS]), { timeoutMs: 500 }), {
-      code: "query-timeout",
-      message: /timed out after 500 ms\./,
-    });
-    const after = [5, 6, 7].map((index) =>
-      node.store.apply([entry(index, [`INSERT INTO t VALUES (${index})`])]),
-    );
-    const other = node.rows("SELECT count(*) FROM t");
-    const results = (await Promise.all([...applied, ...after])).flat(2);
-    await cut;
-    t.same(
-      results.map((result) => result.kind === "changed" && result.lastInsertId),
-      [1, 2, 3, 4, 5, 6],
-    );
-    t.same(await other, [[6]], "a query that waited behind the cut one is answered");
-    t.same(await node.rows("SELECT a FROM t"), [[1], [2], [3], [5], [6], [7]]);
-    t.same(node.store.applied, { index: 7, term: 1 });
-  });
+  t.test(
+    "query() is cancelled at its deadline, and every apply() before and after takes effect once",
+    async (t) => {
+      const applied = [1, 2, 3].map((a) =>
+        node.store.apply([entry(node.store.applied.index + a, [`INSERT INTO t VALUES (${a})`])]),
+      );
+      const cut = t.rejects(node.store.query(planQuery([ENDLESS]), { timeoutMs: 500 }), {
+        code: "query-timeout",
+        message: /timed out after 500 ms\./,
+      });
+      const after = [5, 6, 7].map((index) =>
+        node.store.apply([entry(index, [`INSERT INTO t VALUES (${index})`])]),
+      );
+      const other = node.rows("SELECT count(*) FROM t");
+      const results = (await Promise.all([...applied, ...after])).flat(2);
+      await cut;
+      t.same(
+        results.map((result) => result.kind === "changed" && result.lastInsertId),
+        [1, 2, 3, 4, 5, 6],
+      );
+      t.same(await other, [[6]], "a query that was queued after the cancelled one is answered");
+      t.same(await node.rows("SELECT a FROM t"), [[1], [2], [3], [5], [6], [7]]);
+      t.same(node.store.applied, { index: 7, term: 1 });
+    },
+  );
 
-  t.test("query() whose answer nobody wants any more holds up nobody", async (t) => {
+  t.test("an abandoned query() blocks no other work", async (t) => {
     const asker = new AbortController();
     const query = node.store.query(planQuery([ENDLESS]), { timeoutMs: 60_000, unwanted: asker.signal });
     const cut = t.rejects(query, { code: "query-timeout" });
@@ -58,7 +61,7 @@ t.test("query deadlines", async (t) => {
     await cut;
   });
 
-  t.test("query() that waits too long is given up and stops nobody's work", async (t) => {
+  t.test("query() that is queued for too long times out without interrupting other work", async (t) => {
     const slow = node.execute([
       "INSERT INTO t WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 400000) SELECT x FROM c",
     ]);
@@ -83,7 +86,7 @@ t.test("query deadlines", async (t) => {
     t.match(await node.store.query(planQuery(statements), { timeoutMs: PATIENT_MS }), [{ values: [[1]] }]);
   });
 
-  t.test("query() cut ten times in a row loses nothing", async (t) => {
+  t.test("query() cancelled ten times in a row loses nothing", async (t) => {
     for (let nth = 0; nth < 10; nth += 1) {
       const applied = node.execute([`INSERT INTO t VALUES ('cut ${nth}')`]);
       await t.rejects(node.store.query(planQuery([ENDLESS]), { timeoutMs: 1 + nth }), {
@@ -94,7 +97,7 @@ t.test("query deadlines", async (t) => {
     t.same(await node.rows("SELECT count(*), count(DISTINCT a) FROM t WHERE a LIKE 'cut%'"), [[10, 10]]);
   });
 
-  t.test("query() that SQLite cannot carry out takes only itself along", async (t) => {
+  t.test("query() that SQLite cannot run affects nothing else", async (t) => {
     const greedy =
       "WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 40) SELECT count(DISTINCT randomblob(x + 9000000)) FROM c";
     await t.rejects(node.queryOne(greedy), { code: "query-failed", message: /out of memory/ });
@@ -128,7 +131,7 @@ t.test("close() ends an endless apply() at its deadline, and nothing before it i
 });
 
 t.test(
-  "apply() stops for good at a statement that commits, which the check keeps out of the log",
+  "apply() fails permanently on a statement that commits, which the request check keeps out of the log",
   async (t) => {
     const node = await StoreNode.create();
     t.teardown(() => node.remove());
@@ -155,7 +158,7 @@ t.test("a failing disk", async (t) => {
         await writeFile(join(node.directory, "faults"), `${fault} ${code}`);
         const applied = node.execute(["INSERT INTO t VALUES (2)"]);
         await t.rejects(node.store.checkpoint(), { code: "store-failed", message: /disk I\/O error/ });
-        t.match(await applied, [{ kind: "changed" }], "the log has it, so the answer stands");
+        t.match(await applied, [{ kind: "changed" }], "the entry is in the log, so the result stands");
         await t.rejects(node.execute(["INSERT INTO t VALUES (3)"]), { code: "store-failed" });
         await t.rejects(node.queryOne(COUNT), { code: "store-failed" });
         await t.resolves(node.store.close());
@@ -178,8 +181,8 @@ t.test("a failing disk", async (t) => {
     );
   }
 
-  t.test("a full disk is waited for: nothing fails, and nothing is lost", async (t) => {
-    // While no worker runs, nothing else of the store keeps a process alive.
+  t.test("the store waits out a full disk: nothing fails, and nothing is lost", async (t) => {
+    // While no worker is running, the store does not keep the process alive.
     const alive = setInterval(() => undefined, 1_000);
     t.teardown(() => clearInterval(alive));
     const messages: string[] = [];
@@ -194,11 +197,11 @@ t.test("a failing disk", async (t) => {
     await writeFile(faults, "writeSync ENOSPC");
     t.match(await node.execute(["INSERT INTO t VALUES (1)"]), [{ kind: "changed" }]);
     const durable = node.store.checkpoint();
-    // Longer than a try takes: what is asked meanwhile gives up, and does no harm.
+    // Wait longer than one retry takes. A query in the meantime times out and does no harm.
     await t.rejects(node.store.query(planQuery([statement(COUNT)]), { timeoutMs: 1_500 }), {
       code: "query-timeout",
     });
-    t.equal(messages.filter((message) => message.includes("Disk full")).length, 1, "said once");
+    t.equal(messages.filter((message) => message.includes("Disk full")).length, 1, "logged once");
     await rm(faults);
     t.equal((await durable).index, 2);
     t.match(await node.execute(["INSERT INTO t VALUES (2)"]), [{ kind: "changed" }]);
@@ -207,7 +210,7 @@ t.test("a failing disk", async (t) => {
     t.notOk((await readdir(node.directory)).includes("room-probe"));
   });
 
-  t.test("close() does not wait for room", async (t) => {
+  t.test("close() does not wait for free space", async (t) => {
     const alive = setInterval(() => undefined, 1_000);
     t.teardown(() => clearInterval(alive));
     const node = await StoreNode.create({ workerUrl: faultyWorker });
@@ -244,7 +247,7 @@ t.test("a failing disk", async (t) => {
   });
 });
 
-t.test("apply() gives no entry to a file twice that is ahead of the other", async (t) => {
+t.test("apply() does not reapply an entry to the file that is ahead of the other", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   const insert = (index: number) => entry(index, [`INSERT INTO t VALUES (${index})`]);
@@ -265,17 +268,21 @@ t.test("apply() gives no entry to a file twice that is ahead of the other", asyn
     t.same(node.store.applied, position, `${ahead} is ahead`);
     const newest = { index: position.index + 2, term: 1 };
     t.same(node.store.newest, newest);
-    // A snapshot would not be of one position, and a membership in it of none that its receiver's log has.
+    // A snapshot would mix two positions, and its membership would match no position in the receiver's log.
     await t.rejects(node.store.openSnapshot(), { code: "snapshot-not-level" });
     const results = await node.store.apply(next);
     t.same(node.store.newest, newest);
     await (await node.store.openSnapshot()).close();
-    t.equal(results.flat().length, ahead === "app.db" ? 0 : 2, "what is there already has no results");
+    t.equal(
+      results.flat().length,
+      ahead === "app.db" ? 0 : 2,
+      "entries that were already applied have no results",
+    );
   }
   t.same(await node.rows("SELECT a FROM t"), [[2], [3], [4], [5], [6]]);
 });
 
-t.test("a worker that ends by itself is replaced, but not for ever", async (t) => {
+t.test("a worker that exits is replaced, but not indefinitely", async (t) => {
   const messages: string[] = [];
   const node = await StoreNode.create({
     workerUrl: faultyWorker,
@@ -294,39 +301,36 @@ t.test("a worker that ends by itself is replaced, but not for ever", async (t) =
   );
 });
 
-t.test(
-  "a worker whose memory has grown far makes room for another, once it is idle, and not again and again",
-  async (t) => {
-    const renewals = new EventEmitter();
-    let renewed = 0;
-    const log = (_level: string, message: string) => {
-      if (!message.includes("to release memory")) return;
-      renewed += 1;
-      renewals.emit("renewed");
-    };
-    const node = await StoreNode.create({ logger: { log } });
-    t.teardown(() => node.remove());
-    await node.execute(["CREATE TABLE t (a)", "INSERT INTO t VALUES (1)"]);
-    // What a sort keeps: about 90 MiB.
-    const large =
-      "WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 9) SELECT count(DISTINCT randomblob(x + 9000000)) FROM c";
-    const renewal = once(renewals, "renewed");
-    t.same(await node.rows(large), [[9]]);
-    await renewal;
-    t.same(await node.rows("SELECT a FROM t"), [[1]], "nothing is lost");
-    await node.execute(["INSERT INTO t VALUES (2)"]);
-    t.same(await node.rows(large), [[9]]);
-    t.same(await node.rows("SELECT a FROM t"), [[1], [2]]);
-    t.equal(renewed, 1);
-  },
-);
+t.test("a worker whose memory has grown a lot is replaced once it is idle, but not repeatedly", async (t) => {
+  const renewals = new EventEmitter();
+  let renewed = 0;
+  const log = (_level: string, message: string) => {
+    if (!message.includes("to release memory")) return;
+    renewed += 1;
+    renewals.emit("renewed");
+  };
+  const node = await StoreNode.create({ logger: { log } });
+  t.teardown(() => node.remove());
+  await node.execute(["CREATE TABLE t (a)", "INSERT INTO t VALUES (1)"]);
+  // This sort holds about 90 MiB.
+  const large =
+    "WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 9) SELECT count(DISTINCT randomblob(x + 9000000)) FROM c";
+  const renewal = once(renewals, "renewed");
+  t.same(await node.rows(large), [[9]]);
+  await renewal;
+  t.same(await node.rows("SELECT a FROM t"), [[1]], "nothing is lost");
+  await node.execute(["INSERT INTO t VALUES (2)"]);
+  t.same(await node.rows(large), [[9]]);
+  t.same(await node.rows("SELECT a FROM t"), [[1], [2]]);
+  t.equal(renewed, 1);
+});
 
-t.test("a killed process has every entry once, wherever it was killed", async (t) => {
+t.test("after a kill at any point, every entry is applied exactly once", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-store-"));
   t.teardown(() => rm(directory, { recursive: true }));
   const script = fileURLToPath(new URL("./crash-child.js", import.meta.url));
   let acknowledged = 0;
-  // The child's batches, and when it checkpoints between them, repeat after 16: each kill is at another place of these.
+  // The child's pattern of batches and checkpoints repeats after 16. Each round kills it at a different point in that pattern.
   for (let round = 0; round < 8; round += 1) {
     const child = spawn(process.execPath, [script, directory], { stdio: ["ignore", "pipe", "inherit"] });
     const exited = once(child, "exit");
@@ -360,7 +364,7 @@ t.test("a killed process has every entry once, wherever it was killed", async (t
   await never.store.apply(Array.from({ length: last }, (_, nth) => crashEntry(nth + 1)));
   t.same(after, [await never.queryOne(rows)]);
   const added = Array.from({ length: last }, (_, nth) => nth + 1).filter(addsRow);
-  t.match(after, [{ values: { length: added.length } }], "what came twice is there once");
+  t.match(after, [{ values: { length: added.length } }], "duplicates were applied once");
   t.match(after, [{ values: added.map((index) => [index]) }]);
   t.same(objectsAfter, await listObjects(never.store, objects));
   t.equal(objectsAfter.objects.length, 5);

@@ -93,7 +93,7 @@ await source.store.backUp(backup, DATABASE);
 const saved = await contentOf(source);
 const node = await createNode();
 
-await t.test("a restore brings back keys and leases, beyond the revisions of both histories", async (t) => {
+await t.test("a restore brings back keys and leases at a revision above both histories", async (t) => {
   t.notOk((await readFile(backup)).includes("revoked-password"), "the backup has no history");
   for (const revision of [4 + STEP, 5 + 2 * STEP]) {
     await stray(node);
@@ -115,7 +115,7 @@ await t.test("a part that is not restored stays as it is", async (t) => {
   }
 });
 
-await t.test("after a crash either file may be ahead, from any entry of a restore on", async (t) => {
+await t.test("after a crash at any entry of a restore, either file may be ahead", async (t) => {
   await stray(node);
   const steps = await planRestore(node);
   const filesAt = (done: number): string => join(directory, `after-${done}`);
@@ -145,7 +145,7 @@ await t.test("after a crash either file may be ahead, from any entry of a restor
   }
 });
 
-await t.test("a snapshot has the pieces that came before it", async (t) => {
+await t.test("a snapshot includes the chunks of a restore in progress", async (t) => {
   await stray(node);
   const steps = await planRestore(node);
   await run(node, steps.slice(0, -1));
@@ -155,7 +155,7 @@ await t.test("a snapshot has the pieces that came before it", async (t) => {
   t.strictSame(await contentOf(late), saved);
 });
 
-await t.test("another load that begins meanwhile never leaves half of a restore", async (t) => {
+await t.test("a second load that starts meanwhile never leaves a partial restore", async (t) => {
   for (const only of ["etcd", "sql"] as const) {
     await stray(node);
     const before = await contentOf(node);
@@ -165,7 +165,7 @@ await t.test("another load that begins meanwhile never leaves half of a restore"
   }
 });
 
-await t.test("prepareLoad() refuses a key space that was edited into nonsense", async (t) => {
+await t.test("prepareLoad() rejects a key space that was edited into an invalid state", async (t) => {
   const wasm = await loadSqliteWasm();
   const path = join(directory, "edited");
   for (const sql of [

@@ -9,7 +9,7 @@ import type { SnapshotFileName } from "../../agent/store/data/snapshot.ts";
 import { Scrubber } from "../../agent/store/worker/scrubber.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
-/** Databases of so many slices, of which the second file is tiny. */
+/** Databases with the given number of slices. The second file is tiny. */
 function scrubScene(slices: number) {
   const clock = new ManualClock();
   const size = { slices };
@@ -26,7 +26,7 @@ function scrubScene(slices: number) {
       return { next: null, pages };
     },
   });
-  /** Lets time pass as timers come due, each slice being told of before the next. */
+  /** Advances the time from timer to timer, and lets each slice finish before the next. */
   const pass = async (ms: number): Promise<void> => {
     for (let leftMs = ms; leftMs > 0; ) {
       const stepMs = Math.min(leftMs, clock.nextTimerMs ?? leftMs);
@@ -38,7 +38,7 @@ function scrubScene(slices: number) {
   return { size, scrubber, pass, clock, counts: () => ({ passes, looks }) };
 }
 
-t.test("all is looked at soon after the start, and then once in a period", async (t) => {
+t.test("everything is scrubbed soon after startup, and then once per period", async (t) => {
   const { pass, counts } = scrubScene(20);
   await pass(SCRUB_DELAY_MS + 21 * SCRUB_PAUSE_MS);
   t.equal(counts().passes, 1);
@@ -46,7 +46,7 @@ t.test("all is looked at soon after the start, and then once in a period", async
   t.equal(counts().passes, 11);
 });
 
-t.test("a database that grows is looked at as often as before", async (t) => {
+t.test("a growing database is scrubbed as often as before", async (t) => {
   const { size, pass, counts } = scrubScene(1);
   await pass(SCRUB_PERIOD_MS);
   const before = counts().passes;
@@ -56,7 +56,7 @@ t.test("a database that grows is looked at as often as before", async (t) => {
   t.ok(passes - before >= 9, `${passes - before} passes in ten periods`);
 });
 
-t.test("nothing is looked at behind stop()", async (t) => {
+t.test("nothing is scrubbed after stop()", async (t) => {
   const { scrubber, pass, counts, clock } = scrubScene(20);
   await pass(SCRUB_DELAY_MS);
   scrubber.stop();

@@ -13,7 +13,7 @@ import {
   timeOf,
 } from "./store-node.ts";
 
-// Some restarts start threads, which takes its time on a busy machine.
+// Some restarts start threads, which is slow on a busy machine.
 t.setTimeout(300_000);
 
 const KEY = { kind: "setting", namespace: "", name: "a" };
@@ -40,7 +40,7 @@ t.test("commands of a session", async (t) => {
   const id = await openSession(node);
   t.equal(id, node.store.applied.index, "the id is the index of its entry");
 
-  t.test("apply() of a repeated command gives the first answer and does nothing", async (t) => {
+  t.test("apply() of a repeated command returns the original result and does nothing", async (t) => {
     const insert = [
       "INSERT INTO t VALUES (1, random()) RETURNING a, b, x'00ff', 0.5, NULL, 9007199254740993",
       "INSERT INTO t VALUES (2, 'x')",
@@ -57,7 +57,7 @@ t.test("commands of a session", async (t) => {
     t.same(await node.rows("SELECT count(*) FROM t"), [[2]]);
   });
 
-  t.test("apply() refuses a sequence that was passed, but not a gap", async (t) => {
+  t.test("apply() rejects an old sequence number, but allows a gap", async (t) => {
     t.match(await execute(node, { id, sequence: 9 }, "INSERT INTO t VALUES (9, 9)"), [{ kind: "changed" }]);
     t.match(await execute(node, { id, sequence: 8 }, "DELETE FROM t"), [
       { code: "session-stale", message: /sequence 8: the session is at 9\. This attempt was not applied/ },
@@ -68,14 +68,14 @@ t.test("commands of a session", async (t) => {
     ]);
   });
 
-  t.test("apply() refuses a session that never was", async (t) => {
+  t.test("apply() rejects an unknown session", async (t) => {
     const expired = [{ kind: "error", code: "session-expired" }];
     t.match(await execute(node, { id: 999_999, sequence: 1 }, "DELETE FROM t"), expired);
     t.match(await put(node, { id: 1, sequence: 1 }, "x"), expired);
     t.not((await node.rows("SELECT count(*) FROM t"))[0]?.[0], 0);
   });
 
-  t.test("apply() of repeated writes of objects gives the first answer", async (t) => {
+  t.test("apply() of a repeated object write returns the original result", async (t) => {
     const first = await put(node, { id, sequence: 20 }, "first");
     t.match(first, [{ kind: "objects", revision: node.store.applied.index }]);
     await node.reopen();
@@ -85,7 +85,7 @@ t.test("commands of a session", async (t) => {
     t.match(await put(node, { id, sequence: 3 }, "third"), [{ code: "session-stale" }]);
   });
 
-  t.test("apply() keeps the answer of a command that made SQLite drop the transaction", async (t) => {
+  t.test("apply() keeps the result of a command that made SQLite roll back the transaction", async (t) => {
     await node.execute([
       "CREATE TABLE full (id INTEGER PRIMARY KEY AUTOINCREMENT, b)",
       "INSERT INTO full VALUES (9223372036854775807, 0)",
@@ -96,14 +96,14 @@ t.test("commands of a session", async (t) => {
     t.strictSame(await execute(node, { id, sequence: 30 }, ...sql), first);
   });
 
-  t.test("apply() does not keep an answer that is too large, but what it did", async (t) => {
+  t.test("apply() does not keep a result that is too large, but keeps the command's changes", async (t) => {
     const sql = `INSERT INTO t VALUES (40, hex(zeroblob(${SESSION_ANSWER_BYTES_MAX}))) RETURNING b`;
     t.match(await execute(node, { id, sequence: 40 }, sql), [{ kind: "rows" }]);
     t.match(await execute(node, { id, sequence: 40 }, sql), [{ kind: "error", code: "answer-too-large" }]);
     t.same(await node.rows("SELECT count(*) FROM t WHERE a = 40"), [[1]]);
   });
 
-  t.test("dryRun() takes no sequence", async (t) => {
+  t.test("dryRun() does not consume a sequence number", async (t) => {
     await node.dryRunBatch([sqlCommand(0, ["INSERT INTO t VALUES (50, 50)"], false, { id, sequence: 50 })]);
     t.match(await execute(node, { id, sequence: 50 }, "INSERT INTO t VALUES (50, 50)"), [
       { kind: "changed" },
@@ -111,7 +111,7 @@ t.test("commands of a session", async (t) => {
   });
 });
 
-t.test("sessions end", async (t) => {
+t.test("session expiry", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   const select = (sequence: number, id: number, timeMs: number) =>
@@ -130,13 +130,17 @@ t.test("sessions end", async (t) => {
     const id = await openSession(node);
     const openedMs = timeOf(id);
     t.match(await select(1, id, openedMs + SESSION_TTL_MS), [{ kind: "rows" }]);
-    t.match(await select(1, id, openedMs + 2 * SESSION_TTL_MS), [{ kind: "rows" }], "a repetition is a use");
+    t.match(
+      await select(1, id, openedMs + 2 * SESSION_TTL_MS),
+      [{ kind: "rows" }],
+      "a retry counts as a use",
+    );
     await node.reopen();
     t.match(await select(2, id, openedMs + 3 * SESSION_TTL_MS), [{ kind: "rows" }]);
     t.match(await select(3, id, openedMs + 4 * SESSION_TTL_MS + 1), [{ code: "session-expired" }]);
   });
 
-  t.test("apply() moves the sessions along with a clock that leaps", async (t) => {
+  t.test("apply() shifts the sessions' times when the clock jumps", async (t) => {
     const leapMs = 1_000 * SESSION_TTL_MS;
     const id = await openSession(node);
     const putAt = (timeMs: number) =>

@@ -26,7 +26,7 @@ const ENTRIES = [
   ),
 ];
 
-/** Does not wait before it looks. */
+/** A clock that starts the scrub without delay. */
 const eager: Clock = {
   ...systemClock,
   setTimer: (delayMs, callback) => systemClock.setTimer(delayMs === SCRUB_DELAY_MS ? 0 : delayMs, callback),
@@ -66,7 +66,7 @@ async function openFiles(
   return { store, lines, failures };
 }
 
-/** In a row: the B-tree stays sound. Resolves with where. */
+/** Flips a bit in a row, leaving the B-tree valid. Resolves with its offset. */
 async function flipInRow(directory: string): Promise<number> {
   const path = join(directory, "app.db");
   const offset = (await readFile(path)).indexOf("row 42 0000") + 9;
@@ -93,7 +93,7 @@ t.test("a flipped bit is found in the background after a start", async (t) => {
   t.match(await until("it is found", PATIENT_MS, damageOf(store)), WRONG_PAGE);
 });
 
-t.test("a snapshot with a flipped bit is given to nobody", async (t) => {
+t.test("a snapshot with a flipped bit is never served", async (t) => {
   const directory = await makeFiles(t);
   const { store } = await openFiles(t, directory);
   await (await store.openSnapshot()).close();
@@ -102,21 +102,24 @@ t.test("a snapshot with a flipped bit is given to nobody", async (t) => {
   t.match(store.toleratedDamage, WRONG_PAGE);
 });
 
-t.test("a snapshot that has met damage is refused without another look, for an hour", async (t) => {
-  const directory = await makeFiles(t);
-  const flippedAt = await flipInRow(directory);
-  let laterMs = 0;
-  const clock = { ...systemClock, nowMs: () => systemClock.nowMs() + laterMs };
-  const { store } = await openFiles(t, directory, { clock });
-  const refused = { code: "snapshot-failed", message: WRONG_PAGE };
-  await t.rejects(store.openSnapshot(), refused);
-  await flipAt(join(directory, "app.db"), flippedAt);
-  await t.rejects(store.openSnapshot(), refused, "although there is nothing to be met");
-  laterMs = SNAPSHOT_REFUSAL_MS;
-  await (await store.openSnapshot()).close();
-});
+t.test(
+  "after a snapshot has hit damage, snapshots are refused for an hour without another check",
+  async (t) => {
+    const directory = await makeFiles(t);
+    const flippedAt = await flipInRow(directory);
+    let laterMs = 0;
+    const clock = { ...systemClock, nowMs: () => systemClock.nowMs() + laterMs };
+    const { store } = await openFiles(t, directory, { clock });
+    const refused = { code: "snapshot-failed", message: WRONG_PAGE };
+    await t.rejects(store.openSnapshot(), refused);
+    await flipAt(join(directory, "app.db"), flippedAt);
+    await t.rejects(store.openSnapshot(), refused, "even though the damage is gone");
+    laterMs = SNAPSHOT_REFUSAL_MS;
+    await (await store.openSnapshot()).close();
+  },
+);
 
-t.test("a page is looked at before something else is written over it", async (t) => {
+t.test("a page is verified before it is overwritten", async (t) => {
   const directory = await makeFiles(t);
   await flipInRow(directory);
   const { store } = await openFiles(t, directory);
@@ -126,14 +129,14 @@ t.test("a page is looked at before something else is written over it", async (t)
   await store.close();
   const again = await openFiles(t, directory, { clock: eager });
   const found = await until("it is found again", PATIENT_MS, damageOf(again.store));
-  t.match(found, WRONG_PAGE, "although all that was read of it has been written anew");
+  t.match(found, WRONG_PAGE, "although every page that was read has been rewritten");
 });
 
 t.test("a bit that flips in the write-ahead log is found before it gets into the database", async (t) => {
   const directory = await makeFiles(t);
   const { store } = await openFiles(t, directory);
   await store.apply([entry(3, ["UPDATE t SET b = b || '!' WHERE a BETWEEN 40 AND 45"])]);
-  // Commits, and lets the checkpoint wait.
+  // Opening a snapshot commits, and holds back the checkpoint.
   const snapshot = await store.openSnapshot();
   await store.apply([entry(4, ["UPDATE t SET b = b || '?' WHERE a BETWEEN 40 AND 45"])]);
   await store.checkpoint();
@@ -145,7 +148,7 @@ t.test("a bit that flips in the write-ahead log is found before it gets into the
   t.match(found, /write-ahead log is corrupt after frame \d+ of \d+/);
 });
 
-t.test("a copy of another node comes with the sums of its pages", async (t) => {
+t.test("a snapshot from another node comes with its page checksums", async (t) => {
   const [source, target] = [await makeFiles(t), await mkdtemp(join(tmpdir(), "trivet-silent-"))];
   t.teardown(() => rm(target, { recursive: true }));
   const from = await openFiles(t, source);
@@ -161,7 +164,7 @@ t.test("a copy of another node comes with the sums of its pages", async (t) => {
   t.match(await until("it is found", PATIENT_MS, damageOf(again.store)), WRONG_PAGE);
 });
 
-t.test("databases with a flipped bit go on: what to do about it is for others to say", async (t) => {
+t.test("databases with a flipped bit keep working, and leave the decision to the caller", async (t) => {
   const directory = await makeFiles(t);
   await flipInRow(directory);
   const { store, lines, failures } = await openFiles(t, directory, { clock: eager });
@@ -174,7 +177,7 @@ t.test("databases with a flipped bit go on: what to do about it is for others to
   t.strictSame(failures, []);
 });
 
-t.test("databases whose damage is accepted are given to others as they are", async (t) => {
+t.test("databases whose damage is accepted are served as snapshots unchanged", async (t) => {
   const directory = await makeFiles(t);
   await flipInRow(directory);
   const from = await openFiles(t, directory, { clock: eager });
@@ -187,7 +190,7 @@ t.test("databases whose damage is accepted are given to others as they are", asy
   await transfer(from.store, to.store);
   t.strictSame(to.store.applied, from.store.applied);
   const pages = (await stat(join(directory, "app.db"))).size / 4096;
-  await until("all pages have a sum again", PATIENT_MS, async () => {
+  await until("all pages have a checksum again", PATIENT_MS, async () => {
     const sums = PageSums.open(join(directory, "app.db-sums")).toTable();
     return sums.length === pages && sums.every((sum) => sum !== 0) ? true : null;
   });
@@ -195,7 +198,7 @@ t.test("databases whose damage is accepted are given to others as they are", asy
   await t.rejects(from.store.openSnapshot(), { code: "snapshot-failed", message: WRONG_PAGE }, "new damage");
 });
 
-t.test("databases that were damaged are forgotten once there are others", async (t) => {
+t.test("damage is forgotten once the databases are replaced", async (t) => {
   const [source, target] = [await makeFiles(t), await makeFiles(t)];
   await flipInRow(target);
   const from = await openFiles(t, source);
@@ -212,7 +215,7 @@ for (const [what, spoil] of [
   ["missing", (path: string) => rm(path)],
   ["foreign", async (path: string) => writeFile(path, await asFormat(path, 1))],
 ] as const)
-  t.test(`the sums of the pages are ${what}: they are made anew, and the log says so`, async (t) => {
+  t.test(`the page checksums are ${what}: they are rebuilt, and this is logged`, async (t) => {
     const directory = await makeFiles(t);
     await spoil(join(directory, "app.db-sums"));
     const { store, lines, failures } = await openFiles(t, directory, { clock: eager });
@@ -221,7 +224,7 @@ for (const [what, spoil] of [
       const sums = PageSums.open(join(directory, "app.db-sums")).toTable();
       return sums.length === pages && sums.every((sum) => sum !== 0) ? true : null;
     });
-    await until("it is said", PATIENT_MS, oneOf(lines));
+    await until("it is logged", PATIENT_MS, oneOf(lines));
     t.match(lines, [
       new RegExp(
         `info .*app.db: the checksum file is ${what.replace("foreign", "incompatible")}, so .* being rebuilt`,
@@ -235,7 +238,7 @@ for (const [what, spoil] of [
     t.match(found, WRONG_PAGE);
   });
 
-t.test("the sums of the pages are damaged: so is the copy", async (t) => {
+t.test("if the page checksums are damaged, the replica counts as damaged", async (t) => {
   const directory = await makeFiles(t);
   await flipAt(join(directory, "app.db-sums"), 30);
   const { store } = await openFiles(t, directory, { clock: eager });

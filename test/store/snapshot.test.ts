@@ -35,7 +35,7 @@ async function stagedFiles({ directory }: StoreNode): Promise<readonly string[]>
   return (await readdir(directory)).filter((name) => name.startsWith("snapshot"));
 }
 
-t.test("a snapshot tells in which term an entry was written that the log has forgotten", async (t) => {
+t.test("a snapshot knows the term of an entry that the log has compacted", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   const noop = (index: number, term: number) => ({ index, term, command: null });
@@ -53,17 +53,17 @@ t.test("a snapshot tells in which term an entry was written that the log has for
     for (const other of [1, 2, 5, 7, 9])
       t.equal(contradicts(manifest, { index: index + 1, term: other }), other !== term);
   }
-  t.notOk(contradicts(manifest, { index: 7, term: 12 }), "that is behind it");
+  t.notOk(contradicts(manifest, { index: 7, term: 12 }), "that entry is after the snapshot");
   const later = { ...manifest, terms: [{ index: 5, term: 9 }] };
-  t.notOk(contradicts(later, { index: 3, term: 7 }), "nobody knows");
-  t.ok(contradicts(later, { index: 3, term: 12 }), "terms never fall");
+  t.notOk(contradicts(later, { index: 3, term: 7 }), "the term is unknown");
+  t.ok(contradicts(later, { index: 3, term: 12 }), "terms never decrease");
   await close();
 });
 
 t.test("openSnapshot()", async (t) => {
   const node = await createNode(t);
 
-  t.test("a copy equals the state at its position, whatever is written meanwhile", async (t) => {
+  t.test("a snapshot equals the state at its position, despite concurrent writes", async (t) => {
     const other = await StoreNode.create();
     t.teardown(() => other.remove());
     const position = node.store.applied;
@@ -78,7 +78,7 @@ t.test("openSnapshot()", async (t) => {
       await node.execute([BIG]);
       await node.commit();
     });
-    t.ok(node.store.applied.index > position.index + 10, `writes went on to ${node.store.applied.index}`);
+    t.ok(node.store.applied.index > position.index + 10, `writes continued to ${node.store.applied.index}`);
     t.same(await node.store.checkpoint(), position, "a checkpoint waits");
     t.same(await hashes(node), snapshot.files, "the files have not changed");
     await snapshot.close();
@@ -86,11 +86,11 @@ t.test("openSnapshot()", async (t) => {
     t.same(other.store.applied, position);
     t.same(other.store.pendingInstall, position);
     t.same(await other.dump(), before);
-    t.same(await node.store.checkpoint(), node.store.applied, "checkpoints go on");
+    t.same(await node.store.checkpoint(), node.store.applied, "checkpoints resume");
     await t.rejects(snapshot.read("app.db", 0, 1), GONE);
   });
 
-  t.test("stays as it is when the worker is replaced", async (t) => {
+  t.test("is unchanged when the worker is replaced", async (t) => {
     const snapshot = await node.store.openSnapshot();
     await node.execute([BIG]);
     await t.rejects(node.store.query(planQuery([ENDLESS]), { timeoutMs: 1 }), { code: "query-timeout" });
@@ -137,7 +137,7 @@ t.test("openSnapshot()", async (t) => {
   });
 });
 
-t.test("close() ends a snapshot and a receiver, and leaves nothing of what was received", async (t) => {
+t.test("close() ends a snapshot and a receiver, and removes the received data", async (t) => {
   const node = await createNode(t);
   const snapshot = await node.store.openSnapshot();
   const receiver = await node.store.receiveSnapshot(snapshot);
@@ -149,7 +149,7 @@ t.test("close() ends a snapshot and a receiver, and leaves nothing of what was r
   t.same(await stagedFiles(node), []);
 });
 
-t.test("close() ends a receiver that is only being opened", async (t) => {
+t.test("close() ends a receiver that is still opening", async (t) => {
   const node = await createNode(t);
   const snapshot = await node.store.openSnapshot();
   const receiving = node.store.receiveSnapshot(snapshot);
@@ -157,7 +157,7 @@ t.test("close() ends a receiver that is only being opened", async (t) => {
   t.same(await stagedFiles(node), []);
 });
 
-t.test("what a killed process had received of a snapshot is gone at the next start", async (t) => {
+t.test("a partial snapshot from a killed process is removed at the next start", async (t) => {
   const node = await createNode(t);
   await node.store.close();
   for (const name of ["snapshot-app.db", "snapshot-state.db"]) {
@@ -173,7 +173,7 @@ t.test("receiveSnapshot()", async (t) => {
   const target = await createNode(t, 2);
   const before = await target.dump();
 
-  t.test("refuses what is not the announced snapshot, and changes nothing", async (t) => {
+  t.test("rejects data that does not match the manifest, and changes nothing", async (t) => {
     const snapshot = await source.store.openSnapshot();
     const [app, state] = snapshot.files;
     if (app === undefined || state === undefined) throw new Error("two files");
@@ -205,7 +205,7 @@ t.test("receiveSnapshot()", async (t) => {
     await snapshot.close();
   });
 
-  t.test("refuses files that stand at different entries", async (t) => {
+  t.test("rejects files that are at different entries", async (t) => {
     const node = await createNode(t, 2);
     const earlier = await node.store.openSnapshot();
     const { position } = earlier;
@@ -226,7 +226,7 @@ t.test("receiveSnapshot()", async (t) => {
     t.same(await target.dump(), before);
   });
 
-  t.test("refuses a file with the right hash that is no sound database of ours", async (t) => {
+  t.test("rejects a file that has the right hash but is not a valid Trivet database", async (t) => {
     const damaged = await createNode(t, 40);
     const snapshot = await damaged.store.openSnapshot();
     for (const [change, message] of [
@@ -248,7 +248,7 @@ t.test("receiveSnapshot()", async (t) => {
   });
 
   t.test(
-    "install() answers what waits from the new state, and pendingInstall outlives a restart",
+    "install() answers queued queries from the new state, and pendingInstall survives a restart",
     async (t) => {
       const index = source.store.applied.index + 1;
       await source.store.apply([configurationEntry(index, "three members")]);
@@ -292,41 +292,44 @@ t.test("receiveSnapshot()", async (t) => {
   );
 });
 
-t.test("openSnapshot() rejects with snapshot-failed on a disk error, and holds nothing back", async (t) => {
-  const node = await createNode(t);
-  await node.store.close();
-  const { directory } = node;
-  let isFailing = false;
-  let closed = 0;
-  const failing = interceptedDirectory(await NodeDirectory.open(directory), (operation) => {
-    if (operation === "close") closed += 1;
-    if (operation !== "read" || !isFailing) return;
-    throw Object.assign(new Error("EIO: told to fail"), { code: "EIO" });
-  });
-  const options = { directory, logger: { log: () => undefined }, clock: systemClock, files: failing };
-  const store = await openSqliteStore(options);
-  const snapshot = await store.openSnapshot();
-  isFailing = true;
-  const failed = { code: "snapshot-failed", message: /EIO/ };
-  await t.rejects(snapshot.read("app.db", 0, 100), failed);
-  t.same(await store.checkpoint(), snapshot.position);
-  await snapshot.close();
-  await Promise.all([t.rejects(store.openSnapshot(), failed), t.rejects(store.openSnapshot(), failed)]);
-  await store.apply([entry(store.applied.index + 1, [BIG])]);
-  t.same(await store.checkpoint(), store.applied, "checkpoints go on");
-  isFailing = false;
-  const again = await store.openSnapshot();
-  t.same(again.position, store.applied);
-  await again.close();
-  await store.close();
-  t.equal(
-    closed,
-    5,
-    "every file that was opened is closed: two for each snapshot, one where the first read failed",
-  );
-});
+t.test(
+  "openSnapshot() rejects with snapshot-failed on a disk error, and leaves nothing pinned",
+  async (t) => {
+    const node = await createNode(t);
+    await node.store.close();
+    const { directory } = node;
+    let isFailing = false;
+    let closed = 0;
+    const failing = interceptedDirectory(await NodeDirectory.open(directory), (operation) => {
+      if (operation === "close") closed += 1;
+      if (operation !== "read" || !isFailing) return;
+      throw Object.assign(new Error("EIO: told to fail"), { code: "EIO" });
+    });
+    const options = { directory, logger: { log: () => undefined }, clock: systemClock, files: failing };
+    const store = await openSqliteStore(options);
+    const snapshot = await store.openSnapshot();
+    isFailing = true;
+    const failed = { code: "snapshot-failed", message: /EIO/ };
+    await t.rejects(snapshot.read("app.db", 0, 100), failed);
+    t.same(await store.checkpoint(), snapshot.position);
+    await snapshot.close();
+    await Promise.all([t.rejects(store.openSnapshot(), failed), t.rejects(store.openSnapshot(), failed)]);
+    await store.apply([entry(store.applied.index + 1, [BIG])]);
+    t.same(await store.checkpoint(), store.applied, "checkpoints resume");
+    isFailing = false;
+    const again = await store.openSnapshot();
+    t.same(again.position, store.applied);
+    await again.close();
+    await store.close();
+    t.equal(
+      closed,
+      5,
+      "every file that was opened is closed: two for each snapshot, one where the first read failed",
+    );
+  },
+);
 
-t.test("a snapshot of a node that serves others ends when it installs one", async (t) => {
+t.test("a snapshot that is being served ends when its node installs another", async (t) => {
   const node = await createNode(t);
   const other = await createNode(t, 3);
   const snapshot = await node.store.openSnapshot();

@@ -140,7 +140,7 @@ const ACCEPTED: Readonly<Record<"reads" | "writes", readonly string[]>> = {
   ],
 };
 
-t.test("checkStatement() refuses what would not be the same on every node", async (t) => {
+t.test("checkStatement() rejects statements that would differ between nodes", async (t) => {
   for (const [code, texts] of Object.entries(REFUSED)) {
     for (const sql of texts) {
       const check = checkStatement(sql);
@@ -162,14 +162,14 @@ const OF_ONE_NODE = [
   "SELECT * FROM sqlite_stat1",
 ];
 
-t.test("checkStatement() tells what may be asked of a node, and may not become an entry", async (t) => {
+t.test("checkStatement() identifies statements that may be queried but must not enter the log", async (t) => {
   for (const sql of OF_ONE_NODE) t.match(checkStatement(sql), { ok: true, isNodeSpecific: true }, sql);
   const ofTheData = ["SELECT 1", "PRAGMA table_info(t)", "PRAGMA user_version"];
   for (const sql of ofTheData) t.match(checkStatement(sql), { ok: true, isNodeSpecific: false }, sql);
   for (const sql of ACCEPTED.writes) t.match(checkStatement(sql), { ok: true, isNodeSpecific: false }, sql);
 });
 
-t.test("checkStatement() tells what holds for the statements behind it", async (t) => {
+t.test("checkStatement() identifies statements that affect the following ones", async (t) => {
   const switches = [
     "PRAGMA foreign_keys = OFF;",
     "pragma main . 'defer_foreign_keys'(true)",
@@ -180,12 +180,12 @@ t.test("checkStatement() tells what holds for the statements behind it", async (
   for (const sql of usual) t.match(checkStatement(sql), { isReadOnly: true, isScopedPragma: false }, sql);
 });
 
-t.test("checkStatement() passes everything else on, and tells what only reads", async (t) => {
+t.test("checkStatement() accepts everything else, and identifies read-only statements", async (t) => {
   for (const sql of ACCEPTED.reads) t.match(checkStatement(sql), { ok: true, isReadOnly: true }, sql);
   for (const sql of ACCEPTED.writes) t.match(checkStatement(sql), { ok: true, isReadOnly: false }, sql);
 });
 
-t.test("checkStatement() takes time in proportion to the text", async (t) => {
+t.test("checkStatement() runs in linear time", async (t) => {
   const size = 256 * 1024;
   const texts = [
     "[",
@@ -212,7 +212,7 @@ t.test("checkStatement() takes time in proportion to the text", async (t) => {
   t.ok(user < 5_000_000, `${texts.length} texts of ${size} bytes took ${user / 1000} ms of CPU`);
 });
 
-t.test("checkStatement() bounds the tokens, and says what to do", async (t) => {
+t.test("checkStatement() limits the number of tokens, and says what to do", async (t) => {
   const most = `INSERT INTO t VALUES ${"(".repeat(TOKENS_MAX - 4)}`;
   t.match(checkStatement(most), { ok: true });
   t.match(checkStatement(`${most}(`), {

@@ -43,7 +43,7 @@ t.test("values", async (t) => {
     );
   });
 
-  t.test("query() gives columns by position, whatever their names", async (t) => {
+  t.test("query() returns columns by position, whatever their names", async (t) => {
     t.same(await node.queryOne("SELECT 1 AS a, 'x' AS a, NULL AS a, x'00' AS b, 0.5 AS b"), {
       kind: "rows",
       columns: ["a", "a", "a", "b", "b"],
@@ -69,7 +69,7 @@ t.test("values", async (t) => {
     t.same(await node.rows("SELECT 1", { extra: 2 }), [[1]]);
   });
 
-  t.test("apply() answers wrong parameters with an error", async (t) => {
+  t.test("apply() returns an error for wrong parameters", async (t) => {
     const wrong = [
       ["SELECT ?, ?", [1], /expects 2 parameters but got 1\./],
       ["SELECT ?", [], /expects 1 parameter but got 0\./],
@@ -86,7 +86,7 @@ t.test("values", async (t) => {
     }
   });
 
-  t.test("apply() gives the rows of RETURNING, and what it changed is kept", async (t) => {
+  t.test("apply() returns the rows of RETURNING, and keeps the changes", async (t) => {
     t.match(await node.executeOne("INSERT INTO v VALUES (100, 'r') RETURNING id, x"), {
       values: [[100, "r"]],
     });
@@ -99,7 +99,7 @@ t.test("results", async (t) => {
   t.teardown(() => node.remove());
   await node.execute(["CREATE TABLE t (a INTEGER PRIMARY KEY, b UNIQUE CHECK (b <> 'bad'))"]);
 
-  t.test("apply() lets the other statements stand when one fails", async (t) => {
+  t.test("apply() keeps the other statements when one fails", async (t) => {
     const results = await node.execute([
       "INSERT INTO t VALUES (1, 1)",
       "INSERT INTO t VALUES (2, 1)",
@@ -113,7 +113,7 @@ t.test("results", async (t) => {
     t.same(await node.rows("SELECT a FROM t"), [[1], [3]]);
   });
 
-  t.test("apply() of a transaction undoes all of it and ends with its first error", async (t) => {
+  t.test("apply() of a transaction stops at the first error and rolls back", async (t) => {
     const results = await node.execute(
       ["DELETE FROM t", "INSERT INTO t VALUES (9, 'bad')", "INSERT INTO t VALUES (4, 4)"],
       true,
@@ -126,12 +126,12 @@ t.test("results", async (t) => {
     t.same(await node.rows("SELECT a FROM t"), [[1], [3]]);
   });
 
-  t.test("apply() undoes the rows of a statement that fails half way", async (t) => {
+  t.test("apply() rolls back the rows of a statement that fails halfway", async (t) => {
     t.match(await node.executeOne("INSERT INTO t VALUES (10, 10), (11, 'bad')"), { code: "constraint" });
     t.same(await node.rows("SELECT count(*) FROM t WHERE a >= 10"), [[0]]);
   });
 
-  t.test("apply() answers SQLite's errors with SQLite's words", async (t) => {
+  t.test("apply() returns SQLite's own error messages", async (t) => {
     const wrong = [
       ["SELEKT 1", "sql-error", /near "SELEKT": syntax error/],
       ["SELECT * FROM missing", "sql-error", /no such table: missing/],
@@ -168,7 +168,7 @@ t.test("results", async (t) => {
     t.same(await node.rows("SELECT a FROM v399"), [[1], [3]]);
   });
 
-  t.test("apply() answers for deferred foreign keys within the entry", async (t) => {
+  t.test("apply() checks deferred foreign keys within the entry", async (t) => {
     await node.execute([
       "CREATE TABLE parent (id INTEGER PRIMARY KEY)",
       "CREATE TABLE child (parent REFERENCES parent DEFERRABLE INITIALLY DEFERRED)",
@@ -182,12 +182,19 @@ t.test("results", async (t) => {
     t.same(await node.store.checkpoint(), node.store.applied);
   });
 
-  t.test("apply() answers a result beyond its bounds with an error, and undoes the statement", async (t) => {
-    const many = `INSERT INTO many SELECT value FROM json_each('[${"0,".repeat(COMMAND_RESULT_LIMITS.rows)}0]') RETURNING 1`;
-    await node.execute(["CREATE TABLE many (x)"]);
-    t.match(await node.executeOne(many), { kind: "error", code: "result-too-large", message: /10000 rows/ });
-    t.same(await node.rows("SELECT count(*) FROM many"), [[0]]);
-  });
+  t.test(
+    "apply() returns an error for a result that exceeds the limits, and rolls back the statement",
+    async (t) => {
+      const many = `INSERT INTO many SELECT value FROM json_each('[${"0,".repeat(COMMAND_RESULT_LIMITS.rows)}0]') RETURNING 1`;
+      await node.execute(["CREATE TABLE many (x)"]);
+      t.match(await node.executeOne(many), {
+        kind: "error",
+        code: "result-too-large",
+        message: /10000 rows/,
+      });
+      t.same(await node.rows("SELECT count(*) FROM many"), [[0]]);
+    },
+  );
 
   t.test("apply() counts the rows of this statement only", async (t) => {
     const results = await node.execute([
@@ -212,7 +219,7 @@ t.test("queries", async (t) => {
   t.teardown(() => node.remove());
   await node.execute(["CREATE TABLE t (a)", "INSERT INTO t VALUES (1)"]);
 
-  t.test("half an emoji is one character, and found again", async (t) => {
+  t.test("a lone surrogate is stored as one character, and can be found again", async (t) => {
     const half = "caf\ud83d";
     const long = "x".repeat(100) + half;
     await node.execute([
@@ -249,7 +256,7 @@ t.test("queries", async (t) => {
     t.same(await node.rows("SELECT * FROM t"), [[1]]);
   });
 
-  t.test("query() answers each statement in its place", async (t) => {
+  t.test("query() returns one result per statement, in order", async (t) => {
     const sql = ["SELECT 1", "DELETE FROM t", "SELECT 2", "ATTACH 'x' AS y", "SELECT nope", "SELECT 3"];
     const results = await node.store.query(planQuery(sql.map((each) => statement(each))), {
       timeoutMs: PATIENT_MS,
@@ -264,14 +271,14 @@ t.test("queries", async (t) => {
     ]);
   });
 
-  t.test("query() rejects a result beyond its bounds", async (t) => {
+  t.test("query() rejects a result that exceeds the limits", async (t) => {
     const rows = `WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT ${QUERY_RESULT_LIMITS.rows + 1}) SELECT x FROM c`;
     await t.rejects(node.queryOne(rows), { code: "result-too-large", message: /100000 rows/ });
     await t.rejects(node.queryOne(`SELECT zeroblob(${QUERY_RESULT_LIMITS.bytes + 1})`), {
       code: "result-too-large",
       message: /8388608 bytes/,
     });
-    t.same(await node.rows("SELECT * FROM t"), [[1]], "and goes on");
+    t.same(await node.rows("SELECT * FROM t"), [[1]], "and keeps working");
   });
 
   t.test("query() sees what was applied before it, committed or not", async (t) => {
@@ -280,7 +287,7 @@ t.test("queries", async (t) => {
     await applied;
   });
 
-  t.test("query() draws real chance and time", async (t) => {
+  t.test("query() uses real randomness and time", async (t) => {
     const [[first, now] = []] = await node.rows("SELECT random(), unixepoch('now')");
     const [[second] = []] = await node.rows("SELECT random()");
     t.not(first, second);
@@ -292,7 +299,7 @@ t.test("positions", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
 
-  t.test("applied moves with every entry, with and without a command", async (t) => {
+  t.test("applied advances with every entry, with or without a command", async (t) => {
     t.same(node.store.applied, { index: 0, term: 0 });
     const results = await node.store.apply([
       { index: 1, term: 1, command: null },
@@ -329,7 +336,7 @@ t.test("positions", async (t) => {
     t.same(await node.rows("SELECT count(*), count(DISTINCT a) FROM t"), [[9_001, 9_000]]);
   });
 
-  t.test("apply() gives large results of many entries, each in its place", async (t) => {
+  t.test("apply() returns large results for many entries, in order", async (t) => {
     const first = node.store.applied.index + 1;
     const entries = Array.from({ length: 20 }, (_, nth) =>
       entry(first + nth, [`SELECT ${nth}, zeroblob(900000)`]),
@@ -371,7 +378,7 @@ t.test("openSqliteStore() rejects a directory that cannot be used", async (t) =>
   await t.rejects(openSqliteStore(options), { code: "store-damaged", message: /not a database/ });
 });
 
-t.test("openSqliteStore() takes away the locks of a process that was killed", async (t) => {
+t.test("openSqliteStore() removes the locks of a killed process", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-store-"));
   t.teardown(() => rm(directory, { recursive: true }));
   await mkdir(join(directory, "app.db.lock"));

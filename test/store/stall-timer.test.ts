@@ -13,7 +13,7 @@ import { ENDLESS, entry, logOf, PATIENT_MS, StoreNode, statement } from "./store
 
 const faultyWorker = new URL("./faulty-worker.js", import.meta.url);
 
-t.test("StallTimer counts from the first thing asked, or the last one done", async (t) => {
+t.test("StallTimer counts from the first request or the last response", async (t) => {
   const clock = new ManualClock();
   const silence = new StallTimer(clock);
   clock.advance(5);
@@ -33,7 +33,7 @@ t.test("StallTimer counts from the first thing asked, or the last one done", asy
   t.equal(silence.ms, 0);
 });
 
-t.test("a store whose disk hangs is silent until it goes on, whoever gave up meanwhile", async (t) => {
+t.test("a store with a hung disk counts as silent until it resumes, even if callers give up", async (t) => {
   const node = await StoreNode.create({ workerUrl: faultyWorker });
   t.teardown(() => node.remove());
   const { store } = node;
@@ -52,7 +52,7 @@ t.test("a store whose disk hangs is silent until it goes on, whoever gave up mea
   await isSilentFor(100);
   await t.rejects(query());
   const silentMs = store.silentMs;
-  t.ok(silentMs > 100, "a caller that gives up is no answer");
+  t.ok(silentMs > 100, "a caller that gives up does not count as a response");
   await until("it counts as hung", PATIENT_MS, async () => (store.hungMs > 300 ? true : null));
   await rm(faults);
   await writeFile(pipe, "");
@@ -61,7 +61,7 @@ t.test("a store whose disk hangs is silent until it goes on, whoever gave up mea
   await until("everything is answered", PATIENT_MS, async () => (store.silentMs === 0 ? true : null));
 });
 
-t.test("a store opens however long that takes", async (t) => {
+t.test("opening a store has no timeout", async (t) => {
   const directory = await mkdtemp(join(tmpdir(), "trivet-store-"));
   t.teardown(() => rm(directory, { recursive: true }));
   const [pipe, faults] = [join(directory, "pipe"), join(directory, "faults")];
@@ -70,7 +70,7 @@ t.test("a store opens however long that takes", async (t) => {
   const clock = new ManualClock();
   const logger = { log: () => undefined };
   const opening = openSqliteStore({ directory, clock, logger, workerUrl: faultyWorker });
-  // A pipe opens when there is somebody at its other end: the worker, which hangs until it is closed.
+  // Opening a pipe blocks until its other end is open. That is the worker, which then hangs until the pipe is closed.
   const worker = await open(pipe, "w");
   clock.advance(3_600_000);
   await rm(faults);
@@ -80,7 +80,7 @@ t.test("a store opens however long that takes", async (t) => {
   await store.close();
 });
 
-t.test("a store is not silent while a query takes its time", async (t) => {
+t.test("a store does not count as silent during a slow query", async (t) => {
   const node = await StoreNode.create();
   t.teardown(() => node.remove());
   const { store } = node;
@@ -99,7 +99,7 @@ t.test("a store is not silent while a query takes its time", async (t) => {
   await watched;
   t.ok(silentMsMax < 1_000, `${silentMsMax} ms`);
   const atEndMs = store.silentMs;
-  t.ok(atEndMs < 1_000, `what it took is not the silence of the next thread: ${atEndMs} ms`);
+  t.ok(atEndMs < 1_000, `the query's duration does not count against the next thread: ${atEndMs} ms`);
   await until("the next thread", PATIENT_MS, async () => (store.silentMs === 0 ? true : null));
 });
 

@@ -22,7 +22,7 @@ import type { DryRunLimit, DryRunOptions, DryRunResult, Store } from "../../agen
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import "./keep-sqlite.ts";
 
-/** Long enough for a loaded machine; nothing waits for it to pass. */
+/** A timeout that is long enough for a loaded machine. No test waits for it to expire. */
 export const PATIENT_MS = 20_000;
 
 /** A query that does not end by itself. */
@@ -30,7 +30,7 @@ export const ENDLESS = statement(
   "WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT sum(x) FROM c",
 );
 
-/** A write into table `t` that a node would apply for ever. */
+/** A write to table `t` that would never finish. */
 export const ENDLESS_WRITE = statement(
   "INSERT INTO t SELECT count(*) FROM (WITH RECURSIVE c (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c) SELECT x FROM c)",
 );
@@ -75,7 +75,7 @@ export function objectsEntry(
   return commandEntry(index, { kind: "objects", timeMs: timeOf(index), session, writes });
 }
 
-/** An entry that changes the membership to what the text says. */
+/** An entry that changes the membership to `text`. */
 export function configurationEntry(index: number, text: string): StoreEntry {
   return { index, term: 1, command: null, configuration: Buffer.from(text) };
 }
@@ -84,7 +84,7 @@ export function commandEntry(index: number, command: Command): StoreEntry {
   return { index, term: 1, command: COMMAND.encode(command) };
 }
 
-/** Of the leader's clock at an entry. */
+/** The leader's wall time at the entry `index`. */
 export function timeOf(index: number): number {
   return 1_700_000_000_000 + 1_234 * index;
 }
@@ -118,7 +118,7 @@ export class StoreNode {
     return new StoreNode(directory, store, options.workerUrl);
   }
 
-  /** Of files that are there. */
+  /** Opens a store on existing files. */
   static async open(directory: string, workerUrl?: URL): Promise<StoreNode> {
     return new StoreNode(directory, await openStore(directory, workerUrl), workerUrl);
   }
@@ -131,7 +131,7 @@ export class StoreNode {
     await this.reopenAfter(async () => undefined);
   }
 
-  /** Does something to the files while they are closed. */
+  /** Closes the store, runs `change` on its files, and reopens it. */
   async reopenAfter(change: () => Promise<void>): Promise<void> {
     await this.#store.close();
     await change();
@@ -151,7 +151,7 @@ export class StoreNode {
     return result;
   }
 
-  /** Applies what `create` makes of the next index. */
+  /** Applies the entry that `create` returns for the next index. */
   async applyNext(create: (index: number) => StoreEntry): Promise<CommandResult> {
     const [result = []] = await this.store.apply([create(this.store.applied.index + 1)]);
     return result;
@@ -176,7 +176,7 @@ export class StoreNode {
     await this.rows("SELECT 1");
   }
 
-  /** The result of one statement of its own. */
+  /** Executes a single statement and returns its result. */
   async executeOne(sql: string, parameters: SqlStatement["parameters"] = []): Promise<StatementResult> {
     return only(await this.execute([statement(sql, parameters)]));
   }
@@ -185,7 +185,7 @@ export class StoreNode {
     return only(await this.store.query(planQuery([statement(sql, parameters)]), { timeoutMs: PATIENT_MS }));
   }
 
-  /** The rows of one SELECT. Throws its error. */
+  /** Returns the rows of one SELECT, or throws its error. */
   async rows(
     sql: string,
     parameters: SqlStatement["parameters"] = [],

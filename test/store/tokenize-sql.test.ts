@@ -1,7 +1,7 @@
 import t from "tap";
 import { tokenizeSql } from "../../agent/store/sql/sql-tokens.ts";
 
-/** Each token as its kind and text; a keyword in capitals behind them. */
+/** Each token as its kind and text, followed by the keyword in capitals if it is one. */
 function tokensOf(sql: string, countMax?: number): readonly string[] {
   const tokens = tokenizeSql(sql, countMax);
   return Array.from({ length: tokens.length }, (_, at) =>
@@ -33,16 +33,16 @@ const TOKENS: Readonly<Record<string, readonly string[]>> = {
   " \n": [],
 };
 
-t.test("tokenizeSql() cuts as SQLite does", async (t) => {
+t.test("tokenizeSql() splits text as SQLite does", async (t) => {
   for (const [sql, tokens] of Object.entries(TOKENS)) t.same(tokensOf(sql), tokens, JSON.stringify(sql));
 });
 
-t.test("tokenizeSql() stops after as many as were asked for", async (t) => {
+t.test("tokenizeSql() stops after the requested number of tokens", async (t) => {
   t.same(tokensOf("a b c", 2), ["word a", "word b"]);
   t.same(tokensOf("a b", 2), ["word a", "word b"]);
 });
 
-t.test("SqlTokens has nothing of any kind beyond its ends", async (t) => {
+t.test("SqlTokens matches nothing outside its range", async (t) => {
   const tokens = tokenizeSql("( SELECT ) FROM").slice(1, 3);
   for (const at of [-1, 2]) {
     t.match(

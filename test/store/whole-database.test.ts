@@ -13,7 +13,7 @@ import { needPrograms } from "../network/need-programs.ts";
 import { transfer } from "./copy-snapshot.ts";
 import { commandEntry, StoreNode, sessionEntry, statement, timeOf } from "./store-node.ts";
 
-/** One of each kind that a schema may have, and values that are easily changed on their way. */
+/** One schema object of each kind, and values that are easily corrupted in transit. */
 const EVERYTHING = [
   'CREATE TABLE "odd ""name" (rowid TEXT, "the, column" ANY)',
   `INSERT INTO "odd ""name" VALUES ('a', 1.0), ('b', 9007199254740993), ('c', x''), ('d', NULL), ('e', 1e308), ('f', 'it''s')`,
@@ -64,10 +64,10 @@ t.setTimeout(300_000);
 
 const DATABASE = { format: "database", leaveBytes: 0 } as const;
 
-/** Of databases on their way: their table may not be named. */
+/** Counts the chunks of unfinished loads. It uses dbstat, because a query may not name their table. */
 const PIECES_LEFT = "SELECT sum(ncell) FROM dbstat WHERE name GLOB '_triv*_load'";
 
-/** One piece of a database, or its end. */
+/** An entry with one chunk of a database, or the end of the load if `piece` is null. */
 const loadEntry =
   (id: number, sequence: number, piece: Uint8Array | null, adds = false) =>
   (index: number) =>
@@ -76,7 +76,7 @@ const loadEntry =
       ...(adds && { adds }),
     });
 
-/** Sends the file through the log of `node`, and resolves with what the last entry answered. */
+/** Sends the file through the log of `node`, and resolves with the result of the last entry. */
 async function load(node: StoreNode, path: string, adds = false): Promise<CommandResult> {
   const id = node.store.applied.index + 1;
   await node.applyNext(sessionEntry);
@@ -89,20 +89,20 @@ async function load(node: StoreNode, path: string, adds = false): Promise<Comman
   return send(null);
 }
 
-/** Without the places of tables in the file, which a restore changes. */
+/** The contents without the tables' page numbers, which a restore changes. */
 async function contentOf(node: StoreNode): Promise<Record<string, unknown>> {
   return { ...(await node.dump()), sqlite_schema: null };
 }
 
-t.test("backUp() makes an ordinary database, which can be loaded as it was", async (t) => {
+t.test("backUp() creates an ordinary database that can be restored unchanged", async (t) => {
   const node = await createEverything(t);
   const expected = await contentOf(node);
   const path = await temporaryPath(t);
   await node.store.backUp(path, DATABASE);
   const bytes = await readFile(path);
-  t.equal(bytes.indexOf("_trivet_"), -1, "nothing of ours is in it");
+  t.equal(bytes.indexOf("_trivet_"), -1, "it contains no internal tables");
   t.strictSame([...bytes.subarray(18, 20)], [1, 1], "it needs no write-ahead log");
-  t.strictSame(await readdir(join(path, "..")), ["backup"], "nothing stands beside it");
+  t.strictSame(await readdir(join(path, "..")), ["backup"], "no other file is left next to it");
 
   const other = await createNode(t, ["CREATE TABLE old (a PRIMARY KEY)", "INSERT INTO old VALUES (1)"]);
   await prepareLoad(path, systemClock, { leaveBytes: 0 });
@@ -120,15 +120,15 @@ t.test("backUp() makes an ordinary database, which can be loaded as it was", asy
       { code: "constraint" },
       "keys are checked",
     );
-    t.match(await each.executeOne("DELETE FROM words_data"), { kind: "error" }, "indexes are guarded");
+    t.match(await each.executeOne("DELETE FROM words_data"), { kind: "error" }, "indexes are protected");
   }
-  t.strictSame(await contentOf(other), await contentOf(node), "and it goes on as the first one does");
+  t.strictSame(await contentOf(other), await contentOf(node), "and it continues like the original");
   t.strictSame(await other.rows("SELECT max(id) FROM counted"), [[4]]);
   await other.reopen();
   t.strictSame(await contentOf(other), await contentOf(node));
 });
 
-t.test("a database is added to what is there", async (t) => {
+t.test("a database can be added to the existing data", async (t) => {
   const path = await temporaryPath(t);
   const source = await createEverything(t);
   await source.store.backUp(path, DATABASE);
@@ -157,12 +157,12 @@ t.test("a database is added to what is there", async (t) => {
   t.strictSame(await node.rows(PIECES_LEFT), [[0]]);
 });
 
-t.test("backUp() as SQL makes the same again", async (t) => {
+t.test("backUp() as SQL recreates the same data", async (t) => {
   const node = await createEverything(t);
   const path = await temporaryPath(t);
   await node.store.backUp(path, { ...DATABASE, format: "sql" });
   const sql = await readFile(path, "utf8");
-  t.notMatch(sql, /\r/, "sqlite3 would take it away at the end of a line");
+  t.notMatch(sql, /\r/, "sqlite3 would strip a carriage return at the end of a line");
   const statements = statementsIn(tokenizeSql(sql));
   t.match(statements, { 0: "PRAGMA foreign_keys=OFF", 1: "BEGIN TRANSACTION" });
   t.equal(statements.at(-1), "COMMIT");
@@ -173,17 +173,17 @@ t.test("backUp() as SQL makes the same again", async (t) => {
     [],
   );
   t.strictSame(await other.rows("PRAGMA user_version"), [[12]]);
-  // As `sqlite3 .dump` does it, it leaves the rowids out that are no column.
+  // Like `sqlite3 .dump`, the backup omits rowids that are not columns.
   for (const table of ["flat", "parent", "child", "counted", "sqlite_sequence", '"odd ""name"']) {
     const sql = `SELECT * FROM ${table}`;
     t.strictSame(await other.rows(sql), await node.rows(sql), table);
   }
   const bytes = "SELECT hex(key), typeof(value), hex(value) FROM flat";
-  t.strictSame(await other.rows(bytes), await node.rows(bytes), "texts of any bytes stay what they are");
+  t.strictSame(await other.rows(bytes), await node.rows(bytes), "text with arbitrary bytes is preserved");
   t.strictSame(await other.rows("SELECT rowid FROM words WHERE words MATCH 'legs'"), [[7]]);
 });
 
-t.test("backUp() as SQL forgets the sequences of tables that are gone", async (t) => {
+t.test("backUp() as SQL omits the sequences of dropped tables", async (t) => {
   const counted = "CREATE TABLE counted (id INTEGER PRIMARY KEY AUTOINCREMENT)";
   const node = await createNode(t, [counted, "INSERT INTO counted VALUES (1)", "DROP TABLE counted"]);
   const path = await temporaryPath(t);
@@ -210,7 +210,7 @@ t.test("backUp() leaves deleted rows out", async (t) => {
   t.equal((await stat(path)).mode & 0o777, 0o600);
 });
 
-t.test("vacuum() gives free pages back, and the checksums follow", async (t) => {
+t.test("vacuum() releases free pages, and updates the checksums", async (t) => {
   const blobs = "SELECT randomblob(1000000) FROM (VALUES (1), (2), (3))";
   const node = await createNode(t, [
     `CREATE TABLE old AS ${blobs}`,
@@ -228,7 +228,7 @@ t.test("vacuum() gives free pages back, and the checksums follow", async (t) => 
   t.strictSame(await node.dump(), before);
 });
 
-t.test("dryRun() refuses a write that must not grow the database, and does", async (t) => {
+t.test("dryRun() rejects a write that grows the database when it must not", async (t) => {
   const node = await createNode(t, ["CREATE TABLE t AS SELECT zeroblob(100000) AS a"]);
   const dryRun = (sql: string) => node.dryRun([sql], { mayGrow: false });
   await t.rejects(dryRun("UPDATE t SET a = zeroblob(200000)"), { code: "disk-full" });
@@ -247,7 +247,7 @@ t.test("dryRun() takes no more memory than the smallest member has", async (t) =
   await t.resolves(node.dryRun(write));
 });
 
-t.test("backUp() leaves nothing where it fails", async (t) => {
+t.test("backUp() leaves no file behind if it fails", async (t) => {
   const node = await createNode(t, ["CREATE TABLE t (a)"]);
   const path = await temporaryPath(t);
   await t.rejects(node.store.backUp(path, { ...DATABASE, leaveBytes: 2 ** 60 }), { code: "no-backup-space" });
@@ -260,7 +260,7 @@ t.test("prepareLoad() refuses what a node could not load", async (t) => {
   const refuse = async (content: Uint8Array | string, code: string): Promise<void> => {
     await writeFile(path, content);
     await t.rejects(prepareLoad(path, systemClock, { leaveBytes: 0 }), { code });
-    t.strictSame(await readdir(join(path, "..")), ["backup"], "nothing is left beside it");
+    t.strictSame(await readdir(join(path, "..")), ["backup"], "no other file is left next to it");
   };
   await refuse("SQLite format 3\0, it says", "not-a-database");
   const node = await createNode(t, [
@@ -273,10 +273,10 @@ t.test("prepareLoad() refuses what a node could not load", async (t) => {
   const torn = Buffer.from(sound);
   torn.fill(7, 5 * 4096, 6 * 4096);
   await refuse(torn, "not-a-database");
-  // Its head says that it is in UTF-16.
+  // Make the header claim UTF-16.
   torn.writeUInt32BE(2, 56);
   await refuse(torn, "not-loadable");
-  // As a program other than ours could make it.
+  // Another program could create such a schema.
   const named = Buffer.from(
     sound.toString("latin1").replace("CREATE TABLE t (a UNIQUE)", "CREATE TABLE t (a UN1QUE)"),
     "latin1",
@@ -311,44 +311,48 @@ t.test(
   },
 );
 
-t.test("prepareLoad() names what would not work here", { skip: withoutSqlite ?? false }, async (t) => {
-  const node = await createNode(t);
-  const shop =
-    "CREATE TABLE till (id INTEGER PRIMARY KEY); CREATE TABLE sale (id INTEGER PRIMARY KEY, till REFERENCES till)";
-  const trigger = (text: string): string =>
-    `CREATE TRIGGER "my log" AFTER INSERT ON sale BEGIN INSERT INTO till VALUES (length(${text})); END`;
-  for (const [sql, message] of [
-    [
-      "INSERT INTO sale VALUES (1, NULL), (7, 9)",
-      /rowid 7 in sale references a missing row in till \(foreign key: till\).*foreign_key_check/,
-    ],
-    [
-      'CREATE VIEW lost AS SELECT * FROM gone; CREATE VIEW v AS SELECT "a" AS kind FROM sale',
-      /view "v" would always fail: "a" is in double/,
-    ],
-    [trigger('"sold"'), /trigger "my log" would always fail: "sold" is in double quotes/],
-    ['CREATE TABLE c (a CHECK (a <> "x"))', /no such column: "x".*Statement: CREATE TABLE c/],
-    ['CREATE INDEX i ON sale (till) WHERE till = "x"', /"x".*Statement: CREATE INDEX i/],
-    [
-      "CREATE INDEX i ON sale (till); INSERT INTO till VALUES (5); INSERT INTO sale VALUES (1, 5); PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE INDEX i ON sale (id)' WHERE name = 'i'",
-      /Table sale is inconsistent.*REINDEX/,
-    ],
-    ["CREATE TABLE huge AS SELECT zeroblob(17000000)", /row in huge exceeds the limit of 16 MiB/],
-    ["CREATE TRIGGER spy AFTER INSERT ON sale BEGIN DELETE FROM _trivet_meta; END", /reserved/],
-    // Trivet accepts this schema, so its backups can have it.
-    ["CREATE TABLE p (k); CREATE TABLE c (a REFERENCES p (k)); INSERT INTO c VALUES (1)", null],
-    [`${trigger("'sold'")}; CREATE VIEW lost AS SELECT * FROM gone`, null],
-  ] as const) {
-    const path = await temporaryPath(t);
-    await promisify(execFile)("sqlite3", [path, `${shop}; ${sql}`]);
-    const loading = prepareLoad(path, systemClock, { leaveBytes: 0 });
-    if (message !== null) await t.rejects(loading, { code: "not-loadable", message }, sql);
-    else await loading.then(() => load(node, path));
-  }
-  t.match(await node.executeOne("INSERT INTO sale VALUES (1, NULL)"), { rowsAffected: 1 });
-});
+t.test(
+  "prepareLoad() names the features that would not work here",
+  { skip: withoutSqlite ?? false },
+  async (t) => {
+    const node = await createNode(t);
+    const shop =
+      "CREATE TABLE till (id INTEGER PRIMARY KEY); CREATE TABLE sale (id INTEGER PRIMARY KEY, till REFERENCES till)";
+    const trigger = (text: string): string =>
+      `CREATE TRIGGER "my log" AFTER INSERT ON sale BEGIN INSERT INTO till VALUES (length(${text})); END`;
+    for (const [sql, message] of [
+      [
+        "INSERT INTO sale VALUES (1, NULL), (7, 9)",
+        /rowid 7 in sale references a missing row in till \(foreign key: till\).*foreign_key_check/,
+      ],
+      [
+        'CREATE VIEW lost AS SELECT * FROM gone; CREATE VIEW v AS SELECT "a" AS kind FROM sale',
+        /view "v" would always fail: "a" is in double/,
+      ],
+      [trigger('"sold"'), /trigger "my log" would always fail: "sold" is in double quotes/],
+      ['CREATE TABLE c (a CHECK (a <> "x"))', /no such column: "x".*Statement: CREATE TABLE c/],
+      ['CREATE INDEX i ON sale (till) WHERE till = "x"', /"x".*Statement: CREATE INDEX i/],
+      [
+        "CREATE INDEX i ON sale (till); INSERT INTO till VALUES (5); INSERT INTO sale VALUES (1, 5); PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE INDEX i ON sale (id)' WHERE name = 'i'",
+        /Table sale is inconsistent.*REINDEX/,
+      ],
+      ["CREATE TABLE huge AS SELECT zeroblob(17000000)", /row in huge exceeds the limit of 16 MiB/],
+      ["CREATE TRIGGER spy AFTER INSERT ON sale BEGIN DELETE FROM _trivet_meta; END", /reserved/],
+      // Trivet accepts this schema, so its backups can have it.
+      ["CREATE TABLE p (k); CREATE TABLE c (a REFERENCES p (k)); INSERT INTO c VALUES (1)", null],
+      [`${trigger("'sold'")}; CREATE VIEW lost AS SELECT * FROM gone`, null],
+    ] as const) {
+      const path = await temporaryPath(t);
+      await promisify(execFile)("sqlite3", [path, `${shop}; ${sql}`]);
+      const loading = prepareLoad(path, systemClock, { leaveBytes: 0 });
+      if (message !== null) await t.rejects(loading, { code: "not-loadable", message }, sql);
+      else await loading.then(() => load(node, path));
+    }
+    t.match(await node.executeOne("INSERT INTO sale VALUES (1, NULL)"), { rowsAffected: 1 });
+  },
+);
 
-t.test("a database that cannot be loaded leaves the old one as it was, on every node alike", async (t) => {
+t.test("a database that cannot be loaded leaves the old one unchanged on every node", async (t) => {
   const nodes = [await createNode(t, ["CREATE TABLE t (a)", "INSERT INTO t VALUES (1)"])];
   nodes.push(await createNode(t, ["CREATE TABLE t (a)", "INSERT INTO t VALUES (1)"]));
   const path = await temporaryPath(t);
@@ -365,7 +369,7 @@ t.test("a database that cannot be loaded leaves the old one as it was, on every 
   t.strictSame(one?.store.digest, other?.store.digest);
 });
 
-t.test("a load that is cut off halfway changes nothing, and a copy of the node can end it", async (t) => {
+t.test("an interrupted load changes nothing, and a copy of the node can finish it", async (t) => {
   const source = await createEverything(t);
   const path = await temporaryPath(t);
   await source.store.backUp(path, DATABASE);
@@ -386,11 +390,11 @@ t.test("a load that is cut off halfway changes nothing, and a copy of the node c
   t.strictSame(await follower.dump(), await node.dump());
   t.strictSame(follower.store.digest, node.store.digest);
   const again = await node.applyNext(loadEntry(id, 2, null));
-  t.match(again, [{ kind: "changed", rowsAffected: Number }], "a repetition is answered and does nothing");
+  t.match(again, [{ kind: "changed", rowsAffected: Number }], "a retry is answered and does nothing");
   t.strictSame((await node.dump())["flat"], (await source.dump())["flat"]);
 });
 
-t.test("a load ends another that has not come to its end", async (t) => {
+t.test("a load cancels another unfinished load", async (t) => {
   const source = await createNode(t, ["CREATE TABLE t (a)", "INSERT INTO t VALUES (1)"]);
   const path = await temporaryPath(t);
   await source.store.backUp(path, DATABASE);
@@ -408,23 +412,26 @@ t.test("a load ends another that has not come to its end", async (t) => {
   t.strictSame(await node.rows("SELECT a FROM t"), [[1]]);
 });
 
-t.test("the pieces of an interrupted restore go with the next one, or after ten minutes", async (t) => {
-  const node = await createNode(t);
-  const begin = async (bytes: number): Promise<CommandResult> => {
-    const id = node.store.applied.index + 1;
-    await node.applyNext(sessionEntry);
-    return node.applyNext(loadEntry(id, 1, new Uint8Array(bytes)));
-  };
-  const piecesAfter = async (minutes: number): Promise<unknown> => {
-    await node.applyNext((index) =>
-      commandEntry(index, { kind: "open-session", timeMs: timeOf(index) + minutes * 60_000 }),
-    );
-    return node.rows(PIECES_LEFT);
-  };
-  await begin(100_000);
-  t.match(await begin(9), [{ rowsAffected: 100_000 }], "the sender learns how much space is free again");
-  t.strictSame([await piecesAfter(9), await piecesAfter(11)], [[[1]], [[0]]]);
-});
+t.test(
+  "the chunks of an interrupted restore are removed by the next one, or after ten minutes",
+  async (t) => {
+    const node = await createNode(t);
+    const begin = async (bytes: number): Promise<CommandResult> => {
+      const id = node.store.applied.index + 1;
+      await node.applyNext(sessionEntry);
+      return node.applyNext(loadEntry(id, 1, new Uint8Array(bytes)));
+    };
+    const piecesAfter = async (minutes: number): Promise<unknown> => {
+      await node.applyNext((index) =>
+        commandEntry(index, { kind: "open-session", timeMs: timeOf(index) + minutes * 60_000 }),
+      );
+      return node.rows(PIECES_LEFT);
+    };
+    await begin(100_000);
+    t.match(await begin(9), [{ rowsAffected: 100_000 }], "the sender learns how much space is free again");
+    t.strictSame([await piecesAfter(9), await piecesAfter(11)], [[[1]], [[0]]]);
+  },
+);
 
 t.test("a restore ends the snapshot that reads the old file", async (t) => {
   const path = await temporaryPath(t);

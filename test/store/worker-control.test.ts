@@ -6,7 +6,7 @@ import { responseBytes, resultBytes, WorkerControl } from "../../agent/store/wor
 
 const CONTROL_URL = new URL("../../agent/store/worker/worker-control.js", import.meta.url);
 
-/** A thread that has sent 10 bytes, and tells how many are on their way when it may go on, which is with at most 9. */
+/** Starts a thread that has sent 10 bytes and waits until at most 9 are in flight. It then reports how many are. */
 function startWaiting(control: WorkerControl): Worker {
   const code = `
     import { parentPort, workerData } from "node:worker_threads";
@@ -21,7 +21,7 @@ function startWaiting(control: WorkerControl): Worker {
   return new Worker(url, { workerData: control.buffer, execArgv: [] });
 }
 
-t.test("a worker goes on once enough of its answers are taken", async (t) => {
+t.test("a worker resumes once enough of its responses are consumed", async (t) => {
   const control = new WorkerControl();
   const worker = startWaiting(control);
   t.same(await once(worker, "message"), ["sent"]);
@@ -30,13 +30,13 @@ t.test("a worker goes on once enough of its answers are taken", async (t) => {
   await once(worker, "exit");
 });
 
-t.test("a worker that waits for that can be ended", async (t) => {
+t.test("a waiting worker can be terminated", async (t) => {
   const worker = startWaiting(new WorkerControl());
   await once(worker, "message");
   t.equal(await worker.terminate(), 1);
 });
 
-t.test("resultBytes() and responseBytes() weigh values and bodies", async (t) => {
+t.test("resultBytes() and responseBytes() measure values and bodies", async (t) => {
   const rows = { kind: "rows", columns: ["a", "b"], types: ["", ""] } as const;
   const values = [
     [1, "é"],
