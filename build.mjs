@@ -3,12 +3,13 @@
 import { createHash } from "node:crypto";
 import { chmod, copyFile, mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";
+import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
 
 const OUT_DIR = "dist";
 /** What every agent loads. */
-const LOADED_BYTES_MAX = 1_050_000;
+const LOADED_BYTES_MAX = 900_000;
 /** An agent loads these only if it uses them: multicast DNS, a fleet, etcd, backups, failover, Kubernetes. It never loads the other commands. */
 const ON_DEMAND = [
   "agent/discovery/mdns.ts",
@@ -17,6 +18,8 @@ const ON_DEMAND = [
   "agent/fleet/web-socket.ts",
   "agent/etcd/start-etcd-server.ts",
   "agent/membership/lifecycle/scheduled-backups.ts",
+  "agent/store/backup/export-database.ts",
+  "agent/store/backup/try-load.ts",
   "agent/failover/failover.ts",
   "agent/kubernetes/node/kubernetes-box.ts",
   "agent/kubernetes/node/retire-box.ts",
@@ -47,17 +50,21 @@ const STUBS = {
   // Prints what mqtt does when DEBUG says so. The agent has a log of its own.
   debug: "module.exports = () => () => {};",
 };
+// Files of packages, of which an agent uses little or nothing.
+const REPLACED_FILES = {
+  // Leaves out `mqtt.connect` and its transports: the agent makes its own sockets.
+  "mqtt/build/index.js": 'exports.MqttClient = require("./lib/client").default;',
+  // Serves brokers that share their subscriptions between processes.
+  "aedes-persistence/broadcastPersistence.js": NOTHING,
+  // Wraps the native build of qlobber, which is not installed.
+  "qlobber/lib/wrap_native.js": NOTHING,
+};
 const OPTIONAL_NATIVE = ["cbor-extract", "bufferutil", "utf-8-validate"];
 
-// Most of the packages are CommonJS, and an ES module has none of these.
-const COMMONJS_BANNER = [
-  'import { createRequire as trivetCreateRequire } from "node:module";',
-  'import { fileURLToPath as trivetFileUrlToPath } from "node:url";',
-  'import { dirname as trivetDirname } from "node:path";',
-  "const require = trivetCreateRequire(import.meta.url);",
-  "const __filename = trivetFileUrlToPath(import.meta.url);",
-  "const __dirname = trivetDirname(__filename);",
-].join("");
+// Most of the packages are CommonJS, and an ES module has none of these. Every chunk begins with the banner, so it is short.
+const COMMONJS_BANNER =
+  'import{createRequire as $require}from"node:module";const require=$require(import.meta.url);';
+const COMMONJS_GLOBALS = { __filename: "import.meta.filename", __dirname: "import.meta.dirname" };
 
 const stubs = {
   name: "stubs",
@@ -68,13 +75,42 @@ const stubs = {
       importer.includes("node_modules") ? { path, namespace: "stubs" } : undefined,
     );
     setup.onLoad({ filter: /.*/, namespace: "stubs" }, ({ path }) => ({ contents: STUBS[path] }));
-    // `mqtt.connect` and its transports: the agent makes its own sockets.
-    setup.onLoad({ filter: /mqtt\/build\/lib\/connect\/index\.js$/ }, () => ({ contents: NOTHING }));
+    for (const [file, contents] of Object.entries(REPLACED_FILES))
+      setup.onLoad({ filter: new RegExp(`node_modules/${file}$`) }, () => ({ contents }));
     // Packages read nothing but their version there.
     setup.onLoad({ filter: /node_modules\/(?:mqtt|aedes)\/package\.json$/ }, async ({ path }) => ({
       contents: await readFile(path, "utf8").then((text) => JSON.stringify(JSON.parse(text), ["version"])),
       loader: "json",
     }));
+  },
+};
+
+/** Tells esbuild which code of a package has no side effects, so that tree shaking can remove it if its result is not used. */
+const treeShaking = {
+  name: "tree-shaking",
+  setup(setup) {
+    const annotate = (filter, pattern, replacement) =>
+      setup.onLoad({ filter }, async ({ path }) => ({
+        contents: (await readFile(path, "utf8")).replace(pattern, replacement),
+      }));
+    // The calls of `debug`, which is a stub, and their texts.
+    annotate(
+      /node_modules\/mqtt(?:-packet)?\/.*\.js$/,
+      /^ +(?=(?:debug|this\.log|client\.log)\()/gm,
+      "/* @__PURE__ */ ",
+    );
+    // Every top-level variable of js-yaml.
+    annotate(
+      /js-yaml\.mjs$/,
+      /^(var \S+ = )(.*;$|[\s\S]*?^\S.*;$)/gm,
+      "$1/* @__PURE__ */ (() => { return $2 })();",
+    );
+    // js-yaml is one file, and esbuild never divides a file between chunks. An agent only reads YAML, so it gets an instance of its own,
+    // without the writer that other commands need.
+    const yamlReader = { path: fileURLToPath(import.meta.resolve("js-yaml")), suffix: "?reader" };
+    setup.onResolve({ filter: /^js-yaml$/ }, ({ importer }) =>
+      importer.endsWith("load-settings.ts") ? yamlReader : undefined,
+    );
   },
 };
 
@@ -95,8 +131,8 @@ const { metafile } = await build({
   target: "node20",
   alias: NODE_HAS,
   external: OPTIONAL_NATIVE,
-  plugins: [stubs],
-  define: { TRIVET_VERSION: JSON.stringify(version) },
+  plugins: [stubs, treeShaking],
+  define: { ...COMMONJS_GLOBALS, TRIVET_VERSION: JSON.stringify(version) },
   banner: { js: COMMONJS_BANNER },
   legalComments: "none",
   metafile: true,
