@@ -1,10 +1,7 @@
 import { Services } from "./membership/view/service.ts";
 import type { AgentContext, AgentOptions } from "./parts/agent-context.ts";
+import { measureBox, openData, openMembership, openNetwork } from "./parts/core.ts";
 import { Failure } from "./parts/failure.ts";
-import { openData } from "./parts/node-data.ts";
-import { openMembership } from "./parts/node-membership.ts";
-import { measureBox } from "./parts/node-meter.ts";
-import { openNetwork } from "./parts/node-network.ts";
 import { ServiceReport } from "./parts/service-report.ts";
 import { startServices } from "./parts/services.ts";
 import { Scope } from "./platform/async/scope.ts";

@@ -1,6 +1,5 @@
 import { gunzipSync } from "node:zlib";
-import type { AgentScore, AgentStatus } from "../membership/view/agent-status.ts";
-import { localApisOf } from "../membership/view/api-along.ts";
+import { type AgentScore, type AgentStatus, localApisOf } from "../membership/view/agent-status.ts";
 import type { Journal, JournalEvent } from "../membership/view/journal.ts";
 import type { NodeSummary } from "../membership/view/node-summaries.ts";
 import type { Services } from "../membership/view/service.ts";

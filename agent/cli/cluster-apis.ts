@@ -1,5 +1,4 @@
-import type { AgentStatus } from "../membership/view/agent-status.ts";
-import { localApisOf } from "../membership/view/api-along.ts";
+import { type AgentStatus, localApisOf } from "../membership/view/agent-status.ts";
 import { requestApi } from "./api-client.ts";
 import { type ApiAddress, apisOf, DEFAULT_API, givenUrls } from "./api-flags.ts";
 import type { CommandIo, ParsedArguments } from "./command.ts";

@@ -1,8 +1,7 @@
 import type { FailoverReport } from "../failover/failover.ts";
 import type { FleetNote, FleetReport } from "../fleet/site/fleet-report.ts";
 import { type KubernetesReport, programsOf, stateOf } from "../kubernetes/report.ts";
-import type { AgentStatus, MemberStatus } from "../membership/view/agent-status.ts";
-import { apiAlong } from "../membership/view/api-along.ts";
+import { type AgentStatus, apiAlong, type MemberStatus } from "../membership/view/agent-status.ts";
 import { describeTime } from "../placement/plan/explain.ts";
 import { type ApiResponse, errorFromResponse, parseResponse } from "./api-client.ts";
 import { drawTable, printable, type TextColumn } from "./text-table.ts";

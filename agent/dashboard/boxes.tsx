@@ -1,4 +1,4 @@
-import { apiAlong } from "../membership/view/api-along.ts";
+import { apiAlong } from "../membership/view/agent-status.ts";
 import { type NodeSummary, partOf } from "../membership/view/node-summaries.ts";
 import { describeBytes } from "../placement/score.ts";
 import type { Overview } from "./use-overview.ts";

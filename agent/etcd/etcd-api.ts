@@ -1,5 +1,4 @@
-import type { AgentStatus } from "../membership/view/agent-status.ts";
-import { apiAlong } from "../membership/view/api-along.ts";
+import { type AgentStatus, apiAlong } from "../membership/view/agent-status.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { Message } from "../platform/protobuf.ts";
 import type { Random } from "../platform/random.ts";

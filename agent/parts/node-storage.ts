@@ -2,7 +2,7 @@ import { DurableLog } from "../log/durable-log.ts";
 import type { DataDirectory } from "../membership/data/data-directory.ts";
 import { logLost } from "../membership/data/data-directory-errors.ts";
 import type { MemberStorage, Storage, StoreOwner } from "../membership/data/open-storage.ts";
-import { type SyncTimes, timedDirectory } from "../placement/measure/measure-syncs.ts";
+import { type SyncTimes, timedDirectory } from "../placement/measure/disk-latency.ts";
 import type { Clock } from "../platform/clock.ts";
 import type { Logger } from "../platform/logger.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";

@@ -1,24 +1,34 @@
+import { generateKeyPairSync } from "node:crypto";
+import { readdir, readFile, stat } from "node:fs/promises";
+import { hostname, networkInterfaces } from "node:os";
 import { join } from "node:path";
+import { Observer } from "../api/observer.ts";
 import { type ApiServer, startApiServer } from "../api/start-api-server.ts";
+import type { Bus } from "../bus/bus.ts";
 import type { KubernetesMode } from "../config/kubernetes-mode.ts";
 import { isLoopbackHost } from "../config/setting-kind.ts";
+import type { Settings } from "../config/settings.ts";
 import type { Failover } from "../failover/failover.ts";
 import { FleetService } from "../fleet/site/fleet-service.ts";
 import { ETCD_SOCKET, findKubernetesMode } from "../kubernetes/installation.ts";
 import type { Membership } from "../membership/lifecycle/membership.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
-import type { Service } from "../membership/view/service.ts";
+import { Journal } from "../membership/view/journal.ts";
+import { answerLags, findLags, nodeSummaries } from "../membership/view/node-summaries.ts";
+import type { Service, Services } from "../membership/view/service.ts";
+import type { ScoreCard } from "../placement/score-note.ts";
+import type { Scope } from "../platform/async/scope.ts";
+import type { Clock } from "../platform/clock.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
-import { reserveBytes } from "../replica/disk-state.ts";
+import { invariant } from "../platform/invariant.ts";
+import { type DiskWatch, reserveBytes } from "../replica/disk-state.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import { AccessTokens } from "../security/access-tokens.ts";
+import type { NodeCertificate } from "../tls/node-certificate.ts";
+import type { CertificatePair } from "../tls/sign-certificate.ts";
 import type { AgentContext } from "./agent-context.ts";
-import { apiCertificate } from "./api-certificate.ts";
 import { ClusterTimeZone } from "./cluster-time-zone.ts";
-import type { OwnData } from "./node-data.ts";
-import type { MeasuredBox } from "./node-meter.ts";
-import type { Network } from "./node-network.ts";
-import { observeNode } from "./node-observer.ts";
+import type { MeasuredBox, Network, OwnData } from "./core.ts";
 
 /**
  * Progress notifications every 5 s for an API server's 57 watches would cost an idle box a quarter of its CPU. The server needs only one
@@ -188,4 +198,104 @@ async function makeBackups(node: ServiceContext): Promise<Service | null> {
     prefix,
     schedule: settings,
   });
+}
+
+/** The entries of the data directory that grow. */
+const FILES = ["app.db", "app.db-wal", "state.db", "state.db-wal", "raft"] as const;
+
+interface NodeObserverOptions {
+  readonly membership: Pick<Membership, "status" | "score" | "names">;
+  readonly scoreCard: Pick<ScoreCard, "note">;
+  readonly data: { readonly path: string };
+  readonly bus: Bus;
+  readonly diskWatch: DiskWatch;
+  readonly services: Services;
+  readonly scope: Scope;
+  readonly clock: Clock;
+}
+
+/** Collects the data for `/metrics` and the dashboard. */
+function observeNode(options: NodeObserverOptions): Observer {
+  const { membership, scoreCard, data, bus, diskWatch, services, scope, clock } = options;
+  const journal = new Journal(clock);
+  services.add("journal", { onStatus: (status) => journal.look(status) });
+  answerLags(bus, () => membership.status());
+  return new Observer({
+    status: () => membership.status(),
+    score: () => membership.score(),
+    nodes: async () => {
+      const lags = await findLags(bus, membership.status());
+      const recorded = membership.names.size > 0 ? new Set(membership.names.keys()) : null;
+      return nodeSummaries(membership.status(), bus.peers(), scoreCard.note, lags, recorded);
+    },
+    journal,
+    bus: () => ({ ...bus.counters() }),
+    disk: async () => {
+      const freeBytes = await diskWatch.poll();
+      // If the disk hangs, only `diskWatch` returns in time.
+      return { freeBytes, files: freeBytes === null ? {} : await sizesIn(data.path) };
+    },
+    services,
+    // The page is read for each request, since most agents never get one.
+    page: () => readFile(new URL("./dashboard.html.gz", import.meta.url)),
+    scope,
+    clock,
+  });
+}
+
+async function sizesIn(dataPath: string): Promise<Readonly<Record<string, number>>> {
+  const sizes = await Promise.all(FILES.map((file) => sizeOf(join(dataPath, file))));
+  return Object.fromEntries(FILES.map((file, nth) => [file, sizes[nth] ?? 0]));
+}
+
+/** The bytes in a file, or in the files directly inside a directory; 0 if the path does not exist. */
+async function sizeOf(path: string): Promise<number> {
+  const names = await readdir(path).catch(() => null);
+  if (names === null) return fileSize(path);
+  const sizes = await Promise.all(names.map((name) => fileSize(join(path, name))));
+  return sizes.reduce((sum, size) => sum + size, 0);
+}
+
+/** A file may be deleted after its directory was read. */
+async function fileSize(path: string): Promise<number> {
+  const found = await stat(path).catch(() => null);
+  return found?.isFile() ? found.size : 0;
+}
+
+/**
+ * Returns a function that resolves with the API's current certificate. It comes from the files named in the settings, or is issued by the
+ * cluster's CA for this machine's names and addresses.
+ */
+function apiCertificate(
+  {
+    httpsCert,
+    httpsKey,
+    name,
+    siteAddress,
+  }: Pick<Settings, "httpsCert" | "httpsKey" | "name" | "siteAddress">,
+  node: NodeCertificate | null,
+): () => Promise<CertificatePair> {
+  if (httpsCert !== null && httpsKey !== null)
+    return async () => ({
+      cert: await readFile(httpsCert, "latin1"),
+      key: await readFile(httpsKey, "latin1"),
+    });
+  invariant(node !== null, "the settings let nobody have https without a certificate");
+  // Use a separate key, because browsers do not support the node's Ed25519 key.
+  const { privateKey, publicKey } = generateKeyPairSync("ec", { namedCurve: "prime256v1" });
+  const key = privateKey.export({ type: "pkcs8", format: "pem" }).toString();
+  let [cert, certified] = ["", ""];
+  return async () => {
+    const host = hostname();
+    const addresses = [
+      siteAddress ?? [],
+      Object.values(networkInterfaces()).flatMap((each) => each ?? []),
+    ].flat();
+    const names = [name, host, `${host}.local`, "localhost", ...addresses.map(({ address }) => address)];
+    // If the node's certificate has changed, the CA may have changed too.
+    const wanted = [node.credentials.cert, ...names].join();
+    if (wanted !== certified) cert = node.certify(publicKey, [...new Set(names)]);
+    certified = wanted;
+    return { cert, key };
+  };
 }

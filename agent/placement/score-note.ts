@@ -64,14 +64,14 @@ const OBSTACLES = {
 } as const;
 export type ObstacleCode = keyof typeof OBSTACLES;
 
-export interface Obstacle {
+interface Obstacle {
   readonly code: ObstacleCode;
   /** A message for the local operator that states the problem and the remedy. */
   readonly text: string;
 }
 
 /** The operator's settings that affect whether this box may vote. */
-export interface VoterPolicy {
+interface VoterPolicy {
   readonly voter: "auto" | "never";
   /** The node rejects writes when its free space is below this. 0 disables the check. */
   readonly diskWatermarkBytes: number;

@@ -1,5 +1,5 @@
 import { type Test, t } from "tap";
-import { confirmQuorum } from "../../agent/membership/data/expendable.ts";
+import { confirmQuorum } from "../../agent/membership/data/open-storage.ts";
 import type { Scope } from "../../agent/platform/async/scope.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { ReplicaCensus } from "../../agent/replica/health/replica-census.ts";

@@ -4,10 +4,7 @@ import { join } from "node:path";
 import { type Test, t } from "tap";
 import { DurableLog } from "../../agent/log/durable-log.ts";
 import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
-import {
-  type EstablishOptions,
-  establishCluster,
-} from "../../agent/membership/lifecycle/establish-cluster.ts";
+import { type EstablishOptions, establishCluster } from "../../agent/membership/lifecycle/founding.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { interceptedDirectory } from "../platform/intercepted-directory.ts";
 import { ManualClock } from "../platform/manual-clock.ts";

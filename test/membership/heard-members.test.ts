@@ -5,7 +5,7 @@ import {
   heardMembers,
   isMember,
   placeOfReads,
-} from "../../agent/membership/view/heard-members.ts";
+} from "../../agent/membership/view/presence.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { peersOf, type ToldPeer } from "./told-peers.ts";
 

@@ -1,8 +1,11 @@
 import { t } from "tap";
 import { isSuccessor, newClusterId, successorOf } from "../../agent/membership/cluster-merge.ts";
-import type { ClusterNode } from "../../agent/membership/controller/cluster-nodes.ts";
+import {
+  type ClusterNode,
+  nextUpkeep,
+  type UpkeepInput,
+} from "../../agent/membership/controller/cluster-nodes.ts";
 import { removeNode } from "../../agent/membership/controller/leave.ts";
-import { nextUpkeep, type UpkeepInput } from "../../agent/membership/controller/node-upkeep.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 

@@ -1,7 +1,7 @@
 import { t } from "tap";
 import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
 import { type PlannerViewInput, plannedNodes } from "../../agent/membership/controller/planner-view.ts";
-import { AttendanceList } from "../../agent/placement/plan/attendance.ts";
+import { AttendanceList } from "../../agent/placement/plan/roster.ts";
 import { NO_NOTE } from "../../agent/placement/score-note.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 

@@ -3,7 +3,11 @@ import type { Bus } from "../../agent/bus/bus.ts";
 import { leadersOf } from "../../agent/membership/ask-leaders.ts";
 import { answerJoiners, askToJoin, type Joining } from "../../agent/membership/controller/join.ts";
 import { nextRepair } from "../../agent/membership/controller/membership-controller.ts";
-import { answerDamaged, type DamagedAsker, untilExpendable } from "../../agent/membership/data/expendable.ts";
+import {
+  answerDamaged,
+  type DamagedAsker,
+  untilExpendable,
+} from "../../agent/membership/data/open-storage.ts";
 import {
   incarnationsOf,
   type Members,

@@ -3,7 +3,7 @@ import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
 import { formatStatus } from "../../agent/cli/format-status.ts";
 import type { Damage } from "../../agent/membership/data/open-storage.ts";
 import { describeHealth } from "../../agent/membership/view/health.ts";
-import { formatOf, presenceOf } from "../../agent/membership/view/presence-body.ts";
+import { formatOf, presenceOf } from "../../agent/membership/view/presence.ts";
 import { type StatusInput, statusOf } from "../../agent/membership/view/status.ts";
 import { type TroubleCode, troublesOf } from "../../agent/membership/view/trouble.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";

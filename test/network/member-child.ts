@@ -8,7 +8,7 @@ import { loadSettings } from "../../agent/config/load-settings.ts";
 import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
 import { Member } from "../../agent/membership/lifecycle/member.ts";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
-import { presenceOf } from "../../agent/membership/view/presence-body.ts";
+import { presenceOf } from "../../agent/membership/view/presence.ts";
 import { statusOf } from "../../agent/membership/view/status.ts";
 import { NodeStorage } from "../../agent/parts/node-storage.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";

@@ -2,8 +2,12 @@ import { mkdtemp, readdir, rm, stat } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { t } from "tap";
-import { RunningP95, SyncTimes, timedDirectory } from "../../agent/placement/measure/measure-syncs.ts";
-import { DiskProbe } from "../../agent/placement/measure/probe-disk.ts";
+import {
+  DiskProbe,
+  RunningP95,
+  SyncTimes,
+  timedDirectory,
+} from "../../agent/placement/measure/disk-latency.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import type { Directory } from "../../agent/platform/files/directory.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";

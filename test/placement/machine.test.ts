@@ -7,11 +7,12 @@ import {
   MachineWatch,
   measureCpuSpeed,
   readCpuTimes,
+  readIsOnBattery,
   readMedium,
   readMemory,
+  readThrottling,
 } from "../../agent/placement/measure/machine-watch.ts";
-import { readIsOnBattery, readThrottling } from "../../agent/placement/measure/measure-power.ts";
-import { nameMachine } from "../../agent/placement/measure/name-machine.ts";
+import { nameMachine } from "../../agent/placement/measure/meter.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemFilesAt } from "../../agent/platform/files/system-files.ts";
 import { until } from "../cluster/until.ts";

@@ -1,5 +1,5 @@
 import { type Test, t } from "tap";
-import { SyncTimes } from "../../agent/placement/measure/measure-syncs.ts";
+import { SyncTimes } from "../../agent/placement/measure/disk-latency.ts";
 import type { Neighbours } from "../../agent/placement/measure/measures.ts";
 import { Meter } from "../../agent/placement/measure/meter.ts";
 import { NO_NOTE, ScoreCard } from "../../agent/placement/score-note.ts";

@@ -15,7 +15,7 @@ import {
   ServiceRecord,
   summaryOf,
 } from "../../agent/placement/measure/service-record.ts";
-import { AttendanceList } from "../../agent/placement/plan/attendance.ts";
+import { AttendanceList } from "../../agent/placement/plan/roster.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
 import { ManualClock } from "../platform/manual-clock.ts";

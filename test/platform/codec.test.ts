@@ -24,7 +24,7 @@ import {
   where,
   withFormat,
 } from "../../agent/platform/codec.ts";
-import { checksummedJson } from "../../agent/platform/files/checksummed-json.ts";
+import { checksummedJson } from "../../agent/platform/files/atomic-file.ts";
 import { RAW } from "./raw-cbor.ts";
 
 /** A codec, and the values that it takes. */

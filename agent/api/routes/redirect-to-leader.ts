@@ -1,5 +1,4 @@
-import type { AgentStatus, MemberStatus } from "../../membership/view/agent-status.ts";
-import { apiAlong } from "../../membership/view/api-along.ts";
+import { type AgentStatus, apiAlong, type MemberStatus } from "../../membership/view/agent-status.ts";
 import { type ApiRequest, hostOf } from "../http/api-request.ts";
 import { type Answer, JSON_HEADERS } from "../http/error-response.ts";
 import { QueryString } from "../http/query-string.ts";

@@ -1,7 +1,7 @@
 import type { Bus } from "../../bus/bus.ts";
-import { AttendanceList } from "../../placement/plan/attendance.ts";
 import { plan } from "../../placement/plan/plan.ts";
 import type { PlacementPolicy, PlannerMemory, PlanStep } from "../../placement/plan/plan-types.ts";
+import { AttendanceList } from "../../placement/plan/roster.ts";
 import { describeObstacle, parseScoreNote } from "../../placement/score-note.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { Logger } from "../../platform/logger.ts";
@@ -9,8 +9,7 @@ import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Replica } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { everyoneOf } from "../member-sets.ts";
-import { type ClusterNode, type ClusterNodes, dayOf } from "./cluster-nodes.ts";
-import { nextUpkeep } from "./node-upkeep.ts";
+import { type ClusterNode, type ClusterNodes, dayOf, nextUpkeep } from "./cluster-nodes.ts";
 import { isAlive, isForked, type LeaderView, type PlannerViewInput, plannedNodes } from "./planner-view.ts";
 
 export interface ClusterPlannerOptions {

@@ -1,12 +1,12 @@
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import type { AttendanceList } from "../../placement/plan/attendance.ts";
 import type { PlannedNode } from "../../placement/plan/plan-types.ts";
+import type { AttendanceList } from "../../placement/plan/roster.ts";
 import { describeObstacle, parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
 import type { MemberReport } from "../../replica/health/member-reports.ts";
 import type { ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { incarnationsOf } from "../member-sets.ts";
-import { formatOf } from "../view/presence-body.ts";
+import { formatOf } from "../view/presence.ts";
 import type { ClusterNode } from "./cluster-nodes.ts";
 
 export interface PlannerViewInput {

@@ -1,8 +1,13 @@
 import { SESSION } from "../../bus/presence.ts";
 import { bool, int, literal, nullable, object, optional, text, where } from "../../platform/codec.ts";
 import type { ErrorCode } from "../../platform/errors.ts";
-import { keepTwice, readKept, readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
-import { checksummedJson } from "../../platform/files/checksummed-json.ts";
+import {
+  checksummedJson,
+  keepTwice,
+  readKept,
+  readWholeFile,
+  replaceWholeFile,
+} from "../../platform/files/atomic-file.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 

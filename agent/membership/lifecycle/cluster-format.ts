@@ -7,7 +7,7 @@ import { Deadline } from "../../replica/deadline.ts";
 import type { Replica, ReplicaOptions } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import { everyoneOf } from "../member-sets.ts";
-import { formatOf } from "../view/presence-body.ts";
+import { formatOf } from "../view/presence.ts";
 
 const TICKS_PER_DELAY = 60;
 const TICK_MS_MIN = 1_000;

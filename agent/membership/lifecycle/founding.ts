@@ -4,14 +4,18 @@ import type { Scope } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { list, nullable, struct, text, where } from "../../platform/codec.ts";
 import type { Logger } from "../../platform/logger.ts";
+import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
+import type { ConsensusOptions } from "../../replica/consensus/consensus.ts";
+import { foundCluster } from "../../replica/consensus/log-startup.ts";
 import { isMemberId } from "../../replica/member-id.ts";
-import type { Transport } from "../../replica/ports.ts";
+import type { ReplicaLog, Transport } from "../../replica/ports.ts";
 import { clustersLed } from "../ask-leaders.ts";
+import { newClusterId } from "../cluster-merge.ts";
 import { askToJoin } from "../controller/join.ts";
+import type { DataDirectory } from "../data/data-directory.ts";
 import { byNodeId, type FoundingWish, founderAmong, type Newcomer, newcomerOf } from "../founders.ts";
 import { troubleCodesOf } from "../view/trouble.ts";
-import { FOUNDING_MS_MAX, FoundingPromise, type PromiseRecord } from "./founding-promise.ts";
 
 /** Asks a member of a cluster whether this node belongs to it. The request is its member ID, as `text`. */
 const WHICH_CLUSTER = "cluster/which";
@@ -261,4 +265,93 @@ interface Refusal {
   readonly reason: string;
   /** True if the refusal is expected and temporary. */
   readonly isPassing: boolean;
+}
+
+/**
+ * A newcomer lets only one founder at a time include it in a cluster. The promise expires, so that a dead founder cannot block the others
+ * forever, and the founder must finish long before then. A promise is durable before it is given, and its full duration starts over after a
+ * restart.
+ */
+const PROMISE_MS = 30_000;
+/** The time limit from a founder's first request until its cluster is durable. */
+const FOUNDING_MS_MAX = 10_000;
+
+/** Stores the promise across restarts. */
+interface PromiseRecord {
+  /** The node ID of the founder that last got the promise, or null. */
+  readonly promisedTo: string | null;
+  /** Resolves when the promise is durable. */
+  promiseTo(founder: string): Promise<void>;
+}
+
+class FoundingPromise {
+  readonly #clock: Clock;
+  readonly #record: PromiseRecord;
+  #founder: string | null;
+  #endMs: number;
+
+  constructor(clock: Clock, record: PromiseRecord) {
+    this.#clock = clock;
+    this.#record = record;
+    this.#founder = record.promisedTo;
+    this.#endMs = clock.nowMs() + PROMISE_MS;
+  }
+
+  /** The founder that currently holds the promise, or null if none does. */
+  get founder(): string | null {
+    return this.#clock.nowMs() < this.#endMs ? this.#founder : null;
+  }
+
+  /** Gives the promise to `founder`, or renews it. Resolves with false if another founder holds it. */
+  async give(founder: string): Promise<boolean> {
+    if (this.founder !== null && this.founder !== founder) return false;
+    // Set this before the write, so that no other founder gets the promise in the meantime.
+    this.#founder = founder;
+    this.#endMs = this.#clock.nowMs() + PROMISE_MS;
+    // Renewing a promise needs no write.
+    if (this.#record.promisedTo !== founder) await this.#record.promiseTo(founder);
+    return true;
+  }
+}
+
+export interface EstablishOptions {
+  /** The member IDs of this node and of the nodes that gave it their founding promise. */
+  readonly voters: readonly string[];
+  /** The monotonic deadline after which the other nodes may join another founder. Null if this node founds the cluster alone. */
+  readonly endMs: number | null;
+  readonly log: ReplicaLog;
+  readonly data: Pick<DataDirectory, "joinCluster" | "leaveCluster">;
+  readonly clock: Clock;
+  readonly random: Random;
+}
+
+/**
+ * Durably creates a new cluster on its founder. The log is written first, and the node record commits the founding. After a crash, the next
+ * start removes a log that has no record.
+ *
+ * Rejects with `founding-late` if the disk was too slow. No cluster exists then, and the process must exit because the log is not empty.
+ */
+export async function establishCluster(options: EstablishOptions): Promise<{
+  readonly clusterId: string;
+  readonly recovered: ConsensusOptions["recovered"];
+}> {
+  const { voters, endMs, log, data, clock, random } = options;
+  const isLate = (): boolean => endMs !== null && clock.nowMs() > endMs;
+  const recovered = await foundCluster(log, voters);
+  if (isLate()) throw late();
+  const clusterId = newClusterId(random);
+  await data.joinCluster(clusterId, voters.length > 1);
+  if (isLate()) {
+    // Undoing is safe, because no other node knows of the cluster yet.
+    await data.leaveCluster();
+    throw late();
+  }
+  return { clusterId, recovered };
+}
+
+function late(): TrivetError {
+  return new TrivetError(
+    "founding-late",
+    "Timed out creating the cluster because the disk is too slow. Another node may have created one. Restart this node to try again.",
+  );
 }

@@ -12,23 +12,21 @@ import { stopping } from "../../replica/sql-errors.ts";
 import type { DatabaseService, SqlService } from "../../replica/sql-service.ts";
 import type { JoinToken } from "../../security/keys/join-tokens.ts";
 import { KeyManager } from "../../security/keys/key-manager.ts";
-import { isOtherThan, reachableSuccessor } from "../cluster-merge.ts";
+import { isOtherThan, OtherClusters, reachableSuccessor } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
 import { plannerOf } from "../controller/cluster-planner.ts";
 import { removeNode, untilReleased } from "../controller/leave.ts";
 import { takeLead } from "../controller/membership-controller.ts";
-import { isExpendable } from "../data/expendable.ts";
-import type { Damage } from "../data/open-storage.ts";
+import { type Damage, isExpendable } from "../data/open-storage.ts";
 import { everyoneOf, incarnationsOf } from "../member-sets.ts";
 import type { AgentScore, AgentStatus } from "../view/agent-status.ts";
 import { describeHealth } from "../view/health.ts";
-import { presenceOf, resourcesOf } from "../view/presence-body.ts";
+import { presenceOf, resourcesOf } from "../view/presence.ts";
 import type { Services } from "../view/service.ts";
 import { statusOf } from "../view/status.ts";
 import { type Trouble, troublesOf } from "../view/trouble.ts";
 import type { Member } from "./member.ts";
 import { NodeLifecycle, type NodeLifecycleOptions } from "./node-lifecycle.ts";
-import { OtherClusters } from "./other-clusters.ts";
 import { type History, type Recovered, Recovery } from "./recovery.ts";
 
 /** The interval at which this node announces its state. The bus sends only changes. */

@@ -27,18 +27,21 @@ import {
   wasBlank,
 } from "../cluster-merge.ts";
 import { hasEnded } from "../controller/end-cluster.ts";
+import { MembershipCheck } from "../controller/join.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
-import { isExpendable } from "../data/expendable.ts";
-import { type Damage, type MemberStorage, openSoundStorage, type Storage } from "../data/open-storage.ts";
+import {
+  type Damage,
+  isExpendable,
+  type MemberStorage,
+  openSoundStorage,
+  type Storage,
+} from "../data/open-storage.ts";
 import type { FoundingWish } from "../founders.ts";
 import { everyoneOf, type PresentMembers } from "../member-sets.ts";
-import { copyHolders } from "../view/heard-members.ts";
-import { chooseServers } from "./choose-servers.ts";
-import { establishCluster } from "./establish-cluster.ts";
-import { foundOrJoin } from "./founding.ts";
+import { copyHolders } from "../view/presence.ts";
+import { establishCluster, foundOrJoin } from "./founding.ts";
 import { Member } from "./member.ts";
-import { MembershipCheck } from "./membership-check.ts";
-import { OtherNodes } from "./other-nodes.ts";
+import { chooseServers, OtherNodes } from "./other-nodes.ts";
 
 /** Longest wait for another voter to take over when this one stops. */
 const HAND_OVER_MS = 2_000;

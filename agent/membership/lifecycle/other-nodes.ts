@@ -4,10 +4,19 @@ import { Waiters } from "../../platform/async/waiters.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { LeaderClient, type LeaderTracker } from "../../replica/client/leader-client.ts";
 import { RemoteDatastore, ReplicaClient, type ReplicaHolder } from "../../replica/client/remote-datastore.ts";
+import type { Servers } from "../../replica/datastore.ts";
 import type { Leader } from "../../replica/member/leadership.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { noLeader, stopping } from "../../replica/sql-errors.ts";
-import { copyHolders, type HeardMembers, heardLeader, heardMembers } from "../view/heard-members.ts";
+import {
+  copyHolders,
+  type HeardMembers,
+  heardLeader,
+  heardMembers,
+  isMember,
+  placeOfReads,
+} from "../view/presence.ts";
+import type { Member } from "./member.ts";
 
 interface OtherNodesOptions {
   readonly bus: Pick<Bus, "peers" | "onPeer"> & Pick<Transport, "request">;
@@ -87,4 +96,27 @@ class HeardLeaders implements LeaderTracker {
     this.#waiters.changed();
     if (present !== null) for (const listener of this.#listeners) listener(present.member);
   }
+}
+
+/**
+ * Chooses where this node's requests are served:
+ * - A node with a sound replica handles both reads and writes.
+ * - A node with a faulty replica handles writes, and forwards reads if another node has a sound replica.
+ * - A node that is fetching its first snapshot handles writes, and forwards reads.
+ * - A spare forwards both.
+ *
+ * A node that handles a write sends it to the leader that it replicates from. A spare learns the leader from the others' presence.
+ */
+export function chooseServers(member: Pick<Member, "replica" | "datastore">, others: OtherNodes): Servers {
+  const { raft, state } = member.replica;
+  const { id: memberId, leader, configuration } = raft;
+  const hasPart = isMember({ memberId, leader, ...configuration }, () => others.members);
+  const isSound = hasPart && state.fault === null;
+  // The short circuit saves most requests from scanning the peers.
+  const othersHaveCopy = !isSound && others.haveCopy;
+  const reads = placeOfReads({ isMember: hasPart, replicaFault: state.fault, othersHaveCopy });
+  return {
+    writer: hasPart || leader !== null ? member.datastore : others.datastore,
+    reader: reads === "here" ? member.datastore : others.datastore,
+  };
 }

@@ -12,7 +12,7 @@ import { leadersOf } from "../ask-leaders.ts";
 import { reachableSuccessor, successorOf } from "../cluster-merge.ts";
 import { plannerOf } from "../controller/cluster-planner.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
-import { isExpendable } from "../data/expendable.ts";
+import { isExpendable } from "../data/open-storage.ts";
 import { everyoneOf } from "../member-sets.ts";
 import type { LeftCopy } from "./member.ts";
 import type { NodeLifecycle } from "./node-lifecycle.ts";

@@ -3,6 +3,7 @@ import type { Peer } from "../../bus/mesh/peer-table.ts";
 import { isHung, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
 import type { KeyStatus } from "../../security/keys/key-manager.ts";
+import { isOfAnotherCluster } from "../cluster-merge.ts";
 import { founderAmong, newcomerOf } from "../founders.ts";
 import { everyoneOf } from "../member-sets.ts";
 import type { AgentStatus, LinkStatus, MemberStatus } from "./agent-status.ts";
@@ -15,11 +16,11 @@ import {
   HOW_TO_MOVE,
   healthOf,
   NO_CLUSTER_KEY,
+  unreadyOf,
 } from "./health.ts";
-import { copyHolders, heardMembers, isMember, lastHeardMembers, placeOfReads } from "./heard-members.ts";
 import { hostOf } from "./node-summaries.ts";
+import { copyHolders, heardMembers, isMember, lastHeardMembers, placeOfReads } from "./presence.ts";
 import { mayStandIn, TROUBLES, type Trouble, type TroubleCode, troubleCodesOf } from "./trouble.ts";
-import { unreadyOf } from "./unready.ts";
 
 export interface StatusInput {
   readonly node: {
@@ -150,11 +151,6 @@ function withTroubles(input: StatusInput, health: Health, members: readonly Memb
   if (isStranded && hasOthers && input.keys !== null) problems.push(...HOW_TO_MOVE);
   if (members.length <= 1 && input.keys === null && input.peers.size === 0) problems.push(NO_CLUSTER_KEY);
   return { ...health, problems: [...new Set(problems)] };
-}
-
-/** True if the peer is up and belongs to a different cluster with the same name. */
-export function isOfAnotherCluster({ up, presence }: Peer, clusterId: string | null): boolean {
-  return up && clusterId !== null && presence?.clusterId != null && presence.clusterId !== clusterId;
 }
 
 function clusterHealth(input: StatusInput, members: readonly MemberStatus[]): Health {

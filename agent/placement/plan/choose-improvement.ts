@@ -1,7 +1,7 @@
+import { countDomains, type DomainCounts, keepsSpread, reliefOf } from "./choose-members.ts";
 import { describeTime } from "./explain.ts";
 import type { PlacementPolicy } from "./plan-types.ts";
 import { type Candidate, isStandby, mayJoin, mayVote, type Roster } from "./roster.ts";
-import { countDomains, type DomainCounts, keepsSpread, reliefOf } from "./spread.ts";
 
 /**
  * An optional change that improves a placement that already works.

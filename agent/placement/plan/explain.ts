@@ -1,4 +1,4 @@
-import { shrinkDelayMs } from "./choose-voters.ts";
+import { shrinkDelayMs } from "./choose-members.ts";
 import type { PlacementPolicy } from "./plan-types.ts";
 import type { Candidate, Roster } from "./roster.ts";
 

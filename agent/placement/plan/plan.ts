@@ -8,8 +8,7 @@ import {
   holdOn,
   type Improvement,
 } from "./choose-improvement.ts";
-import { chooseStandbys } from "./choose-standbys.ts";
-import { chooseVoters } from "./choose-voters.ts";
+import { chooseStandbys, chooseVoters } from "./choose-members.ts";
 import { describeNames, explainStandbys, explainVoters, explainWaiting, verb } from "./explain.ts";
 import type { Plan, PlannerInput, PlannerMemory, PlanStep } from "./plan-types.ts";
 import {

@@ -1,5 +1,7 @@
+import { createHash } from "node:crypto";
 import { chmod, rename, rm, stat, writeFile } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
+import { anyObject, type Codec, convert, json, object, text, where, withFormat } from "../codec.ts";
 import { isTrivetError } from "../trivet-error.ts";
 import { type Directory, isMediumError } from "./directory.ts";
 
@@ -94,4 +96,22 @@ export async function replaceFileAt(path: string, text: string, mode?: number): 
     await rm(unfinished, { force: true });
     throw error;
   }
+}
+
+/** A JSON file `{"format": 1, "sha256": "...", "record": {...}}`. The file is malformed if the checksum does not match the record. */
+export function checksummedJson<T>(format: number, codec: Codec<T>): Codec<T> {
+  const file = where(
+    withFormat(format, object({ sha256: text, record: anyObject })),
+    "a matching checksum",
+    ({ sha256, record }) => sha256 === checksumOf(record),
+  );
+  const store = (value: T) => {
+    const record = anyObject.read(codec.write(value));
+    return { sha256: checksumOf(record), record };
+  };
+  return json(convert(file, store, ({ record }) => codec.read(record)));
+}
+
+function checksumOf(record: object): string {
+  return createHash("sha256").update(JSON.stringify(record)).digest("hex");
 }

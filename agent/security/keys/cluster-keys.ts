@@ -1,8 +1,7 @@
 import { createHash, type KeyObject } from "node:crypto";
 import { type ClusterKey, type KeyRing, keyIdOf, ringOf } from "../../bus/encryption/keys.ts";
 import { convert, lenientObject, list, literal, nullable, object, text, uint } from "../../platform/codec.ts";
-import { keepTwice, readKept } from "../../platform/files/atomic-file.ts";
-import { checksummedJson } from "../../platform/files/checksummed-json.ts";
+import { checksummedJson, keepTwice, readKept } from "../../platform/files/atomic-file.ts";
 import { type Directory, systemErrorCode } from "../../platform/files/directory.ts";
 import { nodeIdOfKey, publicKeyOf } from "../../platform/identity-key.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";

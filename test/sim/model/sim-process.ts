@@ -1,8 +1,7 @@
+import { MembershipCheck } from "../../../agent/membership/controller/join.ts";
 import { openSoundStorage, type Storage } from "../../../agent/membership/data/open-storage.ts";
-import { chooseServers } from "../../../agent/membership/lifecycle/choose-servers.ts";
 import { Member } from "../../../agent/membership/lifecycle/member.ts";
-import { MembershipCheck } from "../../../agent/membership/lifecycle/membership-check.ts";
-import { OtherNodes } from "../../../agent/membership/lifecycle/other-nodes.ts";
+import { chooseServers, OtherNodes } from "../../../agent/membership/lifecycle/other-nodes.ts";
 import { incarnationsOf } from "../../../agent/membership/member-sets.ts";
 import { Scope } from "../../../agent/platform/async/scope.ts";
 import type { Clock } from "../../../agent/platform/clock.ts";

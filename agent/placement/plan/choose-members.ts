@@ -1,0 +1,213 @@
+import type { PlacementPolicy } from "./plan-types.ts";
+import {
+  type Candidate,
+  hasHealthyMajority,
+  isHealthy,
+  isStandby,
+  mayJoin,
+  mayVote,
+  type Roster,
+} from "./roster.ts";
+
+/**
+ * The fraction of `shrinkMs` to wait if one more failure would cost the quorum. The voter set must finish shrinking in time when
+ * failures are `shrinkMs` apart.
+ */
+const URGENT_SHARE = 0.75;
+
+const VOTERS_MAX = 5;
+
+/**
+ * Chooses the voters needed for availability. Swaps for a better score are left to `findImprovements`. The order of preference
+ * is:
+ *
+ *     1. reachable voters        2. standbys that may vote        3. unreachable voters, for a limited time
+ *
+ * The number of voters is always odd. An even number tolerates no more failures than one voter fewer, and has more voters that
+ * can fail. So with two or four nodes, one is a standby. It can replace the next failed voter, which lets the cluster survive one
+ * more failure.
+ *
+ * Returns the current voters if no change is needed or possible.
+ */
+export function chooseVoters(roster: Roster, leader: string, policy: PlacementPolicy): readonly Candidate[] {
+  const { voters } = roster;
+  const entitled = roster.standbys.filter(mayVote);
+  const isReplaceable = [...voters, ...entitled].some((each) => isHealthy(each) && each.ineligible === null);
+  const fit = voters.filter((voter) => !(voter.isUnfit && isReplaceable));
+  const present = fit.filter(({ lostMs }) => lostMs < policy.graceMs);
+  const delayMs = shrinkDelayMs(voters, policy);
+  const awaited = fit.filter(({ lostMs }) => lostMs >= policy.graceMs && lostMs < delayMs);
+
+  // A voter that is unreachable or about to lose its vote keeps its seat, but does not justify adding seats.
+  const able = present.filter(({ ineligible }) => ineligible === null || !isReplaceable);
+  const most = votersMax(policy);
+  const seatsKept = Math.min(most, voters.length, present.length + entitled.length + awaited.length);
+  const count = Math.max(oddUpTo(Math.min(most, able.length + entitled.length)), oddUpTo(seatsKept));
+
+  const kept = present.length <= count ? present : keepBest(present, count, leader);
+  const joined = pickSpread(entitled, count - kept.length, kept, compareScores);
+  const next = [...kept, ...joined, ...leastSilent(awaited, count - kept.length - joined.length)];
+  // The change is committed by joint consensus, so the new voters need a healthy majority too.
+  return hasHealthyMajority(next) ? next : voters;
+}
+
+/** Returns how long a voter may be unreachable before it loses its vote even without a replacement. */
+export function shrinkDelayMs(voters: readonly Candidate[], { graceMs, shrinkMs }: PlacementPolicy): number {
+  const present = voters.filter(({ lostMs }) => lostMs < graceMs).length;
+  const isUrgent = present - 1 <= voters.length / 2;
+  return Math.max(graceMs, isUrgent ? shrinkMs * URGENT_SHARE : shrinkMs);
+}
+
+/** Returns the target number of voters when `able` nodes could vote. */
+function votersWanted(able: number, policy: PlacementPolicy): number {
+  return oddUpTo(Math.min(votersMax(policy), able));
+}
+
+function votersMax({ voters }: PlacementPolicy): number {
+  return voters === "auto" ? VOTERS_MAX : voters;
+}
+
+function oddUpTo(count: number): number {
+  return Math.max(1, count % 2 === 1 ? count : count - 1);
+}
+
+/** Keeps the leader if it is in `present`, because a leader change briefly blocks writes. Then prefers healthy, eligible voters. */
+function keepBest(present: readonly Candidate[], count: number, leader: string): readonly Candidate[] {
+  const kept = present.filter(({ memberId }) => memberId === leader);
+  const isGood = (each: Candidate) => isHealthy(each) && each.ineligible === null;
+  for (const group of [present.filter(isGood), present.filter((each) => !isGood(each))]) {
+    const others = group.filter((each) => !kept.includes(each));
+    kept.push(...pickSpread(others, count - kept.length, kept, compareScores));
+  }
+  return kept;
+}
+
+function leastSilent(awaited: readonly Candidate[], count: number): readonly Candidate[] {
+  return [...awaited].sort((one, other) => one.lostMs - other.lostMs).slice(0, count);
+}
+
+/** Caps the list when nodes keep joining and failing. It is far more than needed, but still fits into one datagram. */
+const STANDBYS_MAX = 16;
+
+interface StandbyChoice {
+  /** The standbys to configure now. Missing replicas have been added and permanently lost members removed. */
+  readonly standbys: readonly Candidate[];
+  /** The standbys that are sufficient. This is a subset of `standbys` if there are surplus replicas. */
+  readonly enough: readonly Candidate[];
+}
+
+/** Chooses the nodes that hold a replica in addition to the voters. */
+export function chooseStandbys(roster: Roster, policy: PlacementPolicy): StandbyChoice {
+  const members = roster.standbys.filter(({ isOver }) => !isOver);
+  const useful = members.filter((each) => isStandby(each, policy.shrinkMs));
+  const useless = members.filter((each) => !useful.includes(each)).sort(compareLoss);
+  const voters = roster.voters.filter(({ isUnfit, lostMs }) => !isUnfit && lostMs < policy.graceMs);
+  const able = roster.spares.filter(mayJoin);
+
+  const wanted = replicasWanted(voters.length + useful.length + able.length, policy) - voters.length;
+  const beside = [...voters, ...useful];
+  const lacking = pickSpread(able, wanted - useful.length, beside, compareScores);
+  const joining = lacking.length > 0 || hasSecondReplica(roster, policy) ? lacking : anySpare(roster);
+  const freeSlots = Math.max(0, STANDBYS_MAX - useful.length - joining.length);
+  const standbys = [...useful, ...useless.slice(0, freeSlots), ...joining];
+
+  // An offline standby stays until another node needs its place, because it can catch up quickly when it returns.
+  const kept = Math.max(0, wanted, replicasWanted(countEligible(roster), policy) - roster.voters.length);
+  const best = pickSpread(useful, kept, voters, compareScores);
+  const forked = useless.filter(({ isForked }) => isForked);
+  const isSpread = beside.length > 1;
+  const others = useless
+    .filter(({ isUnfit, isForked }) => !isForked && !(isUnfit && isSpread))
+    .slice(0, Math.max(0, kept - best.length));
+  return { standbys, enough: useful.length < wanted ? standbys : [...best, ...forked, ...others] };
+}
+
+/** Returns the target number of voters plus standbys. There is one more standby than the number of voters that may fail. */
+function replicasWanted(able: number, policy: PlacementPolicy): number {
+  const voters = votersWanted(able, policy);
+  return voters + (voters - 1) / 2 + 1;
+}
+
+/** Counts offline nodes too. */
+function countEligible({ voters, standbys, spares }: Roster): number {
+  return [...voters, ...standbys, ...spares].filter(
+    ({ isOver, ineligible }) => !isOver && ineligible === null,
+  ).length;
+}
+
+function hasSecondReplica({ voters, standbys }: Roster, { shrinkMs }: PlacementPolicy): boolean {
+  return [...voters, ...standbys].filter(({ isOver, lostMs }) => !isOver && lostMs < shrinkMs).length > 1;
+}
+
+/** Picks a fallback spare. A second replica on an ineligible or flapping node is better than none. */
+function anySpare({ spares }: Roster): readonly Candidate[] {
+  const there = spares.filter(({ memberId, lostMs, isOver }) => memberId !== null && lostMs === 0 && !isOver);
+  const eligible = there.filter(({ ineligible }) => ineligible === null);
+  return pickSpread(eligible.length > 0 ? eligible : there, 1, [], compareScores);
+}
+
+/** Sorts forked nodes first, since they may hold unique data, and unfit nodes last. Otherwise the shorter absence comes first. */
+function compareLoss(one: Candidate, other: Candidate): number {
+  if (one.isForked !== other.isForked) return one.isForked ? -1 : 1;
+  if (one.isUnfit !== other.isUnfit) return one.isUnfit ? 1 : -1;
+  return one.lostMs === other.lostMs ? compareScores(one, other) : one.lostMs - other.lostMs;
+}
+
+/** The number of candidates in each failure domain. */
+export type DomainCounts = ReadonlyMap<string, number>;
+
+export function countDomains(candidates: readonly Candidate[]): DomainCounts {
+  const counts = new Map<string, number>();
+  for (const { domain } of candidates) counts.set(domain, (counts.get(domain) ?? 0) + 1);
+  return counts;
+}
+
+/**
+ * Picks `count` candidates from `from` to add to `beside`, spread as evenly as possible over failure domains. Each pick comes
+ * from the domain with the fewest members so far, and `compare` breaks ties.
+ */
+function pickSpread(
+  from: readonly Candidate[],
+  count: number,
+  beside: readonly Candidate[],
+  compare: (one: Candidate, other: Candidate) => number,
+): readonly Candidate[] {
+  const counts = new Map(countDomains(beside));
+  const left = new Set(from);
+  const picked: Candidate[] = [];
+  while (picked.length < count && left.size > 0) {
+    let best: Candidate | null = null;
+    for (const each of left) {
+      const crowding = best === null ? -1 : (counts.get(each.domain) ?? 0) - (counts.get(best.domain) ?? 0);
+      if (best === null || crowding < 0 || (crowding === 0 && compare(each, best) < 0)) best = each;
+    }
+    if (best === null) break;
+    left.delete(best);
+    picked.push(best);
+    counts.set(best.domain, (counts.get(best.domain) ?? 0) + 1);
+  }
+  return picked;
+}
+
+/** Whether replacing `present` with `next` leaves the domains at least as balanced as before. */
+export function keepsSpread(counts: DomainCounts, present: Candidate, next: Candidate): boolean {
+  return (
+    present.domain === next.domain || (counts.get(next.domain) ?? 0) + 1 <= (counts.get(present.domain) ?? 0)
+  );
+}
+
+/**
+ * Measures how much replacing `present` with `next` relieves a domain that holds a majority of the voters. Returns that domain's
+ * lead over the domain of `next`, minus one. Returns 0 if it holds no majority, or if the swap would only move the majority.
+ */
+export function reliefOf(counts: DomainCounts, voters: number, present: Candidate, next: Candidate): number {
+  const held = counts.get(present.domain) ?? 0;
+  const isCrowded = held > 1 && held > voters / 2;
+  return isCrowded ? Math.max(0, held - (counts.get(next.domain) ?? 0) - 1) : 0;
+}
+
+/** Sorts by descending score, with unknown scores last. Node ids break ties, so that the order is deterministic. */
+function compareScores(one: Candidate, other: Candidate): number {
+  const difference = (other.score ?? -1) - (one.score ?? -1);
+  return difference !== 0 ? difference : one.nodeId < other.nodeId ? -1 : 1;
+}
