@@ -12,8 +12,8 @@ groups:
         for: 10m
         annotations:
           summary: "No fault tolerance: writes stop if one more box fails. Run `trivet status`."
-      - alert: TrivetTrouble
-        expr: trivet_node_troubles > 0
+      - alert: TrivetNodeCondition
+        expr: trivet_node_conditions > 0
         for: 10m
         annotations:
           summary: "{{ $labels.instance }} has a problem. Run `trivet status` on that box."

@@ -26,7 +26,7 @@ function stateOf({ status, nodes, kubernetes, failover }: Overview): State {
   if (cluster.failuresTolerated < 0 || unready.leader !== null) return "bad";
   const isWhole =
     nodes.every(({ isUp }) => isUp) &&
-    node.troubles.length === 0 &&
+    node.conditions.length === 0 &&
     !failover?.troubles.length &&
     kubernetes?.isWell !== false;
   return isWhole && cluster.health.startsWith("HA: ") ? "good" : "fair";

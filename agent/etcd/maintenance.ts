@@ -85,7 +85,7 @@ function describeStatus(status: AgentStatus): StatusResponse {
   return {
     ...{ version: ETCD_VERSION, dbSize: etcd.fileBytes, dbSizeInUse: etcd.bytes },
     ...{ leader: leader === null ? 0 : idOf(leader.nodeId), raftIndex, raftTerm, raftAppliedIndex },
-    errors: [...alarms, ...node.troubles],
+    errors: [...alarms, ...node.conditions],
     isLearner: raft.role === "learner",
   };
 }

@@ -170,7 +170,7 @@ export function isOfAnotherCluster({ up, presence }: Peer, clusterId: string | n
 }
 
 /** Bounds memory if cluster IDs are forged. Real sites have far fewer clusters. */
-const STRANGERS_MAX = 64;
+const CLUSTERS_MAX = 64;
 /** Longer than a blank cluster needs to dissolve and join the other one. */
 const STAY_MS = 15_000;
 
@@ -185,7 +185,7 @@ export class OtherClusters {
   }
 
   /** Call this on every tick. `clusterId` is this node's cluster, or null if it has none. */
-  look(peers: ReadonlyMap<string, Peer>, clusterId: string | null, nowMs: number): void {
+  tick(peers: ReadonlyMap<string, Peer>, clusterId: string | null, nowMs: number): void {
     const others = [...peers.values()].filter((peer) => isOfAnotherCluster(peer, clusterId));
     const ids = new Set(others.map(({ presence }) => presence?.clusterId));
     for (const [id, seenMs] of this.#seenMs) if (seenMs !== null && !ids.has(id)) this.#seenMs.delete(id);
@@ -194,7 +194,7 @@ export class OtherClusters {
 
   #see(cluster: string, node: string, nowMs: number): void {
     const seenMs = this.#seenMs.get(cluster);
-    if (seenMs === undefined && this.#seenMs.size < STRANGERS_MAX) this.#seenMs.set(cluster, nowMs);
+    if (seenMs === undefined && this.#seenMs.size < CLUSTERS_MAX) this.#seenMs.set(cluster, nowMs);
     if (seenMs == null || nowMs - seenMs < STAY_MS) return;
     this.#seenMs.set(cluster, null);
     const message =

@@ -14,11 +14,11 @@ export interface PresentMembers extends Members {
 
 /** Returns the member IDs of a node. There are two while a new incarnation is replacing the old one. */
 export function incarnationsOf(members: PresentMembers, nodeId: string): readonly string[] {
-  return everyoneOf(members).filter((member) => nodeIdOf(member) === nodeId);
+  return allMembers(members).filter((member) => nodeIdOf(member) === nodeId);
 }
 
 /** Returns all member IDs without duplicates. */
-export function everyoneOf({ voters, outgoing, learners }: PresentMembers): readonly string[] {
+export function allMembers({ voters, outgoing, learners }: PresentMembers): readonly string[] {
   return [...new Set([...voters, ...outgoing, ...learners])];
 }
 

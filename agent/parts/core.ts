@@ -54,7 +54,7 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   const known = await ClusterKeys.open({ directory, identity, fileKey: clusterKey, hasToken });
   const own = { data, storage, syncTimes, directory };
   // If the node's cluster has other members, the node asks them first: see `KeyFetcher`.
-  if (!hasToken || (known !== null && data.hasCompanions)) return { ...own, keys: known };
+  if (!hasToken || (known !== null && data.hasOtherMembers)) return { ...own, keys: known };
   const tls = new TlsClient({ certificate: null, siteAuthorities });
   const keys = await fetchKeysWithToken({
     identity,

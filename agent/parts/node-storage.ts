@@ -86,7 +86,7 @@ export class NodeStorage implements MemberStorage {
     } catch (error) {
       if (!isTrivetError(error, "store-damaged")) throw error;
       // A node that is alone or has no cluster cannot have lost entries that it acknowledged to others.
-      if (!log.wasClosed && data.clusterId !== null && data.hasCompanions) throw endUnproven(error);
+      if (!log.wasClosed && data.clusterId !== null && data.hasOtherMembers) throw endUnproven(error);
       if (!log.isWhole) throw error;
       // mark: agent: damaged databases are made anew from the log
       const quarantine = await data.quarantineDatabases();

@@ -218,7 +218,7 @@ interface NodeObserverOptions {
 function observeNode(options: NodeObserverOptions): Observer {
   const { membership, scoreCard, data, bus, diskWatch, services, scope, clock } = options;
   const journal = new Journal(clock);
-  services.add("journal", { onStatus: (status) => journal.look(status) });
+  services.add("journal", journal);
   answerLags(bus, () => membership.status());
   return new Observer({
     status: () => membership.status(),

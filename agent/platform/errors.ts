@@ -234,12 +234,12 @@ export const ERRORS = {
   "unknown-node": refused(404),
 
   // Recovery from a lost quorum
-  "better-copy": refused(409),
+  "better-replica": refused(409),
   "not-lost": refused(409),
-  "silent-copy": refused(409),
+  "silent-replica": refused(409),
   "two-histories": refused(409),
   "unheard-nodes": refused(409),
-  "unusable-copy": refused(409),
+  "unusable-replica": refused(409),
 
   // Snapshots
   "replica-damaged": FAILED,

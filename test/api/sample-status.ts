@@ -13,7 +13,7 @@ export function sampleStatus(): AgentStatus {
       https: null,
       etcd: null,
       broker: null,
-      troubles: [],
+      conditions: [],
     },
     cluster: {
       name: "trivet",

@@ -67,13 +67,13 @@ t.test("wrong clocks", { skip, timeout: 180_000 }, async (t) => {
       const leader = await cluster.untilLed();
       await setClock(leader.name, HOUR_S);
       const status = await leader.untilStatus("another one leads", ({ raft, node }) => {
-        return raft.leader !== null && raft.leader.nodeId !== node.id && node.troubles.length > 0;
+        return raft.leader !== null && raft.leader.nodeId !== node.id && node.conditions.length > 0;
       });
-      t.match(status.node.troubles, [/^This node's clock is 1 h ahead of most other nodes/]);
+      t.match(status.node.conditions, [/^This node's clock is 1 h ahead of most other nodes/]);
       t.match(status.cluster.health, /^HA: yes/);
       t.ok(isNear(await offBy(), 0));
       await setClock(leader.name, 0);
-      await leader.untilStatus("it reports no problems", ({ node }) => node.troubles.length === 0);
+      await leader.untilStatus("it reports no problems", ({ node }) => node.conditions.length === 0);
     },
   );
 

@@ -63,7 +63,7 @@ t.test(
     const victims = agents.slice(0, volumes.length);
     for (const victim of victims) {
       await victim.untilStatus("reports how much free space it needs", ({ node }) =>
-        node.troubles.some((trouble) => /needs \d+ MiB more free space/.test(trouble)),
+        node.conditions.some((condition) => /needs \d+ MiB more free space/.test(condition)),
       );
       t.ok(
         victim.lines.some((line) => /WARN.*needs \d+ MiB more free space/i.test(line)),
@@ -83,7 +83,7 @@ t.test(
     for (const agent of agents)
       await until(`${agent.name} is repaired`, DEADLINE_MS, async () => {
         const { raft, node } = await agent.status();
-        return raft.replicaDamage === null && node.troubles.length === 0 ? true : null;
+        return raft.replicaDamage === null && node.conditions.length === 0 ? true : null;
       });
     await cluster.untilEqual();
     for (const agent of agents)

@@ -44,7 +44,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
       // Nodes may first have to rejoin as new members, one at a time.
       await until(`${agent.name}: three voters, no problems`, WHOLE_MS, async () => {
         const { cluster, node, members } = (await agent.status().catch(() => null)) ?? {};
-        return cluster?.votersReachable === 3 && members?.length === 3 && node?.troubles.length === 0
+        return cluster?.votersReachable === 3 && members?.length === 3 && node?.conditions.length === 0
           ? true
           : null;
       });
@@ -176,7 +176,9 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
         await write(behind, 1);
         holder.start();
         await holder.untilStatus("reports the problem", ({ node }) =>
-          node.troubles.some((trouble) => /committed entries that the leader does not have/.test(trouble)),
+          node.conditions.some((condition) =>
+            /committed entries that the leader does not have/.test(condition),
+          ),
         );
         await behind.untilStatus(
           "the others report it too",
@@ -241,7 +243,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
     const { pid } = victim;
     await victim.untilStatus(
       "serves as if nothing were wrong",
-      ({ raft, node }) => raft.leader !== null && raft.role === "follower" && node.troubles.length === 0,
+      ({ raft, node }) => raft.leader !== null && raft.role === "follower" && node.conditions.length === 0,
     );
     t.match(await victim.query("SELECT count(*) FROM kept"), { status: 503, code: "store-damaged" });
     await untilWhole();
@@ -323,10 +325,10 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
       for (const agent of cluster.agents) agent.start();
       for (const victim of victims) {
         const { cluster: health, node } = await victim.untilStatus("waits for a quorum", ({ node }) =>
-          node.troubles.some((trouble) => /enough other nodes confirm/.test(trouble)),
+          node.conditions.some((condition) => /enough other nodes confirm/.test(condition)),
         );
         t.match(health.health, /^damaged: /);
-        t.match(node.troubles.join(), /corrupt.*restore the files and restart/s);
+        t.match(node.conditions.join(), /corrupt.*restore the files and restart/s);
         t.match(await victim.query("SELECT 1"), { status: 503, code: "damaged" });
       }
       await leader.untilStatus(

@@ -59,10 +59,11 @@ async function idsOf(agent: AgentProcess): Promise<string> {
   return (await agent.rows("SELECT id FROM kept ORDER BY id")).join();
 }
 
-const troubles = (pattern: RegExp) => (status: { readonly node: { readonly troubles: readonly string[] } }) =>
-  status.node.troubles.some((trouble) => pattern.test(trouble));
-const hasNoTrouble = (status: { readonly node: { readonly troubles: readonly string[] } }): boolean =>
-  status.node.troubles.length === 0;
+const conditions =
+  (pattern: RegExp) => (status: { readonly node: { readonly conditions: readonly string[] } }) =>
+    status.node.conditions.some((condition) => pattern.test(condition));
+const isHealthy = (status: { readonly node: { readonly conditions: readonly string[] } }): boolean =>
+  status.node.conditions.length === 0;
 
 t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
   const { cluster, volumes } = await start(t, 1);
@@ -80,7 +81,7 @@ t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
     for (const agent of away) agent.start();
   }
   await volume.fill(LOW);
-  await small.untilStatus("says that it is short of space", troubles(/Free some space/));
+  await small.untilStatus("says that it is short of space", conditions(/Free some space/));
   await until("another one leads", DEADLINE_MS, async () => {
     const { raft } = await second.status();
     return raft.leader !== null && raft.leader.name !== small.name ? true : null;
@@ -112,7 +113,7 @@ t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
   );
 
   await volume.fill(0);
-  await small.untilStatus("says that its disk is full", troubles(/^Disk full/));
+  await small.untilStatus("says that its disk is full", conditions(/^Disk full/));
   for (let count = 0; count < 30; count++) await write(second);
   t.ok(small.isRunning, "a full disk does not crash the agent");
 
@@ -127,7 +128,7 @@ t.test("one of three disks fills up", { timeout: 120_000, skip }, async (t) => {
   for (let count = 0; count < 3; count++) await write(second);
 
   await volume.empty();
-  await small.untilStatus("has free space again", hasNoTrouble);
+  await small.untilStatus("has free space again", isHealthy);
   await cluster.untilEqual();
   t.equal(await idsOf(small), await idsOf(third), "it has all that it missed");
 });
@@ -140,8 +141,8 @@ t.test("all three disks fill up", { timeout: 120_000, skip }, async (t) => {
   for (const leftBytes of [LOW, 0]) {
     await Promise.all(volumes.map((volume) => volume.fill(leftBytes)));
     // Wait for this. Otherwise a database might hit the full disk just as space is freed, and conclude that the disk is broken.
-    const trouble = leftBytes === 0 ? /^Disk full/ : /Free some space/;
-    for (const agent of cluster.agents) await agent.untilStatus("is short of space", troubles(trouble));
+    const condition = leftBytes === 0 ? /^Disk full/ : /Free some space/;
+    for (const agent of cluster.agents) await agent.untilStatus("is short of space", conditions(condition));
     for (const agent of cluster.agents) {
       const refused = await until("a refusal", DEADLINE_MS, async () => {
         const answer = await agent.execute([["INSERT INTO kept VALUES (?)", -1]]);
@@ -161,7 +162,7 @@ t.test("all three disks fill up", { timeout: 120_000, skip }, async (t) => {
   await cluster.untilEqual();
   const copies = await Promise.all(cluster.agents.map(idsOf));
   for (const copy of copies.slice(1)) t.equal(copy, copies[0]);
-  for (const agent of cluster.agents) await agent.untilStatus("reports no problems", hasNoTrouble);
+  for (const agent of cluster.agents) await agent.untilStatus("reports no problems", isHealthy);
 });
 
 /** `GENERATED` fills the disk much faster than it grows the log. */
@@ -191,7 +192,7 @@ t.test(
         while ((await add()).status === 200);
         const statuses = await Promise.all(cluster.agents.map((agent) => agent.status()));
         const answer = await add();
-        return statuses.filter(troubles(/Free some space/)).length > 1 && answer.status === 507
+        return statuses.filter(conditions(/Free some space/)).length > 1 && answer.status === 507
           ? answer
           : null;
       });
@@ -203,7 +204,7 @@ t.test(
         await until("the file system has the space back", DEADLINE_MS, async () =>
           (await volume.freeBytes()) > 2 * WATERMARK ? true : null,
         );
-      for (const agent of cluster.agents) await agent.untilStatus("reports no problems", hasNoTrouble);
+      for (const agent of cluster.agents) await agent.untilStatus("reports no problems", isHealthy);
     };
     t.match(await trivet("backup", "small.db"), { code: 0 });
 

@@ -33,8 +33,9 @@ t.test("an agent with a copy of a node's key does not cut that node off", { time
   copy.start();
   const isTold = /Another agent has this node's identity key: \S+ at mqtt:\S+\. Stop the duplicate/;
   for (const agent of [node, copy]) {
-    const { cluster } = await agent.untilStatus("it reports a duplicate identity", ({ node: { troubles } }) =>
-      troubles.some((trouble) => isTold.test(trouble)),
+    const { cluster } = await agent.untilStatus(
+      "it reports a duplicate identity",
+      ({ node: { conditions } }) => conditions.some((condition) => isTold.test(condition)),
     );
     t.match(cluster.problems.join(), isTold);
   }
@@ -46,7 +47,7 @@ t.test("an agent with a copy of a node's key does not cut that node off", { time
     await agent.untilStatus("it reports no problems", ({ cluster }) =>
       cluster.health.startsWith("HA: yes, 3 of 3"),
     );
-  t.strictSame((await node.status()).node.troubles, []);
+  t.strictSame((await node.status()).node.conditions, []);
   t.equal((await node.execute(["INSERT INTO t VALUES (2)"])).status, 200);
   const membersAfter = (await leader.status()).members.map(({ memberId }) => memberId);
   t.strictSame(membersAfter, membersBefore, "the clone has not replaced any member");
@@ -83,7 +84,7 @@ t.test(
     for (const agent of [node, copy])
       await agent.untilStatus(
         "it reports a duplicate identity",
-        ({ node: { troubles } }) => troubles.length > 0,
+        ({ node: { conditions } }) => conditions.length > 0,
       );
     const endMs = performance.now() + 10_000;
     while (performance.now() < endMs)

@@ -51,7 +51,7 @@ t.test(
 
     await leader.untilStatus(
       "has a leader and an intact replica",
-      ({ raft, node }) => raft.leader !== null && raft.replicaFault === null && node.troubles.length === 0,
+      ({ raft, node }) => raft.leader !== null && raft.replicaFault === null && node.conditions.length === 0,
     );
     t.equal(leader.pid, pid, "in the same process");
     t.ok(leader.lines.some((line) => /node's database is corrupt/.test(line)));

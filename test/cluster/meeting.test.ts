@@ -43,7 +43,7 @@ t.test("clusters with the same name merge when they meet, if one of them is empt
   t.match(await first.execute(["CREATE TABLE t (x)", "INSERT INTO t VALUES (1)"]), { status: 200 });
   const before = await clusterOf(first);
   // Clients must not be able to write the object that dissolves a cluster.
-  const forged = await fetch(`${first.url}/objects/cluster/-/farewell`, {
+  const forged = await fetch(`${first.url}/objects/cluster/-/dissolved`, {
     method: "PUT",
     body: '{"index":9}',
   });

@@ -56,7 +56,7 @@ for (const [what, damaged] of [
           ({ raft, node, cluster }) =>
             raft.leader !== null &&
             raft.replicaDamage === null &&
-            node.troubles.length === 0 &&
+            node.conditions.length === 0 &&
             cluster.failuresTolerated === 1,
         );
       const after = await Promise.all(cluster.agents.map((agent) => agent.status()));

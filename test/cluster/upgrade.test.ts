@@ -158,7 +158,7 @@ t.test("a cluster is upgraded box by box while clients write, and one box is dow
   await checkKept(t, agents, writers);
   t.strictSame(cluster.termsWithSeveralLeaders(), new Map());
   for (const agent of agents) {
-    t.strictSame((await agent.status()).node.troubles, [], `${agent.name} reports no problems`);
+    t.strictSame((await agent.status()).node.conditions, [], `${agent.name} reports no problems`);
     t.strictSame(
       agent.lines.filter((line) => /differs|diverged/.test(line)),
       [],

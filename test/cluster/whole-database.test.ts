@@ -24,7 +24,7 @@ async function requireSame(t: Test, cluster: TestCluster, expected: unknown): Pr
     t.strictSame(await agent.rows(SUMS), expected, agent.name);
     t.match(await agent.status(), {
       raft: { replicaFault: null, replicaDamage: null },
-      node: { troubles: [] },
+      node: { conditions: [] },
     });
   }
 }

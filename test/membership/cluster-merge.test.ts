@@ -93,7 +93,7 @@ t.test("isOwnWork() distinguishes an operator's writes from the cluster's automa
   t.notOk(put("cluster", KEY_RECORD.name, keys(true)), "a request to rotate the cluster key");
   t.notOk(isOwnWork({ kind: "compact", revision: 1 }));
   t.ok(put("cluster", KEY_RECORD.name, keys(false)));
-  t.ok(put("cluster", "farewell", Buffer.from('{"index":3}')));
+  t.ok(put("cluster", "dissolved", Buffer.from('{"index":3}')));
   t.ok(put("node"));
   t.notOk(put("fleet", "enrolment"), "an operator has enrolled the site in a fleet");
   t.ok(

@@ -9,7 +9,7 @@ import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
 import { openIdentity } from "../../agent/membership/data/identity.ts";
 import { InstanceLock } from "../../agent/membership/data/instance-lock.ts";
 import { type NodeRecord, readNodeRecord, writeNodeRecord } from "../../agent/membership/data/node-record.ts";
-import { moveToQuarantine, thinOutQuarantine } from "../../agent/membership/data/quarantine.ts";
+import { moveToQuarantine, pruneQuarantine } from "../../agent/membership/data/quarantine.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { readWholeFile } from "../../agent/platform/files/atomic-file.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";
@@ -139,7 +139,7 @@ t.test("beginAnew() quarantines the damaged data and gives the node a new member
   const third = await open(path);
   t.match(third.lostLog, { code: "log-lost" }, "from then on, losing the log loses the member");
   t.ok(third.isRejoining);
-  await third.tookPlace();
+  await third.finishRejoin();
   t.notOk(third.isRejoining);
   await third.close();
 });
@@ -177,13 +177,13 @@ t.test(
   async (t) => {
     const path = await newPath(t);
     await mkdir(path);
-    await thinOutQuarantine(path);
+    await pruneQuarantine(path);
     for (const slot of [9, 10, 11]) {
       await writeFile(join(path, "app.db"), String(slot));
       await moveToQuarantine(path, slot, ["app.db", "state.db"]);
     }
     t.equal((await readdir(join(path, "quarantine"))).length, 3, "any of them may be the last copy");
-    await thinOutQuarantine(path);
+    await pruneQuarantine(path);
     t.strictSame((await readdir(join(path, "quarantine"))).sort(), ["10", "11"]);
     t.equal(await readFile(join(path, "quarantine", "11", "app.db"), "utf8"), "11");
   },
@@ -199,7 +199,7 @@ t.test("the data of a cluster that a node has left for another is kept permanent
     left.push(await data.beginAnew(systemRandom, { leavesCluster: true, follows: "c" }));
   }
   for (const slot of [1, 2, 3]) await moveToQuarantine(path, slot, []);
-  await thinOutQuarantine(path);
+  await pruneQuarantine(path);
   t.equal((await readdir(join(path, "quarantine"))).length, 4, "besides the two newest");
   for (const each of left) t.strictSame(await readdir(join(each, "raft")), ["segment"]);
   await data.close();
@@ -375,7 +375,7 @@ t.test("openIdentity() finds the right key whichever byte of its file or backup 
 t.test("if node.json is in an unreadable block, its backup is used", async (t) => {
   const record: NodeRecord = {
     ...{ nodeId: "n", incarnation: "00000001", clusterId: "c", follows: null, promisedTo: null },
-    ...{ session: 1, clusterName: null, hasCompanions: true, isRecovering: false, rejoin: null },
+    ...{ session: 1, clusterName: null, hasOtherMembers: true, isRecovering: false, rejoin: null },
   };
   const lost = async (...names: readonly string[]): Promise<NodeRecord | null> => {
     const directory = new MemoryDirectory();

@@ -42,7 +42,7 @@ t.test("establishCluster() creates the founder's log and record", async (t) => {
   t.match(clusterId, /^[0-9a-f]{32}$/);
   t.match(recovered.entries, [{ index: 1, configuration: { voters: VOTERS } }]);
   t.equal(data.clusterId, clusterId);
-  t.ok(data.hasCompanions);
+  t.ok(data.hasOtherMembers);
 });
 
 for (const slow of [{ logMs: 20_000 }, { recordMs: 20_000 }, { logMs: 6_000, recordMs: 6_000 }])
@@ -52,7 +52,7 @@ for (const slow of [{ logMs: 20_000 }, { recordMs: 20_000 }, { logMs: 6_000, rec
       const { data, options } = await founder(t, slow);
       await t.rejects(establishCluster(options), { code: "founding-late" });
       t.equal(data.clusterId, null, "the next start looks for peers again");
-      t.notOk(data.hasCompanions);
+      t.notOk(data.hasOtherMembers);
     },
   );
 
@@ -60,5 +60,5 @@ t.test("establishCluster() has no deadline if the founder holds no promises", as
   const { data, options } = await founder(t, { logMs: 20_000 });
   const { clusterId } = await establishCluster({ ...options, voters: ["a"], endMs: null });
   t.equal(data.clusterId, clusterId);
-  t.notOk(data.hasCompanions);
+  t.notOk(data.hasOtherMembers);
 });

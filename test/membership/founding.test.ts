@@ -1,6 +1,6 @@
 import { EventEmitter, once } from "node:events";
 import { type Test, t } from "tap";
-import type { FoundingWish } from "../../agent/membership/founders.ts";
+import type { FoundingIntent } from "../../agent/membership/founders.ts";
 import { answerNewcomers, type Founded, foundOrJoin } from "../../agent/membership/lifecycle/founding.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
@@ -22,7 +22,7 @@ class Newcomer {
   /** The promise that the previous process left on disk. */
   promisedTo: string | null = null;
   readonly #scope = testScope();
-  wish: FoundingWish = { expect: 1, isPatient: false };
+  intent: FoundingIntent = { expect: 1, isPatient: false };
 
   private constructor(bus: TestBus, letter: string) {
     this.bus = bus;
@@ -48,7 +48,7 @@ class Newcomer {
     return newcomer;
   }
 
-  announce(clusterId: string | null, founding?: FoundingWish): void {
+  announce(clusterId: string | null, founding?: FoundingIntent): void {
     const { memberId, nodeId, bus } = this;
     const raft = { term: 0, commit: 0, leader: null };
     const known = { version: "1", memberId, clusterId, api: null, broker: bus.brokerUrl, role: "spare" };
@@ -57,8 +57,8 @@ class Newcomer {
 
   /** Resolves with how it founded or joined a cluster. */
   found(expect: number, isPatient = false): Promise<Founded> {
-    this.wish = { expect, isPatient };
-    this.announce(null, this.wish);
+    this.intent = { expect, isPatient };
+    this.announce(null, this.intent);
     const { bus, nodeId, memberId } = this;
     const log = (level: string, message: string): void => {
       this.#messages.set(message, level);
@@ -71,7 +71,7 @@ class Newcomer {
       nodeId,
       memberId,
       promises,
-      wish: () => this.wish,
+      intent: () => this.intent,
       discoveryMs: () => 0,
       clock: systemClock,
       logger,
@@ -130,7 +130,7 @@ t.test(
     await a.untilUp([b]);
     const founded = a.found(1, true);
     await a.untilTold("Waiting for another node to create the cluster.");
-    a.wish = { expect: 1, isPatient: false };
+    a.intent = { expect: 1, isPatient: false };
     t.match(await founded, { kind: "founder", voters: [a.memberId] });
   },
 );

@@ -1,5 +1,5 @@
 import { t } from "tap";
-import { describeHealth, healthOf } from "../../agent/membership/view/health.ts";
+import { assessHealth, describeHealth } from "../../agent/membership/view/health.ts";
 
 const CASES = [
   { up: "a", down: "", leader: true, tolerates: 0, says: "HA: no, 1 of 1 voter, tolerates no failure" },
@@ -51,7 +51,7 @@ const CASES = [
     up: "abc",
     down: "",
     leader: true,
-    troubled: 1,
+    impaired: 1,
     tolerates: 0,
     says: "degraded: 3 of 3 voters, tolerates no failure",
   },
@@ -59,7 +59,7 @@ const CASES = [
     up: "abcde",
     down: "",
     leader: true,
-    troubled: 3,
+    impaired: 3,
     tolerates: 0,
     says: "degraded: 5 of 5 voters, tolerates no failure",
   },
@@ -67,7 +67,7 @@ const CASES = [
     up: "ab",
     down: "c",
     leader: true,
-    troubled: 1,
+    impaired: 1,
     forked: 1,
     tolerates: -1,
     says: "no quorum: 2 of 3 voters, 1 of them with a conflicting log. c is unreachable. Bring the missing voters back. If they are permanently lost, run `trivet recover` on the node whose data you want to keep",
@@ -95,15 +95,15 @@ for (const {
   leader,
   tolerates,
   says,
-  troubled = 0,
+  impaired = 0,
   forked = 0,
   awayMs = 0,
   full = false,
 } of CASES) {
-  t.test(`healthOf(): ${says}`, async (t) => {
-    const health = healthOf({
+  t.test(`assessHealth(): ${says}`, async (t) => {
+    const health = assessHealth({
       reachable: [...up],
-      troubled,
+      impaired,
       forked,
       unreachable: [...down],
       unreachableMs: awayMs,

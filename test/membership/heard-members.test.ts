@@ -1,10 +1,10 @@
 import { t } from "tap";
 import {
-  copyHolders,
   heardLeader,
   heardMembers,
   isMember,
-  placeOfReads,
+  replicaHolders,
+  routeReads,
 } from "../../agent/membership/view/presence.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { peersOf, type ToldPeer } from "./told-peers.ts";
@@ -34,17 +34,17 @@ t.test("heardMembers() accepts only valid members", async (t) => {
     t.equal(heard(told), null);
 });
 
-t.test("copyHolders() returns a different order on each node, with unhealthy nodes last", async (t) => {
+t.test("replicaHolders() returns a different order on each node, with unhealthy nodes last", async (t) => {
   const peers = peersOf({
     [A]: {},
-    [B]: { extra: { troubles: ["diverged"] } },
+    [B]: { extra: { conditions: ["diverged"] } },
     [C]: { role: "standby" },
     [D]: { role: "spare" },
     ["e".repeat(32)]: { clusterId: "two" },
     ["f".repeat(32)]: { up: false },
   });
   const holdersFor = (nodeId: string) =>
-    copyHolders(peers, "one", nodeId).map((holder) => [holder.nodeId, holder.isSound]);
+    replicaHolders(peers, "one", nodeId).map((holder) => [holder.nodeId, holder.isSound]);
   t.strictSame(holdersFor("0".repeat(32)), [
     [A, true],
     [B, false],
@@ -55,7 +55,7 @@ t.test("copyHolders() returns a different order on each node, with unhealthy nod
     [A, true],
     [B, false],
   ]);
-  const lost = copyHolders(peersOf({ [A]: { leader: null } }), "one", D);
+  const lost = replicaHolders(peersOf({ [A]: { leader: null } }), "one", D);
   t.strictSame(lost, [{ nodeId: A, isSound: false }], "without a leader, it may be out of the cluster");
 });
 
@@ -85,9 +85,9 @@ t.test(
   },
 );
 
-t.test("placeOfReads() reads locally unless another node can do better", async (t) => {
-  const place = (isPart: boolean, replicaFault: "diverged" | null, othersHaveCopy: boolean) =>
-    placeOfReads({ isMember: isPart, replicaFault, othersHaveCopy });
+t.test("routeReads() reads locally unless another node can do better", async (t) => {
+  const place = (isPart: boolean, replicaFault: "diverged" | null, othersHaveReplica: boolean) =>
+    routeReads({ isMember: isPart, replicaFault, othersHaveReplica });
   t.equal(place(true, null, true), "here");
   t.equal(place(true, "diverged", true), "elsewhere");
   t.equal(place(true, "diverged", false), "here");

@@ -9,12 +9,15 @@ t.test("the journal names a node that was first known by its id alone", async (t
   const nodeId = "63ce83bf15d0";
   const led = { ...raft, leader: { nodeId, name: "63ce83bf", api: null } };
   const texts = (): readonly string[] => journal.events.map(({ text }) => text);
-  journal.look({ raft: led, members: [] });
+  journal.onStatus({ raft: led, members: [] });
   t.strictSame(texts(), ["63ce83bf became the leader"]);
   const named = members.map((member) => ({ ...member, nodeId, name: "shop-2" }));
-  journal.look({ raft: led, members: named });
+  journal.onStatus({ raft: led, members: named });
   t.strictSame(texts(), ["shop-2 became the leader"]);
-  journal.look({ raft: led, members: named.map((member) => ({ ...member, name: "", reachable: false })) });
+  journal.onStatus({
+    raft: led,
+    members: named.map((member) => ({ ...member, name: "", reachable: false })),
+  });
   t.strictSame(texts(), ["shop-2 became the leader", "shop-2 is unreachable"]);
 });
 
@@ -25,10 +28,10 @@ t.test("a member keeps its name long after its last event", async (t) => {
   if (member === undefined) throw new Error("a member");
   const of = (id: string) => ({ ...member, nodeId: id, memberId: id, name: `name-${id}`, reachable: true });
   const [quiet, busy] = [of("quiet"), of("busy")];
-  journal.look({ raft, members: [quiet, busy] });
-  journal.look({ raft, members: [{ ...quiet, reachable: false }, busy] });
+  journal.onStatus({ raft, members: [quiet, busy] });
+  journal.onStatus({ raft, members: [{ ...quiet, reachable: false }, busy] });
   for (let nth = 0; nth < 100; nth++)
-    journal.look({
+    journal.onStatus({
       raft,
       members: [
         { ...quiet, reachable: false },
@@ -36,7 +39,7 @@ t.test("a member keeps its name long after its last event", async (t) => {
       ],
     });
   t.notOk(journal.events.some(({ text }) => text.includes("quiet")));
-  journal.look({ raft, members: [quiet, busy] });
+  journal.onStatus({ raft, members: [quiet, busy] });
   t.equal(journal.events.at(-1)?.text, "name-quiet is reachable");
 });
 
@@ -46,10 +49,10 @@ t.test("a voter that becomes a standby gets one event per step", async (t) => {
   const [member] = members;
   if (member === undefined) throw new Error("a member");
   const as = (role: typeof member.role) => ({ ...member, name: "shop-2", role });
-  journal.look({ raft, members: [as("voter")] });
+  journal.onStatus({ raft, members: [as("voter")] });
   // During joint consensus, it is both an outgoing voter and a learner.
-  for (let nth = 0; nth < 3; nth++) journal.look({ raft, members: [as("outgoing"), as("learner")] });
-  journal.look({ raft, members: [as("learner")] });
+  for (let nth = 0; nth < 3; nth++) journal.onStatus({ raft, members: [as("outgoing"), as("learner")] });
+  journal.onStatus({ raft, members: [as("learner")] });
   const texts = journal.events.map(({ text }) => text).filter((text) => !text.includes("leader"));
   t.strictSame(texts, ["shop-2 is giving up its vote", "shop-2 is now a standby"]);
 });

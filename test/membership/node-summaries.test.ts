@@ -6,7 +6,7 @@ import { lagsOf, nodeSummaries } from "../../agent/membership/view/node-summarie
 const CLUSTER = "c0ffee";
 const NOTE = { score: 50, labels: {} } as Parameters<typeof nodeSummaries>[2];
 
-function statusOf(members: readonly Partial<AgentStatus["members"][number]>[]): AgentStatus {
+function buildStatus(members: readonly Partial<AgentStatus["members"][number]>[]): AgentStatus {
   return {
     version: "1",
     node: { id: "a", name: "shop-1" },
@@ -24,7 +24,7 @@ function peer(nodeId: string, up: boolean): readonly [string, Peer] {
 t.test("nodeSummaries() omits removed nodes, and keeps a spare that is down", async (t) => {
   const peers = new Map([peer("removed", false), peer("spare", false), peer("new", true)]);
   const idsIn = (recorded: ReadonlySet<string> | null): readonly string[] =>
-    nodeSummaries(statusOf([]), peers, NOTE, new Map(), recorded).map(({ id }) => id);
+    nodeSummaries(buildStatus([]), peers, NOTE, new Map(), recorded).map(({ id }) => id);
   t.strictSame(idsIn(new Set(["a", "spare"])), ["a", "spare", "new"]);
   t.strictSame(idsIn(null), ["a", "removed", "spare", "new"], "the membership is not known yet");
 });
@@ -32,13 +32,13 @@ t.test("nodeSummaries() omits removed nodes, and keeps a spare that is down", as
 t.test("nodeSummaries() shows no lag for a node that is down", async (t) => {
   const peers = new Map([peer("dead", false), peer("alive", true)]);
   const lags = new Map([...peers.keys()].map((id) => [id, 0]));
-  const nodes = nodeSummaries(statusOf([]), peers, NOTE, lags, null);
+  const nodes = nodeSummaries(buildStatus([]), peers, NOTE, lags, null);
   t.match(nodes, [{ id: "a" }, { id: "dead", behind: null }, { id: "alive", behind: 0 }]);
 });
 
 t.test("lagsOf() does not guess the lag of a node that this leader has never heard from", async (t) => {
   const fed = { state: "probe", isResting: false, rttMs: null } as const;
-  const status = statusOf([
+  const status = buildStatus([
     { nodeId: "away", replication: { ...fed, matchIndex: 0, isActive: false } },
     { nodeId: "new", replication: { ...fed, matchIndex: 0, isActive: true } },
     { nodeId: "gone", replication: { ...fed, matchIndex: 999_990, isActive: false } },

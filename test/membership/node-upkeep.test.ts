@@ -2,8 +2,8 @@ import { t } from "tap";
 import { isSuccessor, newClusterId, successorOf } from "../../agent/membership/cluster-merge.ts";
 import {
   type ClusterNode,
-  nextUpkeep,
-  type UpkeepInput,
+  nextRecordChange,
+  type RecordsInput,
 } from "../../agent/membership/controller/cluster-nodes.ts";
 import { removeNode } from "../../agent/membership/controller/leave.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
@@ -22,7 +22,7 @@ const node = (nodeId: string, change: Partial<ClusterNode> = {}): ClusterNode =>
 });
 
 /** Nodes a and b have replicas and are up. Node c has none and is down. */
-function input(nodes: readonly ClusterNode[], change: Partial<UpkeepInput> = {}): UpkeepInput {
+function input(nodes: readonly ClusterNode[], change: Partial<RecordsInput> = {}): RecordsInput {
   return {
     nodes,
     holders: new Set(["a", "b"]),
@@ -36,59 +36,68 @@ function input(nodes: readonly ClusterNode[], change: Partial<UpkeepInput> = {})
   };
 }
 
-t.test("nextUpkeep()", async (t) => {
+t.test("nextRecordChange()", async (t) => {
   const all = [node("a"), node("b"), node("c")];
-  t.equal(nextUpkeep(input(all)), null, "nothing is written while the records are up to date");
-  t.match(nextUpkeep(input([], { isHere: () => false })), {
+  t.equal(nextRecordChange(input(all)), null, "nothing is written while the records are up to date");
+  t.match(nextRecordChange(input([], { isHere: () => false })), {
     kind: "add",
     nodes: [{ nodeId: "a" }, { nodeId: "b" }],
   });
   t.match(
-    nextUpkeep(input([node("a")])),
+    nextRecordChange(input([node("a")])),
     { kind: "add", nodes: [{ nodeId: "b", seenDay: TODAY }] },
     "a live member whose record was removed is added again",
   );
   const isHere = (nodeId: string) => nodeId === "a";
-  t.equal(nextUpkeep(input([node("a")], { isHere })), null, "a removed node that is down stays removed");
-  t.match(nextUpkeep(input([node("a", { seenDay: TODAY - 1 }), node("b")])), {
+  t.equal(
+    nextRecordChange(input([node("a")], { isHere })),
+    null,
+    "a removed node that is down stays removed",
+  );
+  t.match(nextRecordChange(input([node("a", { seenDay: TODAY - 1 }), node("b")])), {
     kind: "change",
     node: { nodeId: "a" },
     change: { seenDay: TODAY },
   });
   const isPresent = (nodeId: string) => nodeId === "a";
-  t.equal(nextUpkeep(input([node("a")], { isPresent })), null, "so does one that has just died");
-  t.match(nextUpkeep(input([node("a"), node("b", { name: "before" })])), { change: { name: "name of b" } });
+  t.equal(nextRecordChange(input([node("a")], { isPresent })), null, "so does one that has just died");
+  t.match(nextRecordChange(input([node("a"), node("b", { name: "before" })])), {
+    change: { name: "name of b" },
+  });
   const gone = (days: number) => [node("a"), node("b"), node("c", { seenDay: TODAY - days })];
-  t.equal(nextUpkeep(input(gone(7))), null);
-  t.match(nextUpkeep(input(gone(8))), { kind: "remove", node: { nodeId: "c" } });
+  t.equal(nextRecordChange(input(gone(7))), null);
+  t.match(nextRecordChange(input(gone(8))), { kind: "remove", node: { nodeId: "c" } });
   for (const days of [-1_000, 9, 30, 20_000])
     t.match(
-      nextUpkeep(input(gone(days))),
+      nextRecordChange(input(gone(days))),
       { kind: "change", node: { nodeId: "c" }, change: { name: "name of c", seenDay: TODAY } },
       "a clock was wrong, then or now",
     );
   const everyone = new Set(["a", "b", "c"]);
   t.equal(
-    nextUpkeep(input(gone(8), { holders: everyone, voters: everyone })),
+    nextRecordChange(input(gone(8), { holders: everyone, voters: everyone })),
     null,
     "it may still have to vote",
   );
   t.match(
-    nextUpkeep(input(gone(8), { holders: everyone })),
+    nextRecordChange(input(gone(8), { holders: everyone })),
     { kind: "remove" },
     "it may never have received its replica",
   );
   const returning = { holders: everyone, isSettled: false };
   t.equal(
-    nextUpkeep(input(gone(8), returning)),
+    nextRecordChange(input(gone(8), returning)),
     null,
     "the whole site may have been off, and the node may still be starting",
   );
   const leaving = [node("a"), node("b", { isLeaving: true })];
-  t.equal(nextUpkeep(input(leaving)), null, "others have yet to take over");
+  t.equal(nextRecordChange(input(leaving)), null, "others have yet to take over");
   const released = { holders: new Set(["a"]) };
-  t.equal(nextUpkeep(input(leaving, released)), null, "it has not yet learned that it may leave");
-  t.match(nextUpkeep(input(leaving, { ...released, isHere })), { kind: "expel", node: { nodeId: "b" } });
+  t.equal(nextRecordChange(input(leaving, released)), null, "it has not yet learned that it may leave");
+  t.match(nextRecordChange(input(leaving, { ...released, isHere })), {
+    kind: "expel",
+    node: { nodeId: "b" },
+  });
 });
 
 t.test("removeNode() finds a node by its name, its ID or a prefix of its ID", async (t) => {

@@ -84,7 +84,7 @@ t.test("ScheduledBackups retries after a failure, and removes no old backup", as
   t.match(node.log, [/Backup failed/]);
   const fault = /latest backup is .*19700101T000000Z\.db\. the disk is tired/;
   t.match(backups.report, { newestMs: 0, failures: 1, fault });
-  t.match(backups.troubles(), [{ code: "backup-failed", text: fault }]);
+  t.match(backups.conditions(), [{ code: "backup-failed", text: fault }]);
   t.ok((await readdir(directory)).includes("shop-n1-19700101T000000Z.db"));
   node.content = "data";
   clock.advance(HOUR_MS / 12);
@@ -92,7 +92,7 @@ t.test("ScheduledBackups retries after a failure, and removes no old backup", as
   const left = (await readdir(directory)).filter((name) => name.endsWith(".db"));
   t.strictSame(left, ["shop-n1-19700101T010500Z.db"]);
   t.strictSame(backups.report, { newestMs: HOUR_MS + HOUR_MS / 12, failures: 1, fault: null });
-  t.strictSame(backups.troubles(), []);
+  t.strictSame(backups.conditions(), []);
   const metrics = new MetricsText();
   backups.metrics(metrics);
   t.match(metrics.toString(), /^trivet_backup_last_success_timestamp_seconds 3900$/m);

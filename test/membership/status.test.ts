@@ -2,10 +2,10 @@ import { t } from "tap";
 import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
 import { formatStatus } from "../../agent/cli/format-status.ts";
 import type { Damage } from "../../agent/membership/data/open-storage.ts";
+import { type ConditionCode, findConditions } from "../../agent/membership/view/conditions.ts";
 import { describeHealth } from "../../agent/membership/view/health.ts";
-import { formatOf, presenceOf } from "../../agent/membership/view/presence.ts";
-import { type StatusInput, statusOf } from "../../agent/membership/view/status.ts";
-import { type TroubleCode, troublesOf } from "../../agent/membership/view/trouble.ts";
+import { buildPresence, formatOf } from "../../agent/membership/view/presence.ts";
+import { buildStatus, type StatusInput } from "../../agent/membership/view/status.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { ReplicaStatus } from "../../agent/replica/member/replica-status.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
@@ -30,7 +30,7 @@ function input(peers: readonly [string, Peer][]): StatusInput {
     clusterName: "shop",
     clusterId: "one",
     expect: 3,
-    troubles: [],
+    conditions: [],
     keys: null,
     replica: {
       ...{
@@ -80,8 +80,8 @@ function input(peers: readonly [string, Peer][]): StatusInput {
   };
 }
 
-t.test("statusOf() counts the reachable voters", async (t) => {
-  const { cluster, members, raft } = statusOf(input([peer(B, b), peer(C, c)]));
+t.test("buildStatus() counts the reachable voters", async (t) => {
+  const { cluster, members, raft } = buildStatus(input([peer(B, b), peer(C, c)]));
   t.match(cluster, { health: "HA: yes, 3 of 3 voters, tolerates 1 more failure", failuresTolerated: 1 });
   t.strictSame(
     members.map(({ name, reachable }) => [name, reachable]),
@@ -94,12 +94,15 @@ t.test("statusOf() counts the reachable voters", async (t) => {
   t.strictSame(raft.leader, { nodeId: A, name: "name-a", api: "http://a" });
 });
 
-t.test("statusOf() reports the leader's view of the other logs, and an incoming snapshot", async (t) => {
+t.test("buildStatus() reports the leader's view of the other logs, and an incoming snapshot", async (t) => {
   const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
   if (replica === null) throw new Error("a replica");
   const position = { index: 7, term: 1 };
   const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40 };
-  const { members, raft } = statusOf({ ...rest, replica: { ...replica, snapshot, replicaFault: "empty" } });
+  const { members, raft } = buildStatus({
+    ...rest,
+    replica: { ...replica, snapshot, replicaFault: "empty" },
+  });
   t.strictSame(
     members.map(({ replication }) => replication),
     [
@@ -118,8 +121,8 @@ t.test("statusOf() reports the leader's view of the other logs, and an incoming 
   t.strictSame(raft.snapshot, { from: B, index: 7, receivedBytes: 10, totalBytes: 40 });
 });
 
-t.test("statusOf() does not count a node that came back as a new member: its vote is lost", async (t) => {
-  const { cluster } = statusOf(input([peer(B, b), peer(C, memberIdOf(C, "99999999"))]));
+t.test("buildStatus() does not count a node that came back as a new member: its vote is lost", async (t) => {
+  const { cluster } = buildStatus(input([peer(B, b), peer(C, memberIdOf(C, "99999999"))]));
   t.match(cluster, {
     votersReachable: 2,
     failuresTolerated: 0,
@@ -128,12 +131,12 @@ t.test("statusOf() does not count a node that came back as a new member: its vot
   });
 });
 
-t.test("statusOf() counts both sets while the voters are being changed", async (t) => {
+t.test("buildStatus() counts both sets while the voters are being changed", async (t) => {
   const D = "d".repeat(32);
   const d = memberIdOf(D, "00000001");
   const { replica, ...rest } = input([peer(B, b), peer(C, c, { up: false }), peer(D, d, { up: false })]);
   if (replica === null) throw new Error("a replica");
-  const joint = statusOf({ ...rest, replica: { ...replica, voters: [a, b], outgoing: [a, c, d] } });
+  const joint = buildStatus({ ...rest, replica: { ...replica, voters: [a, b], outgoing: [a, c, d] } });
   t.strictSame(
     joint.members.map(({ nodeId, role }) => [nodeId[0], role]),
     [
@@ -143,7 +146,7 @@ t.test("statusOf() counts both sets while the voters are being changed", async (
       ["d", "outgoing"],
     ],
   );
-  const { extra } = presenceOf(joint, []);
+  const { extra } = buildPresence(joint, []);
   t.strictSame(
     extra,
     { format: 1, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters: [a, b], learners: [] } },
@@ -156,8 +159,8 @@ t.test("statusOf() counts both sets while the voters are being changed", async (
   });
 });
 
-t.test("statusOf() says what is missing without a quorum, and before there is a cluster", async (t) => {
-  const alone = statusOf(input([peer(B, b, { up: false })]));
+t.test("buildStatus() says what is missing without a quorum, and before there is a cluster", async (t) => {
+  const alone = buildStatus(input([peer(B, b, { up: false })]));
   t.match(alone.cluster, {
     failuresTolerated: -1,
     health: /^no quorum: 1 of 3 voters$/,
@@ -165,78 +168,84 @@ t.test("statusOf() says what is missing without a quorum, and before there is a 
   });
   const restarted = { ...input([]), uptimeMs: 40_000, names: new Map([[B, "shop-2"]]) };
   t.match(
-    describeHealth(statusOf(restarted).cluster),
+    describeHealth(buildStatus(restarted).cluster),
     /^no quorum: 1 of 3 voters\. shop-2 and cccccccc are unreachable \(for 40 s\)/,
     "a node that has not been seen since startup is still shown by name",
   );
   const [, other] = peer(B, b);
   const newcomer: Peer = { ...other, presence: other.presence && { ...other.presence, clusterId: null } };
   const waiting = { ...input([[B, newcomer]]), clusterId: null, replica: null };
-  t.match(statusOf(waiting), {
+  t.match(buildStatus(waiting), {
     raft: { role: "waiting", leader: null },
     cluster: { health: /^waiting: too few nodes .*\(2 of 3 are up\)/ },
   });
   const enough = { ...waiting, expect: 2 };
-  t.match(statusOf(enough).cluster.health, /^waiting: this node will create a cluster unless/);
+  t.match(buildStatus(enough).cluster.health, /^waiting: this node will create a cluster unless/);
   const second = { ...enough, identity: { id: C, memberId: c } };
-  t.match(statusOf(second).cluster.health, /^waiting: name-b will create the cluster/);
-  const met = statusOf({ ...waiting, peers: new Map([peer(B, b)]), expect: 1 });
+  t.match(buildStatus(second).cluster.health, /^waiting: name-b will create the cluster/);
+  const met = buildStatus({ ...waiting, peers: new Map([peer(B, b)]), expect: 1 });
   t.match(met.cluster.health, /^waiting: a cluster was found/);
 });
 
-t.test("statusOf() does not count a voter that could not take over", async (t) => {
-  const told = (...troubles: string[]): string => {
+t.test("buildStatus() does not count a voter that could not take over", async (t) => {
+  const told = (...conditions: string[]): string => {
     const [, other] = peer(B, b);
-    const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra: { troubles } } };
-    return describeHealth(statusOf(input([[B, sick], peer(C, c)])).cluster);
+    const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra: { conditions } } };
+    return describeHealth(buildStatus(input([[B, sick], peer(C, c)])).cluster);
   };
   t.match(told("behind"), /^degraded: 3 of 3 voters, tolerates no failure\. name-b is catching up\.$/);
   t.match(told("log-full"), /^degraded: .* no failure\. name-b cannot append to its log\.$/);
   t.match(told("disk-low"), /^HA: yes, 3 of 3 voters, tolerates 1 more failure\. name-b is low on disk/);
-  const own = statusOf({ ...input([peer(B, b), peer(C, c)]), troubles: [{ code: "stuck", text: "it is" }] });
+  const own = buildStatus({
+    ...input([peer(B, b), peer(C, c)]),
+    conditions: [{ code: "stuck", text: "it is" }],
+  });
   t.match(own.cluster, { failuresTolerated: 0, health: /^degraded: /, problems: ["it is"] });
-  const full = statusOf({ ...input([peer(B, b), peer(C, c)]), troubles: [{ code: "disk-low", text: "so" }] });
+  const full = buildStatus({
+    ...input([peer(B, b), peer(C, c)]),
+    conditions: [{ code: "disk-low", text: "so" }],
+  });
   t.match(full.cluster.health, /^no writes: 3 of 3 voters, the leader is low on disk space$/);
 });
 
-t.test("troublesOf() says what keeps a member from following", async (t) => {
+t.test("findConditions() says what keeps a member from following", async (t) => {
   const { replica } = input([]);
   if (replica === null) throw new Error("a replica");
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
-  const troubles = (change: Partial<ReplicaStatus>) =>
-    troublesOf({
+  const conditions = (change: Partial<ReplicaStatus>) =>
+    findConditions({
       duplicate: null,
       damage: null,
       isRejoining: false,
       disk,
       replica: { ...replica, ...change },
     });
-  t.strictSame(troubles({ stalledMs: 300, entryWait: { ms: 300, reason: "No room." } }), []);
-  t.match(troubles({ stalledMs: 61_000, hungMs: 61_000 }), [
+  t.strictSame(conditions({ stalledMs: 300, entryWait: { ms: 300, reason: "No room." } }), []);
+  t.match(conditions({ stalledMs: 61_000, hungMs: 61_000 }), [
     { code: "stuck", text: /stuck at log entry 9 for 61 s/ },
   ]);
-  t.match(troubles({ stalledMs: 61_000 }), [{ code: "behind", text: /applying one large write for 61 s/ }]);
-  t.strictSame(troubles({ lagMs: 300 }), [], "normal under load");
-  t.match(troubles({ lagMs: 30_000, appliedIndex: 2 }), [
+  t.match(conditions({ stalledMs: 61_000 }), [{ code: "behind", text: /applying one large write for 61 s/ }]);
+  t.strictSame(conditions({ lagMs: 300 }), [], "normal under load");
+  t.match(conditions({ lagMs: 30_000, appliedIndex: 2 }), [
     { code: "behind", text: /catching up: .* entry 2\./ },
   ]);
-  t.match(troubles({ entryWait: { ms: 12_000, reason: "No room." } }), [
+  t.match(conditions({ entryWait: { ms: 12_000, reason: "No room." } }), [
     { code: "log-full", text: /for 12 s\. No room\./ },
   ]);
   const position = { index: 7, term: 1 };
   const snapshot = { source: B, position, receivedBytes: 10, totalBytes: 40 };
-  t.match(troubles({ snapshot }), [{ code: "behind" }]);
+  t.match(conditions({ snapshot }), [{ code: "behind" }]);
   t.match(
-    troubles({ snapshot, replicaFault: "empty" }),
+    conditions({ snapshot, replicaFault: "empty" }),
     [{ code: "incomplete" }],
     "the snapshot condition already covers it",
   );
 });
 
-t.test("troublesOf() reports a wrong clock, which does not stop a node from taking over", async (t) => {
+t.test("findConditions() reports a wrong clock, which does not stop a node from taking over", async (t) => {
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
   const told = (offMs: number, steppedBackMs = 0, apartMs = 0) =>
-    troublesOf({
+    findConditions({
       ...{ duplicate: null, damage: null, isRejoining: false, disk, replica: null },
       time: { offMs, apartMs, steppedBackMs },
     });
@@ -249,7 +258,7 @@ t.test("troublesOf() reports a wrong clock, which does not stop a node from taki
   ]);
   t.match(told(600_000, 3_600_000), [{ text: /10 min ahead of/ }, { code: "time-back", text: /1 h ahead/ }]);
   t.match(told(0, 0, 3_600_000), [{ code: "clocks-apart", text: /are 1 h apart, and it is unclear/ }]);
-  const { cluster, unready } = statusOf({ ...input([peer(B, b), peer(C, c)]), troubles: told(600_000) });
+  const { cluster, unready } = buildStatus({ ...input([peer(B, b), peer(C, c)]), conditions: told(600_000) });
   t.match(cluster, {
     health: /^HA: yes, 3 of 3 voters, tolerates 1 more failure$/,
     problems: [/^This node's clock/],
@@ -257,11 +266,11 @@ t.test("troublesOf() reports a wrong clock, which does not stop a node from taki
   t.equal(unready.leader, null);
 });
 
-t.test("statusOf() names nodes that are unreachable because their cluster key differs", async (t) => {
+t.test("buildStatus() names nodes that are unreachable because their cluster key differs", async (t) => {
   const unheard = ["1", "2", "3", "4", "5"].map((digit) => {
     return { nodeId: digit.repeat(32), fault: digit === "5" ? "sender-keyless" : "wrong-key" } as const;
   });
-  const { health, problems } = statusOf({ ...input([peer(B, b), peer(C, c)]), unheard }).cluster;
+  const { health, problems } = buildStatus({ ...input([peer(B, b), peer(C, c)]), unheard }).cluster;
   t.match(health, /^HA: yes/);
   t.match(problems, [
     /11111111, 22222222, 33333333 and 1 more: .* another cluster key/,
@@ -269,12 +278,12 @@ t.test("statusOf() names nodes that are unreachable because their cluster key di
   ]);
 });
 
-t.test("statusOf() tells a removed or lone node how to join", async (t) => {
+t.test("buildStatus() tells a removed or lone node how to join", async (t) => {
   const { replica, ...rest } = input([]);
   if (replica === null) throw new Error("a replica");
   const unheard = [{ nodeId: B, fault: "wrong-key" }] as const;
   const keys = { inUse: 1, isChanging: false, lacking: [] };
-  const outcast = statusOf({ ...rest, keys, unheard, replica: { ...replica, leader: null, peers: null } });
+  const outcast = buildStatus({ ...rest, keys, unheard, replica: { ...replica, leader: null, peers: null } });
   t.match(
     describeHealth(outcast.cluster),
     /^no quorum: 1 of 3 voters.*needs a join token.*run `trivet token create`/,
@@ -285,60 +294,60 @@ t.test("statusOf() tells a removed or lone node how to join", async (t) => {
     "the cluster is healthy, so there is nothing to recover",
   );
   const alone = { ...replica, voters: [a] };
-  const apart = describeHealth(statusOf({ ...rest, keys, unheard, replica: alone }).cluster);
+  const apart = describeHealth(buildStatus({ ...rest, keys, unheard, replica: alone }).cluster);
   t.match(
     apart,
     /^HA: no, 1 of 1 voter.* To move this node to the other cluster, .*run `trivet token create`/,
   );
   const lost = { ...replica, leader: null, peers: null };
   const strangers = [{ nodeId: "9".repeat(32), fault: "wrong-key" }] as const;
-  const stranded = describeHealth(statusOf({ ...rest, keys, unheard: strangers, replica: lost }).cluster);
+  const stranded = describeHealth(buildStatus({ ...rest, keys, unheard: strangers, replica: lost }).cluster);
   t.match(stranded, /^no quorum.* If the rest .* run `trivet recover` here, then .* run `trivet token/);
-  const keyless = describeHealth(statusOf({ ...rest, replica: alone }).cluster);
+  const keyless = describeHealth(buildStatus({ ...rest, replica: alone }).cluster);
   t.match(keyless, /^HA: no, 1 of 1 voter.* This node has no cluster key.*\/etc\/credstore\/trivet-key/);
-  t.strictSame(statusOf({ ...rest, keys, replica: alone }).cluster.problems, []);
+  t.strictSame(buildStatus({ ...rest, keys, replica: alone }).cluster.problems, []);
 });
 
-t.test("statusOf() reports a stuck database, and another cluster with the same name", async (t) => {
+t.test("buildStatus() reports a stuck database, and another cluster with the same name", async (t) => {
   const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
   if (replica === null) throw new Error("a replica");
-  t.ok(statusOf({ ...rest, replica: { ...replica, stalledMs: 61_000, hungMs: 61_000 } }).raft.isStuck);
+  t.ok(buildStatus({ ...rest, replica: { ...replica, stalledMs: 61_000, hungMs: 61_000 } }).raft.isStuck);
   t.notOk(
-    statusOf({ ...rest, replica: { ...replica, stalledMs: 61_000 } }).raft.isStuck,
+    buildStatus({ ...rest, replica: { ...replica, stalledMs: 61_000 } }).raft.isStuck,
     "slow is not stuck",
   );
-  const apart = statusOf({ ...rest, clusterId: "two", replica });
+  const apart = buildStatus({ ...rest, clusterId: "two", replica });
   t.match(
     describeHealth(apart.cluster),
     /name-b is in another cluster with the same name\. name-c is in another/,
   );
 });
 
-t.test("statusOf() reports the problems of this node and of others", async (t) => {
+t.test("buildStatus() reports the problems of this node and of others", async (t) => {
   const [, other] = peer(B, b);
-  const extra = { troubles: ["disk-low", "from-a-later-version", 7] };
+  const extra = { conditions: ["disk-low", "from-a-later-version", 7] };
   const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra } };
   const gone: Peer = { ...sick, up: false };
-  const troubles = [{ code: "damaged", text: "a bit flipped" }] as const;
-  const status = statusOf({ ...input([[B, sick], peer(C, c)]), troubles });
-  t.strictSame(status.node.troubles, ["a bit flipped"]);
+  const conditions = [{ code: "damaged", text: "a bit flipped" }] as const;
+  const status = buildStatus({ ...input([[B, sick], peer(C, c)]), conditions });
+  t.strictSame(status.node.conditions, ["a bit flipped"]);
   t.strictSame(status.cluster.problems, ["a bit flipped", "name-b is low on disk space."]);
   t.notMatch(
-    statusOf(input([[B, gone], peer(C, c)])).cluster.problems.join(),
+    buildStatus(input([[B, gone], peer(C, c)])).cluster.problems.join(),
     /disk/,
     "the earlier problems of a node that is down are not shown",
   );
-  const alone = statusOf({ ...input([]), replica: null, troubles });
+  const alone = buildStatus({ ...input([]), replica: null, conditions });
   t.match(alone.cluster.health, /^damaged: .* out of service/);
 });
 
-t.test("troublesOf() reports damaged databases once, whichever part detected them", async (t) => {
+t.test("findConditions() reports damaged databases once, whichever part detected them", async (t) => {
   const disk = { state: "ok", freeBytes: 1, watermarkBytes: 0 } as const;
   const error = new TrivetError("store-damaged", "a bit flipped");
   const { replica } = input([]);
   if (replica === null) throw new Error("a replica");
   const codesOf = (damage: Damage | null) =>
-    troublesOf({
+    findConditions({
       duplicate: null,
       damage,
       isRejoining: false,
@@ -355,61 +364,71 @@ t.test("a damaged page that the others cannot repair now is reported, with advic
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
   const replicaDamage = "app.db: page 4 of 9 is not what was written";
   const damaged = { ...replica, replicaDamage };
-  const troubles = troublesOf({ duplicate: null, damage: null, isRejoining: false, disk, replica: damaged });
-  t.match(troubles, [
+  const conditions = findConditions({
+    duplicate: null,
+    damage: null,
+    isRejoining: false,
+    disk,
+    replica: damaged,
+  });
+  t.match(conditions, [
     { code: "page-damaged", text: /app\.db: page 4 .* keeps serving .*Bring back the missing nodes/ },
   ]);
-  const status = statusOf({ ...rest, replica: damaged, troubles });
+  const status = buildStatus({ ...rest, replica: damaged, conditions });
   t.equal(status.raft.replicaDamage, replicaDamage);
-  t.match(status.node.troubles, [/page 4/]);
+  t.match(status.node.conditions, [/page 4/]);
   t.match(formatStatus(status), [
     /^degraded/,
     /^- name-c is unreachable/,
     /^- Corrupt page on this node \(app\.db: page 4/,
   ]);
   const { peers } = input([peer(B, b), peer(C, c)]);
-  const tolerated = (own: typeof troubles) =>
-    statusOf({ ...rest, peers, replica: damaged, troubles: own }).cluster.failuresTolerated;
-  t.strictSame([tolerated([]), tolerated(troubles)], [1, 0], "one more failure may leave no intact replica");
+  const tolerated = (own: typeof conditions) =>
+    buildStatus({ ...rest, peers, replica: damaged, conditions: own }).cluster.failuresTolerated;
+  t.strictSame(
+    [tolerated([]), tolerated(conditions)],
+    [1, 0],
+    "one more failure may leave no intact replica",
+  );
   const fetching = { ...damaged, replicaFault: "doubtful" } as const;
-  t.match(troublesOf({ duplicate: null, damage: null, isRejoining: false, disk, replica: fetching }), [
+  t.match(findConditions({ duplicate: null, damage: null, isRejoining: false, disk, replica: fetching }), [
     { code: "page-damaged", text: /serves no data until it has downloaded a snapshot/ },
   ]);
 });
 
-t.test("presenceOf() does not announce a damaged member", async (t) => {
-  const status = statusOf(input([]));
-  t.equal(presenceOf(status, []).memberId, a);
-  const { extra } = presenceOf(status, []);
+t.test("buildPresence() does not announce a damaged member", async (t) => {
+  const status = buildStatus(input([]));
+  t.equal(buildPresence(status, []).memberId, a);
+  const { extra } = buildPresence(status, []);
   t.strictSame(
     extra,
     { format: 1, sqlMemoryBytes: SQL_MEMORY_BYTES, members: { voters, learners: [] } },
     "a leader announces the members",
   );
   const absent = { placement: null, cluster: null, keys: null, isAbsent: true };
-  const told = presenceOf(status, [{ code: "damaged", text: "" }], absent);
-  t.match(told, { memberId: "", clusterId: "one", extra: { troubles: ["damaged"] } });
-  const low = presenceOf(status, [{ code: "disk-low", text: "" }]);
-  t.match(low, { memberId: a, extra: { troubles: ["disk-low"] } });
+  const told = buildPresence(status, [{ code: "damaged", text: "" }], absent);
+  t.match(told, { memberId: "", clusterId: "one", extra: { conditions: ["damaged"] } });
+  const low = buildPresence(status, [{ code: "disk-low", text: "" }]);
+  t.match(low, { memberId: a, extra: { conditions: ["disk-low"] } });
   t.ok(formatOf(low));
   t.notOk(formatOf(null), "a node that was never seen has none");
 });
 
-t.test("statusOf() reports the state of a new member before it knows the membership", async (t) => {
+t.test("buildStatus() reports the state of a new member before it knows the membership", async (t) => {
   const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
   if (replica === null) throw new Error("a replica");
-  const healthOf = (change: Partial<ReplicaStatus>) =>
-    statusOf({ ...rest, replica: { ...replica, role: "learner", leader: b, ...change } }).cluster;
+  const assessHealth = (change: Partial<ReplicaStatus>) =>
+    buildStatus({ ...rest, replica: { ...replica, role: "learner", leader: b, ...change } }).cluster;
   const nobody = { voters: [], appliedIndex: 0 };
-  t.match(healthOf(nobody).health, /^waiting: this node is downloading the data/);
-  t.match(healthOf({ ...nobody, leader: null }).health, /^waiting: .* has not reached a leader yet$/);
+  t.match(assessHealth(nobody).health, /^waiting: this node is downloading the data/);
+  t.match(assessHealth({ ...nobody, leader: null }).health, /^waiting: .* has not reached a leader yet$/);
   // The log starts with an old configuration, whose members have all been replaced since.
   const old = [A, B, C].map((nodeId) => memberIdOf(nodeId, "99999999"));
-  t.match(healthOf({ voters: old }), { voters: 0, health: /^waiting: this node is downloading/ });
-  t.match(healthOf({}).health, /^HA: yes/);
+  t.match(assessHealth({ voters: old }), { voters: 0, health: /^waiting: this node is downloading/ });
+  t.match(assessHealth({}).health, /^HA: yes/);
 });
 
-t.test("statusOf() reports that no broker is reachable if this node runs none", async (t) => {
+t.test("buildStatus() reports that no broker is reachable if this node runs none", async (t) => {
   const { node, ...rest } = input([peer(B, b, { up: false }), peer(C, c, { up: false })]);
   const links = [1, 2].map((port) => ({
     url: `mqtt://site:${port}`,
@@ -419,7 +438,7 @@ t.test("statusOf() reports that no broker is reachable if this node runs none", 
     code: "disconnected" as const,
   }));
   const healthWith = (given: Partial<StatusInput>, broker: string | null = null): string =>
-    describeHealth(statusOf({ ...rest, node: { ...node, broker }, links, ...given }).cluster);
+    describeHealth(buildStatus({ ...rest, node: { ...node, broker }, links, ...given }).cluster);
   const why = /No broker is connected \(mqtt:\/\/site:1: refused, mqtt:\/\/site:2: refused\)/;
   t.match(healthWith({}), why);
   t.notMatch(healthWith({}), /trivet recover/, "it may be the only one that is cut off");
@@ -428,13 +447,16 @@ t.test("statusOf() reports that no broker is reachable if this node runs none", 
   t.match(healthWith({ links: links.map((link, nth) => ({ ...link, up: nth === 0 })) }), /trivet recover/);
 });
 
-t.test("statusOf() says why a read or a write would not be served here", async (t) => {
+t.test("buildStatus() says why a read or a write would not be served here", async (t) => {
   const { replica, ...rest } = input([peer(B, b), peer(C, c)]);
   if (replica === null) throw new Error("a replica");
-  const unready = (change: Partial<ReplicaStatus>, codes: readonly TroubleCode[] = []) => {
-    const troubles = codes.map((code) => ({ code, text: "" }));
-    return statusOf({ ...rest, troubles, replica: { ...replica, leader: b, role: "follower", ...change } })
-      .unready;
+  const unready = (change: Partial<ReplicaStatus>, codes: readonly ConditionCode[] = []) => {
+    const conditions = codes.map((code) => ({ code, text: "" }));
+    return buildStatus({
+      ...rest,
+      conditions,
+      replica: { ...replica, leader: b, role: "follower", ...change },
+    }).unready;
   };
   const ready = { leader: null, store: null };
   t.strictSame(unready({}), ready);
@@ -457,30 +479,32 @@ t.test("statusOf() says why a read or a write would not be served here", async (
   t.match(unready({ leader: a }, ["page-damaged"]), ready, "it still serves");
   const full = ([nodeId, { presence, ...known }]: [string, Peer], code = "disk-critical"): [string, Peer] => [
     nodeId,
-    { ...known, presence: presence && { ...presence, extra: { troubles: [code] } } },
+    { ...known, presence: presence && { ...presence, extra: { conditions: [code] } } },
   ];
-  t.strictSame(statusOf(input([full(peer(B, b)), peer(C, c)])).unready, ready);
+  t.strictSame(buildStatus(input([full(peer(B, b)), peer(C, c)])).unready, ready);
   for (const third of [full(peer(C, c)), full(peer(C, c), "disk-low"), peer(C, c, { up: false })])
-    t.match(statusOf(input([full(peer(B, b)), third])).unready, { leader: /only 1 of 3 voters can store/ });
+    t.match(buildStatus(input([full(peer(B, b)), third])).unready, {
+      leader: /only 1 of 3 voters can store/,
+    });
   const diverged = { ...replica, replicaFault: "diverged" } as const;
-  t.match(statusOf({ ...rest, peers: new Map(), replica: diverged }).unready, {
+  t.match(buildStatus({ ...rest, peers: new Map(), replica: diverged }).unready, {
     store: /^is downloading a snapshot/,
   });
-  t.match(statusOf({ ...rest, clusterId: null, replica: null }).unready, {
+  t.match(buildStatus({ ...rest, clusterId: null, replica: null }).unready, {
     leader: /^is missing \(waiting: a cluster was found/,
     store: "is waiting to join a cluster",
   });
 });
 
 t.test(
-  "statusOf() of a spare reports what the leader announces, but does not announce it itself",
+  "buildStatus() of a spare reports what the leader announces, but does not announce it itself",
   async (t) => {
     const { replica, ...rest } = input([]);
     if (replica === null) throw new Error("a replica");
     const nothing = { voters: [], appliedIndex: 0, lastIndex: 0, commitIndex: 0, peers: null } as const;
     const blank: ReplicaStatus = { ...replica, ...nothing, role: "learner", leader: null, term: 0 };
     const statusWith = (peers: readonly [string, Peer][], change: Partial<ReplicaStatus> = {}) =>
-      statusOf({ ...rest, peers: new Map(peers), replica: { ...blank, ...change } });
+      buildStatus({ ...rest, peers: new Map(peers), replica: { ...blank, ...change } });
 
     const told = { members: { voters: [b, c], learners: [] as string[] } };
     const leaderIs = (nodeId: string, [id, { presence, ...known }]: [string, Peer]): [string, Peer] => {
@@ -500,7 +524,7 @@ t.test(
       status.members.map(({ name }) => name),
       ["name-b", "name-c"],
     );
-    t.match(presenceOf(status, []), { role: "spare", raft: { leader: null } });
+    t.match(buildPresence(status, []), { role: "spare", raft: { leader: null } });
 
     // The node has not learned that it was removed.
     t.equal(statusWith(cluster, { voters: [a, b, c], appliedIndex: 9 }).raft.role, "spare");
@@ -517,6 +541,6 @@ t.test(
 
     // The leader was about to give it a replica, and is gone. Other nodes must not wait for data that it does not have.
     told.members.learners.push(a);
-    t.equal(presenceOf(statusWith(away), []).role, "spare");
+    t.equal(buildPresence(statusWith(away), []).role, "spare");
   },
 );

@@ -8,8 +8,8 @@ import { loadSettings } from "../../agent/config/load-settings.ts";
 import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
 import { Member } from "../../agent/membership/lifecycle/member.ts";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
-import { presenceOf } from "../../agent/membership/view/presence.ts";
-import { statusOf } from "../../agent/membership/view/status.ts";
+import { buildPresence } from "../../agent/membership/view/presence.ts";
+import { buildStatus } from "../../agent/membership/view/status.ts";
 import { NodeStorage } from "../../agent/parts/node-storage.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { diskSpaceAt } from "../../agent/platform/files/disk-space.ts";
@@ -103,14 +103,14 @@ function status(): AgentStatus {
     etcd: null,
     broker: bus.brokerUrl,
   };
-  return statusOf({
+  return buildStatus({
     node,
     identity: { id: nodeId, memberId: data.memberId },
     uptimeMs: clock.nowMs(),
     clusterName: cluster,
     clusterId: data.clusterId,
     expect: 1,
-    troubles: [],
+    conditions: [],
     replica: member?.replica.status() ?? null,
     peers: bus.peers(),
     awayMs: () => null,
@@ -160,8 +160,8 @@ async function obey(order: Order): Promise<void> {
 
 const { clusterId } = data;
 if (clusterId !== null) takePart(clusterId, await alignLog(opened), false);
-bus.announce(presenceOf(status(), []));
-setInterval(() => bus.announce(presenceOf(status(), [])), ANNOUNCE_MS);
+bus.announce(buildPresence(status(), []));
+setInterval(() => bus.announce(buildPresence(status(), [])), ANNOUNCE_MS);
 const [sql, objects] = [services.sql, services.objects];
 await startApiServer({
   scope,

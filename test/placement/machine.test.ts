@@ -21,13 +21,13 @@ import { CM_4_WORN, CONTAINER, PI_4, PI_5_HOT, plant, type Tree, X86_ON_BATTERY 
 
 const MIB = 1024 ** 2;
 
-/** All that one look finds. */
+/** All that one sample finds. */
 async function lookAt(tree: Tree, dataPath = "/var/lib/trivet") {
   const { files, end } = await plant(tree);
   try {
     const { fileSystem, lifeLeftPercent } = await readMedium(files, dataPath);
     const [memoryBytes, isOnBattery] = [await readMemory(files), await readIsOnBattery(files)];
-    const { isHeldBack, heldBackMs, celsius } = await readThrottling(files);
+    const { isThrottled, throttledMs, celsius } = await readThrottling(files);
     const cores = (await readCpuTimes(files))?.cores ?? null;
     const { signal } = new AbortController();
     const machine = await nameMachine({ files, logger: { log: () => undefined }, signal });
@@ -39,8 +39,8 @@ async function lookAt(tree: Tree, dataPath = "/var/lib/trivet") {
       lifeLeftPercent,
       memoryBytes,
       isOnBattery,
-      isHeldBack,
-      heldBackMs,
+      isThrottled,
+      throttledMs,
     };
   } finally {
     await end();
@@ -51,7 +51,7 @@ t.test("a Raspberry Pi 4 with an SD card is sound, and its card says nothing of 
   t.strictSame(await lookAt(PI_4), {
     ...{ machine: "Raspberry Pi 4 Model B Rev 1.4", celsius: 51.608 },
     ...{ cores: 4, fileSystem: "sound", lifeLeftPercent: null, memoryBytes: 3_301_220 * 1024 },
-    ...{ isOnBattery: null, isHeldBack: false, heldBackMs: null },
+    ...{ isOnBattery: null, isThrottled: false, throttledMs: null },
   });
 });
 
@@ -63,17 +63,17 @@ t.test("an eMMC tells how worn it is, and ext4 of its errors", async (t) => {
 
 t.test("a hot Raspberry Pi 5 is held back by its firmware, which does not tell the kernel", async (t) => {
   const found = await lookAt(PI_5_HOT, "/var/lib/trivet data/a");
-  t.match(found, { isHeldBack: true, fileSystem: "read-only" }, "an error made the file system read-only");
+  t.match(found, { isThrottled: true, fileSystem: "read-only" }, "an error made the file system read-only");
   t.match(await lookAt(PI_5_HOT), { fileSystem: "sound" }, "not the one that another path is on");
   const cool = { ...PI_5_HOT, "sys/class/thermal/thermal_zone0/temp": "60000" };
-  t.match(await lookAt(cool), { isHeldBack: false }, "a fan that turns is none");
+  t.match(await lookAt(cool), { isThrottled: false }, "a fan that turns is none");
   const weak = { ...cool, "sys/class/hwmon/hwmon1/in0_lcrit_alarm": "1" };
-  t.match(await lookAt(weak), { isHeldBack: true }, "a weak power supply lowers the clock, too");
+  t.match(await lookAt(weak), { isThrottled: true }, "a weak power supply lowers the clock, too");
 });
 
 t.test("an x86 on battery says so, and a wireless mouse does not", async (t) => {
   const found = await lookAt(X86_ON_BATTERY);
-  t.match(found, { isOnBattery: true, isHeldBack: false, heldBackMs: 65_469 });
+  t.match(found, { isOnBattery: true, isThrottled: false, throttledMs: 65_469 });
   t.equal(found.machine, "Intel Corporation, NUC7i5BNH, Intel(R) Core(TM) i5-7260U CPU @ 2.20GHz");
   t.match(await lookAt({ ...X86_ON_BATTERY, "sys/class/power_supply/AC/online": "1" }), {
     isOnBattery: false,
@@ -86,7 +86,7 @@ t.test("a container has the memory of its limit, and everything else is unknown"
   t.strictSame(await lookAt(CONTAINER), {
     ...{ machine: null, celsius: null },
     ...{ cores: 8, fileSystem: "sound", lifeLeftPercent: null, memoryBytes: 48 * MIB },
-    ...{ isOnBattery: null, isHeldBack: null, heldBackMs: null },
+    ...{ isOnBattery: null, isThrottled: null, throttledMs: null },
   });
 });
 
@@ -94,7 +94,7 @@ t.test("files that are missing or odd are unknown, whatever is in them", async (
   const nothing = {
     ...{ machine: null, celsius: null },
     ...{ cores: null, fileSystem: null, lifeLeftPercent: null, memoryBytes: null },
-    ...{ isOnBattery: null, isHeldBack: null, heldBackMs: null },
+    ...{ isOnBattery: null, isThrottled: null, throttledMs: null },
   };
   t.strictSame(await lookAt({}), nothing);
   for (const odd of ["", "garbage", "-1", "NaN NaN", "cpu  x y z\ncpu0 x", "0x 0xff", "\0\0"]) {
@@ -139,27 +139,27 @@ t.test(
     t.teardown(end);
     const clock = new ManualClock();
     const watch = new MachineWatch({ files, dataPath: "/", clock });
-    const look = async (): Promise<typeof watch.measures> => {
-      const looking = watch.look();
+    const sample = async (): Promise<typeof watch.measures> => {
+      const sampling = watch.sample();
       // What is deferred runs when time passes.
       for (let turn = 0; turn < 20; turn += 1) {
         clock.advance(0.1);
         await new Promise((resolve) => setImmediate(resolve));
       }
-      await looking;
+      await sampling;
       clock.advance(60_000);
       return watch.measures;
     };
-    t.match(await look(), { isOnBattery: false, unthrottled: 1, cpuLeft: null, cores: 2 });
-    t.match(await look(), { isOnBattery: true });
+    t.match(await sample(), { isOnBattery: false, unthrottled: 1, cpuLeft: null, cores: 2 });
+    t.match(await sample(), { isOnBattery: true });
     const hot = join(root, "sys/class/thermal/thermal_zone0/temp");
     await writeFile(hot, "81000");
-    const { unthrottled } = await look();
+    const { unthrottled } = await sample();
     t.ok(
       unthrottled !== null && unthrottled > 0.7 && unthrottled < 1,
       `${unthrottled}: one hot minute is not all`,
     );
-    for (let minute = 0; minute < 15; minute += 1) await look();
+    for (let minute = 0; minute < 15; minute += 1) await sample();
     t.ok((watch.measures.unthrottled ?? 1) < 0.05);
   },
 );
@@ -167,7 +167,7 @@ t.test(
 t.test("this machine can be looked at", async (t) => {
   const files = systemFilesAt("");
   const watch = new MachineWatch({ files, dataPath: process.cwd(), clock: systemClock });
-  await watch.look();
+  await watch.sample();
   const { cpuSpeed, cores, memoryBytes } = watch.measures;
   t.ok(cpuSpeed !== null && cpuSpeed > 0 && Number.isFinite(cpuSpeed), `${cpuSpeed} MB/s`);
   t.ok(cores !== null && cores > 0);

@@ -8,7 +8,7 @@ import fc from "fast-check";
 import { t } from "tap";
 import { LostLinks } from "../../agent/placement/measure/probe-network.ts";
 import {
-  addTrouble,
+  addIncident,
   beginService,
   NEW_SERVICE,
   SERVICE_HISTORY,
@@ -79,10 +79,10 @@ t.test("a disk that takes nothing leaves the record in memory", async (t) => {
   await record.close(true);
 });
 
-t.test("troubles are forgotten after 30 days of running", async (t) => {
+t.test("incidents are forgotten after 30 days of running", async (t) => {
   const begun = beginService({ ...NEW_SERVICE, isRunning: true });
   t.match(summaryOf(begun), { uncleanRestarts: 1 });
-  const later = addTrouble({ ...begun, runMs: 29.5 * DAY_MS }, { lostLinks: 2 });
+  const later = addIncident({ ...begun, runMs: 29.5 * DAY_MS }, { lostLinks: 2 });
   t.match(summaryOf(later), { uncleanRestarts: 1, lostLinks: 2 });
   const end = { ...later, runMs: 30 * DAY_MS };
   t.strictSame(summaryOf(end), { uncleanRestarts: 0, lostLinks: 2, runningMs: 30 * DAY_MS });
@@ -105,7 +105,7 @@ t.test("LostLinks counts when this node was cut off, not when others went", asyn
     const links = new LostLinks();
     // Capitals are the same nodes, started anew.
     const neighbour = (letter: string) => ({ nodeId: letter.toLowerCase(), session: letter.charCodeAt(0) });
-    return steps.filter(([up, nowMs]) => links.look([...up].map(neighbour), nowMs)).length;
+    return steps.filter(([up, nowMs]) => links.update([...up].map(neighbour), nowMs)).length;
   };
   t.equal(run(["abc", 0], ["ab", 1], ["a", 2], ["", 3], ["b", 90_000], ["abc", 90_001]), 1);
   t.equal(run(["abc", 0], ["", 3], ["abc", 9], ["", 20], ["a", 30]), 2);

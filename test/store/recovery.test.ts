@@ -207,7 +207,7 @@ t.test("a failing disk", async (t) => {
     t.match(await node.execute(["INSERT INTO t VALUES (2)"]), [{ kind: "changed" }]);
     t.same(await node.rows("SELECT a FROM t"), [[1], [2]]);
     t.ok(messages.includes("The database has resumed."));
-    t.notOk((await readdir(node.directory)).includes("room-probe"));
+    t.notOk((await readdir(node.directory)).includes("space-probe"));
   });
 
   t.test("close() does not wait for free space", async (t) => {

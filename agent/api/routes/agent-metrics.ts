@@ -52,7 +52,7 @@ function describeCluster(text: MetricsText, { status, score }: AgentFigures): vo
     "1 if this node is ready to serve database requests.",
     Number(readinessOf(status).isReady),
   );
-  text.gauge("trivet_node_troubles", "Number of active problems on this node.", node.troubles.length);
+  text.gauge("trivet_node_conditions", "Number of active problems on this node.", node.conditions.length);
   text.gauge("trivet_cluster_voters", "Number of voters in the cluster.", cluster.voters);
   text.gauge("trivet_cluster_voters_reachable", "Number of reachable voters.", cluster.votersReachable);
   text.gauge(

@@ -109,7 +109,7 @@ function checkCode({ unready, cluster, members, node, kubernetes, failover }: St
   if (unready.leader !== null || cluster.failuresTolerated < 0) return EXIT_CODE.noQuorum;
   const isWhole =
     members.every(({ reachable }) => reachable) &&
-    node.troubles.length === 0 &&
+    node.conditions.length === 0 &&
     !failover?.troubles.length &&
     kubernetes?.isWell !== false;
   return isWhole && cluster.health.startsWith("HA: ") ? EXIT_CODE.done : EXIT_CODE.degraded;

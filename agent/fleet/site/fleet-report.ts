@@ -1,7 +1,7 @@
 import { createHash } from "node:crypto";
 import type { Bus } from "../../bus/bus.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
-import { TROUBLES, type Trouble, troubleCodesOf } from "../../membership/view/trouble.ts";
+import { announcedConditions, CONDITIONS, type Condition } from "../../membership/view/conditions.ts";
 import { type CheckedDocument, isJsonObject, type JsonObject } from "../document/fleet-document.ts";
 
 /** Worst first. */
@@ -179,7 +179,7 @@ export function reportFor(input: {
 export interface SiteView {
   readonly status: AgentStatus;
   /** This node's active problems. */
-  readonly troubles: readonly Trouble[];
+  readonly conditions: readonly Condition[];
   readonly peers: ReturnType<Bus["peers"]>;
   /** See `Membership.names`. A dead box stays here after it has lost its vote. */
   readonly names: () => ReadonlyMap<string, string>;
@@ -223,19 +223,22 @@ function outageOf({ cluster, raft, unready }: AgentStatus) {
   return { health: "no writes", problem } as const;
 }
 
-function nodeProblemsOf({ status, troubles, peers, names }: SiteView, up: SiteHealth["statuses"]): string[] {
+function nodeProblemsOf(
+  { status, conditions, peers, names }: SiteView,
+  up: SiteHealth["statuses"],
+): string[] {
   const recorded = names();
   const members = new Map(status.members.map((member) => [member.nodeId, member]));
   const nameOf = (id: string): string =>
     peers.get(id)?.presence?.name || recorded.get(id) || members.get(id)?.name || id.slice(0, 8);
   const known = new Set([...members.keys(), ...recorded.keys()]);
   const lost = [...known].filter((id) => !(members.get(id)?.reachable ?? up.has(id)));
-  const troubled = [...peers.values()].filter(({ nodeId }) => up.has(nodeId));
+  const impaired = [...peers.values()].filter(({ nodeId }) => up.has(nodeId));
   return [
     ...lost.map((id) => `${nameOf(id)} is unreachable`),
-    ...troubles.map(({ code }) => `${status.node.name} ${TROUBLES[code]}`),
-    ...troubled.flatMap((peer) =>
-      troubleCodesOf(peer).map((code) => `${nameOf(peer.nodeId)} ${TROUBLES[code]}`),
+    ...conditions.map(({ code }) => `${status.node.name} ${CONDITIONS[code]}`),
+    ...impaired.flatMap((peer) =>
+      announcedConditions(peer).map((code) => `${nameOf(peer.nodeId)} ${CONDITIONS[code]}`),
     ),
   ];
 }

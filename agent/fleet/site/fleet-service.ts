@@ -1,7 +1,7 @@
 import type { Bus } from "../../bus/bus.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
+import type { Condition } from "../../membership/view/conditions.ts";
 import type { Service, ServiceRoute } from "../../membership/view/service.ts";
-import type { Trouble } from "../../membership/view/trouble.ts";
 import type { Scope } from "../../platform/async/scope.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
@@ -60,9 +60,9 @@ export class FleetService implements Service {
     return this.#site?.report ?? null;
   }
 
-  onStatus(status: AgentStatus, troubles: readonly Trouble[]): void {
+  onStatus(status: AgentStatus, conditions: readonly Condition[]): void {
     const { bus, names, serviceProblems } = this.#options;
-    this.#site?.onStatus({ status, troubles, peers: bus.peers(), names, serviceProblems });
+    this.#site?.onStatus({ status, conditions, peers: bus.peers(), names, serviceProblems });
   }
 
   /** Throws `busy` until this node has read the enrolment, and as `unsealApp` does. */

@@ -162,7 +162,7 @@ export function watchClusterNodes(
 /** A non-voting node that is offline for this long is removed from the cluster. It can join again if it returns. */
 const FORGOTTEN_DAYS = 7;
 
-export interface UpkeepInput {
+export interface RecordsInput {
   readonly nodes: readonly ClusterNode[];
   /** The nodes in the Raft configuration. They have a replica or are about to get one. */
   readonly holders: ReadonlySet<string>;
@@ -178,14 +178,14 @@ export interface UpkeepInput {
   readonly wallMs: number;
 }
 
-type Upkeep =
+type RecordChange =
   | { readonly kind: "add"; readonly nodes: readonly Pick<ClusterNode, "nodeId" | "name" | "seenDay">[] }
   | { readonly kind: "change"; readonly node: ClusterNode; readonly change: Partial<ClusterNode> }
   /** `expel` also revokes the node's access. */
   | { readonly kind: "remove" | "expel"; readonly node: ClusterNode; readonly why: string };
 
 /** Returns the next change that brings the node records up to date, or null. Pure. */
-export function nextUpkeep({
+export function nextRecordChange({
   nodes,
   holders,
   voters,
@@ -194,7 +194,7 @@ export function nextUpkeep({
   isPresent,
   nameOf,
   wallMs,
-}: UpkeepInput): Upkeep | null {
+}: RecordsInput): RecordChange | null {
   const today = dayOf(wallMs);
   const known = new Set(nodes.map(({ nodeId }) => nodeId));
   // Founders never send a join request, so they are recorded here. So is a live node with a replica whose record was removed.

@@ -8,8 +8,8 @@ import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Replica } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
-import { everyoneOf } from "../member-sets.ts";
-import { type ClusterNode, type ClusterNodes, dayOf, nextUpkeep } from "./cluster-nodes.ts";
+import { allMembers } from "../member-sets.ts";
+import { type ClusterNode, type ClusterNodes, dayOf, nextRecordChange } from "./cluster-nodes.ts";
 import { isAlive, isForked, type LeaderView, type PlannerViewInput, plannedNodes } from "./planner-view.ts";
 
 export interface ClusterPlannerOptions {
@@ -54,7 +54,7 @@ export class ClusterPlanner {
 
   /** The number of nodes in the cluster, according to the last list that this node read. */
   get size(): number {
-    const holders = everyoneOf(this.#options.replica.status()).length;
+    const holders = allMembers(this.#options.replica.status()).length;
     return Math.max(this.#listed?.nodes.length ?? 0, holders);
   }
 
@@ -99,7 +99,7 @@ export class ClusterPlanner {
   /** Resolves with the IDs of the cluster's nodes. Rejects like `ObjectsService`. */
   async members(): Promise<readonly string[]> {
     const nodes = await this.#list();
-    const holders = everyoneOf(this.#options.replica.status()).map(nodeIdOf);
+    const holders = allMembers(this.#options.replica.status()).map(nodeIdOf);
     return nodes.length > 0 ? nodes.map(({ nodeId }) => nodeId) : holders;
   }
 
@@ -125,7 +125,7 @@ export class ClusterPlanner {
     const { nodes, clusterId, bus, replica, logger } = this.#options;
     const known = await nodes.get(nodeId);
     const status = replica.status();
-    if (known === null) return !everyoneOf(status).some((member) => nodeIdOf(member) === nodeId);
+    if (known === null) return !allMembers(status).some((member) => nodeIdOf(member) === nodeId);
     const seen = { replica: status, clusterId, peers: bus.peers() };
     const others = (await this.#list()).filter(
       (node) => node.nodeId !== nodeId && !node.isLeaving && isAlive(node.nodeId, seen),
@@ -136,7 +136,7 @@ export class ClusterPlanner {
       if (known.isLeaving) await nodes.change(known, { isLeaving: false });
       throw others.length === 0 ? lastNode() : lastVoter(others.map((other) => this.#describeBarred(other)));
     }
-    if (known.isLeaving) return !everyoneOf(status).some((member) => nodeIdOf(member) === nodeId);
+    if (known.isLeaving) return !allMembers(status).some((member) => nodeIdOf(member) === nodeId);
     await nodes.change(known, { isLeaving: true });
     logger.log("info", "A node is leaving the cluster.", { node: nodeId, name: known.name });
     return false;
@@ -156,11 +156,11 @@ export class ClusterPlanner {
     const status = replica.status();
     const seen = { replica: status, clusterId, peers: bus.peers() };
     this.#leadsSinceMs ??= clock.nowMs();
-    const upkeep = nextUpkeep({
+    const upkeep = nextRecordChange({
       nodes,
       voters: new Set([...status.voters, ...status.outgoing].map(nodeIdOf)),
       isSettled: clock.nowMs() - this.#leadsSinceMs >= SETTLED_MS,
-      holders: new Set(everyoneOf(status).map(nodeIdOf)),
+      holders: new Set(allMembers(status).map(nodeIdOf)),
       isHere: (nodeId) => isAlive(nodeId, seen),
       isPresent: (nodeId) => nodeId === nodeIdOf(status.memberId) || bus.peers().get(nodeId)?.up === true,
       nameOf: (nodeId) => this.#nameOf(nodeId),
@@ -238,7 +238,7 @@ export class ClusterPlanner {
 }
 
 /** Returns the planner, or throws `members-fixed` if there is none. */
-export function plannerOf(planner: ClusterPlanner | null): ClusterPlanner {
+export function requirePlanner(planner: ClusterPlanner | null): ClusterPlanner {
   if (planner !== null) return planner;
   throw new TrivetError(
     "members-fixed",

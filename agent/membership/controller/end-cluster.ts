@@ -20,7 +20,7 @@ import { isOwnWork } from "../own-kinds.ts";
  *
  * Members do not trust the leader: each one leaves only if its own log has no write by a client or an operator up to this entry.
  */
-export const END_KEY = { kind: "cluster", namespace: "", name: "farewell" } as const;
+export const END_KEY = { kind: "cluster", namespace: "", name: "dissolved" } as const;
 const TIMEOUT_MS = 5_000;
 /** A small box may be very busy at startup. */
 const START_TIMEOUT_MS = 60_000;
@@ -83,8 +83,8 @@ export async function maybeFollowToken({
   readonly random: Random;
   readonly logger: Logger;
 }): Promise<void> {
-  const { clusterId, clusterName, hasCompanions } = data;
-  if (clusterId === null || clusterName === null || clusterName === token.cluster || hasCompanions) return;
+  const { clusterId, clusterName, hasOtherMembers } = data;
+  if (clusterId === null || clusterName === null || clusterName === token.cluster || hasOtherMembers) return;
   const { recovered } = await storage.open({});
   await storage.close();
   const lastIndex = recovered.entries.at(-1)?.index ?? recovered.base.index;

@@ -8,7 +8,7 @@ import { retryConflict } from "../../replica/objects-service.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { type AskedLeader, type Asker, askLeaders, readAsked } from "../ask-leaders.ts";
 import type { ClusterNode, ClusterNodes } from "./cluster-nodes.ts";
-import { type ClusterPlanner, plannerOf } from "./cluster-planner.ts";
+import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
 
 /**
  * A node leaves its cluster permanently in three steps:
@@ -61,7 +61,7 @@ export async function untilReleased(options: LeaverOptions): Promise<void> {
 /** A leader releases itself, and keeps leading until another node takes over. */
 async function releaseHere({ planner, nodeId }: LeaverOptions): Promise<boolean> {
   try {
-    return await plannerOf(planner).release(nodeId);
+    return await requirePlanner(planner).release(nodeId);
   } catch (error) {
     if (!isTrivetError(error) || isFinal(error.code)) throw error;
     return false;

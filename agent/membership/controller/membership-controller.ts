@@ -9,8 +9,8 @@ import { nodeIdOf } from "../../replica/member-id.ts";
 import type { Transport } from "../../replica/ports.ts";
 import type { KeyRotation } from "../../security/keys/key-rotation.ts";
 import { type AskedLeader, type Asker, askLeaders, readAsked } from "../ask-leaders.ts";
-import { everyoneOf, type PresentMembers } from "../member-sets.ts";
-import { type ClusterPlanner, plannerOf } from "./cluster-planner.ts";
+import { allMembers, type PresentMembers } from "../member-sets.ts";
+import { type ClusterPlanner, requirePlanner } from "./cluster-planner.ts";
 import { type ClusterEndOptions, maybeEndCluster } from "./end-cluster.ts";
 import { answerJoiners } from "./join.ts";
 import { answerLeavers } from "./leave.ts";
@@ -70,7 +70,7 @@ export class MembershipController {
         changeMembers: (members) => replica.members.change(members, JOIN_TIMEOUT_MS),
         admit: async (nodeId) => {
           await options.keys?.requireUncompromisedKey();
-          await plannerOf(planner).admit(nodeId);
+          await requirePlanner(planner).admit(nodeId);
         },
       }),
     );
@@ -81,7 +81,9 @@ export class MembershipController {
         isVoter: (member) => replica.status().voters.includes(member),
       }),
     );
-    scope.defer(answerLeavers(bus, { ...asked, release: (nodeId) => plannerOf(planner).release(nodeId) }));
+    scope.defer(
+      answerLeavers(bus, { ...asked, release: (nodeId) => requirePlanner(planner).release(nodeId) }),
+    );
     scope.every(TICK_MS, () => this.#tick(), BUSY_TICK_MS);
   }
 
@@ -123,7 +125,7 @@ export class MembershipController {
     if (keys === null || !replica.hasIntactReplica) return;
     const { appliedIndex, ...status } = replica.status();
     try {
-      const nodeIds = (await planner?.members()) ?? everyoneOf(status).map(nodeIdOf);
+      const nodeIds = (await planner?.members()) ?? allMembers(status).map(nodeIdOf);
       await keys.step(nodeIds, appliedIndex);
     } catch (error) {
       if (!isTrivetError(error)) throw error;

@@ -30,8 +30,8 @@ import {
   freeSlot,
   LOG_DATA,
   moveToQuarantine,
+  pruneQuarantine,
   removeSlot,
-  thinOutQuarantine,
 } from "./quarantine.ts";
 
 /** Options for `DataDirectory.beginAnew`. */
@@ -78,7 +78,7 @@ export class DataDirectory {
   #record: NodeRecord;
   #lastWrite: Promise<void> = Promise.resolve();
   /** True if the quarantine has been pruned since the last slot was added. */
-  #isQuarantineThin = false;
+  #isQuarantinePruned = false;
 
   private constructor(parts: {
     readonly directory: Directory;
@@ -114,7 +114,8 @@ export class DataDirectory {
       const raft = await openReadable(join(directory.path, "raft"));
       const { nodeId } = identity;
       const wallMs = clock.wallMs();
-      const lostLog = (await judgeLog(directory, raft, known)) ?? (await readDamageNote(directory, LOG_LOST));
+      const lostLog =
+        (await checkLogFiles(directory, raft, known)) ?? (await readDamageNote(directory, LOG_LOST));
       const damagedDatabases = await readDamageNote(directory, DATABASES_DAMAGED);
       const record = await beginSession({ directory, known, nodeId, random, wallMs });
       return new DataDirectory({ directory, raft, identity, lock, record, lostLog, damagedDatabases });
@@ -163,8 +164,8 @@ export class DataDirectory {
   }
 
   /** Durably records that the node belongs to this cluster. The log must already be durable. */
-  joinCluster(clusterId: string, hasCompanions: boolean): Promise<void> {
-    return this.#write({ clusterId, hasCompanions, follows: null });
+  joinCluster(clusterId: string, hasOtherMembers: boolean): Promise<void> {
+    return this.#write({ clusterId, hasOtherMembers, follows: null });
   }
 
   /** See `Renewal`. */
@@ -174,19 +175,19 @@ export class DataDirectory {
 
   /** Undoes `joinCluster`. Only safe before this member has sent any message, because the next start removes its log. */
   leaveCluster(): Promise<void> {
-    return this.#write({ clusterId: null, hasCompanions: false });
+    return this.#write({ clusterId: null, hasOtherMembers: false });
   }
 
   /** True if the cluster was last known to have other members, which may hold data that this node loses. */
-  get hasCompanions(): boolean {
-    return this.#record.hasCompanions;
+  get hasOtherMembers(): boolean {
+    return this.#record.hasOtherMembers;
   }
 
-  async noteCompanions(hasCompanions: boolean): Promise<void> {
-    if (hasCompanions !== this.#record.hasCompanions) await this.#write({ hasCompanions });
+  async noteOtherMembers(hasOtherMembers: boolean): Promise<void> {
+    if (hasOtherMembers !== this.#record.hasOtherMembers) await this.#write({ hasOtherMembers });
   }
 
-  /** True from `beginAnew` until `tookPlace`: the cluster may not know this incarnation yet. */
+  /** True from `beginAnew` until `finishRejoin`: the cluster may not know this incarnation yet. */
   get isRejoining(): boolean {
     return this.#record.rejoin !== null;
   }
@@ -205,11 +206,11 @@ export class DataDirectory {
   async beginAnew(random: Random, renewal: Renewal = {}): Promise<string> {
     const { leavesCluster = false, follows = null, isWorthless = false } = renewal;
     const { isKept = follows !== null && !isWorthless } = renewal;
-    this.#isQuarantineThin = false;
+    this.#isQuarantinePruned = false;
     // The databases may already have been quarantined once in this session.
     const slot = await freeSlot(this.path, this.#record.session);
     const rejoin = { slot, stage: "emptying", isKept } as const;
-    const left = leavesCluster && { clusterId: null, hasCompanions: false, isRecovering: false, follows };
+    const left = leavesCluster && { clusterId: null, hasOtherMembers: false, isRecovering: false, follows };
     // Any founding promise applied to the old member. No founder knows the new one yet.
     await this.#write({ ...left, incarnation: newIncarnation(random), promisedTo: null, rejoin });
     // mark: data directory: a damaged log goes to quarantine
@@ -228,7 +229,7 @@ export class DataDirectory {
    * `recoverCluster`. Every start resumes the recovery until `recovered` is called.
    */
   succeed(clusterId: string): Promise<void> {
-    return this.#write({ clusterId, isRecovering: true, hasCompanions: false, rejoin: null });
+    return this.#write({ clusterId, isRecovering: true, hasOtherMembers: false, rejoin: null });
   }
 
   get isRecovering(): boolean {
@@ -245,7 +246,7 @@ export class DataDirectory {
    * `no-backup-space` if they are larger than `freeBytes`.
    */
   async backUp(freeBytes: number): Promise<string> {
-    this.#isQuarantineThin = false;
+    this.#isQuarantinePruned = false;
     const slot = await freeSlot(this.path, this.#record.session);
     return copyToQuarantine(this.path, slot, [...LOG_DATA, ...DATABASE_DATA], freeBytes);
   }
@@ -257,7 +258,7 @@ export class DataDirectory {
   }
 
   /** Call this once the cluster has accepted this incarnation. */
-  async tookPlace(): Promise<void> {
+  async finishRejoin(): Promise<void> {
     if (this.isRejoining) await this.#write({ rejoin: null });
   }
 
@@ -266,7 +267,7 @@ export class DataDirectory {
    * other nodes has confirmed that it holds the data. Resolves with the quarantine path.
    */
   async quarantineDatabases(): Promise<string> {
-    this.#isQuarantineThin = false;
+    this.#isQuarantinePruned = false;
     // This may happen more than once per session.
     const slot = await freeSlot(this.path, this.#record.session);
     const path = await moveToQuarantine(this.path, slot, DATABASE_DATA);
@@ -285,10 +286,10 @@ export class DataDirectory {
   }
 
   /** Call this once the node has a complete, trusted replica. Prunes the quarantine, at most once per new slot. */
-  async becameWhole(): Promise<void> {
-    if (this.#isQuarantineThin) return;
-    await thinOutQuarantine(this.path);
-    this.#isQuarantineThin = true;
+  async pruneQuarantine(): Promise<void> {
+    if (this.#isQuarantinePruned) return;
+    await pruneQuarantine(this.path);
+    this.#isQuarantinePruned = true;
   }
 
   get promisedTo(): string | null {
@@ -320,7 +321,7 @@ export class DataDirectory {
  * Checks the log files against the node record. Resolves with a `log-lost` error if the log is missing, and rejects with that error if
  * there is a log but no record.
  */
-async function judgeLog(
+async function checkLogFiles(
   directory: Directory,
   raft: Directory,
   known: NodeRecord | null,
@@ -361,7 +362,7 @@ async function beginSession(options: {
     clusterName: null,
     follows: null,
     promisedTo: null,
-    hasCompanions: false,
+    hasOtherMembers: false,
     rejoin: null,
     isRecovering: false,
     ...known,

@@ -30,7 +30,7 @@ export interface NodeRecord {
   /** Advances with each start, so that peers recognize messages of earlier processes; see `Session`. */
   readonly session: number;
   /** True if this node knows of other members, which may hold data that it loses. */
-  readonly hasCompanions: boolean;
+  readonly hasOtherMembers: boolean;
   /** True if the cluster continues with this node alone, but the log does not record that yet; see `recoverCluster`. */
   readonly isRecovering: boolean;
   /** Set while this incarnation is replacing one whose log was damaged. */
@@ -63,7 +63,7 @@ const NODE_RECORD = checksummedJson(
     follows: nullable(text),
     promisedTo: nullable(text),
     session: SESSION,
-    hasCompanions: bool,
+    hasOtherMembers: bool,
     isRecovering: bool,
     rejoin: nullable(
       object<RejoinRecord>({ slot: int, stage: literal(REJOIN_STAGES), isKept: optional(bool) }),

@@ -43,7 +43,7 @@ export interface Damage {
 export interface DamagedData
   extends Pick<
     DataDirectory,
-    "clusterId" | "hasCompanions" | "memberId" | "beginAnew" | "quarantineDatabases"
+    "clusterId" | "hasOtherMembers" | "memberId" | "beginAnew" | "quarantineDatabases"
   > {
   readonly identity: Pick<Identity, "nodeId">;
 }
@@ -67,7 +67,7 @@ const ANOTHER_MEMBER: Remedy = {
 };
 
 /** The log still has the member's votes and acknowledgements, so a snapshot from another node is enough. */
-const ANOTHER_COPY: Remedy = {
+const ANOTHER_REPLICA: Remedy = {
   found: "This node is out of service: its databases are corrupt and cannot be rebuilt from its log.",
   apply: (data) => data.quarantineDatabases(),
   applied: "A quorum of other nodes has the data. Fetching a snapshot.",
@@ -80,7 +80,7 @@ const REMEDIES: ReadonlyMap<ErrorCode, Remedy> = new Map([
   ["log-corrupt", ANOTHER_MEMBER],
   ["log-lost", ANOTHER_MEMBER],
   ["log-unproven", ANOTHER_MEMBER],
-  ["store-damaged", ANOTHER_COPY],
+  ["store-damaged", ANOTHER_REPLICA],
 ]);
 
 /**
@@ -107,10 +107,10 @@ export async function openSoundStorage(options: {
     try {
       return await open();
     } catch (error) {
-      const { clusterId, hasCompanions, identity, memberId } = data;
+      const { clusterId, hasOtherMembers, identity, memberId } = data;
       const remedy = isTrivetError(error) ? untried.get(error.code) : undefined;
       if (!isTrivetError(error) || remedy === undefined || clusterId === null) throw error;
-      if (!hasCompanions) throw lastCopy(error, remedy);
+      if (!hasOtherMembers) throw lastReplica(error, remedy);
       untried.delete(error.code);
       // mark: membership: a member with damaged data waits for the others
       logger.log("error", remedy.found, { reason: error.message });
@@ -126,7 +126,7 @@ export async function openSoundStorage(options: {
 }
 
 /** Builds the error for a single-node cluster, where no other node has the data. */
-function lastCopy(error: TrivetError, { restoreWith }: Remedy): TrivetError {
+function lastReplica(error: TrivetError, { restoreWith }: Remedy): TrivetError {
   const wayOut = `No other node has this data. Move the data directory aside, restart the agent, and run \`trivet restore\` with ${restoreWith}. Then create new tokens, and run \`trivet fleet join\` if the site is in a fleet.`;
   return new TrivetError(error.code, `${error.message} ${wayOut}`, { cause: error });
 }

@@ -92,7 +92,7 @@ export async function copyToQuarantine(
   const partial = join(parent, PARTIAL);
   const sizes = await Promise.all(names.map((name) => sizeOf(join(dataPath, name))));
   const bytes = sizes.reduce((sum, size) => sum + size, 0);
-  if (bytes > freeBytes) throw noBackupRoom(bytes - freeBytes);
+  if (bytes > freeBytes) throw noBackupSpace(bytes - freeBytes);
   await rm(partial, { recursive: true, force: true });
   await mkdir(partial, { recursive: true, mode: DIRECTORY_MODE });
   try {
@@ -124,7 +124,7 @@ async function sizeOf(path: string): Promise<number> {
   return sizes.reduce((sum, each) => sum + each, 0);
 }
 
-function noBackupRoom(lackBytes: number): TrivetError {
+function noBackupSpace(lackBytes: number): TrivetError {
   return new TrivetError(
     "no-backup-space",
     `Cannot back up this node's data before continuing: the data directory needs ${describeShortfall(lackBytes)}. Nothing was changed.`,
@@ -154,7 +154,7 @@ async function syncFile(path: string): Promise<void> {
  * Removes all but the newest slots. Call this only while the node has a complete, trusted replica. Until then any slot may hold the last
  * copy of some data, because later slots may be damaged too.
  */
-export async function thinOutQuarantine(dataPath: string): Promise<void> {
+export async function pruneQuarantine(dataPath: string): Promise<void> {
   await rm(join(dataPath, QUARANTINE, PARTIAL), { recursive: true, force: true });
   const old = (await slotsOf(dataPath)).toSorted((a, b) => b - a).slice(KEPT_MAX);
   for (const each of old) await removeSlot(dataPath, each);

@@ -6,7 +6,7 @@ import type { Logger } from "../../platform/logger.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import type { Replica, ReplicaOptions } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
-import { everyoneOf } from "../member-sets.ts";
+import { allMembers } from "../member-sets.ts";
 import { formatOf } from "../view/presence.ts";
 
 const TICKS_PER_DELAY = 60;
@@ -53,7 +53,7 @@ export class ClusterFormat {
     const reachable = new Set([nodeIdOf(memberId), ...present.map(({ nodeId }) => nodeId)]);
     return (
       present.every(({ presence }) => formatOf(presence) >= FORMAT) &&
-      everyoneOf(replica.raft.configuration).every((member) => reachable.has(nodeIdOf(member)))
+      allMembers(replica.raft.configuration).every((member) => reachable.has(nodeIdOf(member)))
     );
   }
 

@@ -14,8 +14,8 @@ import { clustersLed } from "../ask-leaders.ts";
 import { newClusterId } from "../cluster-merge.ts";
 import { askToJoin } from "../controller/join.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
-import { byNodeId, type FoundingWish, founderAmong, type Newcomer, newcomerOf } from "../founders.ts";
-import { troubleCodesOf } from "../view/trouble.ts";
+import { byNodeId, type FoundingIntent, founderAmong, type Newcomer, newcomerOf } from "../founders.ts";
+import { announcedConditions } from "../view/conditions.ts";
 
 /** Asks a member of a cluster whether this node belongs to it. The request is its member ID, as `text`. */
 const WHICH_CLUSTER = "cluster/which";
@@ -40,8 +40,8 @@ export type Founded =
   | { readonly kind: "retired" };
 
 interface FoundingOptions {
-  /** Returns the current wish, which this node also announces to the others. */
-  readonly wish: () => FoundingWish;
+  /** Returns the current intent, which this node also announces to the others. */
+  readonly intent: () => FoundingIntent;
   readonly bus: Bus;
   readonly nodeId: string;
   readonly memberId: string;
@@ -101,8 +101,8 @@ class Founding {
     if (members.length > 0) return this.#askMembers(members);
 
     // Agents that share an identity neither found nor join a cluster, so do not wait for them.
-    const others = up.filter((peer) => !troubleCodesOf(peer).includes("identity-shared"));
-    const self = { nodeId, memberId, ...this.#options.wish() };
+    const others = up.filter((peer) => !announcedConditions(peer).includes("identity-shared"));
+    const self = { nodeId, memberId, ...this.#options.intent() };
     const { expect } = self;
     const newcomers = [self, ...others.flatMap(newcomerOf).sort(byNodeId)];
     if (newcomers.length < expect) {

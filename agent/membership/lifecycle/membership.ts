@@ -14,17 +14,17 @@ import type { JoinToken } from "../../security/keys/join-tokens.ts";
 import { KeyManager } from "../../security/keys/key-manager.ts";
 import { isOtherThan, OtherClusters, reachableSuccessor } from "../cluster-merge.ts";
 import { ClusterNodes } from "../controller/cluster-nodes.ts";
-import { plannerOf } from "../controller/cluster-planner.ts";
+import { requirePlanner } from "../controller/cluster-planner.ts";
 import { removeNode, untilReleased } from "../controller/leave.ts";
 import { takeLead } from "../controller/membership-controller.ts";
 import { type Damage, isExpendable } from "../data/open-storage.ts";
-import { everyoneOf, incarnationsOf } from "../member-sets.ts";
+import { allMembers, incarnationsOf } from "../member-sets.ts";
 import type { AgentScore, AgentStatus } from "../view/agent-status.ts";
+import { type Condition, findConditions } from "../view/conditions.ts";
 import { describeHealth } from "../view/health.ts";
-import { presenceOf, resourcesOf } from "../view/presence.ts";
+import { buildPresence, resourcesOf } from "../view/presence.ts";
 import type { Services } from "../view/service.ts";
-import { statusOf } from "../view/status.ts";
-import { type Trouble, troublesOf } from "../view/trouble.ts";
+import { buildStatus } from "../view/status.ts";
 import type { Member } from "./member.ts";
 import { NodeLifecycle, type NodeLifecycleOptions } from "./node-lifecycle.ts";
 import { type History, type Recovered, Recovery } from "./recovery.ts";
@@ -33,7 +33,7 @@ import { type History, type Recovered, Recovery } from "./recovery.ts";
 const TICK_MS = 1_000;
 
 /** For this long after startup, a running node may not have been discovered yet. */
-const MEETING_MS = 10_000;
+const DISCOVERY_MS = 10_000;
 
 /** Silencing takes effect as soon as this node applies the record, but a slow disk may delay that. */
 const SILENCE_MS_MAX = 5_000;
@@ -65,7 +65,7 @@ export class Membership {
   readonly #lifecycle: NodeLifecycle;
   readonly #recovery: Recovery;
   readonly #waiters: Waiters;
-  readonly #strangers: OtherClusters;
+  readonly #otherClusters: OtherClusters;
   /** Null without a cluster key. */
   readonly keys: KeyManager | null;
   #leaving: Promise<void> | null = null;
@@ -81,7 +81,7 @@ export class Membership {
     ({ sql: this.sql, objects: this.objects, kv: this.kv } = servicesOf(datastore, clock));
     const others = () => resourcesOf(options.bus.peers().values(), options.data.clusterId);
     this.database = clusterDatabase({ datastore, clock, disk: diskWatch, others });
-    this.#strangers = new OtherClusters(options.logger);
+    this.#otherClusters = new OtherClusters(options.logger);
     this.#lifecycle = new NodeLifecycle({ ...options, nodeName: options.node.name }, () => {
       this.#waiters.changed();
       this.#announce();
@@ -115,14 +115,14 @@ export class Membership {
   /** Builds the status from local knowledge, without waiting. */
   status(): AgentStatus {
     const { node, clusterName, expect, data, bus, services } = this.#options;
-    return statusOf({
+    return buildStatus({
       node: { ...node, ...services.urls },
       identity: { id: data.identity.nodeId, memberId: data.memberId },
       uptimeMs: this.#lifecycle.upMs,
       clusterName,
       clusterId: data.clusterId,
       expect,
-      troubles: this.#troubles(),
+      conditions: this.#conditions(),
       etcdSize: this.#lifecycle.member?.etcdSize,
       replica: this.#present?.replica.status() ?? null,
       peers: bus.peers(),
@@ -182,7 +182,7 @@ export class Membership {
   /** See `removeNode`. Rejects with `busy` shortly after startup, when this node may not have discovered all others. */
   async remove(node: string, { isForced }: { readonly isForced: boolean }): ReturnType<typeof removeNode> {
     const { bus, data, clock } = this.#options;
-    if (this.#lifecycle.upMs < MEETING_MS) throw justStarted();
+    if (this.#lifecycle.upMs < DISCOVERY_MS) throw justStarted();
     const nodes = new ClusterNodes(this.objects);
     const silence = async (nodeId: string): Promise<boolean> => {
       if (!(await nodes.silence(nodeId))) return false;
@@ -224,7 +224,7 @@ export class Membership {
     const member = this.#present;
     if (clusterId === null || member === null) throw noCluster();
     // Fail with `members-fixed` before any pod is moved.
-    const planner = plannerOf(member.planner);
+    const planner = requirePlanner(member.planner);
     const { replica } = member;
     const asker = { bus, nodeId, clusterId, memberId, clock, signal: this.#options.scope.signal };
     const leave = (): Promise<void> =>
@@ -314,7 +314,7 @@ export class Membership {
     const { bus, data, scope, clock, logger } = this.#options;
     const { raft } = this.#announce();
     this.keys?.look(raft.leader !== null);
-    this.#strangers.look(bus.peers(), data.clusterId, clock.nowMs());
+    this.#otherClusters.tick(bus.peers(), data.clusterId, clock.nowMs());
     this.#noteMembers().catch((error: unknown) => {
       // The disk may be full. The next tick retries.
       logger.log("debug", "Failed to save the membership state.", { reason: error });
@@ -328,12 +328,12 @@ export class Membership {
     const { member } = this.#lifecycle;
     const status = member?.replica.status();
     if (status === undefined) return;
-    const members = everyoneOf(status);
-    if (members.length > 0) await data.noteCompanions(members.some((each) => each !== data.memberId));
+    const members = allMembers(status);
+    if (members.length > 0) await data.noteOtherMembers(members.some((each) => each !== data.memberId));
     // The rejoin is complete once the old member has left the configuration.
     const ours = incarnationsOf(status, data.identity.nodeId);
-    if (ours.length === 1 && ours[0] === data.memberId) await data.tookPlace();
-    if (!data.isRejoining && member?.replica.hasIntactReplica === true) await data.becameWhole();
+    if (ours.length === 1 && ours[0] === data.memberId) await data.finishRejoin();
+    if (!data.isRejoining && member?.replica.hasIntactReplica === true) await data.pruneQuarantine();
   }
 
   /** Announces this node's presence, and returns the status that it was built from. */
@@ -344,20 +344,20 @@ export class Membership {
       cluster: this.#present?.openCluster ?? null,
       isAbsent: data.clusterId !== null && this.#present === null,
       keys: keys?.report ?? null,
-      founding: this.#lifecycle.foundingWish,
+      founding: this.#lifecycle.foundingIntent,
       services: services.presence(),
     };
     const status = this.status();
-    const troubles = this.#troubles();
-    services.onStatus(status, troubles);
-    bus.announce(presenceOf(status, troubles, announced));
+    const conditions = this.#conditions();
+    services.onStatus(status, conditions);
+    bus.announce(buildPresence(status, conditions, announced));
     return status;
   }
 
-  #troubles(): readonly Trouble[] {
+  #conditions(): readonly Condition[] {
     const { data, diskWatch, bus, services } = this.#options;
     const { member, damage } = this.#lifecycle;
-    const own = troublesOf({
+    const own = findConditions({
       duplicate: bus.duplicate,
       damage,
       isRejoining: data.isRejoining,
@@ -366,7 +366,7 @@ export class Membership {
       time: member?.time ?? null,
       exceededQuota: member?.exceededQuota ?? null,
     });
-    return [...own, ...services.troubles()];
+    return [...own, ...services.conditions()];
   }
 }
 

@@ -36,9 +36,9 @@ import {
   openSoundStorage,
   type Storage,
 } from "../data/open-storage.ts";
-import type { FoundingWish } from "../founders.ts";
-import { everyoneOf, type PresentMembers } from "../member-sets.ts";
-import { copyHolders } from "../view/presence.ts";
+import type { FoundingIntent } from "../founders.ts";
+import { allMembers, type PresentMembers } from "../member-sets.ts";
+import { replicaHolders } from "../view/presence.ts";
 import { establishCluster, foundOrJoin } from "./founding.ts";
 import { Member } from "./member.ts";
 import { chooseServers, OtherNodes } from "./other-nodes.ts";
@@ -169,7 +169,7 @@ export class NodeLifecycle {
       await change();
     } finally {
       this.#changing = null;
-      if (!this.#options.scope.isClosed) this.#goOn(() => this.begin());
+      if (!this.#options.scope.isClosed) this.#spawn(() => this.begin());
     }
   }
 
@@ -211,7 +211,8 @@ export class NodeLifecycle {
     const isUnled = (this.#membershipCheck?.unledMs ?? 0) >= ORPHAN_MS;
     if (!isUnled || leadersOf(bus.peers(), clusterId).length > 0) return false;
     if (isOpenClusterReachable(bus.peers())) return true;
-    if (this.#member.isUnborn) return copyHolders(bus.peers(), clusterId, data.identity.nodeId).length === 0;
+    if (this.#member.isUnborn)
+      return replicaHolders(bus.peers(), clusterId, data.identity.nodeId).length === 0;
     const { leadership } = this.#member.replica;
     const couldElect = leadership.couldElect.bind(leadership);
     return isOutnumbered(bus.peers(), { id: clusterId, ...this.#memberIds, couldElect });
@@ -220,7 +221,7 @@ export class NodeLifecycle {
   /** This member's ID, and all member IDs in its latest configuration. */
   get #memberIds(): { readonly memberId: string; readonly members: readonly string[] } {
     const { memberId } = this.#options.data;
-    return { memberId, members: everyoneOf(this.#member?.replica.raft.configuration ?? NOBODY) };
+    return { memberId, members: allMembers(this.#member?.replica.raft.configuration ?? NOBODY) };
   }
 
   /** Transfers leadership before the API closes, so that no write has to wait for an election. */
@@ -255,7 +256,7 @@ export class NodeLifecycle {
       this.#damage = damage;
     };
     const opened = await openSoundStorage({ open, data, bus, clock, random, logger, signal, onDamage });
-    if (isOver) this.#goOn(() => this.clusterEnded());
+    if (isOver) this.#spawn(() => this.clusterEnded());
     else if (data.clusterId === null) await this.#findCluster(opened, attempt);
     else await this.#resume(opened, data.clusterId, signal);
   }
@@ -273,15 +274,15 @@ export class NodeLifecycle {
     await data.beganLog();
     const lastIndex = recovered.entries.at(-1)?.index ?? recovered.base.index;
     logger.log("info", "Resuming.", { cluster: clusterId, lastIndex });
-    this.#takePart(clusterId, { ...storage, recovered }, false, signal);
+    this.#startMember(clusterId, { ...storage, recovered }, false, signal);
   }
 
   /** Null while this node belongs to a cluster. */
-  get foundingWish(): FoundingWish | null {
-    return this.#options.data.clusterId === null ? this.#wish() : null;
+  get foundingIntent(): FoundingIntent | null {
+    return this.#options.data.clusterId === null ? this.#intent() : null;
   }
 
-  #wish(): FoundingWish {
+  #intent(): FoundingIntent {
     const { data, keys, expect, clock, bus } = this.#options;
     // All former members are reachable, and none has data of that cluster.
     const isGone = this.#left !== null && isForgotten(bus.peers(), this.#left);
@@ -291,7 +292,7 @@ export class NodeLifecycle {
 
   get #discoveryMs(): number {
     const { hasSeeds, expect } = this.#options;
-    if (this.#wish().isPatient) return PATIENT_DISCOVERY_MS;
+    if (this.#intent().isPatient) return PATIENT_DISCOVERY_MS;
     return hasSeeds && expect === 1 ? DISCOVERY_MS : 0;
   }
 
@@ -302,26 +303,26 @@ export class NodeLifecycle {
     this.#waitEndMs = clock.nowMs() + PATIENT_DISCOVERY_MS;
     const found = await foundOrJoin({
       ...{ bus, nodeId: data.identity.nodeId, memberId, promises: data },
-      wish: () => this.#wish(),
+      intent: () => this.#intent(),
       discoveryMs: () => this.#discoveryMs,
       scope: attempt,
       clock,
       logger,
     });
-    if (found.kind === "retired") return this.#goOn(() => this.#retired());
+    if (found.kind === "retired") return this.#spawn(() => this.#retired());
     if (found.kind === "invited") {
       const recovered = await (found.founders === null ? beginLog(log) : foundCluster(log, found.founders));
       await data.joinCluster(found.clusterId, true);
       logger.log("info", "Joined a cluster.", { cluster: found.clusterId });
-      this.#takePart(found.clusterId, { log, store, recovered }, false, signal);
+      this.#startMember(found.clusterId, { log, store, recovered }, false, signal);
       return;
     }
     const { clusterId, recovered } = await establishCluster({ ...found, log, data, clock, random });
     logger.log("info", "Created a cluster.", { cluster: clusterId, voters: found.voters });
-    this.#takePart(clusterId, { log, store, recovered }, true, signal);
+    this.#startMember(clusterId, { log, store, recovered }, true, signal);
   }
 
-  #takePart(clusterId: string, storage: Storage, isFounder: boolean, signal: AbortSignal): void {
+  #startMember(clusterId: string, storage: Storage, isFounder: boolean, signal: AbortSignal): void {
     if (signal.aborted) return;
     const { nodeName, placement, scoreCard, data, ...parts } = this.#options;
     const self = () => ({ name: nodeName, note: scoreCard.note, upMs: this.upMs });
@@ -335,7 +336,7 @@ export class NodeLifecycle {
       ...{ clusterId, memberId: data.memberId, session: data.session, isFounder },
       placement: placement === "manual" ? null : { self, policy: DEFAULT_PLACEMENT_POLICY },
       onFailed,
-      onEnded: () => this.#goOn(() => this.clusterEnded()),
+      onEnded: () => this.#spawn(() => this.clusterEnded()),
     });
     const { bus, clock } = parts;
     this.#others = new OtherNodes({ bus, clusterId, nodeId: data.identity.nodeId, scope, clock });
@@ -354,21 +355,21 @@ export class NodeLifecycle {
       isReturning: () => data.isRejoining,
       isLeaving: () => this.#isLeaving,
       isLed: () => replica.status().leader !== null,
-      onJoined: () => this.#tookPlace(),
-      onRetired: () => this.#goOn(() => this.#retired()),
+      onJoined: () => this.#finishRejoin(),
+      onRetired: () => this.#spawn(() => this.#retired()),
     });
   }
 
   /** A failure, such as a full disk, is only logged. The next join response retries the write. */
-  async #tookPlace(): Promise<void> {
+  async #finishRejoin(): Promise<void> {
     const { data, logger } = this.#options;
-    await data.tookPlace().catch((error: unknown) => {
+    await data.finishRejoin().catch((error: unknown) => {
       logger.log("warn", "Failed to record that this node has joined the cluster.", { reason: error });
     });
   }
 
   /** Starts a change that no caller waits for. */
-  #goOn(change: () => Promise<void>): void {
+  #spawn(change: () => Promise<void>): void {
     this.#options.scope.spawn(change());
   }
 
@@ -421,26 +422,26 @@ export class NodeLifecycle {
   /** Handles a failure of the member or its storage. Several components may report the same failure. */
   #failed(error: unknown): void {
     const { onFailed } = this.#options;
-    if (this.#member === null || !isTrivetError(error) || !this.#isMendable(error, this.#member)) {
+    if (this.#member === null || !isTrivetError(error) || !this.#isRepairable(error, this.#member)) {
       onFailed(error);
       return;
     }
     if (this.#damage !== null) return;
     this.#damage = { error, waitsFor: "closing the corrupt data" };
     const member = this.#member;
-    this.#goOn(() => this.#mend(member, error));
+    this.#spawn(() => this.#repair(member, error));
   }
 
   /** True for damage that a restart would detect and repair without an operator. */
-  #isMendable({ code }: TrivetError, member: Member): boolean {
+  #isRepairable({ code }: TrivetError, member: Member): boolean {
     if (code === "log-lost") return true;
     // If the databases cannot be replaced, the next start serves whatever is still readable.
     const isLogWhole = member.replica.status().firstIndex === 1;
-    return code === "store-damaged" && (this.#options.data.hasCompanions || isLogWhole);
+    return code === "store-damaged" && (this.#options.data.hasOtherMembers || isLogWhole);
   }
 
   /** Records damage that was found at runtime, and restarts the member so that the startup path repairs it. */
-  async #mend(member: Member, { code, message }: TrivetError): Promise<void> {
+  async #repair(member: Member, { code, message }: TrivetError): Promise<void> {
     const { data } = this.#options;
     this.#onChange();
     if (code === "log-lost") {

@@ -9,12 +9,12 @@ import type { Leader } from "../../replica/member/leadership.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { noLeader, stopping } from "../../replica/sql-errors.ts";
 import {
-  copyHolders,
   type HeardMembers,
   heardLeader,
   heardMembers,
   isMember,
-  placeOfReads,
+  replicaHolders,
+  routeReads,
 } from "../view/presence.ts";
 import type { Member } from "./member.ts";
 
@@ -42,7 +42,7 @@ export class OtherNodes {
   }
 
   /** True if at least one other node has a replica with no known fault. */
-  get haveCopy(): boolean {
+  get haveReplica(): boolean {
     return this.#holders.some(({ isSound }) => isSound);
   }
 
@@ -54,7 +54,7 @@ export class OtherNodes {
 
   get #holders(): readonly ReplicaHolder[] {
     const { bus, clusterId, nodeId } = this.#options;
-    return copyHolders(bus.peers(), clusterId, nodeId);
+    return replicaHolders(bus.peers(), clusterId, nodeId);
   }
 }
 
@@ -113,8 +113,8 @@ export function chooseServers(member: Pick<Member, "replica" | "datastore">, oth
   const hasPart = isMember({ memberId, leader, ...configuration }, () => others.members);
   const isSound = hasPart && state.fault === null;
   // The short circuit saves most requests from scanning the peers.
-  const othersHaveCopy = !isSound && others.haveCopy;
-  const reads = placeOfReads({ isMember: hasPart, replicaFault: state.fault, othersHaveCopy });
+  const othersHaveReplica = !isSound && others.haveReplica;
+  const reads = routeReads({ isMember: hasPart, replicaFault: state.fault, othersHaveReplica });
   return {
     writer: hasPart || leader !== null ? member.datastore : others.datastore,
     reader: reads === "here" ? member.datastore : others.datastore,

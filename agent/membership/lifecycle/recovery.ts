@@ -10,11 +10,11 @@ import { nodeIdOf } from "../../replica/member-id.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { leadersOf } from "../ask-leaders.ts";
 import { reachableSuccessor, successorOf } from "../cluster-merge.ts";
-import { plannerOf } from "../controller/cluster-planner.ts";
+import { requirePlanner } from "../controller/cluster-planner.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
 import { isExpendable } from "../data/open-storage.ts";
-import { everyoneOf } from "../member-sets.ts";
-import type { LeftCopy } from "./member.ts";
+import { allMembers } from "../member-sets.ts";
+import type { LocalData } from "./member.ts";
 import type { NodeLifecycle } from "./node-lifecycle.ts";
 
 /**
@@ -28,7 +28,7 @@ const MAY_RECOVER = "cluster/may-recover";
 const REQUEST = struct({ clusterId: text, term: uint, index: uint });
 const ASK_TIMEOUT_MS = 3_000;
 /** The wait after startup. The network may come up late, and the nodes need time to find each other and elect a leader. */
-const WELL_AWAKE_MS = 30_000;
+const STARTUP_MS = 30_000;
 /** Longer than the other node needs to recover and announce its new cluster. Two independently recovered clusters would never merge. */
 const PROMISE_MS = 60_000;
 
@@ -66,22 +66,22 @@ export class Recovery {
    * Continues the cluster with this node's data and no other member. Resolves with the new cluster ID and the backup path. `isChosen` skips
    * the checks of the other nodes, because the operator has chosen this history over theirs.
    *
-   * Rejects with `members-fixed`, `unusable-copy`, `better-copy`, `silent-copy`, `unheard-nodes`, `recovering`, `not-lost`,
+   * Rejects with `members-fixed`, `unusable-replica`, `better-replica`, `silent-replica`, `unheard-nodes`, `recovering`, `not-lost`,
    * `no-backup-space`, `busy` or a disk error. Nothing has changed in that case.
    */
   async run(clusterId: string, isChosen: boolean): Promise<Recovered> {
     const { lifecycle, data, random, clock, diskWatch } = this.#options;
     const { member } = lifecycle;
     // Without a planner, returning nodes could not join.
-    plannerOf(member?.planner ?? null);
-    const copy = member?.leftCopy;
+    requirePlanner(member?.planner ?? null);
+    const copy = member?.localData;
     if (copy === undefined || !copy.isUsable || data.isRejoining)
-      throw unusableCopy(member?.isBlank === true);
+      throw unusableReplica(member?.isBlank === true);
     if (this.#isRunning || clock.nowMs() < this.#promiseEndMs) throw recovering();
-    if (lifecycle.upMs < WELL_AWAKE_MS && !isChosen) throw justStarted();
+    if (lifecycle.upMs < STARTUP_MS && !isChosen) throw justStarted();
     this.#isRunning = true;
     try {
-      if (!isChosen) await this.#assertLastHope(clusterId, copy);
+      if (!isChosen) await this.#assertNoAlternative(clusterId, copy);
       const next = successorOf(clusterId, random);
       let backup: string | null = null;
       await lifecycle.change("Recovering the cluster with this node as its only voter.", async () => {
@@ -89,7 +89,7 @@ export class Recovery {
           (diskWatch.freeBytes ?? Number.POSITIVE_INFINITY) - diskWatch.watermarkBytes,
         );
         // Check again: the backup may have taken so long that the other nodes have continued without this one.
-        if (!isChosen) await this.#assertLastHope(clusterId, copy);
+        if (!isChosen) await this.#assertNoAlternative(clusterId, copy);
         await data.succeed(next);
       });
       if (backup === null) throw busyChanging();
@@ -121,10 +121,10 @@ export class Recovery {
     const others = presence
       ? `The leader${presence.name && ` (${presence.name})`} is at entry ${presence.raft.commit}`
       : "The other nodes have no leader";
-    const until = timeStampOf(member?.leftCopy.wallMs ?? 0);
+    const until = timeStampOf(member?.localData.wallMs ?? 0);
     return new TrivetError(
       "two-histories",
-      `The logs conflict because a disk lost writes. This node is at entry ${member?.leftCopy.index ?? 0}, written at ${until}. ${others}. Nothing was changed. Run \`trivet recover\` with --keep own or --keep others. The data that you do not keep is quarantined.`,
+      `The logs conflict because a disk lost writes. This node is at entry ${member?.localData.index ?? 0}, written at ${until}. ${others}. Nothing was changed. Run \`trivet recover\` with --keep own or --keep others. The data that you do not keep is quarantined.`,
     );
   }
 
@@ -137,20 +137,20 @@ export class Recovery {
     const { member, damage } = lifecycle;
     if (member === null && damage === null)
       throw new TrivetError("not-serving", "This node is starting and has not loaded its data yet.");
-    const own = damage === null ? member?.leftCopy : undefined;
+    const own = damage === null ? member?.localData : undefined;
     const hasMore = own?.isUsable === true && isBeyond(own, { term, index });
     if (!hasMore) this.#promiseEndMs = clock.nowMs() + PROMISE_MS;
     return bool.encode(hasMore);
   }
 
   /** Rejects if the cluster has a leader, was already recovered, or has a node that may hold newer data. */
-  async #assertLastHope(clusterId: string, own: LeftCopy): Promise<void> {
+  async #assertNoAlternative(clusterId: string, own: LocalData): Promise<void> {
     const { bus, lifecycle } = this.#options;
     if (reachableSuccessor(bus.peers(), clusterId) !== null) throw recovering();
     if (leadersOf(bus.peers(), clusterId).length > 0) throw isLed();
     // Anyone can publish undecryptable messages, so they only count if they come from a member, which could have newer data.
     const { member } = lifecycle;
-    const members = member === null ? [] : everyoneOf(member.replica.raft.configuration).map(nodeIdOf);
+    const members = member === null ? [] : allMembers(member.replica.raft.configuration).map(nodeIdOf);
     const unheard = bus.keyMismatches().find(({ nodeId }) => members.includes(nodeId));
     if (unheard !== undefined) throw cannotHear(unheard.nodeId);
     const peers = [...bus.peers().values()];
@@ -164,15 +164,15 @@ export class Recovery {
     const options = { timeoutMs: ASK_TIMEOUT_MS, signal: this.#options.scope.signal };
     try {
       const hasMore = bool.decode(await this.#options.bus.request(nodeId, MAY_RECOVER, body, options));
-      if (hasMore) throw betterCopy(name, presence?.api ?? null);
+      if (hasMore) throw betterReplica(name, presence?.api ?? null);
     } catch (error) {
-      throw isTrivetError(error) && error.code !== "better-copy" ? silentCopy(name, error) : error;
+      throw isTrivetError(error) && error.code !== "better-replica" ? silentReplica(name, error) : error;
     }
   }
 }
 
 /** Compares log positions as Raft elections do (Raft 5.4.1). */
-function isBeyond(one: Pick<LeftCopy, "term" | "index">, other: Pick<LeftCopy, "term" | "index">): boolean {
+function isBeyond(one: Pick<LocalData, "term" | "index">, other: Pick<LocalData, "term" | "index">): boolean {
   return one.term > other.term || (one.term === other.term && one.index > other.index);
 }
 
@@ -183,12 +183,12 @@ function noOthers(): TrivetError {
   );
 }
 
-function unusableCopy(isBlank: boolean): TrivetError {
+function unusableReplica(isBlank: boolean): TrivetError {
   const remedy = isBlank
     ? "Run the command on another node. If no node has data, stop this agent, empty its data directory and start the agent again"
     : "Run the command on another node, or restore a node's data";
   return new TrivetError(
-    "unusable-copy",
+    "unusable-replica",
     `This node has no usable replica to recover from. Nothing was changed. ${remedy}.`,
   );
 }
@@ -196,7 +196,7 @@ function unusableCopy(isBlank: boolean): TrivetError {
 function justStarted(): TrivetError {
   return new TrivetError(
     "busy",
-    `This node started less than ${WELL_AWAKE_MS / 1_000} s ago and may not have found the others yet. Nothing was changed. Try again in half a minute.`,
+    `This node started less than ${STARTUP_MS / 1_000} s ago and may not have found the others yet. Nothing was changed. Try again in half a minute.`,
   );
 }
 
@@ -228,17 +228,17 @@ function busyChanging(): TrivetError {
   );
 }
 
-function betterCopy(name: string, api: string | null): TrivetError {
+function betterReplica(name: string, api: string | null): TrivetError {
   const where = api === null ? "there" : `there: trivet recover --api ${api}`;
   return new TrivetError(
-    "better-copy",
+    "better-replica",
     `${name} has newer data than this node. Nothing was changed. Run the command ${where}`,
   );
 }
 
-function silentCopy(name: string, cause: TrivetError): TrivetError {
+function silentReplica(name: string, cause: TrivetError): TrivetError {
   return new TrivetError(
-    "silent-copy",
+    "silent-replica",
     `${name} is online, but could not be checked for newer data (${cause.message}). Nothing was changed. Try again. If this persists, stop the agent on ${name} first.`,
     { cause },
   );

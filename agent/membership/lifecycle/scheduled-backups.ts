@@ -8,8 +8,8 @@ import type { Logger } from "../../platform/logger.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { DatabaseService } from "../../replica/sql-service.ts";
+import type { Condition } from "../view/conditions.ts";
 import type { Service } from "../view/service.ts";
-import type { Trouble } from "../view/trouble.ts";
 
 /** The delay after a failed backup. */
 const RETRY_MS = 5 * 60_000;
@@ -92,7 +92,7 @@ export class ScheduledBackups implements Service {
     return { newestMs: this.#hasData ? this.#newestMs : null, failures: this.#failures, fault };
   }
 
-  troubles(): readonly Trouble[] {
+  conditions(): readonly Condition[] {
     const { fault } = this.report;
     return fault === null ? [] : [{ code: "backup-failed", text: `No recent backup: ${fault}` }];
   }

@@ -18,7 +18,7 @@ export interface AgentStatus {
     /** URL of the embedded broker; null if off. */
     readonly broker: string | null;
     /** This node's problems and their remedies, one per entry; empty if there are none. */
-    readonly troubles: readonly string[];
+    readonly conditions: readonly string[];
   };
   readonly cluster: {
     readonly name: string;
@@ -26,7 +26,7 @@ export interface AgentStatus {
     readonly id: string | null;
     /** A one-line summary, such as "HA: yes, 3 of 3 voters, tolerates 1 more failure". */
     readonly health: string;
-    /** The cluster's problems and their remedies, one line each. Includes `node.troubles`. */
+    /** The cluster's problems and their remedies, one line each. Includes `node.conditions`. */
     readonly problems: readonly string[];
     /** The total and reachable voters. During a membership change, these count the less healthy of the two voter sets. */
     readonly voters: number;

@@ -3,15 +3,15 @@ import { describeTime } from "../../placement/plan/explain.ts";
 import { isBehind } from "../../replica/consensus/applier.ts";
 import { isHung, isStuck, type ReplicaStatus } from "../../replica/member/replica-status.ts";
 import type { AgentStatus, LinkStatus, Unready } from "./agent-status.ts";
-import type { placeOfReads } from "./presence.ts";
-import { TROUBLES, type TroubleCode } from "./trouble.ts";
+import { CONDITIONS, type ConditionCode } from "./conditions.ts";
+import type { routeReads } from "./presence.ts";
 
 interface HealthInput {
   /** Names of the voters that are reachable, this node included if it votes. */
   readonly reachable: readonly string[];
   /** The number of reachable voters that could not stand in for a failed one. */
-  readonly troubled: number;
-  /** The number of troubled voters whose log conflicts with the leader's. They do not count towards a quorum. */
+  readonly impaired: number;
+  /** The number of impaired voters whose log conflicts with the leader's. They do not count towards a quorum. */
   readonly forked: number;
   readonly unreachable: readonly string[];
   /** The shortest absence among the unreachable voters. */
@@ -32,13 +32,13 @@ const RESTORE_QUORUM =
   "Bring the missing voters back. If they are permanently lost, run `trivet recover` on the node whose data you want to keep.";
 
 /** Counts the failures that the cluster still tolerates, and summarizes its state. */
-export function healthOf(input: HealthInput): Health {
-  const { reachable, troubled, forked, unreachable, unreachableMs, hasLeader, isFull, cutOff } = input;
+export function assessHealth(input: HealthInput): Health {
+  const { reachable, impaired, forked, unreachable, unreachableMs, hasLeader, isFull, cutOff } = input;
   const voters = reachable.length + unreachable.length;
   const votersReachable = reachable.length;
   const quorum = Math.floor(voters / 2) + 1;
   const hasQuorum = votersReachable - forked >= quorum;
-  const failuresTolerated = hasQuorum ? Math.max(0, votersReachable - troubled - quorum) : -1;
+  const failuresTolerated = hasQuorum ? Math.max(0, votersReachable - impaired - quorum) : -1;
   const count = `${votersReachable} of ${voters} ${voters === 1 ? "voter" : "voters"}`;
   const since = unreachableMs < 1_000 ? "" : ` (for ${describeTime(unreachableMs)})`;
   const problems = unreachable.length === 0 ? [] : [`${subjectOf(unreachable)} unreachable${since}.`];
@@ -56,7 +56,7 @@ export function healthOf(input: HealthInput): Health {
   if (!hasLeader) return summary(`no leader: ${count} are holding an election`);
   if (isFull) return summary(`no writes: ${count}, the leader is low on disk space`);
   const tolerance = `${count}, tolerates ${more(failuresTolerated)}`;
-  if (votersReachable < voters || troubled > 0) return summary(`degraded: ${tolerance}`);
+  if (votersReachable < voters || impaired > 0) return summary(`degraded: ${tolerance}`);
   return summary(`HA: ${failuresTolerated > 0 ? "yes" : "no"}, ${tolerance}`);
 }
 
@@ -137,13 +137,13 @@ export function describeCutOff(
 interface UnreadyInput {
   /** Null until the node is a member of a cluster. */
   readonly replica: ReplicaStatus | null;
-  /** See `placeOfReads`. */
-  readonly reads: ReturnType<typeof placeOfReads>;
+  /** See `routeReads`. */
+  readonly reads: ReturnType<typeof routeReads>;
   /** This node's conditions. */
-  readonly troubles: readonly TroubleCode[];
-  readonly leader: { readonly name: string; readonly troubles: readonly TroubleCode[] } | null;
+  readonly conditions: readonly ConditionCode[];
+  readonly leader: { readonly name: string; readonly conditions: readonly ConditionCode[] } | null;
   /** The conditions of each voter; null for an unreachable voter. */
-  readonly voters: readonly (readonly TroubleCode[] | null)[];
+  readonly voters: readonly (readonly ConditionCode[] | null)[];
   /** The cluster's health summary. */
   readonly health: string;
 }
@@ -152,7 +152,7 @@ interface UnreadyInput {
 const ENTRY_WAIT_MS = 1_000;
 
 /** With any other condition, a leader rejects writes or fails to respond to them. */
-const HARMLESS_IN_LEADER: readonly TroubleCode[] = [
+const HARMLESS_IN_LEADER: readonly ConditionCode[] = [
   "rejoining",
   "page-damaged",
   "clock-off",
@@ -163,33 +163,33 @@ const HARMLESS_IN_LEADER: readonly TroubleCode[] = [
 ];
 
 /** A voter with one of these conditions acknowledges no entries, or the leader does not count on it for new data. */
-const CANNOT_STORE: readonly TroubleCode[] = ["disk-low", "disk-critical", "log-full"];
+const CANNOT_STORE: readonly ConditionCode[] = ["disk-low", "disk-critical", "log-full"];
 
-export function unreadyOf(input: UnreadyInput): Unready {
+export function findObstacles(input: UnreadyInput): Unready {
   return { leader: leaderObstacle(input), store: storeObstacle(input) };
 }
 
 function leaderObstacle({ leader, voters, health }: UnreadyInput): string | null {
   if (leader === null) return `is missing (${health})`;
-  const trouble = leader.troubles.find((code) => !HARMLESS_IN_LEADER.includes(code));
-  if (trouble !== undefined) return `cannot accept writes: ${leader.name} ${TROUBLES[trouble]}`;
+  const condition = leader.conditions.find((code) => !HARMLESS_IN_LEADER.includes(code));
+  if (condition !== undefined) return `cannot accept writes: ${leader.name} ${CONDITIONS[condition]}`;
   const full = voters.filter((codes) => codes?.some((code) => CANNOT_STORE.includes(code))).length;
   const storing = voters.filter((codes) => codes !== null).length - full;
   if (full === 0 || 2 * storing > voters.length) return null;
   return `cannot accept writes: only ${storing} of ${voters.length} voters can store new data`;
 }
 
-function storeObstacle({ replica, reads, troubles }: UnreadyInput): string | null {
+function storeObstacle({ replica, reads, conditions }: UnreadyInput): string | null {
   if (replica !== null && reads === "elsewhere") return null;
-  if (troubles.includes("damaged")) return "is corrupt, and is waiting for a snapshot";
+  if (conditions.includes("damaged")) return "is corrupt, and is waiting for a snapshot";
   if (replica === null) return "is waiting to join a cluster";
   if (reads === "nowhere") return "has no data, and no replica is reachable";
   const { replicaFault, snapshot, appliedIndex, lagMs, entryWait } = replica;
-  if (replicaFault === "forked") return TROUBLES.forked;
-  if (replicaFault !== null || snapshot !== null) return TROUBLES.incomplete;
+  if (replicaFault === "forked") return CONDITIONS.forked;
+  if (replicaFault !== null || snapshot !== null) return CONDITIONS.incomplete;
   if (appliedIndex === 0) return "has no data yet";
   if (isStuck(replica)) return `is ${isHung(replica) ? "stuck" : "busy"} at log entry ${appliedIndex}`;
-  const hasNoSpace = troubles.includes("disk-critical") || (entryWait?.ms ?? 0) > ENTRY_WAIT_MS;
+  const hasNoSpace = conditions.includes("disk-critical") || (entryWait?.ms ?? 0) > ENTRY_WAIT_MS;
   // The existing data stays readable until a new entry is committed.
   if (lagMs > 0 && hasNoSpace) return `has no free space for entries after ${appliedIndex}`;
   if (isBehind(replica)) return `is catching up from log entry ${appliedIndex}`;

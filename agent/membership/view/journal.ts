@@ -50,7 +50,7 @@ export class Journal {
   }
 
   /** Call this with each new status. */
-  look(now: Seen): void {
+  onStatus(now: Seen): void {
     for (const { nodeId, name } of now.members) if (name !== "") this.#names.set(nodeId, name);
     this.#noteLeader(now.raft);
     const before = this.#before;

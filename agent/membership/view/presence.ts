@@ -12,10 +12,10 @@ import type { ReplicaFault } from "../../replica/snapshot-request.ts";
 import type { KeyReport } from "../../security/keys/cluster-keys.ts";
 import { leadersOf } from "../ask-leaders.ts";
 import type { OpenCluster } from "../cluster-merge.ts";
-import type { FoundingWish } from "../founders.ts";
+import type { FoundingIntent } from "../founders.ts";
 import { isAmong, type Members, type PresentMembers } from "../member-sets.ts";
 import type { AgentStatus, MemberStatus } from "./agent-status.ts";
-import { mayStandIn, type Trouble, troubleCodesOf } from "./trouble.ts";
+import { announcedConditions, type Condition, mayStandIn } from "./conditions.ts";
 
 interface PresenceExtras {
   readonly placement: ScoreNote | null;
@@ -23,7 +23,7 @@ interface PresenceExtras {
   /** True if the node belongs to a cluster, but its member is not running. */
   readonly isAbsent?: boolean;
   readonly keys: KeyReport | null;
-  readonly founding?: FoundingWish | null;
+  readonly founding?: FoundingIntent | null;
   /** See `Services.presence`. */
   readonly services?: Readonly<Record<string, object>>;
 }
@@ -51,12 +51,12 @@ export function resourcesOf(peers: Iterable<Peer>, clusterId: string | null) {
 }
 
 /** Builds the presence that this node announces. */
-export function presenceOf(
+export function buildPresence(
   { version, node, cluster: { id: clusterId }, raft, members }: AgentStatus,
-  troubles: readonly Trouble[],
+  conditions: readonly Condition[],
   announced: PresenceExtras = { placement: null, cluster: null, keys: null },
 ): PresenceBody {
-  const codes = troubles.map(({ code }) => code);
+  const codes = conditions.map(({ code }) => code);
   const { placement, cluster, isAbsent = false, keys, founding, services } = announced;
   const silent = members.filter(({ replication }) => replication?.isSilent).map(({ memberId }) => memberId);
   const extra = {
@@ -65,7 +65,7 @@ export function presenceOf(
     sqlMemoryBytes: SQL_MEMORY_BYTES,
     ...(node.https && { https: node.https }),
     ...(node.etcd && { etcd: node.etcd }),
-    ...(codes.length > 0 && { troubles: codes }),
+    ...(codes.length > 0 && { conditions: codes }),
     ...(silent.length > 0 && { silent }),
     ...(placement && { placement }),
     ...(cluster && { cluster }),
@@ -156,7 +156,7 @@ function membersAnnouncedBy(peer: Peer | undefined): PresentMembers | null {
 }
 
 /** Returns the other nodes that have a replica. The order starts after `nodeId`, so each node prefers a different holder. */
-export function copyHolders(peers: Peers, clusterId: string, nodeId: string): readonly ReplicaHolder[] {
+export function replicaHolders(peers: Peers, clusterId: string, nodeId: string): readonly ReplicaHolder[] {
   const holders = [...peers.values()].filter(
     (peer) => isOf(peer, clusterId) && ["voter", "standby"].includes(peer.presence.role),
   );
@@ -165,7 +165,7 @@ export function copyHolders(peers: Peers, clusterId: string, nodeId: string): re
     .sort((one, other) => (rankOf(one) < rankOf(other) ? -1 : 1))
     .map((peer) => ({
       nodeId: peer.nodeId,
-      isSound: peer.presence?.raft.leader != null && mayStandIn(troubleCodesOf(peer)),
+      isSound: peer.presence?.raft.leader != null && mayStandIn(announcedConditions(peer)),
     }));
 }
 
@@ -191,13 +191,13 @@ export function isMember(
 }
 
 /** Decides where this node's reads are served. If no other node has a sound replica, a faulty member rejects them locally. */
-export function placeOfReads(state: {
+export function routeReads(state: {
   readonly isMember: boolean;
   readonly replicaFault: ReplicaFault | null;
   /** True if another node has a sound replica. */
-  readonly othersHaveCopy: boolean;
+  readonly othersHaveReplica: boolean;
 }): "here" | "elsewhere" | "nowhere" {
-  const { isMember, replicaFault, othersHaveCopy } = state;
-  if (isMember && (replicaFault === null || !othersHaveCopy)) return "here";
-  return othersHaveCopy ? "elsewhere" : "nowhere";
+  const { isMember, replicaFault, othersHaveReplica } = state;
+  if (isMember && (replicaFault === null || !othersHaveReplica)) return "here";
+  return othersHaveReplica ? "elsewhere" : "nowhere";
 }

@@ -1,7 +1,7 @@
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import type { Role } from "../../security/access-tokens.ts";
 import type { AgentStatus } from "./agent-status.ts";
-import type { Trouble } from "./trouble.ts";
+import type { Condition } from "./conditions.ts";
 
 /**
  * A part of the agent that the core does not know by name, such as fleet, failover or Kubernetes. A service implements only the members
@@ -17,11 +17,11 @@ export interface Service {
   /** Adds the service's metrics to `/metrics`. */
   metrics?(text: MetricsText): void;
   /** Conditions of this node. They are shown and announced together with those of the core. */
-  troubles?(): readonly Trouble[];
+  conditions?(): readonly Condition[];
   /** Problems anywhere in the site, a sentence each, for the operator of its fleet. */
   problems?(): readonly string[];
   /** Receives this node's status and conditions each second, and at once when the node enters or leaves a cluster. */
-  onStatus?(status: AgentStatus, troubles: readonly Trouble[]): void;
+  onStatus?(status: AgentStatus, conditions: readonly Condition[]): void;
   /** Wraps this node's departure from the cluster. The service either calls `leave`, or rejects to keep the node in. */
   leaveWith?(leave: () => Promise<void>): Promise<void>;
   /** The API reads these once, so a service that has routes must be added before the API starts. */
@@ -74,16 +74,16 @@ export class Services {
     for (const service of this.#all) service.metrics?.(text);
   }
 
-  troubles(): readonly Trouble[] {
-    return this.#all.flatMap((service) => service.troubles?.() ?? []);
+  conditions(): readonly Condition[] {
+    return this.#all.flatMap((service) => service.conditions?.() ?? []);
   }
 
   problems(): readonly string[] {
     return this.#all.flatMap((service) => service.problems?.() ?? []);
   }
 
-  onStatus(status: AgentStatus, troubles: readonly Trouble[]): void {
-    for (const service of this.#all) service.onStatus?.(status, troubles);
+  onStatus(status: AgentStatus, conditions: readonly Condition[]): void {
+    for (const service of this.#all) service.onStatus?.(status, conditions);
   }
 
   /** The service that was added last is the outermost: it prepares first, and cleans up last. */

@@ -5,22 +5,28 @@ import { nodeIdOf } from "../../replica/member-id.ts";
 import type { KeyStatus } from "../../security/keys/key-manager.ts";
 import { isOfAnotherCluster } from "../cluster-merge.ts";
 import { founderAmong, newcomerOf } from "../founders.ts";
-import { everyoneOf } from "../member-sets.ts";
+import { allMembers } from "../member-sets.ts";
 import type { AgentStatus, LinkStatus, MemberStatus } from "./agent-status.ts";
 import {
+  announcedConditions,
+  CONDITIONS,
+  type Condition,
+  type ConditionCode,
+  mayStandIn,
+} from "./conditions.ts";
+import {
+  assessHealth,
   describeCutOff,
   describeOutcast,
   describeUnheard,
+  findObstacles,
   type Health,
   HOW_TO_JOIN,
   HOW_TO_MOVE,
-  healthOf,
   NO_CLUSTER_KEY,
-  unreadyOf,
 } from "./health.ts";
 import { hostOf } from "./node-summaries.ts";
-import { copyHolders, heardMembers, isMember, lastHeardMembers, placeOfReads } from "./presence.ts";
-import { mayStandIn, TROUBLES, type Trouble, type TroubleCode, troubleCodesOf } from "./trouble.ts";
+import { heardMembers, isMember, lastHeardMembers, replicaHolders, routeReads } from "./presence.ts";
 
 export interface StatusInput {
   readonly node: {
@@ -37,7 +43,7 @@ export interface StatusInput {
   readonly clusterId: string | null;
   readonly expect: number;
   /** This node's conditions. */
-  readonly troubles: readonly Trouble[];
+  readonly conditions: readonly Condition[];
   /** See `KvView`. */
   readonly etcdSize?: { readonly bytes: number; readonly fileBytes: number } | undefined;
   /** Null until the node is a member of a cluster. */
@@ -57,10 +63,10 @@ export interface StatusInput {
 }
 
 /** Assembles the agent's status. Pure. */
-export function statusOf(known: StatusInput): AgentStatus {
+export function buildStatus(known: StatusInput): AgentStatus {
   const { clusterId, peers } = known;
   const heard = clusterId === null ? null : heardMembers(peers, clusterId);
-  const holders = clusterId === null ? [] : copyHolders(peers, clusterId, known.identity.id);
+  const holders = clusterId === null ? [] : replicaHolders(peers, clusterId, known.identity.id);
   const hasPart = known.replica !== null && isMember(known.replica, () => heard);
   const isSpare = !hasPart && known.replica !== null && known.replica.leader === null;
   // A spare does not receive the log, so it relies on the configuration that the leader announces.
@@ -71,7 +77,7 @@ export function statusOf(known: StatusInput): AgentStatus {
   const members = membersStatus(input);
   const { replica } = input;
   const health = announced === null ? clusterHealth(input, members) : spareHealth(input, announced, members);
-  const cluster = withTroubles(input, health, members);
+  const cluster = withConditions(input, health, members);
   const leader = leaderStatus(replica?.leader ?? null, members);
   return {
     version,
@@ -83,7 +89,7 @@ export function statusOf(known: StatusInput): AgentStatus {
       https,
       etcd,
       broker,
-      troubles: input.troubles.map(({ text }) => text),
+      conditions: input.conditions.map(({ text }) => text),
     },
     cluster: {
       name: input.clusterName,
@@ -110,20 +116,20 @@ export function statusOf(known: StatusInput): AgentStatus {
     },
     etcd: {
       ...(input.etcdSize ?? { bytes: 0, fileBytes: 0 }),
-      isFull: leader !== null && troubleCodesAt(input, leader.nodeId).includes("etcd-full"),
+      isFull: leader !== null && conditionsAt(input, leader.nodeId).includes("etcd-full"),
     },
-    unready: unreadyOf({
+    unready: findObstacles({
       replica,
-      reads: placeOfReads({
+      reads: routeReads({
         isMember: hasPart,
         replicaFault: replica?.replicaFault ?? null,
-        othersHaveCopy: holders.some(({ isSound }) => isSound),
+        othersHaveReplica: holders.some(({ isSound }) => isSound),
       }),
-      troubles: input.troubles.map(({ code }) => code),
-      leader: leader && { name: leader.name, troubles: troubleCodesAt(input, leader.nodeId) },
+      conditions: input.conditions.map(({ code }) => code),
+      leader: leader && { name: leader.name, conditions: conditionsAt(input, leader.nodeId) },
       voters: members
         .filter(({ memberId }) => replica?.voters.includes(memberId))
-        .map(({ nodeId, reachable }) => (reachable ? troubleCodesAt(input, nodeId) : null)),
+        .map(({ nodeId, reachable }) => (reachable ? conditionsAt(input, nodeId) : null)),
       health: cluster.health,
     }),
     members,
@@ -132,11 +138,11 @@ export function statusOf(known: StatusInput): AgentStatus {
 }
 
 /** Adds the problems that do not depend on the number of voters. */
-function withTroubles(input: StatusInput, health: Health, members: readonly MemberStatus[]): Health {
-  const problems = [...health.problems, ...input.troubles.map(({ text }) => text)];
+function withConditions(input: StatusInput, health: Health, members: readonly MemberStatus[]): Health {
+  const problems = [...health.problems, ...input.conditions.map(({ text }) => text)];
   for (const peer of input.peers.values()) {
     const name = peer.presence?.name || peer.nodeId.slice(0, 8);
-    problems.push(...troubleCodesAt(input, peer.nodeId).map((code) => `${name} ${TROUBLES[code]}.`));
+    problems.push(...conditionsAt(input, peer.nodeId).map((code) => `${name} ${CONDITIONS[code]}.`));
   }
   const strangers = [...input.peers.values()].filter((peer) => isOfAnotherCluster(peer, input.clusterId));
   for (const { nodeId, presence } of strangers) {
@@ -156,7 +162,7 @@ function withTroubles(input: StatusInput, health: Health, members: readonly Memb
 function clusterHealth(input: StatusInput, members: readonly MemberStatus[]): Health {
   const { replica } = input;
   if (replica === null || !knowsMembers(replica)) {
-    const isDamaged = input.troubles.some(({ code }) => code === "damaged");
+    const isDamaged = input.conditions.some(({ code }) => code === "damaged");
     const cutOff = describeCutOff(input.node.broker, input.links) ?? describeOutcast(input.unheard);
     const health = isDamaged
       ? "damaged: this node's data is corrupt, so the node is out of service"
@@ -198,15 +204,15 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
     const unheard = input.unheard.filter(({ nodeId }) =>
       unreachable.some((voter) => voter.nodeId === nodeId),
     );
-    const troubles = reachable.map(({ nodeId }) => troubleCodesAt(input, nodeId));
-    return healthOf({
+    const conditions = reachable.map(({ nodeId }) => conditionsAt(input, nodeId));
+    return assessHealth({
       reachable: reachable.map(nameOf),
-      troubled: troubles.filter((codes) => !mayStandIn(codes)).length,
-      forked: troubles.filter((codes) => codes.includes("forked")).length,
+      impaired: conditions.filter((codes) => !mayStandIn(codes)).length,
+      forked: conditions.filter((codes) => codes.includes("forked")).length,
       unreachable: unreachable.map(nameOf),
       unreachableMs: Math.min(...unreachable.map((voter) => absenceMs(input, voter.nodeId))),
       hasLeader: replica.leader !== null,
-      isFull: replica.leader !== null && isFull(troubleCodesAt(input, nodeIdOf(replica.leader))),
+      isFull: replica.leader !== null && isFull(conditionsAt(input, nodeIdOf(replica.leader))),
       cutOff: describeCutOff(input.node.broker, input.links) ?? describeOutcast(unheard),
     });
   };
@@ -218,7 +224,7 @@ function votersHealth(input: StatusInput, replica: ReplicaStatus, members: reado
   return { ...worse, health: `${worse.health}; a membership change is in progress` };
 }
 
-function isFull(codes: readonly TroubleCode[]): boolean {
+function isFull(codes: readonly ConditionCode[]): boolean {
   return codes.includes("disk-low") || codes.includes("disk-critical");
 }
 
@@ -229,15 +235,18 @@ function absenceMs({ peers, awayMs, uptimeMs }: StatusInput, nodeId: string): nu
 
 /** False while a new member has not reached the entry that added it. Until then it only knows an outdated configuration. */
 function knowsMembers(replica: ReplicaStatus): boolean {
-  const members = everyoneOf(replica);
+  const members = allMembers(replica);
   const { memberId, leader } = replica;
   return members.includes(memberId) && (leader === null || members.includes(leader));
 }
 
-function troubleCodesAt({ identity, troubles, peers }: StatusInput, nodeId: string): readonly TroubleCode[] {
-  if (nodeId === identity.id) return troubles.map(({ code }) => code);
+function conditionsAt(
+  { identity, conditions, peers }: StatusInput,
+  nodeId: string,
+): readonly ConditionCode[] {
+  if (nodeId === identity.id) return conditions.map(({ code }) => code);
   const peer = peers.get(nodeId);
-  return peer === undefined ? [] : troubleCodesOf(peer);
+  return peer === undefined ? [] : announcedConditions(peer);
 }
 
 function nameOf({ name, nodeId }: MemberStatus): string {

@@ -63,21 +63,21 @@ export class MachineWatch {
   }
 
   /** Takes one sample, which lasts a few milliseconds, mostly in I/O. Calls must not overlap. */
-  async look(): Promise<void> {
+  async sample(): Promise<void> {
     const { files, dataPath, clock } = this.#options;
     if (clock.nowMs() - this.#speedMs >= SPEED_MS) {
       this.#speedMs = clock.nowMs();
       this.#speed.add(await measureCpuSpeed(clock));
     }
     const before = this.#last;
-    const look = {
+    const sample = {
       atMs: clock.nowMs(),
       cpu: (await readCpuTimes(files)) ?? askCpuTimes(),
       throttling: await readThrottling(files),
     };
-    this.#last = look;
-    this.#unthrottled.add(unthrottledBetween(before, look));
-    if (before?.cpu && look.cpu) this.#cpuLeft.add(cpuLeftBetween(before.cpu, look.cpu));
+    this.#last = sample;
+    this.#unthrottled.add(unthrottledBetween(before, sample));
+    if (before?.cpu && sample.cpu) this.#cpuLeft.add(cpuLeftBetween(before.cpu, sample.cpu));
 
     const isOnBattery = await readIsOnBattery(files);
     this.#batterySamples = isOnBattery === true ? this.#batterySamples + 1 : 0;
@@ -91,12 +91,12 @@ export class MachineWatch {
 
 /** Returns the fraction of the time that the CPU was not throttled, or null if the kernel does not report throttling. */
 function unthrottledBetween(before: Sample | null, { atMs, throttling }: Sample): number | null {
-  const { isHeldBack, heldBackMs } = throttling;
-  const beforeMs = before?.throttling.heldBackMs ?? null;
-  const isCounted = before !== null && beforeMs !== null && heldBackMs !== null && atMs > before.atMs;
-  const counted = isCounted ? Math.min(1, Math.max(0, heldBackMs - beforeMs) / (atMs - before.atMs)) : 0;
-  if (isHeldBack === null && heldBackMs === null) return null;
-  return isHeldBack === true ? 0 : 1 - counted;
+  const { isThrottled, throttledMs } = throttling;
+  const beforeMs = before?.throttling.throttledMs ?? null;
+  const isCounted = before !== null && beforeMs !== null && throttledMs !== null && atMs > before.atMs;
+  const counted = isCounted ? Math.min(1, Math.max(0, throttledMs - beforeMs) / (atMs - before.atMs)) : 0;
+  if (isThrottled === null && throttledMs === null) return null;
+  return isThrottled === true ? 0 : 1 - counted;
 }
 
 const TEXT_BYTES = 16 * 1024;
@@ -301,9 +301,9 @@ const PI_LIMIT = 80;
 
 interface Throttling {
   /** True if heat or undervoltage is throttling the CPU now. Null if unknown. */
-  readonly isHeldBack: boolean | null;
+  readonly isThrottled: boolean | null;
   /** The total time of thermal throttling since boot. Null if the kernel does not count it, as it does on x86. */
-  readonly heldBackMs: number | null;
+  readonly throttledMs: number | null;
   /** The CPU temperature. */
   readonly celsius: number | null;
 }
@@ -316,11 +316,11 @@ export async function readThrottling(files: SystemFiles): Promise<Throttling> {
   const celsius = await readCelsius(files);
   const signs = [await isUndervolted(files), await isCooling(files), await isHotPi(files, celsius)];
   const known = signs.filter((sign) => sign !== null);
-  const isHeldBack = known.length === 0 ? null : known.includes(true);
+  const isThrottled = known.length === 0 ? null : known.includes(true);
   const counted = await files.read(
     "sys/devices/system/cpu/cpu0/thermal_throttle/package_throttle_total_time_ms",
   );
-  return { isHeldBack, heldBackMs: isAbove(counted, -1) === true ? numberIn(counted) : null, celsius };
+  return { isThrottled, throttledMs: isAbove(counted, -1) === true ? numberIn(counted) : null, celsius };
 }
 
 async function isUndervolted(files: SystemFiles): Promise<boolean | null> {

@@ -69,17 +69,17 @@ export class Meter {
   /** Measures in the background. A disk or a kernel that does not respond is not an error: its measures stay unknown. */
   start(): void {
     const { neighbours, scope, clock, hasCrashed } = this.#options;
-    const look = (): void => {
-      if (this.#lostLinks.look(neighbours.reachable(), clock.nowMs())) this.#record?.lostLink();
+    const checkLinks = (): void => {
+      if (this.#lostLinks.update(neighbours.reachable(), clock.nowMs())) this.#record?.lostLink();
     };
-    look();
+    checkLinks();
     const begun = this.#begin();
     scope.spawn(begun);
     scope.defer(async () => {
       await Promise.allSettled([begun, this.#naming]);
       await this.#record?.close(!hasCrashed());
     });
-    scope.defer(neighbours.onChange(look));
+    scope.defer(neighbours.onChange(checkLinks));
   }
 
   get measures(): Measures {
@@ -114,7 +114,7 @@ export class Meter {
       });
       scope.spawn(this.#naming);
     }
-    await this.#machine.look();
+    await this.#machine.sample();
     const isDue =
       this.#rounds <= EARLY_ROUNDS ||
       this.#rounds % ROUND_TRIP_ROUNDS === 0 ||

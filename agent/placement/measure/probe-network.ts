@@ -52,7 +52,7 @@ export class LostLinks {
   #lost: readonly Neighbour[] = [];
 
   /** Takes the currently reachable nodes. Returns true if this node has just reconnected after being cut off. */
-  look(up: readonly Neighbour[], nowMs: number): boolean {
+  update(up: readonly Neighbour[], nowMs: number): boolean {
     const gone = this.#up.filter((neighbour) => !isAmong(up, neighbour));
     this.#up = up;
     this.#went = [

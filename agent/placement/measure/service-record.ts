@@ -41,7 +41,7 @@ export class ServiceRecord {
 
   lostLink(): void {
     this.#count();
-    this.#history = addTrouble(this.#history, { lostLinks: 1 });
+    this.#history = addIncident(this.#history, { lostLinks: 1 });
   }
 
   /** Saves the history if a write is due. Call this periodically. */
@@ -114,20 +114,20 @@ export const NEW_SERVICE: ServiceHistory = { runMs: 0, isRunning: false, days: [
 /** Records a start. If the previous process did not shut down cleanly, this counts as an unclean restart. */
 export function beginService(history: ServiceHistory): ServiceHistory {
   const begun = { ...history, isRunning: true };
-  return history.isRunning ? addTrouble(begun, { unclean: 1 }) : begun;
+  return history.isRunning ? addIncident(begun, { unclean: 1 }) : begun;
 }
 
-export function addTrouble(
+export function addIncident(
   history: ServiceHistory,
-  trouble: { readonly unclean?: number; readonly lostLinks?: number },
+  incident: { readonly unclean?: number; readonly lostLinks?: number },
 ): ServiceHistory {
   const today = dayOf(history);
   const last = history.days.at(-1);
   const present = last?.day === today ? last : { day: today, unclean: 0, lostLinks: 0 };
   const changed = {
     day: today,
-    unclean: present.unclean + (trouble.unclean ?? 0),
-    lostLinks: present.lostLinks + (trouble.lostLinks ?? 0),
+    unclean: present.unclean + (incident.unclean ?? 0),
+    lostLinks: present.lostLinks + (incident.lostLinks ?? 0),
   };
   const before = history.days.filter(({ day }) => day !== today && isRecent(day, today));
   return { ...history, days: [...before, changed] };

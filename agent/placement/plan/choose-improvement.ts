@@ -7,14 +7,14 @@ import { type Candidate, isStandby, mayJoin, mayVote, type Roster } from "./rost
  * An optional change that improves a placement that already works.
  *
  *     vote    a standby replaces a voter
- *     copy    a spare becomes a standby; if that makes too many, the worst is dropped (see `chooseStandbys`)
+ *     standby a spare becomes a standby; if that makes too many, the worst is dropped (see `chooseStandbys`)
  *     lead    another voter becomes the leader
  *
  * Each change either improves the spread over failure domains, or keeps it and clearly improves the scores. Changes therefore
  * never undo each other or form a cycle.
  */
 export interface Improvement {
-  readonly kind: "vote" | "copy" | "lead";
+  readonly kind: "vote" | "standby" | "lead";
   readonly present: Candidate;
   readonly next: Candidate;
   /** Positive if the change reduces an avoidable majority of voters in the domain of `present`. See `reliefOf`. */
@@ -52,15 +52,15 @@ export function findImprovements(
   if (!hasNoSurplus) return [...swaps, ...leads];
 
   const spares = roster.spares.filter((each) => mayJoin(each) && each.probationMs === 0);
-  const copies = countDomains([...voters, ...standbys]);
+  const replicas = countDomains([...voters, ...standbys]);
   // Use a spare to improve the spread only if no standby can.
   const reliefs = found.some(({ relief }) => relief > 0) ? [] : pairs(eligible, spares, votes);
   return [
     ...swaps,
     ...leads,
-    ...reliefs.filter(({ relief }) => relief > 0).map((each) => ({ ...each, kind: "copy" as const })),
+    ...reliefs.filter(({ relief }) => relief > 0).map((each) => ({ ...each, kind: "standby" as const })),
     ...pairs(standbys, spares, (present, next) =>
-      findImprovement("copy", present, next, copies, Infinity, policy),
+      findImprovement("standby", present, next, replicas, Infinity, policy),
     ),
   ];
 }
@@ -81,7 +81,7 @@ function pairs(
 }
 
 function findImprovement(
-  kind: "vote" | "copy",
+  kind: "vote" | "standby",
   present: Candidate,
   next: Candidate,
   counts: DomainCounts,
@@ -151,7 +151,7 @@ export function explainImprovement({ improvement, dueInMs }: DueImprovement): st
   const { kind, present, next, relief } = improvement;
   const scores = `score ${Math.round(next.score ?? 0)} vs ${Math.round(present.score ?? 0)}`;
   const reason = relief > 0 ? `too many voters are in ${present.domain}` : scores;
-  const role = { vote: " as a voter", copy: " as a standby", lead: " as the leader" }[kind];
+  const role = { vote: " as a voter", standby: " as a standby", lead: " as the leader" }[kind];
   return dueInMs > 0
     ? `${next.name} is due to replace ${present.name}${role} in ${describeTime(dueInMs)} (${reason})`
     : `${next.name} replaces ${present.name}${role} (${reason})`;

@@ -12,12 +12,12 @@ import { chooseStandbys, chooseVoters } from "./choose-members.ts";
 import { describeNames, explainStandbys, explainVoters, explainWaiting, verb } from "./explain.ts";
 import type { Plan, PlannerInput, PlannerMemory, PlanStep } from "./plan-types.ts";
 import {
+  buildRoster,
   type Candidate,
   hasHealthyMajority,
   isHealthy,
   type Roster,
   recordAbsences,
-  rosterOf,
 } from "./roster.ts";
 
 /**
@@ -44,7 +44,7 @@ export function plan(input: PlannerInput): Plan {
   const heldIneligible = holdOn(memory.heldSinceMs, ineligible, nowMs);
   const isUnfit = (memberId: string) =>
     heldMs(heldIneligible, ineligibility(memberId), nowMs) >= policy.shrinkMs;
-  const roster = rosterOf(input, absences, isUnfit);
+  const roster = buildRoster(input, absences, isUnfit);
 
   const voters = chooseVoters(roster, leader, policy);
   const { standbys, enough } = chooseStandbys(roster, policy);
@@ -126,7 +126,7 @@ function improve(roster: Roster, { kind, present, next }: Improvement, why: stri
   switch (kind) {
     case "lead":
       return { kind: "transfer-leadership", to: memberIdOf(next), why };
-    case "copy":
+    case "standby":
       return changeMembers(voters, [...standbys, next], why);
     case "vote":
       return changeMembers(replace(voters, present, next), replace(standbys, next, present), why);

@@ -31,7 +31,7 @@ export interface Roster {
 }
 
 /** Groups all nodes and members by role. `isUnfit` returns whether an ineligible member has been so for too long. */
-export function rosterOf(
+export function buildRoster(
   { nodes, configuration, leader, nowMs }: Omit<PlannerInput, "memory">,
   absences: Readonly<Record<string, AbsenceRecord>>,
   isUnfit: (memberId: string) => boolean,

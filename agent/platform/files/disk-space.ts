@@ -22,7 +22,7 @@ export function diskSpaceAt(path: string): DiskSpace {
   };
 }
 
-const PROBE_FILE = "room-probe";
+const PROBE_FILE = "space-probe";
 /** The space that one commit may need, which is slightly more than the pages of a large row. */
 const PROBE_BYTES = 256 * 1024;
 

@@ -48,7 +48,7 @@ export async function slowReplay(t: Test, cluster: TestCluster): Promise<void> {
   });
   t.strictSame([...new Set(untrue)], []);
   await victim.untilStatus("the cluster is healthy", ({ cluster, node }) => {
-    return cluster.failuresTolerated === 1 && node.troubles.length === 0;
+    return cluster.failuresTolerated === 1 && node.conditions.length === 0;
   });
   t.equal((await fetch(`${victim.url}/readyz`)).status, 200);
   t.notMatch(victim.lines.join("\n"), /cannot add members/, "it belongs to the cluster");

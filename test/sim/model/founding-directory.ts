@@ -8,21 +8,27 @@ type Kept = Pick<
   | "follows"
   | "promisedTo"
   | "session"
-  | "hasCompanions"
+  | "hasOtherMembers"
   | "memberId"
   | "isRejoining"
   | "mayBeBlank"
   | "joinCluster"
   | "leaveCluster"
-  | "noteCompanions"
+  | "noteOtherMembers"
   | "beginAnew"
   | "beganLog"
-  | "tookPlace"
-  | "becameWhole"
+  | "finishRejoin"
+  | "pruneQuarantine"
   | "promiseTo"
 >;
 
-const NEW = { clusterId: null, follows: null, promisedTo: null, hasCompanions: false, rejoin: null } as const;
+const NEW = {
+  clusterId: null,
+  follows: null,
+  promisedTo: null,
+  hasOtherMembers: false,
+  rejoin: null,
+} as const;
 
 /** A box's persistent state (`DataDirectory`), which outlives its processes. */
 export class FoundingDisk {
@@ -31,7 +37,7 @@ export class FoundingDisk {
     readonly clusterId: string | null;
     readonly follows: string | null;
     readonly promisedTo: string | null;
-    readonly hasCompanions: boolean;
+    readonly hasOtherMembers: boolean;
     readonly rejoin: "emptying" | "empty" | "begun" | null;
   } = NEW;
 
@@ -81,8 +87,8 @@ export class FoundingDirectory implements Kept {
     return this.#disk.record.promisedTo;
   }
 
-  get hasCompanions(): boolean {
-    return this.#disk.record.hasCompanions;
+  get hasOtherMembers(): boolean {
+    return this.#disk.record.hasOtherMembers;
   }
 
   get memberId(): string {
@@ -97,20 +103,20 @@ export class FoundingDirectory implements Kept {
     return this.clusterId === null || this.#disk.record.rejoin === "empty";
   }
 
-  async becameWhole(): Promise<void> {
+  async pruneQuarantine(): Promise<void> {
     // The model keeps no quarantined data.
   }
 
-  joinCluster(clusterId: string, hasCompanions: boolean): Promise<void> {
-    return this.#write({ clusterId, hasCompanions, follows: null });
+  joinCluster(clusterId: string, hasOtherMembers: boolean): Promise<void> {
+    return this.#write({ clusterId, hasOtherMembers, follows: null });
   }
 
   leaveCluster(): Promise<void> {
-    return this.#write({ clusterId: null, hasCompanions: false });
+    return this.#write({ clusterId: null, hasOtherMembers: false });
   }
 
-  async noteCompanions(hasCompanions: boolean): Promise<void> {
-    if (hasCompanions !== this.hasCompanions) await this.#write({ hasCompanions });
+  async noteOtherMembers(hasOtherMembers: boolean): Promise<void> {
+    if (hasOtherMembers !== this.hasOtherMembers) await this.#write({ hasOtherMembers });
   }
 
   promiseTo(founder: string): Promise<void> {
@@ -121,12 +127,12 @@ export class FoundingDirectory implements Kept {
     if (this.#disk.record.rejoin === "empty") await this.#write({ rejoin: "begun" });
   }
 
-  async tookPlace(): Promise<void> {
+  async finishRejoin(): Promise<void> {
     if (this.isRejoining) await this.#write({ rejoin: null });
   }
 
   async beginAnew(_random: Random, { leavesCluster = false, follows = null }: Renewal = {}): Promise<string> {
-    const left = leavesCluster && { clusterId: null, hasCompanions: false, follows };
+    const left = leavesCluster && { clusterId: null, hasOtherMembers: false, follows };
     await this.#write({ ...left, promisedTo: null, rejoin: "emptying" }, () => this.#disk.data.renew());
     this.#disk.data.clear();
     await this.#write({ rejoin: leavesCluster ? null : "empty" });

@@ -50,7 +50,7 @@ export class SimStorage implements DamagedData {
   }
 
   /** Always true, because the faults never damage what could be the last replica. */
-  readonly hasCompanions = true;
+  readonly hasOtherMembers = true;
 
   get memberId(): string {
     return this.#data.memberId;

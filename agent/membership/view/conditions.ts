@@ -8,7 +8,7 @@ import type { ReplicaFault } from "../../replica/snapshot-request.ts";
 import type { Damage } from "../data/open-storage.ts";
 
 /** The conditions that a node can report. Other nodes display each text after the node's name. */
-export const TROUBLES = {
+export const CONDITIONS = {
   "identity-shared": "shares its identity with another agent",
   damaged: "has corrupt data",
   rejoining: "is rejoining as a new member",
@@ -28,10 +28,10 @@ export const TROUBLES = {
   "backup-failed": "has no recent backup",
   "etcd-full": "has exceeded the etcd quota",
 } as const;
-export type TroubleCode = keyof typeof TROUBLES;
+export type ConditionCode = keyof typeof CONDITIONS;
 
-export interface Trouble {
-  readonly code: TroubleCode;
+export interface Condition {
+  readonly code: ConditionCode;
   /** A self-contained line that describes the problem and what to do about it. */
   readonly text: string;
 }
@@ -40,7 +40,7 @@ export interface Trouble {
  * With any other condition, a node may be unable to stand in for a failed one. For example, a node with a corrupt page votes and serves but
  * sends no snapshots, so one more failure could leave no intact replica.
  */
-const TOLERABLE: readonly TroubleCode[] = [
+const TOLERABLE: readonly ConditionCode[] = [
   "disk-low",
   "clock-off",
   "clocks-apart",
@@ -49,20 +49,20 @@ const TOLERABLE: readonly TroubleCode[] = [
   "etcd-full",
 ];
 
-export function mayStandIn(codes: readonly TroubleCode[]): boolean {
+export function mayStandIn(codes: readonly ConditionCode[]): boolean {
   return codes.every((code) => TOLERABLE.includes(code));
 }
 
 /** Returns the conditions that a node announces in its presence. */
-export function troubleCodesOf({ up, presence }: Peer): readonly TroubleCode[] {
-  const codes = presence?.extra?.["troubles"];
+export function announcedConditions({ up, presence }: Peer): readonly ConditionCode[] {
+  const codes = presence?.extra?.["conditions"];
   if (!up || !Array.isArray(codes)) return [];
-  return codes.filter((code: unknown) => typeof code === "string" && code in TROUBLES);
+  return codes.filter((code: unknown) => typeof code === "string" && code in CONDITIONS);
 }
 
 const UNTIL_SNAPSHOT = "It serves no data until it has downloaded a snapshot from another node.";
 
-const COPY_TROUBLES: Readonly<Record<ReplicaFault, Trouble>> = {
+const FAULT_CONDITIONS: Readonly<Record<ReplicaFault, Condition>> = {
   empty: { code: "incomplete", text: `This node's database is incomplete. ${UNTIL_SNAPSHOT}` },
   diverged: {
     code: "diverged",
@@ -79,7 +79,7 @@ const COPY_TROUBLES: Readonly<Record<ReplicaFault, Trouble>> = {
 const FREE_SPACE = "Free some space. Look for old data in quarantine/ in the data directory.";
 
 /** Returns this node's conditions, worst first. */
-export function troublesOf(state: {
+export function findConditions(state: {
   /** Another agent that uses this node's identity. */
   readonly duplicate: DuplicateIdentity | null;
   readonly damage: Damage | null;
@@ -88,39 +88,39 @@ export function troublesOf(state: {
   readonly replica: ReplicaStatus | null;
   readonly time?: ClockState | null;
   readonly exceededQuota?: ExceededQuota | null;
-}): readonly Trouble[] {
+}): readonly Condition[] {
   const { duplicate, damage, isRejoining, disk, replica, time } = state;
-  const troubles: Trouble[] = [];
+  const conditions: Condition[] = [];
   if (duplicate !== null) {
     const text = `Another agent has this node's identity key: ${describeDuplicate(duplicate)}. Stop the duplicate, and empty its data directory, including identity.key.`;
-    troubles.push({ code: "identity-shared", text });
+    conditions.push({ code: "identity-shared", text });
   }
   if (damage !== null) {
     const { error, waitsFor } = damage;
     const text = `${error.message} This node will rebuild its data once enough other nodes confirm that they have a replica (${waitsFor}). You can also restore the files and restart.`;
-    troubles.push({ code: "damaged", text });
+    conditions.push({ code: "damaged", text });
   } else if (isRejoining) {
-    troubles.push({
+    conditions.push({
       code: "rejoining",
       text: "This node's log may have been corrupt, so it is rejoining and downloading the data again.",
     });
   }
   // A damaged member only remains to hand over leadership, and its damage is already reported.
-  if (replica !== null && damage === null) troubles.push(...replicaTroublesOf(replica));
+  if (replica !== null && damage === null) conditions.push(...replicaConditions(replica));
   if (disk.state === "low") {
     const text = `Low disk space (${describeFreeSpace(disk)}): this node rejects writes and gives up leadership. ${FREE_SPACE}`;
-    troubles.push({ code: "disk-low", text });
+    conditions.push({ code: "disk-low", text });
   } else if (disk.state === "critical") {
     const text = `Disk full (${describeFreeSpace(disk)}): writes are blocked on this node. ${FREE_SPACE}`;
-    troubles.push({ code: "disk-critical", text });
+    conditions.push({ code: "disk-critical", text });
   }
-  if (time) troubles.push(...timeTroublesOf(time));
+  if (time) conditions.push(...clockConditions(time));
   if (state.exceededQuota) {
     const { bytes, quotaBytes } = state.exceededQuota;
     const text = `etcd quota exceeded (${describeSpace(bytes)} of ${describeSpace(quotaBytes)}): new data is rejected. Delete keys and compact, or raise etcd-quota on all nodes.`;
-    troubles.push({ code: "etcd-full", text });
+    conditions.push({ code: "etcd-full", text });
   }
-  return troubles;
+  return conditions;
 }
 
 export interface ExceededQuota {
@@ -138,62 +138,62 @@ export interface ClockState {
   readonly steppedBackMs: number;
 }
 
-function timeTroublesOf({ offMs, apartMs, steppedBackMs }: ClockState): readonly Trouble[] {
-  const troubles: Trouble[] = [];
+function clockConditions({ offMs, apartMs, steppedBackMs }: ClockState): readonly Condition[] {
+  const conditions: Condition[] = [];
   if (offMs !== 0) {
     const off = `${describeTime(Math.abs(offMs))} ${offMs > 0 ? "ahead of" : "behind"}`;
     const text = `This node's clock is ${off} most other nodes, so this node avoids becoming the leader. Check time synchronization with \`timedatectl\`.`;
-    troubles.push({ code: "clock-off", text });
+    conditions.push({ code: "clock-off", text });
   }
   if (apartMs !== 0) {
     const text = `The nodes' clocks are ${describeTime(apartMs)} apart, and it is unclear which is right. Check time synchronization on every box with \`timedatectl\`.`;
-    troubles.push({ code: "clocks-apart", text });
+    conditions.push({ code: "clocks-apart", text });
   }
   if (steppedBackMs > 0) {
     const text = `Recently written timestamps are ${describeTime(steppedBackMs)} ahead of this node's clock. Check the affected rows and every node's clock.`;
-    troubles.push({ code: "time-back", text });
+    conditions.push({ code: "time-back", text });
   }
-  return troubles;
+  return conditions;
 }
 
 /** Longer than the log needs to free up space by itself. */
 const LOG_FULL_MS = 10_000;
 
-function replicaTroublesOf(replica: ReplicaStatus): readonly Trouble[] {
+function replicaConditions(replica: ReplicaStatus): readonly Condition[] {
   const { replicaFault, replicaDamage, snapshotLackBytes, snapshot, entryWait, appliedIndex, stalledMs } =
     replica;
-  const troubles: Trouble[] = [];
-  if (replicaFault !== null) troubles.push(COPY_TROUBLES[replicaFault]);
+  const conditions: Condition[] = [];
+  if (replicaFault !== null) conditions.push(FAULT_CONDITIONS[replicaFault]);
   else if (snapshot !== null)
-    troubles.push({
+    conditions.push({
       code: "behind",
       text: "This node fell too far behind, and is downloading a snapshot.",
     });
   else if (isBehind(replica))
-    troubles.push({
+    conditions.push({
       code: "behind",
       text: `This node is catching up: its database is at log entry ${appliedIndex}.`,
     });
   if (replicaFault === null && replicaDamage !== null) {
     const text = `Corrupt page on this node (${replicaDamage}). The node keeps serving until another one can send a snapshot. Bring back the missing nodes, and check this disk.`;
-    troubles.push({ code: "page-damaged", text });
+    conditions.push({ code: "page-damaged", text });
   }
   if (snapshotLackBytes > 0) {
     const text = `This node needs ${describeShortfall(snapshotLackBytes)} to download a snapshot. ${FREE_SPACE}`;
-    troubles.push({ code: "no-snapshot-space", text });
+    conditions.push({ code: "no-snapshot-space", text });
   }
   if (isHung(replica)) {
     const text = `This node's database has been stuck at log entry ${appliedIndex} for ${Math.round(stalledMs / 1000)} s.`;
-    troubles.push({ code: "stuck", text });
+    conditions.push({ code: "stuck", text });
   } else if (isStuck(replica)) {
     const text = `This node has been applying one large write for ${Math.round(stalledMs / 1000)} s.`;
-    troubles.push({ code: "behind", text });
+    conditions.push({ code: "behind", text });
   }
   if (entryWait !== null && entryWait.ms > LOG_FULL_MS) {
     const text = `This node has been unable to append to its log for ${Math.round(entryWait.ms / 1000)} s. ${entryWait.reason}`;
-    troubles.push({ code: "log-full", text });
+    conditions.push({ code: "log-full", text });
   }
-  return troubles;
+  return conditions;
 }
 
 function describeDuplicate({ name, address }: DuplicateIdentity): string {
