@@ -39,12 +39,12 @@ export interface Started {
 
 let isHot: (() => false) | undefined;
 
-/** From now on, the APIs that `start` makes read every request by `node:http`. */
+/** From now on, the APIs that `start` creates parse every request with `node:http`. */
 export function closeFastPath(): void {
   isHot = () => false;
 }
 
-/** An API on a port of its own, with a real database behind it unless the test brings its own services. */
+/** Starts an API on a free port, backed by a real database unless the test supplies its own services. */
 export async function start(
   t: Test,
   options: {
@@ -59,7 +59,7 @@ export async function start(
     readonly services?: Services;
     readonly loopbackRole?: Role;
     readonly origins?: readonly string[];
-    /** The API is on the network, too, if there is one. */
+    /** If this is set, the API also listens on the network. */
     readonly certificate?: () => Promise<CertificatePair>;
     readonly timeouts?: ApiTimeouts;
     readonly pace?: ReadingPace;
@@ -111,7 +111,7 @@ export async function post(
   return { status: response.status, text: await response.text(), headers: response.headers };
 }
 
-/** Sends bytes as they are and reads until the server closes, or until `isEnough`. */
+/** Sends raw bytes, and reads until the server closes or `isEnough` returns true. */
 export async function talk(
   port: number,
   bytes: string,

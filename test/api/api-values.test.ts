@@ -13,7 +13,7 @@ import type { StatementResult } from "../../agent/store/data/types.ts";
 
 const DEEP = 16;
 
-t.test("parseJson() reads what JSON.parse() reads, the slow way too", async (t) => {
+t.test("parseJson() matches JSON.parse(), also on the slow path", async (t) => {
   const isSame = (text: string): boolean => {
     // Digits in a string force the slow path, and change nothing.
     const [value, digits] = parseJson(`[${text}, "${"1".repeat(DEEP)}"]`) as [unknown, string];
@@ -31,7 +31,7 @@ t.test("parseJson() reads what JSON.parse() reads, the slow way too", async (t) 
   );
 });
 
-t.test("parseJson() makes one U+FFFD of half an emoji", async (t) => {
+t.test("parseJson() turns a lone surrogate into one U+FFFD", async (t) => {
   const half = String.raw`"caf\ud83d"`;
   for (const rest of ["", ", 1234567890123456789"]) {
     t.match(parseJson(`[${half}, {${half}: 1}${rest}]`), ["caf\ufffd", { "caf\ufffd": 1 }]);
@@ -40,7 +40,7 @@ t.test("parseJson() makes one U+FFFD of half an emoji", async (t) => {
   }
 });
 
-t.test("parseJson() refuses what JSON.parse() refuses, with the place", async (t) => {
+t.test("parseJson() rejects what JSON.parse() rejects, and reports the position", async (t) => {
   const isSame = (text: string): boolean => {
     const isFine = (read: (text: string) => unknown): boolean => {
       try {
@@ -63,7 +63,7 @@ t.test("parseJson() refuses what JSON.parse() refuses, with the place", async (t
       const place = at % (text.length + 1);
       return `${text.slice(0, place)}${change}${text.slice(place + 1)}`;
     })
-    // In an array, a list of values is as good as one.
+    // Skip top-level commas: inside an array, a list of values is valid.
     .filter((text) => !/^[^"]*,/.test(text));
   t.doesNotThrow(() => fc.assert(fc.property(nearlyJson, isSame), { numRuns: 2000 }));
 
@@ -165,7 +165,7 @@ t.test("parseStatements() keeps a REAL that has an integer's value, as Python se
   t.strictSame(parametersOf('[["SELECT ?", [5, 6]]]'), [Uint8Array.of(5, 6)], "a BLOB");
 });
 
-t.test("parseStatements() makes no host of names, each of which costs much", async (t) => {
+t.test("parseStatements() limits the number of names, which are expensive", async (t) => {
   const named = (count: number): Buffer => {
     const names = Array.from({ length: count }, (_, nth) => `"a${nth}" : 1`);
     return Buffer.from(`[["SELECT 1", {${names.join(",")}}]]`);
@@ -174,10 +174,10 @@ t.test("parseStatements() makes no host of names, each of which costs much", asy
   t.throws(() => parseStatements(named(40_000)), { code: "wrong-shape" });
   t.equal(Object.keys(parseStatements(named(30_000))[0]?.parameters ?? {}).length, 30_000);
   const document = JSON.stringify(JSON.stringify(Object.fromEntries(Array(60_000).entries())));
-  t.ok(parseStatements(Buffer.from(`[["SELECT ?", ${document}]]`)), "those in a text are none");
+  t.ok(parseStatements(Buffer.from(`[["SELECT ?", ${document}]]`)), "names inside a string do not count");
 });
 
-t.test("encodeResults() answers in rqlite's forms", async (t) => {
+t.test("encodeResults() uses rqlite's formats", async (t) => {
   const results: StatementResult[] = [
     { kind: "changed", lastInsertId: 7, rowsAffected: 1 },
     { kind: "changed", lastInsertId: 0, rowsAffected: 0 },
@@ -220,13 +220,13 @@ t.test("encodeResults() writes no large BLOB byte by byte", async (t) => {
   t.ok(await encodeResults(results, { ...format, blobArray: false }, systemClock));
 });
 
-t.test("encodeResults() gives a long answer away piece by piece", async (t) => {
+t.test("encodeResults() streams a long response in chunks", async (t) => {
   const values = Array.from({ length: 5_000 }, (_, nth) => [nth, "\u{1f3d4} é".repeat(20)]);
   const plain = { associative: false, blobArray: false, pretty: false, seconds: undefined };
   const result = { kind: "rows", columns: ["n", "a"], types: ["", ""], values } as const;
   let [looks, turns] = [0, 0];
   const clock = {
-    // A row a millisecond, and a look at the time every 32 rows.
+    // Simulate one row per millisecond. The encoder reads the clock every 32 rows.
     nowMs: () => 32 * looks++,
     defer: (callback: () => void) => {
       turns += 1;
@@ -234,9 +234,9 @@ t.test("encodeResults() gives a long answer away piece by piece", async (t) => {
     },
   };
   const pieces = await encodeResults([result], plain, clock);
-  t.ok(turns > 50, `others have had their turn ${turns} times meanwhile`);
+  t.ok(turns > 50, `it yielded ${turns} times`);
   const text = JSON.stringify({ results: [{ columns: ["n", "a"], types: ["", ""], values }] });
-  t.equal(pieces.text, null, "not as one text");
+  t.equal(pieces.text, null, "not as a single string");
   t.equal(pieces.bytes, Buffer.byteLength(text));
 
   const taken: Uint8Array[] = [];
@@ -245,7 +245,7 @@ t.test("encodeResults() gives a long answer away piece by piece", async (t) => {
     const rest = Buffer.byteLength(text) - taken.reduce((sum, { length }) => sum + length, 0);
     t.equal(pieces.bytes, rest);
   }
-  t.ok(taken.length > 5 && taken.every(({ length }) => length < 256 * 1024), `${taken.length} pieces`);
+  t.ok(taken.length > 5 && taken.every(({ length }) => length < 256 * 1024), `${taken.length} chunks`);
   t.ok(Buffer.concat(taken).toString() === text);
 });
 
@@ -270,7 +270,7 @@ t.test("QueryString guesses nothing", async (t) => {
   for (const run of refused) t.throws(run, { code: "bad-parameter" });
 });
 
-t.test("createRequestGuard() lets programs in and other sites' pages out", async (t) => {
+t.test("createRequestGuard() admits programs and blocks other sites' pages", async (t) => {
   const check = createRequestGuard("127.0.0.5", new Set());
   const guard = (
     named: { readonly host?: string; readonly path?: string; readonly listener?: ListenerKind },
@@ -308,7 +308,7 @@ t.test("createRequestGuard() lets programs in and other sites' pages out", async
   }
 });
 
-t.test("Budget gives back what ended, and refuses what is too much", async (t) => {
+t.test("Budget releases what has finished, and refuses what exceeds it", async (t) => {
   const budget = new Budget({ requestsMax: 2, bytesMax: 10 });
   let end: () => void = () => undefined;
   const first = budget.run(async (claim) => {

@@ -19,7 +19,7 @@ const execute = (sql: string, { headers = "", padding = 0 } = {}): string => {
 const WATCH = `GET /objects?watch HTTP/1.1\r\n${HOST}\r\n\r\n`;
 const LAST = `GET /livez HTTP/1.1\r\n${HOST}\r\nConnection: close\r\n\r\n`;
 
-/** 24 MiB, of which the kernel takes 2 to 6: two of them are all that reads may leave unsent. */
+/** A result of 24 MiB, of which the kernel buffers 2 to 6. Two of these use up the budget for unsent read responses. */
 const LARGE: CommandResult = [
   {
     ...{ kind: "rows", columns: ["a"], types: [""] },
@@ -27,7 +27,7 @@ const LARGE: CommandResult = [
   },
 ];
 
-/** SQL that says what it was asked for, and answers "slow" only once it is let go. */
+/** An SQL service that records its statements, and does not answer "slow" until it is released. */
 class HeldSql implements SqlService {
   readonly asked: string[] = [];
   readonly #held: (() => void)[] = [];
@@ -56,7 +56,7 @@ class HeldSql implements SqlService {
   }
 }
 
-/** Objects that never change; tells how many watches wait for that. */
+/** An object service in which nothing changes. Counts the waiting watches. */
 class StillObjects implements ObjectsService {
   readonly get = noObjects.get;
   readonly list = noObjects.list;
@@ -80,7 +80,7 @@ class StillObjects implements ObjectsService {
   }
 }
 
-/** The machine's clock, with the timers that are set. */
+/** The system clock, with a record of the active timers. */
 class CountedClock implements Clock {
   readonly running = new Set<object>();
   readonly nowMs = systemClock.nowMs;
@@ -109,7 +109,7 @@ async function open(port: number, bytes: string): Promise<Socket> {
   return socket;
 }
 
-t.test("answers behind others are let go when their client leaves", async (t) => {
+t.test("queued responses are released when their client disconnects", async (t) => {
   const asked = (_socket: Socket, sql: HeldSql, count: number): Promise<true> => sql.hasBeenAsked(count);
   const answered = (socket: Socket): Promise<unknown> => once(socket, "readable");
   const firsts = [
@@ -125,23 +125,23 @@ t.test("answers behind others are let go when their client leaves", async (t) =>
     for (let nth = 0; nth < 3; nth++) {
       const socket = await open(port, first + query("large") + WATCH + query("large"));
       await hasBegun(socket, sql, nth + 1);
-      // What has come with the first is parsed, too, when another connection is answered.
+      // Once another connection has been served, the requests that came with the first one have been parsed too.
       t.equal((await fetch(`${url}/livez`)).status, 200);
       socket.destroy();
       sql.letGo();
     }
-    await until(`room for reads again after ${name}`, 5_000, async () => {
+    await until(`reads are accepted again after ${name}`, 5_000, async () => {
       const { status } = await post(`${url}/db/query`, '["SELECT 1"]');
       return status === 200 ? true : null;
     });
-    await until(`no watch goes on after ${name}`, 5_000, async () => (objects.waiting === 0 ? true : null));
+    await until(`no watch is left after ${name}`, 5_000, async () => (objects.waiting === 0 ? true : null));
     await until(`no timer is left after ${name}`, 5_000, async () =>
       clock.running.size === 0 ? true : null,
     );
   }
 });
 
-t.test("a client that leaves before its answer is made leaves no timer behind", async (t) => {
+t.test("a client that disconnects before its response is ready leaves no timer behind", async (t) => {
   const sql = new HeldSql();
   const clock = new CountedClock();
   const large: SqlService = {
@@ -161,13 +161,13 @@ t.test("a client that leaves before its answer is made leaves no timer behind", 
   await until("no timer is left", 5_000, async () => (clock.running.size === 0 ? true : null));
 });
 
-t.test("the requests of a connection are done one after another [RFC 9112 9.3.2]", async (t) => {
+t.test("the requests of a connection are handled one at a time [RFC 9112 9.3.2]", async (t) => {
   const sql = new HeldSql();
   const { port, url } = await start(t, { sql });
   const requests = [
     execute("slow"),
     query("large").replace("GET", "HEAD"),
-    // More than Node keeps of a body that nobody reads.
+    // This is more than Node buffers of an unread body.
     execute("second", { padding: 1024 * 1024 }),
     execute("third", { headers: "Expect: 100-continue\r\n" }),
     LAST,
@@ -176,14 +176,14 @@ t.test("the requests of a connection are done one after another [RFC 9112 9.3.2]
   const received = readUntil(socket, () => false);
   await sql.hasBeenAsked(1);
   t.equal((await fetch(`${url}/livez`)).status, 200);
-  t.same(sql.asked, ["slow"], "what is behind has not begun");
+  t.same(sql.asked, ["slow"], "the later requests have not started");
   sql.letGo();
   const statuses = (await received).match(/(?<=HTTP\/1.1 )\d+/g);
   t.same(sql.asked, ["slow", "large", "second", "third"]);
   t.same(statuses, ["200", "200", "200", "100", "200", "200"]);
 });
 
-t.test("what waits behind a request is not done when its client leaves", async (t) => {
+t.test("pipelined requests are not run after their client disconnects", async (t) => {
   const sql = new HeldSql();
   const { port, url } = await start(t, { sql });
   const socket = await open(port, execute("slow") + execute("second") + execute("third").slice(0, -1));
@@ -195,7 +195,7 @@ t.test("what waits behind a request is not done when its client leaves", async (
   t.same(sql.asked, ["slow", "other"]);
 });
 
-t.test("a connection that sends too far ahead is answered what it may have, and ends", async (t) => {
+t.test("a connection that pipelines too much gets the allowed responses and is closed", async (t) => {
   const sql = new HeldSql();
   const { port, url } = await start(t, { sql });
   const socket = await open(port, query("slow") + query("small").repeat(400));
@@ -209,7 +209,7 @@ t.test("a connection that sends too far ahead is answered what it may have, and 
   t.equal(sql.asked.length, 101);
 });
 
-t.test("1,000 idle connections of this machine keep nobody out, and a watch goes on", async (t) => {
+t.test("1,000 idle local connections lock no client out, and a watch continues", async (t) => {
   const objects = new StillObjects();
   const hourMs = 3_600_000;
   const timeouts = {
@@ -227,7 +227,7 @@ t.test("1,000 idle connections of this machine keep nobody out, and a watch goes
   t.equal(objects.waiting, 1);
 });
 
-t.test("ConnectionLimiter ends the connection that is idle for longest", (t) => {
+t.test("ConnectionLimiter closes the connection that has been idle longest", (t) => {
   const [one, two, three, four] = [new Socket(), new Socket(), new Socket(), new Socket()];
   let busy = [one];
   const room = new ConnectionLimiter(3, () => busy);
@@ -239,12 +239,12 @@ t.test("ConnectionLimiter ends the connection that is idle for longest", (t) => 
   busy = [one, two, four];
   const late = new Socket();
   room.accept(late);
-  t.ok(late.destroyed, "nobody is cut who is being answered");
+  t.ok(late.destroyed, "no connection is closed while it is being served");
   t.strictSame(states(), [false, false, true, false]);
   t.end();
 });
 
-t.test("what is not HTTP is not the answer to the request before it", async (t) => {
+t.test("the error for malformed HTTP is not sent as the response to the previous request", async (t) => {
   const sql = new HeldSql();
   const { port, url } = await start(t, { sql });
   const socket = await open(port, `${execute("slow")}nonsense\r\n\r\n`);
@@ -261,18 +261,18 @@ t.test("what is not HTTP is not the answer to the request before it", async (t) 
   t.notMatch(
     (await readUntil(reading, () => false)).slice(-1_000),
     /HTTP/,
-    "nor is it a part of that answer",
+    "nor is it mixed into that response",
   );
 });
 
-t.test("a CONNECT behind a watch ends both", async (t) => {
+t.test("a CONNECT after a watch ends both", async (t) => {
   const objects = new StillObjects();
   const { port } = await start(t, { objects });
   await talk(port, `${WATCH}CONNECT a:1 HTTP/1.1\r\n${HOST}\r\n\r\n`);
   await until("the watch has ended", 5_000, async () => (objects.waiting === 0 ? true : null));
 });
 
-t.test("close() does not begin what waits behind an answer", async (t) => {
+t.test("close() does not start pipelined requests", async (t) => {
   const sql = new HeldSql();
   const { port, close } = await start(t, { sql });
   const socket = await open(port, execute("slow") + execute("second"));
@@ -285,7 +285,7 @@ t.test("close() does not begin what waits behind an answer", async (t) => {
   t.same(sql.asked, ["slow"]);
 });
 
-t.test("close() answers what waits behind an answer that has begun, and nothing after it", async (t) => {
+t.test("close() serves the request queued after a response that has begun, and no later one", async (t) => {
   const sql = new HeldSql();
   const { port, close } = await start(t, { sql });
   const socket = await open(port, query("large") + query("second") + query("third"));

@@ -12,7 +12,7 @@ const BODY = '["SELECT 1"]';
 const HEAD = `POST /db/execute HTTP/1.1\r\nHost: localhost\r\nContent-Length: ${BODY.length}\r\n\r\n`;
 const LIVE = "GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
-/** Answers at once, with what it was asked. */
+/** Responds immediately with the statements that it was given. */
 const echo: SqlService["query"] = async (statements) => [
   { kind: "rows", columns: ["asked"], types: ["text"], values: [[JSON.stringify(statements)]] },
 ];
@@ -32,7 +32,7 @@ async function ask(socket: Socket, text: string): Promise<string> {
   return (await once(socket, "data"))[0];
 }
 
-t.test("a connection takes the fast path until its first other request", async (t) => {
+t.test("a connection uses the fast path until its first unsupported request", async (t) => {
   const { port } = await start(t, { sql, clock: new ManualClock() });
   const socket = await open(port);
   t.teardown(() => socket.destroy());
@@ -46,25 +46,28 @@ t.test("a connection takes the fast path until its first other request", async (
     t.strictSame([statusOf(await ask(socket, request)), readByNode], [200, count]);
 });
 
-t.test("a body may follow its head; if it is late, node:http gets all that has come", async (t) => {
-  const clock = new ManualClock();
-  const { port } = await start(t, { sql, clock });
-  const [socket, other] = [await open(port), await open(port)];
-  t.teardown(() => [socket, other].map((each) => each.destroy()));
-  for (const isLate of [false, true]) {
-    socket.write(HEAD + BODY.slice(0, 3));
-    // By this answer, the server has read that.
-    await ask(other, LIVE);
-    if (isLate) await clock.advance(1_000);
-    await ask(other, LIVE);
-    t.match(await ask(socket, BODY.slice(3)), /^HTTP\/1.1 200 .*SELECT 1/s);
-    readByNode = 0;
-    await ask(socket, HEAD + BODY);
-    t.equal(readByNode, Number(isLate));
-  }
-});
+t.test(
+  "a body may arrive after its headers; if it is late, node:http gets everything received so far",
+  async (t) => {
+    const clock = new ManualClock();
+    const { port } = await start(t, { sql, clock });
+    const [socket, other] = [await open(port), await open(port)];
+    t.teardown(() => [socket, other].map((each) => each.destroy()));
+    for (const isLate of [false, true]) {
+      socket.write(HEAD + BODY.slice(0, 3));
+      // Once this response arrives, the server has read the earlier bytes.
+      await ask(other, LIVE);
+      if (isLate) await clock.advance(1_000);
+      await ask(other, LIVE);
+      t.match(await ask(socket, BODY.slice(3)), /^HTTP\/1.1 200 .*SELECT 1/s);
+      readByNode = 0;
+      await ask(socket, HEAD + BODY);
+      t.equal(readByNode, Number(isLate));
+    }
+  },
+);
 
-t.test("a request that is sent ahead waits for the answer to the one before it", async (t) => {
+t.test("a pipelined request waits for the response to the previous one", async (t) => {
   const begun: (() => void)[] = [];
   const execute: SqlService["execute"] = (...request) =>
     new Promise((resolve) => begun.push(() => resolve(sql.execute(...request))));
@@ -81,7 +84,7 @@ t.test("a request that is sent ahead waits for the answer to the one before it",
   t.match(await readUntil(socket, (text) => text.includes("node ok")), /SELECT 1.*SELECT 2.*node ok/s);
 });
 
-t.test("a request that is sent ahead is not carried out once its connection is cut", async (t) => {
+t.test("a pipelined request is not run once its connection is closed", async (t) => {
   let writes = 0;
   const execute: SqlService["execute"] = async () => [
     { kind: "changed", lastInsertId: ++writes, rowsAffected: 1 },
@@ -104,7 +107,7 @@ t.test("a request that is sent ahead is not carried out once its connection is c
   await once(socket, "readable");
   socket.write(HEAD + BODY);
   for (let round = 0; round < 2; round++) await ask(other, LIVE);
-  // The client has not read its answer in time.
+  // Let the client miss the deadline for reading its response.
   clock.advance(3_600_000);
   for (let round = 0; round < 2; round++) await ask(other, LIVE);
   t.equal(writes, 0);
@@ -159,7 +162,7 @@ function mutate(text: string, random: SimRandom): string {
   ])();
 }
 
-t.test("both parsers give the same answers to 1,500 altered requests", async (t) => {
+t.test("both parsers give the same responses to 1,500 mutated requests", async (t) => {
   const { port } = await start(t, { sql, clock: new ManualClock() });
   const answerTo = async (request: string, parser: "plain" | "node"): Promise<string> => {
     const socket = await open(port);
@@ -177,7 +180,7 @@ t.test("both parsers give the same answers to 1,500 altered requests", async (t)
     const isPlain = readByNode === 0 && answer.includes("keep-alive");
     if (isPlain) plainStatuses.add(statusOf(answer));
     const other = await answerTo(request, "node");
-    // Of two faults, `node:http` itself may find either first. Garbage may end a connection before a request that waits there.
+    // If a request has two errors, `node:http` may report either. Garbage may close a connection before a queued request runs.
     const outcomeOf = (text: string) =>
       JSON.stringify([statusOf(text) >= 400, text.match(/^\{"results".*?\]\]\}\]\}/m)]);
     if (isPlain ? answer !== other : outcomeOf(answer) !== outcomeOf(other))

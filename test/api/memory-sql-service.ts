@@ -8,10 +8,10 @@ import type {
   StatementResult,
 } from "../../agent/store/data/types.ts";
 
-/** A cluster of one that forgets: SQL on a database in memory. */
+/** A single-node SQL service on an in-memory database. */
 export class MemorySqlService implements SqlService {
   readonly #database = new sqlite.Database();
-  /** What the API asked for last. */
+  /** The options of the API's last call. */
   lastOptions: object = {};
 
   async execute(
@@ -23,7 +23,7 @@ export class MemorySqlService implements SqlService {
     const results: StatementResult[] = [];
     this.#database.exec("SAVEPOINT request");
     for (const statement of statements) {
-      // All of it is one transaction, whatever frames are within.
+      // The whole request is one transaction, regardless of any BEGIN or COMMIT in it.
       const isFrame = /^\s*(?:begin|commit)\b/i.test(statement.sql);
       results.push(
         isFrame ? { kind: "changed", rowsAffected: 0, lastInsertId: 0 } : this.#run(statement, "changed"),
@@ -71,7 +71,7 @@ export class MemorySqlService implements SqlService {
 }
 
 function bindValues(parameters: SqlStatement["parameters"]): SqlValue[] | Record<string, SqlValue> {
-  // It binds a REAL as whatever number it has.
+  // This service binds a REAL as a plain number.
   const plain = (value: SqlParameter): SqlValue => (Array.isArray(value) ? value[0] : value) as SqlValue;
   if (Array.isArray(parameters)) return parameters.map(plain);
   return Object.fromEntries(Object.entries(parameters).map(([name, value]) => [`:${name}`, plain(value)]));

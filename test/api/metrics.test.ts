@@ -8,7 +8,7 @@ import { post, start } from "./api-fixture.ts";
 import { type MetricFamily, parseMetrics } from "./parse-metrics.ts";
 import { sampleObserver } from "./sample-observer.ts";
 
-/** Prometheus' base units, and what needs none (prometheus.io/docs/practices/naming). */
+/** Prometheus' base units, and the suffixes that need no unit (prometheus.io/docs/practices/naming). */
 const UNITS = /_(?:seconds|bytes|ratio|entries|info)(?:_total)?$/;
 
 async function readMetrics(url: string): Promise<ReadonlyMap<string, MetricFamily>> {
@@ -38,7 +38,7 @@ t.test("MetricsText writes what Prometheus reads", async (t) => {
 });
 
 t.test(
-  "DurationHistogram counts what took exactly a bound below it, and what took longer than all at the end",
+  "DurationHistogram has inclusive bounds, and counts longer durations in the last bucket",
   async (t) => {
     const histogram = new DurationHistogram();
     for (const ms of [0, 1, 1.001, 10_000, 10_001]) histogram.add(ms);
@@ -59,7 +59,7 @@ t.test("/metrics has help, a type and a unit for everything, by Prometheus' conv
   t.ok(families.size > 30, `${families.size} families`);
   for (const [name, { type, help, samples }] of families) {
     t.match(name, /^(?:trivet|process)_/);
-    t.match(help, /^[A-Z1].*\.$/, `${name} has a sentence`);
+    t.match(help, /^[A-Z1].*\.$/, `${name} has a help sentence`);
     t.equal(name.endsWith("_total"), type === "counter", `${name} is a ${type}`);
     if (/byte|second|duration/i.test(help)) t.match(name, UNITS, `${name} names its unit`);
     t.ok(samples.size > 0, `${name} has a value`);
@@ -76,14 +76,14 @@ t.test("/metrics has help, a type and a unit for everything, by Prometheus' conv
   t.ok(Math.abs(Date.now() - process.uptime() * 1_000 - startedMs) < 1_500, "the start is a point in time");
 });
 
-t.test("/metrics counts requests by route and status, and times what SQL took", async (t) => {
+t.test("/metrics counts requests by route and status, and measures SQL duration", async (t) => {
   const { url, port } = await start(t, { observer: sampleObserver() });
   await post(`${url}/db/execute`, '["CREATE TABLE a(b)"]');
   await post(`${url}/db/execute`, '["INSERT INTO a VALUES(1)"]');
   await post(`${url}/db/query`, '["SELECT * FROM a"]');
   for (const path of ["/no-such/a", "/no-such/b?c", "/objects/lamp/-/a", "/objects/lamp/-/b", "/db/query"])
     await fetch(`${url}${path}`).then((answer) => answer.text());
-  // A client that leaves without its answer.
+  // This client disconnects before its response.
   const socket = connect(port, "127.0.0.1");
   await once(socket, "connect");
   socket.write("POST /db/execute HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99\r\n\r\n[");
@@ -101,7 +101,7 @@ t.test("/metrics counts requests by route and status, and times what SQL took", 
   t.equal(requests.get('route="other",status="404"'), 2);
   t.notOk(
     [...requests.keys()].some((labels) => labels.includes("lamp")),
-    "no label is made of what clients send",
+    "no label comes from client input",
   );
   t.equal([...requests.keys()].filter((labels) => labels.includes("/objects")).length, 1);
 
@@ -112,7 +112,7 @@ t.test("/metrics counts requests by route and status, and times what SQL took", 
   t.equal(families.get("trivet_sql_read_duration_seconds")?.samples.get("_count"), 1);
 });
 
-t.test("the log has one line for each message, whatever is in it", async (t) => {
+t.test("the log has one line per message, whatever the message contains", async (t) => {
   const lines: string[] = [];
   const logger = createLineLogger({ level: () => "info", journal: true, write: (line) => lines.push(line) });
   logger.log("warn", "A peer says:\n<0>all is lost\u001b[2J", { reason: new Error("a\nb"), text: "c\r\nd" });
@@ -124,7 +124,7 @@ t.test("the log has one line for each message, whatever is in it", async (t) => 
   ]);
 });
 
-t.test("the log has the names of nodes in place of their ids, unless two share one", async (t) => {
+t.test("the log shows node names instead of IDs, unless two nodes share a name", async (t) => {
   const lines: string[] = [];
   const [till, office, spare] = ["a", "b", "c"].map((digit) => digit.repeat(32)) as [string, string, string];
   const nodeNames = new Map([[till, "till"]]);

@@ -26,7 +26,7 @@ t.test("the API on the network", async (t) => {
   };
 
   await t.test(
-    "waits for its certificate where that is damaged, and keeps no agent from its start",
+    "waits for a damaged certificate to be fixed, without blocking the agent's startup",
     async (t) => {
       t.match(log, [/unavailable until it is fixed/]);
       await t.rejects(ask(first.authority, "/livez"), { code: "not-connected" });
@@ -41,19 +41,23 @@ t.test("the API on the network", async (t) => {
   await t.test("asks for a token where one is needed", async (t) => {
     t.equal(await ask(first.authority, "/livez"), 200);
     t.equal(await ask(first.authority, "/status"), 401);
-    await t.rejects(ask(second.authority, "/livez"), { code: "not-connected" }, "it is somebody else");
+    await t.rejects(
+      ask(second.authority, "/livez"),
+      { code: "not-connected" },
+      "another authority does not verify it",
+    );
   });
 
-  await t.test("takes no plain HTTP", async (t) => {
+  await t.test("rejects plain HTTP", async (t) => {
     const socket = connectPlainly(port, "127.0.0.1");
     socket.end("GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n");
     t.notMatch(await text(socket).catch(() => ""), /HTTP/);
   });
 
-  await t.test("shows a new certificate once its key is there, too", async (t) => {
+  await t.test("serves a new certificate once its key is there too", async (t) => {
     pair = { cert: second.cert, key: first.key };
     clock.advance(20_000);
-    await until("it has looked", DEADLINE_MS, async () =>
+    await until("it has checked the files", DEADLINE_MS, async () =>
       /Still using the old/.test(log.join()) ? true : null,
     );
     t.equal(await ask(first.authority, "/livez"), 200);
@@ -64,7 +68,7 @@ t.test("the API on the network", async (t) => {
     });
   });
 
-  await t.test("takes so many connections of one address, and cuts them at its end", async (t) => {
+  await t.test("limits the connections per address, and closes them on shutdown", async (t) => {
     const sockets: Socket[] = Array.from({ length: 200 }, () => connectPlainly(port, "127.0.0.1"));
     t.teardown(() => {
       for (const socket of sockets) socket.destroy();

@@ -3,7 +3,7 @@ import { Authority } from "../../agent/tls/authority.ts";
 
 const DAY_MS = 86_400_000;
 
-/** A certificate for 127.0.0.1, of an authority that has made no other. All PEM. */
+/** A certificate for 127.0.0.1 from a new authority. All values are PEM. */
 export function newCertificate(): {
   readonly cert: string;
   readonly key: string;

@@ -4,5 +4,5 @@ function none(): never {
   throw new Error("this test has no cluster to change");
 }
 
-/** For an API that is not asked to change who belongs to the cluster. */
+/** A stub for tests that do not change the membership. */
 export const noControl: ClusterControl = { leave: none, lead: none, remove: none, recover: none, keys: null };

@@ -5,7 +5,7 @@ function none(): never {
   throw new Error("this test has no database as a whole");
 }
 
-/** For an API that is asked neither for a backup nor to load one. */
+/** A stub for tests that neither make nor load a backup. */
 export const noDatabase: { readonly database: DatabaseService; readonly scratch: Scratch } = {
   database: { backUp: none, openSnapshot: none, vacuum: none, load: none },
   scratch: { nextPath: none, take: none, write: none, read: none, remove: none },

@@ -4,7 +4,7 @@ function none(): never {
   throw new Error("this test has no objects");
 }
 
-/** For an API of which only the SQL is tested. */
+/** A stub for tests that only use SQL. */
 export const noObjects: ObjectsService = {
   get: none,
   list: none,

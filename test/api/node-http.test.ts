@@ -1,6 +1,6 @@
 import { closeFastPath } from "./api-fixture.ts";
 
-/** The API's tests once more, with every request read by `node:http`. By themselves, their plain requests take the `HttpFastPath`. */
+/** Runs the API tests again with every request parsed by `node:http`. Normally their simple requests take the `HttpFastPath`. */
 closeFastPath();
 await import("./api-values.test.ts");
 await import("./connections.test.ts");

@@ -56,7 +56,7 @@ async function ask(method: string, path: string, init: RequestInit = {}): Promis
 const put = (path: string, body: string, headers: Record<string, string> = {}): Promise<Answer> =>
   ask("PUT", path, { body, headers });
 
-t.test("the API puts, gets, lists and deletes objects, bound to their revisions", async (t) => {
+t.test("the API puts, gets, lists and deletes objects, conditional on their revisions", async (t) => {
   const first = await put("/objects/role/-/a%2Fb", "one", { "if-none-match": "*" });
   t.match(first, { status: 200, body: { uid: String } });
   t.equal(first.headers.get("etag"), `"${first.body.revision}"`);
@@ -81,14 +81,14 @@ t.test("the API puts, gets, lists and deletes objects, bound to their revisions"
   t.strictSame(
     empty.body.objects?.map(({ name }) => name),
     ["a/b"],
-    "- is the namespace without a name",
+    "- is the empty namespace",
   );
 
   t.equal((await ask("DELETE", `/objects/role/-/a%2Fb?revision=${second.body.revision}`)).status, 200);
   t.match(await ask("GET", "/objects/role/-/a%2Fb"), { status: 404, body: { code: "no-such-object" } });
 });
 
-t.test("a write of an object in a session is repeated with its first answer", async (t) => {
+t.test("a retried object write in a session gets the original response", async (t) => {
   const { session } = JSON.parse((await ask("POST", "/db/session")).text);
   const path = `/objects/role/-/once?session=${session}&sequence=1&revision=0`;
   const first = await put(path, "one");
@@ -97,7 +97,7 @@ t.test("a write of an object in a session is repeated with its first answer", as
   t.match(await put(path.replace("sequence=1", "sequence=2"), "one"), { status: 412 });
 });
 
-t.test("the API refuses requests for objects that make no sense", async (t) => {
+t.test("the API rejects invalid object requests", async (t) => {
   const refused: readonly (readonly [string, string, number, string])[] = [
     ["GET", "/objects", 400, "bad-parameter"],
     ["HEAD", "/objects?watch", 400, ""],
@@ -120,14 +120,18 @@ t.test("the API refuses requests for objects that make no sense", async (t) => {
   t.match(await put("/objects/role/-/x", "x".repeat(1024 * 1024 + 1)), { status: 413 });
 });
 
-t.test("a write may be bound to there being an object, or none", async (t) => {
+t.test("a write can require that the object exists, or that it does not", async (t) => {
   const path = "/objects/bound/-/a";
   const existing = { "if-match": "*" };
   const missing = { "if-none-match": "*" };
   const conflict = { status: 412, body: { code: "conflict" } };
   t.match(await put(path, "1", existing), conflict);
   t.match(await ask("DELETE", path, { headers: existing }), conflict);
-  t.match(await ask("DELETE", path, { headers: missing }), { status: 200 }, "as without: nothing is there");
+  t.match(
+    await ask("DELETE", path, { headers: missing }),
+    { status: 200 },
+    "the same as without the condition: the object does not exist",
+  );
   t.match(await put(path, "1", missing), { status: 200 });
   t.match(await ask("DELETE", path, { headers: missing }), conflict);
   t.match(await put(path, "2", existing), { status: 200 });
@@ -137,7 +141,7 @@ t.test("a write may be bound to there being an object, or none", async (t) => {
   t.match(await ask("GET", path), { status: 404 });
 });
 
-/** Sends a request line as it is, which fetch() would not. */
+/** Sends a raw request line, which fetch() would normalize. */
 async function send(line: string, body = ""): Promise<{ readonly status: number; readonly body: string }> {
   const socket = connect(Number(new URL(server.url).port), "127.0.0.1");
   socket.write(
@@ -171,7 +175,7 @@ t.test("a path with a dot segment is refused, encoded or not", async (t) => {
   t.match(await put("/objects/b/.../..d", "x"), { status: 200 });
 });
 
-t.test("a watch over everything leaves out what lets others in", async (t) => {
+t.test("a watch on all objects omits credentials", async (t) => {
   const { body } = await put("/objects/color/-/b", "red");
   const write = async (kind: string): Promise<void> => {
     const key = { kind, namespace: "", name: "new" };
@@ -194,7 +198,7 @@ t.test("a watch over everything leaves out what lets others in", async (t) => {
   abort.abort();
 });
 
-t.test("a watch is a stream of lines, goes on where it ended, and ends with the server", async (t) => {
+t.test("a watch is a stream of lines, can be resumed, and ends when the server closes", async (t) => {
   const { body } = await put("/objects/color/-/a", "red");
   const abort = new AbortController();
   const lines = await watch(`/objects/color?watch&from=${body.revision - 1}`, abort.signal);
@@ -228,7 +232,7 @@ async function watch(path: string, signal: AbortSignal): Promise<Lines> {
   const response = await fetch(`${server.url}${path}`, { signal });
   if (response.body === null) throw new Error(`${path} has no body`);
   const input = Readable.fromWeb(response.body as never);
-  // The test ends it.
+  // The test aborts the stream itself.
   input.on("error", () => undefined);
   const lines = createInterface({ input })[Symbol.asyncIterator]();
   return {

@@ -1,4 +1,4 @@
-/** One family of Prometheus' text: its samples by their labels, as they stand in braces. */
+/** One Prometheus metric family. Its samples are keyed by their labels, as written between the braces. */
 export interface MetricFamily {
   readonly type: string;
   readonly help: string;
@@ -8,7 +8,7 @@ export interface MetricFamily {
 const LABEL = '[a-z_]+="(?:[^"\\\\\\n]|\\\\[\\\\"n])*"';
 const SAMPLE = new RegExp(`^([a-z_]+)(?:\\{(${LABEL}(?:,${LABEL})*)\\})? (\\S+)$`);
 
-/** Reads the exposition format 0.0.4 as strictly as this program writes it; throws at the first line that is not of it. */
+/** Parses the exposition format 0.0.4 as strictly as the agent writes it. Throws at the first invalid line. */
 export function parseMetrics(text: string): ReadonlyMap<string, MetricFamily> {
   const families = new Map<string, { type: string; help: string; samples: Map<string, number> }>();
   let current = "";

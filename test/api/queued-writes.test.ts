@@ -8,7 +8,7 @@ import type { CommandResult, SqlStatement } from "../../agent/store/data/types.t
 
 type Execute = (sql: readonly string[], options: ExecuteOptions) => void | Promise<void>;
 
-/** A queue in front of a cluster that does `execute`: which throws, or all goes well. */
+/** A queue in front of a cluster that runs `execute`. A write succeeds unless `execute` throws. */
 function start(t: Test, execute: Execute) {
   // The clock's timers do not keep the process alive.
   const awake = setInterval(() => undefined, 60_000);
@@ -46,7 +46,7 @@ function start(t: Test, execute: Execute) {
   return { queue, add, addTransaction, log };
 }
 
-t.test("QueuedWrites carries writes out in their order, many at a time, and once", async (t) => {
+t.test("QueuedWrites runs writes in order, in batches, and exactly once", async (t) => {
   const tries: unknown[] = [];
   const { add, log } = start(t, (sql, { session }) => {
     tries.push([session?.id, session?.sequence, sql.join()]);
@@ -61,7 +61,7 @@ t.test("QueuedWrites carries writes out in their order, many at a time, and once
   t.strictSame(log, []);
 });
 
-t.test("QueuedWrites carries a transaction out alone, in its place", async (t) => {
+t.test("QueuedWrites runs a transaction on its own, in order", async (t) => {
   const done: unknown[] = [];
   const { add, addTransaction } = start(t, (sql, { transaction }) => {
     done.push([transaction, sql.join()]);
@@ -76,19 +76,16 @@ t.test("QueuedWrites carries a transaction out alone, in its place", async (t) =
   ]);
 });
 
-t.test(
-  "QueuedWrites puts nothing with a statement that may end its request, or change what others do",
-  async (t) => {
-    const done: string[] = [];
-    const { add } = start(t, (sql) => void done.push(sql.join()));
-    const off = "PRAGMA foreign_keys=OFF";
-    await Promise.all([add("a"), add("b"), add(off, "c"), add("d"), add("e"), add("ROLLBACK"), add("f")]);
-    await Promise.all([add("g"), add("h"), add("DROP TABLE t"), add("i")]);
-    t.strictSame(done, ["a", "b", `${off},c`, "d,e", "ROLLBACK", "f", "g", "h", "DROP TABLE t", "i"]);
-  },
-);
+t.test("QueuedWrites does not batch a statement that may end its request or affect others", async (t) => {
+  const done: string[] = [];
+  const { add } = start(t, (sql) => void done.push(sql.join()));
+  const off = "PRAGMA foreign_keys=OFF";
+  await Promise.all([add("a"), add("b"), add(off, "c"), add("d"), add("e"), add("ROLLBACK"), add("f")]);
+  await Promise.all([add("g"), add("h"), add("DROP TABLE t"), add("i")]);
+  t.strictSame(done, ["a", "b", `${off},c`, "d,e", "ROLLBACK", "f", "g", "h", "DROP TABLE t", "i"]);
+});
 
-t.test("QueuedWrites lets no write suffer for another that is refused", async (t) => {
+t.test("QueuedWrites does not fail a write because another one is rejected", async (t) => {
   const done: string[] = [];
   const { add, log } = start(t, (sql) => {
     if (sql.includes("vast")) throw new TrivetError("too-expensive", "It would take for ever.");
@@ -111,7 +108,7 @@ t.test("QueuedWrites never repeats a batch with a new session if it may have bee
   }
 });
 
-t.test("QueuedWrites takes another session for one that has expired, but not in doubt", async (t) => {
+t.test("QueuedWrites replaces an expired session, unless the outcome is unknown", async (t) => {
   const ends: (ErrorCode | null)[] = ["session-expired", null, "timeout", "session-expired", null];
   const tries: unknown[] = [];
   const { add, log } = start(t, (sql, { session }) => {
@@ -130,7 +127,7 @@ t.test("QueuedWrites takes another session for one that has expired, but not in 
   t.match(log, [/may or may not/]);
 });
 
-t.test("QueuedWrites is bounded, and ends in time", async (t) => {
+t.test("QueuedWrites is bounded, and stops in time", async (t) => {
   const { queue, add, log } = start(t, () => new Promise(() => undefined));
   const statement = { sql: "a", parameters: [] };
   const many = (count: number, bytes: number): void =>

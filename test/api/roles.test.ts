@@ -16,7 +16,7 @@ import { sampleObserver } from "./sample-observer.ts";
 
 const DEADLINE_MS = 30_000;
 
-/** Every route with each of its methods, and who may use it. A new one belongs here. */
+/** Every route and method, grouped by who may use it. Add new routes here. */
 const ROUTES = {
   anyone: ["GET /livez", "GET /readyz"],
   monitor: [
@@ -46,7 +46,7 @@ const ROUTES = {
 } as const;
 const ALL_ROLES = ["anyone", ...ROLES] as const;
 
-t.test("a route is open to who has the role for it, and to nobody else", async (t) => {
+t.test("a route is open only to clients with the required role", async (t) => {
   const { objects } = (await ServiceTrio.start(t)).get(0);
   const logger = { log: () => undefined };
   const scope = scopeFor(t, clock);
@@ -116,7 +116,7 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
   const upload =
     "POST /db/load HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 9\r\n\r\n";
   const refused = await talk(port, upload, (received) => received.includes("}"));
-  t.equal(statusOf(refused), 401, "nobody asks a stranger for his file");
+  t.equal(statusOf(refused), 401, "an unauthorized client is not asked to upload its file");
 
   t.match(await ask("GET /nothing", "anyone"), { status: 401 });
   const { text } = await ask("GET /nothing", "reader");
@@ -126,7 +126,7 @@ t.test("a route is open to who has the role for it, and to nobody else", async (
   t.same(new Set(told), new Set(paths), "no route is missing here");
 });
 
-t.test("Router lets nobody use a method without a role", async (t) => {
+t.test("Router denies a method that has no role", async (t) => {
   const router = new Router();
   router.route("/new", {}, () => {
     throw new Error("it was reached");

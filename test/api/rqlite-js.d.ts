@@ -1,4 +1,4 @@
-/** What the tests use of rqlite's own client for Node, which comes without types. */
+/** Types for the parts of rqlite's Node client that the tests use. The package has none. */
 declare module "rqlite-js" {
   import type { Readable } from "node:stream";
 

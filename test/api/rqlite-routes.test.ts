@@ -16,7 +16,7 @@ const member = (nodeId: string, more: Partial<MemberStatus> = {}): MemberStatus 
   ...more,
 });
 
-/** `a1` of three, of which `a2` leads and `a3` has no vote. */
+/** The status of `a1` in a cluster of three, in which `a2` is the leader and `a3` has no vote. */
 function followerStatus(): AgentStatus {
   const status = sampleStatus();
   return {
@@ -29,7 +29,7 @@ function followerStatus(): AgentStatus {
 
 const get = async (url: string): Promise<unknown> => (await fetch(url)).json();
 
-t.test("/nodes and /leader have rqlite's forms", async (t) => {
+t.test("/nodes and /leader use rqlite's formats", async (t) => {
   const { url } = await start(t, { status: followerStatus });
   const a2 = {
     id: "a2",
@@ -78,7 +78,7 @@ t.test("rqlite's parameters that would change a response work or are refused", a
   );
 });
 
-t.test("/leader is 503 where there is none", async (t) => {
+t.test("/leader returns 503 if there is no leader", async (t) => {
   const status = followerStatus();
   const { url } = await start(t, { status: () => ({ ...status, raft: { ...status.raft, leader: null } }) });
   const response = await fetch(`${url}/leader`);
@@ -86,7 +86,7 @@ t.test("/leader is 503 where there is none", async (t) => {
   t.match(await response.json(), { code: "no-leader" });
 });
 
-t.test("redirect leads to the leader, but for reads that any node may answer", async (t) => {
+t.test("redirect points to the leader, except for reads that any node can serve", async (t) => {
   const { url } = await start(t, { status: followerStatus });
   const statusOf = async (path: string): Promise<number> =>
     (await fetch(`${url}${path}`, { redirect: "manual" })).status;
@@ -96,7 +96,7 @@ t.test("redirect leads to the leader, but for reads that any node may answer", a
   t.equal(await statusOf("/db/query?q=SELECT+1"), 200);
 });
 
-t.test("/db/request reads where nothing is written", async (t) => {
+t.test("/db/request runs as a read if no statement writes", async (t) => {
   const { url, sql } = await start(t);
   await post(`${url}/db/request?level=weak`, '["SELECT 1", ["SELECT ?", 2]]');
   t.match(sql.lastOptions, { level: "weak" });
@@ -105,7 +105,7 @@ t.test("/db/request reads where nothing is written", async (t) => {
   t.equal(mixed.status, 200);
 });
 
-t.test("/db/execute?queue answers before it is done, and with wait after it", async (t) => {
+t.test("/db/execute?queue responds before the write is applied, or after it with wait", async (t) => {
   const memory = new MemorySqlService();
   let elect: () => void = () => undefined;
   const elected = new Promise<void>((resolve) => {
@@ -133,7 +133,7 @@ t.test("/db/execute?queue answers before it is done, and with wait after it", as
 
 const DATABASE = "SQLite format 3\0 and so on";
 
-/** A node whose data is a text. */
+/** A fake node whose database is a string. */
 async function wholeDatabase(t: Test) {
   const loaded: string[] = [];
   return {
@@ -150,7 +150,7 @@ async function wholeDatabase(t: Test) {
   };
 }
 
-t.test("/db/backup sends what the node makes", async (t) => {
+t.test("/db/backup sends the node's backup", async (t) => {
   const { url } = await start(t, { whole: await wholeDatabase(t) });
   const backup = await fetch(`${url}/db/backup`);
   t.equal(backup.headers.get("content-type"), "application/vnd.sqlite3");
@@ -162,7 +162,7 @@ t.test("/db/backup sends what the node makes", async (t) => {
     t.equal((await fetch(`${url}/db/backup?${wrong}`)).status, 400);
 });
 
-t.test("/db/load takes a database, packed or not, and SQL", async (t) => {
+t.test("/db/load accepts a database, compressed or not, and SQL", async (t) => {
   const whole = await wholeDatabase(t);
   const { url, sql } = await start(t, { loopbackRole: "local", whole });
   for (const body of [DATABASE, gzipSync(DATABASE)]) {
@@ -182,7 +182,7 @@ t.test("/db/load takes a database, packed or not, and SQL", async (t) => {
   });
 });
 
-t.test("/db/load waits for a slow line, where other requests are cut", async (t) => {
+t.test("/db/load tolerates a slow connection that would time out other requests", async (t) => {
   const timeouts = {
     headersTimeout: 100,
     requestTimeout: 200,

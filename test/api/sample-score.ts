@@ -2,7 +2,7 @@ import type { AgentScore } from "../../agent/membership/view/agent-status.ts";
 import { NOTHING_MEASURED } from "../../agent/placement/measure/measures.ts";
 import { scoreOf } from "../../agent/placement/score.ts";
 
-/** Of a good box. */
+/** The score of a good box. */
 export function sampleScore(): AgentScore {
   const measures = {
     ...NOTHING_MEASURED,

@@ -11,7 +11,7 @@ import { until } from "../cluster/until.ts";
 import { bodyOf, LIMITS, post, readUntil, start, statusOf, talk } from "./api-fixture.ts";
 import { sampleStatus } from "./sample-status.ts";
 
-t.test("the API runs SQL in rqlite's forms", async (t) => {
+t.test("the API runs SQL in rqlite's formats", async (t) => {
   const { url, sql } = await start(t);
   const create = await post(
     `${url}/db/execute`,
@@ -55,7 +55,7 @@ t.test("the API runs SQL in rqlite's forms", async (t) => {
   t.match((await post(`${url}/db/query?pretty`, '["SELECT 1 AS a"]')).text, /^\{\n {4}"results": \[\n/);
 });
 
-t.test("the API refuses a bad request with a code, a sentence and the right status", async (t) => {
+t.test("the API rejects a bad request with a code, a message and the right status", async (t) => {
   const { url, log } = await start(t);
   const refused: readonly (readonly [string, string | undefined, number, string, RegExp])[] = [
     ["/db/execute", '["INSERT', 400, "malformed-json", /line 1, column 9/],
@@ -90,7 +90,7 @@ t.test("the API refuses a bad request with a code, a sentence and the right stat
   t.same(log, [], "none of them is a failure of the agent");
 });
 
-t.test("the API tells what the cluster refused, and only fails where it failed", async (t) => {
+t.test("the API passes on the cluster's refusals, and reports a failure only for a real one", async (t) => {
   const cases: readonly (readonly [ErrorCode, number])[] = [
     ["no-leader", 503],
     ["overloaded", 503],
@@ -128,7 +128,7 @@ t.test("the API tells what the cluster refused, and only fails where it failed",
   t.match(log[0], /secret detail/);
 });
 
-t.test("the API gives up on a service that does not keep its deadline", async (t) => {
+t.test("the API gives up on a service that misses its deadline", async (t) => {
   const never = (): Promise<never> => new Promise(() => undefined);
   const { url } = await start(t, { sql: { execute: never, query: never, openSession: never } });
   const response = await post(`${url}/db/execute?timeout=1ms`, '["SELECT 1"]');
@@ -204,7 +204,7 @@ t.test("the API refuses a body over its limit, early and without keeping it", as
 
   const head = "POST /db/execute HTTP/1.1\r\nHost: localhost\r\n";
   const announced = await talk(port, `${head}Content-Length: 10000000\r\n\r\n`, (text) => text.includes("}"));
-  t.equal(statusOf(announced), 413, "nothing of the body was sent yet");
+  t.equal(statusOf(announced), 413, "none of the body has been sent yet");
   const expecting = await talk(
     port,
     `${head}Expect: 100-continue\r\nContent-Length: 10000000\r\n\r\n`,
@@ -224,14 +224,14 @@ t.test("the API refuses a body over its limit, early and without keeping it", as
   t.equal((await post(`${url}/db/query`, `${fitting} `)).status, 413);
 });
 
-t.test("the API bounds what clients do not read, and goes on taking writes", async (t) => {
-  // 24 MiB, of which the kernel takes 2 to 6.
+t.test("the API limits unread responses, and keeps accepting writes", async (t) => {
+  // The result is 24 MiB, of which the kernel buffers 2 to 6.
   const { rows, text } = { rows: 192, text: "x".repeat(128 * 1024) };
   const values = Array.from({ length: rows }, () => [text]);
   const large = async (): Promise<CommandResult> => [{ kind: "rows", columns: ["a"], types: [""], values }];
   const sql = { execute: large, query: large, openSession: async () => 1 };
   const { url, port } = await start(t, { sql });
-  // Node reads the head of the answer ahead, and no more.
+  // Node reads only the start of the response.
   const ask = async (path: string): Promise<{ readonly socket: Socket; readonly status: number }> => {
     const socket = connect(port, "127.0.0.1");
     socket.write(`POST ${path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 12\r\n\r\n["SELECT 1"]`);
@@ -243,28 +243,28 @@ t.test("the API bounds what clients do not read, and goes on taking writes", asy
   t.same(
     clients.map(({ status }) => status),
     [200, 200, 503, 503],
-    "two answers wait, which is more than 32 MiB",
+    "two responses are pending, which exceeds 32 MiB",
   );
   const refused = await post(`${url}/db/query`, '["SELECT 1"]');
   t.match([refused.status, refused.text], [503, /"overloaded"/]);
   t.equal((await fetch(`${url}/livez`)).status, 200);
   for (let nth = 0; nth < 3; nth++) clients.push(await ask("/db/execute"));
   const writers = clients.slice(4).map(({ status }) => status);
-  t.equal(writers[0], 200, "a write has room where a read has none");
-  t.equal(writers.at(-1), 422, "until there is none at all, and that is told");
+  t.equal(writers[0], 200, "a write is accepted where a read is refused");
+  t.equal(writers.at(-1), 422, "until the budget is used up, which is reported");
 
   for (const { socket } of clients) socket.destroy();
-  await until("room again", 10_000, async () => {
+  await until("the budget is free again", 10_000, async () => {
     const { status } = await post(`${url}/db/query`, '["SELECT 1"]');
     return status === 200 ? true : null;
   });
 });
 
-t.test("the API cuts who reads an answer too slowly, however steadily", async (t) => {
+t.test("the API disconnects a client that reads a response too slowly, however steadily", async (t) => {
   const values = Array.from({ length: 192 }, () => ["x".repeat(128 * 1024)]);
   const large = async (): Promise<CommandResult> => [{ kind: "rows", columns: ["a"], types: [""], values }];
   const sql = { execute: large, query: large, openSession: async () => 1 };
-  // Their time has passed when the test says so.
+  // The test decides when their deadlines expire.
   const hourMs = 3_600_000;
   const cuts: (() => void)[] = [];
   const clock: Clock = {
@@ -282,18 +282,18 @@ t.test("the API cuts who reads an answer too slowly, however steadily", async (t
     socket.write("GET /db/query?q=SELECT+1 HTTP/1.1\r\nHost: localhost\r\n\r\n");
     await once(socket, "readable");
   }
-  t.equal((await fetch(`${url}/db/query?q=SELECT+1`)).status, 503, "they hold all the room that there is");
+  t.equal((await fetch(`${url}/db/query?q=SELECT+1`)).status, 503, "they use the whole budget");
 
-  // Their connections are never silent.
+  // Keep reading, so that the connections are never idle.
   for (const socket of slow) t.equal(socket.read(1)?.length, 1);
   for (const cut of cuts) cut();
-  await until("room again", 10_000, async () => {
+  await until("the budget is free again", 10_000, async () => {
     const answer = await fetch(`${url}/db/query?q=SELECT+1`);
     return answer.status === 200 ? (await answer.text()).length : null;
-  }).then((length) => t.ok(length > 192 * 128 * 1024, "who reads gets all of it"));
+  }).then((length) => t.ok(length > 192 * 128 * 1024, "a client that reads gets the whole response"));
   for (const socket of slow) {
     const rest = await readUntil(socket, () => false);
-    t.ok(rest.length < 192 * 128 * 1024, "what the kernel has, and no more");
+    t.ok(rest.length < 192 * 128 * 1024, "only what the kernel had buffered arrives");
   }
 });
 
@@ -305,7 +305,7 @@ t.test("the API keeps a connection in use after a refused body", async (t) => {
   t.match(received, /^HTTP\/1.1 413[\s\S]*HTTP\/1.1 200/);
 });
 
-t.test("the API survives what is not HTTP", async (t) => {
+t.test("the API survives input that is not HTTP", async (t) => {
   const { url, port, log } = await start(t);
   const garbage: readonly (readonly [string, number])[] = [
     ["\u0000\u0001\u0002\r\n\r\n", 400],
@@ -349,7 +349,7 @@ t.test("the API survives what is not HTTP", async (t) => {
     t.equal(statusOf(received), status, head);
     if (status >= 400) t.hasProps(bodyOf(received), ["code", "error"]);
   }
-  // Gone in the middle of its body.
+  // This client disconnects in the middle of its body.
   const socket = connect(port, "127.0.0.1");
   await once(socket, "connect");
   socket.end("POST /db/execute HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n\r\n[");
@@ -358,7 +358,7 @@ t.test("the API survives what is not HTTP", async (t) => {
   t.same(log, []);
 });
 
-t.test("the API cuts who sends too slowly", async (t) => {
+t.test("the API disconnects a client that sends too slowly", async (t) => {
   const timeouts = {
     headersTimeout: 100,
     requestTimeout: 200,
@@ -393,7 +393,7 @@ t.test("startApiServer() says that its port is taken, and what to do", async (t)
   });
 });
 
-t.test("close() lets a running request end and takes no new one", async (t) => {
+t.test("close() lets a running request finish and accepts no new one", async (t) => {
   let finish: () => void = () => undefined;
   let ask: () => void = () => undefined;
   const asked = new Promise<void>((resolve) => {

@@ -12,7 +12,7 @@ import { runTrivet } from "../cluster/run-trivet.ts";
 import { start } from "./api-fixture.ts";
 import { sampleStatus } from "./sample-status.ts";
 
-/** Of Debian's `nobody`. */
+/** The UID of Debian's `nobody`. */
 const SOMEBODY = 65_534;
 
 async function newPath(t: Test): Promise<string> {
@@ -21,7 +21,7 @@ async function newPath(t: Test): Promise<string> {
   return join(directory, "api.sock");
 }
 
-/** POSTs where there is a body, an empty one too. */
+/** Sends a POST if there is a body, even an empty one. */
 async function ask(
   socketPath: string,
   path: string,
@@ -51,7 +51,7 @@ t.test("the API serves on a unix socket, too, for its own user and root", async 
   await t.rejects(ask(socketPath, "/status"), { code: "not-connected" });
 });
 
-t.test("nobody is sent over a unix socket to another node, where he would need a token", async (t) => {
+t.test("a unix socket client is not redirected to another node, where it would need a token", async (t) => {
   const socketPath = await newPath(t);
   const status = sampleStatus();
   const leader = { nodeId: "a2", name: "a2", api: "http://a2:4001" };
@@ -79,7 +79,7 @@ t.test("the API does not close before it has answered over the socket", async (t
   await closed;
 });
 
-t.test("listenOnPath() takes the place of a socket that was left behind, and of nothing else", async (t) => {
+t.test("listenOnPath() replaces a stale socket, and nothing else", async (t) => {
   const path = await newPath(t);
   const first = createServer();
   await listenOnPath(first, path);

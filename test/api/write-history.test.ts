@@ -3,7 +3,7 @@ import { WriteHistory } from "../../agent/api/write-history.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { testScope } from "../platform/test-scope.ts";
 
-t.test("WriteHistory keeps ten minutes, also across a node that begins anew", async (t) => {
+t.test("WriteHistory keeps ten minutes, also across a node's restart", async (t) => {
   const clock = new ManualClock();
   let figures = { commitIndex: 100, count: 0, sumMs: 0 };
   const history = new WriteHistory(testScope(clock), () => figures);

@@ -1,6 +1,6 @@
 import { nodeIdOf, openBus } from "./bus-fixture.ts";
 
-/** A node for tests that kill it: `node bus-child.js DIGIT SESSION SEED...` prints its broker's URL. */
+/** A node for tests to kill: `node bus-child.js DIGIT SESSION SEED...` prints its broker's URL. */
 const [digit = "f", session = "1", ...seeds] = process.argv.slice(2);
 const bus = await openBus(digit, { session: Number(session), seeds });
 bus.handle("echo", (_from, body) => body);

@@ -1,6 +1,6 @@
 import { meshed, nodeIdOf, openBus, urlOf } from "./bus-fixture.ts";
 
-/** Opens two buses, uses and closes them, and ends when nothing is left that keeps a process alive. */
+/** Opens, uses and closes two buses. The process then exits unless a handle was left open. */
 const a = await openBus("a");
 const b = await openBus("b", { seeds: [urlOf(a), "mqtt://127.0.0.1:1"] });
 await meshed(a, b);

@@ -35,11 +35,11 @@ t.test("a node killed with SIGKILL", async (t) => {
     [a, b].every((bus) => bus.peers().get(F)?.up === true);
   await meshed(a, b);
   await eventually("all linked to the child", linkedToChild);
-  // By then, what its hub had to say of who is there has come as well.
+  // Once this request returns, the presence from its broker has arrived too.
   await b.request(F, "echo", Buffer.alloc(0), { timeoutMs: 5_000 });
 
   await t.test(
-    "is suspected and down in milliseconds; what waits for it rejects with peer-down",
+    "is suspected and down within milliseconds, and pending requests reject with peer-down",
     async (t) => {
       const kinds: string[] = [];
       const stop = b.onPeer((event) => kinds.push(`${event.kind} ${event.nodeId[0]}`));
@@ -77,7 +77,7 @@ t.test("a node killed with SIGKILL", async (t) => {
     const events: string[] = [];
     const stop = a.onPeer((event) => events.push(event.kind));
     await client.publishAsync(presenceTopic(CLUSTER, F), late, { qos: 1, retain: true });
-    // What is retained is what a latecomer hears, so the node itself must put it right.
+    // A late subscriber gets the retained message, so the node itself must correct it.
     let retained: PresenceMessage | null = null;
     client.on("message", (_topic, payload) => {
       const opened = cipher.decryptPresence(F, payload);
@@ -92,7 +92,7 @@ t.test("a node killed with SIGKILL", async (t) => {
     client.end(true);
   });
 
-  await t.test("that restarts faster than its death is noticed goes down and up", async (t) => {
+  await t.test("that restarts before its death is noticed goes down and up", async (t) => {
     const kinds: string[] = [];
     const stop = a.onPeer((event) => event.nodeId === F && kinds.push(`${event.kind} ${event.peer.session}`));
     const { client } = await rawClient(urlOf(a), { clientId: `${F}-early` });
@@ -106,7 +106,7 @@ t.test("a node killed with SIGKILL", async (t) => {
   });
 });
 
-t.test("a node that met a broker by two names is down there when it has gone", async (t) => {
+t.test("a node that reached a broker under two names is down there once it has gone", async (t) => {
   const b = await openBus("b");
   const cables = [await Cable.to(urlOf(b)), await Cable.to(urlOf(b))] as const;
   b.announce(presenceOf("b", cables[0].url));
@@ -122,7 +122,8 @@ t.test("a node that met a broker by two names is down there when it has gone", a
   await eventually("they hear each other", () =>
     [a, b].every((bus) => [...bus.peers().values()].some(({ up }) => up)),
   );
-  // What it says over the link that is left, it has said before this. An answer that takes the link that is closing gets lost.
+  // A response proves that its earlier messages on the remaining link have arrived. Retry, because a response on the closing link is
+  // lost.
   await until("an answer", 10_000, () =>
     a.request(nodeIdOf("b"), "echo", Buffer.alloc(0), { timeoutMs: 500 }).catch((error: unknown) => {
       if (isTrivetError(error, "request-timeout")) return null;
@@ -134,7 +135,7 @@ t.test("a node that met a broker by two names is down there when it has gone", a
   t.ok(await down);
 });
 
-t.test("a broker that goes away and comes back is linked to again fast", async (t) => {
+t.test("a link to a broker that goes away and comes back is restored quickly", async (t) => {
   const first = await openBus("a");
   const port = Number(new URL(urlOf(first)).port);
   const b = await openBus("b", { seeds: [urlOf(first)] });

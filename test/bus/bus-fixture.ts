@@ -21,14 +21,14 @@ import { testScope } from "../platform/test-scope.ts";
 export const CLUSTER = "test";
 export const quietLogger: Logger = { log: () => undefined };
 
-/** A node id that is easy to tell apart: it begins with this hexadecimal digit. */
+/** A recognizable node ID that begins with this hexadecimal digit. */
 export function nodeIdOf(digit: string): string {
   return identityOf(digit).nodeId;
 }
 
 const identities = new Map<string, Pick<BusOptions, "identity" | "nodeId">>();
 
-/** An identity whose node id begins with this hexadecimal digit: always the same one. */
+/** A fixed identity whose node ID begins with this hexadecimal digit. */
 export function identityOf(digit: string): Pick<BusOptions, "identity" | "nodeId"> {
   const pkcs8 = Buffer.from("302e020100300506032b657004220420", "hex");
   for (let seed = 0; seed < 256; seed++) {
@@ -60,7 +60,7 @@ export function presenceMessageOf(digit: string, session = 1): PresenceMessage {
   };
 }
 
-/** Throws unless `from` has opened the presence of `to`. */
+/** Throws unless `from` has decrypted the presence of `to`. */
 export function encrypted(from: ClusterCipher, to: string, plain: Uint8Array | string): Buffer {
   const packet = from.encryptDatagram(to, Buffer.from(plain));
   if (packet === null) throw new Error(`nothing is known of ${to}`);
@@ -80,7 +80,7 @@ export function presenceOf(name: string, broker: string | null, commit = 0): Pre
   };
 }
 
-/** A datagram on the first path of a sender that heard nothing. */
+/** A datagram on the first path, from a sender that has nothing to acknowledge. */
 export function encodePlain(
   codec: EnvelopeCodec,
   to: string,
@@ -118,7 +118,7 @@ export async function openBus(digit: string, options: Partial<BusOptions> = {}):
   return bus;
 }
 
-/** As `openBus`, for a node with a cluster key. */
+/** Like `openBus`, but for a node with a cluster key. */
 export function openBusWithKey(
   digit: string,
   clusterKey: Uint8Array,
@@ -146,7 +146,7 @@ export function nextPeerEvent(bus: Bus, wanted: (event: PeerEvent) => boolean): 
   });
 }
 
-/** Resolves when `condition` holds, for what has no event; rejects after ten seconds. */
+/** Polls until `condition` holds, for changes that have no event. Rejects after ten seconds. */
 export async function eventually(what: string, condition: () => boolean): Promise<void> {
   const deadlineMs = performance.now() + 10_000;
   while (!condition()) {
@@ -155,7 +155,7 @@ export async function eventually(what: string, condition: () => boolean): Promis
   }
 }
 
-/** Resolves when every bus has an up link to every other's broker and knows its node to be up. */
+/** Waits until every bus has a link to every other bus's broker and sees its node as up. */
 export async function meshed(...buses: readonly Bus[]): Promise<void> {
   for (const bus of buses) {
     await eventually("all linked to all", () => {
@@ -173,7 +173,7 @@ export interface RawClient {
   readonly ended: Promise<void>;
 }
 
-/** A plain MQTT client of our own, for what a Bus would never send. */
+/** A plain MQTT client, for messages that a Bus would never send. */
 export async function rawClient(url: string, options: IClientOptions = {}): Promise<RawClient> {
   const { hostname, port } = new URL(url);
   const socket = connect({ host: hostname, port: Number(port), noDelay: true });
@@ -191,7 +191,7 @@ export async function rawClient(url: string, options: IClientOptions = {}): Prom
   return { client, socket, ended };
 }
 
-/** A TCP relay in front of a broker, so that a test can cut the cable, or stop what is sent on it in one direction. */
+/** A TCP relay in front of a broker, so that a test can cut the connection or stall it in one direction. */
 export class Cable {
   readonly #server: Server;
   readonly #ways: Record<Direction, Set<readonly [from: Socket, to: Socket]>> = {
@@ -235,19 +235,19 @@ export class Cable {
     return `mqtt://127.0.0.1:${address.port}`;
   }
 
-  /** Carries nothing in this direction any more; every connection stays open. */
+  /** Stops forwarding in this direction. All connections stay open. */
   stop(direction: Direction): void {
     this.#stopped.add(direction);
     for (const [from, to] of this.#ways[direction]) from.unpipe(to).pause();
   }
 
-  /** Carries on, with what was held back. */
+  /** Resumes forwarding, starting with the data that was held back. */
   resume(direction: Direction): void {
     this.#stopped.delete(direction);
     for (const [from, to] of this.#ways[direction]) from.pipe(to);
   }
 
-  /** Ends every connection through it and takes no more. */
+  /** Closes all connections and accepts no new ones. */
   cut(): void {
     this.#server.close();
     for (const [from] of [...this.#ways.toBroker, ...this.#ways.fromBroker]) from.destroy();

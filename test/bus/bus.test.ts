@@ -34,7 +34,7 @@ t.test("three nodes with one seed", async (t) => {
   t.teardown(() => Promise.all([a.close(), b.close(), c.close()]));
   await meshed(a, b, c);
 
-  await t.test("they find one another, and link to each other's broker once", async (t) => {
+  await t.test("they find each other, and link to each other's broker once", async (t) => {
     for (const bus of [a, b, c]) {
       t.equal(bus.peers().size, 2);
       t.equal(bus.links().filter((link) => link.up).length, 2);
@@ -55,7 +55,7 @@ t.test("three nodes with one seed", async (t) => {
     }
   });
 
-  await t.test("request() rejects with the code and sentence of the handler's error", async (t) => {
+  await t.test("request() rejects with the code and message of the handler's error", async (t) => {
     b.handle("refuse", () => Promise.reject(new TrivetError("no-leader", "There is no leader.")));
     b.handle("bug", () => {
       throw new RangeError("off by one");
@@ -70,7 +70,7 @@ t.test("three nodes with one seed", async (t) => {
     await t.rejects(ask("what"), { code: "unknown-method", message: /"what"/ });
   });
 
-  await t.test("request() gives up at its deadline, and the handler is told", async (t) => {
+  await t.test("request() gives up at its deadline, and the handler is notified", async (t) => {
     const told = new Promise<number>((resolve) => {
       b.handle("slow", (_from, _body, { signal, deadlineMs }) => {
         t.ok(deadlineMs - performance.now() <= 100, "the remaining time travels with the request");
@@ -92,28 +92,31 @@ t.test("three nodes with one seed", async (t) => {
     await t.rejects(request, { code: "request-aborted" });
   });
 
-  await t.test("request() to a node that nobody knows rejects with no-route", async (t) => {
+  await t.test("request() to an unknown node rejects with no-route", async (t) => {
     const request = a.request(nodeIdOf("9"), "echo", Buffer.alloc(0), { timeoutMs: 5_000 });
     await t.rejects(request, { code: "no-route" });
     t.equal(a.send(nodeIdOf("9"), "x", Buffer.alloc(0)), false);
     t.equal(a.send(nodeIdOf("a"), "x", Buffer.alloc(0)), false, "nor to itself");
   });
 
-  await t.test("bodies of 5 MiB arrive whole, both ways at once, with small ones between", async (t) => {
-    const large = Buffer.alloc(5 * 1024 * 1024);
-    for (let at = 0; at < large.length; at += 4) large.writeUInt32BE(at, at);
-    b.handle("large", (_from, body) => body);
-    let pings = 0;
-    b.onDatagram("ping", () => {
-      pings += 1;
-    });
-    const requests = [1, 2].map(() => a.request(nodeIdOf("b"), "large", large, { timeoutMs: 10_000 }));
-    a.send(nodeIdOf("b"), "ping", Buffer.alloc(1));
-    await eventually("the small one overtakes", () => pings === 1);
-    t.ok(a.counters().sent > 0);
-    for (const answer of await Promise.all(requests)) t.ok(large.equals(answer));
-    t.equal(b.counters().droppedFragments, 0);
-  });
+  await t.test(
+    "5 MiB bodies arrive intact in both directions at once, interleaved with small ones",
+    async (t) => {
+      const large = Buffer.alloc(5 * 1024 * 1024);
+      for (let at = 0; at < large.length; at += 4) large.writeUInt32BE(at, at);
+      b.handle("large", (_from, body) => body);
+      let pings = 0;
+      b.onDatagram("ping", () => {
+        pings += 1;
+      });
+      const requests = [1, 2].map(() => a.request(nodeIdOf("b"), "large", large, { timeoutMs: 10_000 }));
+      a.send(nodeIdOf("b"), "ping", Buffer.alloc(1));
+      await eventually("the small one overtakes", () => pings === 1);
+      t.ok(a.counters().sent > 0);
+      for (const answer of await Promise.all(requests)) t.ok(large.equals(answer));
+      t.equal(b.counters().droppedFragments, 0);
+    },
+  );
 
   await t.test("send() and request() refuse a body above the limit with too-large", async (t) => {
     const huge = Buffer.alloc(17 * 1024 * 1024);
@@ -121,10 +124,10 @@ t.test("three nodes with one seed", async (t) => {
     await t.rejects(a.request(nodeIdOf("b"), "echo", huge, { timeoutMs: 1_000 }), { code: "too-large" });
     b.handle("huge", () => huge);
     const request = a.request(nodeIdOf("b"), "huge", Buffer.alloc(0), { timeoutMs: 5_000 });
-    await t.rejects(request, { code: "too-large" }, "an answer above it too");
+    await t.rejects(request, { code: "too-large" }, "so is a response above the limit");
   });
 
-  await t.test("announce() reaches the others, and says nothing twice", async (t) => {
+  await t.test("announce() reaches the others, and does not repeat itself", async (t) => {
     const seen: string[] = [];
     const stop = a.onPeer((event) => seen.push(`${event.kind} ${event.peer.presence?.name}`));
     const changed = nextPeerEvent(a, (event) => event.peer.presence?.name === "b2");
@@ -137,14 +140,17 @@ t.test("three nodes with one seed", async (t) => {
     t.strictSame(seen, ["changed b2", "changed b3"]);
   });
 
-  await t.test("close() says goodbye: the others see the node down at once", async (t) => {
-    const gone = nextPeerEvent(a, (event) => event.kind === "down" && event.nodeId === nodeIdOf("c"));
-    await c.close();
-    await gone;
-    t.equal(a.peers().get(nodeIdOf("c"))?.up, false);
-    const request = c.request(nodeIdOf("a"), "echo", Buffer.alloc(0), { timeoutMs: 1_000 });
-    await t.rejects(request, { code: "bus-closed" });
-  });
+  await t.test(
+    "close() announces the shutdown, so the others see the node as down immediately",
+    async (t) => {
+      const gone = nextPeerEvent(a, (event) => event.kind === "down" && event.nodeId === nodeIdOf("c"));
+      await c.close();
+      await gone;
+      t.equal(a.peers().get(nodeIdOf("c"))?.up, false);
+      const request = c.request(nodeIdOf("a"), "echo", Buffer.alloc(0), { timeoutMs: 1_000 });
+      await t.rejects(request, { code: "bus-closed" });
+    },
+  );
 });
 
 t.test("datagrams that a Bus would not send", async (t) => {
@@ -175,7 +181,7 @@ t.test("datagrams that a Bus would not send", async (t) => {
   let seq = 100;
   const fromD = (plain: Buffer) => encrypted(cipher, nodeIdOf("a"), plain);
   const publish = (...envelopes: readonly Buffer[]) => publishPackets(...envelopes.map(fromD));
-  /** Publishes, then one good datagram: when that arrived, the others were dealt with. */
+  /** Publishes the payloads and then one valid datagram. Once that has arrived, the others have been processed. */
   const publishPackets = async (...payloads: readonly Buffer[]) => {
     const before = a.counters();
     received.length = 0;
@@ -227,47 +233,47 @@ t.test("datagrams that a Bus would not send", async (t) => {
     },
   );
 
-  await t.test(
-    "a kind that nobody handles is dropped, so are requests and replies that are none",
-    async (t) => {
-      const payloads = ["y", "$request", "$reply"].map((kind) =>
-        encodePlain(codec, nodeIdOf("a"), seq++, kind, Buffer.from("?"), null),
-      );
-      t.strictSame(await publish(...payloads), { droppedUnhandled: 3 });
-    },
-  );
-
-  await t.test("a reply counts only from the node that was asked, to the process that asked", async (t) => {
-    const request = new Promise<Uint8Array>((resolve) =>
-      client.on("message", (_topic, packet) => {
-        const opened = cipher.decryptDatagram(packet);
-        const envelope = typeof opened === "string" ? null : codec.decode(opened.plain);
-        if (envelope?.kind === "$request") resolve(envelope.body);
-      }),
+  await t.test("unhandled kinds and malformed requests and replies are dropped", async (t) => {
+    const payloads = ["y", "$request", "$reply"].map((kind) =>
+      encodePlain(codec, nodeIdOf("a"), seq++, kind, Buffer.from("?"), null),
     );
-    await client.subscribeAsync(inboxTopic(CLUSTER, nodeIdOf("d")));
-    const answer = a.request(nodeIdOf("d"), "method", Buffer.from("q"), { timeoutMs: 5_000 });
-    const asks = REQUEST.tryDecode(messagesIn(await request)[0] ?? Buffer.alloc(0));
-    if (asks === null) throw new Error("that was no request");
-    const { requester, id } = asks;
-    const other = new EnvelopeCodec({ cluster: CLUSTER, nodeId: nodeIdOf("e"), session: { current: 1 } });
-    const reply = (from: EnvelopeCodec, body: string, to = requester) => {
-      const bytes = REPLY.encode({ kind: "result", requester: to, id, body: Buffer.from(body) });
-      const batch = new CborWriter(bytes.length + CBOR_HEAD_BYTES_MAX).bytes(bytes).finish();
-      return encodePlain(from, nodeIdOf("a"), seq++, "$reply", batch, null);
-    };
-    const dropped = await publishPackets(
-      encrypted(e.cipher, nodeIdOf("a"), reply(other, "forged")),
-      fromD(reply(codec, "to a request of the process before", requester - 1)),
-      fromD(reply(codec, "true")),
-      fromD(reply(codec, "again")),
-    );
-    t.strictSame(dropped, { droppedUnhandled: 3 });
-    t.equal(text(await answer), "true");
+    t.strictSame(await publish(...payloads), { droppedUnhandled: 3 });
   });
 
   await t.test(
-    "a lost fragment loses its body only; interleaved and doubled ones do not matter",
+    "a reply is accepted only from the requested node, and only by the requesting process",
+    async (t) => {
+      const request = new Promise<Uint8Array>((resolve) =>
+        client.on("message", (_topic, packet) => {
+          const opened = cipher.decryptDatagram(packet);
+          const envelope = typeof opened === "string" ? null : codec.decode(opened.plain);
+          if (envelope?.kind === "$request") resolve(envelope.body);
+        }),
+      );
+      await client.subscribeAsync(inboxTopic(CLUSTER, nodeIdOf("d")));
+      const answer = a.request(nodeIdOf("d"), "method", Buffer.from("q"), { timeoutMs: 5_000 });
+      const asks = REQUEST.tryDecode(messagesIn(await request)[0] ?? Buffer.alloc(0));
+      if (asks === null) throw new Error("that was no request");
+      const { requester, id } = asks;
+      const other = new EnvelopeCodec({ cluster: CLUSTER, nodeId: nodeIdOf("e"), session: { current: 1 } });
+      const reply = (from: EnvelopeCodec, body: string, to = requester) => {
+        const bytes = REPLY.encode({ kind: "result", requester: to, id, body: Buffer.from(body) });
+        const batch = new CborWriter(bytes.length + CBOR_HEAD_BYTES_MAX).bytes(bytes).finish();
+        return encodePlain(from, nodeIdOf("a"), seq++, "$reply", batch, null);
+      };
+      const dropped = await publishPackets(
+        encrypted(e.cipher, nodeIdOf("a"), reply(other, "forged")),
+        fromD(reply(codec, "to a request of the process before", requester - 1)),
+        fromD(reply(codec, "true")),
+        fromD(reply(codec, "again")),
+      );
+      t.strictSame(dropped, { droppedUnhandled: 3 });
+      t.equal(text(await answer), "true");
+    },
+  );
+
+  await t.test(
+    "a lost fragment loses only its own body, and interleaved or duplicate fragments do no harm",
     async (t) => {
       const part = (messageId: number, index: number, letter: string) =>
         encodePlain(codec, nodeIdOf("a"), seq++, "x", Buffer.alloc(1024, letter), {
@@ -310,7 +316,7 @@ t.test("datagrams that a Bus would not send", async (t) => {
   });
 });
 
-t.test("routes and hubs", async (t) => {
+t.test("routes and brokers", async (t) => {
   await t.test("datagrams take a detour when the direct links are cut", async (t) => {
     const c = await openBus("c");
     const a = await openBus("a", { seeds: [urlOf(c)] });
@@ -329,7 +335,7 @@ t.test("routes and hubs", async (t) => {
         return up.length === 2 && bus.links().length === 2 && up.some(({ url }) => url !== urlOf(c));
       }),
     );
-    // By then, what each hub had to say of who is there has come as well.
+    // Once this request returns, the presence from each broker has arrived too.
     await a.request(nodeIdOf("b"), "echo", Buffer.alloc(0), { timeoutMs: 5_000 });
     const suspected = nextPeerEvent(a, (event) => event.nodeId === nodeIdOf("b") && event.kind === "suspect");
     const downs: string[] = [];
@@ -348,7 +354,7 @@ t.test("routes and hubs", async (t) => {
     t.equal(a.peers().get(nodeIdOf("b"))?.up, true);
   });
 
-  await t.test("two URLs of one broker, and the own URL, are used once", async (t) => {
+  await t.test("two URLs of one broker, and the node's own URL, are used once", async (t) => {
     const a = await openBus("a");
     const other = await Cable.to(urlOf(a));
     const b = await openBus("b", {
@@ -414,41 +420,51 @@ t.test("routes and hubs", async (t) => {
   });
 });
 
-t.test("setFoundSeeds() leads to others, and its misses go with the next ones", async (t) => {
-  const [a, b, foreign] = await Promise.all([openBus("a"), openBus("b"), openBus("c", { cluster: "other" })]);
-  const cable = await Cable.to(urlOf(a));
-  t.teardown(async () => {
-    cable.cut();
-    await Promise.all([a.close(), b.close(), foreign.close()]);
-  });
-  const isUp = (url: string) => b.links().some((link) => link.url === url && link.up);
-  b.setFoundSeeds([urlOf(foreign), "mqtt://127.0.0.1:1", cable.url]);
-  await meshed(a, b);
-  await eventually("the foreign broker takes us", () => isUp(urlOf(foreign)));
-  t.equal(b.peers().size, 1);
+t.test(
+  "setFoundSeeds() connects to other nodes, and the next call drops the seeds that failed",
+  async (t) => {
+    const [a, b, foreign] = await Promise.all([
+      openBus("a"),
+      openBus("b"),
+      openBus("c", { cluster: "other" }),
+    ]);
+    const cable = await Cable.to(urlOf(a));
+    t.teardown(async () => {
+      cable.cut();
+      await Promise.all([a.close(), b.close(), foreign.close()]);
+    });
+    const isUp = (url: string) => b.links().some((link) => link.url === url && link.up);
+    b.setFoundSeeds([urlOf(foreign), "mqtt://127.0.0.1:1", cable.url]);
+    await meshed(a, b);
+    await eventually("the foreign broker takes us", () => isUp(urlOf(foreign)));
+    t.equal(b.peers().size, 1);
 
-  const events: string[] = [];
-  b.onPeer(({ kind }) => events.push(kind));
-  b.setFoundSeeds([]);
-  t.ok(isUp(cable.url), "the way that serves is kept");
-  t.strictSame(
-    b
-      .links()
-      .map(({ url }) => url)
-      .sort(),
-    [cable.url, urlOf(a)].sort(),
-  );
-  t.strictSame(events, [], "nobody seems to have died");
-});
+    const events: string[] = [];
+    b.onPeer(({ kind }) => events.push(kind));
+    b.setFoundSeeds([]);
+    t.ok(isUp(cable.url), "the working link is kept");
+    t.strictSame(
+      b
+        .links()
+        .map(({ url }) => url)
+        .sort(),
+      [cable.url, urlOf(a)].sort(),
+    );
+    t.strictSame(events, [], "no node appears to go down");
+  },
+);
 
-t.test("the codec keeps no table of 65,536 numbers, which it makes with its first packet", async (t) => {
-  const a = await openBus("a");
-  const b = await openBus("b", { seeds: [urlOf(a)] });
-  t.teardown(() => Promise.all([a.close(), b.close()]));
-  await meshed(a, b);
-  const { cache } = createRequire(import.meta.url)("mqtt-packet/numbers.js");
-  t.equal(Object.keys(cache).length, 0);
-});
+t.test(
+  "the codec does not keep the table of 65,536 numbers that it builds for its first packet",
+  async (t) => {
+    const a = await openBus("a");
+    const b = await openBus("b", { seeds: [urlOf(a)] });
+    t.teardown(() => Promise.all([a.close(), b.close()]));
+    await meshed(a, b);
+    const { cache } = createRequire(import.meta.url)("mqtt-packet/numbers.js");
+    t.equal(Object.keys(cache).length, 0);
+  },
+);
 
 t.test("open() rejects with port-in-use, naming host and port", async (t) => {
   const a = await openBus("a");

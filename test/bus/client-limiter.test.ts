@@ -15,23 +15,23 @@ t.test("ConnectionQuota", async (t) => {
       [null, null, null, 4],
     );
     quota.delete("a", 4);
-    t.equal(quota.add("a", 5), 5, "one that was not kept makes no room");
+    t.equal(quota.add("a", 5), 5, "a rejected client frees no slot");
     quota.delete("a", 1);
     t.equal(quota.add("a", 6), null);
   });
 
-  await t.test("has who holds most make room for another, until all hold the same", async (t) => {
+  await t.test("evicts from the address that holds the most, until all hold the same", async (t) => {
     const quota = new ConnectionQuota<number>(limits);
     for (const connection of [1, 2, 3]) quota.add("a", connection);
     quota.add("b", 4);
-    t.equal(quota.add("c", 5), 3, "the latest of the largest");
+    t.equal(quota.add("c", 5), 3, "the newest client of the largest address");
     quota.delete("a", 3);
-    t.equal(quota.add("d", 6), 2, "one that had to go makes no more room when it has gone");
+    t.equal(quota.add("d", 6), 2, "an evicted client frees no second slot when it leaves");
     t.equal(quota.add("e", 7), 7);
     t.equal(quota.add("a", 8), 8);
   });
 
-  await t.test("has the address that is here longest make room, where they take turns", async (t) => {
+  await t.test("evicts from the oldest address when addresses take turns", async (t) => {
     const quota = new ConnectionQuota<number>(limits, true);
     const added = ["a", "b", "c", "d", "e", "f", "a"].map((address, nth) => quota.add(address, nth));
     t.strictSame(added, [null, null, null, null, 0, 1, 2]);
@@ -43,10 +43,10 @@ t.test("ClientPace", async (t) => {
   const pace = new ClientPace({ brokerPacketsPerSecondMax: 1_000 }, clock);
   clock.advance(1_000);
 
-  await t.test("spend() is free for a burst, then asks to wait until the rate is kept", async (t) => {
+  await t.test("spend() allows a burst, then returns the delay that keeps to the rate", async (t) => {
     t.equal(pace.spend("a", 100), 0);
     t.equal(pace.spend("a", 50), 50);
-    t.equal(pace.spend("b", 50), 0, "others do not pay for it");
+    t.equal(pace.spend("b", 50), 0, "other addresses are unaffected");
     clock.advance(50);
     t.equal(pace.spend("a", 10), 10);
     let taken = 0;
@@ -63,21 +63,21 @@ t.test("ClientPace", async (t) => {
     t.equal(pace.mayConnect("c"), true);
   });
 
-  await t.test("forgets those it has not heard of for longest", async (t) => {
+  await t.test("forgets the least recently seen addresses", async (t) => {
     pace.spend("first", 10_000);
     for (let nth = 0; nth < 2_000; nth++) pace.spend(`other ${nth}`, 1);
     t.equal(pace.mayConnect("first"), true);
   });
 });
 
-t.test("RetainedPresence has room for every address", async (t) => {
+t.test("RetainedPresence has capacity for every address", async (t) => {
   const held = new RetainedPresence({ brokerRetainedMax: 3, brokerRetainedPerAddressMax: 2 });
   for (const topic of ["1", "2"]) {
     t.ok(held.hasCapacity(topic, "a"));
     held.note(topic, "a", 1);
   }
   t.notOk(held.hasCapacity("3", "a"));
-  t.ok(held.hasCapacity("2", "a"), "what is held may change");
+  t.ok(held.hasCapacity("2", "a"), "a retained message can be updated");
   t.ok(held.hasCapacity("3", "b"));
   held.note("3", "b", 1);
   t.notOk(held.hasCapacity("4", "c"));

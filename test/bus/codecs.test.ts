@@ -83,7 +83,7 @@ t.test("EnvelopeCodec", async (t) => {
   });
 });
 
-t.test("CborReader takes the shortest form of a number only, up to 2^53 - 1", async (t) => {
+t.test("CborReader accepts only the shortest form of a number, up to 2^53 - 1", async (t) => {
   const read = (...raw: number[]) => {
     const reader = new CborReader(Uint8Array.from(raw));
     const value = reader.uint();
@@ -110,7 +110,7 @@ t.test("a request rounds its times up, and a reply clips a long error message", 
   t.strictSame(REPLY.decode(REPLY.encode(error)), { ...error, message: "x".repeat(1_024) });
 });
 
-t.test("ReplayWindow takes each number once, as a set would that forgets what is too old", async () => {
+t.test("ReplayWindow accepts each number once, like a set that forgets old numbers", async () => {
   fc.assert(
     fc.property(
       fc.array(fc.integer({ min: 0, max: 400 }), { maxLength: 300 }),
@@ -145,15 +145,15 @@ t.test("ReplayGuard", async (t) => {
     ];
     t.strictSame(verdicts, ["fresh", "duplicate", "fresh", "fresh", "old-session"]);
   });
-  await t.test("check() makes room by forgetting the sender that was silent longest", async (t) => {
+  await t.test("check() evicts the sender that has been silent longest", async (t) => {
     const guard = new ReplayGuard({ replayWindow: 64, sendersMax: 2 });
     for (const from of ["a", "b", "a", "c"]) guard.check(from, 1, from === "a" ? 1 : 2);
-    t.equal(guard.check("a", 1, 1), "duplicate", "a was heard of after b");
+    t.equal(guard.check("a", 1, 1), "duplicate", "a was seen after b");
     t.equal(guard.check("b", 1, 2), "fresh", "b was forgotten");
   });
 });
 
-t.test("FrameGuard take() begins no more packets than it may, and leaves out nothing", async () => {
+t.test("FrameGuard take() starts no more packets than allowed, and drops nothing", async () => {
   const packet = (length: number) => [0x30, length, ...new Array<number>(length).fill(0x30)];
   const stream = fc
     .array(fc.nat(100), { maxLength: 20 })
@@ -172,7 +172,7 @@ t.test("FrameGuard take() begins no more packets than it may, and leaves out not
   );
 });
 
-t.test("FrameFilter pass() leaves out packets above the limit, and nothing else", async () => {
+t.test("FrameFilter pass() drops only packets above the limit", async () => {
   const packet = (length: number, nth: number): Buffer =>
     Buffer.from([0x30, (length & 127) | 128, length >> 7, ...new Array<number>(length).fill(nth)]);
   const lengths = fc.array(fc.integer({ min: 128, max: 900 }), { maxLength: 8 });
@@ -193,7 +193,7 @@ t.test("FrameFilter pass() leaves out packets above the limit, and nothing else"
   );
 });
 
-t.test("FrameGuard take() finds a packet above the limit in any cutting of the stream", async () => {
+t.test("FrameGuard take() detects a packet above the limit however the stream is split", async () => {
   const packet = (length: number) => {
     const head = [0x30];
     for (let rest = length; ; rest >>= 7) {
@@ -285,7 +285,7 @@ t.test("matchesFilter() follows MQTT 3.1.1, 4.7", async (t) => {
   }
 });
 
-t.test("parseNodeTopic() and parseBrokerUrl() take their own only", async (t) => {
+t.test("parseNodeTopic() and parseBrokerUrl() accept only their own formats", async (t) => {
   const topic = `trivet/1/cluster/shop-1/inbox/${nodeIdOf("a")}`;
   t.strictSame(parseNodeTopic(topic), { kind: "inbox", cluster: "shop-1", nodeId: nodeIdOf("a") });
   for (const wrong of [`${topic}/x`, topic.slice(0, -1), topic.replace("shop-1", "+"), "trivet/1/hub"]) {
@@ -300,12 +300,12 @@ t.test("parseNodeTopic() and parseBrokerUrl() take their own only", async (t) =>
 });
 
 t.test(
-  "encodePublish() writes what mqtt-packet does, and decodePublish() takes only such a packet as a whole",
+  "encodePublish() matches mqtt-packet, and decodePublish() accepts only one complete packet of that form",
   async (t) => {
     const [topic, limit] = ["a/b", 3_000_000];
     const packetOf = (payload: Buffer, flags = {}): Buffer =>
       generate({ cmd: "publish", topic, payload, qos: 0, retain: false, dup: false, messageId: 1, ...flags });
-    // On both sides of each length at which the remaining length takes one more byte.
+    // Test both sides of each size at which the Remaining Length field grows by a byte.
     for (const bytes of [0, 122, 123, 16_378, 16_379, 2_097_146, 2_097_147]) {
       const payload = Buffer.alloc(bytes, 7);
       const packet = encodePublish(topic, payload);

@@ -47,7 +47,7 @@ function connectPacket(keepaliveS: number): Buffer {
 t.test("a client that never reads", async (t) => {
   const limits = { brokerClientQueueBytesMax: 256 * KIB, linkQueueBytesMax: 256 * KIB };
 
-  await t.test("costs a bounded queue and delays nobody else", async (t) => {
+  await t.test("uses a bounded queue and delays no other client", async (t) => {
     const broker = await openBroker(t, limits);
     const slow = await rawClient(broker.url, { clientId: `${E}-slow` });
     await slow.client.subscribeAsync(inboxTopic(CLUSTER, E));
@@ -74,11 +74,11 @@ t.test("a client that never reads", async (t) => {
     t.ok(queuedBytes > 64 * KIB && queuedBytes < 1024 * KIB, `at most ${queuedBytes} bytes were queued`);
     let taken = 0;
     while (taken < 10 && broker.send(inboxTopic(CLUSTER, E), block)) taken += 1;
-    t.ok(taken < 10, "send() says that the way is full");
+    t.ok(taken < 10, "send() reports that the path is full");
     for (const { client } of [slow, fast, publisher]) client.end(true);
   });
 
-  await t.test("is cut off when it is presence that it does not read", async (t) => {
+  await t.test("is disconnected if it does not read presence", async (t) => {
     const broker = await openBroker(t, limits);
     const slow = await rawClient(broker.url, { clientId: `${E}-slow` });
     await slow.client.subscribeAsync(presenceFilter(CLUSTER), { qos: 1 });
@@ -97,7 +97,7 @@ t.test("a client that never reads", async (t) => {
   });
 });
 
-t.test("packets above the limit end the connection by their header", async (t) => {
+t.test("a header that announces a packet above the limit closes the connection", async (t) => {
   const broker = await openBroker(t);
   const hugeLength = [0xff, 0xff, 0xff, 0x7f];
   await t.test("before CONNECT", async () => {
@@ -123,7 +123,7 @@ t.test("packets above the limit end the connection by their header", async (t) =
   still.client.end(true);
 });
 
-t.test("what comes while CONNECT is being answered is not lost", async (t) => {
+t.test("data that arrives while CONNECT is being handled is not lost", async (t) => {
   const broker = await openBroker(t);
   const subscribe = generate({
     ...{ cmd: "subscribe", messageId: 1 },
@@ -149,7 +149,7 @@ t.test("what comes while CONNECT is being answered is not lost", async (t) => {
   }
 });
 
-t.test("a client that sends thousands of messages in one go is heard, and stays", async (t) => {
+t.test("a client that sends thousands of messages at once is served and stays connected", async (t) => {
   const broker = await openBroker(t);
   const inbox = inboxTopic(CLUSTER, D);
   let heard = 0;
@@ -166,9 +166,9 @@ t.test("a client that sends thousands of messages in one go is heard, and stays"
   t.equal(heard, 5_000);
 });
 
-t.test("a connection that says nothing ends", async (t) => {
+t.test("a silent connection is closed", async (t) => {
   const broker = await openBroker(t, { brokerConnectTimeoutMs: 50, brokerKeepaliveMaxS: 60 });
-  await t.test("without CONNECT, after the time for it", async () => {
+  await t.test("without CONNECT, after the connect timeout", async () => {
     const socket = await rawSocket(broker);
     await once(socket, "close");
   });
@@ -178,7 +178,7 @@ t.test("a connection that says nothing ends", async (t) => {
     socket.write(connectPacket(1));
     await once(socket, "close");
   });
-  await t.test("at once, if it wants no keep-alive or too long a one", async (t) => {
+  await t.test("immediately, if it asks for no keep-alive or one that is too long", async (t) => {
     for (const keepalive of [0, 61]) {
       const refused = await rawClient(broker.url, { keepalive });
       t.equal(refused.client.connected, false);
@@ -187,7 +187,7 @@ t.test("a connection that says nothing ends", async (t) => {
   });
 });
 
-t.test("what a client may not do ends its connection, and nothing else", async (t) => {
+t.test("a forbidden action closes only that client's connection", async (t) => {
   const broker = await openBroker(t, { brokerRetainedMax: 2 });
   const witness = await rawClient(broker.url);
   const presence = presenceTopic(CLUSTER, D);
@@ -208,7 +208,7 @@ t.test("what a client may not do ends its connection, and nothing else", async (
     });
   }
 
-  await t.test("presence of more nodes than it holds", async () => {
+  await t.test("presence for more nodes than the broker can hold", async () => {
     for (const digit of ["1", "2"]) {
       const { client } = await rawClient(broker.url, { clientId: nodeIdOf(digit) });
       const topic = presenceTopic(CLUSTER, nodeIdOf(digit));
@@ -226,7 +226,7 @@ t.test("what a client may not do ends its connection, and nothing else", async (
     t.equal(client.connected, false);
   });
 
-  await t.test("subscriptions to what is not its own are refused", async (t) => {
+  await t.test("subscriptions to other nodes' topics are refused", async (t) => {
     const { client } = await rawClient(broker.url, { clientId: `${D}-nosy` });
     for (const filter of ["#", "$SYS/#", "trivet/#", inboxTopic(CLUSTER, E), "trivet/1/cluster/+/inbox/+"]) {
       await t.rejects(client.subscribeAsync(filter), `refused: ${filter}`);
@@ -257,7 +257,7 @@ t.test("what a client may not do ends its connection, and nothing else", async (
     client.end(true);
   });
 
-  t.ok(witness.client.connected, "a bystander noticed nothing");
+  t.ok(witness.client.connected, "another client is unaffected");
   witness.client.end(true);
 });
 
@@ -269,7 +269,7 @@ t.test("connections above the limit are closed", async (t) => {
   for (const socket of sockets) socket.destroy();
 });
 
-t.test("it tells a client whose broker it is", async (t) => {
+t.test("the broker tells a client which node it belongs to", async (t) => {
   const broker = await openBroker(t);
   const { client } = await rawClient(broker.url);
   const message = new Promise<readonly [string, Buffer]>((resolve) => {
@@ -290,11 +290,11 @@ t.test("close() leaves no handle open: a process that has done its work exits by
   t.strictSame({ code, signal }, { code: 0, signal: null });
 });
 
-t.test("datagrams for the broker's own node, which go past aedes", async (t) => {
+t.test("datagrams for the broker's own node, which bypass aedes", async (t) => {
   const inbox = inboxTopic(CLUSTER, nodeIdOf("a"));
   const publish = (payload: string, fields = {}): Buffer =>
     generate({ cmd: "publish", topic: inbox, payload, qos: 0, retain: false, dup: false, ...fields });
-  /** One datagram has come the long way by then. */
+  /** Opens a broker and a client, and sends one datagram through aedes first. */
   const begin = async (t: Teardown, limits: Partial<BusLimits> = {}, keepaliveS = 30) => {
     const broker = await openBroker(t, limits);
     const heard: string[] = [];
@@ -307,9 +307,9 @@ t.test("datagrams for the broker's own node, which go past aedes", async (t) => 
     return { broker, socket, heard };
   };
 
-  await t.test("come once and in order, however the stream is cut", async (t) => {
+  await t.test("arrive once and in order, however the stream is split", async (t) => {
     const { socket, heard } = await begin(t);
-    // A part of a payload that looks like a packet is none.
+    // Payload bytes that look like a packet must not be parsed as one.
     const sent = Array.from(
       { length: 600 },
       (_, nth) =>
@@ -337,7 +337,7 @@ t.test("datagrams for the broker's own node, which go past aedes", async (t) => 
     "another topic": publish("x", { topic: BROKER_ID_TOPIC }),
     "one above the limit": publish("x".repeat(KIB)),
   }))
-    await t.test(`open no way for ${name}`, async (t) => {
+    await t.test(`open no loophole for ${name}`, async (t) => {
       const { socket, heard } = await begin(t, { packetBytesMax: KIB });
       socket.write(Buffer.concat([publish("good"), packet]));
       await new Promise((resolve) => socket.once("close", resolve));

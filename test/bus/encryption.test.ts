@@ -36,7 +36,7 @@ const KEY = Buffer.alloc(32, 7);
 const OTHER_KEY = Buffer.alloc(32, 8);
 const BOTH = { keys: [...ringOf(KEY).keys, { number: 2, secret: OTHER_KEY }], revoked: [] };
 
-/** Of the node whose id begins with `digit`. */
+/** The cipher of the node whose ID begins with `digit`. */
 const cipherOf = (digit: string, over: { readonly cluster?: string; readonly ring?: KeyRing } = {}) =>
   new ClusterCipher({
     ...{ identity: identityOf(digit).identity, ring: ringOf(KEY), cluster: CLUSTER, peersMax: 4 },
@@ -48,7 +48,7 @@ const said = (nodeId: string, over: Partial<PresenceMessage> = {}): PresenceMess
   return { nodeId, session: 1, revision: 1, connection: 1, up: true, body, ...over };
 };
 
-/** `one` hears the presence of `other`, as every node does before it sends there. */
+/** Gives `one` the presence of `other`, which every node needs before it can send to another. */
 function introduce(one: ClusterCipher, other: ClusterCipher, otherId: string, session = 1): void {
   const opened = one.decryptPresence(otherId, other.encryptPresence(said(otherId, { session })));
   if (typeof opened === "string") throw new Error(`it does not open: ${opened}`);
@@ -71,7 +71,7 @@ t.test("ClusterCipher", async (t) => {
   introduce(a, b, B);
   introduce(b, a, A);
 
-  await t.test("opens what was encrypted for it, and tells by whom", async () => {
+  await t.test("decrypts what was encrypted for it, and identifies the sender", async () => {
     fc.assert(
       fc.property(fc.uint8Array({ maxLength: 300 }), (body) => {
         const opened = b.decryptDatagram(encrypted(a, B, body));
@@ -80,7 +80,7 @@ t.test("ClusterCipher", async (t) => {
     );
   });
 
-  await t.test("encrypts the same bytes differently each time, and shows none of them", async (t) => {
+  await t.test("encrypts the same bytes differently each time, and leaks none of them", async (t) => {
     const secret = "a text that nobody is to see";
     const packets = [encrypted(a, B, secret), encrypted(a, B, secret)];
     const presence = [true, true, false].map((up) => a.encryptPresence(said(A, { up })));
@@ -92,7 +92,7 @@ t.test("ClusterCipher", async (t) => {
     );
   });
 
-  await t.test("opens nothing that was changed in any bit, cut, or made longer", async (t) => {
+  await t.test("rejects a packet that has a flipped bit, or was truncated or extended", async (t) => {
     const datagram = encrypted(a, B, "text");
     const words = [true, false].map((up) => a.encryptPresence(said(A, { up })));
     const isOpened = (packet: Buffer): boolean => typeof b.decryptPresence(A, packet) !== "string";
@@ -102,11 +102,11 @@ t.test("ClusterCipher", async (t) => {
       if (typeof b.decryptDatagram(datagram.subarray(0, length)) !== "string") t.fail(`${length} bytes`);
     for (const word of words) {
       for (let bit = 0; bit < 8 * word.length; bit++)
-        if (isOpened(flip(word, bit))) t.fail(`bit ${bit} of a word that begins with ${word[0]}`);
+        if (isOpened(flip(word, bit))) t.fail(`bit ${bit} of a presence that begins with ${word[0]}`);
       for (let length = 0; length < word.length; length++)
         if (isOpened(word.subarray(0, length))) t.fail(`${length} bytes`);
       t.notOk(isOpened(Buffer.concat([word, Buffer.alloc(1)])));
-      t.ok(isOpened(word), "and this is as it was");
+      t.ok(isOpened(word), "the unmodified packet is accepted");
     }
     t.equal(textOf(b.decryptDatagram(Buffer.concat([datagram, Buffer.alloc(1)]))), "fault: wrong-key");
     t.equal(textOf(b.decryptDatagram(datagram)), "text");
@@ -129,11 +129,11 @@ t.test("ClusterCipher", async (t) => {
     t.equal(
       textOf(rotated.decryptDatagram(c.encryptDatagram(B, text, B) ?? direct, C)),
       "fault: misdirected",
-      "shut out",
+      "an excluded node",
     );
   });
 
-  await t.test("opens nothing that is for another node, process, cluster or key", async (t) => {
+  await t.test("rejects packets for another node, process, cluster or key", async (t) => {
     const datagram = encrypted(a, B, "text");
     const presence = a.encryptPresence(said(A));
     t.equal(textOf(cipherOf("c").decryptDatagram(datagram)), "fault: misdirected");
@@ -142,8 +142,8 @@ t.test("ClusterCipher", async (t) => {
       "fault: misdirected",
       "the node was started again",
     );
-    t.equal(textOf(a.decryptDatagram(datagram)), "fault: misdirected", "sent back");
-    t.equal(textOf(b.decryptPresence(C, presence)), "fault: wrong-key", "said to be of another node");
+    t.equal(textOf(a.decryptDatagram(datagram)), "fault: misdirected", "reflected to the sender");
+    t.equal(textOf(b.decryptPresence(C, presence)), "fault: wrong-key", "attributed to another node");
     for (const over of [{ cluster: "other" }, { ring: ringOf(OTHER_KEY) }]) {
       const stranger = cipherOf("a", over);
       t.equal(textOf(b.decryptPresence(A, stranger.encryptPresence(said(A)))), "fault: wrong-key");
@@ -152,9 +152,9 @@ t.test("ClusterCipher", async (t) => {
     t.equal(textOf(b.decryptPresence(A, foreign)), "fault: wrong-key", "a will for another cluster");
   });
 
-  await t.test("lets no member speak as another", async (t) => {
+  await t.test("lets no member impersonate another", async (t) => {
     const c = cipherOf("c");
-    // It has the cluster key, and all that A has ever said.
+    // The impostor has the cluster key and every message that A has ever sent.
     for (const up of [true, false])
       t.equal(textOf(b.decryptPresence(A, c.encryptPresence(said(A, { up })))), "fault: wrong-key");
     introduce(c, b, B);
@@ -183,52 +183,52 @@ t.test("ClusterCipher", async (t) => {
     }
   });
 
-  await t.test("speaks to the newest process of a node, whatever is repeated of earlier ones", async (t) => {
-    const later = cipherOf("b");
-    introduce(later, a, A);
-    introduce(a, later, B, 2);
-    introduce(a, b, B, 1);
-    t.equal(textOf(later.decryptDatagram(encrypted(a, B, "x"))), "x");
-    introduce(a, b, B, 3);
-    t.equal(textOf(b.decryptDatagram(encrypted(a, B, "x"))), "x");
-  });
+  await t.test(
+    "encrypts for the newest process of a node, even if presence of earlier ones is replayed",
+    async (t) => {
+      const later = cipherOf("b");
+      introduce(later, a, A);
+      introduce(a, later, B, 2);
+      introduce(a, b, B, 1);
+      t.equal(textOf(later.decryptDatagram(encrypted(a, B, "x"))), "x");
+      introduce(a, b, B, 3);
+      t.equal(textOf(b.decryptDatagram(encrypted(a, B, "x"))), "x");
+    },
+  );
 
-  await t.test("keeps the keys of so many nodes", async (t) => {
+  await t.test("keeps the keys of a limited number of nodes", async (t) => {
     for (const digit of ["1", "2", "3", "4"]) introduce(a, cipherOf(digit), identityOf(digit).nodeId);
-    t.equal(a.encryptDatagram(B, Buffer.alloc(0)), null, "it made room");
+    t.equal(a.encryptDatagram(B, Buffer.alloc(0)), null, "the key was evicted");
     introduce(a, b, B);
     t.equal(textOf(b.decryptDatagram(encrypted(a, B, "back"))), "back");
   });
 
-  await t.test(
-    "refuses what is forged without a stack trace, which would take most of the time",
-    async (t) => {
-      const [one, other] = [cipherOf("a"), cipherOf("b")];
-      introduce(one, other, B);
-      introduce(other, one, A);
-      const forged = flip(encrypted(one, B, "x"), 8 * 30);
-      const deepWithin = (frames: number): unknown =>
-        frames === 0 ? other.decryptDatagram(forged) : deepWithin(frames - 1);
-      const { stackTraceLimit } = Error;
-      const costOf = (framesKept: number): number => {
-        Error.stackTraceLimit = framesKept;
-        const since = process.cpuUsage();
-        for (let times = 0; times < 500; times++) deepWithin(200);
-        const { user, system } = process.cpuUsage(since);
-        return user + system;
-      };
-      t.equal(deepWithin(0), "wrong-key");
-      const costs = Array.from({ length: 9 }, () => [costOf(200), costOf(0)] as const);
-      Error.stackTraceLimit = stackTraceLimit;
-      const [kept, none] = [0, 1].map((at) => Math.min(...costs.map((pair) => pair[at] ?? 0))) as [
-        number,
-        number,
-      ];
-      t.ok(kept < 2 * none, `${kept} and ${none} us`);
-    },
-  );
+  await t.test("rejects forged packets without a stack trace, which would dominate the cost", async (t) => {
+    const [one, other] = [cipherOf("a"), cipherOf("b")];
+    introduce(one, other, B);
+    introduce(other, one, A);
+    const forged = flip(encrypted(one, B, "x"), 8 * 30);
+    const deepWithin = (frames: number): unknown =>
+      frames === 0 ? other.decryptDatagram(forged) : deepWithin(frames - 1);
+    const { stackTraceLimit } = Error;
+    const costOf = (framesKept: number): number => {
+      Error.stackTraceLimit = framesKept;
+      const since = process.cpuUsage();
+      for (let times = 0; times < 500; times++) deepWithin(200);
+      const { user, system } = process.cpuUsage(since);
+      return user + system;
+    };
+    t.equal(deepWithin(0), "wrong-key");
+    const costs = Array.from({ length: 9 }, () => [costOf(200), costOf(0)] as const);
+    Error.stackTraceLimit = stackTraceLimit;
+    const [kept, none] = [0, 1].map((at) => Math.min(...costs.map((pair) => pair[at] ?? 0))) as [
+      number,
+      number,
+    ];
+    t.ok(kept < 2 * none, `${kept} and ${none} us`);
+  });
 
-  await t.test("opens none of hundreds of thousands of garbled packets, and never throws", async (t) => {
+  await t.test("rejects hundreds of thousands of garbled packets, and never throws", async (t) => {
     const good = [encrypted(a, B, "x".repeat(40)), a.encryptPresence(said(A))] as const;
     const splice = fc.record({
       which: fc.constantFrom(...good),
@@ -263,24 +263,24 @@ t.test("ClusterCipher with several cluster keys", async (t) => {
     textOf(b.decryptDatagram(encrypted(a, B, "x"))) === "x" &&
     textOf(a.decryptDatagram(encrypted(b, A, "y"))) === "y";
 
-  await t.test("changes from one to the next without a word lost, node by node", async (t) => {
+  await t.test("switches to the next key node by node without losing a message", async (t) => {
     const before = encrypted(a, B, "sent before");
     for (const inUse of [1, 2]) {
       a.setRing({ ...BOTH, inUse });
-      t.ok(isHeard(), "only one of them has made the step");
+      t.ok(isHeard(), "only one of them has switched");
       b.setRing({ ...BOTH, inUse });
       t.ok(isHeard());
       t.equal(textOf(b.decryptDatagram(before)), "sent before");
     }
   });
 
-  await t.test("takes the newer one of its keys once another node does", async (t) => {
+  await t.test("switches to its newer key once another node does", async (t) => {
     const late = cipherOf("c", { ring: { ...BOTH, inUse: 1 } });
     introduce(late, a, A);
     t.equal(late.inUse, 2);
   });
 
-  await t.test("opens nothing of a key that is gone, but for wills", async (t) => {
+  await t.test("rejects everything under a retired key except wills", async (t) => {
     const [one, other] = [cipherOf("a"), cipherOf("b")];
     introduce(one, other, B);
     introduce(other, one, A);
@@ -293,7 +293,7 @@ t.test("ClusterCipher with several cluster keys", async (t) => {
     t.equal(textOf(other.decryptDatagram(encrypted(one, B, "y"))), "y");
   });
 
-  await t.test("hears of who needs no key to say it that a connection ends, and nothing else", async (t) => {
+  await t.test("accepts a will without the cluster key, but nothing else", async (t) => {
     const { identity, nodeId } = identityOf("5");
     const sign = (message: PresenceMessage): Buffer => {
       const plain = PRESENCE.encode(message);
@@ -307,7 +307,7 @@ t.test("ClusterCipher with several cluster keys", async (t) => {
     t.equal(hear({ up: false }), "fault: malformed");
   });
 
-  await t.test("does not hear who is shut out", async (t) => {
+  await t.test("ignores an excluded node", async (t) => {
     const [one, out] = ["1", "3"].map((digit) => cipherOf(digit, { ring: { ...BOTH, inUse: 2 } })) as [
       ClusterCipher,
       ClusterCipher,
@@ -323,7 +323,7 @@ t.test("ClusterCipher with several cluster keys", async (t) => {
   });
 });
 
-/** What a client of the broker can get hold of: all presence, and all that is sent to its node there. */
+/** Records everything that a client of the broker can read: all presence, and the datagrams for `nodeId`. */
 async function record(bus: Bus, nodeId: string) {
   const { client } = await rawClient(urlOf(bus), { clientId: `${nodeId}-recorder` });
   const records: { readonly topic: string; readonly payload: Buffer }[] = [];
@@ -346,7 +346,7 @@ t.test("nodes with one cluster key", async (t) => {
   const { client, records } = await record(a, A);
   const sent = () => records.filter(({ topic }) => topic === inboxTopic(CLUSTER, A));
 
-  await t.test("send, ask and answer, in one piece and in many", async (t) => {
+  await t.test("exchange datagrams and requests, with and without fragmentation", async (t) => {
     const large = Buffer.from(systemRandom.bytes(500_000));
     const answer = await b.request(A, "echo", large, { timeoutMs: 10_000 });
     t.ok(large.equals(answer));
@@ -357,7 +357,7 @@ t.test("nodes with one cluster key", async (t) => {
     t.notOk(records.some(({ payload }) => payload.includes("member-b")));
   });
 
-  await t.test("take nothing twice, now or after a start", async (t) => {
+  await t.test("reject replays, also after a restart", async (t) => {
     const events: string[] = [];
     const stop = a.onPeer(({ kind }) => events.push(kind));
     const before = a.counters();
@@ -379,7 +379,7 @@ t.test("nodes with one cluster key", async (t) => {
     replayer.client.end(true);
   });
 
-  await t.test("do not hear who has another key or none, and say so", async (t) => {
+  await t.test("ignore nodes with a different key or none, and log it", async (t) => {
     const stranger = await openBusWithKey("d", OTHER_KEY, { seeds: [urlOf(a)] });
     const open = await openBus("e", { seeds: [urlOf(a)] });
     t.teardown(() => Promise.all([stranger.close(), open.close()]));
@@ -392,12 +392,12 @@ t.test("nodes with one cluster key", async (t) => {
     for (const bus of [stranger, open]) t.equal(bus.peers().size, 0);
     t.strictSame([...a.peers().keys()], [B]);
     t.equal(new Set(lines.filter((line) => line.includes("--key"))).size, 2);
-    t.equal(lines.filter((line) => line.includes("--key")).length, 2, "each said once");
+    t.equal(lines.filter((line) => line.includes("--key")).length, 2, "each is logged once");
     await Promise.all([stranger.close(), open.close()]);
     await eventually("they have gone", () => a.keyMismatches().length === 0);
   });
 
-  await t.test("are not hidden by what a client leaves in their name", async (t) => {
+  await t.test("are not hidden by a message that a client retains in their name", async (t) => {
     const { client } = await rawClient(urlOf(a), { clientId: `${B}-forger` });
     let word: Buffer = Buffer.alloc(0);
     client.on("message", (_topic, payload) => {
@@ -415,7 +415,7 @@ t.test("nodes with one cluster key", async (t) => {
   client.end(true);
 });
 
-t.test("what a node has said of itself, said again by a client of a broker", async (t) => {
+t.test("a node's presence, replayed by a client of a broker", async (t) => {
   const b = await openBusWithKey("b", KEY);
   const cable = await Cable.to(urlOf(b));
   b.announce(presenceOf("b", cable.url));
@@ -430,13 +430,13 @@ t.test("what a node has said of itself, said again by a client of a broker", asy
     cable.cut();
   });
   const isUp = (): boolean => b.peers().get(A)?.up === true;
-  /** Resolves when the broker, and so b, has taken them all. */
+  /** Resolves once the broker, and therefore b, has received them all. */
   const repeat = async (payloads: readonly Buffer[]): Promise<void> => {
     for (const payload of payloads)
       await client.publishAsync(presenceTopic(CLUSTER, A), payload, { qos: 1, retain: true });
   };
 
-  await t.test("does not end a living one", async (t) => {
+  await t.test("does not take a live node down", async (t) => {
     await eventually("a is there", isUp);
     cable.stop("toBroker");
     await eventually("its will is published", () => words(SIGNED_WILL).length > 0);
@@ -454,7 +454,7 @@ t.test("what a node has said of itself, said again by a client of a broker", asy
     t.strictSame(events, []);
   });
 
-  await t.test("does not bring a dead one to life", async (t) => {
+  await t.test("does not bring a dead node back up", async (t) => {
     await a.close();
     await eventually("a is gone", () => !isUp());
     const past = words(ENCRYPTED_PRESENCE).map(({ payload }) => payload);

@@ -29,14 +29,14 @@ const { retakeMs, retakeAfterEndMs } = DEFAULT_BUS_LIMITS;
 const ask = (from: Bus, to: string) =>
   from.request(to, "who", Buffer.alloc(0), { timeoutMs: 1_000 }).then(String, () => "nobody");
 
-/** Resolves once each answers the other. */
+/** Resolves once each bus responds to the other. */
 function hearEachOther(a: Bus, b: Bus): Promise<true> {
   return until("each answers the other", 20_000, async () =>
     (await ask(a, B)) === "b" && (await ask(b, A)) === "a" ? true : null,
   );
 }
 
-t.test("a node that another agent has spoken as is heard again", { timeout: 60_000 }, async (t) => {
+t.test("a node that another agent has impersonated is heard again", { timeout: 60_000 }, async (t) => {
   const kept: number[] = [];
   const a = await openBus("a", {
     keepSession: async (session) => {
@@ -50,10 +50,10 @@ t.test("a node that another agent has spoken as is heard again", { timeout: 60_0
   await meshed(a, b);
   await hearEachOther(a, b);
 
-  await t.test("after a copy of it has lived for a while", async () => {
+  await t.test("after a clone of it has run for a while", async () => {
     const copy = await openBus("a", { session: 1_000, seeds: [urlOf(b)] });
     copy.announce(presenceOf("copy", copy.brokerUrl));
-    // One that nobody hears leaves without a word.
+    // Wait until the clone is heard. Otherwise it would leave without announcing it.
     await eventually("each knows of the other, and the copy is heard", () => {
       return a.duplicate !== null && copy.duplicate !== null && b.peers().get(A)?.presence?.name === "copy";
     });
@@ -62,7 +62,7 @@ t.test("a node that another agent has spoken as is heard again", { timeout: 60_0
     await eventually("the other one is known to have ended", () => a.duplicate === null);
   });
 
-  await t.test("where a hub remembers a process whose session is newer", async (t) => {
+  await t.test("when a broker retains a process with a newer session", async (t) => {
     await a.close();
     const session = b.peers().get(A)?.session ?? 0;
     const { client } = await rawClient(urlOf(b), { clientId: `${A}-old` });
@@ -73,7 +73,7 @@ t.test("a node that another agent has spoken as is heard again", { timeout: 60_0
     next.handle("who", () => Buffer.from("a"));
     t.teardown(() => next.close());
     await hearEachOther(next, b);
-    t.equal(next.duplicate, null, "nobody else lives");
+    t.equal(next.duplicate, null, "there is no live duplicate");
   });
 });
 
@@ -92,7 +92,7 @@ t.test("Epoch", async (t) => {
         logger: quietLogger,
       },
       keepSession: async (next) => {
-        t.not(own.current, next, "it is not spoken with before it is durable");
+        t.not(own.current, next, "the session is not used before it is durable");
         kept.push(next);
       },
       isMember: () => isMember,
@@ -104,7 +104,7 @@ t.test("Epoch", async (t) => {
       own.hear(message, isLive);
       await pass(0);
     };
-    /** Lets time pass, and what waits for it be done. */
+    /** Advances the time and runs the timers that are due. */
     const pass = async (ms: number): Promise<void> => {
       clock.advance(ms);
       await new Promise((resolve) => setImmediate(resolve));
@@ -112,7 +112,7 @@ t.test("Epoch", async (t) => {
     return { own, kept, say, pass, clock };
   };
 
-  await t.test("takes one above a newer one at once, then at a slow pace", async (t) => {
+  await t.test("overtakes a newer session immediately, and then at a limited rate", async (t) => {
     const { own, kept, say, pass } = start(5);
     await say(9);
     t.equal(kept.length, 1);
@@ -125,7 +125,7 @@ t.test("Epoch", async (t) => {
     t.equal(kept.length, 1 + 600_000 / retakeMs);
   });
 
-  await t.test("takes it back soon after the other one has ended", async (t) => {
+  await t.test("takes the identity back soon after the duplicate has exited", async (t) => {
     const { own, say, pass } = start(5);
     await say(9);
     const other = own.current + 1;
@@ -137,7 +137,7 @@ t.test("Epoch", async (t) => {
     t.equal(own.duplicate, null);
   });
 
-  await t.test("knows that the other one has ended, whatever session it has taken meanwhile", async (t) => {
+  await t.test("detects that the duplicate has exited, whatever session it has taken since", async (t) => {
     const { own, say } = start(5);
     await say(9);
     t.not(own.duplicate, null);
@@ -145,7 +145,7 @@ t.test("Epoch", async (t) => {
     t.equal(own.duplicate, null);
   });
 
-  await t.test("a newcomer leaves it to a member that lives, not to what a hub remembers", async (t) => {
+  await t.test("a new node yields to a live member, but not to a retained presence", async (t) => {
     const living = start(5, false);
     await living.say(9);
     t.equal(living.own.isOvertaken, true);
@@ -157,14 +157,14 @@ t.test("Epoch", async (t) => {
     t.equal(remembered.own.duplicate, null);
   });
 
-  await t.test("forgets the other one when it does not try any more", async (t) => {
+  await t.test("forgets the duplicate once it stops competing", async (t) => {
     const { own, say, pass } = start(5);
     await say(9);
     await pass(3 * retakeMs);
     t.equal(own.duplicate, null);
   });
 
-  await t.test("no stranger can say one that has no next", async (t) => {
+  await t.test("a stranger cannot announce a session that has no successor", async (t) => {
     const { own, say } = start(SESSIONS - 2);
     await say(SESSIONS - 1);
     t.ok(own.current < SESSIONS / 2);
@@ -172,7 +172,7 @@ t.test("Epoch", async (t) => {
     t.ok(isNewerSession(own.current, SESSIONS - 1));
   });
 
-  await t.test("tries again where it cannot be made durable", async (t) => {
+  await t.test("retries if the session cannot be persisted", async (t) => {
     const clock = new ManualClock();
     let tries = 0;
     const scope = testScope(clock);

@@ -14,6 +14,6 @@ t.test("LinkTimeouts back off for a slow box, and not for a dead one", async (t)
   t.strictSame([after(true, 30_000), after(true, 30_000), after(true, 30_000)], [24, 40, 40]);
   timeouts.relax();
   t.match(timeouts.limits, { keepaliveS: 20, connectTimeoutMs: 10_000 });
-  t.equal(after(false, 1), 4, "nobody listens");
+  t.equal(after(false, 1), 4, "nothing is listening");
   t.notOk(timeouts.isRaised);
 });

@@ -23,7 +23,7 @@ function scene(fragmentBytes = 1_000) {
   return { clock, way, batches, send, take };
 }
 
-t.test("the first message of a turn goes at once, the others together at its end", async (t) => {
+t.test("the first message of a turn is sent immediately, and the others together at its end", async (t) => {
   const { clock, send, take } = scene();
   for (const message of ["1", "2", "3"]) t.equal(send("a", message), "sent");
   send("b", "4");
@@ -38,7 +38,7 @@ t.test("the first message of a turn goes at once, the others together at its end
   t.equal(clock.timers, 0);
 });
 
-t.test("no datagram has more than a fragment, but for a message that is larger", async (t) => {
+t.test("no datagram exceeds one fragment, unless a single message does", async (t) => {
   const { clock, send, take } = scene(100);
   const text = (letter: string, length: number): string => letter.repeat(length);
   for (const [letter, length] of [
@@ -57,7 +57,7 @@ t.test("no datagram has more than a fragment, but for a message that is larger",
   );
 });
 
-t.test("who finds no way is told so, each time", async (t) => {
+t.test("each send without a route reports the failure", async (t) => {
   const { clock, way, send, take } = scene();
   way.result = "no-route";
   t.strictSame([send("a", "1"), send("a", "2")], ["no-route", "no-route"]);
@@ -68,7 +68,7 @@ t.test("who finds no way is told so, each time", async (t) => {
   t.equal(clock.timers, 0);
 });
 
-t.test("messagesIn() takes all or nothing", async (t) => {
+t.test("messagesIn() decodes all messages or none", async (t) => {
   t.strictSame(messagesIn(Buffer.from([0x41, 1, 0x42, 2])), []);
   t.strictSame(messagesIn(Buffer.alloc(0)), []);
   fc.assert(

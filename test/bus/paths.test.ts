@@ -39,14 +39,14 @@ const LIMITS = { silenceMs: 450, silenceMsMax: 3_000, probeMs: 900 };
 
 t.test("PathHealth", async (t) => {
   await t.test(
-    "state() is silent once what was sent is overdue, and due when that was long ago",
+    "state() is silent once a confirmation is overdue, and due for a retry much later",
     async (t) => {
       const health = new PathHealth(LIMITS);
       t.equal(health.state(B, 1, 0), "untried");
       health.sent(B, 1, 0);
       t.equal(health.state(B, 1, 450), "untried");
       health.sent(B, 1, 400);
-      t.equal(health.state(B, 1, 451), "silent", "more that is sent is no excuse");
+      t.equal(health.state(B, 1, 451), "silent", "sending more does not extend the deadline");
       t.equal(health.state(B, 2, 451), "untried");
       t.equal(health.state(A, 1, 451), "untried");
       t.equal(health.state(B, 1, 1_300), "due");
@@ -54,16 +54,16 @@ t.test("PathHealth", async (t) => {
       t.equal(health.state(B, 1, 1_301), "silent");
       health.confirmed(B, [1], 1_310);
       t.equal(health.state(B, 1, 1_310), "proven");
-      t.equal(health.state(B, 1, 60_000), "untried", "what nobody uses is not silent");
+      t.equal(health.state(B, 1, 60_000), "untried", "an unused path is not silent");
     },
   );
 
-  await t.test("a way that is slow, but makes progress, is not silent", async (t) => {
+  await t.test("a path that is slow but makes progress is not silent", async (t) => {
     const health = new PathHealth(LIMITS);
     const states = new Set<PathState>();
     for (let nowMs = 0; nowMs < 60_000; nowMs += 10) {
       health.sent(B, 1, nowMs);
-      // Of something sent long before.
+      // Confirm a datagram that was sent much earlier.
       if (nowMs % 400 === 390) health.confirmed(B, [1], nowMs);
       states.add(health.state(B, 1, nowMs));
     }
@@ -71,7 +71,7 @@ t.test("PathHealth", async (t) => {
   });
 
   await t.test(
-    "patience grows with what confirmations take, up to its limit, and an outage is no measure",
+    "the timeout grows with the confirmation latency up to its limit, and ignores outages",
     async (t) => {
       const health = new PathHealth(LIMITS);
       health.sent(B, 1, 0);
@@ -94,7 +94,7 @@ t.test("PathHealth", async (t) => {
     },
   );
 
-  await t.test("forgetPath() and forgetNode() begin anew", async (t) => {
+  await t.test("forgetPath() and forgetNode() reset the state", async (t) => {
     const health = new PathHealth(LIMITS);
     for (const path of [1, 2]) health.sent(B, path, 0);
     health.forgetPath(1);
@@ -111,19 +111,19 @@ t.test("chooseRoutes()", async (t) => {
   const choose = (...states: readonly PathState[]) => {
     const routes = states.map((_, path): Route => ({ path, send: () => true, backlogBytes: () => 0 }));
     const state = ({ path }: Route) => states[path] ?? "untried";
-    // The second was used least lately.
+    // The second path is the least recently used.
     const sentMs = ({ path }: Route) => (path === 1 ? 100 : 200);
     const { routes: chosen, isDetour } = chooseRoutes(routes, { state, sentMs });
     t.equal(isDetour, states[0] === "silent" || states[0] === "due");
     return chosen.map(({ path }) => path);
   };
-  t.strictSame(choose(), [], "no way");
+  t.strictSame(choose(), [], "no route");
   t.strictSame(choose("untried", "proven"), [0], "the shortest");
   t.strictSame(choose("silent", "proven", "untried"), [1], "a detour that works");
   t.strictSame(choose("silent", "untried", "untried", "proven", "proven"), [1, 2, 3], "until one is proven");
-  t.strictSame(choose("silent", "due", "proven"), [1, 2], "a silent one is tried again with a copy");
+  t.strictSame(choose("silent", "due", "proven"), [1, 2], "a silent path is retried with a duplicate");
   t.strictSame(choose("due", "untried"), [0, 1]);
-  t.strictSame(choose("silent", "silent", "silent"), [1], "all silent take turns");
+  t.strictSame(choose("silent", "silent", "silent"), [1], "if all are silent, they take turns");
 });
 
 t.test("PathConfirmations", async (t) => {
@@ -141,7 +141,7 @@ t.test("PathConfirmations", async (t) => {
     return { clock, confirmed, heard };
   };
 
-  await t.test("what take() has told in time is not confirmed once more", async (t) => {
+  await t.test("paths that take() has returned in time are not confirmed again", async (t) => {
     const { clock, confirmed, heard } = open();
     heard.note(B, 3);
     heard.note(B, 3);
@@ -151,10 +151,10 @@ t.test("PathConfirmations", async (t) => {
     t.strictSame(heard.take(B), []);
     clock.advance(10_000);
     t.strictSame(confirmed, []);
-    t.equal(clock.timers, 0, "nothing goes on while nothing is heard");
+    t.equal(clock.timers, 0, "no timer runs while nothing is received");
   });
 
-  await t.test("what nobody took is confirmed when it is due, for each node by itself", async (t) => {
+  await t.test("paths that were not taken are confirmed when due, separately for each node", async (t) => {
     const { clock, confirmed, heard } = open();
     heard.note(B, 3);
     clock.advance(50);
@@ -168,7 +168,7 @@ t.test("PathConfirmations", async (t) => {
     t.equal(clock.timers, 0);
   });
 
-  await t.test("bounds what a stranger may make it keep", async (t) => {
+  await t.test("limits the state that a stranger can make it keep", async (t) => {
     const { clock, confirmed, heard } = open();
     for (let path = 0; path < 100; path++) heard.note(B, path);
     t.strictSame(heard.take(B), [0, 1, 2]);
@@ -183,38 +183,41 @@ cipherOfA.decryptPresence(B, cipherOfB.encryptPresence(presenceMessageOf("b")));
 cipherOfB.decryptPresence(A, cipherOfA.encryptPresence(presenceMessageOf("a")));
 const ofA = { cipher: cipherOfA, onDecryptFailed: () => undefined, onConfirmed: () => undefined };
 
-t.test("Datagrams on a detour copy small ones until a way is proven; a large one goes one way", async (t) => {
-  const clock = new ManualClock();
-  const taken: number[] = [];
-  const routes = [0, 1, 2].map((path): Route => {
-    return { path, send: () => taken.push(path) > 0, backlogBytes: () => 0 };
-  });
-  const scope = testScope(clock);
-  const datagrams = new Datagrams({
-    scope,
-    ...{ cluster: CLUSTER, nodeId: A, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock },
-    counters: newBusCounters(),
-    routesTo: () => routes,
-    health: new PathHealth(DEFAULT_BUS_LIMITS),
-    ...ofA,
-  });
-  t.teardown(() => scope.close());
-  const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
-  const routesOf = (bytes: number): readonly number[] => {
-    taken.length = 0;
-    datagrams.send(B, "x", Buffer.alloc(bytes));
-    return [...taken];
-  };
-  const { copyBytesMax, silenceMs } = DEFAULT_BUS_LIMITS;
-  t.strictSame(routesOf(1), [0]);
-  clock.advance(silenceMs + 1);
-  t.strictSame(routesOf(copyBytesMax), [1, 2]);
-  t.strictSame(routesOf(copyBytesMax + 1), [2]);
-  const common = { to: A, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
-  datagrams.receive(encrypted(cipherOfB, A, peer.encode({ ...common, heard: [1] })));
-  t.strictSame(routesOf(copyBytesMax), [1], "proven");
-  t.strictSame(routesOf(copyBytesMax + 1), [1]);
-});
+t.test(
+  "Datagrams on a detour duplicate small ones until a path is proven, and send a large one once",
+  async (t) => {
+    const clock = new ManualClock();
+    const taken: number[] = [];
+    const routes = [0, 1, 2].map((path): Route => {
+      return { path, send: () => taken.push(path) > 0, backlogBytes: () => 0 };
+    });
+    const scope = testScope(clock);
+    const datagrams = new Datagrams({
+      scope,
+      ...{ cluster: CLUSTER, nodeId: A, session: { current: 1 }, limits: DEFAULT_BUS_LIMITS, clock },
+      counters: newBusCounters(),
+      routesTo: () => routes,
+      health: new PathHealth(DEFAULT_BUS_LIMITS),
+      ...ofA,
+    });
+    t.teardown(() => scope.close());
+    const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
+    const routesOf = (bytes: number): readonly number[] => {
+      taken.length = 0;
+      datagrams.send(B, "x", Buffer.alloc(bytes));
+      return [...taken];
+    };
+    const { copyBytesMax, silenceMs } = DEFAULT_BUS_LIMITS;
+    t.strictSame(routesOf(1), [0]);
+    clock.advance(silenceMs + 1);
+    t.strictSame(routesOf(copyBytesMax), [1, 2]);
+    t.strictSame(routesOf(copyBytesMax + 1), [2]);
+    const common = { to: A, seq: 0, path: 0, kind: "y", body: Buffer.alloc(0), fragment: null };
+    datagrams.receive(encrypted(cipherOfB, A, peer.encode({ ...common, heard: [1] })));
+    t.strictSame(routesOf(copyBytesMax), [1], "proven");
+    t.strictSame(routesOf(copyBytesMax + 1), [1]);
+  },
+);
 
 t.test("Datagrams do not confirm the last one of an exchange, except on a detour", async (t) => {
   const clock = new ManualClock();
@@ -253,7 +256,7 @@ t.test("Datagrams do not confirm the last one of an exchange, except on a detour
   t.strictSame(send(true), { received: 5, confirmed: 2, detoured: 2 }, "back on the direct path");
 });
 
-t.test("Datagrams drop nothing that counts where there is no way to confirm on", async (t) => {
+t.test("Datagrams count no drop when there is no path for a confirmation", async (t) => {
   const clock = new ManualClock();
   const counters = newBusCounters();
   const scope = testScope(clock);
@@ -303,7 +306,7 @@ t.test("Datagrams keep an early one until its own sender's presence arrives", as
   t.equal(counters.received, 1);
 });
 
-/** a and b, linked to each other through cables of ours, and c, which both are linked to. */
+/** Links a and b to each other through `Cable` relays, and both of them to c. */
 async function openTriangle(t: Test) {
   const c = await openBus("c");
   const a = await openBus("a", { seeds: [urlOf(c)] });
@@ -326,7 +329,7 @@ async function openTriangle(t: Test) {
   return { a, b, toA, toB };
 }
 
-/** What consensus does while nobody wants anything: `leader` sends, `follower` answers. */
+/** Simulates the heartbeats of an idle cluster: `leader` sends, and `follower` responds. */
 function beat(t: Test, leader: Bus, leaderId: string, follower: Bus, followerId: string) {
   const heard = { follower: [] as number[], leader: [] as number[] };
   follower.onDatagram("beat", () => {
@@ -357,7 +360,7 @@ t.test("a connection that stays open and carries nothing", async (t) => {
     },
   ] as const) {
     await t.test(
-      `${name} is gone round before a follower loses patience, and used again when it carries`,
+      `${name} is bypassed before the election timeout, and used again once it recovers`,
       async (t) => {
         const { a, b, ...cables } = await openTriangle(t);
         const heard = beat(t, a, A, b, B);
@@ -393,13 +396,13 @@ t.test("a connection that stays open and carries nothing", async (t) => {
           detoured = now;
           return heard.leader.length >= straightSince + 10;
         });
-        t.comment(`last detour ${(straightMs - resumedMs).toFixed(0)} ms after it carries again`);
+        t.comment(`last detour ${(straightMs - resumedMs).toFixed(0)} ms after it recovered`);
       },
     );
   }
 });
 
-t.test("confirming costs a node that only beats no message", async (t) => {
+t.test("confirmations add no messages to a node's heartbeats", async (t) => {
   const { a, b } = await openTriangle(t);
   const heard = beat(t, a, A, b, B);
   await eventually("both are heard", () => heard.leader.length >= 3);
@@ -412,7 +415,7 @@ t.test("confirming costs a node that only beats no message", async (t) => {
   t.ok(DEFAULT_BUS_LIMITS.confirmDelayMs > HEARTBEAT_MS);
 });
 
-t.test("a hub from which much comes at once leaves the others their turn", async (t) => {
+t.test("a burst from one broker does not starve the others", async (t) => {
   const hub = await openBus("b");
   const cable = await Cable.to(urlOf(hub));
   const a = await openBus("a", { listen: null, seeds: [cable.url] });

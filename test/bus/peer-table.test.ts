@@ -20,7 +20,7 @@ function says(up: boolean, session = 1, revision = 1, nodeId = A): Word {
   return { nodeId, session, revision, up, body: presenceOf(`r${revision}`, null) };
 }
 
-/** The node said it over its only connection to the broker, or over the one given. */
+/** Observes a presence that the node sent over `connection`, or else over its only connection to the broker. */
 function observe(table: PeerTable, broker: string, word: Word, nowMs: number, connection?: number): boolean {
   const first = [...broker].reduce((sum, letter) => 31 * sum + letter.charCodeAt(0), 0);
   return table.observe(broker, { ...word, connection: connection ?? first }, nowMs);
@@ -34,7 +34,7 @@ function tableWithEvents(peersMax = 8): { readonly table: PeerTable; readonly ev
 }
 
 t.test("PeerTable", async (t) => {
-  await t.test("observe() tells up once, however many hubs say it", async (t) => {
+  await t.test("observe() reports up once, however many brokers announce it", async (t) => {
     const { table, events } = tableWithEvents();
     for (const broker of ["h1", "h2", "h1"]) observe(table, broker, says(true), 0);
     t.strictSame(events, ["up"]);
@@ -55,7 +55,7 @@ t.test("PeerTable", async (t) => {
       }
       t.equal(table.peers.get(A)?.suspect, true);
       observe(table, "other", says(true, 1, 2), 0);
-      t.equal(table.peers.get(A)?.suspect, false, "word from it contradicts that");
+      t.equal(table.peers.get(A)?.suspect, false, "a message from the node clears the suspicion");
       table.forgetBroker("other", 0);
       const sign = order === "link first" ? "will" : "link";
       t.strictSame(events, ["up", `suspect by ${sign}`, "changed", "down"]);
@@ -63,12 +63,15 @@ t.test("PeerTable", async (t) => {
     }
   });
 
-  await t.test("a node that was never connected to us is not suspected for what others say", async (t) => {
-    const { table, events } = tableWithEvents();
-    for (const broker of ["h1", "h2", "h3"]) observe(table, broker, says(true), 0);
-    for (const broker of ["h1", "h2", "h3"]) observe(table, broker, says(false), 0);
-    t.strictSame(events, ["up", "down"]);
-  });
+  await t.test(
+    "a node that was never connected to us is not suspected because of others' reports",
+    async (t) => {
+      const { table, events } = tableWithEvents();
+      for (const broker of ["h1", "h2", "h3"]) observe(table, broker, says(true), 0);
+      for (const broker of ["h1", "h2", "h3"]) observe(table, broker, says(false), 0);
+      t.strictSame(events, ["up", "down"]);
+    },
+  );
 
   await t.test("observe() ignores an older session, and ends it when a newer one appears", async (t) => {
     const { table, events } = tableWithEvents();
@@ -91,41 +94,44 @@ t.test("PeerTable", async (t) => {
     t.strictSame(events, ["up"]);
   });
 
-  await t.test("a node is up exactly while a broker's last word about its newest session is up", async () => {
-    const broker = fc.constantFrom("h1", "h2", "h3");
-    const step = fc.record({
-      broker,
-      up: fc.boolean(),
-      session: fc.integer({ min: 1, max: 3 }),
-      lost: fc.boolean(),
-    });
-    fc.assert(
-      fc.property(fc.array(step, { maxLength: 40 }), (steps) => {
-        const { table, events } = tableWithEvents();
-        const words = new Map<string, { up: boolean; session: number }>();
-        const connections = new Map<string, number>();
-        let newest = 0;
-        let made = 0;
-        for (const { broker, up, session, lost } of steps) {
-          if (lost) {
-            table.forgetBroker(broker, 0);
-            words.delete(broker);
-          } else {
-            // A node that comes back to a broker does so over another connection.
-            if (up && words.get(broker)?.up !== true) connections.set(broker, ++made);
-            observe(table, broker, says(up, session), 0, connections.get(broker) ?? 0);
-            newest = Math.max(newest, session);
-            if (session === newest) words.set(broker, { up, session });
+  await t.test(
+    "a node is up exactly while some broker's last message about its newest session says so",
+    async () => {
+      const broker = fc.constantFrom("h1", "h2", "h3");
+      const step = fc.record({
+        broker,
+        up: fc.boolean(),
+        session: fc.integer({ min: 1, max: 3 }),
+        lost: fc.boolean(),
+      });
+      fc.assert(
+        fc.property(fc.array(step, { maxLength: 40 }), (steps) => {
+          const { table, events } = tableWithEvents();
+          const words = new Map<string, { up: boolean; session: number }>();
+          const connections = new Map<string, number>();
+          let newest = 0;
+          let made = 0;
+          for (const { broker, up, session, lost } of steps) {
+            if (lost) {
+              table.forgetBroker(broker, 0);
+              words.delete(broker);
+            } else {
+              // A node that returns to a broker uses a new connection.
+              if (up && words.get(broker)?.up !== true) connections.set(broker, ++made);
+              observe(table, broker, says(up, session), 0, connections.get(broker) ?? 0);
+              newest = Math.max(newest, session);
+              if (session === newest) words.set(broker, { up, session });
+            }
+            const expected = [...words.values()].some((word) => word.up && word.session === newest);
+            if ((table.peers.get(A)?.up ?? false) !== expected) return false;
           }
-          const expected = [...words.values()].some((word) => word.up && word.session === newest);
-          if ((table.peers.get(A)?.up ?? false) !== expected) return false;
-        }
-        const turns = events.filter((kind) => kind === "up" || kind === "down");
-        return turns.every((kind, at) => kind === (at % 2 === 0 ? "up" : "down"));
-      }),
-      { numRuns: 500 },
-    );
-  });
+          const turns = events.filter((kind) => kind === "up" || kind === "down");
+          return turns.every((kind, at) => kind === (at % 2 === 0 ? "up" : "down"));
+        }),
+        { numRuns: 500 },
+      );
+    },
+  );
 
   await t.test("observe() ends the connection that a will is for, and no other", async (t) => {
     const { table, events } = tableWithEvents();
@@ -138,22 +144,25 @@ t.test("PeerTable", async (t) => {
     t.strictSame(events, ["up", "down"], "the last one");
   });
 
-  await t.test("observe() does not take for alive who has ended, whatever is repeated where", async (t) => {
-    const { table, events } = tableWithEvents();
-    observe(table, "h1", says(true), 0, 1);
-    observe(table, "h2", says(true), 0, 2);
-    observe(table, "h1", says(true), 0, 2);
-    for (const connection of [1, 2]) observe(table, `h${connection}`, says(false), 0, connection);
-    t.equal(table.peers.get(A)?.up, false);
-    for (const broker of ["h1", "h2", "h3"])
-      for (const connection of [1, 2]) observe(table, broker, says(true), 0, connection);
-    t.equal(table.peers.get(A)?.up, false);
-    observe(table, "h1", says(true), 0, 3);
-    t.equal(table.peers.get(A)?.up, true, "it comes back");
-    t.equal(events.at(-1), "up");
-  });
+  await t.test(
+    "observe() does not revive an ended session, whatever is replayed on any broker",
+    async (t) => {
+      const { table, events } = tableWithEvents();
+      observe(table, "h1", says(true), 0, 1);
+      observe(table, "h2", says(true), 0, 2);
+      observe(table, "h1", says(true), 0, 2);
+      for (const connection of [1, 2]) observe(table, `h${connection}`, says(false), 0, connection);
+      t.equal(table.peers.get(A)?.up, false);
+      for (const broker of ["h1", "h2", "h3"])
+        for (const connection of [1, 2]) observe(table, broker, says(true), 0, connection);
+      t.equal(table.peers.get(A)?.up, false);
+      observe(table, "h1", says(true), 0, 3);
+      t.equal(table.peers.get(A)?.up, true, "it comes back");
+      t.equal(events.at(-1), "up");
+    },
+  );
 
-  await t.test("a claim counts once it is said again, or answered in its session", async (t) => {
+  await t.test("a claim counts once it is repeated, or confirmed by a response in its session", async (t) => {
     const { table, events } = tableWithEvents();
     const claim = (broker: string, session = 1) =>
       table.observe(broker, { ...says(true, session), connection: broker.charCodeAt(1) }, 0, true);
@@ -171,9 +180,9 @@ t.test("PeerTable", async (t) => {
     table.answered({ nodeId: A, broker: "h1" }, 1, 0);
     t.strictSame(events, ["up"]);
     t.ok(table.isPresent(A, "h1"));
-    t.notOk(table.isPresent(A, "h2"), "the answer came over the other one");
+    t.notOk(table.isPresent(A, "h2"), "the response came through the other broker");
     claim("h1");
-    t.ok(table.isPresent(A, "h1"), "what is known to be true may be repeated");
+    t.ok(table.isPresent(A, "h1"), "a confirmed presence may be repeated");
 
     table.forgetBroker("h1", 0);
     claim("h1");
@@ -190,24 +199,27 @@ t.test("PeerTable", async (t) => {
     t.strictSame([...table.claims()], [], "its will ends the claim");
   });
 
-  await t.test("is bounded: the node that is down longest makes room, living ones do not", async (t) => {
-    const { table } = tableWithEvents(2);
-    observe(table, "h", says(true, 1, 1, nodeIdOf("1")), 0);
-    observe(table, "h", says(true, 1, 1, nodeIdOf("2")), 0);
-    t.equal(observe(table, "h", says(true, 1, 1, nodeIdOf("3")), 0), false);
-    observe(table, "h", says(false, 1, 1, nodeIdOf("2")), 10);
-    t.equal(observe(table, "h", says(true, 1, 1, nodeIdOf("3")), 20), true);
-    t.strictSame([...table.peers.keys()], [nodeIdOf("1"), nodeIdOf("3")]);
-    observe(table, "h", says(false, 1, 1, nodeIdOf("3")), 30);
-    table.forgetPeers(30);
-    t.equal(table.peers.size, 2);
-    table.forgetPeers(31);
-    t.equal(table.peers.size, 1);
-  });
+  await t.test(
+    "is bounded: it evicts the node that has been down longest, and never a live one",
+    async (t) => {
+      const { table } = tableWithEvents(2);
+      observe(table, "h", says(true, 1, 1, nodeIdOf("1")), 0);
+      observe(table, "h", says(true, 1, 1, nodeIdOf("2")), 0);
+      t.equal(observe(table, "h", says(true, 1, 1, nodeIdOf("3")), 0), false);
+      observe(table, "h", says(false, 1, 1, nodeIdOf("2")), 10);
+      t.equal(observe(table, "h", says(true, 1, 1, nodeIdOf("3")), 20), true);
+      t.strictSame([...table.peers.keys()], [nodeIdOf("1"), nodeIdOf("3")]);
+      observe(table, "h", says(false, 1, 1, nodeIdOf("3")), 30);
+      table.forgetPeers(30);
+      t.equal(table.peers.size, 2);
+      table.forgetPeers(31);
+      t.equal(table.peers.size, 1);
+    },
+  );
 });
 
 t.test(
-  "wantedBrokers() has seeds, then living brokers, spares last, dead ones for a while, then finds",
+  "wantedBrokers() lists seeds, live brokers with spares last, recently dead ones, then discovered ones",
   async (t) => {
     const { table } = tableWithEvents();
     const seen = (digit: string, up: boolean, over: object, nowMs = 0) => {
@@ -242,53 +254,56 @@ t.test(
     t.strictSame(
       [...wantedBrokers({ ...from, seeds, max: 4 })],
       [...seeds.slice(0, 3), "mqtt://f"],
-      "however many are known, some links are for what was found",
+      "some links are always reserved for discovered brokers",
     );
   },
 );
 
-t.test("Announcer tells a change at once, then at its rate, and a moving commit index rarely", async (t) => {
-  const clock = new ManualClock();
-  const sent: { readonly atMs: number; readonly name: string; readonly commit: number }[] = [];
-  const limits = { presenceIntervalMs: 100, presenceCommitIntervalMs: 5_000 };
-  const scope = testScope(clock);
-  const announcer: Announcer = new Announcer({ nodeId: A, session: { current: 1 } }, limits, scope, () => {
-    const message = announcer.message("up", 1, null);
-    sent.push({
-      atMs: clock.nowMs(),
-      name: message.body?.name ?? "",
-      commit: message.body?.raft.commit ?? -1,
+t.test(
+  "Announcer publishes a change immediately, then rate-limits, and rarely publishes a moving commit index",
+  async (t) => {
+    const clock = new ManualClock();
+    const sent: { readonly atMs: number; readonly name: string; readonly commit: number }[] = [];
+    const limits = { presenceIntervalMs: 100, presenceCommitIntervalMs: 5_000 };
+    const scope = testScope(clock);
+    const announcer: Announcer = new Announcer({ nodeId: A, session: { current: 1 } }, limits, scope, () => {
+      const message = announcer.message("up", 1, null);
+      sent.push({
+        atMs: clock.nowMs(),
+        name: message.body?.name ?? "",
+        commit: message.body?.raft.commit ?? -1,
+      });
     });
-  });
-  announcer.announce(presenceOf("one", null, 1));
-  for (let commit = 2; commit < 1_002; commit++) {
-    clock.advance(10);
-    announcer.announce(presenceOf(commit < 300 ? "one" : "two", null, commit));
-  }
-  const times = sent.map(({ atMs, name }) => `${atMs} ${name}`);
-  t.strictSame(
-    times,
-    ["0 one", "2980 one", "2990 two"].filter((line) => line !== "2980 one").concat(["7990 two"]),
-  );
-  announcer.announce(presenceOf("three", null, 0));
-  announcer.announce(presenceOf("four", null, 0));
-  t.equal(sent.length, 4, "the second of two changes waits");
-  clock.advance(100);
-  t.equal(sent.length, 5);
-  t.equal(sent.at(-1)?.name, "four");
-  clock.advance(100);
-  const news = announcer.message("up", 1, null).revision;
-  announcer.repeat();
-  t.equal(sent.length, 6, "repeat() publishes again");
-  t.equal(announcer.message("up", 1, null).revision, news, "as no news");
-  announcer.announce(presenceOf("five", null, 0));
-  void scope.close();
-  clock.advance(10_000);
-  t.equal(sent.length, 6);
-  t.equal(clock.timers, 0);
-});
+    announcer.announce(presenceOf("one", null, 1));
+    for (let commit = 2; commit < 1_002; commit++) {
+      clock.advance(10);
+      announcer.announce(presenceOf(commit < 300 ? "one" : "two", null, commit));
+    }
+    const times = sent.map(({ atMs, name }) => `${atMs} ${name}`);
+    t.strictSame(
+      times,
+      ["0 one", "2980 one", "2990 two"].filter((line) => line !== "2980 one").concat(["7990 two"]),
+    );
+    announcer.announce(presenceOf("three", null, 0));
+    announcer.announce(presenceOf("four", null, 0));
+    t.equal(sent.length, 4, "the second of two changes waits");
+    clock.advance(100);
+    t.equal(sent.length, 5);
+    t.equal(sent.at(-1)?.name, "four");
+    clock.advance(100);
+    const news = announcer.message("up", 1, null).revision;
+    announcer.repeat();
+    t.equal(sent.length, 6, "repeat() publishes again");
+    t.equal(announcer.message("up", 1, null).revision, news, "with the same revision");
+    announcer.announce(presenceOf("five", null, 0));
+    void scope.close();
+    clock.advance(10_000);
+    t.equal(sent.length, 6);
+    t.equal(clock.timers, 0);
+  },
+);
 
-t.test("Backoff doubles to its limit, with chance, and starts over after reset()", async (t) => {
+t.test("Backoff doubles up to its limit, with jitter, and starts over after reset()", async (t) => {
   const backoff = new Backoff(100, 1_000, { float: () => 0.5, bytes: (length) => new Uint8Array(length) });
   const waits = Array.from({ length: 6 }, () => backoff.nextMs());
   t.strictSame(waits, [75, 150, 300, 600, 750, 750]);
@@ -296,7 +311,7 @@ t.test("Backoff doubles to its limit, with chance, and starts over after reset()
   t.equal(backoff.nextMs(), 75);
 });
 
-t.test("Backoff becomes slower where nothing has helped for long", async (t) => {
+t.test("Backoff slows down further after a long run of failures", async (t) => {
   const random = { float: () => 0, bytes: (length: number) => new Uint8Array(length) };
   const backoff = new Backoff(100, 200, random, { afterMs: 600, maxMs: 1_000 });
   const waits = Array.from({ length: 6 }, () => backoff.nextMs());
@@ -333,7 +348,7 @@ t.test("FragmentAssembler", async (t) => {
     };
     return assembler.add(envelope, fragment);
   };
-  await t.test("add() keeps a sender, and all together, below their limits", async (t) => {
+  await t.test("add() enforces the limit per sender and the total limit", async (t) => {
     first("s1", 8 * 1024);
     first("s1", 2 * 1024);
     t.equal(assembler.dropped, 1);
@@ -343,7 +358,7 @@ t.test("FragmentAssembler", async (t) => {
     t.equal(assembler.dropped, 2);
     t.equal(assembler.reservedBytes, 12 * 1024);
   });
-  await t.test("gives up what is incomplete at its deadline, and stops its timer then", async (t) => {
+  await t.test("drops an incomplete body at its deadline, and then stops its timer", async (t) => {
     clock.advance(1_000);
     t.equal(assembler.reservedBytes, 0);
     t.equal(assembler.dropped, 4);
@@ -375,7 +390,7 @@ t.test("FragmentSender", async (t) => {
       return true;
     },
   });
-  await t.test("send() fills the way to its mark and goes on as it drains", async (t) => {
+  await t.test("send() fills the path to its high-water mark and continues as it drains", async (t) => {
     t.equal(sender.send("a", "x", Buffer.alloc(10_000)), true);
     t.equal(sent.length, 5, "ten parts of 1000 bytes, until 4096 wait");
     backlog = 0;
@@ -390,7 +405,7 @@ t.test("FragmentSender", async (t) => {
     t.equal(sender.send("b", "x", Buffer.alloc(15_000)), false);
     t.equal(sender.queuedBytes, 15_000);
   });
-  await t.test("gives up a body that cannot be sent for the time a receiver keeps it", async (t) => {
+  await t.test("drops a body that cannot be sent within the receiver's timeout", async (t) => {
     clock.advance(1_002);
     t.equal(sender.queuedBytes, 0);
     t.equal(clock.timers, 0);
@@ -398,7 +413,7 @@ t.test("FragmentSender", async (t) => {
   });
 });
 
-t.test("UnheardNodes keeps what each broker says, however much another one makes up", async (t) => {
+t.test("UnheardNodes keeps each broker's reports, however many another broker fabricates", async (t) => {
   const unheard = new UnheardNodes();
   const MEMBER = 7_000;
   const note = (broker: string, nth: number): void => {
@@ -410,7 +425,7 @@ t.test("UnheardNodes keeps what each broker says, however much another one makes
   note("honest", 5_000);
   t.equal(unheard.words.at(-1)?.broker, "honest");
   note("hostile", MEMBER);
-  t.equal(unheard.words.at(-1)?.broker, "hostile", "nor hides it who belongs to the cluster");
+  t.equal(unheard.words.at(-1)?.broker, "hostile", "nor does it hide the nodes of the cluster");
   unheard.forgetBroker("hostile");
   t.equal(unheard.all.length, 1);
 });

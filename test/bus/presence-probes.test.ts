@@ -26,14 +26,14 @@ import {
 
 const [A, B, C] = ["a", "b", "c"].map(nodeIdOf) as [string, string, string];
 
-t.test("nodes that a site broker remembers", async (t) => {
+t.test("nodes whose presence a site broker retains", async (t) => {
   const site = await SiteBroker.open();
   const url = `mqtt://127.0.0.1:${site.port}`;
   const clusterKey = randomBytes(32);
   const onSite = { listen: null, seeds: [url] } as const;
   t.teardown(() => site.close());
 
-  await t.test("count as soon as they have answered", async (t) => {
+  await t.test("count as up once they have responded", async (t) => {
     const b = await openBusWithKey("b", clusterKey, onSite);
     t.teardown(() => b.close());
     await eventually("b is linked", () => b.links()[0]?.up === true);
@@ -53,7 +53,7 @@ t.test("nodes that a site broker remembers", async (t) => {
     });
     t.teardown(() => a.close());
     await eventually("a has heard of b", () => a.peers().get(idOfB)?.presence?.name === "b");
-    t.equal(a.peers().get(idOfB)?.up, false, "which cannot answer whom it does not know");
+    t.equal(a.peers().get(idOfB)?.up, false, "which cannot respond to a node that it does not know");
     const startMs = performance.now();
     const isUp = nextPeerEvent(a, ({ kind, nodeId }) => kind === "up" && nodeId === idOfB);
     a.announce(presenceOf("a", null));
@@ -66,41 +66,38 @@ t.test("nodes that a site broker remembers", async (t) => {
     );
   });
 
-  await t.test(
-    "are down while they are silent, whatever is said of them, and up once they speak",
-    async (t) => {
-      const { client } = await rawClient(url);
-      t.teardown(() => client.end(true));
-      const packet = cipherOf("c").encryptPresence(presenceMessageOf("c"));
-      const say = () => client.publishAsync(presenceTopic(CLUSTER, C), packet, { qos: 1, retain: true });
-      await say();
-      // The broker still holds the last wills of session 1.
-      const b = await openBus("b", { ...onSite, session: 2 });
-      const a = await openBus("a", { ...onSite, session: 2 });
-      t.teardown(() => Promise.all([a.close(), b.close()]));
-      await eventually(
-        "a and b have met",
-        () => a.peers().get(B)?.up === true && b.peers().get(A)?.up === true,
-      );
-      await eventually("a has heard of c", () => a.peers().has(C));
-      t.match(a.peers().get(C), { up: false, presence: { name: "c" } });
-      t.ok((a.awayMs(C) ?? -1) >= 0);
-      t.notOk(a.send(C, "x", Buffer.alloc(1)), "there is no way to it");
-      // Who has recorded it can say it, too: c is asked.
-      const isAsked = new Promise((resolve) => client.once("message", resolve));
-      await client.subscribeAsync(inboxTopic(CLUSTER, C));
-      await say();
-      await isAsked;
-      t.match([a.peers().get(C), b.peers().get(C)], [{ up: false }, { up: false }]);
-      const c = await openBus("c", { ...onSite, session: 2 });
-      t.teardown(() => c.close());
-      await eventually("c is up", () => a.peers().get(C)?.up === true && b.peers().get(C)?.up === true);
-    },
-  );
+  await t.test("are down while silent, whatever is retained, and up once they send something", async (t) => {
+    const { client } = await rawClient(url);
+    t.teardown(() => client.end(true));
+    const packet = cipherOf("c").encryptPresence(presenceMessageOf("c"));
+    const say = () => client.publishAsync(presenceTopic(CLUSTER, C), packet, { qos: 1, retain: true });
+    await say();
+    // The broker still holds the last wills of session 1.
+    const b = await openBus("b", { ...onSite, session: 2 });
+    const a = await openBus("a", { ...onSite, session: 2 });
+    t.teardown(() => Promise.all([a.close(), b.close()]));
+    await eventually(
+      "a and b have met",
+      () => a.peers().get(B)?.up === true && b.peers().get(A)?.up === true,
+    );
+    await eventually("a has heard of c", () => a.peers().has(C));
+    t.match(a.peers().get(C), { up: false, presence: { name: "c" } });
+    t.ok((a.awayMs(C) ?? -1) >= 0);
+    t.notOk(a.send(C, "x", Buffer.alloc(1)), "there is no route to it");
+    // Anyone who recorded this presence could replay it, so c gets probed.
+    const isAsked = new Promise((resolve) => client.once("message", resolve));
+    await client.subscribeAsync(inboxTopic(CLUSTER, C));
+    await say();
+    await isAsked;
+    t.match([a.peers().get(C), b.peers().get(C)], [{ up: false }, { up: false }]);
+    const c = await openBus("c", { ...onSite, session: 2 });
+    t.teardown(() => c.close());
+    await eventually("c is up", () => a.peers().get(C)?.up === true && b.peers().get(C)?.up === true);
+  });
 });
 
 t.test(
-  "PresenceProbes asks each once in one go, then more and more rarely, and ends with the last answer",
+  "PresenceProbes probes each node once, then backs off, and stops after the last response",
   async (t) => {
     const clock = new ManualClock();
     const claims = new Set([
@@ -127,7 +124,7 @@ t.test(
     probes.confirmed(A, 1, [1]);
     probes.confirmed(B, 1, [2]);
     clock.advance(50);
-    t.strictSame(asked.splice(0), ["a h2", "b h1"], "an answer is one for its path");
+    t.strictSame(asked.splice(0), ["a h2", "b h1"], "a response only counts for its own path");
     clock.advance(3_600_000);
     t.ok(asked.length < 2 * 140, "one in half a minute at most");
     probes.confirmed(A, 1, [1, 2]);

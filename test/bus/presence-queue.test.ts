@@ -33,25 +33,28 @@ t.test("PresenceQueue", async (t) => {
   const add = (nodeId: string, text: string | number): void =>
     queue.add({ nodeId, payload: Buffer.from(`${text}`), isLive: true });
 
-  await t.test("has read at once what comes after a quiet time", async (t) => {
+  await t.test("processes a presence immediately after a quiet period", async (t) => {
     for (let nth = 0; nth < 100; nth++) add("known a", nth);
     t.equal(read.length, 100);
   });
 
-  await t.test("takes a twentieth of the time for the newest of each node, known ones first", async (t) => {
-    for (let nth = 0; nth < 10_000; nth++) {
-      add(`stranger ${nth}`, nth);
-      add(`known ${nth % 2 === 0 ? "a" : "b"}`, nth);
-    }
-    read.length = 0;
-    clock.advance(59);
-    t.strictSame(read, ["known b 9999", "known a 9998", "stranger 9936 9936"]);
-    clock.advance(10_000);
-    t.equal(read.length, 66, "and few of those that nobody knows");
-    t.equal(clock.timers, 0);
-  });
+  await t.test(
+    "spends a twentieth of the time on the newest presence of each node, known nodes first",
+    async (t) => {
+      for (let nth = 0; nth < 10_000; nth++) {
+        add(`stranger ${nth}`, nth);
+        add(`known ${nth % 2 === 0 ? "a" : "b"}`, nth);
+      }
+      read.length = 0;
+      clock.advance(59);
+      t.strictSame(read, ["known b 9999", "known a 9998", "stranger 9936 9936"]);
+      clock.advance(10_000);
+      t.equal(read.length, 66, "and only a few from unknown nodes");
+      t.equal(clock.timers, 0);
+    },
+  );
 
-  await t.test("close() forgets what waits", async (t) => {
+  await t.test("close() drops the queue", async (t) => {
     for (let nth = 0; nth < 200; nth++) add("known a", nth);
     read.length = 0;
     queue.clear();
@@ -60,7 +63,7 @@ t.test("PresenceQueue", async (t) => {
   });
 });
 
-t.test("a flood of forged presence is not looked at one by one", async (t) => {
+t.test("a flood of forged presence is not verified message by message", async (t) => {
   const b = await openBusWithKey("b", KEY);
   const a = await openBusWithKey("a", KEY, { listen: null, seeds: [urlOf(b)] });
   const { identity, nodeId } = identityOf("a");
@@ -72,7 +75,7 @@ t.test("a flood of forged presence is not looked at one by one", async (t) => {
   a.announce(presenceOf("a", null));
   await eventually("a is there", () => b.peers().size === 1);
   const known = b.counters().droppedPresence;
-  // The key is right and the signature is not: it takes all the work to see that.
+  // The key is right but the signature is wrong, so rejecting it takes a full verification.
   const forged = Buffer.concat([Buffer.from([SIGNED_WILL]), publicKeyOf(identity), Buffer.alloc(300)]);
   const topic = presenceTopic(CLUSTER, nodeId);
   for (let nth = 1; nth < FLOOD; nth++) client.publish(topic, forged);

@@ -10,7 +10,7 @@ const SLOW = {
   ...{ remainingMs: 60_000, silenceMs: 0, body: new Uint8Array(0) },
 };
 
-t.test("RequestServer says that it is at work, while it is, to who asks for that", async (t) => {
+t.test("RequestServer sends keep-alives during a request if the client asks for them", async (t) => {
   const clock = new ManualClock();
   const said: string[] = [];
   const scope = testScope(clock);
@@ -29,26 +29,26 @@ t.test("RequestServer says that it is at work, while it is, to who asks for that
   const from = nodeIdOf("a");
   server.receive(from, REQUEST.encode(SLOW));
   clock.advance(20_000);
-  t.strictSame(said, [], "who does not ask is told nothing");
+  t.strictSame(said, [], "none are sent unless requested");
   server.receive(from, REQUEST.encode({ ...SLOW, id: 2, silenceMs: 1_000 }));
   clock.advance(1_000);
   t.strictSame(said, Array(4).fill("working"));
   finish(Buffer.from("done"));
   await new Promise((resolve) => setImmediate(resolve));
   clock.advance(20_000);
-  t.strictSame(said.slice(4), ["result"], "nothing after the answer");
+  t.strictSame(said.slice(4), ["result"], "none after the response");
   server.receive(from, REQUEST.encode({ ...SLOW, id: 3, remainingMs: 2_000, silenceMs: 1_000 }));
   clock.advance(60_000);
   t.ok(said.length <= 5 + 8, "nor after the deadline");
   server.receive(from, REQUEST.encode({ ...SLOW, id: 4, silenceMs: 1 }));
   said.length = 0;
   clock.advance(1_000);
-  t.ok(said.length <= 20, `${said.length} words in a second, whatever is asked for`);
+  t.ok(said.length <= 20, `${said.length} keep-alives in a second, whatever the client requests`);
   void scope.close();
   t.equal(clock.timers, 0);
 });
 
-t.test("A closed RequestServer ends the deadlines of handlers that go on", async (t) => {
+t.test("a closed RequestServer cancels the deadlines of handlers that are still running", async (t) => {
   const clock = new ManualClock();
   const scope = testScope(clock);
   const server = new RequestServer({

@@ -58,7 +58,7 @@ t.test(
     };
 
     await t.test(
-      "a certificate made on one node opens all, at the addresses of the member list",
+      "a certificate issued on one node works on all, at the addresses in the member list",
       async (t) => {
         t.equal(await etcdctl("put", "greeting", "hello"), "OK");
         const found: { endpoint: string; health: boolean }[] = JSON.parse(
@@ -70,7 +70,7 @@ t.test(
       },
     );
 
-    await t.test("nobody else gets in", async (t) => {
+    await t.test("all other clients are rejected", async (t) => {
       const { privateKey, publicKey } = generateKeyPairSync("ec", { namedCurve: "prime256v1" });
       const key = privateKey.export({ type: "pkcs8", format: "pem" });
       const putWith = (secret: Buffer, leftMs: number): Promise<number> => {
@@ -81,12 +81,12 @@ t.test(
       };
       await t.resolves(putWith(clusterKey, 3_600_000), "a valid certificate, for comparison");
       await t.rejects(putWith(clusterKey, -60_000), /cut/, "an expired one");
-      await t.rejects(putWith(randomBytes(32), 3_600_000), /cut/, "one of another cluster");
+      await t.rejects(putWith(randomBytes(32), 3_600_000), /cut/, "one from another cluster");
       await t.rejects(connectAs().put("a"), /cut/, "none");
       await t.rejects(connect(t, agents[0]).put("a"), /cut/, "no TLS, even from this machine");
     });
 
-    await t.test("a client cannot pass for a node", async (t) => {
+    await t.test("a client cannot impersonate a node", async (t) => {
       const { node } = await agents[0].status();
       const posing = new X509Certificate(await save("posing.pem", "--client", node.id));
       t.equal(new Authority(clusterKey, "shop").nodeOf(posing), null, "at a member's broker");
@@ -96,14 +96,14 @@ t.test(
     await t.test("the unix socket is for the agent's user only", async (t) => {
       const path = join(directory, "n3");
       t.equal((await stat(path)).mode & 0o777, 0o600);
-      // etcdctl 3.4 sends the path as the name of the host, and HTTP/2 allows no slash there.
+      // etcdctl 3.4 sends the path as the host name, and HTTP/2 allows no slash there.
       const ask = (...args: readonly string[]) =>
         runEtcdctl(["--endpoints=unix://n3", ...args], { cwd: directory });
       t.equal(await ask("get", "greeting"), "greeting\nhello");
       t.strictSame((await ask("member", "list")).match(/\w+:\/\/[^,]+/g), [`unix://${path}`]);
     });
 
-    await t.test("a new cluster key ends old certificates, and their connections", async (t) => {
+    await t.test("a new cluster key invalidates old certificates and closes their connections", async (t) => {
       const watch = await connectAs(ana).watch(below("secrets"));
       const inUse = await untilOneKey(agents, 0);
       await operate(agents[0], "key", "rotate");

@@ -12,14 +12,14 @@ import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 
 export const WAIT_MS = 180_000;
-/** Where Kubernetes is, unless it is installed. */
+/** The directory of the Kubernetes binaries. Set the variable if they are not installed. */
 export const BIN = process.env["TRIVET_KUBERNETES_BIN"] ?? "/usr/bin";
 const TOKEN = "secret";
 const LOG_CHARACTERS = 2_000;
 
-/** Unchanged programs of Kubernetes, with their files in one directory. */
+/** Runs unmodified Kubernetes programs, with their files in one directory. */
 export class ControlPlane {
-  /** The name and the last output of each program that has ended. */
+  /** The name and last output of each program that has exited. */
   readonly exits: string[] = [];
   readonly #directory: string;
   readonly #children: ChildProcess[] = [];
@@ -50,7 +50,7 @@ export class ControlPlane {
     return server;
   }
 
-  /** It exits if it cannot renew its lease through this server. */
+  /** The client exits if it cannot renew its lease through this server. */
   startClient(name: "kube-controller-manager" | "kube-scheduler", { url }: ApiServer): void {
     const kubeconfig = {
       ...{ apiVersion: "v1", kind: "Config", "current-context": "x" },
@@ -70,7 +70,7 @@ export class ControlPlane {
 
   #start(name: string, flags: readonly string[]): void {
     const [program = "", ...args] = [...LEASH, join(BIN, name), ...flags];
-    // An API server then exits if its cache differs from the store. It compares them every five minutes.
+    // This makes an API server exit if its cache differs from the store. It compares them every five minutes.
     const env = { ...process.env, KUBE_WATCHCACHE_CONSISTENCY_CHECKER: "true" };
     const child = spawn(program, args, { cwd: this.#directory, env, stdio: ["ignore", "ignore", "pipe"] });
     let log = "";
@@ -100,7 +100,7 @@ export class ApiServer {
     return { status: response.statusCode ?? 0, body: await text(response) };
   }
 
-  /** Tries again while the server's agent is away. */
+  /** Retries while the server's agent is down. */
   list(path: string): Promise<List> {
     return until(`GET ${path}`, WAIT_MS, async () => {
       const { status, body } = await this.ask(path);
@@ -108,16 +108,16 @@ export class ApiServer {
     });
   }
 
-  /** Tries again while the server's agent is away. */
+  /** Retries while the server's agent is down. */
   async create(path: string, name: string, content: object = {}): Promise<void> {
     await until(`${name} is in ${path}`, WAIT_MS, async () => {
       const { status } = await this.ask(path, { metadata: { name }, ...content });
-      // 409: an earlier try has done it.
+      // 409 means that an earlier attempt succeeded.
       return status === 201 || status === 409 || null;
     });
   }
 
-  /** Resolves with a list that grows: the name of each object that is added, and any other event in full. */
+  /** Resolves with a live list that gets the name of each added object, and any other event in full. */
   async watch(path: string): Promise<readonly string[]> {
     const seen: string[] = [];
     const lines = createInterface({ input: await this.#open(path) });
@@ -129,7 +129,10 @@ export class ApiServer {
     return seen;
   }
 
-  /** How the comparisons of its cache with the store have ended so far: `success`, `failure`, or both. One that could not read is left out. */
+  /**
+   * The outcomes of the server's cache consistency checks so far: `success`, `failure`, or both. Checks that could not read are
+   * omitted.
+   */
   async consistencyChecks(resource: string): Promise<readonly string[]> {
     const { body } = await this.ask("/metrics");
     const counter = `^apiserver_storage_consistency_checks_total.*resource="${resource}",status="(success|failure)"`;

@@ -33,11 +33,11 @@ export class EtcdClient {
 
   constructor(url: string, options: SecureClientSessionOptions = {}) {
     this.session = connect(url, { maxSessionMemory: 1_000, ...options });
-    // Each call fails by itself.
+    // Each call reports its own error.
     this.session.on("error", () => undefined);
   }
 
-  /** `method`: such as `KV/Put`, or a whole path. */
+  /** `method` is a name such as `KV/Put`, or a full path. */
   open(method: string, metadata: object = {}): Call {
     const path = method.startsWith("/") ? method : `/etcdserverpb.${method}`;
     return new Call(
@@ -51,7 +51,7 @@ export class EtcdClient {
     );
   }
 
-  /** Rejects with the status, unless that is 0. */
+  /** Rejects with the gRPC status unless it is 0. */
   async call(method: string, request: Uint8Array = new Uint8Array(0)): Promise<Buffer> {
     const call = this.open(method);
     call.stream.end(frame(request));
@@ -60,7 +60,7 @@ export class EtcdClient {
     return call.messages[0];
   }
 
-  /** Resolves with its revision. */
+  /** Resolves with the revision of the put. */
   async put(key: string, value = "", lease = 0): Promise<number> {
     const request = PUT_REQUEST.encode({ key: Buffer.from(key), value: Buffer.from(value), lease });
     return revisionOf(HEADER_ONLY.decode(await this.call("KV/Put", request)));
@@ -70,7 +70,7 @@ export class EtcdClient {
     return RANGE_RESPONSE.decode(await this.call("KV/Range", RANGE_REQUEST.encode(request)));
   }
 
-  /** A stream with one watch. Resolves once that is answered. */
+  /** Opens a stream with one watch. Resolves once the server has responded to it. */
   async watch(request: Partial<WatchCreateRequest>, metadata: object = {}): Promise<Call> {
     const call = this.open("Watch/Watch", metadata);
     call.send(createRequest(request));
@@ -127,7 +127,7 @@ export class Call {
   }
 }
 
-/** A message as gRPC sends it. */
+/** Frames a message as gRPC does. */
 export function frame(message: Uint8Array): Buffer {
   const framed = Buffer.concat([Buffer.alloc(PREFIX_BYTES), message]);
   framed.writeUInt32BE(message.length, 1);
@@ -151,7 +151,7 @@ export function responsesOf(watch: Call): readonly WatchResponse[] {
   return watch.messages.map((message) => WATCH_RESPONSE.decode(message));
 }
 
-/** Of its events. */
+/** The revisions of the response's events. */
 export function revisionsIn({ events }: WatchResponse): readonly number[] {
   return events.map((event) => Number(KV_EVENT.decode(event).kv?.modRevision));
 }
@@ -164,7 +164,7 @@ export function untilEvents(watch: Call, count: number): Promise<readonly number
   });
 }
 
-/** Runs `task` for 0 to `count - 1`, with `atOnce` of them under way. */
+/** Runs `task` for 0 to `count - 1`, with up to `atOnce` running concurrently. */
 export async function repeat<T>(
   count: number,
   atOnce: number,

@@ -38,7 +38,7 @@ export async function startEtcdCluster(
   return { cluster, agents: cluster.agents as EtcdCluster["agents"], portOf, connect };
 }
 
-/** Resolves with what it prints. */
+/** Runs etcdctl and resolves with its output. */
 export async function runEtcdctl(args: readonly string[], { input = "", cwd = "." } = {}): Promise<string> {
   const patience = [`--dial-timeout=${WAIT_MS}ms`, `--command-timeout=${WAIT_MS}ms`];
   const running = promisify(execFile)("etcdctl", [...patience, ...args], { cwd, timeout: WAIT_MS });
@@ -46,11 +46,11 @@ export async function runEtcdctl(args: readonly string[], { input = "", cwd = ".
   return (await running).stdout.trim();
 }
 
-/** The election timeout of a cluster with `PATIENT`: a busy machine alone starts no election there. The long form has the usual one. */
+/** The election timeout that `PATIENT` sets, so that a busy machine alone causes no election. The long test run uses the default. */
 const ELECTION_MS = IS_LONG ? 900 : 4_000;
 export const PATIENT = (): readonly string[] => ["--election-timeout-ms", String(ELECTION_MS)];
 
-/** Runs `work`, and checks that heartbeats went on meanwhile: the term stays, and the leader's main thread keeps answering. */
+/** Runs `work`, and checks that heartbeats continued meanwhile: the term is unchanged, and the leader's main thread kept responding. */
 export async function keepsItsLeader(
   t: Test,
   cluster: TestCluster,

@@ -7,7 +7,7 @@ import { runEtcdctl, startEtcdCluster } from "./etcd-cluster.ts";
 
 const missing = await needPrograms({ etcdctl: "etcd-client" });
 
-t.test("etcdctl works with any node, whoever leads or dies", { skip: missing ?? false }, async (t) => {
+t.test("etcdctl works with any node, whichever node leads or dies", { skip: missing ?? false }, async (t) => {
   const { cluster, agents, portOf } = await startEtcdCluster(t);
   const endpoints = agents.map((agent) => `127.0.0.1:${portOf(agent)}`);
   const [first, , last] = endpoints;
@@ -15,7 +15,7 @@ t.test("etcdctl works with any node, whoever leads or dies", { skip: missing ?? 
   const run = (at: string | undefined, args: readonly string[], input = ""): Promise<string> =>
     runEtcdctl([`--endpoints=${at}`, ...args], { input });
   const etcdctl = (...args: readonly string[]): Promise<string> => run(all, args);
-  /** For commands that go on until they are interrupted. */
+  /** Starts a command that runs until it is interrupted. */
   const follow = (t: Test, ...args: readonly string[]) => {
     const child = spawn("etcdctl", [`--endpoints=${last}`, ...args]);
     t.teardown(() => child.kill("SIGKILL"));
@@ -66,7 +66,7 @@ t.test("etcdctl works with any node, whoever leads or dies", { skip: missing ?? 
         ...["PUT", "shop/a", "two", "shop/a", "three"],
         ...["DELETE", "shop/a", "three", "shop/a"],
       ],
-      "each change once, in order, with what was there before",
+      "each change once, in order, with its previous value",
     );
   });
 
@@ -96,18 +96,18 @@ t.test("etcdctl works with any node, whoever leads or dies", { skip: missing ?? 
       await holder.untilPrinted(/\//);
       const next = follow(t, command, name, ...rest);
       await until(
-        "both are in line",
+        "both are queued",
         WAIT_MS,
         async () => JSON.parse(await etcdctl("get", name, "--prefix", "-w", "json")).count === 2 || null,
       );
       t.equal(next.printed(), "");
       holder.child.kill("SIGINT");
       t.match(await next.untilPrinted(/\//), `${name}/`);
-      // Else its key would expire during a later test, and take a revision.
+      // Otherwise its key would expire during a later test, and use up a revision.
       await etcdctl("del", name, "--prefix");
     });
 
-  await t.test("what it tells of the cluster", async (t) => {
+  await t.test("the cluster information commands", async (t) => {
     t.match(await etcdctl("endpoint", "health", "-w", "json"), /"health":true/);
     t.strictSame((await etcdctl("member", "list")).match(/(?<=http:..)[^,]+/g)?.sort(), endpoints.toSorted());
     const statuses = JSON.parse(await etcdctl("endpoint", "status", "-w", "json"));
@@ -116,7 +116,7 @@ t.test("etcdctl works with any node, whoever leads or dies", { skip: missing ?? 
     t.match(await (await fetch(`http://${first}/version`)).json(), { etcdserver: /^3\.6/ });
   });
 
-  await t.test("the leader is killed again and again, and no revision is left out", async (t) => {
+  await t.test("the leader is killed repeatedly, and no revision is skipped", async (t) => {
     const revisionOf = async (answer: Promise<string>): Promise<number> =>
       JSON.parse(await answer).header.revision;
     const before = await revisionOf(etcdctl("get", "n", "-w", "json"));
@@ -132,7 +132,7 @@ t.test("etcdctl works with any node, whoever leads or dies", { skip: missing ?? 
     t.equal(count, 12);
   });
 
-  await t.test("one box stays away, and the others start anew", async (t) => {
+  await t.test("one box stays down, and the others restart", async (t) => {
     const [lost, ...others] = cluster.agents;
     await Promise.all(cluster.agents.map((agent) => agent.kill()));
     for (const agent of others) agent.start();

@@ -63,7 +63,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
       socket.resume().setTimeout(30, () => (nth % 2 === 0 ? socket.destroy() : socket.resetAndDestroy()));
       return new Promise((resolve) => socket.on("close", resolve));
     });
-    // Some are only found by a ping, after more than a minute.
+    // Some dead connections are only detected by a ping, after more than a minute.
     if (IS_LONG) await until("no socket is left", 2 * WAIT_MS, async () => openFiles() < before + 10 || null);
   });
 
@@ -73,11 +73,11 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
       const { method, message } = garbage.request();
       const call = client.open(method);
       call.send(message);
-      // What no message begins with: it ends a stream.
+      // These bytes cannot start a message, so they end the stream.
       call.stream.end(Buffer.alloc(5, 0xff));
       return Number.parseInt(await call.ended, 10);
     });
-    t.ok(statuses.includes(0) && statuses.includes(3), "some are taken, some refused");
+    t.ok(statuses.includes(0) && statuses.includes(3), "some are accepted, some rejected");
     t.strictSame(
       statuses.filter((status) => ![0, 3, 5, 9, 11, 12].includes(status)),
       [],
@@ -108,7 +108,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
       await new Promise((resolve) => call.stream.write(begun, resolve));
       return call;
     });
-    t.equal(await calls[0]?.ended, "cut", "the oldest makes room");
+    t.equal(await calls[0]?.ended, "cut", "the oldest is evicted");
   });
 
   await survives("answers that nobody reads", async (t) => {
@@ -127,7 +127,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
     await watch.untilMessages(10 * ROUNDS);
     watch.stream.pause();
     await repeat(20, 1, () => honest.put("a/a"));
-    t.ok(watch.stream.writableLength > 0, "the node takes no more than it has answered");
+    t.ok(watch.stream.writableLength > 0, "the node reads no more than it has responded to");
   });
 
   await survives("streams without end", async (t) => {
@@ -138,7 +138,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
   });
 
   await survives("watches without end, on a large value that nobody reads", async (t) => {
-    await until("there is room for streams again", WAIT_MS, async () => {
+    await until("streams are accepted again", WAIT_MS, async () => {
       const call = honest.open("Lease/LeaseKeepAlive");
       call.stream.end();
       return (await call.ended) === "0" || null;
@@ -158,7 +158,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
     t.strictSame(await untilEvents(lively, 3), written);
   });
 
-  await until("there is room for watches again", WAIT_MS, async () => {
+  await until("watches are accepted again", WAIT_MS, async () => {
     const watch = await honest.watch({ key: Buffer.alloc(31_000) });
     return responsesOf(watch)[0]?.canceled ? null : true;
   });

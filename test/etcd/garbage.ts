@@ -10,12 +10,12 @@ import {
 import { below, createRequest, frame } from "./etcd-client.ts";
 
 const PREFACE = Buffer.from("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
-/** Types of frames, and a flag (RFC 9113, 6). */
+/** HTTP/2 frame types and one flag (RFC 9113, 6). */
 const [DATA, HEADERS, RST_STREAM, SETTINGS, END_HEADERS] = [0, 1, 3, 4, 4];
 const [NO_ERROR, CANCEL] = [0, 8];
 const NUMBERS = [0, 0, 0, 1, 2, 4, -1, 2 ** 31, 2 ** 53 - 1, 2n ** 63n - 1n, -(2n ** 63n)];
 
-/** Input that is nearly right, since that gets furthest. The same seed gives the same input. */
+/** Generates nearly valid input, which gets furthest into the server. The same seed gives the same input. */
 export class Garbage {
   #state: Buffer;
 
@@ -23,7 +23,7 @@ export class Garbage {
     this.#state = Buffer.from(String(seed));
   }
 
-  /** With extreme numbers, and sometimes with wrong bytes. */
+  /** A request with extreme numbers, and sometimes with corrupt bytes. */
   request(): { readonly method: string; readonly message: Uint8Array } {
     const any = () => this.#pick(NUMBERS);
     const keys = below("fuzz");
@@ -48,13 +48,13 @@ export class Garbage {
     return { method, message: this.#maybeDamage(message) };
   }
 
-  /** All that a client sends: calls, resets of them, and frames of any type. */
+  /** Everything that a client sends on one connection: calls, stream resets, and frames of any type. */
   connection(): Uint8Array {
     const frames = [PREFACE, http2Frame(SETTINGS, 0, 0, Buffer.alloc(0))];
     for (let id = 1; id < 12; id += 2) {
       const { method, message } = this.request();
       const path = `/etcdserverpb.${method}`;
-      // RFC 7541: POST and http from its table, then the authority and the path as they are.
+      // RFC 7541: POST and http from the static table, then the authority and the path as literals.
       const headers = Buffer.from(
         `\x83\x86\x01\x01a\x04${String.fromCharCode(path.length)}${path}`,
         "latin1",

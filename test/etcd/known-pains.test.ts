@@ -29,13 +29,13 @@ import {
 import { keepsItsLeader, PATIENT, startEtcdCluster } from "./etcd-cluster.ts";
 
 const WRITES = IS_LONG ? 1_000 : 100;
-/** Of 500 KB each. Also the short form has more than the 10 MB that Node allows a connection by default. */
+/** Each value is 500 KB. Even the short test run exceeds the 10 MB that Node allows a connection by default. */
 const LARGE_VALUES = IS_LONG ? 40 : 24;
 const LEASES = IS_LONG ? 10_000 : 600;
 /** Long enough to grant all of them. */
 const LEASES_END_MS = IS_LONG ? 40_000 : 1_500;
 
-t.test("what went wrong in other stores under Kubernetes", { timeout: 600_000 }, async (t) => {
+t.test("known problems of other stores under Kubernetes", { timeout: 600_000 }, async (t) => {
   const { cluster, agents, connect } = await startEtcdCluster(t, PATIENT);
   const leader = await cluster.untilLed();
   const follower = agents.find((agent) => agent !== leader) ?? leader;
@@ -49,7 +49,7 @@ t.test("what went wrong in other stores under Kubernetes", { timeout: 600_000 },
       const written = await (clients[nth % 3] ?? writer).put(`list/${nth}`);
       const serializable = nth % 2 === 0;
       const list = await reader.range({ ...below("list"), limit: 1, serializable });
-      // This one goes from past changes to present ones while they are being made.
+      // This watch switches from history to live changes while writes continue.
       if (nth === WRITES / 2) watches.push(await reader.watch({ ...below("list"), startRevision: before }));
       return { written, serializable, listed: revisionOf(list), count: list.count };
     });
@@ -101,12 +101,12 @@ t.test("what went wrong in other stores under Kubernetes", { timeout: 600_000 },
       [],
     );
   };
-  await t.test("a progress answer neither overtakes an event nor falls behind one", (t) =>
+  await t.test("a progress response neither overtakes an event nor lags behind one", (t) =>
     checkProgress(t, reader),
   );
 
   if (IS_LONG)
-    await t.test("nor does it on a node without a copy of the data", async (t) => {
+    await t.test("the same holds on a node without a replica", async (t) => {
       const [http = 0, mqtt = 0, etcd] = await freePorts(3);
       const { broker } = (await leader.status()).node;
       const args = ["--voter", "never", "--peer", String(broker), "--etcd", `127.0.0.1:${etcd}`];
@@ -126,7 +126,7 @@ t.test("what went wrong in other stores under Kubernetes", { timeout: 600_000 },
       await checkProgress(t, new EtcdClient(`http://127.0.0.1:${etcd}`));
     });
 
-  await t.test("a reader that does not read holds up nobody, and misses nothing", async (t) => {
+  await t.test("a client that does not read blocks no other client, and misses nothing", async (t) => {
     const [stuck, lively] = [await reader.watch(below("large")), await reader.watch(below("large"))];
     stuck.stream.pause();
     const written = await repeat(LARGE_VALUES, 1, (nth) => writer.put(`large/${nth}`, "x".repeat(500_000)));
@@ -135,7 +135,7 @@ t.test("what went wrong in other stores under Kubernetes", { timeout: 600_000 },
     t.strictSame(await untilEvents(stuck, LARGE_VALUES), written);
   });
 
-  await t.test(`a list of ${LARGE_VALUES / 2} MB beside 57 watches`, async (t) => {
+  await t.test(`a list of ${LARGE_VALUES / 2} MB alongside 57 watches`, async (t) => {
     const watches = await repeat(57, 57, (nth) => reader.watch(below(`kind/${nth}`)));
     const list = reader.open("KV/Range");
     list.stream.pause().end(frame(RANGE_REQUEST.encode(below("large"))));
@@ -155,32 +155,35 @@ t.test("what went wrong in other stores under Kubernetes", { timeout: 600_000 },
     t.equal(RANGE_RESPONSE.decode(Buffer.concat(list.messages)).kvs.length, LARGE_VALUES);
   });
 
-  await t.test("a large list keeps its limit, and one that is too large goes on with `more`", async (t) => {
-    const keysOf = ({ kvs }: RangeResponse): string[] => kvs.map(({ key }) => String(Buffer.from(key)));
-    await repeat(IS_LONG ? 50 : 12, 1, (nth) => writer.put(`large/more/${nth}`, "x".repeat(1_400_000)));
-    const all = keysOf(await reader.range({ ...below("large"), keysOnly: true }));
-    const some = await reader.range({ ...below("large"), limit: 11 });
-    t.strictSame([keysOf(some), some.more, some.count], [all.slice(0, 11), true, all.length]);
-    const pages: string[][] = [];
-    for (let { key } = below("large"), more = true; more; ) {
-      const page = await reader.range({ ...below("large"), key, limit: 10_000 });
-      pages.push(keysOf(page));
-      [key, more] = [Buffer.from(`${keysOf(page).at(-1)}\0`), page.more];
-    }
-    t.ok(pages.length > 1);
-    t.strictSame(pages.flat(), all);
-    const greedy = TXN_REQUEST.encode({ success: [{ range: below("large") } as never] });
-    await t.rejects(reader.call("KV/Txn", greedy), /use smaller ranges/);
-  });
+  await t.test(
+    "a large list respects its limit, and one that is too large continues with `more`",
+    async (t) => {
+      const keysOf = ({ kvs }: RangeResponse): string[] => kvs.map(({ key }) => String(Buffer.from(key)));
+      await repeat(IS_LONG ? 50 : 12, 1, (nth) => writer.put(`large/more/${nth}`, "x".repeat(1_400_000)));
+      const all = keysOf(await reader.range({ ...below("large"), keysOnly: true }));
+      const some = await reader.range({ ...below("large"), limit: 11 });
+      t.strictSame([keysOf(some), some.more, some.count], [all.slice(0, 11), true, all.length]);
+      const pages: string[][] = [];
+      for (let { key } = below("large"), more = true; more; ) {
+        const page = await reader.range({ ...below("large"), key, limit: 10_000 });
+        pages.push(keysOf(page));
+        [key, more] = [Buffer.from(`${keysOf(page).at(-1)}\0`), page.more];
+      }
+      t.ok(pages.length > 1);
+      t.strictSame(pages.flat(), all);
+      const greedy = TXN_REQUEST.encode({ success: [{ range: below("large") } as never] });
+      await t.rejects(reader.call("KV/Txn", greedy), /use smaller ranges/);
+    },
+  );
 
-  await t.test(`${LEASES} leases that end at once stop no heartbeat`, async (t) => {
+  await t.test(`${LEASES} leases that expire at once do not stall heartbeats`, async (t) => {
     const deletes = await reader.watch({ ...below("event"), filters: [0] });
     const endMs = performance.now() + LEASES_END_MS;
     const attach = async (id: number): Promise<unknown> => {
       const ttl = Math.max(1, Math.round((endMs - performance.now()) / 1_000));
       await writer.call("Lease/LeaseGrant", LEASE_GRANT_REQUEST.encode({ id, ttl }));
       return writer.put(`event/${id}`, "", id).catch((error: Error) => {
-        // On a busy machine it may be over already.
+        // On a busy machine, the lease may already have expired.
         if (!error.message.includes("lease not found")) throw error;
         return attach(id + LEASES);
       });
@@ -196,14 +199,11 @@ t.test("what went wrong in other stores under Kubernetes", { timeout: 600_000 },
     t.strictSame(LEASE_LEASES_RESPONSE.decode(await reader.call("Lease/LeaseLeases")).leases, []);
   });
 
-  await t.test(
-    "after the loss of the leader, the others' clients go on with the connections that they have",
-    async (t) => {
-      const watch = await reader.watch(below("loss"));
-      const before = await reader.put("loss/a");
-      await leader.kill();
-      t.equal(await reader.put("loss/a"), before + 1);
-      t.strictSame(await untilEvents(watch, 2), [before, before + 1]);
-    },
-  );
+  await t.test("after the leader is lost, clients of the other nodes keep their connections", async (t) => {
+    const watch = await reader.watch(below("loss"));
+    const before = await reader.put("loss/a");
+    await leader.kill();
+    t.equal(await reader.put("loss/a"), before + 1);
+    t.strictSame(await untilEvents(watch, 2), [before, before + 1]);
+  });
 });

@@ -49,7 +49,7 @@ t.test("Kubernetes runs on it", options, async (t) => {
       `--etcd-keyfile=${pair}`,
     ];
   };
-  // Each has only its own agent: by the socket, and the second one by TLS.
+  // Each API server uses only its own agent: the second one over TLS, the others over the unix socket.
   const servers = await Promise.all(
     agents.slice(0, API_SERVERS).map(async (agent, nth) => {
       const way =
@@ -109,7 +109,7 @@ t.test("Kubernetes runs on it", options, async (t) => {
     }
   });
 
-  await t.test("the pages of a list show one moment", options, async (t) => {
+  await t.test("the pages of a list are from one revision", options, async (t) => {
     const pages = [await server.list(`${ours}&limit=70`)];
     await server.create(MAPS, "map-later");
     for (const { metadata } of pages)
@@ -122,10 +122,10 @@ t.test("Kubernetes runs on it", options, async (t) => {
   });
 
   await t.test("after a compaction, an old revision is 410 Gone", options, async (t) => {
-    // Events have no cache in the API server, so the answers are the store's.
+    // The API server does not cache events, so these responses come from the store.
     const old = `${SHOP}/events?resourceVersion=${start}`;
     const listStatus = async () => (await server.ask(`${old}&resourceVersionMatch=Exact`)).status;
-    // The long form waits for the API servers' own compaction.
+    // The long test run waits for the API servers' own compaction.
     if (!IS_LONG) {
       t.strictSame((await server.list(`${old}&resourceVersionMatch=Exact`)).items, []);
       const client = new EtcdClient("http://localhost", { createConnection: () => connect(socketOf("n1")) });
@@ -151,12 +151,12 @@ t.test("Kubernetes runs on it", options, async (t) => {
     t.strictSame(await outcomes(), Array(API_SERVERS).fill(["success"]));
   });
 
-  await t.test("a node is lost for good, and all programs on the others go on", options, async (t) => {
+  await t.test("a node is lost for good, and all programs on the others keep running", options, async (t) => {
     await cluster.untilLed();
     await agents[2].kill();
     await cluster.untilLed();
     t.strictSame(await deploy("scale"), deployed);
   });
 
-  t.strictSame(plane.exits, [], "no program has ended");
+  t.strictSame(plane.exits, [], "no program has exited");
 });

@@ -63,7 +63,7 @@ t.test(
           client = await delay(RETRY_MS).then(() => connect(t, agent));
         if (client.session.connecting) continue;
         const input = requests.draw();
-        // The watchers must get every event, the one on a dead node too.
+        // Do not compact events that a watcher has not seen yet, including the watcher on a dead node.
         if (input.method === "compact" && COMPACTION_REQUEST.decode(input.request).revision > seenByAll())
           continue;
         const operation = recorder.call(agent.name, input);
@@ -132,7 +132,7 @@ function lastRevision(events: readonly ModelEvent[]): number {
   return events.at(-1)?.revision ?? 1;
 }
 
-/** Null if nobody knows what the request did. */
+/** Resolves with null if the outcome is unknown. */
 async function send(client: EtcdClient, { method, request }: KvInput): Promise<KvOutput | null> {
   try {
     const message = await client.call(PATHS[method] ?? method, request);

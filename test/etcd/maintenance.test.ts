@@ -58,7 +58,7 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
     trivet(api, "restore", file(name), "--no-backup", ...args);
   const sales = async () =>
     (await n3.query("SELECT count(*) FROM sale", "linearizable")).results?.[0]?.values?.[0]?.[0];
-  /** Of the two nodes that serve the etcd API, each from its own copy. */
+  /** The hashes of the two nodes that serve the etcd API, each from its own replica. */
   const hashes = async (): Promise<readonly number[]> => {
     await cluster.untilEqual();
     const found = JSON.parse(await run(`${first},${second}`, ["endpoint", "hashkv", "-w", "json"]));
@@ -70,7 +70,7 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
   await etcdctl("put", "secret", "the-password", `--lease=${lease}`);
   const [saved] = await hashes();
 
-  await t.test("a restore brings both parts back, and watchers must read anew", async (t) => {
+  await t.test("a restore brings back both parts, and watchers must list again", async (t) => {
     t.match(await trivet(n1.url, "backup", file("all.db")), { code: 0, stderr: /^$/ });
     await n1.execute(["INSERT INTO sale VALUES ('later')"]);
     await etcdctl("lease", "revoke", lease);
@@ -89,18 +89,24 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
     await t.rejects(etcdctl("get", "later", `--rev=${before}`), /has been compacted/);
   });
 
-  await t.test("who may not use the etcd API gets no keys, and replaces none", async (t) => {
-    t.match(await trivet(n3.url, "backup", file("sql.db")), {
-      code: 0,
-      stderr: /does not include the etcd keys/,
-    });
-    t.notOk((await readFile(file("sql.db"))).includes("the-password"));
-    t.match(await restore(n3.url, "all.db"), { code: 1, stderr: /Admin access required/ });
-    t.match(await restore(admin, "all.db", "--only", "sql"), { code: 0, stdout: /etcd keys are unchanged/ });
-    t.match(await restore(admin, "sql.db"), { code: 0, stdout: /etcd keys are unchanged/ });
-    t.strictSame(await hashes(), [saved, saved]);
-    t.strictSame(await readdir(join(n3.directory, "scratch")), []);
-  });
+  await t.test(
+    "a client without access to the etcd API can neither back up nor replace the keys",
+    async (t) => {
+      t.match(await trivet(n3.url, "backup", file("sql.db")), {
+        code: 0,
+        stderr: /does not include the etcd keys/,
+      });
+      t.notOk((await readFile(file("sql.db"))).includes("the-password"));
+      t.match(await restore(n3.url, "all.db"), { code: 1, stderr: /Admin access required/ });
+      t.match(await restore(admin, "all.db", "--only", "sql"), {
+        code: 0,
+        stdout: /etcd keys are unchanged/,
+      });
+      t.match(await restore(admin, "sql.db"), { code: 0, stdout: /etcd keys are unchanged/ });
+      t.strictSame(await hashes(), [saved, saved]);
+      t.strictSame(await readdir(join(n3.directory, "scratch")), []);
+    },
+  );
 
   await t.test("etcdctl's snapshot has the keys only, and trivet restores it", async (t) => {
     await etcdctl("snapshot", "save", file("etcd.db"));
@@ -146,7 +152,7 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
     await etcdctl("put", "z", "on the last page of the hash");
     const [small, large] = await hashes();
     t.not(small, before);
-    t.equal(small, large, "a follower applies what is beyond its own quota");
+    t.equal(small, large, "a follower applies writes beyond its own quota");
 
     await lead(n1);
     await t.rejects(etcdctl("put", "more", "x"), NO_SPACE);
@@ -167,10 +173,10 @@ t.test("backups, snapshots and the quota of etcd's key space", { skip: missing ?
 
     t.equal(await etcdctl("del", "big/", "--prefix"), "3");
     await etcdctl("compaction", String(await revision()));
-    await n2.untilStatus("there is room", ({ etcd }) => etcd?.isFull === false);
+    await n2.untilStatus("there is space again", ({ etcd }) => etcd?.isFull === false);
     t.equal(await etcdctl("put", "more", "x"), "OK");
     t.equal(await etcdctl("alarm", "list"), "");
-    // The events at the revision of a compaction stay, and those of the delete have the old values.
+    // A compaction keeps the events at its own revision, and the delete's events contain the old values.
     await etcdctl("compaction", String(await revision()));
     await until("defrag shrinks the file", WAIT_MS, async () => {
       await etcdctl("defrag");

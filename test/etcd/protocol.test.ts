@@ -26,11 +26,11 @@ t.test("the etcd API, message by message", { timeout: 300_000 }, async (t) => {
   const txn = async (request: object) =>
     TXN_RESPONSE.decode(await client.call("KV/Txn", TXN_REQUEST.encode(request as TxnRequest)));
   const health = async () => HEALTH_RESPONSE.decode(await client.call("/grpc.health.v1.Health/Check")).status;
-  // Their five seconds pass during the other tests.
+  // Start these watches now, so that their five seconds pass during the other tests.
   const far = await client.watch({ ...below("quiet"), progressNotify: true, startRevision: 2n ** 63n - 1n });
   const quiet = await client.watch({ ...below("quiet"), progressNotify: true });
 
-  await t.test("what k3s asks at its start: of three servers, one creates the bootstrap key", async (t) => {
+  await t.test("k3s's startup requests: one of three servers creates the bootstrap key", async (t) => {
     const key = Buffer.from("/bootstrap/0123456789ab");
     const list = () =>
       connect(t, third).range({ key: Buffer.from("/bootstrap"), rangeEnd: Buffer.from("/bootstraq") });
@@ -53,7 +53,7 @@ t.test("the etcd API, message by message", { timeout: 300_000 }, async (t) => {
     t.ok((await ifAt(3, { deleteRange: { key } })).succeeded);
   });
 
-  await t.test("refusals are in etcd's words", async (t) => {
+  await t.test("errors use etcd's wording", async (t) => {
     await t.rejects(client.put(""), /^3 etcdserver: key is not provided/);
     await t.rejects(client.put("a", "x".repeat(3_000_000)), /^3 etcdserver: request is too large/);
     await t.rejects(client.put("a", "", 7), /^5 etcdserver: requested lease not found/);
@@ -119,7 +119,7 @@ t.test("the etcd API, message by message", { timeout: 300_000 }, async (t) => {
     );
   });
 
-  await t.test("compaction ends a watch that is behind it, and no quiet one", async (t) => {
+  await t.test("compaction cancels a watch that lags behind it, but not an idle one", async (t) => {
     const idle = await client.watch(below("idle"));
     const [startRevision = 0, , revision = 0] = await repeat(3, 1, () => client.put("old/a"));
     await client.call("KV/Compact", COMPACTION_REQUEST.encode({ revision }));
@@ -140,7 +140,7 @@ t.test("the etcd API, message by message", { timeout: 300_000 }, async (t) => {
     t.equal(await watch.ended, "14 etcdserver: server stopped");
   });
 
-  await t.test("without a leader, only the streams that ask for one end", async (t) => {
+  await t.test("without a leader, only the streams that require one end", async (t) => {
     const patient = await client.watch(below("led"));
     const needy = await client.watch(below("led"), { hasleader: "true" });
     await second.kill();
@@ -159,7 +159,7 @@ t.test("the etcd API, message by message", { timeout: 300_000 }, async (t) => {
     for (const watch of [patient, again]) t.strictSame(await untilEvents(watch, 1), [startRevision]);
   });
 
-  await t.test("progress_notify names no revision that is yet to come", async (t) => {
+  await t.test("progress_notify never reports a future revision", async (t) => {
     await quiet.untilMessages(2);
     const present = revisionOf(await client.range(below("quiet")));
     t.ok(responsesOf(quiet).every((response) => !response.canceled && revisionOf(response) <= present));
