@@ -1,8 +1,6 @@
-import type { Scope } from "../platform/async/scope.ts";
-import type { Clock } from "../platform/clock.ts";
+import type { Context } from "../platform/async/context.ts";
 import { systemErrorCode } from "../platform/files/directory.ts";
 import type { DiskSpace } from "../platform/files/disk-space.ts";
-import type { Logger } from "../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { Deadline } from "./deadline.ts";
 /**
@@ -53,13 +51,10 @@ const SLOW_POLL_MS = 5_000;
 /** After this long without a response, the disk is considered hung and its free space unknown. */
 const POLL_TIMEOUT_MS = 2_000;
 
-interface DiskWatchOptions {
+interface DiskWatchOptions extends Omit<Context, "random"> {
   readonly space: DiskSpace;
   /** 0 disables polling, and the state is then always `ok`. */
   readonly watermarkBytes: number;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /** Polls the free disk space and reports changes in `DiskState`. */

@@ -1,5 +1,4 @@
-import type { Scope } from "../platform/async/scope.ts";
-import type { Logger } from "../platform/logger.ts";
+import type { Context } from "../platform/async/context.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 import type { StoredObject } from "../store/data/objects.ts";
 import type { ObjectsService } from "./objects-service.ts";
@@ -10,7 +9,7 @@ const WAIT_MS = 20_000;
 /** The retry interval while this node has no cluster or cannot reach a replica. */
 const RETRY_MS = 1_000;
 
-interface ObjectMirrorOptions<T> {
+interface ObjectMirrorOptions<T> extends Pick<Context, "scope" | "logger"> {
   /** The mirror holds up to `limit` objects of this kind that have no namespace. */
   readonly kind: string;
   readonly limit: number;
@@ -18,8 +17,6 @@ interface ObjectMirrorOptions<T> {
   readonly objects: Pick<ObjectsService, "list" | "changes">;
   /** Returns the ID of this node's current cluster. */
   readonly clusterId: () => string | null;
-  readonly scope: Scope;
-  readonly logger: Logger;
 }
 
 /**

@@ -52,6 +52,3 @@ export interface Transport {
     handler: (fromNode: string, body: Uint8Array, context: RequestContext) => Promise<Uint8Array>,
   ): () => void;
 }
-
-/** Sends a request to a node that has already been chosen. */
-export type Send = (method: string, body: Uint8Array) => Promise<Uint8Array>;

@@ -104,8 +104,6 @@ const WITHOUT_SCOPE = {
   "bus/broker/client-limiter.ts": "its timer belongs to one connection",
   "kubernetes/host/host.ts": "`stop` is a command that stops Kubernetes",
   "kubernetes/node/kube-client.ts": "it is a connection pool, which closes like a socket",
-  "replica/consensus/consensus.ts": "its timer is Raft's deadline, and it stops itself on a broken invariant",
-  "replica/consensus/log-writes.ts": "its timer is state of the write queue, and it stops with consensus",
   "replica/member/proposer.ts": "not converted yet",
   "store/worker/": "not converted yet",
 };

@@ -2,7 +2,7 @@ import { type Test, t } from "tap";
 import { confirmQuorum } from "../../agent/membership/data/open-storage.ts";
 import type { Scope } from "../../agent/platform/async/scope.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
-import { ReplicaCensus } from "../../agent/replica/health/replica-census.ts";
+import { type ReplicaCensus, startCensus } from "../../agent/replica/health/replica-census.ts";
 import { testScope } from "../platform/test-scope.ts";
 import { MemberSet } from "../replica/member-set.ts";
 
@@ -26,7 +26,7 @@ class Confirming {
     const scope = testScope();
     this.#scopes.set(letter, scope);
     const transport = this.members.network.transportOf(letter.repeat(32));
-    const census = new ReplicaCensus({
+    const census = startCensus({
       memberId,
       transport,
       scope,
@@ -119,26 +119,22 @@ testConfirming(
       },
       ...{ leadership, raft },
     };
-    const counting = { isHeldByQuorum: async () => ++asked > 0 };
+    const counting = async () => ++asked > 0;
     await t.rejects(confirmQuorum({ replica: slow, census: counting, clock }, C, TIMEOUT_MS), {
       code: "change-pending",
     });
     t.equal(asked, 0);
     const back = () => replica.members.change({ voters: [A, B], learners: [D] }, TIMEOUT_MS);
-    const changing = {
-      isHeldByQuorum: async () => {
-        await back();
-        return true;
-      },
+    const changing = async () => {
+      await back();
+      return true;
     };
     await t.rejects(confirmQuorum({ replica, census: changing, clock }, C, TIMEOUT_MS), {
       code: "change-pending",
     });
-    const losing = {
-      isHeldByQuorum: async () => {
-        await replica.leadership.handOver(TIMEOUT_MS);
-        return true;
-      },
+    const losing = async () => {
+      await replica.leadership.handOver(TIMEOUT_MS);
+      return true;
     };
     await t.rejects(confirmQuorum({ replica, census: losing, clock }, C, TIMEOUT_MS), { code: "no-quorum" });
     t.notOk(replica.leadership.isLeader);
@@ -150,13 +146,11 @@ testConfirming(
 testConfirming("a confirmation fails if the leader's term has changed meanwhile", async (t, confirming) => {
   const { members, replica } = confirming;
   const { leadership } = replica;
-  const returning = {
-    isHeldByQuorum: async () => {
-      await leadership.handOver(TIMEOUT_MS, B);
-      await members.get("b").replica.leadership.handOver(TIMEOUT_MS, A);
-      await members.until("a leads again", () => leadership.isLeader);
-      return true;
-    },
+  const returning = async () => {
+    await leadership.handOver(TIMEOUT_MS, B);
+    await members.get("b").replica.leadership.handOver(TIMEOUT_MS, A);
+    await members.until("a leads again", () => leadership.isLeader);
+    return true;
   };
   const { term } = replica.raft;
   await t.rejects(confirmQuorum({ replica, census: returning, clock }, C, TIMEOUT_MS), {

@@ -1,5 +1,6 @@
 import { type Test, t } from "tap";
 import { DurableLog } from "../../agent/log/durable-log.ts";
+import type { Scope } from "../../agent/platform/async/scope.ts";
 import { Waiters } from "../../agent/platform/async/waiters.ts";
 import { NO_CONFIGURATION } from "../../agent/raft/types.ts";
 import { Consensus } from "../../agent/replica/consensus/consensus.ts";
@@ -20,6 +21,8 @@ export const NODES = ["a", "b", "c"].map((letter) => letter.repeat(32));
 export class Trio {
   readonly clock = new ManualClock();
   readonly network = new MemoryNetwork(this.clock);
+  /** Closing one stops that member. */
+  readonly scopes: Scope[] = [];
   readonly members: Consensus[] = [];
   /** The lifetime of the leaderships. */
   readonly scope = testScope(this.clock);
@@ -48,6 +51,8 @@ export class Trio {
       const random = { float: chanceFrom(nth).float, bytes: (length: number) => new Uint8Array(length) };
       const { clock } = this;
       const waiters = new Waiters(clock);
+      const scope = this.scope.child();
+      this.scopes.push(scope);
       const consensus = new Consensus({
         clusterId: clusterIds[nth] ?? "one",
         memberId,
@@ -58,7 +63,10 @@ export class Trio {
         log,
         entryRefusal: () => (this.full.has(nth) ? "There is no room." : null),
         transport: this.network.transportOf(NODES[nth] ?? ""),
-        ...{ clock, random, logger },
+        scope,
+        clock,
+        random,
+        logger,
         onProgress: () => {
           this.onProgress(nth);
           waiters.changed();
@@ -86,7 +94,6 @@ export class Trio {
   }
 
   stop(): void {
-    for (const member of this.members) member.stop();
     void this.scope.close();
   }
 

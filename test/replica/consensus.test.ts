@@ -62,7 +62,7 @@ testTrio("a survivor with a full disk may be the only member that can become lea
   await trio.run(4 * ELECTION_MS);
   t.equal(b?.raft.lastIndex, 3);
   t.equal(c?.raft.lastIndex, 2);
-  a?.stop();
+  void trio.scopes[0]?.close();
   trio.network.heal();
   await trio.run(10_000);
   t.ok(trio.roles().slice(1).includes("leader"), `${trio.roles()}`);
@@ -92,11 +92,11 @@ testTrio("a member that is stopped while it reports progress sets no timer", asy
   trio.onProgress = (nth) => {
     if (nth !== 0) return;
     // This is what happens when the progress handler fails.
-    trio.members[0]?.stop();
+    void trio.scopes[0]?.close();
     stopped += 1;
   };
   await trio.run(200);
   t.equal(stopped, 1, "and reports no further progress");
-  for (const other of trio.members.slice(1)) other.stop();
+  for (const other of trio.scopes.slice(1)) void other.close();
   t.equal(trio.clock.timers, 0);
 });

@@ -1,10 +1,11 @@
 import { t } from "tap";
 import type { ProgressState } from "../../agent/raft/progress.ts";
-import { DamageAcceptance } from "../../agent/replica/health/damage-acceptance.ts";
 import type { MemberReport } from "../../agent/replica/health/member-reports.ts";
+import { StoreWatchdog } from "../../agent/replica/health/store-watchdog.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
-import { scopeFor } from "../platform/test-scope.ts";
+import { scopeFor, testContext } from "../platform/test-scope.ts";
+import { LEADER_STATUS } from "./sample-status.ts";
 
 const memberOf = (letter: string, incarnation = "00000001") => memberIdOf(letter.repeat(32), incarnation);
 const [A, B, C] = [memberOf("a"), memberOf("b"), memberOf("c")];
@@ -20,17 +21,18 @@ class Damaged {
   accepted = 0;
 
   constructor(others: readonly string[] = [B, C]) {
-    new DamageAcceptance({
+    new StoreWatchdog({
+      ...testContext(scopeFor(t, this.clock)),
       replica: {
+        applyingTo: 9,
+        leadership: { isLeader: true, yieldTo: () => undefined },
+        proposer: { refuseAll: () => undefined },
         status: () => ({
-          ...{
-            memberId: A,
-            role: this.role,
-            replicaFault: null,
-            replicaDamage: this.damage,
-            appliedIndex: 9,
-          },
-          ...{ voters: [A, ...others], outgoing: [], learners: [] },
+          ...LEADER_STATUS,
+          memberId: A,
+          role: this.role,
+          replicaDamage: this.damage,
+          voters: [A, ...others],
           peers: others.map((member) => {
             const state = this.states.get(member) ?? "replicate";
             return {
@@ -52,9 +54,6 @@ class Damaged {
           this.damage = null;
         },
       },
-      clock: this.clock,
-      logger: { log: () => undefined },
-      scope: scopeFor(t, this.clock),
     });
   }
 

@@ -70,7 +70,7 @@ class Kept {
       store: { size: this.size, vacuum: async () => true },
       ...{ replica, disk: this.watch, reports: () => this.reports, clock: this.clock },
       isClockWrong: (member) => this.wrongClocks.includes(member),
-      isNeeded: (proposal) => proposal.kind === "objects",
+      isEssential: (proposal) => proposal.kind === "objects",
       onFailed: (error) => this.failures.push(error),
     });
   }

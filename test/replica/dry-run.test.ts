@@ -194,7 +194,7 @@ t.test(
 );
 
 t.test("the leader does not trust another node's claim about what a write may do", async (t) => {
-  const { leader: access, sql: service } = trio.get(1);
+  const { datastore: access, sql: service } = trio.get(1);
   await execute("DELETE FROM todo");
   // The first write also opens the session that protects the following ones.
   await service.execute(sql("INSERT INTO todo VALUES (4)"), OPTIONS);

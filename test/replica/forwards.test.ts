@@ -1,41 +1,62 @@
 import { t } from "tap";
-import { Forwards } from "../../agent/replica/client/leader-client.ts";
+import { LeaderClient } from "../../agent/replica/client/leader-client.ts";
+import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
-function never(signal: AbortSignal): Promise<never> {
-  return new Promise((_, reject) => signal.addEventListener("abort", () => reject(new Error("given up"))));
+const memberOf = (letter: string): string => memberIdOf(letter.repeat(32), "00000001");
+
+/** Forwards one request to the leader `a`, which handles it with `respond`. */
+function forward(respond: (signal: AbortSignal) => Promise<Uint8Array>) {
+  const clock = new ManualClock();
+  let onChange = (_leader: string): void => undefined;
+  const leader = { member: memberOf("a"), term: 1 };
+  const client = new LeaderClient({
+    leaders: {
+      present: leader,
+      isLeader: false,
+      wait: async () => undefined,
+      onChange: (listener) => {
+        onChange = listener;
+        return () => undefined;
+      },
+    },
+    proposer: null,
+    transport: { request: (_node, _method, _body, { signal }) => respond(signal) },
+    scope: testScope(clock),
+    clock,
+  });
+  const response = client.request(leader, "method", new Uint8Array(0), { timeoutMs: 600_000 });
+  return { clock, response, elect: (letter: string) => onChange(memberOf(letter)) };
 }
 
-t.test("Forwards: a request to a deposed leader is abandoned after a grace period", async (t) => {
-  const clock = new ManualClock();
-  const forwards = new Forwards(clock);
-  let isOver = false;
-  const frozen = forwards.follow("a", never).finally(() => {
-    isOver = true;
-  });
-  const ended = t.rejects(frozen, { message: "given up" });
+t.test("a request to a former leader is aborted after a grace period", async (t) => {
+  let isAborted = false;
+  const { clock, response, elect } = forward(
+    (signal) =>
+      new Promise((_, reject) =>
+        signal.addEventListener("abort", () => {
+          isAborted = true;
+          reject(new Error("aborted"));
+        }),
+      ),
+  );
+  const ended = t.rejects(response, { message: "aborted" });
   clock.advance(60_000);
-  forwards.leaderChanged("a");
+  elect("a");
   clock.advance(60_000);
-  await Promise.resolve();
-  t.notOk(isOver, "the same node is still leader, so it may take its time");
-  forwards.leaderChanged("b");
+  t.notOk(isAborted, "a re-elected leader may take its time");
+  elect("b");
   clock.advance(499);
-  await Promise.resolve();
-  t.notOk(isOver, "a leader that has stepped down can still respond");
+  t.notOk(isAborted, "a leader that transferred leadership still responds");
   clock.advance(1);
   await ended;
   t.equal(clock.timers, 0);
 });
 
-t.test("Forwards: a response within the grace period counts", async (t) => {
-  const clock = new ManualClock();
-  const forwards = new Forwards(clock);
-  const answered = forwards.follow("a", async () => {
-    await Promise.resolve();
-    return 1;
-  });
-  forwards.leaderChanged("b");
-  t.equal(await answered, 1);
+t.test("a response within the grace period counts", async (t) => {
+  const { clock, response, elect } = forward(async () => Uint8Array.of(1));
+  elect("b");
+  t.strictSame(await response, Uint8Array.of(1));
   t.equal(clock.timers, 0, "no timer is left behind");
 });

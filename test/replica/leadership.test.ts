@@ -5,7 +5,7 @@ const TURNS_MAX = 1_000;
 
 testTrio("nodeLost() for the leader elects a new one long before the election timeout", async (t, trio) => {
   await trio.run(300);
-  trio.members[0]?.stop();
+  void trio.scopes[0]?.close();
   for (const leadership of trio.leaderships.slice(1)) leadership.nodeLost(NODES[0] ?? "");
   await trio.run(60);
   t.ok(trio.roles().slice(1).includes("leader"), `${trio.roles()}`);
@@ -16,7 +16,7 @@ testTrio(
   async (t, trio) => {
     await trio.run(300);
     trio.network.datagramMs = 100;
-    trio.members[0]?.stop();
+    void trio.scopes[0]?.close();
     for (const leadership of trio.leaderships.slice(1)) leadership.nodeLost(NODES[0] ?? "");
     await trio.run(2_000);
     t.ok(trio.roles().slice(1).includes("leader"), `${trio.roles()}`);

@@ -6,6 +6,7 @@ import { LogWrites } from "../../agent/replica/consensus/log-writes.ts";
 import { command, commands, hardState, openLog, reopen, seededRandom } from "../log/log-fixture.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 /** The same size as in the agent. Several batches fit into one segment. */
 const SEGMENT_BYTES = 4 * 1024 * 1024;
@@ -18,6 +19,7 @@ async function turns(count: number): Promise<void> {
 class Scene {
   readonly directory: MemoryDirectory;
   readonly clock = new ManualClock();
+  readonly scope = testScope(this.clock);
   readonly persisted: number[] = [];
   readonly hardStates: number[] = [];
   readonly restored: LogPosition[] = [];
@@ -33,6 +35,7 @@ class Scene {
     this.writes = new LogWrites({
       log,
       entryRefusal: () => this.refusal,
+      scope: this.scope,
       clock: this.clock,
       random: seededRandom(1),
       logger: { log: () => undefined },

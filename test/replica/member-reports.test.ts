@@ -11,8 +11,9 @@ import {
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { RAW } from "../platform/raw-cbor.ts";
-import { testScope } from "../platform/test-scope.ts";
+import { testContext, testScope } from "../platform/test-scope.ts";
 import { MemoryNetwork } from "./memory-network.ts";
+import { LEADER_STATUS } from "./sample-status.ts";
 
 type ReplicaPart = ConstructorParameters<typeof MemberReports>[0]["replica"];
 
@@ -74,12 +75,11 @@ class ReportingMember {
     };
     this.scope = testScope(clock);
     this.reports = new MemberReports({
-      scope: this.scope,
+      ...testContext(this.scope),
       replica,
       digest: () => this.#digest,
       disk: () => this.disk,
       transport: network.transportOf(letter.repeat(32)),
-      clock,
       session: 1,
       logger: { log: (_level, message) => this.lines.push(message) },
     });
@@ -105,23 +105,16 @@ class ReportingMember {
       }));
     const role = this.leader === this.memberId ? "leader" : "follower";
     return {
-      ...{ memberId: this.memberId, role, term: this.term, leader: this.leader },
-      ...{ firstIndex: 1, lastIndex: 0, logBytes: 0, commitIndex: 0, appliedIndex: 0 },
+      ...LEADER_STATUS,
+      memberId: this.memberId,
+      role,
+      term: this.term,
+      leader: this.leader,
       stalledMs: this.stalledMs,
       hungMs: this.stalledMs,
-      lagMs: 0,
-      entryWait: null,
-      ...{
-        voters: members,
-        outgoing: [],
-        learners: [],
-        peers,
-        snapshot: null,
-        replicaFault: this.fault,
-        snapshotLackBytes: 0,
-        replicaDamage: null,
-      },
-      timing: { heartbeatMs: 1, electionMs: 10, electionMaxMs: 10 },
+      voters: members,
+      peers,
+      replicaFault: this.fault,
     };
   }
 }

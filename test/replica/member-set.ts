@@ -6,7 +6,7 @@ import { DurableLog } from "../../agent/log/durable-log.ts";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { isTrivetError } from "../../agent/platform/trivet-error.ts";
-import { LeaderAccess, LocalDatastore } from "../../agent/replica/client/local-datastore.ts";
+import { LocalDatastore } from "../../agent/replica/client/local-datastore.ts";
 import { alignLog, beginLog, foundCluster, isBlank } from "../../agent/replica/consensus/log-startup.ts";
 import { Replica } from "../../agent/replica/member/replica.ts";
 import { memberIdOf, nodeIdOf } from "../../agent/replica/member-id.ts";
@@ -93,12 +93,11 @@ export class MemberSet {
       onFailed: (error) => this.failures.push(error),
       ...{ recovered, log, store, transport, clock, random, logger },
     });
-    const leader = new LeaderAccess({ replica, transport, scope, clock });
     const member: RunningMember = {
       memberId,
       replica,
       store,
-      sql: clusterSql(new LocalDatastore({ replica, leader, store, scope, clock }), clock),
+      sql: clusterSql(new LocalDatastore({ replica, transport, store, scope, clock }), clock),
       stop: async () => {
         this.#running.delete(letter);
         void scope.close();

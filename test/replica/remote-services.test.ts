@@ -2,7 +2,7 @@ import { setMaxListeners } from "node:events";
 import { t } from "tap";
 import { systemClock as clock } from "../../agent/platform/clock.ts";
 import { LeaderClient, type LeaderTracker } from "../../agent/replica/client/leader-client.ts";
-import { RemoteDatastore, ReplicaClient } from "../../agent/replica/client/remote-datastore.ts";
+import { RemoteDatastore } from "../../agent/replica/client/remote-datastore.ts";
 import { READ as READ_METHOD, serveReads } from "../../agent/replica/client/serve-reads.ts";
 import type { ObjectChanges } from "../../agent/replica/objects-service.ts";
 import { servicesOf } from "../../agent/replica/services/services.ts";
@@ -43,8 +43,7 @@ const leaders: LeaderTracker = {
 };
 const leader = new LeaderClient({ leaders, proposer: null, transport, scope: scopeFor(t, clock), clock });
 let holders = trio.nodes.map(({ nodeId }) => ({ nodeId, isSound: true }));
-const copies = new ReplicaClient({ holders: () => holders, transport, clock });
-const parts = { leader, copies, clock };
+const parts = { leader, holders: () => holders, transport, clock };
 const { sql, objects, kv } = servicesOf(new RemoteDatastore(parts), clock);
 
 const asked = (method: string): number => trio.network.delivered.get(method) ?? 0;
@@ -98,8 +97,10 @@ t.test("concurrent reads are spread across the nodes", async (t) => {
       return transport.request(toNode, ...rest);
     },
   };
-  const spread = new ReplicaClient({ holders: () => holders, transport: asking as typeof transport, clock });
-  const reader = servicesOf(new RemoteDatastore({ ...parts, copies: spread }), clock).sql;
+  const reader = servicesOf(
+    new RemoteDatastore({ ...parts, transport: asking as typeof transport }),
+    clock,
+  ).sql;
   await Promise.all([1, 2, 3].map((n) => reader.query(sqlOf("SELECT ?", n), READ)));
   t.equal(answering.size, 3);
 });

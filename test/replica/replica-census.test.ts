@@ -1,7 +1,7 @@
 import { t } from "tap";
 import type { Scope } from "../../agent/platform/async/scope.ts";
 import type { Configuration } from "../../agent/raft/types.ts";
-import { ReplicaCensus } from "../../agent/replica/health/replica-census.ts";
+import { type ReplicaCensus, startCensus } from "../../agent/replica/health/replica-census.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import type { LogPosition } from "../../agent/store/data/types.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
@@ -32,7 +32,7 @@ class Group {
     this.held.set(letter, POSITION);
     const scope = testScope(this.clock);
     this.#scopes.set(letter, scope);
-    const census = new ReplicaCensus({
+    const census = startCensus({
       scope,
       memberId,
       holds: ({ index, term }) => {
@@ -62,16 +62,14 @@ class Group {
     if (census === undefined) throw new Error("a counts");
     const beganMs = this.clock.nowMs();
     let result: { readonly isHeld: boolean; readonly ms: number } | null = null;
-    const counted = census
-      .isHeldByQuorum({
-        configuration: { voters: [], outgoing: [], learners: [], ...configuration },
-        position: POSITION,
-        ...{ timeoutMs, isDoubtful },
-        ...(without === undefined ? {} : { withoutNode: nodeOf(without) }),
-      })
-      .then((isHeld) => {
-        result = { isHeld, ms: this.clock.nowMs() - beganMs };
-      });
+    const counted = census({
+      configuration: { voters: [], outgoing: [], learners: [], ...configuration },
+      position: POSITION,
+      ...{ timeoutMs, isDoubtful },
+      ...(without === undefined ? {} : { withoutNode: nodeOf(without) }),
+    }).then((isHeld) => {
+      result = { isHeld, ms: this.clock.nowMs() - beganMs };
+    });
     while (result === null) {
       await new Promise((resolve) => setImmediate(resolve));
       this.clock.advance(1);

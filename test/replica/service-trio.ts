@@ -7,7 +7,7 @@ import type { Scope } from "../../agent/platform/async/scope.ts";
 import { type Clock, systemClock } from "../../agent/platform/clock.ts";
 import { systemRandom as random } from "../../agent/platform/random.ts";
 import { TrivetError } from "../../agent/platform/trivet-error.ts";
-import { LeaderAccess, LocalDatastore } from "../../agent/replica/client/local-datastore.ts";
+import { LocalDatastore } from "../../agent/replica/client/local-datastore.ts";
 import { foundCluster } from "../../agent/replica/consensus/log-startup.ts";
 import { Replica } from "../../agent/replica/member/replica.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
@@ -35,9 +35,8 @@ export interface ServiceNode extends Services {
   readonly replica: Replica;
   readonly store: Store;
   readonly scope: Scope;
-  /** Leaves `leader` and `datastore` running, as a failure of the replica does. */
+  /** Leaves `datastore` running, as a failure of the replica does. */
   readonly stopReplica: () => void;
-  readonly leader: LeaderAccess;
   readonly datastore: LocalDatastore;
 }
 
@@ -82,8 +81,7 @@ export class ServiceTrio {
         isFounder: nth === 0,
         ...{ onFailed, log, store, transport, clock, random, logger },
       });
-      const leader = new LeaderAccess({ replica, transport, scope, clock });
-      const datastore = new LocalDatastore({ replica, leader, store, scope, clock, feedLimits });
+      const datastore = new LocalDatastore({ replica, transport, store, scope, clock, feedLimits });
       trio.nodes.push({
         nodeId,
         directory,
@@ -91,7 +89,6 @@ export class ServiceTrio {
         store,
         scope,
         stopReplica: () => void replicaScope.close(),
-        leader,
         datastore,
         ...servicesOf(datastore, clock),
       });

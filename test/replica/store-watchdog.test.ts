@@ -1,10 +1,11 @@
 import { t } from "tap";
 import type { TrivetError } from "../../agent/platform/trivet-error.ts";
 import type { DiskState } from "../../agent/replica/disk-state.ts";
-import { StoreWatchdog } from "../../agent/replica/health/disk-pressure.ts";
 import type { MemberReport } from "../../agent/replica/health/member-reports.ts";
+import { StoreWatchdog } from "../../agent/replica/health/store-watchdog.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
-import { testScope } from "../platform/test-scope.ts";
+import { testContext, testScope } from "../platform/test-scope.ts";
+import { LEADER_STATUS } from "./sample-status.ts";
 
 type ReplicaPart = ConstructorParameters<typeof StoreWatchdog>[0]["replica"];
 
@@ -40,11 +41,17 @@ class Kept {
       },
       status: () => {
         const { stalledMs, lagMs } = this;
-        return { voters: ["a", "b", "c"], peers, stalledMs, lagMs, appliedIndex: 5 };
+        return { ...LEADER_STATUS, voters: ["a", "b", "c"], peers, stalledMs, lagMs, appliedIndex: 5 };
       },
     };
     const logger = { log: (_level: string, message: string) => this.lines.push(message) };
-    new StoreWatchdog({ replica, reports: () => this.reports, scope: testScope(this.clock), logger });
+    new StoreWatchdog({
+      ...testContext(testScope(this.clock)),
+      replica,
+      reports: () => this.reports,
+      store: { acceptDamage: async () => undefined },
+      logger,
+    });
   }
 
   tell(

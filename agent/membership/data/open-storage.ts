@@ -188,7 +188,7 @@ interface ConfirmingLeader {
     readonly leadership: Pick<Leadership, "isLeader">;
     readonly raft: Pick<Replica["raft"], "term" | "configuration" | "configurationIndex">;
   };
-  readonly census: Pick<ReplicaCensus, "isHeldByQuorum">;
+  readonly census: ReplicaCensus;
   readonly clock: Clock;
 }
 
@@ -212,7 +212,7 @@ export async function confirmQuorum(
   const { configuration, configurationIndex } = raft;
   if (configurationIndex > position.index) throw changePending();
   const count = { configuration, position, withoutNode, timeoutMs: deadline.remainingMs };
-  if (!(await census.isHeldByQuorum(count))) throw noQuorum();
+  if (!(await census(count))) throw noQuorum();
   // Only a node that is still the leader knows the current configuration.
   if (!leadership.isLeader || raft.term !== position.term) throw noQuorum();
   if (raft.configurationIndex !== configurationIndex) throw changePending();

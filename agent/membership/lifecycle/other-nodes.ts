@@ -3,7 +3,7 @@ import type { Scope } from "../../platform/async/scope.ts";
 import { Waiters } from "../../platform/async/waiters.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { LeaderClient, type LeaderTracker } from "../../replica/client/leader-client.ts";
-import { RemoteDatastore, ReplicaClient, type ReplicaHolder } from "../../replica/client/remote-datastore.ts";
+import { RemoteDatastore, type ReplicaHolder } from "../../replica/client/remote-datastore.ts";
 import type { Servers } from "../../replica/datastore.ts";
 import type { Leader } from "../../replica/member/leadership.ts";
 import type { Transport } from "../../replica/ports.ts";
@@ -37,8 +37,7 @@ export class OtherNodes {
     this.#options = options;
     const leaders = new HeardLeaders(options);
     const leader = new LeaderClient({ leaders, proposer: null, transport: bus, scope, clock });
-    const copies = new ReplicaClient({ holders: () => this.#holders, transport: bus, clock });
-    this.datastore = new RemoteDatastore({ leader, copies, clock });
+    this.datastore = new RemoteDatastore({ leader, holders: () => this.#holders, transport: bus, clock });
   }
 
   /** True if at least one other node has a replica with no known fault. */

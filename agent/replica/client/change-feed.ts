@@ -1,6 +1,6 @@
-import type { Scope } from "../../platform/async/scope.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { Semaphore } from "../../platform/async/semaphore.ts";
-import { type Clock, pauseAtMost } from "../../platform/clock.ts";
+import { pauseAtMost } from "../../platform/clock.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import {
   ChangePage,
@@ -30,11 +30,9 @@ const READERS_MAX = 4;
 /** The delay before retrying a history read that failed because the store was busy. */
 const RETRY_MS = 100;
 
-interface ChangeFeedOptions {
+interface ChangeFeedOptions extends Pick<Context, "scope" | "clock"> {
   readonly space: Space;
   readonly store: Spaces;
-  readonly scope: Scope;
-  readonly clock: Clock;
   /** Throws if the replica must not serve reads. */
   readonly assertServing: () => void;
   readonly limits?: FeedLimits | undefined;

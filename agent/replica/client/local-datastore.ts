@@ -1,5 +1,4 @@
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { POSITION } from "../../store/data/codecs.ts";
 import type { Space } from "../../store/data/kv.ts";
 import type { CommandResult, LogPosition, ResponseTo } from "../../store/data/types.ts";
@@ -28,27 +27,48 @@ import { LeaderClient, PROPOSE } from "./leader-client.ts";
 /** The minimum timeout for reading a page of keys or objects, even near the deadline. Cancelling a read restarts the store's thread. */
 const PAGE_MS_MIN = 1_000;
 
-interface LocalDatastoreOptions {
-  readonly replica: Pick<Replica, "state" | "onInstalled">;
-  readonly leader: LeaderAccess;
+/** Asks the leader for the index that a linearizable read must wait for. */
+const READ_INDEX = "command/read-index";
+/** Asks the leader for its commit index, without confirming its leadership. */
+const COMMIT_INDEX = "command/commit-index";
+
+interface LocalDatastoreOptions extends Pick<Context, "scope" | "clock"> {
+  readonly replica: Replica;
   readonly store: Store;
-  readonly scope: Scope;
-  readonly clock: Clock;
+  readonly transport: Transport;
   readonly feedLimits?: FeedLimits | undefined;
 }
 
-/** The datastore of a node that has a replica. Writes go to the leader, and reads and watches are served locally. */
+/**
+ * The datastore of a node that has a replica. Writes go to the leader, and reads and watches are served locally. While this node is the
+ * leader, it also handles the other nodes' writes and their requests for a read index.
+ */
 export class LocalDatastore implements Datastore {
-  readonly #leader: LeaderAccess;
-  readonly #store: Store;
+  readonly #options: LocalDatastoreOptions;
+  readonly #leader: LeaderClient;
+  /** Shared by local queries and by writes forwarded from other nodes. */
+  readonly #parseQueue: ParseQueue;
   readonly #feeds: Readonly<Record<Space, ChangeFeed>>;
 
-  constructor({ replica, leader, store, scope, clock, feedLimits: limits }: LocalDatastoreOptions) {
-    this.#leader = leader;
-    this.#store = store;
+  constructor(options: LocalDatastoreOptions) {
+    const { replica, transport, scope, clock, feedLimits: limits } = options;
+    const { leadership, proposer, reads } = replica;
+    this.#options = options;
+    this.#parseQueue = new ParseQueue(clock);
+    this.#leader = new LeaderClient({ ...options, leaders: leadership, proposer });
+    scope.defer(
+      transport.handle(PROPOSE, (_from, body, { deadlineMs }) => this.#onPropose(body, deadlineMs)),
+    );
+    scope.defer(transport.handle(READ_INDEX, async () => POSITION.encode(await reads.readIndex())));
+    scope.defer(
+      transport.handle(COMMIT_INDEX, async () => {
+        if (!leadership.isLeader) throw notLeader();
+        return POSITION.encode(reads.committed);
+      }),
+    );
     const assertServing = (): void => replica.state.assertServing();
-    const feedOf = (space: Space) => new ChangeFeed({ space, store, scope, clock, assertServing, limits });
-    this.#feeds = { objects: feedOf("objects"), kv: feedOf("kv") };
+    const newFeed = (space: Space) => new ChangeFeed({ ...options, space, assertServing, limits });
+    this.#feeds = { objects: newFeed("objects"), kv: newFeed("kv") };
     scope.defer(
       replica.onInstalled(() => {
         for (const feed of Object.values(this.#feeds)) feed.wakeAll();
@@ -56,8 +76,8 @@ export class LocalDatastore implements Datastore {
     );
   }
 
-  write(command: Proposal, deadline: Deadline): Promise<CommandResult> {
-    return this.#leader.write(command, deadline);
+  write(proposal: Proposal, deadline: Deadline): Promise<CommandResult> {
+    return this.#leader.write(proposal, deadline);
   }
 
   read<Request extends DatastoreRequest>(
@@ -68,12 +88,12 @@ export class LocalDatastore implements Datastore {
     request: DatastoreRequest,
     { level, deadline, unwanted }: ReadOptions,
   ): Promise<DatastoreResponse> {
-    const store = this.#store;
+    const { store } = this.#options;
     // Do not await anything between this call and the store access, because the replica could leave service in between.
-    const catchUp = () => this.#leader.catchUp(level, deadline);
+    const catchUp = () => this.#catchUp(level, deadline);
     const { kind } = request;
     if (kind === "query") {
-      await this.#leader.parseQueue.wait(request.statements);
+      await this.#parseQueue.wait(request.statements);
       const plan = planQuery(request.statements);
       await catchUp();
       return { kind, results: await store.query(plan, { timeoutMs: deadline.remainingMs, unwanted }) };
@@ -95,89 +115,41 @@ export class LocalDatastore implements Datastore {
   watch({ space, range }: WatchFilter, from: number, options: WatchOptions): Promise<KvChanges> {
     return this.#feeds[space].next(range, from, options);
   }
-}
 
-/** Asks the leader for the index that a linearizable read must wait for. */
-const READ_INDEX = "command/read-index";
-/** Asks the leader for its commit index, without confirming its leadership. */
-const COMMIT_INDEX = "command/commit-index";
-
-interface LeaderAccessOptions {
-  readonly replica: Replica;
-  readonly transport: Transport;
-  readonly scope: Scope;
-  readonly clock: Clock;
-}
-
-/** Sends a member's commands and read-index requests to the leader. Also handles these requests from other nodes. */
-export class LeaderAccess {
-  /** Shared by local queries and by writes forwarded from other nodes. */
-  readonly parseQueue: ParseQueue;
-  readonly #replica: Replica;
-  readonly #client: LeaderClient;
-
-  constructor({ replica, transport, scope, clock }: LeaderAccessOptions) {
-    this.#replica = replica;
-    this.parseQueue = new ParseQueue(clock);
-    const { leadership: leaders, proposer } = replica;
-    this.#client = new LeaderClient({ leaders, proposer, transport, scope, clock });
-    scope.defer(
-      transport.handle(PROPOSE, async (_from, body, { deadlineMs }) => {
-        const { proposal, term } = PROPOSE_REQUEST.decode(body);
-        if (proposal.kind === "sql") await this.parseQueue.wait(proposal.statements);
-        // Reject a late duplicate from an earlier term, such as before a restart. Its sender may already consider the write not applied.
-        if (!leaders.leadsIn(term)) throw notLeader();
-        const deadline = Deadline.at(clock, deadlineMs);
-        const applied = proposer.propose(checkProposal(proposal), deadline);
-        // The sender stops listening at the deadline. Waiting longer would occupy one of its request slots.
-        return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
-      }),
-    );
-    scope.defer(transport.handle(READ_INDEX, async () => POSITION.encode(await replica.reads.readIndex())));
-    scope.defer(
-      transport.handle(COMMIT_INDEX, async () => {
-        if (!replica.leadership.isLeader) throw notLeader();
-        return POSITION.encode(replica.reads.committed);
-      }),
-    );
-  }
-
-  /** See `Datastore.write`. */
-  write(proposal: Proposal, deadline: Deadline): Promise<CommandResult> {
-    return this.#client.write(proposal, deadline);
+  async #onPropose(body: Uint8Array, deadlineMs: number): Promise<Uint8Array> {
+    const { replica, clock } = this.#options;
+    const { proposal, term } = PROPOSE_REQUEST.decode(body);
+    if (proposal.kind === "sql") await this.#parseQueue.wait(proposal.statements);
+    // Reject a late duplicate from an earlier term, such as before a restart. Its sender may already consider the write not applied.
+    if (!replica.leadership.leadsIn(term)) throw notLeader();
+    const deadline = Deadline.at(clock, deadlineMs);
+    const applied = replica.proposer.propose(checkProposal(proposal), deadline);
+    // The sender stops listening at the deadline. Waiting longer would occupy one of its request slots.
+    return APPLIED.encode(await deadline.race(applied, outcomeUnknown));
   }
 
   /** Waits until this node has applied everything that a read at `level` must see. Rejects like `SqlService.query`. */
-  async catchUp(level: ReadLevel, deadline: Deadline): Promise<void> {
-    await this.#catchUp(level, deadline);
-    // Check last, at every level. The replica may have been quarantined during the wait, and its data may be wrong.
-    this.#replica.state.assertServing();
-  }
-
   async #catchUp(level: ReadLevel, deadline: Deadline): Promise<void> {
-    switch (level) {
-      case "applied":
-        return;
-      case "none":
-        return this.#replica.reads.waitReplayed(deadline.remainingMs);
-      case "weak":
-        return this.#catchUpWith(COMMIT_INDEX, async () => this.#replica.reads.committed, deadline);
-      case "linearizable":
-        return this.#catchUpWith(READ_INDEX, () => this.#replica.reads.readIndex(), deadline);
-      case "strong": {
-        const { position } = await this.#client.propose(BARRIER, deadline);
-        return this.#replica.reads.waitApplied(position, deadline.remainingMs);
-      }
+    const { reads, state } = this.#options.replica;
+    if (level === "none") await reads.waitReplayed(deadline.remainingMs);
+    else if (level !== "applied") {
+      const position = await this.#positionToRead(level, deadline);
+      await reads.waitApplied(position, deadline.remainingMs);
     }
+    // Check last, at every level. The replica may have been quarantined during the wait, and its data may be wrong.
+    state.assertServing();
   }
 
-  async #catchUpWith(method: string, here: () => Promise<LogPosition>, deadline: Deadline): Promise<void> {
-    const position = await this.#client.ask(deadline, {
+  /** Asks the leader for the entry that a read at `level` must see. */
+  async #positionToRead(level: "weak" | "linearizable" | "strong", deadline: Deadline): Promise<LogPosition> {
+    if (level === "strong") return (await this.#leader.propose(BARRIER, deadline)).position;
+    const { reads } = this.#options.replica;
+    const method = level === "weak" ? COMMIT_INDEX : READ_INDEX;
+    return await this.#leader.ask(deadline, {
       repetition: "harmless",
-      here,
-      there: async (leader, timeouts) =>
-        POSITION.decode(await this.#client.request(leader, method, new Uint8Array(0), timeouts)),
+      local: async () => (level === "weak" ? reads.committed : await reads.readIndex()),
+      remote: async (leader, timeouts) =>
+        POSITION.decode(await this.#leader.request(leader, method, new Uint8Array(0), timeouts)),
     });
-    await this.#replica.reads.waitApplied(position, deadline.remainingMs);
   }
 }

@@ -1,4 +1,5 @@
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Context } from "../../platform/async/context.ts";
+import type { Timeout } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
 import type { Entry } from "../../raft/types.ts";
@@ -18,10 +19,7 @@ const BATCH_GROWTH_MAX = 8;
 /** If no caller is waiting, entries are applied at most this often, because each batch wakes the store's thread. */
 const GATHER_MS = 10;
 
-interface ApplierOptions {
-  /** No new batch starts after this scope closes. A running batch still finishes. */
-  readonly scope: Scope;
-  readonly clock: Clock;
+interface ApplierOptions extends Pick<Context, "scope" | "clock"> {
   readonly store: Store;
   /** Returns the entries `from` to `to` that fit in `bytesMax`, but at least one. */
   readonly entries: (from: number, to: number, bytesMax: number) => readonly Entry[];
@@ -41,7 +39,7 @@ export interface AppliedMembership extends MembershipRecord {
   readonly index: number;
 }
 
-/** Feeds committed entries to the store in order, one batch at a time. */
+/** Feeds committed entries to the store in order, one batch at a time. After the scope closes, only a running batch still finishes. */
 export class Applier {
   readonly #options: ApplierOptions;
   readonly #gathering: Timeout;

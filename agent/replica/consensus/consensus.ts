@@ -1,6 +1,5 @@
-import type { Clock, Timer } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
+import type { Context } from "../../platform/async/context.ts";
+import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { ConfigurationTarget } from "../../raft/configuration-change.ts";
 import type { RestoredSnapshot } from "../../raft/core.ts";
@@ -12,8 +11,6 @@ import { votersOf } from "../../raft/quorum.ts";
 import { Raft } from "../../raft/raft.ts";
 import {
   DEFAULT_RAFT_LIMITS,
-  type Entry,
-  type HardState,
   type MemberId,
   type PlacedConfiguration,
   type RaftLimits,
@@ -21,16 +18,9 @@ import {
 import type { LogPosition } from "../../store/data/types.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { ReplicaLog, Transport } from "../ports.ts";
+import type { StartupLog } from "./log-startup.ts";
 import { type EntryWait, LogWrites } from "./log-writes.ts";
 import { decodeMessage, encodeMessage } from "./message-codec.ts";
-
-/**
- * Returns the datagram kind for one cluster. Two clusters can claim the same node if they were founded by new nodes that did not see each
- * other. Separate kinds keep their votes and entries apart.
- */
-function datagramKindOf(clusterId: string): string {
-  return `raft/${clusterId.slice(0, 16)}`;
-}
 
 /** Large enough that two members are unlikely to pick the same random term. */
 const TERM_LEAP_MAX = 1_000_000;
@@ -46,17 +36,13 @@ export interface StepChanges {
   readonly role: boolean;
 }
 
-export interface ConsensusOptions {
+export interface ConsensusOptions extends Context {
   readonly clusterId: string;
   readonly memberId: MemberId;
   readonly timing: Timing;
   readonly raftLimits?: RaftLimits;
   /** The contents of the durable log at startup, with the commit index raised to the store's applied index. */
-  readonly recovered: {
-    readonly base: { readonly index: number; readonly term: number };
-    readonly entries: readonly Entry[];
-    readonly hardState: HardState;
-  };
+  readonly recovered: StartupLog;
   /** The last configuration that the store has applied. */
   readonly configuration: PlacedConfiguration;
   /** This member has just founded the cluster, so no other member can be the leader. */
@@ -65,9 +51,6 @@ export interface ConsensusOptions {
   /** See `LogWrites`. */
   readonly entryRefusal: () => string | null;
   readonly transport: Transport;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
   /** Called after each step, which processes a batch of inputs. The first step reports everything as changed. */
   readonly onProgress: (changes: StepChanges) => void;
   /** Called when the leader says that this member needs a snapshot. Repeats until the member has one. */
@@ -91,34 +74,44 @@ export class Consensus {
   readonly #time: RaftTime;
   readonly #writes: LogWrites;
   readonly #nodeId: string;
+  /** Two clusters can claim the same node if their founders did not see each other. A kind per cluster keeps their votes and entries apart. */
   readonly #datagramKind: string;
-  readonly #stopListening: () => void;
+  /** Closing this scope stops all input and output. It closes early if the disk fails or an invariant breaks. */
+  readonly #scope: Scope;
+  readonly #timer: Timeout;
+  /** The Raft deadline for which `#timer` was set. */
+  #timerDueMs = 0;
   /** The state after the previous step. */
   #reported: Pick<Raft, "role" | "term" | "leader" | "applicableIndex"> | null = null;
   #isPumpDue = false;
-  #isStopped = false;
-  #timer: { readonly dueMs: number; readonly timer: Timer } | null = null;
 
   constructor(options: ConsensusOptions) {
     const { memberId, timing, recovered, configuration, clock, random, transport } = options;
-    const limits = options.raftLimits ?? DEFAULT_RAFT_LIMITS;
+    const scope = options.scope.child();
     this.#options = options;
+    this.#scope = scope;
+    this.#timer = scope.timeout();
     this.#nodeId = nodeIdOf(memberId);
-    this.#datagramKind = datagramKindOf(options.clusterId);
+    this.#datagramKind = `raft/${options.clusterId.slice(0, 16)}`;
     this.#time = new RaftTime({ nowMs: clock.nowMs(), slackMs: timing.heartbeatMs });
     this.#raft = new Raft({
-      ...{ id: memberId, timing, limits, random: () => random.float(), configuration },
-      termLeapMax: TERM_LEAP_MAX,
       ...recovered,
+      id: memberId,
+      timing,
+      configuration,
+      limits: options.raftLimits ?? DEFAULT_RAFT_LIMITS,
+      termLeapMax: TERM_LEAP_MAX,
+      random: () => random.float(),
     });
     this.#writes = new LogWrites({
       ...options,
+      scope,
       onPersisted: (sequence) => this.#input(() => this.#raft.persisted(sequence)),
       onHardStatePersisted: (sequence) => this.#input(() => this.#raft.hardStatePersisted(sequence)),
       commit: recovered.hardState.commit,
       onFailed: (error) => this.#fail(error),
     });
-    this.#stopListening = transport.onDatagram(this.#datagramKind, (from, body) => this.#receive(from, body));
+    scope.defer(transport.onDatagram(this.#datagramKind, (from, body) => this.#receive(from, body)));
     const voters = votersOf(this.#raft.configuration);
     if (options.isFounder || (voters.size === 1 && voters.has(memberId))) this.#raft.campaignAtOnce();
     this.#schedulePump();
@@ -184,7 +177,7 @@ export class Consensus {
 
   /** Drops the entries up to `base` from memory and disk. The store must hold them durably. See `LogWrites.compact`. */
   async compact(base: LogPosition): Promise<void> {
-    if (this.#isStopped || base.index <= this.#raft.base.index) return;
+    if (this.#scope.isClosed || base.index <= this.#raft.base.index) return;
     this.#input(() => this.#raft.compact(base));
     await this.#writes.compact(base);
   }
@@ -208,14 +201,6 @@ export class Consensus {
     this.#input(() => this.#raft.wake(member));
   }
 
-  /** Stops all input and output. */
-  stop(): void {
-    this.#isStopped = true;
-    this.#stopListening();
-    this.#writes.stop();
-    this.#timer?.timer.cancel();
-  }
-
   #receive(fromNode: string, body: Uint8Array): void {
     try {
       const message = decodeMessage(body, fromNode, this.#nodeId);
@@ -223,11 +208,9 @@ export class Consensus {
       if (message.to !== this.#raft.id) return;
       this.#input(() => this.#raft.step(message));
     } catch (error) {
-      if (!isTrivetError(error)) {
-        this.#fail(error);
-        return;
-      }
-      this.#options.logger.log("warn", "A datagram was dropped.", { from: fromNode, reason: error.message });
+      const { logger } = this.#options;
+      if (!isTrivetError(error)) this.#fail(error);
+      else logger.log("warn", "A datagram was dropped.", { from: fromNode, reason: error.message });
     }
   }
 
@@ -249,14 +232,14 @@ export class Consensus {
   }
 
   #schedulePump(): void {
-    if (this.#isPumpDue || this.#isStopped) return;
+    if (this.#isPumpDue || this.#scope.isClosed) return;
     this.#isPumpDue = true;
     this.#options.clock.defer(() => this.#pump());
   }
 
   #pump(): void {
     this.#isPumpDue = false;
-    if (this.#isStopped) return;
+    if (this.#scope.isClosed) return;
     try {
       const nowMs = this.#advance();
       this.#raft.tick(nowMs);
@@ -266,8 +249,7 @@ export class Consensus {
       for (const { id, index } of reads) this.#options.onRead(id, index);
       if (snapshotFrom !== null) this.#options.onSnapshotNeeded(snapshotFrom);
       this.#options.onProgress(this.#takeChanges());
-      // A callback may have stopped this member.
-      if (!this.#isStopped) this.#setTimer(nowMs);
+      this.#setTimer(nowMs);
     } catch (error) {
       this.#fail(error);
     }
@@ -286,9 +268,8 @@ export class Consensus {
   #send(message: Message): void {
     // If this response is lost, the leader sends another heartbeat without offering quiescence.
     const isLast = message.kind === "heartbeat-response" && message.isResting === true;
-    this.#options.transport.send(nodeIdOf(message.to), this.#datagramKind, encodeMessage(message), {
-      isLast,
-    });
+    const { transport } = this.#options;
+    transport.send(nodeIdOf(message.to), this.#datagramKind, encodeMessage(message), { isLast });
   }
 
   /**
@@ -297,22 +278,16 @@ export class Consensus {
    */
   #setTimer(nowMs: number): void {
     const { deadlineMs, timing } = this.#raft;
-    if (this.#timer !== null) {
-      const earlyMs = deadlineMs - this.#timer.dueMs;
-      if (earlyMs >= 0 && earlyMs < timing.electionMs * EARLY_SHARE_MAX) return;
-      this.#timer.timer.cancel();
-    }
-    const timer = this.#options.clock.setTimer(Math.max(1, deadlineMs - nowMs), () => {
-      this.#timer = null;
-      // Defer the pump, so that messages that arrived during a stall are read first.
-      this.#schedulePump();
-    });
-    this.#timer = { dueMs: deadlineMs, timer };
+    const earlyMs = deadlineMs - this.#timerDueMs;
+    if (this.#timer.isSet && earlyMs >= 0 && earlyMs < timing.electionMs * EARLY_SHARE_MAX) return;
+    this.#timerDueMs = deadlineMs;
+    // Defer the pump, so that messages that arrived during a stall are read first.
+    this.#timer.set(Math.max(1, deadlineMs - nowMs), () => this.#schedulePump());
   }
 
   #fail(error: unknown): void {
-    if (this.#isStopped) return;
-    this.stop();
+    if (this.#scope.isClosed) return;
+    void this.#scope.close();
     this.#options.onFailed(error instanceof LostEntries ? logLost(error) : error);
   }
 }

@@ -1,5 +1,4 @@
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Logger } from "../../platform/logger.ts";
+import type { Context } from "../../platform/async/context.ts";
 import type { Entry } from "../../raft/types.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 
@@ -35,7 +34,7 @@ export function chooseBase(log: RetainedLog, keepBytes: number, upTo: number): L
   return last === undefined ? null : { index: last.index, term: last.term };
 }
 
-interface LogRetentionOptions {
+interface LogRetentionOptions extends Pick<Context, "scope" | "logger"> {
   readonly retainBytes: number;
   readonly log: () => RetainedLog;
   readonly appliedIndex: () => number;
@@ -52,8 +51,6 @@ interface LogRetentionOptions {
   readonly neededFrom: () => number;
   /** Drops the entries up to `base`: from memory at once, and from the disk when it has space to record that. */
   readonly compact: (base: LogPosition) => Promise<void>;
-  readonly logger: Logger;
-  readonly scope: Scope;
 }
 
 /**

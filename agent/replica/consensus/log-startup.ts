@@ -1,21 +1,24 @@
 import { ownBytes } from "../../platform/codec.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { Entry, MemberId } from "../../raft/types.ts";
+import type { Entry, HardState, MemberId } from "../../raft/types.ts";
 import { COMMAND } from "../../store/command.ts";
 import type { SnapshotStore } from "../../store/data/snapshot.ts";
 import type { Command, LogPosition } from "../../store/data/types.ts";
 import type { Store } from "../../store/store.ts";
 import type { ReplicaLog } from "../ports.ts";
-import type { ConsensusOptions } from "./consensus.ts";
+
+/** The contents of the durable log when a replica starts. The functions here create, repair and check it. */
+export interface StartupLog {
+  readonly base: LogPosition;
+  readonly entries: readonly Entry[];
+  readonly hardState: HardState;
+}
 
 /**
  * Durably writes a new cluster's first entry, the configuration that lists its voters. Returns the state that the replica starts from. Call
  * this once on each of these voters, with an empty log. One voter chooses the list, and the others receive it from that voter.
  */
-export async function foundCluster(
-  log: ReplicaLog,
-  voters: readonly MemberId[],
-): Promise<ConsensusOptions["recovered"]> {
+export async function foundCluster(log: ReplicaLog, voters: readonly MemberId[]): Promise<StartupLog> {
   const hardState = { term: 1, vote: null, commit: 0 };
   const configuration = { voters: [...voters], outgoing: [], learners: [] };
   const entries = [{ kind: "configuration", index: 1, term: 1, configuration } as const];
@@ -27,7 +30,7 @@ export async function foundCluster(
  * Durably initializes an invited member's log before it joins. The log is empty, but is in the founder's first term, which has no election.
  * A log that is later found without a term is therefore known to be lost.
  */
-export async function beginLog(log: ReplicaLog): Promise<ConsensusOptions["recovered"]> {
+export async function beginLog(log: ReplicaLog): Promise<StartupLog> {
   const hardState = { term: 1, vote: null, commit: 0 };
   await log.append({ hardState, entries: [] });
   return { base: { index: 0, term: 0 }, entries: [], hardState };
@@ -41,24 +44,18 @@ export async function beginLog(log: ReplicaLog): Promise<ConsensusOptions["recov
  */
 export async function recoverCluster(
   log: ReplicaLog,
-  recovered: ConsensusOptions["recovered"],
+  recovered: StartupLog,
   voter: MemberId,
   store: Pick<Store, "kv" | "lastTimeMs">,
-): Promise<ConsensusOptions["recovered"]> {
+): Promise<StartupLog> {
   const { base, entries, hardState } = recovered;
   const term = hardState.term + 1;
   const index = (entries.at(-1)?.index ?? base.index) + 1;
   const configuration = { voters: [voter], outgoing: [], learners: [] };
   const entry = { kind: "configuration", index, term, configuration } as const;
-  const raising = commandsToRaise(entries, store).map(
-    (command, nth) =>
-      ({
-        kind: "command",
-        index: index + 1 + nth,
-        term,
-        command: ownBytes(COMMAND.encode(command)),
-      }) as const,
-  );
+  const raising = commandsToRaise(entries, store).map((each, nth): Entry => {
+    return { kind: "command", index: index + 1 + nth, term, command: ownBytes(COMMAND.encode(each)) };
+  });
   const next = { term, vote: voter, commit: hardState.commit };
   await log.append({ hardState: next, entries: [entry, ...raising] });
   return { base, entries: [...entries, entry, ...raising], hardState: next };
@@ -78,11 +75,9 @@ function commandsToRaise(
 }
 
 /** True if the log has never been part of a cluster, or has lost all its contents. */
-export function isBlank(recovered: ConsensusOptions["recovered"]): boolean {
+export function isBlank(recovered: StartupLog): boolean {
   return recovered.hardState.term === 0;
 }
-
-type Recovered = ConsensusOptions["recovered"];
 
 /**
  * Finishes a snapshot installation that a crash interrupted: durably moves the log's base to the snapshot, then notifies the store. Call
@@ -91,22 +86,20 @@ type Recovered = ConsensusOptions["recovered"];
 export async function alignLog(options: {
   readonly log: ReplicaLog;
   readonly store: Pick<SnapshotStore, "pendingInstall" | "finishInstall">;
-  readonly recovered: Recovered;
-}): Promise<Recovered> {
+  readonly recovered: StartupLog;
+}): Promise<StartupLog> {
   const { log, store, recovered } = options;
   const installed = store.pendingInstall;
   if (installed === null) return recovered;
   // mark: replica: the log is brought up to a snapshot that was installed before a crash
   const aligned = alignedTo(installed, recovered);
-  if (aligned !== recovered) {
-    await log.append({ base: installed, hardState: aligned.hardState, entries: [] });
-  }
+  if (aligned !== recovered) await log.append({ base: installed, hardState: aligned.hardState, entries: [] });
   await store.finishInstall();
   return aligned;
 }
 
 /** Returns the log with its base moved to the committed `position` (Raft figure 13, steps 6 and 7). */
-function alignedTo(position: LogPosition, recovered: Recovered): Recovered {
+function alignedTo(position: LogPosition, recovered: StartupLog): StartupLog {
   const { base, entries, hardState } = recovered;
   if (position.index <= base.index) return recovered;
   const isHeld = entries[position.index - base.index - 1]?.term === position.term;
@@ -136,7 +129,7 @@ export interface StorePositions {
  * incomplete). An entry is applied only after it is durable in the log, or through a snapshot (see `alignLog`). So only corruption can
  * leave the log behind the databases.
  */
-export function isOneHistory({ newest, pendingInstall }: StorePositions, recovered: Recovered): boolean {
+export function isOneHistory({ newest, pendingInstall }: StorePositions, recovered: StartupLog): boolean {
   const { base, entries } = pendingInstall === null ? recovered : alignedTo(pendingInstall, recovered);
   if (newest.index < base.index) return true;
   const found = newest.index === base.index ? base : entries[newest.index - base.index - 1];
@@ -148,7 +141,7 @@ export function isOneHistory({ newest, pendingInstall }: StorePositions, recover
  * are missing, or were corrupt and mistaken for a torn write (see `findLog`). If the databases never applied those batches, only the leader
  * can detect the loss (`LostEntries`).
  */
-export function assertOneHistory(store: StorePositions, recovered: Recovered): void {
+export function assertOneHistory(store: StorePositions, recovered: StartupLog): void {
   if (isOneHistory(store, recovered)) return;
   // mark: replica: the log has lost what the databases have applied
   const { index, term } = store.newest;

@@ -1,8 +1,7 @@
+import type { Context } from "../../platform/async/context.ts";
 import { Backoff } from "../../platform/async/retry.ts";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Scope } from "../../platform/async/scope.ts";
 import { invariant } from "../../platform/invariant.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
 import { isTrivetError, type TrivetError } from "../../platform/trivet-error.ts";
 import type { LogWrite } from "../../raft/outbox.ts";
 import type { Entry, HardState } from "../../raft/types.ts";
@@ -13,13 +12,10 @@ import type { ReplicaLog } from "../ports.ts";
 const RETRY_MIN_MS = 50;
 const RETRY_MAX_MS = 2_000;
 
-interface LogWritesOptions {
+interface LogWritesOptions extends Context {
   readonly log: ReplicaLog;
   /** Returns a sentence that explains why entries must wait, or null if they may be written. Terms, votes and bases are always written. */
   readonly entryRefusal: () => string | null;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
   /** Called when the writes up to `sequence` are durable. */
   readonly onPersisted: (sequence: number) => void;
   /** Called when the terms and votes up to `sequence` are durable, while the entries still wait for space. */
@@ -30,6 +26,16 @@ interface LogWritesOptions {
   readonly onRestored: (position: LogPosition) => void;
   /** Called when the disk fails. No further writes are allowed. */
   readonly onFailed: (error: unknown) => void;
+}
+
+/** One write, or several waiting writes that were merged. */
+interface PendingWrite {
+  sequence: number;
+  /** Null if the write has no snapshot, or once the snapshot is the log's base. */
+  restored: LogPosition | null;
+  hardState: HardState;
+  entries: readonly Entry[];
+  state: "waiting" | "out" | "durable";
 }
 
 export interface EntryWait {
@@ -49,14 +55,16 @@ export interface EntryWait {
 export class LogWrites {
   readonly #options: LogWritesOptions;
   readonly #backoff: Backoff;
-  readonly #queue = new WriteQueue();
+  /** Closed early if the disk fails. */
+  readonly #scope: Scope;
+  /** The writes that are not yet durable, oldest first. Durable writes are removed only from the front. */
+  readonly #queue: PendingWrite[] = [];
   /** While true, new writes join the waiting queue. */
   #isBlocked = false;
   /** When and why the log ran out of space. Null after the next successful write. */
   #shortage: { readonly sinceMs: number; readonly reason: string } | null = null;
-  /** Stays set until the retry has run. */
-  #retry: Timer | null = null;
-  #isStopped = false;
+  /** True from scheduling a retry until it has run. */
+  #isRetrying = false;
   /** Entries up to this index are committed, and are compacted or about to be. */
   #baseIndex = 0;
   /** A compaction to retry, because the log rejected it in a group with entries. */
@@ -69,6 +77,7 @@ export class LogWrites {
 
   constructor(options: LogWritesOptions) {
     this.#options = options;
+    this.#scope = options.scope.child();
     this.#commit = options.commit;
     this.#backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, options.random);
   }
@@ -81,12 +90,12 @@ export class LogWrites {
   }
 
   write(write: LogWrite): void {
-    if (!this.#isBlocked) {
-      this.#submit(this.#queue.add(write));
-      return;
-    }
-    this.#queue.addWaiting(write);
-    this.#wait();
+    const pending: PendingWrite = { state: "waiting", ...write };
+    const last = this.#queue.at(-1);
+    if (this.#isBlocked && last?.state === "waiting" && write.restored === null) mergeInto(last, write);
+    else this.#queue.push(pending);
+    if (this.#isBlocked) this.#wait();
+    else this.#submit(pending);
   }
 
   /**
@@ -104,11 +113,6 @@ export class LogWrites {
       if (base.index > (this.#waitingBase?.index ?? 0)) this.#waitingBase = base;
       this.#onOutOfSpace(error.message);
     }
-  }
-
-  stop(): void {
-    this.#isStopped = true;
-    this.#retry?.cancel();
   }
 
   #submit(pending: PendingWrite): void {
@@ -131,33 +135,34 @@ export class LogWrites {
   }
 
   #durable(pending: PendingWrite): void {
-    if (this.#isStopped) return;
+    if (this.#scope.isClosed) return;
     pending.state = "durable";
     this.#commit = Math.max(this.#commit, pending.restored?.index ?? 0, pending.hardState.commit);
     this.#shortage = null;
     this.#backoff.reset();
-    const durable = this.#queue.takeDurable();
-    for (const { restored } of durable) if (restored !== null) this.#standsOn(restored);
+    const firstPending = this.#queue.findIndex(({ state }) => state !== "durable");
+    const durable = this.#queue.splice(0, firstPending === -1 ? this.#queue.length : firstPending);
+    for (const { restored } of durable) if (restored !== null) this.#onRestored(restored);
     const sequence = durable.at(-1)?.sequence;
     if (sequence !== undefined) this.#options.onPersisted(sequence);
     if (this.#isBlocked) this.#wait();
   }
 
-  #standsOn(snapshot: LogPosition): void {
+  #onRestored(snapshot: LogPosition): void {
     this.#baseIndex = Math.max(this.#baseIndex, snapshot.index);
     this.#commit = Math.max(this.#commit, snapshot.index);
     this.#options.onRestored(snapshot);
   }
 
   #failed(pending: PendingWrite, error: unknown): void {
-    if (this.#isStopped) return;
+    if (this.#scope.isClosed) return;
     pending.state = "waiting";
     if (isOutOfSpace(error)) this.#onOutOfSpace(error.message);
     else this.#fail(error);
   }
 
   #fail(error: unknown): void {
-    this.stop();
+    void this.#scope.close();
     this.#options.onFailed(error);
   }
 
@@ -174,24 +179,26 @@ export class LogWrites {
 
   /** Once no write is in flight, writes the parts that need no space and schedules a retry of the rest. */
   #wait(): void {
-    if (this.#isStopped || this.#queue.isAnyOut) return;
+    if (this.#scope.isClosed || this.#queue.some(({ state }) => state === "out")) return;
     void this.#goAhead();
-    this.#retry ??= this.#options.clock.setTimer(this.#backoff.nextMs(), () => void this.#tryAgain());
+    if (this.#isRetrying) return;
+    this.#isRetrying = true;
+    this.#scope.timeout().set(this.#backoff.nextMs(), () => void this.#tryAgain());
   }
 
   async #tryAgain(): Promise<void> {
     // The log rejects a group of writes as a whole, so first finish the writes that need no space.
     const hasGone = await this.#goAhead();
-    this.#retry = null;
-    if (this.#isStopped) return;
+    this.#isRetrying = false;
+    if (this.#scope.isClosed) return;
     if (!hasGone) {
       this.#wait();
       return;
     }
     // mark: replica: writes that found no room are tried again
     this.#isBlocked = false;
-    if (this.#queue.isEmpty) this.#shortage = null;
-    for (const pending of this.#queue.all) {
+    if (this.#queue.length === 0) this.#shortage = null;
+    for (const pending of [...this.#queue]) {
       if (this.#isBlocked) return;
       invariant(pending.state === "waiting", "a write became durable before one that it follows");
       this.#submit(pending);
@@ -210,11 +217,11 @@ export class LogWrites {
       // Yield first, so that consensus is not called back from inside its own call to `write`.
       await null;
       for (let step = this.#nextAhead(); step !== null; step = this.#nextAhead()) await step(log);
-      const last = this.#queue.newest;
-      if (last !== undefined && !this.#isStopped) onHardStatePersisted(last.sequence);
+      const last = this.#queue.at(-1);
+      if (last !== undefined && !this.#scope.isClosed) onHardStatePersisted(last.sequence);
       return true;
     } catch (error) {
-      if (!isOutOfSpace(error) && !this.#isStopped) this.#fail(error);
+      if (!isOutOfSpace(error) && !this.#scope.isClosed) this.#fail(error);
       return false;
     } finally {
       this.#goingAhead = null;
@@ -223,7 +230,7 @@ export class LogWrites {
 
   /** Returns the next write that may skip the queue, or null if there is none. */
   #nextAhead(): ((log: ReplicaLog) => Promise<void>) | null {
-    if (this.#isStopped) return null;
+    if (this.#scope.isClosed) return null;
     const base = this.#waitingBase;
     if (base !== null) {
       return async (log) => {
@@ -231,9 +238,11 @@ export class LogWrites {
         if (this.#waitingBase === base) this.#waitingBase = null;
       };
     }
-    const last = this.#queue.newest?.hardState;
+    const last = this.#queue.at(-1)?.hardState;
     if (last === undefined) return null;
-    const restoring = this.#queue.takeRestoring();
+    // The writes before the newest pending snapshot are obsolete (see `LogWrite.restored`). None of them is in flight.
+    const restoring = this.#queue.findLast(({ restored }) => restored !== null);
+    if (restoring !== undefined) this.#queue.splice(0, this.#queue.indexOf(restoring));
     const snapshot = restoring?.restored ?? null;
     const ahead = this.#ahead;
     if (snapshot === null && last.term === ahead?.term && last.vote === ahead.vote) return null;
@@ -243,9 +252,9 @@ export class LogWrites {
       await log.append({ base: snapshot, hardState, entries: [] });
       // mark: replica: a term or a vote goes ahead of entries that wait for room
       this.#ahead = hardState;
-      if (restoring === undefined || snapshot === null || this.#isStopped) return;
+      if (restoring === undefined || snapshot === null || this.#scope.isClosed) return;
       restoring.restored = null;
-      this.#standsOn(snapshot);
+      this.#onRestored(snapshot);
     };
   }
 
@@ -257,76 +266,14 @@ export class LogWrites {
   }
 }
 
+/** Keeps the queue short during a long wait. `write` replaces the entries from its first index onwards, and has the newer hard state. */
+function mergeInto(waiting: PendingWrite, { entries, hardState, sequence }: LogWrite): void {
+  const from = entries[0]?.index ?? Number.POSITIVE_INFINITY;
+  waiting.entries = [...waiting.entries.filter(({ index }) => index < from), ...entries];
+  waiting.hardState = hardState;
+  waiting.sequence = sequence;
+}
+
 function isOutOfSpace(error: unknown): error is TrivetError {
-  return isTrivetError(error, "log-full") || isTrivetError(error, "log-busy");
-}
-
-/** One write, or several waiting writes that were merged. */
-export interface PendingWrite {
-  sequence: number;
-  /** Null if the write has no snapshot, or once the snapshot is the log's base. */
-  restored: LogPosition | null;
-  hardState: HardState;
-  entries: readonly Entry[];
-  state: "waiting" | "out" | "durable";
-}
-
-/** Raft writes that are not yet durable, oldest first. Durable writes are removed only from the front. */
-export class WriteQueue {
-  #writes: PendingWrite[] = [];
-
-  get newest(): PendingWrite | undefined {
-    return this.#writes.at(-1);
-  }
-
-  get isEmpty(): boolean {
-    return this.#writes.length === 0;
-  }
-
-  get isAnyOut(): boolean {
-    return this.#writes.some(({ state }) => state === "out");
-  }
-
-  /** A copy of the queue, safe to iterate while the queue changes. */
-  get all(): readonly PendingWrite[] {
-    return [...this.#writes];
-  }
-
-  add(write: LogWrite): PendingWrite {
-    const pending: PendingWrite = { state: "waiting", ...write };
-    this.#writes.push(pending);
-    return pending;
-  }
-
-  /** Queues a blocked write. Merges it into the previous waiting write if possible, so that the queue stays short during a long wait. */
-  addWaiting(write: LogWrite): void {
-    const last = this.newest;
-    if (last?.state !== "waiting" || write.restored !== null) {
-      this.add(write);
-      return;
-    }
-    // The new write replaces the entries from its first index onwards, and has the newer hard state.
-    const [first] = write.entries;
-    const kept = first === undefined ? last.entries : last.entries.filter(({ index }) => index < first.index);
-    last.entries = [...kept, ...write.entries];
-    last.hardState = write.hardState;
-    last.sequence = write.sequence;
-  }
-
-  /** Removes and returns the durable writes at the front. */
-  takeDurable(): readonly PendingWrite[] {
-    const kept = this.#writes.findIndex(({ state }) => state !== "durable");
-    return this.#writes.splice(0, kept === -1 ? this.#writes.length : kept);
-  }
-
-  /**
-   * Returns the write with the newest pending snapshot, if any. Discards the writes before it, which are obsolete (see
-   * `LogWrite.restored`). No write may be in flight.
-   */
-  takeRestoring(): PendingWrite | undefined {
-    const at = this.#writes.findLastIndex(({ restored }) => restored !== null);
-    if (at === -1) return undefined;
-    this.#writes = this.#writes.slice(at);
-    return this.#writes[0];
-  }
+  return isTrivetError(error, "log-full", "log-busy");
 }

@@ -1,8 +1,6 @@
 import { isNewerSession } from "../../bus/presence.ts";
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { bool, bytes, list, oneOf, struct, text, uint, where } from "../../platform/codec.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { membersOf } from "../../raft/quorum.ts";
 import type { MemberId } from "../../raft/types.ts";
@@ -12,7 +10,7 @@ import { type Digest, DigestRing, digestsAgree, type Judgement, judge } from "..
 import { DISK_STATES, type DiskState } from "../disk-state.ts";
 import type { Leadership } from "../member/leadership.ts";
 import type { Replica } from "../member/replica.ts";
-import { isStuck } from "../member/replica-status.ts";
+import { isStuck, type ReplicaStatus } from "../member/replica-status.ts";
 import { nodeIdOf } from "../member-id.ts";
 import type { Transport } from "../ports.ts";
 import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
@@ -80,7 +78,7 @@ export const MEMBER_REPORT = struct<MemberReport>({
   digests: where(list(digest), `at most ${DIGESTS_MAX} digests`, ({ length }) => length <= DIGESTS_MAX),
 });
 
-interface MemberReportsOptions {
+interface MemberReportsOptions extends Context {
   readonly replica: Pick<Replica, "status" | "onApplied" | "onInstalled"> & {
     readonly leadership: Pick<Leadership, "present" | "isLeader" | "leadsIn" | "yieldTo">;
     readonly snapshots: Pick<SnapshotManager, "quarantine">;
@@ -88,11 +86,8 @@ interface MemberReportsOptions {
   readonly digest: () => ResultDigest;
   readonly disk: () => DiskState;
   readonly transport: Transport;
-  readonly scope: Scope;
-  readonly clock: Clock;
   /** Identifies this process, and increases each time the node starts. `sentMs` values are comparable only within one session. */
   readonly session: number;
-  readonly logger: Logger;
 }
 
 /**
@@ -156,7 +151,7 @@ export class MemberReports {
   }
 
   #tick(): void {
-    const { replica } = this.#options;
+    const { replica, logger } = this.#options;
     const { present } = replica.leadership;
     if (present === null || replica.leadership.isLeader || this.#isReporting) return;
     const { member } = present;
@@ -174,9 +169,7 @@ export class MemberReports {
       .catch((error: unknown) => {
         // The leader may have changed or be busy. The next tick retries.
         if (!isTrivetError(error)) throw error;
-        this.#options.logger.log("debug", "Failed to send a health report to the leader.", {
-          reason: error.message,
-        });
+        logger.log("debug", "Failed to send a health report to the leader.", { reason: error.message });
       })
       .finally(() => {
         this.#isReporting = false;
@@ -184,14 +177,10 @@ export class MemberReports {
   }
 
   async #report(leader: MemberId, report: MemberReport): Promise<Verdict> {
-    const options = { timeoutMs: REPORT_TIMEOUT_MS, signal: this.#options.scope.signal };
-    const answer = this.#options.transport.request(
-      nodeIdOf(leader),
-      REPORT,
-      MEMBER_REPORT.encode(report),
-      options,
-    );
-    const verdict = VERDICT.decode(await answer);
+    const { transport, scope } = this.#options;
+    const options = { timeoutMs: REPORT_TIMEOUT_MS, signal: scope.signal };
+    const response = await transport.request(nodeIdOf(leader), REPORT, MEMBER_REPORT.encode(report), options);
+    const verdict = VERDICT.decode(response);
     // Ignore the verdict if the replica has been replaced or quarantined since the report was sent.
     return this.#isTrusted && report.replicaSinceMs === this.#replicaSinceMs ? verdict : "unknown";
   }
@@ -238,7 +227,7 @@ export class MemberReports {
   }
 
   #verdictOn(report: MemberReport): Verdict {
-    const { replica } = this.#options;
+    const { replica, logger } = this.#options;
     const { member, digests } = report;
     const judgement = this.#decide();
     switch (judgement.kind) {
@@ -246,13 +235,9 @@ export class MemberReports {
         return "unknown";
       case "odd-leader":
         // mark: divergence: the leader is the odd one
-        this.#options.logger.log(
-          "error",
-          "Replica diverged: this leader's results differ from the majority's.",
-          {
-            member: replica.status().memberId,
-          },
-        );
+        logger.log("error", "Replica diverged: this leader's results differ from the majority's.", {
+          member: replica.status().memberId,
+        });
         replica.snapshots.quarantine("diverged", judgement.successor);
         replica.leadership.yieldTo(judgement.successor);
         return "unknown";
@@ -278,13 +263,9 @@ export class MemberReports {
     }
     if (this.#undecidedSinceMs === null) {
       // mark: divergence: results differ, and others have yet to tell who is right
-      logger.log(
-        "error",
-        "Replicas diverged: some members' results differ from this leader's. Waiting for a majority to decide which are correct.",
-        {
-          members: judgement.members,
-        },
-      );
+      const message =
+        "Replicas diverged: some members' results differ from this leader's. Waiting for a majority to decide which are correct.";
+      logger.log("error", message, { members: judgement.members });
       this.#undecidedSinceMs = clock.nowMs();
     }
     if (clock.nowMs() - this.#undecidedSinceMs < UNDECIDED_MS) return judgement;
@@ -298,12 +279,12 @@ export class MemberReports {
     const { memberId, voters, outgoing, learners, replicaDamage } = this.#options.replica.status();
     const configuration = { voters, outgoing, learners };
     const members = membersOf(configuration);
-    const told = [...this.#reports.values()].filter(({ member }) => members.has(member));
+    const received = [...this.#reports.values()].filter(({ member }) => members.has(member));
     return judge({
       leader: memberId,
       configuration,
       digests: new Map([
-        ...told.map(({ member, digests }) => [member, digests] as const),
+        ...received.map(({ member, digests }) => [member, digests] as const),
         [memberId, this.#ring.digests],
       ]),
       answering,
@@ -314,11 +295,8 @@ export class MemberReports {
   #diverged(leader: MemberId): void {
     // mark: divergence: a follower is the odd one
     const { logger, replica } = this.#options;
-    logger.log(
-      "error",
-      "Replica diverged: this node's results differ from the leader's for the same log entry.",
-      { leader },
-    );
+    const message = "Replica diverged: this node's results differ from the leader's for the same log entry.";
+    logger.log("error", message, { leader });
     replica.snapshots.quarantine("diverged", leader);
   }
 
@@ -344,4 +322,26 @@ function isNewer(one: MemberReport, other: MemberReport): boolean {
 
 function isSameReplica(one: MemberReport, other: MemberReport): boolean {
   return one.session === other.session && one.replicaSinceMs === other.replicaSinceMs;
+}
+
+/** A member without a replica cannot serve requests, and would only pass leadership on. */
+export function hasReplica({ digests }: MemberReport): boolean {
+  return digests.length > 0;
+}
+
+/**
+ * Picks a successor for a leader that cannot do its job. Candidates are responsive voters that have a replica and satisfy `isFit`. Returns
+ * the candidate with the longest log, or null.
+ */
+export function successorAmong(
+  { voters, peers }: Pick<ReplicaStatus, "voters" | "peers">,
+  reports: ReadonlyMap<MemberId, MemberReport>,
+  isFit: (report: MemberReport) => boolean,
+): MemberId | null {
+  const fit = (peers ?? []).filter(({ member, isActive }) => {
+    const report = reports.get(member);
+    return isActive && voters.includes(member) && report !== undefined && hasReplica(report) && isFit(report);
+  });
+  const [best] = fit.sort((a, b) => b.match - a.match);
+  return best?.member ?? null;
 }

@@ -6,19 +6,15 @@ import type { Configuration, MemberId } from "../../raft/types.ts";
 import { POSITION } from "../../store/data/codecs.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 import { nodeIdOf } from "../member-id.ts";
-import type { Transport } from "../ports.ts";
+import type { RequestOptions, Transport } from "../ports.ts";
 
 /** Asks a member whether it has all data up to a given entry. */
 const HOLDS = "replica/holds";
 const HOLDS_REQUEST = struct({ member: text, position: POSITION });
-const HOLDS_RESPONSE = struct<Holding>({ isHeld: bool, hasEntry: bool });
+const HOLDS_RESPONSE = struct({ isHeld: bool, hasEntry: bool });
 
-interface Holding {
-  readonly isHeld: boolean;
-  readonly hasEntry: boolean;
-}
 /** A member that does not respond within this time counts as having no data. */
-const ASK_TIMEOUT_MS = 2_000;
+const REQUEST_TIMEOUT_MS = 2_000;
 
 interface ReplicaCensusOptions {
   readonly memberId: MemberId;
@@ -42,72 +38,64 @@ interface CensusRequest {
   readonly timeoutMs: number;
 }
 
+/** Resolves with true if a quorum confirms that it has all data up to the entry. Returns as soon as the outcome is certain. */
+export type ReplicaCensus = (request: CensusRequest) => Promise<boolean>;
+
 /**
- * Counts the members that have the data, before a node discards what might be the last replica.
+ * Responds to the other members' counts, and returns the function that counts the members that have the data. A node uses it before it
+ * discards what might be the last replica.
  *
  * Every count queries the members again. Earlier reports and acknowledgements prove nothing: a member may have lost its databases since,
  * while its intact log keeps acknowledging entries.
  */
-export class ReplicaCensus {
-  readonly #options: ReplicaCensusOptions;
+export function startCensus({
+  memberId,
+  holds,
+  hasEntry,
+  transport,
+  scope,
+}: ReplicaCensusOptions): ReplicaCensus {
+  const ownResponse = (position: LogPosition) => ({ isHeld: holds(position), hasEntry: hasEntry(position) });
+  scope.defer(
+    transport.handle(HOLDS, async (_from, body) => {
+      const { member, position } = HOLDS_REQUEST.decode(body);
+      // The request may be addressed to an earlier incarnation of this node.
+      if (member !== memberId)
+        throw new TrivetError("not-this-member", "This node now has a different member ID.");
+      return HOLDS_RESPONSE.encode(ownResponse(position));
+    }),
+  );
 
-  constructor(options: ReplicaCensusOptions) {
-    const { memberId, transport, scope } = options;
-    this.#options = options;
-    scope.defer(
-      transport.handle(HOLDS, async (_from, body) => {
-        const { member, position } = HOLDS_REQUEST.decode(body);
-        // The request may be addressed to an earlier incarnation of this node.
-        if (member !== memberId)
-          throw new TrivetError("not-this-member", "This node now has a different member ID.");
-        return HOLDS_RESPONSE.encode(this.#judge(position));
-      }),
-    );
-  }
-
-  /** Resolves with true if a quorum confirms that it has all data up to the entry. Returns as soon as the outcome is certain. */
-  async isHeldByQuorum(count: CensusRequest): Promise<boolean> {
-    const { configuration, position, isDoubtful = false, withoutNode, timeoutMs } = count;
-    const voters = [...votersOf(configuration)];
-    const answers = new Map<MemberId, boolean>();
-    for (const voter of voters) if (nodeIdOf(voter) === withoutNode) answers.set(voter, false);
-    const isHeld = (): boolean => hasQuorum(configuration, (voter) => answers.get(voter) === true);
-    const isDecided = (): boolean =>
-      isHeld() || blocksQuorum(configuration, (voter) => answers.get(voter) === false);
-    const asking = this.#options.scope.child();
-    const ask = async (voter: MemberId): Promise<void> => {
-      const options = { timeoutMs: Math.min(ASK_TIMEOUT_MS, timeoutMs), signal: asking.signal };
-      const { isHeld, hasEntry } = await this.#ask(voter, position, options);
-      answers.set(voter, isHeld && (hasEntry || !isDoubtful));
-      if (isDecided()) void asking.close();
-    };
-    try {
-      if (!isDecided()) await Promise.all(voters.filter((voter) => !answers.has(voter)).map(ask));
-    } finally {
-      void asking.close();
-    }
-    return isHeld();
-  }
-
-  async #ask(
-    member: MemberId,
-    position: LogPosition,
-    options: Parameters<Transport["request"]>[3],
-  ): Promise<Holding> {
-    const { memberId, transport } = this.#options;
-    if (member === memberId) return this.#judge(position);
+  async function query(member: MemberId, position: LogPosition, options: RequestOptions) {
+    if (member === memberId) return ownResponse(position);
     const body = HOLDS_REQUEST.encode({ member, position });
     try {
-      const answer = await transport.request(nodeIdOf(member), HOLDS, body, options);
-      return HOLDS_RESPONSE.decode(answer);
+      return HOLDS_RESPONSE.decode(await transport.request(nodeIdOf(member), HOLDS, body, options));
     } catch (error) {
       if (!isTrivetError(error)) throw error;
       return { isHeld: false, hasEntry: false };
     }
   }
 
-  #judge(position: LogPosition): Holding {
-    const { holds, hasEntry } = this.#options;
-    return { isHeld: holds(position), hasEntry: hasEntry(position) };
-  }
+  return async ({ configuration, position, isDoubtful = false, withoutNode, timeoutMs }) => {
+    const voters = [...votersOf(configuration)];
+    const responses = new Map<MemberId, boolean>();
+    for (const voter of voters) if (nodeIdOf(voter) === withoutNode) responses.set(voter, false);
+    const isHeld = (): boolean => hasQuorum(configuration, (voter) => responses.get(voter) === true);
+    const isDecided = (): boolean =>
+      isHeld() || blocksQuorum(configuration, (voter) => responses.get(voter) === false);
+    const counting = scope.child();
+    const options = { timeoutMs: Math.min(REQUEST_TIMEOUT_MS, timeoutMs), signal: counting.signal };
+    const count = async (voter: MemberId): Promise<void> => {
+      const response = await query(voter, position, options);
+      responses.set(voter, response.isHeld && (response.hasEntry || !isDoubtful));
+      if (isDecided()) void counting.close();
+    };
+    try {
+      if (!isDecided()) await Promise.all(voters.filter((voter) => !responses.has(voter)).map(count));
+    } finally {
+      void counting.close();
+    }
+    return isHeld();
+  };
 }

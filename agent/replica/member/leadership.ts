@@ -1,8 +1,6 @@
-import type { Scope } from "../../platform/async/scope.ts";
+import type { Context } from "../../platform/async/context.ts";
 import type { Waiters } from "../../platform/async/waiters.ts";
-import { type Clock, pauseAtMost } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
+import { pauseAtMost } from "../../platform/clock.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { PeerStatus } from "../../raft/peers.ts";
 import { hasQuorum, votersOf } from "../../raft/quorum.ts";
@@ -23,25 +21,12 @@ const LINGER_MS = 300;
 const LEADER_LOST_RANK = 1 / 20;
 const LEADER_LOST_JITTER_MS = 10;
 
-interface LeadershipOptions {
-  readonly consensus: {
-    readonly raft: Pick<
-      Consensus["raft"],
-      "id" | "role" | "term" | "leader" | "isTransferring" | "configuration" | "peers" | "timing"
-    >;
-    transferLeadership(to: MemberId | null): boolean;
-    leaderLost(leader: MemberId, delayMs: number): void;
-    wake(member: MemberId): void;
-  };
+interface LeadershipOptions extends Context {
+  readonly consensus: Pick<Consensus, "raft" | "transferLeadership" | "leaderLost" | "wake">;
   readonly state: Pick<ReplicaState, "fault">;
   /** Returns true while local proposals are waiting for their results. */
   readonly isAnswering: () => boolean;
   readonly waiters: Waiters;
-  /** Closing this scope ends a leadership transfer in progress. */
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
 }
 
 /** A leader in a specific term. A request sent to it must not be executed in another term. */
@@ -50,7 +35,7 @@ export interface Leader {
   readonly term: number;
 }
 
-/** Tracks the current leader as this member sees it, and transfers leadership to other members. */
+/** Tracks the current leader as this member sees it, and transfers leadership to other members. Closing the scope ends a transfer. */
 export class Leadership {
   readonly #options: LeadershipOptions;
   readonly #listeners = new Set<(leader: MemberId) => void>();
@@ -140,7 +125,7 @@ export class Leadership {
    * transit. If the transfer times out, the other members must detect the leader's absence themselves.
    */
   async handOver(timeoutMs: number, to: MemberId | null = null): Promise<void> {
-    const { consensus, waiters, isAnswering, clock, logger } = this.#options;
+    const { consensus, waiters, isAnswering, scope, clock, logger } = this.#options;
     const [best] = this.#successors().toSorted((a, b) => b.match - a.match);
     if (!consensus.transferLeadership(to ?? best?.member ?? null)) return;
     const deadline = new Deadline(clock, timeoutMs);
@@ -158,7 +143,8 @@ export class Leadership {
         logger.log("info", "Leadership was not transferred: no other voter is reachable.");
       }
     }
-    await this.#linger();
+    // Nodes that do not know the new leader yet then get a definite rejection, not an unknown outcome.
+    await pauseAtMost(clock, LINGER_MS, scope.signal);
   }
 
   /** Starts a leadership transfer to `to`, which the caller knows to be fit. Does nothing if this member is not the leader. */
@@ -178,14 +164,6 @@ export class Leadership {
     if (successor === null) return;
     // mark: replica: a leader without a copy of the data hands over
     consensus.transferLeadership(successor);
-  }
-
-  /**
-   * Stays up briefly for requests from nodes that do not know the new leader yet. They get a definite rejection, not an unknown outcome.
-   */
-  #linger(): Promise<void> {
-    const { scope, clock } = this.#options;
-    return pauseAtMost(clock, LINGER_MS, scope.signal);
   }
 
   /**

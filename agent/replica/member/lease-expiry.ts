@@ -1,6 +1,6 @@
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
+import type { Context } from "../../platform/async/context.ts";
+import type { Timeout } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
 import type { KvLease } from "../../store/data/kv.ts";
 import { LEASE_REQUEST } from "../../store/data/kv-messages.ts";
 import type { Spaces } from "../../store/store.ts";
@@ -24,13 +24,10 @@ const STEP_MS_MIN = 1_000;
 const RENEWALS_AT_ONCE = 64;
 const TIMEOUT_MS = 5_000;
 
-interface LeaseExpiryOptions {
+interface LeaseExpiryOptions extends Omit<Context, "random"> {
   readonly store: Spaces;
   readonly leadership: Pick<Leadership, "isElected" | "onChange">;
   readonly proposer: Pick<Proposer, "propose">;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /** A new epoch starts with each change of leader and each clock adjustment. */

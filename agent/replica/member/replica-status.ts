@@ -1,12 +1,8 @@
 import type { Timing } from "../../raft/pace.ts";
 import type { PeerStatus } from "../../raft/peers.ts";
 import type { MemberId } from "../../raft/types.ts";
-import type { Store } from "../../store/store.ts";
-import type { Applier, ApplyLag } from "../consensus/applier.ts";
-import type { Consensus } from "../consensus/consensus.ts";
 import type { EntryWait } from "../consensus/log-writes.ts";
 import type { SnapshotProgress } from "../snapshot/snapshot-download.ts";
-import type { SnapshotManager } from "../snapshot/snapshot-manager.ts";
 import type { ReplicaFault } from "../snapshot-request.ts";
 
 export interface ReplicaStatus {
@@ -61,34 +57,4 @@ export function isStuck({ stalledMs }: Pick<ReplicaStatus, "stalledMs">): boolea
 /** True if the database hangs and is not merely slow. Only then can a restart help, because a long entry would just start again. */
 export function isHung({ hungMs }: Pick<ReplicaStatus, "hungMs">): boolean {
   return hungMs > STUCK_MS;
-}
-
-/** Collects the status from the parts of a replica. */
-export function replicaStatusOf(parts: {
-  readonly consensus: Pick<Consensus, "raft" | "entryWait">;
-  readonly applier: Applier;
-  readonly lag: ApplyLag;
-  readonly snapshots: SnapshotManager;
-  readonly store: Pick<Store, "silentMs" | "hungMs" | "toleratedDamage">;
-}): ReplicaStatus {
-  const { consensus, applier, lag, snapshots, store } = parts;
-  const { raft, entryWait } = consensus;
-  const { id, role, term, leader, isVoter, configuration } = raft;
-  const { firstIndex, lastIndex, logBytes, commitIndex, timing, peers } = raft;
-  return {
-    memberId: id,
-    role: role === "follower" && !isVoter ? "learner" : role,
-    ...{ term, leader, firstIndex, lastIndex, logBytes, commitIndex },
-    appliedIndex: applier.appliedIndex,
-    stalledMs: Math.max(applier.batchAgeMs, store.silentMs),
-    hungMs: store.hungMs,
-    lagMs: lag.ms,
-    entryWait,
-    ...configuration,
-    ...{ timing, peers },
-    snapshot: snapshots.progress,
-    snapshotLackBytes: snapshots.lackBytes,
-    replicaFault: snapshots.state.fault,
-    replicaDamage: store.toleratedDamage,
-  };
 }

@@ -1,23 +1,18 @@
+import type { Context } from "../../platform/async/context.ts";
 import type { Scope } from "../../platform/async/scope.ts";
 import { Waiters } from "../../platform/async/waiters.ts";
-import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
 import type { RestoredSnapshot } from "../../raft/core.ts";
-import type { Timing } from "../../raft/pace.ts";
 import type { PeerStatus } from "../../raft/peers.ts";
-import type { MemberId, RaftLimits } from "../../raft/types.ts";
 import { contradicts } from "../../store/data/snapshot.ts";
 import type { LogPosition } from "../../store/data/types.ts";
 import type { Store } from "../../store/store.ts";
 import { Applier, ApplyLag } from "../consensus/applier.ts";
 import { Consensus, type ConsensusOptions, type StepChanges } from "../consensus/consensus.ts";
 import { boundOf, LogRetention } from "../consensus/log-retention.ts";
-import { isOneHistory } from "../consensus/log-startup.ts";
+import { isOneHistory, type StartupLog } from "../consensus/log-startup.ts";
 import { LogTime } from "../consensus/log-time.ts";
 import { placedConfiguration } from "../consensus/membership-record.ts";
-import type { ReplicaLog, Transport } from "../ports.ts";
 import type { ReplicaState } from "../snapshot/replica-state.ts";
 import { SnapshotManager, type SnapshotManagerOptions } from "../snapshot/snapshot-manager.ts";
 import { stopping } from "../sql-errors.ts";
@@ -26,17 +21,16 @@ import { IndexReads } from "./index-reads.ts";
 import { Leadership } from "./leadership.ts";
 import { MemberChanges } from "./member-changes.ts";
 import { Proposer } from "./proposer.ts";
-import { type ReplicaStatus, replicaStatusOf } from "./replica-status.ts";
+import type { ReplicaStatus } from "./replica-status.ts";
 
-export interface ReplicaOptions {
-  readonly clusterId: string;
-  readonly memberId: MemberId;
-  readonly timing: Timing;
-  readonly raftLimits?: RaftLimits;
-  readonly recovered: ConsensusOptions["recovered"];
-  /** See `ConsensusOptions`. */
-  readonly isFounder: boolean;
-  readonly log: ReplicaLog;
+/** When the scope closes, pending reads reject with `stopping` and pending writes with `outcome-unknown`. */
+export interface ReplicaOptions
+  extends Context,
+    Pick<
+      ConsensusOptions,
+      "clusterId" | "memberId" | "timing" | "raftLimits" | "isFounder" | "log" | "transport"
+    > {
+  readonly recovered: StartupLog;
   /** Returns an external reason why the log must not accept entries now, or null. */
   readonly entryRefusal: () => string | null;
   readonly store: Store;
@@ -44,12 +38,6 @@ export interface ReplicaOptions {
   readonly disk: SnapshotManagerOptions["disk"];
   /** Above this size, about half of the log is dropped. A member that needs the dropped entries gets a snapshot. */
   readonly logRetainBytes: number;
-  readonly transport: Transport;
-  /** When this scope closes, pending reads reject with `stopping` and pending writes with `outcome-unknown`. */
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
   /** Called when the disk or the database fails, or an invariant breaks. The agent must restart. */
   readonly onFailed: (error: unknown) => void;
 }
@@ -97,12 +85,13 @@ export class Replica {
     const scope = options.scope.child(onFailed);
     this.#scope = scope;
     scope.defer(() => waiters.fail(stopping()));
-    const storeScope = scope.child();
-    this.#storeScope = storeScope;
+    this.#storeScope = scope.child();
+    const storeContext = { ...options, scope: this.#storeScope };
     // Everything in the databases is committed. The log's commit index may be lower, because it is only saved with a later write.
     const commit = Math.max(recovered.hardState.commit, store.newest.index);
     const consensus = new Consensus({
       ...options,
+      scope,
       entryRefusal: () => options.entryRefusal() ?? this.#entryRefusal(),
       recovered: { ...recovered, hardState: { ...recovered.hardState, commit } },
       configuration: placedConfiguration(store.configuration),
@@ -113,12 +102,9 @@ export class Replica {
       onFailed,
     });
     this.#consensus = consensus;
-    scope.defer(() => consensus.stop());
     const raft = (): Consensus["raft"] => consensus.raft;
     const applier = new Applier({
-      scope: storeScope,
-      clock,
-      store,
+      ...storeContext,
       onFailed,
       entries: (from, to, bytesMax) => raft().entries(from, to, bytesMax),
       onApplied: (entry, result) => this.proposer.applied(entry, result),
@@ -126,10 +112,9 @@ export class Replica {
     });
     this.#applier = applier;
     const snapshots = new SnapshotManager({
-      ...options,
+      ...storeContext,
       raft,
       applier,
-      scope: storeScope,
       logBytesMax: boundOf(options.logRetainBytes),
       restore: (snapshot) => this.#restore(snapshot),
       onForked: () => consensus.foundForked(),
@@ -142,7 +127,7 @@ export class Replica {
     this.state = state;
     const appliedIndex = (): number => applier.appliedIndex;
     this.#retention = new LogRetention({
-      ...options,
+      ...storeContext,
       retainBytes: options.logRetainBytes,
       log: raft,
       appliedIndex,
@@ -151,16 +136,15 @@ export class Replica {
       checkpoint: () => store.checkpoint(),
       heldIndex: () => snapshots.server.heldIndex,
       waitsForReceiver: () => this.#waitsForReceiver,
-      neededFrom: () => followedFrom(raft().peers),
+      neededFrom: () => slowestFollowerIndex(raft().peers),
       endSnapshot: () => snapshots.server.end("the Raft log grew too large"),
       compact: (base) => consensus.compact(base),
-      scope: storeScope,
     });
     const parts = { ...options, scope, consensus, state, waiters, appliedIndex };
     const brake = (): Brake | null => this.#backpressure();
     this.logTime = new LogTime(clock, options.logger);
     this.proposer = new Proposer({ ...parts, brake, logTime: this.logTime });
-    storeScope.defer(() => this.proposer.stop());
+    this.#storeScope.defer(() => this.proposer.stop());
     this.reads = new IndexReads({
       ...parts,
       hurry: (index) => applier.hurry(index),
@@ -168,7 +152,7 @@ export class Replica {
     });
     this.leadership = new Leadership({ ...parts, isAnswering: () => this.proposer.isAnswering });
     this.members = new MemberChanges({
-      ...{ waiters, clock },
+      ...parts,
       isLeader: () => this.leadership.isLeader,
       confirmLeadership: () => this.reads.confirmLeadership(),
       configurationIndex: () => raft().configurationIndex,
@@ -181,10 +165,30 @@ export class Replica {
   }
 
   status(): ReplicaStatus {
-    return replicaStatusOf({
-      ...{ consensus: this.#consensus, applier: this.#applier, lag: this.#lag, snapshots: this.snapshots },
-      store: this.#options.store,
-    });
+    const { store } = this.#options;
+    const { raft, entryWait } = this.#consensus;
+    return {
+      memberId: raft.id,
+      role: raft.role === "follower" && !raft.isVoter ? "learner" : raft.role,
+      term: raft.term,
+      leader: raft.leader,
+      firstIndex: raft.firstIndex,
+      lastIndex: raft.lastIndex,
+      logBytes: raft.logBytes,
+      commitIndex: raft.commitIndex,
+      appliedIndex: this.#applier.appliedIndex,
+      stalledMs: Math.max(this.#applier.batchAgeMs, store.silentMs),
+      hungMs: store.hungMs,
+      lagMs: this.#lag.ms,
+      entryWait,
+      ...raft.configuration,
+      timing: raft.timing,
+      peers: raft.peers,
+      snapshot: this.snapshots.progress,
+      snapshotLackBytes: this.snapshots.lackBytes,
+      replicaFault: this.state.fault,
+      replicaDamage: store.toleratedDamage,
+    };
   }
 
   /** The applied index that this member will have after the current batch. */
@@ -333,9 +337,9 @@ export class Replica {
 }
 
 /** Returns the lowest match index among active followers, except those that need a snapshot or have forked. */
-function followedFrom(peers: readonly PeerStatus[] | null): number {
-  const coming = (peers ?? []).filter(
+function slowestFollowerIndex(peers: readonly PeerStatus[] | null): number {
+  const following = (peers ?? []).filter(
     ({ isActive, state }) => isActive && state !== "snapshot" && state !== "forked",
   );
-  return Math.min(Number.POSITIVE_INFINITY, ...coming.map(({ match }) => match));
+  return Math.min(Number.POSITIVE_INFINITY, ...following.map(({ match }) => match));
 }

@@ -1,5 +1,4 @@
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Logger } from "../../platform/logger.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { RestoredSnapshot } from "../../raft/core.ts";
 import type { SnapshotManifest, SnapshotReceiver } from "../../store/data/snapshot.ts";
@@ -18,16 +17,14 @@ const WHY_NOT_SERVING: Readonly<Record<ReplicaFault, string>> = {
   forked: "conflicts with the leader's log (run `trivet status` on this node)",
 };
 
-export interface ReplicaStateOptions {
+export interface ReplicaStateOptions extends Context {
   readonly store: Store;
   readonly raft: () => Consensus["raft"];
   readonly applier: Applier;
-  readonly logger: Logger;
   /** Restarts consensus from an installed snapshot. Returns true if the log must be rewritten, which ends with `logRestored`. */
   readonly restore: (snapshot: RestoredSnapshot) => boolean;
   /** Called after the store was replaced, before anything is applied to it. */
   readonly onInstalled: (position: LogPosition) => void;
-  readonly scope: Scope;
 }
 
 type State =

@@ -1,8 +1,7 @@
+import type { Context } from "../../platform/async/context.ts";
 import { AGAIN, Backoff, retry } from "../../platform/async/retry.ts";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Timer } from "../../platform/clock.ts";
 import { text } from "../../platform/codec.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Raft } from "../../raft/raft.ts";
 import {
@@ -51,12 +50,9 @@ export interface SnapshotProgress {
   readonly totalBytes: number;
 }
 
-interface SnapshotDownloadOptions {
+interface SnapshotDownloadOptions extends Context {
   readonly clusterId: string;
   readonly transport: Transport;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
   readonly raft: () => Pick<Raft, "timing">;
 }
 

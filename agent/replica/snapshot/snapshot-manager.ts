@@ -37,7 +37,7 @@ const LOGGED_FAILURES = 8;
 
 export interface SnapshotManagerOptions
   extends ReplicaStateOptions,
-    Pick<SnapshotServerOptions, "clusterId" | "transport" | "clock" | "random"> {
+    Pick<SnapshotServerOptions, "clusterId" | "transport"> {
   readonly disk: Pick<DiskWatch, "poll" | "watermarkBytes">;
   /** The size that the log may reach while the replica applies nothing. */
   readonly logBytesMax: number;

@@ -1,9 +1,7 @@
 import { crc32 } from "node:zlib";
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
+import type { Timeout } from "../../platform/async/scope.ts";
 import { bytes, list, nullable, oneOf, struct, text, uint, where } from "../../platform/codec.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Raft } from "../../raft/raft.ts";
 import { POSITION } from "../../store/data/codecs.ts";
@@ -120,14 +118,10 @@ const STALL_TIMEOUTS = 2.5;
 const INSTALL_MS_MAX = 120_000;
 const ID_BYTES = 8;
 
-export interface SnapshotServerOptions {
+export interface SnapshotServerOptions extends Context {
   readonly clusterId: string;
   readonly store: Pick<Store, "openSnapshot" | "applied">;
   readonly transport: Transport;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
   readonly raft: () => Pick<Raft, "base" | "commitIndex" | "peers" | "timing">;
   /** Throws if this member's replica must not be sent to others. */
   readonly assertIntact: () => void;

@@ -117,13 +117,13 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     name: "answer no strong read",
     stops: true,
     file: "replica/client/local-datastore.ts",
-    find: "await this.#client.propose(BARRIER, deadline);",
+    find: "await this.#leader.propose(BARRIER, deadline)",
     replace: `
-      await this.#client.ask(deadline, {
+      await this.#leader.ask(deadline, {
         repetition: "harmless",
-        here: () => new Promise(() => undefined),
-        there: () => new Promise(() => undefined),
-      });
+        local: () => new Promise(() => undefined),
+        remote: () => new Promise(() => undefined),
+      })
     `,
     seeds: 5,
   },
@@ -138,8 +138,8 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   {
     name: "a weak read asks nobody",
     file: "replica/client/local-datastore.ts",
-    find: "return this.#catchUpWith(COMMIT_INDEX, async () => this.#replica.reads.committed, deadline);",
-    replace: "return;",
+    find: 'else if (level !== "applied")',
+    replace: 'else if (level !== "applied" && level !== "weak")',
     seeds: 30,
   },
   {
