@@ -17,9 +17,9 @@ import { measureStartUp } from "./start-up.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
 /**
- * `npm run bench`: three agents and three members of etcd, if that is installed, on loopback and one disk, with one
- * light client for either in turn. Every figure is the median of its rounds. The ratios of one run can be trusted further
- * than the figures of two.
+ * `npm run bench`: compares three agents with three etcd members, if etcd is installed. Both run on loopback and on one disk, and one light
+ * client loads them in turn. Every figure is the median of its rounds. Ratios within one run are more reliable than figures from different
+ * runs.
  */
 const LOAD = { rounds: 3, seconds: 2 };
 const WARM_UP_SECONDS = 8;
@@ -27,12 +27,12 @@ const COLD_WRITES = 800;
 const CORES = availableParallelism();
 const KILLS = Number(parseArgs({ options: { kills: { type: "string", default: "5" } } }).values.kills);
 const IDLE_SECONDS = 20;
-/** What was written last reaches SQLite's files a second later. */
+/** The last write reaches SQLite's files a second later. */
 const IDLE_SETTLE_MS = 5_000;
 const [BULK_REQUESTS, BULK_ROWS] = [25, 4_000];
 
 const hasEtcd = (await missingPrograms(["etcd"])).length === 0;
-if (!hasEtcd) console.log("Without etcd, which is not installed; Debian has it as etcd-server.");
+if (!hasEtcd) console.log("Skipping etcd, which is not installed. The Debian package is etcd-server.");
 const trivet = await TrivetContender.start();
 const contenders: Contender[] = [trivet];
 try {
@@ -42,7 +42,7 @@ try {
     contenders.map(({ name }) => name),
     contenders.length > 1 ? "ratio" : "",
   );
-  await compareIdle("memory of a member at first, MiB RSS");
+  await compareIdle("memory per member at the start, MiB RSS");
   await compareCold();
   for (const operation of ["write", "read"] as const) {
     await warmUp(contenders, operation, WARM_UP_SECONDS);
@@ -54,7 +54,7 @@ try {
   await compareLoad(contenders, { operation: "put an object", clients: 64, ...LOAD });
   await compareFailover();
   await compareCleanStop();
-  await compareIdle("memory of a member after all that, MiB RSS");
+  await compareIdle("memory per member after the load, MiB RSS");
   await printOwn();
 } finally {
   await Promise.all(contenders.map((contender) => contender.end()));
@@ -85,14 +85,14 @@ async function compareCrowded(): Promise<void> {
       operation: "write",
       clients: 64,
       ...LOAD,
-      remark: "all cores busy with something else",
+      remark: "all cores busy with other work",
     });
   } finally {
     for (const other of others) other.kill();
   }
 }
 
-/** As on a box of its own. The client inherits the cores of this process. */
+/** Gives the leader its own core, as if it had its own box. The client inherits this process's CPU affinity. */
 async function compareOnOwnCore(): Promise<void> {
   if (CORES === 1) return;
   const pin = (pid: number, cores: string): unknown =>
@@ -148,7 +148,7 @@ async function compareIdle(memoryTitle: string): Promise<void> {
     }));
   const each = contenders.map(({ members }) => members.length);
   compare(
-    "idle: % of a core, a member",
+    "idle: % of a core per member",
     2,
     used.map(({ cpuPercent }, nth) => cpuPercent / (each[nth] ?? 1)),
   );
@@ -158,7 +158,7 @@ async function compareIdle(memoryTitle: string): Promise<void> {
     used.map(({ diskKib }) => diskKib),
   );
   compare(
-    "idle: KiB between members an hour",
+    "idle: KiB between members per hour",
     0,
     wireAfter.map((bytes, nth) => bytes && ((bytes - (wireBefore[nth] ?? 0)) * 3_600) / IDLE_SECONDS / KIB),
   );
@@ -169,13 +169,13 @@ async function compareIdle(memoryTitle: string): Promise<void> {
   );
 }
 
-/** What has no counterpart. */
+/** Prints the measurements that have no counterpart in etcd. */
 async function printOwn(): Promise<void> {
   const leader = await trivet.untilLed();
   const follower = trivet.members.find((member) => member !== leader) ?? leader;
   const at = async (what: string, request: LightRequest): Promise<void> => {
     const { perSecond } = await measureLoad(trivet, follower, request, { clients: 64, ...LOAD });
-    print(`${what}, 64 clients, a second`, [perSecond.toFixed(0)], "");
+    print(`${what}, 64 clients, per second`, [perSecond.toFixed(0)], "");
   };
   await at("writes through a follower", follower.requestOf("write"));
   await at("linearizable reads through a follower", follower.requestOf("read"));

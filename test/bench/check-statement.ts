@@ -3,8 +3,8 @@ import { checkStatement } from "../../agent/store/sql/sql-check.ts";
 import { tokenizeSql } from "../../agent/store/sql/sql-tokens.ts";
 
 /**
- * `npm run bench -- check`: what the check of one statement takes of the main thread, in CPU time. Texts of many small tokens are the
- * worst. Next to it how often the characters could be looked at meanwhile: that can be compared between runs and boxes.
+ * `npm run bench -- check`: the CPU time that checking one statement takes on the main thread. Texts with many small tokens are the worst
+ * case. The time is also given as a number of plain passes over the text, which is comparable between runs and boxes.
  */
 const ROUNDS = 5;
 const MIB = 1024 * 1024;
@@ -39,7 +39,7 @@ for (const [name, part] of Object.entries(PARTS)) {
   console.log(name.padEnd(20), figures.join(""));
 }
 
-/** A statement of such parts that is just within the bounds of a request; a round's number may follow. */
+/** Repeats the part until the statement is just within a request's limits, leaving space for the round number. */
 function longestOf(part: (nth: number) => string): string {
   const begin = "INSERT INTO t VALUES ";
   const tokensOfPart = Math.max(1, tokenizeSql(part(1)).length);

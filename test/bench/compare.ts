@@ -6,14 +6,14 @@ export const KIB = 1_024;
 
 interface Comparison extends Load {
   readonly operation: Operation;
-  /** What else the title says. */
+  /** Extra text for the title. */
   readonly remark?: string;
   readonly rounds: number;
   /** Runs before each round of each contender. */
   readonly prepare?: (contender: Contender) => Promise<unknown>;
 }
 
-/** Node compiles what is used much, and these programs run for years. */
+/** Warms up Node's JIT compiler, because these programs run for years in production. */
 export async function warmUp(
   contenders: readonly Contender[],
   operation: Operation,
@@ -29,7 +29,7 @@ export async function warmUp(
   }
 }
 
-/** The contenders take turns, and their leaders are asked. Every figure is the median of its rounds. */
+/** Loads the leader of each contender in turn. Every figure is the median of its rounds. */
 export async function compareLoad(contenders: readonly Contender[], comparison: Comparison): Promise<void> {
   const { operation, remark = "", clients, rounds, prepare } = comparison;
   const measured = contenders.map((): LoadFigures[] => []);
@@ -49,14 +49,14 @@ export async function compareLoad(contenders: readonly Contender[], comparison: 
   console.log(
     [operation, clients === 1 ? "1 client" : `${clients} clients`, remark].filter(Boolean).join(", "),
   );
-  row("a second", 0, ({ perSecond }) => perSecond);
+  row("per second", 0, ({ perSecond }) => perSecond);
   row("median ms", 2, ({ p50Ms }) => p50Ms);
   row("99th percentile ms", 2, ({ p99Ms }) => p99Ms);
-  row("CPU us each, the leader", 0, ({ cpuUsEach }) => cpuUsEach[0]);
-  row("CPU us each, a follower", 0, ({ cpuUsEach }) => cpuUsEach[1]);
+  row("CPU us per request, leader", 0, ({ cpuUsEach }) => cpuUsEach[0]);
+  row("CPU us per request, follower", 0, ({ cpuUsEach }) => cpuUsEach[1]);
   if (operation !== "read" && operation !== "range")
-    row("KiB to disk each", 2, ({ diskBytesEach }) => diskBytesEach / KIB);
-  row("KiB between members each", 2, ({ wireBytesEach }) => wireBytesEach && wireBytesEach / KIB);
+    row("KiB to disk per request", 2, ({ diskBytesEach }) => diskBytesEach / KIB);
+  row("KiB between members per request", 2, ({ wireBytesEach }) => wireBytesEach && wireBytesEach / KIB);
 }
 
 /** Null if one of the figures is missing. */

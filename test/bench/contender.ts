@@ -1,40 +1,40 @@
-/** Bytes of each value that is written. */
+/** The size of each written value. */
 export const VALUE_BYTES = 256;
 
-/** Trivet takes the first three by HTTP. etcd has one way to write and one to read. */
+/** Trivet serves the first three over HTTP. For etcd, all writes are a Put and all reads a Range. */
 export type Operation = "write" | "read" | "put an object" | "put" | "range";
 
-/** The port, and the last words of the command line of `light-client.c`. */
+/** The port and the trailing arguments for `light-client.c`. */
 export type LightRequest = readonly [port: string, ...words: string[]];
 
-/** The read is of the key `row/0`. */
+/** A read requests the key `row/0`. */
 export function etcdRequestOf(url: string, operation: Operation): LightRequest {
   const method = operation === "read" || operation === "range" ? "Range" : "Put";
   return [new URL(url).port, "grpc", method, String(VALUE_BYTES)];
 }
 
-/** One member of a contender's cluster: a process of its own. */
+/** One member of a contender's cluster, running in its own process. */
 export interface Member {
   readonly pid: number;
-  /** Of its etcd API. */
+  /** The URL of its etcd API. */
   readonly etcdUrl: string;
-  /** One value of `VALUE_BYTES` under a key of its own, through this member. Rejects if it is not acknowledged. */
+  /** Writes one value of `VALUE_BYTES` under a new key through this member. Rejects if the write is not acknowledged. */
   write(): Promise<void>;
-  /** The same for the light client, or a linearizable read of one such value. */
+  /** The light client's request for such a write, or for a linearizable read of one such value. */
   requestOf(operation: Operation): LightRequest;
-  /** kill -9; resolves when the process is gone. */
+  /** Sends SIGKILL, and resolves when the process has exited. */
   kill(): Promise<void>;
-  /** Ends it as its system's service manager does; resolves when the process is gone. */
+  /** Stops the process as a service manager would, and resolves when it has exited. */
   stop(): Promise<void>;
-  /** Starts it anew, with its data. */
+  /** Restarts the process with its existing data. */
   start(): void;
 }
 
-/** A cluster of three on loopback, with its data in the system's folder for temporary files. */
+/** A cluster of three on loopback, with its data in the system's temporary directory. */
 export interface Contender {
   readonly name: string;
   readonly members: readonly Member[];
-  /** The ports at which members listen for one another. */
+  /** The ports on which the members listen for each other. */
   readonly peerPorts: readonly number[];
   /** Resolves with the leader once all members follow it. */
   untilLed(): Promise<Member>;

@@ -13,22 +13,22 @@ import {
 import { nodeWithCertificate } from "../security/node-with-certificate.ts";
 
 /**
- * Measures an append and its answer between two nodes in this process, over their brokers, with and without TLS. It also measures the
- * encryption of both messages alone.
- * Rounds take turns, so that what else the machine does hits both. Counted is CPU, of both nodes together.
+ * Measures an append and its response between two nodes in this process, over their brokers, with and without TLS. It also measures the
+ * encryption of both messages alone. The rounds alternate, so that other load on the machine affects all variants. The figures are the CPU
+ * time of both nodes together.
  *
- * `OPENSSL_ia32cap=~0x200000200000000` before the command takes the CPU's AES instructions away, which many small ARM boxes have not.
+ * Set `OPENSSL_ia32cap=~0x200000200000000` to disable the CPU's AES instructions, which many small ARM boxes lack.
  */
 const ROUNDS = 9;
 const ANSWER = Buffer.alloc(60, 1);
 const SIZES = [
   { what: "one row, 400 bytes", bytes: 400, count: 1_500 },
   { what: "a batch, 16 KiB", bytes: 16 * 1024, count: 500 },
-  { what: "a piece of a copy, 64 KiB", bytes: 64 * 1024, count: 200 },
+  { what: "a snapshot chunk, 64 KiB", bytes: 64 * 1024, count: 200 },
 ] as const;
 
 interface Pair {
-  /** Resolves with the microseconds of CPU that an append of so many bytes and its answer take. */
+  /** Resolves with the microseconds of CPU that an append of this size and its response take. */
   readonly run: (bytes: number, count: number) => Promise<number>;
   readonly close: () => Promise<unknown>;
 }

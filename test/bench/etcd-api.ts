@@ -13,11 +13,11 @@ import { memoryOf } from "./process-memory.ts";
 import { TrivetContender } from "./trivet-contender.ts";
 
 /**
- * `npm run bench -- etcd`: three agents and three members of etcd get the same requests from the same gRPC client. The agents have a cluster key, so
- * they encrypt what they send each other; etcd's members do not.
+ * `npm run bench -- etcd`: three agents and three etcd members get the same requests from the same gRPC client. The agents have a cluster
+ * key, so they encrypt the traffic between them. The etcd members do not.
  *
- *     --minutes N    how long the load of an idle Kubernetes is measured (default 5); 0 leaves it out
- *     --short        only shows that the benchmark runs: its figures mean nothing
+ *     --minutes N    how long to measure the load of an idle Kubernetes (default 5); 0 skips it
+ *     --short        only checks that the benchmark runs; the figures are meaningless
  */
 const { values } = parseArgs({ options: { minutes: { type: "string" }, short: { type: "boolean" } } });
 const KEYS = values.short ? 500 : 10_000;
@@ -25,7 +25,7 @@ const WATCHES = 100;
 const OTHER_WATCHES = 250;
 const LOAD = values.short ? { rounds: 1, seconds: 0.3 } : { rounds: 3, seconds: 2 };
 const IDLE_SECONDS = values.short ? 4 : 60 * Number(values.minutes ?? 5);
-/** SQLite commits once a minute: what was written before must be on disk first. */
+/** SQLite commits once a minute, and earlier writes must reach the disk before the measurement starts. */
 const SETTLE_SECONDS = values.short ? 0 : 70;
 /** An idle Kubernetes renews a few Lease objects. */
 const RENEWALS = { perSecond: 1.5, keys: 8, bytes: 500 };
@@ -38,7 +38,7 @@ const contenders: Contender[] = [];
 try {
   contenders.push(await TrivetContender.start());
   if ((await missingPrograms(["etcd"])).length === 0) contenders.push(await EtcdContender.start());
-  else console.log("Without etcd, which is not installed; Debian has it as etcd-server.");
+  else console.log("Skipping etcd, which is not installed. The Debian package is etcd-server.");
   print(
     "By the etcd API",
     contenders.map(({ name }) => name),
@@ -59,7 +59,7 @@ try {
   await Promise.all(contenders.map((contender) => contender.end()));
 }
 
-/** Each watch has a connection of its own, as in kube-apiserver, and sees its share of the keys. */
+/** Each watch has its own connection, as in kube-apiserver, and sees its share of the keys. */
 async function measureMemory(contender: Contender): Promise<number> {
   const leader = await contender.untilLed();
   const clients = Array.from({ length: WATCHES }, () => new EtcdClient(leader.etcdUrl));
@@ -71,7 +71,7 @@ async function measureMemory(contender: Contender): Promise<number> {
   return rss;
 }
 
-/** Both at once. Without the compaction that Kubernetes asks for every five minutes. */
+/** Measures both contenders at once. Omits the compaction that Kubernetes requests every five minutes. */
 async function compareIdleKubernetes(): Promise<void> {
   const used = await Promise.all(
     contenders.map(async (contender) => {
@@ -84,9 +84,9 @@ async function compareIdleKubernetes(): Promise<void> {
       return { cpuPercent: cpuMs / seconds / 10, mibAnHour: (3_600 * diskBytes) / seconds / KIB ** 2 };
     }),
   );
-  const what = `${RENEWALS.perSecond} puts a second for ${IDLE_SECONDS} s, a member`;
+  const what = `${RENEWALS.perSecond} puts/s for ${IDLE_SECONDS} s, per member`;
   compare(
-    `${what}: MiB to disk an hour`,
+    `${what}: MiB to disk per hour`,
     1,
     used.map(({ mibAnHour }) => mibAnHour),
   );
@@ -106,7 +106,7 @@ async function renewLeases(leader: Member, seconds: number): Promise<void> {
   }
 }
 
-/** Watches of other keys are to cost a put nothing: compare this with the same load above. */
+/** Watches of other keys should not slow down a put. Compare this with the same load above. */
 async function compareBesideWatches(): Promise<void> {
   const clients = await Promise.all(
     contenders.map(async (each) => new EtcdClient((await each.untilLed()).etcdUrl)),

@@ -20,16 +20,16 @@ const SIZE = 3;
 const DEADLINE_MS = 30_000;
 const VALUE = Buffer.alloc(VALUE_BYTES, "x");
 
-/** Tags of bytes in protocol buffers: `key` and `value` of etcd's PutRequest. */
+/** The protobuf tags of `key` and `value` in etcd's PutRequest. */
 const [KEY_TAG, VALUE_TAG] = [0x0a, 0x12];
 
 interface MemberStatus {
   readonly header: { readonly member_id: string };
-  /** Id of the leader that this member follows; "0" or missing: none. */
+  /** The ID of this member's leader. "0" or missing if it has none. */
   readonly leader?: string;
 }
 
-/** Three members of etcd with its own defaults. */
+/** Three etcd members with default settings. */
 export class EtcdContender implements Contender {
   readonly name = "etcd";
   readonly members: readonly EtcdMember[];
@@ -105,7 +105,7 @@ class EtcdMember implements Member {
 
   get pid(): number {
     const pid = this.#child?.pid;
-    if (pid === undefined) throw new Error("etcd does not run");
+    if (pid === undefined) throw new Error("etcd is not running");
     return pid;
   }
 
@@ -135,7 +135,7 @@ class EtcdMember implements Member {
     this.#child = spawn(program, args, { stdio: "ignore" });
   }
 
-  /** By the JSON gateway; rejects if it does not answer. */
+  /** Uses the JSON gateway. Rejects if the member does not respond. */
   async status(): Promise<MemberStatus> {
     const response = await fetch(`${this.etcdUrl}/v3/maintenance/status`, {
       method: "POST",
@@ -153,7 +153,7 @@ class EtcdMember implements Member {
   }
 }
 
-/** One field of bytes as protocol buffers have it: its tag, its length as a varint, its content. */
+/** Encodes a protobuf bytes field: its tag, its length as a varint, and its content. */
 function field(tag: number, content: Buffer): Buffer {
   const length: number[] = [];
   let rest = content.length;

@@ -1,12 +1,12 @@
 import { setTimeout as delay } from "node:timers/promises";
 import type { Contender, Member } from "./contender.ts";
 
-/** Between two writes through one survivor, answered or not. */
+/** The interval between writes through each survivor, whether or not they are answered. */
 const EVERY_MS = 5;
 const DEADLINE_MS = 30_000;
 const SETTLE_MS = 1_000;
 
-/** Milliseconds from the leader's `kill -9` to the next write that a survivor acknowledges. It is started again afterwards. */
+/** Milliseconds from the leader's `kill -9` to the next write that a survivor acknowledges. Restarts the old leader afterwards. */
 export async function measureFailover(contender: Contender): Promise<number> {
   const leader = await contender.untilLed();
   const startMs = performance.now();
@@ -18,7 +18,7 @@ export async function measureFailover(contender: Contender): Promise<number> {
   return tookMs;
 }
 
-/** How many writes through the others failed while the leader was stopped in good order, and their count. */
+/** Counts the writes that are sent through the other members while the leader stops gracefully, and how many of them fail. */
 export async function measureCleanStop(contender: Contender): Promise<{ failed: number; sent: number }> {
   const leader = await contender.untilLed();
   const others = contender.members.filter((member) => member !== leader);
@@ -41,8 +41,8 @@ export async function measureCleanStop(contender: Contender): Promise<{ failed: 
 }
 
 /**
- * When the first write is acknowledged, in milliseconds of `performance.now()`. One is sent every few milliseconds, since one that
- * was sent too early may wait for long, and says nothing about those after it.
+ * Resolves with the `performance.now()` of the first acknowledged write. Sends one every few milliseconds, because a write that was sent
+ * too early may wait a long time while later ones succeed.
  */
 async function firstWrite(members: readonly Member[]): Promise<number> {
   const deadlineMs = performance.now() + DEADLINE_MS;
@@ -52,7 +52,7 @@ async function firstWrite(members: readonly Member[]): Promise<number> {
       throw new Error(`No write was acknowledged within ${DEADLINE_MS} ms.`);
     for (const member of members) {
       const acknowledge = () => acknowledgedMs.push(performance.now());
-      // One that fails is part of what is measured: the next is under way.
+      // Failures are expected during a failover, and the next write follows anyway.
       member.write().then(acknowledge, () => undefined);
     }
     await delay(EVERY_MS);
@@ -63,6 +63,6 @@ async function firstWrite(members: readonly Member[]): Promise<number> {
 async function recover(contender: Contender, stopped: Member): Promise<void> {
   stopped.start();
   await contender.untilLed();
-  // A member that has just begun has other things to do than one that has not.
+  // A member that has just started is still busy, so let it settle.
   await delay(SETTLE_MS);
 }

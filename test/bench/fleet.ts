@@ -18,8 +18,8 @@ import { selfSigned } from "../network/self-signed.ts";
 import { testScope } from "../platform/test-scope.ts";
 
 /**
- * What a fleet costs its broker: so many sites, each with the uplink of an agent, in this process, against one Mosquitto as `configs/` has
- * it. The sites sign their reports as real ones do. Both sides share this machine.
+ * Measures the load that a fleet puts on its broker. Many sites, each with an agent's uplink, run in this process against one Mosquitto
+ * that is configured as in `configs/`. The sites sign their reports as real ones do. Both sides share this machine.
  */
 const SITES = Number(process.env["TRIVET_FLEET_SITES"] ?? 10_000);
 const WAIT_MS = 600_000;
@@ -40,7 +40,7 @@ const broker = await Mosquitto.start({
   more: `listener ${plain} 127.0.0.1\n`,
 });
 
-/** The document that each site has, by its version. */
+/** The version of the document that each site has. */
 const versions = new Map<string, number>();
 const uplinks = new Map<string, Uplink>();
 
@@ -103,7 +103,7 @@ async function cpuSecondsOf(pid: number): Promise<number> {
     .split(" ")
     .slice(11, 13)
     .map(Number);
-  // Linux counts in hundredths (`getconf CLK_TCK`).
+  // Linux counts in hundredths of a second (`getconf CLK_TCK`).
   return (user + system) / 100;
 }
 
@@ -113,7 +113,7 @@ async function memoryOf(pid: number): Promise<string> {
 }
 
 function untilEverywhere(version: number): Promise<true> {
-  return until("all have it", WAIT_MS, async () =>
+  return until("all sites have the document", WAIT_MS, async () =>
     names.every((site) => versions.get(site) === version) ? true : null,
   );
 }
@@ -156,18 +156,18 @@ for (const [how, address] of [
     await boss.publish("", signDocument(document, [operator.privateKey]));
     await untilEverywhere(version);
   });
-  say(`a new document is everywhere, ${how}`, took);
+  say(`a new document reaches all sites, ${how}`, took);
   let told = 0;
   const asked = await timed(async () => {
     const reports = await boss.reports();
     told = [...reports.values()].filter(({ report }) => report?.seen.fleet === version).length;
   });
-  say(`all tell how it went (a look of \`rollout\`, or \`status\`), ${how}`, `${asked}; ${told} told`);
+  say(`all sites report (one poll of \`rollout\`, or \`status\`), ${how}`, `${asked}; ${told} reported`);
   await boss.close();
   await broker.kill();
-  await until("all have noticed", WAIT_MS, async () => (connected() === 0 ? true : null));
+  await until("all sites have disconnected", WAIT_MS, async () => (connected() === 0 ? true : null));
   await broker.start();
-  say(`all come back after a restart of the broker, ${how}`, await timed(all));
+  say(`all reconnect after a broker restart, ${how}`, await timed(all));
   await Promise.all([...uplinks.values()].map((uplink) => uplink.close(false)));
   uplinks.clear();
 }

@@ -1,11 +1,12 @@
 import { type ClientHttp2Session, connect } from "node:http2";
 
-/** Before each message: one byte that says whether it is compressed, four of length. */
+/** Each message has a prefix: one byte for the compression flag, and four for the length. */
 const PREFIX_BYTES = 5;
 
 /**
- * Unary calls of gRPC over HTTP/2 without TLS (gRPC over HTTP2, "Requests" and "Responses"): enough to put etcd under load by its own
- * protocol, since its JSON gateway costs it a second hop. Calls at the same time have a connection each, as clients on machines of their own.
+ * A minimal client for unary gRPC calls over HTTP/2 without TLS (gRPC over HTTP2, "Requests" and "Responses"). It loads etcd through its
+ * native protocol, because the JSON gateway would cost etcd a second hop. Concurrent calls each get a connection, like clients on separate
+ * machines.
  */
 export class GrpcClient {
   readonly #url: string;
@@ -15,7 +16,7 @@ export class GrpcClient {
     this.#url = url;
   }
 
-  /** Resolves with the answer's message; rejects with the status that the server gives. `path` is `/service/method`. */
+  /** Resolves with the response message, or rejects with the server's status. `path` is `/service/method`. */
   call(path: string, message: Uint8Array): Promise<Buffer> {
     const framed = Buffer.alloc(PREFIX_BYTES + message.length);
     framed.writeUInt32BE(message.length, 1);
@@ -47,12 +48,12 @@ export class GrpcClient {
     });
   }
 
-  /** One that nobody uses, or a new one. */
+  /** Returns an idle connection, or a new one. */
   #connection(): ClientHttp2Session {
     for (let session = this.#idle.pop(); session !== undefined; session = this.#idle.pop())
       if (!session.closed && !session.destroyed) return session;
     const session = connect(this.#url);
-    // Each call under way fails by itself, and says why.
+    // Each call in flight reports its own error.
     session.on("error", () => undefined);
     return session;
   }

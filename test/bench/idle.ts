@@ -11,8 +11,8 @@ import { HostClient } from "../network/host-client.ts";
 import { VirtualNetwork } from "../network/virtual-network.ts";
 
 /**
- * `npm run bench -- idle`: what three agents with a cluster key cost while nobody uses them. Each agent has a network namespace of its own,
- * so the kernel counts its IP packets, with TLS, headers and acknowledgements.
+ * `npm run bench -- idle`: the cost of three idle agents with a cluster key. Each agent has its own network namespace, so the kernel counts
+ * its IP traffic, including TLS, headers and acknowledgements.
  *
  * Each `--beside` starts one more cluster in the same run. It names a bundle, and may add flags for its agents:
  *
@@ -29,7 +29,7 @@ const { values } = parseArgs({
 const SIZE = 3;
 const DAY_SECONDS = 86_400;
 
-/** Of one agent, since its start. */
+/** The usage of one agent since it started. */
 interface Usage {
   readonly cpuMs: number;
   readonly wakeUps: number;
@@ -90,7 +90,7 @@ async function measure(cluster: TestCluster, seconds: number): Promise<readonly 
   return [...used.map(({ line }) => line), `all three send ${(dayBytes / 1e6).toFixed(1)} MB a day`];
 }
 
-/** See proc(5). A thread wakes up once for each time that it went to sleep by itself. */
+/** See proc(5). Each voluntary context switch of a thread counts as one wake-up. */
 function usageOf(pid: number): Usage {
   const read = (path: string): string => readFileSync(`/proc/${pid}/${path}`, "utf8");
   const ofThreads = (file: string, pattern: RegExp): number =>

@@ -5,8 +5,9 @@ import { parseArgs } from "node:util";
 import { type Box, kubernetesObstacle, Shop } from "../kubernetes/shop.ts";
 
 /**
- * `npm run bench -- kubernetes`: what three boxes with Kubernetes and no pod cost, by process. The root program is left out, since under systemd
- * it ends when it is idle. The boxes share their programs' pages here, so memory is given as anonymous and as mapped from files.
+ * `npm run bench -- kubernetes`: the cost of three boxes with Kubernetes and no pods, by process. The root program is left out, because
+ * under systemd it exits when it is idle. The boxes share their programs' pages here, so anonymous and file-backed memory are shown
+ * separately.
  */
 const { values } = parseArgs({
   options: { settle: { type: "string", default: "180" }, seconds: { type: "string", default: "600" } },
@@ -19,7 +20,7 @@ const PROGRAM = /^(?:\S*\/)?(kube[\w-]+|containerd|coredns) | (agent) --kubernet
 interface Usage {
   readonly anonymousMb: number;
   readonly fileMb: number;
-  /** With the children that it has waited for, such as nft. */
+  /** Includes reaped children, such as nft. */
   readonly cpuSeconds: number;
   readonly writtenMb: number;
 }
@@ -32,7 +33,7 @@ try {
   for (const box of shop.boxes) box.boot();
   await shop.boxes[0]?.untilWell(3);
   console.log(
-    `From nothing to three nodes that are ready: ${((performance.now() - startMs) / 1_000).toFixed(1)} s`,
+    `From the first boot to three ready nodes: ${((performance.now() - startMs) / 1_000).toFixed(1)} s`,
   );
   await delay(1_000 * Number(values.settle));
   await measure(Number(values.seconds));
@@ -69,9 +70,7 @@ async function measure(seconds: number): Promise<void> {
         ),
       );
   }
-  console.log(
-    `\nWrites a second, of the cluster: ${(((await entries()) - entriesBefore) / seconds).toFixed(2)}`,
-  );
+  console.log(`\nCluster writes per second: ${(((await entries()) - entriesBefore) / seconds).toFixed(2)}`);
 }
 
 function rowOf(name: string, cells: readonly string[]): string {
@@ -90,7 +89,7 @@ function usageOf(box: Box): ReadonlyMap<string, Usage> {
       Number(new RegExp(`^${key}:\\s*(\\d+)`, "m").exec(read(file))?.[1]);
     // utime, stime, cutime and cstime of proc(5).
     const ticks = read("stat").split(") ")[1]?.split(" ").slice(11, 15) ?? [];
-    // The fence is three processes of one program.
+    // The fence runs as three processes of one program.
     const { anonymousMb = 0, fileMb = 0, cpuSeconds = 0, writtenMb = 0 } = usage.get(name) ?? {};
     usage.set(name, {
       anonymousMb: anonymousMb + (figure("status", "RssAnon") * 1_024) / 1e6,

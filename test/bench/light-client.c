@@ -1,10 +1,10 @@
 /*
- * A client that costs next to nothing, so that a benchmark measures the server. Each connection has one request under way.
+ * A client with almost no overhead, so that a benchmark measures the server. Each connection has one request in flight.
  *
  *     light-client PORT CONNECTIONS SECONDS COUNT http METHOD PATH BODY    HTTP/1.1; a "#" in PATH becomes a new number each time
- *     light-client PORT CONNECTIONS SECONDS COUNT grpc Put|Range BYTES     etcd's KV service; Put takes a new key each time
+ *     light-client PORT CONNECTIONS SECONDS COUNT grpc Put|Range BYTES     etcd's KV service; Put uses a new key each time
  *
- * It ends after SECONDS or COUNT requests, and prints one line of JSON. It fails at the first answer that is no success.
+ * It stops after SECONDS or after COUNT requests, and prints one line of JSON. It fails at the first unsuccessful response.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -53,7 +53,7 @@ static unsigned char *put_number(unsigned char *at, uint32_t number, int bytes) 
   return at;
 }
 
-/* Its length in one byte, then the text: as HPACK and protocol buffers have short ones. */
+/* Writes a one-byte length and then the text, as HPACK and protobuf do for short strings. */
 static unsigned char *put_text(unsigned char *at, const char *text) {
   *at = strlen(text);
   return mempcpy(at + 1, text, *at);
@@ -79,7 +79,7 @@ static void send_http(Connection *to) {
   send_all(to, request, length);
 }
 
-/* Header fields are literals that are never indexed (RFC 7541, 6.2.2), but for ":method POST" and ":scheme http". */
+/* Header fields are literals that are never indexed (RFC 7541, 6.2.2), except for ":method POST" and ":scheme http". */
 static void send_grpc(Connection *to) {
   unsigned char fields[256], message[REQUEST_MAX], request[2 * REQUEST_MAX], *at = mempcpy(fields, "\x83\x86\x04", 3);
   char text[64];
@@ -120,7 +120,7 @@ static int is_answered_by_http(Connection *from) {
   return 1;
 }
 
-/* A call that fails has no message, so the trailers need not be decoded. */
+/* A failed call has no message, so the trailers need not be decoded. */
 static int is_answered_by_grpc(Connection *from) {
   int is_answered = 0;
   unsigned char *frame = from->in, *end = from->in + from->received, increment[4];
@@ -173,7 +173,7 @@ int main(int count_of_words, char **words) {
   size_t clients = atoi(words[2]), count_max = atoi(words[4]), sent = 0, answered = 0;
   is_grpc = strcmp(words[5], "grpc") == 0;
   method = words[6], path = words[7], body = count_of_words > 8 ? words[8] : "";
-  /* Each run has numbers of its own. */
+  /* Each run uses different numbers. */
   next_number = now_ms() * 1e3;
 
   int poll = epoll_create1(0);
@@ -185,7 +185,7 @@ int main(int count_of_words, char **words) {
   while (answered < sent) {
     struct epoll_event events[256];
     int ready = epoll_wait(poll, events, 256, 30000);
-    if (ready <= 0) fail("wait", "nothing came for 30 s");
+    if (ready <= 0) fail("wait", "no response for 30 s");
     for (int nth = 0; nth < ready; nth++) {
       Connection *from = events[nth].data.ptr;
       ssize_t length = read(from->fd, from->in + from->received, sizeof from->in - 1 - from->received);

@@ -11,7 +11,7 @@ const LIGHT_CLIENT = join(import.meta.dirname, "light-client");
 const LIGHT_SOURCE = join(import.meta.dirname, "../../../test/bench/light-client.c");
 const COUNT_MAX = 5_000_000;
 
-/** Each client sends its next request when the last one is answered, until `seconds` or `count` is reached. */
+/** Each client sends its next request when the previous one is answered, until `seconds` or `count` is reached. */
 export interface Load {
   readonly clients: number;
   readonly seconds: number;
@@ -22,15 +22,15 @@ export interface LoadFigures {
   readonly perSecond: number;
   readonly p50Ms: number;
   readonly p99Ms: number;
-  /** For each request: used by the member that was asked, and by each of the others. */
+  /** CPU time per request, on the member that received it and on each of the others. */
   readonly cpuUsEach: readonly [asked: number, other: number];
-  /** Given to the disk by all members, for each request. */
+  /** Bytes written to disk per request, by all members together. */
   readonly diskBytesEach: number;
-  /** Sent between members, for each request; headers of TCP and IP not counted. Null without `ss` (iproute2). */
+  /** Bytes sent between members per request, without TCP and IP headers. Null without `ss` (iproute2). */
   readonly wireBytesEach: number | null;
 }
 
-/** By a client in C, since one in Node would take more of the machine than the servers do. Rejects with the first failure. */
+/** Uses a client written in C, because one in Node would use more CPU than the servers. Rejects with the first failure. */
 export async function measureLoad(
   contender: Contender,
   asked: Member,
@@ -61,13 +61,13 @@ interface Usage {
   readonly diskBytes: number;
 }
 
-/** Of all members together, since an earlier reading or since they began. */
+/** The total usage of all members, since an earlier reading or since they started. */
 export function usageOf(contender: Contender, since: Usage = { cpuMs: 0, diskBytes: 0 }): Usage {
   const cpuMs = contender.members.reduce((sum, { pid }) => sum + cpuMsOf(pid), 0);
   return { cpuMs: cpuMs - since.cpuMs, diskBytes: diskBytesOf(contender) - since.diskBytes };
 }
 
-/** Of all members since they began: given to the block layer, or waiting to be (proc(5), `write_bytes`). */
+/** The bytes that all members have written or queued to the block layer since they started (proc(5), `write_bytes`). */
 function diskBytesOf({ members }: Contender): number {
   return members.reduce((sum, { pid }) => {
     const io = readFileSync(`/proc/${pid}/io`, "utf8");
@@ -75,7 +75,7 @@ function diskBytesOf({ members }: Contender): number {
   }, 0);
 }
 
-/** What the open connections between members have carried since they were made; null if `ss` is not there. */
+/** The total bytes sent over the open connections between members. Null if `ss` is not installed. */
 export async function wireBytesOf({ peerPorts }: Contender): Promise<number | null> {
   const filter = peerPorts
     .flatMap((port) => ["or", "sport", "=", `:${port}`, "or", "dport", "=", `:${port}`])
@@ -85,6 +85,6 @@ export async function wireBytesOf({ peerPorts }: Contender): Promise<number | nu
     throw error;
   });
   if (sockets === null) return null;
-  // Both ends of a connection are here, and each counts what it has sent.
+  // Both ends of each connection are listed, and each counts what it has sent.
   return [...sockets.stdout.matchAll(/bytes_sent:(\d+)/g)].reduce((sum, [, bytes]) => sum + Number(bytes), 0);
 }

@@ -7,9 +7,9 @@ import { TestCluster } from "../cluster/test-cluster.ts";
 import { cpuMsOf, memoryOf } from "./process-memory.ts";
 
 /**
- * `npm run bench -- memory`: what an agent of three takes when it idles, after a load, and while 200 clients do not read what they have
- * asked for; beside a bare Node, and one with an idle thread. Memory does not depend on how busy the machine is, but on when V8
- * collects garbage: longer runs (`--idle 300 --load 120`) tell more.
+ * `npm run bench -- memory`: the memory of an agent in a cluster of three, when idle, after a load, and while 200 clients do not read their
+ * responses. The baselines are a bare Node, and one with an idle thread. Memory depends on when V8 collects garbage rather than on how busy
+ * the machine is, so longer runs (`--idle 300 --load 120`) are more informative.
  */
 const { values } = parseArgs({
   options: { idle: { type: "string", default: "60" }, load: { type: "string", default: "20" } },
@@ -55,7 +55,7 @@ async function idle(when: string): Promise<void> {
   }
 }
 
-/** Writes and reads at all three. */
+/** Writes and reads through all three agents. */
 async function load(): Promise<void> {
   const [first] = cluster.agents;
   await first?.execute(["CREATE TABLE row (id INTEGER PRIMARY KEY, content TEXT)"]);
@@ -76,14 +76,14 @@ async function load(): Promise<void> {
   );
 }
 
-/** Clients that ask for an answer of 7 MB and read no more than its first line. */
+/** Starts clients that request a 7 MB response and read only its first line. */
 async function leaveUnread(agent: AgentProcess): Promise<void> {
   const fill =
     "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < ?) INSERT INTO large SELECT printf('%.*c', ?, 'x') FROM n";
   await agent.execute(["CREATE TABLE large (content TEXT)"]);
   await agent.execute([[fill, UNREAD_ROWS, UNREAD_ROW_BYTES]]);
   const [[rows] = []] = await agent.rows("SELECT count(*) FROM large");
-  if (rows !== UNREAD_ROWS) throw new Error(`There are ${rows} rows to be asked for.`);
+  if (rows !== UNREAD_ROWS) throw new Error(`The table has ${rows} rows, which is not the expected number.`);
   const pid = pidOf(agent);
   let peak = memoryOf(pid).rss;
   const sampling = setInterval(() => {

@@ -3,8 +3,8 @@ import type { PlannerInput } from "../../agent/placement/plan/plan-types.ts";
 import { PlanWorld } from "../placement/plan-world.ts";
 
 /**
- * `npm run bench -- planner`: what one plan takes of the leader's main thread, in CPU time: of a cluster at rest, and of one in which half
- * of the spares would be better than any voter. The goal is under 5 ms for a thousand nodes.
+ * `npm run bench -- planner`: the CPU time that one plan takes on the leader's main thread. It measures a stable cluster, and one in which
+ * half of the spares score better than every voter. The goal is under 5 ms for a thousand nodes.
  */
 const ROUNDS = 7;
 const PLANS = 100;
@@ -24,7 +24,7 @@ function describe(what: string, size: number, score: number): string {
   return `${what} ${median.toFixed(3)} ms (least ${least.toFixed(3)})`.padEnd(50);
 }
 
-/** Of every second spare `score`, of all others 50. */
+/** Every second spare gets `score`, and all other nodes get 50. */
 function clusterOf(size: number, score: number): PlannerInput {
   const world = new PlanWorld();
   for (let nth = 0; nth < size; nth++) {

@@ -9,18 +9,19 @@ import { listOf } from "../kubernetes/workloads.ts";
 import { median } from "./compare.ts";
 
 /**
- * `npm run bench -- failover`: the box with the site address loses its power, again and again. Every third time it also leads. It has a pod of
- * a Deployment, of a StatefulSet, and of the till. Exits with 1 if a goal is missed, or a sale is lost or doubled.
+ * `npm run bench -- failover`: repeatedly cuts the power of the box that holds the site address. Every third time, that box is also the
+ * leader. It runs one pod each of a Deployment, a StatefulSet and the till. Exits with 1 if a goal is missed, or if a sale is lost or
+ * duplicated.
  *
- * `--alone`: one cut of a follower, with Kubernetes' default timeouts and without the agent's news.
+ * `--alone` cuts one follower, with Kubernetes' default timeouts and without the agent's updates to nodes and pods.
  */
 const { values } = parseArgs({
   options: { cuts: { type: "string", default: "10" }, alone: { type: "boolean" } },
 });
 const ALONE_MS = 420_000;
-/** Before a cut. It varies, so that cuts meet every phase of the heartbeats and leases. */
+/** The wait before a cut. It varies, so that cuts hit every phase of the heartbeats and leases. */
 const CALM_MS = { min: 4_000, spread: 3_000 };
-/** While every other request goes to a dead pod, so many succeed in a row once in a million times. */
+/** While half of the requests go to a dead pod, the chance that this many succeed in a row is one in a million. */
 const GOOD_RUN = 20;
 const COLUMNS = ["Deployment", "StatefulSet", "Service fails", "no sales"];
 
@@ -39,7 +40,7 @@ try {
 async function measure(scene: Scene): Promise<void> {
   await scene.openTill(first);
   let sold = 0;
-  // As a cashier does: the same sale again until it is acknowledged.
+  // Retry the same sale until it is acknowledged, as a cashier would.
   const sell = async () => {
     await shop.customer.ask(`http://${SITE}:30080/sales/r-${sold}`, { method: "PUT", body: "1" });
     sold += 1;
@@ -127,7 +128,7 @@ async function measureAlone(scene: Scene): Promise<void> {
   console.log(`Infinity: not within ${ALONE_MS / 1_000} s.`);
 }
 
-/** Puts scripts before the two programs on the PATH. */
+/** Puts wrapper scripts for the two programs first on the PATH. */
 function useDefaultTimeouts(): void {
   const directory = join(shop.directory, "bin");
   mkdirSync(directory);
@@ -142,12 +143,12 @@ function useDefaultTimeouts(): void {
   process.env["PATH"] = `${directory}:${process.env["PATH"]}`;
 }
 
-/** Through the node port of a box that lives. Half of the requests go to the pod that dies. */
+/** Sends requests through the node port of a surviving box. Half of them go to the pod that dies. */
 function askWeb({ address }: Box): Load {
   return new Load(() => shop.customer.ask(`http://${address}:${WEB_PORT}/`, { timeoutMs: 500 }));
 }
 
-/** When the last request was made that has failed before a long run of good ones. Later failures are printed. */
+/** The start time of the last failed request before a long run of successful ones. Prints any later failures. */
 function failingUntilMs({ tries }: Load): number | undefined {
   const failed = tries.flatMap(({ failure }, nth) => (failure === null ? [] : [nth]));
   const last = failed.find((nth, at) => (failed[at + 1] ?? Infinity) > nth + GOOD_RUN) ?? Infinity;

@@ -1,12 +1,12 @@
 import { readFileSync } from "node:fs";
 
-/** MiB of a process, as the kernel counts them now (proc(5), smaps_rollup). */
+/** The current memory of a process, in MiB (proc(5), smaps_rollup). */
 export interface ProcessMemory {
-  /** All that is in memory. Processes of one program count its code each. */
+  /** All resident memory. Shared code counts fully for each process. */
   readonly rss: number;
-  /** The same, with what several processes share divided among them. */
+  /** Resident memory, with shared pages divided among their processes. */
   readonly pss: number;
-  /** What no other process has, and no file: heaps, stacks, buffers. */
+  /** Private dirty memory: heaps, stacks and buffers. */
   readonly own: number;
 }
 
@@ -17,7 +17,7 @@ export function memoryOf(pid: number): ProcessMemory {
   return { rss: read("Rss"), pss: read("Pss"), own: read("Private_Dirty") };
 }
 
-/** CPU time of a process since it began, milliseconds; in ticks of 10. */
+/** The CPU time of a process since it started, in milliseconds with a resolution of 10. */
 export function cpuMsOf(pid: number): number {
   const stat = readFileSync(`/proc/${pid}/stat`, "utf8");
   const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");

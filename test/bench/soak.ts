@@ -9,27 +9,27 @@ import { Watcher } from "../cluster/watcher.ts";
 import { memoryOf } from "./process-memory.ts";
 
 /**
- * `npm run bench -- soak --minutes 600`: three agents do what a shop does all day, and nothing of it may grow without end: memory, open
- * files, the data directory, the log. Prints a line each minute; exit code 1 if anything is beyond its ceiling, or a write was lost.
+ * `npm run bench -- soak --minutes 600`: three agents run a shop's daily workload, and memory, open files, the data directory and the log
+ * must stay bounded. Prints one line per minute. Exits with 1 if anything exceeds its ceiling, or if a write was lost.
  */
 const { values } = parseArgs({ options: { minutes: { type: "string", default: "60" } } });
 const MINUTES = Number(values.minutes);
 
-/** A writer of the shop waits so long after each sale. */
+/** How long a writer waits after each sale. */
 const SALE_EVERY_MS = 50;
-/** Sales that are kept; older ones are deleted, so that the database stays as large as it is. */
+/** How many sales are kept. Older ones are deleted, so that the size of the database stays constant. */
 const SALES_MAX = 20_000;
 const TILLS = 20;
-/** Who leads changes so often, and with it what each agent does. */
+/** How often leadership moves, so that the agents change roles. */
 const TRANSFER_EVERY_MINUTES = 5;
-/** What grows until then is being filled: caches, the log that is kept for others, V8's heap. */
+/** Growth is expected until then, while the caches, the retained log and V8's heap fill up. */
 const WARM_UP_MINUTES = 3;
 
 const CEILINGS = {
   /** systemd's MemoryHigh is 400 MiB. */
   rssMib: 200,
   files: 100,
-  /** The log that is kept is 8 MiB, in segments; the database some MiB; both have a write-ahead log of up to 4 MiB. */
+  /** The retained log takes 8 MiB in segments, and the database a few MiB. Both databases have a write-ahead log of up to 4 MiB. */
   diskMib: 64,
   logLinesEachMinute: 20,
 } as const;
@@ -58,7 +58,7 @@ for (const problem of problems) console.error(problem);
 console.log(problems.length === 0 ? `${MINUTES} minutes: nothing has grown beyond its ceiling` : "failed");
 process.exitCode = problems.length === 0 ? 0 : 1;
 
-/** Sells through one agent, until all is over. What is not acknowledged is sent again: with its session it counts once. */
+/** Sells through one agent until the end. An unacknowledged sale is retried, and its session makes it count once. */
 async function sell(agent: AgentProcess, nth: number): Promise<void> {
   const { session } = await agent.post("/db/session", "");
   for (let sequence = 1; !isOver; sequence++) {
@@ -74,7 +74,7 @@ async function sell(agent: AgentProcess, nth: number): Promise<void> {
   }
 }
 
-/** What people and programs that watch a cluster ask for. */
+/** Sends the requests of the people and programs that monitor a cluster. */
 async function lookOn(): Promise<void> {
   while (!isOver) {
     for (const agent of cluster.agents) {
@@ -108,7 +108,7 @@ async function observe(minute: number): Promise<void> {
     for (const name of Object.keys(CEILINGS) as (keyof Figures)[])
       if (each[name] > CEILINGS[name])
         problems.push(
-          `minute ${minute}, agent ${nth + 1}: ${name} is ${each[name]}, at most ${CEILINGS[name]} may be`,
+          `minute ${minute}, agent ${nth + 1}: ${name} is ${each[name]}, the ceiling is ${CEILINGS[name]}`,
         );
   }
 }
@@ -137,7 +137,7 @@ async function transfer(): Promise<void> {
   await next?.administer("/cluster/lead");
 }
 
-/** Each sale once, and the same on all. */
+/** Checks that every agent has each sale exactly once. */
 async function checkKept(): Promise<void> {
   await cluster.untilEqual();
   for (const agent of cluster.agents) {

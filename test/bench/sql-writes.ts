@@ -79,7 +79,7 @@ async function measure(title: string, sql: string): Promise<void> {
         measured.map((own) => median(own.map(figure))),
       );
     if (clients === 1) row("median ms", 2, ({ p50Ms }) => p50Ms);
-    else row("a second", 0, ({ perSecond }) => perSecond);
-    row("CPU us each, all members", 0, ({ cpuUsEach: [leader, follower] }) => leader + 2 * follower);
+    else row("per second", 0, ({ perSecond }) => perSecond);
+    row("CPU us per write, all members", 0, ({ cpuUsEach: [leader, follower] }) => leader + 2 * follower);
   }
 }

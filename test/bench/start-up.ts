@@ -7,7 +7,7 @@ import { until } from "../cluster/until.ts";
 
 const DEADLINE_MS = 30_000;
 
-/** Milliseconds from the start of an agent that is alone to its first answered write: with no data yet, and when it is started again. */
+/** Milliseconds from the start of a lone agent to its first acknowledged write, both without data and after a restart. */
 export async function measureStartUp(): Promise<{ readonly firstMs: number; readonly againMs: number }> {
   const directory = await mkdtemp(join(tmpdir(), "trivet-start-"));
   const [http = 0, mqtt = 0] = await freePorts(2);

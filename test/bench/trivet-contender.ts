@@ -20,7 +20,7 @@ const INSERT = ["INSERT INTO row (content) VALUES (?)", VALUE];
 const WRITE = JSON.stringify([INSERT]);
 const READ = JSON.stringify([["SELECT content FROM row WHERE id = ?", 1]]);
 
-/** Three agents with a cluster key, as every real cluster has it, and the etcd API. */
+/** Three agents with the etcd API and, like every real cluster, a cluster key. */
 export class TrivetContender implements Contender {
   readonly name = "Trivet";
   readonly members: readonly TrivetMember[];
@@ -65,7 +65,7 @@ export class TrivetContender implements Contender {
   async untilLed(): Promise<TrivetMember> {
     const leader = await this.#cluster.untilLed();
     const member = this.members.find(({ agent }) => agent === leader);
-    if (member === undefined) throw new Error(`${leader.name} is no member of this cluster`);
+    if (member === undefined) throw new Error(`${leader.name} is not a member of this cluster`);
     return member;
   }
 
@@ -94,7 +94,7 @@ export class TrivetMember implements Member {
     return this.#post("/db/execute", WRITE);
   }
 
-  /** `read here`: from this member's own copy. */
+  /** `read here` reads from this member's own replica. */
   requestOf(operation: Operation | "read here"): LightRequest {
     const http = [new URL(this.agent.url).port, "http"] as const;
     switch (operation) {
@@ -111,7 +111,7 @@ export class TrivetMember implements Member {
     }
   }
 
-  /** So many rows in one request and one transaction. */
+  /** Inserts this many rows in one request and one transaction. */
   writeMany(rows: number): Promise<void> {
     const statements = Array.from({ length: rows }, () => INSERT);
     return this.#post("/db/execute?transaction&timeout=60s", JSON.stringify(statements));

@@ -8,44 +8,47 @@ import { startVirtualCluster } from "./virtual-cluster.ts";
 import { bothWays, type Faults, VirtualNetwork } from "./virtual-network.ts";
 
 const SIZE = 3;
-/** `npm test -- network` asks for more. */
+/** `npm test -- network` runs more rounds. */
 const LONG_ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 0);
 const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
-/** A fault lasts until so many writes have been acknowledged through each node that a quorum can reach. */
+/** A fault lasts until this many writes have been acknowledged through each node that can reach a quorum. */
 const WRITES_PER_FAULT = 10;
-/** Design 9: a leader cut off by dropped packets; with the election timeout that is configured. A slow machine raises that by itself. */
+/**
+ * The goal for replacing a leader that is cut off by dropped packets, at the configured election timeout. A slow machine raises its timeout
+ * automatically, so the measured time is scaled.
+ */
 const CUT_OFF_MS_GOAL = 3_000;
 const ELECTION_MS = 900;
-/** Two nodes that do not hear one another go round by the third within two election timeouts. */
+/** Two nodes that cannot reach each other must route through the third within two election timeouts. */
 const DETOUR_MS_GOAL = 2 * ELECTION_MS;
 const CREATE_PULSE = "CREATE TABLE pulse (beat INTEGER)";
 const BEAT = "INSERT INTO pulse VALUES (1)";
 
 interface Trouble {
   readonly name: string;
-  /** Hosts are numbered. */
+  /** Hosts are identified by their numbers. */
   readonly faults: (leader: number, followers: readonly [number, number]) => Faults;
-  /** The leader cannot keep a quorum: another one has to take its place. */
+  /** True if the leader loses its quorum, and must be replaced. */
   readonly isLeaderOut: boolean;
-  /** Left to the long form. */
+  /** Runs only in the long form. */
   readonly isLong?: true;
 }
 
 const TROUBLES: readonly Trouble[] = [
   { name: "20 % of all packets lost", faults: () => ({ lossPercent: 20 }), isLeaderOut: false },
   {
-    name: "a follower does not hear the leader",
+    name: "packets from the leader to one follower are lost",
     faults: (leader, [follower]) => ({ cuts: [[leader, follower]] }),
     isLeaderOut: false,
   },
   {
-    name: "the leader does not hear a follower",
+    name: "packets from one follower to the leader are lost",
     faults: (leader, [follower]) => ({ cuts: [[follower, leader]] }),
     isLeaderOut: false,
     isLong: true,
   },
   {
-    name: "leader and one follower are cut off from one another, the other one sees both",
+    name: "the leader and one follower are cut off from each other, but the other follower reaches both",
     faults: (leader, [follower]) => ({ cuts: bothWays(leader, follower) }),
     isLeaderOut: false,
     isLong: true,
@@ -57,13 +60,13 @@ const TROUBLES: readonly Trouble[] = [
     isLong: true,
   },
   {
-    name: "the leader is heard by nobody",
+    name: "all packets from the leader are lost",
     faults: (leader, followers) => ({ cuts: followers.map((follower) => [leader, follower]) }),
     isLeaderOut: true,
     isLong: true,
   },
   {
-    name: "the leader hears nobody",
+    name: "all packets to the leader are lost",
     faults: (leader, followers) => ({ cuts: followers.map((follower) => [follower, leader]) }),
     isLeaderOut: true,
   },
@@ -119,7 +122,7 @@ t.test(
     await checkKept(t, cluster, workload);
     for (const { what, timesMs, goalMs } of [
       { what: "a leader that is cut off is replaced", timesMs: cutOffMs, goalMs: CUT_OFF_MS_GOAL },
-      { what: "a half-dead link is gone round", timesMs: detourMs, goalMs: DETOUR_MS_GOAL },
+      { what: "a one-way link is routed around", timesMs: detourMs, goalMs: DETOUR_MS_GOAL },
     ]) {
       timesMs.sort((a, b) => a - b);
       const [median = Infinity, worst = Infinity] = [
@@ -134,7 +137,7 @@ t.test(
   },
 );
 
-/** A node is linked to the brokers of all others. */
+/** True if the node is linked to the brokers of all others. */
 function isLinked({ links }: AgentStatus): boolean {
   return links.filter(({ up }) => up).length === SIZE - 1;
 }

@@ -3,7 +3,7 @@ import type { TestCluster } from "../cluster/test-cluster.ts";
 import { CONTENT } from "./kept-tables.ts";
 import type { RecordedClients } from "./recorded-clients.ts";
 
-/** Ends the clients; what they saw must be linearizable, and all nodes must come to the same. */
+/** Stops the clients. Their history must be linearizable, and all nodes must converge on the same data. */
 export async function checkKept(t: Test, cluster: TestCluster, workload: RecordedClients): Promise<void> {
   await workload.stop();
   await cluster.untilEqual();
@@ -12,12 +12,12 @@ export async function checkKept(t: Test, cluster: TestCluster, workload: Recorde
   for (const { name, lines } of cluster.agents)
     for (const line of lines)
       if (line.includes("Internal error while handling a request.")) t.comment(`${name}: ${line}`);
-  t.strictSame(workload.surprises, [], "no answer but those that such a network explains");
+  t.strictSame(workload.surprises, [], "no unexpected responses");
   for (const { isLinearizable, summary, report } of workload.check()) {
     t.ok(isLinearizable, summary);
     if (!isLinearizable) t.comment(report);
   }
   const copies = await Promise.all(cluster.agents.map((agent) => agent.rows(CONTENT)));
-  for (const copy of copies.slice(1)) t.strictSame(copy, copies[0], "the nodes hold the same");
+  for (const copy of copies.slice(1)) t.strictSame(copy, copies[0], "the nodes hold the same data");
   t.strictSame([...cluster.termsWithSeveralLeaders()], [], "no term had two leaders");
 }

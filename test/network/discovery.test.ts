@@ -11,7 +11,7 @@ import { VirtualNetwork } from "./virtual-network.ts";
 const obstacle = await VirtualNetwork.obstacle();
 
 t.test(
-  "agents find each other on a network, and not the one that listens on its own machine only",
+  "agents discover each other on a network, but not an agent that listens only on loopback",
   { skip: obstacle ?? false, timeout: 120_000 },
   async (t) => {
     const network = await VirtualNetwork.create(2);
@@ -45,7 +45,7 @@ t.test(
     });
     await loner.untilStatus("it leads alone", ({ raft }) => raft.role === "leader");
 
-    // Who sees a cluster founds none: it is founded only if neither sees the loner.
+    // A node that sees an existing cluster does not found one. So the pair founds one only if neither sees the loner.
     const pair = clients.map((place, nth) => agentAt(join(shared, `n${nth + 1}`), place, nth + 1, 2));
     const cluster = await TestCluster.startAll(shared, pair);
     t.teardown(() => cluster.end());

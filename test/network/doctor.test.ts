@@ -15,7 +15,7 @@ import { VirtualNetwork } from "./virtual-network.ts";
 
 const options = { skip: (await VirtualNetwork.obstacle()) ?? false, timeout: 120_000 };
 
-/** Runs `trivet` behind the command `enter`. */
+/** Runs `trivet` with the command prefix `enter`. */
 async function trivet(enter: readonly string[], args: readonly string[], env: NodeJS.ProcessEnv = {}) {
   const [program = "", ...rest] = [...enter, process.execPath, BUNDLE, ...args];
   const child = spawn(program, rest, {
@@ -53,7 +53,7 @@ t.test("trivet doctor on two boxes", options, async (t) => {
   const flags = [...args, "--data", agent.directory, "--mqtt", "10.77.0.1:8883"];
   await cluster.untilEqual();
 
-  await t.test("finds no problem with healthy ones", async (t) => {
+  await t.test("finds no problem on healthy boxes", async (t) => {
     const { code, lines } = await doctor(enter, flags);
     for (const check of ["agent", "cluster", "settings", "keys", "disk", "network", "multicast"])
       t.match(lines, new RegExp(`^ok ${check}:`, "m"));
@@ -86,7 +86,7 @@ t.test("trivet doctor on two boxes", options, async (t) => {
     refused.start();
     await refused.exited();
     t.match(refused.lines.join(), mistyped);
-    // No agent is known to log these. If one does, the report still must not have them.
+    // No agent is known to log these. If one does, the report must still not contain them.
     const leaks = [
       ...long.flatMap((secret) => [`key=${secret}`, `reason="cannot use ${secret}."`]),
       `url=mqtts://shop:${password}@10.77.0.9:8883`,

@@ -12,7 +12,7 @@ import { MQTT_PORT, startVirtualCluster } from "./virtual-cluster.ts";
 import { type VirtualHost, VirtualNetwork } from "./virtual-network.ts";
 
 const WAIT_MS = 400_000;
-/** Two pings. */
+/** Long enough for two pings. */
 const IDLE_MS = 600_000;
 const SETTLED_MS = 30_000;
 const DAY_MS = 86_400_000;
@@ -21,7 +21,7 @@ const LINKED = /Connected to the fleet broker/;
 const obstacle = (await VirtualNetwork.obstacle()) ?? (await needPrograms(MOSQUITTO));
 
 t.test(
-  "a site whose leader has no way to its fleet goes through another box",
+  "a site whose leader cannot reach the fleet broker connects through another box",
   { skip: obstacle ?? (IS_LONG ? false : "takes minutes"), timeout: IDLE_MS + 2 * WAIT_MS },
   async (t) => {
     const desk = t.testdir({});
@@ -46,7 +46,7 @@ t.test(
     const [site] = siteBrokers;
     const host = network.hosts[broker];
     if (site === undefined || host === undefined) throw new Error("a broker on a host of its own");
-    // What is said at the beginning.
+    // Skip the initial traffic.
     await delay(SETTLED_MS);
     const before = await trafficOf(host);
     await delay(IDLE_MS);
@@ -54,7 +54,7 @@ t.test(
     t.ok(dayBytes > 0 && dayBytes < DAY_BYTES_MAX, `an idle link takes ${dayBytes} bytes a day`);
 
     const nth = cluster.agents.indexOf(leader);
-    // The connection ends, and only others can make a new one.
+    // Break the connection, and let only the other boxes make a new one.
     await site.kill();
     await network.setFaults({
       cuts: [
@@ -67,11 +67,11 @@ t.test(
     await until("another box is linked", WAIT_MS, async () =>
       others.some(({ lines }) => lines.some((line) => LINKED.test(line))) ? true : null,
     );
-    t.equal(await cluster.untilLed(), leader, "the same one leads");
+    t.equal(await cluster.untilLed(), leader, "the leader is unchanged");
   },
 );
 
-/** Bytes of IP packets that have come to this host or left it. */
+/** The bytes of all IP packets that this host has received or sent. */
 async function trafficOf({ enter: [program = "", ...args] }: VirtualHost): Promise<number> {
   const { stdout } = await promisify(execFile)(program, [...args, "cat", "/proc/net/netstat"]);
   const [names = [], figures = []] = stdout

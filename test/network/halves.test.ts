@@ -9,12 +9,12 @@ import { bothWays, VirtualNetwork } from "./virtual-network.ts";
 
 const obstacle = await VirtualNetwork.obstacle();
 
-/** Brokers are tried less often after a while, and those of nodes that do not belong to the cluster not at all. */
+/** Over time, brokers are retried less often, and those of nodes outside the cluster are dropped. */
 const LONG_OUTAGE_MS = 150_000;
-/** Two attempts at a broker, and an election. */
+/** Enough for two connection attempts and an election. */
 const MEETING_MS = 25_000;
 
-/** Five voters that were all told of the first one, which dies for good. Nothing passes between two and two of the others. */
+/** Five voters were all seeded with only the first one, which then dies for good. The other four are partitioned into two pairs. */
 const HALVES = [
   [1, 2],
   [3, 4],
@@ -47,11 +47,11 @@ const untilHalved = (agents: readonly AgentProcess[]) =>
   );
 
 t.test(
-  "two halves that were started while they were cut off meet once they can",
+  "two halves that start during a partition find each other when it heals",
   { skip: obstacle ?? false, timeout: 200_000 },
   async (t) => {
     const { network, first, others, heal } = await openHalves(t);
-    // It is written within five minutes.
+    // Write `peers.json` here, because an agent may take five minutes to do so.
     const statuses = await Promise.all(others.map((agent) => agent.status()));
     const known = Object.fromEntries(statuses.map(({ node }) => [node.id, node.broker]));
     await Promise.all([first, ...others].map((agent) => agent.kill()));
@@ -66,7 +66,7 @@ t.test(
 );
 
 t.test(
-  "two halves meet after an outage of minutes",
+  "two halves find each other after an outage of minutes",
   { skip: obstacle ?? (IS_LONG ? false : "takes minutes"), timeout: 200_000 + LONG_OUTAGE_MS },
   async (t) => {
     const { network, first, others, heal } = await openHalves(t);

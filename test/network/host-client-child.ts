@@ -3,7 +3,7 @@ import { type PlaceAnswer, type PlaceRequest, requestHere } from "../cluster/age
 export type HostRequest = PlaceRequest & { readonly id: number; readonly url: string };
 export type HostAnswer = { readonly id: number } & (PlaceAnswer | { readonly error: string });
 
-/** Makes the HTTP requests that its parent asks for, on the host that it was started on. Ends with its parent. */
+/** Makes HTTP requests for its parent, from the host that it was started on. Exits with its parent. */
 process.on("message", ({ id, url, ...request }: HostRequest) => {
   const answer = (message: HostAnswer): void => {
     if (process.connected) process.send?.(message);

@@ -12,7 +12,7 @@ interface Waiting {
   reject(error: Error): void;
 }
 
-/** A host of a virtual network as a place for an agent. A process of ours on that host speaks to it: from here there is no way. */
+/** A virtual host that an agent can run on. This process cannot reach it, so a child process on the host relays the requests. */
 export class HostClient implements AgentPlace {
   readonly address: string;
   readonly enter: readonly string[];

@@ -15,12 +15,12 @@ const SITES = 2;
 const WRITES = 5;
 const CREATE_PULSE = "CREATE TABLE pulse (beat INTEGER)";
 const BEAT = "INSERT INTO pulse VALUES (1)";
-/** Twice the defaults: what a busy machine does to the timing of an agent must not look like a lost hub. */
+/** Twice the defaults, so that delays on a busy machine do not look like a lost broker. */
 const ELECTIONS = ["--heartbeat-ms", "300", "--election-timeout-ms", "1800"];
 /** A link's timeouts double whenever its broker hangs, up to twice this. At the default, a paused voter would lose its vote. */
 const TIMING = [...ELECTIONS, "--election-timeout-max-ms", "3000"];
 
-/** What is hit, by the part that it plays at that moment. An agent's broker is cut off at its port; the agent lives on. */
+/** The targets of faults, by their current role. An agent's broker is blocked at its port, while the agent keeps running. */
 const BROKERS = [
   "site 1",
   "site 2",
@@ -30,7 +30,7 @@ const BROKERS = [
 ] as const;
 const AGENTS = ["leader", "follower 1"] as const;
 type Part = (typeof BROKERS)[number] | (typeof AGENTS)[number];
-/** Paused: every connection stays open, and nothing comes on it. */
+/** A paused target keeps its connections open, but sends nothing. */
 type Harm = "killed" | "paused";
 
 const SAMPLE: readonly (readonly [Harm, readonly Part[]])[] = [
@@ -40,7 +40,7 @@ const SAMPLE: readonly (readonly [Harm, readonly Part[]])[] = [
   ["killed", ["leader", "site 2"]],
 ];
 
-/** Each broker and each pair; and an agent that is hit itself, alone and with a broker that the others could have used. */
+/** Each broker and each pair of brokers, plus each agent: alone, and together with a broker that the others could have used. */
 function everyCase(): typeof SAMPLE {
   const pairs = BROKERS.flatMap((one, nth) => BROKERS.slice(nth + 1).map((other) => [one, other] as const));
   const others: readonly (readonly Part[])[] = [
@@ -55,7 +55,7 @@ function everyCase(): typeof SAMPLE {
 const obstacle = (await VirtualNetwork.obstacle()) ?? (await needPrograms(MOSQUITTO));
 
 t.test(
-  "three agents and two Mosquittos lose brokers, alone and in pairs, and no leader but one that is hit itself",
+  "three agents and two Mosquittos survive losing one or two brokers, with no election unless the leader itself is hit",
   { skip: obstacle ?? false, timeout: IS_LONG ? 1_800_000 : 120_000 },
   async (t) => {
     const virtual = await startVirtualCluster(t, SIZE, TIMING, { siteBrokerCount: SITES });
@@ -77,8 +77,10 @@ t.test(
       await strike(virtual, hit, harm);
       const served = await Promise.all(reached.map((agent) => untilServed(agent, BEAT)));
       const urls = hit.map(({ url }) => url);
-      // Until then the connections to what is paused are open: both have to be gone through.
-      await Promise.all(reached.map((agent) => agent.untilStatus("what is hit is known", isWithout(urls))));
+      // Until then, the connections to a paused target are still open. Writes must succeed both before and after they close.
+      await Promise.all(
+        reached.map((agent) => agent.untilStatus("the links to the targets are down", isWithout(urls))),
+      );
       await workload.writesThroughEach(reached, WRITES, performance.now());
       const after = await reached[0]?.status();
       await heal(virtual, hit, harm);
@@ -93,8 +95,13 @@ t.test(
         `${what}: a write through each after ${ms(Math.max(...served) - startMs)}, healed, all linked after ${ms(linkedMs)}`,
       );
       if (parts.includes("leader"))
-        t.ok((after?.raft.term ?? 0) > before.raft.term, `${what}: another leads`);
-      else t.strictSame([after, now].map(leadOf), [before, before].map(leadOf), `${what}: the same leads`);
+        t.ok((after?.raft.term ?? 0) > before.raft.term, `${what}: there is a new leader`);
+      else
+        t.strictSame(
+          [after, now].map(leadOf),
+          [before, before].map(leadOf),
+          `${what}: the leader is unchanged`,
+        );
     }
     await checkKept(t, cluster, workload);
   },
@@ -104,7 +111,7 @@ t.test(
 interface Hit {
   readonly url: string;
   readonly host: number;
-  /** Null: only the broker is hit. */
+  /** Null if only the broker is hit. */
   readonly agent: AgentProcess | null;
 }
 
@@ -152,7 +159,7 @@ async function heal(
   }
 }
 
-/** Every node is linked to every broker but its own. */
+/** Waits until every node is linked to every broker except its own. */
 function untilLinked(agents: readonly AgentProcess[]): Promise<unknown> {
   const isLinked = ({ links }: AgentStatus): boolean =>
     links.filter(({ up }) => up).length === SIZE - 1 + SITES;

@@ -8,7 +8,7 @@ import type { AgentProcess } from "../cluster/agent-process.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
 import { until } from "../cluster/until.ts";
 
-/** `npm test -- network` asks for more. */
+/** `npm test -- network` runs more rounds. */
 const LONG_ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 0);
 const RETAIN_BYTES = 64 * 1024;
 const ROW_BYTES = 24 * 1024;
@@ -16,19 +16,19 @@ const DEADLINE_MS = 60_000;
 const COPY = "SELECT count(*), coalesce(max(id), 0) FROM kept";
 
 /**
- * What happens in the data directory, in this order: the kill follows the `nth` time that `name` is made, replaced or removed. It takes
- * a moment itself, in which the agent goes on: so all that comes after may be hit as well.
+ * The steps of an install, in order. The agent is killed after the `nth` time that `name` is created, replaced or removed. The kill takes a
+ * moment, so it may also hit any later step.
  */
 const MOMENTS = [
-  { what: "the first piece is staged", name: "snapshot-app.db", nth: 1, isLong: false },
-  { what: "the decision to swap is written", name: INSTALL_MARKER, nth: 1, isLong: true },
-  { what: "the database of the user is swapped", name: "app.db", nth: 1, isLong: false },
-  { what: "the other one is swapped", name: "state.db", nth: 1, isLong: true },
+  { what: "the first chunk is staged", name: "snapshot-app.db", nth: 1, isLong: false },
+  { what: "the install marker is written", name: INSTALL_MARKER, nth: 1, isLong: true },
+  { what: "the user's database is swapped", name: "app.db", nth: 1, isLong: false },
+  { what: "the state database is swapped", name: "state.db", nth: 1, isLong: true },
   { what: "the swap is done", name: INSTALL_MARKER, nth: 2, isLong: false },
 ] as const;
 
 t.test(
-  "an agent that is killed while it installs a snapshot has the old copy or the new one, and goes on",
+  "an agent that is killed during a snapshot install has either the old or the new data, and recovers",
   { timeout: 120_000 + 120_000 * LONG_ROUNDS },
   async (t) => {
     const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
@@ -39,11 +39,11 @@ t.test(
     await leader.execute(["CREATE TABLE kept (id INTEGER PRIMARY KEY, body TEXT NOT NULL)"]);
     await cluster.untilEqual();
     let rows = 0;
-    /** Until the log does not reach back to what the victim has. */
+    /** Writes until the leader's log no longer reaches back to the victim's position. */
     const leaveBehind = async (): Promise<void> => {
       const { lastIndex } = (await victim.status()).raft;
       await victim.kill();
-      await until("the log begins behind the victim", DEADLINE_MS, async () => {
+      await until("the log is compacted past the victim", DEADLINE_MS, async () => {
         t.match(await leader.execute([["INSERT INTO kept VALUES (?, ?)", ++rows, "x".repeat(ROW_BYTES)]]), {
           results: [{ rows_affected: 1 }],
         });
@@ -67,21 +67,21 @@ t.test(
       const state = marker?.phase ?? "no marker";
       found.set(state, (found.get(state) ?? 0) + 1);
       victim.start();
-      const [copy] = await until("the copy can be read", DEADLINE_MS, () =>
+      const [copy] = await until("the replica can be read", DEADLINE_MS, () =>
         victim.rows(COPY).catch(() => null),
       );
       const [held, last] = [Number(copy?.[0]), Number(copy?.[1])];
-      t.equal(held, last, `killed when ${moment.what}: a whole copy`);
+      t.equal(held, last, `killed when ${moment.what}: the replica is complete`);
       t.ok(
         held === before || held === rows,
-        `of ${held} rows: the old one has ${before}, the new one ${rows}`,
+        `${held} rows: the old replica has ${before}, the new one ${rows}`,
       );
       await cluster.untilEqual();
-      t.strictSame(await victim.rows(COPY), [[rows, rows]], "and goes on");
+      t.strictSame(await victim.rows(COPY), [[rows, rows]], "it catches up");
     }
     t.ok(
       [...found.keys()].some((state) => state !== "no marker"),
-      "some were killed inside",
+      "some kills hit the middle of an install",
     );
     t.comment([...found].map(([state, times]) => `${times} x ${state}`).join(", "));
     t.strictSame(

@@ -13,13 +13,13 @@ import { SiteBroker } from "./site-broker.ts";
 t.setTimeout(600_000);
 
 const DEADLINE_MS = 180_000;
-/** Each datagram passes twice: a fifth of them is lost on the way, and an answer takes 300 ms. */
+/** Each datagram passes the proxy twice, so a fifth of them are lost, and a round trip takes 300 ms. */
 const FAR_AWAY: Mischief = { loss: 0.106, doubling: 0.05, delay: 0, passMs: 75 };
-/** How long the joining node gets before it is killed: a step more each time, so that each stage of joining is met. */
+/** The joining node is killed one step later each time, so that every stage of joining is hit. */
 const KILLS = IS_LONG ? 10 : 3;
 const KILL_STEP_MS = 3_500 / KILLS;
 
-/** The records of the cluster, and its members, as the agent has them. */
+/** The names of the cluster's node records, as this agent has them. */
 async function nodesAt(agent: AgentProcess): Promise<readonly string[]> {
   const response = await fetch(`${agent.url}/objects/node?level=none`, {
     signal: AbortSignal.timeout(5_000),
@@ -30,67 +30,64 @@ async function nodesAt(agent: AgentProcess): Promise<readonly string[]> {
   return objects.map(({ name }) => name);
 }
 
-t.test(
-  "nodes join over a slow link that loses messages, also where they are killed at every step",
-  async (t) => {
-    const broker = await SiteBroker.open();
-    t.teardown(() => broker.close());
-    const proxy = await MqttProxy.open({ brokerPort: broker.port, seed: 1 });
-    t.teardown(() => proxy.close());
-    proxy.setMischief(FAR_AWAY);
-    const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
-    const agents = (await freePorts(3)).map((http, nth) => {
-      const name = `n${nth + 1}`;
-      return new AgentProcess({
-        name,
-        directory: join(directory, name),
-        http,
-        mqtt: null,
-        args: ["--peer", proxy.url],
-      });
+t.test("nodes join over a slow and lossy link, even if they are killed at every step", async (t) => {
+  const broker = await SiteBroker.open();
+  t.teardown(() => broker.close());
+  const proxy = await MqttProxy.open({ brokerPort: broker.port, seed: 1 });
+  t.teardown(() => proxy.close());
+  proxy.setMischief(FAR_AWAY);
+  const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
+  const agents = (await freePorts(3)).map((http, nth) => {
+    const name = `n${nth + 1}`;
+    return new AgentProcess({
+      name,
+      directory: join(directory, name),
+      http,
+      mqtt: null,
+      args: ["--peer", proxy.url],
     });
-    t.teardown(async () => {
-      await Promise.all(agents.filter((agent) => agent.isRunning).map((agent) => agent.kill()));
-      await rm(directory, { recursive: true });
-    });
-    const [first, second, third] = agents;
-    if (!first || !second || !third) throw new Error("three agents");
-    first.start();
-    await first.untilStatus("it leads alone", ({ raft }) => raft.role === "leader");
-    t.match(await first.execute(["CREATE TABLE t (x)"]), { status: 200 });
-    for (let kill = 1; kill <= KILLS; kill++) {
-      second.start();
-      await second.untilStatus("it runs", () => true);
-      await delay(kill * KILL_STEP_MS);
-      await second.kill();
-    }
+  });
+  t.teardown(async () => {
+    await Promise.all(agents.filter((agent) => agent.isRunning).map((agent) => agent.kill()));
+    await rm(directory, { recursive: true });
+  });
+  const [first, second, third] = agents;
+  if (!first || !second || !third) throw new Error("three agents");
+  first.start();
+  await first.untilStatus("it leads alone", ({ raft }) => raft.role === "leader");
+  t.match(await first.execute(["CREATE TABLE t (x)"]), { status: 200 });
+  for (let kill = 1; kill <= KILLS; kill++) {
     second.start();
-    third.start();
-    const members = await until("three members, all there", DEADLINE_MS, async () => {
-      const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
-      const leader = statuses.find((status) => status?.raft.role === "leader");
-      // Each kill after n2 has joined doubles its probation, so an early join keeps it a standby for longer than the test runs.
-      const isOnProbation = /n2 must stay online for another \d+ min/.test(
-        leader?.cluster.placement.join() ?? "",
-      );
-      const isWhole = leader?.members.every(
-        ({ role, reachable }) => reachable && (role === "voter" || isOnProbation),
-      );
-      return isWhole && leader?.members.length === 3 ? leader.members : null;
-    });
-    const nodes = members.map(({ nodeId }) => nodeId).sort();
-    t.equal(new Set(nodes).size, 3, "one member a node");
-    t.strictSame(await nodesAt(first), nodes, "and no others are known");
-    // As a client does that goes on until it has an answer.
-    const session = await until("a session", DEADLINE_MS, async () => {
-      const opened = await second.post("/db/session", "");
-      return opened.session ?? null;
-    });
-    await until("a write is acknowledged", DEADLINE_MS, async () => {
-      const written = await second.execute(["INSERT INTO t VALUES (1)"], `?session=${session}&sequence=1`);
-      return written.status === 200 || null;
-    });
-    t.strictSame(await first.rows("SELECT x FROM t"), [[1]], "it was written once");
-    t.comment(`datagrams: ${JSON.stringify(proxy.counts)}`);
-  },
-);
+    await second.untilStatus("it runs", () => true);
+    await delay(kill * KILL_STEP_MS);
+    await second.kill();
+  }
+  second.start();
+  third.start();
+  const members = await until("three reachable members", DEADLINE_MS, async () => {
+    const statuses = await Promise.all(agents.map((agent) => agent.status().catch(() => null)));
+    const leader = statuses.find((status) => status?.raft.role === "leader");
+    // Each kill after n2 has joined doubles its probation, so an early join keeps it a standby for longer than the test runs.
+    const isOnProbation = /n2 must stay online for another \d+ min/.test(
+      leader?.cluster.placement.join() ?? "",
+    );
+    const isWhole = leader?.members.every(
+      ({ role, reachable }) => reachable && (role === "voter" || isOnProbation),
+    );
+    return isWhole && leader?.members.length === 3 ? leader.members : null;
+  });
+  const nodes = members.map(({ nodeId }) => nodeId).sort();
+  t.equal(new Set(nodes).size, 3, "one member per node");
+  t.strictSame(await nodesAt(first), nodes, "and no others are known");
+  // Retry until there is a response, as a client would.
+  const session = await until("a session", DEADLINE_MS, async () => {
+    const opened = await second.post("/db/session", "");
+    return opened.session ?? null;
+  });
+  await until("a write is acknowledged", DEADLINE_MS, async () => {
+    const written = await second.execute(["INSERT INTO t VALUES (1)"], `?session=${session}&sequence=1`);
+    return written.status === 200 || null;
+  });
+  t.strictSame(await first.rows("SELECT x FROM t"), [[1]], "it was written once");
+  t.comment(`datagrams: ${JSON.stringify(proxy.counts)}`);
+});

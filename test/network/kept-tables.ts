@@ -3,13 +3,13 @@ import type { Values } from "../linearizability/key-value.ts";
 import type { Value } from "../linearizability/register.ts";
 import type { Request } from "./sql-client.ts";
 
-/** Keys of one group are written together. */
+/** The keys of one group are written together. */
 export const GROUPS: readonly (readonly string[])[] = [
   ["a1", "a2", "a3"],
   ["b1", "b2"],
   ["c1", "c2"],
 ];
-/** Several, so that each stays short: a read gives the whole list. */
+/** There are several lists so that each stays short, because a read returns a whole list. */
 export const LISTS: readonly string[] = ["l1", "l2", "l3", "l4"];
 
 export const CREATE: readonly string[] = [
@@ -19,7 +19,7 @@ export const CREATE: readonly string[] = [
   `INSERT INTO lists VALUES ${LISTS.map((key) => `('${key}', '')`)}`,
 ];
 
-/** Everything, for a comparison of copies. */
+/** Selects all data, for comparing replicas. */
 export const CONTENT = "SELECT key, value FROM kept UNION ALL SELECT key, entries FROM lists ORDER BY key";
 
 export function readKeys(keys: readonly string[]): Request {
@@ -32,7 +32,7 @@ export function valuesIn(result: QueryResult, keys: readonly string[]): readonly
   return keys.map((key) => values.get(key) ?? null);
 }
 
-/** One statement for each key in one transaction, or, with a condition (of one key), one statement for all. */
+/** Without a condition, uses one statement per key in one transaction. With a condition on one key, uses a single statement. */
 export function update(values: Values, expected: Values): Request {
   const pairs = Object.entries(values);
   const [condition] = Object.entries(expected);

@@ -8,11 +8,11 @@ import { RecordedClients } from "./recorded-clients.ts";
 
 /** Three voters and a learner. */
 const SIZE = 4;
-/** `npm test -- network` asks for more. */
+/** `npm test -- network` runs more rounds. */
 const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
 const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
 const WRITES = 5;
-/** So little that newcomers get a snapshot. */
+/** Small enough that new members need a snapshot. */
 const RETAIN_BYTES = 64 * 1024;
 
 t.test(
@@ -38,8 +38,8 @@ t.test(
         `${who} swapped; ${WRITES} writes through each of the others after ${(performance.now() - startMs).toFixed(0)} ms`,
       );
       const retired = await ordered.change(await ordered.leader(), next.before, []);
-      t.equal(retired, "member-retired", "who has left does not come back");
-      // As another, empty member it does: the next newcomer.
+      t.equal(retired, "member-retired", "a removed member cannot return");
+      // The node can return as a new, empty member, and becomes the next learner.
       const id = await ordered.replace(next.leaver);
       t.equal(await ordered.change(await ordered.leader(), next.after, [id]), "done");
       await next.leaver.untilStatus(
@@ -56,7 +56,7 @@ t.test(
         t.equal(
           await ordered.change(leader, after, []),
           "done",
-          "it answers, though it has no vote any more",
+          "the leader responds although it is no longer a voter",
         );
         await leader.untilStatus("has handed over", ({ raft }) => raft.role !== "leader");
       });
@@ -79,7 +79,7 @@ t.test(
 interface Swap {
   readonly leader: AgentProcess;
   readonly leaver: AgentProcess;
-  /** The voters; after it, the learner has the place of `leaver`. */
+  /** The voters before the swap. Afterwards, the learner has replaced `leaver`. */
   readonly before: readonly string[];
   readonly after: readonly string[];
 }
@@ -95,7 +95,7 @@ async function nextSwap(ordered: OrderedCluster, who: "a follower" | "the leader
   const leaving = before.find((id) => (ids.get(id) === leader) === (who === "the leader"));
   const leaver = ids.get(leaving ?? "");
   if (leaver === undefined || newcomer === undefined)
-    throw new Error(`nobody to swap: ${JSON.stringify(members)}`);
+    throw new Error(`no member to swap: ${JSON.stringify(members)}`);
   return { leader, leaver, before, after: before.map((id) => (id === leaving ? newcomer.memberId : id)) };
 }
 
@@ -103,7 +103,7 @@ function voterIds(members: readonly MemberStatus[]): readonly string[] {
   return members.filter(({ role }) => role === "voter").map(({ memberId }) => memberId);
 }
 
-/** No change is under way, and these are the voters. */
+/** True if no change is in progress, and these are the voters. */
 function isOf(members: readonly MemberStatus[], voters: readonly string[]): boolean {
   const present = voterIds(members);
   return (

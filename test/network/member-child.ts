@@ -27,8 +27,8 @@ import { testScope } from "../platform/test-scope.ts";
 import type { Order, OrderAnswer } from "./member-orders.ts";
 
 /**
- * An agent whose members are an operator's to choose: all of its parts are the agent's own, but where a node founds or joins a cluster and
- * who its members are comes with orders, over HTTP on a port of their own. It takes the agent's flags.
+ * An agent whose membership the test controls. It is built from the agent's real parts and takes the agent's flags, but it founds a
+ * cluster, joins one, or changes members only on orders, which arrive over HTTP on a separate port.
  */
 const ANNOUNCE_MS = 500;
 const CHANGE_TIMEOUT_MS = 10_000;

@@ -8,21 +8,21 @@ import { startVirtualCluster } from "./virtual-cluster.ts";
 import { bothWays, VirtualNetwork } from "./virtual-network.ts";
 
 const SIZE = 5;
-/** `npm test -- network` asks for more. */
+/** `npm test -- network` runs more rounds. */
 const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
 const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
 const DEADLINE_MS = 30_000;
-/** Check-quorum looks every election timeout, and two may pass before one falls behind the cut. */
+/** Check-quorum runs once per election timeout, and two may pass before a check covers only the time after the cut. */
 const STEP_DOWN_ELECTIONS = 3;
 const WRITES = 5;
-/** Never acknowledged by a minority, so that it is nowhere afterwards. */
+/** A minority must never acknowledge this write, and it must not appear anywhere afterwards. */
 const WRITE = { kind: "write", statements: ["UPDATE lists SET entries = 'minority'"] } as const;
 const READ = { kind: "read", statements: ["SELECT * FROM kept"] } as const;
 
 const obstacle = await VirtualNetwork.obstacle();
 
 t.test(
-  "a leader that a partition leaves with one follower of four steps down, and its side says so",
+  "a leader that is partitioned with one of its four followers steps down, and both report that there is no leader",
   { skip: obstacle ?? false, timeout: 120_000 + 60_000 * ROUNDS },
   async (t) => {
     const { network, cluster } = await startVirtualCluster(t, SIZE);
@@ -63,7 +63,7 @@ t.test(
         t.match(
           await agent.query("SELECT count(*) FROM kept"),
           { status: 200 },
-          "its own copy is there to be read",
+          "its own replica can still be read",
         );
         t.match(
           await agent.status(),

@@ -86,7 +86,7 @@ export class Mosquitto {
 
   get pid(): number {
     const pid = this.#child?.pid;
-    if (pid === undefined) throw new Error("Mosquitto does not run");
+    if (pid === undefined) throw new Error("Mosquitto is not running");
     return pid;
   }
 

@@ -1,11 +1,11 @@
 /** PUBLISH (MQTT 3.1.1, 2.2.1). */
 const PUBLISH = 3;
 
-/** Cuts a stream of MQTT bytes into its packets (MQTT 3.1.1, 2.2), however the stream was cut into chunks. */
+/** Splits an MQTT byte stream into packets (MQTT 3.1.1, 2.2), regardless of chunk boundaries. */
 export class MqttPackets {
   #rest = Buffer.alloc(0);
 
-  /** The packets that are complete now. */
+  /** Returns the packets that this chunk completes. */
   push(chunk: Buffer): readonly Buffer[] {
     this.#rest = Buffer.concat([this.#rest, chunk]);
     const packets: Buffer[] = [];
@@ -25,14 +25,14 @@ export function publishedTopic(packet: Buffer): string | null {
   return packet.toString("utf8", start + 2, start + 2 + topicBytes);
 }
 
-/** Of the packet at the start of `bytes`; null while it is not complete. */
+/** The length of the packet at the start of `bytes`, or null if it is incomplete. */
 function lengthOf(bytes: Buffer): number | null {
   const header = headerOf(bytes);
   if (header === null || bytes.length < header.bytes + header.remaining) return null;
   return header.bytes + header.remaining;
 }
 
-/** Fixed header: a byte, and the remaining length in seven bits a byte, the least significant first. */
+/** Parses the fixed header: one byte, and then the remaining length with seven bits per byte, least significant first. */
 function headerOf(bytes: Buffer): { readonly bytes: number; readonly remaining: number } | null {
   let remaining = 0;
   for (let at = 1; at < bytes.length; at++) {

@@ -9,14 +9,14 @@ import { RecordedClients } from "./recorded-clients.ts";
 import { SiteBroker } from "./site-broker.ts";
 
 const SIZE = 3;
-/** `npm test -- network` asks for more. */
+/** `npm test -- network` runs more rounds. */
 const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
 const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
 const WRITES_PER_STEP = 15;
 
 const MISCHIEF: Mischief = { loss: 0.01, doubling: 0.1, delay: 0.2 };
 
-t.test("MqttPackets finds the packets however the stream is cut", async (t) => {
+t.test("MqttPackets finds the packets regardless of chunk boundaries", async (t) => {
   const publish = (topic: string, payload: number): Buffer => {
     const name = Buffer.from(topic);
     const remaining = 2 + name.length + payload;
@@ -45,7 +45,7 @@ t.test("MqttPackets finds the packets however the stream is cut", async (t) => {
 });
 
 t.test(
-  "three agents whose messages are lost, doubled, delayed and reordered stay linearizable",
+  "three agents whose messages are lost, duplicated, delayed and reordered stay linearizable",
   { timeout: 60_000 + 60_000 * ROUNDS },
   async (t) => {
     const broker = await SiteBroker.open();

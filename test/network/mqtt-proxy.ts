@@ -3,31 +3,31 @@ import { connect, createServer, type Server, type Socket } from "node:net";
 import { type Chance, chanceFrom } from "../raft/chance.ts";
 import { MqttPackets, publishedTopic } from "./mqtt-packets.ts";
 
-/** How likely each thing is to happen to a datagram, each time it passes; from 0 to 1. */
+/** The probability of each fault, for each time that a datagram passes the proxy. */
 export interface Mischief {
   readonly loss: number;
-  /** A second copy comes with a delay of its own, up to `doubledMsMax`. */
+  /** A duplicate arrives with its own delay, of up to `DOUBLED_MS_MAX`. */
   readonly doubling: number;
   readonly delay: number;
-  /** So long every datagram takes at least, milliseconds; not at all if left out. */
+  /** The minimum delay of every datagram. The default is 0. */
   readonly passMs?: number;
 }
 
 const NONE: Mischief = { loss: 0, doubling: 0, delay: 0 };
 
-/** Delays are drawn from a Pareto distribution: half of them are under 4 ms, one in a hundred is over 200. */
+/** Delays follow a Pareto distribution: half of them are under 4 ms, and one in a hundred is over 200 ms. */
 const DELAY_MS_MIN = 2;
 const DELAY_TAIL = 1;
 const DELAY_MS_MAX = 3_000;
-/** Long enough for a copy to come in another term. */
+/** Long enough for a duplicate to arrive in a later term. */
 const DOUBLED_MS_MAX = 8_000;
 
 /**
- * Stands between agents and a broker and treats what is published to an inbox as a datagram network would: it is lost, doubled,
- * delayed, and so overtaken by what was sent later. Everything else (connecting, subscribing, pings, presence) passes as it
- * came: MQTT promises its order. A datagram passes twice, to the broker and from it.
+ * A proxy between agents and a broker that treats messages to an inbox as a datagram network would: it loses, duplicates, delays and
+ * thereby reorders them. Everything else (connecting, subscribing, pings, presence) passes unchanged, because MQTT guarantees its order. A
+ * datagram passes twice: to the broker, and from it.
  *
- * What happens is drawn from a seed, for each connection and direction by itself; when it happens is up to the machine.
+ * The faults are drawn from a seed, separately for each connection and direction. Their timing depends on the machine.
  */
 export class MqttProxy {
   readonly counts = { passed: 0, lost: 0, doubled: 0, delayed: 0, overtaken: 0 };
@@ -54,7 +54,7 @@ export class MqttProxy {
 
   get url(): string {
     const address = this.#server.address();
-    if (address === null || typeof address === "string") throw new Error("The proxy does not listen");
+    if (address === null || typeof address === "string") throw new Error("The proxy is not listening");
     return `mqtt://127.0.0.1:${address.port}`;
   }
 

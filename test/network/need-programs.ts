@@ -8,8 +8,8 @@ const FOLDERS = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "
 const INSTALL_MS = 120_000;
 
 /**
- * Sees to it that these programs are there (by name or path, with the Debian package that has each), and fetches them if this is root
- * on Debian. Null if all are there, else why not.
+ * Ensures that these programs are installed. `packages` maps each name or path to its Debian package, which is installed if this runs as
+ * root on Debian. Resolves with null if all are present, and otherwise with the reason.
  */
 export async function needPrograms(packages: Readonly<Record<string, string>>): Promise<string | null> {
   const missing = await missingPrograms(Object.keys(packages));
@@ -27,7 +27,7 @@ export async function needPrograms(packages: Readonly<Record<string, string>>): 
   return (await missingPrograms(missing)).length === 0 ? null : advice;
 }
 
-/** Which of these are not installed. */
+/** Returns the programs that are not installed. */
 export async function missingPrograms(programs: readonly string[]): Promise<readonly string[]> {
   const found = await Promise.all(programs.map(isThere));
   return programs.filter((_, nth) => found[nth] === false);
@@ -37,7 +37,7 @@ async function isThere(program: string): Promise<boolean> {
   return (await pathOf(program)) !== null;
 }
 
-/** Where a program is installed; null if it is not. */
+/** Returns the path of a program, or null if it is not installed. */
 export function pathOf(program: string): Promise<string | null> {
   const paths = FOLDERS.map((folder) => resolve(folder, program));
   return Promise.any(paths.map((path) => access(path).then(() => path))).catch(() => null);

@@ -15,7 +15,7 @@ const CHILD = fileURLToPath(new URL("./member-child.js", import.meta.url));
 const CLUSTER_ID = "5eed".repeat(8);
 const DEADLINE_MS = 30_000;
 
-/** Real processes whose members the test chooses: `size` of them, all but the last are voters, the last one is a learner. */
+/** A cluster of real processes whose membership the test controls. The last one starts as a learner, and all others as voters. */
 export class OrderedCluster {
   readonly cluster: TestCluster;
   readonly #orders: ReadonlyMap<AgentProcess, number>;
@@ -38,7 +38,7 @@ export class OrderedCluster {
     }
     const agents = [...orders.keys()];
     const started = TestCluster.startAll(directory, agents);
-    // Nobody leads them before they were told whom to found a cluster with.
+    // There is no leader until the processes are ordered to found a cluster.
     const founded = found(agents, orders).catch((error: unknown) => {
       const lines = agents.map(({ name, lines }) => [name, ...lines.slice(-10)].join("\n"));
       throw new Error(`The cluster was not founded.\n${lines.join("\n\n")}`, { cause: error });
@@ -66,7 +66,7 @@ export class OrderedCluster {
     return this.cluster.agents;
   }
 
-  /** Whoever leads, for those that still follow anybody: one that has left does not. */
+  /** The leader of the newest term. It does not wait for all agents to agree, because a removed one follows no leader. */
   async leader(): Promise<AgentProcess> {
     return until("a leader", DEADLINE_MS, async () => {
       const statuses = await Promise.all(this.agents.map((agent) => agent.status().catch(() => null)));
@@ -76,23 +76,23 @@ export class OrderedCluster {
     });
   }
 
-  /** The members as the leader knows them, once no change is under way. */
+  /** The members as the leader knows them, once no change is in progress. */
   async settled(): Promise<readonly MemberStatus[]> {
-    return until("no change is under way", DEADLINE_MS, async () => {
+    return until("no change is in progress", DEADLINE_MS, async () => {
       const { members } = await (await this.leader()).status();
       return areSettled(members) ? members : null;
     });
   }
 
-  /** Resolves with `done` or the code of its refusal; rejects if the agent dies meanwhile. */
+  /** Resolves with `done` or with the error code. Rejects if the agent dies meanwhile. */
   change(leader: AgentProcess, voters: readonly string[], learners: readonly string[]): Promise<string> {
-    return until("the voters have told of their copies", DEADLINE_MS, async () => {
+    return until("the voters have reported their replicas", DEADLINE_MS, async () => {
       const code = await give(this.#orders, leader, { kind: "change", voters, learners });
       return code === "no-replica" ? null : code;
     });
   }
 
-  /** Ends the agent's member with its data: it runs again, with nothing, as a member that is none yet. Resolves with its id. */
+  /** Wipes the agent's data and restarts it as a new member that has not been added yet. Resolves with the new member ID. */
   async replace(agent: AgentProcess): Promise<string> {
     if (agent.isRunning) await agent.kill();
     await rm(agent.directory, { recursive: true });
@@ -127,7 +127,7 @@ async function found(
   });
 }
 
-/** The agent may be starting: tries again while nobody listens. */
+/** Retries while the connection is refused, because the agent may still be starting. */
 function give(orders: ReadonlyMap<AgentProcess, number>, agent: AgentProcess, order: Order): Promise<string> {
   const url = `http://127.0.0.1:${orders.get(agent)}/`;
   return until(`${agent.name} takes an order`, DEADLINE_MS, async () => {

@@ -14,7 +14,7 @@ import { type Outcome, type Request, send } from "./sql-client.ts";
 
 const DEADLINE_MS = 60_000;
 
-/** A write that was acknowledged: through which agent, when it was sent and when the answer came. */
+/** An acknowledged write: the agent that it went through, and the times of its request and response. */
 interface Acknowledged {
   readonly agent: AgentProcess;
   readonly sentMs: number;
@@ -25,27 +25,27 @@ interface Client {
   readonly agent: AgentProcess;
   readonly name: string;
   readonly chance: Chance;
-  /** What its writes go through; null if it gives up those whose answer is lost. */
+  /** The session for its writes. Null if the client abandons writes whose response is lost. */
   readonly session: SessionSender | null;
 }
 
-/** What the check of a recorded history came to. */
+/** The result of checking a recorded history. */
 export interface Checked {
   readonly isLinearizable: boolean;
   readonly summary: string;
-  /** For a person who has to find out why it is not. */
+  /** The details for debugging a violation. */
   readonly report: string;
 }
 
 /**
- * Clients of every agent that read and write the same few keys without a pause, and write down what they asked and were told. What
- * the agent says was not done must never show, and what it does not know may. One client of each agent has a session, and repeats
- * through other agents what was not acknowledged: that must show once.
+ * Clients on every agent that continuously read and write the same few keys, and record the history. A refused write must never take
+ * effect, and one with an unknown outcome may. One client per agent has a session, and retries unacknowledged writes through other agents.
+ * Those must take effect exactly once.
  */
 export class RecordedClients {
-  /** How requests ended, by outcome and code. */
+  /** The number of requests by outcome and code. */
   readonly outcomes = new Map<string, number>();
-  /** Answers that no request of ours should get. */
+  /** Responses that none of these requests should get. */
   readonly surprises: string[] = [];
   readonly #acknowledged: Acknowledged[] = [];
   readonly #keyValue = new HistoryRecorder<KeyValueInput, KeyValueOutput>(() => performance.now());
@@ -54,7 +54,7 @@ export class RecordedClients {
   readonly #running: readonly Promise<void>[];
   #isStopped = false;
 
-  /** Makes the tables and starts the clients. */
+  /** Creates the tables and starts the clients. */
   static async start(
     cluster: TestCluster,
     options: { readonly perAgent: number; readonly seed: number },
@@ -62,7 +62,7 @@ export class RecordedClients {
     const [first] = cluster.agents;
     const answer = await first?.execute(sql.CREATE, "?transaction");
     const failed = answer?.results?.find(({ error }) => error !== undefined) ?? answer?.code;
-    if (failed !== undefined) throw new Error(`The tables were not made: ${JSON.stringify(failed)}`);
+    if (failed !== undefined) throw new Error(`Creating the tables failed: ${JSON.stringify(failed)}`);
     const sessions = await Promise.all(
       cluster.agents.map((_, nth) => SessionSender.open(cluster.agents, nth)),
     );
@@ -84,7 +84,7 @@ export class RecordedClients {
     );
   }
 
-  /** Writes under a session that were sent again. */
+  /** How often a write with a session was retried. */
   get repeated(): number {
     return this.#sessions.reduce((sum, { repeated }) => sum + repeated, 0);
   }
@@ -99,7 +99,7 @@ export class RecordedClients {
     });
   }
 
-  /** Resolves when through each of `agents` so many writes have been acknowledged that were sent after `sinceMs`. */
+  /** Resolves when each of `agents` has acknowledged `count` writes that were sent after `sinceMs`. */
   async writesThroughEach(agents: readonly AgentProcess[], count: number, sinceMs: number): Promise<void> {
     await until(`${count} writes through each of ${agents.length} agents`, DEADLINE_MS, async () => {
       const recent = this.#acknowledged.filter(({ sentMs }) => sentMs >= sinceMs);
@@ -172,7 +172,7 @@ export class RecordedClients {
       await this.#updateKeys(client, { kind: "update", values, expected: {} });
       return;
     }
-    // Of what was just read, it may well have changed meanwhile.
+    // Make the update conditional on a value that was just read, and may have changed since.
     const key = chance.pick(group);
     const seen = await this.#readKeys(client, [key]);
     if (seen !== null)
@@ -203,7 +203,7 @@ export class RecordedClients {
     const isGuarded = session !== null && request.kind === "write";
     const sent = isGuarded ? await session.write(request) : { agent, outcome: await send(agent, request) };
     const { outcome } = sent;
-    // One that is not there refuses at once: whoever asks on would only keep the machine busy.
+    // A stopped agent refuses at once, so retrying immediately would only waste CPU.
     if (outcome.kind === "refused" && outcome.code === "ECONNREFUSED") await this.#untilThere(sent.agent);
     const what = outcome.kind === "done" ? "done" : `${outcome.kind}: ${outcome.code}`;
     this.outcomes.set(what, (this.outcomes.get(what) ?? 0) + 1);

@@ -9,7 +9,7 @@ const BEAT = "INSERT INTO pulse VALUES (1)";
 
 const obstacle = await VirtualNetwork.obstacle();
 
-t.test("three agents at rest", { skip: obstacle ?? false, timeout: 180_000 * ROUNDS }, async (t) => {
+t.test("three quiescent agents", { skip: obstacle ?? false, timeout: 180_000 * ROUNDS }, async (t) => {
   const { network, cluster } = await startVirtualCluster(t, 3);
   const { agents } = cluster;
   await agents[0]?.execute(["CREATE TABLE pulse (beat INTEGER)"]);
@@ -19,7 +19,7 @@ t.test("three agents at rest", { skip: obstacle ?? false, timeout: 180_000 * ROU
       await agent.untilStatus("all links up", ({ links }) => links.filter(({ up }) => up).length === 2);
     const leader = await cluster.untilLed();
     const { raft } = await leader.untilStatus(
-      "both followers rest",
+      "both followers are quiescent",
       ({ members }) => members.filter(({ replication }) => replication?.isResting).length === 2,
     );
     return { leader, term: raft.term, others: agents.filter((agent) => agent !== leader) };
@@ -30,12 +30,15 @@ t.test("three agents at rest", { skip: obstacle ?? false, timeout: 180_000 * ROU
     const struckMs = performance.now();
     const since = (): string => `${(performance.now() - struckMs).toFixed(0)} ms`;
     for (const agent of others)
-      await agent.untilStatus("another leads", ({ raft }) => raft.term > term && raft.leader !== null);
+      await agent.untilStatus(
+        "there is a new leader",
+        ({ raft }) => raft.term > term && raft.leader !== null,
+      );
     const led = since();
     const answers = await Promise.all(others.map((agent) => agent.execute([BEAT])));
-    t.comment(`${how}: another leads after ${led}, a write through each of the others after ${since()}`);
+    t.comment(`${how}: a new leader after ${led}, a write through each of the others after ${since()}`);
     for (const answer of answers)
-      t.match(answer, { results: [{ rows_affected: 1 }] }, `${how}: writes go on`);
+      t.match(answer, { results: [{ rows_affected: 1 }] }, `${how}: writes continue`);
     return leader;
   };
 
@@ -48,11 +51,11 @@ t.test("three agents at rest", { skip: obstacle ?? false, timeout: 180_000 * ROU
     await network.setFaults({});
     if (!IS_LONG) continue;
 
-    // The answers to heartbeats go this way, and nothing confirms them at rest.
+    // Heartbeat responses go through this broker, and nothing acknowledges them during quiescence.
     const { leader, term, others } = await untilResting();
     await network.setFaults({ ports: [{ host: agents.indexOf(leader), port: MQTT_PORT, how: "lost" }] });
     for (const agent of others)
-      await agent.untilStatus("the link is given up", ({ links }) => links.some(({ up }) => !up));
+      await agent.untilStatus("the link is down", ({ links }) => links.some(({ up }) => !up));
     await network.setFaults({});
     t.equal((await untilResting()).term, term, "a silent broker costs a detour, and no election");
   }

@@ -3,7 +3,7 @@ import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 
-/** PEM, for a server on 127.0.0.1 that is its own authority; also in `directory`, as `tls.crt` and `tls.key`. Needs `openssl`. */
+/** Creates a self-signed PEM certificate for 127.0.0.1, and writes it to `tls.crt` and `tls.key` in `directory`. Needs `openssl`. */
 export async function selfSigned(
   directory: string,
 ): Promise<{ readonly certificate: string; readonly key: string }> {

@@ -5,19 +5,19 @@ import { type Outcome, openSession, type Request, send } from "./sql-client.ts";
 const DEADLINE_MS = 60_000;
 
 /**
- * Sends writes under a client session. One that was refused, or whose answer got lost, is sent again through the next agent, with
- * the same sequence number, until the outcome is known: it must have happened exactly once then.
+ * Sends writes with a client session. If one is refused or its response is lost, it is retried through the next agent with the same
+ * sequence number, until the outcome is known. It must then have taken effect exactly once.
  */
 export class SessionSender {
-  /** How many requests were sent again. */
+  /** How many requests were retried. */
   repeated = 0;
   readonly #agents: readonly AgentProcess[];
   readonly #id: number;
   #sequence = 0;
-  /** Which of the agents is asked. */
+  /** The index of the agent that gets the next request. */
   #nth: number;
 
-  /** Opens a session through the agent with this number, which is the first to be asked later, too. */
+  /** Opens a session through the agent with this index, which also gets the first write. */
   static async open(agents: readonly AgentProcess[], nth: number): Promise<SessionSender> {
     const id = await until("a session", DEADLINE_MS, () => openSession(agents[nth] ?? null));
     return new SessionSender(agents, nth, id);
@@ -29,7 +29,7 @@ export class SessionSender {
     this.#id = id;
   }
 
-  /** Resolves with an outcome other than refused or unknown, and with the agent that told it. */
+  /** Resolves with an outcome other than refused or unknown, and with the agent that returned it. */
   async write(request: Request): Promise<{ readonly outcome: Outcome; readonly agent: AgentProcess }> {
     const guard = { id: this.#id, sequence: ++this.#sequence };
     return until("the outcome of a write under a session", DEADLINE_MS, async () => {

@@ -2,7 +2,7 @@ import { once } from "node:events";
 import { createServer, type Server, type Socket } from "node:net";
 import { Aedes } from "aedes";
 
-/** An MQTT broker that belongs to no agent, as a site may have one. */
+/** A standalone MQTT broker, such as a site may have. */
 export class SiteBroker {
   readonly #aedes: Aedes;
   readonly #server: Server;
@@ -27,7 +27,7 @@ export class SiteBroker {
 
   get port(): number {
     const address = this.#server.address();
-    if (address === null || typeof address === "string") throw new Error("The broker does not listen");
+    if (address === null || typeof address === "string") throw new Error("The broker is not listening");
     return address.port;
   }
 

@@ -26,7 +26,7 @@ t.test("configs/mosquitto.conf and mosquitto.acl", { skip: missing ?? false }, a
   const broker = await Mosquitto.start({ port, users: { [A]: PASSWORD, [B]: "b" } });
   t.teardown(() => broker.end());
 
-  await t.test("let nobody in without the right password", async (t) => {
+  await t.test("reject clients without the right password", async (t) => {
     for (const login of [{}, { username: A, password: "b" }, { username: "c", password: "" }]) {
       const { client, ended } = await rawClient(broker.url, login);
       await ended;
@@ -35,7 +35,7 @@ t.test("configs/mosquitto.conf and mosquitto.acl", { skip: missing ?? false }, a
   });
 
   await t.test(
-    "let a node write its presence and to any inbox, and read its own inbox and all presence",
+    "let a node write its own presence and any inbox, and read its own inbox and all presence",
     async (t) => {
       const heard: string[] = [];
       const { client: reader } = await rawClient(broker.url, { username: B, password: "b" });
@@ -50,14 +50,14 @@ t.test("configs/mosquitto.conf and mosquitto.acl", { skip: missing ?? false }, a
       ];
       for (const topic of topics) await writer.publishAsync(topic, "x", { qos: 1, retain: false });
       const wanted = [presenceTopic(CLUSTER, A), inboxTopic(CLUSTER, B)].map((topic) => `${topic} x`);
-      // The last one that is let through comes after all others.
-      await eventually("what may be heard is", () => heard.includes(wanted[1] ?? ""));
+      // The last permitted message arrives after all the others.
+      await eventually("the permitted messages arrive", () => heard.includes(wanted[1] ?? ""));
       t.strictSame([...new Set(heard)], wanted);
       for (const client of [reader, writer]) client.end(true);
     },
   );
 
-  await t.test("end who sends packets above the limit", async () => {
+  await t.test("disconnect a client that sends an oversized packet", async () => {
     const { client, ended } = await rawClient(broker.url, { username: A, password: PASSWORD });
     client.publish(inboxTopic(CLUSTER, B), Buffer.alloc(300 * KIB));
     await ended;
@@ -65,7 +65,7 @@ t.test("configs/mosquitto.conf and mosquitto.acl", { skip: missing ?? false }, a
 });
 
 t.test(
-  "agents that have no broker but a Mosquitto with passwords",
+  "agents whose only broker is a Mosquitto with passwords",
   { skip: missing ?? false, timeout: 120_000 },
   async (t) => {
     const [port = 0, ...apis] = await freePorts(4);
@@ -94,7 +94,7 @@ t.test(
     const users = [...statuses.map(({ node }) => node.id), "cashier"];
     await broker.letIn(Object.fromEntries(users.map((user) => [user, PASSWORD])));
     await untilLink(last, /delivers none.* the user cashier/);
-    t.pass("they say why they are not let in, or not heard");
+    t.pass("they report why they are rejected, or why their messages are not delivered");
 
     await Promise.all(agents.map((agent) => agent.stop()));
     await configure(last.name, "");
@@ -113,7 +113,7 @@ t.test(
 );
 
 t.test(
-  "agents that have no brokers but two Mosquittos",
+  "agents whose only brokers are two Mosquittos",
   { skip: missing ?? false, timeout: 120_000 },
   async (t) => {
     const ports = await freePorts(2);
@@ -139,7 +139,7 @@ t.test(
     });
 
     for (const [nth, broker] of [first, second, first, second].entries()) {
-      await t.test(`have none: they say so, and go on when one is back (${nth + 1})`, async (t) => {
+      await t.test(`report the loss of both, and recover when one returns (${nth + 1})`, async (t) => {
         await Promise.all(brokers.map((each) => each.kill()));
         const statuses = await Promise.all(
           agents.map((agent) =>

@@ -9,7 +9,7 @@ import { bothWays, VirtualNetwork } from "./virtual-network.ts";
 const LOG_RETAIN_BYTES = 64 * 1024;
 const ROW_BYTES = 16 * 1024;
 const LOSS_PERCENT = 8;
-/** So slow that the copy, of some 700 KB, takes seconds: else it is over before anyone has seen it on its way. */
+/** Slow enough that the snapshot of about 700 KB takes seconds. Otherwise the transfer would finish before the test saw it. */
 const ARRIVING_KB_PER_SECOND = 150;
 const DEADLINE_MS = 60_000;
 const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
@@ -17,7 +17,7 @@ const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
 const obstacle = await VirtualNetwork.obstacle();
 
 t.test(
-  "a follower that was away for longer than the log goes back gets a snapshot, though its source is cut off meanwhile",
+  "a follower that is behind the compacted log gets a snapshot, even if its source is cut off during the transfer",
   { skip: obstacle ?? false, timeout: 240_000 },
   async (t) => {
     const { network, cluster } = await startVirtualCluster(t, 3, ["--log-retain", String(LOG_RETAIN_BYTES)]);
@@ -37,7 +37,7 @@ t.test(
     await network.setFaults({ cuts: [...bothWays(b, l), ...bothWays(b, o)] });
     const { lastIndex } = (await behind.status()).raft;
     let rows = 0;
-    await until("the leader's log begins behind the end of the follower's", DEADLINE_MS, async () => {
+    await until("the leader's log is compacted past the end of the follower's", DEADLINE_MS, async () => {
       const bytes = randomBytes(ROW_BYTES / 2).toString("hex");
       const answer = await leader.execute([["INSERT INTO ballast (bytes) VALUES (?)", bytes]]);
       if (answer.results?.[0]?.rows_affected === 1) rows++;
@@ -48,9 +48,9 @@ t.test(
     const healedMs = performance.now();
     const slow = { lossPercent: LOSS_PERCENT, arrivingKbPerSecond: ARRIVING_KB_PER_SECOND };
     await network.setFaults(slow);
-    const { raft } = await behind.untilStatus("a snapshot on its way", ({ raft }) => raft.snapshot !== null);
+    const { raft } = await behind.untilStatus("a snapshot transfer", ({ raft }) => raft.snapshot !== null);
     t.comment(
-      `${raft.snapshot?.totalBytes} bytes on their way after ${(performance.now() - healedMs).toFixed(0)} ms`,
+      `${raft.snapshot?.totalBytes} bytes in transfer after ${(performance.now() - healedMs).toFixed(0)} ms`,
     );
     await network.setFaults({ ...slow, cuts: [...bothWays(l, b), ...bothWays(l, o)] });
     const cutMs = performance.now();
@@ -67,6 +67,6 @@ t.test(
       agents.map((agent) => agent.rows("SELECT count(*), sum(length(bytes)) FROM ballast")),
     );
     t.ok(Number(counts[0]?.[0]?.[0]) >= rows, "every acknowledged row is there");
-    for (const count of counts.slice(1)) t.strictSame(count, counts[0], "on all of them");
+    for (const count of counts.slice(1)) t.strictSame(count, counts[0], "all nodes have the same rows");
   },
 );

@@ -1,31 +1,31 @@
 import type { AgentProcess, Answer, QueryResult } from "../cluster/agent-process.ts";
 
-/** How long an agent may take: long enough for an election, mostly. */
+/** The agent's timeout for a request, which is usually long enough for an election. */
 const TIMEOUT = "2s";
 
 export interface Request {
   readonly kind: "read" | "write";
-  /** For a write: all of them in one transaction. */
+  /** A write runs all of them in one transaction. */
   readonly statements: readonly (string | readonly unknown[])[];
 }
 
 /** How a request ended, as far as the client can know. */
 export type Outcome =
-  /** With what the first statement gave. */
+  /** `result` belongs to the first statement. */
   | { readonly kind: "done"; readonly result: QueryResult }
-  /** The agent vouches for it that nothing was done. */
+  /** The agent guarantees that the request had no effect. */
   | { readonly kind: "refused"; readonly code: string }
   | { readonly kind: "unknown"; readonly code: string }
-  /** Nothing in these requests gives a reason for such an answer. It may have been done. */
+  /** A response that these requests should never get. The request may have taken effect. */
   | { readonly kind: "surprise"; readonly code: string };
 
-/** The place of a write in a client session. */
+/** The position of a write in a client session. */
 export interface Guard {
   readonly id: number;
   readonly sequence: number;
 }
 
-/** Null if none was opened. */
+/** Resolves with null if no session was opened. */
 export async function openSession(agent: AgentProcess | null): Promise<number | null> {
   const answer = await agent?.post(`/db/session?timeout=${TIMEOUT}`, "").catch(() => null);
   return answer?.session ?? null;
@@ -44,7 +44,7 @@ export async function send(
   try {
     return outcomeOf(await agent.post(path, JSON.stringify(statements)));
   } catch (error) {
-    // Nobody listened, so nobody did anything.
+    // The connection was refused, so the request had no effect.
     if (isRefused(error)) return { kind: "refused", code: "ECONNREFUSED" };
     return { kind: "unknown", code: String(error) };
   }

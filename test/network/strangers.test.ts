@@ -4,11 +4,11 @@ import { presenceTopic } from "../../agent/bus/topics.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
 import { SiteBroker } from "./site-broker.ts";
 
-/** More than an agent takes from a hub. */
+/** Larger than any message that an agent accepts from a broker. */
 const LARGE_BYTES = 300_000;
 const ROUNDS = 20;
 
-t.test("what a stranger leaves on a broker of the site", { timeout: 120_000 }, async (t) => {
+t.test("a stranger's retained messages on a site's broker", { timeout: 120_000 }, async (t) => {
   const broker = await SiteBroker.open();
   t.teardown(() => broker.close());
   const url = `mqtt://127.0.0.1:${broker.port}`;
@@ -25,23 +25,26 @@ t.test("what a stranger leaves on a broker of the site", { timeout: 120_000 }, a
     for (const agent of agents) t.match(await agent.execute(["INSERT INTO t VALUES (1)"]), { status: 200 });
   };
 
-  await t.test("in a message that is too large ends no link", async (t) => {
+  await t.test("an oversized message breaks no link", async (t) => {
     await leave("e".repeat(32), Buffer.alloc(LARGE_BYTES));
     const [agent] = agents;
     await agent?.kill();
-    // It hears all that is left there.
+    // A restarted agent receives all retained messages.
     agent?.start();
     await agent?.untilStatus("it follows", ({ raft: { leader } }) => leader !== null);
     await writeEverywhere();
     t.ok((await agent?.status())?.links.every(({ up }) => up));
   });
 
-  await t.test("in place of what the agents say, which is nothing, makes none of them gone", async (t) => {
-    const { term } = (await cluster.untilLed().then((leader) => leader.status())).raft;
-    for (let round = 0; round < ROUNDS; round++) {
-      for (const { node } of statuses) await leave(node.id, Buffer.alloc(0));
-      await writeEverywhere();
-    }
-    t.equal((await cluster.untilLed().then((leader) => leader.status())).raft.term, term);
-  });
+  await t.test(
+    "an empty message in place of an agent's presence does not make that agent appear gone",
+    async (t) => {
+      const { term } = (await cluster.untilLed().then((leader) => leader.status())).raft;
+      for (let round = 0; round < ROUNDS; round++) {
+        for (const { node } of statuses) await leave(node.id, Buffer.alloc(0));
+        await writeEverywhere();
+      }
+      t.equal((await cluster.untilLed().then((leader) => leader.status())).raft.term, term);
+    },
+  );
 });

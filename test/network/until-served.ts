@@ -4,8 +4,8 @@ import { until } from "../cluster/until.ts";
 const DEADLINE_MS = 60_000;
 
 /**
- * Resolves with the time at which the agent has acknowledged one of the writes that are sent through it from now on, many a
- * second: none waits for an answer to another, which may have been lost.
+ * Sends many writes per second through the agent, and resolves with the time of the first acknowledgement. No write waits for the response
+ * to an earlier one, which may have been lost.
  */
 export function untilServed(agent: AgentProcess, statement: string): Promise<number> {
   let servedMs: number | null = null;

@@ -6,7 +6,7 @@ import { VirtualNetwork } from "./virtual-network.ts";
 
 export const MQTT_PORT = DEFAULT_PORTS.mqtt;
 
-/** Agents on hosts of their own, in the order of the hosts. */
+/** One agent per host, in the order of the hosts. */
 export interface VirtualCluster {
   readonly network: VirtualNetwork;
   readonly cluster: TestCluster;

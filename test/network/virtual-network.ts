@@ -6,14 +6,14 @@ import { needPrograms } from "./need-programs.ts";
 
 const run = promisify(execFile);
 
-/** What the network does to packets. Directions are taken by themselves: `[1, 2]` cuts what host 1 sends to host 2. */
+/** The faults of the network. Each direction is separate: `[1, 2]` cuts what host 1 sends to host 2. */
 export interface Faults {
-  /** Of a hundred packets that arrive at a host, so many are lost at random. */
+  /** The percentage of a host's incoming packets that are dropped at random. */
   readonly lossPercent?: number;
-  /** What arrives at a host beyond so many kilobytes a second is lost as well. */
+  /** A host's incoming packets above this rate are dropped too. */
   readonly arrivingKbPerSecond?: number;
   readonly cuts?: readonly (readonly [from: number, to: number])[];
-  /** Of the hosts named, all that others send to this TCP port is refused (as if nobody listened there), or lost. */
+  /** Incoming traffic to these TCP ports is refused (as if nothing listened there) or dropped. */
   readonly ports?: readonly PortFault[];
   readonly dropsMulticast?: boolean;
 }
@@ -24,7 +24,7 @@ export interface PortFault {
   readonly how: "refused" | "lost";
 }
 
-/** The cuts that keep two hosts from hearing one another. */
+/** The cuts that separate two hosts in both directions. */
 export function bothWays(one: number, other: number): readonly (readonly [from: number, to: number])[] {
   return [
     [one, other],
@@ -32,30 +32,29 @@ export function bothWays(one: number, other: number): readonly (readonly [from: 
   ];
 }
 
-/** A machine of its own as far as the network goes. */
+/** A host with its own network stack. */
 export interface VirtualHost {
   readonly address: string;
-  /** The command that starts another one there, on a leash. */
+  /** The command prefix that runs a program on this host, and kills it when this process exits. */
   readonly enter: readonly string[];
-  /** Path of its network namespace. */
+  /** The path of its network namespace. */
   readonly namespace: string;
 }
 
-/** The interface of a host. */
+/** The name of each host's network interface. */
 const LINK = "eth0";
 const PREFIX = "trivet-test";
-/** What ends a test process; SIGALRM is how tap tells it that its time is up. */
+/** The signals that end a test process. tap sends SIGALRM on a timeout. */
 const SIGNALS = ["SIGTERM", "SIGINT", "SIGHUP", "SIGALRM"] as const;
 
 /**
- * Hosts, each a network namespace, on one bridge: real packets over real interfaces. Needs root, `ip` and `nft`.
+ * Hosts on one bridge, each in its own network namespace, so that real packets cross real interfaces. Needs root, `ip` and `nft`.
  *
- * As long as agents have no key they take loopback addresses only, so the hosts get some unless told otherwise: 127.77.0.1, 127.77.0.2, ...
- * stand on their interfaces, `route_localnet` lets such packets out and in, and `lo` keeps nothing but 127.0.0.1.
+ * Agents without a key accept only loopback addresses, so by default the hosts get 127.77.0.1, 127.77.0.2 and so on. `route_localnet` lets
+ * such packets cross their interfaces, and `lo` keeps only 127.0.0.1.
  *
- * Packets are dropped where they arrive, by nft rules inside the namespaces, so a dropped one closes no socket. All of it goes
- * with the namespaces, and these with `remove()`, with the end of this process, or, should it have been killed, when the next
- * one makes a network.
+ * nft rules inside the namespaces drop packets on arrival, so a drop closes no socket. Everything is removed with the namespaces: by
+ * `remove()`, when this process exits or, if it was killed, when the next process creates a network.
  */
 export class VirtualNetwork {
   readonly #namespaces: readonly string[];
@@ -69,11 +68,11 @@ export class VirtualNetwork {
   readonly #removeAndDie = (signal: NodeJS.Signals): void => {
     this.#removeNow();
     this.#forgetHooks();
-    // Unless somebody else has a hand in it (tap reports what hangs), it ends this process as it would have without us.
+    // Raise the signal again so that it ends this process, unless another listener handles it (tap reports what hangs).
     if (process.listenerCount(signal) === 0) process.kill(process.pid, signal);
   };
 
-  /** Why there can be none here, with what to do about it; null if there can. */
+  /** Explains why no virtual network can be created here, and what to do about it. Null if one can. */
   static async obstacle(): Promise<string | null> {
     if (process.platform !== "linux" || process.getuid?.() !== 0)
       return "network namespaces need root on Linux";
@@ -88,10 +87,10 @@ export class VirtualNetwork {
     const probe = nameOf("probe");
     const { status } = spawnSync("ip", ["netns", "add", probe]);
     spawnSync("ip", ["netns", "delete", probe]);
-    return status === 0 ? null : "this system lets nobody make network namespaces";
+    return status === 0 ? null : "this system does not allow creating network namespaces";
   }
 
-  /** `subnet`: the first three parts of all addresses. */
+  /** `subnet` is the first three octets of all addresses. */
   static async create(size: number, subnet = "127.77.0"): Promise<VirtualNetwork> {
     await sweep();
     const network = new VirtualNetwork(size, subnet);
@@ -112,7 +111,7 @@ export class VirtualNetwork {
     for (const signal of SIGNALS) process.once(signal, this.#removeAndDie);
   }
 
-  /** By their numbers, from 0. */
+  /** Indexed by host number, from 0. */
   get hosts(): readonly VirtualHost[] {
     return this.#namespaces.map((namespace, nth) => ({
       address: this.#addressOf(nth),
@@ -121,7 +120,7 @@ export class VirtualNetwork {
     }));
   }
 
-  /** All hosts get other addresses, at once. */
+  /** Moves all hosts to another subnet at once. */
   async renumber(subnet: string): Promise<void> {
     const before = this.hosts.map(({ address }) => address);
     this.#subnet = subnet;
@@ -133,12 +132,12 @@ export class VirtualNetwork {
     );
   }
 
-  /** Pulls the cable of a host, or puts it back. */
+  /** Unplugs a host's cable, or plugs it back in. */
   setCable(host: number, state: "up" | "down"): void {
     execFileSync("ip", ["-n", this.#bridge, "link", "set", `port${host + 1}`, state]);
   }
 
-  /** From now on the network has these faults and no others. Each host takes them at its own moment, some milliseconds apart. */
+  /** Replaces the network's faults. The hosts apply them a few milliseconds apart. */
   async setFaults(faults: Faults): Promise<void> {
     const { lossPercent = 0, arrivingKbPerSecond, cuts = [], ports = [], dropsMulticast } = faults;
     await Promise.all(
@@ -156,7 +155,7 @@ export class VirtualNetwork {
     );
   }
 
-  /** A port of the bridge for an emulated machine, which has to be started by the command `enter`. */
+  /** Adds a bridge port for an emulated machine, which must be started with the command prefix `enter`. */
   async addTap(): Promise<{ readonly tap: string; readonly enter: readonly string[] }> {
     const tap = `tap${++this.#tapCount}`;
     await ip("-n", this.#bridge, "tuntap", "add", "dev", tap, "mode", "tap");
@@ -206,17 +205,17 @@ export class VirtualNetwork {
 }
 
 function ruleOfPort({ port, how }: PortFault): string {
-  // Resets go through: a connection that one end has given up is gone for the other one as well.
+  // Resets pass, so that a connection that one end has abandoned also closes at the other.
   const verdict = how === "lost" ? "drop" : "tcp flags & rst == 0 reject with tcp reset";
   return `iifname ${LINK} tcp dport ${port} ${verdict}`;
 }
 
-/** Of this process: another one that tests at the same time has networks of its own. */
+/** Names include the process ID, so that concurrent test processes have separate networks. */
 function nameOf(part: string): string {
   return `${PREFIX}-${process.pid}-${part}`;
 }
 
-/** The command that starts another one there, on a leash. */
+/** See `VirtualHost.enter`. */
 function enter(namespace: string): readonly string[] {
   return ["ip", "netns", "exec", namespace, ...LEASH];
 }
@@ -226,7 +225,7 @@ async function ip(...args: readonly string[]): Promise<string> {
   return stdout;
 }
 
-/** Replaces all rules of a namespace in one step. */
+/** Atomically replaces all rules of a namespace. */
 async function setRules(namespace: string, rules: readonly string[]): Promise<void> {
   const table = "table inet faults";
   const chain = ["chain arriving {", "type filter hook input priority 0", ...rules, "}"];
@@ -236,7 +235,7 @@ async function setRules(namespace: string, rules: readonly string[]): Promise<vo
   });
   child.stdin.end(script);
   const [code] = await once(child, "close");
-  if (code !== 0) throw new Error(`nft did not take the rules of ${namespace}:\n${script}`);
+  if (code !== 0) throw new Error(`nft rejected the rules of ${namespace}:\n${script}`);
 }
 
 async function deleteNamespace(name: string): Promise<void> {
@@ -247,7 +246,7 @@ async function namespaces(): Promise<readonly string[]> {
   return (await ip("netns", "list")).split("\n").map((line) => line.split(" ")[0] ?? "");
 }
 
-/** Deletes what a process left behind that was killed. */
+/** Deletes the namespaces that a killed process left behind. */
 async function sweep(): Promise<void> {
   for (const name of await namespaces()) {
     const [, pid] = new RegExp(`^${PREFIX}-(\\d+)-`).exec(name) ?? [];

@@ -3,7 +3,7 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { type SystemFiles, systemFilesAt } from "../../agent/platform/files/system-files.ts";
 
-/** Files by their path; `-> PATH` is a symbolic link. As the kernels of these boards show them, cut down to what is read. */
+/** File contents by path, as the kernels of these boards show them, cut down to what the agent reads. `-> PATH` is a symbolic link. */
 export type Tree = Readonly<Record<string, string>>;
 
 const STAT = (cores: number): string =>
@@ -47,7 +47,7 @@ export const PI_4: Tree = {
   "sys/fs/ext4/mmcblk0p2/errors_count": "0",
 };
 
-/** Compute Module 4, which has an eMMC where the others have a card: it tells how worn it is. */
+/** A Compute Module 4. It has an eMMC instead of an SD card, which reports its wear. */
 export const CM_4_WORN: Tree = {
   ...PI_4,
   "proc/device-tree/model": "Raspberry Pi Compute Module 4 Rev 1.0\0",
@@ -57,7 +57,7 @@ export const CM_4_WORN: Tree = {
   "sys/fs/ext4/mmcblk0p2/errors_count": "3",
 };
 
-/** Raspberry Pi 5 with an NVMe disk that the data has for itself, hot, and on a weak power supply. */
+/** A hot Raspberry Pi 5 with a dedicated NVMe partition for the data. */
 export const PI_5_HOT: Tree = {
   ...PI_THERMAL,
   "proc/device-tree/model": "Raspberry Pi 5 Model B Rev 1.0\0",
@@ -75,7 +75,7 @@ export const PI_5_HOT: Tree = {
   "sys/dev/block/259:3": "-> ../../devices/platform/axi/1000110000.pcie/nvme/nvme0/nvme0n1/nvme0n1p3",
 };
 
-/** A laptop on x86 whose mains is unplugged, with a wireless mouse. */
+/** An unplugged x86 laptop with a wireless mouse. */
 export const X86_ON_BATTERY: Tree = {
   "proc/cpuinfo":
     "processor\t: 0\nmodel name\t: Intel(R) Core(TM) i5-7260U CPU @ 2.20GHz\ncpu MHz\t\t: 800.062",
@@ -97,7 +97,7 @@ export const X86_ON_BATTERY: Tree = {
   "sys/class/power_supply/hidpp_battery_0/status": "Discharging",
 };
 
-/** A container with a limit of 128 MiB, of which the agent has 100, 20 of them cached files. It sees no board. */
+/** A container with a limit of 128 MiB. The agent uses 100 MiB, of which 20 are cached files. No board is visible. */
 export const CONTAINER: Tree = {
   "proc/stat": STAT(8),
   "proc/meminfo": "MemTotal: 65245696 kB\nMemAvailable: 59674080 kB\n",
@@ -109,7 +109,7 @@ export const CONTAINER: Tree = {
   "sys/fs/cgroup/memory.stat": `anon 83886080\ninactive_file ${20 * 1024 ** 2}\nactive_file 0`,
 };
 
-/** The tree as real files, read as the agent reads those of its machine. `end` removes it. */
+/** Writes the tree as real files, to be read the way the agent reads its machine's. `end` removes them. */
 export async function plant(tree: Tree): Promise<{
   readonly files: SystemFiles;
   readonly root: string;

@@ -26,9 +26,9 @@ function probeOn(directory: Directory, clock: ManualClock) {
   return { times, probe, scope };
 }
 
-t.test("RunningP95 finds the value that 19 of 20 stay below, and keeps to it", async (t) => {
+t.test("RunningP95 converges on the 95th percentile, and stays near it", async (t) => {
   const random = new SimRandom(7);
-  // About normal, in the logarithm: from 2 to 10 with a median of 4.5.
+  // Roughly log-normal: from 2 to 10, with a median of 4.5.
   const draw = (): number => {
     const sum = Array.from({ length: 12 }, () => random.float()).reduce((a, b) => a + b, 0);
     return 4.5 * Math.exp(0.4 * (sum - 6));
@@ -43,14 +43,14 @@ t.test("RunningP95 finds the value that 19 of 20 stay below, and keeps to it", a
   }
   const sorted = found.toSorted((a, b) => a - b);
   const at = (share: number): number => (sorted[Math.floor(share * sorted.length)] ?? 0) / truth;
-  t.ok(at(0.5) > 0.8 && at(0.5) < 1.25, `the middle is at ${at(0.5).toFixed(2)} of the truth`);
+  t.ok(at(0.5) > 0.8 && at(0.5) < 1.25, `the median estimate is ${at(0.5).toFixed(2)} times the true value`);
   t.ok(
     at(0.05) > 0.6 && at(0.95) < 1.7,
     `nearly always from ${at(0.05).toFixed(2)} to ${at(0.95).toFixed(2)}`,
   );
 });
 
-t.test("RunningP95 shrugs at one outlier, and believes five", async (t) => {
+t.test("RunningP95 ignores one outlier, but follows five", async (t) => {
   const p95 = new RunningP95();
   for (let nth = 0; nth < 30; nth += 1) p95.add(nth < 10 || nth === 20 ? 90 : 1);
   t.equal(Math.round(p95.value ?? 0), 1);
@@ -60,7 +60,7 @@ t.test("RunningP95 shrugs at one outlier, and believes five", async (t) => {
   t.ok((p95.value ?? 0) > 50, `${p95.value}`);
 });
 
-t.test("DiskProbe writes next to nothing, and shows a disk that became slow within 90 s", async (t) => {
+t.test("DiskProbe writes very little, and detects a slow disk within 90 s", async (t) => {
   const clock = new ManualClock();
   const disk = new SlowDisk(clock, 2);
   const { times, probe, scope } = probeOn(disk, clock);
@@ -79,12 +79,12 @@ t.test("DiskProbe writes next to nothing, and shows a disk that became slow with
 
   disk.syncMs = 2;
   await pass(clock, 3 * HOUR_MS);
-  t.ok((times.p95Ms ?? 1_000) < 4, `${times.p95Ms} ms, three hours after it was well again`);
+  t.ok((times.p95Ms ?? 1_000) < 4, `${times.p95Ms} ms, three hours after the disk recovered`);
   await scope.close();
   t.equal(clock.timers, 0);
 });
 
-t.test("DiskProbe begins anew once the box has come to rest after its start", async (t) => {
+t.test("DiskProbe starts over once the box has settled after booting", async (t) => {
   const clock = new ManualClock();
   const disk = new SlowDisk(clock, 300);
   const { times, probe, scope } = probeOn(disk, clock);
@@ -97,7 +97,7 @@ t.test("DiskProbe begins anew once the box has come to rest after its start", as
   await scope.close();
 });
 
-t.test("while the log writes, the disk is not probed: its own syncs tell", async (t) => {
+t.test("the disk is not probed while the log writes, because the log's syncs are measured", async (t) => {
   const clock = new ManualClock();
   const disk = new SlowDisk(clock, 5);
   const { times, probe, scope } = probeOn(disk, clock);
@@ -126,11 +126,11 @@ t.test("while the log writes, the disk is not probed: its own syncs tell", async
 
   disk.syncMs = 900;
   await write(1_000_000, 20);
-  t.ok((times.p95Ms ?? 0) < 100, "how long a megabyte takes says nothing of a sync");
+  t.ok((times.p95Ms ?? 0) < 100, "large writes do not count towards the sync time");
   await scope.close();
 });
 
-t.test("a disk that hangs is slow before it answers, and a failed one says how", async (t) => {
+t.test("a hung disk counts as slow before it responds, and a failed one reports its fault", async (t) => {
   const clock = new ManualClock();
   const disk = new SlowDisk(clock, 1);
   const { times, probe, scope } = probeOn(disk, clock);
@@ -164,7 +164,7 @@ t.test("DiskProbe measures this machine's disk", async (t) => {
   const scope = testScope();
   const probe = new DiskProbe({ directory, times, scope, clock: systemClock });
   probe.start();
-  await until("the first measure", 30_000, async () => times.p95Ms);
+  await until("the first measurement", 30_000, async () => times.p95Ms);
   t.ok((times.p95Ms ?? 0) > 0, `${times.p95Ms} ms`);
   t.equal(probe.fault, null);
   await scope.close();

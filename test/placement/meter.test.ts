@@ -13,7 +13,7 @@ import { pass, SlowDisk } from "./slow-disk.ts";
 const GIB = 1024 ** 3;
 const HOUR_MS = 3_600_000;
 
-/** Without the links between them: enough to count how often files are read, and to change them. */
+/** In-memory system files without symbolic links. That is enough to count reads, and to change the files. */
 function filesOf(tree: Record<string, string>): SystemFiles & { reads: number } {
   return {
     reads: 0,
@@ -74,12 +74,12 @@ function measured(t: Test, echo?: Neighbours["echo"]) {
   return { clock, disk, tree, files, meter, card, lose, find, stop };
 }
 
-t.test("Meter knows all it can within a minute, and leaves nothing behind", async (t) => {
+t.test("Meter has all its measurements within a minute, and leaves no timer behind", async (t) => {
   const { clock, meter, card, lose, find, stop } = measured(t);
   t.strictSame(
     card.note,
     { ...NO_NOTE, labels: { domain: "rack-2" }, freeBytes: 20 * GIB },
-    "a guess would move data",
+    "no score yet, because a guess would move data",
   );
   meter.start();
   await pass(clock, 60_000);
@@ -99,7 +99,7 @@ t.test("Meter knows all it can within a minute, and leaves nothing behind", asyn
   t.equal(clock.timers, 0);
 });
 
-t.test("an idle hour takes few reads and writes, and is no news for the others", async (t) => {
+t.test("an idle hour takes few reads and writes, and does not change the note", async (t) => {
   const { clock, disk, files, meter, card, stop } = measured(t);
   meter.start();
   await pass(clock, 10 * 60_000);
@@ -116,7 +116,7 @@ t.test("an idle hour takes few reads and writes, and is no news for the others",
   await stop();
 });
 
-t.test("what happens to a box shows in its note", async (t) => {
+t.test("a slow disk and low memory show in the box's note", async (t) => {
   const { clock, disk, tree, meter, card, stop } = measured(t);
   meter.start();
   await pass(clock, HOUR_MS);

@@ -7,9 +7,9 @@ import { nameOf, PlanWorld } from "./plan-world.ts";
 /** `npm test -- planner` runs a hundred thousand. */
 const RUNS = Number(process.env["TRIVET_PLANNER_RUNS"] ?? 2_000);
 
-/** Short, so that a cluster comes to rest within some hundred looks at it. */
+/** Short delays, so that a cluster becomes stable within a few hundred ticks. */
 const FAST = { graceMs: 2_000, shrinkMs: 8_000, swapAfterMs: 5_000 };
-/** Nothing has moved for longer than anything waits: a newcomer stays for half a minute first. */
+/** A cluster is stable when nothing has changed for longer than any delay, including a new node's 30 s of probation. */
 const REST_MS = 40_000;
 const REST_WITHIN_MS = 600_000;
 
@@ -32,27 +32,30 @@ const policies = fc.record({
 
 t.setTimeout(3_600_000);
 
-t.test("plan() of random clusters breaks no quorum, spreads well, and comes to rest as wanted", async (t) => {
-  const drawClusters = (nodes: number) =>
-    fc.property(
-      fc.array(drawnBox, { minLength: 1, maxLength: nodes, size: "max" }),
-      policies,
-      ticks,
-      (drawn, policy, tickMs) => {
-        const world = new PlanWorld({ ...FAST, ...policy });
-        world.onStep = checkStep;
-        world.tickMs = tickMs;
-        settle(world, drawn);
-      },
-    );
-  await t.test("of up to 12 nodes", async () => {
-    fc.assert(drawClusters(12), { numRuns: RUNS });
-  });
-  await t.test("of up to 1,000 nodes", async () => {
-    // To make a failing one smaller would take hours.
-    fc.assert(drawClusters(1_000), { numRuns: Math.ceil(RUNS / 200), endOnFailure: true });
-  });
-});
+t.test(
+  "plan() on random clusters keeps the quorum, spreads the voters, and reaches the desired state",
+  async (t) => {
+    const drawClusters = (nodes: number) =>
+      fc.property(
+        fc.array(drawnBox, { minLength: 1, maxLength: nodes, size: "max" }),
+        policies,
+        ticks,
+        (drawn, policy, tickMs) => {
+          const world = new PlanWorld({ ...FAST, ...policy });
+          world.onStep = checkStep;
+          world.tickMs = tickMs;
+          settle(world, drawn);
+        },
+      );
+    await t.test("with up to 12 nodes", async () => {
+      fc.assert(drawClusters(12), { numRuns: RUNS });
+    });
+    await t.test("with up to 1,000 nodes", async () => {
+      // Shrinking a failing case would take hours.
+      fc.assert(drawClusters(1_000), { numRuns: Math.ceil(RUNS / 200), endOnFailure: true });
+    });
+  },
+);
 
 function settle(world: PlanWorld, drawn: readonly DrawnBox[]): void {
   drawn.forEach((box, nth) => {
@@ -76,7 +79,7 @@ function runToRest(world: PlanWorld): void {
   const endMs = world.nowMs + REST_WITHIN_MS;
   while (world.nowMs - Math.max(world.steps.at(-1)?.atMs ?? 0, endMs - REST_WITHIN_MS) < REST_MS) {
     world.run(world.tickMs);
-    if (!world.isWritable) throw new Error("the quorum is lost, and nobody failed");
+    if (!world.isWritable) throw new Error("the quorum is lost although no node failed");
     if (world.nowMs > endMs)
       throw new Error(
         `no end: ${world.steps
@@ -87,7 +90,7 @@ function runToRest(world: PlanWorld): void {
   }
 }
 
-/** With all copies made, and nobody on probation. */
+/** Checks the final state, in which all replicas are complete and no node is on probation. */
 function checkRest(world: PlanWorld): void {
   const boxes = [...world.boxes.values()];
   if (boxes.some(({ isUp, isStuck }) => isUp && isStuck)) return;
@@ -113,7 +116,7 @@ function checkRest(world: PlanWorld): void {
   );
 }
 
-/** No single exchange of a voter would take the majority from a domain. */
+/** Checks that no domain holds a majority that swapping a single voter could reduce. */
 function checkNoMajorityDomain(world: PlanWorld, able: readonly string[]): void {
   if (world.leader === null) return;
   const input = world.input(world.leader);
@@ -138,7 +141,7 @@ function checkNoMajorityDomain(world: PlanWorld, able: readonly string[]): void 
   }
 }
 
-t.test("plan() of clusters that lose a node every minute", async (t) => {
+t.test("plan() on clusters that lose a node every minute", async (t) => {
   await t.test("keeps them writable at every moment, down to one", async () => {
     const losses = fc.array(fc.nat({ max: 1_000 }), { minLength: 12, maxLength: 12 });
     fc.assert(
@@ -158,7 +161,7 @@ t.test("plan() of clusters that lose a node every minute", async (t) => {
           world.nowMs += offsetMs;
           for (const victim of victims.slice(0, size - 1)) {
             const living = [...world.boxes.values()].filter(({ isUp }) => isUp);
-            // Nothing helps where the only voter is lost: of two nodes, the other one.
+            // Losing the only voter cannot be survived. So with two nodes, only the other one may be lost.
             const losable = living.filter(
               ({ name }) => world.voters.length > 1 || world.voters[0] !== world.memberOf(name),
             );
@@ -173,9 +176,9 @@ t.test("plan() of clusters that lose a node every minute", async (t) => {
   });
 });
 
-t.test("plan() of clusters whose nodes come and go", async (t) => {
+t.test("plan() on clusters with flapping nodes", async (t) => {
   await t.test(
-    "makes one voluntary change in `swapAfterMs`, and never a voter of a restless node",
+    "makes at most one voluntary change per `swapAfterMs`, and never promotes a flapping node",
     async () => {
       const flapping = fc.record({
         steady: fc.constantFrom(3, 4, 5, 6, 12),
@@ -196,7 +199,7 @@ t.test("plan() of clusters whose nodes come and go", async (t) => {
           world.run(2 * 3_600_000, () => {
             for (const [nth, box] of [...world.boxes.values()].entries()) {
               box.score = (scores.get(box.name) ?? 0) * (0.95 + 0.1 * random());
-              // The steady ones leave room too, one after another: for two minutes every ten.
+              // The steady nodes also go down in turn, for two minutes out of every ten.
               const isSteady = box.name.startsWith("s");
               const turn = Math.floor(world.nowMs / 600_000) % steady;
               const isOn = isSteady
@@ -206,7 +209,7 @@ t.test("plan() of clusters whose nodes come and go", async (t) => {
               else world.stop(box.name);
             }
             if (world.voters.some((member) => member.startsWith("r")))
-              throw new Error(`a vote: ${world.roles}`);
+              throw new Error(`a flapping node became a voter: ${world.roles}`);
           });
           checkCalm(world);
         }),
@@ -215,7 +218,7 @@ t.test("plan() of clusters whose nodes come and go", async (t) => {
     },
   );
 
-  await t.test("changes nothing where scores differ by some percent, and waver", async (t) => {
+  await t.test("changes nothing if scores differ and fluctuate by only a few percent", async (t) => {
     const world = new PlanWorld();
     for (let nth = 0; nth < 12; nth++) world.add(`n${nth}`, { ageMs: 3_600_000 });
     world.found(["n0"]);
@@ -239,7 +242,7 @@ function checkCalm({ steps, policy }: PlanWorld): void {
   });
 }
 
-/** Numbers from 0 to 1, the same for each seed (mulberry32). */
+/** A seeded generator of numbers from 0 to 1 (mulberry32). */
 function chance(seed: number): () => number {
   let state = seed;
   return () => {

@@ -1,7 +1,7 @@
 import type { PlannedNode, PlannerInput } from "../../agent/placement/plan/plan-types.ts";
 import type { WorldStep } from "./plan-world.ts";
 
-/** What no step may ever do, told without the planner's own functions. Each throws what is wrong. */
+/** Throws if a step breaks a rule. The rules deliberately do not use the planner's own functions. */
 export function checkStep({ atMs, input, step }: WorldStep): void {
   const { voters } = input.configuration;
   if (step.kind === "transfer-leadership") {
@@ -11,18 +11,21 @@ export function checkStep({ atMs, input, step }: WorldStep): void {
   }
   const next = step.voters;
   expect(next.length % 2 === 1, `${next.length} voters are an odd number`);
-  expect(new Set([...next, ...step.learners]).size === next.length + step.learners.length, "each once");
-  expect(hasMajority(input, voters), "the voters before can decide");
-  expect(hasMajority(input, next), "the voters after can decide");
+  expect(
+    new Set([...next, ...step.learners]).size === next.length + step.learners.length,
+    "each member is listed once",
+  );
+  expect(hasMajority(input, voters), "the old voters have a quorum");
+  expect(hasMajority(input, next), "the new voters have a quorum");
   const joined = next.filter((member) => !voters.includes(member));
   for (const member of joined) expect(isEntitled(nodeOf(input, member)), `${member} may get a vote`);
-  // Who makes a change for the better may leave the spread as it is.
+  // A voluntary change need not improve the spread.
   if (isVoluntary({ atMs, input, step }))
     expect(crowding(input, next) <= crowding(input, voters), "the spread gets no worse");
   else checkSpread(input, next, joined);
 }
 
-/** No other standby in the place of one that joined would be spread better. */
+/** Checks that promoting a different standby would not have given a better spread. */
 function checkSpread(input: PlannerInput, next: readonly string[], joined: readonly string[]): void {
   const others = input.configuration.learners.filter(
     (member) => !next.includes(member) && isKnown(nodeOf(input, member)),
@@ -31,12 +34,12 @@ function checkSpread(input: PlannerInput, next: readonly string[], joined: reado
   for (const member of joined) {
     for (const other of others) {
       const exchanged = next.map((each) => (each === member ? other : each));
-      expect(crowding(input, exchanged) >= present, `${other} instead of ${member} is no better spread`);
+      expect(crowding(input, exchanged) >= present, `${other} instead of ${member} gives no better spread`);
     }
   }
 }
 
-/** The sum of the squares of the voters in each domain: the less, the better spread. */
+/** The sum of the squared voter counts of the domains. Lower means a better spread. */
 export function crowding(input: PlannerInput, voters: readonly string[]): number {
   const counts = new Map<string, number>();
   for (const member of voters) {
@@ -46,7 +49,7 @@ export function crowding(input: PlannerInput, voters: readonly string[]): number
   return [...counts.values()].reduce((sum, count) => sum + count * count, 0);
 }
 
-/** A living voter that was fit gave its vote to somebody else; or leadership moved. Nobody had to. */
+/** True for a step that nothing forced: a leadership transfer, or the replacement of a live and eligible voter. */
 export function isVoluntary({ input, step }: WorldStep): boolean {
   if (step.kind === "transfer-leadership") return true;
   const { voters } = input.configuration;
@@ -68,7 +71,7 @@ function isSound(node: PlannedNode | undefined): boolean {
   return node !== undefined && node.lostMs === 0 && node.isCaughtUp;
 }
 
-/** Steady for longer than a box that comes and goes every 20 s ever is, unless it was never away. */
+/** A node may be promoted if it was never away, or has been up for longer than a box that flaps every 20 s ever is. */
 function isEntitled(node: PlannedNode | undefined): boolean {
   if (node === undefined || !isSound(node) || !isWelcome(node)) return false;
   return node.absences === 0 || node.presentMs >= 30_000 * 2 ** (node.absences - 1);
@@ -78,7 +81,7 @@ function isWelcome({ ineligible, isLeaving }: PlannedNode): boolean {
   return ineligible === null && !isLeaving;
 }
 
-/** Entitled, however old the leader is. */
+/** True if the node may be promoted even by a leader that was only just elected. */
 function isKnown(node: PlannedNode | undefined): boolean {
   return isEntitled(node) && (node?.presentMs ?? 0) >= 30_000;
 }
@@ -88,5 +91,5 @@ export function nodeOf({ nodes }: PlannerInput, member: string): PlannedNode | u
 }
 
 function expect(isSo: boolean, what: string): void {
-  if (!isSo) throw new Error(`it is not so that ${what}`);
+  if (!isSo) throw new Error(`expected that ${what}`);
 }

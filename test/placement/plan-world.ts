@@ -9,25 +9,25 @@ import {
 } from "../../agent/placement/plan/plan-types.ts";
 
 /**
- * A cluster as the planner sees it, a second at a time: nodes come and go, standbys catch up, a leader that is lost is followed by
- * another one without memory, and a change of the members is joint for a second.
+ * A node of `PlanWorld`, which simulates a cluster as the planner sees it, one second at a time. Nodes come and go, standbys catch up, a
+ * lost leader is replaced by one without planner memory, and a membership change is joint for one second.
  */
 export interface Box {
   readonly name: string;
   isUp: boolean;
-  /** It has another history than the leader. */
+  /** True if its history differs from the leader's. */
   isForked: boolean;
-  /** When it was last heard, or came up. */
+  /** When it was last heard from, or came up. */
   heardMs: number;
   upSinceMs: number;
-  /** When it came back, as its own record tells. */
+  /** The times at which it returned, according to its own record. */
   returnsMs: number[];
   memberId: string;
-  /** Its member before, whose data it lost. */
+  /** Its previous member, whose data it lost. */
   formerMemberId: string | null;
-  /** When it will have all data; infinite for a spare. */
+  /** When it will have all data. Infinite for a spare. */
   caughtUpMs: number;
-  /** It never catches up. */
+  /** True if it never catches up. */
   isStuck: boolean;
   score: number | null;
   domain: string | null;
@@ -48,28 +48,28 @@ export class PlanWorld {
   readonly boxes = new Map<string, Box>();
   readonly steps: WorldStep[] = [];
   readonly policy: PlacementPolicy;
-  /** Between two looks of the planner. */
+  /** The interval between two runs of the planner. */
   tickMs = 1_000;
-  /** For a copy of all data. */
+  /** The time that it takes to replicate all data. */
   copyMs = 2_000;
   nowMs = START_MS;
   voters: readonly string[] = [];
   learners: readonly string[] = [];
-  /** Voters of before, while the configuration is joint. */
+  /** The old voters, while the configuration is joint. */
   outgoing: readonly string[] = [];
-  /** They have left with the change that is under way, in which they may have a vote still. */
+  /** The boxes that the current change removes. They may still vote in it. */
   readonly #left = new Set<Box>();
   leader: string | null = null;
   memory: PlannerMemory | null = null;
   decision: readonly string[] = [];
-  /** Looks at every step before it is done. */
+  /** Called before each step is carried out. */
   onStep: (step: WorldStep) => void = () => undefined;
 
   constructor(policy: Partial<PlacementPolicy> = {}) {
     this.policy = { ...DEFAULT_PLACEMENT_POLICY, ...policy };
   }
 
-  /** `ageMs`: for how long it has been there. */
+  /** `ageMs` is how long the box has been up. */
   add(name: string, { ageMs = 0, ...facts }: Partial<Box> & { readonly ageMs?: number } = {}): Box {
     const box: Box = {
       name,
@@ -93,7 +93,7 @@ export class PlanWorld {
     return box;
   }
 
-  /** The configuration to begin with. All of it has all data. */
+  /** Sets the initial configuration. All of its members have all data. */
   found(voters: readonly string[], learners: readonly string[] = []): void {
     for (const name of [...voters, ...learners]) this.box(name).caughtUpMs = this.nowMs;
     this.voters = voters.map((name) => this.memberOf(name));
@@ -110,7 +110,7 @@ export class PlanWorld {
     this.box(name).isUp = false;
   }
 
-  /** Its disk is replaced: it comes back as another member, without data. */
+  /** Replaces a box's disk, so that it returns as a new member without data. */
   replaceDisk(name: string): void {
     const box = this.box(name);
     if (this.isMember(box)) box.formerMemberId = box.memberId;
@@ -119,7 +119,7 @@ export class PlanWorld {
     box.returnsMs.push(this.nowMs);
   }
 
-  /** It does not belong to the cluster any more. */
+  /** Removes the box from the cluster. */
   remove(name: string): void {
     this.boxes.delete(name);
   }
@@ -132,26 +132,26 @@ export class PlanWorld {
     if (this.isMember(box)) box.caughtUpMs = this.nowMs + 1_000;
   }
 
-  /** What was done after `fromMs` of this world's time, and when. */
+  /** Lists the steps after `fromMs` of simulated time, with their times. */
   story(fromMs = 0): readonly string[] {
     const told = this.steps.filter(({ atMs }) => atMs - START_MS > fromMs);
     return told.map(({ atMs, step }) => `${(atMs - START_MS) / 1_000} s: ${step.why}`);
   }
 
-  /** Names of the voters and of the standbys, in order. */
+  /** The sorted names of the voters and of the standbys. */
   get roles(): string {
     const names = (members: readonly string[]) => members.map(nameOf).sort().join(" ");
     return `${names(this.voters)} | ${names(this.learners)}`;
   }
 
-  /** A write would succeed. */
+  /** True if a write would succeed. */
   get isWritable(): boolean {
     return [this.voters, ...(this.outgoing.length > 0 ? [this.outgoing] : [])].every(
       (set) => set.filter((member) => this.isSound(member)).length > set.length / 2,
     );
   }
 
-  /** Runs for so long; `during` is called before each look. */
+  /** Runs for `timeMs`, and calls `during` before each tick. */
   run(timeMs: number, during: () => void = () => undefined): void {
     for (const endMs = this.nowMs + timeMs; this.nowMs < endMs; ) {
       this.nowMs += this.tickMs;
@@ -187,7 +187,7 @@ export class PlanWorld {
     this.#do(step);
   }
 
-  /** Some of them may have no data. */
+  /** True if a majority of the voters is up, even if some of them have no data. */
   get #hearsMajority(): boolean {
     return this.voters.filter((member) => this.#isUp(member)).length > this.voters.length / 2;
   }
@@ -200,7 +200,7 @@ export class PlanWorld {
   #elect(): void {
     const { leader } = this;
     if (leader !== null && this.voters.includes(leader) && this.isSound(leader)) return;
-    // A majority that is there elects one of those that have all data.
+    // A reachable majority elects one of the voters that have all data.
     this.#lead(this.#hearsMajority ? (this.voters.find((member) => this.isSound(member)) ?? null) : null);
   }
 
@@ -227,7 +227,7 @@ export class PlanWorld {
 
   #endChange(): void {
     this.outgoing = [];
-    // Who has left comes back as another member only.
+    // A removed node can only return as a new member.
     for (const box of this.#left) becomeNewMember(box);
     this.#left.clear();
   }

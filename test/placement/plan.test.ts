@@ -3,7 +3,7 @@ import { plan } from "../../agent/placement/plan/plan.ts";
 import type { PlacementPolicy, PlannerInput } from "../../agent/placement/plan/plan-types.ts";
 import { type Box, PlanWorld } from "./plan-world.ts";
 
-/** One of `voters`, `standbys` and `spares`, each named by a letter, that have been there for an hour; `facts` tell what is special. */
+/** A cluster whose nodes are each named by a letter, and have been up for an hour. `facts` overrides their defaults. */
 function clusterOf(
   [voters, standbys = "", spares = ""]: readonly [string, string?, string?],
   facts: Readonly<Record<string, Partial<Box>>> = {},
@@ -16,7 +16,7 @@ function clusterOf(
   return world;
 }
 
-t.test("plan() makes voters and standbys of what is there", async (t) => {
+t.test("plan() assigns voters and standbys from the available nodes", async (t) => {
   const rows: readonly (readonly [string, string])[] = [
     ["a", "a | "],
     ["ab", "a | b"],
@@ -30,7 +30,7 @@ t.test("plan() makes voters and standbys of what is there", async (t) => {
     for (const name of names) world.add(name);
     world.found(["a"]);
     world.run(6_000);
-    t.equal(world.roles, roles, `${names.length} that start at the same second, 6 s later`);
+    t.equal(world.roles, roles, `6 s after ${names.length} nodes start in the same second`);
   }
 });
 
@@ -38,7 +38,7 @@ interface Story {
   readonly title: string;
   readonly world: PlanWorld;
   readonly happens: (world: PlanWorld) => void;
-  /** Every step, and when. */
+  /** The expected steps, with their times. */
   readonly told: readonly string[];
   /** Voters and standbys at the end. */
   readonly roles: string;
@@ -48,7 +48,7 @@ const NEVER = { ineligible: "its operator said voter: never" };
 
 const STORIES: readonly Story[] = [
   {
-    title: "leaves all as it is in a short outage, where nobody can stand in",
+    title: "changes nothing during a short outage if there is no standby",
     world: clusterOf(["abc"]),
     happens: (world) => {
       world.stop("c");
@@ -60,7 +60,7 @@ const STORIES: readonly Story[] = [
     roles: "a b c | ",
   },
   {
-    title: "gives the vote of a dead voter to a standby; it stands by itself when it is back",
+    title: "replaces a dead voter with a standby, and makes it a standby when it returns",
     world: clusterOf(["abc", "d"]),
     happens: (world) => {
       world.stop("c");
@@ -72,7 +72,7 @@ const STORIES: readonly Story[] = [
     roles: "a b d | c",
   },
   {
-    title: "gives the vote of one with another history to a standby, and never takes its data from it",
+    title: "replaces a forked voter with a standby, and never discards its data",
     world: clusterOf(["abcde", "fghi"]),
     happens: (world) => {
       world.box("c").isForked = true;
@@ -84,7 +84,7 @@ const STORIES: readonly Story[] = [
     roles: "a b d e f | c g h i",
   },
   {
-    title: "follows voters that are lost one after another, and come back",
+    title: "shrinks the voters as they are lost one by one, and grows them when they return",
     world: clusterOf(["abcde"]),
     happens: (world) => {
       for (const name of "edcb") {
@@ -102,7 +102,7 @@ const STORIES: readonly Story[] = [
     roles: "a b c d e | ",
   },
   {
-    title: "gives up two of five that are lost at once, before a third one may be",
+    title: "demotes two of five voters that are lost at once, before a third can be lost",
     world: clusterOf(["abcde"]),
     happens: (world) => {
       world.stop("d");
@@ -115,7 +115,7 @@ const STORIES: readonly Story[] = [
     roles: "a b c | d e",
   },
   {
-    title: "gives a voter that lost its data its own place back, once it has a copy",
+    title: "restores a voter that lost its data, once it has a replica again",
     world: clusterOf(["abc"]),
     happens: (world) => {
       world.replaceDisk("c");
@@ -128,7 +128,7 @@ const STORIES: readonly Story[] = [
     roles: "a b c | ",
   },
   {
-    title: "takes members out whose nodes were removed",
+    title: "removes the members of nodes that were removed",
     world: clusterOf(["abc", "de"], {}, { voters: 3 }),
     happens: (world) => {
       world.remove("c");
@@ -154,7 +154,7 @@ const STORIES: readonly Story[] = [
     roles: "a c d | b",
   },
   {
-    title: "passes over a better leader that would give leadership back, and makes the other changes",
+    title: "skips a better leader that would hand leadership back, and makes the other changes",
     world: clusterOf(["abc", "d"], { b: { score: 90, mayLead: false }, d: { score: 70 } }),
     happens: (world) => world.run(3_600_000),
     told: [
@@ -164,7 +164,7 @@ const STORIES: readonly Story[] = [
     roles: "a b d | c",
   },
   {
-    title: "makes one change for the better in five minutes, however many would be",
+    title: "makes only one improvement per five minutes, however many are possible",
     world: clusterOf(["abc", "de"], { d: { score: 90 }, e: { score: 90 } }, { voters: 3 }),
     happens: (world) => world.run(1_000_000),
     told: [
@@ -175,7 +175,7 @@ const STORIES: readonly Story[] = [
     roles: "a d e | b c",
   },
   {
-    title: "gives a better spare a copy first; the leader is the last to give its vote away",
+    title: "gives a better spare a replica first, and replaces the leader last",
     world: clusterOf(["abcde", "fgh", "ij"], { j: { score: 95 } }),
     happens: (world) => world.run(900_000),
     told: [
@@ -186,7 +186,7 @@ const STORIES: readonly Story[] = [
     roles: "a c d e j | b f g",
   },
   {
-    title: "spreads voters where a rack holds a majority that it need not",
+    title: "spreads the voters if one rack needlessly holds a majority",
     world: clusterOf(
       ["abc", "de"],
       {
@@ -203,7 +203,7 @@ const STORIES: readonly Story[] = [
     roles: "a c e | b d",
   },
   {
-    title: "takes the vote of a leader that may have none, and gives it to who may",
+    title: "replaces an ineligible leader with an eligible standby",
     world: clusterOf(["abc", "de"], { a: NEVER, d: NEVER }, { voters: 3 }),
     happens: (world) => world.run(120_000),
     told: [
@@ -212,21 +212,21 @@ const STORIES: readonly Story[] = [
     roles: "b c e | a d",
   },
   {
-    title: "leaves the last copy where it is, whatever its operator says",
+    title: "keeps the last replica, even if its operator says that it must never vote",
     world: clusterOf(["a"], { a: NEVER }),
     happens: (world) => world.run(3_600_000),
     told: [],
     roles: "a | ",
   },
   {
-    title: "leaves votes with who may have none, rather than with one that has no data",
+    title: "keeps ineligible voters rather than rely on one without data",
     world: clusterOf(["abc", "d"], { a: NEVER, b: NEVER, c: { isStuck: true } }),
     happens: (world) => world.run(600_000),
     told: [],
     roles: "a b c | d",
   },
   {
-    title: "replaces a leader that leaves the cluster at once",
+    title: "immediately replaces a leader that is leaving the cluster",
     world: clusterOf(["abc", "de"]),
     happens: (world) => {
       world.box("a").isLeaving = true;
@@ -236,7 +236,7 @@ const STORIES: readonly Story[] = [
     roles: "b c d | e",
   },
   {
-    title: "takes a standby that leaves off the list, and keeps the last copy where it is",
+    title: "removes a standby that is leaving, but keeps the last replica",
     world: clusterOf(["a", "b"]),
     happens: (world) => {
       world.box("b").isLeaving = true;
@@ -248,7 +248,7 @@ const STORIES: readonly Story[] = [
     roles: "a | ",
   },
   {
-    title: "changes nothing among equals",
+    title: "changes nothing if all scores are equal",
     world: clusterOf(["abcde", "fgh", "ijklm"]),
     happens: (world) => world.run(4 * 3_600_000),
     told: [],
@@ -292,7 +292,7 @@ t.test("plan() does not count on a standby that is gone", async (t) => {
   t.strictSame(world.decision, ["a, b and c are voters", "d, a standby, has been unreachable for 1 min"]);
 });
 
-t.test("a new leader knows from the nodes' own records who comes and goes", async (t) => {
+t.test("a new leader learns from the nodes' own records which of them are flapping", async (t) => {
   const world = clusterOf(["abc", "d"]);
   for (let nth = 0; nth < 4; nth++) world.box("d").returnsMs.push(world.nowMs);
   world.box("d").upSinceMs = world.nowMs;

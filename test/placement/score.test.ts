@@ -24,7 +24,7 @@ const PI_5: Measures = {
   ...{ roundTripMs: 1.5, memoryBytes: 6 * GIB, isOnBattery: null },
 };
 
-t.test("scoreOf() puts boxes in the order that a person would", async (t) => {
+t.test("scoreOf() ranks boxes as a person would", async (t) => {
   const table: readonly (readonly [string, Partial<Measures>, number])[] = [
     ["a Pi 5 with NVMe, a month old", {}, 93],
     ["the same without other nodes", { roundTripMs: null }, 94],
@@ -38,8 +38,8 @@ t.test("scoreOf() puts boxes in the order that a person would", async (t) => {
     ["a Pi 4 with a bad SD card", { syncMs: 150, cpuSpeed: 30 }, 53],
     ["a Pi 5 whose disk is dying", { syncMs: 900 }, 34],
     ["a Pi 5 with errors in its file system", { fileSystem: "errors" }, 59],
-    ["a Pi 5 whose eMMC is at its end", { lifeLeftPercent: 0 }, 53],
-    ["a Pi 5 with a busy neighbour program", { cpuLeft: 0.1 }, 78],
+    ["a Pi 5 whose eMMC is worn out", { lifeLeftPercent: 0 }, 53],
+    ["a Pi 5 whose CPU is busy with another program", { cpuLeft: 0.1 }, 78],
   ];
   const found = table.map(([name, change]) => [
     name,
@@ -51,7 +51,7 @@ t.test("scoreOf() puts boxes in the order that a person would", async (t) => {
   );
 });
 
-t.test("scoreOf() explains itself: figure, scale, mark, and what would help", async (t) => {
+t.test("scoreOf() explains each figure: its value, scale and mark, and what would improve it", async (t) => {
   const { score, dimensions } = scoreOf({ ...PI_5, syncMs: 40, uncleanRestarts: 2, lostLinks: 1 });
   const [disk, uptime] = dimensions;
   t.match(disk, { name: "disk", weight: 0.35 });
@@ -67,19 +67,16 @@ t.test("scoreOf() explains itself: figure, scale, mark, and what would help", as
   );
 });
 
-t.test(
-  "scoreOf() leaves out a dimension that is not known, and tells no score without the disk",
-  async (t) => {
-    const alone = scoreOf({ ...PI_5, roundTripMs: null });
-    t.strictSame(
-      alone.dimensions.map(({ weight }) => weight),
-      [0.412, 0.353, 0.235, 0],
-    );
-    t.match(alone.dimensions.at(-1), { mark: null, figures: [{ shown: "unknown", gain: 0, advice: null }] });
-    t.equal(scoreOf({ ...PI_5, syncMs: null }).score, null);
-    t.equal(scoreOf(NOTHING_MEASURED).score, null);
-  },
-);
+t.test("scoreOf() leaves out an unknown dimension, and gives no score without the disk", async (t) => {
+  const alone = scoreOf({ ...PI_5, roundTripMs: null });
+  t.strictSame(
+    alone.dimensions.map(({ weight }) => weight),
+    [0.412, 0.353, 0.235, 0],
+  );
+  t.match(alone.dimensions.at(-1), { mark: null, figures: [{ shown: "unknown", gain: 0, advice: null }] });
+  t.equal(scoreOf({ ...PI_5, syncMs: null }).score, null);
+  t.equal(scoreOf(NOTHING_MEASURED).score, null);
+});
 
 const share = fc.double({ min: 0, max: 1, noNaN: true });
 const orNull = <T>(values: fc.Arbitrary<T>): fc.Arbitrary<T | null> => fc.option(values, { freq: 8 });
@@ -118,7 +115,7 @@ t.test("scoreOf() stays between 0 and 100, whatever was measured", async (t) => 
   t.doesNotThrow(() => fc.assert(fc.property(anyMeasures, isWithin), { numRuns: 2_000 }));
 });
 
-/** More of these is better, or worse. */
+/** The measures for which more is better, and those for which it is worse. */
 const BETTER_WITH = [
   "freeBytes",
   "lifeLeftPercent",
@@ -146,7 +143,7 @@ t.test("scoreOf() never falls when one measure gets better", async (t) => {
   }
 });
 
-t.test("scoreOf() moves by little when all measures are off by 5 %", async (t) => {
+t.test("scoreOf() changes little when all measures are off by 5 %", async (t) => {
   const noise = fc.array(fc.double({ min: 0.95, max: 1.05, noNaN: true }), { minLength: 14, maxLength: 14 });
   const isSteady = (measures: Measures, factors: readonly number[]): boolean => {
     const noisy = Object.entries(measures).map(([key, value], nth) => [
@@ -164,7 +161,7 @@ t.test("obstaclesOf() says why a box must not vote, and what to do", async (t) =
   const codes = (change: Partial<Measures>, before: readonly ObstacleCode[] = []): readonly string[] =>
     obstaclesOf({ ...PI_5, ...change }, policy, before).map(({ code }) => code);
   t.strictSame(codes({}), []);
-  t.strictSame(obstaclesOf(NOTHING_MEASURED, policy, []), [], "what is not known is no obstacle");
+  t.strictSame(obstaclesOf(NOTHING_MEASURED, policy, []), [], "an unknown value is no obstacle");
   t.strictSame(codes({ memoryBytes: 50 * MIB, isOnBattery: true }), ["memory-low", "on-battery"]);
   t.strictSame(codes({ fileSystem: "read-only", freeBytes: 0 }), ["disk-fault", "disk-nearly-full"]);
   t.match(obstaclesOf({ ...PI_5, freeBytes: 100 * MIB }, policy, []), [
@@ -182,7 +179,7 @@ t.test("obstaclesOf() says why a box must not vote, and what to do", async (t) =
   t.strictSame(obstaclesOf({ ...PI_5, freeBytes: 1 }, { ...policy, diskWatermarkBytes: 0 }, []), []);
 });
 
-t.test("parseScoreNote() takes whatever another version tells", async (t) => {
+t.test("parseScoreNote() tolerates any note from another version", async (t) => {
   const note = {
     ...{ machine: "Raspberry Pi 5", score: 71, ineligible: ["on-battery"] },
     ...{ labels: { domain: "rack-2" }, freeBytes: 5_000_000 },
@@ -201,7 +198,7 @@ t.test("parseScoreNote() takes whatever another version tells", async (t) => {
   );
 });
 
-t.test("figures are told as a person would", async (t) => {
+t.test("figures are formatted for people", async (t) => {
   t.strictSame([0.2412, 9.14, 17.6, 2_540].map(describeMs), ["0.24 ms", "9.1 ms", "18 ms", "2.5 s"]);
   const spans = [50_000, 40 * 60_000, 1.5 * HOUR_MS, 47 * HOUR_MS, 12.4 * DAY_MS];
   t.strictSame(spans.map(describeSpan), ["50 s", "40 min", "1.5 h", "47 h", "12 days"]);

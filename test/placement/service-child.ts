@@ -1,5 +1,5 @@
-// Opens the record of service in the directory of its first argument, says what it found, and runs until a signal ends it: SIGTERM in
-// good order.
+// Opens the service record in the directory given as the first argument, prints what it found, and runs until it gets a signal. SIGTERM
+// stops it cleanly.
 import { ServiceRecord } from "../../agent/placement/measure/service-record.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
 import { NodeDirectory } from "../../agent/platform/files/node-directory.ts";

@@ -24,7 +24,7 @@ import { MemoryDirectory } from "../platform/memory-directory.ts";
 const DAY_MS = 86_400_000;
 const CHILD = fileURLToPath(new URL("./service-child.js", import.meta.url));
 
-t.test("ServiceRecord tells a kill -9 from a stop", async (t) => {
+t.test("ServiceRecord distinguishes a kill -9 from a clean stop", async (t) => {
   const path = await mkdtemp(join(tmpdir(), "trivet-test-"));
   t.teardown(() => rm(path, { recursive: true, force: true }));
   const run = async (signal: NodeJS.Signals): Promise<string> => {
@@ -43,14 +43,18 @@ t.test("ServiceRecord tells a kill -9 from a stop", async (t) => {
 
   const record = await ServiceRecord.open(() => NodeDirectory.open(path), systemClock);
   await record.close(false);
-  t.match(await readFile(join(path, "service.json"), "utf8"), /"isRunning":true/, "it had failed: no stop");
+  t.match(
+    await readFile(join(path, "service.json"), "utf8"),
+    /"isRunning":true/,
+    "a failure is not recorded as a clean stop",
+  );
   await writeFile(join(path, "service.json"), "{torn");
   const anew = await ServiceRecord.open(() => NodeDirectory.open(path), systemClock);
-  t.match(anew.summary, { uncleanRestarts: 0 }, "what cannot be read is begun anew");
+  t.match(anew.summary, { uncleanRestarts: 0 }, "an unreadable record is reset");
   await anew.close(true);
 });
 
-t.test("ServiceRecord counts the time of running, and writes six times a day", async (t) => {
+t.test("ServiceRecord counts the running time, and writes six times a day", async (t) => {
   const clock = new ManualClock();
   const disk = new MemoryDirectory();
   const open = () => ServiceRecord.open(async () => disk, clock);
@@ -64,13 +68,13 @@ t.test("ServiceRecord counts the time of running, and writes six times a day", a
   t.match(first.summary, { runningMs: DAY_MS });
   first.lostLink();
   await first.close(true);
-  // However long the box is off, and whatever its clock says then.
+  // Downtime does not count, whatever the clock says afterwards.
   clock.jump(400 * DAY_MS);
   const second = await open();
   t.match(second.summary, { runningMs: DAY_MS, lostLinks: 1, uncleanRestarts: 0 });
 });
 
-t.test("a disk that takes nothing leaves the record in memory", async (t) => {
+t.test("the record stays in memory if the disk refuses writes", async (t) => {
   const clock = new ManualClock();
   const refuse = () => Promise.reject(Object.assign(new Error("full"), { code: "ENOSPC" }));
   const record = await ServiceRecord.open(refuse, clock);
@@ -89,7 +93,7 @@ t.test("incidents are forgotten after 30 days of running", async (t) => {
   t.strictSame(SERVICE_HISTORY.decode(SERVICE_HISTORY.encode(end)), end);
 });
 
-t.test("SERVICE_HISTORY takes whatever is in the file", async (t) => {
+t.test("SERVICE_HISTORY tolerates any file content", async (t) => {
   const read = (text: string) => SERVICE_HISTORY.tryDecode(Buffer.from(text));
   const isSafe = (text: string): boolean => {
     const found = read(text);
@@ -100,28 +104,36 @@ t.test("SERVICE_HISTORY takes whatever is in the file", async (t) => {
   t.match(read('{"runMs":1,"isRunning":true,"days":[null,{"day":0}]}'), { days: [] });
 });
 
-t.test("LostLinks counts when this node was cut off, not when others went", async (t) => {
+t.test("LostLinks counts when this node was cut off, but not when others went down", async (t) => {
   const run = (...steps: readonly (readonly [string, number])[]): number => {
     const links = new LostLinks();
-    // Capitals are the same nodes, started anew.
+    // Capital letters are the same nodes after a restart.
     const neighbour = (letter: string) => ({ nodeId: letter.toLowerCase(), session: letter.charCodeAt(0) });
     return steps.filter(([up, nowMs]) => links.update([...up].map(neighbour), nowMs)).length;
   };
   t.equal(run(["abc", 0], ["ab", 1], ["a", 2], ["", 3], ["b", 90_000], ["abc", 90_001]), 1);
   t.equal(run(["abc", 0], ["", 3], ["abc", 9], ["", 20], ["a", 30]), 2);
   t.equal(run(["abc", 0], ["ab", 1], ["a", 2], ["", 3]), 0, "the site is being switched off");
-  t.equal(run(["abc", 0], ["", 3], ["A", 90_000], ["ABC", 90_001]), 0, "it was, but for this node");
-  t.equal(run(["abc", 0], ["ab", 1], ["a", 2], ["abc", 3]), 0, "one was still there");
+  t.equal(
+    run(["abc", 0], ["", 3], ["A", 90_000], ["ABC", 90_001]),
+    0,
+    "the site was switched off, except for this node",
+  );
+  t.equal(run(["abc", 0], ["ab", 1], ["a", 2], ["abc", 3]), 0, "one neighbour was still reachable");
   t.equal(
     run(["a", 0], ["", 1], ["a", 2], ["", 3], ["a", 4]),
     0,
-    "of two, nobody can tell whose link it was",
+    "with two nodes, it is unknown whose link failed",
   );
-  t.equal(run(["ab", 0], ["a", 1], ["", 100_000], ["ab", 100_001]), 0, "one after the other");
+  t.equal(
+    run(["ab", 0], ["a", 1], ["", 100_000], ["ab", 100_001]),
+    0,
+    "the neighbours went down one at a time",
+  );
   t.equal(run(["", 0], ["", 1]), 0);
 });
 
-t.test("AttendanceList tells who stays from who comes and goes", async (t) => {
+t.test("AttendanceList distinguishes steady nodes from flapping ones", async (t) => {
   const list = new AttendanceList();
   t.strictSame(list.of("a", 5), { presentMs: 0, awayMs: Number.POSITIVE_INFINITY, returns: 0 });
   list.note("a", true, 0);
@@ -138,7 +150,7 @@ t.test("AttendanceList tells who stays from who comes and goes", async (t) => {
   t.strictSame(
     list.of("c", 3_000),
     { presentMs: 2_000, awayMs: 0, returns: 0 },
-    "it has come, not come back",
+    "a first arrival is not a return",
   );
   list.forget((nodeId) => nodeId === "a");
   t.equal(list.of("b", 600_000).awayMs, Number.POSITIVE_INFINITY);

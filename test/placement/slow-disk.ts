@@ -1,7 +1,7 @@
 import type { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 
-/** A disk in memory whose syncs take `syncMs` of the clock. */
+/** An in-memory disk whose syncs take `syncMs` on the given clock. */
 export class SlowDisk extends MemoryDirectory {
   syncMs: number;
 
@@ -15,7 +15,7 @@ export class SlowDisk extends MemoryDirectory {
   }
 }
 
-/** Lets time pass, from one timer to the next, and all that follows from each happen. */
+/** Advances the clock from timer to timer, and lets the promises of each one settle. */
 export async function pass(clock: ManualClock, ms: number): Promise<void> {
   const endMs = clock.nowMs() + ms;
   for (;;) {

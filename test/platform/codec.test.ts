@@ -27,7 +27,7 @@ import {
 import { checksummedJson } from "../../agent/platform/files/atomic-file.ts";
 import { RAW } from "./raw-cbor.ts";
 
-/** A codec, and the values that it takes. */
+/** A codec, and a generator of valid values for it. */
 interface Schema {
   readonly codec: Codec<unknown>;
   readonly values: fc.Arbitrary<unknown>;

@@ -23,7 +23,7 @@ t.test("only four codes let a node send a write again without a session", async 
   t.strictSame(codes, ["no-route", "not-leader", "stopping", "unknown-method"]);
 });
 
-t.test("parseErrorCode() promises nothing about a code that it does not know", async (t) => {
+t.test("parseErrorCode() treats an unknown code as an internal error with an unknown outcome", async (t) => {
   t.equal(parseErrorCode("no-leader"), "no-leader");
   for (const text of ["from-the-future", "", "constructor", "__proto__"])
     t.equal(parseErrorCode(text), "internal", text);

@@ -1,7 +1,7 @@
 import type { Directory } from "../../agent/platform/files/directory.ts";
 import type { DiskOperation } from "./memory-directory.ts";
 
-/** `directory`, with a word before each of its calls: what `before` throws is the error of the call. */
+/** Wraps `directory` so that `before` runs before each call. If it throws, the call fails with that error. */
 export function interceptedDirectory(
   directory: Directory,
   before: (operation: DiskOperation) => void,

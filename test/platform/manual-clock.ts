@@ -1,6 +1,6 @@
 import type { Clock, Timer } from "../../agent/platform/clock.ts";
 
-/** A clock that stands still until it is told to go on. */
+/** A clock that advances only when the test says so. */
 export class ManualClock implements Clock {
   #nowMs = 0;
   readonly #timers = new Set<{ readonly dueMs: number; readonly callback: () => void }>();
@@ -27,18 +27,18 @@ export class ManualClock implements Clock {
     return this.#timers.size;
   }
 
-  /** How long it takes until the next timer is due; null if there is none. */
+  /** The time until the next timer is due, or null if there is none. */
   get nextTimerMs(): number | null {
     const due = [...this.#timers].map(({ dueMs }) => dueMs - this.#nowMs);
     return due.length === 0 ? null : Math.max(0, Math.min(...due));
   }
 
-  /** Time has passed and nothing was called: as after a stall. What fell due is called by the next `advance`. */
+  /** Advances time without firing timers, like a stall. The next `advance` fires the overdue ones. */
   jump(ms: number): void {
     this.#nowMs += ms;
   }
 
-  /** Lets time pass and calls what falls due, in order. */
+  /** Advances time, and fires the due timers in order. */
   advance(ms: number): void {
     const endMs = this.#nowMs + ms;
     for (;;) {

@@ -19,29 +19,29 @@ export type DiskOperation = (typeof DISK_OPERATIONS)[number];
 
 export interface DiskCall {
   readonly operation: DiskOperation;
-  /** Of the file; "" for the calls that concern the directory. */
+  /** The file's name, or "" for calls on the directory itself. */
   readonly name: string;
   /** Counts all calls on this directory, from 1. */
   readonly number: number;
 }
 
 /**
- * What becomes of a call: nothing special (undefined); an error with this code (a failed write leaves the first half
- * of its bytes, a failed sync drops what it should have written); or `halt`: it is issued, never finished and never
- * settles, as for a process that dies in the middle of it.
+ * The outcome of a call. Undefined means success. An error code makes the call fail: a failed write leaves the first half of its bytes, and
+ * a failed sync drops what it should have written. With `halt` the call is issued but never settles, as if the process died in the middle
+ * of it.
  */
 export type DiskVerdict = "EIO" | "ENOSPC" | "EACCES" | "halt" | undefined;
 
-/** The changes of names by one call: they become durable together or not at all. */
+/** The name changes of one call, which become durable together or not at all. */
 type NameChange = readonly { readonly name: string; readonly file: MemoryFile | undefined }[];
 
 /**
- * A disk in memory that keeps the contract of `Directory`, power cuts included. Deterministic: chance comes from the
- * caller, time does not exist (a call settles within microtasks, or when `onCall` lets it).
+ * An in-memory disk that implements the contract of `Directory`, including power cuts. It is deterministic: the caller supplies the
+ * randomness, and there are no timers. A call settles within microtasks, or when `onCall` lets it.
  */
 export class MemoryDirectory implements Directory {
   readonly path = "memory:";
-  /** Asked at each call; may answer later, and so give the disk a latency. */
+  /** Called for each operation. It may return a promise, to simulate latency. */
   onCall: ((call: DiskCall) => DiskVerdict | Promise<DiskVerdict>) | undefined;
   bytesWritten = 0;
   readonly #counts = new Map<DiskOperation, number>();
@@ -93,12 +93,12 @@ export class MemoryDirectory implements Directory {
   }
 
   /**
-   * A power cut. Any part of what was not synced is gone, sector by sector and name by name. Returns the disk as the
-   * next process finds it; this one is dead, and so is every file opened through it: their calls never settle.
+   * Simulates a power cut, which loses a random subset of the unsynced sectors and names. Returns the disk as the next process finds it.
+   * Calls on this instance, and on all files that were opened through it, never settle again.
    */
   crash(random: Random): MemoryDirectory {
     this.#dead = true;
-    // All or nothing are as likely as everything in between.
+    // Keeping all or nothing is as likely as keeping a part.
     const keep = Math.min(1, Math.max(0, random.float() * 2 - 0.5));
     for (const change of this.#unsynced) {
       if (random.float() < keep) applyChange(this.#durableNames, change);
@@ -107,7 +107,7 @@ export class MemoryDirectory implements Directory {
     return MemoryDirectory.#holding(this.#durableNames);
   }
 
-  /** The process dies and the machine stays up (kill -9): nothing is lost that was written. Else as `crash()`. */
+  /** Like `crash()`, but only the process dies (kill -9), so nothing that was written is lost. */
   kill(): MemoryDirectory {
     this.#dead = true;
     const next = MemoryDirectory.#holding(this.#names);
@@ -116,12 +116,12 @@ export class MemoryDirectory implements Directory {
     return next;
   }
 
-  /** Another disk with the same content, all of it durable. */
+  /** Returns a separate disk with the same content, all of it durable. */
   copy(): MemoryDirectory {
     return MemoryDirectory.#holding(new Map([...this.#names].map(([name, file]) => [name, file.copy()])));
   }
 
-  /** Damage on the medium: `bit` 0 to 7 of the byte at `offset` of the file. */
+  /** Damages the medium by flipping `bit` (0 to 7) of the file's byte at `offset`. */
   flipBit(name: string, offset: number, bit: number): void {
     this.#get("open", name).flipBit(offset, bit);
   }
@@ -161,7 +161,7 @@ export class MemoryDirectory implements Directory {
     };
   }
 
-  /** Every call of every kind comes through here: `effect` runs unless the call fails before it has one. */
+  /** Every call goes through here. `effect` runs unless the call fails before it can have any effect. */
   async #call<T>(operation: DiskOperation, name: string, effect: (verdict: DiskVerdict) => T): Promise<T> {
     if (this.#dead) return await never();
     this.#calls += 1;
@@ -197,7 +197,7 @@ function applyChange(names: Map<string, MemoryFile>, change: NameChange): void {
   }
 }
 
-/** As the system's calls reject. */
+/** Creates an error like those of Node's system calls. */
 export function systemError(code: string, operation: string, name: string): Error {
   return Object.assign(new Error(`${code}: injected, ${operation} '${name}'`), { code });
 }

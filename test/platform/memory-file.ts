@@ -1,14 +1,13 @@
 import { invariant } from "../../agent/platform/invariant.ts";
 import type { Random } from "../../agent/platform/random.ts";
 
-/** What a disk writes at once: after a power cut a sector has its old content or its new one, never a mixture. */
+/** The unit of atomic writes. After a power cut a sector has its old or its new content, never a mixture. */
 export const SECTOR_BYTES = 512;
 
 /**
- * The content of one file on a disk in memory. `#bytes` is what reads see. For each sector that has changed since it
- * was last durable, what a power cut may bring back is kept: in `#unsynced` if a sync will make the sector durable, in
- * `#dropped` if a sync has failed. The kernel counts such pages as clean, so no later sync writes them: they read well
- * and are gone after the power cut.
+ * The content of one file on an in-memory disk. `#bytes` is what reads see. For each changed sector, the durable content that a power cut
+ * may restore is kept: in `#unsynced` if a sync will make the change durable, or in `#dropped` if a sync has failed. The kernel treats such
+ * pages as clean, so no later sync writes them. They stay readable, but are lost in a power cut.
  */
 export class MemoryFile {
   #bytes = Buffer.alloc(0);
@@ -46,13 +45,13 @@ export class MemoryFile {
     this.#durableSize = this.#size;
   }
 
-  /** A sync that reports an error. */
+  /** Simulates a failed sync. */
   failSync(): void {
     for (const [sector, durable] of this.#unsynced) this.#dropped.set(sector, durable);
     this.#unsynced.clear();
   }
 
-  /** A power cut: each sector that was not synced is kept with the probability `keep` (0 to 1), else as it was. */
+  /** Simulates a power cut. Each unsynced sector survives with the probability `keep`, and otherwise reverts. */
   crash(random: Random, keep: number): void {
     for (const [sector, durable] of this.#dropped) this.#restore(sector, durable);
     for (const [sector, durable] of this.#unsynced) {
@@ -64,13 +63,13 @@ export class MemoryFile {
     this.sync();
   }
 
-  /** Damage on the medium itself: `bit` 0 to 7 of the byte at `offset`. */
+  /** Damages the medium by flipping `bit` (0 to 7) of the byte at `offset`. */
   flipBit(offset: number, bit: number): void {
-    invariant(offset < this.#size, "The bit to flip lies behind the end of the file");
+    invariant(offset < this.#size, "The bit to flip is past the end of the file");
     this.#bytes.writeUInt8(this.#bytes.readUInt8(offset) ^ (1 << bit), offset);
   }
 
-  /** Another disk with the same durable and volatile content. */
+  /** Returns a separate file with the same durable and volatile content. */
   copy(): MemoryFile {
     const copy = new MemoryFile();
     copy.#bytes = Buffer.from(this.#bytes);
@@ -89,7 +88,7 @@ export class MemoryFile {
     this.#bytes.set(durable, sector * SECTOR_BYTES);
   }
 
-  /** Whole sectors, and room to grow into, so that growing by small writes costs no copy each. */
+  /** Grows the buffer in whole sectors and with spare capacity, so that small appends do not each cost a copy. */
   #reserve(bytes: number): void {
     if (bytes <= this.#bytes.length) return;
     const wanted = Math.max(bytes, this.#bytes.length * 2);

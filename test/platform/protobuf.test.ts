@@ -37,8 +37,8 @@ const plain = (value: unknown): string =>
     typeof each === "bigint" ? `${each}n` : each instanceof Uint8Array ? hex(each) : each,
   );
 
-t.test("messages have the bytes that the specification shows", async (t) => {
-  // protobuf.dev/programming-guides/encoding: 150, "testing", and a message within one.
+t.test("messages encode to the bytes that the specification shows", async (t) => {
+  // The examples from protobuf.dev/programming-guides/encoding: 150, "testing", and a nested message.
   t.equal(hex(TREE.encode({ size: 150 })), "109601");
   t.equal(hex(TREE.encode({ name: "testing" })), "0a0774657374696e67");
   t.equal(hex(TREE.encode({ next: { ...TREE.decode(new Uint8Array(0)), size: 150 } })), "a20603109601");
@@ -46,7 +46,7 @@ t.test("messages have the bytes that the specification shows", async (t) => {
   t.equal(plain(TREE.decode(Buffer.from("3206038e029ea705", "hex")).marks), "[3,270,86942]", "packed");
 });
 
-t.test("a message that was encoded is read as it was", async () => {
+t.test("decode() returns what encode() was given", async () => {
   const treeOf = (depth: number): fc.Arbitrary<Tree> =>
     fc.record({
       name: fc.string(),
@@ -60,7 +60,7 @@ t.test("a message that was encoded is read as it was", async () => {
   fc.assert(fc.property(treeOf(3), (value) => plain(TREE.decode(TREE.encode(value))) === plain(value)));
 });
 
-t.test("whatever is no message is refused, and nothing else happens", async (t) => {
+t.test("invalid input is rejected as malformed, and causes no other error", async (t) => {
   fc.assert(
     fc.property(fc.uint8Array(), (garbage) => {
       try {
@@ -72,7 +72,7 @@ t.test("whatever is no message is refused, and nothing else happens", async (t) 
     }),
     { numRuns: 5_000 },
   );
-  t.throws(() => TREE.decode(Buffer.from("0a05616263", "hex")), { code: "malformed-protobuf" }, "cut off");
+  t.throws(() => TREE.decode(Buffer.from("0a05616263", "hex")), { code: "malformed-protobuf" }, "truncated");
   let deep: Uint8Array = new Uint8Array(0);
   for (let depth = 0; depth < 1_000; depth++)
     deep = Buffer.concat([Buffer.from("a206", "hex"), lengthOf(deep), deep]);
@@ -80,6 +80,6 @@ t.test("whatever is no message is refused, and nothing else happens", async (t) 
 });
 
 function lengthOf({ byteLength }: Uint8Array): Uint8Array {
-  // What stands behind the tag when that many bytes are sent.
+  // Encodes the length as a varint, by dropping the tag of an integer field.
   return TREE.encode({ size: byteLength }).subarray(1);
 }

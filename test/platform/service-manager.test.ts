@@ -11,7 +11,7 @@ t.test("findServiceManager() writes to the file that systemd has opened for the 
   const path = join(t.testdir(), "heard");
   const file = await open(path, "a");
   t.teardown(() => file.close());
-  // The first one passed is number 3.
+  // The first descriptor that systemd passes is number 3.
   const names = [...Array<string>(file.fd - 3).fill("other"), "notify"];
   const env = {
     ...{ NOTIFY_SOCKET: "/run/systemd/notify", WATCHDOG_USEC: "60000000", WATCHDOG_PID: String(pid) },
@@ -22,14 +22,22 @@ t.test("findServiceManager() writes to the file that systemd has opened for the 
   manager?.notify({ READY: 1 });
   manager?.notify({ STATUS: "leader", WATCHDOG: 1 });
   manager?.notify({ STATUS: "two\nlines" });
-  const heard = await until("all of it", 5_000, async () => {
+  const heard = await until("all notifications", 5_000, async () => {
     const text = await readFile(path, "utf8");
     return text.includes("lines") ? text : null;
   });
-  t.equal(heard, "READY=1STATUS=two lines\nWATCHDOG=1", "one datagram, and one of what came meanwhile");
-  t.equal(findServiceManager({ ...env, WATCHDOG_PID: "1" }, pid, logger)?.watchdogMs, null, "of another");
+  t.equal(
+    heard,
+    "READY=1STATUS=two lines\nWATCHDOG=1",
+    "the first datagram, then one with everything that was queued meanwhile",
+  );
+  t.equal(
+    findServiceManager({ ...env, WATCHDOG_PID: "1" }, pid, logger)?.watchdogMs,
+    null,
+    "the watchdog is for another process",
+  );
 });
 
-t.test("findServiceManager() finds none where nobody listens", async (t) => {
+t.test("findServiceManager() returns null without a service manager", async (t) => {
   t.equal(findServiceManager({}, pid, logger), null);
 });

@@ -38,7 +38,7 @@ export class ReadFloor {
     return () => {
       const isStillOut =
         replicaFault !== null && replica?.state.fault === replicaFault && copies.changes === changes;
-      check(!isStillOut, () => `${memberId} answered a read from a copy that is out of use: ${replicaFault}`);
+      check(!isStillOut, () => `${memberId} served a read from a quarantined replica: ${replicaFault}`);
       const isCertain = leader !== null && this.#onlyLeader() === leader && watch.elections === elections;
       return isCertain ? Math.max(promised, commitIndex) : promised;
     };
