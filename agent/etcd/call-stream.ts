@@ -1,8 +1,8 @@
 import type { ServerHttp2Stream } from "node:http2";
 import type { Clock } from "../platform/clock.ts";
-import { GRPC_STATUS } from "../platform/errors.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
-import { GrpcError, type GrpcStatus } from "./grpc.ts";
+import { TrivetError } from "../platform/trivet-error.ts";
+import type { GrpcStatus } from "./grpc.ts";
 
 /** Before each message: one byte that says whether it is compressed, and four for its length. */
 const PREFIX_BYTES = 5;
@@ -52,13 +52,9 @@ export class CallStream {
     const prefix = await this.#read(PREFIX_BYTES);
     if (prefix === null) return null;
     if (prefix[0] !== 0)
-      throw new GrpcError(
-        GRPC_STATUS.unimplemented,
-        "compression is not supported: disable it in the client",
-      );
+      throw new TrivetError("grpc-unimplemented", "compression is not supported: disable it in the client");
     const length = prefix.readUInt32BE(1);
-    if (length > bytesMax)
-      throw new GrpcError(GRPC_STATUS.invalidArgument, "etcdserver: request is too large");
+    if (length > bytesMax) throw new TrivetError("grpc-invalid", "etcdserver: request is too large");
     return length <= this.#unread.length ? this.#read(length) : this.#hold(length, this.#read(length));
   }
 

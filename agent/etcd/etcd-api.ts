@@ -1,30 +1,27 @@
 import { type AgentStatus, apiAlong } from "../membership/view/agent-status.ts";
-import type { Clock } from "../platform/clock.ts";
 import type { Message } from "../platform/protobuf.ts";
 import type { Random } from "../platform/random.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import type { KvService, KvWritten } from "../replica/kv-service.ts";
 import { type KvLease, type KvMethod, REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
 import { LEASE_GRANT_REQUEST, LEASE_REQUEST } from "../store/data/kv-messages.ts";
-import type { GrpcCall, GrpcMethods, MessageStream, UnaryMethod } from "./grpc.ts";
-import { maintenanceMethods, type SnapshotParts } from "./maintenance.ts";
+import { type GrpcCall, type GrpcMethod, type MessageStream, TIMEOUT_MS, type UnaryMethod } from "./grpc.ts";
+import { type MaintenanceOptions, maintenanceMethods } from "./maintenance.ts";
 import {
   AUTH_STATUS_RESPONSE,
   type EtcdMember,
   HEADER_ONLY,
   HEALTH_RESPONSE,
   type Header,
-  idOf,
   LEASE_LEASES_RESPONSE,
   LEASE_TIME_TO_LIVE_REQUEST,
   LEASE_TIME_TO_LIVE_RESPONSE,
   MEMBER_LIST_RESPONSE,
+  toEtcdId,
 } from "./messages.ts";
 import { rangeReader } from "./range.ts";
 import { watchMethod } from "./watch.ts";
 
-/** The default and maximum timeout of a request. */
-const TIMEOUT_MS = 10_000;
 const HEALTH_TIMEOUT_MS = 2_000;
 const [SERVING, NOT_SERVING] = [1, 2];
 /** Generated lease ids fit in a double without loss. Clients may choose larger ones. */
@@ -32,58 +29,46 @@ const LEASE_ID_BYTES = 6;
 /** The same interval that kubeadm and k3s configure. */
 const PROGRESS_MS = 5_000;
 
-export interface EtcdApiOptions extends SnapshotParts {
-  readonly kv: KvService;
-  readonly status: () => AgentStatus;
+export interface EtcdApiOptions extends MaintenanceOptions {
   /** Returns the last announced status, which is cheap enough to read for every response header. */
   readonly recentStatus: () => AgentStatus;
   /** How often an idle watch with `progress_notify` gets the current revision. */
   readonly progressMs?: number;
-  readonly clock: Clock;
-  readonly random: Random;
 }
 
 /** Returns the supported gRPC methods of etcd 3, by path. */
-export function etcdMethods(options: EtcdApiOptions): GrpcMethods {
+export function etcdMethods(options: EtcdApiOptions): ReadonlyMap<string, GrpcMethod> {
   const { kv, status, recentStatus, progressMs = PROGRESS_MS, clock, random } = options;
-  const header = (revision: number): Header => headerOf(recentStatus(), revision);
+  const header = (revision: number): Header => buildHeader(recentStatus(), revision);
   const withHeader = (revision: number, answer: Uint8Array): Uint8Array =>
     Buffer.concat([HEADER_ONLY.encode({ header: header(revision) }), answer]);
-  const timeoutOf = ({ timeoutMs }: GrpcCall): number => Math.min(timeoutMs ?? TIMEOUT_MS, TIMEOUT_MS);
   const write =
     (method: KvMethod): UnaryMethod =>
-    async (request, call) => {
-      const { revision, answer } = await kv.write(method, request, { timeoutMs: timeoutOf(call) });
+    async (request, { timeoutMs }) => {
+      const { revision, answer } = await kv.write(method, request, { timeoutMs });
       return withHeader(revision, answer);
     };
-  const tell = async <T>(message: Message<T>, answer: T, call: GrpcCall): Promise<Uint8Array> => {
-    const revision = await kv.present({ level: "none", timeoutMs: timeoutOf(call) });
-    return withHeader(revision, message.encode(answer));
-  };
-  const leases = async (id: KvLease["id"], call: GrpcCall): Promise<readonly KvLease[]> => {
-    const found = await kv.read(
-      { kind: "kv-leases", id },
-      { level: "linearizable", timeoutMs: timeoutOf(call) },
-    );
+  const respond = async <T>(message: Message<T>, answer: T, { timeoutMs }: GrpcCall): Promise<Uint8Array> =>
+    withHeader(await kv.present({ level: "none", timeoutMs }), message.encode(answer));
+  const leases = async (id: KvLease["id"], { timeoutMs }: GrpcCall): Promise<readonly KvLease[]> => {
+    const found = await kv.read({ kind: "kv-leases", id }, { level: "linearizable", timeoutMs });
     return found.kind === "kv-leases" ? found.leases : [];
   };
   const readRange = rangeReader(kv, clock);
 
   const unary: Readonly<Record<string, UnaryMethod>> = {
     "etcdserverpb.KV/Range": async (request, call) => {
-      const { revision, answer } = await readRange(request, timeoutOf(call), call);
+      const { revision, answer } = await readRange(request, call);
       return withHeader(revision, answer);
     },
     "etcdserverpb.KV/Put": write("put"),
     "etcdserverpb.KV/DeleteRange": write("delete-range"),
     "etcdserverpb.KV/Txn": write("txn"),
     "etcdserverpb.KV/Compact": write("compact"),
-    "etcdserverpb.Lease/LeaseGrant": async (request, call) => {
+    "etcdserverpb.Lease/LeaseGrant": async (request, { timeoutMs }) => {
       const wanted = LEASE_GRANT_REQUEST.decode(request, REQUEST_FIELDS_MAX);
       const grant = (id: KvLease["id"]): Promise<KvWritten> =>
-        kv.write("lease-grant", LEASE_GRANT_REQUEST.encode({ ...wanted, id }), {
-          timeoutMs: timeoutOf(call),
-        });
+        kv.write("lease-grant", LEASE_GRANT_REQUEST.encode({ ...wanted, id }), { timeoutMs });
       const { revision, answer } = wanted.id === 0 ? await grantNew(grant, random) : await grant(wanted.id);
       return withHeader(revision, answer);
     },
@@ -93,19 +78,18 @@ export function etcdMethods(options: EtcdApiOptions): GrpcMethods {
       const [lease] = id === 0 ? [] : await leases(id, call);
       const leftS = lease ? Math.max(0, Math.ceil((lease.expiresMs - clock.wallMs()) / 1_000)) : -1;
       const answer = { id, ttl: leftS, grantedTtl: lease?.ttl ?? 0, keys: keys && lease ? lease.keys : [] };
-      return tell(LEASE_TIME_TO_LIVE_RESPONSE, answer, call);
+      return respond(LEASE_TIME_TO_LIVE_RESPONSE, answer, call);
     },
     "etcdserverpb.Lease/LeaseLeases": async (_, call) =>
-      tell(LEASE_LEASES_RESPONSE, { leases: await leases(0, call) }, call),
+      respond(LEASE_LEASES_RESPONSE, { leases: await leases(0, call) }, call),
     "etcdserverpb.Cluster/MemberList": (_, call) =>
-      tell(MEMBER_LIST_RESPONSE, { members: describeMembers(status(), call.origin) }, call),
-    "etcdserverpb.Auth/AuthStatus": (_, call) => tell(AUTH_STATUS_RESPONSE, { enabled: false }, call),
+      respond(MEMBER_LIST_RESPONSE, { members: describeMembers(status(), call.origin) }, call),
+    "etcdserverpb.Auth/AuthStatus": (_, call) => respond(AUTH_STATUS_RESPONSE, { enabled: false }, call),
     "grpc.health.v1.Health/Check": async () =>
       HEALTH_RESPONSE.encode({
         status: (await checkHealth(kv, "linearizable")) === null ? SERVING : NOT_SERVING,
       }),
   };
-  const watch = watchMethod({ kv, header, progressMs, clock });
   const keepAlive = async ({ requests, send }: MessageStream): Promise<void> => {
     for await (const request of requests) {
       const kept = LEASE_REQUEST.encode(LEASE_REQUEST.decode(request, REQUEST_FIELDS_MAX));
@@ -113,10 +97,10 @@ export function etcdMethods(options: EtcdApiOptions): GrpcMethods {
       await send(withHeader(revision, answer));
     }
   };
-  return new Map<string, { readonly unary: UnaryMethod } | { readonly stream: typeof watch }>([
+  return new Map<string, GrpcMethod>([
     ...Object.entries(unary).map(([path, method]) => [`/${path}`, { unary: method }] as const),
-    ...maintenanceMethods({ ...options, withHeader, timeoutOf }),
-    ["/etcdserverpb.Watch/Watch", { stream: watch }],
+    ...maintenanceMethods({ ...options, withHeader, respond }),
+    ["/etcdserverpb.Watch/Watch", { stream: watchMethod({ kv, header, progressMs, clock }) }],
     ["/etcdserverpb.Lease/LeaseKeepAlive", { stream: keepAlive }],
   ]);
 }
@@ -138,8 +122,13 @@ async function grantNew(grant: (id: number) => Promise<KvWritten>, random: Rando
   }
 }
 
-function headerOf({ cluster, node, raft }: AgentStatus, revision: number): Header {
-  return { clusterId: idOf(cluster.id ?? ""), memberId: idOf(node.id), revision, raftTerm: raft.term };
+function buildHeader({ cluster, node, raft }: AgentStatus, revision: number): Header {
+  return {
+    clusterId: toEtcdId(cluster.id ?? ""),
+    memberId: toEtcdId(node.id),
+    revision,
+    raftTerm: raft.term,
+  };
 }
 
 /** Clients switch to these URLs, so a member's URL is listed only if this client can use it in the same way as `origin`. */
@@ -152,7 +141,7 @@ function describeMembers(status: AgentStatus, origin: string): readonly EtcdMemb
     const url =
       nodeId === status.node.id ? origin : apiAlong({ ...member, api: alike, https: alike }, way, status);
     return {
-      id: idOf(nodeId),
+      id: toEtcdId(nodeId),
       name,
       peerUrls: [],
       clientUrls: url ? [url] : [],

@@ -5,20 +5,22 @@ import {
   type ServerHttp2Stream,
 } from "node:http2";
 import type { Socket } from "node:net";
+import type { AgentStatus } from "../membership/view/agent-status.ts";
+import type { Context } from "../platform/async/context.ts";
+import type { Timeout } from "../platform/async/scope.ts";
 import { Semaphore } from "../platform/async/semaphore.ts";
 import { Budget } from "../platform/budget.ts";
 import { type Clock, nextTurn } from "../platform/clock.ts";
 import { GRPC_STATUS } from "../platform/errors.ts";
-import type { Logger } from "../platform/logger.ts";
 import { fitToMemory } from "../platform/memory-limit.ts";
+import { TrivetError } from "../platform/trivet-error.ts";
 import { Backlog, CallStream, type Hold } from "./call-stream.ts";
 import {
   type GrpcCall,
-  GrpcError,
-  type GrpcMethods,
+  type GrpcMethod,
+  parseTimeout,
   type StreamingMethod,
-  statusOf,
-  timeoutIn,
+  toGrpcStatus,
   type UnaryMethod,
 } from "./grpc.ts";
 
@@ -35,13 +37,14 @@ const STREAM_BYTES = 64 * KIB;
 const RUNNING_MAX = 64;
 const PING_EVERY_MS = 60_000;
 const PING_TIMEOUT_MS = 20_000;
+/** How many election timeouts streams survive without a leader. As in etcd, an ordinary election does not end them. */
+const ELECTIONS_MAX = 3;
+/** A node without a cluster has no election timeout yet. */
+const ELECTION_MS_DEFAULT = 1_000;
 
-interface GrpcServerOptions {
-  readonly methods: GrpcMethods;
-  /** Rejects when the node wants this streaming call to end. */
-  readonly interruption: (call: GrpcCall) => Promise<never>;
-  readonly clock: Clock;
-  readonly logger: Logger;
+interface GrpcServerOptions extends Context {
+  /** By path. */
+  readonly methods: ReadonlyMap<string, GrpcMethod>;
 }
 
 interface Connection {
@@ -54,6 +57,9 @@ interface Connection {
  * Serves gRPC calls within fixed memory limits. A call that waits for the cluster counts against a budget, and is refused if the budget is
  * exhausted. Streams have a separate budget, so open streams never block writes. A call that waits for its client counts against the
  * `Backlog`.
+ *
+ * The server ends streams that are better served by another node. All of them end when the scope closes. Those with the metadata
+ * `hasleader: true` also end when this node has had no leader for a while: a watch on a node that is cut off would just stay silent.
  */
 export class GrpcServer {
   readonly #options: GrpcServerOptions;
@@ -66,10 +72,21 @@ export class GrpcServer {
   readonly #unaryCalls = new Budget({ requestsMax: Infinity, bytesMax: fitToMemory(48 * MIB) });
   readonly #streams = new Budget({ requestsMax: Infinity, bytesMax: fitToMemory(64 * MIB) });
   readonly #backlog: Backlog;
+  /** The open streaming calls, each with the function that ends it. */
+  readonly #streamingCalls = new Map<GrpcCall, (error: unknown) => void>();
+  readonly #leaderGrace: Timeout;
+  #isLeaderless = false;
 
   constructor(options: GrpcServerOptions) {
+    const { scope, clock } = options;
     this.#options = options;
-    this.#backlog = new Backlog(options.clock);
+    this.#backlog = new Backlog(clock);
+    this.#leaderGrace = scope.timeout();
+    scope.defer(() => {
+      // GOAWAY asks clients to make their next calls elsewhere. Each connection closes after its last response.
+      for (const session of this.#sessions) session.close();
+      for (const end of this.#streamingCalls.values()) end(scope.signal.reason);
+    });
   }
 
   /** `origin`: see `GrpcCall`. */
@@ -87,21 +104,29 @@ export class GrpcServer {
       socket.on("close", () => this.#sessions.delete(session));
       keepAlive(session, socket, this.#options.clock);
       session.on("error", () => socket.destroy());
-      session.on("stream", (stream, headers) => void this.#answer(stream, headers, connection));
+      session.on("stream", (stream, headers) => void this.#serve(stream, headers, connection));
     });
     this.#http2.emit("connection", socket);
   }
 
-  /** Asks clients to make their next calls elsewhere (GOAWAY). Each connection closes after its last response. */
-  drain(): void {
-    for (const session of this.#sessions) session.close();
+  /** Call this whenever the leader may have changed. */
+  onLeader({ leader, electionTimeoutMs }: AgentStatus["raft"]): void {
+    if (leader !== null) {
+      this.#leaderGrace.cancel();
+      this.#isLeaderless = false;
+    } else if (!this.#leaderGrace.isSet && !this.#isLeaderless)
+      this.#leaderGrace.set(ELECTIONS_MAX * (electionTimeoutMs || ELECTION_MS_DEFAULT), () => {
+        this.#isLeaderless = true;
+        for (const call of this.#streamingCalls.keys()) this.#endIfLeaderless(call);
+      });
   }
 
-  async #answer(
-    raw: ServerHttp2Stream,
-    metadata: IncomingHttpHeaders,
-    connection: Connection,
-  ): Promise<void> {
+  #endIfLeaderless(call: GrpcCall): void {
+    if (this.#isLeaderless && call.metadata["hasleader"] === "true")
+      this.#streamingCalls.get(call)?.(new TrivetError("no-leader", "This node has no leader."));
+  }
+
+  async #serve(raw: ServerHttp2Stream, metadata: IncomingHttpHeaders, connection: Connection): Promise<void> {
     const { methods, clock, logger } = this.#options;
     const { origin, hold } = connection;
     // An error means that the client has reset the stream or disconnected. A "close" event follows.
@@ -112,12 +137,12 @@ export class GrpcServer {
     const path = String(metadata[":path"]);
     try {
       const method = methods.get(path);
-      if (method === undefined) throw new GrpcError(GRPC_STATUS.unimplemented, `unknown method ${path}`);
+      if (method === undefined) throw new TrivetError("grpc-unimplemented", `unknown method ${path}`);
       if ("stream" in method) await this.#runStreaming(method.stream, stream, call);
       else await stream.send(await this.#runUnary(method.unary, stream, call, connection));
       stream.end({ status: GRPC_STATUS.ok, message: "" });
     } catch (error) {
-      const end = statusOf(error);
+      const end = toGrpcStatus(error);
       if (end.status === GRPC_STATUS.unknown && !raw.closed)
         logger.log("error", "An etcd request failed.", { method: path, reason: error });
       stream.end(end);
@@ -132,25 +157,30 @@ export class GrpcServer {
     { hold, running }: Connection,
   ): Promise<Uint8Array> {
     const request = await hold(CALL_BYTES, stream.receive(REQUEST_BYTES_MAX));
-    if (request === null) throw new GrpcError(GRPC_STATUS.invalidArgument, "the request has no message");
+    if (request === null) throw new TrivetError("grpc-invalid", "the request has no message");
     stream.stopReceiving();
     return this.#unaryCalls.run((claim) => {
       // The log and the bus each copy the request.
       claim(CALL_BYTES + 3 * request.byteLength);
       return running.run(() => {
-        if (!stream.isOpen) throw new GrpcError(GRPC_STATUS.cancelled, "the client cancelled the request");
+        if (!stream.isOpen) throw new TrivetError("grpc-cancelled", "the client cancelled the request");
         return method(request, call);
       });
     });
   }
 
   #runStreaming(method: StreamingMethod, stream: CallStream, call: GrpcCall): Promise<void> {
-    const { interruption, clock } = this.#options;
+    const { clock } = this.#options;
     const running = this.#streams.run((claim) => {
       claim(STREAM_BYTES);
-      return method({ requests: requestsOf(stream, clock), send: (message) => stream.send(message) }, call);
+      return method({ requests: readRequests(stream, clock), send: (message) => stream.send(message) }, call);
     });
-    return Promise.race([interruption(call), running]);
+    return new Promise((resolve, reject) => {
+      running.then(resolve, reject);
+      this.#streamingCalls.set(call, reject);
+      call.signal.addEventListener("abort", () => this.#streamingCalls.delete(call));
+      this.#endIfLeaderless(call);
+    });
   }
 }
 
@@ -183,7 +213,7 @@ function describeCall(
     metadata,
     origin,
     untilDrained: () => backlog.untilDrained(),
-    timeoutMs: timeoutIn(metadata["grpc-timeout"]),
+    timeoutMs: parseTimeout(metadata["grpc-timeout"]),
     // Created lazily, since most calls do not need a signal.
     get signal() {
       if (over === null) void closed.then(() => over?.abort());
@@ -194,7 +224,7 @@ function describeCall(
 }
 
 /** Yields one request per turn of the event loop, so that a flood of requests does not delay heartbeats. */
-async function* requestsOf(stream: CallStream, clock: Clock): AsyncGenerator<Uint8Array> {
+async function* readRequests(stream: CallStream, clock: Clock): AsyncGenerator<Uint8Array> {
   for (;;) {
     const request = await stream.receive(STREAM_REQUEST_BYTES_MAX);
     if (request === null) return;

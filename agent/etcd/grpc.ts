@@ -12,8 +12,8 @@ export interface GrpcStatus {
 export interface GrpcCall {
   /** Aborted when the client disconnects or cancels the call. */
   readonly signal: AbortSignal;
-  /** The client's timeout, or null if it has not set one. */
-  readonly timeoutMs: number | null;
+  /** The client's timeout, but at most `TIMEOUT_MS`. */
+  readonly timeoutMs: number;
   readonly metadata: IncomingHttpHeaders;
   /** The URL at which the client has reached this node: `http://IP:PORT`, `https://IP:PORT` or `unix://PATH`. */
   readonly origin: string;
@@ -32,21 +32,10 @@ export interface MessageStream {
 
 export type StreamingMethod = (stream: MessageStream, call: GrpcCall) => Promise<void>;
 
-export type GrpcMethods = ReadonlyMap<
-  string,
-  { readonly unary: UnaryMethod } | { readonly stream: StreamingMethod }
->;
+export type GrpcMethod = { readonly unary: UnaryMethod } | { readonly stream: StreamingMethod };
 
-/** An error that is sent to the client as a gRPC status. */
-export class GrpcError extends Error {
-  override readonly name = "GrpcError";
-  readonly status: number;
-
-  constructor(status: number, message: string) {
-    super(message);
-    this.status = status;
-  }
-}
+/** The default and maximum timeout of a request. */
+export const TIMEOUT_MS = 10_000;
 
 const UNITS_MS: Readonly<Record<string, number>> = {
   H: 3_600_000,
@@ -57,13 +46,12 @@ const UNITS_MS: Readonly<Record<string, number>> = {
   n: 1e-6,
 };
 
-export function timeoutIn(header: unknown): number | null {
+export function parseTimeout(header: unknown): number {
   const [, amount, unit = ""] = /^(\d{1,8})([HMSmun])$/.exec(String(header)) ?? [];
-  return amount === undefined ? null : Number(amount) * (UNITS_MS[unit] ?? 0);
+  return amount === undefined ? TIMEOUT_MS : Math.min(Number(amount) * (UNITS_MS[unit] ?? 0), TIMEOUT_MS);
 }
 
-export function statusOf(error: unknown): GrpcStatus {
-  if (error instanceof GrpcError) return { status: error.status, message: error.message };
+export function toGrpcStatus(error: unknown): GrpcStatus {
   if (!isTrivetError(error)) return { status: GRPC_STATUS.unknown, message: messageOf(error) };
   const [status, message = error.message] = errorTraits(error.code).grpc ?? [GRPC_STATUS.failedPrecondition];
   return { status, message };

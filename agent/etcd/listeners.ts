@@ -2,10 +2,9 @@ import type { X509Certificate } from "node:crypto";
 import { createServer, type Server, type Socket } from "node:net";
 import { createServer as createTlsServer } from "node:tls";
 import { isLoopbackHost } from "../config/setting-kind.ts";
-import type { Clock } from "../platform/clock.ts";
+import type { Context } from "../platform/async/context.ts";
 import { invariant } from "../platform/invariant.ts";
 import { type ListenAddress, listenOn, listenOnPath } from "../platform/listen.ts";
-import type { Logger } from "../platform/logger.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
 import type { CertificatePair } from "../tls/sign-certificate.ts";
 
@@ -25,12 +24,10 @@ export interface EtcdTls {
   readonly node: Pick<NodeCertificate, "clientAuthorities" | "onRenewed">;
 }
 
-interface ListenersOptions {
+interface ListenersOptions extends Context {
   /** `origin`: see `GrpcCall`. */
   readonly onHttp2: (socket: Socket, origin: string) => void;
   readonly onHttp1: (socket: Socket) => void;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /** The TCP and Unix socket listeners of the etcd API. They authenticate clients and detect the HTTP version. */
@@ -42,6 +39,7 @@ export class Listeners {
 
   constructor(options: ListenersOptions) {
     this.#options = options;
+    options.scope.defer(() => this.#close());
   }
 
   /** Rejects as `listenOnPath` does. */
@@ -53,14 +51,14 @@ export class Listeners {
   /** Listens without TLS on loopback, and with TLS anywhere else. Resolves with the URL. Rejects as `listenOn` does. */
   async openPort(listen: ListenAddress, tls: EtcdTls | null): Promise<string> {
     const open = async (scheme: string, accept: (socket: Socket) => void): Promise<string> =>
-      urlOf(scheme, listen.host, await listenOn(this.#createServer(accept), listen, "--etcd"));
+      formatUrl(scheme, listen.host, await listenOn(this.#createServer(accept), listen, "--etcd"));
     if (isLoopbackHost(listen.host))
-      return open("http", (socket) => this.#sniff(socket, originOf("http", socket)));
+      return open("http", (socket) => this.#sniff(socket, socketOrigin("http", socket)));
     invariant(tls !== null, "the settings allow only loopback without a cluster key");
     return open("https", this.#handshakes(tls));
   }
 
-  async close(): Promise<void> {
+  async #close(): Promise<void> {
     const timer = this.#options.clock.setTimer(GRACE_MS, () => {
       for (const socket of this.#sockets.keys()) socket.destroy();
     });
@@ -109,23 +107,23 @@ export class Listeners {
       ALPNProtocols: ["http/1.1", "h2"],
     });
     const clients = new Map<Socket, X509Certificate>();
-    const isTrusted = (shown: X509Certificate): boolean =>
-      node.clientAuthorities.some((authority) => authority.hasSigned(shown));
+    const isTrusted = (peer: X509Certificate): boolean =>
+      node.clientAuthorities.some((authority) => authority.hasSigned(peer));
     // A removed box knows the old cluster key, so its connections must end when that key is retired.
     node.onRenewed(() => {
-      for (const [socket, shown] of clients) if (!isTrusted(shown)) socket.destroy();
+      for (const [socket, peer] of clients) if (!isTrusted(peer)) socket.destroy();
     });
     server.on("tlsClientError", (reason, socket) => {
       socket.destroy();
       logger.log("debug", "An etcd client failed the TLS handshake.", { reason: reason.message });
     });
     server.on("secureConnection", (socket) => {
-      const shown = socket.getPeerX509Certificate();
+      const peer = socket.getPeerX509Certificate();
       // The key may have changed during the handshake.
-      if (shown === undefined || !isTrusted(shown)) return void socket.destroy();
-      clients.set(socket, shown);
+      if (peer === undefined || !isTrusted(peer)) return void socket.destroy();
+      clients.set(socket, peer);
       socket.on("close", () => clients.delete(socket));
-      if (socket.alpnProtocol === "h2") onHttp2(socket, originOf("https", socket));
+      if (socket.alpnProtocol === "h2") onHttp2(socket, socketOrigin("https", socket));
       else onHttp1(socket);
     });
     let present = "";
@@ -146,11 +144,11 @@ export class Listeners {
   }
 }
 
-function originOf(scheme: string, { localAddress = "", localPort = 0 }: Socket): string {
+function socketOrigin(scheme: string, { localAddress = "", localPort = 0 }: Socket): string {
   // A listener on [::] shows IPv4 addresses with this prefix. A URL has no place for the zone of an IPv6 address.
-  return urlOf(scheme, localAddress.replace(/^::ffff:|%.*/g, ""), localPort);
+  return formatUrl(scheme, localAddress.replace(/^::ffff:|%.*/g, ""), localPort);
 }
 
-function urlOf(scheme: string, host: string, port: number): string {
+function formatUrl(scheme: string, host: string, port: number): string {
   return `${scheme}://${host.includes(":") ? `[${host}]` : host}:${port}`;
 }

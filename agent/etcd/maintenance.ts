@@ -1,6 +1,6 @@
 import { createHash } from "node:crypto";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
-import type { Clock } from "../platform/clock.ts";
+import type { Context } from "../platform/async/context.ts";
 import type { Scratch } from "../platform/files/scratch-directory.ts";
 import { invariant } from "../platform/invariant.ts";
 import {
@@ -20,8 +20,8 @@ import type { KvService } from "../replica/kv-service.ts";
 import { overloaded, readTimeout } from "../replica/sql-errors.ts";
 import type { DatabaseService } from "../replica/sql-service.ts";
 import { ALL_KEYS } from "../store/data/kv.ts";
-import type { GrpcCall, GrpcMethods, MessageStream, UnaryMethod } from "./grpc.ts";
-import { idOf } from "./messages.ts";
+import type { GrpcCall, GrpcMethod, MessageStream } from "./grpc.ts";
+import { toEtcdId } from "./messages.ts";
 
 /** Clients use the version to detect which features the server supports. */
 export const ETCD_VERSION = "3.6.0";
@@ -33,27 +33,22 @@ const STALL_MS = 60_000;
 /** Enum values of `AlarmRequest.action` (GET, ACTIVATE) and `AlarmMember.alarm` (NOSPACE). */
 const [GET, ACTIVATE, NOSPACE] = [0, 1, 1];
 
-/** The dependencies for creating snapshots. */
-export interface SnapshotParts {
+export interface MaintenanceOptions extends Context {
+  readonly kv: KvService;
+  readonly status: () => AgentStatus;
   readonly database: Pick<DatabaseService, "backUp" | "vacuum">;
   readonly scratch: Scratch;
 }
 
-interface MaintenanceOptions extends SnapshotParts {
-  readonly kv: KvService;
-  readonly status: () => AgentStatus;
-  readonly clock: Clock;
+interface Options extends MaintenanceOptions {
   readonly withHeader: (revision: number, answer: Uint8Array) => Uint8Array;
-  readonly timeoutOf: (call: GrpcCall) => number;
+  /** Encodes a response whose header has this node's current revision. */
+  readonly respond: <T>(message: Message<T>, answer: T, call: GrpcCall) => Promise<Uint8Array>;
 }
 
-/** Returns the methods of etcd's Maintenance service, by path. */
-export function maintenanceMethods(options: MaintenanceOptions): GrpcMethods {
-  const { kv, status, withHeader, timeoutOf } = options;
-  const tell = (answer: (request: Uint8Array) => Uint8Array): { readonly unary: UnaryMethod } => ({
-    unary: async (request, call) =>
-      withHeader(await kv.present({ level: "none", timeoutMs: timeoutOf(call) }), answer(request)),
-  });
+/** Returns the methods of etcd's Maintenance service, each with its path. */
+export function maintenanceMethods(options: Options): readonly (readonly [string, GrpcMethod])[] {
+  const { status, respond } = options;
   let snapshots = 0;
   const snapshot = async (stream: MessageStream, call: GrpcCall): Promise<void> => {
     // The request is empty. A stream whose request is unread would be reset at its end.
@@ -66,32 +61,36 @@ export function maintenanceMethods(options: MaintenanceOptions): GrpcMethods {
       snapshots -= 1;
     }
   };
-  const methods = {
-    Status: tell(() => STATUS_RESPONSE.encode(describeStatus(status()))),
-    Alarm: tell((request) => ALARM_RESPONSE.encode({ alarms: answerAlarm(request, status()) })),
-    Defragment: { unary: (_: Uint8Array, call: GrpcCall) => defragment(options, call) },
-    HashKV: { unary: (request: Uint8Array, call: GrpcCall) => hashKeys(options, request, call) },
+  const methods: Readonly<Record<string, GrpcMethod>> = {
+    Status: { unary: (_, call) => respond(STATUS_RESPONSE, describeStatus(status()), call) },
+    Alarm: {
+      unary: (request, call) => respond(ALARM_RESPONSE, { alarms: answerAlarm(request, status()) }, call),
+    },
+    Defragment: { unary: (_, call) => defragment(options, call) },
+    HashKV: { unary: (request, call) => hashKeys(options, request, call) },
     Snapshot: { stream: snapshot },
   };
-  return new Map(
-    Object.entries(methods).map(([name, method]) => [`/etcdserverpb.Maintenance/${name}`, method]),
-  );
+  return Object.entries(methods).map(([name, method]) => [`/etcdserverpb.Maintenance/${name}`, method]);
 }
 
-function describeStatus(status: AgentStatus): StatusResponse {
+function describeStatus(status: AgentStatus) {
   const { raft, node, etcd } = status;
-  const { term: raftTerm, lastIndex: raftIndex, appliedIndex: raftAppliedIndex, leader } = raft;
-  const alarms = alarmsOf(status).map(({ memberId }) => `memberID:${memberId} alarm:NOSPACE`);
+  const alarms = activeAlarms(status).map(({ memberId }) => `memberID:${memberId} alarm:NOSPACE`);
   return {
-    ...{ version: ETCD_VERSION, dbSize: etcd.fileBytes, dbSizeInUse: etcd.bytes },
-    ...{ leader: leader === null ? 0 : idOf(leader.nodeId), raftIndex, raftTerm, raftAppliedIndex },
+    version: ETCD_VERSION,
+    dbSize: etcd.fileBytes,
+    dbSizeInUse: etcd.bytes,
+    leader: raft.leader === null ? 0 : toEtcdId(raft.leader.nodeId),
+    raftIndex: raft.lastIndex,
+    raftTerm: raft.term,
+    raftAppliedIndex: raft.appliedIndex,
     errors: [...alarms, ...node.conditions],
     isLearner: raft.role === "learner",
   };
 }
 
-function alarmsOf({ etcd, raft: { leader } }: AgentStatus): readonly Alarm[] {
-  return etcd.isFull && leader !== null ? [{ memberId: idOf(leader.nodeId), alarm: NOSPACE }] : [];
+function activeAlarms({ etcd, raft: { leader } }: AgentStatus): readonly Alarm[] {
+  return etcd.isFull && leader !== null ? [{ memberId: toEtcdId(leader.nodeId), alarm: NOSPACE }] : [];
 }
 
 /** An alarm lasts as long as its cause, so a request to disarm one reports that none was disarmed. */
@@ -102,33 +101,30 @@ function answerAlarm(request: Uint8Array, status: AgentStatus): readonly Alarm[]
       "bad-parameter",
       "Alarms cannot be raised manually. To reject new data, lower etcd-quota.",
     );
-  return action === GET ? alarmsOf(status) : [];
+  return action === GET ? activeAlarms(status) : [];
 }
 
-async function defragment(
-  { kv, database, withHeader, timeoutOf }: MaintenanceOptions,
-  call: GrpcCall,
-): Promise<Uint8Array> {
-  const own = { level: "none", timeoutMs: timeoutOf(call) } as const;
-  await database.vacuum(own).catch((error: unknown) => {
+async function defragment({ kv, database, withHeader }: Options, call: GrpcCall): Promise<Uint8Array> {
+  const local = { level: "none", timeoutMs: call.timeoutMs } as const;
+  await database.vacuum(local).catch((error: unknown) => {
     // A spare has no files to shrink.
     if (!isTrivetError(error, "not-serving")) throw error;
   });
-  return withHeader(await kv.present(own), new Uint8Array(0));
+  return withHeader(await kv.present(local), new Uint8Array(0));
 }
 
 /** Hashes the keys at one revision in this node's replica. Unlike etcd's hash, it excludes the history. */
 async function hashKeys(
-  { kv, withHeader, timeoutOf }: MaintenanceOptions,
+  { kv, withHeader }: Options,
   request: Uint8Array,
   call: GrpcCall,
 ): Promise<Uint8Array> {
-  const own = { level: "none", timeoutMs: timeoutOf(call) } as const;
+  const local = { level: "none", timeoutMs: call.timeoutMs } as const;
   const { revision } = HASH_REQUEST.decode(request);
-  const at = revision > 0 ? Number(revision) : await kv.present(own);
+  const at = revision > 0 ? Number(revision) : await kv.present(local);
   for (let from = ALL_KEYS.key, hash = 0; ; ) {
     call.signal.throwIfAborted();
-    const page = await kv.read({ kind: "kv-hash", at, from, hash }, own);
+    const page = await kv.read({ kind: "kv-hash", at, from, hash }, local);
     invariant(page.kind === "kv-hash", "answered as asked");
     if (page.next === null) return withHeader(page.revision, HASH_RESPONSE.encode({ ...page, at }));
     [from, hash] = [page.next, page.hash];
@@ -137,7 +133,7 @@ async function hashKeys(
 
 /** Sends a backup followed by its SHA-256, as etcd does. It contains only the key space, since etcd clients may not read the SQL tables. */
 async function sendSnapshot(
-  { database, scratch, clock, timeoutOf }: MaintenanceOptions,
+  { database, scratch, clock }: Options,
   stream: MessageStream,
   call: GrpcCall,
 ): Promise<void> {
@@ -151,7 +147,7 @@ async function sendSnapshot(
     format: "database",
     only: "etcd",
     level: "linearizable",
-    timeoutMs: timeoutOf(call),
+    timeoutMs: call.timeoutMs,
   });
   const file = await scratch.take(path);
   try {
@@ -175,36 +171,24 @@ interface Alarm {
 }
 
 const ALARM = message<Alarm>({ memberId: int(1), alarm: int(2) });
-const ALARM_REQUEST = message<{ readonly action: Integer }>({ action: int(1) });
-const ALARM_RESPONSE = message<{ readonly alarms: readonly Alarm[] }>({
+const ALARM_REQUEST = message({ action: int(1) });
+const ALARM_RESPONSE = message({
   alarms: repeated(nested(2, () => ALARM)),
 });
 
-const HASH_REQUEST = message<{ readonly revision: Integer }>({ revision: int(1) });
-const HASH_RESPONSE = message<Readonly<Record<"hash" | "compactedRevision" | "at", Integer>>>({
+const HASH_REQUEST = message({ revision: int(1) });
+const HASH_RESPONSE = message({
   hash: int(2),
   compactedRevision: int(3),
   at: int(4),
 });
 
-const SNAPSHOT_RESPONSE = message<{ readonly remainingBytes: Integer; readonly blob: Uint8Array }>({
+const SNAPSHOT_RESPONSE = message({
   remainingBytes: int(2),
   blob: bytes(3),
 });
 
-interface StatusResponse {
-  readonly version: string;
-  readonly dbSize: Integer;
-  readonly leader: Integer;
-  readonly raftIndex: Integer;
-  readonly raftTerm: Integer;
-  readonly raftAppliedIndex: Integer;
-  readonly errors: readonly string[];
-  readonly dbSizeInUse: Integer;
-  readonly isLearner: boolean;
-}
-
-const STATUS_RESPONSE: Message<StatusResponse> = message<StatusResponse>({
+const STATUS_RESPONSE = message({
   version: text(2),
   dbSize: int(3),
   leader: int(4),

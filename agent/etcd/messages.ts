@@ -1,19 +1,9 @@
-import {
-  bool,
-  bytes,
-  type Integer,
-  int,
-  type Message,
-  message,
-  nested,
-  repeated,
-  text,
-} from "../platform/protobuf.ts";
+import { bool, bytes, type Integer, int, message, nested, repeated, text } from "../platform/protobuf.ts";
 
 /** The etcd protocol messages other than key-value requests (api/etcdserverpb/rpc.proto of etcd 3.6). */
 
 /** etcd's ids have 64 bits. */
-export function idOf(hex: string): bigint {
+export function toEtcdId(hex: string): bigint {
   return BigInt(`0x${hex.slice(0, 16) || "0"}`);
 }
 
@@ -24,7 +14,7 @@ export interface Header {
   readonly raftTerm: Integer;
 }
 
-const HEADER: Message<Header> = message<Header>({
+const HEADER = message<Header>({
   clusterId: int(1),
   memberId: int(2),
   revision: int(3),
@@ -32,11 +22,7 @@ const HEADER: Message<Header> = message<Header>({
 });
 
 /** The header is the first field of every response, so it can be prepended to a response that was encoded without it. */
-export const HEADER_ONLY: Message<{ readonly header: Header | null }> = message<{
-  readonly header: Header | null;
-}>({
-  header: nested(1, () => HEADER),
-});
+export const HEADER_ONLY = message({ header: nested(1, () => HEADER) });
 
 export interface WatchCreateRequest {
   readonly key: Uint8Array;
@@ -52,7 +38,7 @@ export interface WatchCreateRequest {
   readonly fragment: boolean;
 }
 
-const WATCH_CREATE_REQUEST: Message<WatchCreateRequest> = message<WatchCreateRequest>({
+const WATCH_CREATE_REQUEST = message<WatchCreateRequest>({
   key: bytes(1),
   rangeEnd: bytes(2),
   startRevision: int(3),
@@ -64,15 +50,9 @@ const WATCH_CREATE_REQUEST: Message<WatchCreateRequest> = message<WatchCreateReq
 });
 
 /** Exactly one of the fields is set. */
-interface WatchRequest {
-  readonly create: WatchCreateRequest | null;
-  readonly cancel: { readonly watchId: Integer } | null;
-  readonly progress: object | null;
-}
-
-export const WATCH_REQUEST: Message<WatchRequest> = message<WatchRequest>({
+export const WATCH_REQUEST = message({
   create: nested(1, () => WATCH_CREATE_REQUEST),
-  cancel: nested(2, () => message<{ readonly watchId: Integer }>({ watchId: int(1) })),
+  cancel: nested(2, () => message({ watchId: int(1) })),
   progress: nested(3, () => message<object>({})),
 });
 
@@ -87,7 +67,7 @@ export interface WatchResponse {
   readonly events: readonly Uint8Array[];
 }
 
-export const WATCH_RESPONSE: Message<WatchResponse> = message<WatchResponse>({
+export const WATCH_RESPONSE = message<WatchResponse>({
   header: nested(1, () => HEADER),
   watchId: int(2),
   created: bool(3),
@@ -97,37 +77,18 @@ export const WATCH_RESPONSE: Message<WatchResponse> = message<WatchResponse>({
   events: repeated(bytes(11)),
 });
 
-interface LeaseTimeToLiveRequest {
-  readonly id: Integer;
-  readonly keys: boolean;
-}
+export const LEASE_TIME_TO_LIVE_REQUEST = message({ id: int(1), keys: bool(2) });
 
-export const LEASE_TIME_TO_LIVE_REQUEST: Message<LeaseTimeToLiveRequest> = message<LeaseTimeToLiveRequest>({
-  id: int(1),
-  keys: bool(2),
-});
-
-interface LeaseTimeToLiveResponse {
-  readonly id: Integer;
+export const LEASE_TIME_TO_LIVE_RESPONSE = message({
+  id: int(2),
   /** The remaining seconds, or -1 if the lease does not exist. */
-  readonly ttl: Integer;
-  readonly grantedTtl: Integer;
-  readonly keys: readonly Uint8Array[];
-}
-
-export const LEASE_TIME_TO_LIVE_RESPONSE: Message<LeaseTimeToLiveResponse> = message<LeaseTimeToLiveResponse>(
-  {
-    id: int(2),
-    ttl: int(3),
-    grantedTtl: int(4),
-    keys: repeated(bytes(5)),
-  },
-);
-
-const LEASE_STATUS = message<{ readonly id: Integer }>({ id: int(1) });
-export const LEASE_LEASES_RESPONSE = message<{ readonly leases: readonly { readonly id: Integer }[] }>({
-  leases: repeated(nested(2, () => LEASE_STATUS)),
+  ttl: int(3),
+  grantedTtl: int(4),
+  keys: repeated(bytes(5)),
 });
+
+const LEASE_STATUS = message({ id: int(1) });
+export const LEASE_LEASES_RESPONSE = message({ leases: repeated(nested(2, () => LEASE_STATUS)) });
 
 export interface EtcdMember {
   readonly id: Integer;
@@ -137,7 +98,7 @@ export interface EtcdMember {
   readonly isLearner: boolean;
 }
 
-const MEMBER: Message<EtcdMember> = message<EtcdMember>({
+const MEMBER = message<EtcdMember>({
   id: int(1),
   name: text(2),
   peerUrls: repeated(text(3)),
@@ -145,11 +106,9 @@ const MEMBER: Message<EtcdMember> = message<EtcdMember>({
   isLearner: bool(5),
 });
 
-export const MEMBER_LIST_RESPONSE = message<{ readonly members: readonly EtcdMember[] }>({
-  members: repeated(nested(2, () => MEMBER)),
-});
+export const MEMBER_LIST_RESPONSE = message({ members: repeated(nested(2, () => MEMBER)) });
 
-export const AUTH_STATUS_RESPONSE = message<{ readonly enabled: boolean }>({ enabled: bool(2) });
+export const AUTH_STATUS_RESPONSE = message({ enabled: bool(2) });
 
 /** grpc.health.v1: 1 is SERVING, 2 is NOT_SERVING. */
-export const HEALTH_RESPONSE = message<{ readonly status: Integer }>({ status: int(1) });
+export const HEALTH_RESPONSE = message({ status: int(1) });

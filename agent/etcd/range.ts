@@ -23,10 +23,10 @@ type ReadPage = (request: Uint8Array) => Promise<KvWritten>;
 export function rangeReader(
   kv: KvService,
   clock: Clock,
-): (request: Uint8Array, timeoutMs: number, call: GrpcCall) => Promise<KvWritten> {
+): (request: Uint8Array, call: GrpcCall) => Promise<KvWritten> {
   const large = new Semaphore(1);
-  return (request, timeoutMs, call) => {
-    const deadline = new Deadline(clock, timeoutMs);
+  return (request, call) => {
+    const deadline = new Deadline(clock, call.timeoutMs);
     const isSerializable = RANGE_REQUEST.decode(request, REQUEST_FIELDS_MAX).serializable;
     const read = async (request: Uint8Array, isLocal = isSerializable): Promise<KvWritten> => {
       if (deadline.hasPassed) throw readTimeout();
@@ -39,7 +39,7 @@ export function rangeReader(
       await call.untilDrained();
       return joinPages(request, read).catch((error: unknown) => {
         // A compaction happened between two pages, or a spare got a page from a lagging node.
-        if (!isTrivetError(error, "kv-compacted") && !isTrivetError(error, "kv-future-revision")) throw error;
+        if (!isTrivetError(error, "kv-compacted", "kv-future-revision")) throw error;
         return joinPages(request, (next) => read(next, false));
       });
     };

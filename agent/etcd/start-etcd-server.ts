@@ -1,13 +1,10 @@
 import { createServer, type Server } from "node:http";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
-import type { Scope } from "../platform/async/scope.ts";
 import type { ListenAddress } from "../platform/listen.ts";
-import type { Logger } from "../platform/logger.ts";
 import type { KvService } from "../replica/kv-service.ts";
 import { checkHealth, type EtcdApiOptions, etcdMethods } from "./etcd-api.ts";
 import { GrpcServer } from "./grpc-server.ts";
-import { Interruptions } from "./interruptions.ts";
 import { type EtcdTls, Listeners, SILENCE_MS } from "./listeners.ts";
 import { ETCD_VERSION } from "./maintenance.ts";
 
@@ -21,31 +18,28 @@ interface EtcdServerOptions extends Omit<EtcdApiOptions, "recentStatus"> {
   readonly socketPath: string | null;
   /** Null without a cluster key. */
   readonly tls: EtcdTls | null;
-  /** On close, all streams end, and other calls may finish. */
-  readonly scope: Scope;
-  readonly logger: Logger;
 }
 
-/** Serves the etcd v3 API: gRPC, and `/health` and `/version` by HTTP/1.1. Rejects as `listenOn` and `listenOnPath` do. */
+/**
+ * Serves the etcd v3 API: gRPC, and `/health` and `/version` by HTTP/1.1. When the scope closes, all streams end, and other calls may finish.
+ * Rejects as `listenOn` and `listenOnPath` do.
+ */
 export async function startEtcdServer(options: EtcdServerOptions): Promise<EtcdServer> {
-  const { listen, socketPath, tls, kv, scope, clock, logger } = options;
+  const { listen, socketPath, tls, kv } = options;
   let recent = options.status();
   const methods = etcdMethods({ ...options, recentStatus: () => recent });
-  // The listeners close last: they wait for the connections that the other two cleanups end.
-  scope.defer(() => listeners.close());
-  const interruptions = new Interruptions(scope);
-  const grpc = new GrpcServer({ methods, interruption: (call) => interruptions.of(call), clock, logger });
   const http = createProbeServer(kv);
+  // The listeners are created first so that they close last: they wait for the connections that the gRPC server ends.
   const listeners = new Listeners({
+    ...options,
     onHttp2: (socket, origin) => grpc.accept(socket, origin),
     onHttp1: (socket) => http.emit("connection", socket),
-    ...{ clock, logger },
   });
+  const grpc = new GrpcServer({ ...options, methods });
   const onStatus = (status: AgentStatus): void => {
     recent = status;
-    interruptions.look(status.raft);
+    grpc.onLeader(status.raft);
   };
-  scope.defer(() => grpc.drain());
   if (socketPath !== null) await listeners.openSocket(socketPath);
   return { urls: { etcd: listen && (await listeners.openPort(listen, tls)) }, onStatus };
 }

@@ -6,7 +6,7 @@ import type { KvChanges, KvService } from "../replica/kv-service.ts";
 import type { ReadLevel } from "../replica/sql-service.ts";
 import { changeBytes, isOpen, KV_ERRORS, type KvChange, REQUEST_FIELDS_MAX } from "../store/data/kv.ts";
 import { type KeyRange, KV_EVENT } from "../store/data/kv-messages.ts";
-import type { GrpcCall, MessageStream, StreamingMethod } from "./grpc.ts";
+import { type GrpcCall, type MessageStream, type StreamingMethod, TIMEOUT_MS } from "./grpc.ts";
 import {
   type Header,
   WATCH_REQUEST,
@@ -21,7 +21,6 @@ const WATCHES_BYTES_MAX = 64 * 1024 * 1024;
 const SMALL_PAGE_BYTES = 2 * 1024;
 /** The watch id in a progress response, and in the response that refuses a watch. */
 const NO_WATCH = -1;
-const TIMEOUT_MS = 10_000;
 const COMPACTED = KV_ERRORS["kv-compacted"];
 
 interface WatchOptions {
@@ -84,7 +83,7 @@ class WatchStream {
     for await (const bytes of this.#stream.requests) {
       const { create, cancel, progress } = WATCH_REQUEST.decode(bytes, REQUEST_FIELDS_MAX);
       if (create !== null) {
-        const revision = await this.#present(create.startRevision === 0 ? "linearizable" : "none");
+        const revision = await this.#currentRevision(create.startRevision === 0 ? "linearizable" : "none");
         await this.#turns.run(() => this.#create(create, revision));
       } else if (cancel !== null) await this.#turns.run(() => this.#cancel(cancel.watchId));
       else if (progress !== null) await this.#turns.run(() => this.#answerProgress());
@@ -95,7 +94,7 @@ class WatchStream {
     if (this.#isOver) return;
     const { kv, budget } = this.#shared;
     const watch = new Watch(kv, request.watchId || this.#freeId(), request, revision);
-    const cancelReason = this.#refusalOf(watch);
+    const cancelReason = this.#refusalReason(watch);
     if (cancelReason !== null)
       return this.#send(revision, { watchId: NO_WATCH, created: true, canceled: true, cancelReason });
     this.#watches.set(watch.id, watch);
@@ -109,7 +108,7 @@ class WatchStream {
   }
 
   /** Returns etcd's error message if the watch must be refused, or null. */
-  #refusalOf({ id, range: { key, rangeEnd }, start, bytes }: Watch): string | null {
+  #refusalReason({ id, range: { key, rangeEnd }, start, bytes }: Watch): string | null {
     if (start < 0) return COMPACTED;
     if (id === NO_WATCH || this.#watches.has(id))
       return "mvcc: duplicate watch ID provided on the WatchStream";
@@ -162,7 +161,7 @@ class WatchStream {
   async #notifyProgress(watch: Watch): Promise<void> {
     if (!watch.wantsProgress || watch.isEnded) return;
     const revision = watch.next - 1;
-    const isFuture = revision < watch.start && revision > (await this.#present("none"));
+    const isFuture = revision < watch.start && revision > (await this.#currentRevision("none"));
     if (!isFuture) await this.#send(revision, { watchId: watch.id });
   }
 
@@ -171,7 +170,7 @@ class WatchStream {
    * be sent first, and no later ones. As in etcd, there is no response if that cannot be guaranteed, and the client asks again.
    */
   async #answerProgress(): Promise<void> {
-    const revision = Math.max(await this.#present("none"), this.#reportedRevision);
+    const revision = Math.max(await this.#currentRevision("none"), this.#reportedRevision);
     for (const watch of this.#watches.values()) {
       if (watch.start > revision + 1) return;
       if (watch.next > revision) continue;
@@ -191,7 +190,7 @@ class WatchStream {
     const watch = this.#watches.get(watchId);
     if (watch === undefined) return;
     this.#end(watch);
-    await this.#send(await this.#present("none"), { watchId, canceled: true });
+    await this.#send(await this.#currentRevision("none"), { watchId, canceled: true });
   }
 
   #end(watch: Watch): void {
@@ -199,7 +198,7 @@ class WatchStream {
     watch.end();
   }
 
-  #present(level: ReadLevel): Promise<number> {
+  #currentRevision(level: ReadLevel): Promise<number> {
     return this.#shared.kv.present({ level, timeoutMs: TIMEOUT_MS });
   }
 

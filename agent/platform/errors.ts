@@ -186,6 +186,9 @@ export const ERRORS = {
   "revision-unknown": refused(409),
 
   // The etcd API
+  "grpc-cancelled": etcdRefused(GRPC_STATUS.cancelled),
+  "grpc-invalid": etcdRefused(GRPC_STATUS.invalidArgument),
+  "grpc-unimplemented": etcdRefused(GRPC_STATUS.unimplemented),
   "kv-answer-too-large": etcdRefused(GRPC_STATUS.resourceExhausted),
   "kv-compacted": etcdRefused(GRPC_STATUS.outOfRange),
   "kv-duplicate-key": etcdRefused(GRPC_STATUS.invalidArgument),
