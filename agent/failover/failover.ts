@@ -4,9 +4,9 @@ import type { KubernetesMode } from "../config/kubernetes-mode.ts";
 import type { Settings } from "../config/settings.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
-import type { Scope, Timeout } from "../platform/async/scope.ts";
-import { type Clock, pauseAtMost } from "../platform/clock.ts";
-import type { Logger } from "../platform/logger.ts";
+import type { Context } from "../platform/async/context.ts";
+import type { Timeout } from "../platform/async/scope.ts";
+import { pauseAtMost } from "../platform/clock.ts";
 import { isTrivetError, messageOf } from "../platform/trivet-error.ts";
 import { ObjectMirror } from "../replica/object-mirror.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
@@ -39,7 +39,7 @@ export interface FailoverReport {
   readonly troubles: readonly string[];
 }
 
-interface FailoverOptions {
+interface FailoverOptions extends Context {
   readonly nodeId: string;
   readonly settings: Pick<Settings, "name" | "siteAddress" | "electionTimeoutMs">;
   readonly kubernetesMode: KubernetesMode;
@@ -47,9 +47,6 @@ interface FailoverOptions {
   readonly status: () => AgentStatus;
   readonly objects: ObjectsService;
   readonly bus: Pick<Bus, "peers">;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /** The part of this box's Kubernetes service that failover uses. */
@@ -116,13 +113,17 @@ export class Failover implements Service {
     );
     this.takeovers = new Takeovers(store, clock);
     this.lease = new Lease({
-      ...{ ...options, hasKubernetes, store, fence: this.#fence, siteAddress: this.#address },
+      ...options,
+      hasKubernetes,
+      store,
+      fence: this.#fence,
+      siteAddress: this.#address,
       pods: () => this.#kubernetes?.pods ?? null,
     });
     this.#records = new ObjectMirror({ ...options, kind: RECORD_KIND, limit: BOXES_MAX, read: parseRecord });
     this.#records.onChanged(() => this.#follow());
     if (!hasKubernetes && this.#address === null) return;
-    const renewing = this.#keepLease(leaseMs);
+    const renewing = this.#renewUntilClosed(leaseMs);
     scope.defer(() => {
       this.renewSoon();
       return renewing;
@@ -161,10 +162,10 @@ export class Failover implements Service {
     const { nodeId: self, bus, status } = this.#options;
     const now = status();
     const boxes = [self, ...bus.peers().keys()].flatMap((nodeId) => {
-      const { agent, announced } = this.#observationOf(nodeId, now);
+      const { agent, announced } = this.#observe(nodeId, now);
       return agent !== "silent" && announced ? [{ nodeId, name: this.#nameOf(nodeId), ...announced }] : [];
     });
-    const holder = boxes.find(({ nodeId }) => this.#all.get(nodeId)?.record.holdsAddress);
+    const holder = boxes.find(({ nodeId }) => this.#allRecords.get(nodeId)?.record.holdsAddress);
     const addresses = new Set(
       [this.#address, ...boxes.map(({ address }) => address)].flatMap((each) => each ?? []),
     );
@@ -208,14 +209,12 @@ export class Failover implements Service {
     return this.#options.settings.siteAddress?.address ?? null;
   }
 
-  get #all(): Records {
+  get #allRecords(): Records {
     return this.#records.all ?? new Map();
   }
 
-  /**
-   * Keeps renewing the lease. On close, it releases the site address and extends the pods' lease so that the next agent has time to start.
-   */
-  async #keepLease(leaseMs: number): Promise<void> {
+  /** On close, this releases the site address and extends the pods' lease so that the next agent has time to start. */
+  async #renewUntilClosed(leaseMs: number): Promise<void> {
     const { scope, clock, logger } = this.#options;
     while (!scope.isClosed) {
       this.#wake = new AbortController();
@@ -246,11 +245,8 @@ export class Failover implements Service {
     } catch (reason) {
       // The status already reports a missing leader or API server.
       const fault = isTrivetError(reason, "no-fence") ? messageOf(reason) : null;
-      this.#options.logger.log(
-        fault && fault !== this.#fault ? "warn" : "debug",
-        "Cannot renew the failover lease.",
-        { reason },
-      );
+      const level = fault && fault !== this.#fault ? "warn" : "debug";
+      this.#options.logger.log(level, "Cannot renew the failover lease.", { reason });
       this.#fault = fault ?? this.#fault;
       return false;
     }
@@ -259,7 +255,7 @@ export class Failover implements Service {
   /** `isRenewed` is true if the fence has just been given a lease. Without one, a missing address is not the fence's fault. */
   async #readAddressBack(isRenewed: boolean): Promise<void> {
     const { nodeId, clock } = this.#options;
-    const [address, record] = [this.#address, this.#all.get(nodeId)?.record];
+    const [address, record] = [this.#address, this.#allRecords.get(nodeId)?.record];
     if (address === null) return;
     const isHolder = record?.holdsAddress === true && record.out === null;
     const isDue = isHolder && isRenewed && this.#obstacle === null;
@@ -276,9 +272,9 @@ export class Failover implements Service {
 
   #follow(): void {
     const { nodeId } = this.#options;
-    this.takeovers.see(this.#all);
+    this.takeovers.update(this.#allRecords);
     this.#kubernetes?.reconcileSoon();
-    const revision = this.#all.get(nodeId)?.revision ?? 0;
+    const revision = this.#allRecords.get(nodeId)?.revision ?? 0;
     if (revision !== this.#ownRevision) this.#wake.abort();
     this.#ownRevision = revision;
   }
@@ -301,16 +297,16 @@ export class Failover implements Service {
     const status = this.#options.status();
     if (!this.#isDetector(status)) return;
     const intervalMs = status.raft.electionTimeoutMs / ROUNDS;
-    const observationOf = (nodeId: string): Observation => this.#observationOf(nodeId, status);
+    const observe = (nodeId: string): Observation => this.#observe(nodeId, status);
     const isAwaited = (nodeId: string): boolean => this.#grace.awaits(nodeId, clock.nowMs());
-    const changes = detector.round(this.#all, observationOf, intervalMs, isAwaited);
+    const changes = detector.round(this.#allRecords, observe, intervalMs, isAwaited);
     if (changes.length > 0 && !this.#isWriting) void this.#write(changes);
     this.#nextRound.set(intervalMs, () => this.#detect(detector));
   }
 
   async #write(changes: readonly RecordChange[]): Promise<void> {
     const { objects, logger } = this.#options;
-    const before = new Map(this.#all);
+    const before = new Map(this.#allRecords);
     this.#isWriting = true;
     try {
       await writeRecords(objects, changes);
@@ -327,34 +323,29 @@ export class Failover implements Service {
     this.#isWriting = false;
   }
 
-  #observationOf(nodeId: string, { members }: AgentStatus): Observation {
+  #observe(nodeId: string, { members }: AgentStatus): Observation {
     const { nodeId: self, bus } = this.#options;
     // Only a leader has replication state, and only for boxes with data. It reveals silence long before the connections time out.
-    const fed = members.flatMap((member) => (member.nodeId === nodeId && member.replication) || []);
+    const replication = members.flatMap((member) => (member.nodeId === nodeId && member.replication) || []);
     const isUp = nodeId === self || bus.peers().get(nodeId)?.up === true;
-    const isSilent = !isUp || (fed.length > 0 && !fed.some(({ isActive }) => isActive));
-    const isLate = fed.length > 0 && fed.every(({ isLate }) => isLate);
-    return {
-      nodeId,
-      agent: isSilent ? "silent" : isLate ? "late" : "heard",
-      announced: this.#statusOf(nodeId),
-      isReady:
-        (nodeId === self ? this.#kubernetes?.presence() : this.#extraOf(nodeId, "kubernetes"))?.[
-          "isReady"
-        ] === true,
-    };
+    const isSilent = !isUp || (replication.length > 0 && !replication.some(({ isActive }) => isActive));
+    const isLate = replication.length > 0 && replication.every(({ isLate }) => isLate);
+    const agent = isSilent ? "silent" : isLate ? "late" : "heard";
+    const kubernetes =
+      nodeId === self ? this.#kubernetes?.presence() : this.#peerPresence(nodeId, "kubernetes");
+    return { nodeId, agent, announced: this.#statusOf(nodeId), isReady: kubernetes?.["isReady"] === true };
   }
 
   #statusOf(nodeId: string): FailoverStatus | null {
     if (nodeId === this.#options.nodeId) return this.presence();
-    const told = this.#extraOf(nodeId, "failover");
-    return told && FAILOVER_STATUS.read(told);
+    const announced = this.#peerPresence(nodeId, "failover");
+    return announced && FAILOVER_STATUS.read(announced);
   }
 
-  #extraOf(nodeId: string, name: string): Readonly<Record<string, unknown>> | null {
+  #peerPresence(nodeId: string, name: string): Readonly<Record<string, unknown>> | null {
     const { presence } = this.#options.bus.peers().get(nodeId) ?? {};
-    const told = presence?.clusterId === this.#options.clusterId() ? presence.extra?.[name] : null;
-    return typeof told === "object" && told !== null ? { ...told } : null;
+    const announced = presence?.clusterId === this.#options.clusterId() ? presence.extra?.[name] : null;
+    return typeof announced === "object" && announced !== null ? { ...announced } : null;
   }
 
   #nameOf(nodeId: string): string {

@@ -111,11 +111,11 @@ export class FailureDetector {
   /** Runs one round, `intervalMs` after the last, and returns the record changes to write. An awaited box is never marked as out. */
   round(
     records: Records,
-    observationOf: (nodeId: string) => Observation,
+    observe: (nodeId: string) => Observation,
     intervalMs: number,
     isAwaited: (nodeId: string) => boolean = () => false,
   ): readonly RecordChange[] {
-    const boxes = [...records].map(([nodeId, stored]) => ({ ...stored, ...observationOf(nodeId) }));
+    const boxes = [...records].map(([nodeId, stored]) => ({ ...stored, ...observe(nodeId) }));
     const suspects = new Map<string, Suspect>();
     // After a site-wide power cut, every box needs some time to get its lease.
     const isAnyReady = boxes.some(({ agent, isReady }) => agent === "heard" && isReady);
@@ -124,7 +124,7 @@ export class FailureDetector {
       if (isWell || record.out !== null || record.kubelet === null) return record;
       const suspect = this.#suspects.get(nodeId) ?? { absentMs: 0, unansweredMs: 0, unacceptedProbes: 0 };
       suspects.set(nodeId, suspect);
-      const reason = isAwaited(nodeId) ? null : verdictOn(suspect, agent, record.leaseMs);
+      const reason = isAwaited(nodeId) ? null : failureReason(suspect, agent, record.leaseMs);
       if (agent === "silent" || !announced?.hasLease) suspect.absentMs += intervalMs;
       if (agent === "heard") Object.assign(suspect, { unansweredMs: 0, unacceptedProbes: 0 });
       else this.#probe(suspect, record.kubelet, intervalMs);
@@ -156,7 +156,7 @@ export class FailureDetector {
   }
 }
 
-function verdictOn(suspect: Suspect, agent: Observation["agent"], leaseMs: number): string | null {
+function failureReason(suspect: Suspect, agent: Observation["agent"], leaseMs: number): string | null {
   const isAbsent = suspect.absentMs >= leaseMs + ABSENT_MS;
   if (agent !== "silent") return isAbsent ? "the failover lease expired and was not renewed" : null;
   if (suspect.unacceptedProbes >= PROBES_MIN) return "the box is not responding";

@@ -51,18 +51,18 @@ export function systemFence(site: NetworkAddress | null, others: () => readonly 
     },
     allowPods: ({ endMs, spared }) => write("pods.lease", endMs, spared),
     allowAddress(endMs) {
-      const place = site && endMs > 0 ? placeOf(site, others()) : null;
+      const place = site && endMs > 0 ? findInterface(site, others()) : null;
       return site && place?.obstacle === null
         ? write("address.lease", endMs, [site.address, place.device])
         : write("address.lease", 0, []);
     },
     addressObstacle: () =>
-      site === null ? "No site address is configured." : placeOf(site, others()).obstacle,
+      site === null ? "No site address is configured." : findInterface(site, others()).obstacle,
   };
 }
 
 /** Returns the network interface for the site address, or the reason why none is suitable. */
-function placeOf(
+function findInterface(
   site: NetworkAddress,
   others: readonly string[],
 ): { readonly device: string; readonly obstacle: null } | { readonly obstacle: string } {

@@ -194,7 +194,7 @@ export class Takeovers {
   }
 
   /** Updates the marks from the committed records, which may be stale. */
-  see(records: Records): void {
+  update(records: Records): void {
     const marks = [...records].flatMap(([nodeId, { record }]) => {
       if (record.out === null) return [];
       const known = this.#marks.get(nodeId);

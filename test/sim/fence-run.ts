@@ -281,7 +281,7 @@ class FenceBox {
     const recordsOf = (): Records => new Map([...copy].map(([name, object]) => [name, parseRecord(object)]));
     void loop(ROUND_MS, async () => {
       copy = await ask(() => new Map(site.objects));
-      takeovers.see(recordsOf());
+      takeovers.update(recordsOf());
     });
     const detector = new FailureDetector(
       (address, onResult) => (site.boxes[Number(address)] as FenceBox).#answers && onResult("answered"),
