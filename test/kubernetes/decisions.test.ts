@@ -255,8 +255,7 @@ t.test("Reconciler", async (t) => {
     const clock = new ManualClock();
     const warnings: string[] = [];
     const reconciler = new Reconciler(
-      clock,
-      { log: (level, text) => level === "warn" && warnings.push(text) },
+      { clock, logger: { log: (level, text) => level === "warn" && warnings.push(text) } },
       () => undefined,
     );
     return { clock, reconciler, warnings };

@@ -102,7 +102,6 @@ const WITHOUT_SCOPE = {
   "api/http/fast-path.ts": "its timer belongs to one connection",
   "api/routes/watch-handler.ts": "ending the watches is the first step of the server's cleanup",
   "bus/broker/client-limiter.ts": "its timer belongs to one connection",
-  "kubernetes/host/host.ts": "`stop` is a command that stops Kubernetes",
   "kubernetes/node/kube-client.ts": "it is a connection pool, which closes like a socket",
   "replica/member/proposer.ts": "not converted yet",
   "store/worker/": "not converted yet",

@@ -14,7 +14,7 @@ import {
   PORTS,
   parseBoxSpec,
 } from "../../kubernetes/box-spec.ts";
-import { ADMIN_KUBECONFIG, createHostServer, Host, SPEC_FILE } from "../../kubernetes/host/host.ts";
+import { ADMIN_KUBECONFIG, createHostServer, SPEC_FILE, stopKubernetes } from "../../kubernetes/host/host.ts";
 import { pathOfTool } from "../../kubernetes/host/run-tool.ts";
 import { Children, SYSTEMD } from "../../kubernetes/host/supervisor.ts";
 import { askHost } from "../../kubernetes/host-client.ts";
@@ -168,9 +168,9 @@ export const kubernetesHostCommand: Command = {
     const stop = new AbortController();
     for (const signal of ["SIGTERM", "SIGINT"] as const) process.once(signal, () => stop.abort());
     const isStandalone = given.has("standalone");
-    const host = new Host(isStandalone ? new Children(logger) : SYSTEMD, logger);
-    if (given.has("stop")) return host.stop().then(() => EXIT_CODE.done);
-    const { server, isBusy } = createHostServer(host, logger);
+    const host = { supervisor: isStandalone ? new Children(logger) : SYSTEMD, logger };
+    if (given.has("stop")) return stopKubernetes(host).then(() => EXIT_CODE.done);
+    const { server, isBusy } = createHostServer(host);
     const fd = passedFd(env, process.pid, FD_NAME);
     if (isStandalone) await listenOnPath(server, HOST_SOCKET);
     else if (fd !== null) await once(server.listen({ fd }), "listening");

@@ -58,102 +58,99 @@ const KILL_ROUND_MS = 250;
 /** The CNI plugin directories of Debian and of upstream. */
 export const CNI_DIRECTORIES = ["/usr/lib/cni", "/opt/cni/bin"] as const;
 
-/** Applies a `BoxSpec` to the box. It keeps no state in memory, so the next process can continue where this one stopped. */
-export class Host {
-  readonly #supervisor: Supervisor;
-  readonly #logger: Logger;
+/** The root program keeps no state in memory, so the next process can continue where this one stopped. */
+interface Host {
+  readonly supervisor: Supervisor;
+  readonly logger: Logger;
+}
 
-  constructor(supervisor: Supervisor, logger: Logger) {
-    this.#supervisor = supervisor;
-    this.#logger = logger;
+/** See `HostVerbs`. A failed step does not stop the others. The first failure is thrown at the end. */
+async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
+  const { supervisor } = host;
+  for (const path of [RUN_DIRECTORY, STATE_DIRECTORY]) await mkdir(path, { recursive: true, mode: 0o700 });
+  await mkdir(IMAGES_DIRECTORY, { recursive: true });
+  await replaceFileAt(SPEC_FILE, JSON.stringify(spec), 0o600);
+  const admin = new KubernetesAuthority(spec.secret).issue({ user: "root", group: "system:masters" });
+  const kubeconfig = kubeconfigOf(apiServersOf(spec), spec.certificates.root, admin);
+  await replaceFileAt(ADMIN_KUBECONFIG, JSON.stringify(kubeconfig), 0o600);
+
+  const failures: unknown[] = [];
+  await setUpPodNetwork(spec).catch((error: unknown) => failures.push(error));
+  const programs = programsOf(spec, await findFacts(host, spec));
+  const unwanted: readonly ProgramName[] = spec.runsControllers ? [] : CONTROLLERS;
+  if (unwanted.length > 0) await supervisor.stop(unwanted);
+  const wanted = PROGRAMS.filter((name) => !unwanted.includes(name));
+  await Promise.all(
+    wanted.map((name) =>
+      runProgram(host, name, programs[name], spec).catch((error: unknown) => failures.push(error)),
+    ),
+  );
+  if (failures.length > 0) throw failures[0];
+  await requireMemoryCgroup();
+}
+
+/** See `HostVerbs`. */
+export async function stopKubernetes({ supervisor, logger }: Host): Promise<void> {
+  if (!existsSync(SPEC_FILE)) return;
+  await supervisor.stop(PROGRAMS.filter((name) => name !== "containerd"));
+  if (existsSync(CONTAINERD_SOCKET)) await killContainers();
+  await supervisor.stop(["containerd"]);
+  await tearDownPodNetwork();
+  for (const path of [ADMIN_KUBECONFIG, SPEC_FILE]) await rm(path, { force: true });
+  logger.log("info", "Kubernetes has stopped on this box.");
+}
+
+/** The volume is world-writable, as in k3s, because the pod's user is unknown. Only root can enter its parent directory. */
+async function createVolume(name: string): Promise<void> {
+  const path = join(VOLUMES_DIRECTORY, name);
+  await mkdir(path, { recursive: true });
+  await chmod(path, 0o777);
+  // The directory must survive a power cut before the volume is registered with Kubernetes.
+  for (const each of [path, VOLUMES_DIRECTORY, STATE_DIRECTORY]) await syncDirectory(each);
+}
+
+async function deleteVolume({ logger }: Host, name: string): Promise<void> {
+  await rm(join(VOLUMES_DIRECTORY, name), { recursive: true, force: true });
+  logger.log("info", "Deleted a volume.", { name });
+}
+
+/** Restarts the program only if it, its settings or its authority have changed. So a restart of the agent disturbs nothing. */
+async function runProgram(
+  { supervisor, logger }: Host,
+  name: ProgramName,
+  program: Program,
+  spec: BoxSpec,
+): Promise<void> {
+  const directory = directoryOf(name);
+  const { size, mtimeMs } = await stat(pathOfTool(name));
+  const hasKeys = Object.values(program.files).some((file) => typeof file !== "string");
+  const inputs = [program, size, mtimeMs, hasKeys && [spec.clusterId, spec.certificates]];
+  const digest = createHash("sha256").update(JSON.stringify(inputs)).digest("hex");
+  const digestFile = join(directory, "digest");
+  if ((await unlessMissing(readFile(digestFile, "utf8"))) !== digest) {
+    await rm(digestFile, { force: true });
+    await supervisor.stop([name]);
+    // Its unit shows the program this directory, and no other one below `RUN_DIRECTORY`.
+    await mkdir(directory, { recursive: true });
+    for (const [file, content] of Object.entries(program.files))
+      await replaceFileAt(join(directory, file), renderFile(content, spec), 0o644);
+    await replaceFileAt(digestFile, digest);
+    logger.log("info", "Updated the configuration of a Kubernetes component.", { name });
   }
+  if (!spec.hasApiServed && "kubeconfig" in program.files) return;
+  const args = Object.entries(program.flags).map(([flag, value]) => `--${flag}=${value}`);
+  await supervisor.start(name, args);
+}
 
-  /** See `HostVerbs`. A failed step does not stop the others. The first failure is thrown at the end. */
-  async apply(spec: BoxSpec): Promise<void> {
-    for (const path of [RUN_DIRECTORY, STATE_DIRECTORY]) await mkdir(path, { recursive: true, mode: 0o700 });
-    await mkdir(IMAGES_DIRECTORY, { recursive: true });
-    await replaceFileAt(SPEC_FILE, JSON.stringify(spec), 0o600);
-    const admin = new KubernetesAuthority(spec.secret).issue({ user: "root", group: "system:masters" });
-    await replaceFileAt(
-      ADMIN_KUBECONFIG,
-      JSON.stringify(kubeconfigOf(apiServersOf(spec), spec.certificates.root, admin)),
-      0o600,
-    );
-
-    const failures: unknown[] = [];
-    await setUpPodNetwork(spec).catch((error: unknown) => failures.push(error));
-    const programs = programsOf(spec, await this.#findFacts(spec));
-    const unwanted: readonly ProgramName[] = spec.runsControllers ? [] : CONTROLLERS;
-    if (unwanted.length > 0) await this.#supervisor.stop(unwanted);
-    const wanted = PROGRAMS.filter((name) => !unwanted.includes(name));
-    await Promise.all(
-      wanted.map((name) =>
-        this.#run(name, programs[name], spec).catch((error: unknown) => failures.push(error)),
-      ),
-    );
-    if (failures.length > 0) throw failures[0];
-    await requireMemoryCgroup();
+async function findFacts({ supervisor }: Host, { datastore }: BoxSpec): Promise<HostFacts> {
+  const datastoreFiles: Record<string, string> = {};
+  const usesTls = datastore.some((url) => url.startsWith("https:"));
+  for (const name of usesTls ? Object.keys(DATASTORE_FLAGS) : []) {
+    const text = await unlessMissing(readFile(join(DATASTORE_DIRECTORY, name), "utf8"));
+    if (text !== null) datastoreFiles[name] = text;
   }
-
-  /** See `HostVerbs`. */
-  async stop(): Promise<void> {
-    if (!existsSync(SPEC_FILE)) return;
-    await this.#supervisor.stop(PROGRAMS.filter((name) => name !== "containerd"));
-    if (existsSync(CONTAINERD_SOCKET)) await killContainers();
-    await this.#supervisor.stop(["containerd"]);
-    await tearDownPodNetwork();
-    for (const path of [ADMIN_KUBECONFIG, SPEC_FILE]) await rm(path, { force: true });
-    this.#logger.log("info", "Kubernetes has stopped on this box.");
-  }
-
-  /** The volume is world-writable, as in k3s, because the pod's user is unknown. Only root can enter its parent directory. */
-  async createVolume(name: string): Promise<void> {
-    const path = join(VOLUMES_DIRECTORY, name);
-    await mkdir(path, { recursive: true });
-    await chmod(path, 0o777);
-    // The directory must survive a power cut before the volume is registered with Kubernetes.
-    for (const each of [path, VOLUMES_DIRECTORY, STATE_DIRECTORY]) await syncDirectory(each);
-  }
-
-  async deleteVolume(name: string): Promise<void> {
-    await rm(join(VOLUMES_DIRECTORY, name), { recursive: true, force: true });
-    this.#logger.log("info", "Deleted a volume.", { name });
-  }
-
-  /** Restarts the program only if it, its settings or its authority have changed. So a restart of the agent disturbs nothing. */
-  async #run(name: ProgramName, program: Program, spec: BoxSpec): Promise<void> {
-    const directory = directoryOf(name);
-    const { size, mtimeMs } = await stat(pathOfTool(name));
-    const hasKeys = Object.values(program.files).some((file) => typeof file !== "string");
-    const inputs = [program, size, mtimeMs, hasKeys && [spec.clusterId, spec.certificates]];
-    const digest = createHash("sha256").update(JSON.stringify(inputs)).digest("hex");
-    const digestFile = join(directory, "digest");
-    if ((await unlessMissing(readFile(digestFile, "utf8"))) !== digest) {
-      await rm(digestFile, { force: true });
-      await this.#supervisor.stop([name]);
-      // Its unit shows the program this directory, and no other one below `RUN_DIRECTORY`.
-      await mkdir(directory, { recursive: true });
-      for (const [file, content] of Object.entries(program.files))
-        await replaceFileAt(join(directory, file), contentOf(content, spec), 0o644);
-      await replaceFileAt(digestFile, digest);
-      this.#logger.log("info", "Updated the configuration of a Kubernetes component.", { name });
-    }
-    if (!spec.hasApiServed && "kubeconfig" in program.files) return;
-    const args = Object.entries(program.flags).map(([flag, value]) => `--${flag}=${value}`);
-    await this.#supervisor.start(name, args);
-  }
-
-  async #findFacts({ datastore }: BoxSpec): Promise<HostFacts> {
-    const datastoreFiles: Record<string, string> = {};
-    for (const name of datastore.some((url) => url.startsWith("https:"))
-      ? Object.keys(DATASTORE_FLAGS)
-      : []) {
-      const text = await unlessMissing(readFile(join(DATASTORE_DIRECTORY, name), "utf8"));
-      if (text !== null) datastoreFiles[name] = text;
-    }
-    const cniDirectory = CNI_DIRECTORIES.find((path) => existsSync(path)) ?? CNI_DIRECTORIES[0];
-    return { hasSystemd: this.#supervisor === SYSTEMD, cniDirectory, datastoreFiles };
-  }
+  const cniDirectory = CNI_DIRECTORIES.find((path) => existsSync(path)) ?? CNI_DIRECTORIES[0];
+  return { hasSystemd: supervisor === SYSTEMD, cniDirectory, datastoreFiles };
 }
 
 /** containerd deletes each task that has ended. `ctr tasks delete --force` would race with that, and may hang. */
@@ -172,7 +169,7 @@ async function killContainers(): Promise<void> {
   throw new TrivetError("kubernetes-host", `Cannot kill some pods (${messageOf(failure)}). Reboot this box.`);
 }
 
-function contentOf(file: ProgramFile, { secret, certificates }: BoxSpec): string {
+function renderFile(file: ProgramFile, { secret, certificates }: BoxSpec): string {
   if (typeof file === "string") return file;
   const authority = new KubernetesAuthority(secret);
   if ("secret" in file)
@@ -201,28 +198,28 @@ const BODY_BYTES_MAX = 256 * 1024;
 const CONNECTIONS_MAX = 128;
 
 /** Serves `HostVerbs` as `POST /VERB`, with JSON or an archive as request and response. A failure returns its reason as text. */
-export function createHostServer(host: Host, logger: Logger): { server: Server; isBusy: () => boolean } {
+export function createHostServer(host: Host): { server: Server; isBusy: () => boolean } {
   // Separate locks keep a long import or deletion from delaying a route change.
   const [box, images, volumes] = [new Semaphore(1), new Semaphore(1), new Semaphore(1)];
   type Handler = (request: IncomingMessage, response: ServerResponse) => Promise<unknown>;
-  const inTurn =
-    (turns: Semaphore, work: (argument: unknown) => Promise<unknown>): Handler =>
+  const withLock =
+    (lock: Semaphore, work: (argument: unknown) => Promise<unknown>): Handler =>
     async (request) => {
-      const argument = await argumentOf(request);
-      return turns.run(() => work(argument));
+      const argument = await readArgument(request);
+      return lock.run(() => work(argument));
     };
   const verbs: Readonly<Record<keyof HostVerbs, Handler>> = {
-    apply: inTurn(box, (spec) => host.apply(parseBoxSpec(spec))),
-    stop: inTurn(box, () => host.stop()),
-    "import-images": inTurn(images, importImages),
-    "try-image": inTurn(images, tryImage),
-    "keep-images": inTurn(images, keepImages),
+    apply: withLock(box, (spec) => applySpec(host, parseBoxSpec(spec))),
+    stop: withLock(box, () => stopKubernetes(host)),
+    "import-images": withLock(images, importImages),
+    "try-image": withLock(images, tryImage),
+    "keep-images": withLock(images, keepImages),
     // An export takes no lock, since two boxes that fetch from each other would deadlock.
     "export-image": async (request, response) =>
-      pipeline(exportImage(await argumentOf(request)), response, { end: false }),
+      pipeline(exportImage(await readArgument(request)), response, { end: false }),
     "receive-image": (request) => images.run(() => receiveImage(request)),
-    "create-volume": inTurn(volumes, (name) => host.createVolume(parseVolumeName(name))),
-    "delete-volume": inTurn(volumes, (name) => host.deleteVolume(parseVolumeName(name))),
+    "create-volume": withLock(volumes, (name) => createVolume(parseVolumeName(name))),
+    "delete-volume": withLock(volumes, (name) => deleteVolume(host, parseVolumeName(name))),
   };
   let running = 0;
   const server = createServer({ requestTimeout: IMPORT_MS }, async (request, response) => {
@@ -232,7 +229,7 @@ export function createHostServer(host: Host, logger: Logger): { server: Server; 
       if (verb === undefined || request.method !== "POST" || running > CONNECTIONS_MAX) throw refusal();
       response.end(JSON.stringify(await verb(request, response)));
     } catch (reason) {
-      logger.log("warn", "A request failed.", { request: request.url, reason });
+      host.logger.log("warn", "A request failed.", { request: request.url, reason });
       if (response.headersSent) response.destroy();
       else response.writeHead(isTrivetError(reason, "bad-request") ? 400 : 500).end(messageOf(reason));
     }
@@ -242,7 +239,7 @@ export function createHostServer(host: Host, logger: Logger): { server: Server; 
   return { server, isBusy: () => running > 0 };
 }
 
-async function argumentOf(request: IncomingMessage): Promise<unknown> {
+async function readArgument(request: IncomingMessage): Promise<unknown> {
   if (!(Number(request.headers["content-length"]) <= BODY_BYTES_MAX)) throw refusal();
   return json(request);
 }

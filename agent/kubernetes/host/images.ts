@@ -62,7 +62,7 @@ export async function importImages(): Promise<void> {
   const faults: string[] = [];
   for (const { stamp, path, open } of sources) {
     const known = before[stamp];
-    const outcome = known && holds(known) ? known : await outcomeOf(importArchive(open));
+    const outcome = known && holds(known) ? known : await toOutcome(importArchive(open));
     outcomes[stamp] = outcome;
     if ("fault" in outcome)
       faults.push(`Cannot import ${path} (${outcome.fault}). Replace or remove the file.`);
@@ -121,7 +121,7 @@ export async function receiveImage(archive: Readable): Promise<void> {
   await importArchive(() => archive);
 }
 
-async function outcomeOf(importing: Promise<readonly string[]>): Promise<Outcome> {
+async function toOutcome(importing: Promise<readonly string[]>): Promise<Outcome> {
   try {
     return { names: await importing };
   } catch (error) {
@@ -140,8 +140,7 @@ export async function tryImage(name: unknown): Promise<void> {
 
 /** Runs containerd's client on Kubernetes' containers and images. Resolves with the lines that it prints. */
 export async function ctr(args: readonly string[], input?: Readable): Promise<readonly string[]> {
-  const options = input && { input, timeoutMs: IMPORT_MS };
-  const printed = await runTool("ctr", [...CTR_FLAGS, ...args], options);
+  const printed = await runTool("ctr", [...CTR_FLAGS, ...args], input, input && IMPORT_MS);
   return printed.split("\n").filter((line) => line !== "");
 }
 
@@ -169,15 +168,11 @@ async function undoUnsyncedImport(): Promise<void> {
  * archive's file of that name to it. Deleting its lease lets the garbage collector remove it. If a pull loses its lease this way, the
  * kubelet retries it.
  */
-async function dropHalfImports(): Promise<void> {
+async function dropPartialImports(): Promise<void> {
   if (!(await ctr(["content", "active"])).some((row) => row.startsWith("tar-"))) return;
   await ctr(["leases", "create", "--expires", "1h"]);
-  await ctr([
-    "leases",
-    "delete",
-    "--sync",
-    ...(await ctr(["leases", "list", "--quiet", 'labels."containerd.io/gc.expire"'])),
-  ]);
+  const expiring = await ctr(["leases", "list", "--quiet", 'labels."containerd.io/gc.expire"']);
+  await ctr(["leases", "delete", "--sync", ...expiring]);
 }
 
 async function listImages(): Promise<readonly Omit<Image, "isArchived">[]> {
@@ -196,11 +191,11 @@ function isId(name: string): boolean {
 /** Imports an archive, and resolves with the names of its images once they are durable. */
 async function importArchive(open: () => Readable): Promise<readonly string[]> {
   await undoUnsyncedImport();
-  await dropHalfImports();
+  await dropPartialImports();
   await replaceFileAt(UNSYNCED_FILE, JSON.stringify((await listImages()).map(({ digest }) => digest)));
   await syncDirectory(STATE_DIRECTORY);
   const lines = await ctr(["images", "import", "-"], open()).finally(async () => {
-    await runTool("sync", ["--file-system", STATE_DIRECTORY], { timeoutMs: IMPORT_MS });
+    await runTool("sync", ["--file-system", STATE_DIRECTORY], "", IMPORT_MS);
     await rm(UNSYNCED_FILE);
   });
   const names = lines.flatMap((line) => /^unpacking (\S+)/.exec(line)?.[1] ?? []);
@@ -218,7 +213,7 @@ async function pin(wanted: readonly string[]): Promise<readonly string[]> {
 
 /** Builds the pause image in the format of `docker save`. The output is deterministic, so nothing is rewritten after a reboot. */
 async function* pauseImage(): AsyncIterable<Uint8Array> {
-  const layer = await tarOf({ pause: await readFile(pathOfTool("catatonit")) });
+  const layer = await packFiles({ pause: await readFile(pathOfTool("catatonit")) });
   const config = {
     architecture: ARCHITECTURES[process.arch] ?? process.arch,
     os: "linux",
@@ -226,14 +221,14 @@ async function* pauseImage(): AsyncIterable<Uint8Array> {
     rootfs: { type: "layers", diff_ids: [`sha256:${createHash("sha256").update(layer).digest("hex")}`] },
   };
   const manifest = [{ Config: "config.json", RepoTags: [PAUSE_IMAGE], Layers: ["layer.tar"] }];
-  yield tarOf({
+  yield packFiles({
     "manifest.json": Buffer.from(JSON.stringify(manifest)),
     "config.json": Buffer.from(JSON.stringify(config)),
     "layer.tar": layer,
   });
 }
 
-function tarOf(files: Readonly<Record<string, Uint8Array>>): Promise<Uint8Array> {
+function packFiles(files: Readonly<Record<string, Uint8Array>>): Promise<Uint8Array> {
   return packTar(
     Object.entries(files).map(([name, body]) => ({
       header: { name, size: body.length, mode: 0o755, mtime: new Date(0) },

@@ -83,7 +83,7 @@ function macOf(subnet: number): string {
 
 /** Runs all commands, even after one has failed. */
 export async function runIp(commands: readonly string[], flags: readonly string[] = []): Promise<void> {
-  await runTool("ip", [...flags, "-force", "-batch", "-"], { input: `${commands.join("\n")}\n` });
+  await runTool("ip", [...flags, "-force", "-batch", "-"], `${commands.join("\n")}\n`);
 }
 
 /** Masquerades the packets that satisfy the nft expression `match`, except multicasts. */
@@ -96,5 +96,5 @@ export function setMasquerading(table: string, match: string): Promise<void> {
 export async function replaceTable(name: string, chains: string | null): Promise<void> {
   const table = `table ip ${name}`;
   const lines = [table, `delete ${table}`, ...(chains === null ? [] : [`${table} { ${chains} }`])];
-  await runTool("nft", ["-f", "-"], { input: `${lines.join("\n")}\n` });
+  await runTool("nft", ["-f", "-"], `${lines.join("\n")}\n`);
 }

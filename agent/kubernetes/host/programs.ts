@@ -66,17 +66,19 @@ function apiServer(spec: BoxSpec, host: HostFacts): Program {
   const { name, address, siteAddress, subnet, certificates, datastore } = spec;
   const at = (file: string): string => `${directoryOf("kube-apiserver")}/${file}`;
   const inCluster = ["", ".default", ".default.svc", ".default.svc.cluster.local"];
+  const addresses = [
+    address,
+    siteAddress ?? address,
+    "127.0.0.1",
+    bridgeAddressOf(subnet),
+    API_SERVICE_ADDRESS,
+  ];
   const names = [
-    ...[
-      name,
-      `${name}.local`,
-      "localhost",
-      address,
-      siteAddress ?? address,
-      "127.0.0.1",
-      bridgeAddressOf(subnet),
-    ],
-    ...[API_SERVICE_ADDRESS, ...inCluster.map((end) => `kubernetes${end}`)],
+    name,
+    `${name}.local`,
+    "localhost",
+    ...addresses,
+    ...inCluster.map((end) => `kubernetes${end}`),
   ];
   const datastoreFlags = Object.entries(DATASTORE_FLAGS)
     .filter(([file]) => file in host.datastoreFiles)

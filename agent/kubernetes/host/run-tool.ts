@@ -30,10 +30,8 @@ export function pathOfTool(name: string): string {
 export async function runTool(
   name: string,
   args: readonly string[],
-  {
-    input,
-    timeoutMs = DEADLINE_MS,
-  }: { readonly input?: string | Readable; readonly timeoutMs?: number } = {},
+  input?: string | Readable,
+  timeoutMs = DEADLINE_MS,
 ): Promise<string> {
   const running = promisify(execFile)(pathOfTool(name), args, { timeout: timeoutMs });
   const { stdin } = running.child;

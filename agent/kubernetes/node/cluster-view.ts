@@ -71,10 +71,10 @@ export function reportOf(
   const boxes = Object.entries(roster.boxes)
     .map(([nodeId, { name, address }]): BoxReport => {
       const state = states.get(nodeId);
-      const ties = claimsOn((each) => each === nodeId);
+      const claims = claimsOn((each) => each === nodeId);
       const outage = takeovers.outageOf(nodeId);
       const out = outage && `${outage.mark.reason}.${movesOf(outage)}`;
-      return { name, address, isUp: state !== undefined, ...(state ?? NOTHING_RUNS), out, volumes: ties };
+      return { name, address, isUp: state !== undefined, ...(state ?? NOTHING_RUNS), out, volumes: claims };
     })
     .sort((a, b) => a.name.localeCompare(b.name));
   const troubles = [

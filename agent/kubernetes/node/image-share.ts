@@ -3,16 +3,15 @@ import { statfs } from "node:fs/promises";
 import { Readable } from "node:stream";
 import { isDeepStrictEqual } from "node:util";
 import type { Bus } from "../../bus/bus.ts";
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
+import type { Timeout } from "../../platform/async/scope.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { askHost, type Image, openHost } from "../host-client.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
-import type { Reconciler } from "./reconciler.ts";
+import type { LocalNode } from "./local-node.ts";
+import type { LoopContext } from "./reconciler.ts";
 
 /**
  * Distributes images between boxes before they are needed. Each box offers the images from its archives and those that its pods run, as one
@@ -53,19 +52,13 @@ export function missingImages(held: readonly Image[], offered: readonly Image[])
   });
 }
 
-interface ImageShareOptions {
-  readonly nodeId: string;
+interface ImageShareOptions extends LoopContext {
   readonly clusterId: () => string | null;
   readonly objects: ObjectsService;
   readonly bus: Pick<Bus, "request" | "handle">;
-  readonly reconciler: Reconciler;
-  readonly onChange: () => void;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
-interface Question extends Pick<Image, "name" | "digest"> {
+interface ChunkRequest extends Pick<Image, "name" | "digest"> {
   readonly transfer: string;
   readonly offset: number;
 }
@@ -74,7 +67,7 @@ interface Question extends Pick<Image, "name" | "digest"> {
 interface Export {
   readonly transfer: string;
   readonly stream: Promise<Readable>;
-  last: { readonly offset: number; readonly piece: Promise<Buffer> } | null;
+  last: { readonly offset: number; readonly chunk: Promise<Buffer> } | null;
   readonly idle: Timeout;
 }
 
@@ -89,13 +82,17 @@ export class ImageShare {
   /** When a pod on this box last used each image, by image name. */
   readonly #usedMs = new Map<string, number>();
   /** The backoff for failed imports, by digest. Each attempt wears the SD card. */
-  readonly #setbacks = new Map<string, { readonly pauseMs: number; readonly untilMs: number }>();
+  readonly #backoffs = new Map<string, { readonly pauseMs: number; readonly untilMs: number }>();
   #isFetching = false;
+  /** The number of finished archive imports. */
+  #imports = 0;
 
   constructor(options: ImageShareOptions) {
     this.#options = options;
     this.#offers = new ObjectMirror({
-      ...{ ...options, kind: KIND, limit: BOXES_MAX },
+      ...options,
+      kind: KIND,
+      limit: BOXES_MAX,
       read: ({ body }) => {
         const { architecture, images } = parseJsonObject(body) ?? {};
         return architecture === process.arch && Array.isArray(images) ? images : [];
@@ -125,42 +122,43 @@ export class ImageShare {
       );
   }
 
-  /**
-   * `imported` is any value that changes with each import of this box's archives. `used` lists the images of this box's pods. `boxes` lists
-   * the node ids in the roster, and `present` those of the other reachable boxes.
-   */
+  /** `archives`: see `HostNetwork`. `boxes` lists the node ids in the roster, and `reachable` those of the reachable boxes. */
   reconcile(
-    imported: unknown,
-    used: readonly string[],
+    archives: readonly string[] | null,
+    { pods }: LocalNode,
     boxes: readonly string[],
-    present: readonly string[],
+    reachable: readonly string[],
   ): void {
     const { nodeId, reconciler, clock } = this.#options;
+    const importAll = (): Promise<unknown> => askHost("import-images", null).finally(() => this.#imports++);
+    if (archives !== null) reconciler.ensure("import the images", archives, importAll);
     const all = this.#offers.all;
-    if (all === null) return;
+    if (this.#imports === 0 || pods === null || all === null) return;
     const offered = boxes.flatMap((each) => (each === nodeId ? [] : (all.get(each) ?? [])));
     const nowMs = clock.nowMs();
-    for (const name of used) this.#usedMs.set(name, nowMs);
+    for (const name of pods.flatMap(({ images }) => images)) this.#usedMs.set(name, nowMs);
     for (const [name, ms] of this.#usedMs) if (nowMs > ms + LINGER_MS) this.#usedMs.delete(name);
     const inUse = [...this.#usedMs.keys()].sort();
     this.#kept = [...new Set(offered.map(({ name }) => name))].sort();
     const isListed =
-      reconciler.ensure("list the images", [imported, inUse, this.#kept], () => this.#list()) === "done";
+      reconciler.ensure("list the images", [this.#imports, inUse, this.#kept], () => this.#list()) === "done";
     const own = this.#held
       .filter(({ name, isArchived }) => isArchived || inUse.includes(name))
       .slice(0, OFFERS_MAX);
     if (isListed && !isDeepStrictEqual(own, all.get(nodeId) ?? []))
       reconciler.ensure("share images with the other boxes", [own, all.get(nodeId)], () => this.#offer(own));
     const missing = missingImages(this.#held, offered);
-    for (const digest of this.#setbacks.keys())
-      if (!missing.some((image) => image.digest === digest)) this.#setbacks.delete(digest);
+    for (const digest of this.#backoffs.keys())
+      if (!missing.some((image) => image.digest === digest)) this.#backoffs.delete(digest);
     for (const image of missing) {
       // A box may have the image without offering it.
       const isOffering = (each: string): number =>
         Number(all.get(each)?.some(({ digest }) => digest === image.digest) ?? false);
-      const sources = present.toSorted((a, b) => isOffering(b) - isOffering(a));
+      const sources = reachable
+        .filter((each) => each !== nodeId)
+        .sort((a, b) => isOffering(b) - isOffering(a));
       const name = `fetch ${image.name} from another box`;
-      const isDue = nowMs >= (this.#setbacks.get(image.digest)?.untilMs ?? 0);
+      const isDue = nowMs >= (this.#backoffs.get(image.digest)?.untilMs ?? 0);
       if (!isListed || !isDue || this.#isFetching || sources.length === 0) reconciler.keep(name);
       else reconciler.ensure(name, image.digest, () => this.#fetch(image, sources));
     }
@@ -200,48 +198,44 @@ export class ImageShare {
 
   async #fetchFrom(source: string, { name, digest }: Image): Promise<true> {
     const transfer = randomUUID();
-    const ask = (offset: number): Promise<Uint8Array> =>
-      this.#ask(source, { transfer, name, digest, offset });
+    const fetchChunk = (offset: number): Promise<Uint8Array> =>
+      this.#requestChunk(source, { transfer, name, digest, offset });
     // Fetch the first chunk up front, so that a source without the image fails before the import starts.
-    const first = await ask(0);
-    async function* pieces(): AsyncIterable<Uint8Array> {
-      for (let [piece, offset] = [first, 0]; piece.length > 0; piece = await ask(offset)) {
-        yield piece;
-        offset += piece.length;
+    const first = await fetchChunk(0);
+    async function* chunks(): AsyncIterable<Uint8Array> {
+      for (let [chunk, offset] = [first, 0]; chunk.length > 0; chunk = await fetchChunk(offset)) {
+        yield chunk;
+        offset += chunk.length;
       }
     }
     const { clock, logger } = this.#options;
     try {
-      await askHost("receive-image", Readable.from(pieces(), { objectMode: false }));
+      await askHost("receive-image", Readable.from(chunks(), { objectMode: false }));
       await this.#list();
       if (!this.#has(name, digest))
         throw new TrivetError("bad-image", "the received image does not match the requested digest.");
     } catch (error) {
-      const pauseMs = Math.min(4 * (this.#setbacks.get(digest)?.pauseMs ?? 1_000), LINGER_MS);
-      this.#setbacks.set(digest, { pauseMs, untilMs: clock.nowMs() + pauseMs });
+      const pauseMs = Math.min(4 * (this.#backoffs.get(digest)?.pauseMs ?? 1_000), LINGER_MS);
+      this.#backoffs.set(digest, { pauseMs, untilMs: clock.nowMs() + pauseMs });
       throw error;
     }
     logger.log("info", "Fetched an image from another box.", { name, from: source });
     return true;
   }
 
-  async #ask(source: string, question: Question): Promise<Uint8Array> {
-    const options = { timeoutMs: TIMEOUT_MS, signal: this.#options.scope.signal };
+  async #requestChunk(source: string, request: ChunkRequest): Promise<Uint8Array> {
+    const { bus, scope } = this.#options;
+    const body = Buffer.from(JSON.stringify(request));
     for (let tries = 1; ; tries++) {
       try {
-        return await this.#options.bus.request(
-          source,
-          METHOD,
-          Buffer.from(JSON.stringify(question)),
-          options,
-        );
+        return await bus.request(source, METHOD, body, { timeoutMs: TIMEOUT_MS, signal: scope.signal });
       } catch (error) {
         if (tries === TRIES_MAX || !isTrivetError(error, "request-timeout")) throw error;
       }
     }
   }
 
-  #serve(from: string, { transfer, name, digest, offset }: Question): Promise<Buffer> {
+  #serve(from: string, { transfer, name, digest, offset }: ChunkRequest): Promise<Buffer> {
     if (offset === 0 && this.#exports.get(from)?.transfer !== transfer) {
       if (!this.#has(name, digest)) throw new TrivetError("not-found", "no reachable box has the image.");
       this.#endExport(from);
@@ -256,8 +250,8 @@ export class ImageShare {
     if (running?.transfer !== transfer || offset < (running.last?.offset ?? 0))
       throw new TrivetError("not-found", "the other box aborted the transfer.");
     running.idle.set(IDLE_MS, () => this.#endExport(from));
-    if (running.last?.offset !== offset) running.last = { offset, piece: running.stream.then(nextPiece) };
-    return running.last.piece;
+    if (running.last?.offset !== offset) running.last = { offset, chunk: running.stream.then(nextChunk) };
+    return running.last.chunk;
   }
 
   #endExport(from: string): void {
@@ -282,7 +276,7 @@ function keyOf(nodeId: string) {
 }
 
 /** Returns an empty buffer at the end of the stream. */
-async function nextPiece(stream: Readable): Promise<Buffer> {
-  for await (const piece of stream.iterator({ destroyOnReturn: false })) return piece;
+async function nextChunk(stream: Readable): Promise<Buffer> {
+  for await (const chunk of stream.iterator({ destroyOnReturn: false })) return chunk;
   return Buffer.alloc(0);
 }

@@ -3,9 +3,9 @@ import type { IncomingMessage } from "node:http";
 import { Agent, request } from "node:https";
 import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
-import { type Clock, pauseAtMost } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { pauseAtMost } from "../../platform/clock.ts";
 import type { ErrorCode } from "../../platform/errors.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { CertificatePair } from "../../tls/sign-certificate.ts";
 import { PORTS } from "../box-spec.ts";
@@ -62,7 +62,7 @@ export class KubeClient {
     this.#agent.destroy();
   }
 
-  /** Resolves with the body of the answer. */
+  /** Resolves with the body of the response. */
   async ask(method: string, path: string, body?: object, type = "application/json"): Promise<string> {
     return text(await this.open({ method, path, headers: { "content-type": type } }, body));
   }
@@ -110,18 +110,18 @@ export class KubeClient {
     // Without an explicit Content-Length, Node sends the body of a DELETE with no framing header.
     const headers = { ...target.headers, "content-length": Buffer.byteLength(json) };
     const options = { host: "127.0.0.1", port: PORTS.api, ...target, headers };
-    const asked = request({ ...options, agent: this.#agent });
-    const timer = setTimeout(() => asked.destroy(new Error(`timed out after ${timeoutMs} ms`)), timeoutMs);
+    const sent = request({ ...options, agent: this.#agent });
+    const timer = setTimeout(() => sent.destroy(new Error(`timed out after ${timeoutMs} ms`)), timeoutMs);
     // After the headers, errors are reported by the response stream.
-    asked.on("error", () => undefined).once("close", () => clearTimeout(timer));
+    sent.on("error", () => undefined).once("close", () => clearTimeout(timer));
     const what = `${target.method ?? "GET"} ${target.path.split("?")[0]}`;
-    const [answer] = await once(asked.end(json), "response").catch((cause: unknown) => {
+    const [response] = await once(sent.end(json), "response").catch((cause: unknown) => {
       throw new TrivetError("kubernetes-api", `${what} failed: ${messageOf(cause)}`, { cause });
     });
-    if (answer.statusCode < 300) return answer;
-    const refusal = await text(answer);
-    const reason = refusal.startsWith("{") ? JSON.parse(refusal).message : `status ${answer.statusCode}`;
-    throw new TrivetError(CODES[answer.statusCode] ?? "kubernetes-api", `${what} failed: ${reason}`);
+    if (response.statusCode < 300) return response;
+    const refusal = await text(response);
+    const reason = refusal.startsWith("{") ? JSON.parse(refusal).message : `status ${response.statusCode}`;
+    throw new TrivetError(CODES[response.statusCode] ?? "kubernetes-api", `${what} failed: ${reason}`);
   }
 }
 
@@ -132,7 +132,7 @@ export function ignore(...codes: readonly ErrorCode[]): (error: unknown) => unde
   };
 }
 
-interface MirrorOptions<Found, Kept> {
+interface MirrorOptions<Found, Kept> extends Context {
   readonly client: KubeClient;
   /** The path of a collection. */
   readonly path: string;
@@ -140,8 +140,6 @@ interface MirrorOptions<Found, Kept> {
   /** Returns the value to keep for an object, or null to skip the object. */
   readonly read: (object: Found) => Kept | null;
   readonly onChange: () => void;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /** A collection in memory, kept up to date by a list and a watch, until its client is closed. */
@@ -182,9 +180,8 @@ export class KubeMirror<Found extends KubeObject, Kept> {
   async #list(): Promise<string> {
     const kept = new Map<string, Kept>();
     for (let from = ""; ; ) {
-      const page = JSON.parse(
-        await this.#options.client.ask("GET", this.#pathWith({ limit: PAGE, continue: from })),
-      );
+      const path = this.#pathWith({ limit: PAGE, continue: from });
+      const page = JSON.parse(await this.#options.client.ask("GET", path));
       for (const object of page.items) this.#keep(kept, object);
       from = page.metadata.continue;
       if (from) continue;

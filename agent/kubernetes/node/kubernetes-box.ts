@@ -6,10 +6,9 @@ import type { Failover } from "../../failover/failover.ts";
 import type { LocalPods } from "../../failover/lease.ts";
 import type { AgentStatus } from "../../membership/view/agent-status.ts";
 import type { Service } from "../../membership/view/service.ts";
-import type { Scope, Task } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
+import type { Task } from "../../platform/async/scope.ts";
 import type { ListenAddress } from "../../platform/listen.ts";
-import type { Logger } from "../../platform/logger.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
@@ -34,8 +33,8 @@ import { AddressChoice, HostNetwork } from "./host-network.ts";
 import { ImageShare } from "./image-share.ts";
 import { type Installation, LocalNode } from "./local-node.ts";
 import { deletePods, drain } from "./move-pods.ts";
-import { freeLeases, keepCluster, SQL_NAMES } from "./reconcile-cluster.ts";
-import { Reconciler } from "./reconciler.ts";
+import { reconcileCluster, releaseLeases, SQL_NAMES } from "./reconcile-cluster.ts";
+import { type LoopContext, Reconciler } from "./reconciler.ts";
 import {
   addressOr,
   changeRoster,
@@ -48,9 +47,10 @@ import {
   withBox,
 } from "./roster.ts";
 
-interface KubernetesBoxOptions {
+interface KubernetesBoxOptions extends Context {
+  readonly nodeId: string;
   readonly settings: Pick<Settings, "name" | "labels" | "etcdSocket" | "kubernetesDatastore" | "siteAddress">;
-  readonly identity: { readonly nodeId: string; readonly privateKey: KeyObject };
+  readonly identity: { readonly privateKey: KeyObject };
   /** Null without a cluster key. */
   readonly keys: Pick<ClusterKeys, "ring"> | null;
   readonly clusterId: () => string | null;
@@ -62,9 +62,6 @@ interface KubernetesBoxOptions {
   readonly serveSql: (listen: ListenAddress, certificate: () => Promise<CertificatePair>) => Promise<unknown>;
   /** Announces `NAME.local` by multicast DNS. */
   readonly announceName: (name: string) => void;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /** The interval between rounds when the box is healthy (`CALM_MS`) and when it is not. Events start a round immediately. */
@@ -85,29 +82,25 @@ const TROUBLE_LENGTH_MAX = 400;
  * - The box's network and the cluster key determine its entry in the roster.
  * - The roster determines the `BoxSpec` for the root program, which runs the programs.
  * - The box's own API server is used to manage its Node and its volumes (`LocalNode`).
- * - Trivet's leader and the boxes' states determine whether this box runs the controllers and maintains the cluster (`keepCluster`).
+ * - Trivet's leader and the boxes' states determine whether this box runs the controllers and maintains the cluster (`reconcileCluster`).
  *
  * When the agent stops, the programs and pods keep running until its lease expires (`failover/lease.ts`). Then the kubelet and the
  * exclusive pods are killed.
  */
 export class KubernetesBox implements Service {
-  readonly #options: KubernetesBoxOptions;
-  readonly #reconciler: Reconciler;
+  /** Its scope closes early if the box leaves its cluster. */
+  readonly #options: KubernetesBoxOptions & LoopContext;
   readonly #secrets: KnownSecrets;
   readonly #addresses = new AddressChoice();
   readonly #hostNetwork = new HostNetwork();
   readonly #rosters: ObjectMirror<Roster>;
   readonly #members: ObjectMirror<true>;
   readonly #images: ImageShare;
-  /** Closes early if the box leaves its cluster. */
-  readonly #scope: Scope;
   readonly #rounds: Task;
   /** Each address is served until the agent exits. A box gets a new one only after it has been out of the cluster. */
   readonly #sqlAddresses = new Set<string>();
   #sqlCertificate: CertificatePair = { cert: "", key: "" };
   #local: LocalNode | null = null;
-  /** The number of finished archive imports. */
-  #imports = 0;
   #spared: LocalPods["spared"] = null;
   #wantsControllers = false;
   #state = NOTHING_RUNS;
@@ -115,40 +108,19 @@ export class KubernetesBox implements Service {
   #leave: "draining" | "leaving" | null = null;
 
   constructor(options: KubernetesBoxOptions) {
-    this.#options = options;
-    const { identity, keys, bus, clock, logger } = options;
     const scope = options.scope.child();
-    this.#scope = scope;
+    const onChange = (): void => this.reconcileSoon();
+    const loop = { ...options, scope, onChange, reconciler: new Reconciler(options, onChange) };
+    this.#options = loop;
     this.#rounds = scope.every(BUSY_MS, () => this.#reconcile());
-    const reconcileSoon = (): void => this.reconcileSoon();
-    this.#reconciler = new Reconciler(clock, logger, reconcileSoon);
-    this.#secrets = new KnownSecrets(identity.privateKey, keys);
-    const { kind } = ROSTER_KEY;
-    this.#rosters = new ObjectMirror({
-      ...options,
-      scope,
-      kind,
-      limit: 1,
-      read: ({ body }) => parseRoster(body),
-    });
-    this.#members = new ObjectMirror({
-      ...options,
-      scope,
-      kind: "node",
-      limit: MEMBERS_MAX,
-      read: () => true,
-    });
-    for (const mirror of [this.#rosters, this.#members]) mirror.onChanged(reconcileSoon);
-    this.#images = new ImageShare({
-      ...options,
-      scope,
-      nodeId: identity.nodeId,
-      reconciler: this.#reconciler,
-      onChange: reconcileSoon,
-    });
-    scope.defer(bus.onPeer(reconcileSoon));
+    this.#secrets = new KnownSecrets(options.identity.privateKey, options.keys);
+    this.#rosters = new ObjectMirror({ ...loop, kind: ROSTER_KEY.kind, limit: 1, read: parseRoster });
+    this.#members = new ObjectMirror({ ...loop, kind: "node", limit: MEMBERS_MAX, read: () => true });
+    for (const mirror of [this.#rosters, this.#members]) mirror.onChanged(onChange);
+    this.#images = new ImageShare(loop);
+    scope.defer(options.bus.onPeer(onChange));
     scope.defer(() => this.#local?.client.close());
-    reconcileSoon();
+    onChange();
   }
 
   presence(): BoxState {
@@ -156,26 +128,21 @@ export class KubernetesBox implements Service {
   }
 
   status(): KubernetesReport {
-    const self = { nodeId: this.#options.identity.nodeId, troubles: this.#state.troubles };
+    const { nodeId, failover } = this.#options;
+    const self = { nodeId, troubles: this.#state.troubles };
     const volumes = this.#local?.storage.volumes ?? [];
-    return reportOf(
-      this.#roster ?? EMPTY_ROSTER,
-      this.#states,
-      volumes,
-      self,
-      this.#options.failover.takeovers,
-    );
+    return reportOf(this.#roster ?? EMPTY_ROSTER, this.#states, volumes, self, failover.takeovers);
   }
 
   /** The interface that this box's lease uses. Null until the programs are set up. */
   get pods(): LocalPods | null {
     const local = this.#local;
-    const { nodeId } = this.#options.identity;
-    const hasRefuge = [...this.#states].some(([each, { isReady }]) => each !== nodeId && isReady);
+    const { nodeId } = this.#options;
+    const hasOtherReadyBox = [...this.#states].some(([each, { isReady }]) => each !== nodeId && isReady);
     return (
       local && {
         kubelet: local.installation.address,
-        condition: hasRefuge ? local.condition : null,
+        condition: hasOtherReadyBox ? local.condition : null,
         spared: local.pods?.flatMap(({ uid, isExclusive }) => (isExclusive ? [] : [uid])) ?? null,
         catchUp: () => local.catchUp(),
         delete: (pods) => deletePods(local.client, pods),
@@ -197,7 +164,7 @@ export class KubernetesBox implements Service {
    * box takes pods again.
    */
   async leaveWith(leave: () => Promise<void>): Promise<void> {
-    const { clock, logger } = this.#options;
+    const { scope, clock, logger } = this.#options;
     const local = this.#local;
     try {
       this.#leave = "draining";
@@ -210,7 +177,7 @@ export class KubernetesBox implements Service {
     } finally {
       this.#leave = null;
     }
-    await this.#scope.close();
+    await scope.close();
     await askHost("stop", null).catch((reason: unknown) =>
       logger.log("error", "Cannot stop Kubernetes. Reboot this box.", { reason }),
     );
@@ -228,8 +195,8 @@ export class KubernetesBox implements Service {
   }
 
   get #states(): BoxStates {
-    const { identity, bus, failover, clusterId } = this.#options;
-    const states = new Map([[identity.nodeId, this.#state]]);
+    const { nodeId: self, bus, failover, clusterId } = this.#options;
+    const states = new Map([[self, this.#state]]);
     for (const nodeId of Object.keys(this.#roster?.boxes ?? {})) {
       const { up = false, presence = null } = bus.peers().get(nodeId) ?? {};
       // A dead box is marked several seconds before its connections time out.
@@ -242,7 +209,7 @@ export class KubernetesBox implements Service {
 
   /** Returns the time until the next round. */
   #reconcile(): number {
-    const reconciler = this.#reconciler;
+    const { reconciler, failover } = this.#options;
     const hostNetwork = this.#hostNetwork;
     reconciler.ensure("read the network configuration", null, () => hostNetwork.readNetwork(), READ_MS);
     reconciler.ensure("scan for image archives", null, () => hostNetwork.readArchives(), READ_MS);
@@ -255,64 +222,53 @@ export class KubernetesBox implements Service {
     }
     reconciler.sweep();
     const spared = this.pods?.spared ?? null;
-    if (!isDeepStrictEqual(spared, this.#spared)) this.#options.failover.renewSoon();
+    if (!isDeepStrictEqual(spared, this.#spared)) failover.renewSoon();
     this.#spared = spared;
     const state = this.#local?.stateWith(hasControllers) ?? NOTHING_RUNS;
     const troubles = [
-      ...this.#networkTroubles(roster),
+      ...hostNetwork.troubles(this.#others(roster, this.#states)),
       ...reconciler.troubles,
       ...state.troubles,
       ...this.#images.troubles,
     ];
     const shown = troubles.slice(0, TROUBLES_MAX).map((sentence) => sentence.slice(0, TROUBLE_LENGTH_MAX));
     this.#state = { ...state, troubles: shown };
-    const isCalm =
-      this.#local?.isCalm === true && !reconciler.hasFailures && !this.#options.failover.takeovers.isWaiting;
+    const isCalm = this.#local?.isCalm === true && !reconciler.hasFailures && !failover.takeovers.isWaiting;
     return isCalm ? CALM_MS : BUSY_MS;
   }
 
   /** Keeps this box's roster entry up to date. Returns the configuration for its programs, or null until that is settled. */
   #enrol(roster: Roster, clusterId: string, status: AgentStatus): Installation | null {
-    const { identity, settings, objects } = this.#options;
-    const { nodeId } = identity;
+    const { nodeId, settings, objects, reconciler, clock } = this.#options;
     const known = roster.boxes[nodeId];
     const address = this.#addresses.choose({
       links: this.#hostNetwork.links ?? [],
       present: known?.address,
       hosts: status.members.flatMap(({ host, reachable }) => (reachable && host) || []),
       company: this.#others(roster).length === 0 ? "alone" : status.raft.leader === null ? "cut off" : "led",
-      nowMs: this.#options.clock.nowMs(),
+      nowMs: clock.nowMs(),
     });
     const secrets = this.#secrets;
     const secret = secrets.settled();
     const isEnrolled = known?.address === addressOr(address, known?.subnet ?? 0) && !known.isRetired;
     const isCertified = secret === null || secrets.of(roster.authority?.id) === secret;
     if (!(isEnrolled && isCertified) && this.#leave !== "leaving")
-      this.#reconciler.ensure("register this box for Kubernetes", [address, secret, roster], () =>
+      reconciler.ensure("register this box for Kubernetes", [address, secret, roster], () =>
         changeRoster(objects, (newest) => {
           const entered = withBox(newest, { nodeId, name: settings.name, address });
           return secret === null ? entered : withAuthority(entered, secret, secrets.all);
         }),
       );
-    const secretInForce = secrets.of(roster.authority?.id);
-    if (known === undefined || known.isRetired || roster.authority === null || secretInForce === null)
-      return null;
+    const active = secrets.of(roster.authority?.id);
+    if (known === undefined || known.isRetired || roster.authority === null || active === null) return null;
     const { id: _, ...certificates } = roster.authority;
     const { name, subnet } = known;
-    return {
-      name,
-      subnet,
-      address: addressOr(address, subnet),
-      clusterId,
-      secret: secretInForce,
-      certificates,
-    };
+    return { name, subnet, address: addressOr(address, subnet), clusterId, secret: active, certificates };
   }
 
   /** Returns true if the controllers may be running here. */
   #run(installation: Installation, roster: Roster, status: AgentStatus): boolean {
-    const { identity, settings, failover } = this.#options;
-    const reconciler = this.#reconciler;
+    const { nodeId, settings, failover, reconciler } = this.#options;
     const hostNetwork = this.#hostNetwork;
     if (!isDeepStrictEqual(installation, this.#local?.installation)) {
       this.#local?.client.close();
@@ -322,7 +278,9 @@ export class KubernetesBox implements Service {
     const { kubernetesDatastore: external, etcdSocket } = settings;
     const datastore = external.length > 0 ? external : [`unix://${etcdSocket ?? ETCD_SOCKET}`];
     const spec: BoxSpec = {
-      ...{ ...installation, datastore, nameservers: hostNetwork.nameservers },
+      ...installation,
+      datastore,
+      nameservers: hostNetwork.nameservers,
       hasApiServed: this.#local?.hasServed ?? false,
       siteAddress: settings.siteAddress?.address ?? null,
       runsControllers: this.#wantsControllers,
@@ -335,11 +293,11 @@ export class KubernetesBox implements Service {
     if (applied !== "running") this.#local ??= this.#install(installation);
     const local = this.#local;
     if (local === null) return hasControllers;
-    const own = failover.takeovers.outageOf(identity.nodeId)?.mark;
+    const own = failover.takeovers.outageOf(nodeId)?.mark;
     const lease = own?.isSilent === false ? "withheld" : !own && failover.lease.isHeld ? "held" : "lapsed";
     local.reconcile(this.#wantsControllers, lease);
-    if (this.#leave !== "leaving") local.keepNode(settings.labels, this.#leave === "draining");
-    this.#keepImages(local, roster);
+    if (this.#leave !== "leaving") local.reconcileNode(settings.labels, this.#leave === "draining");
+    this.#images.reconcile(hostNetwork.archives, local, Object.keys(roster.boxes), [...this.#states.keys()]);
     const host = bridgeAddressOf(installation.subnet);
     if (!this.#sqlAddresses.has(host))
       reconciler.ensure("serve SQL to the pods", host, async () => {
@@ -347,70 +305,44 @@ export class KubernetesBox implements Service {
         this.#sqlAddresses.add(host);
       });
     if (this.#wantsControllers) {
-      const isMember = (nodeId: string): boolean =>
-        nodeId === identity.nodeId ||
-        (this.#members.all?.has(nodeId) ?? true) ||
-        status.members.some((member) => member.nodeId === nodeId);
+      const isMember = (id: string): boolean =>
+        id === nodeId ||
+        (this.#members.all?.has(id) ?? true) ||
+        status.members.some((each) => each.nodeId === id);
       const [serving, { takeovers }] = [servingBoxes(this.#states), failover];
-      keepCluster({ ...this.#options, local, roster, serving, isMember, takeovers, reconciler });
+      reconcileCluster({ ...this.#options, local, roster, serving, isMember, takeovers });
     }
     return hasControllers;
   }
 
-  #keepImages({ pods }: LocalNode, roster: Roster): void {
-    const { archives } = this.#hostNetwork;
-    const importAll = (): Promise<unknown> => askHost("import-images", null).finally(() => this.#imports++);
-    if (archives !== null) this.#reconciler.ensure("import the images", archives, importAll);
-    if (this.#imports === 0 || pods === null) return;
-    const present = [...this.#states.keys()].filter((nodeId) => nodeId !== this.#options.identity.nodeId);
-    this.#images.reconcile(
-      this.#imports,
-      pods.flatMap(({ images }) => images),
-      Object.keys(roster.boxes),
-      present,
-    );
-  }
-
   #decideOnControllers({ raft }: AgentStatus): boolean {
-    const { identity, settings } = this.#options;
+    const { nodeId, settings, reconciler } = this.#options;
     const local = this.#local;
     if (local === null || this.#leave === "leaving") return false;
-    if (!shouldRunControllers(identity.nodeId, raft.leader?.nodeId ?? null, this.#states)) return false;
+    if (!shouldRunControllers(nodeId, raft.leader?.nodeId ?? null, this.#states)) return false;
     // With an external datastore, Kubernetes keeps running on a box whose agent is cut off. Only the leases then decide who leads.
     if (this.#wantsControllers || settings.kubernetesDatastore.length > 0) return true;
     return (
-      this.#reconciler.ensure("release the controllers' leases", null, () => freeLeases(local.client)) ===
-      "done"
+      reconciler.ensure("release the controllers' leases", null, () => releaseLeases(local.client)) === "done"
     );
   }
 
   #install(installation: Installation): LocalNode {
-    const { identity, announceName, logger } = this.#options;
+    const { announceName, logger } = this.#options;
     const { name, address, secret, certificates } = installation;
     // Signed by Kubernetes' authority: each pod has its certificate as `ca.crt`.
     const { cert, key } = new KubernetesAuthority(secret).issue({ user: "sql", names: SQL_NAMES });
     this.#sqlCertificate = { cert: [cert, ...certificates.crossSigned].join(""), key };
     announceName(name);
     logger.log("info", "Kubernetes is running on this box.", { name, address });
-    const onChange = (): void => this.reconcileSoon();
-    return new LocalNode({
-      ...this.#options,
-      installation,
-      nodeId: identity.nodeId,
-      reconciler: this.#reconciler,
-      onChange,
-    });
+    return new LocalNode({ ...this.#options, installation });
   }
 
-  #others(roster: Roster | null): readonly BoxPlace[] {
-    const { [this.#options.identity.nodeId]: _, ...others } = roster?.boxes ?? {};
-    return Object.values(others).map(({ name, address, subnet }) => ({ name, address, subnet }));
-  }
-
-  #networkTroubles(roster: Roster | null): readonly string[] {
-    const states = this.#states;
-    const present = Object.entries(roster?.boxes ?? {}).filter(([nodeId]) => states.has(nodeId));
-    return this.#hostNetwork.troubles(this.#others({ ...EMPTY_ROSTER, boxes: Object.fromEntries(present) }));
+  /** The other boxes in the roster, or those of them that are in `states`. */
+  #others(roster: Roster | null, states?: BoxStates): readonly BoxPlace[] {
+    return Object.entries(roster?.boxes ?? {})
+      .filter(([nodeId]) => nodeId !== this.#options.nodeId && (states?.has(nodeId) ?? true))
+      .map(([, { name, address, subnet }]) => ({ name, address, subnet }));
   }
 }
 

@@ -2,9 +2,7 @@ import { once } from "node:events";
 import { readFile, realpath } from "node:fs/promises";
 import { get } from "node:http";
 import { mountOf } from "../../placement/measure/machine-watch.ts";
-import type { Clock } from "../../platform/clock.ts";
 import { unlessMissing } from "../../platform/files/directory.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { KubernetesAuthority } from "../authority.ts";
 import { type BoxSpec, CONTROLLERS, PORTS, PROGRAMS, type ProgramName } from "../box-spec.ts";
@@ -13,15 +11,15 @@ import type { BoxState } from "../report.ts";
 import { KubeClient, KubeMirror } from "./kube-client.ts";
 import { BOX_LABEL, LocalPath } from "./local-path.ts";
 import {
+  activePodsSelector,
   isExclusive,
   isMovable,
   isTaintedOut,
   type Pod,
-  podsOf,
+  setTaints,
   type TaintedNode,
-  untaint,
 } from "./move-pods.ts";
-import type { Reconciler } from "./reconciler.ts";
+import type { LoopContext } from "./reconciler.ts";
 
 /** A change of any of these restarts the box's programs. */
 export type Installation = Pick<
@@ -29,13 +27,8 @@ export type Installation = Pick<
   "name" | "address" | "subnet" | "clusterId" | "secret" | "certificates"
 >;
 
-interface LocalNodeOptions {
+interface LocalNodeOptions extends LoopContext {
   readonly installation: Installation;
-  readonly nodeId: string;
-  readonly reconciler: Reconciler;
-  readonly onChange: () => void;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 interface Node extends TaintedNode {
@@ -91,7 +84,7 @@ export class LocalNode {
   #missingMs = 0;
   /** When the kubelet counts as hung, unless it is ready before. */
   #dueMs: number;
-  #isDiskShut = false;
+  #isDiskReadOnly = false;
   #hasServed = false;
   #refusedLabels: readonly string[] = [];
 
@@ -105,19 +98,16 @@ export class LocalNode {
     this.storage = new LocalPath({ ...parts, name });
     this.#health = new ProgramHealth(this.client);
     this.#nodes = new KubeMirror({
-      ...{ ...parts, path: "/api/v1/nodes", fieldSelector: `metadata.name=${name}` },
+      ...parts,
+      path: "/api/v1/nodes",
+      fieldSelector: `metadata.name=${name}`,
       read: (node: Node) => node,
     });
     this.#pods = new KubeMirror({
       ...parts,
       path: "/api/v1/pods",
-      fieldSelector: podsOf(name),
-      read: (pod: Pod) => ({
-        ...{ uid: pod.metadata.uid, isExclusive: isExclusive(pod), isMovable: isMovable(pod) },
-        images:
-          pod.status.containerStatuses?.flatMap(({ image, imageID }) => (imageID ? [image, imageID] : [])) ??
-          [],
-      }),
+      fieldSelector: activePodsSelector(name),
+      read: toLocalPod,
     });
     this.#lastReadyMs = options.clock.nowMs();
     this.#dueMs = this.#lastReadyMs + START_MS;
@@ -145,7 +135,7 @@ export class LocalNode {
 
   /** See `LocalPods`. Once its pods have moved, a hung kubelet is given another try. */
   get condition(): string | null {
-    if (this.#isDiskShut) return "the disk is not writable";
+    if (this.#isDiskReadOnly) return "the disk is not writable";
     const isHung = this.#options.clock.nowMs() > this.#dueMs && this.#pods.all.some((pod) => pod.isMovable);
     return isHung ? "the kubelet is not working" : null;
   }
@@ -155,18 +145,16 @@ export class LocalNode {
     if (!this.hasServed) throw new TrivetError("kubernetes-api", "The API server is not ready yet.");
     const path = `/api/v1/pods?fieldSelector=spec.nodeName%3D${this.installation.name}`;
     const { resourceVersion } = JSON.parse(await this.client.ask("GET", path)).metadata;
-    await this.client.ask(
-      "GET",
-      `${path}&resourceVersion=${resourceVersion}&resourceVersionMatch=NotOlderThan`,
-    );
+    const fresh = `${path}&resourceVersion=${resourceVersion}&resourceVersionMatch=NotOlderThan`;
+    await this.client.ask("GET", fresh);
   }
 
   stateWith(hasControllers: boolean): BoxState {
-    const isNodeReady = this.#obstacle === null;
+    const isNodeReady = this.#unreadyReason === null;
     const running = PROGRAMS.filter((name) =>
       name === "containerd"
         ? isNodeReady && this.#health.isRunning("kubelet")
-        : expected(hasControllers).includes(name) && this.#health.isRunning(name),
+        : expectedPrograms(hasControllers).includes(name) && this.#health.isRunning(name),
     );
     const isReady =
       isNodeReady && !this.#nodes.all.some(isTaintedOut) && WORKERS.every((name) => running.includes(name));
@@ -179,27 +167,27 @@ export class LocalNode {
    */
   reconcile(hasControllers: boolean, lease: "held" | "lapsed" | "withheld"): void {
     const { reconciler, clock } = this.#options;
-    const names = expected(hasControllers);
+    const names = expectedPrograms(hasControllers);
     const check = (): Promise<void> => this.#health.check(names, clock.nowMs());
     reconciler.ensure("check the Kubernetes components", names, check, this.isCalm ? CHECK_MS : RECHECK_MS);
     reconciler.ensure("check the disk", null, () => this.#checkDisk(), CHECK_MS);
-    const isWell = this.#obstacle === null && this.#health.isRunning("kubelet");
-    if (this.#obstacle === null) this.#lastReadyMs = clock.nowMs();
+    const isWell = this.#unreadyReason === null && this.#health.isRunning("kubelet");
+    if (this.#unreadyReason === null) this.#lastReadyMs = clock.nowMs();
     if (lease === "lapsed" || !this.isServing) this.#dueMs = clock.nowMs() + START_MS;
     else if (isWell) this.#dueMs = clock.nowMs() + HUNG_MS;
     const [node] = this.#nodes.all;
     if (node && isTaintedOut(node) && isWell && lease === "held")
       reconciler.ensure("remove the Kubernetes node's taints", node.metadata.resourceVersion, () =>
-        untaint(this.client, node),
+        setTaints(this.client, node, []),
       );
-    if (this.isServing) this.storage.reconcile(reconciler);
+    if (this.isServing) this.storage.reconcile();
   }
 
   /**
    * Applies the box's labels to the Node, and recreates the Node if it was deleted, which the kubelet would not do. Server-side apply
    * removes fields that we stop setting, so our cordon ends when the agent restarts, while an operator's cordon stays.
    */
-  keepNode(boxLabels: Readonly<Record<string, string>>, isCordoned: boolean): void {
+  reconcileNode(boxLabels: Readonly<Record<string, string>>, isCordoned: boolean): void {
     const { reconciler, nodeId, clock } = this.#options;
     const { name } = this.installation;
     const all = Object.entries(boxLabels);
@@ -218,11 +206,11 @@ export class LocalNode {
   async #checkDisk(): Promise<void> {
     const mounts = await readFile("/proc/self/mountinfo", "utf8");
     const paths = await Promise.all(DIRECTORIES.map((path) => unlessMissing(realpath(path))));
-    this.#isDiskShut = paths.some((path) => path !== null && mountOf(path, mounts)?.isShut);
+    this.#isDiskReadOnly = paths.some((path) => path !== null && mountOf(path, mounts)?.isShut);
   }
 
   /** Why the Node is not ready; null if it is. */
-  get #obstacle(): string | null {
+  get #unreadyReason(): string | null {
     const { addresses = [], conditions = [] } = this.#nodes.all[0]?.status ?? {};
     const ready = conditions.find(({ type }) => type === "Ready");
     if (ready === undefined || !addresses.some(({ address }) => address === this.installation.address))
@@ -235,16 +223,16 @@ export class LocalNode {
     const beforeMs = this.#options.clock.nowMs() - START_MS;
     const programs = this.#health.troubles(beforeMs);
     if (!this.isServing) return programs.slice(0, 1);
-    const obstacle = programs.length === 0 && this.#lastReadyMs <= beforeMs ? this.#obstacle : null;
+    const unready = programs.length === 0 && this.#lastReadyMs <= beforeMs ? this.#unreadyReason : null;
     const pressures = (this.#nodes.all[0]?.status.conditions ?? []).filter(
       ({ type, status }) => PRESSURES.includes(type) && status === "True",
     );
     return [
-      ...(this.#isDiskShut ? ["The disk has become read-only. Check or replace it, then reboot."] : []),
+      ...(this.#isDiskReadOnly ? ["The disk has become read-only. Check or replace it, then reboot."] : []),
       ...programs,
-      ...(obstacle === null
+      ...(unready === null
         ? []
-        : [`The Kubernetes node is not ready (${obstacle}). See: journalctl -u trivet-kube@kubelet`]),
+        : [`The Kubernetes node is not ready (${unready}). See: journalctl -u trivet-kube@kubelet`]),
       ...pressures.map(
         ({ type }) => `The kubelet is evicting pods (${type}). Free up resources on this box.`,
       ),
@@ -257,7 +245,13 @@ export class LocalNode {
   }
 }
 
-function expected(hasControllers: boolean): readonly CheckedProgram[] {
+function toLocalPod(pod: Pod): LocalPod {
+  const { containerStatuses = [] } = pod.status;
+  const images = containerStatuses.flatMap(({ image, imageID }) => (imageID ? [image, imageID] : []));
+  return { uid: pod.metadata.uid, isExclusive: isExclusive(pod), isMovable: isMovable(pod), images };
+}
+
+function expectedPrograms(hasControllers: boolean): readonly CheckedProgram[] {
   return hasControllers ? [...WORKERS, ...CONTROLLERS] : WORKERS;
 }
 
@@ -316,7 +310,7 @@ class ProgramHealth {
     const results = names.map(async (name) => {
       const before = this.#results.get(name);
       const failuresLeft = (before === null ? FAILURES_MAX : (before?.failuresLeft ?? 0)) - 1;
-      const down = await this.#ask(name).then(
+      const down = await this.#probe(name).then(
         () => null,
         (error: unknown) => ({ sinceMs: before?.sinceMs ?? nowMs, reason: messageOf(error), failuresLeft }),
       );
@@ -325,21 +319,21 @@ class ProgramHealth {
     this.#results = new Map(await Promise.all(results));
   }
 
-  async #ask(name: CheckedProgram): Promise<void> {
+  async #probe(name: CheckedProgram): Promise<void> {
     const { port, path, isTls } = CHECKS[name];
     if (isTls) {
       (await this.#client.open({ port, path }, undefined, CHECK_TIMEOUT_MS)).resume();
       return;
     }
-    const asked = get({
+    const sent = get({
       host: "127.0.0.1",
       port,
       path,
       agent: false,
       signal: AbortSignal.timeout(CHECK_TIMEOUT_MS),
     });
-    const [answer] = await once(asked, "response");
-    answer.destroy();
-    if (answer.statusCode !== 200) throw new Error(`GET ${path} failed: status ${answer.statusCode}`);
+    const [response] = await once(sent, "response");
+    response.destroy();
+    if (response.statusCode !== 200) throw new Error(`GET ${path} failed: status ${response.statusCode}`);
   }
 }

@@ -1,9 +1,7 @@
-import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { VOLUMES_DIRECTORY } from "../box-spec.ts";
 import { askHost } from "../host-client.ts";
 import { type KubeClient, KubeMirror, type KubeObject } from "./kube-client.ts";
-import type { Reconciler } from "./reconciler.ts";
+import type { LoopContext } from "./reconciler.ts";
 
 export const STORAGE_CLASS = "local-path";
 export const PROVISIONER = "trivet.local/local-path";
@@ -48,14 +46,10 @@ export interface LocalVolume {
   readonly isDue: boolean;
 }
 
-interface LocalPathOptions {
+interface LocalPathOptions extends LoopContext {
   readonly client: KubeClient;
-  readonly nodeId: string;
   /** The name of this box's Node. */
   readonly name: string;
-  readonly onChange: () => void;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /**
@@ -74,7 +68,7 @@ export class LocalPath {
       path: "/api/v1/persistentvolumeclaims",
       read: (claim: Claim) => (isWaitingFor(options.name, claim) ? claim : null),
     });
-    this.#volumes = new KubeMirror({ ...options, path: VOLUMES, read: localVolumeOf });
+    this.#volumes = new KubeMirror({ ...options, path: VOLUMES, read: toLocalVolume });
   }
 
   get volumes(): readonly LocalVolume[] {
@@ -92,7 +86,8 @@ export class LocalPath {
   }
 
   /** Creates the missing volumes for this box's claims, and deletes the released ones. A failure affects only its own volume. */
-  reconcile(reconciler: Reconciler): void {
+  reconcile(): void {
+    const { reconciler } = this.#options;
     const names = new Set(this.volumes.map(({ name }) => name));
     for (const claim of this.#claims.all) {
       const name = volumeNameOf(claim);
@@ -115,14 +110,18 @@ export class LocalPath {
     await askHost("create-volume", volume);
     const here = { matchExpressions: [{ key: BOX_LABEL, operator: "In", values: [nodeId] }] };
     await client.create({
-      ...{ at: VOLUMES, apiVersion: "v1", kind: "PersistentVolume" },
+      at: VOLUMES,
+      apiVersion: "v1",
+      kind: "PersistentVolume",
       metadata: {
         name: volume,
         labels: { [BOX_LABEL]: nodeId },
         annotations: { [PROVISIONED_BY]: PROVISIONER },
       },
       spec: {
-        ...{ accessModes, storageClassName, capacity: resources.requests },
+        accessModes,
+        storageClassName,
+        capacity: resources.requests,
         persistentVolumeReclaimPolicy: reclaimPolicy,
         claimRef: { apiVersion: "v1", kind: "PersistentVolumeClaim", namespace, name, uid },
         local: { path: `${VOLUMES_DIRECTORY}/${volume}` },
@@ -136,7 +135,7 @@ export class LocalPath {
     const { client } = this.#options;
     // Read the volume again, since the mirror may be stale and the policy may have just been set to Retain.
     const volume = await client.get<Volume>(`${VOLUMES}/${name}`);
-    if (volume === null || !localVolumeOf(volume)?.isDue) return;
+    if (volume === null || !toLocalVolume(volume)?.isDue) return;
     await askHost("delete-volume", name);
     await client.delete(`${VOLUMES}/${name}`);
   }
@@ -157,7 +156,7 @@ function volumeNameOf(claim: Claim): string {
   return `pvc-${claim.metadata.uid}`;
 }
 
-function localVolumeOf({ metadata, spec, status }: Volume): LocalVolume | null {
+function toLocalVolume({ metadata, spec, status }: Volume): LocalVolume | null {
   const nodeId = metadata.labels?.[BOX_LABEL];
   if (metadata.annotations?.[PROVISIONED_BY] !== PROVISIONER || nodeId === undefined) return null;
   const isReleased = status.phase === "Released";

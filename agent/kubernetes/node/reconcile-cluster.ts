@@ -1,8 +1,6 @@
 import type { Takeovers } from "../../failover/lease.ts";
 import { writeRecords } from "../../failover/records.ts";
 import { ClusterNodes } from "../../membership/controller/cluster-nodes.ts";
-import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { groupOf, ROLES } from "../authority.ts";
 import {
@@ -16,13 +14,13 @@ import { withdrawOffers } from "./image-share.ts";
 import type { KubeClient, Manifest } from "./kube-client.ts";
 import type { LocalNode } from "./local-node.ts";
 import { PROVISIONER, STORAGE_CLASS } from "./local-path.ts";
-import { PodMove } from "./move-pods.ts";
-import type { Reconciler } from "./reconciler.ts";
+import { beginMove, finishMove } from "./move-pods.ts";
+import type { LoopContext } from "./reconciler.ts";
 import { changeRoster, type Roster, withoutBox } from "./roster.ts";
 
 /** The cluster-wide work of the box with the controllers. Every step is idempotent, since two boxes may briefly both do it. */
 
-interface Cluster {
+interface Cluster extends LoopContext {
   readonly local: LocalNode;
   readonly roster: Roster;
   /** The node ids of the boxes whose API server is ready. */
@@ -31,16 +29,13 @@ interface Cluster {
   readonly isMember: (nodeId: string) => boolean;
   readonly objects: ObjectsService;
   readonly takeovers: Takeovers;
-  readonly reconciler: Reconciler;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /** These objects are reapplied in case they were deleted or restored from a backup. Applying an unchanged object writes nothing. */
 const REPAIR_MS = 60_000;
 const ONCE = Number.POSITIVE_INFINITY;
 
-export function keepCluster(cluster: Cluster): void {
+export function reconcileCluster(cluster: Cluster): void {
   const { local, roster, serving, isMember, reconciler } = cluster;
   const { client, installation } = local;
   const boxes = serving.flatMap((nodeId) => roster.boxes[nodeId] ?? []);
@@ -60,7 +55,7 @@ export function keepCluster(cluster: Cluster): void {
   for (const [nodeId, { name, isRetired = false }] of Object.entries(roster.boxes)) {
     if (isRetired || !isMember(nodeId))
       reconciler.ensure(`remove ${name} from Kubernetes`, nodeId, () =>
-        takeOut(cluster, nodeId, name, isRetired),
+        removeBox(cluster, nodeId, name, isRetired),
       );
     else moveIfOut(cluster, nodeId, name);
   }
@@ -71,25 +66,23 @@ function moveIfOut(cluster: Cluster, nodeId: string, name: string): void {
   const outage = takeovers.outageOf(nodeId);
   if (outage === null) return;
   const { mark, waitMs } = outage;
-  const move = new PodMove({ ...cluster, nodeId, name, mark, client: local.client });
-  if (
-    reconciler.ensure(`move the pods of ${name}`, mark.id, () => move.begin(), ONCE) === "done" &&
-    waitMs === 0
-  )
-    reconciler.ensure(`move the exclusive pods of ${name}`, mark.id, () => move.finish(), ONCE);
+  const move = { ...cluster, nodeId, name, mark, client: local.client };
+  const begun = reconciler.ensure(`move the pods of ${name}`, mark.id, () => beginMove(move), ONCE);
+  if (begun === "done" && waitMs === 0)
+    reconciler.ensure(`move the exclusive pods of ${name}`, mark.id, () => finishMove(move), ONCE);
 }
 
 /**
  * Releases the controllers' leases, for which new controllers would otherwise wait a minute. Call this only when the former controllers
  * have stopped or lost their API server.
  */
-export async function freeLeases(client: KubeClient): Promise<void> {
+export async function releaseLeases(client: KubeClient): Promise<void> {
   const leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
   for (const name of CONTROLLERS) await client.patch(`${leases}/${name}`, { spec: { holderIdentity: "" } });
 }
 
 /** Removes a box from Kubernetes. Its Node is deleted first, before another box can take its name. Kubernetes then deletes its pods. */
-async function takeOut(
+async function removeBox(
   { local, objects, logger }: Cluster,
   nodeId: string,
   name: string,

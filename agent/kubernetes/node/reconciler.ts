@@ -1,5 +1,4 @@
-import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { messageOf } from "../../platform/trivet-error.ts";
 
 /** A completed task is repeated after this long, since its effect may have been undone. */
@@ -19,6 +18,14 @@ interface Job {
   failure: { readonly sinceMs: number; readonly message: string; readonly isReported: boolean } | null;
 }
 
+/** What the parts of a box's reconcile loop get from it. */
+export interface LoopContext extends Context {
+  readonly nodeId: string;
+  readonly reconciler: Reconciler;
+  /** Schedules a round of the loop. */
+  readonly onChange: () => void;
+}
+
 /** `running` includes waiting for an earlier attempt with a different input. */
 type JobState = "running" | "done" | "failed";
 
@@ -27,16 +34,14 @@ type JobState = "running" | "done" | "failed";
  * runs when its input changes, and is retried with backoff if it fails. Tasks run independently of each other.
  */
 export class Reconciler {
-  readonly #clock: Clock;
-  readonly #logger: Logger;
+  readonly #context: Pick<Context, "clock" | "logger">;
   readonly #onEnded: () => void;
   readonly #jobs = new Map<string, Job>();
   readonly #wanted = new Set<string>();
 
   /** `onEnded` is called after each attempt. */
-  constructor(clock: Clock, logger: Logger, onEnded: () => void) {
-    this.#clock = clock;
-    this.#logger = logger;
+  constructor(context: Pick<Context, "clock" | "logger">, onEnded: () => void) {
+    this.#context = context;
     this.#onEnded = onEnded;
   }
 
@@ -69,7 +74,7 @@ export class Reconciler {
     const waitMs = failure
       ? Math.min(Math.max(endedMs - failure.sinceMs, RETRY_MS_MIN), RETRY_MS_MAX)
       : repeatMs;
-    if (!job.isRunning && (job.input !== text || this.#clock.nowMs() >= endedMs + waitMs))
+    if (!job.isRunning && (job.input !== text || this.#context.clock.nowMs() >= endedMs + waitMs))
       void this.#run(name, job, text, work);
     if (job.isDone && job.input === text) return "done";
     return job.failure !== null && !job.isRunning ? "failed" : "running";
@@ -93,15 +98,15 @@ export class Reconciler {
       await work();
       Object.assign(job, { isDone: true, failure: null });
     } catch (error) {
-      const nowMs = this.#clock.nowMs();
+      const nowMs = this.#context.clock.nowMs();
       const sinceMs = job.failure?.sinceMs ?? nowMs;
       const failure = { sinceMs, message: messageOf(error), isReported: nowMs - sinceMs >= REPORT_DELAY_MS };
       const isNews =
         failure.isReported && !(job.failure?.isReported && job.failure.message === failure.message);
-      this.#logger.log(isNews ? "warn" : "debug", `Cannot ${name}.`, { reason: error });
+      this.#context.logger.log(isNews ? "warn" : "debug", `Cannot ${name}.`, { reason: error });
       Object.assign(job, { isDone: false, failure });
     }
-    Object.assign(job, { isRunning: false, endedMs: this.#clock.nowMs() });
+    Object.assign(job, { isRunning: false, endedMs: this.#context.clock.nowMs() });
     this.#onEnded();
   }
 }

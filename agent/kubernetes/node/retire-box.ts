@@ -1,7 +1,6 @@
 import { existsSync } from "node:fs";
+import type { Context } from "../../platform/async/context.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Logger } from "../../platform/logger.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
 import { askHost } from "../host-client.ts";
 import { HOST_SOCKET } from "../installation.ts";
@@ -9,11 +8,9 @@ import { changeRoster, withRetired } from "./roster.ts";
 
 const RETRY_MS = 10_000;
 
-interface RetireBoxOptions {
+interface RetireBoxOptions extends Context {
   readonly nodeId: string;
   readonly objects: ObjectsService;
-  readonly scope: Scope;
-  readonly logger: Logger;
 }
 
 /** Stops what still runs on a box whose Kubernetes was turned off, and then has its Node deleted. Rejects only if the scope closes first. */
@@ -26,9 +23,8 @@ export function retireBox({ nodeId, objects, scope, logger }: RetireBoxOptions):
       hasStopped = true;
       return await changeRoster(objects, (roster) => withRetired(roster, nodeId));
     } catch (reason) {
-      logger.log(hasStopped ? "debug" : "warn", "Cannot remove this box from Kubernetes yet. Retrying.", {
-        reason,
-      });
+      const level = hasStopped ? "debug" : "warn";
+      logger.log(level, "Cannot remove this box from Kubernetes yet. Retrying.", { reason });
       return AGAIN;
     }
   });

@@ -32,7 +32,7 @@ const SECRETS_MAX = 4;
 const NAME_LENGTH_MAX = 63;
 const ID_DIGITS = 6;
 
-export function parseRoster(body: Uint8Array): Roster {
+export function parseRoster({ body }: { readonly body: Uint8Array }): Roster {
   return JSON.parse(Buffer.from(body).toString());
 }
 
@@ -40,7 +40,7 @@ export function parseRoster(body: Uint8Array): Roster {
 export function changeRoster(objects: ObjectsService, change: (roster: Roster) => Roster): Promise<void> {
   return retryConflict(async () => {
     const { object } = await objects.get(ROSTER_KEY, { level: "weak", timeoutMs: TIMEOUT_MS });
-    const before = object === null ? EMPTY_ROSTER : parseRoster(object.body);
+    const before = object === null ? EMPTY_ROSTER : parseRoster(object);
     const after = change(before);
     if (after === before) return;
     const body = Buffer.from(JSON.stringify(after));
@@ -55,12 +55,9 @@ export function changeRoster(objects: ObjectsService, change: (roster: Roster) =
  */
 export function withBox(
   roster: Roster,
-  {
-    nodeId,
-    name,
-    address,
-  }: { readonly nodeId: string; readonly name: string; readonly address: string | null },
+  wanted: { readonly nodeId: string; readonly name: string; readonly address: string | null },
 ): Roster {
+  const { nodeId, name, address } = wanted;
   const known = roster.boxes[nodeId];
   const others = Object.values(roster.boxes);
   const subnet = known?.subnet ?? freeSubnet(others);
@@ -147,9 +144,8 @@ export class KnownSecrets {
     const known = this.#known.find((each) => Buffer.compare(each.key, key) === 0);
     if (known !== undefined) return known.secret;
     const secret = secretOf(key);
-    this.#known = [...this.#known, { key, secret, id: new KubernetesAuthority(secret).id }].slice(
-      -SECRETS_MAX,
-    );
+    const { id } = new KubernetesAuthority(secret);
+    this.#known = [...this.#known, { key, secret, id }].slice(-SECRETS_MAX);
     return secret;
   }
 }
