@@ -3,6 +3,7 @@ import { createReadStream, createWriteStream } from "node:fs";
 import { rename, rm, stat } from "node:fs/promises";
 import { basename } from "node:path";
 import { Readable } from "node:stream";
+import { buffer } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { createTarDecoder, createTarPacker, type ParsedTarEntry, type TarPackController } from "modern-tar";
 import { messageOf, TrivetError } from "../platform/trivet-error.ts";
@@ -42,14 +43,9 @@ function isPlainName(value: unknown): value is string {
   return typeof value === "string" && PLAIN.test(value);
 }
 
-function encodeManifest(manifest: Manifest): Buffer {
-  return Buffer.from(`${JSON.stringify({ format: FORMAT, ...manifest }, null, 2)}\n`);
-}
-
 /** Throws `artifact-unusable`. */
 function parseManifest(bytes: Uint8Array): Manifest {
-  const found = fieldsOf(parseJson(bytes));
-  const { format, name, version, compatible, files } = found;
+  const { format, name, version, compatible, files } = fieldsOf(parseJson(bytes));
   if (format !== FORMAT)
     throw unusable(
       `manifest format ${JSON.stringify(format)} is not supported (expected ${FORMAT}). Upgrade Trivet`,
@@ -66,7 +62,6 @@ function parseManifest(bytes: Uint8Array): Manifest {
   return { name, version, compatible, files: parsed };
 }
 
-/** Creates an `artifact-unusable` error. */
 function unusable(reason: string, cause?: unknown): TrivetError {
   return new TrivetError("artifact-unusable", `Invalid artifact: ${reason}.`, { cause });
 }
@@ -136,7 +131,9 @@ export async function openArtifact(source: Readable): Promise<OpenArtifact> {
   );
   const manifest = parseManifest(manifestBytes);
   return {
-    ...{ manifest, manifestBytes, signatures },
+    manifest,
+    manifestBytes,
+    signatures,
     async *files() {
       for (const file of manifest.files) {
         const entry = await nextEntry(entries, file.name);
@@ -173,9 +170,7 @@ async function nextEntry(
 
 async function readSmall({ header, body }: ParsedTarEntry, bytesMax: number): Promise<Buffer> {
   if (header.size > bytesMax) throw unusable(`${header.name} exceeds the limit of ${bytesMax} bytes`);
-  const chunks: Uint8Array[] = [];
-  for await (const chunk of body) chunks.push(chunk);
-  return Buffer.concat(chunks);
+  return buffer(body);
 }
 
 function parseSignatures(bytes: Uint8Array): readonly Signature[] {
@@ -235,10 +230,13 @@ export async function buildArtifact(
 ): Promise<Artifact> {
   const files: ArtifactFile[] = [];
   for (const path of paths) files.push(await describeFile(path));
-  const manifestBytes = encodeManifest({ ...description, files });
+  const manifestBytes = Buffer.from(
+    `${JSON.stringify({ format: FORMAT, ...description, files }, null, 2)}\n`,
+  );
   parseManifest(manifestBytes);
   return {
-    ...{ manifestBytes, signatures: [] },
+    manifestBytes,
+    signatures: [],
     async *files() {
       for (const [nth, file] of files.entries())
         yield { file, body: checkedBody(file, createReadStream(paths[nth] ?? "")) };

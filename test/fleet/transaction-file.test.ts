@@ -1,6 +1,10 @@
 import { t } from "tap";
 import { newTransaction } from "../../agent/fleet/firmware/transaction.ts";
-import { TransactionFile } from "../../agent/fleet/firmware/transaction-file.ts";
+import {
+  readTransaction,
+  reserveSpace,
+  writeTransaction,
+} from "../../agent/fleet/firmware/transaction-file.ts";
 import { readWholeFile, replaceWholeFile } from "../../agent/platform/files/atomic-file.ts";
 import { createLineLogger } from "../../agent/platform/logger.ts";
 import { interceptedDirectory } from "../platform/intercepted-directory.ts";
@@ -12,40 +16,44 @@ function loggerTo(lines: string[]): ReturnType<typeof createLineLogger> {
   return createLineLogger({ level: () => "info", journal: false, write: (line) => lines.push(line) });
 }
 
-t.test("write() finds room for the next step on a disk that the installation has filled", async (t) => {
-  const directory = new MemoryDirectory();
-  let isFull = false;
-  const full = interceptedDirectory(directory, (operation) => {
-    if (operation === "remove") isFull = false;
-    if (isFull && operation === "write") throw Object.assign(new Error("no room"), { code: "ENOSPC" });
-  });
-  const file = new TransactionFile(full, loggerTo([]));
-  await file.reserve();
-  isFull = true;
-  await file.write({ ...TRANSACTION, step: "rollback" });
-  t.match(await file.read(), { step: "rollback" });
-  isFull = true;
-  await t.rejects(new TransactionFile(full, loggerTo([])).reserve(), { code: "no-space" });
-});
+t.test(
+  "writeTransaction() finds space for the next step on a disk that the installation has filled",
+  async (t) => {
+    const directory = new MemoryDirectory();
+    let isFull = false;
+    const full = interceptedDirectory(directory, (operation) => {
+      if (operation === "remove") isFull = false;
+      if (isFull && operation === "write") throw Object.assign(new Error("no room"), { code: "ENOSPC" });
+    });
+    await reserveSpace(full);
+    isFull = true;
+    await writeTransaction(full, { ...TRANSACTION, step: "rollback" });
+    t.match(await readTransaction(full, loggerTo([])), { step: "rollback" });
+    isFull = true;
+    await t.rejects(reserveSpace(full), { code: "no-space" });
+  },
+);
 
-t.test("read() ends what a power cut has kept from its end", async (t) => {
+t.test("readTransaction() closes a record that a power cut left open", async (t) => {
   const directory = new MemoryDirectory();
-  const file = new TransactionFile(directory, loggerTo([]));
   const text = JSON.stringify({ format: 1, ...TRANSACTION, step: "end" });
   await replaceWholeFile(directory, "transaction.json", Buffer.from(text));
-  t.match(await file.read(), { step: "end" });
+  t.match(await readTransaction(directory, loggerTo([])), { step: "end" });
   t.strictSame(await directory.list(), ["last.json"]);
-  t.match(await file.read(), { step: "end" });
+  t.match(await readTransaction(directory, loggerTo([])), { step: "end" });
 });
 
-t.test("read() puts aside what is damaged, and says so", async (t) => {
+t.test("readTransaction() quarantines a corrupt record, and logs it", async (t) => {
   for (const damaged of ["", "{}", "null", '{"format":1,"step":"dance"}']) {
     const directory = new MemoryDirectory();
     const lines: string[] = [];
-    const file = new TransactionFile(directory, loggerTo(lines));
-    await file.write({ ...TRANSACTION, step: "end" });
+    await writeTransaction(directory, { ...TRANSACTION, step: "end" });
     await replaceWholeFile(directory, "transaction.json", Buffer.from(damaged));
-    t.match(await file.read(), { step: "end" }, "the last one is still known");
+    t.match(
+      await readTransaction(directory, loggerTo(lines)),
+      { step: "end" },
+      "the last one is still known",
+    );
     t.match(lines, [/is corrupt. Check which version this box is running/]);
     t.equal(String(await readWholeFile(directory, "transaction.json.damaged")), damaged);
   }

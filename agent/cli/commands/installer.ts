@@ -7,10 +7,8 @@ import { promisify } from "node:util";
 import { UNIT_MS } from "../../config/duration.ts";
 import { type Box, Installer } from "../../fleet/firmware/installer.ts";
 import { createInstallerServer } from "../../fleet/firmware/installer-server.ts";
-import { StagedFiles, TransactionFile } from "../../fleet/firmware/transaction-file.ts";
 import { InstanceLock } from "../../membership/data/instance-lock.ts";
 import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
-import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { systemFilesAt } from "../../platform/files/system-files.ts";
 import { listenOnPath } from "../../platform/listen.ts";
@@ -89,13 +87,15 @@ export const installerCommand: Command = {
     const lock = await InstanceLock.take(directory.path, { program: "installer", flag: "--state" });
     const hooks = given.list("hooks").map((path) => resolve(path));
     const state = (await NodeDirectory.open(join(directory.path, "hooks"))).path;
-    const staged = new StagedFiles(join(directory.path, "files"), diskSpaceAt(directory.path));
     const failed = new AbortController();
     const installer = await Installer.open({
-      ...{ file: new TransactionFile(directory, logger), staged, clock, logger, signal: stop.signal },
+      directory,
+      clock,
+      logger,
+      signal: stop.signal,
       places: {
         hooks: hooks.length > 0 ? hooks : [SHIPPED_HOOKS, "/etc/trivet/firmware-hooks"],
-        files: staged.path,
+        files: join(directory.path, "files"),
         state,
       },
       box: await thisBox(),

@@ -2,8 +2,8 @@ import { spawn } from "node:child_process";
 import { constants } from "node:fs";
 import { access, readdir, realpath, stat } from "node:fs/promises";
 import { join } from "node:path";
-import type { Clock } from "../../platform/clock.ts";
-import { unlessMissing } from "../../platform/files/directory.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { systemErrorCode, unlessMissing } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
@@ -42,23 +42,15 @@ export async function findHooks(directories: readonly string[], phase: Phase): P
   return [...own, ...(await Promise.all(mender)).flat()];
 }
 
-/** Returns the Mender scripts for an error state such as `ArtifactInstall_Error`, or none if `state` is null. */
-async function findErrorHooks(
-  directories: readonly string[],
-  state: string | null,
-): Promise<readonly Hook[]> {
-  return state === null ? [] : hooksIn(directories, `${state}_`);
-}
-
 /** Rejects with `hook-unusable` if a file would never run or is not executable. Logs the backup files that it ignores. */
 export async function checkHooks(directories: readonly string[], logger: Logger): Promise<void> {
-  const top = await entriesOf(directories);
+  const top = await listEntries(directories);
   const folders = top.filter(({ name }) => isPhase(name)).map(({ path }) => path);
   for (const path of folders)
     if (!(await unlessMissing(stat(path)))?.isDirectory())
       throw unusable(`${path} must be a directory that contains the hooks for that phase.`);
-  const inPhases = await entriesOf(folders);
-  const targets = await Promise.all(inPhases.map(({ path }) => targetOf(path)));
+  const inPhases = await listEntries(folders);
+  const targets = await Promise.all(inPhases.map(({ path }) => resolveLinks(path)));
   const states = [...Object.values(MENDER_STATES).flat(), ...Object.keys(MENDER_ERROR_STATES)];
   for (const { name, path } of [...top, ...inPhases])
     if (LEFTOVER.test(name))
@@ -66,7 +58,7 @@ export async function checkHooks(directories: readonly string[], logger: Logger)
   for (const { name, path } of top) {
     const isKnown = isPhase(name) || states.some((state) => name.startsWith(`${state}_`));
     if (isKnown || LEFTOVER.test(name) || NO_HOOK.test(name)) continue;
-    const target = await targetOf(path);
+    const target = await resolveLinks(path);
     if (target === NOTHING || targets.includes(target)) continue;
     throw unusable(
       `${path} would never run. Remove it, or move it to lib/ (for shared code) or to a phase directory: ${PHASES.join(", ")}.`,
@@ -74,7 +66,7 @@ export async function checkHooks(directories: readonly string[], logger: Logger)
   }
   const found = await Promise.all([
     ...PHASES.map((phase) => findHooks(directories, phase)),
-    ...Object.keys(MENDER_ERROR_STATES).map((state) => findErrorHooks(directories, state)),
+    ...Object.keys(MENDER_ERROR_STATES).map((state) => hooksIn(directories, `${state}_`)),
   ]);
   for (const { path } of found.flat())
     if (!(await isRunnable(path)))
@@ -85,15 +77,15 @@ export async function checkHooks(directories: readonly string[], logger: Logger)
 
 async function hooksIn(directories: readonly string[], prefix = ""): Promise<readonly Hook[]> {
   const byName = new Map<string, Hook>();
-  for (const hook of await entriesOf(directories)) {
+  for (const hook of await listEntries(directories)) {
     if (!hook.name.startsWith(prefix) || LEFTOVER.test(hook.name)) continue;
-    if ((await targetOf(hook.path)) === NOTHING) byName.delete(hook.name);
+    if ((await resolveLinks(hook.path)) === NOTHING) byName.delete(hook.name);
     else byName.set(hook.name, hook);
   }
   return [...byName.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
 }
 
-async function entriesOf(directories: readonly string[]): Promise<readonly Hook[]> {
+async function listEntries(directories: readonly string[]): Promise<readonly Hook[]> {
   const entries: Hook[] = [];
   for (const directory of directories)
     for (const name of (await unlessMissing(readdir(directory))) ?? [])
@@ -102,7 +94,7 @@ async function entriesOf(directories: readonly string[]): Promise<readonly Hook[
 }
 
 /** Resolves symbolic links. A dangling link is returned as is, and is later reported as a hook that cannot run. */
-function targetOf(path: string): Promise<string> {
+function resolveLinks(path: string): Promise<string> {
   return realpath(path).catch(() => path);
 }
 
@@ -120,7 +112,7 @@ function unusable(message: string): TrivetError {
 /** The exit codes with a special meaning. Any other non-zero code is a failure. */
 const EXIT = { needsReboot: 4, later: 21, rejectedMin: 10, rejectedMax: 19 } as const;
 
-export interface HookPlaces {
+interface HookPlaces {
   /** The hook directories, in increasing order of precedence. */
   readonly hooks: readonly string[];
   /** The directory with the artifact's files. */
@@ -129,37 +121,35 @@ export interface HookPlaces {
   readonly state: string;
 }
 
+export interface HookOptions extends Pick<Context, "clock" | "logger"> {
+  readonly places: HookPlaces;
+  readonly hookTimeoutMs: number;
+}
+
 /** Runs the hooks of the transaction's current phase, stopping at the first that does not succeed. Rejects as `checkHooks` does. */
 export async function runPhase(
   transaction: Transaction & { readonly step: Phase },
-  options: {
-    readonly places: HookPlaces;
-    readonly timeoutMs: number;
-    readonly clock: Clock;
-    readonly logger: Logger;
-  },
+  options: HookOptions,
 ): Promise<Outcome> {
-  const { places, timeoutMs, clock, logger } = options;
+  const { places, logger } = options;
   const { step: phase } = transaction;
-  const context = describe(transaction, places);
   const run = async (hook: Hook): Promise<Outcome> => {
     logger.log("info", "Running a firmware hook.", { phase, hook: hook.path, attempt: transaction.attempt });
-    const end = await runHook(hook.path, { ...context, directory: places.state, timeoutMs, clock });
-    return outcomeOf(phase, hook, end);
+    return toOutcome(phase, hook, await runHook(hook, transaction, options));
   };
   // Runs a hook whose failure must not prevent the remaining hooks from running.
   const runRegardless = async (hook: Hook): Promise<Outcome> => {
     const outcome = await run(hook);
     if (outcome.kind !== "failed") return outcome;
-    logger.log("warn", "A firmware hook failed. Continuing with the remaining hooks.", {
-      phase,
-      reason: outcome.reason,
-    });
+    const { reason } = outcome;
+    logger.log("warn", "A firmware hook failed. Continuing with the remaining hooks.", { phase, reason });
     return { kind: "done", needsReboot: false };
   };
   // The update may have installed new hooks.
   if (phase === "verify") await checkHooks(places.hooks, logger);
-  for (const hook of await findErrorHooks(places.hooks, errorStateOf(transaction))) await runRegardless(hook);
+  const errorState = errorStateOf(transaction);
+  if (errorState !== null)
+    for (const hook of await hooksIn(places.hooks, `${errorState}_`)) await runRegardless(hook);
   let needsReboot = false;
   const hooks = await findHooks(places.hooks, phase);
   // The install hooks existed when the artifact was accepted, but may have been removed since.
@@ -173,7 +163,7 @@ export async function runPhase(
   return { kind: "done", needsReboot, isIdle: hooks.length === 0 };
 }
 
-function outcomeOf(phase: Phase, hook: Hook, { exitCode, how, stderr }: HookEnd): Outcome {
+function toOutcome(phase: Phase, hook: Hook, { exitCode, how, stderr }: HookEnd): Outcome {
   if (exitCode === 0) return { kind: "done", needsReboot: false };
   if (exitCode === EXIT.needsReboot && REBOOT_PHASES.includes(phase))
     return { kind: "done", needsReboot: true };
@@ -224,22 +214,13 @@ interface HookEnd {
 }
 
 /** Runs a hook until it exits or times out, then kills its process group. Never rejects: the result describes any failure. */
-function runHook(
-  path: string,
-  options: {
-    readonly env: Readonly<Record<string, string>>;
-    /** The text for standard input. */
-    readonly input: string;
-    readonly directory: string;
-    readonly timeoutMs: number;
-    readonly clock: Clock;
-  },
-): Promise<HookEnd> {
-  const { env, input, directory, timeoutMs, clock } = options;
+function runHook({ path }: Hook, transaction: Transaction, options: HookOptions): Promise<HookEnd> {
+  const { places, hookTimeoutMs: timeoutMs, clock } = options;
+  const { env, input } = describe(transaction, places);
   return new Promise((resolve) => {
     let stderr = Buffer.alloc(0);
     let isLate = false;
-    const child = spawn(path, { env, cwd: directory, detached: true, stdio: ["pipe", "inherit", "pipe"] });
+    const child = spawn(path, { env, cwd: places.state, detached: true, stdio: ["pipe", "inherit", "pipe"] });
     const deadline = clock.setTimer(timeoutMs, () => {
       isLate = true;
       killGroup(child.pid);
@@ -278,6 +259,6 @@ function killGroup(pid: number | undefined): void {
     process.kill(-pid, "SIGKILL");
   } catch (error) {
     // ESRCH means that all processes in the group have already exited.
-    if (!(error instanceof Error && "code" in error && error.code === "ESRCH")) throw error;
+    if (systemErrorCode(error) !== "ESRCH") throw error;
   }
 }

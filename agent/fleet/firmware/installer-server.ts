@@ -4,7 +4,7 @@ import { createServer, type IncomingMessage, type Server, type ServerResponse } 
 import { join } from "node:path";
 import { PassThrough, type Readable } from "node:stream";
 import { errorTraits } from "../../platform/errors.ts";
-import { systemErrorCode } from "../../platform/files/directory.ts";
+import { unlessMissing } from "../../platform/files/directory.ts";
 import type { SystemFiles } from "../../platform/files/system-files.ts";
 import { claimedUser, type Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
@@ -34,14 +34,10 @@ export function createInstallerServer(options: {
   const { installer, trustedKeys, systemFiles, random, logger } = options;
 
   const install = async (request: IncomingMessage): Promise<unknown> => {
-    const artifact = await openArtifact(bodyOf(request));
+    const artifact = await openArtifact(detachBody(request));
     const { name, version } = artifact.manifest;
-    const keyId = verifySigned(
-      "artifact",
-      artifact.manifestBytes,
-      artifact.signatures,
-      await readTrustedKeys(trustedKeys, logger),
-    );
+    const trusted = await readTrustedKeys(trustedKeys, logger);
+    const keyId = verifySigned("artifact", artifact.manifestBytes, artifact.signatures, trusted);
     await checkBoard(artifact.manifest, systemFiles);
     const caller = { who: "root", ...claimedUser(request.headers), from: "socket" };
     logger.log("audit", "Audit: request accepted.", { ...caller, what: `install ${name} ${version}`, keyId });
@@ -51,10 +47,10 @@ export function createInstallerServer(options: {
       request.setTimeout(QUIET_MS_MAX);
       return artifact.files();
     };
-    return installer.take({ ...artifact, files }, Buffer.from(random.bytes(ID_BYTES)).toString("hex"));
+    return installer.install({ ...artifact, files }, Buffer.from(random.bytes(ID_BYTES)).toString("hex"));
   };
 
-  const answerTo = async (request: IncomingMessage): Promise<unknown> => {
+  const handle = async (request: IncomingMessage): Promise<unknown> => {
     const what = `${request.method} ${request.url}`;
     if (what === "GET /transaction" && installer.transaction !== null) return installer.transaction;
     if (what === "GET /transaction")
@@ -64,7 +60,7 @@ export function createInstallerServer(options: {
   };
 
   const server = createServer((request, response) => {
-    answerTo(request)
+    handle(request)
       .then(
         (answer) => send(response, 200, answer),
         (error: unknown) => {
@@ -86,7 +82,7 @@ export function createInstallerServer(options: {
 }
 
 /** Returns the body as a separate stream, which can be destroyed without closing the connection needed for the response. */
-function bodyOf(request: IncomingMessage): Readable {
+function detachBody(request: IncomingMessage): Readable {
   const body = request.pipe(new PassThrough());
   request.once("close", () => {
     if (!request.complete) body.destroy(new Error("the connection closed during the upload"));
@@ -119,10 +115,7 @@ async function checkBoard({ compatible }: Manifest, files: SystemFiles): Promise
  * being installed may be the one that replaces it.
  */
 async function readTrustedKeys(directory: string, logger: Logger): Promise<readonly KeyObject[]> {
-  const names = await readdir(directory).catch((error: unknown) => {
-    if (systemErrorCode(error) === "ENOENT") return [];
-    throw error;
-  });
+  const names = (await unlessMissing(readdir(directory))) ?? [];
   const paths = names.filter((name) => name.endsWith(".pem")).map((name) => join(directory, name));
   const keys: KeyObject[] = [];
   for (const path of paths) {

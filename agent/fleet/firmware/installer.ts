@@ -1,8 +1,13 @@
-import { type Clock, pauseAtMost } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
+import { createWriteStream } from "node:fs";
+import { mkdir, rm } from "node:fs/promises";
+import { join } from "node:path";
+import { pipeline } from "node:stream/promises";
+import { pauseAtMost } from "../../platform/clock.ts";
+import { type Directory, syncDirectory } from "../../platform/files/directory.ts";
+import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { Manifest, OpenArtifact } from "../artifact.ts";
-import { checkHooks, findHooks, type HookPlaces, runPhase } from "./hooks.ts";
+import { checkHooks, findHooks, type HookOptions, runPhase } from "./hooks.ts";
 import {
   advance,
   begin,
@@ -13,7 +18,10 @@ import {
   type Step,
   type Transaction,
 } from "./transaction.ts";
-import type { StagedFiles, TransactionFile } from "./transaction-file.ts";
+import { readTransaction, reserveSpace, writeTransaction } from "./transaction-file.ts";
+
+/** The space that an installation must leave free. The agent keeps running meanwhile, and stops writing below 64 MiB. */
+const LEFT_FREE_BYTES = 128 * 1024 * 1024;
 
 /** The installer's interface to the machine. */
 export interface Box {
@@ -22,15 +30,11 @@ export interface Box {
   reboot(): Promise<void>;
 }
 
-interface Options {
-  readonly file: TransactionFile;
-  readonly places: HookPlaces;
-  readonly staged: StagedFiles;
+interface Options extends HookOptions {
+  /** Holds the record of the installation. It must be on the same file system as `places.files`. */
+  readonly directory: Directory;
   readonly box: Box;
-  readonly hookTimeoutMs: number;
   readonly retryMs: number;
-  readonly clock: Clock;
-  readonly logger: Logger;
   /** Stops the installer after the current step. If that step does not succeed, it is retried after the next start. */
   readonly signal: AbortSignal;
   /** Called after a disk failure. The process must exit, so that a new one can resume from the stored state. */
@@ -50,11 +54,11 @@ export class Installer {
 
   /** Opens the installer and resumes any interrupted installation. */
   static async open(options: Options): Promise<Installer> {
-    const { file, box } = options;
-    const found = await file.read();
+    const { directory, box, logger } = options;
+    const found = await readTransaction(directory, logger);
     const installer = new Installer(options, found);
     if (found !== null && found.step !== "end") {
-      await installer.#keep(resume(found, box.bootId));
+      await installer.#save(resume(found, box.bootId));
       void installer.#finish();
     }
     return installer;
@@ -75,13 +79,14 @@ export class Installer {
    * continues in the background. Rejects without changing anything with `installation-running`, `hook-unusable`, `no-install-hook` or
    * `no-space`.
    */
-  async take(artifact: OpenArtifact, id: string): Promise<Transaction> {
-    this.#reserve(id, artifact.manifest);
+  async install(artifact: OpenArtifact, id: string): Promise<Transaction> {
+    const { directory, logger } = this.#options;
+    this.#claim(id, artifact.manifest);
     try {
       await this.#checkHooks(artifact.manifest);
-      await this.#options.file.reserve();
+      await reserveSpace(directory);
     } catch (error) {
-      this.#transaction = await this.#options.file.read();
+      this.#transaction = await readTransaction(directory, logger);
       throw error;
     }
     this.#isRunning = true;
@@ -103,7 +108,7 @@ export class Installer {
   }
 
   /** Claims the installer synchronously, so that one of two concurrent uploads is rejected. */
-  #reserve(id: string, manifest: Manifest): void {
+  #claim(id: string, manifest: Manifest): void {
     const { box, signal } = this.#options;
     const running = this.#transaction;
     if (signal.aborted)
@@ -127,45 +132,65 @@ export class Installer {
   }
 
   async #download(artifact: OpenArtifact): Promise<void> {
-    const { staged } = this.#options;
     if (this.#current().step !== "download") return;
-    await this.#keep(begin(this.#current()));
-    const outcome = await staged.take(artifact).then(
+    await this.#save(begin(this.#current()));
+    const outcome = await this.#storeFiles(artifact).then(
       (): Outcome => ({ kind: "done", needsReboot: false }),
       (error: unknown): Outcome => ({ kind: "failed", reason: messageOf(error) }),
     );
-    await this.#keep(advance(this.#current(), outcome));
+    await this.#save(advance(this.#current(), outcome));
+  }
+
+  /** Resolves when all files of the artifact are verified and durable. Rejects with `no-space` or `artifact-unusable`. */
+  async #storeFiles(artifact: OpenArtifact): Promise<void> {
+    const { directory, places } = this.#options;
+    await rm(places.files, { recursive: true, force: true });
+    const bytes = artifact.manifest.files.reduce((sum, file) => sum + file.bytes, 0);
+    const free = await diskSpaceAt(directory.path).freeBytes();
+    if (free - bytes < LEFT_FREE_BYTES)
+      throw new TrivetError(
+        "no-space",
+        `Not enough disk space: the artifact needs ${bytes} bytes plus a reserve of ${LEFT_FREE_BYTES}, but only ${free} are free.`,
+      );
+    await mkdir(places.files, { mode: 0o700 });
+    for await (const { file, body } of artifact.files())
+      await pipeline(body, createWriteStream(join(places.files, file.name), { mode: 0o600, flush: true }));
+    await syncDirectory(places.files);
   }
 
   async #runTo(end: Step): Promise<void> {
-    const { clock, logger, retryMs, signal, staged } = this.#options;
+    const { clock, logger, retryMs, signal, places } = this.#options;
     while (!signal.aborted) {
       const { step, manifest } = this.#current();
       if (step === "end" || step === end) break;
-      await this.#keep(begin(this.#current()));
+      await this.#save(begin(this.#current()));
       const outcome = await this.#run(this.#current());
       // A hook that was interrupted by a shutdown has not failed.
       if (signal.aborted && outcome.kind !== "done") break;
       const next = advance(this.#current(), outcome);
       if (outcome.kind !== "done") {
         const { name, version } = manifest;
-        logger.log("warn", "An installation step did not succeed.", {
-          ...{ name, version, step, outcome: outcome.kind, reason: outcome.reason, next: next.step },
-        });
+        const fields = {
+          name,
+          version,
+          step,
+          outcome: outcome.kind,
+          reason: outcome.reason,
+          next: next.step,
+        };
+        logger.log("warn", "An installation step did not succeed.", fields);
       }
-      if (next.step === "end") await staged.remove();
-      await this.#keep(next);
+      if (next.step === "end") await rm(places.files, { recursive: true, force: true });
+      await this.#save(next);
       if (next.step === step) await pauseAtMost(clock, retryMs, signal);
     }
   }
 
   async #run(transaction: Transaction): Promise<Outcome> {
-    const { places, box, hookTimeoutMs: timeoutMs, clock, logger } = this.#options;
     const { step } = transaction;
     try {
-      if (isPhase(step))
-        return await runPhase({ ...transaction, step }, { places, timeoutMs, clock, logger });
-      await box.reboot();
+      if (isPhase(step)) return await runPhase({ ...transaction, step }, this.#options);
+      await this.#options.box.reboot();
       // Normally the reboot ends this process before the step is retried.
       return { kind: "later", reason: "the box has not rebooted yet" };
     } catch (error) {
@@ -173,8 +198,8 @@ export class Installer {
     }
   }
 
-  async #keep(transaction: Transaction): Promise<void> {
-    await this.#options.file.write(transaction);
+  async #save(transaction: Transaction): Promise<void> {
+    await writeTransaction(this.#options.directory, transaction);
     this.#transaction = transaction;
   }
 

@@ -67,7 +67,7 @@ export function advance(transaction: Transaction, outcome: Outcome): Transaction
   // A failed rollback is always retried, since a box stuck between two versions is useless.
   const isRepeated = outcome.kind === "later" || (outcome.kind !== "done" && step === "rollback");
   if (isRepeated && attempt < ATTEMPTS_MAX) return transaction;
-  if (outcome.kind !== "done") return fail(transaction, outcome);
+  if (outcome.kind !== "done") return fail(transaction, outcome.reason, outcome.kind === "rejected");
   const needsReboot = transaction.needsReboot || outcome.needsReboot;
   const isLeft = step === "rollback" && outcome.isIdle === true;
   const failure = transaction.failure && {
@@ -81,56 +81,32 @@ export function advance(transaction: Transaction, outcome: Outcome): Transaction
 export function resume(transaction: Transaction, bootId: string): Transaction {
   const { step, attempt } = transaction;
   if (step === "download-enter" || step === "download")
-    return fail(transaction, {
-      kind: "failed",
-      reason: "the installer was interrupted while receiving the artifact",
-    });
+    return fail(transaction, "the installer was interrupted while receiving the artifact");
   if (attempt >= ATTEMPTS_MAX)
-    return fail(transaction, {
-      kind: "failed",
-      reason: `the installer stopped during this step, after ${attempt} attempts`,
-    });
+    return fail(transaction, `the installer stopped during this step, after ${attempt} attempts`);
   if (bootId === transaction.bootId) return transaction;
   const started = { ...transaction, bootId, boots: transaction.boots + 1 };
   const isUndoable = FAILURE_POLICIES[step] === "roll back";
   if (isUndoable && started.boots > BOOTS_MAX)
-    return fail(started, {
-      kind: "failed",
-      reason: `the box rebooted ${started.boots} times during the installation`,
-    });
+    return fail(started, `the box rebooted ${started.boots} times during the installation`);
   if (step === "reboot" || step === "reboot-back") return goTo(started, stepAfter(step, false));
   return started;
 }
 
-function fail(
-  transaction: Transaction,
-  { kind, reason }: Exclude<Outcome, { readonly kind: "done" }>,
-): Transaction {
+function fail(transaction: Transaction, reason: string, isRejected = false): Transaction {
   const { step, needsReboot, boots, failure } = transaction;
-  if (step === "rollback" || step === "reboot-back") {
-    const broken: Failure = {
-      result: "broken",
-      step,
-      reason: `${reason}; original failure: ${failure?.reason}`,
-    };
-    return goTo({ ...transaction, failure: broken }, "failure");
-  }
+  const failed = (result: Failure["result"], why = reason): Transaction => ({
+    ...transaction,
+    failure: { result, step, reason: why },
+  });
+  if (step === "rollback" || step === "reboot-back")
+    return goTo(failed("broken", `${reason}; original failure: ${failure?.reason}`), "failure");
   switch (FAILURE_POLICIES[step]) {
     case "abort":
-      return goTo(
-        { ...transaction, failure: { result: kind === "rejected" ? kind : "aborted", step, reason } },
-        "failure",
-      );
+      return goTo(failed(isRejected ? "rejected" : "aborted"), "failure");
     case "roll back":
-      return goTo(
-        // If the box never booted into the new version, the rollback needs no reboot.
-        {
-          ...transaction,
-          failure: { result: "rolled back", step, reason },
-          needsReboot: needsReboot && boots > 0,
-        },
-        "rollback",
-      );
+      // If the box never booted into the new version, the rollback needs no reboot.
+      return goTo({ ...failed("rolled back"), needsReboot: needsReboot && boots > 0 }, "rollback");
     case "go on":
       return goTo(transaction, stepAfter(step, needsReboot));
   }
