@@ -58,7 +58,7 @@ export async function prepareBrokerStream(
 /** Connects to the broker and, with TLS, verifies its certificate. Rejects with `broker-unreachable`, whose message is the reason. */
 export async function connectToBroker(access: BrokerAccess, signal?: AbortSignal): Promise<Socket> {
   const { hostname, port, protocol } = new URL(access.broker);
-  const target = { host: hostname.replace(/^\[(.*)\]$/, "$1"), port: Number(port || BROKER_PORTS[protocol]) };
+  const target = { host: withoutBrackets(hostname), port: Number(port || BROKER_PORTS[protocol]) };
   let socket: Socket | undefined;
   const until = async (pending: Socket, event: string): Promise<void> => {
     socket = pending;
@@ -103,6 +103,11 @@ export function describeLinkFault(error: unknown): string {
   return status === undefined ? message : `a web server responded with HTTP ${status}: ${PORTAL}`;
 }
 
+/** A URL has brackets around an IPv6 address. */
+function withoutBrackets(hostname: string): string {
+  return hostname.replace(/^\[(.*)\]$/, "$1");
+}
+
 interface Target {
   readonly host: string;
   readonly port: number;
@@ -136,8 +141,11 @@ function tunnel(proxy: string, { host, port }: Target): Promise<Socket> {
   return new Promise((resolve, reject) => {
     const fail = (why: string): void =>
       reject(new TrivetError("broker-unreachable", `the proxy ${hostname}:${proxyPort || 80} ${why}`));
-    const asked = request({
-      ...{ method: "CONNECT", host: hostname.replace(/^\[(.*)\]$/, "$1"), port: proxyPort || 80, path },
+    const sent = request({
+      method: "CONNECT",
+      host: withoutBrackets(hostname),
+      port: proxyPort || 80,
+      path,
       ...EACH_ADDRESS,
       timeout: TIMEOUT_MS,
       headers: {
@@ -145,7 +153,7 @@ function tunnel(proxy: string, { host, port }: Target): Promise<Socket> {
         ...(username && { "proxy-authorization": `Basic ${Buffer.from(login).toString("base64")}` }),
       },
     });
-    asked.once("connect", ({ statusCode }, socket, head) => {
+    sent.once("connect", ({ statusCode }, socket, head) => {
       if (statusCode === 200) {
         socket.setTimeout(0);
         if (head.length > 0) socket.unshift(head);
@@ -155,8 +163,8 @@ function tunnel(proxy: string, { host, port }: Target): Promise<Socket> {
       socket.destroy();
       fail(`refused to connect to ${path} (HTTP ${statusCode})`);
     });
-    asked.once("timeout", () => asked.destroy(new Error(`timed out after ${TIMEOUT_MS / 1_000} s`)));
-    asked.once("error", (error) => fail(`is unreachable: ${describeLinkFault(error)}`));
-    asked.end();
+    sent.once("timeout", () => sent.destroy(new Error(`timed out after ${TIMEOUT_MS / 1_000} s`)));
+    sent.once("error", (error) => fail(`is unreachable: ${describeLinkFault(error)}`));
+    sent.end();
   });
 }

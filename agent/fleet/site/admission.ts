@@ -74,7 +74,11 @@ export function knownFrom(enrolmentText: string, stored: Documents, before?: Kno
   return { enrolment, enrolmentText, rotations, documents, fault, etag };
 }
 
-interface Admission {
+export function contentsOf({ documents: { fleet, site } }: Known): SiteDocuments {
+  return { fleet: fleet?.content ?? null, site: site?.content ?? null };
+}
+
+export interface Admission {
   /** The accepted documents, which the caller must store. */
   readonly documents: Documents;
   /** The enrolment with the operator's new keys, or null if the keys are unchanged. */

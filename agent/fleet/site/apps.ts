@@ -28,17 +28,17 @@ export function appTexts(documents: SiteDocuments, enrolment: Enrolment): Readon
   const { apps } = desiredState(documents, { ...enrolment, node: null });
   if (Object.keys(apps).length > APPS_MAX) throw refused([`this site would have more than ${APPS_MAX} apps`]);
   openSealedValues(apps, enrolment);
-  return new Map(Object.entries(apps).map(([name, content]) => [name, textOf(content)]));
+  return new Map(Object.entries(apps).map(([name, content]) => [name, formatApp(content)]));
 }
 
 /** Decrypts the sealed values in an app's JSON, or returns null if it has none. Throws `document-refused` if one is for another site. */
 export function unsealApp(text: string, enrolment: Enrolment): string | null {
   const content: unknown = JSON.parse(text);
-  const opened = textOf(openSealedValues(content, enrolment));
-  return opened === textOf(content) ? null : opened;
+  const opened = formatApp(openSealedValues(content, enrolment));
+  return opened === formatApp(content) ? null : opened;
 }
 
-function textOf(content: unknown): string {
+function formatApp(content: unknown): string {
   return `${JSON.stringify(content, null, 2)}\n`;
 }
 
@@ -83,8 +83,8 @@ export async function storeApps(
     await objects.write(writes.slice(at, at + WRITES_MAX), { timeoutMs: TIMEOUT_MS });
 }
 
-const KIND = "app-health";
-const OBJECTS_MAX = 1_000;
+const HEALTH_KIND = "app-health";
+const HEALTH_OBJECTS_MAX = 1_000;
 const REASON_LENGTH_MAX = 300;
 const UNCONFIRMED = "the app has not reported its health since its configuration changed";
 const UNREADABLE = 'the health object must be {"ok": true} or {"ok": false, "reason": "…"}';
@@ -92,44 +92,53 @@ const UNREADABLE = 'the health object must be {"ok": true} or {"ok": false, "rea
 /** The revisions of the health objects that refer to an earlier configuration, by app name. */
 export type OutdatedHealth = Readonly<Record<string, number>>;
 
-type MirrorOptions = Omit<ConstructorParameters<typeof ObjectMirror>[0], "kind" | "limit" | "read">;
-
 /**
- * Tracks the health that applications report by writing `{ "ok": true }` or `{ "ok": false, "reason": "…" }` to `app-health//APP`. A change
- * to an app's configuration makes its report outdated until the app writes a new one. An app that crashes on its new configuration
- * therefore does not appear healthy.
+ * Applications report their health by writing `{ "ok": true }` or `{ "ok": false, "reason": "…" }` to `app-health//APP`. A change to an
+ * app's configuration makes its report outdated until the app writes a new one. An app that crashes on its new configuration therefore does
+ * not appear healthy.
  */
-export class AppHealth {
-  readonly #mirror: ObjectMirror<{ readonly revision: number; readonly fault: string | null }>;
+export type AppHealth = ObjectMirror<{ readonly revision: number; readonly fault: string | null }>;
 
-  constructor(options: MirrorOptions) {
-    this.#mirror = new ObjectMirror({
-      ...{ ...options, kind: KIND, limit: OBJECTS_MAX },
-      read: ({ revision, body }) => ({ revision, fault: faultIn(body) }),
-    });
-  }
+export function watchAppHealth(
+  options: Omit<ConstructorParameters<typeof ObjectMirror>[0], "kind" | "limit" | "read">,
+): AppHealth {
+  return new ObjectMirror({
+    ...options,
+    kind: HEALTH_KIND,
+    limit: HEALTH_OBJECTS_MAX,
+    read: ({ revision, body }) => ({ revision, fault: parseFault(body) }),
+  });
+}
 
-  /** Returns a note for each of `apps` that is unhealthy or has an outdated report. Other apps may be uninstalled and are ignored. */
-  notes(apps: () => JsonObject, outdated: OutdatedHealth): readonly FleetNote[] {
-    return [...(this.#mirror.all ?? [])].flatMap(([app, { revision, fault }]): readonly FleetNote[] => {
-      const why = outdated[app] === revision ? UNCONFIRMED : fault;
-      if (why === null || !Object.hasOwn(apps(), app)) return [];
-      return [{ what: `apps/${app}`, is: why === fault ? "failed" : "not confirmed", why }];
-    });
-  }
+/** Returns a note for each of `apps` that is unhealthy or has an outdated report. Other apps may be uninstalled and are ignored. */
+export function appHealthNotes(
+  health: AppHealth | null,
+  apps: () => JsonObject,
+  outdated: OutdatedHealth,
+): readonly FleetNote[] {
+  return [...(health?.all ?? [])].flatMap(([app, { revision, fault }]): readonly FleetNote[] => {
+    const why = outdated[app] === revision ? UNCONFIRMED : fault;
+    if (why === null || !Object.hasOwn(apps(), app)) return [];
+    return [{ what: `apps/${app}`, is: why === fault ? "failed" : "not confirmed", why }];
+  });
+}
 
-  /** The reports that are outdated once the apps of the site change from `before` to `after`. */
-  outdatedBy(before: JsonObject, after: JsonObject, outdated: OutdatedHealth): OutdatedHealth {
-    const isChanged = (app: string): boolean => JSON.stringify(before[app]) !== JSON.stringify(after[app]);
-    const revisions = [...(this.#mirror.all ?? [])].map(([app, { revision }]) => [app, revision] as const);
-    return Object.fromEntries(
-      revisions.filter(([app, revision]) => isChanged(app) || outdated[app] === revision),
-    );
-  }
+/** Returns the reports that are outdated once the apps of the site change from `before` to `after`. */
+export function outdateHealth(
+  health: AppHealth,
+  before: JsonObject,
+  after: JsonObject,
+  outdated: OutdatedHealth,
+): OutdatedHealth {
+  const isChanged = (app: string): boolean => JSON.stringify(before[app]) !== JSON.stringify(after[app]);
+  const revisions = [...(health.all ?? [])].map(([app, { revision }]) => [app, revision] as const);
+  return Object.fromEntries(
+    revisions.filter(([app, revision]) => isChanged(app) || outdated[app] === revision),
+  );
 }
 
 /** Null if the app is healthy. */
-function faultIn(body: Uint8Array): string | null {
+function parseFault(body: Uint8Array): string | null {
   const { ok, reason } = parseJsonObject(body) ?? {};
   if (typeof ok !== "boolean") return UNREADABLE;
   return ok ? null : (typeof reason === "string" ? reason : "no reason given").slice(0, REASON_LENGTH_MAX);

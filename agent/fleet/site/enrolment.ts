@@ -38,10 +38,12 @@ export function parseEnrolment(text: string): Enrolment {
     if (!Array.isArray(operators) || operators.length === 0)
       throw new Error("`operators` must list at least one key");
     return {
-      ...{ fleet: String(fleet), site: String(site), broker: url.broker },
+      fleet: String(fleet),
+      site: String(site),
+      broker: url.broker,
       password: password === null ? null : String(password),
       authorities: authorities === null ? null : String(authorities),
-      certificate: certificate === null ? null : pairIn(certificate),
+      certificate: certificate === null ? null : parseClientCertificate(certificate),
       proxy: proxy === null ? null : String(proxy),
       operators: operators.map((pem) => parseTrustedKey(String(pem), "`operators`")),
       identity: parseSigningKey(String(identity), "`identity`"),
@@ -53,7 +55,7 @@ export function parseEnrolment(text: string): Enrolment {
   }
 }
 
-function pairIn(found: unknown): BrokerAccess["certificate"] {
+function parseClientCertificate(found: unknown): BrokerAccess["certificate"] {
   const { chain, key } = isJsonObject(found) ? found : {};
   if (typeof chain !== "string" || typeof key !== "string")
     throw new Error("`certificate` must have a `chain` and a `key`");

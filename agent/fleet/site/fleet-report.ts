@@ -84,8 +84,8 @@ export interface FleetReport {
 /** Returns null if `found` is not a valid report. A site can sign anything, so a signed report must still be validated. */
 export function parseReport(found: JsonObject): FleetReport | null {
   const { seen, notes, health, problems, trusts, ...rest } = found;
-  const isOne = typeof rest["state"] === "string" && isFlat(rest) && isFlat(seen) && areNotes(notes);
-  if (!isOne) return null;
+  const isValid = typeof rest["state"] === "string" && isFlat(rest) && isFlat(seen) && areNotes(notes);
+  if (!isValid) return null;
   // Treat an unknown health value as degraded.
   return {
     ...(found as unknown as FleetReport),
@@ -101,8 +101,8 @@ function textsIn(found: unknown): readonly string[] {
 
 /** Returns null for a status that this release does not understand. */
 function parseNodeStatus(found: unknown): NodeFleetStatus | null {
-  const isOne = isJsonObject(found) && areNotes(found["notes"]);
-  return isOne ? (found as unknown as NodeFleetStatus) : null;
+  const isValid = isJsonObject(found) && areNotes(found["notes"]);
+  return isValid ? (found as unknown as NodeFleetStatus) : null;
 }
 
 function areNotes(notes: unknown): boolean {
@@ -139,7 +139,7 @@ export function reportFor(input: {
   readonly trusts: readonly string[];
   readonly documents: Readonly<Record<"fleet" | "site", CheckedDocument | null>>;
   readonly health: SiteHealth;
-  /** See `AppHealth.notes`. */
+  /** See `appHealthNotes`. */
   readonly apps: readonly FleetNote[];
   /** True if the documents name a broker or CA certificates that the site is not using yet. */
   readonly isMoving: boolean;
@@ -170,9 +170,20 @@ export function reportFor(input: {
   const settled = isRefused ? "refused" : notes.some(isGap) ? "incomplete" : "applied";
   const state = failed > 0 ? "failed" : isApplying ? "applying" : settled;
   return {
-    ...{ site, at, state, etag, seen: { fleet, site: own }, trusts },
-    ...{ health: health.health, problems: health.problems.slice(0, PROBLEMS_MAX) },
-    ...{ nodes: statuses.size, voters, tolerates, agent, failed, notes },
+    site,
+    at,
+    state,
+    etag,
+    seen: { fleet, site: own },
+    trusts,
+    health: health.health,
+    problems: health.problems.slice(0, PROBLEMS_MAX),
+    nodes: statuses.size,
+    voters,
+    tolerates,
+    agent,
+    failed,
+    notes,
   };
 }
 
@@ -197,10 +208,10 @@ export function siteHealthOf(view: SiteView, own: NodeFleetStatus | null): SiteH
   );
   const { voters, failuresTolerated: tolerates } = cluster;
   const statuses = new Map([[node.id, own] as const, ...others]);
-  const outage = outageOf(view.status);
+  const outage = findOutage(view.status);
   const problems = [
     ...(outage === null ? [] : [outage.problem]),
-    ...(own === null ? [] : [...nodeProblemsOf(view, statuses), ...view.serviceProblems()]),
+    ...(own === null ? [] : [...listNodeProblems(view, statuses), ...view.serviceProblems()]),
   ];
   return {
     nodeId: node.id,
@@ -215,7 +226,7 @@ export function siteHealthOf(view: SiteView, own: NodeFleetStatus | null): SiteH
 }
 
 /** Returns null while the site accepts writes. The messages contain no durations, since every change of text triggers a new report. */
-function outageOf({ cluster, raft, unready }: AgentStatus) {
+function findOutage({ cluster, raft, unready }: AgentStatus) {
   const reachable = `${cluster.votersReachable} of ${cluster.voters} voters are reachable`;
   if (cluster.failuresTolerated < 0) return { health: "no quorum", problem: reachable } as const;
   if (unready.leader === null) return null;
@@ -223,7 +234,7 @@ function outageOf({ cluster, raft, unready }: AgentStatus) {
   return { health: "no writes", problem } as const;
 }
 
-function nodeProblemsOf(
+function listNodeProblems(
   { status, conditions, peers, names }: SiteView,
   up: SiteHealth["statuses"],
 ): string[] {

@@ -1,28 +1,28 @@
 import { readFile } from "node:fs/promises";
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Task } from "../../platform/async/scope.ts";
 import { invariant } from "../../platform/invariant.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
 import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
+import { type DesiredState, desiredState } from "../document/desired-state.ts";
+import type { JsonObject } from "../document/fleet-document.ts";
+import { idOfKey } from "../signature.ts";
+import { type Admission, contentsOf, type Documents, type Known, knownFrom } from "./admission.ts";
 import {
-  type DesiredState,
-  desiredBroker,
-  desiredState,
-  type SiteDocuments,
-} from "../document/desired-state.ts";
-import { DOCUMENT_BYTES_MAX, type JsonObject } from "../document/fleet-document.ts";
-import { idOfKey, signJson } from "../signature.ts";
-import { admit, type DocumentName, type Documents, type Known, knownFrom } from "./admission.ts";
-import { AppHealth, appTexts, type OutdatedHealth, storeApps, unsealApp, writeAppFiles } from "./apps.ts";
-import { type Enrolment, parseEnrolment } from "./enrolment.ts";
+  type AppHealth,
+  appHealthNotes,
+  appTexts,
+  type OutdatedHealth,
+  outdateHealth,
+  storeApps,
+  unsealApp,
+  watchAppHealth,
+  writeAppFiles,
+} from "./apps.ts";
+import { parseEnrolment } from "./enrolment.ts";
 import { ENROLMENT, FLEET_KIND, FLEET_OBJECTS_MAX } from "./fleet-objects.ts";
 import {
-  digestOf,
-  type FleetNote,
   type FleetReport,
   type NodeFleetStatus,
   reportFor,
@@ -30,32 +30,21 @@ import {
   type SiteView,
   siteHealthOf,
 } from "./fleet-report.ts";
-import { LinkHolder } from "./link-holder.ts";
-import { QuorumAlarm } from "./quorum-alarm.ts";
-import { Uplink } from "./uplink.ts";
+import { findNextBroker, IDLE_MS, type LinkOptions, SiteLink } from "./site-link.ts";
 
 /** `fleet//outdated-health` holds an `OutdatedHealth`, and is written together with the documents. */
 const OUTDATED = "outdated-health";
 const JOIN_ID_BYTES = 8;
 const TIMEOUT_MS = 10_000;
-/** The retry interval while the cluster does not accept writes. */
-const RETRY_MS = 1_000;
 /** How long `join` waits for the broker, and how often it checks. */
 const [LINK_TIMEOUT_MS, LINK_POLL_MS] = [15_000, 100];
-/** The minimum interval between reports, unless the operator requests one. */
-const REPORT_MS = 10_000;
 /** Notes are truncated because each node sends them to all others. */
 const FAULT_LENGTH_MAX = 300;
-/** The name under which an oversized document is reported. It was never read, so its real name is unknown. */
-const SOME_DOCUMENT = "document";
 const RESTART = "takes effect when the agent restarts";
 
-type BrokerPlace = Pick<Enrolment, "broker" | "authorities">;
-
-export interface FleetSiteOptions {
+export interface FleetSiteOptions extends LinkOptions {
   readonly objects: Pick<ObjectsService, "list" | "changes" | "write">;
   readonly clusterId: () => string | null;
-  readonly nodeName: string;
   /** Applies the settings that this box does not override. Resolves with the names of those that need a restart. Rejects on failure. */
   readonly apply: (settings: DesiredState["settings"]) => Promise<readonly string[]>;
   /** See `LiveSettings.overridden`. */
@@ -64,12 +53,6 @@ export interface FleetSiteOptions {
   readonly appDirectory: string | null;
   /** The path of a file from `trivet fleet enrol`, which is used if the site is not enrolled yet. Null if there is none. */
   readonly siteFile: string | null;
-  /** Returns the current value of the `fleet-keepalive` setting. If omitted, the default is used. */
-  readonly keepaliveS?: () => number;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
 }
 
 /**
@@ -88,38 +71,24 @@ export class FleetSite {
   #waiting: readonly string[] = [];
   /** The etag of the documents from which this leader last wrote the app objects. */
   #shared: string | null = null;
-  readonly #apply = oneAtATime(() => this.#applyDocuments());
-  readonly #share = oneAtATime(() => this.#storeApps());
-  readonly #take = oneAtATime(() => this.#storeOffered());
+  readonly #sharing: Task;
   /** The cluster for which the site file was read. It is read once per cluster, unless storing it failed. */
   #fileReadFor: string | null = null;
-  readonly #holder: LinkHolder;
-  readonly #alarm: QuorumAlarm;
-  readonly #requestedReport: Timeout;
   /** Null until the site is enrolled. */
   #appHealth: AppHealth | null = null;
-  #uplink: Uplink | null = null;
-  /** The connection to the broker that will replace the current one. */
-  #nextUplink: Uplink | null = null;
-  #offered: Documents = {};
-  /** The reason why the latest document was refused, by document name. */
-  readonly #refused = new Map<string, Pick<FleetNote, "why" | "digest">>();
-  #lastReport = "";
-  #reportedMs = Number.NEGATIVE_INFINITY;
+  readonly #link: SiteLink;
 
   constructor(options: FleetSiteOptions) {
     this.#options = options;
-    this.#holder = new LinkHolder(options);
-    this.#alarm = new QuorumAlarm(options.clock);
+    this.#link = new SiteLink(options, this);
     this.#mirror = new ObjectMirror({
       ...options,
       kind: FLEET_KIND,
       limit: FLEET_OBJECTS_MAX,
       read: (object) => object,
     });
-    this.#mirror.onChanged(this.#apply);
-    this.#requestedReport = options.scope.timeout();
-    options.scope.defer(() => this.#disconnect());
+    this.#mirror.onChanged(options.scope.every(IDLE_MS, () => this.#applyDocuments()).wake);
+    this.#sharing = options.scope.every(IDLE_MS, () => this.#storeApps());
   }
 
   get isEnrolled(): boolean {
@@ -130,14 +99,12 @@ export class FleetSite {
   get nodeStatus(): NodeFleetStatus | null {
     if (this.#known === null) return null;
     const [node, digest] = [this.#options.nodeName, this.#known.etag];
+    const link = this.#link.status(this.#known);
     const notes = [
-      ...[...this.#refused].map(([what, refusal]) => ({ what, is: "refused", ...refusal }) as const),
+      ...link.notes,
       ...(this.#fault ? [{ what: "settings", node, is: "failed", why: this.#fault, digest } as const] : []),
       ...this.#waiting.map(
         (name) => ({ what: `settings/${name}`, node, is: "waiting", why: RESTART }) as const,
-      ),
-      ...Object.entries({ broker: this.#uplink, "next broker": this.#nextUplink }).flatMap(([what, link]) =>
-        link?.fault ? [{ what, node, is: "unreachable", why: link.fault } as const] : [],
       ),
       ...[...(this.#options.overridden?.() ?? [])].map(
         ([name, source]) =>
@@ -145,11 +112,10 @@ export class FleetSite {
       ),
     ];
     return {
+      ...link,
       etag: this.#applied,
       notes: notes.map((note) => ({ ...note, why: note.why.slice(0, FAULT_LENGTH_MAX) })),
-      isLinked: this.#uplink?.isReaching === true,
-      tried: this.#uplink?.isServed || this.#uplink?.fault ? (this.#known.enrolment.joinId ?? null) : null,
-      holder: this.#leads ? this.#holder.nodeId : null,
+      holder: this.#isLeader ? link.holder : null,
     };
   }
 
@@ -159,9 +125,9 @@ export class FleetSite {
     if (known === null || health === null) return null;
     const { documents, etag, enrolment } = known;
     const atS = Math.floor(this.#options.clock.wallMs() / 1_000);
-    const apps = this.#appHealth?.notes(() => appsOf(known), this.#outdatedHealth) ?? [];
+    const apps = appHealthNotes(this.#appHealth, () => desiredApps(known), this.#outdatedHealth);
     const trusts = enrolment.operators.map(idOfKey);
-    const isMoving = nextBrokerOf(known) !== null;
+    const isMoving = findNextBroker(known) !== null;
     return reportFor({ site: enrolment.site, atS, etag, trusts, documents, health, apps, isMoving });
   }
 
@@ -202,20 +168,29 @@ export class FleetSite {
   reconcile(health: SiteHealth): void {
     this.#health = health;
     const { siteFile, clusterId } = this.#options;
-    const belongsNowhere = this.#known === null && this.#mirror.all !== null;
-    if (belongsNowhere && siteFile !== null && this.#fileReadFor !== clusterId())
+    const isUnenrolled = this.#known === null && this.#mirror.all?.has(ENROLMENT) === false;
+    if (isUnenrolled && siteFile !== null && this.#fileReadFor !== clusterId())
       void this.#joinByFile(siteFile);
-    this.#holdUplinks(health);
-    this.#reportOutage(health);
-    if (this.#leads) this.#share();
+    if (this.#isLeader) this.#sharing.wake();
     else this.#shared = null;
-    this.#publishReport();
+    this.#link.reconcile(health, this.#known);
   }
 
-  async #disconnect(): Promise<void> {
-    const isOver = this.#health?.statuses.size === 1;
-    await Promise.all([this.#uplink?.close(isOver), this.#nextUplink?.close(isOver), this.#alarm.close()]);
-    this.#uplink = null;
+  readStore(): Known | null {
+    const objects = this.#mirror.all;
+    // Keep the last known state while the store is unavailable.
+    if (objects === null) return this.#known;
+    const [enrolment, fleet, site] = [ENROLMENT, "fleet", "site"].map((name) => objects.get(name)?.body);
+    if (enrolment === undefined) return null;
+    return knownFrom(Buffer.from(enrolment).toString(), { ...(fleet && { fleet }), ...(site && { site }) });
+  }
+
+  store(known: Known, { documents, enrolmentText }: Omit<Admission, "faults">): Promise<void> {
+    return this.#write({
+      ...documents,
+      ...this.#outdateHealth(known, documents),
+      ...(enrolmentText !== null && { [ENROLMENT]: Buffer.from(enrolmentText) }),
+    });
   }
 
   /** Enrols the site from this box's site file. */
@@ -239,14 +214,16 @@ export class FleetSite {
     const { nodeName, apply, appDirectory, logger } = this.#options;
     try {
       const before = this.#known;
-      const known = this.#readStore();
+      const known = this.readStore();
       this.#known = known;
       if (before?.etag !== known?.etag) this.#fault = null;
-      // Apply the documents again, since a new site key may fail to decrypt their sealed values.
-      if (before?.enrolmentText !== known?.enrolmentText) this.#applied = null;
-      if (before?.enrolmentText !== known?.enrolmentText) await this.#dropUplinks(true);
+      if (before?.enrolmentText !== known?.enrolmentText) {
+        // Apply the documents again, since a new site key may fail to decrypt their sealed values.
+        this.#applied = null;
+        await this.#link.drop(true);
+      }
       if (known === null) return;
-      this.#appHealth ??= new AppHealth(this.#options);
+      this.#appHealth ??= watchAppHealth(this.#options);
       if (known.fault !== null) throw new Error(known.fault);
       if (known.etag === this.#applied) {
         this.#fault = null;
@@ -266,20 +243,10 @@ export class FleetSite {
     }
   }
 
-  #readStore(): Known | null {
-    const objects = this.#mirror.all;
-    // Keep the last known state while the store is unavailable.
-    if (objects === null) return this.#known;
-    const bodyOf = (name: string): Uint8Array | undefined => objects.get(name)?.body;
-    const enrolment = bodyOf(ENROLMENT);
-    if (enrolment === undefined) return null;
-    const [fleet, site] = [bodyOf("fleet"), bodyOf("site")];
-    return knownFrom(Buffer.from(enrolment).toString(), { ...(fleet && { fleet }), ...(site && { site }) });
-  }
-
   /** Writes the apps' configuration to the store. Each leader does this once per version of the documents. */
   async #storeApps(): Promise<void> {
     const [known, { objects, logger }] = [this.#known, this.#options];
+    if (!this.#isLeader) return;
     // Programs keep their configuration while a stored document is unusable.
     if (known === null || known.fault !== null || known.etag === this.#shared) return;
     try {
@@ -297,152 +264,17 @@ export class FleetSite {
 
   /** The object to write together with `documents`, if they change which health reports are outdated. */
   #outdateHealth(known: Known, documents: Documents): Readonly<Record<string, Uint8Array>> {
+    if (this.#appHealth === null || Object.keys(documents).length === 0) return {};
     const next = knownFrom(known.enrolmentText, documents, known);
     const before = this.#outdatedHealth;
-    const text = JSON.stringify(this.#appHealth?.outdatedBy(appsOf(known), appsOf(next), before) ?? before);
+    const text = JSON.stringify(
+      outdateHealth(this.#appHealth, desiredApps(known), desiredApps(next), before),
+    );
     return text === JSON.stringify(before) ? {} : { [OUTDATED]: Buffer.from(text) };
   }
 
-  #reportOutage(health: SiteHealth): void {
-    const known = this.#known;
-    if (known === null) return;
-    this.#alarm.update(health, () => {
-      const uplink = this.#connect(known, null);
-      uplink.publishReport(signJson("report", this.report ?? {}, [known.enrolment.identity]));
-      return uplink;
-    });
-  }
-
-  get #leads(): boolean {
+  get #isLeader(): boolean {
     return this.#health !== null && this.#health.leader === this.#health.nodeId;
-  }
-
-  /** True if this node should hold the uplink. One node does, as long as it is in contact with a leader. */
-  #isHolder({ nodeId, leader, statuses }: SiteHealth): boolean {
-    if (leader === null) return false;
-    const chosen = statuses.get(leader)?.holder ?? null;
-    const there = [...statuses].flatMap(([id, status]) =>
-      status === null ? [] : [[id, status.isLinked] as const],
-    );
-    if (leader === nodeId) this.#holder.choose(new Map(there), nodeId);
-    else if (chosen !== null) this.#holder.follow(chosen);
-    return this.#holder.nodeId === nodeId;
-  }
-
-  #holdUplinks(health: SiteHealth): void {
-    const known = this.#isHolder(health) ? this.#known : null;
-    if (known === null) {
-      // Without a leader, no other node takes over the uplink, so the site must be marked as offline.
-      void this.#dropUplinks(health.leader === null);
-      return;
-    }
-    // The keepalive is fixed when a connection is made.
-    const keepaliveS = this.#options.keepaliveS?.();
-    if (keepaliveS !== undefined && this.#uplink && this.#uplink.keepalive.configuredS !== keepaliveS)
-      void this.#dropUplinks();
-    this.#uplink ??= this.#connect(known, null);
-    const next = nextBrokerOf(known);
-    const { broker, authorities } = this.#nextUplink?.enrolment ?? {};
-    if (broker !== next?.broker || authorities !== next?.authorities) {
-      // The operator has changed or withdrawn the next broker.
-      void this.#nextUplink?.close(true);
-      this.#nextUplink = null;
-    }
-    if (next !== null) this.#nextUplink ??= this.#connect(known, next);
-  }
-
-  #connect({ enrolment }: Known, next: BrokerPlace | null): Uplink {
-    const { scope, clock, random, logger } = this.#options;
-    return new Uplink({
-      enrolment: { ...enrolment, ...next },
-      scope,
-      clock,
-      random,
-      logger,
-      keepaliveS: this.#options.keepaliveS?.(),
-      onDocuments: (documents) => {
-        this.#offered = { ...this.#offered, ...documents };
-        this.#take();
-        // The new broker has delivered a document, so it is safe to switch.
-        if (next !== null) void this.#moveTo(next);
-      },
-      // If only the CAs change, switch on connect. Both connections have the same client id, so they would keep displacing each other.
-      onConnected: () => {
-        if (next?.broker === enrolment.broker) void this.#moveTo(next);
-      },
-      onTooLarge: () =>
-        this.#noteFault(SOME_DOCUMENT, `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`),
-      onAsked: (withinMs) =>
-        this.#requestedReport.set(random.float() * withinMs, () => this.#publishReport(true)),
-    });
-  }
-
-  async #moveTo({ broker, authorities }: BrokerPlace): Promise<void> {
-    const { logger } = this.#options;
-    try {
-      const known = this.#readStore();
-      if (known === null) return;
-      const { broker: _, isFromFile: __, ...rest } = JSON.parse(known.enrolmentText);
-      const text = JSON.stringify({ ...rest, broker, authorities });
-      await this.#write({ [ENROLMENT]: Buffer.from(text) });
-      logger.log("info", "Switched to a new fleet broker.", { broker });
-    } catch (reason) {
-      logger.log("warn", "Cannot switch to the new fleet broker yet.", { reason });
-      // Drop the connection, so that the next one retries the switch.
-      const uplink = this.#nextUplink;
-      this.#nextUplink = null;
-      await uplink?.close(true);
-    }
-  }
-
-  async #dropUplinks(isOver = false): Promise<void> {
-    const uplinks = [this.#uplink, this.#nextUplink];
-    this.#uplink = null;
-    this.#nextUplink = null;
-    this.#lastReport = "";
-    this.#offered = {};
-    this.#refused.clear();
-    await Promise.all(uplinks.map((uplink) => uplink?.close(isOver)));
-  }
-
-  /** Stores the documents received from the broker, and retries until that succeeds or this node loses the uplink. */
-  async #storeOffered(): Promise<void> {
-    const { clock, logger } = this.#options;
-    while (Object.keys(this.#offered).length > 0 && this.#uplink !== null) {
-      const offered = this.#offered;
-      this.#offered = {};
-      try {
-        await this.#admit(offered);
-      } catch (reason) {
-        const level = isTrivetError(reason) ? "warn" : "error";
-        logger.log(level, "Cannot store a fleet document yet.", { reason });
-        this.#offered = { ...offered, ...this.#offered };
-        await new Promise<void>((resolve) => clock.setTimer(RETRY_MS, resolve));
-      }
-    }
-    this.#publishReport();
-  }
-
-  async #admit(offered: Documents): Promise<void> {
-    // Read the mirror, whose revisions `#write` checks. `#known` lags while this node is still applying earlier documents.
-    const known = this.#readStore();
-    if (known === null) return;
-    const { documents, enrolmentText, faults } = admit(offered, known);
-    for (const [name, fault] of faults) this.#noteFault(name, fault, offered[name]);
-    if (Object.keys(documents).length > 0) this.#refused.delete(SOME_DOCUMENT);
-    await this.#write({
-      ...documents,
-      ...this.#outdateHealth(known, documents),
-      ...(enrolmentText === null ? {} : { [ENROLMENT]: Buffer.from(enrolmentText) }),
-    });
-  }
-
-  #noteFault(name: DocumentName | typeof SOME_DOCUMENT, fault: string | null, body?: Uint8Array): void {
-    if (fault === null) this.#refused.delete(name);
-    else {
-      this.#refused.set(name, { why: fault, ...(body && { digest: digestOf(body) }) });
-      this.#options.logger.log("warn", "Rejected a fleet document.", { name, reason: fault });
-    }
   }
 
   /** Writes the objects atomically. By default the write fails if any of them has changed since this node read it. */
@@ -456,52 +288,8 @@ export class FleetSite {
     });
     if (writes.length > 0) await this.#options.objects.write(writes, { timeoutMs: TIMEOUT_MS });
   }
-
-  /** Signs and publishes the report if it has changed or was requested. */
-  #publishReport(isAsked = false): void {
-    const [report, known, uplink] = [this.report, this.#known, this.#uplink];
-    if (report === null || known === null || uplink === null) return;
-    const { at: _, ...lasting } = report;
-    const text = JSON.stringify(lasting);
-    const nowMs = this.#options.clock.nowMs();
-    if (!isAsked && (text === this.#lastReport || nowMs - this.#reportedMs < REPORT_MS)) return;
-    this.#lastReport = text;
-    this.#reportedMs = nowMs;
-    uplink.publishReport(signJson("report", report, [known.enrolment.identity]));
-  }
 }
 
-function appsOf(known: Known): JsonObject {
+function desiredApps(known: Known): JsonObject {
   return desiredState(contentsOf(known), { ...known.enrolment, node: null }).apps;
-}
-
-function contentsOf({ documents: { fleet, site } }: Known): SiteDocuments {
-  return { fleet: fleet?.content ?? null, site: site?.content ?? null };
-}
-
-/** Returns the broker that the site should move to, or null if its broker and CA certificates are already right. */
-function nextBrokerOf(known: Known): BrokerPlace | null {
-  const { enrolment } = known;
-  const { url = enrolment.broker, authorities = enrolment.authorities } =
-    desiredBroker(contentsOf(known)) ?? {};
-  return url === enrolment.broker && authorities === enrolment.authorities
-    ? null
-    : { broker: url, authorities };
-}
-
-/** Returns a trigger for `run`. Runs never overlap, and triggering during a run schedules one more. */
-function oneAtATime(run: () => Promise<void>): () => void {
-  let [isRunning, isWanted] = [false, false];
-  return () => {
-    isWanted = true;
-    if (isRunning) return;
-    isRunning = true;
-    void (async () => {
-      while (isWanted) {
-        isWanted = false;
-        await run();
-      }
-      isRunning = false;
-    })();
-  };
 }

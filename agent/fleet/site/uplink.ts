@@ -1,10 +1,9 @@
 import type { Duplex } from "node:stream";
 import { MqttClient } from "mqtt";
 import { FLEET_KEEPALIVE_S } from "../../config/settings.ts";
+import type { Context } from "../../platform/async/context.ts";
 import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
 import { describeLinkFault, prepareBrokerStream } from "../broker-stream.ts";
 import type { Documents } from "./admission.ts";
 import type { Enrolment } from "./enrolment.ts";
@@ -13,9 +12,9 @@ const CONNECT_TIMEOUT_MS = 30_000;
 /** How long to collect documents after connecting, so that both arrive before either is applied. */
 const SETTLE_MS = 5_000;
 /** The initial range of the random reconnect delay. When a broker fails, thousands of sites must not reconnect at once. */
-const RETURN_MS = 60_000;
-const RETURN_MS_MAX = 300_000;
-const GOODBYE_MS = 1_000;
+const RECONNECT_MS = 60_000;
+const RECONNECT_MS_MAX = 300_000;
+const CLOSE_MS = 1_000;
 /** If this many consecutive connections each last less than `SHORT_MS`, another client is probably using this site's id. */
 const SHORT_MAX = 3;
 const SHORT_MS = 60_000;
@@ -23,7 +22,7 @@ const CONTESTED_MS = 600_000;
 const CONTESTED =
   "the connection keeps dropping: another client may be using this site's id, or a proxy may be closing connections within a minute";
 /** The retry interval after the broker's ACL has denied access. */
-const UNSERVED_MS = 600_000;
+const DENIED_MS = 600_000;
 
 /** Returns a site's topics. To fit the limits of cloud brokers, they have at most 6 slashes and sites subscribe without wildcards. */
 export function topicsOf({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
@@ -41,7 +40,7 @@ export function topicsOf({ fleet, site }: Pick<Enrolment, "fleet" | "site">) {
   } as const;
 }
 
-interface UplinkOptions {
+interface UplinkOptions extends Context {
   readonly enrolment: Enrolment;
   /** The `fleet-keepalive` setting. If omitted, the default is used. */
   readonly keepaliveS?: number | undefined;
@@ -53,10 +52,6 @@ interface UplinkOptions {
   readonly onTooLarge: () => void;
   /** Called when the operator requests a report within `withinMs`. */
   readonly onAsked: (withinMs: number) => void;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
 }
 
 /** A site's connection to its fleet's broker. It reconnects automatically until `close` is called. */
@@ -74,7 +69,7 @@ export class Uplink {
   #shortCount = 0;
   #fault: string | null = null;
   /** True once the site's own `online` message has come back, which proves that it may publish. */
-  #isHeard = false;
+  #hasEcho = false;
   #isReaching = false;
   #documents: Documents = {};
   #report: Uint8Array | null = null;
@@ -99,7 +94,7 @@ export class Uplink {
 
   /** True if the site is connected and the broker allows it to publish and subscribe. */
   get isServed(): boolean {
-    return this.isConnected && this.#isHeard && this.#fault === null;
+    return this.isConnected && this.#hasEcho && this.#fault === null;
   }
 
   /** The reason why the uplink does not work, or null. */
@@ -118,15 +113,15 @@ export class Uplink {
     if (this.isConnected) this.#publishRetained("status", report);
   }
 
-  /** `isOver` is true if no other node will take over the uplink. The site is then marked as offline. */
-  async close(isOver: boolean): Promise<void> {
+  /** Pass `markOffline` if no other node will take over the uplink. */
+  async close(markOffline: boolean): Promise<void> {
     void this.#scope.close();
     const client = this.#client;
     if (client === null) return;
-    if (isOver && client.connected) this.#publishRetained("online", "offline");
+    if (markOffline && client.connected) this.#publishRetained("online", "offline");
     await new Promise<void>((resolve) => {
       // Destroy the stream directly, since a second call of `end` would do nothing.
-      const timer = this.#options.clock.setTimer(GOODBYE_MS, () => {
+      const timer = this.#options.clock.setTimer(CLOSE_MS, () => {
         client.stream.destroy();
         resolve();
       });
@@ -192,7 +187,7 @@ export class Uplink {
       this.#options.onConnected?.();
     });
     client.on("packetreceive", ({ cmd }) => this.keepalive.received(cmd === "pingresp"));
-    client.on("message", (topic, payload) => this.#take(topic, payload));
+    client.on("message", (topic, payload) => this.#onMessage(topic, payload));
     client.on("close", () => {
       if (this.#client !== client) return;
       this.#client = null;
@@ -214,12 +209,11 @@ export class Uplink {
     if (isContested) this.keepalive.reset();
     const waitMs = isContested
       ? CONTESTED_MS
-      : random.float() * Math.min(RETURN_MS_MAX, RETURN_MS * 2 ** this.#losses);
+      : random.float() * Math.min(RECONNECT_MS_MAX, RECONNECT_MS * 2 ** this.#losses);
     this.#losses += 1;
     this.#fault = isContested ? CONTESTED : (idleCut ?? describeLinkFault(reason));
-    logger.log("warn", "No connection to the fleet broker.", {
-      ...{ broker: enrolment.broker, reason: this.#fault, retryS: Math.ceil(waitMs / 1_000) },
-    });
+    const fields = { broker: enrolment.broker, reason: this.#fault, retryS: Math.ceil(waitMs / 1_000) };
+    logger.log("warn", "No connection to the fleet broker.", fields);
     if (isContested) this.#shortCount = 0;
     this.#retry.set(waitMs, () => this.#connect());
   }
@@ -230,13 +224,13 @@ export class Uplink {
     client.subscribe([fleet, site, online, ask, askSite], { qos: 1 }, (error, granted) => {
       if (error === null && granted?.every(({ qos }) => qos !== 128) === true) return;
       isRefused = true;
-      this.#isNotServed(client, error?.message ?? "the broker's ACL does not allow this site to subscribe");
+      this.#onDenied(client, error?.message ?? "the broker's ACL does not allow this site to subscribe");
     });
     this.#publishRetained("online", "online");
     if (this.#report !== null) this.#publishRetained("status", this.#report);
-    this.#isHeard = false;
+    this.#hasEcho = false;
     this.#settling.set(SETTLE_MS, () => {
-      if (!this.#isHeard) this.#isNotServed(client, "the broker's ACL does not allow this site to publish");
+      if (!this.#hasEcho) this.#onDenied(client, "the broker's ACL does not allow this site to publish");
       else if (!isRefused) this.#fault = null;
       this.#losses = 0;
       this.#deliverDocuments();
@@ -244,14 +238,14 @@ export class Uplink {
   }
 
   /** Records an ACL denial and schedules a retry, since the broker does not notify the site when the ACL is fixed. */
-  #isNotServed(client: MqttClient, reason: string): void {
+  #onDenied(client: MqttClient, reason: string): void {
     if (this.#client !== client || this.#scope.isClosed) return;
     this.#fault = reason;
-    this.#retry.set(UNSERVED_MS, () => this.#subscribe(client));
+    this.#retry.set(DENIED_MS, () => this.#subscribe(client));
     this.#options.logger.log("warn", "The fleet broker denied this site access to its topics.", { reason });
   }
 
-  #take(topic: string, payload: Buffer): void {
+  #onMessage(topic: string, payload: Buffer): void {
     const { fleet, site, online, ask, askSite } = this.#topics;
     if (topic === fleet || topic === site) {
       // Ignore an empty message. Brokers can lose data, so it must not erase the configuration.
@@ -259,7 +253,7 @@ export class Uplink {
       this.#documents = { ...this.#documents, [topic === fleet ? "fleet" : "site"]: payload };
       if (!this.#settling.isSet) this.#deliverDocuments();
     } else if (topic === online) {
-      this.#isHeard = true;
+      this.#hasEcho = true;
       // The last will of the previous connection arrived late, so overwrite it.
       if (payload.toString() === "offline") this.#publishRetained("online", "online");
     } else if (topic === ask || topic === askSite)

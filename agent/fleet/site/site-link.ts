@@ -1,0 +1,315 @@
+import type { Context } from "../../platform/async/context.ts";
+import type { Task, Timeout } from "../../platform/async/scope.ts";
+import { isTrivetError } from "../../platform/trivet-error.ts";
+import { desiredBroker } from "../document/desired-state.ts";
+import { DOCUMENT_BYTES_MAX } from "../document/fleet-document.ts";
+import { signJson } from "../signature.ts";
+import {
+  type Admission,
+  admit,
+  contentsOf,
+  type DocumentName,
+  type Documents,
+  type Known,
+} from "./admission.ts";
+import type { Enrolment } from "./enrolment.ts";
+import {
+  digestOf,
+  type FleetNote,
+  type FleetReport,
+  type NodeFleetStatus,
+  type SiteHealth,
+} from "./fleet-report.ts";
+import { Uplink } from "./uplink.ts";
+
+/** The interval of a task that is woken whenever it has work. */
+export const IDLE_MS = 60_000;
+/** The retry interval while the cluster does not accept writes. */
+const RETRY_MS = 1_000;
+/** The minimum interval between reports, unless the operator requests one. */
+const REPORT_MS = 10_000;
+/** An election or a restart of all boxes is usually over within this time. */
+const OUTAGE_GRACE_MS = 15_000;
+/** The name under which an oversized document is reported. It was never read, so its real name is unknown. */
+const SOME_DOCUMENT = "document";
+
+type BrokerPlace = Pick<Enrolment, "broker" | "authorities">;
+
+export interface LinkOptions extends Context {
+  readonly nodeName: string;
+  /** Returns the current value of the `fleet-keepalive` setting. If omitted, the default is used. */
+  readonly keepaliveS?: () => number;
+}
+
+/** The part of `FleetSite` that its link uses. */
+interface Site {
+  readonly report: FleetReport | null;
+  /** Returns the stored state that `store` compares against, or null if the site is not enrolled. */
+  readStore(): Known | null;
+  /** Rejects with `conflict` if an object has changed since `readStore`, and as `ObjectsService.write` does. */
+  store(known: Known, changes: Omit<Admission, "faults">): Promise<void>;
+}
+
+/**
+ * This node's connections to the fleet's broker. One node of the site holds the uplink: it stores the documents that arrive, publishes the
+ * site's report, and moves the site to a new broker.
+ */
+export class SiteLink {
+  readonly #options: LinkOptions;
+  readonly #site: Site;
+  readonly #holder: LinkHolder;
+  readonly #storing: Task;
+  readonly #requestedReport: Timeout;
+  #uplink: Uplink | null = null;
+  /** The connection to the broker that will replace the current one. */
+  #nextUplink: Uplink | null = null;
+  #outageUplink: Uplink | null = null;
+  /** When the report of an outage is due. Null while there is a leader, infinite once the report is delivered. */
+  #outageDueMs: number | null = null;
+  /** The documents that have arrived and are not stored yet. */
+  #offered: Documents = {};
+  /** The reason why the latest document was refused, by document name. */
+  readonly #refused = new Map<string, Pick<FleetNote, "why" | "digest">>();
+  #lastReport = "";
+  #reportedMs = Number.NEGATIVE_INFINITY;
+  #isOnlyNode = false;
+
+  constructor(options: LinkOptions, site: Site) {
+    const { scope } = options;
+    this.#options = options;
+    this.#site = site;
+    this.#holder = new LinkHolder(options);
+    this.#storing = scope.every(IDLE_MS, () => this.#storeOffered());
+    this.#requestedReport = scope.timeout();
+    scope.defer(() => Promise.all([this.drop(this.#isOnlyNode), this.#closeOutageUplink()]));
+  }
+
+  /** The link's part of this node's status. Only the leader may announce `holder`. */
+  status({ enrolment }: Known): Omit<NodeFleetStatus, "etag"> {
+    const [node, uplink] = [this.#options.nodeName, this.#uplink];
+    const notes = [
+      ...[...this.#refused].map(([what, refusal]) => ({ what, is: "refused", ...refusal }) as const),
+      ...Object.entries({ broker: uplink, "next broker": this.#nextUplink }).flatMap(([what, link]) =>
+        link?.fault ? [{ what, node, is: "unreachable", why: link.fault } as const] : [],
+      ),
+    ];
+    const tried = uplink?.isServed || uplink?.fault ? (enrolment.joinId ?? null) : null;
+    return { notes, isLinked: uplink?.isReaching === true, tried, holder: this.#holder.nodeId };
+  }
+
+  /** Opens and closes the connections, and publishes the report if it has changed. */
+  reconcile(health: SiteHealth, known: Known | null): void {
+    this.#isOnlyNode = health.statuses.size === 1;
+    if (this.#isHolder(health) && known !== null) this.#holdUplinks(known);
+    // Without a leader, no other node takes over the uplink, so the site must be marked as offline.
+    else void this.drop(health.leader === null);
+    if (known !== null) this.#reportOutage(health, known);
+    this.#publishReport();
+  }
+
+  /** Closes the uplinks, and forgets what they have delivered. See `Uplink.close`. */
+  async drop(markOffline: boolean): Promise<void> {
+    const uplinks = [this.#uplink, this.#nextUplink];
+    this.#uplink = null;
+    this.#nextUplink = null;
+    this.#lastReport = "";
+    this.#offered = {};
+    this.#refused.clear();
+    await Promise.all(uplinks.map((uplink) => uplink?.close(markOffline)));
+  }
+
+  /** True if this node should hold the uplink. One node does, as long as it is in contact with a leader. */
+  #isHolder({ nodeId, leader, statuses }: SiteHealth): boolean {
+    if (leader === null) return false;
+    const chosen = statuses.get(leader)?.holder ?? null;
+    const reaching = [...statuses].flatMap(([id, status]) =>
+      status ? [[id, status.isLinked] as const] : [],
+    );
+    if (leader === nodeId) this.#holder.choose(new Map(reaching), nodeId);
+    else if (chosen !== null) this.#holder.follow(chosen);
+    return this.#holder.nodeId === nodeId;
+  }
+
+  #holdUplinks(known: Known): void {
+    // The keepalive is fixed when a connection is made.
+    const keepaliveS = this.#options.keepaliveS?.();
+    if (keepaliveS !== undefined && this.#uplink && this.#uplink.keepalive.configuredS !== keepaliveS)
+      void this.drop(false);
+    this.#uplink ??= this.#connect(known, null);
+    const next = findNextBroker(known);
+    const { broker, authorities } = this.#nextUplink?.enrolment ?? {};
+    // The operator may have changed or withdrawn the next broker.
+    if (broker !== next?.broker || authorities !== next?.authorities) this.#dropNextUplink();
+    if (next !== null) this.#nextUplink ??= this.#connect(known, next);
+  }
+
+  #dropNextUplink(): void {
+    void this.#nextUplink?.close(true);
+    this.#nextUplink = null;
+  }
+
+  /**
+   * Lets the operator distinguish a site without a quorum from a site without an uplink. After some time without a leader, one of the
+   * remaining nodes publishes a report.
+   *
+   * It connects only once per outage. If this node is on the minority side of a partition, its connection displaces the majority's, which
+   * reconnects within a minute and replaces the report.
+   */
+  #reportOutage({ nodeId, leader, statuses }: SiteHealth, known: Known): void {
+    const nowMs = this.#options.clock.nowMs();
+    this.#outageDueMs = leader === null ? (this.#outageDueMs ?? nowMs + OUTAGE_GRACE_MS) : null;
+    const isFirst = [...statuses].every(([id, status]) => status === null || id >= nodeId);
+    if (this.#outageDueMs === null || nowMs < this.#outageDueMs || !isFirst) void this.#closeOutageUplink();
+    else if (this.#outageUplink === null) {
+      this.#outageUplink = this.#connect(known, null);
+      this.#outageUplink.publishReport(
+        signJson("report", this.#site.report ?? {}, [known.enrolment.identity]),
+      );
+    } else if (this.#outageUplink.isServed) {
+      this.#outageDueMs = Number.POSITIVE_INFINITY;
+      void this.#closeOutageUplink();
+    }
+  }
+
+  async #closeOutageUplink(): Promise<void> {
+    const uplink = this.#outageUplink;
+    this.#outageUplink = null;
+    await uplink?.close(true);
+  }
+
+  #connect({ enrolment }: Known, next: BrokerPlace | null): Uplink {
+    return new Uplink({
+      ...this.#options,
+      enrolment: { ...enrolment, ...next },
+      keepaliveS: this.#options.keepaliveS?.(),
+      onDocuments: (documents) => {
+        this.#offered = { ...this.#offered, ...documents };
+        this.#storing.wake();
+        // The new broker has delivered a document, so it is safe to switch.
+        if (next !== null) void this.#moveTo(next);
+      },
+      // If only the CAs change, switch on connect. Both connections have the same client id, so they would keep displacing each other.
+      onConnected: () => {
+        if (next?.broker === enrolment.broker) void this.#moveTo(next);
+      },
+      onTooLarge: () =>
+        this.#noteFault(SOME_DOCUMENT, `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`),
+      onAsked: (withinMs) =>
+        this.#requestedReport.set(this.#options.random.float() * withinMs, () => this.#publishReport(true)),
+    });
+  }
+
+  async #moveTo({ broker, authorities }: BrokerPlace): Promise<void> {
+    const { logger } = this.#options;
+    try {
+      const known = this.#site.readStore();
+      if (known === null) return;
+      const { broker: _, isFromFile: __, ...rest } = JSON.parse(known.enrolmentText);
+      const enrolmentText = JSON.stringify({ ...rest, broker, authorities });
+      await this.#site.store(known, { documents: {}, enrolmentText });
+      logger.log("info", "Switched to a new fleet broker.", { broker });
+    } catch (reason) {
+      logger.log("warn", "Cannot switch to the new fleet broker yet.", { reason });
+      // The next connection retries the switch.
+      this.#dropNextUplink();
+    }
+  }
+
+  /** Stores the documents received from the broker. After a failure it returns the time until the retry, which losing the uplink cancels. */
+  async #storeOffered(): Promise<number> {
+    const offered = this.#offered;
+    if (Object.keys(offered).length === 0 || this.#uplink === null) return IDLE_MS;
+    this.#offered = {};
+    try {
+      await this.#admit(offered);
+    } catch (reason) {
+      const level = isTrivetError(reason) ? "warn" : "error";
+      this.#options.logger.log(level, "Cannot store a fleet document yet.", { reason });
+      this.#offered = { ...offered, ...this.#offered };
+      return RETRY_MS;
+    }
+    this.#publishReport();
+    return IDLE_MS;
+  }
+
+  async #admit(offered: Documents): Promise<void> {
+    // The state that `reconcile` was given lags while this node is still applying earlier documents.
+    const known = this.#site.readStore();
+    if (known === null) return;
+    const admission = admit(offered, known);
+    for (const [name, fault] of admission.faults) this.#noteFault(name, fault, offered[name]);
+    if (Object.keys(admission.documents).length > 0) this.#refused.delete(SOME_DOCUMENT);
+    await this.#site.store(known, admission);
+  }
+
+  #noteFault(name: DocumentName | typeof SOME_DOCUMENT, fault: string | null, body?: Uint8Array): void {
+    if (fault === null) this.#refused.delete(name);
+    else {
+      this.#refused.set(name, { why: fault, ...(body && { digest: digestOf(body) }) });
+      this.#options.logger.log("warn", "Rejected a fleet document.", { name, reason: fault });
+    }
+  }
+
+  /** Signs and publishes the report if it has changed or was requested. */
+  #publishReport(isRequested = false): void {
+    const uplink = this.#uplink;
+    const report = uplink && this.#site.report;
+    if (uplink === null || report === null) return;
+    const { at: _, ...lasting } = report;
+    const text = JSON.stringify(lasting);
+    const nowMs = this.#options.clock.nowMs();
+    if (!isRequested && (text === this.#lastReport || nowMs - this.#reportedMs < REPORT_MS)) return;
+    this.#lastReport = text;
+    this.#reportedMs = nowMs;
+    uplink.publishReport(signJson("report", report, [uplink.enrolment.identity]));
+  }
+}
+
+/** Returns the broker that the site should move to, or null if its broker and CA certificates are already right. */
+export function findNextBroker(known: Known): BrokerPlace | null {
+  const present = known.enrolment;
+  const { url = present.broker, authorities = present.authorities } = desiredBroker(contentsOf(known)) ?? {};
+  return url === present.broker && authorities === present.authorities ? null : { broker: url, authorities };
+}
+
+/**
+ * A node that cannot reach the broker keeps trying for one to two times this long before another node takes over. The jitter keeps all
+ * sites from reconnecting at once if the broker itself was down.
+ */
+const TRIED_MS = 60_000;
+
+/**
+ * Selects the node that holds the site's uplink. The leader chooses, and rotates on failure since only one node may have internet access.
+ */
+export class LinkHolder {
+  readonly #context: Pick<Context, "clock" | "random">;
+  #nodeId: string | null = null;
+  /** When the holder was chosen or last reached the broker. */
+  #sinceMs = 0;
+  #timeoutMs = TRIED_MS;
+
+  constructor(context: Pick<Context, "clock" | "random">) {
+    this.#context = context;
+  }
+
+  /** Null until a holder has been chosen. */
+  get nodeId(): string | null {
+    return this.#nodeId;
+  }
+
+  /** `reaching` says for each available node whether it can reach the broker. `own` is the leader's id, which is tried first. */
+  choose(reaching: ReadonlyMap<string, boolean>, own: string): void {
+    const holder = this.#nodeId !== null && reaching.has(this.#nodeId) ? this.#nodeId : own;
+    if (holder !== this.#nodeId || reaching.get(holder) === true) this.follow(holder);
+    if (this.#context.clock.nowMs() - this.#sinceMs < this.#timeoutMs) return;
+    const ids = [...reaching.keys()].sort();
+    this.follow(ids[(ids.indexOf(holder) + 1) % ids.length] ?? own);
+  }
+
+  /** Adopts the leader's choice. */
+  follow(nodeId: string): void {
+    if (nodeId !== this.#nodeId) this.#timeoutMs = TRIED_MS * (1 + this.#context.random.float());
+    this.#nodeId = nodeId;
+    this.#sinceMs = this.#context.clock.nowMs();
+  }
+}
