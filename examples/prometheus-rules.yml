@@ -18,7 +18,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has a problem. Run `trivet status` on that box."
       - alert: TrivetKubernetesTrouble
-        expr: max by (job) (trivet_kubernetes_troubles) > 0
+        expr: max by (job) (trivet_kubernetes_problems) > 0
         for: 10m
         annotations:
           summary: "Kubernetes has a problem. Run `trivet status`."

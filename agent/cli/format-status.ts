@@ -19,7 +19,7 @@ export type StatusResponse = AgentStatus & {
 export function formatStatus(status: StatusResponse): string[] {
   const { node, cluster, raft, members, links } = status;
   const leader = raft.leader ? raft.leader.name || raft.leader.nodeId : "none";
-  const failover = [...(status.failover?.notes ?? []), ...(status.failover?.troubles ?? [])];
+  const failover = [...(status.failover?.notes ?? []), ...(status.failover?.problems ?? [])];
   return [
     ...[cluster.health, ...cluster.problems.map((problem) => `- ${problem}`)].map(printable),
     "",
@@ -65,7 +65,7 @@ function kubernetesLines(report: KubernetesReport | null): readonly string[] {
         [box.name, stateOf(box), box.address, `${box.pods}`, programsOf(box) || "-"].map(printable),
       ),
     ),
-    ...[...ties, ...report.troubles].map(printable),
+    ...[...ties, ...report.problems].map(printable),
     "",
   ];
 }

@@ -8,8 +8,8 @@ export function Attention({ overview }: { readonly overview: Overview }): preact
   const problems = new Set([
     ...status.cluster.problems,
     ...missing.map(({ name, id }) => `${name || id.slice(0, 8)} is unreachable.`),
-    ...(failover?.troubles ?? []),
-    ...(kubernetes?.troubles ?? []),
+    ...(failover?.problems ?? []),
+    ...(kubernetes?.problems ?? []),
     ...(fleet?.notes ?? []).map(
       ({ what, node, is, why }) => `Fleet: ${what} ${is}${node === undefined ? "" : ` on ${node}`}: ${why}`,
     ),

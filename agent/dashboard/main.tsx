@@ -27,7 +27,7 @@ function stateOf({ status, nodes, kubernetes, failover }: Overview): State {
   const isWhole =
     nodes.every(({ isUp }) => isUp) &&
     node.conditions.length === 0 &&
-    !failover?.troubles.length &&
+    !failover?.problems.length &&
     kubernetes?.isWell !== false;
   return isWhole && cluster.health.startsWith("HA: ") ? "good" : "fair";
 }

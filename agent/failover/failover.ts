@@ -36,7 +36,7 @@ export interface FailoverReport {
   /** Messages that say where the site address is and which boxes only vote. */
   readonly notes: readonly string[];
   /** One message per problem, including what to do about it. */
-  readonly troubles: readonly string[];
+  readonly problems: readonly string[];
 }
 
 interface FailoverOptions extends Context {
@@ -138,7 +138,7 @@ export class Failover implements Service {
   presence(): FailoverStatus {
     const { kubernetesMode, clock } = this.#options;
     const obstacle = clock.nowMs() >= this.#startMs + REPORT_DELAY_MS ? this.#obstacle : null;
-    const troubles = [
+    const problems = [
       this.#fault,
       this.lease.isIgnored
         ? "The fence service is not working, so this box's exclusive pods cannot fail over. See: systemctl status trivet-fence.path trivet-fence"
@@ -154,7 +154,7 @@ export class Failover implements Service {
       addressState: this.#addressState,
       hasLease: this.lease.isHeld,
       vote: VOTES[kubernetesMode] ?? null,
-      troubles: troubles.flatMap((sentence) => sentence ?? []),
+      problems: problems.flatMap((sentence) => sentence ?? []),
     };
   }
 
@@ -178,20 +178,20 @@ export class Failover implements Service {
           vote ? [`${name} votes but does not run Kubernetes: ${vote}`] : [],
         ),
       ],
-      troubles: [
+      problems: [
         ...(addresses.size > 0 && !isHeld ? ["No box currently holds the site address."] : []),
         ...(addresses.size > 1
           ? [
               `The boxes have different site addresses: ${[...addresses].join(", ")}. Set the same address on every box.`,
             ]
           : []),
-        ...boxes.flatMap(({ name, troubles }) => troubles.map((sentence) => `${name}: ${sentence}`)),
+        ...boxes.flatMap(({ name, problems }) => problems.map((sentence) => `${name}: ${sentence}`)),
       ],
     };
   }
 
   problems(): readonly string[] {
-    return this.status().troubles;
+    return this.status().problems;
   }
 
   onStatus(status: AgentStatus): void {

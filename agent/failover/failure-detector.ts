@@ -23,7 +23,7 @@ export interface FailoverStatus {
   readonly hasLease: boolean;
   /** Why a box that was meant for Kubernetes only votes. Null for all other boxes. */
   readonly vote: string | null;
-  readonly troubles: readonly string[];
+  readonly problems: readonly string[];
 }
 
 export const FAILOVER_STATUS = lenientObject<FailoverStatus>(
@@ -32,9 +32,9 @@ export const FAILOVER_STATUS = lenientObject<FailoverStatus>(
     addressState: nullable(literal(["held", "failed"])),
     hasLease: bool,
     vote: nullable(text),
-    troubles: list(text),
+    problems: list(text),
   },
-  { address: null, addressState: null, hasLease: false, vote: null, troubles: [] },
+  { address: null, addressState: null, hasLease: false, vote: null, problems: [] },
 );
 
 /** The current state of a box, as input to failure detection. */
@@ -44,7 +44,7 @@ export interface Observation {
   readonly agent: "heard" | "late" | "silent";
   /** Null if its agent does not run failover or has not been seen. */
   readonly announced: FailoverStatus | null;
-  /** Its API server and its node ports answer. */
+  /** True if the box's API server and its node ports respond. */
   readonly isReady: boolean;
 }
 

@@ -34,11 +34,11 @@ export interface BrokerAccess {
  * Connects to the broker and resolves with a function that opens the MQTT stream. Call that function immediately, and attach an error
  * listener in the same tick, since the stream may fail right away. Rejects as `connectToBroker` does.
  *
- * The stream drops packets that are too large for a document, and calls `onLeftOut` for each.
+ * The stream drops packets that are too large for a document, and calls `onDropped` for each.
  */
 export async function prepareBrokerStream(
   access: BrokerAccess,
-  onLeftOut?: () => void,
+  onDropped?: () => void,
   signal?: AbortSignal,
 ): Promise<() => Duplex> {
   const url = new URL(access.broker);
@@ -46,7 +46,7 @@ export async function prepareBrokerStream(
   const socket = await connectToBroker(access, signal);
   return () => {
     const stream = webSocket?.speakWebSocket(socket, url) ?? socket;
-    dropLargePackets(stream, DOCUMENT_BYTES_MAX + HEADER_BYTES, onLeftOut);
+    dropLargePackets(stream, DOCUMENT_BYTES_MAX + HEADER_BYTES, onDropped);
     stream.once("data", ([type]: Buffer) => {
       if (type !== CONNACK)
         stream.destroy(new TrivetError("broker-unreachable", `the response is not MQTT: ${PORTAL}`));

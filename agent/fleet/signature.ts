@@ -69,8 +69,8 @@ export function formatSignature({ keyId, signature }: Signature): string {
 export function parseSignature(text: string): Signature | null {
   const [keyId = "", encoded = ""] = text.split(" ");
   const parsed = { keyId, signature: Buffer.from(encoded, "base64") };
-  const isOne = /^[0-9a-f]{32}$/.test(keyId) && parsed.signature.length === SIGNATURE_BYTES;
-  return isOne && formatSignature(parsed) === text ? parsed : null;
+  const isValid = /^[0-9a-f]{32}$/.test(keyId) && parsed.signature.length === SIGNATURE_BYTES;
+  return isValid && formatSignature(parsed) === text ? parsed : null;
 }
 
 /** Matches the `signatures` member up to its trailing comma. The signatures cover an opening brace followed by the rest of the text. */

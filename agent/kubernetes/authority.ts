@@ -21,9 +21,9 @@ export class KubernetesAuthority {
   readonly id: string;
   readonly #signer: { name: CertificateName; privateKey: KeyObject; publicKey: KeyObject };
 
-  /** `secret` comes from `secretOf`. The front proxy has its own authority, since its clients may impersonate any user. */
+  /** `secret` comes from `deriveSecret`. The front proxy has its own authority, since its clients may impersonate any user. */
   constructor(secret: string, purpose: "authority" | "front proxy authority" = "authority") {
-    const privateKey = keyOf(secret, purpose);
+    const privateKey = deriveKey(secret, purpose);
     const publicKey = createPublicKey(privateKey);
     this.id = keyIdOf(publicKey).toString("hex", 0, 8);
     const name = { organization: "trivet", commonName: `Kubernetes ${purpose} ${this.id}` };
@@ -69,17 +69,17 @@ export function groupOf(role: string): string {
 }
 
 /** Derives the hex secret from which all Kubernetes keys are derived. It reveals nothing about `key`. */
-export function secretOf(key: Uint8Array): string {
+export function deriveSecret(key: Uint8Array): string {
   return derive(key, [], ["kubernetes"], 32).toString("hex");
 }
 
 /** Returns the key that signs service account tokens, in PEM. */
-export function serviceAccountKeyOf(secret: string): string {
-  return privateKeyPem(keyOf(secret, "service accounts"));
+export function deriveServiceAccountKey(secret: string): string {
+  return privateKeyPem(deriveKey(secret, "service accounts"));
 }
 
 /** A kubeconfig with a context for each of `servers` (URLs by name). The first one is current. */
-export function kubeconfigOf(
+export function buildKubeconfig(
   servers: ReadonlyMap<string, string>,
   root: string,
   user: CertificatePair,
@@ -104,7 +104,7 @@ export function kubeconfigOf(
   };
 }
 
-function keyOf(secret: string, purpose: string): KeyObject {
+function deriveKey(secret: string, purpose: string): KeyObject {
   return derivePrivateKey(Buffer.from(secret, "hex"), [purpose]);
 }
 

@@ -117,12 +117,14 @@ export function parseBoxSpec(value: unknown): BoxSpec {
     certificates: {
       root: parseText("root", root, CERTIFICATE),
       frontProxy: parseText("frontProxy", frontProxy, CERTIFICATE),
-      crossSigned: listOf("crossSigned", crossSigned).map((one) =>
+      crossSigned: parseList("crossSigned", crossSigned).map((one) =>
         parseText("crossSigned", one, CERTIFICATE),
       ),
     },
-    datastore: listOf("datastore", fields["datastore"]).map((one) => parseText("datastore", one, ENDPOINT)),
-    nameservers: listOf("nameservers", fields["nameservers"]).map((one) =>
+    datastore: parseList("datastore", fields["datastore"]).map((one) =>
+      parseText("datastore", one, ENDPOINT),
+    ),
+    nameservers: parseList("nameservers", fields["nameservers"]).map((one) =>
       parseText("nameservers", one, { test: isNameserver }),
     ),
     hasApiServed: fields["hasApiServed"] === true,
@@ -130,7 +132,7 @@ export function parseBoxSpec(value: unknown): BoxSpec {
     siteAddress: fields["siteAddress"]
       ? parseText("siteAddress", fields["siteAddress"], { test: isIPv4 })
       : null,
-    others: listOf("others", fields["others"]).map(parsePlace),
+    others: parseList("others", fields["others"]).map(parsePlace),
   };
 }
 
@@ -146,19 +148,19 @@ export function isNameserver(text: string): boolean {
 
 function parsePlace(value: unknown): BoxPlace {
   const { name, address, subnet } = fieldsOf(value);
-  if (typeof address !== "string" || !isIPv4(address)) throw wrong("address");
+  if (typeof address !== "string" || !isIPv4(address)) throw badField("address");
   if (typeof subnet !== "number" || !Number.isInteger(subnet) || subnet < 1 || subnet > SUBNET_MAX)
-    throw wrong("subnet");
+    throw badField("subnet");
   return { name: parseText("name", name, NODE_NAME), address, subnet };
 }
 
 function parseText(field: string, value: unknown, form: Pick<RegExp, "test">): string {
-  if (typeof value !== "string" || !form.test(value)) throw wrong(field);
+  if (typeof value !== "string" || !form.test(value)) throw badField(field);
   return value;
 }
 
-function listOf(field: string, value: unknown): readonly unknown[] {
-  if (!Array.isArray(value) || value.length > SUBNET_MAX) throw wrong(field);
+function parseList(field: string, value: unknown): readonly unknown[] {
+  if (!Array.isArray(value) || value.length > SUBNET_MAX) throw badField(field);
   return value;
 }
 
@@ -166,6 +168,6 @@ function fieldsOf(value: unknown): Readonly<Record<string, unknown>> {
   return { ...(typeof value === "object" && value) };
 }
 
-function wrong(field: string): TrivetError {
+function badField(field: string): TrivetError {
   return new TrivetError("bad-request", `The field ${field} is missing or malformed. Nothing was changed.`);
 }

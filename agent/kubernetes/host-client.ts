@@ -41,29 +41,29 @@ const DEADLINE_MS = 120_000;
 export const IMPORT_MS = 3_600_000;
 
 /** Rejects with `kubernetes-host`, and with the root program's reason. */
-export async function askHost<Verb extends Exclude<keyof HostVerbs, "export-image">>(
+export async function callHost<Verb extends Exclude<keyof HostVerbs, "export-image">>(
   verb: Verb,
   argument: HostVerbs[Verb],
 ): Promise<Verb extends "keep-images" ? readonly Image[] : null> {
   return JSON.parse((await text(await openHost(verb, argument))) || "null");
 }
 
-/** Like `askHost`, but resolves with the response as a stream. If the argument is a stream, its errors also cause a rejection. */
+/** Like `callHost`, but resolves with the response as a stream. If the argument is a stream, its errors also cause a rejection. */
 export async function openHost<Verb extends keyof HostVerbs>(
   verb: Verb,
   argument: HostVerbs[Verb],
 ): Promise<Readable> {
   const signal = AbortSignal.timeout(verb.includes("image") ? IMPORT_MS : DEADLINE_MS);
   // A connection that stayed open would keep the root program alive.
-  const asked = request({ socketPath: HOST_SOCKET, method: "POST", path: `/${verb}`, agent: false, signal });
+  const sent = request({ socketPath: HOST_SOCKET, method: "POST", path: `/${verb}`, agent: false, signal });
   // Errors here can be ignored, since they also make the request or its response fail.
-  if (argument instanceof Readable) pipeline(argument, asked, () => undefined);
-  else asked.on("error", () => undefined).end(JSON.stringify(argument));
-  const [answer] = await once(asked, "response").catch((cause: unknown) => {
+  if (argument instanceof Readable) pipeline(argument, sent, () => undefined);
+  else sent.on("error", () => undefined).end(JSON.stringify(argument));
+  const [response] = await once(sent, "response").catch((cause: unknown) => {
     if (argument instanceof Readable && argument.errored instanceof TrivetError) throw argument.errored;
     const message = `Cannot reach the trivet-kubernetes service (${messageOf(cause)}). Install the package trivet-kubernetes, or see: systemctl status trivet-kubernetes.socket`;
     throw new TrivetError("kubernetes-host", message, { cause });
   });
-  if (answer.statusCode !== 200) throw new TrivetError("kubernetes-host", await text(answer));
-  return answer;
+  if (response.statusCode !== 200) throw new TrivetError("kubernetes-host", await text(response));
+  return response;
 }

@@ -11,7 +11,7 @@ export interface BoxState {
   /** The number of pods that have not ended. */
   readonly pods: number;
   /** One message per problem, including what to do about it. */
-  readonly troubles: readonly string[];
+  readonly problems: readonly string[];
 }
 
 export interface BoxReport extends BoxState {
@@ -30,11 +30,11 @@ export interface BoxReport extends BoxState {
 export interface KubernetesReport {
   /** One sentence, such as "3 of 3 nodes ready, 12 pods". */
   readonly health: string;
-  /** All nodes are ready, the controllers run, and there is no trouble. */
+  /** All nodes are ready, the controllers run, and there are no problems. */
   readonly isWell: boolean;
   readonly boxes: readonly BoxReport[];
   /** One message per problem anywhere in the cluster, including what to do about it. */
-  readonly troubles: readonly string[];
+  readonly problems: readonly string[];
 }
 
 export function stateOf({ isUp, isReady, out }: BoxReport): string {

@@ -80,7 +80,7 @@ function enter(site: string, url: string): void {
       tell();
     },
     onTooLarge: () => undefined,
-    onAsked: (withinMs) => clock.setTimer(random.float() * withinMs, tell),
+    onReportRequested: (withinMs) => clock.setTimer(random.float() * withinMs, tell),
   });
   uplinks.set(site, uplink);
 }

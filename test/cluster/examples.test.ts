@@ -162,7 +162,7 @@ async function askPrometheus(t: Test, cluster: TestCluster, directory: string): 
   );
   const names = new Set(expressions.flatMap((expr) => expr.match(/trivet_\w+/g) ?? []));
   // No node of this cluster writes backups, or runs Kubernetes.
-  names.delete("trivet_kubernetes_troubles");
+  names.delete("trivet_kubernetes_problems");
   names.delete("trivet_backup_last_success_timestamp_seconds");
   for (const name of names) t.ok((await ask(name)).length > 0, name);
 }

@@ -14,7 +14,7 @@ import { MemoryDirectory } from "../platform/memory-directory.ts";
 
 const ROUND_MS = 250;
 const RECORD: BoxRecord = { leaseMs: 10_000, kubelet: "10.0.0.1", holdsAddress: false, out: null };
-const ANNOUNCED = { address: "10.0.0.50", addressState: null, hasLease: true, vote: null, troubles: [] };
+const ANNOUNCED = { address: "10.0.0.50", addressState: null, hasLease: true, vote: null, problems: [] };
 const WELL: Omit<Observation, "nodeId"> = { agent: "heard", announced: ANNOUNCED, isReady: true };
 
 t.test("FailureDetector marks a silent box by what its kubelet's port does", async (t) => {

@@ -70,14 +70,14 @@ t.test("status names the box that really has the site address", { skip, timeout:
   const trouble = await until(
     "status says why",
     DEADLINE_MS,
-    async () => (await reportOf(second))?.troubles[0] ?? null,
+    async () => (await reportOf(second))?.problems[0] ?? null,
   );
   t.match(trouble, new RegExp(`^${first.name}: The fence service failed to add`));
 
   await killFence(second);
   await until("status says that no box has it", DEADLINE_MS, async () => {
     const report = await reportOf(second);
-    return report?.holder === null && report.troubles.includes("No box currently holds the site address.")
+    return report?.holder === null && report.problems.includes("No box currently holds the site address.")
       ? true
       : null;
   });

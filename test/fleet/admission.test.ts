@@ -7,7 +7,12 @@ import {
   signDocument,
 } from "../../agent/fleet/document/fleet-document.ts";
 import { signJson } from "../../agent/fleet/signature.ts";
-import { admit, type Documents, type Known, knownFrom } from "../../agent/fleet/site/admission.ts";
+import {
+  admit,
+  type Documents,
+  parseStoredFleet,
+  type StoredFleet,
+} from "../../agent/fleet/site/admission.ts";
 import { topicsOf } from "../../agent/fleet/site/uplink.ts";
 
 const toPem = (key: KeyObject): string => String(key.export({ type: "spki", format: "pem" }));
@@ -27,11 +32,11 @@ function signed(document: Partial<FleetDocument>, ...keys: readonly KeyObject[])
 }
 
 /** After all of these came, one after the other. */
-function knownAfter(...offers: readonly Documents[]): Known {
-  let known = knownFrom(ENROLMENT, {});
+function knownAfter(...offers: readonly Documents[]): StoredFleet {
+  let known = parseStoredFleet(ENROLMENT, {});
   for (const offer of offers) {
     const { documents, enrolmentText } = admit(offer, known);
-    known = knownFrom(enrolmentText ?? known.enrolmentText, documents, known);
+    known = parseStoredFleet(enrolmentText ?? known.enrolmentText, documents, known);
   }
   return known;
 }
@@ -103,7 +108,7 @@ t.test("versions start anew once the key that signed them is revoked", async (t)
   const rotate = (version: number, from: typeof old, to: typeof old): Documents => ({
     fleet: signed({ version, keys: [toPem(to.publicKey)] }, from.privateKey, to.privateKey),
   });
-  const faultOf = (offered: Documents, known: Known) => [...admit(offered, known).faults.values()][0];
+  const faultOf = (offered: Documents, known: StoredFleet) => [...admit(offered, known).faults.values()][0];
 
   const keys = [old, next].map(({ publicKey }) => toPem(publicKey));
   const added = { fleet: signed({ version: 2, keys }, old.privateKey, next.privateKey) };
@@ -130,10 +135,10 @@ t.test("a new enrolment gets a site back from whoever has replaced its keys", as
   const before = knownAfter({ fleet: signed(taken, old.privateKey, stranger.privateKey) });
   const enrolment = JSON.stringify({ ...JSON.parse(ENROLMENT), operators: [toPem(next.publicKey)] });
   const fleet = signed({}, next.privateKey);
-  t.strictSame(admit({ fleet }, knownFrom(enrolment, {}, before)).documents, { fleet });
+  t.strictSame(admit({ fleet }, parseStoredFleet(enrolment, {}, before)).documents, { fleet });
 
   const both = signed({ keys: [toPem(next.publicKey)] }, old.privateKey, next.privateKey);
-  const { enrolmentText } = admit({ fleet: both }, knownFrom(ENROLMENT, { fleet: both }));
+  const { enrolmentText } = admit({ fleet: both }, parseStoredFleet(ENROLMENT, { fleet: both }));
   t.strictSame(
     JSON.parse(enrolmentText ?? "{}").operators,
     [toPem(next.publicKey)],
@@ -143,11 +148,11 @@ t.test("a new enrolment gets a site back from whoever has replaced its keys", as
 
 t.test("what is in the store never stops a site", async (t) => {
   const site = signed({ site: "0421" }, old.privateKey);
-  const other = knownFrom(ENROLMENT.replace('"0421"', '"0007"'), { site });
+  const other = parseStoredFleet(ENROLMENT.replace('"0421"', '"0007"'), { site });
   t.equal(other.documents.site, null, "it belongs to another site now");
   // Another release took this.
   const content = { fleet: "shop", version: 7, settings: { "log-level": "shrill" } };
-  const known = knownFrom(ENROLMENT, { fleet: signJson("document", content, [old.privateKey]) });
+  const known = parseStoredFleet(ENROLMENT, { fleet: signJson("document", content, [old.privateKey]) });
   t.match(known.fault, /log-level/);
   t.equal(admit({ fleet: signed({ version: 8 }, old.privateKey) }, known).faults.get("fleet"), null);
   t.match(
@@ -180,7 +185,7 @@ t.test("a stored document that cannot be read does not block the next one", asyn
     signJson("document", { fleet: "shop", version: 1e300 }, [old.privateKey]),
   ];
   for (const body of unreadable) {
-    const known = knownFrom(ENROLMENT, { fleet: body });
+    const known = parseStoredFleet(ENROLMENT, { fleet: body });
     t.match(known.fault, /stored fleet document .* Publish it again/);
     const fleet = signed({}, old.privateKey);
     t.strictSame(admit({ fleet }, known).documents, { fleet });
@@ -222,5 +227,5 @@ t.test("after a new key for the site, its documents can be replaced in any order
   });
   const fleet = signed({ apps: apps("till", stranger.privateKey) }, old.privateKey);
   const site = signed({ site: "0421", apps: apps("scale", identity) }, old.privateKey);
-  t.equal(admit({ site }, knownFrom(ENROLMENT, { fleet })).faults.get("site"), null);
+  t.equal(admit({ site }, parseStoredFleet(ENROLMENT, { fleet })).faults.get("site"), null);
 });

@@ -4,7 +4,7 @@ import { connectAsync } from "mqtt";
 import t from "tap";
 import { type FleetDocument, signDocument } from "../../agent/fleet/document/fleet-document.ts";
 import { parseSigningKey } from "../../agent/fleet/signature.ts";
-import { admit, knownFrom } from "../../agent/fleet/site/admission.ts";
+import { admit, parseStoredFleet } from "../../agent/fleet/site/admission.ts";
 import { topicsOf } from "../../agent/fleet/site/uplink.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
@@ -114,10 +114,10 @@ t.test("trivet fleet publish", async (t) => {
     const client = await connectAsync(mosquitto.url);
     t.teardown(() => client.endAsync());
     const topics = topicsOf({ fleet: "shop", site: "0421" });
-    let known = knownFrom(await readFile(join(cwd, "0421.site"), "utf8"), {});
+    let known = parseStoredFleet(await readFile(join(cwd, "0421.site"), "utf8"), {});
     client.on("message", (topic, body) => {
       const { documents, enrolmentText } = admit({ [topic === topics.site ? "site" : "fleet"]: body }, known);
-      known = knownFrom(enrolmentText ?? known.enrolmentText, documents, known);
+      known = parseStoredFleet(enrolmentText ?? known.enrolmentText, documents, known);
     });
     await client.subscribeAsync([topics.fleet, topics.site]);
     const untilTaken = (name: "fleet" | "site", version: number): Promise<true> =>

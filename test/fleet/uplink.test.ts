@@ -47,7 +47,7 @@ function start(
     onDocuments: (found) =>
       documents.push(...Object.values(found).map((body) => Buffer.from(body).toString())),
     onTooLarge: () => documents.push("too large"),
-    onAsked: () => undefined,
+    onReportRequested: () => undefined,
   });
   t.teardown(() => uplink.close(true));
   return { uplink, documents };

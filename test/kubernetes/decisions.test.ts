@@ -6,13 +6,13 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 import { connect, createServer } from "node:tls";
 import { t } from "tap";
 import { servedNetworks } from "../../agent/discovery/served-networks.ts";
-import { KubernetesAuthority, secretOf } from "../../agent/kubernetes/authority.ts";
+import { deriveSecret, KubernetesAuthority } from "../../agent/kubernetes/authority.ts";
 import { type BoxSpec, NODE_NAME, parseBoxSpec, parseVolumeName } from "../../agent/kubernetes/box-spec.ts";
-import { programsOf } from "../../agent/kubernetes/host/programs.ts";
+import { describePrograms } from "../../agent/kubernetes/host/programs.ts";
 import {
+  buildReport,
   NOTHING_RUNS,
   parseBoxState,
-  reportOf,
   shouldRunControllers,
 } from "../../agent/kubernetes/node/cluster-view.ts";
 import { AddressChoice } from "../../agent/kubernetes/node/host-network.ts";
@@ -34,7 +34,7 @@ import { ManualClock } from "../platform/manual-clock.ts";
 /** What the agent decides about Kubernetes, without any Kubernetes. `npm test -- kubernetes` has the real one. */
 
 const [A, B, C] = ["a", "b", "c"].map((digit) => digit.repeat(32)) as [string, string, string];
-const newSecret = (): string => secretOf(randomBytes(32));
+const newSecret = (): string => deriveSecret(randomBytes(32));
 
 function rosterOf(...names: readonly string[]): Roster {
   return names.reduce(
@@ -132,12 +132,12 @@ t.test("KnownSecrets settles on a new key only when the old one is gone, and rem
   if (!old || !next) throw new Error("two keys");
   const keys = { ring: { keys: [old], inUse: 1, revoked: [] } };
   const secrets = new KnownSecrets(privateKey, keys);
-  t.equal(secrets.settled(), secretOf(old.secret));
+  t.equal(secrets.settled(), deriveSecret(old.secret));
   keys.ring.keys = [old, next];
   t.equal(secrets.settled(), null);
   keys.ring.keys = [next];
-  t.equal(secrets.settled(), secretOf(next.secret));
-  t.equal(secrets.of(new KubernetesAuthority(secretOf(old.secret)).id), secretOf(old.secret));
+  t.equal(secrets.settled(), deriveSecret(next.secret));
+  t.equal(secrets.of(new KubernetesAuthority(deriveSecret(old.secret)).id), deriveSecret(old.secret));
   t.ok(
     secrets.all.includes(new KnownSecrets(privateKey, null).settled() ?? ""),
     "and what it had without a key",
@@ -164,23 +164,29 @@ t.test("shouldRunControllers() follows the leader, and never starts them beside 
   t.strictSame(runners(B, holding, holding), [B], "of two, one stays");
 });
 
-t.test("reportOf() says which pods wait for which box", async (t) => {
+t.test("buildReport() says which pods wait for which box", async (t) => {
   const running = ["kube-controller-manager", "kube-scheduler"];
-  const states = new Map([[A, parseBoxState({ running, isReady: true, pods: 1, troubles: ["It is hot."] })]]);
+  const states = new Map([[A, parseBoxState({ running, isReady: true, pods: 1, problems: ["It is hot."] })]]);
   const volumes = [B, C].map((nodeId) => ({ name: "", nodeId, claim: `default/${nodeId[0]}`, isDue: false }));
   t.match(
-    reportOf(rosterOf("one", "two"), states, volumes, { nodeId: A, troubles: [] }, { outageOf: () => null }),
+    buildReport(
+      rosterOf("one", "two"),
+      states,
+      volumes,
+      { nodeId: A, problems: [] },
+      { outageOf: () => null },
+    ),
     {
       health: /^1 of 2 nodes ready, 1 pod$/,
       isWell: false,
-      troubles: [
+      problems: [
         "one: It is hot.",
         /^two is unreachable. Pods that use these volumes are waiting for the box: default\/b\. .* trivet remove two$/,
         /default\/c is on a box that has left/,
       ],
     },
   );
-  for (const told of [null, 7, { running: 1, pods: "x", troubles: {} }])
+  for (const told of [null, 7, { running: 1, pods: "x", problems: {} }])
     t.strictSame(parseBoxState(told), NOTHING_RUNS);
 });
 
@@ -191,15 +197,15 @@ t.test("AddressChoice prefers the network of the other boxes, and waits out a pu
   const [MODEM, CABLE] = ["100.64.0.2", "192.168.1.1"];
   const links = servedNetworks("0.0.0.0", { trivet0: at("10.42.1.1"), modem: at(MODEM), eth0: at(CABLE) });
   const choice = new AddressChoice();
-  const alone = { links, present: CABLE, hosts: [], company: "alone", nowMs: 0 } as const;
+  const alone = { links, present: CABLE, hosts: [], situation: "alone", nowMs: 0 } as const;
   t.equal(choice.choose({ ...alone, present: undefined }), MODEM);
   t.equal(choice.choose(alone), CABLE);
   t.equal(choice.choose({ ...alone, links: [] }), null);
-  const led = { ...alone, hosts: ["shop-2", "192.168.1.2"], company: "led" } as const;
+  const led = { ...alone, hosts: ["shop-2", "192.168.1.2"], situation: "led" } as const;
   t.equal(choice.choose({ ...led, present: MODEM }), CABLE);
   const pulled = { ...led, links: links.slice(0, 1) };
   t.equal(choice.choose(pulled), CABLE, "it has not missed its leader yet");
-  t.equal(choice.choose({ ...pulled, company: "cut off", nowMs: 60_000 }), CABLE);
+  t.equal(choice.choose({ ...pulled, situation: "cut off", nowMs: 60_000 }), CABLE);
   t.equal(choice.choose({ ...pulled, nowMs: 61_000 }), CABLE);
   t.equal(choice.choose({ ...pulled, nowMs: 76_000 }), MODEM, "the cluster has moved there");
 });
@@ -232,7 +238,11 @@ t.test("the root program takes no flag, path or setting in the guise of a fact",
   for (const subnet of [0, 255, 1.5, "1"]) t.notOk(isTaken({ ...spec, others: [{ ...place, subnet }] }));
   for (const name of ["..", `pvc-${"0".repeat(33)}/..`, null])
     t.throws(() => parseVolumeName(name), { code: "bad-request" });
-  const programs = programsOf(spec, { hasSystemd: true, cniDirectory: "/usr/lib/cni", datastoreFiles: {} });
+  const programs = describePrograms(spec, {
+    hasSystemd: true,
+    cniDirectory: "/usr/lib/cni",
+    datastoreFiles: {},
+  });
   t.notMatch(
     Object.values(programs)
       .flatMap(({ flags }) => Object.values(flags))
@@ -296,13 +306,13 @@ t.test("Reconciler", async (t) => {
     for (let second = 0; second < 200; second++, clock.advance(1_000)) {
       reconciler.ensure("work", null, () => Promise.reject(new Error("no", { cause: triedS.push(second) })));
       await nextTurn();
-      if (reconciler.troubles.length > 0) toldMs = Math.min(toldMs, clock.nowMs());
+      if (reconciler.problems.length > 0) toldMs = Math.min(toldMs, clock.nowMs());
     }
     t.strictSame(triedS, [0, 1, 2, 4, 8, 16, 32, 64, 124, 184]);
     t.ok(toldMs >= REPORT_DELAY_MS);
-    t.strictSame([reconciler.troubles, warnings], [["Cannot work: no"], ["Cannot work."]]);
+    t.strictSame([reconciler.problems, warnings], [["Cannot work: no"], ["Cannot work."]]);
     reconciler.ensure("work", "other", async () => undefined);
     await nextTurn();
-    t.strictSame(reconciler.troubles, []);
+    t.strictSame(reconciler.problems, []);
   });
 });

@@ -4,7 +4,7 @@ import { mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { t } from "tap";
-import { KubernetesAuthority, secretOf } from "../../agent/kubernetes/authority.ts";
+import { deriveSecret, KubernetesAuthority } from "../../agent/kubernetes/authority.ts";
 import { pathOfTool } from "../../agent/kubernetes/host/run-tool.ts";
 import { BUNDLE } from "../cluster/agent-process.ts";
 import { type DebianHost, DebianHosts } from "../hosts/debian-hosts.ts";
@@ -203,7 +203,7 @@ t.test(
     });
 
     await step("with an etcd of one's own, by TLS, the objects go there", async (t) => {
-      const secret = secretOf(randomBytes(32));
+      const secret = deriveSecret(randomBytes(32));
       const authority = new KubernetesAuthority(secret);
       const [server, client] = [
         authority.issue({ user: "etcd", names: ["127.0.0.1"] }),

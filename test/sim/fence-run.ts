@@ -27,7 +27,7 @@ const BAD_TIME_MS = 100_000;
 const FAULT_MS_MAX = 30_000;
 const SETTLED_MS = 90_000;
 const ROUND_MS = 900;
-const ANNOUNCED = { address: null, addressState: null, hasLease: true, vote: null, troubles: [] };
+const ANNOUNCED = { address: null, addressState: null, hasLease: true, vote: null, problems: [] };
 
 interface Pod {
   readonly uid: number;

@@ -6,7 +6,7 @@ import { basename, join } from "node:path";
 import { promisify } from "node:util";
 import { dump } from "js-yaml";
 import { isArchiveName } from "../../kubernetes/archives.ts";
-import { groupOf, KubernetesAuthority, kubeconfigOf, ROLES } from "../../kubernetes/authority.ts";
+import { buildKubeconfig, groupOf, KubernetesAuthority, ROLES } from "../../kubernetes/authority.ts";
 import {
   apiServersOf,
   type BoxSpec,
@@ -17,7 +17,7 @@ import {
 import { ADMIN_KUBECONFIG, createHostServer, SPEC_FILE, stopKubernetes } from "../../kubernetes/host/host.ts";
 import { pathOfTool } from "../../kubernetes/host/run-tool.ts";
 import { Children, SYSTEMD } from "../../kubernetes/host/supervisor.ts";
-import { askHost } from "../../kubernetes/host-client.ts";
+import { callHost } from "../../kubernetes/host-client.ts";
 import { HOST_SOCKET } from "../../kubernetes/installation.ts";
 import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
 import { systemErrorCode } from "../../platform/files/directory.ts";
@@ -92,7 +92,7 @@ export const kubeconfigCommand: Command = {
         ? []
         : [["site.address", `https://${spec.siteAddress}:${PORTS.api}`] as const];
     const servers = new Map([...site, ...apiServersOf(spec)]);
-    stdout.write(dump(kubeconfigOf(servers, spec.certificates.root, pair), { lineWidth: -1 }));
+    stdout.write(dump(buildKubeconfig(servers, spec.certificates.root, pair), { lineWidth: -1 }));
     return EXIT_CODE.done;
   },
 };
@@ -117,7 +117,7 @@ const importImages: Command = {
     try {
       await copyFile(file, hidden);
       // Test the archive first, so that a bad file does not replace a good one.
-      await askHost("try-image", name);
+      await callHost("try-image", name);
       const copy = await open(hidden);
       await copy.chmod(0o600);
       await copy.sync().finally(() => copy.close());

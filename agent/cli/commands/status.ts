@@ -95,7 +95,7 @@ async function waitFor(goal: Goal, apis: readonly ApiAddress[], timeoutMs: numbe
 function describe(goal: Goal, { cluster, kubernetes }: StatusResponse): string {
   if (goal !== "kubernetes") return `Status: ${describeHealth(cluster)}`;
   return kubernetes
-    ? [`${kubernetes.health}.`, ...kubernetes.troubles].join(" ")
+    ? [`${kubernetes.health}.`, ...kubernetes.problems].join(" ")
     : "Kubernetes is disabled on this box.";
 }
 
@@ -110,7 +110,7 @@ function checkCode({ unready, cluster, members, node, kubernetes, failover }: St
   const isWhole =
     members.every(({ reachable }) => reachable) &&
     node.conditions.length === 0 &&
-    !failover?.troubles.length &&
+    !failover?.problems.length &&
     kubernetes?.isWell !== false;
   return isWhole && cluster.health.startsWith("HA: ") ? EXIT_CODE.done : EXIT_CODE.degraded;
 }

@@ -33,9 +33,9 @@ export function judgeCluster({ cluster, members, kubernetes, failover }: StatusR
     // A single box works without a cluster key.
     ...cluster.problems.filter((text) => text !== NO_CLUSTER_KEY),
     ...lost.map(({ name, nodeId }) => `${name || nodeId} is unreachable.`),
-    ...(failover?.troubles ?? []),
+    ...(failover?.problems ?? []),
     ...(kubernetes?.isWell === false ? [`Kubernetes: ${kubernetes.health}. Run \`trivet status\`.`] : []),
-    ...(kubernetes?.troubles ?? []),
+    ...(kubernetes?.problems ?? []),
   ];
   return problemsOr(problems, ok(describeHealth(cluster)));
 }

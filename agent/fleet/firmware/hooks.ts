@@ -7,7 +7,7 @@ import { systemErrorCode, unlessMissing } from "../../platform/files/directory.t
 import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import {
-  errorStateOf,
+  dueErrorState,
   isPhase,
   MENDER_ERROR_STATES,
   MENDER_STATES,
@@ -147,7 +147,7 @@ export async function runPhase(
   };
   // The update may have installed new hooks.
   if (phase === "verify") await checkHooks(places.hooks, logger);
-  const errorState = errorStateOf(transaction);
+  const errorState = dueErrorState(transaction);
   if (errorState !== null)
     for (const hook of await hooksIn(places.hooks, `${errorState}_`)) await runRegardless(hook);
   let needsReboot = false;

@@ -218,7 +218,7 @@ export const MENDER_ERROR_STATES: Readonly<Record<string, readonly Step[]>> = {
 };
 
 /** The error state whose scripts are due now, or null. As in Mender, they run first in the phase that follows the failure. */
-export function errorStateOf({ step, failure }: Transaction): string | null {
+export function dueErrorState({ step, failure }: Transaction): string | null {
   if (failure === null || step !== (FAILURE_POLICIES[failure.step] === "abort" ? "failure" : "rollback"))
     return null;
   return Object.entries(MENDER_ERROR_STATES).find(([, steps]) => steps.includes(failure.step))?.[0] ?? null;

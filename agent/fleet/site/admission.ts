@@ -24,7 +24,7 @@ const ROTATIONS_MAX = 100;
 type StoredDocument = CheckedDocument & Omit<SignedJson, "content"> & { readonly body: Uint8Array };
 
 /** The site's stored enrolment and documents. */
-export interface Known {
+export interface StoredFleet {
   readonly enrolment: Enrolment;
   /** The enrolment as stored, including any fields that this release does not know. */
   readonly enrolmentText: string;
@@ -45,7 +45,11 @@ export interface Known {
  * Parses the stored enrolment and documents, taking any document that `stored` lacks from `before`. Documents for another fleet or site are
  * ignored. An unusable document sets `fault` instead of throwing, so that a newer one can replace it. Throws `enrolment-unusable`.
  */
-export function knownFrom(enrolmentText: string, stored: Documents, before?: Known): Known {
+export function parseStoredFleet(
+  enrolmentText: string,
+  stored: Documents,
+  before?: StoredFleet,
+): StoredFleet {
   const enrolment = parseEnrolment(enrolmentText);
   const hash = createHash("sha256");
   const documents: Record<DocumentName, StoredDocument | null> = { fleet: null, site: null };
@@ -74,7 +78,7 @@ export function knownFrom(enrolmentText: string, stored: Documents, before?: Kno
   return { enrolment, enrolmentText, rotations, documents, fault, etag };
 }
 
-export function contentsOf({ documents: { fleet, site } }: Known): SiteDocuments {
+export function contentsOf({ documents: { fleet, site } }: StoredFleet): SiteDocuments {
   return { fleet: fleet?.content ?? null, site: site?.content ?? null };
 }
 
@@ -88,7 +92,7 @@ export interface Admission {
 }
 
 /** Decides which documents from the broker to accept. The broker is untrusted and may send forged or outdated documents. Pure. */
-export function admit(offered: Documents, known: Known): Admission {
+export function admit(offered: Documents, known: StoredFleet): Admission {
   const documents: { [Name in DocumentName]?: Uint8Array } = {};
   const faults = new Map<DocumentName, string | null>();
   let { operators } = known.enrolment;
@@ -143,7 +147,7 @@ function signersAmong(keys: readonly KeyObject[], document: Omit<SignedJson, "co
 }
 
 /** Returns the enrolment text with the document's new operator keys, and records the rotation for each of `signers`. */
-function withKeys(known: Known, { keys, version }: FleetDocument, signers: readonly string[]): string {
+function withKeys(known: StoredFleet, { keys, version }: FleetDocument, signers: readonly string[]): string {
   const rotations = [...Object.entries(known.rotations), ...signers.map((id) => [id, version])];
   return JSON.stringify({
     ...JSON.parse(known.enrolmentText),

@@ -132,7 +132,7 @@ const NOT_MOVED = "the site will switch once the new broker delivers a document"
 const REVOKED = "the document is signed with a revoked key. Publish it again with the current key";
 
 /** Builds the site's report. The result is the same on every node. */
-export function reportFor(input: {
+export function buildReport(input: {
   readonly site: string;
   readonly atS: number;
   readonly etag: string;
@@ -199,7 +199,7 @@ export interface SiteView {
 }
 
 /** Returns the site's health as this node sees it, using the presence of the other nodes. */
-export function siteHealthOf(view: SiteView, own: NodeFleetStatus | null): SiteHealth {
+export function assessSiteHealth(view: SiteView, own: NodeFleetStatus | null): SiteHealth {
   const { version, node, cluster, raft } = view.status;
   const others = [...view.peers].flatMap(([nodeId, { up, presence }]) =>
     up && presence?.clusterId === cluster.id

@@ -8,7 +8,13 @@ import type { ObjectsService } from "../../replica/objects-service.ts";
 import { type DesiredState, desiredState } from "../document/desired-state.ts";
 import type { JsonObject } from "../document/fleet-document.ts";
 import { idOfKey } from "../signature.ts";
-import { type Admission, contentsOf, type Documents, type Known, knownFrom } from "./admission.ts";
+import {
+  type Admission,
+  contentsOf,
+  type Documents,
+  parseStoredFleet,
+  type StoredFleet,
+} from "./admission.ts";
 import {
   type AppHealth,
   appHealthNotes,
@@ -23,12 +29,12 @@ import {
 import { parseEnrolment } from "./enrolment.ts";
 import { ENROLMENT, FLEET_KIND, FLEET_OBJECTS_MAX } from "./fleet-objects.ts";
 import {
+  assessSiteHealth,
+  buildReport,
   type FleetReport,
   type NodeFleetStatus,
-  reportFor,
   type SiteHealth,
   type SiteView,
-  siteHealthOf,
 } from "./fleet-report.ts";
 import { findNextBroker, IDLE_MS, type LinkOptions, SiteLink } from "./site-link.ts";
 
@@ -62,7 +68,7 @@ export interface FleetSiteOptions extends LinkOptions {
 export class FleetSite {
   readonly #options: FleetSiteOptions;
   readonly #mirror: ObjectMirror<{ readonly body: Uint8Array; readonly revision: number }>;
-  #known: Known | null = null;
+  #known: StoredFleet | null = null;
   #health: SiteHealth | null = null;
   /** The etag of the documents applied to this node's settings and files. */
   #applied: string | null = null;
@@ -70,8 +76,8 @@ export class FleetSite {
   /** The settings that take effect at the next restart. */
   #waiting: readonly string[] = [];
   /** The etag of the documents from which this leader last wrote the app objects. */
-  #shared: string | null = null;
-  readonly #sharing: Task;
+  #appsStored: string | null = null;
+  readonly #storingApps: Task;
   /** The cluster for which the site file was read. It is read once per cluster, unless storing it failed. */
   #fileReadFor: string | null = null;
   /** Null until the site is enrolled. */
@@ -88,7 +94,7 @@ export class FleetSite {
       read: (object) => object,
     });
     this.#mirror.onChanged(options.scope.every(IDLE_MS, () => this.#applyDocuments()).wake);
-    this.#sharing = options.scope.every(IDLE_MS, () => this.#storeApps());
+    this.#storingApps = options.scope.every(IDLE_MS, () => this.#storeApps());
   }
 
   get isEnrolled(): boolean {
@@ -128,7 +134,7 @@ export class FleetSite {
     const apps = appHealthNotes(this.#appHealth, () => desiredApps(known), this.#outdatedHealth);
     const trusts = enrolment.operators.map(idOfKey);
     const isMoving = findNextBroker(known) !== null;
-    return reportFor({ site: enrolment.site, atS, etag, trusts, documents, health, apps, isMoving });
+    return buildReport({ site: enrolment.site, atS, etag, trusts, documents, health, apps, isMoving });
   }
 
   /**
@@ -161,7 +167,7 @@ export class FleetSite {
   }
 
   onStatus(view: SiteView): void {
-    this.reconcile(siteHealthOf(view, this.nodeStatus));
+    this.reconcile(assessSiteHealth(view, this.nodeStatus));
   }
 
   /** Reconciles the uplink, the apps and the report with the site's current health. */
@@ -171,21 +177,24 @@ export class FleetSite {
     const isUnenrolled = this.#known === null && this.#mirror.all?.has(ENROLMENT) === false;
     if (isUnenrolled && siteFile !== null && this.#fileReadFor !== clusterId())
       void this.#joinByFile(siteFile);
-    if (this.#isLeader) this.#sharing.wake();
-    else this.#shared = null;
+    if (this.#isLeader) this.#storingApps.wake();
+    else this.#appsStored = null;
     this.#link.reconcile(health, this.#known);
   }
 
-  readStore(): Known | null {
+  readStore(): StoredFleet | null {
     const objects = this.#mirror.all;
     // Keep the last known state while the store is unavailable.
     if (objects === null) return this.#known;
     const [enrolment, fleet, site] = [ENROLMENT, "fleet", "site"].map((name) => objects.get(name)?.body);
     if (enrolment === undefined) return null;
-    return knownFrom(Buffer.from(enrolment).toString(), { ...(fleet && { fleet }), ...(site && { site }) });
+    return parseStoredFleet(Buffer.from(enrolment).toString(), {
+      ...(fleet && { fleet }),
+      ...(site && { site }),
+    });
   }
 
-  store(known: Known, { documents, enrolmentText }: Omit<Admission, "faults">): Promise<void> {
+  store(known: StoredFleet, { documents, enrolmentText }: Omit<Admission, "faults">): Promise<void> {
     return this.#write({
       ...documents,
       ...this.#outdateHealth(known, documents),
@@ -237,9 +246,9 @@ export class FleetSite {
       this.#fault = null;
       logger.log("info", "Applied the fleet documents.", { etag: known.etag });
     } catch (error) {
-      const isNews = this.#fault !== messageOf(error);
+      const isNew = this.#fault !== messageOf(error);
       this.#fault = messageOf(error);
-      if (isNews) logger.log("warn", "Cannot apply the fleet documents.", { reason: error });
+      if (isNew) logger.log("warn", "Cannot apply the fleet documents.", { reason: error });
     }
   }
 
@@ -248,10 +257,10 @@ export class FleetSite {
     const [known, { objects, logger }] = [this.#known, this.#options];
     if (!this.#isLeader) return;
     // Programs keep their configuration while a stored document is unusable.
-    if (known === null || known.fault !== null || known.etag === this.#shared) return;
+    if (known === null || known.fault !== null || known.etag === this.#appsStored) return;
     try {
       await storeApps(objects, appTexts(contentsOf(known), known.enrolment));
-      this.#shared = known.etag;
+      this.#appsStored = known.etag;
     } catch (reason) {
       const level = isTrivetError(reason) ? "debug" : "error";
       logger.log(level, "Cannot store the app configuration yet.", { reason });
@@ -263,9 +272,9 @@ export class FleetSite {
   }
 
   /** The object to write together with `documents`, if they change which health reports are outdated. */
-  #outdateHealth(known: Known, documents: Documents): Readonly<Record<string, Uint8Array>> {
+  #outdateHealth(known: StoredFleet, documents: Documents): Readonly<Record<string, Uint8Array>> {
     if (this.#appHealth === null || Object.keys(documents).length === 0) return {};
-    const next = knownFrom(known.enrolmentText, documents, known);
+    const next = parseStoredFleet(known.enrolmentText, documents, known);
     const before = this.#outdatedHealth;
     const text = JSON.stringify(
       outdateHealth(this.#appHealth, desiredApps(known), desiredApps(next), before),
@@ -290,6 +299,6 @@ export class FleetSite {
   }
 }
 
-function desiredApps(known: Known): JsonObject {
+function desiredApps(known: StoredFleet): JsonObject {
   return desiredState(contentsOf(known), { ...known.enrolment, node: null }).apps;
 }

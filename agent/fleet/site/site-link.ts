@@ -10,7 +10,7 @@ import {
   contentsOf,
   type DocumentName,
   type Documents,
-  type Known,
+  type StoredFleet,
 } from "./admission.ts";
 import type { Enrolment } from "./enrolment.ts";
 import {
@@ -45,9 +45,9 @@ export interface LinkOptions extends Context {
 interface Site {
   readonly report: FleetReport | null;
   /** Returns the stored state that `store` compares against, or null if the site is not enrolled. */
-  readStore(): Known | null;
+  readStore(): StoredFleet | null;
   /** Rejects with `conflict` if an object has changed since `readStore`, and as `ObjectsService.write` does. */
-  store(known: Known, changes: Omit<Admission, "faults">): Promise<void>;
+  store(known: StoredFleet, changes: Omit<Admission, "faults">): Promise<void>;
 }
 
 /**
@@ -85,7 +85,7 @@ export class SiteLink {
   }
 
   /** The link's part of this node's status. Only the leader may announce `holder`. */
-  status({ enrolment }: Known): Omit<NodeFleetStatus, "etag"> {
+  status({ enrolment }: StoredFleet): Omit<NodeFleetStatus, "etag"> {
     const [node, uplink] = [this.#options.nodeName, this.#uplink];
     const notes = [
       ...[...this.#refused].map(([what, refusal]) => ({ what, is: "refused", ...refusal }) as const),
@@ -98,7 +98,7 @@ export class SiteLink {
   }
 
   /** Opens and closes the connections, and publishes the report if it has changed. */
-  reconcile(health: SiteHealth, known: Known | null): void {
+  reconcile(health: SiteHealth, known: StoredFleet | null): void {
     this.#isOnlyNode = health.statuses.size === 1;
     if (this.#isHolder(health) && known !== null) this.#holdUplinks(known);
     // Without a leader, no other node takes over the uplink, so the site must be marked as offline.
@@ -130,7 +130,7 @@ export class SiteLink {
     return this.#holder.nodeId === nodeId;
   }
 
-  #holdUplinks(known: Known): void {
+  #holdUplinks(known: StoredFleet): void {
     // The keepalive is fixed when a connection is made.
     const keepaliveS = this.#options.keepaliveS?.();
     if (keepaliveS !== undefined && this.#uplink && this.#uplink.keepalive.configuredS !== keepaliveS)
@@ -155,7 +155,7 @@ export class SiteLink {
    * It connects only once per outage. If this node is on the minority side of a partition, its connection displaces the majority's, which
    * reconnects within a minute and replaces the report.
    */
-  #reportOutage({ nodeId, leader, statuses }: SiteHealth, known: Known): void {
+  #reportOutage({ nodeId, leader, statuses }: SiteHealth, known: StoredFleet): void {
     const nowMs = this.#options.clock.nowMs();
     this.#outageDueMs = leader === null ? (this.#outageDueMs ?? nowMs + OUTAGE_GRACE_MS) : null;
     const isFirst = [...statuses].every(([id, status]) => status === null || id >= nodeId);
@@ -177,7 +177,7 @@ export class SiteLink {
     await uplink?.close(true);
   }
 
-  #connect({ enrolment }: Known, next: BrokerPlace | null): Uplink {
+  #connect({ enrolment }: StoredFleet, next: BrokerPlace | null): Uplink {
     return new Uplink({
       ...this.#options,
       enrolment: { ...enrolment, ...next },
@@ -194,7 +194,7 @@ export class SiteLink {
       },
       onTooLarge: () =>
         this.#noteFault(SOME_DOCUMENT, `The document exceeds the limit of ${DOCUMENT_BYTES_MAX} bytes.`),
-      onAsked: (withinMs) =>
+      onReportRequested: (withinMs) =>
         this.#requestedReport.set(this.#options.random.float() * withinMs, () => this.#publishReport(true)),
     });
   }
@@ -266,7 +266,7 @@ export class SiteLink {
 }
 
 /** Returns the broker that the site should move to, or null if its broker and CA certificates are already right. */
-export function findNextBroker(known: Known): BrokerPlace | null {
+export function findNextBroker(known: StoredFleet): BrokerPlace | null {
   const present = known.enrolment;
   const { url = present.broker, authorities = present.authorities } = desiredBroker(contentsOf(known)) ?? {};
   return url === present.broker && authorities === present.authorities ? null : { broker: url, authorities };

@@ -51,7 +51,7 @@ interface UplinkOptions extends Context {
   /** Called when a message was dropped for exceeding the size limit of documents. */
   readonly onTooLarge: () => void;
   /** Called when the operator requests a report within `withinMs`. */
-  readonly onAsked: (withinMs: number) => void;
+  readonly onReportRequested: (withinMs: number) => void;
 }
 
 /** A site's connection to its fleet's broker. It reconnects automatically until `close` is called. */
@@ -257,7 +257,7 @@ export class Uplink {
       // The last will of the previous connection arrived late, so overwrite it.
       if (payload.toString() === "offline") this.#publishRetained("online", "online");
     } else if (topic === ask || topic === askSite)
-      this.#options.onAsked(1_000 * (Number(payload.toString()) || 0));
+      this.#options.onReportRequested(1_000 * (Number(payload.toString()) || 0));
   }
 
   #deliverDocuments(): void {

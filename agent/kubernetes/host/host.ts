@@ -11,7 +11,7 @@ import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { syncDirectory, unlessMissing } from "../../platform/files/directory.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import { KubernetesAuthority, kubeconfigOf, serviceAccountKeyOf } from "../authority.ts";
+import { buildKubeconfig, deriveServiceAccountKey, KubernetesAuthority } from "../authority.ts";
 import {
   apiServersOf,
   type BoxSpec,
@@ -39,11 +39,11 @@ import {
 import { setUpPodNetwork, tearDownPodNetwork } from "./pod-network.ts";
 import {
   DATASTORE_FLAGS,
+  describePrograms,
   directoryOf,
   type HostFacts,
   type Program,
   type ProgramFile,
-  programsOf,
 } from "./programs.ts";
 import { pathOfTool } from "./run-tool.ts";
 import { type Supervisor, SYSTEMD } from "./supervisor.ts";
@@ -71,12 +71,12 @@ async function applySpec(host: Host, spec: BoxSpec): Promise<void> {
   await mkdir(IMAGES_DIRECTORY, { recursive: true });
   await replaceFileAt(SPEC_FILE, JSON.stringify(spec), 0o600);
   const admin = new KubernetesAuthority(spec.secret).issue({ user: "root", group: "system:masters" });
-  const kubeconfig = kubeconfigOf(apiServersOf(spec), spec.certificates.root, admin);
+  const kubeconfig = buildKubeconfig(apiServersOf(spec), spec.certificates.root, admin);
   await replaceFileAt(ADMIN_KUBECONFIG, JSON.stringify(kubeconfig), 0o600);
 
   const failures: unknown[] = [];
   await setUpPodNetwork(spec).catch((error: unknown) => failures.push(error));
-  const programs = programsOf(spec, await findFacts(host, spec));
+  const programs = describePrograms(spec, await findFacts(host, spec));
   const unwanted: readonly ProgramName[] = spec.runsControllers ? [] : CONTROLLERS;
   if (unwanted.length > 0) await supervisor.stop(unwanted);
   const wanted = PROGRAMS.filter((name) => !unwanted.includes(name));
@@ -130,7 +130,7 @@ async function runProgram(
   if ((await unlessMissing(readFile(digestFile, "utf8"))) !== digest) {
     await rm(digestFile, { force: true });
     await supervisor.stop([name]);
-    // Its unit shows the program this directory, and no other one below `RUN_DIRECTORY`.
+    // The systemd unit lets the program see only this directory below `RUN_DIRECTORY`.
     await mkdir(directory, { recursive: true });
     for (const [file, content] of Object.entries(program.files))
       await replaceFileAt(join(directory, file), renderFile(content, spec), 0o644);
@@ -173,10 +173,10 @@ function renderFile(file: ProgramFile, { secret, certificates }: BoxSpec): strin
   if (typeof file === "string") return file;
   const authority = new KubernetesAuthority(secret);
   if ("secret" in file)
-    return file.secret === "authority key" ? authority.privateKey : serviceAccountKeyOf(secret);
+    return file.secret === "authority key" ? authority.privateKey : deriveServiceAccountKey(secret);
   if ("kubeconfig" in file) {
     const server = new Map([["local", `https://127.0.0.1:${PORTS.api}`]]);
-    return JSON.stringify(kubeconfigOf(server, certificates.root, authority.issue(file.kubeconfig)));
+    return JSON.stringify(buildKubeconfig(server, certificates.root, authority.issue(file.kubeconfig)));
   }
   const signer = file.isFrontProxy ? new KubernetesAuthority(secret, "front proxy authority") : authority;
   const { cert, key } = signer.issue(file.certificate);

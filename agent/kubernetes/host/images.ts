@@ -20,7 +20,7 @@ import { STATE_DIRECTORY } from "../installation.ts";
 import { pathOfTool, runTool } from "./run-tool.ts";
 
 export const CONTAINERD_SOCKET = `${RUN_DIRECTORY}/containerd/containerd.sock`;
-/** It holds a pod's namespaces. It is made on the box from Debian's catatonit, so a shop needs no registry. */
+/** This image holds a pod's namespaces. It is built on the box from Debian's catatonit, so a shop needs no registry. */
 export const PAUSE_IMAGE = "trivet.local/pause:1";
 
 /** An `Outcome` for each archive that was tried since the box booted, by `Archive.stamp`. */

@@ -16,7 +16,7 @@ const BRIDGE_FILTER = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /** Leaves correct settings untouched, so that pods lose no packets. */
 export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void> {
-  // Without it, a pod cannot reach a Service whose pod is on the same bridge.
+  // Without this module, a pod cannot reach a Service whose pod is on the same bridge.
   if (!existsSync(BRIDGE_FILTER)) await runTool("modprobe", ["br_netfilter"]);
   for (const path of [BRIDGE_FILTER, "/proc/sys/net/ipv4/ip_forward"]) await writeFile(path, "1");
 
@@ -33,7 +33,7 @@ export async function setUpPodNetwork({ subnet, others }: BoxSpec): Promise<void
   );
   await runIp([
     // Left to itself, a bridge changes its MAC address as pods come and go.
-    ...(bridge ? [] : [`link add ${POD_BRIDGE} address ${macOf(subnet)} type bridge`]),
+    ...(bridge ? [] : [`link add ${POD_BRIDGE} address ${bridgeMacAddress(subnet)} type bridge`]),
     ...present
       .filter(({ dst }) => !routes.has(dst))
       .map(({ dst }) => `route delete ${dst} proto ${PROTOCOL}`),
@@ -77,7 +77,7 @@ async function findBridge(): Promise<Link | undefined> {
 }
 
 /** Returns a locally administered MAC address. */
-function macOf(subnet: number): string {
+function bridgeMacAddress(subnet: number): string {
   return `0a:58:0a:2a:${subnet.toString(16).padStart(2, "0")}:01`;
 }
 

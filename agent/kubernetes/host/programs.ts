@@ -50,7 +50,7 @@ export function directoryOf(name: ProgramName): string {
 }
 
 /** Every program of a box. */
-export function programsOf(spec: BoxSpec, host: HostFacts): Readonly<Record<ProgramName, Program>> {
+export function describePrograms(spec: BoxSpec, host: HostFacts): Readonly<Record<ProgramName, Program>> {
   return {
     "kube-apiserver": apiServer(spec, host),
     containerd: containerd(spec, host),

@@ -21,14 +21,14 @@ export const SYSTEMD: Supervisor = {
   async start(name, args) {
     // Replace the file atomically: systemd may read it at any time, and a kubelet without its flags has no authentication.
     await replaceFileAt(`${directoryOf(name)}/environment`, `FLAGS=${args.join(" ")}\n`);
-    await runTool("systemctl", ["start", "--no-block", unitOf(name)]);
+    await runTool("systemctl", ["start", "--no-block", unitName(name)]);
   },
   async stop(names) {
-    await runTool("systemctl", ["stop", ...names.map(unitOf)]);
+    await runTool("systemctl", ["stop", ...names.map(unitName)]);
   },
 };
 
-function unitOf(name: ProgramName): string {
+function unitName(name: ProgramName): string {
   return `trivet-kube@${name}.service`;
 }
 

@@ -18,7 +18,7 @@ export const NOTHING_RUNS: BoxState = {
   hasControllers: false,
   isReady: false,
   pods: 0,
-  troubles: [],
+  problems: [],
 };
 
 const PODS_SHOWN = 5;
@@ -31,14 +31,14 @@ const BOX_STATE = lenientObject<BoxState>(
     hasControllers: bool,
     isReady: bool,
     pods: uint,
-    troubles: list(text),
+    problems: list(text),
   },
   NOTHING_RUNS,
 );
 
 /** Reads the `kubernetes` part of another agent's presence. It never throws. */
 export function parseBoxState(announced: unknown): BoxState {
-  return announced === undefined ? { ...NOTHING_RUNS, troubles: [NO_KUBERNETES] } : BOX_STATE.read(announced);
+  return announced === undefined ? { ...NOTHING_RUNS, problems: [NO_KUBERNETES] } : BOX_STATE.read(announced);
 }
 
 /** The node ids of the boxes whose API server is ready, in order. */
@@ -59,11 +59,11 @@ export function shouldRunControllers(nodeId: string, leader: string | null, stat
   return chosen === nodeId && (holders.length === 0 || holders.includes(nodeId));
 }
 
-export function reportOf(
+export function buildReport(
   roster: Roster,
   states: BoxStates,
   volumes: readonly LocalVolume[],
-  self: { readonly nodeId: string; readonly troubles: readonly string[] },
+  self: { readonly nodeId: string; readonly problems: readonly string[] },
   takeovers: Pick<Takeovers, "outageOf">,
 ): KubernetesReport {
   const claimsOn = (isThere: (nodeId: string) => boolean): readonly string[] =>
@@ -73,13 +73,13 @@ export function reportOf(
       const state = states.get(nodeId);
       const claims = claimsOn((each) => each === nodeId);
       const outage = takeovers.outageOf(nodeId);
-      const out = outage && `${outage.mark.reason}.${movesOf(outage)}`;
+      const out = outage && `${outage.mark.reason}.${describeMoves(outage)}`;
       return { name, address, isUp: state !== undefined, ...(state ?? NOTHING_RUNS), out, volumes: claims };
     })
     .sort((a, b) => a.name.localeCompare(b.name));
-  const troubles = [
-    ...(self.nodeId in roster.boxes ? [] : self.troubles),
-    ...boxes.flatMap(troublesOf),
+  const problems = [
+    ...(self.nodeId in roster.boxes ? [] : self.problems),
+    ...boxes.flatMap(describeProblems),
     ...claimsOn((nodeId) => !(nodeId in roster.boxes)).map(
       (claim) =>
         `The volume of ${claim} is on a box that has left the cluster. Delete the claim and its pod to start with an empty volume.`,
@@ -91,26 +91,28 @@ export function reportOf(
   const counts = `${ready} of ${boxes.length} nodes ready, ${pods} ${pods === 1 ? "pod" : "pods"}`;
   return {
     health: isControlled ? counts : `${counts}; no box is running the controllers`,
-    isWell: isControlled && ready === boxes.length && troubles.length === 0,
+    isWell: isControlled && ready === boxes.length && problems.length === 0,
     boxes,
-    troubles,
+    problems,
   };
 }
 
-function movesOf({ mark, waitMs }: Outage): string {
+function describeMoves({ mark, waitMs }: Outage): string {
   const moved = [...(mark.pods?.moved ?? []), ...(mark.taken ?? [])];
   const waiting = mark.taken ? [] : (mark.pods?.waiting ?? []);
-  const listOf = (pods: readonly PodId[]): string =>
+  const formatPods = (pods: readonly PodId[]): string =>
     pods.slice(0, PODS_SHOWN).map(podNameOf).join(", ") +
     (pods.length > PODS_SHOWN ? ` and ${pods.length - PODS_SHOWN} more` : "");
   return [
-    moved.length > 0 ? ` Moved: ${listOf(moved)}.` : "",
-    waiting.length > 0 ? ` Moving in ${Math.ceil(waitMs / 1_000)} s, after fencing: ${listOf(waiting)}.` : "",
+    moved.length > 0 ? ` Moved: ${formatPods(moved)}.` : "",
+    waiting.length > 0
+      ? ` Moving in ${Math.ceil(waitMs / 1_000)} s, after fencing: ${formatPods(waiting)}.`
+      : "",
   ].join("");
 }
 
-function troublesOf({ name, isUp, out, troubles, volumes }: BoxReport): readonly string[] {
-  const own = troubles.map((sentence) => `${name}: ${sentence}`);
+function describeProblems({ name, isUp, out, problems, volumes }: BoxReport): readonly string[] {
+  const own = problems.map((sentence) => `${name}: ${sentence}`);
   if (isUp && out === null) return own;
   const waiting =
     volumes.length > 0 ? ` Pods that use these volumes are waiting for the box: ${volumes.join(", ")}.` : "";
@@ -122,7 +124,7 @@ function troublesOf({ name, isUp, out, troubles, volumes }: BoxReport): readonly
 }
 
 /** Adds the metrics of this box, and the counts of the whole cluster. */
-export function addMetrics(text: MetricsText, own: BoxState, { boxes, troubles }: KubernetesReport): void {
+export function addMetrics(text: MetricsText, own: BoxState, { boxes, problems }: KubernetesReport): void {
   const programs = PROGRAMS.map((program): Sample => [{ program }, Number(own.running.includes(program))]);
   text.gauge("trivet_kubernetes_program_up", "1 if the Kubernetes component is ready on this box.", programs);
   text.gauge("trivet_kubernetes_node_ready", "1 if this box can run pods.", Number(own.isReady));
@@ -131,8 +133,8 @@ export function addMetrics(text: MetricsText, own: BoxState, { boxes, troubles }
   const ready = boxes.filter(({ isReady }) => isReady).length;
   text.gauge("trivet_kubernetes_nodes_ready", "Boxes in the cluster that can run pods.", ready);
   text.gauge(
-    "trivet_kubernetes_troubles",
+    "trivet_kubernetes_problems",
     "Number of Kubernetes problems across all boxes.",
-    troubles.length,
+    problems.length,
   );
 }

@@ -22,7 +22,7 @@ export class HostNetwork {
   #lastArchives: readonly string[] | null = null;
 
   async readNetwork(): Promise<void> {
-    const [resolver, routes] = await Promise.all([rowsOf("etc/resolv.conf"), rowsOf("proc/net/route")]);
+    const [resolver, routes] = await Promise.all([readRows("etc/resolv.conf"), readRows("proc/net/route")]);
     const [outward] = routes.find(([, destination]) => destination === ANYWHERE) ?? [];
     this.links = servedNetworks("0.0.0.0", networkInterfaces())
       .filter(({ via }) => !via.startsWith("127."))
@@ -50,7 +50,7 @@ export class HostNetwork {
   }
 
   /** Returns one message for each problem that keeps this box's pods from reaching those of `others`. */
-  troubles(others: readonly BoxPlace[]): readonly string[] {
+  problems(others: readonly BoxPlace[]): readonly string[] {
     const taken = [POD_NETWORK, SERVICE_NETWORK];
     const overlaps = (this.links ?? []).flatMap(({ name, via }) =>
       taken
@@ -60,13 +60,13 @@ export class HostNetwork {
             `Interface ${name} has an address in ${network}, which is reserved for Kubernetes. Use a different range for that network.`,
         ),
     );
-    const far = others
+    const offLink = others
       .filter(({ address }) => !this.isOnLink(address))
       .map(
         ({ name, address }) =>
           `Pods on this box cannot reach pods on ${name} (${address}). Put both boxes on the same subnet.`,
       );
-    return [...overlaps, ...far];
+    return [...overlaps, ...offLink];
   }
 }
 
@@ -77,7 +77,7 @@ interface AddressFacts {
   /** The addresses at which this box reaches other members of its cluster. */
   readonly hosts: readonly string[];
   /** `alone` if no other box runs Kubernetes. Otherwise `led` or `cut off`, depending on whether this box has a leader. */
-  readonly company: "alone" | "led" | "cut off";
+  readonly situation: "alone" | "led" | "cut off";
   readonly nowMs: number;
 }
 
@@ -93,17 +93,17 @@ export class AddressChoice {
   #strayedMs: number | null = null;
 
   /** Returns null if the box has no network and no earlier address to keep. */
-  choose({ links, present, hosts, company, nowMs }: AddressFacts): string | null {
+  choose({ links, present, hosts, situation, nowMs }: AddressFacts): string | null {
     const shared = links.filter((link) => hosts.some((host) => isIPv4(host) && link.has(host)));
     const candidates = (shared.length > 0 ? shared : links).map(({ via }) => via);
     const best = candidates.find((address) => address === present) ?? candidates[0] ?? null;
-    const isClear = shared.length > 0 || company === "alone" || present === undefined || best === present;
-    this.#strayedMs = isClear || best === null || company === "cut off" ? null : (this.#strayedMs ?? nowMs);
+    const isClear = shared.length > 0 || situation === "alone" || present === undefined || best === present;
+    this.#strayedMs = isClear || best === null || situation === "cut off" ? null : (this.#strayedMs ?? nowMs);
     const hasStrayed = this.#strayedMs !== null && nowMs >= this.#strayedMs + STRAY_MS;
     return isClear || hasStrayed ? best : present;
   }
 }
 
-async function rowsOf(path: string): Promise<readonly (readonly string[])[]> {
+async function readRows(path: string): Promise<readonly (readonly string[])[]> {
   return ((await FILES.read(path)) ?? "").split("\n").map((line) => line.trim().split(/\s+/));
 }

@@ -8,7 +8,7 @@ import { parseJsonObject } from "../../platform/text.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { ObjectMirror } from "../../replica/object-mirror.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
-import { askHost, type Image, openHost } from "../host-client.ts";
+import { callHost, type Image, openHost } from "../host-client.ts";
 import { STATE_DIRECTORY } from "../installation.ts";
 import type { LocalNode } from "./local-node.ts";
 import type { LoopContext } from "./reconciler.ts";
@@ -109,7 +109,7 @@ export class ImageShare {
   }
 
   /** One message for each archived image on this box that differs from another box's archived image of the same name. */
-  get troubles(): readonly string[] {
+  get problems(): readonly string[] {
     const archived = [...(this.#offers.all?.values() ?? [])].flat().filter(({ isArchived }) => isArchived);
     return this.#held
       .filter(
@@ -130,7 +130,7 @@ export class ImageShare {
     reachable: readonly string[],
   ): void {
     const { nodeId, reconciler, clock } = this.#options;
-    const importAll = (): Promise<unknown> => askHost("import-images", null).finally(() => this.#imports++);
+    const importAll = (): Promise<unknown> => callHost("import-images", null).finally(() => this.#imports++);
     if (archives !== null) reconciler.ensure("import the images", archives, importAll);
     const all = this.#offers.all;
     if (this.#imports === 0 || pods === null || all === null) return;
@@ -165,7 +165,7 @@ export class ImageShare {
   }
 
   async #list(): Promise<void> {
-    this.#held = await askHost("keep-images", this.#kept);
+    this.#held = await callHost("keep-images", this.#kept);
   }
 
   #has(name: string, digest: string): boolean {
@@ -210,7 +210,7 @@ export class ImageShare {
     }
     const { clock, logger } = this.#options;
     try {
-      await askHost("receive-image", Readable.from(chunks(), { objectMode: false }));
+      await callHost("receive-image", Readable.from(chunks(), { objectMode: false }));
       await this.#list();
       if (!this.#has(name, digest))
         throw new TrivetError("bad-image", "the received image does not match the requested digest.");

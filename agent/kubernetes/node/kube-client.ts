@@ -42,7 +42,7 @@ const RETRY_MS = 1_000;
 const PAGE = 100;
 const CODES: Readonly<Record<number, ErrorCode>> = { 404: "not-found", 409: "conflict" };
 
-/** Its requests reject with `not-found`, `conflict` or `kubernetes-api`. */
+/** Requests reject with `not-found`, `conflict` or `kubernetes-api`. */
 export class KubeClient {
   readonly #agent: Agent;
   readonly #closing = new AbortController();
@@ -63,35 +63,35 @@ export class KubeClient {
   }
 
   /** Resolves with the body of the response. */
-  async ask(method: string, path: string, body?: object, type = "application/json"): Promise<string> {
+  async request(method: string, path: string, body?: object, type = "application/json"): Promise<string> {
     return text(await this.open({ method, path, headers: { "content-type": type } }, body));
   }
 
   /** Returns null if the object does not exist. */
   async get<Found>(path: string): Promise<Found | null> {
-    const body = await this.ask("GET", path).catch(ignore("not-found"));
+    const body = await this.request("GET", path).catch(ignore("not-found"));
     return body === undefined ? null : JSON.parse(body);
   }
 
   /** Does nothing if the object already exists. */
   async create({ at, ...object }: Manifest): Promise<void> {
-    await this.ask("POST", at, object).catch(ignore("conflict"));
+    await this.request("POST", at, object).catch(ignore("conflict"));
   }
 
   /** Server-side apply: it makes the object or changes our fields, and writes nothing if they are right. */
   async apply({ at, ...object }: Manifest): Promise<void> {
     const path = `${at}/${object.metadata.name}?fieldManager=trivet&force=true`;
-    await this.ask("PATCH", path, object, "application/apply-patch+yaml");
+    await this.request("PATCH", path, object, "application/apply-patch+yaml");
   }
 
   /** Applies a merge patch (RFC 7386). Does nothing if the object does not exist. */
   async patch(path: string, change: object): Promise<void> {
-    await this.ask("PATCH", path, change, "application/merge-patch+json").catch(ignore("not-found"));
+    await this.request("PATCH", path, change, "application/merge-patch+json").catch(ignore("not-found"));
   }
 
   /** Does nothing if the object does not exist. */
   async delete(path: string): Promise<void> {
-    await this.ask("DELETE", path).catch(ignore("not-found"));
+    await this.request("DELETE", path).catch(ignore("not-found"));
   }
 
   /** Resolves once the headers of a successful response have arrived. The timeout also covers the body. */
@@ -181,7 +181,7 @@ export class KubeMirror<Found extends KubeObject, Kept> {
     const kept = new Map<string, Kept>();
     for (let from = ""; ; ) {
       const path = this.#pathWith({ limit: PAGE, continue: from });
-      const page = JSON.parse(await this.#options.client.ask("GET", path));
+      const page = JSON.parse(await this.#options.client.request("GET", path));
       for (const object of page.items) this.#keep(kept, object);
       from = page.metadata.continue;
       if (from) continue;

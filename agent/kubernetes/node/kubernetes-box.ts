@@ -17,15 +17,15 @@ import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
 import type { CertificatePair } from "../../tls/sign-certificate.ts";
 import { KubernetesAuthority } from "../authority.ts";
 import { type BoxPlace, type BoxSpec, bridgeAddressOf, PORTS } from "../box-spec.ts";
-import { askHost } from "../host-client.ts";
+import { callHost } from "../host-client.ts";
 import { ETCD_SOCKET } from "../installation.ts";
 import type { BoxState, KubernetesReport } from "../report.ts";
 import {
   addMetrics,
   type BoxStates,
+  buildReport,
   NOTHING_RUNS,
   parseBoxState,
-  reportOf,
   servingBoxes,
   shouldRunControllers,
 } from "./cluster-view.ts";
@@ -64,17 +64,17 @@ interface KubernetesBoxOptions extends Context {
   readonly announceName: (name: string) => void;
 }
 
-/** The interval between rounds when the box is healthy (`CALM_MS`) and when it is not. Events start a round immediately. */
-const CALM_MS = 5_000;
+/** The interval between rounds when the box is healthy (`STEADY_MS`) and when it is not. Events start a round immediately. */
+const STEADY_MS = 5_000;
 const BUSY_MS = 1_000;
-/** Slightly less than `CALM_MS`, so that a read is due in every calm round. */
-const READ_MS = CALM_MS - BUSY_MS;
+/** Slightly less than `STEADY_MS`, so that a read is due in every steady round. */
+const READ_MS = STEADY_MS - BUSY_MS;
 /** Long enough for newly set routes to have been read back. */
-const REROUTE_MS = 2 * CALM_MS;
+const REROUTE_MS = 2 * STEADY_MS;
 const MEMBERS_MAX = 1_000;
 /** Problems are announced in the presence, whose size is limited. */
-const TROUBLES_MAX = 5;
-const TROUBLE_LENGTH_MAX = 400;
+const PROBLEMS_MAX = 5;
+const PROBLEM_LENGTH_MAX = 400;
 
 /**
  * The agent's half of Kubernetes. A single reconcile loop observes the current state and derives tasks from it:
@@ -129,9 +129,9 @@ export class KubernetesBox implements Service {
 
   status(): KubernetesReport {
     const { nodeId, failover } = this.#options;
-    const self = { nodeId, troubles: this.#state.troubles };
+    const self = { nodeId, problems: this.#state.problems };
     const volumes = this.#local?.storage.volumes ?? [];
-    return reportOf(this.#roster ?? EMPTY_ROSTER, this.#states, volumes, self, failover.takeovers);
+    return buildReport(this.#roster ?? EMPTY_ROSTER, this.#states, volumes, self, failover.takeovers);
   }
 
   /** The interface that this box's lease uses. Null until the programs are set up. */
@@ -155,8 +155,8 @@ export class KubernetesBox implements Service {
   }
 
   problems(): readonly string[] {
-    const { isWell, troubles, health } = this.status();
-    return isWell ? [] : [`Kubernetes: ${troubles[0] ?? health}`];
+    const { isWell, problems, health } = this.status();
+    return isWell ? [] : [`Kubernetes: ${problems[0] ?? health}`];
   }
 
   /**
@@ -178,7 +178,7 @@ export class KubernetesBox implements Service {
       this.#leave = null;
     }
     await scope.close();
-    await askHost("stop", null).catch((reason: unknown) =>
+    await callHost("stop", null).catch((reason: unknown) =>
       logger.log("error", "Cannot stop Kubernetes. Reboot this box.", { reason }),
     );
   }
@@ -225,16 +225,17 @@ export class KubernetesBox implements Service {
     if (!isDeepStrictEqual(spared, this.#spared)) failover.renewSoon();
     this.#spared = spared;
     const state = this.#local?.stateWith(hasControllers) ?? NOTHING_RUNS;
-    const troubles = [
-      ...hostNetwork.troubles(this.#others(roster, this.#states)),
-      ...reconciler.troubles,
-      ...state.troubles,
-      ...this.#images.troubles,
+    const problems = [
+      ...hostNetwork.problems(this.#others(roster, this.#states)),
+      ...reconciler.problems,
+      ...state.problems,
+      ...this.#images.problems,
     ];
-    const shown = troubles.slice(0, TROUBLES_MAX).map((sentence) => sentence.slice(0, TROUBLE_LENGTH_MAX));
-    this.#state = { ...state, troubles: shown };
-    const isCalm = this.#local?.isCalm === true && !reconciler.hasFailures && !failover.takeovers.isWaiting;
-    return isCalm ? CALM_MS : BUSY_MS;
+    const shown = problems.slice(0, PROBLEMS_MAX).map((sentence) => sentence.slice(0, PROBLEM_LENGTH_MAX));
+    this.#state = { ...state, problems: shown };
+    const isSteady =
+      this.#local?.isSteady === true && !reconciler.hasFailures && !failover.takeovers.isWaiting;
+    return isSteady ? STEADY_MS : BUSY_MS;
   }
 
   /** Keeps this box's roster entry up to date. Returns the configuration for its programs, or null until that is settled. */
@@ -245,7 +246,8 @@ export class KubernetesBox implements Service {
       links: this.#hostNetwork.links ?? [],
       present: known?.address,
       hosts: status.members.flatMap(({ host, reachable }) => (reachable && host) || []),
-      company: this.#others(roster).length === 0 ? "alone" : status.raft.leader === null ? "cut off" : "led",
+      situation:
+        this.#others(roster).length === 0 ? "alone" : status.raft.leader === null ? "cut off" : "led",
       nowMs: clock.nowMs(),
     });
     const secrets = this.#secrets;
@@ -287,7 +289,7 @@ export class KubernetesBox implements Service {
       others: this.#others(roster).filter(({ address }) => hostNetwork.isOnLink(address)),
     };
     const repeatMs = spec.others.every((box) => hostNetwork.hasRouteTo(box)) ? undefined : REROUTE_MS;
-    const applied = reconciler.ensure("start Kubernetes", spec, () => askHost("apply", spec), repeatMs);
+    const applied = reconciler.ensure("start Kubernetes", spec, () => callHost("apply", spec), repeatMs);
     const hasControllers = this.#wantsControllers || (this.#state.hasControllers && applied !== "done");
     // Wait until the spec has been applied. Before that, the old programs would respond.
     if (applied !== "running") this.#local ??= this.#install(installation);

@@ -50,7 +50,7 @@ const RECHECK_MS = 500;
 const START_MS = 90_000;
 /** If a kubelet that was ready stays unready for this long, its pods are moved. */
 const HUNG_MS = 30_000;
-/** Where the kubelet and containerd write. */
+/** The kubelet and containerd write to these directories. */
 const DIRECTORIES = [STATE_DIRECTORY, "/var/lib/kubelet"];
 /**
  * How long a starting kubelet gets to create its own Node. It would reject its pods on a Node from the agent, which starts without
@@ -124,8 +124,8 @@ export class LocalNode {
   }
 
   /** False while a change is expected that only polling would detect. */
-  get isCalm(): boolean {
-    return this.#health.isCalm;
+  get isSteady(): boolean {
+    return this.#health.isSteady;
   }
 
   /** The pods that have not ended, or null until they are known. */
@@ -144,9 +144,9 @@ export class LocalNode {
   async catchUp(): Promise<void> {
     if (!this.hasServed) throw new TrivetError("kubernetes-api", "The API server is not ready yet.");
     const path = `/api/v1/pods?fieldSelector=spec.nodeName%3D${this.installation.name}`;
-    const { resourceVersion } = JSON.parse(await this.client.ask("GET", path)).metadata;
+    const { resourceVersion } = JSON.parse(await this.client.request("GET", path)).metadata;
     const fresh = `${path}&resourceVersion=${resourceVersion}&resourceVersionMatch=NotOlderThan`;
-    await this.client.ask("GET", fresh);
+    await this.client.request("GET", fresh);
   }
 
   stateWith(hasControllers: boolean): BoxState {
@@ -158,7 +158,7 @@ export class LocalNode {
     );
     const isReady =
       isNodeReady && !this.#nodes.all.some(isTaintedOut) && WORKERS.every((name) => running.includes(name));
-    return { running, hasControllers, isReady, pods: this.#pods.all.length, troubles: this.#troubles() };
+    return { running, hasControllers, isReady, pods: this.#pods.all.length, problems: this.#problems() };
   }
 
   /**
@@ -169,7 +169,7 @@ export class LocalNode {
     const { reconciler, clock } = this.#options;
     const names = expectedPrograms(hasControllers);
     const check = (): Promise<void> => this.#health.check(names, clock.nowMs());
-    reconciler.ensure("check the Kubernetes components", names, check, this.isCalm ? CHECK_MS : RECHECK_MS);
+    reconciler.ensure("check the Kubernetes components", names, check, this.isSteady ? CHECK_MS : RECHECK_MS);
     reconciler.ensure("check the disk", null, () => this.#checkDisk(), CHECK_MS);
     const isWell = this.#unreadyReason === null && this.#health.isRunning("kubelet");
     if (this.#unreadyReason === null) this.#lastReadyMs = clock.nowMs();
@@ -219,9 +219,9 @@ export class LocalNode {
   }
 
   /** Reports only root causes: nothing else works without the API server, and no Node is ready without its kubelet. */
-  #troubles(): readonly string[] {
+  #problems(): readonly string[] {
     const beforeMs = this.#options.clock.nowMs() - START_MS;
-    const programs = this.#health.troubles(beforeMs);
+    const programs = this.#health.problems(beforeMs);
     if (!this.isServing) return programs.slice(0, 1);
     const unready = programs.length === 0 && this.#lastReadyMs <= beforeMs ? this.#unreadyReason : null;
     const pressures = (this.#nodes.all[0]?.status.conditions ?? []).filter(
@@ -240,7 +240,7 @@ export class LocalNode {
         (label) =>
           `Cannot set the Kubernetes label ${label}: the key and value must end in a letter or digit.`,
       ),
-      ...this.storage.troubles,
+      ...this.storage.problems,
     ];
   }
 }
@@ -286,8 +286,8 @@ class ProgramHealth {
     this.#client = client;
   }
 
-  /** True if all have passed their last check. */
-  get isCalm(): boolean {
+  /** True if all programs have passed their last check. */
+  get isSteady(): boolean {
     return [...this.#results.values()].every((down) => down === null);
   }
 
@@ -297,7 +297,7 @@ class ProgramHealth {
   }
 
   /** Returns one message for each program that has been down since `beforeMs` or earlier. */
-  troubles(beforeMs: number): readonly string[] {
+  problems(beforeMs: number): readonly string[] {
     return [...this.#results].flatMap(([name, down]) =>
       down !== null && down.sinceMs <= beforeMs
         ? [`${name} is not ready (${down.reason}). See: journalctl -u trivet-kube@${name}`]

@@ -1,5 +1,5 @@
 import { VOLUMES_DIRECTORY } from "../box-spec.ts";
-import { askHost } from "../host-client.ts";
+import { callHost } from "../host-client.ts";
 import { type KubeClient, KubeMirror, type KubeObject } from "./kube-client.ts";
 import type { LoopContext } from "./reconciler.ts";
 
@@ -76,7 +76,7 @@ export class LocalPath {
   }
 
   /** One message for each claim on this box that cannot be provisioned. */
-  get troubles(): readonly string[] {
+  get problems(): readonly string[] {
     return this.#claims.all
       .filter((claim) => !canServe(claim))
       .map(
@@ -105,9 +105,9 @@ export class LocalPath {
     const { namespace, name, uid } = claim.metadata;
     const volume = volumeNameOf(claim);
     const { reclaimPolicy } = JSON.parse(
-      await client.ask("GET", `/apis/storage.k8s.io/v1/storageclasses/${storageClassName}`),
+      await client.request("GET", `/apis/storage.k8s.io/v1/storageclasses/${storageClassName}`),
     );
-    await askHost("create-volume", volume);
+    await callHost("create-volume", volume);
     const here = { matchExpressions: [{ key: BOX_LABEL, operator: "In", values: [nodeId] }] };
     await client.create({
       at: VOLUMES,
@@ -136,7 +136,7 @@ export class LocalPath {
     // Read the volume again, since the mirror may be stale and the policy may have just been set to Retain.
     const volume = await client.get<Volume>(`${VOLUMES}/${name}`);
     if (volume === null || !toLocalVolume(volume)?.isDue) return;
-    await askHost("delete-volume", name);
+    await callHost("delete-volume", name);
     await client.delete(`${VOLUMES}/${name}`);
   }
 }

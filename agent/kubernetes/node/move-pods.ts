@@ -150,7 +150,7 @@ async function setReady(move: Move, path: string, status: string): Promise<void>
   const lastTransitionTime = new Date(move.clock.wallMs()).toISOString();
   const ready = { type: "Ready", status, reason: "BoxOut", message: explain(move), lastTransitionTime };
   await move.client
-    .ask("PATCH", `${path}/status`, { status: { conditions: [ready] } }, STRATEGIC)
+    .request("PATCH", `${path}/status`, { status: { conditions: [ready] } }, STRATEGIC)
     .catch(ignore("not-found"));
 }
 
@@ -200,7 +200,7 @@ async function writeEvent(
 export async function deletePods(client: KubeClient, pods: readonly PodId[]): Promise<void> {
   const deleting = pods.map((pod) =>
     client
-      .ask("DELETE", pathOf(pod), { gracePeriodSeconds: 0, preconditions: { uid: pod.uid } })
+      .request("DELETE", pathOf(pod), { gracePeriodSeconds: 0, preconditions: { uid: pod.uid } })
       .catch(ignore("not-found", "conflict")),
   );
   await Promise.all(deleting);
@@ -228,7 +228,7 @@ export function activePodsSelector(node: string): string {
 
 async function listPods(client: KubeClient, node: string): Promise<readonly Pod[]> {
   const path = `/api/v1/pods?fieldSelector=${encodeURIComponent(activePodsSelector(node))}`;
-  return JSON.parse(await client.ask("GET", path)).items;
+  return JSON.parse(await client.request("GET", path)).items;
 }
 
 /**
@@ -259,7 +259,7 @@ export async function drain(client: KubeClient, node: string, clock: Clock): Pro
 function evict(client: KubeClient, { namespace, name }: KubeObject["metadata"]): Promise<string | null> {
   const eviction = { apiVersion: "policy/v1", kind: "Eviction", metadata: { namespace, name } };
   return client
-    .ask("POST", `/api/v1/namespaces/${namespace}/pods/${name}/eviction`, eviction)
+    .request("POST", `/api/v1/namespaces/${namespace}/pods/${name}/eviction`, eviction)
     .catch(ignore("not-found"))
     .then(() => null, messageOf);
 }

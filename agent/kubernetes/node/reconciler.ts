@@ -18,7 +18,7 @@ interface Job {
   failure: { readonly sinceMs: number; readonly message: string; readonly isReported: boolean } | null;
 }
 
-/** What the parts of a box's reconcile loop get from it. */
+/** The reconcile loop of a box passes this to each of its parts. */
 export interface LoopContext extends Context {
   readonly nodeId: string;
   readonly reconciler: Reconciler;
@@ -46,7 +46,7 @@ export class Reconciler {
   }
 
   /** One message for each task that has been failing for a while. */
-  get troubles(): readonly string[] {
+  get problems(): readonly string[] {
     return [...this.#jobs].flatMap(([name, { failure }]) =>
       failure?.isReported ? [`Cannot ${name}: ${failure.message}`] : [],
     );
@@ -101,9 +101,9 @@ export class Reconciler {
       const nowMs = this.#context.clock.nowMs();
       const sinceMs = job.failure?.sinceMs ?? nowMs;
       const failure = { sinceMs, message: messageOf(error), isReported: nowMs - sinceMs >= REPORT_DELAY_MS };
-      const isNews =
+      const isNew =
         failure.isReported && !(job.failure?.isReported && job.failure.message === failure.message);
-      this.#context.logger.log(isNews ? "warn" : "debug", `Cannot ${name}.`, { reason: error });
+      this.#context.logger.log(isNew ? "warn" : "debug", `Cannot ${name}.`, { reason: error });
       Object.assign(job, { isDone: false, failure });
     }
     Object.assign(job, { isRunning: false, endedMs: this.#context.clock.nowMs() });

@@ -2,7 +2,7 @@ import { existsSync } from "node:fs";
 import type { Context } from "../../platform/async/context.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import type { ObjectsService } from "../../replica/objects-service.ts";
-import { askHost } from "../host-client.ts";
+import { callHost } from "../host-client.ts";
 import { HOST_SOCKET } from "../installation.ts";
 import { changeRoster, withRetired } from "./roster.ts";
 
@@ -19,7 +19,7 @@ export function retireBox({ nodeId, objects, scope, logger }: RetireBoxOptions):
   let hasStopped = !existsSync(HOST_SOCKET);
   return retry(scope, RETRY_MS, async () => {
     try {
-      if (!hasStopped) await askHost("stop", null);
+      if (!hasStopped) await callHost("stop", null);
       hasStopped = true;
       return await changeRoster(objects, (roster) => withRetired(roster, nodeId));
     } catch (reason) {

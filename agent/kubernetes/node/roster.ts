@@ -2,7 +2,7 @@ import type { KeyObject } from "node:crypto";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
-import { KubernetesAuthority, secretOf } from "../authority.ts";
+import { deriveSecret, KubernetesAuthority } from "../authority.ts";
 import { type AuthorityCertificates, type BoxPlace, bridgeAddressOf, SUBNET_MAX } from "../box-spec.ts";
 
 /**
@@ -143,7 +143,7 @@ export class KnownSecrets {
   #learn(key: Uint8Array): string {
     const known = this.#known.find((each) => Buffer.compare(each.key, key) === 0);
     if (known !== undefined) return known.secret;
-    const secret = secretOf(key);
+    const secret = deriveSecret(key);
     const { id } = new KubernetesAuthority(secret);
     this.#known = [...this.#known, { key, secret, id }].slice(-SECRETS_MAX);
     return secret;
