@@ -58,11 +58,11 @@ t.test("prepare() logs a failure once, and logs the recovery", async (t) => {
 
   // This is how a disk without free inodes behaves.
   await prepareOften("open", "ENOSPC");
-  t.same(told(), ["there was no file to remove"], "nothing was there to be removed");
+  t.same(told(), ["warn Raft log: failed to preallocate a segment"], "there was no file to remove");
   await prepareOften("write", "ENOSPC");
   t.same(told(), []);
   await prepareOften("open", "EACCES");
-  t.same(told(), ["a different error is logged again"], "another reason");
+  t.same(told(), ["warn Raft log: failed to preallocate a segment"], "a different error is logged again");
   directory.onCall = ({ operation }) =>
     operation === "write" ? "ENOSPC" : operation === "remove" ? "EACCES" : undefined;
   pool.prepare();
