@@ -12,12 +12,12 @@ import { until } from "../cluster/until.ts";
 import { needPrograms } from "../network/need-programs.ts";
 
 /**
- * The tarballs for ARM, on emulated CPUs: all that the agent does there, Node and the libraries below it too, comes out of them.
- * An emulated agent is some 20 times slower.
+ * Tests the ARM tarballs on emulated CPUs. Everything that the agent runs, including Node and its libraries, comes from the tarball.
+ * An emulated agent is about 20 times slower.
  */
 const DEADLINE_MS = 300_000;
 const EMULATORS = { arm64: "qemu-aarch64-static", armv7l: "qemu-arm-static" } as const;
-/** More than a double holds, and than 32 bits do. */
+/** Too large for a double, and for 32 bits. */
 const LARGE = "9007199254740993";
 
 const skip =
@@ -28,7 +28,7 @@ const skip =
       })) ?? false)
     : "npm test -- arm runs it";
 
-/** As many agents as there are ports for, each with two, that know each other's brokers. */
+/** Starts `size` agents, each with two ports, that know each other's brokers. */
 async function startBoxes(t: Test, arch: keyof typeof EMULATORS, size: number): Promise<TestCluster> {
   const directory = t.testdir();
   const dist = dirname(BUNDLE);
@@ -71,7 +71,7 @@ t.test("one agent on armv7 serves", { skip, timeout: 2 * DEADLINE_MS }, async (t
 });
 
 t.test(
-  "three on arm64 elect, write, and lose nothing to kill -9",
+  "three agents on arm64 elect a leader, write, and lose nothing to kill -9",
   { skip, timeout: 4 * DEADLINE_MS },
   async (t) => {
     const cluster = await startBoxes(t, "arm64", 3);

@@ -52,7 +52,7 @@ async function startApi(t: Test, sql?: SqlService): Promise<string> {
   return server.url;
 }
 
-/** The URL of a server that accepts connections and does with them what `onBytes` says; `reset`: but for telling how it is. */
+/** The URL of a server that accepts connections and treats them as `onBytes` says. With `reset`, it still answers status requests. */
 async function startSilent(
   t: Test,
   onBytes: "nothing" | "reset",
@@ -75,7 +75,7 @@ async function startSilent(
   return { url: `http://127.0.0.1:${port}`, connections: () => connections };
 }
 
-/** Nothing listens there. */
+/** A URL at which nothing listens. */
 async function deadUrl(t: Test): Promise<string> {
   const server = createServer().listen(0, "127.0.0.1");
   await once(server, "listening");
@@ -110,7 +110,7 @@ t.test("trivet prints its version and its help", async (t) => {
   t.strictSame(await runTrivet(["help", "fleet", "enrol"]), enrol);
 });
 
-t.test("trivet ends with 2 and a hint if it is used wrongly", async (t) => {
+t.test("trivet exits with 2 and a hint on wrong usage", async (t) => {
   const wrong: readonly (readonly [readonly string[], RegExp])[] = [
     [["agnet"], /no command "agnet"; did you mean "agent"\?/],
     [["frobnicate"], /no command "frobnicate"; the commands are agent, dev/],
@@ -140,7 +140,7 @@ t.test("trivet ends with 2 and a hint if it is used wrongly", async (t) => {
   }
 });
 
-t.test("trivet agent ends with 78 and names what is wrong with its configuration", async (t) => {
+t.test("trivet agent exits with 78 and names what is wrong with its configuration", async (t) => {
   const directory = t.testdir({
     "wrong.yaml": "htpp: 127.0.0.1:1\nheartbeat-ms: fast\n",
     "trivet-key": "short",
@@ -162,21 +162,24 @@ t.test("trivet agent ends with 78 and names what is wrong with its configuration
   }
 });
 
-t.test("trivet key makes another key each time", async (t) => {
+t.test("trivet key generates a different key each time", async (t) => {
   const keys = await Promise.all([runTrivet(["key"]), runTrivet(["key"])]);
   for (const { code, stdout } of keys) t.match([code, stdout], [0, /^[0-9a-f]{64}\n$/]);
   t.not(keys[0]?.stdout, keys[1]?.stdout);
 });
 
-t.test("who may not read the agent's keys is told of flags that the command has", async (t) => {
-  const data = ["--data", join(t.testdir(), "none")];
-  const authority = await runTrivet(["authority", ...data]);
-  t.match(authority, { code: 1, stderr: /Cannot read .*\n.*data directory with --data DIR/ });
-  t.notMatch(authority.stderr, /--api/);
-  t.match(await runTrivet(["key", "rotate", ...data]), { code: 1, stderr: /Cannot read/ });
-});
+t.test(
+  "a user who cannot read the agent's keys is pointed to flags that the command really has",
+  async (t) => {
+    const data = ["--data", join(t.testdir(), "none")];
+    const authority = await runTrivet(["authority", ...data]);
+    t.match(authority, { code: 1, stderr: /Cannot read .*\n.*data directory with --data DIR/ });
+    t.notMatch(authority.stderr, /--api/);
+    t.match(await runTrivet(["key", "rotate", ...data]), { code: 1, stderr: /Cannot read/ });
+  },
+);
 
-t.test("trivet status shows what an agent sees, as text or as it is", async (t) => {
+t.test("trivet status shows an agent's view, as text or JSON", async (t) => {
   const url = await startApi(t);
   const { code, stdout } = await runTrivet(["status", "--api", url]);
   t.equal(code, 0);
@@ -187,7 +190,7 @@ t.test("trivet status shows what an agent sees, as text or as it is", async (t) 
   t.match([json.code, JSON.parse(json.stdout)], [0, { ...sampleStatus(), store: { ready: true } }]);
 });
 
-t.test("trivet status --check and --wait tell a script how the cluster is", async (t) => {
+t.test("trivet status --check and --wait report the cluster's health to a script", async (t) => {
   const { cluster, raft, ...rest } = sampleStatus();
   const told = async (health: string, failuresTolerated: number, leader = raft.leader): Promise<string> => {
     const unready = { leader: health.startsWith("no ") ? health : null, store: null };
@@ -225,7 +228,7 @@ t.test("trivet status --check and --wait tell a script how the cluster is", asyn
   });
 });
 
-t.test("trivet score shows every figure and what would help, or the answer as it is", async (t) => {
+t.test("trivet score shows every measurement and what would help, or the raw response", async (t) => {
   const url = await startApi(t);
   const { code, stdout } = await runTrivet(["score", "--api", url]);
   t.equal(code, 0);
@@ -251,7 +254,7 @@ t.test("trivet status gives up on agents that hang", async (t) => {
   });
 });
 
-t.test("trivet status and sql end with 1 if no agent is there, or it is none", async (t) => {
+t.test("trivet status and sql exit with 1 if there is no agent at the address", async (t) => {
   const api = await deadUrl(t);
   t.match(await runTrivet(["status", "--api", api]), {
     code: 1,
@@ -276,7 +279,7 @@ t.test("trivet status and sql end with 1 if no agent is there, or it is none", a
   }
 });
 
-t.test("trivet sql runs statements and draws their rows", async (t) => {
+t.test("trivet sql runs statements and prints their rows", async (t) => {
   const api = ["--api", await startApi(t)];
   t.match(await runTrivet(["sql", ...api, "CREATE TABLE sale (id INTEGER PRIMARY KEY, what TEXT)"]), {
     code: 0,
@@ -339,9 +342,9 @@ t.test("trivet sql takes statements from standard input, and stops at the first 
   t.match(wrong, { code: 1, stderr: "trivet: Near line 4: no such column: nope\n" });
 });
 
-t.test("trivet sql passes on text as it is in its input, whatever ends its lines", async (t) => {
+t.test("trivet sql passes its input on unchanged, whatever the line endings", async (t) => {
   const api = ["--api", await startApi(t)];
-  // Longer than a pipe gives at a time, which cuts characters in two.
+  // This is longer than one read from a pipe, so characters get split between reads.
   const long = "€".repeat(100_000);
   const input = `CREATE TABLE a (x);\r\nINSERT INTO a VALUES ('a\r\nb\rc\u2028d\n'),\r\n('${long}');\r\n`;
   t.match(await runTrivet(["sql", ...api], { input }), { code: 0, stdout: "ok\n2 rows affected\n" });
@@ -355,7 +358,7 @@ t.test("trivet sql passes on text as it is in its input, whatever ends its lines
   });
 });
 
-t.test("trivet sql reads a long text with many semicolons at once", { timeout: 30_000 }, async (t) => {
+t.test("trivet sql reads a long string with many semicolons quickly", { timeout: 30_000 }, async (t) => {
   const api = ["--api", await startApi(t)];
   const text = "a line; and it''s not the last;\n".repeat(30_000);
   const input = `SELECT length('${text}') AS n;`;
@@ -363,7 +366,7 @@ t.test("trivet sql reads a long text with many semicolons at once", { timeout: 3
   t.equal(stdout, `n\n${30_000 * 31}\n`);
 });
 
-t.test("trivet sql goes to the next agent, and tells what it cannot know", async (t) => {
+t.test("trivet sql fails over to the next agent, and reports an unknown outcome", async (t) => {
   const refuse = (): Promise<never> => Promise.reject(new TrivetError("no-leader", "There is no leader."));
   const leaderless = await startApi(t, { execute: refuse, query: refuse, openSession: refuse });
   const reset = await startSilent(t, "reset");
@@ -378,9 +381,13 @@ t.test("trivet sql goes to the next agent, and tells what it cannot know", async
   });
 
   const read = await runTrivet(["sql", ...apis(reset.url, url), "SELECT 1 AS n"]);
-  t.match(read, { code: 0, stdout: /1 row/ }, "a read may be asked again");
+  t.match(read, { code: 0, stdout: /1 row/ }, "a read can be retried");
   const write = await runTrivet(["sql", ...apis(reset.url, url), "INSERT INTO a VALUES (1)"]);
-  t.match(write, { code: 0, stdout: /1 row affected/ }, "so may a write: its session makes it happen once");
+  t.match(
+    write,
+    { code: 0, stdout: /1 row affected/ },
+    "so can a write, because its session applies it once",
+  );
   t.match(await runTrivet(["sql", ...apis(url), "SELECT count(*) AS n FROM a"]), { stdout: /\n1\n/ });
   const lost = (): Promise<never> =>
     Promise.reject(new TrivetError("outcome-unknown", "The answer got lost."));
@@ -388,11 +395,11 @@ t.test("trivet sql goes to the next agent, and tells what it cannot know", async
   t.match(
     await runTrivet(["sql", ...apis(silent, leaderless), "INSERT INTO a VALUES (2)"]),
     { code: 1, stdout: "", stderr: /may or may not have been applied/ },
-    "that the last one did nothing does not speak for the others",
+    "a refusal by the last agent says nothing about the others",
   );
 });
 
-t.test("trivet says nothing when its reader is gone", async (t) => {
+t.test("trivet prints no error when its output is closed", async (t) => {
   const api = await startApi(t);
   const sql =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000) SELECT i FROM n";

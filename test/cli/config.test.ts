@@ -29,7 +29,7 @@ t.test("configs/trivet.yaml is what `trivet config example` prints, and its defa
   t.match(await runTrivet(["config", "check", "--config", path]), { code: 78, stderr: /invalid UTF-8/ });
 });
 
-t.test("a join token that is left over from another cluster brings no brokers", async (t) => {
+t.test("a leftover join token from another cluster adds no brokers", async (t) => {
   const data = t.testdir({ [KEYS_FILE]: "" });
   const brokers = ["mqtts://127.0.0.1:8883"];
   const token = formatJoinToken({ cluster: "shop", key: newTokenKey(), members: [], brokers });

@@ -55,7 +55,7 @@ async function demo(): Promise<void> {
   process.env["npm_config_cache"] = join(scratch, "npm-cache");
   const directory = mkdtempSync(join(scratch, "empty-"));
   const tarball = make("make-npm.mjs", directory);
-  // On a terminal, so that it takes keys.
+  // Run it in a terminal, so that it accepts key presses.
   const line = `stty rows 40 cols 200; exec ${[...LEASH, "npx", "--yes", `./${tarball}`].join(" ")} dev`;
   const [program = "", ...args] = [...LEASH, "script", "--quiet", "--command", line, "/dev/null"];
   const dev = spawn(program, args, { cwd: directory, stdio: ["pipe", "pipe", "inherit"] });
@@ -103,54 +103,60 @@ async function demo(): Promise<void> {
   await sql("CREATE TABLE sale (id INTEGER PRIMARY KEY, what TEXT)");
 
   for (const node of NODES) {
-    await t.test(`the command and the dashboard go on when node-${node} leads and is killed`, async (t) => {
-      await untilWell(node);
-      await until("it leads", DEADLINE_MS, async () => {
-        return (await trivet("transfer", "--api", apiOf(node))).code === 0 || null;
-      });
-      const page = await browser.newPage();
-      page.setDefaultTimeout(DEADLINE_MS);
-      await page.goto(apiOf(node));
-      await page.getByRole("row", { name: `node-${node} leader` }).waitFor();
-      await page.getByRole("textbox").fill(`SELECT what FROM sale WHERE id = ${node}`);
-      await press(node);
-      t.match(await sql("INSERT INTO sale (what) VALUES ('coffee') RETURNING id"), {
-        code: 0,
-        stdout: new RegExp(`^id\\s+${node}\\s*$`),
-        ...(node === 1 && { stderr: /4001 is not responding; using node-[23] of cluster dev/ }),
-      });
-      t.match(await trivet("status", "--check"), { code: 3 });
-      await page.getByRole("row", { name: `node-${node} unreachable` }).waitFor();
-      await page.waitForFunction("/: degraded$/.test(document.title)");
-      await page.getByRole("button", { name: "Run" }).click();
-      await page.getByRole("cell", { name: "coffee" }).waitFor();
-      await page.close();
-      await press(node);
-    });
+    await t.test(
+      `the command and the dashboard keep working when the leader node-${node} is killed`,
+      async (t) => {
+        await untilWell(node);
+        await until("it leads", DEADLINE_MS, async () => {
+          return (await trivet("transfer", "--api", apiOf(node))).code === 0 || null;
+        });
+        const page = await browser.newPage();
+        page.setDefaultTimeout(DEADLINE_MS);
+        await page.goto(apiOf(node));
+        await page.getByRole("row", { name: `node-${node} leader` }).waitFor();
+        await page.getByRole("textbox").fill(`SELECT what FROM sale WHERE id = ${node}`);
+        await press(node);
+        t.match(await sql("INSERT INTO sale (what) VALUES ('coffee') RETURNING id"), {
+          code: 0,
+          stdout: new RegExp(`^id\\s+${node}\\s*$`),
+          ...(node === 1 && { stderr: /4001 is not responding; using node-[23] of cluster dev/ }),
+        });
+        t.match(await trivet("status", "--check"), { code: 3 });
+        await page.getByRole("row", { name: `node-${node} unreachable` }).waitFor();
+        await page.waitForFunction("/: degraded$/.test(document.title)");
+        await page.getByRole("button", { name: "Run" }).click();
+        await page.getByRole("cell", { name: "coffee" }).waitFor();
+        await page.close();
+        await press(node);
+      },
+    );
   }
 
-  await t.test("a write whose answer is lost is repeated on another node, and is applied once", async (t) => {
-    await untilWell(1);
-    const status = await (await fetch(`${apiOf(1)}/status`)).text();
-    await press(1);
-    await until("a leader is found", DEADLINE_MS, async () => (await sql("SELECT 1")).code === 0 || null);
-    let lostCount = 0;
-    // It stands in for node-1, and dies as soon as a write has been committed.
-    const dying = createServer(async (request, response) => {
-      if (request.method === "GET") return void response.end(status);
-      const body = Buffer.concat(await request.toArray());
-      const answer = await fetch(`${apiOf(2)}${request.url}`, { method: "POST", body });
-      const text = await answer.text();
-      if (!text.includes("rows_affected")) return void response.writeHead(answer.status).end(text);
-      lostCount += 1;
-      response.destroy();
-    }).listen(4001, "127.0.0.1");
-    await once(dying, "listening");
-    t.match(await sql("INSERT INTO sale (what) VALUES ('once')"), { code: 0 });
-    t.equal(lostCount, 1);
-    dying.close().closeAllConnections();
-    t.match(await sql("SELECT count(*) AS n FROM sale WHERE what = 'once'"), { stdout: /^n\s+1\s*$/ });
-  });
+  await t.test(
+    "a write whose response is lost is retried on another node, and is applied once",
+    async (t) => {
+      await untilWell(1);
+      const status = await (await fetch(`${apiOf(1)}/status`)).text();
+      await press(1);
+      await until("a leader is found", DEADLINE_MS, async () => (await sql("SELECT 1")).code === 0 || null);
+      let lostCount = 0;
+      // It stands in for node-1, and dies as soon as a write has been committed.
+      const dying = createServer(async (request, response) => {
+        if (request.method === "GET") return void response.end(status);
+        const body = Buffer.concat(await request.toArray());
+        const answer = await fetch(`${apiOf(2)}${request.url}`, { method: "POST", body });
+        const text = await answer.text();
+        if (!text.includes("rows_affected")) return void response.writeHead(answer.status).end(text);
+        lostCount += 1;
+        response.destroy();
+      }).listen(4001, "127.0.0.1");
+      await once(dying, "listening");
+      t.match(await sql("INSERT INTO sale (what) VALUES ('once')"), { code: 0 });
+      t.equal(lostCount, 1);
+      dying.close().closeAllConnections();
+      t.match(await sql("SELECT count(*) AS n FROM sale WHERE what = 'once'"), { stdout: /^n\s+1\s*$/ });
+    },
+  );
 
   await t.test("a restore needs no token, and nodes that have restarted since are found", async (t) => {
     for (const node of [2, 2, 3, 3]) await press(node);
@@ -160,7 +166,7 @@ async function demo(): Promise<void> {
     t.match(await trivet("restore", file), { code: 0, stdout: /4 rows/ });
   });
 
-  await t.test("neither of them moves to another cluster that has taken a port", async (t) => {
+  await t.test("neither of them switches to another cluster that has taken over a port", async (t) => {
     const page = await browser.newPage();
     await page.goto(apiOf(3));
     await page.getByText("as seen by node-3").waitFor({ timeout: DEADLINE_MS });
@@ -187,7 +193,7 @@ async function demo(): Promise<void> {
     });
     await press(3);
     script.stdin.end("CREATE TABLE stray (a);");
-    t.match([await ended, errors], [[1], /belongs to a different cluster/], "under way");
+    t.match([await ended, errors], [[1], /belongs to a different cluster/], "while running");
     t.match(await sql("CREATE TABLE stray (a)"), { code: 1, stderr: /ECONNREFUSED/ }, "started later");
     t.strictSame(await other.rows("SELECT name FROM sqlite_schema"), []);
     await probe;

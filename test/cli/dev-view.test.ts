@@ -3,7 +3,7 @@ import { DevEvents } from "../../agent/cli/dev/dev.ts";
 import type { DevNodeView } from "../../agent/cli/dev/dev-node.ts";
 import type { AgentStatus } from "../../agent/membership/view/agent-status.ts";
 
-/** `role`: null for a node that is down. */
+/** `role` is null for a node that is down. */
 function viewOf(name: string, role: "leader" | "follower" | null, term = 1): DevNodeView {
   const status = { raft: { role, term } } as AgentStatus;
   return {
@@ -12,7 +12,7 @@ function viewOf(name: string, role: "leader" | "follower" | null, term = 1): Dev
   };
 }
 
-t.test("DevEvents tells who died, and how long the others had no leader", async (t) => {
+t.test("DevEvents reports which node died, and how long the others had no leader", async (t) => {
   const story = new DevEvents();
   const look = (nowMs: number, ...roles: readonly ("leader" | "follower" | null)[]): boolean =>
     story.update(

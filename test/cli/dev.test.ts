@@ -23,7 +23,7 @@ class DevProcess {
   readonly #stderr: string[] = [];
   #wake: () => void = () => undefined;
 
-  /** `enter`: the command that the rest is given to. */
+  /** `enter` is a command prefix to run it under. */
   constructor(t: Test, args: readonly string[], enter: readonly string[] = [], env = process.env) {
     const [program = "", ...rest] = [...enter, process.execPath, MAIN, "dev", ...args];
     this.child = spawn(program, rest, { stdio: ["ignore", "pipe", "pipe"], env });
@@ -65,7 +65,7 @@ class DevProcess {
   }
 }
 
-/** The kernel tells nobody but the parent that a process ended, and the parent may be dead: ask until it has. */
+/** Polls until the process is gone. The kernel only notifies the parent, which may be dead. */
 async function untilGone(pid: number): Promise<void> {
   const end = performance.now() + DEADLINE_MS;
   while (isAlive(pid)) {
@@ -92,13 +92,13 @@ t.test("trivet dev keeps a cluster running", { timeout: 120_000 }, async (t) => 
   }
   const [, api = ""] = await dev.line(/^all nodes agree on a leader; try: node .*main.js sql --api (\S+) "/);
 
-  await t.test("the line that it shows works", async (t) => {
+  await t.test("the command that it prints works", async (t) => {
     t.match(await runTrivet(["sql", "--api", api, "SELECT 1 AS one"]), { code: 0, stdout: /one/ });
     t.match(await runTrivet(["status", "--api", api]), { code: 0 });
   });
 
   await t.test(
-    "so does the line for etcdctl",
+    "so does the etcdctl command",
     { skip: (await missingPrograms(["etcdctl"])).length > 0 && "no etcdctl" },
     async (t) => {
       const [, line = ""] = await dev.line(/^or with etcdctl: etcdctl (.*)/);
@@ -117,13 +117,13 @@ t.test("trivet dev keeps a cluster running", { timeout: 120_000 }, async (t) => 
     );
   });
 
-  await t.test("their cluster key is nobody else's", async (t) => {
+  await t.test("their cluster key is private", async (t) => {
     const path = join(directory, "cluster.key");
     t.equal((await stat(path)).mode & 0o777, 0o600);
     t.match(await readFile(path, "utf8"), /^[0-9a-f]{64}\n$/);
   });
 
-  await t.test("a second one on the same data is refused, and harms nothing", async (t) => {
+  await t.test("a second instance on the same data is refused, and harms nothing", async (t) => {
     t.match(await runTrivet(["dev", ...args]), { code: 1, stderr: /already running on port \d+/ });
     t.ok(pids.every(isAlive));
   });
@@ -140,7 +140,7 @@ t.test("trivet dev keeps a cluster running", { timeout: 120_000 }, async (t) => 
     t.notOk(pids.some(isAlive));
   });
 
-  await t.test("a second start resumes with the same ports, and says where it could not", async (t) => {
+  await t.test("a second start reuses the same ports, and reports any that it could not", async (t) => {
     const before = JSON.parse(await readFile(join(directory, "dev.json"), "utf8"));
     const taken = createServer().listen(before.nodes[0].mqtt, "127.0.0.1");
     await once(taken, "listening");
@@ -158,13 +158,13 @@ t.test("trivet dev keeps a cluster running", { timeout: 120_000 }, async (t) => 
     t.equal(after.nodes[0].http, before.nodes[0].http);
     t.same(after.nodes[1], before.nodes[1]);
 
-    // Also if it cannot say goodbye.
+    // The nodes also exit if it is killed without a chance to stop them.
     await again.end("SIGKILL");
     for (const [, pid] of started) await untilGone(Number(pid));
   });
 });
 
-t.test("trivet dev ends with the reason if a node cannot start", { timeout: 60_000 }, async (t) => {
+t.test("trivet dev exits with the reason if a node cannot start", { timeout: 60_000 }, async (t) => {
   const directory = t.testdir({ "node-1": { raft: "a file where a directory must be" } });
   const { code, stdout, stderr } = await runTrivet(["dev", "--nodes", "1", "--data", directory]);
   t.equal(code, 1);
@@ -172,7 +172,7 @@ t.test("trivet dev ends with the reason if a node cannot start", { timeout: 60_0
   t.match(stderr, /^trivet: node-1 cannot start: exited with code \d+: trivet: /);
 });
 
-/** Runs a program where there is no /proc and no /sys; but Node asks /proc/self/stat, on Linux alone, how much memory it has. */
+/** Runs a program without /proc and /sys, except for /proc/self/stat, from which Node on Linux reads its memory usage. */
 const WITHOUT_PROC = [
   ...["unshare", "--mount", "sh", "-ec"],
   `stat=$(cat /proc/self/stat)
@@ -182,7 +182,10 @@ const WITHOUT_PROC = [
   "sh",
 ];
 const AS_MACOS = "--import=data:text/javascript,Object.defineProperty(process,'platform',{value:'darwin'})";
-/** The program that macOS has for it: the first who asks is answered, the others wait for longer than an agent does. */
+/**
+ * A stand-in for the macOS program that returns the machine ID. The first caller gets a response, and the others hang for longer
+ * than an agent waits.
+ */
 const IOREG = `#!/bin/sh
 mkdir "$0.asked" 2> /dev/null || exec sleep 12
 echo '"manufacturer" = <"Apple Inc.">'
@@ -223,28 +226,25 @@ t.test(
     t.match(metrics, /^trivet_disk_free_bytes [1-9]/m);
     t.notMatch(metrics, /NaN|undefined|null/);
 
-    await t.test(
-      "each is scored, and one that is not told which machine it is on says so once",
-      async (t) => {
-        const logs = await until("two that have waited in vain", DEADLINE_MS, async () => {
-          const found = await Promise.all(
-            names.map((name) => readFile(join(directory, `${name}.log`), "utf8")),
-          );
-          const counts = found.map((log) => log.split("Could not detect the hardware model").length - 1);
-          return counts.toSorted().join() === "0,1,1" ? found : null;
-        });
-        t.notMatch(logs.join(""), / error /);
-        const list = JSON.parse((await trivet("nodes", "--json")).stdout) as readonly {
-          machine: string | null;
-        }[];
-        const machine = "Apple Inc., Mac15,3, MacBook Pro (14-inch, M3, Nov 2023)";
-        t.strictSame(list.map((node) => node.machine).toSorted(), [machine, null, null]);
-        t.match(list, Array(3).fill({ score: Number }));
-        t.match(await trivet("score"), { code: 0, stdout: /, eligible to vote\n(.*\n)* {2}free space +\d/ });
-      },
-    );
+    await t.test("each node is scored, and one that cannot get its machine ID logs that once", async (t) => {
+      const logs = await until("two nodes have timed out", DEADLINE_MS, async () => {
+        const found = await Promise.all(
+          names.map((name) => readFile(join(directory, `${name}.log`), "utf8")),
+        );
+        const counts = found.map((log) => log.split("Could not detect the hardware model").length - 1);
+        return counts.toSorted().join() === "0,1,1" ? found : null;
+      });
+      t.notMatch(logs.join(""), / error /);
+      const list = JSON.parse((await trivet("nodes", "--json")).stdout) as readonly {
+        machine: string | null;
+      }[];
+      const machine = "Apple Inc., Mac15,3, MacBook Pro (14-inch, M3, Nov 2023)";
+      t.strictSame(list.map((node) => node.machine).toSorted(), [machine, null, null]);
+      t.match(list, Array(3).fill({ score: Number }));
+      t.match(await trivet("score"), { code: 0, stdout: /, eligible to vote\n(.*\n)* {2}free space +\d/ });
+    });
 
-    await t.test("a killed node finds its way past its old lock", async (t) => {
+    await t.test("a killed node gets past its stale lock", async (t) => {
       process.kill(Number(pid), "SIGKILL");
       await dev.line(/^node-1 down: killed by SIGKILL/);
       await dev.line(/^node-1 (?:leader|follower)/);

@@ -10,7 +10,7 @@ import { redact } from "../../agent/cli/doctor/report.ts";
 
 // Faults that a test cannot cause. test/network/doctor.test.ts has the real ones.
 
-t.test("judgeKernel() tells a missing module from one that it cannot look up", async (t) => {
+t.test("judgeKernel() distinguishes a missing module from one that it cannot look up", async (t) => {
   const kernel = { release: "6.1.0-rpi7", loaded: ["overlay", "bridge", "nf_tables", "nf_conntrack"] };
   const index = "kernel/net/bridge/br_netfilter.ko.xz: kernel/net/bridge/bridge.ko.xz\n";
   t.match(judgeKernel({ ...kernel, index }), [{ result: "problem", text: /lacks veth\./ }]);
@@ -24,7 +24,7 @@ t.test("judgeDisk() reports file system errors and wear", async (t) => {
   t.match(judgeDisk("/data", disk, { diskWatermarkBytes: 1 }), [{ text: /fsck/ }, { text: /eMMC/ }]);
 });
 
-t.test("judgeProbes() forgives one lost probe, but no latency above a heartbeat", async (t) => {
+t.test("judgeProbes() tolerates one lost probe, but not latency above a heartbeat", async (t) => {
   const probes = { url: "mqtts://shop-2:8883", sent: 4, roundTripsMs: [200, 1, 300], error: null };
   t.match(judgeProbes(probes, 250), [{ result: "ok" }]);
   t.match(judgeProbes(probes, 150), [{ result: "problem", text: /latency is 200.0 ms/ }]);
@@ -39,7 +39,7 @@ t.test("judgeDownLink() does not blame the key for a broker that is silent", asy
   t.match(judgeDownLink({ url, code: "disconnected", reason: "Not authorized" }), { text: /cluster key/ });
 });
 
-t.test("judgeMulticast() does not take silence for success", async (t) => {
+t.test("judgeMulticast() does not treat silence as success", async (t) => {
   t.match(judgeMulticast([], new Set()), [{ result: "skipped" }]);
 });
 

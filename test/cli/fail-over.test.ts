@@ -6,7 +6,7 @@ import { dirname, join } from "node:path";
 import t, { type Test } from "tap";
 import { runTrivet, startTrivet } from "./run-trivet.ts";
 
-/** Arguments for the API of an agent that answers so. */
+/** Starts a fake agent that responds with `answer`, and returns the arguments that point to it. */
 async function agent(t: Test, answer: RequestListener): Promise<readonly string[]> {
   const server = createServer(answer).listen(0, "127.0.0.1");
   await once(server, "listening");
@@ -22,7 +22,7 @@ const busy: RequestListener = (incoming, outgoing) => {
   outgoing.writeHead(503).end('{"code": "busy", "error": "Not now."}');
 };
 
-t.test("trivet restore goes to the next agent where one says that nothing was done", async (t) => {
+t.test("trivet restore fails over to the next agent if one says that nothing was done", async (t) => {
   const file = join(t.testdir({ "shop.db": "the data" }), "shop.db");
   const received: Buffer[] = [];
   const ready = await agent(t, async (incoming, outgoing) => {
@@ -39,7 +39,7 @@ t.test("trivet restore goes to the next agent where one says that nothing was do
   t.match(await runTrivet(["restore", dirname(file), ...ready]), { code: 2, stderr: /not a regular file/ });
 });
 
-t.test("trivet restore sends no database whose newest data is in another file", async (t) => {
+t.test("trivet restore refuses a database whose newest data is in another file", async (t) => {
   const file = join(t.testdir({ "shop.db": "the data", "shop.db-wal": "more" }), "shop.db");
   const api = await agent(t, (_, outgoing) => outgoing.end('{"results": [{"rows_affected": 2}]}'));
   t.match(await runTrivet(["restore", file, ...api]), {
@@ -50,7 +50,7 @@ t.test("trivet restore sends no database whose newest data is in another file", 
   t.match(await runTrivet(["restore", file, ...api]), { code: 0, stdout: /2 rows/ });
 });
 
-t.test("trivet backup goes to the next agent where one is busy, or dies on the way", async (t) => {
+t.test("trivet backup fails over to the next agent if one is busy or dies mid-transfer", async (t) => {
   const directory = t.testdir();
   const dying = await agent(t, (_, outgoing) => {
     outgoing.writeHead(200, { "content-length": 8 }).write("the", () => outgoing.destroy());
@@ -62,31 +62,28 @@ t.test("trivet backup goes to the next agent where one is busy, or dies on the w
   t.equal(await readFile(join(directory, "shop.db"), "utf8"), "the data");
 });
 
-t.test(
-  "trivet sql does not wait with each statement for an agent that hangs or can do nothing",
-  async (t) => {
-    const asked = { hanging: 0, busy: 0 };
-    const hanging = await agent(t, () => {
-      asked.hanging++;
-    });
-    const busyOne = await agent(t, (incoming, outgoing) => {
-      asked.busy++;
-      busy(incoming, outgoing);
-    });
-    const ready = await agent(t, (incoming, outgoing) => {
-      incoming.resume();
-      outgoing.end('{"session": 1, "results": [{"rows_affected": 1}]}');
-    });
-    // Rows that are inserted go together.
-    const input = "UPDATE a SET b = 1;\n".repeat(9);
-    const { code, stdout } = await runTrivet(["sql", ...hanging, ...busyOne, ...ready], { input });
-    t.strictSame([code, stdout], [0, "1 row affected\n".repeat(9)]);
-    // Once to see whether it answers, and once more if this machine was too slow to tell.
-    t.ok(asked.hanging <= 2 && asked.busy <= 2, `asked ${JSON.stringify(asked)}`);
-  },
-);
+t.test("trivet sql does not retry a hung or busy agent for each statement", async (t) => {
+  const asked = { hanging: 0, busy: 0 };
+  const hanging = await agent(t, () => {
+    asked.hanging++;
+  });
+  const busyOne = await agent(t, (incoming, outgoing) => {
+    asked.busy++;
+    busy(incoming, outgoing);
+  });
+  const ready = await agent(t, (incoming, outgoing) => {
+    incoming.resume();
+    outgoing.end('{"session": 1, "results": [{"rows_affected": 1}]}');
+  });
+  // Use UPDATE, because INSERTs would be batched into one request.
+  const input = "UPDATE a SET b = 1;\n".repeat(9);
+  const { code, stdout } = await runTrivet(["sql", ...hanging, ...busyOne, ...ready], { input });
+  t.strictSame([code, stdout], [0, "1 row affected\n".repeat(9)]);
+  // Each is asked once to see whether it responds, and again if this machine was too slow to tell.
+  t.ok(asked.hanging <= 2 && asked.busy <= 2, `asked ${JSON.stringify(asked)}`);
+});
 
-t.test("trivet backup goes to the next agent where one hangs, also on the way", async (t) => {
+t.test("trivet backup fails over to the next agent if one hangs, also mid-transfer", async (t) => {
   const file = join(t.testdir(), "shop.db");
   const hanging = await agent(t, () => undefined);
   let isStopped = false;
@@ -102,35 +99,38 @@ t.test("trivet backup goes to the next agent where one hangs, also on the way", 
   t.match(await runTrivet(["backup", file, ...hanging]), { code: 1, stderr: /stopped responding/ });
 });
 
-t.test("what is no agent is told to be none, and an agent that asks for a token asks for it", async (t) => {
-  const file = join(t.testdir({ "shop.db": "the data" }), "shop.db");
-  const stranger = await agent(t, (incoming, outgoing) => {
-    incoming.resume();
-    outgoing.writeHead(404).end("<html>\n<p>not found");
-  });
-  const closed = await agent(t, (incoming, outgoing) => {
-    incoming.resume();
-    outgoing.writeHead(401).end('{"code": "no-token", "error": "Show a token."}');
-  });
-  const commands = [
-    "status",
-    "score",
-    "nodes",
-    "transfer",
-    "sql SELECT",
-    `backup ${file}`,
-    `restore ${file}`,
-  ];
-  for (const command of commands) {
-    const args = command.split(" ");
-    const refused = /^trivet: Unexpected response from \S+ .*\n$/;
-    t.match(await runTrivet([...args, ...stranger]), { code: 1, stderr: refused }, command);
-    const asked = await runTrivet([...args, ...closed]);
-    t.strictSame([asked.code, asked.stderr], [1, "trivet: Show a token.\n"], command);
-  }
-});
+t.test(
+  "a server that is not an agent is reported as such, and so is an agent that requires a token",
+  async (t) => {
+    const file = join(t.testdir({ "shop.db": "the data" }), "shop.db");
+    const stranger = await agent(t, (incoming, outgoing) => {
+      incoming.resume();
+      outgoing.writeHead(404).end("<html>\n<p>not found");
+    });
+    const closed = await agent(t, (incoming, outgoing) => {
+      incoming.resume();
+      outgoing.writeHead(401).end('{"code": "no-token", "error": "Show a token."}');
+    });
+    const commands = [
+      "status",
+      "score",
+      "nodes",
+      "transfer",
+      "sql SELECT",
+      `backup ${file}`,
+      `restore ${file}`,
+    ];
+    for (const command of commands) {
+      const args = command.split(" ");
+      const refused = /^trivet: Unexpected response from \S+ .*\n$/;
+      t.match(await runTrivet([...args, ...stranger]), { code: 1, stderr: refused }, command);
+      const asked = await runTrivet([...args, ...closed]);
+      t.strictSame([asked.code, asked.stderr], [1, "trivet: Show a token.\n"], command);
+    }
+  },
+);
 
-t.test("Ctrl-C in the middle of trivet backup leaves what was there", async (t) => {
+t.test("Ctrl-C during trivet backup leaves the existing file intact", async (t) => {
   const directory = t.testdir();
   const file = join(directory, "shop.db");
   await writeFile(file, "an older one");

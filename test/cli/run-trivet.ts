@@ -11,7 +11,7 @@ export interface Outcome {
   readonly stderr: string;
 }
 
-/** `trivet` as a process of its own. What this process was told in `TRIVET_*` is not for it. */
+/** Starts `trivet` as a child process, without this process's `TRIVET_*` variables. */
 export function startTrivet(
   args: readonly string[],
   env: NodeJS.ProcessEnv = {},
@@ -20,7 +20,7 @@ export function startTrivet(
   return spawn(process.execPath, [MAIN, ...args], { env: { ...own, ...env } });
 }
 
-/** Runs `trivet` as a process of its own, with `input` on standard input, until it ends. */
+/** Runs `trivet` as a child process with `input` on standard input, and waits for it to exit. */
 export async function runTrivet(
   args: readonly string[],
   options: { readonly input?: string; readonly env?: NodeJS.ProcessEnv; readonly readsOutput?: boolean } = {},

@@ -11,7 +11,7 @@ function statusOf(isStuck: boolean): AgentStatus {
   return { raft: { role: "leader", isStuck }, cluster: { health, problems: [] } } as unknown as AgentStatus;
 }
 
-t.test("ServiceReport feeds the watchdog while the agent gets on, and no longer", async (t) => {
+t.test("ServiceReport feeds the watchdog only while the agent makes progress", async (t) => {
   const clock = new ManualClock();
   const told: ServiceState[] = [];
   const manager = { watchdogMs: 60_000, notify: (state: ServiceState) => void told.push(state) };
@@ -26,7 +26,7 @@ t.test("ServiceReport feeds the watchdog while the agent gets on, and no longer"
   t.strictSame(news(), [{ STATUS: `leader; ${health}`, WATCHDOG: 1 }]);
   clock.advance(19_000);
   report.onStatus(statusOf(false));
-  t.strictSame(news(), [], "nothing new, and not yet");
+  t.strictSame(news(), [], "nothing has changed, and the watchdog is not due yet");
   clock.advance(1_000);
   report.onStatus(statusOf(false));
   t.strictSame(news(), [{ WATCHDOG: 1 }]);

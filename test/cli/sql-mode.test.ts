@@ -30,7 +30,10 @@ t.test("formatAnswer() prints rows as sqlite3 does in the mode of that name", as
   t.equal(formatAnswer(rows, "table").at(-1), "2 rows");
 });
 
-/** What the API makes of each, and its type. The digits of the last ones depend on the version of sqlite3, so its answer is not asked for. */
+/**
+ * Each value as SQL, as the API returns it, and its type. The digits of the last ones depend on the version of sqlite3, so they are
+ * not compared with its output.
+ */
 const AWKWARD: readonly (readonly [sql: string, value: unknown, type: string])[] = [
   ["NULL", null, ""],
   ["''", "", "text"],
@@ -73,7 +76,7 @@ t.test("awkward values look as sqlite3 prints them", { skip: withoutSqlite ?? fa
   }
 });
 
-t.test("of a write, only what is for a person says something", async (t) => {
+t.test("only the modes for humans print anything for a write", async (t) => {
   t.strictSame([formatAnswer(write, "csv"), formatAnswer(write, "json")], [[], []]);
   for (const mode of ["table", "line"] as const) t.strictSame(formatAnswer(write, mode), ["2 rows affected"]);
 });

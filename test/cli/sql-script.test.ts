@@ -2,7 +2,7 @@ import t from "tap";
 import { type SqlRequest, SqlScript } from "../../agent/cli/sql/sql-script.ts";
 import { REQUEST_BYTES_MAX, STATEMENTS_MAX } from "../../agent/store/data/limits.ts";
 
-/** What is sent for these statements, and what is said. */
+/** The requests that are sent for these statements, and the notes that are printed. */
 function requestsOf(...statements: readonly string[]): { requests: SqlRequest[]; notes: string[] } {
   const notes: string[] = [];
   const script = new SqlScript((note) => notes.push(note));
@@ -14,7 +14,7 @@ function requestsOf(...statements: readonly string[]): { requests: SqlRequest[];
 const alone = (sql: string): SqlRequest => ({ statements: [sql], isTransaction: false });
 const together = (...statements: readonly string[]): SqlRequest => ({ statements, isTransaction: true });
 
-t.test("take() makes one request of what stands between BEGIN and COMMIT", async (t) => {
+t.test("take() sends everything between BEGIN and COMMIT as one request", async (t) => {
   t.strictSame(requestsOf("SELECT 1", "DELETE FROM t").requests, [alone("SELECT 1"), alone("DELETE FROM t")]);
   const inside = ["CREATE TABLE t (a)", "INSERT INTO t VALUES ('BEGIN')", "SELECT 1", "EXPLAIN COMMIT"];
   for (const [begin, end] of [
@@ -30,14 +30,14 @@ t.test("take() makes one request of what stands between BEGIN and COMMIT", async
   }
 });
 
-t.test("take() sends nothing of what is rolled back or empty", async (t) => {
+t.test("take() sends nothing for a transaction that is rolled back or empty", async (t) => {
   const { requests, notes } = requestsOf("BEGIN", "DELETE FROM t", "ROLLBACK", "SELECT 1");
   t.strictSame(requests, [alone("SELECT 1")]);
   t.match(notes, [/ROLLBACK: .* not applied/]);
   t.strictSame(requestsOf("BEGIN", "COMMIT").requests, []);
 });
 
-t.test("take() makes one request of what stands behind PRAGMA foreign_keys=OFF", async (t) => {
+t.test("take() sends everything after PRAGMA foreign_keys=OFF as one request", async (t) => {
   const [off, on, write, read] = [
     "PRAGMA foreign_keys=OFF",
     "pragma foreign_keys (1)",
@@ -55,8 +55,12 @@ t.test("take() makes one request of what stands behind PRAGMA foreign_keys=OFF",
   ] as const) {
     t.strictSame(requestsOf(...script).requests, requests, script.join("; "));
   }
-  t.strictSame(requestsOf(off).requests, [together(off)], "the node says that it was in vain");
-  t.strictSame(requestsOf("PRAGMA foreign_keys").requests, [alone("PRAGMA foreign_keys")], "it may be asked");
+  t.strictSame(requestsOf(off).requests, [together(off)], "the node reports that it had no effect");
+  t.strictSame(
+    requestsOf("PRAGMA foreign_keys").requests,
+    [alone("PRAGMA foreign_keys")],
+    "it can be queried",
+  );
   const script = new SqlScript(() => undefined);
   script.take(off);
   t.equal(script.awaited, "PRAGMA foreign_keys=ON");
@@ -64,7 +68,7 @@ t.test("take() makes one request of what stands behind PRAGMA foreign_keys=OFF",
   t.equal(script.awaited, "COMMIT");
 });
 
-t.test("forget() leaves nothing of what waits", async (t) => {
+t.test("forget() discards all pending statements", async (t) => {
   const script = new SqlScript(() => undefined);
   for (const sql of ["PRAGMA foreign_keys=OFF", "BEGIN", "DELETE FROM t"]) t.equal(script.take(sql), null);
   script.forget();
@@ -73,7 +77,7 @@ t.test("forget() leaves nothing of what waits", async (t) => {
   t.equal(script.end(), null);
 });
 
-t.test("take() tells each request of other PRAGMAs that hold", async (t) => {
+t.test("take() repeats other active PRAGMAs in each request", async (t) => {
   const [legacy, defer, write] = [
     "PRAGMA legacy_alter_table=ON",
     "PRAGMA defer_foreign_keys=on",
@@ -98,13 +102,13 @@ t.test("take() tells each request of other PRAGMAs that hold", async (t) => {
   ]);
 });
 
-t.test("end() sends PRAGMAs that nothing came behind: the node refuses them", async (t) => {
+t.test("end() sends trailing PRAGMAs, which the node rejects", async (t) => {
   const legacy = "PRAGMA legacy_alter_table=ON";
   t.strictSame(requestsOf(legacy).requests, [together(legacy)]);
   t.strictSame(requestsOf("PRAGMA legacy_alter_table=OFF", "PRAGMA foreign_keys=ON").requests, []);
 });
 
-t.test("take() passes over the statistics of a dump, and says so once", async (t) => {
+t.test("take() skips the statistics in a dump, and says so once", async (t) => {
   const counter = "INSERT INTO sqlite_sequence VALUES('t',7)";
   const statistics = [
     "ANALYZE sqlite_schema",
@@ -117,7 +121,7 @@ t.test("take() passes over the statistics of a dump, and says so once", async (t
   t.equal(notes.length, 1);
 });
 
-t.test("take() puts rows together where a transaction has too many statements", async (t) => {
+t.test("take() merges INSERTs if a transaction has too many statements", async (t) => {
   const rows = Array.from(
     { length: 3 * STATEMENTS_MAX },
     (_, n) => `INSERT INTO t VALUES(${n},'it''s',-1.5,NULL)`,
@@ -132,7 +136,7 @@ t.test("take() puts rows together where a transaction has too many statements", 
   t.strictSame(request?.statements.slice(-3), others);
 });
 
-t.test("take() and end() refuse a transaction that is not whole", async (t) => {
+t.test("take() and end() reject an incomplete transaction", async (t) => {
   const refused = { code: "transaction-control" };
   t.throws(() => requestsOf("BEGIN", "BEGIN"), { ...refused, message: /inside a transaction/ });
   t.throws(() => requestsOf("COMMIT"), { ...refused, message: /COMMIT is not allowed outside/ });
@@ -145,7 +149,7 @@ t.test("take() and end() refuse a transaction that is not whole", async (t) => {
   t.strictSame(toSavepoint, [{ statements: ["ROLLBACK TO a"], isTransaction: true }], "the node refuses it");
 });
 
-t.test("take() gives a transaction in parts that is larger than a request may be", async (t) => {
+t.test("take() splits a transaction that exceeds the request limit into parts", async (t) => {
   const removals = Array.from({ length: STATEMENTS_MAX + 1 }, () => "DELETE FROM t");
   const [whole] = requestsOf("BEGIN", ...removals.slice(1), "COMMIT").requests;
   t.equal(whole?.part, undefined);
@@ -154,7 +158,7 @@ t.test("take() gives a transaction in parts that is larger than a request may be
   t.strictSame(last?.statements, removals);
 
   const half = `INSERT INTO t VALUES ('${"ä".repeat(REQUEST_BYTES_MAX / 4)}')`;
-  t.equal(requestsOf(half, half, half).requests.length, 3, "outside each is its own");
+  t.equal(requestsOf(half, half, half).requests.length, 3, "outside a transaction, each is its own request");
   const [off, on] = ["PRAGMA foreign_keys=OFF", "PRAGMA foreign_keys=ON"];
   const script = new SqlScript(() => undefined);
   const taken = [off, "BEGIN", half, half, "COMMIT", on, "DELETE FROM t"].map((sql, nth) =>
@@ -172,9 +176,16 @@ t.test("take() gives a transaction in parts that is larger than a request may be
   t.throws(() => requestsOf("BEGIN", half, half), { code: "transaction-control", message: /without COMMIT/ });
 });
 
-t.test("take() refuses a dump that writes the schema, and says how such a database is loaded", async (t) => {
-  const virtual = ["CREATE TABLE t (a)", "PRAGMA writable_schema=ON", "INSERT INTO sqlite_schema VALUES (1)"];
-  const refused = { code: "pragma", message: /FTS5.*\n.*`trivet restore old.db`/ };
-  t.throws(() => requestsOf("BEGIN TRANSACTION", ...virtual, "COMMIT"), refused);
-  t.throws(() => requestsOf(...virtual), refused);
-});
+t.test(
+  "take() rejects a dump that writes to the schema table, and says how to load such a database",
+  async (t) => {
+    const virtual = [
+      "CREATE TABLE t (a)",
+      "PRAGMA writable_schema=ON",
+      "INSERT INTO sqlite_schema VALUES (1)",
+    ];
+    const refused = { code: "pragma", message: /FTS5.*\n.*`trivet restore old.db`/ };
+    t.throws(() => requestsOf("BEGIN TRANSACTION", ...virtual, "COMMIT"), refused);
+    t.throws(() => requestsOf(...virtual), refused);
+  },
+);

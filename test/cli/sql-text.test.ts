@@ -33,7 +33,7 @@ t.test("splitStatements() ends statements where SQLite does", async (t) => {
   for (const [text, statements, rest] of cases) t.same(splitStatements(text), { statements, rest }, text);
 });
 
-t.test("splitStatements() loses nothing, however the text is cut", async (t) => {
+t.test("splitStatements() loses nothing, however the text is split", async (t) => {
   const piece = fc.constantFrom(
     "SELECT",
     " ",
@@ -56,7 +56,7 @@ t.test("splitStatements() loses nothing, however the text is cut", async (t) => 
     const first = splitStatements(text.slice(0, cut));
     const second = splitStatements(first.rest + text.slice(cut));
     const whole = splitStatements(text);
-    // A comment that is cut in its two opening characters may swallow a semicolon: only count where it is not.
+    // Skip splits inside a comment's two opening characters, where the comment may swallow a semicolon.
     if (/[-/*]$/.test(text.slice(0, cut))) return true;
     return JSON.stringify([...first.statements, ...second.statements]) === JSON.stringify(whole.statements);
   };
@@ -70,12 +70,12 @@ t.test("splitStatements() loses nothing, however the text is cut", async (t) => 
   t.doesNotThrow(() => fc.assert(fc.property(fc.array(piece), isSameByLine), { numRuns: 2000 }));
 });
 
-t.test("isBlankSql() sees through comments", async (t) => {
+t.test("isBlankSql() ignores comments", async (t) => {
   for (const text of ["", " \n", "-- a", "/* a */ -- b\n"]) t.ok(isBlankSql(text));
   for (const text of [";", "a", "'a"]) t.notOk(isBlankSql(text));
 });
 
-t.test("printable() leaves no way to command a terminal", async (t) => {
+t.test("printable() neutralizes all terminal control sequences", async (t) => {
   const control = /[\p{Cc}\p{Bidi_Control}]/u;
   t.doesNotThrow(() =>
     fc.assert(fc.property(fc.string({ unit: "binary" }), (text) => !control.test(printable(text)))),

@@ -3,7 +3,7 @@ import { loadSettings, type RemoteSettings } from "../../agent/config/load-setti
 import { LiveSettings, readRemoteSettings } from "../../agent/parts/live-settings.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 
-t.test("follow() changes what may change now, and tells what waits for the next start", async (t) => {
+t.test("follow() applies live settings now, and reports those that need a restart", async (t) => {
   const load = (remote: RemoteSettings) =>
     loadSettings({
       ...{ flags: { "log-level": "warn" }, env: {}, machine: { hostname: "n1" }, remote },
@@ -24,7 +24,7 @@ t.test("follow() changes what may change now, and tells what waits for the next 
   t.equal(live.settings.backupKeep, 7);
 });
 
-t.test("readRemoteSettings() gives none for a damaged file, so that the agent starts", async (t) => {
+t.test("readRemoteSettings() returns no settings for a damaged file, so that the agent starts", async (t) => {
   for (const text of ["{x", "null"])
     t.strictSame(await readRemoteSettings(t.testdir({ "fleet-settings.json": text })), {});
 });

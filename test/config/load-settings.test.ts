@@ -83,7 +83,7 @@ t.test("loadSettings() has a default for everything", async (t) => {
   });
 });
 
-t.test("loadSettings() makes a node name of any host name", async (t) => {
+t.test("loadSettings() derives a node name from any host name", async (t) => {
   const pattern = /^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$/;
   const isNamed = (hostname: string): boolean => pattern.test(load({ machine: { hostname } }).name);
   t.doesNotThrow(() => fc.assert(fc.property(fc.string(), isNamed)));
@@ -104,7 +104,7 @@ t.test("loadSettings() prefers the flag, then the variable, then the file, then 
   t.doesNotThrow(() => fc.assert(property));
 });
 
-t.test("loadSettings() takes an empty variable for one that is not set", async (t) => {
+t.test("loadSettings() treats an empty variable as unset", async (t) => {
   t.equal(load({ env: { TRIVET_HTTP: "", TRIVET_CONFIG: "" } }).http.port, 4001);
 });
 
@@ -219,7 +219,7 @@ t.test("loadSettings() names every problem at once, with its source", async (t) 
   t.throws(run, { name: "ConfigError", message: /did you mean "cluster"\?/ });
 });
 
-t.test("loadSettings() shows no password of a broker that it refuses", async (t) => {
+t.test("loadSettings() does not show the password of a broker that it rejects", async (t) => {
   const wrong = [
     "mqtt://shop:secret@host/path",
     "mqtt://shop:sec@ret@host",
@@ -339,7 +339,7 @@ t.test(
   },
 );
 
-t.test("loadSettings() refuses to raise the election timeout up to less than itself", async (t) => {
+t.test("loadSettings() rejects a maximum election timeout below the election timeout", async (t) => {
   t.match(
     problemsOf(() => load({ flags: { "election-timeout-ms": "20000" } })),
     ["election-timeout-max-ms (default): 10000"],
@@ -351,7 +351,7 @@ t.test("loadSettings() refuses timeouts above their maximum", async (t) => {
   t.equal(problemsOf(() => load({ flags })).length, 2);
 });
 
-t.test("loadSettings() lets nothing off this machine without a key", async (t) => {
+t.test("loadSettings() allows only loopback addresses without a key", async (t) => {
   const open = [
     "0.0.0.0:1",
     "10.0.0.1:1",
@@ -380,7 +380,7 @@ t.test("loadSettings() lets nothing off this machine without a key", async (t) =
   }
 });
 
-t.test("loadSettings() takes brokers with TLS and logins, and shows no password", async (t) => {
+t.test("loadSettings() accepts brokers with TLS and logins, and shows no password", async (t) => {
   const peer = ["mqtts://localhost", "MQTTS://box:p%40ss@127.0.0.1/", "mqtt://box:@127.0.0.1:1884"];
   t.same(load({ flags: { peer } }).peers, [
     { url: "mqtts://localhost:8883", login: null },
@@ -399,7 +399,7 @@ t.test("loadSettings() takes brokers with TLS and logins, and shows no password"
   }
 });
 
-t.test("loadSettings() lets brokers be on other machines with a key, and plain HTTP never", async (t) => {
+t.test("loadSettings() allows remote brokers with a key, but never remote plain HTTP", async (t) => {
   const key = "/etc/trivet.key";
   const flags = { mqtt: "0.0.0.0:1883", peer: ["mqtt://10.0.0.7:1883"] };
   t.match(load({ flags: { ...flags, key } }), { key, mqtt: { host: "0.0.0.0" } });
@@ -414,7 +414,7 @@ t.test("loadSettings() lets brokers be on other machines with a key, and plain H
   );
 });
 
-t.test("loadSettings() lets the etcd API on the network only with a cluster key", async (t) => {
+t.test("loadSettings() allows the etcd API on the network only with a cluster key", async (t) => {
   const etcd = "0.0.0.0:2379";
   t.match(load({ flags: { etcd, key: "/etc/trivet.key" } }), { etcd: { host: "0.0.0.0", port: 2379 } });
   t.same(
@@ -423,7 +423,7 @@ t.test("loadSettings() lets the etcd API on the network only with a cluster key"
   );
 });
 
-t.test("loadSettings() lets the API on the network with a certificate", async (t) => {
+t.test("loadSettings() allows the API on the network with a certificate", async (t) => {
   const https = "0.0.0.0:4443";
   const pair = { "https-cert": "/etc/cert.pem", "https-key": "/etc/key.pem" };
   t.match(load({ flags: { https, key: "/etc/trivet.key" } }), { https: { host: "0.0.0.0", port: 4443 } });
@@ -461,7 +461,7 @@ t.test("parseHostPort() is the inverse of formatHostPort()", async (t) => {
   t.doesNotThrow(() => fc.assert(fc.property(host, fc.integer({ min: 0, max: 65_535 }), isInverse)));
 });
 
-t.test("parseHostPort() refuses what is no address", async (t) => {
+t.test("parseHostPort() rejects invalid addresses", async (t) => {
   for (const text of [
     "",
     ":1",
@@ -480,13 +480,13 @@ t.test("parseHostPort() refuses what is no address", async (t) => {
   }
 });
 
-t.test("isLoopbackHost() knows IPv6 in every spelling", async (t) => {
+t.test("isLoopbackHost() recognizes every IPv6 notation", async (t) => {
   t.ok(isLoopbackHost("0000:0::1"));
   t.notOk(isLoopbackHost("::2"));
   t.notOk(isLoopbackHost("::ffff:10.0.0.1"));
 });
 
-t.test("nearestWord() finds typing errors, and nothing in other words", async (t) => {
+t.test("nearestWord() corrects typos, and suggests nothing for unrelated words", async (t) => {
   const words = ["agent", "status", "sql", "cluster"];
   t.equal(nearestWord("agnet", words), "agent");
   t.equal(nearestWord("statu", words), "status");
@@ -496,7 +496,7 @@ t.test("nearestWord() finds typing errors, and nothing in other words", async (t
 });
 
 t.test(
-  "loadSettings() takes what the fleet wants where the box says nothing, and tells who has set it",
+  "loadSettings() uses the fleet's settings where the box has none, and reports their source",
   async (t) => {
     const remote = {
       "log-level": { value: "debug", origin: "fleet" },

@@ -22,7 +22,7 @@ const announced: Announcement = {
   isGoodbye: false,
 };
 
-t.test("decodeMessage() reads what agents say, and nothing else", async (t) => {
+t.test("decodeMessage() decodes the agents' messages, and nothing else", async (t) => {
   t.strictSame(decodeMessage(encodeQuestion()), { kind: "question" });
   for (const each of [
     announced,
@@ -87,14 +87,14 @@ t.test("servedNetworks() are the networks that the broker listens on", async (t)
   t.strictSame(isHeard, [true, false, true, false]);
 });
 
-t.test("Finds has one broker of a node on each link, and is bounded", async (t) => {
+t.test("Finds keeps one broker per node and link, and is bounded", async (t) => {
   const clock = new ManualClock();
   const finds = new Finds(clock);
   const [loopback, lan] = servedNetworks("0.0.0.0", interfaces) as readonly [ServedNetwork, ServedNetwork];
   const urls = () => finds.all.map(({ url }) => url);
   t.equal(finds.hear(announced, lan), true);
-  t.equal(finds.hear(announced, lan), false, "no news");
-  t.equal(finds.hear(announced, loopback), false, "a way off this machine");
+  t.equal(finds.hear(announced, lan), false, "nothing new");
+  t.equal(finds.hear(announced, loopback), false, "an address outside this machine");
   t.equal(finds.hear({ ...announced, address: "127.0.0.1" }, lan), false);
   t.equal(finds.hear({ ...announced, address: "0.0.0.0" }, lan), false);
   t.equal(finds.hear({ ...announced, address: "10.0.0.9" }, { ...lan, via: "10.0.0.8" }), true);

@@ -11,7 +11,7 @@ import { scopeFor, testScope } from "../platform/test-scope.ts";
 
 const LOOK_MS = 2_000;
 
-t.test("Discovery tries where the others were while it sees nobody", async (t) => {
+t.test("Discovery tries the last known addresses while it sees no peer", async (t) => {
   const [a, b] = await Promise.all([openBus("a"), openBus("b")]);
   const gone = "mqtt://127.0.0.1:1";
   const directory = new MemoryDirectory();
@@ -33,14 +33,14 @@ t.test("Discovery tries where the others were while it sees nobody", async (t) =
   t.ok(isTried(gone));
   await meshed(a, b);
   clock.advance(LOOK_MS);
-  t.notOk(isTried(gone), "there is somebody to ask now");
+  t.notOk(isTried(gone), "a peer is reachable now");
   t.ok(isTried(urlOf(b)));
 
   discovery.setMembers(new Set([nodeIdOf("a"), nodeIdOf("c")]));
-  t.ok(isTried(gone), "a node of the cluster is looked for, whoever else is there");
+  t.ok(isTried(gone), "a cluster node is searched for even if others are reachable");
   clock.advance(LOOK_MS);
   await otherScope.close();
-  t.match(String(await readWholeFile(fresh, "peers.json")), urlOf(a), "the next start knows");
+  t.match(String(await readWholeFile(fresh, "peers.json")), urlOf(a), "it is saved for the next start");
 
   await b.close();
   await eventually("a is alone", () => a.peers().get(nodeIdOf("b"))?.up === false);

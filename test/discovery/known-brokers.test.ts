@@ -29,7 +29,7 @@ t.test("KnownBrokers writes rarely, and only what has changed", async (t) => {
     return directory.count("rename");
   };
   t.equal(await note(), 0);
-  t.equal(await note(["a", 1]), 0, "more may come at once");
+  t.equal(await note(["a", 1]), 0, "more changes may follow shortly");
   t.equal(await note(["b", 2], ["a", 1]), 0);
   t.equal(await note(["a", 1], ["b", 2]), 1);
   t.equal(await note(["a", 1], ["b", 3]), 1);
@@ -37,13 +37,13 @@ t.test("KnownBrokers writes rarely, and only what has changed", async (t) => {
   clock.advance(300_000);
   t.equal(await note(["a", 1], ["b", 3]), 2);
   clock.advance(300_000);
-  t.equal(await note(), 2, "who is gone is still known");
+  t.equal(await note(), 2, "a node that is down is still known");
   t.equal(await note(["b", 3]), 2);
   t.strictSame(urlsOf(await open()).toSorted(), ["mqtt://127.0.0.1:1", "mqtt://127.0.0.1:3"]);
   t.strictSame(lines, []);
 });
 
-t.test("KnownBrokers keeps no more than it has room for, and nothing that is no broker", async (t) => {
+t.test("KnownBrokers is bounded, and keeps only valid brokers", async (t) => {
   const known = await onDisk().open();
   const digits = [..."0123456789abcdef"];
   known.note(up(...digits.map((digit) => [digit, 1] as const)));
@@ -57,26 +57,29 @@ t.test("KnownBrokers keeps no more than it has room for, and nothing that is no 
   }
 });
 
-t.test("KnownBrokers keeps half of its room for who is gone, until that is forgotten", async (t) => {
-  const known = await onDisk().open();
-  const brokers = (from: number, count: number) =>
-    new Map(
-      Array.from(
-        { length: count },
-        (_, nth) => [String(from + nth).padStart(32, "0"), "mqtt://h:1"] as const,
-      ),
-    );
-  const lost = brokers(0, 8);
-  known.note(lost);
-  known.note(brokers(100, 20));
-  t.equal(known.all.size, 16);
-  t.strictSame([...known.all.keys()].slice(8), [...lost.keys()]);
-  const [first = "", ...others] = lost.keys();
-  known.forget([first]);
-  t.strictSame([...known.all.keys()].slice(8), others);
-});
+t.test(
+  "KnownBrokers reserves half of its capacity for nodes that are down, until they are forgotten",
+  async (t) => {
+    const known = await onDisk().open();
+    const brokers = (from: number, count: number) =>
+      new Map(
+        Array.from(
+          { length: count },
+          (_, nth) => [String(from + nth).padStart(32, "0"), "mqtt://h:1"] as const,
+        ),
+      );
+    const lost = brokers(0, 8);
+    known.note(lost);
+    known.note(brokers(100, 20));
+    t.equal(known.all.size, 16);
+    t.strictSame([...known.all.keys()].slice(8), [...lost.keys()]);
+    const [first = "", ...others] = lost.keys();
+    known.forget([first]);
+    t.strictSame([...known.all.keys()].slice(8), others);
+  },
+);
 
-t.test("a damaged peers.json is replaced, and one that cannot be written is no failure", async (t) => {
+t.test("a damaged peers.json is replaced, and failing to write it is not fatal", async (t) => {
   const { directory, clock, lines, open } = onDisk();
   for (const text of ['{"a', '{"a":1}', "7", `{"${nodeIdOf("a")}":7}`]) {
     await replaceWholeFile(directory, "peers.json", Buffer.from(text));
@@ -92,7 +95,7 @@ t.test("a damaged peers.json is replaced, and one that cannot be written is no f
     await known.written();
     clock.advance(300_000);
   }
-  t.strictSame(lines, ["Failed to write peers.json."], "said once");
+  t.strictSame(lines, ["Failed to write peers.json."], "logged once");
   directory.onCall = undefined;
   known.note(up(["a", 1]));
   await known.written();

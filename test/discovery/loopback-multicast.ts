@@ -5,7 +5,7 @@ const GROUP = "224.0.0.251";
 const PORT = 5353;
 const DEADLINE_MS = 3_000;
 
-/** A plain socket that hears and says what there is on the loopback interface, as any program there may. */
+/** A plain multicast socket on the loopback interface, as any local program could open. */
 export function openLoopback(): Promise<Socket> {
   const socket = createSocket({ type: "udp4", reuseAddr: true });
   return new Promise((resolve, reject) => {
@@ -22,7 +22,7 @@ export function say(socket: Socket, bytes: Uint8Array): void {
   socket.send(bytes, PORT, GROUP);
 }
 
-/** Resolves with the first message from now on that `wanted` makes something of; rejects after some seconds. */
+/** Resolves with the first non-null result of `wanted` for an incoming message. Rejects after a few seconds. */
 export function hear<T>(socket: Socket, wanted: (bytes: Buffer) => T | null): Promise<T> {
   return new Promise((resolve, reject) => {
     const deadline = setTimeout(() => {
@@ -40,7 +40,7 @@ export function hear<T>(socket: Socket, wanted: (bytes: Buffer) => T | null): Pr
   });
 }
 
-/** What to skip a test with where this machine does not allow multicasts on loopback; else false. */
+/** The reason to skip a test if this machine does not allow multicast on loopback, or false. */
 export async function withoutMulticast(): Promise<string | false> {
   try {
     const socket = await openLoopback();

@@ -14,7 +14,7 @@ import { testScope } from "../platform/test-scope.ts";
 import { hear, openLoopback, say, withoutMulticast } from "./loopback-multicast.ts";
 
 const skip = await withoutMulticast();
-/** Others may talk there, too. */
+/** The name is unique because other programs may use the same multicast group. */
 const cluster = randomUUID();
 
 async function startMdns(digit: string, over: Partial<MdnsOptions> = {}) {
@@ -53,7 +53,7 @@ t.test("nodes of one cluster on one machine find each other", { skip }, async (t
   t.strictSame(portsFoundBy(foreign), []);
 });
 
-t.test("questions and answers become no flood", { skip }, async (t) => {
+t.test("queries and responses do not flood the network", { skip }, async (t) => {
   const listener = await openLoopback();
   const clock = new ManualClock();
   const mdns = await startMdns("5", { clock });
@@ -68,7 +68,7 @@ t.test("questions and answers become no flood", { skip }, async (t) => {
       return message?.kind === kind ? true : null;
     });
 
-  await t.test("it asks at once, and then after times that double", async () => {
+  await t.test("it queries immediately, and then at doubling intervals", async () => {
     for (const waitMs of [120, 1_000, 2_000, 4_000, 8_000]) {
       const asked = heard("question");
       clock.advance(waitMs);
@@ -76,7 +76,7 @@ t.test("questions and answers become no flood", { skip }, async (t) => {
     }
   });
 
-  await t.test("however many ask, it answers once a second", async (t) => {
+  await t.test("it responds once a second, however many queries arrive", async (t) => {
     let answers = 0;
     listener.on("message", (bytes) => {
       const message = decodeMessage(bytes);
@@ -86,28 +86,31 @@ t.test("questions and answers become no flood", { skip }, async (t) => {
       const arrived = once(listener, "message");
       say(listener, encodeQuestion());
       await arrived;
-      // A socket that has more to read is read first: the others get their turn.
+      // A socket with more data is read first, so yield to give the others a turn.
       await nextTurn();
       clock.advance(120);
     }
-    // What was said before is heard before.
+    // Messages arrive in order, so this one marks the end.
     const last = hear(listener, (bytes) => (bytes.toString() === cluster ? true : null));
     say(listener, Buffer.from(cluster));
     await last;
     t.ok(answers >= 1 && answers <= 4, `${answers} in 2.4 seconds`);
   });
 
-  await t.test("who is damaged, or leads off this machine, is not heard", async (t) => {
-    const to = { nodeId: nodeIdOf("6"), cluster, scheme: "mqtt", port: 6, isGoodbye: false } as const;
-    say(listener, encodeAnnouncement({ ...to, address: "10.0.0.1" }));
-    say(listener, encodeAnnouncement({ ...to, address: "127.0.0.1" }).subarray(0, 60));
-    say(listener, encodeAnnouncement({ ...to, address: "127.0.0.1", nodeId: nodeIdOf("7"), port: 7 }));
-    await untilFound(mdns, "7");
-    t.strictSame(portsFoundBy(mdns), ["7"]);
-  });
+  await t.test(
+    "malformed announcements, and those that point outside this machine, are ignored",
+    async (t) => {
+      const to = { nodeId: nodeIdOf("6"), cluster, scheme: "mqtt", port: 6, isGoodbye: false } as const;
+      say(listener, encodeAnnouncement({ ...to, address: "10.0.0.1" }));
+      say(listener, encodeAnnouncement({ ...to, address: "127.0.0.1" }).subarray(0, 60));
+      say(listener, encodeAnnouncement({ ...to, address: "127.0.0.1", nodeId: nodeIdOf("7"), port: 7 }));
+      await untilFound(mdns, "7");
+      t.strictSame(portsFoundBy(mdns), ["7"]);
+    },
+  );
 });
 
-t.test("links that come and go, and a machine that does not tell its addresses", { skip }, async (t) => {
+t.test("links that come and go, and a machine that cannot list its addresses", { skip }, async (t) => {
   const clock = new ManualClock();
   const listener = await openLoopback();
   let interfaces = (): ReturnType<typeof networkInterfaces> => ({});
@@ -131,7 +134,7 @@ t.test("links that come and go, and a machine that does not tell its addresses",
   clock.advance(5_000);
   t.strictSame(lines, ["Failed to list this machine's network addresses."]);
   interfaces = networkInterfaces;
-  // The socket opens between two of these.
+  // The socket opens between two of these steps.
   await until("it has a timer", 3_000, async () => {
     clock.advance(1_000);
     return await Promise.race([announced, nextTurn(null)]);

@@ -5,7 +5,7 @@ import { type Box, eventually, Shop, stepsOf, unlessAsked } from "../kubernetes/
 import { listOf, podSpecOf, workloadOf } from "../kubernetes/workloads.ts";
 import { Scene, SITE, SITE_FLAGS } from "./scene.ts";
 
-/** One run of the pod `ticker-0`, by the kernel's monotonic clock, which all boxes of this machine share. */
+/** One run of the pod `ticker-0`. Its times are from the kernel's monotonic clock, which all boxes on this machine share. */
 interface Run {
   readonly box: string;
   readonly fromS: number;
@@ -15,13 +15,13 @@ interface Run {
 function runsOn({ name, directory }: Box): readonly Run[] {
   const ticks = join(directory, "log/ticks");
   return (existsSync(ticks) ? readdirSync(ticks) : []).flatMap((file) => {
-    // The last line may be cut.
+    // The last line may be incomplete.
     const times = readFileSync(join(ticks, file), "latin1").split("\n").slice(0, -1).map(Number);
     return times.length > 0 ? [{ box: name, fromS: times[0] ?? 0, untilS: times.at(-1) ?? 0 }] : [];
   });
 }
 
-/** For each run but the first, the seconds since all runs before it have ended. */
+/** For each run but the first, the seconds between the end of all earlier runs and its start. */
 function gapsIn(boxes: readonly Box[]): readonly number[] {
   const runs = boxes.flatMap(runsOn).sort((a, b) => a.fromS - b.fromS);
   return runs
@@ -55,7 +55,7 @@ t.test(
       const others = boxes.filter((box) => box !== victim);
       const [witness] = others as [Box];
       await scene.place(victim, ["web", "ticker"]);
-      // Its cable stays in: only the packets are lost.
+      // The cable stays plugged in, and only the packets are lost.
       const cuts = others.flatMap(
         (other) =>
           [
@@ -90,7 +90,7 @@ t.test(
     await scenario("its agent lives", {
       meanwhile: async (victim, _, t) => {
         await eventually("its kubelet is gone", async () => !/^\S*kubelet /m.test(await processesOn(victim)));
-        t.match(await processesOn(victim), "httpd", "what may run twice runs on");
+        t.match(await processesOn(victim), "httpd", "pods that may run twice keep running");
       },
     });
     await scenario("its agent is stopped", {

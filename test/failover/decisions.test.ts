@@ -17,7 +17,7 @@ const RECORD: BoxRecord = { leaseMs: 10_000, kubelet: "10.0.0.1", holdsAddress: 
 const ANNOUNCED = { address: "10.0.0.50", addressState: null, hasLease: true, vote: null, problems: [] };
 const WELL: Omit<Observation, "nodeId"> = { agent: "heard", announced: ANNOUNCED, isReady: true };
 
-t.test("FailureDetector marks a silent box by what its kubelet's port does", async (t) => {
+t.test("FailureDetector marks a silent box depending on how its kubelet's port responds", async (t) => {
   const verdictOn = (agent: Observation["agent"], results: readonly ProbeResult[]) => {
     const detector = new FailureDetector((_, onResult) => results.forEach(onResult));
     const records = new Map([["a", { revision: 7, record: RECORD }]]);
@@ -68,7 +68,7 @@ t.test(
 t.test(
   "FailureDetector waits for a silent box after a time without a quorum, unless it has led since",
   async (t) => {
-    // "a" led before that time, and `firstLeader` right after it. Then "b" leads, and judges.
+    // "a" led before that time, and `firstLeader` right after it. Then "b" leads and runs the detector.
     const markedAfterMs = (leaderlessMs: number, firstLeader: string): number | null => {
       const [detector, grace] = [new FailureDetector(() => undefined), new ReconnectGrace()];
       grace.note("a", 900, 0);
@@ -93,7 +93,7 @@ t.test(
     t.equal(
       markedAfterMs(4_000, "a"),
       750,
-      "the judge was cut off alone, and its leader dies when it is back",
+      "only the detecting node was cut off, and its leader dies when it returns",
     );
   },
 );
@@ -127,7 +127,11 @@ t.test(
       t.strictSame(changesOf({ ...holder, ...fault }, {}), ["0 false", "1 true"], JSON.stringify(fault));
     const failed = { announced: { ...ANNOUNCED, addressState: "failed" } } as const;
     t.strictSame(changesOf(failed, { ...holder, ...failed }), [], "one of them keeps trying");
-    t.strictSame(changesOf({ isReady: false }, { ...holder, isReady: false }), [], "no box is fitter");
+    t.strictSame(
+      changesOf({ isReady: false }, { ...holder, isReady: false }),
+      [],
+      "no other box is healthier",
+    );
     t.strictSame(
       changesOf({ isReady: false, ...holder }, { agent: "late" }),
       [],

@@ -9,7 +9,7 @@ import { eventually } from "../kubernetes/shop.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { VirtualNetwork } from "../network/virtual-network.ts";
 
-/** `fence.sh` by itself, in namespaces. Its pods are plain processes, in folders named as the kubelet names cgroups. */
+/** Tests `fence.sh` on its own, in namespaces. The pods are plain processes in directories named like the kubelet's cgroups. */
 
 const FENCE = join(dirname(BUNDLE), "fence.sh");
 const BOOT = `
@@ -39,7 +39,7 @@ async function boot(t: Test) {
       sh(
         `read now _ < /proc/uptime; echo $((10#\${now/./} + ${100 * seconds})) ${words} | tee /run/new; mv /run/new /run/trivet/${file}.lease`,
       ),
-    /** Resolves with its pid. The file is emptied when it ends, as the kernel would do. */
+    /** Starts a pod and resolves with its PID. Its `cgroup.procs` is emptied when it exits, as the kernel would do. */
     startPod: (cgroup: string) =>
       sh(`d=/sys/fs/cgroup/${cgroup}; mkdir -p $d; (sleep 1000 & echo $! > $d/cgroup.procs; echo $! > $d/pid; wait; : > $d/cgroup.procs) &> /dev/null &
           until [ -s $d/pid ]; do sleep 0.01; done; cat $d/pid`),
@@ -49,35 +49,39 @@ async function boot(t: Test) {
 
 t.jobs = 3;
 
-t.test("when the lease ends, the kubelet and all pods die that are not spared", { skip }, async (t) => {
-  const { sh, until, allow, startPod, startKubelet } = await boot(t);
-  const cgroupsOf = (uid: string) => [
-    `memory/kubepods/burstable/pod${uid}/container`,
-    `kubepods.slice/kubepods-pod${uid.replaceAll("-", "_")}.slice/cri-containerd-1.scope`,
-  ];
-  const uid = randomUUID();
-  const spared = await Promise.all([...cgroupsOf(uid), "system.slice/ssh.service"].map(startPod));
-  const exclusive = await Promise.all(cgroupsOf(randomUUID()).map(startPod));
-  const kubelet = await startKubelet();
-  t.equal(await sh(`cat /proc/${kubelet}/comm`), "bash", "no kubelet starts without a lease");
-  await allow("pods", 1_000, uid);
-  await until(`grep kubelet /proc/${kubelet}/comm`);
-  await sh(`kill -0 ${exclusive.join(" ")}`);
+t.test(
+  "when the lease expires, the kubelet and all pods that are not exempt are killed",
+  { skip },
+  async (t) => {
+    const { sh, until, allow, startPod, startKubelet } = await boot(t);
+    const cgroupsOf = (uid: string) => [
+      `memory/kubepods/burstable/pod${uid}/container`,
+      `kubepods.slice/kubepods-pod${uid.replaceAll("-", "_")}.slice/cri-containerd-1.scope`,
+    ];
+    const uid = randomUUID();
+    const spared = await Promise.all([...cgroupsOf(uid), "system.slice/ssh.service"].map(startPod));
+    const exclusive = await Promise.all(cgroupsOf(randomUUID()).map(startPod));
+    const kubelet = await startKubelet();
+    t.equal(await sh(`cat /proc/${kubelet}/comm`), "bash", "no kubelet starts without a lease");
+    await allow("pods", 1_000, uid);
+    await until(`grep kubelet /proc/${kubelet}/comm`);
+    await sh(`kill -0 ${exclusive.join(" ")}`);
 
-  await until(`grep "^${await allow("pods", 3, uid)}" /run/trivet-fence/pods.lease`);
-  // The agent ends, and the fence crashes.
-  await sh("rm -r /run/trivet; pkill -KILL -f '^bash .*fence.sh$'");
-  for (const pid of [kubelet, ...exclusive]) await until(`! kill -0 ${pid}`);
-  t.equal(await sh(`for pid in ${spared.join(" ")}; do kill -0 $pid && echo -n +; done`), "+++");
-  t.match(await until("grep . /run/log"), /^Lease expired[^\n]*$/);
-  const late = await startPod(cgroupsOf(randomUUID())[0] ?? "");
-  t.equal(await until(`! kill -0 ${late}`), "", "so does one whose start was under way");
+    await until(`grep "^${await allow("pods", 3, uid)}" /run/trivet-fence/pods.lease`);
+    // The agent exits, and the fence crashes.
+    await sh("rm -r /run/trivet; pkill -KILL -f '^bash .*fence.sh$'");
+    for (const pid of [kubelet, ...exclusive]) await until(`! kill -0 ${pid}`);
+    t.equal(await sh(`for pid in ${spared.join(" ")}; do kill -0 $pid && echo -n +; done`), "+++");
+    t.match(await until("grep . /run/log"), /^Lease expired[^\n]*$/);
+    const late = await startPod(cgroupsOf(randomUUID())[0] ?? "");
+    t.equal(await until(`! kill -0 ${late}`), "", "so is a pod that was still starting");
 
-  const next = await startKubelet();
-  await sh("mkdir /run/trivet");
-  await allow("pods", 1_000);
-  t.ok(await until(`grep kubelet /proc/${next}/comm`));
-});
+    const next = await startKubelet();
+    await sh("mkdir /run/trivet");
+    await allow("pods", 1_000);
+    t.ok(await until(`grep kubelet /proc/${next}/comm`));
+  },
+);
 
 t.test("the address comes and goes with its lease", { skip }, async (t) => {
   const { sh, until, allow } = await boot(t);
@@ -89,10 +93,10 @@ t.test("the address comes and goes with its lease", { skip }, async (t) => {
   await until("ip address | grep 10.0.0.50/32");
   await sh("pkill -STOP -f '^bash .*fence.sh$'");
   await until("! ip address | grep 10.0.0.50");
-  t.match(await sh("ip address"), "10.0.0.1/24", "also if the fence hangs; the box's own one stays");
+  t.match(await sh("ip address"), "10.0.0.1/24", "even if the fence hangs; the box's own address stays");
 });
 
-t.test("it leaves alone every address that is not free, and follows no link", { skip }, async (t) => {
+t.test("it does not touch an address that is in use, and follows no link", { skip }, async (t) => {
   const { sh, until, allow } = await boot(t);
   await sh("ip address add 10.0.0.2/32 dev eth0; ip route add default via 10.0.0.254");
   const list = "ip -4 -oneline address; ip route";
@@ -106,7 +110,7 @@ t.test("it leaves alone every address that is not free, and follows no link", { 
   }
   await allow("address", 1_000, "10.0.0.50 eth0");
   await until("ip address | grep 10.0.0.50/32");
-  // The next fence knows that address for its own. DHCP gives it to the box meanwhile.
+  // The next fence recognizes that address as its own. Meanwhile, DHCP assigns it to the box.
   await sh("pkill -KILL -f '^bash .*fence.sh$'; ip address add 10.0.0.50/24 dev eth0");
   await allow("address", 2_000, "10.0.0.50 eth0");
   await until("ip address | grep 'valid_lft 1...sec'");

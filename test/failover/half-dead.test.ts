@@ -6,10 +6,10 @@ import { type Box, eventually, Shop, unlessAsked } from "../kubernetes/shop.ts";
 import { reaches } from "../platform/long-form.ts";
 import { Scene } from "./scene.ts";
 
-/** Kubernetes by itself evicts a pod 300 s after its Node is not ready, and never replaces one of a StatefulSet. */
+/** On its own, Kubernetes evicts a pod 300 s after its Node stops being ready, and never replaces a StatefulSet's pod. */
 const ALONE_MS = 300_000;
 
-/** The `/var/lib` of a box as a file system of its own, which turns read-only at an error as an SD card's does. */
+/** A separate file system for a box's `/var/lib`, which becomes read-only on an error, like that of an SD card. */
 class Card {
   readonly #image: string;
   readonly #path: string;
@@ -25,7 +25,7 @@ class Card {
     writeFileSync(`/sys/fs/ext4/${basename(device)}/trigger_fs_error`, "worn out");
   }
 
-  /** Its box must be off. The other boxes have the old file system among their mounts, so it takes a copy. */
+  /** Repairs the card while its box is off. It uses a copy, because the other boxes still have the old file system mounted. */
   mend(): void {
     this.remove();
     execFileSync(
@@ -54,7 +54,7 @@ t.test("a box is half dead", { skip: await unlessAsked(), timeout: 3_000_000 }, 
     card.remove();
     await shop.close();
   });
-  // Its agent has another disk, and so outlives the card.
+  // The agent's data is on another disk, so the agent survives the card's failure.
   const flags = ["--data", "/var/log/agent"];
   witness.boot();
   other.boot();
@@ -88,7 +88,7 @@ t.test("a box is half dead", { skip: await unlessAsked(), timeout: 3_000_000 }, 
     },
   ];
   await t.test(
-    "a frozen kubelet is restarted, also where no pod waits for the fence",
+    "a frozen kubelet is restarted, even if no pod waits for the fence",
     { timeout: 900_000 },
     async (t) => {
       await scene.place(other, ["ticker"]);

@@ -13,7 +13,7 @@ export const WEB_PORT = 30_081;
 const TILL = readFileSync(new URL("../../../examples/till.yaml", import.meta.url), "utf8");
 const LOOK_MS = 100;
 
-/** Every 10 ms, it writes the kernel's monotonic time to a file of its box: a new one at each start. */
+/** Writes the kernel's monotonic time to a file on its box every 10 ms. Each start uses a new file. */
 const TICK_SCRIPT = [
   "read start _ < /proc/uptime",
   "while read now _ < /proc/uptime; do echo $now; usleep 10000; done > /ticks/$HOSTNAME@$start",
@@ -43,16 +43,16 @@ export interface Pod {
   readonly app: string;
   readonly node: string | undefined;
   readonly isReady: boolean;
-  /** It changes when the container starts again. */
+  /** Changes when the container restarts. */
   readonly container: string | undefined;
 }
 
-/** A shop at work: two web servers behind a node port, and the StatefulSet `ticker`. */
+/** A running shop: two web servers behind a node port, and the StatefulSet `ticker`. */
 export class Scene {
   readonly shop: Shop;
   readonly #admin: ConnectionOptions;
 
-  /** The boxes must have been booted. `count` of them run Kubernetes, the first one among them. */
+  /** The boxes must have been booted. `count` of them, including the first, run Kubernetes. */
   static async open(shop: Shop, count: number): Promise<Scene> {
     const [first] = shop.boxes as [Box];
     await first.untilWell(count);
@@ -76,7 +76,7 @@ export class Scene {
     this.#admin = admin;
   }
 
-  /** Asks the API server at this address, as the customer. */
+  /** Sends a request from the customer to the API server at this address. */
   api(address: string, path: string, write: { method?: string; body?: string } = {}): Promise<string> {
     return this.shop.customer.ask(`https://${address}:6443${path}`, {
       ...write,
@@ -100,7 +100,7 @@ export class Scene {
     return pods;
   }
 
-  /** Resolves with the time, by `performance.now`, at which `count` pods of `app` are ready on other boxes than `victim`. */
+  /** Resolves with the `performance.now` time at which `count` pods of `app` are ready on boxes other than `victim`. */
   async untilMoved(witness: Box, victim: Box, app: string, count: number, waitMs?: number): Promise<number> {
     const isMoved = async (): Promise<boolean> =>
       (await this.pods(witness)).filter((pod) => pod.app === app && pod.isReady && pod.node !== victim.name)
@@ -109,7 +109,7 @@ export class Scene {
     return performance.now();
   }
 
-  /** Brings one pod of each of these apps to `victim`, and their others elsewhere. Resolves once all pods are ready. */
+  /** Moves one pod of each of these apps to `victim`, and the rest elsewhere. Resolves once all pods are ready. */
   async place(victim: Box, apps: readonly string[]): Promise<void> {
     const settled = () =>
       eventually("all pods are ready", async () => {
@@ -138,7 +138,7 @@ export class Scene {
     }
   }
 
-  /** The box of which `witness` says that it leads, or holds the site address. */
+  /** The box that `witness` reports as the leader, or as the holder of the site address. */
   find(what: "leader" | "holder", witness: Box): Promise<Box> {
     return eventually(`there is a ${what}`, async () => {
       const { raft, failover } = await witness.status();
@@ -163,9 +163,9 @@ export class Scene {
   }
 }
 
-/** Asks again and again, one request at a time, and notes how each has ended. */
+/** Sends requests continuously, one at a time, and records each outcome. */
 export class Load {
-  /** `startMs` and `endMs` by `performance.now`. */
+  /** `startMs` and `endMs` are from `performance.now`. */
   readonly tries: { readonly startMs: number; readonly endMs: number; readonly failure: unknown }[] = [];
   readonly #running: Promise<void>;
   #isStopped = false;

@@ -19,7 +19,7 @@ async function openShop(t: Test, flags: readonly (readonly string[])[]) {
   return { shop, boot, step, boxes: shop.boxes as [Box, Box, Box] };
 }
 
-/** Resolves with what status says then. */
+/** Waits until the cluster is healthy, and resolves with the status output. */
 function untilWhole(box: Box): Promise<string> {
   return eventually("all is well", async () => {
     const said = await box.trivet("status", "--check");
@@ -203,7 +203,7 @@ t.test("three boxes with Kubernetes", options, async (t) => {
     t.match(
       await taints(),
       /^(node.kubernetes.io\/unreachable ?)*$/,
-      "Kubernetes takes its own off, in its next round",
+      "Kubernetes removes its own taint in its next round",
     );
     await eventually("it has no taint", async () => (await taints()) === "");
   });
@@ -222,7 +222,7 @@ t.test("three boxes with Kubernetes", options, async (t) => {
       const failures: unknown[] = [];
       for (const { address } of boxes) {
         const asked = scene.api(address, "/api/v1/namespaces/default/configmaps", { method: "POST", body });
-        // The try before may have made it.
+        // The previous attempt may have created it.
         if (await asked.catch((error: Error) => / 409 /.test(error.message) || void failures.push(error)))
           return;
       }

@@ -16,7 +16,7 @@ import { VirtualNetwork } from "../network/virtual-network.ts";
 
 const DEADLINE_MS = 60_000;
 const SITE = "10.77.1.50";
-/** Gives an agent its own /run, a fence, and an address with a label. The fence ends with the namespace's first process. */
+/** Gives an agent its own /run, a fence, and a labelled address. The fence exits with the namespace's init process. */
 const BOX = `mount -t tmpfs none /run; mkdir /run/trivet
 own=$(ip -4 -brief address show eth0 | awk '{ print $3 }'); ip address flush eth0; ip address add $own dev eth0 label eth0:1
 ${LEASH.join(" ")} unshare --pid --kill-child bash "$0" & echo $! > /run/fence.pid
@@ -66,7 +66,7 @@ t.test("status names the box that really has the site address", { skip, timeout:
   await killFence(first);
   const second = await untilNamed(agents.filter((agent) => agent !== first));
   t.ok(await hasAddress(second), "it has moved away from a dead fence");
-  // The reason travels in presence, and the move in the log: either may arrive first.
+  // The reason arrives through presence and the move through the log, in either order.
   const trouble = await until(
     "status says why",
     DEADLINE_MS,

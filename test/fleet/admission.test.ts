@@ -31,7 +31,7 @@ function signed(document: Partial<FleetDocument>, ...keys: readonly KeyObject[])
   return signDocument({ fleet: "shop", version: 1, ...document }, keys);
 }
 
-/** After all of these came, one after the other. */
+/** What a site knows after it has received these offers in order. */
 function knownAfter(...offers: readonly Documents[]): StoredFleet {
   let known = parseStoredFleet(ENROLMENT, {});
   for (const offer of offers) {
@@ -41,7 +41,7 @@ function knownAfter(...offers: readonly Documents[]): StoredFleet {
   return known;
 }
 
-t.test("a site takes what is newer, and what is for it", async (t) => {
+t.test("a site accepts documents that are newer and addressed to it", async (t) => {
   const known = knownAfter({ fleet: signed({ version: 5 }, old.privateKey) });
   const cases: readonly (readonly [Documents, RegExp | null])[] = [
     [{ fleet: known.documents.fleet?.body ?? Buffer.alloc(0) }, null],
@@ -70,35 +70,35 @@ t.test("a site takes what is newer, and what is for it", async (t) => {
   }
 });
 
-t.test("an operator's key takes the place of another", async (t) => {
+t.test("one operator key can replace another", async (t) => {
   const keys = [toPem(next.publicKey)];
   const bySelf = admit({ fleet: signed({ keys }, old.privateKey) }, knownAfter());
   t.match(
     bySelf.faults.get("fleet"),
     /not signed with a trusted key/,
-    "who cannot sign with it would lock himself out",
+    "an operator who cannot sign with the new key would be locked out",
   );
   t.equal(bySelf.enrolmentText, null);
-  t.strictSame(bySelf.documents, {}, "what is refused is not stored");
+  t.strictSame(bySelf.documents, {}, "a rejected document is not stored");
 
   const site = signed({ site: "0421" }, old.privateKey);
   const both = signed({ version: 2, keys }, old.privateKey, next.privateKey);
   const known = knownAfter({ fleet: signed({}, old.privateKey), site }, { fleet: both });
   t.strictSame(known.enrolment.operators.map(toPem), keys);
   t.match(JSON.parse(known.enrolmentText), { later: "kept" });
-  t.equal(known.documents.site?.content.site, "0421", "what was taken before still holds");
+  t.equal(known.documents.site?.content.site, "0421", "the previously accepted document still applies");
   t.match(
     admit({ fleet: signed({ version: 3 }, old.privateKey) }, known).faults.get("fleet"),
     /not signed with a trusted key/,
   );
   t.equal(admit({ fleet: signed({ version: 3 }, next.privateKey) }, known).faults.get("fleet"), null);
 
-  // It was off meanwhile, and gets both at once.
+  // A site that was off in the meantime gets both documents at once.
   const later = { fleet: both, site: signed({ site: "0421" }, next.privateKey) };
   t.equal(knownAfter(later).documents.site?.content.version, 1);
 });
 
-t.test("versions start anew once the key that signed them is revoked", async (t) => {
+t.test("versions restart once the key that signed them is revoked", async (t) => {
   const version = Number.MAX_SAFE_INTEGER;
   const broker = { url: "mqtt://thief:1883" };
   const stolen = {
@@ -130,7 +130,7 @@ t.test("versions start anew once the key that signed them is revoked", async (t)
   t.match(faultOf(rotate(2, old, next), back), /not newer than/, "a broker cannot replay a change of keys");
 });
 
-t.test("a new enrolment gets a site back from whoever has replaced its keys", async (t) => {
+t.test("a new enrolment recovers a site from an attacker who has replaced its keys", async (t) => {
   const taken = { version: Number.MAX_SAFE_INTEGER, keys: [toPem(stranger.publicKey)] };
   const before = knownAfter({ fleet: signed(taken, old.privateKey, stranger.privateKey) });
   const enrolment = JSON.stringify({ ...JSON.parse(ENROLMENT), operators: [toPem(next.publicKey)] });
@@ -146,11 +146,11 @@ t.test("a new enrolment gets a site back from whoever has replaced its keys", as
   );
 });
 
-t.test("what is in the store never stops a site", async (t) => {
+t.test("stored documents never stop a site", async (t) => {
   const site = signed({ site: "0421" }, old.privateKey);
   const other = parseStoredFleet(ENROLMENT.replace('"0421"', '"0007"'), { site });
   t.equal(other.documents.site, null, "it belongs to another site now");
-  // Another release took this.
+  // Another release accepted this document.
   const content = { fleet: "shop", version: 7, settings: { "log-level": "shrill" } };
   const known = parseStoredFleet(ENROLMENT, { fleet: signJson("document", content, [old.privateKey]) });
   t.match(known.fault, /log-level/);
@@ -173,7 +173,11 @@ t.test("a broker cannot cut a site off by changing what the signatures do not co
     t.match(admit({ fleet }, knownAfter()).faults.get("fleet"), /rejected/, fleet.toString().slice(-50));
 
   const known = knownAfter({ fleet: changed('"],', '" ] ,') });
-  t.equal(known.etag, knownAfter({ fleet: genuine }).etag, "white space makes no other document of it");
+  t.equal(
+    known.etag,
+    knownAfter({ fleet: genuine }).etag,
+    "white space does not make it a different document",
+  );
   t.equal(admit({ fleet: genuine }, known).faults.get("fleet"), null);
 });
 
@@ -192,7 +196,7 @@ t.test("a stored document that cannot be read does not block the next one", asyn
   }
 });
 
-t.test("only its site opens a sealed value", async (t) => {
+t.test("a sealed value can only be decrypted by its site", async (t) => {
   const own = { fleet: "shop", site: "0421", identity };
   const value = { till: [{ pin: sealValue("0000 é", own), sealed: "no" }] };
   t.strictSame(openSealedValues(value, own), { till: [{ pin: "0000 é", sealed: "no" }] });
@@ -209,14 +213,14 @@ t.test("a document with a value that is sealed for another site is refused", asy
   t.equal(admit(offered(mine), knownAfter()).faults.get("site"), null);
   const { documents, faults } = admit(offered(other), knownAfter());
   t.match(faults.get("site"), /`sealed` value cannot be decrypted with the key of site 0421/);
-  t.strictSame(documents, {}, "the programs keep the one before, also after the next start");
+  t.strictSame(documents, {}, "programs keep the previous document, also after a restart");
 
   const rules = [{ for: { site: "0007" }, set: { apps: other ?? {} } }];
   const fleet = admit({ fleet: signed({ rules }, old.privateKey) }, knownAfter());
   t.equal(fleet.faults.get("fleet"), null, "it does not get this one");
 });
 
-t.test("a site asks for exact topics with at most 6 slashes: brokers of clouds allow no more", async (t) => {
+t.test("a site subscribes to exact topics with at most 6 slashes, the limit of cloud brokers", async (t) => {
   for (const topic of Object.values(topicsOf({ fleet: "shop", site: "0421" })))
     t.match(topic, /^[^/+#]+(\/[^/+#]+){1,6}$/);
 });

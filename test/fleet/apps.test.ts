@@ -10,7 +10,7 @@ const enrolment = {
   identity: generateKeyPairSync("ed25519").privateKey,
 } as Enrolment;
 
-t.test("writeAppFiles() removes what is no app's any more, and nothing else", async (t) => {
+t.test("writeAppFiles() removes the files of deleted apps, and nothing else", async (t) => {
   const directory = t.testdir({ "old.json": "{}", "notes.txt": "mine", more: { "till.json": "{}" } });
   await chmod(directory, 0o1777);
   const { mode } = await stat(directory);
@@ -19,7 +19,7 @@ t.test("writeAppFiles() removes what is no app's any more, and nothing else", as
   t.equal((await stat(directory)).mode, mode);
 });
 
-t.test("writeAppFiles() closes a file to others when its value becomes a sealed one", async (t) => {
+t.test("writeAppFiles() restricts a file's permissions when its value becomes sealed", async (t) => {
   const directory = t.testdir();
   for (const [pin, mode] of [
     ["0000", 0o644],
@@ -34,7 +34,7 @@ t.test("writeAppFiles() closes a file to others when its value becomes a sealed 
 const appsOf = (letter: string): Record<string, number> =>
   Object.fromEntries(Array.from({ length: 100 }, (_, nth) => [`${letter}${nth}`, nth]));
 
-t.test("a hundred apps take the place of a hundred others, in writes that the store takes", async (t) => {
+t.test("a hundred apps replace a hundred others, in writes within the store's limits", async (t) => {
   const present = Object.keys(appsOf("a")).map((name) => ({ name, body: Buffer.from("1") }));
   const texts = appTexts({ fleet: { fleet: "shop", version: 1, apps: appsOf("b") }, site: null }, enrolment);
   const sizes: number[] = [];
@@ -46,7 +46,7 @@ t.test("a hundred apps take the place of a hundred others, in writes that the st
   t.strictSame(sizes, [100, 100]);
 });
 
-t.test("documents that make too many apps together are refused", (t) => {
+t.test("documents that together define too many apps are rejected", (t) => {
   const [fleet, site] = ["a", "b"].map((letter) => ({ fleet: "shop", version: 1, apps: appsOf(letter) }));
   t.throws(() => appTexts({ fleet: fleet ?? null, site: site ?? null }, enrolment), {
     code: "document-refused",

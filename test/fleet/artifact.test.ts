@@ -12,7 +12,7 @@ import { runTrivet } from "../cli/run-trivet.ts";
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const FILES = { "app.deb": "a package", "notes.txt": "", "blob.bin": "x".repeat(100_000) };
 
-/** Path of a signed one with `FILES`. */
+/** Builds a signed artifact that contains `FILES`, and returns its path. */
 async function makeArtifact(t: Test): Promise<string> {
   const directory = t.testdir(FILES);
   const path = join(directory, "app.tvt");
@@ -25,7 +25,7 @@ async function makeArtifact(t: Test): Promise<string> {
   return path;
 }
 
-/** All that is in it, as a box takes it. */
+/** Extracts all files of an artifact, as a box does. */
 async function takeAll(bytes: Uint8Array): Promise<Record<string, string>> {
   const artifact = await openArtifact(Readable.from([bytes]));
   verifySigned("artifact", artifact.manifestBytes, artifact.signatures, [publicKey]);
@@ -38,36 +38,29 @@ async function takeAll(bytes: Uint8Array): Promise<Record<string, string>> {
   return taken;
 }
 
-t.test("an artifact gives back what went into it, and tar(1) reads it", async (t) => {
+t.test("an artifact returns the files that it was built from, and tar(1) can read it", async (t) => {
   const path = await makeArtifact(t);
   t.strictSame(await takeAll(await readFile(path)), FILES);
   const { stdout } = await promisify(execFile)("tar", ["-tf", path]);
   t.strictSame(stdout.trim().split("\n"), ["manifest.json", "manifest.sig", ...Object.keys(FILES)]);
 });
 
-t.test(
-  "openArtifact() gives no other file than those signed, whatever byte is changed or missing",
-  async (t) => {
-    const bytes = await readFile(await makeArtifact(t));
-    let refused = 0;
-    for (let at = 0; at < bytes.length; at += 509) {
-      const changed = Buffer.from(bytes);
-      changed.writeUInt8(changed.readUInt8(at) ^ 1, at);
-      // What is not covered says nothing: the owner and the date of a file, and what fills its last block.
-      const taken = await takeAll(changed).catch((error) => error.code);
-      if (typeof taken === "string") refused += 1;
-      else t.strictSame(taken, FILES, `byte ${at}`);
-      t.strictNotSame(
-        await takeAll(bytes.subarray(0, at)).catch((error) => error.code),
-        FILES,
-        `cut at ${at}`,
-      );
-    }
-    t.ok(refused > bytes.length / 509 / 2, `${refused} refused`);
-  },
-);
+t.test("openArtifact() returns only the signed files, whichever byte is changed or missing", async (t) => {
+  const bytes = await readFile(await makeArtifact(t));
+  let refused = 0;
+  for (let at = 0; at < bytes.length; at += 509) {
+    const changed = Buffer.from(bytes);
+    changed.writeUInt8(changed.readUInt8(at) ^ 1, at);
+    // The signature does not cover bytes that do not matter: a file's owner, its date and its padding.
+    const taken = await takeAll(changed).catch((error) => error.code);
+    if (typeof taken === "string") refused += 1;
+    else t.strictSame(taken, FILES, `byte ${at}`);
+    t.strictNotSame(await takeAll(bytes.subarray(0, at)).catch((error) => error.code), FILES, `cut at ${at}`);
+  }
+  t.ok(refused > bytes.length / 509 / 2, `${refused} refused`);
+});
 
-t.test("verifySigned() wants a trusted key, of which one is enough", async (t) => {
+t.test("verifySigned() requires a signature from at least one trusted key", async (t) => {
   const stranger = generateKeyPairSync("ed25519");
   const { manifestBytes, signatures } = await openArtifact(
     Readable.from([await readFile(await makeArtifact(t))]),
@@ -115,7 +108,7 @@ t.test("trivet artifact builds, signs again, and verifies", async (t) => {
   t.match(await run("verify", artifact, "--key", rsa), /not an Ed25519 public key/);
 });
 
-t.test("parseTrustedKey() takes what openssl makes", async (t) => {
+t.test("parseTrustedKey() accepts keys from openssl", async (t) => {
   const { stdout } = await promisify(execFile)("openssl", ["genpkey", "-algorithm", "ed25519"]);
   t.equal(parseTrustedKey(stdout, "key").asymmetricKeyType, "ed25519");
 });

@@ -6,10 +6,10 @@ import { promisify } from "node:util";
 export const CERTIFICATE_PROGRAMS = { openssl: "openssl", faketime: "faketime" } as const;
 export const AUTHORITY = "basicConstraints=critical,CA:TRUE";
 export const SERVER = "subjectAltName=IP:127.0.0.1";
-/** A PEM block that is no certificate. Nothing reads its content. */
+/** A PEM block that is not a certificate. Nothing reads its content. */
 export const CRL = "-----BEGIN X509 CRL-----\nAA==\n-----END X509 CRL-----\n";
 
-/** PEM. `chain` has the certificate, then those of its issuers. */
+/** All values are PEM. `chain` is the certificate followed by those of its issuers. */
 export interface Issued {
   readonly path: string;
   readonly certificate: string;
@@ -18,11 +18,11 @@ export interface Issued {
 }
 
 interface IssueOptions {
-  /** Left out: it signs itself. */
+  /** The issuer. If omitted, the certificate is self-signed. */
   readonly by?: Issued;
   /** In the syntax of x509v3_config(5). */
   readonly extensions: readonly string[];
-  /** It is valid for 30 days from this day on, counted from today. */
+  /** The first of its 30 days of validity, relative to today. */
   readonly fromDay?: number;
 }
 

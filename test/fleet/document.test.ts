@@ -20,13 +20,13 @@ const SHOP: FleetDocument = {
 const ROOT = `${rootCertificates[0]}\n`;
 const HOME = { fleet: "shop", site: "0421", node: null };
 
-/** `{"signatures": ...}` of any text, as an operator with other tools makes it. */
+/** Signs any text into `{"signatures": ...}`, as an operator might with other tools. */
 function signText(body: string): Buffer {
   const signature = formatSignature(signWith(privateKey, "document", Buffer.from(body)));
   return Buffer.from(`{ "signatures" : [ "${signature}" ] ,${body.slice(1)}`);
 }
 
-t.test("openDocument() gives what was signed, and who signed it", async (t) => {
+t.test("openDocument() returns the signed content and its signers", async (t) => {
   const other = generateKeyPairSync("ed25519");
   const bytes = signDocument(SHOP, [other.privateKey, privateKey]);
   const { content, notes, keyId } = openDocument(bytes, [publicKey]);
@@ -38,7 +38,7 @@ t.test("openDocument() gives what was signed, and who signed it", async (t) => {
   t.throws(() => openDocument(signDocument(SHOP, []), [publicKey]), { code: "document-untrusted" });
 });
 
-t.test("openDocument() refuses it with any byte changed, or missing", async (t) => {
+t.test("openDocument() rejects a document with any byte changed or missing", async (t) => {
   const bytes = signDocument(SHOP, [privateKey]);
   const taken: number[] = [];
   const isTaken = (changed: Buffer): boolean => {
@@ -58,7 +58,7 @@ t.test("openDocument() refuses it with any byte changed, or missing", async (t) 
   t.strictSame(taken, []);
 });
 
-t.test("openDocument() says what is wrong with it, all at once", async (t) => {
+t.test("openDocument() reports all problems at once", async (t) => {
   const cases: readonly (readonly [string, RegExp])[] = [
     ["{]", /invalid JSON/],
     [`{"fleet":"shop","version":1,"signatures":[]}`, /duplicate `signatures`/],
@@ -134,7 +134,7 @@ t.test("openDocument() says what is wrong with it, all at once", async (t) => {
   t.throws(() => openDocument(Buffer.from([0x7b, 0xff]), [publicKey]), { message: /invalid UTF-8/ });
 });
 
-t.test("what another release knows is noted, with the word that may have been meant", async (t) => {
+t.test("unknown names from another release are noted, with a spelling suggestion", async (t) => {
   const body = `{"fleet":"shop","version":1,"software":{},"broker":{"url":"mqtt://b","ca":""},"settings":{"log-levle":"info"}}`;
   t.strictSame(openDocument(signText(body), [publicKey]).notes, [
     'unknown field "software"',
@@ -143,7 +143,7 @@ t.test("what another release knows is noted, with the word that may have been me
   ]);
 });
 
-t.test("desiredState() patches the fleet's wishes by its rules, then by those of the site", async (t) => {
+t.test("desiredState() applies the fleet's rules to its base document, then the site's", async (t) => {
   const rules: readonly Rule[] = [
     {
       for: { region: "north" },
@@ -174,15 +174,18 @@ t.test("desiredBroker() keeps the fleet's authorities for a site that names the 
   t.strictSame(brokerFor("mqtts://c"), { url: "mqtts://c:8883" });
 });
 
-t.test("desiredState() never merges a sealed value with an object: it would arrive unopened", async (t) => {
-  const values = [{ sealed: "AAAA" }, { file: "pin.txt" }];
-  for (const [first, second] of [values, values.toReversed()]) {
-    const [fleet, site] = [first, second].map((pin) => ({ ...SHOP, apps: { pin } }));
-    t.strictSame(desiredState({ fleet: fleet ?? null, site: site ?? null }, HOME).apps, { pin: second });
-  }
-});
+t.test(
+  "desiredState() never merges a sealed value with an object, which would deliver it undecrypted",
+  async (t) => {
+    const values = [{ sealed: "AAAA" }, { file: "pin.txt" }];
+    for (const [first, second] of [values, values.toReversed()]) {
+      const [fleet, site] = [first, second].map((pin) => ({ ...SHOP, apps: { pin } }));
+      t.strictSame(desiredState({ fleet: fleet ?? null, site: site ?? null }, HOME).apps, { pin: second });
+    }
+  },
+);
 
-t.test("a share grows by sites, and loses none", async (t) => {
+t.test("a growing percentage only adds sites, and never drops one", async (t) => {
   const sites = Array.from({ length: 1_000 }, (_, nth) => String(nth));
   const chosen = (share: number): readonly string[] =>
     sites.filter((site) => {

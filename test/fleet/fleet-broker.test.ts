@@ -24,7 +24,7 @@ const GOOD = {
   trusts: [],
 };
 
-t.test("documents() misses none, however slow the way is: publish would overwrite it", async (t) => {
+t.test("documents() misses none on a slow connection, because publish would overwrite it", async (t) => {
   const missing = await needPrograms(MOSQUITTO);
   if (missing !== null) {
     t.plan(0, missing);
@@ -47,7 +47,7 @@ t.test("documents() misses none, however slow the way is: publish would overwrit
 });
 
 t.test(
-  "reports() takes nothing that is no report: one site must not stop the operator's look at all",
+  "reports() ignores invalid reports, so one site cannot break the operator's view of all",
   async (t) => {
     const missing = await needPrograms(MOSQUITTO);
     if (missing !== null) {
@@ -61,7 +61,7 @@ t.test(
     const told: readonly object[] = [
       { state: "applied" },
       { ...GOOD, notes: [null] },
-      // These have no text: showing them would throw.
+      // These values cannot be converted to strings, so showing them would throw.
       { ...GOOD, agent: { toString: 0 } },
       { ...GOOD, seen: { fleet: { toString: 0 } } },
       { ...GOOD, notes: [{ what: "fleet", is: "failed", why: { toString: 0 } }] },
@@ -86,7 +86,7 @@ t.test(
   },
 );
 
-t.test("publish goes on from the version in the file where the broker has lost everything", async (t) => {
+t.test("publish continues from the version in the file if the broker has lost everything", async (t) => {
   const missing = await needPrograms(MOSQUITTO);
   if (missing !== null) {
     t.plan(0, missing);
@@ -95,7 +95,7 @@ t.test("publish goes on from the version in the file where the broker has lost e
   const [port = 0] = await freePorts(1);
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
-  // Whoever published before had a clock that was ahead.
+  // The previous publisher's clock was ahead.
   const cwd = t.testdir({ "shop.yaml": "fleet: shop\nversion: 9999999999\n" });
   const fleet = (...args: readonly string[]) => runTrivet(["fleet", ...args], { cwd });
   await fleet("keygen", "shop.key");
@@ -104,7 +104,7 @@ t.test("publish goes on from the version in the file where the broker has lost e
   t.match(JSON.parse(stdout), { version: 10_000_000_000 });
 });
 
-t.test("wrong usage is told as such", async (t) => {
+t.test("wrong usage is reported as a usage error", async (t) => {
   const cwd = t.testdir({ "fleet.json": "{}", "shop.yaml": "fleet: shop" });
   const cases: readonly (readonly [readonly string[], RegExp])[] = [
     [["status", "--broker", "mqtt://me:100%@127.0.0.1"], /--broker: .*%25/],
@@ -114,7 +114,7 @@ t.test("wrong usage is told as such", async (t) => {
     t.match(await runTrivet(["fleet", ...args], { cwd }), { code: 2, stderr });
 });
 
-t.test("whoever asks a broker that is gone hears so: a rollout would wait for ever", async (t) => {
+t.test("requests fail once the broker is gone, or a rollout would wait forever", async (t) => {
   const missing = await needPrograms(MOSQUITTO);
   if (missing !== null) {
     t.plan(0, missing);
@@ -134,7 +134,7 @@ t.test("whoever asks a broker that is gone hears so: a rollout would wait for ev
   await operator.close();
 });
 
-/** The URL of a way to this port on which 4 KiB take 100 ms to come back. */
+/** The URL of a proxy to this port that returns 4 KiB per 100 ms. */
 async function slowly(t: Test, port: number): Promise<string> {
   const server = createServer((client) => {
     const target = connect(port, "127.0.0.1");

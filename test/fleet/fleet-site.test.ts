@@ -21,7 +21,7 @@ const TOPICS = topicsOf(PLACE);
 const operator = generateKeyPairSync("ed25519");
 const identity = generateKeyPairSync("ed25519").privateKey;
 
-/** The objects of a cluster of one. */
+/** The objects of a single-node cluster. */
 class Objects implements Pick<ObjectsService, "list" | "changes" | "write"> {
   readonly #changes: ObjectChange[] = [];
   readonly #waiting: (() => void)[] = [];
@@ -110,41 +110,38 @@ t.test("a site in its fleet", async (t) => {
     return;
   }
 
-  await t.test(
-    "an older document never takes the place of a newer one, however slow the box is",
-    async (t) => {
-      let finish: (waiting: readonly string[]) => void = () => undefined;
-      const isSlow = new Promise<readonly string[]>((resolve) => {
-        finish = resolve;
-      });
-      const { client, objects, site, reconcile } = await start(t, () => isSlow);
-      const versionOf = (): number => JSON.parse(objects.bodyOf("fleet") ?? "{}").version;
-      for (const version of [1, 3]) {
-        await publish(client, { version });
-        await until(`version ${version} is stored`, WAIT_MS, async () =>
-          versionOf() === version ? true : null,
-        );
-      }
-      await publish(client, { version: 2 });
-      await until("version 2 is looked at", WAIT_MS, async () =>
-        versionOf() === 2 ||
-        site.nodeStatus?.notes.some(({ why }) => /2 is not newer than the site's version 3/.test(why))
-          ? true
-          : null,
+  await t.test("an older document never replaces a newer one, however slow the box is", async (t) => {
+    let finish: (waiting: readonly string[]) => void = () => undefined;
+    const isSlow = new Promise<readonly string[]>((resolve) => {
+      finish = resolve;
+    });
+    const { client, objects, site, reconcile } = await start(t, () => isSlow);
+    const versionOf = (): number => JSON.parse(objects.bodyOf("fleet") ?? "{}").version;
+    for (const version of [1, 3]) {
+      await publish(client, { version });
+      await until(`version ${version} is stored`, WAIT_MS, async () =>
+        versionOf() === version ? true : null,
       );
-      t.equal(versionOf(), 3);
-      reconcile("n1");
-      t.equal(site.report?.state, "applying", "a refusal does not hide that");
-      finish(["backup-dir"]);
-      await until("it says what waits", WAIT_MS, async () =>
-        site.nodeStatus?.notes.some(({ what, is }) => what === "settings/backup-dir" && is === "waiting")
-          ? true
-          : null,
-      );
-    },
-  );
+    }
+    await publish(client, { version: 2 });
+    await until("version 2 is being processed", WAIT_MS, async () =>
+      versionOf() === 2 ||
+      site.nodeStatus?.notes.some(({ why }) => /2 is not newer than the site's version 3/.test(why))
+        ? true
+        : null,
+    );
+    t.equal(versionOf(), 3);
+    reconcile("n1");
+    t.equal(site.report?.state, "applying", "a refusal does not hide that");
+    finish(["backup-dir"]);
+    await until("it reports what is pending", WAIT_MS, async () =>
+      site.nodeStatus?.notes.some(({ what, is }) => what === "settings/backup-dir" && is === "waiting")
+        ? true
+        : null,
+    );
+  });
 
-  await t.test("what is stored and cannot be read is reported, and replaced", async (t) => {
+  await t.test("an unreadable stored document is reported and replaced", async (t) => {
     const { client, objects, site, reconcile } = await start(t, async () => []);
     const untilState = (state: string): Promise<true> =>
       until(`the site is ${state}`, WAIT_MS, async () => {
@@ -184,7 +181,7 @@ t.test("a site in its fleet", async (t) => {
       });
   });
 
-  await t.test("a site without a leader is not said to be online", async (t) => {
+  await t.test("a site without a leader is not reported as online", async (t) => {
     const { client, reconcile } = await start(t, async () => []);
     const told: string[] = [];
     client.on("message", (_, payload) => told.push(payload.toString()));
@@ -196,7 +193,7 @@ t.test("a site in its fleet", async (t) => {
     await until("it is back", WAIT_MS, async () => (told.at(-1) === "online" ? true : null));
   });
 
-  await t.test("the broker gets a certificate of another authority, at the same URL", async (t) => {
+  await t.test("the broker switches to a certificate from another authority, at the same URL", async (t) => {
     const { objects, site, reconcile } = await start(t, async () => []);
     const directory = t.testdir({});
     const old = await issue(directory, "old", { extensions: [AUTHORITY] });
@@ -240,29 +237,32 @@ t.test("a site in its fleet", async (t) => {
     await untilSite("it is served under the new certificate", () => site.report?.seen.fleet === 3);
   });
 
-  await t.test("a broker that was named by mistake does not keep the site from the right one", async (t) => {
-    const { client, objects, site, reconcile } = await start(t, async () => []);
-    const [port = 0, nowhere = 0] = await freePorts(2);
-    const other = await Mosquitto.start({ port, users: null });
-    t.teardown(() => other.end());
-    const there = await connectAsync(other.url);
-    t.teardown(() => there.endAsync());
-    await publish(client, { version: 1, broker: { url: `mqtt://127.0.0.1:${nowhere}` } });
-    await until("the wrong one is tried", WAIT_MS, async () => {
-      reconcile("n1");
-      return site.report?.notes.some(({ is }) => is === "unreachable") || null;
-    });
-    t.equal(site.report?.state, "incomplete", "the old broker is still needed");
-    const right = { version: 2, broker: { url: other.url } };
-    await publish(there, right);
-    await publish(client, right);
-    await until("it has gone to the right one", WAIT_MS, async () => {
-      reconcile("n1");
-      return JSON.parse(objects.bodyOf("enrolment") ?? "{}").broker === other.url || null;
-    });
-    await until("the move is complete", WAIT_MS, async () => {
-      reconcile("n1");
-      return site.report?.state === "applied" || null;
-    });
-  });
+  await t.test(
+    "a broker that was configured by mistake does not stop the site from reaching the right one",
+    async (t) => {
+      const { client, objects, site, reconcile } = await start(t, async () => []);
+      const [port = 0, nowhere = 0] = await freePorts(2);
+      const other = await Mosquitto.start({ port, users: null });
+      t.teardown(() => other.end());
+      const there = await connectAsync(other.url);
+      t.teardown(() => there.endAsync());
+      await publish(client, { version: 1, broker: { url: `mqtt://127.0.0.1:${nowhere}` } });
+      await until("the wrong one is tried", WAIT_MS, async () => {
+        reconcile("n1");
+        return site.report?.notes.some(({ is }) => is === "unreachable") || null;
+      });
+      t.equal(site.report?.state, "incomplete", "the old broker is still needed");
+      const right = { version: 2, broker: { url: other.url } };
+      await publish(there, right);
+      await publish(client, right);
+      await until("it has gone to the right one", WAIT_MS, async () => {
+        reconcile("n1");
+        return JSON.parse(objects.bodyOf("enrolment") ?? "{}").broker === other.url || null;
+      });
+      await until("the move is complete", WAIT_MS, async () => {
+        reconcile("n1");
+        return site.report?.state === "applied" || null;
+      });
+    },
+  );
 });

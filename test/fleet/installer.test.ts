@@ -15,10 +15,10 @@ import { until } from "../cluster/until.ts";
 const DEADLINE_MS = 30_000;
 const { privateKey, publicKey } = generateKeyPairSync("ed25519");
 const PUBLIC_KEY = String(publicKey.export({ type: "spki", format: "pem" }));
-/** Each hook notes that it runs, and what it was told. */
+/** Each hook records its phase and its name. */
 const NOTE = `echo "$FW_PHASE $(basename "$0")" >> "$FW_STATE_DIR/ran"`;
 
-/** An installer with hooks of its own, and a `systemctl` that reboots nothing. */
+/** An installer with its own hooks, and a fake `systemctl` that does not reboot. */
 class Installation {
   readonly directory: string;
   readonly #socket: string;
@@ -30,7 +30,7 @@ class Installation {
   }
 
   static async create(t: Test): Promise<Installation> {
-    // Not in there: the kernel takes no long paths for sockets.
+    // The socket needs a separate directory, because socket paths must be short.
     const place = await mkdtemp(join(tmpdir(), "trivet-installer-"));
     const installation = new Installation(
       t.testdir({ keys: {}, hooks: {}, own: {}, bin: {}, "app.txt": "2" }),
@@ -41,14 +41,14 @@ class Installation {
       await rm(place, { recursive: true });
     });
     await installation.write("keys/shop.pem", PUBLIC_KEY);
-    // A damaged key must not keep out the artifact that replaces it.
+    // A damaged key must not block the artifact that replaces it.
     await installation.write("keys/damaged.pem", "");
     await installation.hook("bin/systemctl", 'echo "$@" >> "$(dirname "$0")/../reboots"');
     await installation.build(privateKey);
     return installation;
   }
 
-  /** `app.tvt`, of one file. */
+  /** Builds `app.tvt`, which contains one file. */
   async build(key: KeyObject, ...compatible: string[]): Promise<void> {
     const artifact = await buildArtifact({ name: "app", version: "2", compatible }, [this.path("app.txt")]);
     const signatures = [signWith(key, "artifact", artifact.manifestBytes)];
@@ -83,13 +83,13 @@ class Installation {
     this.#process.stderr?.resume();
   }
 
-  /** Sends an artifact up to the content of its file. */
+  /** Starts uploading an artifact, and stops just before the content of its file. */
   async beginUpload(): Promise<ClientRequest> {
     const bytes = await readFile(this.path("app.tvt"));
     const at = bytes.indexOf("app.txt", bytes.indexOf("manifest.sig"));
     const headers = { "content-length": bytes.length };
     const sent = request({ socketPath: this.#socket, path: "/artifact", method: "POST", headers });
-    // It ends with the installer.
+    // The request fails when the installer exits.
     sent.on("error", () => undefined);
     sent.write(bytes.subarray(0, at + 512));
     return sent;
@@ -104,7 +104,7 @@ class Installation {
     return (await exited)[0];
   }
 
-  /** A second one with the same state. */
+  /** Runs a second installer on the same state directory. */
   another(): Promise<Outcome> {
     return runTrivet(["installer", "--state", this.path("state"), "--socket", `${this.#socket}2`]);
   }
@@ -125,7 +125,7 @@ class Installation {
     return this.firmware("install", this.path("app.tvt"));
   }
 
-  /** What `NOTE` has noted; null: nothing yet. */
+  /** The lines that `NOTE` has recorded, or null if there are none yet. */
   async ran(): Promise<readonly string[] | null> {
     const text = await readFile(this.path("state/hooks/ran"), "utf8").catch(() => null);
     return text === null ? null : text.trimEnd().split("\n");
@@ -140,7 +140,7 @@ class Installation {
 }
 
 t.test(
-  "an installer runs the hooks of each phase by name, those of the operator in the place of others",
+  "an installer runs each phase's hooks in name order, and the operator's hooks override others",
   async (t) => {
     const box = await Installation.create(t);
     for (const name of ["install/10-first", "install/20-second", "install/30-off", "verify/10-look"])
@@ -167,8 +167,8 @@ t.test(
   },
 );
 
-t.test("it goes on where kill -9 has ended it, in any phase", async (t) => {
-  // The phases around a reboot need a real one.
+t.test("it resumes after a kill -9 in any phase", async (t) => {
+  // Skip the reboot phases, which need a real reboot.
   for (const phase of PHASES.filter((each) => !each.includes("reboot"))) {
     await t.test(phase, async (t) => {
       const box = await Installation.create(t);
@@ -182,7 +182,7 @@ t.test("it goes on where kill -9 has ended it, in any phase", async (t) => {
       await until("it hangs", DEADLINE_MS, async () => ((await box.ran())?.includes(hangs) ? true : null));
       await box.kill();
       box.start();
-      // Who has asked for it hears how it ended, unless the artifact was still on its way.
+      // The client learns the outcome, unless the artifact was still being uploaded.
       t.equal((await installed).code, rollsBack || phase === "download-enter" ? 1 : 0);
       const { failure } = await box.untilOver();
       const isUnfinished = phase === "download-enter";
@@ -194,7 +194,7 @@ t.test("it goes on where kill -9 has ended it, in any phase", async (t) => {
   }
 });
 
-t.test("a hook's exit code decides", async (t) => {
+t.test("a hook's exit code decides the outcome", async (t) => {
   const cases = [
     [
       "check/10-sale",
@@ -223,7 +223,7 @@ t.test("a hook's exit code decides", async (t) => {
   }
 });
 
-t.test("it takes nothing that it should not", async (t) => {
+t.test("it rejects artifacts that it must not install", async (t) => {
   const box = await Installation.create(t);
   box.start();
   t.match((await box.install()).stderr, /Cannot install app: this box has no install hook/);
@@ -309,7 +309,7 @@ t.test("it refuses an update, and names the file, if a hook would not run", asyn
   t.match((await box.install()).stdout, /because the verify step failed: .*own\/verfiy would never run/);
 });
 
-t.test("status says so where a rollback fails again and again", async (t) => {
+t.test("status reports a rollback that keeps failing", async (t) => {
   const box = await Installation.create(t);
   for (const phase of ["install", "rollback"]) await box.hook(`hooks/${phase}/10-app`, "exit 1");
   box.start("--retry", "1");
@@ -336,7 +336,7 @@ t.test("it installs one at a time", async (t) => {
   t.equal((await box.install()).code, 0);
 });
 
-t.test("it ends when it is told to, though an artifact is half here", async (t) => {
+t.test("it stops on request, even in the middle of an upload", async (t) => {
   const box = await Installation.create(t);
   await box.hook("hooks/install/10-app", NOTE);
   box.start();
@@ -351,7 +351,7 @@ t.test("it ends when it is told to, though an artifact is half here", async (t) 
   t.match((await box.install()).stdout, /^app 2 is installed/);
 });
 
-t.test("it is the only one with its state", async (t) => {
+t.test("only one installer can use a state directory", async (t) => {
   const box = await Installation.create(t);
   await box.hook("hooks/install/10-app", NOTE);
   box.start();
@@ -359,7 +359,7 @@ t.test("it is the only one with its state", async (t) => {
   t.match(await box.another(), { code: 78, stderr: /is in use by another installer.*--state/ });
 });
 
-t.test("it asks for a reboot that a hook needs", async (t) => {
+t.test("it requests a reboot if a hook needs one", async (t) => {
   const box = await Installation.create(t);
   await box.hook("hooks/install/10-app", "exit 4");
   box.start();

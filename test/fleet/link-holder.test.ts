@@ -8,7 +8,7 @@ function boxes(reaching: string, all = "abc"): ReadonlyMap<string, boolean> {
   return new Map([...all].map((id) => [id, reaching.includes(id)]));
 }
 
-t.test("a box without a way out gives the link to the next one, which keeps it", async (t) => {
+t.test("a box that cannot reach the broker passes the link to the next one, which keeps it", async (t) => {
   const clock = new ManualClock();
   const holder = new LinkHolder({
     clock,
@@ -19,13 +19,13 @@ t.test("a box without a way out gives the link to the next one, which keeps it",
     holder.choose(there, leader);
     return holder.nodeId;
   };
-  t.equal(after(0, boxes("")), "b", "the leader begins");
+  t.equal(after(0, boxes("")), "b", "the leader tries first");
   t.equal(after(10 * MINUTE_MS, boxes("b")), "b");
   t.equal(after(MINUTE_MS, boxes("")), "b", "a connection may come back");
   t.equal(after(MINUTE_MS, boxes("")), "c");
-  t.equal(after(2 * MINUTE_MS, boxes("")), "a", "that one has no way out, either");
+  t.equal(after(2 * MINUTE_MS, boxes("")), "a", "that one cannot reach the broker either");
   t.equal(after(10 * MINUTE_MS, boxes("a")), "a");
   holder.follow("a");
-  t.equal(after(0, boxes("a"), "c"), "a", "whoever leads next leaves it there");
+  t.equal(after(0, boxes("a"), "c"), "a", "a new leader leaves it there");
   t.equal(after(0, boxes("", "bc"), "c"), "c", "until that box is gone");
 });

@@ -34,11 +34,14 @@ t.test("trivet fleet publish", async (t) => {
   await fleet("keygen", "fleet.key");
   await fleet("enrol", "0421", "--fleet", "shop", "--broker", mosquitto.url, "--key", "fleet.key");
 
-  await t.test("sends nothing that no site would take: it would be in the place of a good one", async (t) => {
-    t.match(await publish("fleet: shoop\n"), "is for the fleet shoop, but fleet.json is for shop");
-    t.match(await publish('fleet: shop\nsite: "421"\n'), 'has no site 421; did you mean "0421"?');
-    t.match((await fleet("get")).stderr, "No document has been published");
-  });
+  await t.test(
+    "does not send a document that no site would accept, because it would replace a good one",
+    async (t) => {
+      t.match(await publish("fleet: shoop\n"), "is for the fleet shoop, but fleet.json is for shop");
+      t.match(await publish('fleet: shop\nsite: "421"\n'), 'has no site 421; did you mean "0421"?');
+      t.match((await fleet("get")).stderr, "No document has been published");
+    },
+  );
 
   await t.test("delivers a value as it is written, or sends nothing", async (t) => {
     const changed = [
@@ -102,15 +105,12 @@ t.test("trivet fleet publish", async (t) => {
     t.match(await written(), "# mine");
   });
 
-  await t.test(
-    "goes on from the version in the file, which the clock may not have reached yet",
-    async (t) => {
-      t.equal(await publish("fleet: shop\nversion: 4000000000\n"), "");
-      t.match(await written(), "version: 4000000001");
-    },
-  );
+  await t.test("continues from the version in the file, which may be ahead of the clock", async (t) => {
+    t.equal(await publish("fleet: shop\nversion: 4000000000\n"), "");
+    t.match(await written(), "version: 4000000001");
+  });
 
-  await t.test("--new-key gets the fleet back after a stolen key has used up the versions", async (t) => {
+  await t.test("--new-key recovers the fleet after a stolen key has used up the versions", async (t) => {
     const client = await connectAsync(mosquitto.url);
     t.teardown(() => client.endAsync());
     const topics = topicsOf({ fleet: "shop", site: "0421" });
@@ -158,7 +158,7 @@ t.test("trivet fleet publish", async (t) => {
     t.match(back.stderr, /has been revoked/);
   });
 
-  await t.test("sites that are enrolled later do not trust the key before", async (t) => {
+  await t.test("sites that are enrolled later do not trust the old key", async (t) => {
     await fleet("enrol", "0007");
     const { operators } = JSON.parse(await readFile(join(cwd, "0007.site"), "utf8"));
     t.strictSame(operators, [await readFile(join(cwd, "new.key.pem"), "utf8")]);
@@ -212,7 +212,7 @@ t.test(
 );
 
 t.test(
-  "publish goes by what the sites report",
+  "publish takes the sites' reports into account",
   { skip: (await needPrograms(MOSQUITTO)) ?? false },
   async (t) => {
     const [port = 0] = await freePorts(1);
@@ -233,7 +233,7 @@ t.test(
       t.match(await run(...PUBLISH, "--skip", "0002"), { code: 0, stdout: /1 good/ });
     });
 
-    void t.test("it sends nothing that is signed only with a key that a site has not heard of", async (t) => {
+    void t.test("it does not send a document signed only with a key that a site does not know", async (t) => {
       const unaware = { trusts: ["0".repeat(32)] };
       const { run } = await scriptedFleet(t, mosquitto.url, 1, () => unaware);
       t.match(await run(...PUBLISH), { code: 1, stderr: /0001 would reject .*\n.*--new-key/ });
@@ -248,7 +248,7 @@ t.test(
       t.match(await run(...PUBLISH), { code: 3, stdout: /1 failed \(0001\)\n {2}0001: too many apps/ });
     });
 
-    void t.test("of two changes of one version at once, one is refused", async (t) => {
+    void t.test("one of two concurrent changes to the same version is rejected", async (t) => {
       const { run, cwd, documents } = await scriptedFleet(t, mosquitto.url, 1, () => ({}));
       await copyFile(join(cwd, "fleet.yaml"), join(cwd, "other.yaml"));
       const both = await Promise.all([run(...PUBLISH), run("publish", "other.yaml", "--key", "fleet.key")]);

@@ -32,7 +32,7 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
   const mosquitto = await Mosquitto.start({ port, users: null });
   t.teardown(() => mosquitto.end());
   const start = (t: Test, count: number, script: Script) => scriptedFleet(t, mosquitto.url, count, script);
-  // Each has a fleet of its own, and mostly waits.
+  // Each test has its own fleet and mostly waits, so they can run in parallel.
   t.jobs = 6;
 
   void t.test("is undone if four of five sites refuse", async (t) => {
@@ -191,7 +191,7 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     t.match(await run(...ROLLOUT, "--soak", "0s", "--deadline", "1s"), { code: 1, stderr });
   });
 
-  void t.test("soaks from the moment at which 80 % of the new sites have the step", async (t) => {
+  void t.test("starts the soak once 80 % of the new sites have the step", async (t) => {
     // The 20 pilots and 3 of the 5 new sites are more than 80 % of all.
     const pilots = Array.from({ length: 20 }, (_, nth) => String(nth + 1).padStart(4, "0"));
     const polls: number[] = [];
@@ -229,7 +229,7 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     t.strictSame(versionsOf(documents), [first]);
   });
 
-  void t.test("goes on from what the sites have after the broker has lost the document", async (t) => {
+  void t.test("continues from the sites' version after the broker has lost the document", async (t) => {
     let isPilotUp = false;
     const fleet = await start(t, 2, (site) => (site === "0001" && !isPilotUp ? null : {}));
     const [first, last] = await fleet.prepare(...PILOT);
@@ -243,7 +243,7 @@ t.test("trivet fleet rollout", { skip: (await needPrograms(MOSQUITTO)) ?? false 
     t.strictSame(versionsOf(fleet.documents), [first, first, last]);
   });
 
-  void t.test("polls seldom during a long soak, and ends when somebody runs undo", async (t) => {
+  void t.test("polls rarely during a long soak, and ends when an operator runs undo", async (t) => {
     const polls: number[] = [];
     const { run, prepare, documents } = await start(t, 1, (_, document) => {
       if (isStep(document)) polls.push(performance.now());
@@ -321,7 +321,7 @@ t.test("trivet fleet status", { skip: (await needPrograms(MOSQUITTO)) ?? false }
   t.match(await run("status", "009"), { code: 2, stderr: /has no site 009/ });
 });
 
-t.test("prepareRollout() gives the pilots what all are to have, and the others what they had", async (t) => {
+t.test("prepareRollout() gives the pilots the new document, and the other sites the old one", async (t) => {
   const before: FleetDocument = {
     ...{ fleet: "shop", version: 1, settings: { labels: { domain: "a", floor: "1" } } },
     apps: { till: { currency: "EUR", pin: true } },

@@ -13,12 +13,12 @@ import { runTrivet } from "../cluster/run-trivet.ts";
 const COMMAND_MS = 120_000;
 export const BASE_VERSION = 1_000;
 
-/** What a site answers when it is asked: the members in which its report differs from "applied and healthy". Null: it does not answer. */
+/** How a site responds to a poll: the fields in which its report differs from "applied and healthy", or null for no response. */
 export type Script = (site: string, document: FleetDocument) => Partial<FleetReport> | null;
 
 /**
- * An operator's folder and the sites of its fleet, which the test plays over a real broker. It has as many sites as no machine has agents.
- * The sites are called 0001, 0002 and so on, and the broker holds a first document.
+ * An operator's directory and a fleet of simulated sites on a real broker. This allows more sites than a machine could run as
+ * agents. The sites are named 0001, 0002 and so on, and the broker starts with a base document.
  */
 export async function scriptedFleet(t: Test, url: string, count: number, script: Script) {
   const fleet = randomUUID();
@@ -83,7 +83,7 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
   await writeFile(join(cwd, "fleet.yaml"), JSON.stringify({ ...base, apps: { till: { vat: 7 } } }));
   return {
     ...{ cwd, documents, run },
-    /** Empties the topic of the fleet's document, as a broker does that restarts. */
+    /** Clears the fleet document's topic, as a broker restart would. */
     loseDocument: () => client.publishAsync(topics.fleet, "", { retain: true, qos: 1 }),
     loseReports: () =>
       Promise.all(
@@ -91,9 +91,9 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
           client.publishAsync(topicsOf({ fleet, site }).status, "", { retain: true, qos: 1 }),
         ),
       ),
-    /** Puts the first document back, as a broker does that restarts from an old state. */
+    /** Restores the base document, as a broker that restarts from old state would. */
     revertToBase: () => retain(base),
-    /** Prepares the change of `vat` from 19 to 7. Resolves with the versions of the steps, and that of the undo last. */
+    /** Prepares the change of `vat` from 19 to 7. Resolves with the versions of the steps, followed by that of the undo. */
     async prepare(...args: readonly string[]): Promise<readonly number[]> {
       const { code, stderr } = await run("prepare", "fleet.yaml", "--key", "fleet.key", ...args);
       if (code !== 0) throw new Error(stderr);

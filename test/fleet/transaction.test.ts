@@ -15,7 +15,7 @@ const MANIFEST = { name: "app", version: "2", compatible: [], files: [] };
 const DONE: Outcome = { kind: "done", needsReboot: false };
 const FAILED: Outcome = { kind: "failed", reason: "it broke" };
 
-/** What happens in some of the steps; `boot`: the box restarts during it. All others succeed. */
+/** The outcomes of some steps. `boot` means that the box restarts during the step. All other steps succeed. */
 type Story = Readonly<Partial<Record<Step, Outcome | "boot">>>;
 
 function run(story: Story): { readonly steps: string; readonly last: Transaction } {
@@ -34,7 +34,7 @@ function run(story: Story): { readonly steps: string; readonly last: Transaction
 const BEFORE = "download-enter download download-leave check install-enter";
 const REBOOT: Outcome = { kind: "done", needsReboot: true };
 
-t.test("an installation goes this way", async (t) => {
+t.test("the sequence of steps in an installation", async (t) => {
   const stories: readonly (readonly [string, Story, string, string | null])[] = [
     ["all is well", {}, `${BEFORE} install install-leave verify commit commit-leave cleanup`, null],
     [
@@ -112,7 +112,7 @@ t.test("an installation goes this way", async (t) => {
   }
 });
 
-t.test("a hook that asks for it is tried again, for so long", async (t) => {
+t.test("a hook that asks for a retry is retried, up to a limit", async (t) => {
   const later: Outcome = { kind: "later", reason: "a sale is open" };
   let transaction = newTransaction("1", MANIFEST, "boot 0");
   for (let attempt = 1; attempt < ATTEMPTS_MAX; attempt++) {
@@ -123,7 +123,7 @@ t.test("a hook that asks for it is tried again, for so long", async (t) => {
   t.match(advance(begin(transaction), later), { step: "failure", failure: { reason: "a sale is open" } });
 });
 
-t.test("an installation ends, whatever happens, and nothing is committed that has failed", async () => {
+t.test("an installation always terminates, and never commits after a failure", async () => {
   const outcome = fc.constantFrom<Outcome | "boot" | "restart">(
     ...[
       DONE,

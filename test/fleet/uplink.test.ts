@@ -28,7 +28,7 @@ const WAIT_MS = 30_000;
 const PLACE = { fleet: "shop", site: "0421" };
 const { publicKey, privateKey } = generateKeyPairSync("ed25519");
 
-/** An uplink that comes back at once whenever it is thrown out, and what it was given. */
+/** Starts an uplink that reconnects immediately after a disconnect, and records what it receives. */
 function start(
   t: Test,
   access: Partial<BrokerAccess> & Pick<BrokerAccess, "broker">,
@@ -70,7 +70,7 @@ t.test("an uplink reaches its broker", async (t) => {
     more: [
       listener(plain),
       listener(web, "protocol websockets"),
-      // It lets in only who shows a certificate.
+      // This listener requires a client certificate.
       listener(secureWeb, "protocol websockets", "require_certificate true", tls),
     ].join("\n"),
   });
@@ -83,7 +83,7 @@ t.test("an uplink reaches its broker", async (t) => {
   resolveTestNames(t);
 
   const faults: readonly (readonly [string, RegExp, Parameters<typeof start>[1], string?])[] = [
-    // The first one loads what speaks WebSocket. An error that nobody listens for yet would end the agent.
+    // The first case loads the WebSocket module. An error that has no listener yet would crash the agent.
     ["a broker that is down, by WebSocket", /ECONNREFUSED/, { broker: `ws://127.0.0.1:${nobody}/mqtt` }],
     ["a broker that nobody vouches for", /self.signed/, { broker: `mqtts://127.0.0.1:${secure}` }],
     ["another password", /Not authorized/, { broker: `mqtt://127.0.0.1:${plain}` }, "other"],
@@ -140,7 +140,7 @@ t.test("an uplink reaches its broker", async (t) => {
     });
   t.strictSame(proxy.asked, [`127.0.0.1:${secureWeb} Basic ${Buffer.from("me:secret").toString("base64")}`]);
 
-  await t.test("what is too large for a document is not read, and noticed", async (t) => {
+  await t.test("a message that is too large for a document is skipped and reported", async (t) => {
     const { fleet } = topicsOf(PLACE);
     await operator.publishAsync(fleet, Buffer.alloc(100_000), { retain: true, qos: 1 });
     const { documents } = start(t, { broker: `mqtt://127.0.0.1:${plain}` });
@@ -149,7 +149,7 @@ t.test("an uplink reaches its broker", async (t) => {
     await operator.publishAsync(fleet, "", { retain: true, qos: 1 });
   });
 
-  await t.test("somebody else comes as this site", async (t) => {
+  await t.test("another client connects as this site", async (t) => {
     const { uplink } = start(t, { broker: `mqtt://127.0.0.1:${plain}` });
     const login = { username: PLACE.site, password: "pw", reconnectPeriod: 0 };
     const isToldOf = (): boolean => /another client may be using this site's id/.test(uplink.fault ?? "");
@@ -165,7 +165,7 @@ t.test("an uplink reaches its broker", async (t) => {
   });
 });
 
-t.test("close() ends the connection to a broker that answers nothing any more", async (t) => {
+t.test("close() ends the connection to a broker that no longer responds", async (t) => {
   const server = createTcpServer();
   t.teardown(() => server.close());
   await new Promise<void>((resolve) => server.listen(0, "127.0.0.1", resolve));
@@ -173,14 +173,14 @@ t.test("close() ends the connection to a broker that answers nothing any more", 
   const [socket] = (await once(server, "connection")) as [Socket];
   t.teardown(() => socket.destroy());
   const closed = once(socket.on("error", () => undefined).resume(), "close");
-  // It lets the site in (MQTT 3.1.1, 3.2), and is silent from then on.
+  // The broker accepts the site (MQTT 3.1.1, 3.2), and is silent from then on.
   socket.write(Buffer.from([0x20, 2, 0, 0]));
   await until("it is connected", WAIT_MS, async () => (uplink.isConnected ? true : null));
   await uplink.close(false);
   t.ok(await Promise.race([closed, delay(WAIT_MS, false, { ref: false })]));
 });
 
-t.test("close() during the login does not end the agent when the broker then accepts it", async (t) => {
+t.test("close() during the login does not crash the agent when the broker then accepts it", async (t) => {
   const server = createTcpServer({ allowHalfOpen: true });
   t.teardown(() => server.close());
   await once(server.listen(0, "127.0.0.1"), "listening");
@@ -196,7 +196,7 @@ t.test("close() during the login does not end the agent when the broker then acc
   t.equal(uplink.isReaching, false);
 });
 
-t.test("a site is served as soon as the access list of its broker is put right", async (t) => {
+t.test("a site is served as soon as its broker's access list is fixed", async (t) => {
   let isOpen = false;
   const broker = await Aedes.createBroker({ authorizeForward: (_, packet) => (isOpen ? packet : null) });
   const server = createTcpServer(broker.handle);
@@ -206,7 +206,7 @@ t.test("a site is served as soon as the access list of its broker is put right",
   const operator = await connectAsync(url);
   t.teardown(() => operator.endAsync());
   await operator.publishAsync(topicsOf(PLACE).site, "what is wanted", { retain: true, qos: 1 });
-  // Minutes are over at once.
+  // This clock skips delays of minutes.
   const hasty: typeof systemClock = {
     ...systemClock,
     setTimer: (delayMs, fire) => systemClock.setTimer(delayMs > 60_000 ? 100 : delayMs, fire),
@@ -219,7 +219,7 @@ t.test("a site is served as soon as the access list of its broker is put right",
   await until("the document is there", WAIT_MS, async () => (documents.length > 0 ? true : null));
 });
 
-t.test("an address that takes a second to answer is not given up for one that fails", async (t) => {
+t.test("an address that takes a second to respond is not abandoned for one that fails", async (t) => {
   resolveTestNames(t);
   // While it is stopped and its backlog is full, the kernel drops a SYN. The client sends the next one after a second.
   const script = `const server = net.createServer((socket) => socket.on("error", () => {}).write(Buffer.from([0x20, 2, 0, 0])));
@@ -254,7 +254,7 @@ t.test(
     const good = await under([`${AUTHORITY},pathlen:0`]);
     const broker = await Aedes.createBroker();
     t.teardown(() => new Promise<void>((resolve) => broker.close(resolve)));
-    /** Why an uplink and a link to a site broker refuse this certificate; null for each that does not. */
+    /** Why an uplink and a link to a site broker each reject this certificate, or null where it is accepted. */
     const faultsOf = async (t: Test, { chain, key }: Issued): Promise<readonly (string | null)[]> => {
       let bytes = 0;
       const server = createTlsServer({ cert: chain, key }, (socket) => {
@@ -335,13 +335,13 @@ t.test("the keepalive shortens behind a balancer that closes idle connections", 
   t.teardown(() => operator.endAsync());
   await operator.publishAsync(topicsOf(PLACE).site, "what is wanted", { retain: true, qos: 1 });
   for (const [nth, idleMs] of [50_000, 20_000, 8_000].entries()) {
-    // The uplink hands a document on once the connection has settled. From then on it is idle.
+    // The uplink delivers a document once the connection has settled. From then on it is idle.
     await until("it is idle", WAIT_MS, async () => documents.length > nth || null);
     skippedMs += idleMs;
     sockets.findLast((socket) => socket.remotePort !== (operator.stream as Socket).localPort)?.destroy();
   }
   await until(
-    "it is back at once: nobody else comes as this site",
+    "it reconnects immediately, because no other client is using this site's ID",
     WAIT_MS,
     async () => documents.length > 3 || null,
   );
@@ -369,7 +369,7 @@ function resolveTestNames(t: Test): void {
   t.intercept(dns, "lookup", { value: value as typeof lookup });
 }
 
-/** An HTTP proxy that only lets `me:secret` through, and what it was asked for by him. */
+/** An HTTP proxy that only admits `me:secret`, and records that user's requests. */
 async function startProxy(t: Test): Promise<{ readonly url: string; readonly asked: readonly string[] }> {
   const asked: string[] = [];
   const server = createServer((_, response) => response.writeHead(404).end());

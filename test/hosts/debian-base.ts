@@ -5,11 +5,11 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 
 const PACKAGES = ["systemd", "systemd-sysv", "dbus", "iproute2"];
-/** Bookworm's Node is too old for the agent: a tarball brings another. */
+/** Bookworm's Node is too old for the agent, so the tarball brings its own. */
 const MORE_PACKAGES = {
   trixie: ["nodejs", "dpkg-repack", "iputils-arping"],
   bookworm: ["xz-utils"],
-  // What trivet-kubernetes depends on: the hosts reach no mirror.
+  // Preinstall the dependencies of trivet-kubernetes, because the hosts cannot reach a mirror.
   "trixie+kubernetes": [
     "nodejs",
     "containerd",
@@ -27,12 +27,12 @@ const OUTPUT_BYTES_MAX = 16 * 1024 * 1024;
 
 export type DebianRelease = keyof typeof MORE_PACKAGES;
 
-/** Where what all hosts with this release have in common is. */
+/** The directory of the base system that all hosts with this release share. */
 export function baseOf(release: DebianRelease): string {
   return join("/var/cache/trivet-test", [release, ...MORE_PACKAGES[release]].join("-"));
 }
 
-/** Once: a minute or two, and up to 500 MB. */
+/** Creates the base system if it is missing, which takes a minute or two and up to 500 MB. */
 export async function makeBase(release: DebianRelease): Promise<void> {
   const base = baseOf(release);
   if (existsSync(base)) return;

@@ -15,24 +15,27 @@ const run = promisify(execFile);
 const SUBNET = "10.77.0";
 const DISK_BYTES = 512 * 1024 * 1024;
 const DEADLINE_MS = 120_000;
-/** What systemd-nspawn leaves to whoever has started it (EXIT_FORCE_RESTART of systemd). */
+/** The exit code with which systemd-nspawn asks its caller to restart it (systemd's EXIT_FORCE_RESTART). */
 const REBOOT_EXIT_CODE = 133;
-/** As root has it on a Debian. */
+/** Root's PATH on Debian. */
 const PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const OUTPUT_BYTES_MAX = 16 * 1024 * 1024;
-/** What a real box has, and a container has not. The last words run before systemd: the controllers of cgroup version 1 come read-only. */
+/**
+ * Grants what a real box has but a container lacks. The final script runs before systemd, because the cgroup v1 controllers are
+ * mounted read-only.
+ */
 const FOR_CONTAINERS = [
   ...["--capability=all", "--system-call-filter=@keyring bpf", "--bind=/dev/kmsg", "sh", "-ec"],
   'for each in $(findmnt -nl -t cgroup -o TARGET); do mount -o remount,bind,rw "$each"; done; exec /sbin/init',
 ];
 
-/** Machines with Debian and a systemd of their own, on one network: containers of systemd-nspawn, whose disks are layers over one base. */
+/** Debian machines on one network, each with its own systemd. They are systemd-nspawn containers whose disks are overlays on one base. */
 export class DebianHosts {
   readonly network: VirtualNetwork;
   readonly hosts: readonly DebianHost[];
   readonly #directory: string;
 
-  /** Why there can be none here, with what to do about it; null if there can. Makes the base if it is not there. */
+  /** Why such hosts cannot run here and what to do about it, or null if they can. Creates the base if it is missing. */
   static async obstacle(release: DebianRelease): Promise<string | null> {
     const obstacle =
       (await VirtualNetwork.obstacle()) ??
@@ -89,7 +92,7 @@ export class DebianHost {
     this.#cgroup = new OwnCgroup(basename(place.namespace), this.#runsContainers);
   }
 
-  /** Switches it on. Resolves once systemd is up. */
+  /** Boots the host. Resolves once systemd is up. */
   async boot(): Promise<void> {
     if (!this.#isMounted) await this.#mount();
     this.#switchOn();
@@ -123,13 +126,13 @@ export class DebianHost {
     const init = await this.#initOf(this.#machine);
     const namespaces = ["--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup"];
     const options = { maxBuffer: OUTPUT_BYTES_MAX, env: { PATH } };
-    // Not started by nsenter itself, which stops for ever with a command that systemd stops for a reboot.
+    // Do not let nsenter fork the command: it would stop forever if systemd stops that command for a reboot.
     const started = ["--no-fork", "sh", "-c", '"$@"; exit', "sh", ...command];
     const { stdout } = await run("nsenter", ["--target", init, ...namespaces, ...started], options);
     return stdout;
   }
 
-  /** Takes a file of this machine. `path`: on the host. */
+  /** Copies a file from this machine to `path` on the host. */
   async put(file: string, path: string): Promise<void> {
     await copyFile(file, join(this.#root, path));
   }
@@ -151,7 +154,7 @@ export class DebianHost {
     this.#machine = null;
     if (machine === null || machine.exitCode !== null || machine.signalCode !== null) return;
     const closed = once(machine, "close");
-    // With its first process all others end (pid_namespaces(7)); what systemd-nspawn has started may outlive it.
+    // Killing the init process kills all others (pid_namespaces(7)). Killing systemd-nspawn might leave its children running.
     process.kill(Number(await this.#initOf(machine)), "SIGKILL");
     await closed;
   }
@@ -165,7 +168,7 @@ export class DebianHost {
     this.#machine = null;
   }
 
-  /** Nothing is left of it. */
+  /** Kills the host and deletes its files. */
   async scrap(): Promise<void> {
     await this.kill();
     if (!this.#isMounted) return;
@@ -188,12 +191,12 @@ export class DebianHost {
     await this.#cgroup.create();
     await run("mount", ["-t", "overlay", "overlay", "-o", layers, this.#root]);
     this.#isMounted = true;
-    // A disk of its own for the data, which can be filled.
+    // The data gets its own disk, so that a test can fill it.
     const data = join(this.#root, "var/lib/private");
     await mkdir(data, { recursive: true, mode: 0o700 });
     await run("mount", ["-t", "tmpfs", "tmpfs", "-o", `size=${DISK_BYTES},mode=700`, data]);
     if (this.#runsContainers) {
-      // containerd's overlays cannot lie on one.
+      // containerd's overlays cannot be on top of another overlay.
       const [disk, state] = [join(this.#directory, "disk"), join(this.#root, "var/lib/trivet-kubernetes")];
       for (const path of [disk, state]) await mkdir(path, { mode: 0o700 });
       await run("mount", ["--bind", disk, state]);
@@ -202,7 +205,7 @@ export class DebianHost {
     await this.write("etc/hostname", this.name);
   }
 
-  /** Of its first process. */
+  /** The PID of the container's init process. */
   async #initOf(machine: ChildProcess | null): Promise<string> {
     const pid = machine?.pid;
     const children = await readFile(`/proc/${pid}/task/${pid}/children`, "latin1");

@@ -3,7 +3,7 @@ import { fileURLToPath } from "node:url";
 import { type Test, t } from "tap";
 import { baseOf, makeBase } from "./debian-base.ts";
 
-/** The hook that installs Debian packages, with the real dpkg and apt of a fresh Debian that reaches no mirror. */
+/** Tests the hook that installs Debian packages, with the real dpkg and apt of a fresh Debian that cannot reach a mirror. */
 const HOOK = fileURLToPath(new URL("../../../firmware-hooks/debian-packages", import.meta.url));
 const skip = !process.env["TRIVET_HOSTS"] && "npm test -- hosts runs it";
 
@@ -36,7 +36,7 @@ state() { dpkg-query --show --showformat='\${Package} \${Version} \${db:Status-S
 by_hand() { dpkg --install "$@" >> /log 2>&1 || true; }
 `;
 
-/** Runs `script` on a Debian of its own. Resolves with the lines that it prints. */
+/** Runs `script` on a fresh Debian. Resolves with its output lines. */
 async function onDebian(t: Test, script: string): Promise<readonly string[]> {
   await makeBase("trixie");
   const args = [
@@ -59,7 +59,7 @@ async function onDebian(t: Test, script: string): Promise<readonly string[]> {
 
 t.setTimeout(900_000);
 
-t.test("a rollback also keeps deleted, linked and spoiled conffiles", { skip }, async (t) => {
+t.test("a rollback also preserves deleted, linked and corrupted conffiles", { skip }, async (t) => {
   const said = await onDebian(
     t,
     `package till 1; by_hand till-1.deb
@@ -86,7 +86,7 @@ t.test("the update after a rollback keeps an edited conffile", { skip }, async (
   t.strictSame(said, ["rolled back", "installed", "mine"]);
 });
 
-t.test("an update finishes what an interrupted dpkg has left", { skip }, async (t) => {
+t.test("an update finishes the work of an interrupted dpkg", { skip }, async (t) => {
   const said = await onDebian(
     t,
     `package other 1 '[ -e /once ] || { touch /once; kill -9 $PPID; }'; by_hand other-1.deb
@@ -108,7 +108,7 @@ t.test("a package that stays broken is named, and an update can replace it", { s
   t.strictSame(rest, ["rolled back", "other 1 half-configured", "installed", "mine"]);
 });
 
-t.test("a rollback returns the files that another package has taken over", { skip }, async (t) => {
+t.test("a rollback restores the files that another package has taken over", { skip }, async (t) => {
   const said = await onDebian(
     t,
     `package till 1 '' '' 'echo old > moved'; by_hand till-1.deb

@@ -6,7 +6,7 @@ import { BUNDLE } from "../cluster/agent-process.ts";
 import { until } from "../cluster/until.ts";
 import { DebianHosts } from "./debian-hosts.ts";
 
-/** Firmware on a real system: its units, its package manager, its reboots. */
+/** Tests firmware updates on a real system, with its units, package manager and reboots. */
 const DEADLINE_MS = 180_000;
 const VERSION_FILE = "/usr/share/till/version";
 
@@ -14,7 +14,10 @@ const skip = process.env["TRIVET_HOSTS"]
   ? ((await DebianHosts.obstacle("trixie")) ?? false)
   : "npm test -- hosts runs it";
 
-/** For a shell: `package NAME VERSION [CONTROL-LINE]`, with a postinst from standard input; `artifact NAME VERSION FILE...`. */
+/**
+ * Shell functions: `package NAME VERSION [CONTROL-LINE]`, which reads a postinst from standard input, and `artifact NAME VERSION
+ * FILE...`.
+ */
 const MAKE = `set -e
 package() {
     rm -rf tree; mkdir -p tree/DEBIAN tree/usr/share/$1
@@ -31,7 +34,7 @@ artifact() {
 }
 `;
 
-t.test("a box installs firmware and gets rid of it again", { skip, timeout: 900_000 }, async (t) => {
+t.test("a box installs firmware and rolls it back", { skip, timeout: 900_000 }, async (t) => {
   const dist = dirname(BUNDLE);
   const name = (await readdir(dist)).find((each) => each.endsWith(".deb"));
   if (name === undefined) throw new Error("npm run deb makes the package");
@@ -70,14 +73,14 @@ t.test("a box installs firmware and gets rid of it again", { skip, timeout: 900_
     t.equal(await installed(), "1\n");
     t.equal((await shell("ls /var/lib/trivet-firmware")).trim(), "hooks\nlast.json\nlock\nreserve");
   });
-  await t.test("and puts back what was there if that does not work", async (t) => {
+  await t.test("and restores the previous version if the new one does not work", async (t) => {
     await hook("verify/10-till", `echo the till does not start >&2; grep -q 1 ${VERSION_FILE}`);
     const says = await shell("trivet firmware install till-2.tvt || true");
     t.match(says, /till 2: rolled back because the verify step failed: 10-till: the till does not start/);
     t.equal(await installed(), "1\n");
     await hook("verify/10-till", "exit 0");
   });
-  await t.test("with a reboot, where that is needed", async (t) => {
+  await t.test("with a reboot if one is needed", async (t) => {
     await hook("install/60-reboot", "exit 4");
     const boot = "cat /proc/sys/kernel/random/boot_id";
     const before = await shell(boot);
@@ -87,8 +90,8 @@ t.test("a box installs firmware and gets rid of it again", { skip, timeout: 900_
     t.equal(await installed(), "3\n");
     await shell("rm /etc/trivet/firmware-hooks/install/60-reboot");
   });
-  await t.test("and goes on after a power cut", async (t) => {
-    // The first time, nobody lets it go on.
+  await t.test("and resumes after a power cut", async (t) => {
+    // The hook hangs on the first attempt.
     await hook("install/10-slow", '[ "$FW_ATTEMPT" -gt 1 ] || sleep 600');
     const asked = shell("trivet firmware install till-4.tvt").catch(() => "the connection ends with the box");
     await untilStatus(/^till 4 is being installed \(install\)/);
@@ -99,7 +102,7 @@ t.test("a box installs firmware and gets rid of it again", { skip, timeout: 900_
     t.equal(await installed(), "4\n");
     await shell("rm /etc/trivet/firmware-hooks/install/10-slow");
   });
-  await t.test("also if that comes while a package is unpacked", async (t) => {
+  await t.test("even if the power is cut while a package is being unpacked", async (t) => {
     await shell(`${MAKE} package big 1 </dev/null; head -c 300M /dev/urandom > tree/usr/share/big/data
       dpkg-deb -Znone --build tree big-1.deb; artifact big 1 big-1.deb`);
     const asked = shell("trivet firmware install big-1.tvt").catch(() => "the connection ends with the box");
@@ -112,7 +115,7 @@ t.test("a box installs firmware and gets rid of it again", { skip, timeout: 900_
     await untilStatus(/^big 1 is installed/);
     t.match(await shell("dpkg --status big; ls /usr/share/big"), /Status: install ok installed.*\ndata\n/s);
   });
-  await t.test("also a package that has changed, and its version not", async (t) => {
+  await t.test("also a package whose content has changed but whose version has not", async (t) => {
     await shell(`${MAKE} package till 4 </dev/null; echo 4, mended > tree${VERSION_FILE}
       dpkg-deb --build tree till-4.deb > /dev/null; artifact till 4-mended till-4.deb`);
     await hook("verify/10-till", "exit 1");
@@ -122,7 +125,7 @@ t.test("a box installs firmware and gets rid of it again", { skip, timeout: 900_
     t.match(await shell("trivet firmware install till-4-mended.tvt"), /is installed/);
     t.equal(await installed(), "4, mended\n");
   });
-  await t.test("one after the other, also where somebody else installs packages", async (t) => {
+  await t.test("one at a time, even while another program installs packages", async (t) => {
     await shell(`${MAKE} echo 'sleep 30' | package slow 1; artifact slow 1 slow-1.deb`);
     const isBeingSetUp = (): Promise<true> =>
       until("the slow package is being set up", DEADLINE_MS, async () =>
@@ -140,7 +143,7 @@ t.test("a box installs firmware and gets rid of it again", { skip, timeout: 900_
     await isBeingSetUp();
     t.equal(await shell("trivet firmware install till-1.tvt"), "till 1 is installed.\n");
     await byHand;
-    // While it is rolled back, too.
+    // The same applies during the rollback.
     await hook("verify/10-till", "touch /run/verifies; sleep 10; exit 1");
     const refused = shell("trivet firmware install till-2.tvt || true");
     await until("the till is verified", DEADLINE_MS, () => shell("ls /run/verifies").catch(() => null));
@@ -150,7 +153,7 @@ t.test("a box installs firmware and gets rid of it again", { skip, timeout: 900_
     t.equal(await installed(), "1\n");
     await hook("verify/10-till", "exit 0");
   });
-  await t.test("refuses what has no room, and what would remove the agent", async (t) => {
+  await t.test("rejects an update that does not fit, or that would remove the agent", async (t) => {
     await shell(`${MAKE} package fat 1 'Installed-Size: 999999999' </dev/null; artifact fat 1 fat-1.deb`);
     t.match(
       await shell("trivet firmware install fat-1.tvt || true"),
@@ -162,31 +165,34 @@ t.test("a box installs firmware and gets rid of it again", { skip, timeout: 900_
       /foe 1: rejected because the check step failed/,
     );
   });
-  await t.test("puts back also what the new package needed, and one that cannot be set up", async (t) => {
-    await shell("mkdir -p /etc/systemd/system/trivet-firmware.service.d");
-    await host.write(
-      "etc/systemd/system/trivet-firmware.service.d/test.conf",
-      "[Service]\nExecStart=\nExecStart=/usr/bin/trivet installer --hook-timeout 20 --retry 1\n",
-    );
-    await shell("systemctl daemon-reload");
-    await untilIdle();
-    await shell(`${MAKE} package lib 1 </dev/null; dpkg -i lib-1.deb; package lib 2 </dev/null
+  await t.test(
+    "also rolls back the new package's dependencies, and a package that cannot be configured",
+    async (t) => {
+      await shell("mkdir -p /etc/systemd/system/trivet-firmware.service.d");
+      await host.write(
+        "etc/systemd/system/trivet-firmware.service.d/test.conf",
+        "[Service]\nExecStart=\nExecStart=/usr/bin/trivet installer --hook-timeout 20 --retry 1\n",
+      );
+      await shell("systemctl daemon-reload");
+      await untilIdle();
+      await shell(`${MAKE} package lib 1 </dev/null; dpkg -i lib-1.deb; package lib 2 </dev/null
       echo 'sleep 600' | package bad 1 'Depends: lib (>= 2)'; artifact bad 1 bad-1.deb lib-2.deb`);
-    t.match(
-      await shell("trivet firmware install bad-1.tvt || true"),
-      /bad 1: rolled back because .* timed out after 20 s/,
-    );
-    t.match(await shell("cat /usr/share/lib/version; ls -d /usr/share/bad || true"), /^1\n$/);
-    await shell("rm -r /etc/systemd/system/trivet-firmware.service.d; systemctl daemon-reload");
-    await untilIdle();
-  });
+      t.match(
+        await shell("trivet firmware install bad-1.tvt || true"),
+        /bad 1: rolled back because .* timed out after 20 s/,
+      );
+      t.match(await shell("cat /usr/share/lib/version; ls -d /usr/share/bad || true"), /^1\n$/);
+      await shell("rm -r /etc/systemd/system/trivet-firmware.service.d; systemctl daemon-reload");
+      await untilIdle();
+    },
+  );
   await t.test("is not stopped by what it installs", async (t) => {
     await shell(
       `${MAKE} echo 'systemctl restart trivet-firmware || true' | package busy 1; artifact busy 1 busy-1.deb`,
     );
     t.match(await shell("trivet firmware install busy-1.tvt"), /^busy 1 is installed/);
   });
-  await t.test("also an agent, and gets rid of one that does not serve", async (t) => {
+  await t.test("can update the agent, and rolls back one that does not serve", async (t) => {
     await host.write("etc/credstore/trivet-key", randomBytes(32).toString("hex"));
     await shell("systemctl restart trivet");
     const untilServed = () =>
@@ -211,5 +217,5 @@ t.test("a box installs firmware and gets rid of it again", { skip, timeout: 900_
     await untilServed();
     t.match(await shell("dpkg-query --show trivet"), /\+newer\n$/);
   });
-  await t.test("an installer that has nothing to do is no process", untilIdle);
+  await t.test("an idle installer exits", untilIdle);
 });

@@ -10,8 +10,9 @@ import { DebianHosts } from "./debian-hosts.ts";
 import { DEADLINE_MS, Shops } from "./shops.ts";
 
 /**
- * What happens to boxes in shops, with everything real but the boards: the Debian package on some hosts with a systemd each, and nothing
- * set but the cluster key. A client writes all the time; what was acknowledged must be on every host in the end.
+ * Tests what happens to boxes in shops, with everything real but the hardware: the Debian package on several hosts with their own
+ * systemd, and only the cluster key configured. A client writes continuously, and every acknowledged write must end up on every
+ * host.
  */
 const SIZE = Number(process.env["TRIVET_HOSTS"] ?? 0);
 const OUTAGE_MS = 15_000;
@@ -39,27 +40,24 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
   const { hosts, network } = shops;
   for (const host of hosts) {
     await host.put(join(dist, name), "root/trivet.deb");
-    // The agent has no use for it where systemd opens its socket for the service.
+    // The agent does not need it if systemd opens the notification socket for the service.
     await host.run("rm", "/usr/bin/systemd-notify");
   }
   await Promise.all(hosts.map((host) => host.run("apt-get", "install", "-y", "/root/trivet.deb")));
   await shops.open(t);
 
-  await t.test(
-    "let the group trivet-apps at files with sealed values, and at no administration",
-    async (t) => {
-      const host = shops.at(0);
-      const asMember = ["setpriv", "--reuid=65534", "--regid=65534", "--groups=trivet-apps"];
-      t.match(await host.run("stat", "-c", "%G %a", "/run/trivet/api.sock"), /^trivet-apps 600$/m);
-      await t.rejects(host.run(...asMember, "trivet", "config", "show"), /Admin access required/);
-      await t.rejects(host.run(...asMember, "ls", "/var/lib/trivet/"), /Permission denied/);
-      await host.run("env", "SUDO_USER=ana", "trivet", "config", "show");
-      const audit = await until("the journal has it", DEADLINE_MS, () =>
-        host.run("journalctl", "-u", "trivet", "--grep", "Audit:").catch(() => null),
-      );
-      t.match(audit, /who=operator user=ana what="GET \/settings" from=socket/);
-    },
-  );
+  await t.test("let the group trivet-apps read files with sealed values, but not administer", async (t) => {
+    const host = shops.at(0);
+    const asMember = ["setpriv", "--reuid=65534", "--regid=65534", "--groups=trivet-apps"];
+    t.match(await host.run("stat", "-c", "%G %a", "/run/trivet/api.sock"), /^trivet-apps 600$/m);
+    await t.rejects(host.run(...asMember, "trivet", "config", "show"), /Admin access required/);
+    await t.rejects(host.run(...asMember, "ls", "/var/lib/trivet/"), /Permission denied/);
+    await host.run("env", "SUDO_USER=ana", "trivet", "config", "show");
+    const audit = await until("the journal has it", DEADLINE_MS, () =>
+      host.run("journalctl", "-u", "trivet", "--grep", "Audit:").catch(() => null),
+    );
+    t.match(audit, /who=operator user=ana what="GET \/settings" from=socket/);
+  });
   await shops.phase(t, "go on when the leader loses its power", async () => {
     const first = shops.at(await shops.leader());
     await first.kill();
@@ -79,7 +77,7 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
   await shops.phase(t, "find each other when all addresses change", () => network.renumber("10.78.0"));
   await shops.phase(t, "go on with a box whose clock stands in 1970", async () => {
     const source = encodeURIComponent("const now=Date.now;const start=now();Date.now=()=>now()-start;");
-    // To systemd, a percent sign is the beginning of a specifier.
+    // systemd treats a percent sign as the start of a specifier.
     const option = `--import=data:text/javascript,${source}`.replaceAll("%", "%%");
     const path = "etc/systemd/system/trivet.service.d/clock.conf";
     await shops.at(2).write(path, `[Service]\nEnvironment="NODE_OPTIONS=${option}"\n`);
@@ -114,7 +112,7 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
     await host.run("sh", "-c", command);
     await untilThere("/mnt/usb");
     t.notMatch(await status(), /backup/);
-    // One that is mounted while the agent runs.
+    // Now use a disk that is mounted while the agent is running.
     await backUpTo("/media/late");
     await mount("/media/late");
     await host.run("sh", "-c", "chown $(systemctl show -P UID trivet) /media/late");
@@ -136,7 +134,9 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
     await shops.untilHealthy();
     const before = await restarts();
     await shops.at(1).run("systemctl", "kill", "--kill-whom=main", "--signal=STOP", "trivet");
-    await until("its watchdog ends it", DEADLINE_MS, async () => ((await restarts()) > before ? true : null));
+    await until("its watchdog kills it", DEADLINE_MS, async () =>
+      (await restarts()) > before ? true : null,
+    );
   });
   await shops.phase(t, "take a newer package, one after the other, and the older one again", async () => {
     const newer = await newerPackage(join(dist, name), t.testdir());

@@ -6,11 +6,17 @@ import { promisify } from "node:util";
 
 const ROOT = "/sys/fs/cgroup";
 
-/** For all processes of a host. In one that hosts share, the systemd of each finds strangers in its services, and cannot end these. */
+/**
+ * A cgroup for all processes of one host. If hosts shared one, each systemd would find foreign processes in its services and be
+ * unable to stop them.
+ */
 export class OwnCgroup {
   readonly #directories: readonly string[];
 
-  /** `hasControllers`: in all hierarchies, for containers on the host. Else only where systemd sorts its processes (cgroups(7)). */
+  /**
+   * With `hasControllers`, creates the cgroup in all hierarchies, as containers on the host need. Otherwise only in those that
+   * systemd uses to track processes (cgroups(7)).
+   */
   constructor(name: string, hasControllers: boolean) {
     const beside = hasControllers ? readdirSync(ROOT) : ["systemd", "unified"];
     const roots = existsSync(join(ROOT, "cgroup.procs")) ? [ROOT] : beside.map((each) => join(ROOT, each));
@@ -21,13 +27,13 @@ export class OwnCgroup {
   async create(): Promise<void> {
     for (const directory of this.#directories) {
       await mkdir(directory, { recursive: true });
-      // A cpuset of version 1 takes no process until it has these.
+      // A v1 cpuset accepts no process until these are set.
       for (const file of directory.includes("/cpuset/") ? ["cpuset.cpus", "cpuset.mems"] : [])
         await writeFile(join(directory, file), await readFile(join(directory, "..", file)));
     }
   }
 
-  /** The command that starts another one there. */
+  /** The command prefix that runs a program in the cgroup. */
   get enter(): readonly string[] {
     const moves = this.#directories.map((directory) => `echo $$ > ${directory}/cgroup.procs`);
     return ["sh", "-ec", `${moves.join("\n")}\nexec "$@"`, "sh"];

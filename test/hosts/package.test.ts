@@ -10,7 +10,7 @@ const skip = process.env["TRIVET_HOSTS"]
   ? ((await needPrograms({ lintian: "lintian" })) ?? false)
   : "npm test -- hosts runs it";
 
-t.test("the Debian package is as Debian wants it", { skip, timeout: 300_000 }, async (t) => {
+t.test("the Debian package follows Debian policy", { skip, timeout: 300_000 }, async (t) => {
   const dist = dirname(BUNDLE);
   const [name = ""] = (await readdir(dist)).filter((each) => each.endsWith(".deb"));
   const { stdout } = await promisify(execFile)("lintian", ["--fail-on", "error,warning", join(dist, name)]);

@@ -4,7 +4,7 @@ import type { HostClient } from "../network/host-client.ts";
 export const API = "http://127.0.0.1:4001";
 const LEAST_GAP_MS = 20;
 
-/** Writes rows with the numbers 1, 2, 3 and so on into the table `sale`, one after the other, on whichever host takes them. */
+/** Writes rows numbered 1, 2, 3 and so on into the table `sale`, one at a time, through whichever host accepts them. */
 export class SaleWriter {
   readonly #clients: readonly HostClient[];
   #count = 0;
@@ -17,12 +17,12 @@ export class SaleWriter {
     this.#done = this.#write();
   }
 
-  /** So many rows are acknowledged. */
+  /** The number of acknowledged rows. */
   get count(): number {
     return this.#count;
   }
 
-  /** The longest time between two of them since this was asked last. */
+  /** The longest gap between two acknowledged writes since the last call. */
   takeWorstMs(): number {
     const worst = this.#worstMs;
     this.#worstMs = 0;
@@ -38,7 +38,7 @@ export class SaleWriter {
     let lastMs = performance.now();
     for (let tries = 0; !this.#isStopped; tries++) {
       const client = this.#clients[tries % this.#clients.length];
-      // Again on another host, if nobody knows whether it was done.
+      // A write with an unknown outcome is retried on another host.
       const body = JSON.stringify([["INSERT OR IGNORE INTO sale VALUES (?)", this.#count + 1]]);
       const answer = await client
         ?.request(`${API}/db/execute?timeout=2s`, { method: "POST", body, deadlineMs: 3_000 })

@@ -11,8 +11,8 @@ import { API, SaleWriter } from "./sale-writer.ts";
 export const DEADLINE_MS = 180_000;
 
 /**
- * Hosts with nothing but the cluster key, for a test to install the agent on. Then a client writes all the time, whatever happens to them;
- * what was acknowledged must be on every host in the end.
+ * Hosts with only the cluster key, for a test to install the agent on. A client then writes continuously, whatever happens to them,
+ * and every acknowledged write must end up on every host.
  */
 export class Shops {
   readonly #machines: DebianHosts;
@@ -70,9 +70,9 @@ export class Shops {
       });
   }
 
-  /** From now on a client writes. */
+  /** Checks that the hosts form one cluster, and starts the writing client. */
   async open(t: Test): Promise<void> {
-    await t.test("are one cluster", async (t) => {
+    await t.test("form one cluster", async (t) => {
       await this.untilHealthy();
       await this.at(0).run("trivet", "sql", "CREATE TABLE sale (id INTEGER PRIMARY KEY)");
       const status = await this.at(1).run("systemctl", "status", "trivet");
@@ -84,7 +84,7 @@ export class Shops {
     this.#writer = new SaleWriter(this.#clients);
   }
 
-  /** Whatever `act` does to the hosts, writes go on, and all is well again soon. */
+  /** Runs `act` on the hosts, and checks that writes continue and the cluster soon becomes healthy again. */
   async phase(t: Test, what: string, act: (t: Test) => Promise<void>): Promise<void> {
     const writer = this.#openWriter;
     await t.test(what, async (t) => {
@@ -95,7 +95,7 @@ export class Shops {
         for (const host of this.hosts) t.comment(host.name, await host.run(...journal).catch(String));
         throw error;
       });
-      // What they say of each other may be older than what has happened.
+      // Wait for new writes first, because the hosts' view of each other may predate the event.
       const after = writer.count;
       const enough = after + this.hosts.length;
       await until("writes go on", DEADLINE_MS, async () => (writer.count > enough ? true : null));
@@ -106,7 +106,7 @@ export class Shops {
     });
   }
 
-  /** The client stops. */
+  /** Stops the client and checks that nothing was lost. */
   async close(t: Test): Promise<void> {
     const writer = this.#openWriter;
     await t.test("have lost nothing", async (t) => {

@@ -11,11 +11,11 @@ import { needPrograms } from "../network/need-programs.ts";
 import { DebianHosts } from "./debian-hosts.ts";
 import { DEADLINE_MS, Shops } from "./shops.ts";
 
-/** One entry takes several times as long as the watchdog waits, as 400 MB do at 10 MB/s with the 60 s of the real unit. */
+/** One entry takes several times the watchdog timeout, just as 400 MB at 10 MB/s would with the real unit's 60 s. */
 const WATCHDOG_S = 10;
 const CARD_BYTES_PER_S = 4 * 1024 * 1024;
 const FILL = "CREATE TABLE t AS SELECT printf('%0950d', value) AS key FROM generate_series(1, 110000)";
-/** Only version 1 can throttle a device for the whole machine, write-back included. */
+/** Only cgroup v1 can throttle a device for the whole machine, including write-back. */
 const THROTTLE = "/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device";
 
 const run = promisify(execFile);
@@ -27,7 +27,7 @@ async function obstacle(): Promise<string | false> {
 }
 
 t.test(
-  "a box with a slow card is not ended by its watchdog",
+  "a box with a slow card is not killed by its watchdog",
   { skip: await obstacle(), timeout: 1_800_000 },
   async (t) => {
     const dist = dirname(BUNDLE);

@@ -10,8 +10,8 @@ import { type DebianHost, DebianHosts } from "./debian-hosts.ts";
 import { DEADLINE_MS, Shops } from "./shops.ts";
 
 /**
- * The tarball on hosts with Debian 12: no Node, and a systemd (252) that does not open its socket for the agent, which runs systemd-notify
- * then.
+ * Tests the tarball on Debian 12 hosts. They have no Node, and their systemd (252) does not open its notification socket for the
+ * agent, which therefore runs systemd-notify.
  */
 const SIZE = 3;
 const WATCHDOG_SECONDS = 20;
@@ -23,7 +23,7 @@ const skip = process.env["TRIVET_HOSTS"]
   ? ((await DebianHosts.obstacle("bookworm")) ?? false)
   : "npm test -- hosts runs it";
 
-/** As the README says it. */
+/** Installs the tarball as the README describes. */
 async function install(host: DebianHost, tarball: string): Promise<void> {
   await host.put(tarball, "root/trivet.tar.xz");
   await host.run("rm", "-rf", "/opt/trivet");
@@ -70,7 +70,7 @@ t.test("boxes with Debian 12, the tarball and the key", { skip, timeout: 1_800_0
   await shops.phase(t, "start an agent again that hangs", async () => {
     const host = shops.at(1);
     await host.run("systemctl", "kill", "--kill-whom=main", "--signal=STOP", "trivet");
-    await until("its watchdog ends it", DEADLINE_MS, async () =>
+    await until("its watchdog kills it", DEADLINE_MS, async () =>
       (await show(host, "NRestarts")) === "1" ? true : null,
     );
   });
@@ -109,7 +109,7 @@ t.test("boxes with Debian 12, the tarball and the key", { skip, timeout: 1_800_0
   });
   await shops.close(t);
 
-  await t.test("have a unit of which systemd knows all but one line", async (t) => {
+  await t.test("have a unit in which systemd understands all but one line", async (t) => {
     for (const host of hosts) {
       const journal = await host.run("journalctl", "--no-pager", "--output=cat", "_PID=1");
       const complaints = [...journal.matchAll(/^\/etc\/systemd\/system\/trivet\.service\S* (.*)$/gm)];
@@ -117,7 +117,7 @@ t.test("boxes with Debian 12, the tarball and the key", { skip, timeout: 1_800_0
       t.strictSame([...texts], ["Unknown key 'OpenFile' in section [Service], ignoring."]);
     }
   });
-  await t.test("keep their data, key and settings without the agent", async (t) => {
+  await t.test("keep their data, key and settings when the agent is removed", async (t) => {
     const host = shops.at(2);
     await host.run("/opt/trivet/uninstall.sh");
     const kept = ["/var/lib/trivet/identity.key", "/etc/credstore/trivet-key", "/etc/trivet/trivet.yaml"];

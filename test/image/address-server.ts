@@ -6,10 +6,10 @@ import type { VirtualHost } from "../network/virtual-network.ts";
 export class AddressServer {
   readonly #server: ChildProcess;
 
-  /** `addresses`: by the MAC of the box. */
+  /** `addresses` maps each box's MAC address to its IP address. */
   constructor(host: VirtualHost, addresses: ReadonlyMap<string, string>) {
     const [program = "", ...args] = [
-      // It stays who it is: another user would slip the leash.
+      // dnsmasq must not switch users, which would clear its parent-death signal.
       ...[...host.enter, "dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--quiet-dhcp"],
       // No name server, and no leases on disk.
       ...["--port=0", "--leasefile-ro", `--dhcp-range=${host.address},static`],

@@ -6,24 +6,24 @@ import type { VirtualHost } from "../network/virtual-network.ts";
 import type { Emulator } from "./emulators.ts";
 
 const run = promisify(execFile);
-/** Until a box that is as slow as these answers. */
+/** How long to wait for these slow boxes to accept a connection. */
 const CONNECT_S = 120;
 const COMMAND_MS = 600_000;
 const CONSOLE_LINES = 30;
 
 export interface EmulatedBoxOptions {
   readonly emulator: Emulator;
-  /** The file that is its card. */
+  /** The image file of its SD card. */
   readonly card: string;
   readonly mac: string;
   readonly address: string;
-  /** The name of its interface on the virtual network, and the command that starts another one there. */
+  /** Its interface on the virtual network, and the command prefix that runs a program in that namespace. */
   readonly port: { readonly tap: string; readonly enter: readonly string[] };
-  /** From where one logs in, and with which key file. */
+  /** The host to log in from, and the key file to use. */
   readonly desk: { readonly host: VirtualHost; readonly key: string };
 }
 
-/** A whole machine, from its firmware on. */
+/** A complete emulated machine, including its firmware. */
 export class EmulatedBox {
   readonly #options: EmulatedBoxOptions;
   #machine: ChildProcess | null = null;
@@ -41,13 +41,13 @@ export class EmulatedBox {
         emulator.program,
         ...emulator.argsFor({ card, tap: port.tap, mac, console: this.#console }),
       ],
-      // An emulator that is offered KVM does not always fall back where that is there and does not work.
+      // Force software emulation: qemu does not always fall back if KVM is present but broken.
       ...["-accel", "tcg", "-display", "none", "-monitor", "none"],
     ];
     this.#machine = spawn(program, args, { stdio: ["ignore", "ignore", "inherit"] });
   }
 
-  /** What its disk has not confirmed is lost. */
+  /** Cuts the power. Writes that the disk has not acknowledged are lost. */
   async cutPower(): Promise<void> {
     const machine = this.#machine;
     this.#machine = null;
@@ -57,7 +57,7 @@ export class EmulatedBox {
     await closed;
   }
 
-  /** Runs a shell command on it, as root. Rejects if it fails, also if the box has not the host key any more that it once had. */
+  /** Runs a shell command on the box as root. Rejects if it fails, or if the box's host key has changed. */
   async run(command: string): Promise<string> {
     const { host, key } = this.#options.desk;
     const [program = "", ...args] = [
@@ -69,12 +69,12 @@ export class EmulatedBox {
     return stdout.trim();
   }
 
-  /** True once it has written that to its serial port, else null. */
+  /** Resolves with true if the serial output matches `what`, and otherwise with null. */
   async hasWritten(what: RegExp): Promise<true | null> {
     return what.test(await readFile(this.#console, "latin1").catch(() => "")) ? true : null;
   }
 
-  /** The last that it has written to its serial port. */
+  /** The end of the serial output. */
   async lastWords(): Promise<string> {
     const text = await readFile(this.#console, "latin1");
     return text.split("\n").slice(-CONSOLE_LINES).join("\n");

@@ -7,29 +7,29 @@ const run = promisify(execFile);
 
 /** What one machine is made of. */
 export interface Machine {
-  /** The file that is its card. */
+  /** The image file of its SD card. */
   readonly card: string;
-  /** Its port of the virtual network. */
+  /** Its interface on the virtual network. */
   readonly tap: string;
   readonly mac: string;
-  /** The file that takes what it writes to its serial port. */
+  /** The file that receives its serial output. */
   readonly console: string;
 }
 
 /** How a machine is emulated. */
 export interface Emulator {
   readonly program: string;
-  /** What it needs, by program or path, with the Debian package that has it. */
+  /** The programs or paths that it needs, each with the Debian package that provides it. */
   readonly packages: Readonly<Record<string, string>>;
-  /** Else nobody can log in. */
+  /** Without a network, tests cannot log in. */
   readonly hasNetwork: boolean;
   /** Arguments for the program. */
   argsFor(machine: Machine): readonly string[];
-  /** What has to be done once to a card, whatever it is to be started with. */
+  /** Prepares a card once, before its first boot. */
   prepare(card: string): Promise<void>;
 }
 
-/** One with UEFI, and devices that are made for emulated machines. */
+/** A machine with UEFI and paravirtualized devices. */
 function virtualMachine(
   program: string,
   packageName: string,
@@ -50,7 +50,7 @@ function virtualMachine(
   };
 }
 
-/** By the architecture of the image. */
+/** The emulator for each image architecture. */
 export const EMULATORS: Readonly<Record<string, Emulator>> = {
   arm64: virtualMachine(
     ...(["qemu-system-aarch64", "qemu-system-arm"] as const),
@@ -69,8 +69,8 @@ const U_BOOT = "u-boot.bin";
 const DEVICE_TREE = "bcm2837-rpi-3-b.dtb";
 
 /**
- * A Raspberry Pi 3 with its card reader; the network cards that there are for its emulated USB do not work with Linux. What is emulated
- * begins with U-Boot: the board's own firmware, which starts that, is not free. The journal goes to the serial port.
+ * A Raspberry Pi 3 with its card reader. The network adapters for its emulated USB do not work with Linux. The emulation starts at
+ * U-Boot, because the board's own firmware is not free software. The journal goes to the serial port.
  */
 export const RASPBERRY_PI: Emulator = {
   program: "qemu-system-aarch64",
@@ -87,7 +87,7 @@ export const RASPBERRY_PI: Emulator = {
     const [entry, copy] = [stdout.trim(), `${card}.entry`];
     await run("mcopy", [...boot, entry, copy]);
     const text = await readFile(copy, "utf8");
-    // The emulated watchdog does not wait, but resets the board as soon as it is set.
+    // The emulated watchdog resets the board as soon as it is armed.
     const options = "systemd.watchdog_sec=0 systemd.journald.forward_to_console=1";
     await writeFile(copy, text.replace(/^options .*/m, `$& ${options}`));
     await run("mcopy", ["-o", ...boot, copy, entry]);

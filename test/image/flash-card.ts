@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 
 const run = promisify(execFile);
-/** More than the image takes: the box is to use all of its card. */
+/** Larger than the image, because the box must grow to fill its card. */
 export const CARD_BYTES = 4 * 1024 ** 3;
 /** Where the first partition begins. */
 export const BOOT_OFFSET = "1M";

@@ -12,8 +12,8 @@ import { CARD_BYTES } from "./flash-card.ts";
 import { Shop } from "./shop.ts";
 
 /**
- * The disk images that are in `dist/`, as their users have them: written to cards with the cluster key, and started in machines that are
- * emulated down to their firmware, beside agents on this one.
+ * Tests the disk images in `dist/` as users run them: written to cards with the cluster key, and booted in fully emulated machines
+ * next to agents on this machine.
  */
 const DEADLINE_MS = 1_800_000;
 const ROWS = 20;
@@ -25,7 +25,7 @@ const PROGRAMS = {
 const isAsked = process.env["TRIVET_IMAGE"] === "1";
 const skip = isAsked ? ((await VirtualNetwork.obstacle()) ?? false) : "npm test -- image runs it";
 
-/** What tells a box from all others, and is to outlive a power cut; `agent` is one of its cluster. */
+/** The values that identify a box and must survive a power cut. `agent` is another member of its cluster. */
 async function identityOf(box: EmulatedBox, agent: AgentProcess): Promise<ReadonlyMap<string, unknown>> {
   const files = await box.run("cat /etc/hostname /etc/machine-id /etc/ssh/ssh_host_ed25519_key.pub");
   const [name = "", machineId, hostKey] = files.split("\n");
@@ -36,7 +36,7 @@ async function identityOf(box: EmulatedBox, agent: AgentProcess): Promise<Readon
   return new Map(Object.entries({ name, machineId, hostKey, nodeId, memberId }));
 }
 
-/** Switches `box` on. What is returned tells how long ago that was. */
+/** Switches `box` on. Returns a function that logs the time since then. */
 function switchOn(t: Test, box: EmulatedBox): (what: string) => void {
   const startMs = performance.now();
   box.start();
@@ -44,7 +44,7 @@ function switchOn(t: Test, box: EmulatedBox): (what: string) => void {
     t.comment(`${Math.round((performance.now() - startMs) / 1_000)} s from power-on until ${what}`);
 }
 
-/** Switches `box` on; resolves once it is one of so many members, as `agent` sees it. */
+/** Switches `box` on, and waits until `agent` sees it as one of `size` members. */
 async function joinCluster(
   t: Test,
   box: EmulatedBox,
@@ -61,7 +61,7 @@ function untilThreeVote(agent: AgentProcess): Promise<AgentStatus> {
   return agent.untilStatus("all vote", ({ cluster }) => cluster.health.startsWith("HA: yes, 3 of 3 voters"));
 }
 
-/** How many rows there are once a majority agrees; null if there is none that answers. */
+/** The row count from a linearizable read, or null if no quorum responds. */
 async function countRows(agent: AgentProcess): Promise<unknown> {
   const answer = await agent.query("SELECT count(*) FROM sale", "linearizable").catch(() => null);
   return answer?.results?.[0]?.values?.[0]?.[0] ?? null;
@@ -78,24 +78,24 @@ async function testImage(t: Test, image: string, emulator: Emulator): Promise<vo
     const tell = await joinCluster(t, box, first, 3);
     await untilThreeVote(first);
     tell("it votes");
-    // Again, if it came too late to be answered.
+    // The write is idempotent, in case an earlier attempt was applied but timed out.
     const write = (): Promise<string | null> =>
       box.run("trivet sql 'INSERT OR IGNORE INTO sale SELECT max(2, id) FROM sale'").catch(() => null);
     await until("a write through the box", DEADLINE_MS, write);
-    t.equal(await countRows(first), 2, "it reads what others write, and the other way");
+    t.equal(await countRows(first), 2, "it reads what others write, and vice versa");
   });
 
-  await t.test("is in order", async (t) => {
+  await t.test("is set up correctly", async (t) => {
     t.equal(await box.run("systemctl --failed --no-legend --plain"), "", "no service has failed");
     const left = await box.run("ls /boot/efi/trivet");
-    t.equal(left, "README.txt", "the key does not stay where every computer can read it");
+    t.equal(left, "README.txt", "the key is removed from the partition that any computer can read");
     const size = Number(await box.run("df --block-size=1 --output=size / | tail -n 1"));
-    t.ok(size > CARD_BYTES * 0.8, "it takes all of its card");
+    t.ok(size > CARD_BYTES * 0.8, "it uses all of its card");
   });
 
   const identity = await identityOf(box, first);
   await t.test("loses nothing when its power is cut", async (t) => {
-    // Each row is acknowledged by the box and by one agent, which then stays away.
+    // Each row is acknowledged by the box and by one agent, which then stays down.
     await second.kill();
     for (let id = 3; id <= ROWS; id++) {
       const answer = await first.execute([["INSERT INTO sale VALUES (?)", id]]);
@@ -112,7 +112,7 @@ async function testImage(t: Test, image: string, emulator: Emulator): Promise<vo
     t.strictSame(await identityOf(box, first), identity, "it is the same box");
   });
 
-  await t.test("makes another box of another card", async (t) => {
+  await t.test("a second card becomes a different box", async (t) => {
     const other = await shop.addBox();
     await joinCluster(t, other, first, 4);
     const others = await identityOf(other, first);

@@ -18,25 +18,25 @@ const run = promisify(execFile);
 const SUBNET = "10.79.0";
 const HTTP_PORT = 4001;
 const MQTT_PORT = 8883;
-/** An emulated box takes its time with everything. The same on all nodes. */
+/** Long timeouts, because an emulated box is slow. All nodes use the same values. */
 const PACE = {
   "election-timeout-ms": 5_000,
   "election-timeout-max-ms": 30_000,
   "request-timeout-ms": 25_000,
 };
 const BOXES_MAX = 9;
-/** Of each log, told where a test fails. */
+/** How many lines of each log are printed when a test fails. */
 const LINES = 60;
 
 export interface ShopOptions {
   readonly emulator: Emulator;
   /** What is written to the cards. */
   readonly image: string;
-  /** Longest wait for anything. */
+  /** The deadline for every wait. */
   readonly deadlineMs: number;
 }
 
-/** A network with two agents of this machine, which are a cluster, and a place for emulated boxes. */
+/** A network with a cluster of two agents on this machine, to which emulated boxes can be added. */
 export class Shop {
   readonly cluster: TestCluster;
   readonly #network: VirtualNetwork;
@@ -49,7 +49,7 @@ export class Shop {
     this.#options = options;
   }
 
-  /** All of it goes with the test. */
+  /** Opens a shop that is torn down with the test. */
   static async open(t: Test, options: ShopOptions): Promise<Shop> {
     const network = await VirtualNetwork.create(2, SUBNET);
     t.teardown(() => network.remove());
@@ -83,7 +83,7 @@ export class Shop {
     return shop;
   }
 
-  /** What there is to see where a test has failed. */
+  /** Prints the logs after a test has failed. */
   async #tell(t: Test): Promise<void> {
     for (const { name, lines } of this.cluster.agents) t.comment(name, lines.slice(-LINES).join("\n"));
     for (const box of this.#boxes) {
@@ -94,7 +94,7 @@ export class Shop {
     }
   }
 
-  /** One more box with a card of its own: the image with the cluster key, as the README has it. It is off. */
+  /** Adds a box whose card has the image and the cluster key, as the README describes. The box is off. */
   async addBox(): Promise<EmulatedBox> {
     const { directory } = this.cluster;
     const [desk] = this.#network.hosts;

@@ -14,8 +14,8 @@ const SERVER = [
 ];
 
 /**
- * Writes archives into `directory` that are laid out as upstream's are, which cannot be downloaded here. `pathOf` tells where each program
- * is. Returns the list of their checksums.
+ * Writes archives with upstream's layout into `directory`, because the real ones cannot be downloaded here. `pathOf` returns the
+ * path of each program. Returns the checksum list.
  */
 export function writeArchives(
   directory: string,

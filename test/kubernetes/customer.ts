@@ -6,7 +6,7 @@ import { text } from "node:stream/consumers";
 import { type ConnectionOptions, connect as connectTls } from "node:tls";
 import type { VirtualHost } from "../network/virtual-network.ts";
 
-/** It passes each connection on to where its first 24 bytes say, as `HOST:PORT`. */
+/** A relay that forwards each connection to the `HOST:PORT` in its first 24 bytes. */
 const RELAY = `net.createServer((near) => near.on("error", () => {}).once("readable", () => {
   const [host, port] = String(near.read(24)).trim().split(":");
   const far = net.connect({ host, port: Number(port) || 1, noDelay: true });
@@ -21,7 +21,7 @@ interface Asking {
   readonly timeoutMs?: number;
 }
 
-/** A machine on the shop's network that is none of its boxes. Each request has a connection of its own. */
+/** A machine on the shop's network that is not one of its boxes. Each request uses a new connection. */
 export class Customer {
   readonly #relay: ChildProcess;
   readonly #socketPath: string;
@@ -38,7 +38,7 @@ export class Customer {
     this.#socketPath = socketPath;
   }
 
-  /** Resolves with the body of a good answer. A certificate must be that of the URL's host. */
+  /** Resolves with the body of a successful response. A certificate must match the URL's host. */
   async ask(url: string, { body, tls, timeoutMs = 1_000, ...more }: Asking = {}): Promise<string> {
     const { host, hostname, pathname, search, protocol } = new URL(url);
     const socket = connect(this.#socketPath);

@@ -31,7 +31,7 @@ import { successorOf } from "../../agent/membership/cluster-merge.ts";
 import { systemRandom } from "../../agent/platform/random.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
-/** What the agent decides about Kubernetes, without any Kubernetes. `npm test -- kubernetes` has the real one. */
+/** Tests the agent's decisions about Kubernetes without running it. `npm test -- kubernetes` tests the real thing. */
 
 const [A, B, C] = ["a", "b", "c"].map((digit) => digit.repeat(32)) as [string, string, string];
 const newSecret = (): string => deriveSecret(randomBytes(32));
@@ -44,7 +44,7 @@ function rosterOf(...names: readonly string[]): Roster {
   );
 }
 
-t.test("withBox() gives each box a name and a subnet of its own, for good", async (t) => {
+t.test("withBox() gives each box a permanent, unique name and subnet", async (t) => {
   const roster = rosterOf("raspberrypi", "raspberrypi", "Till_3.");
   t.strictSame(Object.values(roster.boxes), [
     { name: "raspberrypi", subnet: 1, address: "192.168.1.1" },
@@ -144,25 +144,28 @@ t.test("KnownSecrets settles on a new key only when the old one is gone, and rem
   );
 });
 
-t.test("shouldRunControllers() follows the leader, and never starts them beside others", async (t) => {
-  const serving: BoxState = { ...NOTHING_RUNS, running: ["kube-apiserver"] };
-  const holding = { ...serving, hasControllers: true };
-  const runners = (leader: string | null, ...all: readonly BoxState[]): readonly string[] => {
-    const states = new Map(all.map((state, nth) => [[A, B, C][nth] ?? "", state]));
-    return [...states.keys()].filter((nodeId) => shouldRunControllers(nodeId, leader, states));
-  };
-  t.strictSame(runners(B, serving, serving, serving), [B]);
-  t.strictSame(runners(B, holding, serving, serving), [], "the former box stops them first");
-  t.strictSame(runners(null, serving, serving, holding), [C], "an election moves nothing");
-  t.strictSame(runners(B, serving, NOTHING_RUNS, holding), [C], "nor does a leader without an API server");
-  t.strictSame(runners(C, serving, serving), [A], "a leader without Kubernetes");
-  t.strictSame(
-    runners(B, { ...NOTHING_RUNS, hasControllers: true }, serving),
-    [B],
-    "a broken box holds nobody up",
-  );
-  t.strictSame(runners(B, holding, holding), [B], "of two, one stays");
-});
+t.test(
+  "shouldRunControllers() follows the leader, and never starts them while they run elsewhere",
+  async (t) => {
+    const serving: BoxState = { ...NOTHING_RUNS, running: ["kube-apiserver"] };
+    const holding = { ...serving, hasControllers: true };
+    const runners = (leader: string | null, ...all: readonly BoxState[]): readonly string[] => {
+      const states = new Map(all.map((state, nth) => [[A, B, C][nth] ?? "", state]));
+      return [...states.keys()].filter((nodeId) => shouldRunControllers(nodeId, leader, states));
+    };
+    t.strictSame(runners(B, serving, serving, serving), [B]);
+    t.strictSame(runners(B, holding, serving, serving), [], "the former box stops them first");
+    t.strictSame(runners(null, serving, serving, holding), [C], "an election moves nothing");
+    t.strictSame(runners(B, serving, NOTHING_RUNS, holding), [C], "nor does a leader without an API server");
+    t.strictSame(runners(C, serving, serving), [A], "a leader without Kubernetes");
+    t.strictSame(
+      runners(B, { ...NOTHING_RUNS, hasControllers: true }, serving),
+      [B],
+      "a broken box blocks no other",
+    );
+    t.strictSame(runners(B, holding, holding), [B], "if two run them, one continues");
+  },
+);
 
 t.test("buildReport() says which pods wait for which box", async (t) => {
   const running = ["kube-controller-manager", "kube-scheduler"];
@@ -210,7 +213,7 @@ t.test("AddressChoice prefers the network of the other boxes, and waits out a pu
   t.equal(choice.choose({ ...pulled, nowMs: 76_000 }), MODEM, "the cluster has moved there");
 });
 
-t.test("the root program takes no flag, path or setting in the guise of a fact", async (t) => {
+t.test("the root program accepts no flag, path or setting disguised as a fact", async (t) => {
   const secret = newSecret();
   const { root = "", frontProxy = "" } = withAuthority(EMPTY_ROSTER, secret, []).authority ?? {};
   const place = { name: "shop-1", address: "192.168.1.1", subnet: 1 };
@@ -226,7 +229,7 @@ t.test("the root program takes no flag, path or setting in the guise of a fact",
   };
   t.strictSame(parseBoxSpec({ ...spec, flags: ["--anything"] }), spec);
   const text = JSON.stringify(spec);
-  // The end of each text that is a value.
+  // The end offset of each string value.
   const ends = [...text.matchAll(/"(?=[,\]}])/g)].map(({ index }) => index);
   t.equal(ends.length, 13);
   for (const addition of [" --flag", "\\nLINE", '\\"', "$HOME", "%eth0 x"])
@@ -272,7 +275,7 @@ t.test("Reconciler", async (t) => {
   };
 
   await t.test(
-    "run once for each input, one try at a time, and again after a round without them",
+    "run once per input, one attempt at a time, and again after a round without them",
     async (t) => {
       const { reconciler, clock } = setUp();
       const ends: (() => void)[] = [];
@@ -284,7 +287,7 @@ t.test("Reconciler", async (t) => {
       t.strictSame(
         [ensure(2), ensure(1), ends.length],
         ["running", "running", 2],
-        "what is under way undoes the first",
+        "the running attempt undoes the first",
       );
       await finish();
       t.strictSame([ensure(2), ends.length], ["done", 2]);
@@ -299,7 +302,7 @@ t.test("Reconciler", async (t) => {
     },
   );
 
-  await t.test("are tried less and less often, and told once when they go on failing", async (t) => {
+  await t.test("are retried with backoff, and reported once if they keep failing", async (t) => {
     const { reconciler, clock, warnings } = setUp();
     const triedS: number[] = [];
     let toldMs = Number.POSITIVE_INFINITY;

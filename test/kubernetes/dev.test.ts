@@ -26,7 +26,7 @@ t.test(
   "trivet dev --kubernetes runs three nodes, and leaves nothing behind",
   { skip: await unlessAsked(), timeout: 900_000 },
   async (t) => {
-    // It makes a bridge and turns on forwarding: not on this machine's own network.
+    // It creates a bridge and turns on forwarding, so keep it off this machine's own network.
     const network = await VirtualNetwork.create(1, "192.168.9");
     const directory = mkdtempSync(join(tmpdir(), "trivet-dev-"));
     const enter = [`--net=${network.hosts[0]?.namespace}`];
@@ -37,7 +37,7 @@ t.test(
       await sh("ip -brief link; nft list ruleset; cat /proc/sys/net/ipv4/ip_forward; ip netns list"),
       readdirSync("/sys/fs/cgroup", { recursive: true }).filter((path) => path.includes("trivet-dev")),
     ];
-    // As Docker leaves it.
+    // Docker leaves the firewall in this state.
     await sh("iptables -P FORWARD DROP");
     const before = await state();
     const dev = spawn("nsenter", [...enter, ...devArgs, directory], { stdio: ["ignore", "pipe", "inherit"] });

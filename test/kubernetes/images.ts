@@ -5,11 +5,11 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { gzipSync } from "node:zlib";
 
-/** Images for tests, made of this machine's programs: there is no registry here. Each is an archive as `docker save` writes it. */
+/** Test images built from this machine's programs, because there is no registry here. Each is an archive in the format of `docker save`. */
 
 export const BUSYBOX = "trivet.local/busybox:1";
 
-/** Needs Debian's busybox-static. `version` is in its file `/version`. */
+/** Needs Debian's busybox-static. The image's file `/version` contains `version`. */
 export function writeBusyboxImage(file: string, tag = BUSYBOX, version = ""): void {
   writeImage(file, tag, (root) => {
     writeFileSync(join(root, "version"), version);
@@ -19,7 +19,7 @@ export function writeBusyboxImage(file: string, tag = BUSYBOX, version = ""): vo
   });
 }
 
-/** The Node that runs this, with its libraries. */
+/** Writes an image with the Node that runs this test, and its libraries. */
 export function writeNodeImage(file: string, tag: string): void {
   writeImage(file, tag, (root) => {
     cpSync(process.execPath, join(root, "bin/node"));
@@ -28,7 +28,7 @@ export function writeNodeImage(file: string, tag: string): void {
   });
 }
 
-/** Of the OCI distribution specification, what a pull needs. It serves the files of a folder, by their digests. */
+/** The part of the OCI distribution specification that a pull needs. It serves the files of a directory by their digests. */
 const REGISTRY = `http.createServer(({ url }, response) => {
   const name = url.split("/").at(-1);
   const body = fs.readFileSync(path.join(process.argv[1], name));
@@ -72,7 +72,7 @@ function writeImage(file: string, tag: string, fill: (root: string) => void): vo
   const root = join(directory, "root");
   for (const name of ["bin", "tmp"]) mkdirSync(join(root, name), { recursive: true });
   fill(root);
-  // Each box of a shop writes it anew, and all must have the same.
+  // Each box of a shop builds the image itself, and all must get the same bytes.
   execFileSync("tar", [
     "-C",
     root,

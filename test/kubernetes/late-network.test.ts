@@ -6,7 +6,7 @@ t.test(
   "boxes that start before their network does",
   { skip: await unlessAsked(), timeout: 900_000 },
   async (t) => {
-    // As cards of one image, they all have the same name.
+    // Their cards were written from one image, so they all have the same name.
     const shop = await Shop.open(["raspberrypi", "raspberrypi", "raspberrypi"]);
     t.teardown(() => shop.close());
     const [one, , three] = shop.boxes as [Box, Box, Box];
@@ -23,7 +23,11 @@ t.test(
     for (const box of shop.boxes) await box.untilWell(3);
     const nodes = await one.kubectl("get nodes --no-headers");
     t.match(nodes, /^raspberrypi +Ready.*(?:\nraspberrypi-[0-9a-f]{6} +Ready.*){2}$/, "they are one cluster");
-    t.match(await one.kubectl("get deployment web"), /web +3\/3/, "which has what was made on one of them");
+    t.match(
+      await one.kubectl("get deployment web"),
+      /web +3\/3/,
+      "which has the deployment that was created on one of them",
+    );
     await one.kubectl("rollout restart deployment/web");
     await one.kubectl("rollout status deployment/web");
     const pods = (await one.kubectl("get pods -o jsonpath={.items[*].status.podIP}")).split(" ");

@@ -6,7 +6,10 @@ import { MAKE_DEB, writeArchives } from "./archives.ts";
 
 const skip = existsSync("/usr/bin/dpkg-deb") ? false : "it needs dpkg-deb";
 
-/** Of archives with a stand-in for each program. `change` may spoil them, and returns the list of checksums to go by. */
+/**
+ * Builds the packages from archives with a stand-in for each program. `change` may corrupt the archives, and returns the checksum
+ * list to use.
+ */
 function make(t: Test, version: string, change = (_directory: string, sums: string): string => sums) {
   const directory = t.testdir({ out: {} });
   const sums = ["amd64", "arm64"]

@@ -22,11 +22,11 @@ import { writeBusyboxImage } from "./images.ts";
 const run = promisify(execFile);
 
 export const WAIT_MS = 240_000;
-/** A look starts a process, which Kubernetes on two cores would notice. */
+/** Each poll starts a process, and frequent polls would slow down Kubernetes on two cores. */
 const LOOK_MS = 500;
 const OUTPUT_BYTES_MAX = 64 * 1024 * 1024;
 
-/** Why there can be no boxes with Kubernetes here, with what to do about it; null if there can. Fetches Debian's part of it. */
+/** Why Kubernetes boxes cannot run here and what to do about it, or null if they can. Downloads the parts that Debian provides. */
 export async function kubernetesObstacle(): Promise<string | null> {
   const bin = process.env["TRIVET_KUBERNETES_BIN"];
   if (bin) process.env["PATH"] = `${bin}:${process.env["PATH"]}`;
@@ -46,7 +46,10 @@ export async function kubernetesObstacle(): Promise<string | null> {
   return obstacle ?? (missingForBoxes().join(" ") || null);
 }
 
-/** For tap's `skip`: these tests take minutes and both cores, so only `npm test -- kubernetes` runs them. Then they must not be skipped. */
+/**
+ * The value for tap's `skip`. These tests take minutes and both cores, so only `npm test -- kubernetes` runs them, and then they
+ * must not be skipped.
+ */
 export async function unlessAsked(): Promise<string | false> {
   if (!process.env["TRIVET_TEST_KUBERNETES"]) return "npm test -- kubernetes runs it";
   const obstacle = await kubernetesObstacle();
@@ -54,7 +57,7 @@ export async function unlessAsked(): Promise<string | false> {
   return false;
 }
 
-/** Resolves with what `look` gives once it neither rejects nor gives null or false. The last failure is told if the time runs out. */
+/** Polls `look` until it resolves with something other than null or false. On a timeout, reports the last failure. */
 export async function eventually<T>(
   what: string,
   look: () => Promise<T | null | false>,
@@ -72,14 +75,14 @@ export async function eventually<T>(
   }
 }
 
-/** Boxes as `trivet dev --kubernetes` makes them, on a network of their own. They find one another by multicast DNS. */
+/** Boxes like those of `trivet dev --kubernetes`, on their own network. They find each other by multicast DNS. */
 export class Shop {
   readonly network: VirtualNetwork;
   readonly boxes: readonly Box[];
   readonly directory: string;
   readonly customer: Customer;
 
-  /** `names`: of the boxes, which are all off at first. */
+  /** Creates a box for each name. All boxes are off at first. */
   static async open(names: readonly string[]): Promise<Shop> {
     const directory = await mkdtemp(join(tmpdir(), "trivet-shop-"));
     const network = await VirtualNetwork.create(names.length + 1, "10.77.0");
@@ -135,7 +138,7 @@ export class Box {
     return this.#host.address;
   }
 
-  /** Its `/var/lib/trivet-images`, from outside. */
+  /** The path of the box's `/var/lib/trivet-images` on this machine. */
   get images(): string {
     return join(this.directory, "lib/trivet-images");
   }
@@ -145,7 +148,7 @@ export class Box {
     return basename(this.#host.namespace);
   }
 
-  /** An agent that fails starts again, as under systemd. `flags` win over the usual ones. */
+  /** Boots the box. A failed agent is restarted, as under systemd. `flags` override the defaults. */
   boot(...flags: readonly string[]): void {
     if (!this.#isCutOff) this.#network.setCable(this.#nth, "up");
     const agent = [
@@ -168,8 +171,8 @@ export class Box {
   }
 
   /**
-   * It answers no packet any more, and all its processes end. Unlike a real one, it loses nothing that is in the page cache. Resolves with
-   * the time of the cut, by `performance.now`.
+   * Drops all the box's packets and kills all its processes. Unlike a real power cut, this keeps the page cache. Resolves with the
+   * time of the cut, from `performance.now`.
    */
   async cutPower(): Promise<number> {
     const machine = this.#machine;
@@ -186,7 +189,7 @@ export class Box {
     return cutMs;
   }
 
-  /** A cable that is out stays so when the box boots. */
+  /** An unplugged cable stays unplugged when the box boots. */
   setCable(state: "up" | "down"): void {
     this.#isCutOff = state === "down";
     this.#network.setCable(this.#nth, state);
@@ -205,7 +208,7 @@ export class Box {
     return this.run([process.execPath, BUNDLE, ...args]);
   }
 
-  /** As `trivet kubectl`, without the start of a Node. Words are split at spaces; `more` are not. */
+  /** Like `trivet kubectl`, but without starting Node. `words` is split at spaces, and `more` is not. */
   kubectl(words: string, ...more: readonly string[]): Promise<string> {
     return this.run([...KUBECTL, ...words.split(" "), ...more]);
   }
@@ -218,7 +221,7 @@ export class Box {
     return JSON.parse(await this.run(["curl", "-fsS", "--max-time", "10", "http://127.0.0.1:4001/status"]));
   }
 
-  /** Resolves once this box says that Kubernetes is well, on so many boxes. */
+  /** Waits until this box reports that Kubernetes is healthy on `count` boxes. */
   async untilWell(count: number): Promise<void> {
     await eventually(`${this.name} says that ${count} nodes are well`, async () => {
       const { kubernetes } = await this.status();
@@ -227,7 +230,7 @@ export class Box {
     });
   }
 
-  /** Asks the box's network by multicast DNS. Resolves with the address. */
+  /** Looks up a name by multicast DNS on the box's network. Resolves with the address. */
   resolve(name: string): Promise<string> {
     const script = `
       const { encode, decode } = require(${JSON.stringify(createRequire(import.meta.url).resolve("dns-packet"))});
@@ -248,7 +251,7 @@ export class Box {
     await this.run(["pkill", `-${signal}`, "-f", `^${process.execPath} .*\\.mjs agent `]);
   }
 
-  /** As an upgrade does: it stops cleanly, and starts again. */
+  /** Stops the agent cleanly and restarts it, as an upgrade does. */
   async restartAgent(): Promise<void> {
     await this.run(["touch", "/run/again"]);
     await this.signalAgent("TERM");
@@ -258,7 +261,7 @@ export class Box {
     );
   }
 
-  /** What containerd lists: a line for each image. */
+  /** The images that containerd lists, one per line. */
   listImages(): Promise<string> {
     return this.run(["ctr", "-a", CONTAINERD_SOCKET, "-n", "k8s.io", "images", "list"]);
   }
@@ -273,7 +276,7 @@ export class Box {
     return this.#network.hosts[this.#nth] as VirtualHost;
   }
 
-  /** Its first process. */
+  /** The PID of the box's init process. */
   get #init(): number {
     const pid = this.#machine?.pid;
     const init = Number.parseInt(readFileSync(`/proc/${pid}/task/${pid}/children`, "latin1"), 10);
@@ -282,11 +285,14 @@ export class Box {
   }
 }
 
-/** What a kernel forgets with its power. A dead pod's namespace may linger, and would answer for the next pod with its address. */
+/**
+ * Clears the kernel state that a power cut would lose. A dead pod's namespace may linger, and would respond in place of the next pod
+ * with its address.
+ */
 const FORGET = `ip link delete trivet0; ip route flush proto 84; nft delete table kube-proxy; ip -4 address flush dynamic`;
 const KUBECTL = ["kubectl", "--kubeconfig=/run/trivet-kubernetes/kubeconfig", "--cache-dir=/run/kubectl"];
 
-/** Subtests that build on those before them: after one has failed, the rest is left out. */
+/** Defines subtests that build on each other. After one fails, the rest are skipped. */
 export function stepsOf(t: Test): (name: string, body: (t: Test) => Promise<unknown>) => Promise<void> {
   return async (name, body) => {
     if (t.passing()) await t.test(name, { timeout: 900_000 }, body);

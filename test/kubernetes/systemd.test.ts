@@ -18,7 +18,7 @@ import { statefulSetOf, WEB } from "./workloads.ts";
 const RELEASE = "trixie+kubernetes";
 const UNPRIVILEGED = ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "coredns"];
 
-/** Makes the package of this machine's Kubernetes. Returns both packages. */
+/** Builds the Kubernetes package from this machine's binaries. Returns its path and that of the agent's package. */
 function makePackages(directory: string): readonly string[] {
   const { gitVersion } = JSON.parse(
     execFileSync(pathOfTool("kubectl"), ["version", "--client", "-o", "json"], { encoding: "utf8" }),

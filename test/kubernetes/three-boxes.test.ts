@@ -12,7 +12,10 @@ const READY_MS = 60_000;
 const LEADER_KILLS = 6;
 const VOLUMES = "lib/trivet-kubernetes/volumes";
 
-/** It asks the API server with its service account, as a controller does. It reads the authority once, and its token each time. */
+/**
+ * A script that calls the API server with its service account, as a controller does. It reads the CA once, and its token for each
+ * request.
+ */
 const ASK_API = `
 const dir = "/var/run/secrets/kubernetes.io/serviceaccount";
 const ca = fs.readFileSync(dir + "/ca.crt");
@@ -26,7 +29,7 @@ interface Pod {
   readonly name: string;
   readonly node: string;
   readonly address: string;
-  /** It changes when the container starts again. */
+  /** Changes when the container restarts. */
   readonly container: string;
 }
 
@@ -52,7 +55,7 @@ function fetchFrom(box: Box, pod: string, url: string): Promise<string> {
   return box.kubectl(`exec ${pod} -- timeout 10 wget -qO- ${url}`);
 }
 
-/** Each pod reaches each pod, which sees its real address; and the Service by its name. */
+/** Checks that each pod reaches every pod without NAT, and reaches the Service by name. */
 async function checkNetwork(t: Test, box: Box): Promise<void> {
   const pairs = await eventually("all pods reach one another", async () => {
     const pods = await readyPods(box, "web", 3);
@@ -92,7 +95,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     );
   const asksApi = async (): Promise<boolean> => {
     const [asker] = await readyPods(one, "asker", 1);
-    // Its connections go to each API server in turn.
+    // The pod's connections go to each API server in turn.
     for (let nth = 0; nth < 12; nth++) {
       const answer = await one.run(["curl", "-sS", "-m", "10", `http://${asker?.address}:8080`]);
       if (!answer.includes('"APIVersions"')) throw new Error(answer);
@@ -112,7 +115,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     t.equal(
       await two.kubectl("get nodes -l aisle=north -o name"),
       "node/shop-1",
-      "labels of a box are its Node's",
+      "a box's labels appear on its Node",
     );
   });
 
@@ -317,7 +320,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
       two.run(["sh", "-c", `${ctr} content active | grep layer.tar.*MB`]),
     );
     await Promise.all(boxes.map((box) => box.cutPower()));
-    // What a real power cut in the middle of that import would have left.
+    // Simulate what a real power cut in the middle of that import would have left.
     const [unsynced = ""] = readdirSync(snapshots).filter((name) => !known.includes(name));
     truncateSync(join(snapshots, unsynced, "fs/bin/busybox"));
     writeFileSync(join(state, "unsynced-import.json"), JSON.stringify(digests));
@@ -329,7 +332,11 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     await checkNetwork(t, two);
     t.equal(await eventually("the volume", () => two.kubectl("exec ledger-0 -- cat /data/note")), "kept");
     t.equal(await sales(two), '{"sales":1,"cents":250}');
-    t.equal(await two.kubectl("get nodes -l aisle -o name"), "", "a label that the box has no more is gone");
+    t.equal(
+      await two.kubectl("get nodes -l aisle -o name"),
+      "",
+      "a label that was removed from the box is gone",
+    );
     const spec = podSpecOf("echo whole", { image: "trivet.local/cut:1", imagePullPolicy: "Never" });
     await one.apply(listOf(podOf("cut", { ...spec, nodeName: "shop-3", restartPolicy: "Never" })));
     t.equal(
@@ -402,7 +409,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     );
     await eventually("its Node is gone", async () => (await nodeNames(one)) === "shop-1 shop-3");
     t.ok(await eventually("a pod with the former authority gets answers", asksApi));
-    t.strictSame(await readyPods(one, "asker", 1), asker, "and has not started again");
+    t.strictSame(await readyPods(one, "asker", 1), asker, "and has not restarted");
 
     const token = join(shop.directory, "token");
     writeFileSync(token, await eventually("a join token", () => one.trivet("token", "create")), {

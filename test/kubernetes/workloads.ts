@@ -34,7 +34,7 @@ export function serviceOf(name: string, app: string, more: object = {}): object 
   return { apiVersion: "v1", kind: "Service", metadata: { name }, spec };
 }
 
-/** It answers with its pod's name, and at `/cgi-bin/peer` with the address that it sees the client at. */
+/** A web server that responds with its pod's name, and at `/cgi-bin/peer` with the client's address. */
 export const WEB_SCRIPT = [
   "mkdir -p /www/cgi-bin; hostname > /www/index.html",
   `printf '#!/bin/sh\\necho; echo $REMOTE_ADDR' > /www/cgi-bin/peer; chmod +x /www/cgi-bin/peer`,
@@ -61,7 +61,7 @@ export const WEB = listOf(
   serviceOf("web", "web"),
 );
 
-/** One pod, not root, with a volume of the default class at `/data`. */
+/** A StatefulSet with one non-root pod and a volume of the default class at `/data`. */
 export function statefulSetOf(name: string, node: string): string {
   const claim = { accessModes: ["ReadWriteOnce"], resources: { requests: { storage: "10Mi" } } };
   const there = { key: "kubernetes.io/hostname", operator: "In", values: [node] };

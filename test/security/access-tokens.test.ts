@@ -9,7 +9,7 @@ import { ServiceTrio } from "../replica/service-trio.ts";
 const DEADLINE_MS = 30_000;
 const logger = { log: () => undefined };
 
-t.test("AccessTokens knows on every node which tokens are good", async (t) => {
+t.test("AccessTokens knows the valid tokens on every node", async (t) => {
   const trio = await ServiceTrio.start(t);
   let clusterId = "one";
   const [first, second] = [trio.get(0), trio.get(1)].map(({ objects }) => {
@@ -29,8 +29,8 @@ t.test("AccessTokens knows on every node which tokens are good", async (t) => {
   const [till, wall] = [await second.create("till", "writer"), await first.create("wall", "reader")];
   await untilRole(till, "writer");
   await untilRole(wall, "reader");
-  t.equal(second.roleOf(`${till.slice(0, -1)}!`), null, "no token at all");
-  t.equal(second.roleOf(till.replace("till", "wall")), null, "the secret of another one");
+  t.equal(second.roleOf(`${till.slice(0, -1)}!`), null, "a malformed token");
+  t.equal(second.roleOf(till.replace("till", "wall")), null, "another token's secret");
   await t.rejects(first.create("till", "admin"), { code: "name-taken" });
   await t.rejects(first.create("till 4", "reader"), { code: "bad-parameter" });
   t.match(await second.list(), [{ name: "till" }, { name: "wall" }]);
@@ -43,11 +43,11 @@ t.test("AccessTokens knows on every node which tokens are good", async (t) => {
   const damage = { kind: "put", key, body: Buffer.from("{x"), revision: null } as const;
   await trio.get(0).objects.write([damage], { timeoutMs: DEADLINE_MS });
   await untilRole(await first.create("later", "admin"), "admin");
-  t.equal(first.roleOf(wall.replace("wall", "damaged")), null, "an unreadable record lets nobody in");
+  t.equal(first.roleOf(wall.replace("wall", "damaged")), null, "an unreadable record grants no access");
   await first.revoke("damaged");
 
   trio.cutAll();
   t.equal(second.roleOf(wall), "reader", "without a leader");
   clusterId = "another";
-  t.throws(() => second.roleOf(wall), { code: "busy" }, "what was good in another cluster counts no more");
+  t.throws(() => second.roleOf(wall), { code: "busy" }, "a token from another cluster is no longer valid");
 });

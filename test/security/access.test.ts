@@ -12,7 +12,7 @@ import {
 import { ipBytes } from "../../agent/tls/sign-certificate.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
-t.test("an access token tells its name, and its hash tells nothing", (t) => {
+t.test("an access token reveals its name, and its hash reveals nothing", (t) => {
   const token = newAccessToken("till-3.east");
   t.equal(nameOfAccessToken(token), "till-3.east");
   for (const text of ["", "trivet-abc", `${token}x`, token.slice(0, -1), "access..x"])
@@ -41,14 +41,14 @@ t.test("tokenIn() reads Bearer and Basic", (t) => {
   t.end();
 });
 
-t.test("FailureLimiter allows some failures at once, and then one now and then", (t) => {
+t.test("FailureLimiter allows a burst of failures, and then one per interval", (t) => {
   const clock = new ManualClock();
   const limit = new FailureLimiter(clock);
   const count = (address: string): number => {
     for (let allowed = 0; ; allowed++) if (!limit.allows(address)) return allowed;
   };
   t.equal(count("10.0.0.1"), 20);
-  t.equal(count("10.0.0.2"), 20, "each address has its own");
+  t.equal(count("10.0.0.2"), 20, "each address has its own limit");
   clock.advance(6_000);
   t.equal(count("10.0.0.1"), 2);
   clock.advance(3_600_000);
@@ -56,7 +56,7 @@ t.test("FailureLimiter allows some failures at once, and then one now and then",
   t.end();
 });
 
-t.test("isEnough() is false for a role that nobody knows", (t) => {
+t.test("isEnough() is false for an unknown role", (t) => {
   t.ok(isEnough("admin", "local"));
   t.notOk(isEnough("writer", "local"));
   t.notOk(isEnough("overseer" as Role, "anyone"));
@@ -64,7 +64,7 @@ t.test("isEnough() is false for a role that nobody knows", (t) => {
   t.end();
 });
 
-t.test("ipBytes() knows every spelling", (t) => {
+t.test("ipBytes() accepts every notation", (t) => {
   const cases = {
     "10.0.0.255": "0a0000ff",
     "::": "0".repeat(32),

@@ -26,7 +26,7 @@ t.test("Authority", async (t) => {
   const authority = new Authority(KEY, CLUSTER);
   const certificate = authority.issue(privateKey, around(Date.now()));
 
-  await t.test("is the same wherever the cluster key is, in later versions, too", (t) => {
+  await t.test("is the same for the same cluster key, on every node and in later versions", (t) => {
     const { publicKey, subject } = read(authority.certificate);
     t.same(publicKey.export({ format: "jwk" }), {
       kty: "EC",
@@ -39,7 +39,7 @@ t.test("Authority", async (t) => {
     t.end();
   });
 
-  await t.test("signs what OpenSSL takes, by its strict rules", async (t) => {
+  await t.test("issues certificates that pass OpenSSL's strict checks", async (t) => {
     const directory = t.testdir();
     const [root, leaf, other] = ["root.pem", "leaf.pem", "other.pem"].map((name) => join(directory, name));
     if (root === undefined || leaf === undefined || other === undefined) throw new Error("no paths");
@@ -65,18 +65,22 @@ t.test("Authority", async (t) => {
     t.match(stdout, "Public Key Algorithm: ED25519");
   });
 
-  await t.test("knows the nodes whose certificates it has signed, and no others", (t) => {
+  await t.test("recognizes the nodes whose certificates it has signed, and no others", (t) => {
     t.equal(authority.nodeOf(read(certificate)), nodeId);
     t.equal(new Authority(OTHER_KEY, CLUSTER).nodeOf(read(certificate)), null, "another cluster key");
     t.equal(new Authority(KEY, "offices").nodeOf(read(certificate)), null, "another cluster");
-    t.equal(authority.nodeOf(read(authority.certificate)), null, "signed for a name that is not the key's");
+    t.equal(
+      authority.nodeOf(read(authority.certificate)),
+      null,
+      "signed for a name that does not match the key",
+    );
     const forged = read(certificate).raw;
     forged.writeUInt8(forged.readUInt8(forged.length - 1) ^ 1, forged.length - 1);
     t.equal(authority.nodeOf(new X509Certificate(forged)), null, "another signature");
     t.end();
   });
 
-  await t.test("knows those of boards without a clock, and as one", (t) => {
+  await t.test("recognizes certificates when either board has no clock", (t) => {
     for (const wallMs of [0, Date.UTC(2049, 11, 31, 12), Date.UTC(2107, 0)]) {
       const strange = read(authority.issue(privateKey, around(wallMs)));
       t.equal(Date.parse(strange.validFrom), wallMs - DAY_MS);
@@ -87,7 +91,7 @@ t.test("Authority", async (t) => {
   });
 });
 
-/** Time passes evenly; what the wall clock says may be set. */
+/** A clock whose wall time can be set without affecting its monotonic time. */
 class SetClock extends ManualClock {
   #aheadMs = 0;
 
@@ -120,7 +124,7 @@ t.test("NodeCertificate", async (t) => {
     return { clock, scope, certificate, shown, renewals: () => renewals };
   };
 
-  await t.test("is renewed after two thirds of its life", async (t) => {
+  await t.test("is renewed after two thirds of its lifetime", async (t) => {
     const { clock, scope, shown, renewals } = open(90 * DAY_MS);
     t.equal(Date.parse(shown().validTo), Date.UTC(2026, 0) + 90 * DAY_MS);
     clock.advance(60 * DAY_MS - 1);
@@ -132,7 +136,7 @@ t.test("NodeCertificate", async (t) => {
     t.equal(clock.timers, 0);
   });
 
-  await t.test("is renewed within a minute when a board has heard the time, either way", (t) => {
+  await t.test("is renewed within a minute after the clock is set forward or back", (t) => {
     const { clock, shown, renewals } = open(90 * DAY_MS);
     for (const [nth, wallMs] of [Date.UTC(2031, 5), Date.UTC(2026, 5)].entries()) {
       clock.set(wallMs);
@@ -164,7 +168,11 @@ t.test("NodeCertificate", async (t) => {
     );
     certificate.useRing({ keys, inUse: 1 });
     t.equal(certificate.nodeOf(byNew), nodeId);
-    t.equal(new Authority(OTHER_KEY, CLUSTER).nodeOf(shown()), nodeId, "others use the new key: so does it");
+    t.equal(
+      new Authority(OTHER_KEY, CLUSTER).nodeOf(shown()),
+      nodeId,
+      "it switches to the new key once others use it",
+    );
     t.end();
   });
 });

@@ -21,7 +21,7 @@ const GUEST = nodeIdOf("f");
 const QUESTION = Buffer.from([UNAUTHENTICATED_REQUEST, 1]);
 const answer = unauthenticatedResponse(Buffer.from("yes"));
 
-/** An MQTT client over TLS; without `shown` it has no certificate. */
+/** An MQTT client over TLS. It has no certificate unless `shown` contains one. */
 function clientOf(bus: Bus, options: IClientOptions, shown: ConnectionOptions = {}): MqttClient {
   const { hostname, port } = new URL(urlOf(bus));
   const socket = connect({ host: hostname, port: Number(port), rejectUnauthorized: false, ...shown });
@@ -33,7 +33,7 @@ function clientOf(bus: Bus, options: IClientOptions, shown: ConnectionOptions = 
 let guests = 0;
 const newId = (nodeId = GUEST): string => `${nodeId}-asks-${String(++guests).padStart(8, "0")}`;
 
-/** Resolves with what comes first. */
+/** Resolves with whichever happens to the client first. */
 const fateOf = (client: MqttClient): Promise<string> =>
   new Promise((resolve) => {
     client.once("connect", () => resolve("let in"));
@@ -48,7 +48,7 @@ async function guestOf(bus: Bus, nodeId = GUEST, localAddress = "127.0.0.1"): Pr
 
 const isCutOff = (client: MqttClient): Promise<void> => eventually("it is cut off", () => !client.connected);
 
-t.test("who has no certificate of the cluster", async (t) => {
+t.test("a client without a cluster certificate", async (t) => {
   const [one, two] = [nodeWithCertificate(OLD.secret), nodeWithCertificate(OLD.secret)];
   const limits = { brokerGuestsMax: 3, brokerGuestMs: 1_000 };
   const a = await openBus("a", { ...one, limits });
@@ -61,7 +61,7 @@ t.test("who has no certificate of the cluster", async (t) => {
     a.respondUnauthenticated(GUEST, Buffer.from("yes"));
   });
 
-  await t.test("asks the node of the broker, and is answered", async (t) => {
+  await t.test("can send a request to the broker's node and get a response", async (t) => {
     const tls = new TlsClient({ certificate: null, siteAuthorities: null });
     const requester = { cluster: CLUSTER, nodeId: GUEST, tls, login: null, clock: systemClock };
     const found = await requestUnauthenticated(urlOf(a), requester, {
@@ -73,7 +73,7 @@ t.test("who has no certificate of the cluster", async (t) => {
     t.strictSame(asked, [`to ${one.nodeId}`]);
   });
 
-  await t.test("is let in for nothing else", async (t) => {
+  await t.test("is not admitted for anything else", async (t) => {
     const will = {
       topic: presenceTopic(CLUSTER, GUEST),
       payload: Buffer.from("x"),
@@ -94,10 +94,10 @@ t.test("who has no certificate of the cluster", async (t) => {
     const twice = await guestOf(a);
     for (let times = 0; times < 2; times++) twice.publish(inboxTopic(CLUSTER, one.nodeId), QUESTION);
     await isCutOff(twice);
-    t.equal(asked.length, 2, "only the first was taken");
+    t.equal(asked.length, 2, "only the first was accepted");
   });
 
-  await t.test("hears nothing but answers, whatever name it takes", async (t) => {
+  await t.test("receives only responses, whatever client ID it uses", async (t) => {
     const guest = await guestOf(a, two.nodeId);
     const heard: string[] = [];
     guest.on("message", (topic, payload) =>
@@ -112,7 +112,7 @@ t.test("who has no certificate of the cluster", async (t) => {
     a.handle("echo", async (_from, body) => body);
     const echo = await b.request(one.nodeId, "echo", Buffer.from("x"), { timeoutMs: 5_000 });
     t.equal(Buffer.from(echo).toString(), "x");
-    // A member that has no other way sends it over the broker.
+    // A member without another route sends it through the broker.
     const member = nodeWithCertificate(OLD.secret);
     const { key, cert } = member.certificate.credentials;
     const sender = clientOf(a, { clientId: `${member.nodeId}-x` }, { key, cert } as ConnectionOptions);
@@ -124,7 +124,7 @@ t.test("who has no certificate of the cluster", async (t) => {
     guest.end(true);
   });
 
-  await t.test("has to go when others come, and soon at all events", async (t) => {
+  await t.test("is evicted when others connect, and after a short time in any case", async (t) => {
     const first = await guestOf(a);
     const others = [await guestOf(a), await guestOf(a), await guestOf(a)];
     await isCutOff(first);
@@ -133,7 +133,7 @@ t.test("who has no certificate of the cluster", async (t) => {
     t.equal(a.peers().size, 1);
   });
 
-  await t.test("does not have to go for those who come again and again", async (t) => {
+  await t.test("is not evicted by clients that keep reconnecting", async (t) => {
     const guest = await guestOf(a, GUEST, "127.0.0.2");
     const others: MqttClient[] = [];
     for (let nth = 0; nth < 6; nth++) others.push(await guestOf(a));
@@ -142,26 +142,30 @@ t.test("who has no certificate of the cluster", async (t) => {
     await isCutOff(guest);
   });
 
-  await t.test("any more is cut off, and members stay connected", async (t) => {
-    const former = nodeWithCertificate(OLD.secret);
-    const { key, cert } = former.certificate.credentials;
-    const client = clientOf(a, { clientId: `${former.nodeId}-x` }, { key, cert } as ConnectionOptions);
-    t.equal(await fateOf(client), "let in");
-    let lost = 0;
-    for (const bus of [a, b]) bus.onPeer(({ kind }) => (lost += kind === "up" || kind === "changed" ? 0 : 1));
-    const members = [one.nodeId, two.nodeId];
-    const steps = [
-      { keys: [OLD, NEW], inUse: 1 },
-      { keys: [OLD, NEW], inUse: 2 },
-      { keys: [NEW], inUse: 2 },
-    ];
-    for (const step of steps) {
-      t.ok(client.connected);
-      for (const bus of [a, b]) bus.setRing({ ...step, revoked: [] }, members);
-    }
-    await isCutOff(client);
-    const echo = await b.request(one.nodeId, "echo", Buffer.from("still here"), { timeoutMs: 5_000 });
-    t.equal(Buffer.from(echo).toString(), "still here");
-    t.equal(lost, 0);
-  });
+  await t.test(
+    "is disconnected once its certificate is no longer valid, while members stay connected",
+    async (t) => {
+      const former = nodeWithCertificate(OLD.secret);
+      const { key, cert } = former.certificate.credentials;
+      const client = clientOf(a, { clientId: `${former.nodeId}-x` }, { key, cert } as ConnectionOptions);
+      t.equal(await fateOf(client), "let in");
+      let lost = 0;
+      for (const bus of [a, b])
+        bus.onPeer(({ kind }) => (lost += kind === "up" || kind === "changed" ? 0 : 1));
+      const members = [one.nodeId, two.nodeId];
+      const steps = [
+        { keys: [OLD, NEW], inUse: 1 },
+        { keys: [OLD, NEW], inUse: 2 },
+        { keys: [NEW], inUse: 2 },
+      ];
+      for (const step of steps) {
+        t.ok(client.connected);
+        for (const bus of [a, b]) bus.setRing({ ...step, revoked: [] }, members);
+      }
+      await isCutOff(client);
+      const echo = await b.request(one.nodeId, "echo", Buffer.from("still here"), { timeoutMs: 5_000 });
+      t.equal(Buffer.from(echo).toString(), "still here");
+      t.equal(lost, 0);
+    },
+  );
 });

@@ -15,7 +15,7 @@ import { scopeFor } from "../platform/test-scope.ts";
 const SECRET = Buffer.alloc(32, 1);
 const CLUSTER_ID = "c".repeat(32);
 
-t.test("a node of the cluster gets the keys, whatever others ask in the same second", async (t) => {
+t.test("a cluster node gets the keys, whatever others request in the same second", async (t) => {
   const [requester, member, stranger] = [identityOf("a"), identityOf("b"), identityOf("c")];
   const keys = await ClusterKeys.open({
     ...{ directory: new MemoryDirectory(), identity: member.identity, fileKey: SECRET },

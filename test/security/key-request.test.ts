@@ -25,7 +25,7 @@ function changed(bytes: Uint8Array, bit: number): Buffer {
   return copy;
 }
 
-t.test("a request is answered for who has signed it, and by a member that it trusts", async (t) => {
+t.test("a grant is only for the request's signer, and only accepted from a trusted member", async (t) => {
   const request = new KeyRequest({ cluster: CLUSTER, identity: requester.identity, token: null });
   const read = readKeyRequest(request.encode(member.nodeId), to);
   if (read === null) throw new Error("it is a plea");
@@ -39,17 +39,17 @@ t.test("a request is answered for who has signed it, and by a member that it tru
 
   const grant = encodeGrant(read, GRANT, member.identity);
   t.match(request.read(grant, [member.nodeId]), GRANT);
-  t.equal(request.read(grant, [other.nodeId]), null, "from one that it does not know");
+  t.equal(request.read(grant, [other.nodeId]), null, "from an unknown member");
   t.equal(request.read(encodeGrant(read, GRANT, other.identity), [member.nodeId]), null);
   t.notOk(Buffer.from(grant).includes(SECRET));
   const later = new KeyRequest({ cluster: CLUSTER, identity: requester.identity, token: null });
-  t.equal(later.read(grant, [member.nodeId]), null, "an answer to an earlier one");
+  t.equal(later.read(grant, [member.nodeId]), null, "a response to an earlier request");
   const thief = new KeyRequest({ cluster: CLUSTER, identity: other.identity, token: null });
-  t.equal(thief.read(grant, [member.nodeId]), null, "nor does it open for who has heard it");
+  t.equal(thief.read(grant, [member.nodeId]), null, "an eavesdropper cannot decrypt it");
 });
 
 t.test(
-  "a node that has keys asks for a while with its join token, since the network may be late",
+  "a node that has keys retries its join token for a while, since the network may come up late",
   async (t) => {
     const clock = new ManualClock();
     const directory = new MemoryDirectory();
@@ -71,7 +71,7 @@ t.test(
     });
     let pauses = 0;
     while (!isOver) {
-      // Each try ends by itself: nobody listens there.
+      // Each attempt fails by itself, because nothing listens there.
       await new Promise((resolve) => setImmediate(resolve));
       if (clock.nextTimerMs !== RETRY_MS) continue;
       pauses++;
@@ -83,7 +83,7 @@ t.test(
   },
 );
 
-t.test("neither side takes anything that was changed, or made up, and none throws", async (t) => {
+t.test("neither side accepts a modified or forged message, and neither throws", async (t) => {
   const request = new KeyRequest({ cluster: CLUSTER, identity: requester.identity, token: newTokenKey() });
   const asked = request.encode(member.nodeId);
   const read = readKeyRequest(asked, to);
@@ -108,7 +108,7 @@ t.test("neither side takes anything that was changed, or made up, and none throw
   t.doesNotThrow(() => fc.assert(garbage, { numRuns: 5_000 }));
 });
 
-t.test("a join token is one word that says all", async (t) => {
+t.test("a join token is a single string that contains everything needed", async (t) => {
   const key = newTokenKey();
   const brokers = ["mqtt://10.0.0.7:1883", "mqtt://[fd00::7]:1883"];
   const token = { cluster: CLUSTER, key, members: [member.nodeId, other.nodeId], brokers };

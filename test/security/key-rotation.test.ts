@@ -44,7 +44,7 @@ async function openKeys(directory: MemoryDirectory, identity: KeyObject, fileKey
 
 const numbersOf = ({ keys }: KeyRing): readonly number[] => keys.map(({ number }) => number);
 
-/** A cluster without a network: who leads writes the record, and whoever is up reads it. */
+/** A cluster without a network. The leader writes the record, and every node that is up reads it. */
 class TestKeys {
   readonly nodes: readonly TestNode[];
   readonly away = new Set<TestNode>();
@@ -56,7 +56,7 @@ class TestKeys {
     this.nodes = nodes;
   }
 
-  /** What `leader` does next; null for nothing. */
+  /** Runs the next step of `leader`. Resolves with null if there is none. */
   async step(leader: TestNode, change: Partial<KeysView> = {}): Promise<string | null> {
     const up = this.nodes.filter((node) => !this.away.has(node));
     const step = nextKeyRecord({
@@ -84,7 +84,7 @@ class TestKeys {
     await keys.follow(this.record, { clusterId: CLUSTER_ID, revision: this.revision });
   }
 
-  /** Until nothing is left to do. Resolves with the number of steps. */
+  /** Runs steps until nothing is left to do. Resolves with their number. */
   async settle(leaders: readonly TestNode[], change: Partial<KeysView> = {}): Promise<number> {
     for (let steps = 0; steps < 20; steps++) {
       const leader = leaders[steps % leaders.length];
@@ -100,7 +100,7 @@ class TestKeys {
   }
 }
 
-t.test("a wrapped key opens for one node, as this key of this cluster", async (t) => {
+t.test("a wrapped key can only be unwrapped by its node, for its key number and cluster", async (t) => {
   const [a, b] = [await openNode("a"), await openNode("b")];
   const key = { number: 7, secret: SECRET };
   const wrapped = wrapKey(key, CLUSTER_ID, a.publicKey);
@@ -120,11 +120,11 @@ t.test("a wrapped key opens for one node, as this key of this cluster", async (t
     t.equal(
       wrapKey(key, CLUSTER_ID, Buffer.from([y, ...Buffer.alloc(31)])),
       null,
-      "all would know the secret",
+      "everyone would know the shared secret",
     );
 });
 
-t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
+t.test("the cluster key is rotated step by step, whichever node leads", async (t) => {
   const nodes = await Promise.all(["a", "b", "c"].map((digit) => openNode(digit)));
   const [a, b, c] = nodes as [TestNode, TestNode, TestNode];
   const cluster = new TestKeys(nodes);
@@ -145,7 +145,7 @@ t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
     "2 in 2; 2 in 2; 2 in 2",
   ]);
 
-  await t.test("waits for who is up and does not have it, but not for ever", async (t) => {
+  await t.test("waits for a live node that lacks the key, but not forever", async (t) => {
     const slow = { newest: 2, inUse: 2 };
     const reports = [a.keys.report, slow];
     await cluster.write({ ...(cluster.record as KeyRecord), isDue: true });
@@ -166,7 +166,7 @@ t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
     t.strictSame(numbersOf(c.keys.ring), [3]);
   });
 
-  await t.test("reaches a node that was away, also as its own log says it", async (t) => {
+  await t.test("reaches a node that was down, also through its own log", async (t) => {
     cluster.away.add(c);
     await cluster.rotate([a, b]);
     await cluster.rotate([b, a]);
@@ -176,13 +176,13 @@ t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
     t.strictSame([numbersOf(c.keys.ring), c.keys.ring.inUse], [[5], 5]);
   });
 
-  await t.test("gives nothing to a node that was put out, and shuts it out meanwhile", async (t) => {
+  await t.test("gives no key to a removed node, and excludes it in the meantime", async (t) => {
     const remaining = new TestKeys([a, b]);
     remaining.revision = cluster.revision;
     await remaining.write(withoutNode(cluster.record as KeyRecord, c.nodeId));
     t.strictSame(a.keys.ring.revoked, [c.nodeId], "before the key is replaced");
     for (let steps = 0; steps < 3; steps++) {
-      t.ok(isKeyCompromised(remaining.record as KeyRecord), "it still knows one that is good");
+      t.ok(isKeyCompromised(remaining.record as KeyRecord), "it still knows a valid key");
       await remaining.step(a);
     }
     t.notOk(isKeyCompromised(remaining.record as KeyRecord));
@@ -190,10 +190,10 @@ t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
     t.strictSame([numbersOf(a.keys.ring), a.keys.ring.revoked], [[6], []]);
     t.notOk(remaining.record?.keys.some(({ wrapped }) => wrapped.has(c.nodeId)));
     await remaining.read(c);
-    t.strictSame(numbersOf(c.keys.ring), [5], "also where it reads the record");
+    t.strictSame(numbersOf(c.keys.ring), [5], "even if it reads the record");
   });
 
-  await t.test("does not let a node back in that was put out and taken for a member again", async (t) => {
+  await t.test("does not readmit a removed node that was mistaken for a member again", async (t) => {
     const all = new TestKeys([a, b, c]);
     all.revision = 500;
     await all.write(withoutNode(cluster.record as KeyRecord, c.nodeId));
@@ -202,7 +202,7 @@ t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
     t.notOk(all.record?.keys.some(({ wrapped }) => wrapped.has(c.nodeId)));
   });
 
-  await t.test("replaces one that a node knows which was put out meanwhile", async (t) => {
+  await t.test("replaces a key that is known to a node that has since been removed", async (t) => {
     const remaining = new TestKeys([a]);
     remaining.revision = 1_000;
     const two = new TestKeys([a, b]);
@@ -218,7 +218,7 @@ t.test("the cluster key is replaced step by step, whoever leads", async (t) => {
   });
 });
 
-t.test("a cluster that goes on under another id wraps its keys anew", async (t) => {
+t.test("a cluster that continues under a new ID wraps its keys again", async (t) => {
   const [a, b] = [await openNode("a"), await openNode("b")];
   const cluster = new TestKeys([a, b]);
   await cluster.settle([a]);
@@ -229,52 +229,52 @@ t.test("a cluster that goes on under another id wraps its keys anew", async (t) 
   t.strictSame(b.keys.ring, a.keys.ring, "also for a node that has lost them");
 });
 
-t.test("ClusterKeys at a start", async (t) => {
+t.test("ClusterKeys at startup", async (t) => {
   const a = await openNode("a");
   const cluster = new TestKeys([a]);
   await cluster.settle([a]);
   await cluster.rotate([a]);
   const start = (fileKey: Uint8Array | null) => openKeys(a.directory, a.identity, fileKey);
 
-  await t.test("goes on with what the cluster has, not with the file of before", async (t) => {
+  await t.test("uses the cluster's keys, not the old key file", async (t) => {
     for (const fileKey of [SECRET, null]) t.strictSame(numbersOf((await start(fileKey)).ring), [2]);
   });
 
-  await t.test("ignores an older record, which a log may bring once more", async (t) => {
+  await t.test("ignores an older record, which a log replay may deliver again", async (t) => {
     const keys = await start(null);
     const record = { ...(cluster.record as KeyRecord), revoked: ["x"] };
     t.equal(await keys.follow(record, { clusterId: CLUSTER_ID, revision: 1 }), false);
     t.strictSame(keys.ring.revoked, []);
   });
 
-  await t.test("goes on with new keys that the disk does not take", async (t) => {
+  await t.test("uses new keys even if they cannot be written to disk", async (t) => {
     a.directory.onCall = ({ operation }) => (operation === "write" ? "ENOSPC" : undefined);
     await cluster.rotate([a]);
     t.strictSame([numbersOf(a.keys.ring), a.keys.isWritten], [[3], false]);
     a.directory.onCall = undefined;
-    t.strictSame(numbersOf((await start(null)).ring), [2], "a start finds the older ones");
+    t.strictSame(numbersOf((await start(null)).ring), [2], "a restart finds the older ones");
     await cluster.rotate([a]);
     t.ok(a.keys.isWritten);
   });
 
-  await t.test("obeys a file that has changed, and the cluster follows", async (t) => {
+  await t.test("uses a changed key file, and the cluster follows", async (t) => {
     const word = Buffer.alloc(32, 99);
     a.keys = await start(word);
     t.strictSame([a.keys.origin, a.keys.ring.keys[0]?.secret], ["operator", word]);
     await cluster.read(a);
-    t.equal(a.keys.origin, "operator", "whatever was recorded");
+    t.equal(a.keys.origin, "operator", "regardless of the record");
     await cluster.settle([a]);
     t.strictSame([a.keys.origin, a.keys.ring.inUse, a.keys.ring.keys[0]?.secret], ["record", 5, word]);
     await cluster.rotate([a]);
     a.keys = await start(word);
-    t.strictSame(numbersOf(a.keys.ring), [6], "and not once more");
+    t.strictSame(numbersOf(a.keys.ring), [6], "and only once");
     const present = a.keys.ring.keys[0]?.secret ?? null;
     a.keys = await start(present);
-    t.equal(a.keys.origin, "record", "a file with the present key says nothing new");
+    t.equal(a.keys.origin, "record", "a file with the current key changes nothing");
   });
 
   await t.test(
-    "goes by the copy of a damaged file, then by the key file, and else says what to do",
+    "falls back to a damaged file's backup, then to the key file, and otherwise says what to do",
     async (t) => {
       const damage = async (name: string): Promise<void> => {
         const file = await a.directory.open(name);
@@ -283,7 +283,7 @@ t.test("ClusterKeys at a start", async (t) => {
       const before = await start(null);
       for (const name of ["keys.json", "keys.json.copy"]) {
         await damage(name);
-        t.strictSame((await start(null)).ring, before.ring, `${name} is damaged, and mended`);
+        t.strictSame((await start(null)).ring, before.ring, `${name} is damaged and gets repaired`);
       }
       const damageBoth = () => Promise.all(["keys.json", "keys.json.copy"].map(damage));
       await damageBoth();
@@ -291,12 +291,12 @@ t.test("ClusterKeys at a start", async (t) => {
       t.strictSame((await start(SECRET)).ring.keys[0]?.secret, SECRET);
       await damageBoth();
       const options = { directory: a.directory, identity: a.keys.identity, fileKey: null, hasToken: true };
-      t.equal(await ClusterKeys.open(options), null, "the token gets others");
+      t.equal(await ClusterKeys.open(options), null, "the token fetches new keys");
     },
   );
 });
 
-t.test("KeyFollower takes the record also if it was there before the node knew its cluster", async (t) => {
+t.test("KeyFollower accepts a record that existed before the node knew its cluster", async (t) => {
   const cluster = new TestKeys([await openNode("1")]);
   const [node] = cluster.nodes;
   if (node === undefined) throw new Error("one node");
@@ -317,7 +317,7 @@ t.test("KeyFollower takes the record also if it was there before the node knew i
   };
   new KeyFollower({
     objects: {
-      // As a founder's answer comes, once there is a cluster.
+      // Like a founder's response, this one only arrives once there is a cluster.
       get: async () => {
         clusterId = CLUSTER_ID;
         return { object, revision: 7 };

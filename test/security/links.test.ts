@@ -30,7 +30,7 @@ const YEAR_MS = 365 * 24 * 3_600_000;
 
 type Member = ReturnType<typeof nodeWithCertificate>;
 
-/** Takes what the embedded broker answers to an MQTT client with this certificate and name. */
+/** The embedded broker's response to an MQTT client with this certificate and client ID. */
 async function answerTo(
   bus: TestBus,
   clientId: string,
@@ -74,7 +74,7 @@ t.test("nodes with certificates of one cluster", async (t) => {
   const b = await openBus("b", { ...two, seeds: [urlOf(a)], listen: { host: "0.0.0.0", port: 0 } });
   t.teardown(() => Promise.all([a.close(), b.close()]));
 
-  await t.test("meet over TLS", async (t) => {
+  await t.test("connect over TLS", async (t) => {
     t.match(urlOf(a), /^mqtts:\/\/127\.0\.0\.1:\d+$/);
     await meshed(a, b);
     t.same(
@@ -87,7 +87,7 @@ t.test("nodes with certificates of one cluster", async (t) => {
     t.equal(Buffer.from(answer).toString(), "hello");
   });
 
-  await t.test("let nobody else in, and nobody under another's name", async (t) => {
+  await t.test("reject other clients, and clients that use another node's name", async (t) => {
     const stranger = nodeWithCertificate(Buffer.alloc(32, 8));
     const third = nodeWithCertificate(KEY);
     t.equal(await answerTo(a, `${third.nodeId}-x`, third.certificate), "taken");
@@ -98,7 +98,7 @@ t.test("nodes with certificates of one cluster", async (t) => {
     t.notOk(client.connected, "no TLS");
   });
 
-  await t.test("show the others a renewed certificate, and stay connected", async (t) => {
+  await t.test("present a renewed certificate, and stay connected", async (t) => {
     const shownBy = async (bus: TestBus): Promise<string | undefined> => {
       const socket = connectTo(urlOf(bus), {});
       await once(socket, "secureConnect");
@@ -115,7 +115,7 @@ t.test("nodes with certificates of one cluster", async (t) => {
     t.equal(lost, 0);
   });
 
-  await t.test("end at once, whoever says nothing on their ports", async (t) => {
+  await t.test("close immediately, even with silent connections on their ports", async (t) => {
     const { hostname, port } = new URL(urlOf(b));
     const silent = connectPlain(Number(port), hostname);
     await once(silent, "connect");
@@ -135,7 +135,7 @@ t.test("a datagram on its receiver's own TLS link is not encrypted, and goes to 
   t.teardown(() => Promise.all([a.close(), b.close()]));
   await meshed(a, b);
   const inbox = inboxTopic(CLUSTER, one.nodeId);
-  // A copy of the receiver's identity may subscribe to its inbox, and would get a encrypted datagram.
+  // A clone of the receiver's identity may subscribe to its inbox, and would get an encrypted datagram.
   const copy = await clientOf(urlOf(a), one);
   t.teardown(() => copy.endAsync());
   await copy.subscribeAsync(inbox);
@@ -149,7 +149,7 @@ t.test("a datagram on its receiver's own TLS link is not encrypted, and goes to 
   t.same([heard, Math.max(...read)], [[5_000], 4_000]);
 });
 
-t.test("the broker tells which member has published a datagram", async (t) => {
+t.test("the broker reports which member has published a datagram", async (t) => {
   const { nodeId, certificate } = nodeWithCertificate(KEY);
   const broker = await EmbeddedBroker.open({
     ...{ nodeId, certificate, listen: { host: "127.0.0.1", port: 0 } },
@@ -162,7 +162,7 @@ t.test("the broker tells which member has published a datagram", async (t) => {
   const members = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)];
   const clients = await Promise.all(members.map((member) => clientOf(broker.url, member)));
   t.teardown(() => Promise.all(clients.map((client) => client.endAsync(true))));
-  // aedes takes the first of each connection, and the shortcut the others.
+  // aedes handles the first datagram of each connection, and the fast path the rest.
   for (const round of [1, 2, 3]) {
     for (const [nth, client] of clients.entries()) client.publish(inbox, members[nth]?.nodeId ?? "");
     await eventually("both are heard", () => heard.length === 2 * round);
@@ -176,10 +176,10 @@ t.test("the broker tells which member has published a datagram", async (t) => {
   t.same(heard.at(-1), ["nobody's", null]);
 });
 
-t.test("a site broker that says to be a node's own takes no link away", async (t) => {
+t.test("a site broker that claims to be a node's own does not displace any link", async (t) => {
   const [one, two] = [nodeWithCertificate(KEY), nodeWithCertificate(KEY)] as const;
   const b = await openBus("b", two);
-  // It tells everybody whose broker it is.
+  // This broker tells every client that it belongs to the given node.
   const posing = ({ nodeId }: Member): Promise<TestBus> => openBus("e", { nodeId });
   const hubs = [await posing(one), await posing(two)] as const;
   const a = await openBus("a", { ...one, seeds: [...hubs.map(urlOf), urlOf(b)] });
@@ -199,7 +199,7 @@ t.test("a node knows its own broker by another name, without TLS too", async (t)
   await eventually("recognised", () => a.links()[0]?.reason === "this is the node's own broker");
 });
 
-t.test("nodes whose clocks are years apart meet", async (t) => {
+t.test("nodes whose clocks are years apart can connect", async (t) => {
   const at = (aheadMs: number): Member =>
     nodeWithCertificate(KEY, {
       scope: testScope({ ...systemClock, wallMs: () => systemClock.wallMs() + aheadMs }),
@@ -211,7 +211,7 @@ t.test("nodes whose clocks are years apart meet", async (t) => {
   await meshed(a, b, c);
 });
 
-t.test("who shows no certificate takes no room from members", async (t) => {
+t.test("clients without a certificate take no connection slots from members", async (t) => {
   const limits = { brokerConnectionsMax: 4, brokerConnectTimeoutMs: 60_000 };
   const a = await openBus("a", { ...nodeWithCertificate(KEY), limits });
   const b = await openBus("b", { ...nodeWithCertificate(KEY), seeds: [urlOf(a)] });
@@ -232,14 +232,14 @@ t.test("who shows no certificate takes no room from members", async (t) => {
   t.ok(isHeld());
 });
 
-t.test("a broker that silent clients connect to cuts them off in time", async (t) => {
+t.test("a broker disconnects silent clients in time", async (t) => {
   const bus = await openBus("a", { ...nodeWithCertificate(KEY), limits: { brokerConnectTimeoutMs: 50 } });
   t.teardown(() => bus.close());
   const { hostname, port } = new URL(urlOf(bus));
   await once(connectPlain(Number(port), hostname), "close", { signal: AbortSignal.timeout(10_000) });
 });
 
-t.test("nodes without the same cluster key say whom they cannot hear", async (t) => {
+t.test("nodes with different cluster keys report which nodes they cannot hear", async (t) => {
   const member = nodeWithCertificate(KEY);
   const a = await openBus("a", member);
   const other = await openBus("b", { ...nodeWithCertificate(Buffer.alloc(32, 8)), seeds: [urlOf(a)] });
@@ -250,7 +250,7 @@ t.test("nodes without the same cluster key say whom they cannot hear", async (t)
   t.same(keyless.keyMismatches(), [{ nodeId: member.nodeId, fault: "receiver-keyless" }]);
 });
 
-t.test("a node tells nothing to a server that is neither of the cluster nor trusted", async (t) => {
+t.test("a node sends nothing to a server that is neither in the cluster nor trusted", async (t) => {
   const own = generateKeyPairSync("ec", { namedCurve: "P-256" });
   const name = { organization: "nobody", commonName: "localhost" };
   const dates = { fromMs: Date.now() - YEAR_MS, untilMs: Date.now() + YEAR_MS };

@@ -49,7 +49,7 @@ use_identity_as_username true
     return openBus(digit, { ...node, tls: client, listen: null, seeds: [seed] });
   };
 
-  await t.test("lets nodes in that show their certificate, and no others", async (t) => {
+  await t.test("admits only nodes that present their certificate", async (t) => {
     const url = `mqtts://localhost:${tls}`;
     const members = await Promise.all([open("a", url), open("b", url)]);
     await Promise.all(members.map(meetAt));
@@ -59,7 +59,7 @@ use_identity_as_username true
     await Promise.all([...members, stranger].map((bus) => bus.close()));
   });
 
-  await t.test("is not believed under a name that its certificate does not have", async (t) => {
+  await t.test("is not trusted under a name that is not in its certificate", async (t) => {
     const bus = await open("a", `mqtts://127.0.0.1:${tls}`);
     await eventually("it is refused", () => /ALTNAME_INVALID/.test(bus.links()[0]?.reason ?? ""));
     t.notOk(bus.links()[0]?.up);

@@ -7,7 +7,7 @@ import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { CLUSTER } from "../bus/bus-fixture.ts";
 import { testScope } from "../platform/test-scope.ts";
 
-/** What makes a bus one of a node with an identity of its own and a certificate of the cluster with this key. */
+/** Bus options for a node with a new identity and a certificate from the cluster with this key. */
 export function nodeWithCertificate(clusterKey: Uint8Array, over: Partial<NodeCertificateOptions> = {}) {
   const { privateKey } = generateKeyPairSync("ed25519");
   const certificate = new NodeCertificate({

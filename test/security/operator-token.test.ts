@@ -7,17 +7,14 @@ const order = { port: 4001, method: "POST", path: "/cluster/access?name=me" };
 const SAID_MS = 1_700_000_000_000;
 const now = { wallMs: SAID_MS + 10, upMs: 1_000_000 };
 
-t.test("operatorToken() is good for one order, at one agent, for a while", async (t) => {
+t.test("operatorToken() is valid for one request to one agent, for a limited time", async (t) => {
   const word = operatorToken(key, order, SAID_MS);
   t.ok(isOperatorToken(word, key, order, now));
   for (const changed of [{ port: 4002 }, { method: "GET" }, { path: "/x" }])
     t.notOk(isOperatorToken(word, key, { ...order, ...changed }, now), JSON.stringify(changed));
-  t.notOk(isOperatorToken(word, other, order, now), "of another agent");
+  t.notOk(isOperatorToken(word, other, order, now), "for another agent");
   t.notOk(isOperatorToken(word, key, order, { ...now, wallMs: SAID_MS + 61_000 }), "too old");
-  t.notOk(
-    isOperatorToken(word, key, order, { ...now, upMs: 5 }),
-    "said before the agent was there to hear it",
-  );
+  t.notOk(isOperatorToken(word, key, order, { ...now, upMs: 5 }), "issued before the agent started");
   for (const text of [
     "",
     "operator",

@@ -69,7 +69,11 @@ t.test("three nodes under Wine", { skip, timeout: 900_000 }, async (t) => {
   const [, leader] = await untilLine("(node-\\d) leader");
   await start("--eval", `process.kill(${lastLine(`${leader} starting, process (\\d+)`)?.[1]})`).ended;
   await untilLine(`${leader} down`);
-  t.match(await sql("INSERT INTO sale VALUES ('cake')"), { code: 0 }, "writes survive the leader");
+  t.match(
+    await sql("INSERT INTO sale VALUES ('cake')"),
+    { code: 0 },
+    "writes survive the loss of the leader",
+  );
   await untilHa();
 
   t.match(await trivet("backup", "shop.db"), { code: 0 });
