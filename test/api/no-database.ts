@@ -2,7 +2,7 @@ import type { Scratch } from "../../agent/platform/files/scratch-directory.ts";
 import type { DatabaseService } from "../../agent/replica/sql-service.ts";
 
 function none(): never {
-  throw new Error("this test has no database as a whole");
+  throw new Error("this test has no backup service");
 }
 
 /** A stub for tests that neither make nor load a backup. */

@@ -16,7 +16,7 @@ export function parseMetrics(text: string): ReadonlyMap<string, MetricFamily> {
   for (const line of text.slice(0, -1).split("\n")) {
     const [, comment, of = "", rest = ""] = /^# (HELP|TYPE) ([a-z_]+) (.+)$/.exec(line) ?? [];
     if (comment === "HELP") {
-      if (families.has(of)) throw new Error(`${of} comes twice`);
+      if (families.has(of)) throw new Error(`duplicate: ${of}`);
       families.set(of, { type: "", help: rest, samples: new Map() });
       current = of;
       continue;
@@ -32,7 +32,7 @@ export function parseMetrics(text: string): ReadonlyMap<string, MetricFamily> {
     if (!isOwn || family === undefined || family.type === "")
       throw new Error(`no sample of ${current}: ${line}`);
     const key = `${part}${labels}`;
-    if (family.samples.has(key)) throw new Error(`comes twice: ${line}`);
+    if (family.samples.has(key)) throw new Error(`duplicate: ${line}`);
     family.samples.set(key, value === "+Inf" ? Number.POSITIVE_INFINITY : Number(value));
   }
   return families;

@@ -84,7 +84,7 @@ t.test("a node killed with SIGKILL", async (t) => {
       retained = typeof opened === "string" ? null : opened;
     });
     await client.subscribeAsync(presenceTopic(CLUSTER, F));
-    await eventually("the node has put it right", () => retained?.up === true && retained.session === 2);
+    await eventually("the node has corrected it", () => retained?.up === true && retained.session === 2);
     stop();
     t.notOk(events.includes("down"));
     t.notOk(events.includes("suspect"));
@@ -116,7 +116,7 @@ t.test("a node that reached a broker under two names is down there once it has g
     for (const cable of cables) cable.cut();
     await Promise.all([a.close(), b.close()]);
   });
-  await eventually("one link is given up", () =>
+  await eventually("one link is dropped", () =>
     a.links().some(({ reason }) => reason.startsWith("same broker as")),
   );
   await eventually("they hear each other", () =>

@@ -194,7 +194,7 @@ t.test("a forbidden action closes only that client's connection", async (t) => {
   const attempts = [
     { name: "another topic", topic: "home/light", qos: 0, retain: false },
     { name: "the broker's own topics", topic: "$SYS/x", qos: 0, retain: false },
-    { name: "who the hub is", topic: BROKER_ID_TOPIC, qos: 1, retain: true },
+    { name: "the broker ID", topic: BROKER_ID_TOPIC, qos: 1, retain: true },
     { name: "another node's presence", topic: presenceTopic(CLUSTER, E), qos: 1, retain: true },
     { name: "QoS 2", topic: inboxTopic(CLUSTER, E), qos: 2, retain: false },
     { name: "a retained datagram", topic: inboxTopic(CLUSTER, E), qos: 0, retain: true },

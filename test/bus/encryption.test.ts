@@ -406,7 +406,7 @@ t.test("nodes with one cluster key", async (t) => {
     await client.subscribeAsync(presenceTopic(CLUSTER, B));
     for (const payload of [Buffer.from("garbage"), Buffer.alloc(0)]) {
       await client.publishAsync(presenceTopic(CLUSTER, B), payload, { retain: true, qos: 1 });
-      await eventually("b has put it right", () => word.length > 100);
+      await eventually("b has corrected it", () => word.length > 100);
       word = Buffer.alloc(0);
     }
     t.equal(a.peers().get(B)?.up, true);
@@ -446,10 +446,7 @@ t.test("a node's presence, replayed by a client of a broker", async (t) => {
     const stop = b.onPeer(({ kind }) => events.push(kind));
     const said = words(ENCRYPTED_PRESENCE).length;
     await repeat(words(SIGNED_WILL).map(({ payload }) => payload));
-    await eventually(
-      "a puts it right for those who come later",
-      () => words(ENCRYPTED_PRESENCE).length > said,
-    );
+    await eventually("a corrects it for later subscribers", () => words(ENCRYPTED_PRESENCE).length > said);
     stop();
     t.strictSame(events, []);
   });

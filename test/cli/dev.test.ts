@@ -183,7 +183,7 @@ const WITHOUT_PROC = [
 ];
 const AS_MACOS = "--import=data:text/javascript,Object.defineProperty(process,'platform',{value:'darwin'})";
 /**
- * A stand-in for the macOS program that returns the machine ID. The first caller gets a response, and the others hang for longer
+ * A stand-in for the macOS program that returns the hardware model. The first caller gets a response, and the others hang for longer
  * than an agent waits.
  */
 const IOREG = `#!/bin/sh
@@ -226,23 +226,26 @@ t.test(
     t.match(metrics, /^trivet_disk_free_bytes [1-9]/m);
     t.notMatch(metrics, /NaN|undefined|null/);
 
-    await t.test("each node is scored, and one that cannot get its machine ID logs that once", async (t) => {
-      const logs = await until("two nodes have timed out", DEADLINE_MS, async () => {
-        const found = await Promise.all(
-          names.map((name) => readFile(join(directory, `${name}.log`), "utf8")),
-        );
-        const counts = found.map((log) => log.split("Could not detect the hardware model").length - 1);
-        return counts.toSorted().join() === "0,1,1" ? found : null;
-      });
-      t.notMatch(logs.join(""), / error /);
-      const list = JSON.parse((await trivet("nodes", "--json")).stdout) as readonly {
-        machine: string | null;
-      }[];
-      const machine = "Apple Inc., Mac15,3, MacBook Pro (14-inch, M3, Nov 2023)";
-      t.strictSame(list.map((node) => node.machine).toSorted(), [machine, null, null]);
-      t.match(list, Array(3).fill({ score: Number }));
-      t.match(await trivet("score"), { code: 0, stdout: /, eligible to vote\n(.*\n)* {2}free space +\d/ });
-    });
+    await t.test(
+      "each node is scored, and one that cannot get its hardware model logs that once",
+      async (t) => {
+        const logs = await until("two nodes have timed out", DEADLINE_MS, async () => {
+          const found = await Promise.all(
+            names.map((name) => readFile(join(directory, `${name}.log`), "utf8")),
+          );
+          const counts = found.map((log) => log.split("Could not detect the hardware model").length - 1);
+          return counts.toSorted().join() === "0,1,1" ? found : null;
+        });
+        t.notMatch(logs.join(""), / error /);
+        const list = JSON.parse((await trivet("nodes", "--json")).stdout) as readonly {
+          machine: string | null;
+        }[];
+        const machine = "Apple Inc., Mac15,3, MacBook Pro (14-inch, M3, Nov 2023)";
+        t.strictSame(list.map((node) => node.machine).toSorted(), [machine, null, null]);
+        t.match(list, Array(3).fill({ score: Number }));
+        t.match(await trivet("score"), { code: 0, stdout: /, eligible to vote\n(.*\n)* {2}free space +\d/ });
+      },
+    );
 
     await t.test("a killed node gets past its stale lock", async (t) => {
       process.kill(Number(pid), "SIGKILL");

@@ -361,7 +361,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
 /** Returns an agent that is not in `others`. */
 function other(cluster: TestCluster, others: readonly AgentProcess[]): AgentProcess {
   const found = cluster.agents.find((agent) => !others.includes(agent));
-  if (found === undefined) throw new Error("nobody else");
+  if (found === undefined) throw new Error("there is no other agent");
   return found;
 }
 

@@ -8,13 +8,13 @@ import { sessions } from "./life/sessions.ts";
 import { slowReplay } from "./life/slow-replay.ts";
 
 await live([
-  ["what an operator types", operatorCommands],
+  ["operator commands", operatorCommands],
   // This must run before any AUTOINCREMENT, which permanently creates `sqlite_sequence`. SQLAlchemy would list that table.
   ["rqlite's own client", rqliteClient],
-  ["good requests and bad ones", requests],
-  ["statements of chance and time", deterministic],
+  ["valid and invalid requests", requests],
+  ["statements that use randomness and time", deterministic],
   ["a leader that is frozen", leaderFrozen],
-  ["a leader that is killed, again and again", leaderKilled],
+  ["a leader that is killed repeatedly", leaderKilled],
   ["all killed at once", allKilled],
   ["sessions and watches while leaders die", sessions],
   ["a node that was wiped", slowReplay],

@@ -16,7 +16,7 @@ export async function until<T>(what: string, deadlineMs: number, look: () => Pro
     const found = await look();
     if (found !== null) return found;
     const waitedMs = performance.now() - startMs;
-    if (waitedMs > deadlineMs) throw new Error(`Waited ${deadlineMs} ms in vain: ${what}`);
+    if (waitedMs > deadlineMs) throw new Error(`Timed out after ${deadlineMs} ms: ${what}`);
     await delay(Math.min(POLL_MS_MAX, Math.max(POLL_MS, POLL_SHARE * waitedMs)));
   }
 }

@@ -27,7 +27,7 @@ export function hear<T>(socket: Socket, wanted: (bytes: Buffer) => T | null): Pr
   return new Promise((resolve, reject) => {
     const deadline = setTimeout(() => {
       socket.off("message", listen);
-      reject(new Error("Nothing of the kind was heard."));
+      reject(new Error("No matching message was received."));
     }, DEADLINE_MS);
     const listen = (bytes: Buffer): void => {
       const found = wanted(bytes);

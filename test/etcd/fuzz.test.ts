@@ -67,7 +67,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
     if (IS_LONG) await until("no socket is left", 2 * WAIT_MS, async () => openFiles() < before + 10 || null);
   });
 
-  await survives("damaged messages", async (t) => {
+  await survives("corrupt messages", async (t) => {
     const client = connect(t, leader);
     const statuses = await repeat(3 * ROUNDS, 16, async () => {
       const { method, message } = garbage.request();
@@ -111,7 +111,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
     t.equal(await calls[0]?.ended, "cut", "the oldest is evicted");
   });
 
-  await survives("answers that nobody reads", async (t) => {
+  await survives("responses that are never read", async (t) => {
     await repeat(4, 1, (nth) => honest.put(`large/${nth}`, MEGABYTE));
     const client = connect(t, leader);
     const request = frame(RANGE_REQUEST.encode(below("large")));
@@ -120,7 +120,7 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
     t.equal((await honest.range(below("large"))).kvs.length, 4);
   });
 
-  await survives("a flood of progress requests, whose answers nobody reads", async (t) => {
+  await survives("a flood of progress requests whose responses are never read", async (t) => {
     const requests = Buffer.alloc(7_000_000, frame(PROGRESS_REQUEST));
     const watch = await connect(t, leader).watch(below("a"));
     watch.stream.write(requests);
@@ -130,14 +130,14 @@ t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeou
     t.ok(watch.stream.writableLength > 0, "the node reads no more than it has responded to");
   });
 
-  await survives("streams without end", async (t) => {
+  await survives("unlimited streams", async (t) => {
     const calls: Call[] = [];
     for (const client of [connect(t, leader), connect(t, leader)])
       for (let nth = 0; nth < 600; nth++) calls.push(client.open("Lease/LeaseKeepAlive"));
     t.equal(await Promise.race(calls.map(({ ended }) => ended)), "8 etcdserver: too many requests");
   });
 
-  await survives("watches without end, on a large value that nobody reads", async (t) => {
+  await survives("unlimited watches on a large value, which are never read", async (t) => {
     await until("streams are accepted again", WAIT_MS, async () => {
       const call = honest.open("Lease/LeaseKeepAlive");
       call.stream.end();

@@ -147,34 +147,37 @@ t.test(
       );
     });
 
-    await step("without a quorum they stop on all boxes, unless they may run on", async (t) => {
-      const [one] = boxes as [Box];
-      const marked = (kind: string, name: string, isExclusive: boolean) => {
-        const metadata = { labels: { app: name }, annotations: { "trivet/exclusive": `${isExclusive}` } };
-        return workloadOf(
-          kind,
-          name,
-          {},
-          { template: { metadata, spec: podSpecOf(`sleep 86400; echo ${name}`) } },
+    await step(
+      "without a quorum, pods stop on all boxes unless they are allowed to keep running",
+      async (t) => {
+        const [one] = boxes as [Box];
+        const marked = (kind: string, name: string, isExclusive: boolean) => {
+          const metadata = { labels: { app: name }, annotations: { "trivet/exclusive": `${isExclusive}` } };
+          return workloadOf(
+            kind,
+            name,
+            {},
+            { template: { metadata, spec: podSpecOf(`sleep 86400; echo ${name}`) } },
+          );
+        };
+        await one.apply(
+          listOf(marked("StatefulSet", "carefree", false), marked("Deployment", "careful", true)),
         );
-      };
-      await one.apply(
-        listOf(marked("StatefulSet", "carefree", false), marked("Deployment", "careful", true)),
-      );
-      await scene.place(one, ["carefree", "careful"]);
-      const all = async (): Promise<string> => (await Promise.all(boxes.map(processesOn))).join("\n");
-      t.match(await all(), "echo careful");
-      for (const box of boxes) box.setCable("down");
-      await eventually("they have stopped", async () => !/echo careful|\/ticks\//.test(await all()));
-      t.match(await all(), "echo carefree");
-      for (const box of boxes) box.setCable("up");
-      await eventually(
-        "they run again",
-        async () => /echo careful/.test(await all()) && /\/ticks\//.test(await all()),
-      );
-      await one.untilWell(3);
-      t.ok(Math.min(...gapsIn(boxes)) > 0, "no two runs overlap");
-    });
+        await scene.place(one, ["carefree", "careful"]);
+        const all = async (): Promise<string> => (await Promise.all(boxes.map(processesOn))).join("\n");
+        t.match(await all(), "echo careful");
+        for (const box of boxes) box.setCable("down");
+        await eventually("they have stopped", async () => !/echo careful|\/ticks\//.test(await all()));
+        t.match(await all(), "echo carefree");
+        for (const box of boxes) box.setCable("up");
+        await eventually(
+          "they run again",
+          async () => /echo careful/.test(await all()) && /\/ticks\//.test(await all()),
+        );
+        await one.untilWell(3);
+        t.ok(Math.min(...gapsIn(boxes)) > 0, "no two runs overlap");
+      },
+    );
 
     await step("a box whose fence does not work says so, and keeps its exclusive pods", async (t) => {
       const [victim, witness] = boxes as [Box, Box];
@@ -190,7 +193,7 @@ t.test(
       await eventually("all is well", () => victim.trivet("status", "--check"));
     });
 
-    await step("the checker sees it if the fence does nothing", async (t) => {
+    await step("the checker detects a fence that does nothing", async (t) => {
       const signal = (name: string) => (victim: Box) => victim.run(["pkill", name, "-f", "fence.sh$"]);
       t.ok((await cutOff(t, { meanwhile: signal("-STOP"), mend: signal("-CONT") })) < 0);
     });

@@ -76,16 +76,16 @@ t.test("the site address, without Kubernetes", options, async (t) => {
       await untilWhole(victim);
     });
 
-  await step("status tells of a box with an address for another network", async (t) => {
+  await step("status reports a box whose site address is for another network", async (t) => {
     await boxes[2].cutPower();
     boxes[2].boot(...off, "--site-address", "192.168.9.9/24");
     const wanted =
       "shop-3: Cannot hold the site address 192.168.9.9. This box has no IP address on that network";
-    await eventually("it is told", async () => (await boxes[0].trivet("status")).includes(wanted));
+    await eventually("it is reported", async () => (await boxes[0].trivet("status")).includes(wanted));
     await t.rejects(boxes[0].trivet("status", "--check"), { code: 3 });
   });
 
-  await step("no box takes the address of another one, or of the router", async (t) => {
+  await step("no box takes the address of another box or of the router", async (t) => {
     for (const taken of [boxes[1].address, "10.77.0.254"]) {
       await Promise.all(boxes.map((box) => box.cutPower()));
       for (const box of boxes) box.boot(...off, "--site-address", `${taken}/24`);
@@ -109,7 +109,7 @@ t.test("three boxes with Kubernetes", options, async (t) => {
   const [one, two, three] = boxes;
   const scene = await Scene.open(shop, 3);
 
-  await step("the site address answers for kubectl, SQL and node ports", async (t) => {
+  await step("the site address serves kubectl, SQL and node ports", async (t) => {
     const file = join(shop.directory, "kubeconfig");
     writeFileSync(file, await one.trivet("kubeconfig"));
     t.match(await two.kubectl(`--kubeconfig=${file} cluster-info`), `https://${SITE}:6443`);
@@ -117,7 +117,7 @@ t.test("three boxes with Kubernetes", options, async (t) => {
     t.match(await eventually("a page", () => shop.customer.ask(`http://${SITE}:${WEB_PORT}/`)), /^web-/);
   });
 
-  await step("an image that one box is given comes to all, and so does its next version", async (t) => {
+  await step("an image given to one box reaches all boxes, and so does its next version", async (t) => {
     const file = join(shop.directory, "menu.tar");
     const digestOn = async (box: Box) =>
       /menu:1 \S+ +(sha256:\w+)/.exec((await box.listImages()).replace(/ +/g, " "))?.[1];
@@ -131,7 +131,7 @@ t.test("three boxes with Kubernetes", options, async (t) => {
     }
     writeBusyboxImage(file, "trivet.local/menu:1", "third");
     await two.trivet("image", "import", file);
-    await eventually("status tells of two files", async () =>
+    await eventually("status reports two files", async () =>
       /The image trivet.local\/menu:1 differs between boxes/.test(await three.trivet("status")),
     );
     await one.run(["rm", "/var/lib/trivet-images/menu.tar"]);
@@ -195,7 +195,7 @@ t.test("three boxes with Kubernetes", options, async (t) => {
     );
   });
 
-  await step("it returns: its taint goes, and the pod with the volume runs again", async (t) => {
+  await step("it returns: its taint is removed, and the pod with the volume runs again", async (t) => {
     boot(three);
     await one.untilWell(3);
     t.equal(await eventually("the volume", () => one.kubectl("exec ledger-0 -- cat /data/note")), "kept");

@@ -85,7 +85,7 @@ t.test("an uplink reaches its broker", async (t) => {
   const faults: readonly (readonly [string, RegExp, Parameters<typeof start>[1], string?])[] = [
     // The first case loads the WebSocket module. An error that has no listener yet would crash the agent.
     ["a broker that is down, by WebSocket", /ECONNREFUSED/, { broker: `ws://127.0.0.1:${nobody}/mqtt` }],
-    ["a broker that nobody vouches for", /self.signed/, { broker: `mqtts://127.0.0.1:${secure}` }],
+    ["a broker with an untrusted certificate", /self.signed/, { broker: `mqtts://127.0.0.1:${secure}` }],
     ["another password", /Not authorized/, { broker: `mqtt://127.0.0.1:${plain}` }, "other"],
     [
       "a proxy that lets nothing through",

@@ -58,24 +58,24 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
     );
     t.match(audit, /who=operator user=ana what="GET \/settings" from=socket/);
   });
-  await shops.phase(t, "go on when the leader loses its power", async () => {
+  await shops.phase(t, "keep working when the leader loses power", async () => {
     const first = shops.at(await shops.leader());
     await first.kill();
     await delay(OUTAGE_MS);
     await first.boot();
   });
-  await shops.phase(t, "go on when one is shut down and started", async () => {
+  await shops.phase(t, "keep working when one is shut down and restarted", async () => {
     await shops.at(1).shutDown();
     await shops.at(1).boot();
   });
-  await shops.phase(t, "go on when the leader's cable is pulled", async () => {
+  await shops.phase(t, "keep working when the leader's cable is pulled", async () => {
     const nth = await shops.leader();
     network.setCable(nth, "down");
     await delay(OUTAGE_MS);
     network.setCable(nth, "up");
   });
   await shops.phase(t, "find each other when all addresses change", () => network.renumber("10.78.0"));
-  await shops.phase(t, "go on with a box whose clock stands in 1970", async () => {
+  await shops.phase(t, "keep working with a box whose clock is in 1970", async () => {
     const source = encodeURIComponent("const now=Date.now;const start=now();Date.now=()=>now()-start;");
     // systemd treats a percent sign as the start of a specifier.
     const option = `--import=data:text/javascript,${source}`.replaceAll("%", "%%");
@@ -84,13 +84,13 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
     await shops.at(2).run("systemctl", "daemon-reload");
     await shops.at(2).run("systemctl", "restart", "trivet");
   });
-  await shops.phase(t, "go on when a disk is full, and use it again when it has room", async () => {
+  await shops.phase(t, "keep working when a disk is full, and use it again once it has space", async () => {
     const file = "/var/lib/private/full";
     await shops.at(0).run("sh", "-c", `head -c 1G /dev/zero > ${file} 2>/dev/null || true`);
     await delay(OUTAGE_MS);
     await shops.at(0).run("rm", file);
   });
-  await shops.phase(t, "write backups to another disk, or say what to do for that", async (t) => {
+  await shops.phase(t, "write backups to another disk, or say how to allow that", async (t) => {
     const host = shops.at(1);
     await host.run("mkdir", "/mnt/usb", "/media/late", "/srv/disk");
     const mount = (path: string) => host.run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", path);
@@ -124,7 +124,7 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
     await host.run("rm", "/etc/default/trivet");
     await host.run("systemctl", "restart", "trivet");
   });
-  await shops.phase(t, "start an agent again that hangs", async () => {
+  await shops.phase(t, "restart an agent that hangs", async () => {
     const restarts = async (): Promise<number> =>
       Number(await shops.at(1).run("systemctl", "show", "--value", "--property=NRestarts", "trivet"));
     const path = "etc/systemd/system/trivet.service.d/watchdog.conf";
@@ -138,7 +138,7 @@ t.test("boxes with nothing but the package and the key", { skip, timeout: 1_800_
       (await restarts()) > before ? true : null,
     );
   });
-  await shops.phase(t, "take a newer package, one after the other, and the older one again", async () => {
+  await shops.phase(t, "upgrade to a newer package one at a time, and downgrade again", async () => {
     const newer = await newerPackage(join(dist, name), t.testdir());
     for (const host of hosts) await host.put(newer, "root/newer.deb");
     for (const file of ["newer.deb", "trivet.deb"])

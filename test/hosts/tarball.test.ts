@@ -60,7 +60,7 @@ t.test("boxes with Debian 12, the tarball and the key", { skip, timeout: 1_800_0
   await Promise.all(hosts.map((host) => install(host, join(dist, name))));
   await shops.open(t);
 
-  await shops.phase(t, "are not ended by their watchdogs", async (t) => {
+  await shops.phase(t, "are not killed by their watchdogs", async (t) => {
     const processes = (): Promise<readonly string[]> =>
       Promise.all(hosts.map((host) => show(host, "MainPID")));
     const before = await processes();
@@ -74,7 +74,7 @@ t.test("boxes with Debian 12, the tarball and the key", { skip, timeout: 1_800_0
       (await show(host, "NRestarts")) === "1" ? true : null,
     );
   });
-  await shops.phase(t, "go on when the leader is stopped and started", async (t) => {
+  await shops.phase(t, "keep working when the leader is stopped and restarted", async (t) => {
     const first = shops.at(await shops.leader());
     await first.run("systemctl", "stop", "trivet");
     t.equal(await show(first, "Result"), "success");
@@ -87,7 +87,7 @@ t.test("boxes with Debian 12, the tarball and the key", { skip, timeout: 1_800_0
     await delay(OUTAGE_MS);
     await first.boot();
   });
-  await shops.phase(t, "do not try again with a wrong configuration", async (t) => {
+  await shops.phase(t, "do not restart with an invalid configuration", async (t) => {
     const host = shops.at(2);
     const path = "etc/systemd/system/trivet.service.d/wrong.conf";
     await host.write(path, "[Service]\nEnvironment=TRIVET_HTTP=nowhere\n");
@@ -99,7 +99,7 @@ t.test("boxes with Debian 12, the tarball and the key", { skip, timeout: 1_800_0
     await host.run("systemctl", "daemon-reload");
     await host.run("systemctl", "start", "trivet");
   });
-  await shops.phase(t, "take a newer tarball, one after the other", async (t) => {
+  await shops.phase(t, "upgrade to a newer tarball one at a time", async (t) => {
     const newer = await newerTarball(join(dist, name), t.testdir());
     for (const host of hosts) {
       await install(host, newer);

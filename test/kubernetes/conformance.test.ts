@@ -295,7 +295,7 @@ t.test("samples from the conformance areas", { skip: await unlessAsked(), timeou
     );
   });
 
-  await area("instrumentation: events, and the kubelet's figures", async (t) => {
+  await area("instrumentation: events, and the kubelet's metrics", async (t) => {
     t.ok(await until("get jobs -o name", /job.batch\/cron-/));
     t.match(await two.kubectl("events --for=pod/client"), "Started");
     t.match(

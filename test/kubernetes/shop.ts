@@ -71,7 +71,7 @@ export async function eventually<T>(
       return null;
     });
     if (found !== null && found !== false) return found;
-    if (performance.now() > endMs) throw new Error(`Waited ${waitMs} ms in vain: ${what}. ${failure}`);
+    if (performance.now() > endMs) throw new Error(`Timed out after ${waitMs} ms: ${what}. ${failure}`);
   }
 }
 

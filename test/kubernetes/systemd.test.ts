@@ -97,7 +97,7 @@ t.test(
       await sh(one, "trivet kubectl rollout status deployment/web");
     });
 
-    await step("as little as can be runs as root, and each sees only its own keys", async (t) => {
+    await step("as little as possible runs as root, and each program sees only its own keys", async (t) => {
       for (const unit of ["trivet", ...UNPRIVILEGED.map((name) => `trivet-kube@${name}`)]) {
         const pid = await sh(one, `systemctl show --property=MainPID --value ${unit}`);
         const status = await sh(one, `cat /proc/${pid}/status`);
@@ -123,7 +123,7 @@ t.test(
     });
 
     await step(
-      "without the agent, the fence ends the address, the kubelet and the StatefulSet",
+      "without the agent, the fence removes the address and kills the kubelet and the StatefulSet",
       async (t) => {
         const site = (await sh(one, "hostname -I")).replace(/\d+(?: .*)?$/, "50");
         await configure(one, `site-address: ${site}/24`);
@@ -145,7 +145,7 @@ t.test(
       },
     );
 
-    await step("status tells of a program that does not run", async (t) => {
+    await step("status reports a program that is not running", async (t) => {
       await sh(one, "echo MORE_FLAGS=--no-such-flag > /etc/default/trivet-kube-proxy; pkill kube-proxy");
       t.ok(
         await shows(
@@ -159,7 +159,7 @@ t.test(
       await untilWell(one);
     });
 
-    await step("it gets a key, and a second box is a node by itself", async (t) => {
+    await step("it gets a key, and a second box becomes a node automatically", async (t) => {
       const key = randomBytes(32).toString("hex");
       for (const host of [one, two]) await host.write("etc/credstore/trivet-key", key);
       await sh(one, "systemctl restart trivet");
@@ -169,7 +169,7 @@ t.test(
       t.match(await sh(two, "trivet kubectl exec ledger-0 -- cat /data/page"), /^web-/);
     });
 
-    await step("all comes back after a power cut", async (t) => {
+    await step("everything comes back after a power cut", async (t) => {
       await Promise.all([one.kill(), two.kill()]);
       await Promise.all([one.boot(), two.boot()]);
       await untilWell(one);
@@ -202,7 +202,7 @@ t.test(
       t.notMatch(await sh(one, "trivet status --wait leader"), "Kubernetes");
     });
 
-    await step("with an etcd of one's own, by TLS, the objects go there", async (t) => {
+    await step("with an external etcd over TLS, the objects are stored there", async (t) => {
       const secret = deriveSecret(randomBytes(32));
       const authority = new KubernetesAuthority(secret);
       const [server, client] = [

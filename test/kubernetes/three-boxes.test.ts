@@ -103,7 +103,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     return true;
   };
 
-  await step("from nothing to three nodes that are ready, on each box", async (t) => {
+  await step("from nothing to three ready nodes, as seen on each box", async (t) => {
     const startMs = performance.now();
     one.boot("--label", "aisle=north");
     two.boot();
@@ -126,13 +126,13 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     for (const { name } of pods) t.equal(await three.kubectl(`logs ${name}`), "serving");
     await checkNetwork(t, three);
     const answered = new Set<string>();
-    await eventually("the Service leads to each pod, also to the one that asks", async () => {
+    await eventually("the Service reaches each pod, including the caller", async () => {
       answered.add(await fetchFrom(one, pods[0]?.name ?? "", "http://web.default.svc.cluster.local"));
       return answered.size === 3;
     });
   });
 
-  await step("a StatefulSet gets a directory of its box, which outlives its pod", async (t) => {
+  await step("a StatefulSet gets a directory on its box, which outlives its pod", async (t) => {
     await one.apply(statefulSetOf("ledger", "shop-1"));
     await readyPods(one, "ledger", 1);
     await two.kubectl("exec ledger-0 -- sh -c", "echo kept > /data/note");
@@ -142,7 +142,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     t.match(await three.trivet("status"), "can run only on shop-1: default/data-ledger-0");
   });
 
-  await step("a volume goes with its claim, unless it is to be retained", async (t) => {
+  await step("a volume is deleted with its claim, unless it is retained", async (t) => {
     for (const name of ["scratch", "archive"]) await one.apply(statefulSetOf(name, "shop-3"));
     for (const name of ["scratch", "archive"]) await readyPods(one, name, 1);
     const kept = await one.kubectl("get pvc data-archive-0 -o jsonpath={.spec.volumeName}");
@@ -157,7 +157,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     t.strictSame(readdirSync(join(three.directory, VOLUMES)), [kept]);
   });
 
-  await step("images come from files, and a bad file holds up no other one", async (t) => {
+  await step("images are imported from files, and a bad file blocks no other", async (t) => {
     writeFileSync(join(one.images, "a-bad.tar"), "no archive");
     writeBusyboxImage(join(one.images, "late.tar.gz"), "trivet.local/late:1");
     const spec = podSpecOf("echo here", { image: "trivet.local/late:1", imagePullPolicy: "Never" });
@@ -166,7 +166,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
       await eventually("the pod has run", async () => (await one.kubectl("logs late")) || null),
       "here",
     );
-    await eventually("another box tells of the bad file", async () =>
+    await eventually("another box reports the bad file", async () =>
       /shop-1: Cannot import the images: .*a-bad\.tar .*Replace or remove the file/.test(
         await two.trivet("status"),
       ),
@@ -187,7 +187,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     await two.untilWell(3);
   });
 
-  await step("the till of examples/ sells into Trivet's SQL; a pod asks the API", async (t) => {
+  await step("the till in examples/ writes to Trivet's SQL, and a pod calls the API", async (t) => {
     const image = join(shop.directory, "node.tar");
     writeNodeImage(image, "node:24-alpine");
     t.equal(await one.trivet("image", "import", image), "Imported node.tar on this box.");
@@ -252,7 +252,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     t.match(metrics, "trivet_kubernetes_nodes_ready 3");
   });
 
-  await step("the leader's agent is killed again and again under kubectl apply", async (t) => {
+  await step("the leader's agent is killed repeatedly during kubectl apply", async (t) => {
     const before = await readyPods(one, "web", 3);
     const answered: string[] = [];
     let isKilling = true;
@@ -297,7 +297,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     reaches(t, 40_000, performance.now() - startMs, "a rollout, which has not waited for an old lease");
   });
 
-  await step("a Node that somebody deletes comes back", async (t) => {
+  await step("a deleted Node comes back", async (t) => {
     await one.kubectl("delete node shop-3");
     await one.kubectl("wait --for=create node/shop-3 --timeout=120s");
     t.match(await one.kubectl("wait --for=condition=Ready node/shop-3 --timeout=120s"), "condition met");
@@ -340,18 +340,18 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     const spec = podSpecOf("echo whole", { image: "trivet.local/cut:1", imagePullPolicy: "Never" });
     await one.apply(listOf(podOf("cut", { ...spec, nodeName: "shop-3", restartPolicy: "Never" })));
     t.equal(
-      await eventually("the image is mended", async () => (await one.kubectl("logs cut")) || null),
+      await eventually("the image is repaired", async () => (await one.kubectl("logs cut")) || null),
       "whole",
     );
   });
 
-  await step("pods go on when routes are lost, and when Docker comes", async (t) => {
+  await step("pods keep working when routes are lost, and when Docker is installed", async (t) => {
     t.notMatch(await one.run(["sh", "-ec", "ip route flush proto 84; ip route"]), "via");
     await two.run(["iptables", "--policy", "FORWARD", "DROP"]);
     await checkNetwork(t, three);
   });
 
-  await step("a box with a modem keeps its programs while its cable is out", async (t) => {
+  await step("a box with a modem keeps its programs running while its cable is unplugged", async (t) => {
     const modem =
       "link add modem up type veth peer name far\nlink set far up\naddress add 100.64.0.2/24 dev modem\n";
     await three.run(["ip", "-batch", "-"], modem);
@@ -369,7 +369,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     await three.run(["ip", "link", "delete", "modem"]);
   });
 
-  await step("all boxes get other addresses at once", async (t) => {
+  await step("all boxes get new addresses at once", async (t) => {
     const before = await readyPods(one, "web", 3);
     const startMs = performance.now();
     await shop.network.renumber("10.78.0");

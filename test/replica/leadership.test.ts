@@ -126,7 +126,7 @@ async function leadWithoutCopy(trio: Trio, voters: readonly number[]): Promise<{
   trio.onProgress = (nth) => {
     if (nth !== 0) return;
     work.turns += 1;
-    if (work.turns > TURNS_MAX) throw new Error("It does not rest.");
+    if (work.turns > TURNS_MAX) throw new Error("It never becomes idle.");
     trio.leaderships[0]?.progressed();
   };
   Object.assign(trio.states[0] ?? {}, { fault: "empty" });

@@ -112,7 +112,7 @@ export class ServiceTrio {
     const node = this.nodes.find(
       ({ replica }) => replica.leadership.leader !== null && !replica.leadership.isLeader,
     );
-    if (node === undefined) throw new Error("nobody follows a leader");
+    if (node === undefined) throw new Error("no node follows a leader");
     return node;
   }
 

@@ -102,7 +102,7 @@ function look(path: string): void {
 
 function lookAndBeKilled(path: string): void {
   const { signal } = spawnSync("python3", ["-c", `${LOOK}; import os; os.kill(os.getpid(), 9)`, path]);
-  if (signal !== "SIGKILL") throw new Error("python3 did not get as far as to be killed");
+  if (signal !== "SIGKILL") throw new Error("python3 did not reach the point where it is killed");
 }
 
 /** Checks that the database is accepted as intact but written by another program, and that later corruption is still detected. */

@@ -13,7 +13,7 @@ const DEADLINE_MS = 120_000;
 export async function slowReplay(t: Test, cluster: TestCluster): Promise<void> {
   const leader = await cluster.untilLed();
   const victim = cluster.agents.find((agent) => agent !== leader);
-  if (victim === undefined) throw new Error("There is nobody else.");
+  if (victim === undefined) throw new Error("There is no other agent.");
   const fill = `WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n WHERE x < ${ROWS}) INSERT INTO s SELECT x, x FROM n`;
   await leader.execute(["CREATE TABLE s (id INTEGER PRIMARY KEY, price INTEGER)", fill]);
   for (let nth = 0; nth < UPDATES; nth++) {
