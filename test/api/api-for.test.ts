@@ -21,7 +21,12 @@ const member = (nodeId: string, https: string | null): MemberStatus => ({
 });
 
 /** The address of `asked` that `a1` returns to a client that reached it as `host`. */
-function tell(from: ListenerKind, host: string, asked: MemberStatus, status: AgentStatus): string | null {
+function addressFor(
+  from: ListenerKind,
+  host: string,
+  asked: MemberStatus,
+  status: AgentStatus,
+): string | null {
   const incoming = new IncomingMessage(new Socket());
   Object.assign(incoming, { httpVersion: "1.1", headers: { host }, headersDistinct: { host: [host] } });
   const outgoing = new ServerResponse(incoming);
@@ -30,16 +35,16 @@ function tell(from: ListenerKind, host: string, asked: MemberStatus, status: Age
 
 t.test("apiFor() gives a local client the addresses of other agents on this machine", async (t) => {
   const other = member("a2", "https://0.0.0.0:4443");
-  t.equal(tell("loopback", "127.0.0.1:4001", member("a1", null), statusWithLink("10.0.0.2")), LOCAL);
-  t.equal(tell("loopback", "127.0.0.1:4001", other, statusWithLink("10.0.0.2")), null);
-  t.equal(tell("loopback", "127.0.0.1:4001", other, statusWithLink("127.0.0.1")), LOCAL);
+  t.equal(addressFor("loopback", "127.0.0.1:4001", member("a1", null), statusWithLink("10.0.0.2")), LOCAL);
+  t.equal(addressFor("loopback", "127.0.0.1:4001", other, statusWithLink("10.0.0.2")), null);
+  t.equal(addressFor("loopback", "127.0.0.1:4001", other, statusWithLink("127.0.0.1")), LOCAL);
 });
 
 t.test("apiFor() gives a network client network addresses", async (t) => {
   const any = "https://0.0.0.0:4443";
   const away = statusWithLink("10.0.0.2");
   const ask = (asked: MemberStatus, status = away, host = "shop-1:4443"): string | null =>
-    tell("network", host, asked, status);
+    addressFor("network", host, asked, status);
   t.equal(ask(member("a1", any)), "https://shop-1:4443", "the name that the client used for this node");
   t.equal(
     ask(member("a2", any)),

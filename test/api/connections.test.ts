@@ -230,15 +230,15 @@ t.test("1,000 idle local connections lock no client out, and a watch continues",
 t.test("ConnectionLimiter closes the connection that has been idle longest", (t) => {
   const [one, two, three, four] = [new Socket(), new Socket(), new Socket(), new Socket()];
   let busy = [one];
-  const room = new ConnectionLimiter(3, () => busy);
-  for (const socket of [one, two, three]) room.accept(socket);
-  room.wasAnswered(two);
-  room.accept(four);
+  const limiter = new ConnectionLimiter(3, () => busy);
+  for (const socket of [one, two, three]) limiter.accept(socket);
+  limiter.wasAnswered(two);
+  limiter.accept(four);
   const states = (): readonly boolean[] => [one, two, three, four].map(({ destroyed }) => destroyed);
   t.strictSame(states(), [false, false, true, false]);
   busy = [one, two, four];
   const late = new Socket();
-  room.accept(late);
+  limiter.accept(late);
   t.ok(late.destroyed, "no connection is closed while it is being served");
   t.strictSame(states(), [false, false, true, false]);
   t.end();

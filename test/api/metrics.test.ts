@@ -132,10 +132,10 @@ t.test("the log shows node names instead of IDs, unless two nodes share a name",
     ...{ level: () => "info", journal: true, nodeNames },
     write: (line) => lines.push(line),
   });
-  const tell = () => logger.log("info", `${till} is gone.`, { voters: [`${till}.00000001`, office] });
-  tell();
+  const logLine = () => logger.log("info", `${till} is gone.`, { voters: [`${till}.00000001`, office] });
+  logLine();
   nodeNames.set(office, "raspberrypi").set(spare, "raspberrypi");
-  tell();
+  logLine();
   const line = `<6>till is gone. voters=["till","${office}"]`;
   t.same(lines, [line, line]);
 });

@@ -120,10 +120,10 @@ t.test("a route is open only to clients with the required role", async (t) => {
 
   t.match(await ask("GET /nothing", "anyone"), { status: 401 });
   const { text } = await ask("GET /nothing", "reader");
-  const told = /Available paths: (.*)\./.exec(text)?.[1]?.split(", ") ?? [];
+  const listed = /Available paths: (.*)\./.exec(text)?.[1]?.split(", ") ?? [];
   const known = Object.values(ROUTES).flatMap((routes) => routes.map((route) => route.replace(/^\w+ /, "")));
   const paths = known.map((path) => path.replace(/\/a\b.*/, ""));
-  t.same(new Set(told), new Set(paths), "no route is missing here");
+  t.same(new Set(listed), new Set(paths), "no route is missing here");
 });
 
 t.test("Router denies a method that has no role", async (t) => {

@@ -4,7 +4,7 @@ import { availableParallelism } from "node:os";
 import { dirname, join } from "node:path";
 import { setTimeout as delay } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { LEASH } from "../cluster/agent-place.ts";
+import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { BUNDLE } from "../cluster/agent-process.ts";
 import { missingPrograms } from "../network/need-programs.ts";
 import { CLIENTS, compare, compareLoad, KIB, median, print, warmUp } from "./compare.ts";
@@ -78,7 +78,7 @@ function compareCold(): Promise<void> {
 }
 
 async function compareCrowded(): Promise<void> {
-  const [program = "", ...args] = [...LEASH, "sh", "-c", "while :; do :; done"];
+  const [program = "", ...args] = [...KILL_WITH_PARENT, "sh", "-c", "while :; do :; done"];
   const others = Array.from({ length: CORES }, () => spawn(program, args));
   try {
     await compareLoad(contenders, {

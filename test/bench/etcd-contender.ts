@@ -3,7 +3,7 @@ import { once } from "node:events";
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { LEASH } from "../cluster/agent-place.ts";
+import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 import {
@@ -131,7 +131,7 @@ class EtcdMember implements Member {
   }
 
   start(): void {
-    const [program = "", ...args] = [...LEASH, "etcd", ...this.#args];
+    const [program = "", ...args] = [...KILL_WITH_PARENT, "etcd", ...this.#args];
     this.#child = spawn(program, args, { stdio: "ignore" });
   }
 

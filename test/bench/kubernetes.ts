@@ -31,7 +31,7 @@ const shop = await Shop.open(["shop-1", "shop-2", "shop-3"]);
 try {
   const startMs = performance.now();
   for (const box of shop.boxes) box.boot();
-  await shop.boxes[0]?.untilWell(3);
+  await shop.boxes[0]?.untilHealthy(3);
   console.log(
     `From the first boot to three ready nodes: ${((performance.now() - startMs) / 1_000).toFixed(1)} s`,
   );

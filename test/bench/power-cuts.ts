@@ -53,7 +53,7 @@ async function measure(scene: Scene): Promise<void> {
     const leader = nth % 3 === 1 ? victim : witness;
     await leader.trivet("transfer");
     await scene.place(victim, ["web", "ticker", "till"]);
-    await leader.untilWell(3);
+    await leader.untilHealthy(3);
     const [sales, web] = [new Load(sell), askWeb(witness)];
     await delay(CALM_MS.min + Math.random() * CALM_MS.spread);
     const role = (await victim.status()).raft.role;
@@ -69,7 +69,7 @@ async function measure(scene: Scene): Promise<void> {
     rows.push([...readyMs, failingUntilMs(web) ?? cutMs, soldMs].map((ms) => (ms - cutMs) / 1_000));
     print(`${victim.name}, a ${role}`, rows.at(-1) ?? []);
     victim.boot(...SITE_FLAGS);
-    await witness.untilWell(3);
+    await witness.untilHealthy(3);
   }
   const columns = COLUMNS.map((_, nth) => rows.map((row) => row[nth] ?? Infinity));
   const [medians, worst] = [

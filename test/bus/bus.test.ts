@@ -71,7 +71,7 @@ t.test("three nodes with one seed", async (t) => {
   });
 
   await t.test("request() gives up at its deadline, and the handler is notified", async (t) => {
-    const told = new Promise<number>((resolve) => {
+    const notified = new Promise<number>((resolve) => {
       b.handle("slow", (_from, _body, { signal, deadlineMs }) => {
         t.ok(deadlineMs - performance.now() <= 100, "the remaining time travels with the request");
         return new Promise(() => signal.addEventListener("abort", () => resolve(performance.now())));
@@ -80,7 +80,7 @@ t.test("three nodes with one seed", async (t) => {
     const startMs = performance.now();
     const request = a.request(nodeIdOf("b"), "slow", Buffer.alloc(0), { timeoutMs: 100 });
     await t.rejects(request, { code: "request-timeout" });
-    t.ok((await told) - startMs < 5_000);
+    t.ok((await notified) - startMs < 5_000);
   });
 
   await t.test("request() ends when its signal aborts", async (t) => {
@@ -408,15 +408,15 @@ t.test("routes and brokers", async (t) => {
   });
 
   await t.test("nodes without a broker meet on another's and talk both ways", async (t) => {
-    const hub = await openBus("c");
-    const a = await openBus("a", { listen: null, seeds: [urlOf(hub)] });
-    const b = await openBus("b", { listen: null, seeds: [urlOf(hub)] });
-    t.teardown(() => Promise.all([a.close(), b.close(), hub.close()]));
+    const relay = await openBus("c");
+    const a = await openBus("a", { listen: null, seeds: [urlOf(relay)] });
+    const b = await openBus("b", { listen: null, seeds: [urlOf(relay)] });
+    t.teardown(() => Promise.all([a.close(), b.close(), relay.close()]));
     for (const bus of [a, b]) bus.handle("echo", (_from, body) => body);
     await eventually("they see each other", () => [a, b].every((bus) => bus.peers().size === 2));
     const ask = (bus: Bus, to: string) =>
       bus.request(nodeIdOf(to), "echo", Buffer.from("hi"), { timeoutMs: 5_000 }).then(text);
-    t.strictSame(await Promise.all([ask(a, "b"), ask(b, "a"), ask(hub, "a")]), ["hi", "hi", "hi"]);
+    t.strictSame(await Promise.all([ask(a, "b"), ask(b, "a"), ask(relay, "a")]), ["hi", "hi", "hi"]);
   });
 });
 

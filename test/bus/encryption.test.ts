@@ -94,19 +94,19 @@ t.test("ClusterCipher", async (t) => {
 
   await t.test("rejects a packet that has a flipped bit, or was truncated or extended", async (t) => {
     const datagram = encrypted(a, B, "text");
-    const words = [true, false].map((up) => a.encryptPresence(said(A, { up })));
+    const messages = [true, false].map((up) => a.encryptPresence(said(A, { up })));
     const isOpened = (packet: Buffer): boolean => typeof b.decryptPresence(A, packet) !== "string";
     for (let bit = 0; bit < 8 * datagram.length; bit++)
       if (typeof b.decryptDatagram(flip(datagram, bit)) !== "string") t.fail(`bit ${bit} of a datagram`);
     for (let length = 0; length < datagram.length; length++)
       if (typeof b.decryptDatagram(datagram.subarray(0, length)) !== "string") t.fail(`${length} bytes`);
-    for (const word of words) {
-      for (let bit = 0; bit < 8 * word.length; bit++)
-        if (isOpened(flip(word, bit))) t.fail(`bit ${bit} of a presence that begins with ${word[0]}`);
-      for (let length = 0; length < word.length; length++)
-        if (isOpened(word.subarray(0, length))) t.fail(`${length} bytes`);
-      t.notOk(isOpened(Buffer.concat([word, Buffer.alloc(1)])));
-      t.ok(isOpened(word), "the unmodified packet is accepted");
+    for (const message of messages) {
+      for (let bit = 0; bit < 8 * message.length; bit++)
+        if (isOpened(flip(message, bit))) t.fail(`bit ${bit} of a presence that begins with ${message[0]}`);
+      for (let length = 0; length < message.length; length++)
+        if (isOpened(message.subarray(0, length))) t.fail(`${length} bytes`);
+      t.notOk(isOpened(Buffer.concat([message, Buffer.alloc(1)])));
+      t.ok(isOpened(message), "the unmodified packet is accepted");
     }
     t.equal(textOf(b.decryptDatagram(Buffer.concat([datagram, Buffer.alloc(1)]))), "fault: wrong-key");
     t.equal(textOf(b.decryptDatagram(datagram)), "text");
@@ -284,11 +284,11 @@ t.test("ClusterCipher with several cluster keys", async (t) => {
     const [one, other] = [cipherOf("a"), cipherOf("b")];
     introduce(one, other, B);
     introduce(other, one, A);
-    const words = [encrypted(one, B, "x"), one.encryptPresence(said(A))] as const;
+    const messages = [encrypted(one, B, "x"), one.encryptPresence(said(A))] as const;
     const will = one.encryptPresence(said(A, { up: false }));
     for (const cipher of [one, other]) cipher.setRing({ keys: BOTH.keys.slice(1), inUse: 2, revoked: [] });
-    t.equal(textOf(other.decryptDatagram(words[0])), "fault: misdirected");
-    t.equal(textOf(other.decryptPresence(A, words[1])), "fault: wrong-key");
+    t.equal(textOf(other.decryptDatagram(messages[0])), "fault: misdirected");
+    t.equal(textOf(other.decryptPresence(A, messages[1])), "fault: wrong-key");
     t.equal(textOf(other.decryptPresence(A, will)), `${A} is down`);
     t.equal(textOf(other.decryptDatagram(encrypted(one, B, "y"))), "y");
   });
@@ -315,9 +315,9 @@ t.test("ClusterCipher with several cluster keys", async (t) => {
     const outId = identityOf("3").nodeId;
     introduce(one, out, outId);
     introduce(out, one, identityOf("1").nodeId);
-    const word = encrypted(out, identityOf("1").nodeId, "x");
+    const message = encrypted(out, identityOf("1").nodeId, "x");
     one.setRing({ ...BOTH, inUse: 2, revoked: [outId] });
-    t.equal(textOf(one.decryptDatagram(word)), "fault: misdirected");
+    t.equal(textOf(one.decryptDatagram(message)), "fault: misdirected");
     t.equal(textOf(one.decryptPresence(outId, out.encryptPresence(said(outId)))), "fault: wrong-key");
     t.equal(one.encryptDatagram(outId, Buffer.alloc(0)), null);
   });
@@ -399,15 +399,15 @@ t.test("nodes with one cluster key", async (t) => {
 
   await t.test("are not hidden by a message that a client retains in their name", async (t) => {
     const { client } = await rawClient(urlOf(a), { clientId: `${B}-forger` });
-    let word: Buffer = Buffer.alloc(0);
+    let message: Buffer = Buffer.alloc(0);
     client.on("message", (_topic, payload) => {
-      word = payload;
+      message = payload;
     });
     await client.subscribeAsync(presenceTopic(CLUSTER, B));
     for (const payload of [Buffer.from("garbage"), Buffer.alloc(0)]) {
       await client.publishAsync(presenceTopic(CLUSTER, B), payload, { retain: true, qos: 1 });
-      await eventually("b has corrected it", () => word.length > 100);
-      word = Buffer.alloc(0);
+      await eventually("b has corrected it", () => message.length > 100);
+      message = Buffer.alloc(0);
     }
     t.equal(a.peers().get(B)?.up, true);
     client.end(true);
@@ -420,7 +420,7 @@ t.test("a node's presence, replayed by a client of a broker", async (t) => {
   const cable = await Cable.to(urlOf(b));
   b.announce(presenceOf("b", cable.url));
   const { client, records } = await record(b, A);
-  const words = (first: number) =>
+  const messages = (first: number) =>
     records.filter(({ topic, payload }) => topic === presenceTopic(CLUSTER, A) && payload[0] === first);
   const limits = { keepaliveS: 1 };
   const a = await openBusWithKey("a", KEY, { listen: null, seeds: [cable.url], limits });
@@ -439,14 +439,14 @@ t.test("a node's presence, replayed by a client of a broker", async (t) => {
   await t.test("does not take a live node down", async (t) => {
     await eventually("a is there", isUp);
     cable.stop("toBroker");
-    await eventually("its will is published", () => words(SIGNED_WILL).length > 0);
+    await eventually("its will is published", () => messages(SIGNED_WILL).length > 0);
     cable.resume("toBroker");
     await eventually("a is back", isUp);
     const events: string[] = [];
     const stop = b.onPeer(({ kind }) => events.push(kind));
-    const said = words(ENCRYPTED_PRESENCE).length;
-    await repeat(words(SIGNED_WILL).map(({ payload }) => payload));
-    await eventually("a corrects it for later subscribers", () => words(ENCRYPTED_PRESENCE).length > said);
+    const said = messages(ENCRYPTED_PRESENCE).length;
+    await repeat(messages(SIGNED_WILL).map(({ payload }) => payload));
+    await eventually("a corrects it for later subscribers", () => messages(ENCRYPTED_PRESENCE).length > said);
     stop();
     t.strictSame(events, []);
   });
@@ -454,7 +454,7 @@ t.test("a node's presence, replayed by a client of a broker", async (t) => {
   await t.test("does not bring a dead node back up", async (t) => {
     await a.close();
     await eventually("a is gone", () => !isUp());
-    const past = words(ENCRYPTED_PRESENCE).map(({ payload }) => payload);
+    const past = messages(ENCRYPTED_PRESENCE).map(({ payload }) => payload);
     t.ok(past.length > 1);
     await repeat(past);
     t.notOk(isUp());

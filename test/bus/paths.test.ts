@@ -416,14 +416,14 @@ t.test("confirmations add no messages to a node's heartbeats", async (t) => {
 });
 
 t.test("a burst from one broker does not starve the others", async (t) => {
-  const hub = await openBus("b");
-  const cable = await Cable.to(urlOf(hub));
+  const broker = await openBus("b");
+  const cable = await Cable.to(urlOf(broker));
   const a = await openBus("a", { listen: null, seeds: [cable.url] });
-  const { client } = await rawClient(urlOf(hub), { clientId: `${B}-x` });
+  const { client } = await rawClient(urlOf(broker), { clientId: `${B}-x` });
   t.teardown(async () => {
     client.end(true);
     cable.cut();
-    await Promise.all([a.close(), hub.close()]);
+    await Promise.all([a.close(), broker.close()]);
   });
   await eventually("a is linked", () => a.links()[0]?.up === true);
   cable.stop("fromBroker");
@@ -432,12 +432,12 @@ t.test("a burst from one broker does not starve the others", async (t) => {
   const heard = (): number => a.counters().droppedMalformed;
   let most = 0;
   let known = heard();
-  const look = (): void => {
+  const tick = (): void => {
     most = Math.max(most, heard() - known);
     known = heard();
-    if (known < 3_000) setImmediate(look);
+    if (known < 3_000) setImmediate(tick);
   };
-  look();
+  tick();
   cable.resume("fromBroker");
   await eventually("all is heard", () => known >= 3_000);
   t.ok(most <= 128, `${most} in one turn`);

@@ -14,23 +14,29 @@ import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
 
 const A = nodeIdOf("a");
 
-type Word = Omit<PresenceMessage, "connection">;
+type Presence = Omit<PresenceMessage, "connection">;
 
-function says(up: boolean, session = 1, revision = 1, nodeId = A): Word {
+function says(up: boolean, session = 1, revision = 1, nodeId = A): Presence {
   return { nodeId, session, revision, up, body: presenceOf(`r${revision}`, null) };
 }
 
 /** Observes a presence that the node sent over `connection`, or else over its only connection to the broker. */
-function observe(table: PeerTable, broker: string, word: Word, nowMs: number, connection?: number): boolean {
+function observe(
+  table: PeerTable,
+  broker: string,
+  presence: Presence,
+  nowMs: number,
+  connection?: number,
+): boolean {
   const first = [...broker].reduce((sum, letter) => 31 * sum + letter.charCodeAt(0), 0);
-  return table.observe(broker, { ...word, connection: connection ?? first }, nowMs);
+  return table.observe(broker, { ...presence, connection: connection ?? first }, nowMs);
 }
 
 function tableWithEvents(peersMax = 8): { readonly table: PeerTable; readonly events: string[] } {
   const events: string[] = [];
-  const tell = (event: PeerEvent) =>
+  const record = (event: PeerEvent) =>
     events.push(event.kind === "suspect" ? `suspect by ${event.sign}` : event.kind);
-  return { table: new PeerTable({ peersMax }, tell), events };
+  return { table: new PeerTable({ peersMax }, record), events };
 }
 
 t.test("PeerTable", async (t) => {
@@ -107,22 +113,24 @@ t.test("PeerTable", async (t) => {
       fc.assert(
         fc.property(fc.array(step, { maxLength: 40 }), (steps) => {
           const { table, events } = tableWithEvents();
-          const words = new Map<string, { up: boolean; session: number }>();
+          const lastMessages = new Map<string, { up: boolean; session: number }>();
           const connections = new Map<string, number>();
           let newest = 0;
           let made = 0;
           for (const { broker, up, session, lost } of steps) {
             if (lost) {
               table.forgetBroker(broker, 0);
-              words.delete(broker);
+              lastMessages.delete(broker);
             } else {
               // A node that returns to a broker uses a new connection.
-              if (up && words.get(broker)?.up !== true) connections.set(broker, ++made);
+              if (up && lastMessages.get(broker)?.up !== true) connections.set(broker, ++made);
               observe(table, broker, says(up, session), 0, connections.get(broker) ?? 0);
               newest = Math.max(newest, session);
-              if (session === newest) words.set(broker, { up, session });
+              if (session === newest) lastMessages.set(broker, { up, session });
             }
-            const expected = [...words.values()].some((word) => word.up && word.session === newest);
+            const expected = [...lastMessages.values()].some(
+              (presence) => presence.up && presence.session === newest,
+            );
             if ((table.peers.get(A)?.up ?? false) !== expected) return false;
           }
           const turns = events.filter((kind) => kind === "up" || kind === "down");

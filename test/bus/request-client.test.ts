@@ -67,9 +67,9 @@ t.test(
         return "sent";
       },
     });
-    let words = 0;
-    const patience = { timeoutMs: 60_000, silenceMs: 1_000, onWorking: () => words++ };
-    const ask = (): Promise<Uint8Array> => client.request(B, "write", new Uint8Array(0), patience);
+    let keepAlives = 0;
+    const timeouts = { timeoutMs: 60_000, silenceMs: 1_000, onWorking: () => keepAlives++ };
+    const ask = (): Promise<Uint8Array> => client.request(B, "write", new Uint8Array(0), timeouts);
     const say = (sender: number): boolean =>
       client.receive(B, REPLY.encode({ kind: "working", requester: OURS, id }), sender);
     const answered = ask();
@@ -77,7 +77,7 @@ t.test(
       clock.advance(900);
       t.ok(say(7));
     }
-    t.equal(words, 12);
+    t.equal(keepAlives, 12);
     client.receive(B, REPLY.encode({ kind: "result", requester: OURS, id, body: Buffer.from("r") }), 7);
     t.equal(Buffer.from(await answered).toString(), "r");
     t.notOk(say(7), "the request is no longer pending");
@@ -86,7 +86,7 @@ t.test(
     say(8);
     clock.advance(101);
     await silent;
-    t.equal(words, 12, "progress of the next process on a duplicate says nothing about this one");
+    t.equal(keepAlives, 12, "progress of the next process on a duplicate says nothing about this one");
     const endless = t.rejects(ask(), { code: "request-timeout" });
     for (let passedMs = 0; passedMs < 60_000; passedMs += 500) {
       say(7);

@@ -192,7 +192,11 @@ t.test("trivet status shows an agent's view, as text or JSON", async (t) => {
 
 t.test("trivet status --check and --wait report the cluster's health to a script", async (t) => {
   const { cluster, raft, ...rest } = sampleStatus();
-  const told = async (health: string, failuresTolerated: number, leader = raft.leader): Promise<string> => {
+  const outputFor = async (
+    health: string,
+    failuresTolerated: number,
+    leader = raft.leader,
+  ): Promise<string> => {
     const unready = { leader: health.startsWith("no ") ? health : null, store: null };
     const status = {
       ...rest,
@@ -205,14 +209,14 @@ t.test("trivet status --check and --wait report the cluster's health to a script
     t.teardown(() => server.close());
     return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
   };
-  const lone = await told("HA: no, 1 of 1 voter, tolerates no failure", 0);
-  const lame = await told("degraded: 2 of 3 voters, tolerates no failure", 0);
-  const dead = await told("no quorum: 1 of 3 voters", -1, null);
+  const lone = await outputFor("HA: no, 1 of 1 voter, tolerates no failure", 0);
+  const lame = await outputFor("degraded: 2 of 3 voters, tolerates no failure", 0);
+  const dead = await outputFor("no quorum: 1 of 3 voters", -1, null);
   for (const [api, code] of [
     [lone, 0],
     [lame, 3],
     [dead, 4],
-    [await told("no writes: 3 of 3 voters, the leader is low on disk space", 1), 4],
+    [await outputFor("no writes: 3 of 3 voters, the leader is low on disk space", 1), 4],
   ] as const) {
     t.equal((await runTrivet(["status", "--check", "--api", api])).code, code);
     t.equal((await runTrivet(["status", "--api", api])).code, 0);

@@ -8,7 +8,7 @@ import { fileURLToPath } from "node:url";
 import { stripVTControlCharacters } from "node:util";
 import { chromium } from "playwright-core";
 import { t } from "tap";
-import { LEASH } from "../cluster/agent-place.ts";
+import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
 import { runTrivet } from "../cluster/run-trivet.ts";
 import { until } from "../cluster/until.ts";
@@ -34,7 +34,7 @@ else {
   const env = Object.fromEntries(
     Object.entries(process.env).filter(([name]) => !/^(?:TRIVET|npm)_/.test(name)),
   );
-  const args = ["--net", ...LEASH, process.execPath, fileURLToPath(import.meta.url), INSIDE];
+  const args = ["--net", ...KILL_WITH_PARENT, process.execPath, fileURLToPath(import.meta.url), INSIDE];
   t.setTimeout(600_000);
   t.spawn("unshare", args, { env, timeout: 600_000 }, "the README's demo");
 }
@@ -56,8 +56,8 @@ async function demo(): Promise<void> {
   const directory = mkdtempSync(join(scratch, "empty-"));
   const tarball = make("make-npm.mjs", directory);
   // Run it in a terminal, so that it accepts key presses.
-  const line = `stty rows 40 cols 200; exec ${[...LEASH, "npx", "--yes", `./${tarball}`].join(" ")} dev`;
-  const [program = "", ...args] = [...LEASH, "script", "--quiet", "--command", line, "/dev/null"];
+  const line = `stty rows 40 cols 200; exec ${[...KILL_WITH_PARENT, "npx", "--yes", `./${tarball}`].join(" ")} dev`;
+  const [program = "", ...args] = [...KILL_WITH_PARENT, "script", "--quiet", "--command", line, "/dev/null"];
   const dev = spawn(program, args, { cwd: directory, stdio: ["pipe", "pipe", "inherit"] });
   let screen = "";
   dev.stdout.on("data", (text) => {
@@ -76,12 +76,12 @@ async function demo(): Promise<void> {
     const row = new RegExp(`node-${node} +${wasUp ? "killed" : "(leader|follower|learner|.*candidate)"} `);
     await until(`node-${node} is switched`, DEADLINE_MS, async () => row.test(screen) || null);
   };
-  const untilWell = (node: number) =>
+  const untilHealthy = (node: number) =>
     until("all is well", DEADLINE_MS, async () => {
       const status = await fetch(`${apiOf(node)}/status`).then((answer) => answer.text(), String);
       return status.includes("HA: yes") || null;
     });
-  await untilWell(1);
+  await untilHealthy(1);
 
   await t.test("the command that the demo suggests runs the installed package", async (t) => {
     const [, hint = ""] = /Try it +(.*")/.exec(stripVTControlCharacters(screen)) ?? [];
@@ -106,7 +106,7 @@ async function demo(): Promise<void> {
     await t.test(
       `the command and the dashboard keep working when the leader node-${node} is killed`,
       async (t) => {
-        await untilWell(node);
+        await untilHealthy(node);
         await until("it leads", DEADLINE_MS, async () => {
           return (await trivet("transfer", "--api", apiOf(node))).code === 0 || null;
         });
@@ -135,7 +135,7 @@ async function demo(): Promise<void> {
   await t.test(
     "a write whose response is lost is retried on another node, and is applied once",
     async (t) => {
-      await untilWell(1);
+      await untilHealthy(1);
       const status = await (await fetch(`${apiOf(1)}/status`)).text();
       await press(1);
       await until("a leader is found", DEADLINE_MS, async () => (await sql("SELECT 1")).code === 0 || null);

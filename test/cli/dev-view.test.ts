@@ -14,18 +14,18 @@ function viewOf(name: string, role: "leader" | "follower" | null, term = 1): Dev
 
 t.test("DevEvents reports which node died, and how long the others had no leader", async (t) => {
   const story = new DevEvents();
-  const look = (nowMs: number, ...roles: readonly ("leader" | "follower" | null)[]): boolean =>
+  const tick = (nowMs: number, ...roles: readonly ("leader" | "follower" | null)[]): boolean =>
     story.update(
       roles.map((role, nth) => viewOf(`node-${nth + 1}`, role, nowMs < 200 ? 1 : 2)),
       nowMs,
       "08:14:27",
     );
-  t.notOk(look(0, "leader", "follower", "follower"));
-  t.ok(look(100, null, "follower", "follower"), "the leader was lost just now");
-  t.notOk(look(110, null, "follower", "follower"));
-  look(210, null, "leader", "follower");
-  look(300, null, "leader", null);
-  look(400, "follower", "leader", null);
+  t.notOk(tick(0, "leader", "follower", "follower"));
+  t.ok(tick(100, null, "follower", "follower"), "the leader was lost just now");
+  t.notOk(tick(110, null, "follower", "follower"));
+  tick(210, null, "leader", "follower");
+  tick(300, null, "leader", null);
+  tick(400, "follower", "leader", null);
   t.strictSame(story.lines(9), [
     "08:14:27 node-1 is the leader",
     "08:14:27 node-1 died; node-2 became leader after 110 ms",

@@ -13,10 +13,10 @@ function statusOf(isStuck: boolean): AgentStatus {
 
 t.test("ServiceReport feeds the watchdog only while the agent makes progress", async (t) => {
   const clock = new ManualClock();
-  const told: ServiceState[] = [];
-  const manager = { watchdogMs: 60_000, notify: (state: ServiceState) => void told.push(state) };
+  const reported: ServiceState[] = [];
+  const manager = { watchdogMs: 60_000, notify: (state: ServiceState) => void reported.push(state) };
   const report = new ServiceReport(manager, testScope(clock));
-  const news = (): readonly ServiceState[] => told.splice(0);
+  const news = (): readonly ServiceState[] => reported.splice(0);
 
   report.started();
   t.match(news(), [{ READY: 1, STATUS: "starting" }]);

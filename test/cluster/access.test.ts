@@ -113,8 +113,8 @@ t.test("the network API requires TLS and access tokens", { timeout: 270_000 }, a
 
   await t.test("rqlite clients get the network addresses of the other nodes", async (t) => {
     const { text } = await asks(here, "/nodes?ver=2&nonvoters", reader);
-    const told = (JSON.parse(text) as { nodes: { api_addr: string }[] }).nodes;
-    t.strictSame(new Set(told.map(({ api_addr }) => api_addr)), new Set([here.url, there.url]));
+    const listed = (JSON.parse(text) as { nodes: { api_addr: string }[] }).nodes;
+    t.strictSame(new Set(listed.map(({ api_addr }) => api_addr)), new Set([here.url, there.url]));
     t.match(await asks(there, "/leader", reader), { text: `"api_addr":"${here.url}"` });
     const redirected = await asks(there, "/db/query?q=SELECT+1&redirect", reader);
     t.match(redirected, { status: 301, headers: { location: `${here.url}/db/query?q=SELECT+1&redirect` } });

@@ -24,12 +24,12 @@ export interface AgentPlace {
 }
 
 /** The command prefix that kills a program when this process exits for any reason. Empty if `setpriv` is not installed. */
-export const LEASH: readonly string[] = existsSync("/usr/bin/setpriv")
+export const KILL_WITH_PARENT: readonly string[] = existsSync("/usr/bin/setpriv")
   ? ["/usr/bin/setpriv", "--pdeathsig", "KILL"]
   : [];
 
 /** This machine's loopback. */
-export const HERE: AgentPlace = { address: "127.0.0.1", enter: LEASH, request: requestHere };
+export const HERE: AgentPlace = { address: "127.0.0.1", enter: KILL_WITH_PARENT, request: requestHere };
 
 export async function requestHere(url: string, request: PlaceRequest): Promise<PlaceAnswer> {
   const { method, body, deadlineMs, headers } = request;

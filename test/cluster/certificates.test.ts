@@ -13,7 +13,7 @@ import { Writer } from "./writer.ts";
 const CLUSTER = "renewed";
 const LIFE_S = IS_LONG ? 60 : 10;
 const LIVES = IS_LONG ? 10 : 1;
-const LOOK_MS = 500;
+const POLL_MS = 500;
 
 /** The certificate of the agent's broker. Rejects unless it is signed by `authority` and currently valid. */
 async function certificateOf(agent: AgentProcess, authority: string): Promise<X509Certificate> {
@@ -52,7 +52,7 @@ t.test(
       while (performance.now() < lifeEndMs) {
         for (const agent of cluster.agents)
           seen.get(agent.name)?.add((await certificateOf(agent, authority)).serialNumber);
-        await delay(LOOK_MS);
+        await delay(POLL_MS);
       }
       // Force new connections, which use certificates that were renewed after the old connections were made.
       t.equal(await restarted.stop(), 0);

@@ -16,7 +16,7 @@ const ROWS_PER_WRITE = 10;
 const TEXT = "x".repeat(500);
 /** Small enough that every log is compacted, so the databases cannot be rebuilt from the log alone. */
 const RETAIN_BYTES = 64 * 1024;
-const WHOLE_MS = 90_000;
+const REPAIR_MS = 90_000;
 
 t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t) => {
   const cluster = await TestCluster.start(3, ["--log-retain", String(RETAIN_BYTES)]);
@@ -39,10 +39,10 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
   await cluster.untilEqual();
 
   /** Waits until all nodes have the same rows, see three reachable voters, and report no problems. */
-  const untilWhole = async (): Promise<void> => {
+  const untilHealthy = async (): Promise<void> => {
     for (const agent of cluster.agents) {
       // Nodes may first have to rejoin as new members, one at a time.
-      await until(`${agent.name}: three voters, no problems`, WHOLE_MS, async () => {
+      await until(`${agent.name}: three voters, no problems`, REPAIR_MS, async () => {
         const { cluster, node, members } = (await agent.status().catch(() => null)) ?? {};
         return cluster?.votersReachable === 3 && members?.length === 3 && node?.conditions.length === 0
           ? true
@@ -73,7 +73,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
       );
       t.equal(anew.node.id, id, "on the same node");
       await write(victim, 3);
-      await untilWhole();
+      await untilHealthy();
       const { members } = await witness.status();
       t.notOk(
         members.some((member) => member.memberId === memberId),
@@ -102,7 +102,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
     await victim.untilStatus("is a voter again, as a new member", ({ node, members }) =>
       members.some((member) => member.memberId === node.memberId && member.memberId !== memberId),
     );
-    await untilWhole();
+    await untilHealthy();
     t.ok(
       victim.lines.some((line) => /applied entry \d+ of term \d+, but the log lacks that entry/.test(line)),
     );
@@ -126,7 +126,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
       const saved = join(cluster.directory, "saved");
       await copyFiles(databases, victim.directory, saved);
       victim.start();
-      await untilWhole();
+      await untilHealthy();
       await write(leader, 3);
       await cluster.untilEqual();
       await victim.kill();
@@ -137,7 +137,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
       await victim.untilStatus("is a voter again, as a new member", ({ node, members }) =>
         members.some((member) => member.memberId === node.memberId && member.memberId !== memberId),
       );
-      await untilWhole();
+      await untilHealthy();
       t.equal(victim.pid, pid, "in the same process");
       t.ok(victim.lines.some((line) => /acknowledged entry \d+, but its log ends at \d+/.test(line)));
       const [slot = ""] = await quarantineOf(victim);
@@ -159,7 +159,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
         for (const name of data)
           await cp(join(loser.directory, name), join(saved, name), { recursive: true });
         loser.start();
-        await untilWhole();
+        await untilHealthy();
         await behind.kill();
         const before = lastId;
         await write(holder, 5);
@@ -208,7 +208,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
           return answer.status === 200 ? answer : null;
         });
         if (kept === "own") lastId = held;
-        await untilWhole();
+        await untilHealthy();
       },
     );
   }
@@ -222,7 +222,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
     await spoil(join(victim.directory, "app.db"));
     await write(other(cluster, [victim]), 3);
     victim.start();
-    await untilWhole();
+    await untilHealthy();
     t.equal((await victim.status()).node.memberId, memberId, "it is the same member");
     t.ok(
       victim.lines.some((line) => /A quorum of other nodes has the data\. Fetching a snapshot/.test(line)),
@@ -246,9 +246,9 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
       ({ raft, node }) => raft.leader !== null && raft.role === "follower" && node.conditions.length === 0,
     );
     t.match(await victim.query("SELECT count(*) FROM kept"), { status: 503, code: "store-damaged" });
-    await untilWhole();
+    await untilHealthy();
     await write(victim, 3);
-    await untilWhole();
+    await untilHealthy();
     t.equal((await victim.status()).node.memberId, memberId, "it is the same member");
     t.equal(victim.pid, pid, "in the same process");
     t.ok(victim.isRunning);
@@ -281,7 +281,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
         return (answer.results?.[0]?.values?.length ?? 0) > 0 ? answer : null;
       });
       t.match(found, { results: [{ values: [["after"]] }] });
-      await untilWhole();
+      await untilHealthy();
       t.ok(victim.lines.some((line) => line.includes("differ from the leader's for the same log entry")));
     },
   );
@@ -299,7 +299,7 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
     );
     t.equal(anew.node.id, id);
     t.not(anew.node.memberId, memberId);
-    await untilWhole();
+    await untilHealthy();
   });
 
   await t.test(
@@ -348,9 +348,9 @@ t.test("damaged data is repaired automatically", { timeout: 580_000 }, async (t)
       await copyData(backup, restored.directory);
       restored.start();
       await cluster.agents[0]?.untilStatus("has a leader", ({ raft }) => raft.leader !== null);
-      await untilWhole();
+      await untilHealthy();
       await write(repaired, 3);
-      await untilWhole();
+      await untilHealthy();
       await until("old data is removed now that the replica is intact", 10_000, async () =>
         (await quarantineOf(repaired)).length === 2 ? true : null,
       );

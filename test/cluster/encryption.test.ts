@@ -37,10 +37,10 @@ t.test("a cluster with a key", { timeout: 240_000 }, async (t) => {
   const [key, otherKey] = [join(keys, "key"), join(keys, "other-key")];
   for (const path of [key, otherKey]) await writeFile(path, randomBytes(32).toString("hex"), { mode: 0o600 });
   // A brief CPU spike must not be mistaken for a successful attack on the leader.
-  const patience = ["--election-timeout-ms", "3000"];
+  const longTimeout = ["--election-timeout-ms", "3000"];
   // With TLS, a broker only accepts members. Turn it off to test what an attacker who runs or compromises a broker can do.
   const plain = ["--mqtt-tls", "off"];
-  const cluster = await TestCluster.start(3, ["--cluster", CLUSTER, "--key", key, ...plain, ...patience]);
+  const cluster = await TestCluster.start(3, ["--cluster", CLUSTER, "--key", key, ...plain, ...longTimeout]);
   t.teardown(() => cluster.end());
   const leader = await cluster.untilLed();
   const [follower] = cluster.agents.filter((agent) => agent !== leader);

@@ -13,7 +13,7 @@ import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
 const EXAMPLES = fileURLToPath(new URL("../../../examples/", import.meta.url));
-const PATIENCE_MS = 60_000;
+const TIMEOUT_MS = 60_000;
 const run = promisify(execFile);
 
 /** The command that runs each type of example. Its program must be installed. */
@@ -88,7 +88,7 @@ async function sellOut(t: Test, cluster: TestCluster, port: number): Promise<voi
   const browser = await chromium.launch({ executablePath: (await pathOf("chromium")) ?? "" });
   t.teardown(() => browser.close());
   const page = await browser.newPage();
-  page.setDefaultTimeout(PATIENCE_MS);
+  page.setDefaultTimeout(TIMEOUT_MS);
 
   await page.goto(`http://127.0.0.1:${port}/till.html?api=${apis[0]}`);
   await page.getByText("No response").waitFor();
@@ -152,9 +152,7 @@ async function askPrometheus(t: Test, cluster: TestCluster, directory: string): 
     targets.map(({ expr }) => expr),
   );
   for (const query of queries)
-    await until(query, PATIENCE_MS, async () =>
-      (await ask(query).catch(() => [])).length > 0 ? true : null,
-    );
+    await until(query, TIMEOUT_MS, async () => ((await ask(query).catch(() => [])).length > 0 ? true : null));
   t.pass(`${queries.length} queries return data`);
   // An alert that is not firing returns no data, so check that the metrics it uses exist.
   const expressions = [...(await readFile(rules, "utf8")).matchAll(/expr: (.*)$/gm)].map(

@@ -413,8 +413,8 @@ t.test(
           (await reportOf(site))?.state === "applied" ? true : null,
         );
         t.match(await reportOf(site), { site: "0009", notes: [] });
-        const told = JSON.parse((await runTrivet(["fleet", "status", "--json"], { cwd: desk })).stdout);
-        const online = told.filter(({ isOnline }: { readonly isOnline: boolean }) => isOnline);
+        const reported = JSON.parse((await runTrivet(["fleet", "status", "--json"], { cwd: desk })).stdout);
+        const online = reported.filter(({ isOnline }: { readonly isOnline: boolean }) => isOnline);
         t.strictSame(online.map((each: { readonly site: string }) => each.site).sort(), ["0002", "0003"]);
       },
     );
@@ -495,11 +495,11 @@ async function checkApps(
   await publish({ apps: { till: { currency: "EUR" }, old: 1 } });
   const path = join(files, "till.json");
   // The examples start and restart this program, which records the configuration that it was started with.
-  const told = t.testdir({ sh: "", py: "" });
+  const reported = t.testdir({ sh: "", py: "" });
   const env = { ...process.env, TRIVET_API: first.url };
   const programs = [
-    [join(EXAMPLES, "restart.sh"), path, "sh", "-c", `cat ${path} >>${told}/sh; exec sleep 1000`],
-    ["python3", join(EXAMPLES, "restart.py"), "till", "sh", "-c", `cat >>${told}/py; exec sleep 1000`],
+    [join(EXAMPLES, "restart.sh"), path, "sh", "-c", `cat ${path} >>${reported}/sh; exec sleep 1000`],
+    ["python3", join(EXAMPLES, "restart.py"), "till", "sh", "-c", `cat >>${reported}/py; exec sleep 1000`],
   ].map(([program = "", ...args]) => spawn(program, args, { env, stdio: "ignore", detached: true }));
   t.teardown(() => {
     // Kill their children too.
@@ -507,7 +507,7 @@ async function checkApps(
   });
   const untilTold = (currencies: RegExp): Promise<true> =>
     until(`they were started with ${currencies}`, RETURN_MS, async () => {
-      const texts = await Promise.all(["sh", "py"].map((name) => readFile(join(told, name), "utf8")));
+      const texts = await Promise.all(["sh", "py"].map((name) => readFile(join(reported, name), "utf8")));
       return texts.every((text) => currencies.test(text)) ? true : null;
     });
   await untilTold(/EUR/);

@@ -31,13 +31,13 @@ t.test("an agent with a copy of a node's key does not cut that node off", { time
   const copy = await copyOf(cluster, node, "copy");
   t.teardown(() => (copy.isRunning ? copy.kill() : null));
   copy.start();
-  const isTold = /Another agent has this node's identity key: \S+ at mqtt:\S+\. Stop the duplicate/;
+  const duplicateWarning = /Another agent has this node's identity key: \S+ at mqtt:\S+\. Stop the duplicate/;
   for (const agent of [node, copy]) {
     const { cluster } = await agent.untilStatus(
       "it reports a duplicate identity",
-      ({ node: { conditions } }) => conditions.some((condition) => isTold.test(condition)),
+      ({ node: { conditions } }) => conditions.some((condition) => duplicateWarning.test(condition)),
     );
-    t.match(cluster.problems.join(), isTold);
+    t.match(cluster.problems.join(), duplicateWarning);
   }
   await leader.untilStatus("the node is still reachable", ({ cluster }) => cluster.votersReachable === 3);
   t.equal((await node.execute(["INSERT INTO t VALUES (1)"])).status, 200, "a write through it succeeds");

@@ -16,11 +16,11 @@ const DEADLINE_MS = 60_000;
 
 interface Boxes {
   readonly directory: string;
-  /** Starts an agent, which runs a broker if `isHub` is set. */
+  /** Starts an agent, which runs a broker if `hasBroker` is set. */
   readonly open: (
     name: string,
     args: readonly string[],
-    more?: { readonly isHub?: boolean; readonly program?: NonNullable<AgentProcessOptions["program"]> },
+    more?: { readonly hasBroker?: boolean; readonly program?: NonNullable<AgentProcessOptions["program"]> },
   ) => Promise<AgentProcess>;
 }
 
@@ -32,9 +32,9 @@ async function boxesOf(t: Test): Promise<Boxes> {
     await Promise.all(agents.map((agent) => (agent.isRunning ? agent.kill() : null)));
     await rm(directory, { recursive: true });
   });
-  const open: Boxes["open"] = async (name, args, { isHub = true, program } = {}) => {
+  const open: Boxes["open"] = async (name, args, { hasBroker = true, program } = {}) => {
     const [http = 0, mqtt = 0] = await freePorts(2);
-    const place = { name, directory: join(directory, name), http, mqtt: isHub ? mqtt : null };
+    const place = { name, directory: join(directory, name), http, mqtt: hasBroker ? mqtt : null };
     const agent = new AgentProcess({
       ...place,
       args,
@@ -171,12 +171,12 @@ t.test("a node joins, and comes back, over a broker of the site", { timeout: 120
   t.teardown(() => broker.close());
   const key = await newKeyFile(directory);
   const seed = ["--peer", `mqtt://127.0.0.1:${broker.port}`];
-  const first = await open("n1", ["--cluster", "shop", "--key", key, ...seed], { isHub: false });
+  const first = await open("n1", ["--cluster", "shop", "--key", key, ...seed], { hasBroker: false });
   await first.untilStatus("it leads", ({ raft }) => raft.role === "leader");
   const before = await untilOneKey([first], 1);
   const token = await operate(first, "token", "create");
   await first.kill();
-  const second = await open("n2", ["--token", token], { isHub: false });
+  const second = await open("n2", ["--token", token], { hasBroker: false });
   await until("its request has gone unanswered", DEADLINE_MS, async () =>
     second.lines.some((line) => line.includes("join token yet")) ? true : null,
   );

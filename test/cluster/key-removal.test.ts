@@ -93,8 +93,8 @@ t.test("an attacker with all the data of a removed node", { timeout: 270_000 }, 
       up: true,
       body: presenceOf("forged", null),
     };
-    const word = cipher.encryptPresence({ nodeId: removed.id, ...message });
-    await forger.publishAsync(presenceTopic(CLUSTER, removed.id), word, { qos: 1, retain: true });
+    const presence = cipher.encryptPresence({ nodeId: removed.id, ...message });
+    await forger.publishAsync(presenceTopic(CLUSTER, removed.id), presence, { qos: 1, retain: true });
     await first.untilStatus("it is detected as using another key", ({ cluster: { problems } }) =>
       problems.join().includes("another cluster key"),
     );
@@ -113,8 +113,8 @@ t.test("an attacker with all the data of a removed node", { timeout: 270_000 }, 
       problems.join().includes("another cluster key"),
     );
     await until("it has asked for the new key, and asks again", DEADLINE_MS, async () => {
-      const questions = records.filter(({ payload }) => payload[0] === UNAUTHENTICATED_REQUEST);
-      return questions.length > 1 ? true : null;
+      const requests = records.filter(({ payload }) => payload[0] === UNAUTHENTICATED_REQUEST);
+      return requests.length > 1 ? true : null;
     });
     const status = await thief.status();
     t.equal(keysOf(status).inUse, before);

@@ -5,12 +5,17 @@ import { TestCluster } from "./test-cluster.ts";
 import { until } from "./until.ts";
 
 /** The election timeout: how long followers wait for a leader that is merely silent. */
-const PATIENCE_MS = 20_000;
+const ELECTION_TIMEOUT_MS = 20_000;
 
 t.test("a killed leader is replaced long before the election timeout", async (t) => {
   const key = await newKeyFile(t.testdir());
-  const patience = ["--election-timeout-ms", String(PATIENCE_MS), "--election-timeout-max-ms", "60000"];
-  const cluster = await TestCluster.start(3, ["--key", key, ...patience]);
+  const longTimeout = [
+    "--election-timeout-ms",
+    String(ELECTION_TIMEOUT_MS),
+    "--election-timeout-max-ms",
+    "60000",
+  ];
+  const cluster = await TestCluster.start(3, ["--key", key, ...longTimeout]);
   t.teardown(() => cluster.end());
   await createKept(cluster);
   const leader = await cluster.untilLed();
@@ -29,5 +34,5 @@ t.test("a killed leader is replaced long before the election timeout", async (t)
   );
   await stopWriters(writers);
   const tookMs = next.acknowledgedMs - killedMs;
-  t.ok(tookMs < PATIENCE_MS / 2, `${tookMs.toFixed(0)} ms`);
+  t.ok(tookMs < ELECTION_TIMEOUT_MS / 2, `${tookMs.toFixed(0)} ms`);
 });

@@ -7,7 +7,7 @@ import { identityOf, openTestBus } from "../bus/bus-fixture.ts";
 import { plugIn } from "./plug-in.ts";
 
 /** An agent reconciles twice a second. */
-const LOOKS_MS = 3_000;
+const SEVERAL_TICKS_MS = 3_000;
 
 t.test("a node keeps its data if the claimed successor of its cluster does not respond", async (t) => {
   const [agent] = await plugIn(t, 1);
@@ -36,7 +36,7 @@ t.test("a node keeps its data if the claimed successor of its cluster does not r
   await agent.untilStatus("it has seen the claim", ({ cluster: { problems } }) =>
     problems.join().includes("old tale"),
   );
-  await delay(LOOKS_MS);
+  await delay(SEVERAL_TICKS_MS);
   t.equal((await agent.status()).cluster.id, cluster.id);
   t.strictSame(await agent.rows("SELECT x FROM t"), [[1]]);
 });

@@ -7,13 +7,13 @@ const POLL_SHARE = 0.02;
 const POLL_MS_MAX = 250;
 
 /**
- * Polls `look` until it returns a value other than null, or the deadline passes. Use it for changes that another process does not
+ * Polls `poll` until it returns a value other than null, or the deadline passes. Use it for changes that another process does not
  * announce.
  */
-export async function until<T>(what: string, deadlineMs: number, look: () => Promise<T | null>): Promise<T> {
+export async function until<T>(what: string, deadlineMs: number, poll: () => Promise<T | null>): Promise<T> {
   const startMs = performance.now();
   for (;;) {
-    const found = await look();
+    const found = await poll();
     if (found !== null) return found;
     const waitedMs = performance.now() - startMs;
     if (waitedMs > deadlineMs) throw new Error(`Timed out after ${deadlineMs} ms: ${what}`);

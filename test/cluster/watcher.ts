@@ -75,18 +75,18 @@ export class Watcher {
     if (this.#revision > 0) this.resumed++;
     const lines = createInterface({ input: Readable.fromWeb(response.body as never) });
     for await (const line of lines) {
-      const told: WatchLine & { readonly code?: string } = JSON.parse(line);
-      if (told.code !== undefined) {
-        if (told.code !== "stopping") this.failures.push(line);
+      const parsed: WatchLine & { readonly code?: string } = JSON.parse(line);
+      if (parsed.code !== undefined) {
+        if (parsed.code !== "stopping") this.failures.push(line);
         return;
       }
-      for (const { object } of told.events) {
+      for (const { object } of parsed.events) {
         // Skip the cluster's own objects.
         if (object.kind === "node" || object.kind === "time-zone") continue;
         const body = Buffer.from(object.body ?? "", "base64").toString();
-        this.seen.push({ revision: told.revision, name: object.name, body });
+        this.seen.push({ revision: parsed.revision, name: object.name, body });
       }
-      this.#revision = told.revision;
+      this.#revision = parsed.revision;
     }
   }
 }

@@ -9,7 +9,7 @@ import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { scopeFor, testScope } from "../platform/test-scope.ts";
 
-const LOOK_MS = 2_000;
+const TICK_MS = 2_000;
 
 t.test("Discovery tries the last known addresses while it sees no peer", async (t) => {
   const [a, b] = await Promise.all([openBus("a"), openBus("b")]);
@@ -32,19 +32,19 @@ t.test("Discovery tries the last known addresses while it sees no peer", async (
   t.ok(discovery.mayFind);
   t.ok(isTried(gone));
   await meshed(a, b);
-  clock.advance(LOOK_MS);
+  clock.advance(TICK_MS);
   t.notOk(isTried(gone), "a peer is reachable now");
   t.ok(isTried(urlOf(b)));
 
   discovery.setMembers(new Set([nodeIdOf("a"), nodeIdOf("c")]));
   t.ok(isTried(gone), "a cluster node is searched for even if others are reachable");
-  clock.advance(LOOK_MS);
+  clock.advance(TICK_MS);
   await otherScope.close();
   t.match(String(await readWholeFile(fresh, "peers.json")), urlOf(a), "it is saved for the next start");
 
   await b.close();
   await eventually("a is alone", () => a.peers().get(nodeIdOf("b"))?.up === false);
-  clock.advance(LOOK_MS);
+  clock.advance(TICK_MS);
   t.ok(isTried(gone));
   discovery.setMembers(new Set([nodeIdOf("a")]));
   t.notOk(isTried(gone), "it has left the cluster");

@@ -44,9 +44,9 @@ export function hear<T>(socket: Socket, wanted: (bytes: Buffer) => T | null): Pr
 export async function withoutMulticast(): Promise<string | false> {
   try {
     const socket = await openLoopback();
-    const word = randomUUID();
-    const heard = hear(socket, (bytes) => (bytes.toString() === word ? true : null));
-    say(socket, Buffer.from(word));
+    const probe = randomUUID();
+    const heard = hear(socket, (bytes) => (bytes.toString() === probe ? true : null));
+    say(socket, Buffer.from(probe));
     await heard.finally(() => socket.close());
     return false;
   } catch (error) {

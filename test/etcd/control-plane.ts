@@ -7,7 +7,7 @@ import { request } from "node:https";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
-import { LEASH } from "../cluster/agent-place.ts";
+import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 
@@ -69,7 +69,7 @@ export class ControlPlane {
   }
 
   #start(name: string, flags: readonly string[]): void {
-    const [program = "", ...args] = [...LEASH, join(BIN, name), ...flags];
+    const [program = "", ...args] = [...KILL_WITH_PARENT, join(BIN, name), ...flags];
     // This makes an API server exit if its cache differs from the store. It compares them every five minutes.
     const env = { ...process.env, KUBE_WATCHCACHE_CONSISTENCY_CHECKER: "true" };
     const child = spawn(program, args, { cwd: this.#directory, env, stdio: ["ignore", "ignore", "pipe"] });

@@ -40,15 +40,15 @@ export async function startEtcdCluster(
 
 /** Runs etcdctl and resolves with its output. */
 export async function runEtcdctl(args: readonly string[], { input = "", cwd = "." } = {}): Promise<string> {
-  const patience = [`--dial-timeout=${WAIT_MS}ms`, `--command-timeout=${WAIT_MS}ms`];
-  const running = promisify(execFile)("etcdctl", [...patience, ...args], { cwd, timeout: WAIT_MS });
+  const timeouts = [`--dial-timeout=${WAIT_MS}ms`, `--command-timeout=${WAIT_MS}ms`];
+  const running = promisify(execFile)("etcdctl", [...timeouts, ...args], { cwd, timeout: WAIT_MS });
   if (input !== "") running.child.stdin?.end(input);
   return (await running).stdout.trim();
 }
 
-/** The election timeout that `PATIENT` sets, so that a busy machine alone causes no election. The long test run uses the default. */
+/** Long enough that a busy machine alone causes no election. The long test run uses the default. */
 const ELECTION_MS = IS_LONG ? 900 : 4_000;
-export const PATIENT = (): readonly string[] => ["--election-timeout-ms", String(ELECTION_MS)];
+export const LONG_ELECTION_TIMEOUT = (): readonly string[] => ["--election-timeout-ms", String(ELECTION_MS)];
 
 /** Runs `work`, and checks that heartbeats continued meanwhile: the term is unchanged, and the leader's main thread kept responding. */
 export async function keepsItsLeader(

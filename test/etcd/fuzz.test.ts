@@ -21,7 +21,7 @@ import {
   untilEvents,
   WAIT_MS,
 } from "./etcd-client.ts";
-import { keepsItsLeader, PATIENT, startEtcdCluster } from "./etcd-cluster.ts";
+import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "./etcd-cluster.ts";
 import { Garbage } from "./garbage.ts";
 
 const SEED = Number(process.env["TRIVET_SEED"] ?? randomInt(2 ** 31));
@@ -31,7 +31,7 @@ const MEGABYTE = "x".repeat(1_000_000);
 const MEMORY_MIB_MAX = 600;
 
 t.test(`hostile clients of the leader's etcd API, TRIVET_SEED=${SEED}`, { timeout: 900_000 }, async (t) => {
-  const { cluster, portOf, connect } = await startEtcdCluster(t, PATIENT);
+  const { cluster, portOf, connect } = await startEtcdCluster(t, LONG_ELECTION_TIMEOUT);
   const leader = await cluster.untilLed();
   const garbage = new Garbage(SEED);
   const honest = connect(t, leader);

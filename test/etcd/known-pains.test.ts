@@ -26,7 +26,7 @@ import {
   untilEvents,
   WAIT_MS,
 } from "./etcd-client.ts";
-import { keepsItsLeader, PATIENT, startEtcdCluster } from "./etcd-cluster.ts";
+import { keepsItsLeader, LONG_ELECTION_TIMEOUT, startEtcdCluster } from "./etcd-cluster.ts";
 
 const WRITES = IS_LONG ? 1_000 : 100;
 /** Each value is 500 KB. Even the short test run exceeds the 10 MB that Node allows a connection by default. */
@@ -36,7 +36,7 @@ const LEASES = IS_LONG ? 10_000 : 600;
 const LEASES_END_MS = IS_LONG ? 40_000 : 1_500;
 
 t.test("known problems of other stores under Kubernetes", { timeout: 600_000 }, async (t) => {
-  const { cluster, agents, connect } = await startEtcdCluster(t, PATIENT);
+  const { cluster, agents, connect } = await startEtcdCluster(t, LONG_ELECTION_TIMEOUT);
   const leader = await cluster.untilLed();
   const follower = agents.find((agent) => agent !== leader) ?? leader;
   const [writer, reader] = [connect(t, leader), connect(t, follower)];

@@ -78,7 +78,7 @@ t.test(
       t.comment(`no pod ran for ${gapS.toFixed(2)} s`);
       await scenario.mend?.(victim);
       await shop.network.setFaults({});
-      await witness.untilWell(3);
+      await witness.untilHealthy(3);
       return gapS;
     };
     const scenario = (name: string, parts: Parameters<typeof cutOff>[1]): Promise<void> =>
@@ -140,7 +140,7 @@ t.test(
         50,
       );
       victim.setCable("up");
-      await witness.untilWell(3);
+      await witness.untilHealthy(3);
       t.strictSame(
         await eventually("it is ready", async () => ((await ticker())?.isReady ? ticker() : null)),
         before,
@@ -174,7 +174,7 @@ t.test(
           "they run again",
           async () => /echo careful/.test(await all()) && /\/ticks\//.test(await all()),
         );
-        await one.untilWell(3);
+        await one.untilHealthy(3);
         t.ok(Math.min(...gapsIn(boxes)) > 0, "no two runs overlap");
       },
     );

@@ -15,14 +15,14 @@ import { MemoryDirectory } from "../platform/memory-directory.ts";
 const ROUND_MS = 250;
 const RECORD: BoxRecord = { leaseMs: 10_000, kubelet: "10.0.0.1", holdsAddress: false, out: null };
 const ANNOUNCED = { address: "10.0.0.50", addressState: null, hasLease: true, vote: null, problems: [] };
-const WELL: Omit<Observation, "nodeId"> = { agent: "heard", announced: ANNOUNCED, isReady: true };
+const HEALTHY: Omit<Observation, "nodeId"> = { agent: "heard", announced: ANNOUNCED, isReady: true };
 
 t.test("FailureDetector marks a silent box depending on how its kubelet's port responds", async (t) => {
   const verdictOn = (agent: Observation["agent"], results: readonly ProbeResult[]) => {
     const detector = new FailureDetector((_, onResult) => results.forEach(onResult));
     const records = new Map([["a", { revision: 7, record: RECORD }]]);
     for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
-      const observation = { ...WELL, nodeId: "a", agent, announced: { ...ANNOUNCED, address: null } };
+      const observation = { ...HEALTHY, nodeId: "a", agent, announced: { ...ANNOUNCED, address: null } };
       const [change] = detector.round(records, () => observation, ROUND_MS);
       if (change) return [ms, change.record?.out?.reason];
     }
@@ -54,7 +54,7 @@ t.test(
         } as const;
         const changes = detector.round(
           records,
-          (nodeId) => ({ ...WELL, nodeId, isReady: isOtherReady, ...(nodeId === "a" && crashing) }),
+          (nodeId) => ({ ...HEALTHY, nodeId, isReady: isOtherReady, ...(nodeId === "a" && crashing) }),
           ROUND_MS,
         );
         if (changes.some(({ record }) => record?.out)) return ms;
@@ -77,7 +77,7 @@ t.test(
       const records = new Map([["a", { revision: 7, record: RECORD }]]);
       for (let ms = 0; ms <= 60_000; ms += ROUND_MS) {
         grace.note("b", 900, leaderlessMs + ms);
-        const silent = { ...WELL, nodeId: "a", agent: "silent" } as const;
+        const silent = { ...HEALTHY, nodeId: "a", agent: "silent" } as const;
         const [change] = detector.round(
           records,
           () => silent,
@@ -107,7 +107,7 @@ t.test(
       );
       const changes = new FailureDetector(() => undefined).round(
         records,
-        (nodeId) => ({ ...WELL, nodeId, ...boxes[Number(nodeId)] }),
+        (nodeId) => ({ ...HEALTHY, nodeId, ...boxes[Number(nodeId)] }),
         ROUND_MS,
       );
       return changes.map(({ nodeId, record }) => `${nodeId} ${record?.holdsAddress ?? "forgotten"}`);

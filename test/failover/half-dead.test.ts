@@ -97,7 +97,7 @@ t.test("a box is half dead", { skip: await unlessAsked(), timeout: 3_000_000 }, 
       const frozen = await kubelet();
       await freezeKubelet();
       await scene.untilMoved(witness, victim, "web", 2);
-      await witness.untilWell(3);
+      await witness.untilHealthy(3);
       t.not(await kubelet(), frozen);
     },
   );
@@ -117,7 +117,7 @@ t.test("a box is half dead", { skip: await unlessAsked(), timeout: 3_000_000 }, 
       "shop-3 is out of service: the failover lease expired and was not renewed.",
     );
     await signalApi("-CONT");
-    await witness.untilWell(3);
+    await witness.untilHealthy(3);
   });
   for (const { name, fail, isFrozen, reason } of cases) {
     if (!t.passing()) break;
@@ -146,7 +146,7 @@ t.test("a box is half dead", { skip: await unlessAsked(), timeout: 3_000_000 }, 
         victim.boot(...flags);
       } else if (isFrozen) await victim.signalAgent("CONT");
       await eventually("it is back", async () => !(await witness.status()).kubernetes?.boxes[2]?.out);
-      await witness.untilWell(3);
+      await witness.untilHealthy(3);
     });
   }
 });

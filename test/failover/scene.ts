@@ -11,7 +11,7 @@ export const SITE = "10.77.0.50";
 export const SITE_FLAGS = ["--site-address", `${SITE}/24`, "--https", "0.0.0.0:4443"];
 export const WEB_PORT = 30_081;
 const TILL = readFileSync(new URL("../../../examples/till.yaml", import.meta.url), "utf8");
-const LOOK_MS = 100;
+const POLL_MS = 100;
 
 /** Writes the kernel's monotonic time to a file on its box every 10 ms. Each start uses a new file. */
 const TICK_SCRIPT = [
@@ -55,7 +55,7 @@ export class Scene {
   /** The boxes must have been booted. `count` of them, including the first, run Kubernetes. */
   static async open(shop: Shop, count: number): Promise<Scene> {
     const [first] = shop.boxes as [Box];
-    await first.untilWell(count);
+    await first.untilHealthy(count);
     await first.apply(WORK);
     type Part = Record<string, string>;
     const { clusters, users } = load(await first.trivet("kubeconfig")) as {
@@ -105,7 +105,7 @@ export class Scene {
     const isMoved = async (): Promise<boolean> =>
       (await this.pods(witness)).filter((pod) => pod.app === app && pod.isReady && pod.node !== victim.name)
         .length === count;
-    await eventually(`${app} runs away from ${victim.name}`, isMoved, waitMs, LOOK_MS);
+    await eventually(`${app} runs away from ${victim.name}`, isMoved, waitMs, POLL_MS);
     return performance.now();
   }
 
@@ -170,7 +170,7 @@ export class Load {
   readonly #running: Promise<void>;
   #isStopped = false;
 
-  constructor(ask: () => Promise<unknown>, pauseMs = LOOK_MS) {
+  constructor(ask: () => Promise<unknown>, pauseMs = POLL_MS) {
     this.#running = (async () => {
       for (; !this.#isStopped; await delay(pauseMs)) {
         const startMs = performance.now();

@@ -20,7 +20,7 @@ async function openShop(t: Test, flags: readonly (readonly string[])[]) {
 }
 
 /** Waits until the cluster is healthy, and resolves with the status output. */
-function untilWhole(box: Box): Promise<string> {
+function untilHealthy(box: Box): Promise<string> {
   return eventually("all is well", async () => {
     const said = await box.trivet("status", "--check");
     return said.startsWith("HA: yes, 3 of 3") && said;
@@ -46,7 +46,7 @@ async function sqlClient(shop: Shop, box: Box): Promise<(sql: string) => Promise
 t.test("the site address, without Kubernetes", options, async (t) => {
   const off = ["--kubernetes", "off"];
   const { shop, boxes, boot, step } = await openShop(t, [off, off, off]);
-  await untilWhole(boxes[0]);
+  await untilHealthy(boxes[0]);
   const sql = await sqlClient(shop, boxes[0]);
   const holders = async (): Promise<readonly Box[]> => {
     const lists = await Promise.all(boxes.map((box) => box.run(["ip", "address"])));
@@ -73,7 +73,7 @@ t.test("the site address, without Kubernetes", options, async (t) => {
       if (name.includes("frozen"))
         t.ok(await eventually("it gives the address up", async () => !(await holders()).includes(victim)));
       await mend(victim);
-      await untilWhole(victim);
+      await untilHealthy(victim);
     });
 
   await step("status reports a box whose site address is for another network", async (t) => {
@@ -197,7 +197,7 @@ t.test("three boxes with Kubernetes", options, async (t) => {
 
   await step("it returns: its taint is removed, and the pod with the volume runs again", async (t) => {
     boot(three);
-    await one.untilWell(3);
+    await one.untilHealthy(3);
     t.equal(await eventually("the volume", () => one.kubectl("exec ledger-0 -- cat /data/note")), "kept");
     const taints = (): Promise<string> => one.kubectl("get node shop-3 -o jsonpath={.spec.taints[*].key}");
     t.match(
@@ -233,7 +233,7 @@ t.test("three boxes with Kubernetes", options, async (t) => {
     );
     for (const box of [...boxes, ...boxes]) {
       await box.restartAgent();
-      await box.untilWell(3);
+      await box.untilHealthy(3);
     }
     await Promise.all([writes.stop(), pages.stop()]);
     t.strictSame(
@@ -251,7 +251,7 @@ t.test("two strong boxes and a vote", options, async (t) => {
   const [one, two, vote] = boxes;
   const scene = await Scene.open(shop, 2);
   t.match(
-    await untilWhole(one),
+    await untilHealthy(one),
     "shop-3 votes but does not run Kubernetes: it is configured with `kubernetes: vote`.",
   );
   await t.rejects(vote.run(["pgrep", "-x", "kube.*|containerd"]), { code: 1 });
@@ -288,7 +288,7 @@ t.test("two strong boxes and a vote", options, async (t) => {
         (await witness.status()).members.some(({ awayMs }) => (awayMs ?? 0) > 1.5 * LEASE_MS),
       );
       boot(victim);
-      await untilWhole(one);
+      await untilHealthy(one);
       if (victim === vote) t.strictSame(await scene.pods(witness), before, "no pod was touched");
     });
 });

@@ -5,7 +5,7 @@ import { dirname, join } from "node:path";
 import { promisify } from "node:util";
 import { t } from "tap";
 import type { StatusResponse } from "../../agent/cli/format-status.ts";
-import { LEASH } from "../cluster/agent-place.ts";
+import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { AgentProcess, BUNDLE } from "../cluster/agent-process.ts";
 import { newKeyFile } from "../cluster/key-cluster.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
@@ -19,7 +19,7 @@ const SITE = "10.77.1.50";
 /** Gives an agent its own /run, a fence, and a labelled address. The fence exits with the namespace's init process. */
 const BOX = `mount -t tmpfs none /run; mkdir /run/trivet
 own=$(ip -4 -brief address show eth0 | awk '{ print $3 }'); ip address flush eth0; ip address add $own dev eth0 label eth0:1
-${LEASH.join(" ")} unshare --pid --kill-child bash "$0" & echo $! > /run/fence.pid
+${KILL_WITH_PARENT.join(" ")} unshare --pid --kill-child bash "$0" & echo $! > /run/fence.pid
 exec "$@"`;
 const skip = (await VirtualNetwork.obstacle()) ?? (await needPrograms({ arping: "iputils-arping" })) ?? false;
 
@@ -67,12 +67,12 @@ t.test("status names the box that really has the site address", { skip, timeout:
   const second = await untilNamed(agents.filter((agent) => agent !== first));
   t.ok(await hasAddress(second), "it has moved away from a dead fence");
   // The reason arrives through presence and the move through the log, in either order.
-  const trouble = await until(
+  const problem = await until(
     "status says why",
     DEADLINE_MS,
     async () => (await reportOf(second))?.problems[0] ?? null,
   );
-  t.match(trouble, new RegExp(`^${first.name}: The fence service failed to add`));
+  t.match(problem, new RegExp(`^${first.name}: The fence service failed to add`));
 
   await killFence(second);
   await until("status says that no box has it", DEADLINE_MS, async () => {

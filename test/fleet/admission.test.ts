@@ -122,9 +122,9 @@ t.test("versions restart once the key that signed them is revoked", async (t) =>
   t.match(faultOf({ fleet: signed({}, next.privateKey) }, known), /1 is not newer than the site's version 2/);
 
   const site = signed({ site: "0421", version: 3 }, next.privateKey);
-  const mended = knownAfter(stolen, rotate(2, old, next), { site });
-  t.match(mended.documents.site, { content: { version: 3 }, isRevoked: false });
-  t.match(faultOf({ site: stolen.site }, mended), /not signed with a trusted key/);
+  const recovered = knownAfter(stolen, rotate(2, old, next), { site });
+  t.match(recovered.documents.site, { content: { version: 3 }, isRevoked: false });
+  t.match(faultOf({ site: stolen.site }, recovered), /not signed with a trusted key/);
 
   const back = knownAfter(rotate(2, old, next), rotate(3, next, stranger), rotate(4, stranger, old));
   t.match(faultOf(rotate(2, old, next), back), /not newer than/, "a broker cannot replay a change of keys");

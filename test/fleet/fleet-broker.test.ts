@@ -58,7 +58,7 @@ t.test(
     const mosquitto = await Mosquitto.start({ port, users: null });
     t.teardown(() => mosquitto.end());
     const key = String(publicKey.export({ type: "spki", format: "pem" }));
-    const told: readonly object[] = [
+    const published: readonly object[] = [
       { state: "applied" },
       { ...GOOD, notes: [null] },
       // These values cannot be converted to strings, so showing them would throw.
@@ -67,7 +67,7 @@ t.test(
       { ...GOOD, notes: [{ what: "fleet", is: "failed", why: { toString: 0 } }] },
       GOOD,
     ];
-    const sites = Object.fromEntries(told.map((_, nth) => [String(nth), { key }]));
+    const sites = Object.fromEntries(published.map((_, nth) => [String(nth), { key }]));
     const fleet: Fleet = {
       ...{ fleet: "shop", broker: mosquitto.url, authorities: null },
       operators: [],
@@ -75,7 +75,7 @@ t.test(
     };
     const site = await connectAsync(mosquitto.url);
     t.teardown(() => site.endAsync());
-    for (const [nth, report] of told.entries()) {
+    for (const [nth, report] of published.entries()) {
       const { status } = topicsOf({ fleet: "shop", site: String(nth) });
       await site.publishAsync(status, signJson("report", report, [privateKey]), { retain: true, qos: 1 });
     }

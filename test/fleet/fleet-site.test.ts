@@ -183,14 +183,14 @@ t.test("a site in its fleet", async (t) => {
 
   await t.test("a site without a leader is not reported as online", async (t) => {
     const { client, reconcile } = await start(t, async () => []);
-    const told: string[] = [];
-    client.on("message", (_, payload) => told.push(payload.toString()));
+    const reported: string[] = [];
+    client.on("message", (_, payload) => reported.push(payload.toString()));
     await client.subscribeAsync(TOPICS.online);
-    await until("it is online", WAIT_MS, async () => (told.at(-1) === "online" ? true : null));
+    await until("it is online", WAIT_MS, async () => (reported.at(-1) === "online" ? true : null));
     reconcile(null);
-    await until("it is offline", 5_000, async () => (told.at(-1) === "offline" ? true : null));
+    await until("it is offline", 5_000, async () => (reported.at(-1) === "offline" ? true : null));
     reconcile("n1");
-    await until("it is back", WAIT_MS, async () => (told.at(-1) === "online" ? true : null));
+    await until("it is back", WAIT_MS, async () => (reported.at(-1) === "online" ? true : null));
   });
 
   await t.test("the broker switches to a certificate from another authority, at the same URL", async (t) => {

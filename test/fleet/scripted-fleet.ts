@@ -42,10 +42,10 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
   const online = new Set<string>();
   const answer = (site: string, document: FleetDocument): Promise<unknown> => {
     const { status, online: topic } = topicsOf({ fleet, site });
-    const told = script(site, document);
-    if (online.has(site) !== (told !== null))
-      client.publish(topic, told ? "online" : "offline", { retain: true });
-    if (told === null) return Promise.resolve(online.delete(site));
+    const overrides = script(site, document);
+    if (online.has(site) !== (overrides !== null))
+      client.publish(topic, overrides ? "online" : "offline", { retain: true });
+    if (overrides === null) return Promise.resolve(online.delete(site));
     online.add(site);
     const report = {
       ...{ site, at: 1_798_100_060, state: "applied", seen: { fleet: document.version, site: null } },
@@ -56,7 +56,7 @@ export async function scriptedFleet(t: Test, url: string, count: number, script:
         agent: "0.1.0",
         notes: [],
         trusts: [idOfKey(operator.publicKey)],
-        ...told,
+        ...overrides,
       },
     };
     return client.publishAsync(status, signJson("report", report, [identity.privateKey]), {

@@ -152,13 +152,15 @@ t.test("an uplink reaches its broker", async (t) => {
   await t.test("another client connects as this site", async (t) => {
     const { uplink } = start(t, { broker: `mqtt://127.0.0.1:${plain}` });
     const login = { username: PLACE.site, password: "pw", reconnectPeriod: 0 };
-    const isToldOf = (): boolean => /another client may be using this site's id/.test(uplink.fault ?? "");
+    const isReported = (): boolean => /another client may be using this site's id/.test(uplink.fault ?? "");
     await until("it says so", WAIT_MS, async () => {
-      if (isToldOf()) return true;
+      if (isReported()) return true;
       if (uplink.isConnected) {
         const other = await connectAsync(`mqtt://127.0.0.1:${plain}`, { ...login, clientId: PLACE.site });
         other.on("error", () => undefined);
-        await until("one of them goes", WAIT_MS, async () => (other.connected && !isToldOf() ? null : true));
+        await until("one of them goes", WAIT_MS, async () =>
+          other.connected && !isReported() ? null : true,
+        );
       }
       return null;
     });

@@ -4,7 +4,7 @@ import { chmod, copyFile, mkdir, mkdtemp, readFile, rm, writeFile } from "node:f
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
 import { promisify } from "node:util";
-import { LEASH } from "../cluster/agent-place.ts";
+import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { until } from "../cluster/until.ts";
 import { needPrograms } from "../network/need-programs.ts";
 import { type VirtualHost, VirtualNetwork } from "../network/virtual-network.ts";
@@ -106,7 +106,7 @@ export class DebianHost {
 
   #switchOn(): void {
     const [program = "", ...args] = [
-      ...LEASH,
+      ...KILL_WITH_PARENT,
       ...this.#cgroup.enter,
       ...["systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--console=pipe"],
       ...["--directory", this.#root, "--hostname", this.name, "--resolv-conf=off"],

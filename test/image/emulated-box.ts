@@ -75,7 +75,7 @@ export class EmulatedBox {
   }
 
   /** The end of the serial output. */
-  async lastWords(): Promise<string> {
+  async consoleTail(): Promise<string> {
     const text = await readFile(this.#console, "latin1");
     return text.split("\n").slice(-CONSOLE_LINES).join("\n");
   }

@@ -51,10 +51,10 @@ async function joinCluster(
   agent: AgentProcess,
   size: number,
 ): Promise<ReturnType<typeof switchOn>> {
-  const tell = switchOn(t, box);
+  const logElapsed = switchOn(t, box);
   await agent.untilStatus(`${size} members`, ({ members }) => members.length === size);
-  tell("it has joined");
-  return tell;
+  logElapsed("it has joined");
+  return logElapsed;
 }
 
 function untilThreeVote(agent: AgentProcess): Promise<AgentStatus> {
@@ -75,9 +75,9 @@ async function testImage(t: Test, image: string, emulator: Emulator): Promise<vo
 
   await t.test("joins the cluster whose key is on its card", async (t) => {
     await first.execute(["CREATE TABLE sale (id INTEGER PRIMARY KEY)", "INSERT INTO sale VALUES (1)"]);
-    const tell = await joinCluster(t, box, first, 3);
+    const logElapsed = await joinCluster(t, box, first, 3);
     await untilThreeVote(first);
-    tell("it votes");
+    logElapsed("it votes");
     // The write is idempotent, in case an earlier attempt was applied but timed out.
     const write = (): Promise<string | null> =>
       box.run("trivet sql 'INSERT OR IGNORE INTO sale SELECT max(2, id) FROM sale'").catch(() => null);
@@ -103,10 +103,10 @@ async function testImage(t: Test, image: string, emulator: Emulator): Promise<vo
     }
     await Promise.all([box.cutPower(), first.kill()]);
     second.start();
-    const tell = switchOn(t, box);
-    const look = async (): Promise<true | null> => ((await countRows(second)) === ROWS ? true : null);
-    await until("the rows that only the box has", DEADLINE_MS, look);
-    tell("its rows are served");
+    const logElapsed = switchOn(t, box);
+    const poll = async (): Promise<true | null> => ((await countRows(second)) === ROWS ? true : null);
+    await until("the rows that only the box has", DEADLINE_MS, poll);
+    logElapsed("its rows are served");
     first.start();
     await untilThreeVote(first);
     t.strictSame(await identityOf(box, first), identity, "it is the same box");
@@ -134,11 +134,11 @@ t.test("a disk image", { skip, timeout: 0 }, async (t) => {
     await t.test("on a Raspberry Pi", { skip: obstacle ?? false }, async (t) => {
       const options = { emulator: RASPBERRY_PI, image: resolve(dist, image), deadlineMs: DEADLINE_MS };
       const box = await (await Shop.open(t, options)).addBox();
-      const tell = switchOn(t, box);
+      const logElapsed = switchOn(t, box);
       await until("its agent serves", DEADLINE_MS, () =>
         box.hasWritten(/Machine model: Raspberry Pi .* Serving\. /s),
       );
-      tell("its agent serves");
+      logElapsed("its agent serves");
     });
   }
 });

@@ -87,7 +87,7 @@ export class Shop {
   async #tell(t: Test): Promise<void> {
     for (const { name, lines } of this.cluster.agents) t.comment(name, lines.slice(-LINES).join("\n"));
     for (const box of this.#boxes) {
-      t.comment("the serial port of a box", await box.lastWords());
+      t.comment("the serial port of a box", await box.consoleTail());
       if (!this.#options.emulator.hasNetwork) continue;
       const journal = `journalctl --unit=trivet --no-pager --lines=${LINES}`;
       t.comment("its agent", await box.run(journal).catch(String));

@@ -18,7 +18,7 @@ t.test("samples from the conformance areas", { skip: await unlessAsked(), timeou
   t.teardown(() => shop.close());
   const [one, two] = shop.boxes as [Box, Box];
   for (const box of shop.boxes) box.boot();
-  await one.untilWell(2);
+  await one.untilHealthy(2);
   await eventually("the default service account", () => one.kubectl("get serviceaccount default"));
   const area = (name: string, body: (t: Test) => Promise<unknown>) =>
     t.test(name, { timeout: 600_000 }, body);

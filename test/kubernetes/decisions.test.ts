@@ -189,8 +189,8 @@ t.test("buildReport() says which pods wait for which box", async (t) => {
       ],
     },
   );
-  for (const told of [null, 7, { running: 1, pods: "x", problems: {} }])
-    t.strictSame(parseBoxState(told), NOTHING_RUNS);
+  for (const announced of [null, 7, { running: 1, pods: "x", problems: {} }])
+    t.strictSame(parseBoxState(announced), NOTHING_RUNS);
 });
 
 t.test("AddressChoice prefers the network of the other boxes, and waits out a pulled cable", async (t) => {
@@ -305,14 +305,14 @@ t.test("Reconciler", async (t) => {
   await t.test("are retried with backoff, and reported once if they keep failing", async (t) => {
     const { reconciler, clock, warnings } = setUp();
     const triedS: number[] = [];
-    let toldMs = Number.POSITIVE_INFINITY;
+    let reportedMs = Number.POSITIVE_INFINITY;
     for (let second = 0; second < 200; second++, clock.advance(1_000)) {
       reconciler.ensure("work", null, () => Promise.reject(new Error("no", { cause: triedS.push(second) })));
       await nextTurn();
-      if (reconciler.problems.length > 0) toldMs = Math.min(toldMs, clock.nowMs());
+      if (reconciler.problems.length > 0) reportedMs = Math.min(reportedMs, clock.nowMs());
     }
     t.strictSame(triedS, [0, 1, 2, 4, 8, 16, 32, 64, 124, 184]);
-    t.ok(toldMs >= REPORT_DELAY_MS);
+    t.ok(reportedMs >= REPORT_DELAY_MS);
     t.strictSame([reconciler.problems, warnings], [["Cannot work: no"], ["Cannot work."]]);
     reconciler.ensure("work", "other", async () => undefined);
     await nextTurn();

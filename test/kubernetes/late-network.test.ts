@@ -14,13 +14,13 @@ t.test(
       box.setCable("down");
       box.boot();
     }
-    for (const box of shop.boxes) await box.untilWell(1);
+    for (const box of shop.boxes) await box.untilHealthy(1);
     await three.apply(WEB);
     await three.kubectl("rollout status deployment/web");
     t.pass("each is a cluster of its own, and runs pods without a network");
 
     for (const box of shop.boxes) box.setCable("up");
-    for (const box of shop.boxes) await box.untilWell(3);
+    for (const box of shop.boxes) await box.untilHealthy(3);
     const nodes = await one.kubectl("get nodes --no-headers");
     t.match(nodes, /^raspberrypi +Ready.*(?:\nraspberrypi-[0-9a-f]{6} +Ready.*){2}$/, "they are one cluster");
     t.match(

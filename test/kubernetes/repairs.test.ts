@@ -8,7 +8,7 @@ t.test("Kubernetes after accidents", { skip: await unlessAsked(), timeout: 1_500
   t.teardown(() => shop.close());
   const [one, two, three] = shop.boxes as [Box, Box, Box];
   for (const box of shop.boxes) box.boot();
-  await one.untilWell(3);
+  await one.untilHealthy(3);
   await one.trivet("status", "--wait", "ha", "--timeout", "4m");
   const endpoints = () => one.kubectl("get endpointslice kubernetes -o jsonpath={.endpoints[*].nodeName}");
   const hasAllEndpoints = async (): Promise<boolean> => (await endpoints()).split(" ").length === 3;
@@ -39,7 +39,7 @@ t.test("Kubernetes after accidents", { skip: await unlessAsked(), timeout: 1_500
       await eventually("it goes on alone", () => one.trivet("recover", "--yes"));
       for (const { name } of [two, three])
         await eventually(`${name} is removed`, () => one.trivet("remove", name));
-      await one.untilWell(1);
+      await one.untilHealthy(1);
       await eventually("it takes a Deployment", () => one.apply(WEB));
       t.match(
         await eventually("that runs", () => one.kubectl("rollout status deployment/web --timeout=30s")),

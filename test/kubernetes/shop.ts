@@ -23,7 +23,7 @@ const run = promisify(execFile);
 
 export const WAIT_MS = 240_000;
 /** Each poll starts a process, and frequent polls would slow down Kubernetes on two cores. */
-const LOOK_MS = 500;
+const POLL_MS = 500;
 const OUTPUT_BYTES_MAX = 64 * 1024 * 1024;
 
 /** Why Kubernetes boxes cannot run here and what to do about it, or null if they can. Downloads the parts that Debian provides. */
@@ -57,16 +57,16 @@ export async function unlessAsked(): Promise<string | false> {
   return false;
 }
 
-/** Polls `look` until it resolves with something other than null or false. On a timeout, reports the last failure. */
+/** Polls `poll` until it resolves with something other than null or false. On a timeout, reports the last failure. */
 export async function eventually<T>(
   what: string,
-  look: () => Promise<T | null | false>,
+  poll: () => Promise<T | null | false>,
   waitMs = WAIT_MS,
-  lookMs = LOOK_MS,
+  lookMs = POLL_MS,
 ): Promise<T> {
   const endMs = performance.now() + waitMs;
   for (let failure = ""; ; await delay(lookMs)) {
-    const found = await look().catch((error: unknown) => {
+    const found = await poll().catch((error: unknown) => {
       failure = messageOf(error);
       return null;
     });
@@ -222,7 +222,7 @@ export class Box {
   }
 
   /** Waits until this box reports that Kubernetes is healthy on `count` boxes. */
-  async untilWell(count: number): Promise<void> {
+  async untilHealthy(count: number): Promise<void> {
     await eventually(`${this.name} says that ${count} nodes are well`, async () => {
       const { kubernetes } = await this.status();
       if (kubernetes?.isWell && kubernetes.boxes.length === count) return true;

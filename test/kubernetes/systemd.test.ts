@@ -70,7 +70,7 @@ t.test(
     };
     const configure = (host: DebianHost, line: string) =>
       sh(host, `echo '${line}' > /etc/trivet/trivet.yaml; systemctl restart trivet`);
-    const untilWell = (host: DebianHost) => sh(host, "trivet status --wait kubernetes --timeout 4m");
+    const untilHealthy = (host: DebianHost) => sh(host, "trivet status --wait kubernetes --timeout 4m");
     const pidsOf = (host: DebianHost) =>
       sh(host, "pgrep -x 'kube-apiserver|kubelet|kube-proxy|coredns|containerd|httpd|sleep'");
 
@@ -79,7 +79,7 @@ t.test(
       const startMs = performance.now();
       await shows(one, "trivet kubectl get nodes", /shop-1 +Ready/);
       reaches(t, 30_000, performance.now() - startMs, "trivet kubectl shows it as ready");
-      await untilWell(one);
+      await untilHealthy(one);
     });
 
     await step("runs pods, with DNS and a volume", async (t) => {
@@ -118,7 +118,7 @@ t.test(
     await step("an upgrade of the agent leaves programs and pods alone", async (t) => {
       const before = await pidsOf(one);
       await sh(one, "dpkg --install /root/0.deb");
-      await untilWell(one);
+      await untilHealthy(one);
       t.equal(await pidsOf(one), before);
     });
 
@@ -132,7 +132,7 @@ t.test(
           `trivet kubeconfig > /root/shop.yaml; trivet kubectl --kubeconfig /root/shop.yaml cluster-info`,
           /\.50:6443/,
         );
-        await untilWell(one);
+        await untilHealthy(one);
         const running =
           "pgrep -lx 'kubelet|httpd|sleep' | cut -d' ' -f2 | sort -u; ip -o address | grep -o /32 | tail -n +2";
         t.equal(await sh(one, running), "httpd\nkubelet\nsleep\n/32");
@@ -141,7 +141,7 @@ t.test(
         await shows(one, running, /^httpd$/);
         await configure(one, "");
         t.ok(await shows(one, running, /^httpd\nkubelet\nsleep$/));
-        await untilWell(one);
+        await untilHealthy(one);
       },
     );
 
@@ -156,7 +156,7 @@ t.test(
       );
       t.match(await sh(one, "journalctl -u trivet-kube@kube-proxy"), "no-such-flag");
       await sh(one, "rm /etc/default/trivet-kube-proxy");
-      await untilWell(one);
+      await untilHealthy(one);
     });
 
     await step("it gets a key, and a second box becomes a node automatically", async (t) => {
@@ -165,14 +165,14 @@ t.test(
       await sh(one, "systemctl restart trivet");
       await install(two);
       await shows(two, "trivet kubectl get nodes", /shop-1 +Ready.*\nshop-2 +Ready/);
-      await untilWell(two);
+      await untilHealthy(two);
       t.match(await sh(two, "trivet kubectl exec ledger-0 -- cat /data/page"), /^web-/);
     });
 
     await step("everything comes back after a power cut", async (t) => {
       await Promise.all([one.kill(), two.kill()]);
       await Promise.all([one.boot(), two.boot()]);
-      await untilWell(one);
+      await untilHealthy(one);
       t.ok(
         await shows(
           two,
@@ -244,7 +244,7 @@ t.test(
           "shop-1: Kubernetes is not running on this box. Install the package",
         );
         await configure(one, "kubernetes: off");
-        await untilWell(two);
+        await untilHealthy(two);
         await sh(
           two,
           "echo 'labels: { aisle: a-, floor: b }' >> /etc/trivet/trivet.yaml; systemctl restart trivet",

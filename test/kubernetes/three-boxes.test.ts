@@ -108,7 +108,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     one.boot("--label", "aisle=north");
     two.boot();
     three.boot();
-    await one.untilWell(3);
+    await one.untilHealthy(3);
     reaches(t, READY_MS, performance.now() - startMs, "all nodes are ready");
     for (const box of boxes)
       t.match(await box.trivet("kubectl", "get", "nodes"), /shop-1 +Ready.*\nshop-2 +Ready.*\nshop-3 +Ready/);
@@ -184,7 +184,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     await eventually("an image that was lost is imported again", async () =>
       (await one.run([...ctr, "list"])).includes("/late:1"),
     );
-    await two.untilWell(3);
+    await two.untilHealthy(3);
   });
 
   await step("the till in examples/ writes to Trivet's SQL, and a pod calls the API", async (t) => {
@@ -327,7 +327,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
 
     const startMs = performance.now();
     for (const box of boxes) box.boot();
-    await one.untilWell(3);
+    await one.untilHealthy(3);
     reaches(t, READY_MS, performance.now() - startMs, "all nodes are ready");
     await checkNetwork(t, two);
     t.equal(await eventually("the volume", () => two.kubectl("exec ledger-0 -- cat /data/note")), "kept");
@@ -363,8 +363,8 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
       return own?.running.includes("kube-apiserver") === false;
     });
     shop.network.setCable(2, "up");
-    await three.untilWell(3);
-    await one.untilWell(3);
+    await three.untilHealthy(3);
+    await one.untilHealthy(3);
     t.equal(await programs(), before);
     await three.run(["ip", "link", "delete", "modem"]);
   });
@@ -377,7 +377,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
       const addresses = await one.kubectl("get nodes -o jsonpath={.items[*].status.addresses[0].address}");
       return addresses === boxes.map(({ address }) => address).join(" ");
     });
-    await one.untilWell(3);
+    await one.untilHealthy(3);
     await checkNetwork(t, three);
     t.comment(`pods reach one another after ${Math.round(performance.now() - startMs)} ms`);
     t.strictSame(await readyPods(one, "web", 3), before, "no pod was touched");
@@ -426,7 +426,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
       "The volume of default/data-lost-0 is on a box that has left the cluster",
     );
     await one.kubectl("delete statefulset/lost pvc/data-lost-0");
-    await one.untilWell(3);
+    await one.untilHealthy(3);
     await checkNetwork(t, spare);
     const trusted = await one.kubectl(
       "get -n kube-system configmap extension-apiserver-authentication -o jsonpath={.data.client-ca-file}",
@@ -451,7 +451,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
     await three.signalAgent("KILL");
     await interrupted;
     await eventually("a leave that was cut short leaves no cordon", async () => (await cordon()) === "");
-    await three.untilWell(3);
+    await three.untilHealthy(3);
 
     const leaving = eventually("it has left", () => three.trivet("leave"));
     await eventually("only the guarded pod is left there", async () => {
@@ -472,7 +472,7 @@ t.test("three boxes with Kubernetes", { skip: await unlessAsked(), timeout: 3_00
       "nothing runs there",
     );
     await eventually("its Node is gone", async () => (await nodeNames(one)) === "shop-1 shop-2");
-    await one.untilWell(2);
+    await one.untilHealthy(2);
     await checkNetwork(t, one);
   });
 });

@@ -9,26 +9,31 @@ import { isOwnWork } from "../../agent/membership/own-kinds.ts";
 import { hasQuorum } from "../../agent/raft/quorum.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { KEY_RECORD, KEY_RECORD_BODY } from "../../agent/security/keys/key-record.ts";
-import { peersOf, type ToldPeer } from "./told-peers.ts";
+import { type PeerOverrides, peersOf } from "./peers-of.ts";
 
 const idOf = (nth: number): string => `${nth}`.repeat(32);
 const memberOf = (nth: number): string => memberIdOf(idOf(nth), "00000001");
 const CLUSTER = "one";
 /** The presence of node `nth` after it came back as a new member. */
-const anew = (nth: number): ToldPeer => ({ clusterId: null, memberId: memberIdOf(idOf(nth), "00000002") });
+const anew = (nth: number): PeerOverrides => ({
+  clusterId: null,
+  memberId: memberIdOf(idOf(nth), "00000002"),
+});
 const ELSEWHERE = "two";
 
 /** Whether node 1 is outnumbered in a cluster of `voters` and `learners`. `others` are up, and announce a cluster ID or more. */
 function isOutnumberedBy(
-  others: Readonly<Record<number, string | null | ToldPeer>>,
+  others: Readonly<Record<number, string | null | PeerOverrides>>,
   voters: readonly number[],
   learners: readonly number[] = [],
   /** These nodes are also learners, under their new member IDs. */
   returned: readonly number[] = [],
 ): boolean {
-  const toldBy = (told: string | null | ToldPeer): ToldPeer =>
-    typeof told === "object" && told !== null ? told : { clusterId: told };
-  const peers = Object.entries(others).map(([nth, told]) => [idOf(Number(nth)), toldBy(told)] as const);
+  const peerOf = (announced: string | null | PeerOverrides): PeerOverrides =>
+    typeof announced === "object" && announced !== null ? announced : { clusterId: announced };
+  const peers = Object.entries(others).map(
+    ([nth, announced]) => [idOf(Number(nth)), peerOf(announced)] as const,
+  );
   const again = returned.map((nth) => memberIdOf(idOf(nth), "00000002"));
   const configuration = {
     voters: voters.map(memberOf),

@@ -80,7 +80,7 @@ class Newcomer {
   }
 
   /** Waits until `message` is logged, and resolves with its latest level. */
-  async untilTold(message: string): Promise<string | undefined> {
+  async untilLogged(message: string): Promise<string | undefined> {
     if (!this.#messages.has(message)) {
       await once(this.#told, message, { signal: AbortSignal.timeout(DEADLINE_MS) });
     }
@@ -90,11 +90,11 @@ class Newcomer {
   async untilUp(others: readonly Newcomer[]): Promise<void> {
     const isThere = (): boolean => others.every(({ nodeId }) => this.bus.peers().get(nodeId)?.up === true);
     await new Promise<void>((resolve) => {
-      const look = (): void => {
+      const check = (): void => {
         if (isThere()) resolve();
       };
-      this.bus.onPeer(look);
-      look();
+      this.bus.onPeer(check);
+      check();
     });
   }
 
@@ -129,7 +129,7 @@ t.test(
     const b = await Newcomer.open(t, "b", [a]);
     await a.untilUp([b]);
     const founded = a.found(1, true);
-    await a.untilTold("Waiting for another node to create the cluster.");
+    await a.untilLogged("Waiting for another node to create the cluster.");
     a.intent = { expect: 1, isPatient: false };
     t.match(await founded, { kind: "founder", voters: [a.memberId] });
   },
@@ -145,7 +145,7 @@ t.test("foundOrJoin(): a node that one founder has named is not named by another
   const a = await Newcomer.open(t, "a", [b, c, d]);
   await a.untilUp([b, c, d]);
   const late = a.found(3);
-  await a.untilTold("Cannot create the cluster yet.");
+  await a.untilLogged("Cannot create the cluster yet.");
   answerNewcomers(b.bus, {
     id: "two",
     membersOn: (nodeId) => (nodeId === a.nodeId ? [] : [memberIdOf(nodeId, "00000001")]),
@@ -153,7 +153,7 @@ t.test("foundOrJoin(): a node that one founder has named is not named by another
   });
   b.announce("two");
   for (const way of waiting) t.strictSame(await way, { kind: "invited", clusterId: "two", founders: null });
-  await a.untilTold("Found a cluster, but cannot join it yet.");
+  await a.untilLogged("Found a cluster, but cannot join it yet.");
   const ended = t.rejects(late, { code: "stopping" });
   await a.close();
   await ended;
@@ -178,7 +178,11 @@ t.test("foundOrJoin(): a node that has a presence but does not respond is not na
   await a.untilUp([b, c]);
   const invited = b.found(3);
   const founding = a.found(3);
-  t.equal(await a.untilTold("Cannot create the cluster yet."), "info", "this is normal for a starting agent");
+  t.equal(
+    await a.untilLogged("Cannot create the cluster yet."),
+    "info",
+    "this is normal for a starting agent",
+  );
   const others = Promise.allSettled([invited, c.found(3)]);
   t.match(await founding, { kind: "founder", voters: [a.memberId, b.memberId, c.memberId] });
   await Promise.all([b.close(), c.close(), others]);
@@ -190,7 +194,7 @@ t.test("foundOrJoin(): a promise survives a restart", async (t) => {
   b.promisedTo = nodeIdOf("c");
   await a.untilUp([b]);
   const others = Promise.allSettled([b.found(2), a.found(2)]);
-  t.equal(await a.untilTold("Cannot create the cluster yet."), "warn");
+  t.equal(await a.untilLogged("Cannot create the cluster yet."), "warn");
   await Promise.all([a.close(), b.close(), others]);
   for (const each of await others) t.match(each, { status: "rejected", reason: { code: "stopping" } });
 });

@@ -7,7 +7,7 @@ import {
   routeReads,
 } from "../../agent/membership/view/presence.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
-import { peersOf, type ToldPeer } from "./told-peers.ts";
+import { type PeerOverrides, peersOf } from "./peers-of.ts";
 
 const [A, B, C, D] = ["a", "b", "c", "d"].map((letter) => letter.repeat(32)) as [
   string,
@@ -19,7 +19,8 @@ const idOf = (nodeId: string): string => memberIdOf(nodeId, "00000001");
 const members = { voters: [A, B, C].map(idOf), learners: [] };
 
 t.test("heardLeader() returns the leader of the newest term, as long as it is up", async (t) => {
-  const leader = (told: Readonly<Record<string, ToldPeer>>) => heardLeader(peersOf(told), "one");
+  const leader = (announced: Readonly<Record<string, PeerOverrides>>) =>
+    heardLeader(peersOf(announced), "one");
   t.strictSame(leader({ [A]: {}, [B]: {} }), { member: idOf(A), term: 5 });
   t.strictSame(leader({ [A]: {}, [B]: { leader: B, term: 6 } }), { member: idOf(B), term: 6 });
   t.equal(leader({ [A]: { up: false }, [B]: {} }), null, "the others have not noticed yet");
@@ -28,10 +29,11 @@ t.test("heardLeader() returns the leader of the newest term, as long as it is up
 });
 
 t.test("heardMembers() accepts only valid members", async (t) => {
-  const heard = (told: unknown) => heardMembers(peersOf({ [A]: { extra: { members: told } } }), "one");
+  const heard = (announced: unknown) =>
+    heardMembers(peersOf({ [A]: { extra: { members: announced } } }), "one");
   t.strictSame(heard(members), { ...members, outgoing: [], leader: idOf(A), term: 5 });
-  for (const told of [null, "a", {}, { voters: ["x"], learners: [] }, { voters: members.voters }])
-    t.equal(heard(told), null);
+  for (const announced of [null, "a", {}, { voters: ["x"], learners: [] }, { voters: members.voters }])
+    t.equal(heard(announced), null);
 });
 
 t.test("replicaHolders() returns a different order on each node, with unhealthy nodes last", async (t) => {

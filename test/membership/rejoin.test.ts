@@ -90,11 +90,11 @@ t.test(
     const reasons: string[] = [];
     const waitFor = (pattern: RegExp): Promise<void> =>
       new Promise((resolve) => {
-        const look = (): void => {
+        const check = (): void => {
           if (reasons.some((reason) => pattern.test(reason))) resolve();
-          else onReason = look;
+          else onReason = check;
         };
-        look();
+        check();
       });
     let onReason = (): void => undefined;
     const options: DamagedAsker = {
@@ -199,8 +199,8 @@ t.test("withReturner() keeps one learner per node, and incarnationsOf() finds al
 });
 
 t.test("nextRepair() swaps a node's new member for its old one once it has caught up", async (t) => {
-  const told = { isBehind: false, isStuck: false, digests: [{ index: 4_900, hash: new Uint8Array(1) }] };
-  const reports = new Map([[c2, told]]);
+  const reported = { isBehind: false, isStuck: false, digests: [{ index: 4_900, hash: new Uint8Array(1) }] };
+  const reports = new Map([[c2, reported]]);
   const members = { voters: [a, b, c], outgoing: [], learners: [c2], commitIndex: 5_000, reports };
   const peersWith = (match: number, isActive = true) => [
     { member: b, match: 5_000, isActive: true },
@@ -210,9 +210,9 @@ t.test("nextRepair() swaps a node's new member for its old one once it has caugh
   t.match(nextRepair({ ...members, peers: peersWith(4_900) }), { voters: [a, b, c2], learners: [] });
   t.equal(nextRepair({ ...members, peers: peersWith(100) }), null, "it is far behind");
   for (const [report, why] of [
-    [{ ...told, isBehind: true }, "its database is not there yet"],
-    [{ ...told, isStuck: true }, "its database does nothing"],
-    [{ ...told, digests: [] }, "it has nothing that it trusts"],
+    [{ ...reported, isBehind: true }, "its database is not there yet"],
+    [{ ...reported, isStuck: true }, "its database does nothing"],
+    [{ ...reported, digests: [] }, "it has nothing that it trusts"],
   ] as const) {
     const behind = { ...members, reports: new Map([[c2, report]]), peers: peersWith(5_000) };
     t.equal(nextRepair(behind), null, why);

@@ -188,14 +188,14 @@ t.test("buildStatus() says what is missing without a quorum, and before there is
 });
 
 t.test("buildStatus() does not count a voter that could not take over", async (t) => {
-  const told = (...conditions: string[]): string => {
+  const reported = (...conditions: string[]): string => {
     const [, other] = peer(B, b);
     const sick: Peer = { ...other, presence: other.presence && { ...other.presence, extra: { conditions } } };
     return describeHealth(buildStatus(input([[B, sick], peer(C, c)])).cluster);
   };
-  t.match(told("behind"), /^degraded: 3 of 3 voters, tolerates no failure\. name-b is catching up\.$/);
-  t.match(told("log-full"), /^degraded: .* no failure\. name-b cannot append to its log\.$/);
-  t.match(told("disk-low"), /^HA: yes, 3 of 3 voters, tolerates 1 more failure\. name-b is low on disk/);
+  t.match(reported("behind"), /^degraded: 3 of 3 voters, tolerates no failure\. name-b is catching up\.$/);
+  t.match(reported("log-full"), /^degraded: .* no failure\. name-b cannot append to its log\.$/);
+  t.match(reported("disk-low"), /^HA: yes, 3 of 3 voters, tolerates 1 more failure\. name-b is low on disk/);
   const own = buildStatus({
     ...input([peer(B, b), peer(C, c)]),
     conditions: [{ code: "stuck", text: "it is" }],
@@ -244,21 +244,27 @@ t.test("findConditions() says what keeps a member from following", async (t) => 
 
 t.test("findConditions() reports a wrong clock, which does not stop a node from taking over", async (t) => {
   const disk = { state: "ok", freeBytes: 9e9, watermarkBytes: 1e8 } as const;
-  const told = (offMs: number, steppedBackMs = 0, apartMs = 0) =>
+  const reported = (offMs: number, steppedBackMs = 0, apartMs = 0) =>
     findConditions({
       ...{ duplicate: null, damage: null, isRejoining: false, disk, replica: null },
       time: { offMs, apartMs, steppedBackMs },
     });
-  t.strictSame(told(0), []);
-  t.match(told(-7_200_000), [
+  t.strictSame(reported(0), []);
+  t.match(reported(-7_200_000), [
     {
       code: "clock-off",
       text: /clock is 2 h behind most other nodes, so this node avoids becoming the leader/,
     },
   ]);
-  t.match(told(600_000, 3_600_000), [{ text: /10 min ahead of/ }, { code: "time-back", text: /1 h ahead/ }]);
-  t.match(told(0, 0, 3_600_000), [{ code: "clocks-apart", text: /are 1 h apart, and it is unclear/ }]);
-  const { cluster, unready } = buildStatus({ ...input([peer(B, b), peer(C, c)]), conditions: told(600_000) });
+  t.match(reported(600_000, 3_600_000), [
+    { text: /10 min ahead of/ },
+    { code: "time-back", text: /1 h ahead/ },
+  ]);
+  t.match(reported(0, 0, 3_600_000), [{ code: "clocks-apart", text: /are 1 h apart, and it is unclear/ }]);
+  const { cluster, unready } = buildStatus({
+    ...input([peer(B, b), peer(C, c)]),
+    conditions: reported(600_000),
+  });
   t.match(cluster, {
     health: /^HA: yes, 3 of 3 voters, tolerates 1 more failure$/,
     problems: [/^This node's clock/],
@@ -406,8 +412,8 @@ t.test("buildPresence() does not announce a damaged member", async (t) => {
     "a leader announces the members",
   );
   const absent = { placement: null, cluster: null, keys: null, isAbsent: true };
-  const told = buildPresence(status, [{ code: "damaged", text: "" }], absent);
-  t.match(told, { memberId: "", clusterId: "one", extra: { conditions: ["damaged"] } });
+  const reported = buildPresence(status, [{ code: "damaged", text: "" }], absent);
+  t.match(reported, { memberId: "", clusterId: "one", extra: { conditions: ["damaged"] } });
   const low = buildPresence(status, [{ code: "disk-low", text: "" }]);
   t.match(low, { memberId: a, extra: { conditions: ["disk-low"] } });
   t.ok(formatOf(low));
@@ -506,11 +512,11 @@ t.test(
     const statusWith = (peers: readonly [string, Peer][], change: Partial<ReplicaStatus> = {}) =>
       buildStatus({ ...rest, peers: new Map(peers), replica: { ...blank, ...change } });
 
-    const told = { members: { voters: [b, c], learners: [] as string[] } };
+    const reported = { members: { voters: [b, c], learners: [] as string[] } };
     const leaderIs = (nodeId: string, [id, { presence, ...known }]: [string, Peer]): [string, Peer] => {
       if (presence === null) throw new Error("a presence");
       const raft = { term: 7, commit: 1, leader: nodeId };
-      const extra = id === nodeId ? { extra: told } : {};
+      const extra = id === nodeId ? { extra: reported } : {};
       return [id, { ...known, presence: { ...presence, raft, ...extra } }];
     };
     const cluster = [leaderIs(B, peer(B, b)), leaderIs(B, peer(C, c))];
@@ -540,7 +546,7 @@ t.test(
     });
 
     // The leader was about to give it a replica, and is gone. Other nodes must not wait for data that it does not have.
-    told.members.learners.push(a);
+    reported.members.learners.push(a);
     t.equal(buildPresence(statusWith(away), []).role, "spare");
   },
 );

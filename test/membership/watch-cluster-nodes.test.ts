@@ -16,15 +16,15 @@ t.test("watchClusterNodes() reports the cluster's nodes, and nothing while they 
     if (recorded === null) throw new TrivetError("no-leader", "There is no cluster yet.");
     return recorded;
   };
-  const told: string[] = [];
+  const reported: string[] = [];
   const scope = testScope(clock);
   const options = { nodes: { list }, members: () => [{ nodeId: "a" }], scope, logger: quietLogger };
-  watchClusterNodes(options, (names) => told.push([...names].map((each) => each.join(":")).join(" ")));
+  watchClusterNodes(options, (names) => reported.push([...names].map((each) => each.join(":")).join(" ")));
   /** Advances the time and lets the current read finish. */
   const afterMs = async (ms: number) => {
     clock.advance(ms);
     await new Promise((resolve) => setImmediate(resolve));
-    return told.splice(0);
+    return reported.splice(0);
   };
   t.strictSame(await afterMs(0), []);
   recorded = [nodeOf("a"), nodeOf("b")];

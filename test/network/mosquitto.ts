@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
-import { LEASH } from "../cluster/agent-place.ts";
+import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { until } from "../cluster/until.ts";
 
 const run = promisify(execFile);
@@ -80,7 +80,7 @@ export class Mosquitto {
     this.#passwords = join(directory, passwords);
     this.url = url;
     this.#directory = directory;
-    this.#enter = options.enter ?? LEASH;
+    this.#enter = options.enter ?? KILL_WITH_PARENT;
     this.#isPersistent = options.isPersistent ?? false;
   }
 

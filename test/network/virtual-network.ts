@@ -1,7 +1,7 @@
 import { execFile, execFileSync, spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { promisify } from "node:util";
-import { LEASH } from "../cluster/agent-place.ts";
+import { KILL_WITH_PARENT } from "../cluster/agent-place.ts";
 import { needPrograms } from "./need-programs.ts";
 
 const run = promisify(execFile);
@@ -217,7 +217,7 @@ function nameOf(part: string): string {
 
 /** See `VirtualHost.enter`. */
 function enter(namespace: string): readonly string[] {
-  return ["ip", "netns", "exec", namespace, ...LEASH];
+  return ["ip", "netns", "exec", namespace, ...KILL_WITH_PARENT];
 }
 
 async function ip(...args: readonly string[]): Promise<string> {

@@ -11,7 +11,7 @@ import { testScope } from "../platform/test-scope.ts";
 type ReplicaPart = ConstructorParameters<typeof DiskPressure>[0]["replica"];
 
 /** A member with a configurable amount of free space. Records the calls to its replica. */
-class Kept {
+class Scene {
   readonly clock = new ManualClock();
   readonly asked: string[] = [];
   readonly reports = new Map<string, MemberReport>();
@@ -40,18 +40,18 @@ class Kept {
       { member: "d", match: 9, isActive: false },
       { member: "learner", match: 9, isActive: true },
     ].map((peer) => ({ ...peer, next: 1, state: "replicate" as const, isResting: false, rttMs: null }));
-    const keeper = this;
+    const self = this;
     const replica: ReplicaPart = {
       leadership: {
         get isLeader() {
-          return keeper.isLeader;
+          return self.isLeader;
         },
         get leader() {
-          return keeper.isLeader ? "a" : "b";
+          return self.isLeader ? "a" : "b";
         },
         handOver: async (_timeoutMs, to) => {
-          keeper.asked.push(`hand over to ${to}`);
-          await keeper.handOver();
+          self.asked.push(`hand over to ${to}`);
+          await self.handOver();
         },
       },
       proposer: {
@@ -95,124 +95,124 @@ class Kept {
 }
 
 t.test("DiskPressure transfers leadership to the most up-to-date voter with free space", async (t) => {
-  const kept = new Kept();
-  await kept.watch.start();
-  kept.tell("b", "ok");
-  kept.tell("c", "low");
-  for (const member of ["d", "learner"]) kept.tell(member, "ok");
-  t.strictSame(await kept.have(1_000), []);
-  t.equal(kept.refusal(), null);
-  t.strictSame(await kept.have(50), ["hand over to b"]);
-  t.match(kept.refusal(), { code: "not-leader" }, "writes are redirected to the new leader");
-  kept.tell("c", "ok", { isStuck: true });
-  t.strictSame(await kept.have(50), ["hand over to b"], "c is stuck");
-  kept.tell("c", "ok");
-  t.strictSame(await kept.have(50), ["hand over to c"]);
-  kept.isLeader = false;
-  t.strictSame(await kept.have(50), []);
+  const scene = new Scene();
+  await scene.watch.start();
+  scene.tell("b", "ok");
+  scene.tell("c", "low");
+  for (const member of ["d", "learner"]) scene.tell(member, "ok");
+  t.strictSame(await scene.have(1_000), []);
+  t.equal(scene.refusal(), null);
+  t.strictSame(await scene.have(50), ["hand over to b"]);
+  t.match(scene.refusal(), { code: "not-leader" }, "writes are redirected to the new leader");
+  scene.tell("c", "ok", { isStuck: true });
+  t.strictSame(await scene.have(50), ["hand over to b"], "c is stuck");
+  scene.tell("c", "ok");
+  t.strictSame(await scene.have(50), ["hand over to c"]);
+  scene.isLeader = false;
+  t.strictSame(await scene.have(50), []);
 });
 
 t.test(
   "DiskPressure transfers leadership if the leader's clock is wrong and another voter's is right",
   async (t) => {
-    const kept = new Kept();
-    await kept.watch.start();
-    for (const member of ["b", "c"]) kept.tell(member, "ok");
-    kept.wrongClocks = ["c"];
-    t.strictSame(await kept.have(1_000), []);
-    kept.wrongClocks = ["a", "c"];
+    const scene = new Scene();
+    await scene.watch.start();
+    for (const member of ["b", "c"]) scene.tell(member, "ok");
+    scene.wrongClocks = ["c"];
+    t.strictSame(await scene.have(1_000), []);
+    scene.wrongClocks = ["a", "c"];
     let end = (): void => undefined;
-    kept.handOver = () =>
+    scene.handOver = () =>
       new Promise((resolve) => {
         end = resolve;
       });
-    t.strictSame(await kept.have(1_000), ["hand over to b"]);
-    t.match(kept.refusal(), { code: "not-leader" }, "writes are redirected, so they get the right time");
+    t.strictSame(await scene.have(1_000), ["hand over to b"]);
+    t.match(scene.refusal(), { code: "not-leader" }, "writes are redirected, so they get the right time");
     end();
-    t.strictSame(await kept.have(1_000), []);
-    t.equal(kept.refusal(), null, "no voter has taken over");
-    kept.handOver = async () => undefined;
-    kept.clock.advance(60_000);
-    t.strictSame(kept.asked, ["hand over to b"], "it retries");
-    kept.isLeader = false;
-    await kept.have(1_000);
-    kept.isLeader = true;
+    t.strictSame(await scene.have(1_000), []);
+    t.equal(scene.refusal(), null, "no voter has taken over");
+    scene.handOver = async () => undefined;
+    scene.clock.advance(60_000);
+    t.strictSame(scene.asked, ["hand over to b"], "it retries");
+    scene.isLeader = false;
+    await scene.have(1_000);
+    scene.isLeader = true;
     t.strictSame(
-      await kept.have(1_000),
+      await scene.have(1_000),
       ["hand over to b"],
       "it retries immediately after another node has led",
     );
-    kept.wrongClocks = ["a", "b", "c"];
-    t.strictSame(await kept.have(1_000), []);
-    t.equal(kept.refusal(), null, "a wrong time is better than none");
+    scene.wrongClocks = ["a", "b", "c"];
+    t.strictSame(await scene.have(1_000), []);
+    t.equal(scene.refusal(), null, "a wrong time is better than none");
   },
 );
 
 t.test(
   "DiskPressure transfers leadership to a voter with a wrong clock if no other has free space",
   async (t) => {
-    const kept = new Kept();
-    await kept.watch.start();
-    kept.tell("b", "ok");
-    kept.tell("c", "low");
-    kept.wrongClocks = ["b"];
-    t.strictSame(await kept.have(50), ["hand over to b"]);
-    t.match(kept.refusal(), { code: "not-leader" });
+    const scene = new Scene();
+    await scene.watch.start();
+    scene.tell("b", "ok");
+    scene.tell("c", "low");
+    scene.wrongClocks = ["b"];
+    t.strictSame(await scene.have(50), ["hand over to b"]);
+    t.match(scene.refusal(), { code: "not-leader" });
   },
 );
 
 t.test("DiskPressure keeps leadership if the others have free space but no usable replica", async (t) => {
-  const kept = new Kept();
-  await kept.watch.start();
-  for (const member of ["b", "c"]) kept.tell(member, "ok", { hasReplica: false });
-  t.strictSame(await kept.have(50), [], "the new leader would only transfer it back");
-  t.match(kept.refusal(), { code: "disk-full" });
-  kept.tell("b", "ok");
-  t.strictSame(await kept.have(50), ["hand over to b"], "it transfers once that replica is usable");
+  const scene = new Scene();
+  await scene.watch.start();
+  for (const member of ["b", "c"]) scene.tell(member, "ok", { hasReplica: false });
+  t.strictSame(await scene.have(50), [], "the new leader would only transfer it back");
+  t.match(scene.refusal(), { code: "disk-full" });
+  scene.tell("b", "ok");
+  t.strictSame(await scene.have(50), ["hand over to b"], "it transfers once that replica is usable");
 });
 
 t.test("DiskPressure logs a failed transfer and continues", async (t) => {
-  const kept = new Kept();
-  await kept.watch.start();
-  kept.tell("b", "ok");
+  const scene = new Scene();
+  await scene.watch.start();
+  scene.tell("b", "ok");
   const broken = new InvariantError("broken");
-  kept.handOver = () => Promise.reject(broken);
-  t.strictSame(await kept.have(50), ["hand over to b"]);
-  t.ok(kept.failures.length > 0);
-  t.ok(kept.failures.every((failure) => failure === broken));
+  scene.handOver = () => Promise.reject(broken);
+  t.strictSame(await scene.have(50), ["hand over to b"]);
+  t.ok(scene.failures.length > 0);
+  t.ok(scene.failures.every((failure) => failure === broken));
 });
 
 t.test("DiskPressure rejects writes while no voter has free space", async (t) => {
-  const kept = new Kept();
-  await kept.watch.start();
-  for (const member of ["b", "c"]) kept.tell(member, "low");
-  t.strictSame(await kept.have(50), []);
-  t.match(kept.refusal(), { code: "disk-full", message: /Nothing was changed.*to unblock writes/ });
+  const scene = new Scene();
+  await scene.watch.start();
+  for (const member of ["b", "c"]) scene.tell(member, "low");
+  t.strictSame(await scene.have(50), []);
+  t.match(scene.refusal(), { code: "disk-full", message: /Nothing was changed.*to unblock writes/ });
   const needed: Proposal = { kind: "objects", session: null, writes: [] };
-  t.equal(kept.refusal(needed), null, "a write that may free space is accepted");
-  t.strictSame(await kept.have(10), ["hold"], "and applies nothing when it is full");
-  t.match(kept.refusal(), { code: "disk-full" });
-  t.match(kept.refusal(needed), { code: "disk-full" });
-  t.strictSame(await kept.have(60), ["release"]);
-  await kept.have(200);
+  t.equal(scene.refusal(needed), null, "a write that may free space is accepted");
+  t.strictSame(await scene.have(10), ["hold"], "and applies nothing when it is full");
+  t.match(scene.refusal(), { code: "disk-full" });
+  t.match(scene.refusal(needed), { code: "disk-full" });
+  t.strictSame(await scene.have(60), ["release"]);
+  await scene.have(200);
   t.match(
-    kept.refusal(),
+    scene.refusal(),
     { code: "disk-full", message: /most voters/ },
     "the other disks would fill up permanently",
   );
-  kept.tell("b", "ok");
-  await kept.have(200);
-  t.equal(kept.refusal(), null);
+  scene.tell("b", "ok");
+  await scene.have(200);
+  t.equal(scene.refusal(), null);
 });
 
 t.test("DiskPressure counts growth and free pages before the disk shows them", async (t) => {
-  const kept = new Kept();
-  await kept.watch.start();
-  await kept.have(200);
-  Object.assign(kept.size, { fileBytes: 150, usedBytes: 150 });
-  t.match(kept.refusal(), { code: "disk-full" });
-  await kept.have(50);
-  t.match(kept.refusal(), { code: "disk-full" });
-  kept.size.usedBytes = 10;
-  t.equal(kept.refusal(), null);
+  const scene = new Scene();
+  await scene.watch.start();
+  await scene.have(200);
+  Object.assign(scene.size, { fileBytes: 150, usedBytes: 150 });
+  t.match(scene.refusal(), { code: "disk-full" });
+  await scene.have(50);
+  t.match(scene.refusal(), { code: "disk-full" });
+  scene.size.usedBytes = 10;
+  t.equal(scene.refusal(), null);
 });

@@ -60,28 +60,28 @@ t.test("DiskWatch reports each change, and keeps the last state while checks fai
     logger: { log: (level, message) => lines.push(`${level} ${message}`) },
     scope,
   });
-  const told: DiskState[] = [];
-  watch.onChange((state) => told.push(state));
+  const reported: DiskState[] = [];
+  watch.onChange((state) => reported.push(state));
   /** Waits for the next check to finish. */
-  const look = async (): Promise<void> => {
+  const tick = async (): Promise<void> => {
     clock.advance(1_000);
     await new Promise((resolve) => setImmediate(resolve));
   };
   await watch.start();
   t.equal(watch.freeBytes, 70_000);
   free = 60_000;
-  await look();
+  await tick();
   free = Object.assign(new Error("i/o error"), { code: "EIO" });
-  await look();
-  await look();
+  await tick();
+  await tick();
   t.equal(watch.state, "low");
   t.equal(watch.freeBytes, null, "a stale free space is not reported");
   t.equal(lines.filter((line) => line.includes("Failed to check free space")).length, 1, "logged once");
   free = 100;
-  await look();
+  await tick();
   free = 90_000;
-  await look();
-  t.strictSame(told, ["low", "critical", "ok"]);
+  await tick();
+  t.strictSame(reported, ["low", "critical", "ok"]);
   void scope.close();
   t.equal(clock.timers, 0);
 });
@@ -103,10 +103,10 @@ t.test("DiskWatch with a watermark of 0 never checks", async (t) => {
 t.test("DiskWatch survives a hung disk: the free space is unknown until it responds again", async (t) => {
   const clock = new ManualClock();
   const lines: string[] = [];
-  const questions: ((bytes: number) => void)[] = [];
+  const requests: ((bytes: number) => void)[] = [];
   const scope = testScope(clock);
   const watch = new DiskWatch({
-    space: { freeBytes: () => new Promise((resolve) => questions.push(resolve)) },
+    space: { freeBytes: () => new Promise((resolve) => requests.push(resolve)) },
     watermarkBytes: WATERMARK,
     clock,
     logger: { log: (_level, message) => lines.push(message) },
@@ -124,12 +124,12 @@ t.test("DiskWatch survives a hung disk: the free space is unknown until it respo
   await started;
   t.strictSame([watch.state, watch.freeBytes], ["ok", null], "startup does not wait for it");
   await hang(30);
-  t.equal(questions.length, 1, "a hung check is not repeated");
+  t.equal(requests.length, 1, "a hung check is not repeated");
   t.equal(lines.length, 1, "logged once");
-  questions[0]?.(100);
+  requests[0]?.(100);
   await hang(1);
   t.strictSame([watch.state, watch.freeBytes], ["critical", 100]);
-  t.equal(questions.length, 2, "and it keeps checking");
+  t.equal(requests.length, 2, "and it keeps checking");
   void scope.close();
   await new Promise((resolve) => setImmediate(resolve));
   t.equal(clock.timers, 0, "the pending check holds no timer");

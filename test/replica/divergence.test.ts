@@ -15,7 +15,7 @@ function digestsOf(...texts: readonly string[]): readonly Digest[] {
 
 /** The first member is the leader. All members vote and are reachable unless specified otherwise. */
 function judgeOf(
-  told: Readonly<Record<string, string>>,
+  reported: Readonly<Record<string, string>>,
   others: {
     readonly voters?: readonly string[];
     readonly outgoing?: readonly string[];
@@ -23,11 +23,11 @@ function judgeOf(
     readonly isLeaderDamaged?: boolean;
   } = {},
 ): Judgement {
-  const members = Object.keys(told);
+  const members = Object.keys(reported);
   const { voters = members, outgoing = [], silent = [], isLeaderDamaged = false } = others;
   const answering = new Set(voters.filter((voter) => !silent.includes(voter)));
   const digests = new Map(
-    members.map((member) => [member, digestsOf(...(told[member]?.split(" ") ?? []).filter(Boolean))]),
+    members.map((member) => [member, digestsOf(...(reported[member]?.split(" ") ?? []).filter(Boolean))]),
   );
   const configuration = { voters, outgoing, learners: [] };
   return judge({ leader: members[0] ?? "", configuration, digests, answering, isLeaderDamaged });
@@ -79,8 +79,8 @@ t.test("DigestRing can compare busy members whose batches end at different entri
 
 t.test("judge() uses the oldest differing entry, which the others will eventually report", async (t) => {
   // Each member reports newer entries than the previous one, so they never share their newest entry.
-  const told = { A: "1024x 2048x 2100x 2200x", B: "1024y 2048y 2100y", C: "1024y 2048y 2070y" };
-  t.same(judgeOf(told), { kind: "odd-leader", successor: "B" });
+  const reported = { A: "1024x 2048x 2100x 2200x", B: "1024y 2048y 2100y", C: "1024y 2048y 2070y" };
+  t.same(judgeOf(reported), { kind: "odd-leader", successor: "B" });
   const follower = { A: "1024x 2048x 2100x 2200x", B: "1024y 2048y 2100y", C: "1024x 2048x 2070x" };
   t.same(judgeOf(follower), { kind: "odd-members", members: ["B"] });
 });
@@ -88,10 +88,10 @@ t.test("judge() uses the oldest differing entry, which the others will eventuall
 t.test(
   "judge() does not trust a leader with a damaged replica unless another member confirms it",
   async (t) => {
-    const told = { a: "5a", b: "5x", c: "" };
+    const reported = { a: "5a", b: "5x", c: "" };
     const silent = ["c"];
-    t.strictSame(judgeOf(told, { silent }), { kind: "odd-members", members: ["b"] });
-    t.strictSame(judgeOf(told, { silent, isLeaderDamaged: true }), { kind: "undecided", members: ["b"] });
+    t.strictSame(judgeOf(reported, { silent }), { kind: "odd-members", members: ["b"] });
+    t.strictSame(judgeOf(reported, { silent, isLeaderDamaged: true }), { kind: "undecided", members: ["b"] });
     const standby = { voters: ["a"], isLeaderDamaged: true };
     t.match(judgeOf({ a: "5a", b: "5x" }, standby), { kind: "undecided" });
     t.strictSame(judgeOf({ a: "5a", b: "5x", c: "5a" }, standby), { kind: "odd-members", members: ["b"] });
@@ -121,9 +121,9 @@ t.test("judge() does not take agreement on an earlier entry as agreement on a la
   t.same(open, { kind: "undecided", members: ["B"] }, "C may agree with B");
   t.same(judgeOf({ A: "4o 5a", B: "5x", C: "4o 5x" }), { kind: "odd-leader", successor: "B" });
   t.same(judgeOf({ A: "4o 5a", B: "5x", C: "4o 5a" }), { kind: "odd-members", members: ["B"] });
-  const told = { A: "4o 5a", B: "4o 5x", C: "4o 5y", D: "4o", E: "4o" };
+  const reported = { A: "4o 5a", B: "4o 5x", C: "4o 5y", D: "4o", E: "4o" };
   t.same(
-    judgeOf(told),
+    judgeOf(reported),
     { kind: "undecided", members: ["B", "C"] },
     "the earlier agreement of B and C no longer counts",
   );
@@ -141,8 +141,8 @@ t.test("judge() waits for a voter that diverged before and has not reported this
 t.test(
   "judge() blames no member if two that differ from the leader have reported no common entry",
   async (t) => {
-    const told = { A: "275x 303x", B: "260b 275b", C: "288c 303c" };
-    t.same(judgeOf(told), { kind: "undecided", members: ["B", "C"] });
+    const reported = { A: "275x 303x", B: "260b 275b", C: "288c 303c" };
+    t.same(judgeOf(reported), { kind: "undecided", members: ["B", "C"] });
   },
 );
 
@@ -152,9 +152,9 @@ t.test("judge() blames the leader when a majority agrees on a different state", 
 });
 
 t.test("judge() picks a reachable member of the majority as the new leader", async (t) => {
-  const told = { A: "5a", B: "5a", C: "5x", D: "5x", E: "5x" };
-  t.same(judgeOf(told, { silent: ["C"] }), { kind: "odd-leader", successor: "D" });
-  t.same(judgeOf(told, { silent: ["C", "D", "E"] }), { kind: "odd-leader", successor: "C" });
+  const reported = { A: "5a", B: "5a", C: "5x", D: "5x", E: "5x" };
+  t.same(judgeOf(reported, { silent: ["C"] }), { kind: "odd-leader", successor: "D" });
+  t.same(judgeOf(reported, { silent: ["C", "D", "E"] }), { kind: "odd-leader", successor: "C" });
 });
 
 t.test("judge() does not pass leadership around among members that all differ", async (t) => {
@@ -172,10 +172,10 @@ t.test("judge() gives learners no vote, but detects their divergence", async (t)
 });
 
 t.test("judge() needs a majority of both sets while the voters are being changed", async (t) => {
-  const told = { A: "5a", B: "5x", C: "5x", D: "5a", E: "5a" };
+  const reported = { A: "5a", B: "5x", C: "5x", D: "5a", E: "5a" };
   const voters = ["A", "B", "C"];
-  t.match(judgeOf(told, { voters }), { kind: "odd-leader", successor: "B" });
-  t.same(judgeOf(told, { voters, outgoing: ["A", "D", "E"] }), {
+  t.match(judgeOf(reported, { voters }), { kind: "odd-leader", successor: "B" });
+  t.same(judgeOf(reported, { voters, outgoing: ["A", "D", "E"] }), {
     kind: "odd-members",
     members: ["B", "C"],
   });

@@ -376,7 +376,7 @@ t.test(
     const group = new Group();
     const [a, b, c] = group.members;
     for (const member of [b, c]) member.leader = null;
-    const toldBy = (member: string, sentMs: number, state: string, replicaSinceMs = 0): MemberReport => {
+    const reportFrom = (member: string, sentMs: number, state: string, replicaSinceMs = 0): MemberReport => {
       const digests = [{ index: 7, hash: Buffer.from(state) }];
       return { ...REPORT, member, sentMs, replicaSinceMs, digests };
     };
@@ -384,12 +384,12 @@ t.test(
       VERDICT.decode(await group.tell(letter, report));
     a.apply(7, "x");
     a.active = [a.memberId, b.memberId];
-    t.equal(await verdict("b", toldBy(b.memberId, 1, "y")), "differs");
+    t.equal(await verdict("b", reportFrom(b.memberId, 1, "y")), "differs");
     a.active = [a.memberId, b.memberId, c.memberId];
-    t.equal(await verdict("c", toldBy(c.memberId, 1, "y")), "unknown");
+    t.equal(await verdict("c", reportFrom(c.memberId, 1, "y")), "unknown");
     t.equal(a.fault, null, "b is fetching the leader's snapshot");
-    t.equal(await verdict("b", toldBy(b.memberId, 2, "x", 1)), "same");
-    t.equal(await verdict("c", toldBy(c.memberId, 2, "y")), "differs");
+    t.equal(await verdict("b", reportFrom(b.memberId, 2, "x", 1)), "same");
+    t.equal(await verdict("c", reportFrom(c.memberId, 2, "y")), "differs");
   },
 );
 
@@ -426,17 +426,17 @@ t.test("a late report is ignored, also one from an earlier process", async (t) =
   const [a, b] = group.members;
   const known = () => a.reports.reports.get(b.memberId)?.disk;
   b.leader = null;
-  const tell = (change: Partial<MemberReport>): Promise<Uint8Array> =>
+  const sendReport = (change: Partial<MemberReport>): Promise<Uint8Array> =>
     group.tell("b", { ...REPORT, member: b.memberId, ...change });
-  await tell({ sentMs: 2, disk: "low" });
+  await sendReport({ sentMs: 2, disk: "low" });
   t.equal(known(), "low");
-  await tell({ sentMs: 1, disk: "critical" });
+  await sendReport({ sentMs: 1, disk: "critical" });
   t.equal(known(), "low");
-  await tell({ sentMs: 3, disk: "ok" });
+  await sendReport({ sentMs: 3, disk: "ok" });
   t.equal(known(), "ok");
-  await tell({ session: 2, sentMs: 1, disk: "critical" });
+  await sendReport({ session: 2, sentMs: 1, disk: "critical" });
   t.equal(known(), "critical");
-  await tell({ session: 1, sentMs: 4, disk: "low" });
+  await sendReport({ session: 1, sentMs: 4, disk: "low" });
   t.equal(known(), "critical", "a report from the previous process");
   for (const member of group.members) void member.scope.close();
 });
@@ -447,8 +447,8 @@ t.test("a report from another term is rejected", async (t) => {
   b.leader = null;
   a.term = 7;
   for (const term of [6, 8]) {
-    const told = group.tell("b", { ...REPORT, member: b.memberId, term, disk: "low" });
-    await t.rejects(told, { code: "not-leader" }, `term ${term}`);
+    const reported = group.tell("b", { ...REPORT, member: b.memberId, term, disk: "low" });
+    await t.rejects(reported, { code: "not-leader" }, `term ${term}`);
   }
   t.equal(a.reports.reports.size, 0);
   await group.tell("b", { ...REPORT, member: b.memberId, term: 7, disk: "low" });
@@ -460,17 +460,17 @@ t.test("a report that was in flight when its replica was quarantined does not co
   const [a, b, c] = group.members;
   for (const member of [b, c]) member.leader = null;
   const hash = (state: string): Uint8Array => Buffer.from(state);
-  const told = { ...REPORT, member: b.memberId, digests: [{ index: 7, hash: hash("y") }] };
+  const reported = { ...REPORT, member: b.memberId, digests: [{ index: 7, hash: hash("y") }] };
   a.apply(7, "x");
   await group.tell("c", { ...REPORT, member: c.memberId, digests: [{ index: 7, hash: hash("x") }] });
-  t.equal(VERDICT.decode(await group.tell("b", told)), "differs");
+  t.equal(VERDICT.decode(await group.tell("b", reported)), "differs");
   a.apply(9, "w");
-  const digests = [...told.digests, { index: 9, hash: hash("v") }];
-  t.equal(VERDICT.decode(await group.tell("b", { ...told, sentMs: 2, digests })), "differs");
+  const digests = [...reported.digests, { index: 9, hash: hash("v") }];
+  t.equal(VERDICT.decode(await group.tell("b", { ...reported, sentMs: 2, digests })), "differs");
   const later = { ...REPORT, member: c.memberId, sentMs: 2, digests: [{ index: 9, hash: hash("v") }] };
   await group.tell("c", later);
   t.equal(a.fault, null, "b's old replica does not support c's");
-  const fresh = { ...told, sentMs: 3, replicaSinceMs: 1, digests: [{ index: 9, hash: hash("v") }] };
+  const fresh = { ...reported, sentMs: 3, replicaSinceMs: 1, digests: [{ index: 9, hash: hash("v") }] };
   await group.tell("b", fresh);
   t.equal(a.fault, "diverged", "its new one does");
 });

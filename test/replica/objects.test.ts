@@ -185,8 +185,8 @@ t.test("a watch from a revision that only its node has not reached waits for it"
   t.ok(behind.replica.status().appliedIndex < revision);
   // The node reports its own revision, not the one that the client asked for.
   const { signal } = new AbortController();
-  const told = await objects.changes({ after: before, filter: {}, waitMs: 0, signal });
-  t.match(told, { changes: [], revision: before });
+  const reported = await objects.changes({ after: before, filter: {}, waitMs: 0, signal });
+  t.match(reported, { changes: [], revision: before });
   await t.rejects(objects.watchFrom({ from: revision, timeoutMs: 100 }), { code: /^(timeout|no-leader)$/ });
   const waiting = objects.watchFrom({ from: revision, timeoutMs });
   trio.network.heal();
@@ -216,12 +216,12 @@ t.test("pages of changes are small, from the feed and from the history", async (
 t.test("a watch has no gap when a snapshot replaces the node's replica", async (t) => {
   const node = trio.nodes.find(({ replica }) => !replica.leadership.isLeader) ?? trio.get(0);
   const from = await write(node, put("copy", "before"));
-  let tell = (): void => undefined;
-  const told = new Promise<void>((resolve) => {
-    tell = resolve;
+  let notify = (): void => undefined;
+  const reported = new Promise<void>((resolve) => {
+    notify = resolve;
   });
-  const seen = watchUntil(node, "after", { from, onChange: async () => tell() });
-  await told;
+  const seen = watchUntil(node, "after", { from, onChange: async () => notify() });
+  await reported;
   // Let the watch start waiting for the next change.
   await new Promise((resolve) => setImmediate(resolve));
   const installed = new Promise<void>((resolve) => node.replica.onInstalled(resolve));

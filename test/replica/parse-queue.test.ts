@@ -4,13 +4,13 @@ import { ParseQueue } from "../../agent/replica/parse-queue.ts";
 import type { SqlStatement } from "../../agent/store/data/types.ts";
 import { ServiceTrio } from "./service-trio.ts";
 
-/** A statement that calls `onLook` when its text is read for the `nth` time. */
-function watched(text: string, nth: number, onLook: () => void): SqlStatement {
-  let looks = 0;
+/** A statement that calls `onRead` when its text is read for the `nth` time. */
+function watched(text: string, nth: number, onRead: () => void): SqlStatement {
+  let reads = 0;
   return {
     get sql() {
-      looks += 1;
-      if (looks === nth) onLook();
+      reads += 1;
+      if (reads === nth) onRead();
       return text;
     },
     parameters: [],

@@ -216,8 +216,8 @@ t.test(
 t.test("a node rejects remote reads that are malformed or local-only", async (t) => {
   const { signal } = new AbortController();
   // An unknown kind, then a revision of an unknown space, an object without a key, and a lease ID that is text.
-  for (const question of [["files"], [99], [2, 9], [4, null], [8, "1"], null]) {
-    const body = RAW.encode([0, question]);
+  for (const request of [["files"], [99], [2, 9], [4, null], [8, "1"], null]) {
+    const body = RAW.encode([0, request]);
     const answer = transport.request(trio.get(0).nodeId, READ_METHOD, body, { ...READ, signal });
     await t.rejects(answer, { code: "malformed-message" });
   }

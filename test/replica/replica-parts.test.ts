@@ -275,21 +275,22 @@ t.test("Deadline.race() gives up in time and leaves no timer behind", async (t) 
 });
 
 t.test("toSqlError() promises that nothing was done only if that is certain", async (t) => {
-  const told = (code: ErrorCode): unknown => {
+  const reported = (code: ErrorCode): unknown => {
     const error = toSqlError(new TrivetError(code, "..."));
     return error instanceof TrivetError ? error.code : error;
   };
   for (const code of ["not-leader", "no-route", "stopping", "unknown-method"] as const) {
     t.ok(isMisdirected(new TrivetError(code, "...")));
-    t.equal(told(code), "no-leader");
+    t.equal(reported(code), "no-leader");
   }
   for (const code of ["peer-down", "request-timeout", "request-aborted", "bus-closed"] as const) {
     t.ok(isResponseLost(new TrivetError(code, "...")));
     t.notOk(isMisdirected(new TrivetError(code, "...")));
-    t.equal(told(code), "outcome-unknown");
+    t.equal(reported(code), "outcome-unknown");
   }
-  for (const code of ["busy", "too-many-requests", "overloaded"] as const) t.equal(told(code), "overloaded");
-  t.equal(told("too-large"), "too-large");
+  for (const code of ["busy", "too-many-requests", "overloaded"] as const)
+    t.equal(reported(code), "overloaded");
+  t.equal(reported("too-large"), "too-large");
   t.notOk(isMisdirected(new RangeError("not-leader")));
 });
 

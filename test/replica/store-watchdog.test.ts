@@ -10,7 +10,7 @@ import { LEADER_STATUS } from "./sample-status.ts";
 type ReplicaPart = ConstructorParameters<typeof StoreWatchdog>[0]["replica"];
 
 /** A leader that has applied entry 5 and has been working on the entries up to 8 for a configurable time. Records its transfers. */
-class Kept {
+class Scene {
   readonly clock = new ManualClock();
   readonly reports = new Map<string, MemberReport>();
   readonly lines: string[] = [];
@@ -25,12 +25,12 @@ class Kept {
       ...{ member, match: nth, isActive: true },
       ...{ next: 1, state: "replicate" as const, isResting: false, rttMs: null },
     }));
-    const kept = this;
+    const scene = this;
     const replica: ReplicaPart = {
       applyingTo: 8,
       leadership: {
         get isLeader() {
-          return kept.isLeader;
+          return scene.isLeader;
         },
         yieldTo: (to) => this.yieldedTo.push(to),
       },
@@ -73,77 +73,77 @@ class Kept {
 }
 
 t.test("a leader with a stuck database yields to a voter that has applied those entries", async (t) => {
-  const kept = new Kept();
-  for (const member of ["b", "c", "learner"]) kept.tell(member, 8);
-  kept.stalledMs = 9_000;
-  t.strictSame(kept.next(), [], "it may be a slow statement");
-  t.equal(kept.refusal(), null);
-  kept.stalledMs = 11_000;
-  t.strictSame(kept.next(), ["c"]);
-  t.match(kept.refusal(), { code: "not-leader" }, "writes are redirected to the new leader");
-  kept.isLeader = false;
-  t.strictSame(kept.next(), []);
-  kept.stalledMs = 0;
-  kept.next();
-  t.equal(kept.refusal(), null);
-  t.equal(kept.lines.length, 2, "the stall and its end are each logged once");
+  const scene = new Scene();
+  for (const member of ["b", "c", "learner"]) scene.tell(member, 8);
+  scene.stalledMs = 9_000;
+  t.strictSame(scene.next(), [], "it may be a slow statement");
+  t.equal(scene.refusal(), null);
+  scene.stalledMs = 11_000;
+  t.strictSame(scene.next(), ["c"]);
+  t.match(scene.refusal(), { code: "not-leader" }, "writes are redirected to the new leader");
+  scene.isLeader = false;
+  t.strictSame(scene.next(), []);
+  scene.stalledMs = 0;
+  scene.next();
+  t.equal(scene.refusal(), null);
+  t.equal(scene.lines.length, 2, "the stall and its end are each logged once");
 });
 
 t.test(
   "an entry that is slow on all nodes causes no leader change, and writes are eventually rejected",
   async (t) => {
-    const kept = new Kept();
-    for (const member of ["b", "c"]) kept.tell(member, 7);
-    kept.stalledMs = 60_000;
-    t.strictSame(kept.next(), []);
-    t.equal(kept.refusal(), null, "it may be an index over a large table");
-    kept.stalledMs = 80_000;
-    kept.next();
-    t.match(kept.refusal(), { code: "store-stuck", message: /stuck for 80 s.*Nothing was changed/ });
-    kept.tell("b", 8);
-    t.strictSame(kept.next(), ["b"], "until a voter has applied it");
+    const scene = new Scene();
+    for (const member of ["b", "c"]) scene.tell(member, 7);
+    scene.stalledMs = 60_000;
+    t.strictSame(scene.next(), []);
+    t.equal(scene.refusal(), null, "it may be an index over a large table");
+    scene.stalledMs = 80_000;
+    scene.next();
+    t.match(scene.refusal(), { code: "store-stuck", message: /stuck for 80 s.*Nothing was changed/ });
+    scene.tell("b", 8);
+    t.strictSame(scene.next(), ["b"], "until a voter has applied it");
   },
 );
 
 t.test("a voter that is stuck, short of space or has not reported does not take over", async (t) => {
-  const kept = new Kept();
-  kept.tell("b", 9, { isStuck: true });
-  kept.stalledMs = 60_000;
-  t.strictSame(kept.next(), []);
-  kept.tell("b", 9, { disk: "low" });
-  t.strictSame(kept.next(), []);
-  kept.reports.set("b", { ...(kept.reports.get("b") as MemberReport), disk: "ok", digests: [] });
-  t.strictSame(kept.next(), [], "its replica is quarantined");
+  const scene = new Scene();
+  scene.tell("b", 9, { isStuck: true });
+  scene.stalledMs = 60_000;
+  t.strictSame(scene.next(), []);
+  scene.tell("b", 9, { disk: "low" });
+  t.strictSame(scene.next(), []);
+  scene.reports.set("b", { ...(scene.reports.get("b") as MemberReport), disk: "ok", digests: [] });
+  t.strictSame(scene.next(), [], "its replica is quarantined");
 });
 
 t.test("a single check is not enough to consider a database stuck", async (t) => {
-  const kept = new Kept();
-  kept.tell("b", 8);
-  kept.stalledMs = 60_000;
-  kept.clock.advance(1_000);
-  t.strictSame(kept.yieldedTo, [], "a long query may have finished just now");
-  kept.stalledMs = 0;
-  t.strictSame(kept.next(), []);
+  const scene = new Scene();
+  scene.tell("b", 8);
+  scene.stalledMs = 60_000;
+  scene.clock.advance(1_000);
+  t.strictSame(scene.yieldedTo, [], "a long query may have finished just now");
+  scene.stalledMs = 0;
+  t.strictSame(scene.next(), []);
 });
 
 t.test("a leader with a large backlog yields to a voter without one", async (t) => {
-  const kept = new Kept();
-  kept.tell("b", 9, { isBehind: true });
-  kept.tell("c", 7);
-  kept.lagMs = 4_000;
-  t.strictSame(kept.next(), []);
-  kept.lagMs = Number.POSITIVE_INFINITY;
-  t.strictSame(kept.next(), [], "all of them are at the same entries");
-  Object.assign(kept, { lagMs: 9_000, stalledMs: 8_900 });
-  kept.tell("c", 9);
-  t.strictSame(kept.next(), [], "it is running one long statement that the others have just finished");
-  Object.assign(kept, { lagMs: Number.POSITIVE_INFINITY, stalledMs: 300 });
-  kept.tell("c", 7);
-  t.equal(kept.refusal(), null, "writes wait for them");
-  kept.tell("c", 9);
-  t.strictSame(kept.next(), ["c"]);
-  t.match(kept.refusal(), { code: "not-leader" });
-  kept.lagMs = 0;
-  t.strictSame(kept.next(), []);
-  t.strictSame(kept.lines, [], "it is not stuck");
+  const scene = new Scene();
+  scene.tell("b", 9, { isBehind: true });
+  scene.tell("c", 7);
+  scene.lagMs = 4_000;
+  t.strictSame(scene.next(), []);
+  scene.lagMs = Number.POSITIVE_INFINITY;
+  t.strictSame(scene.next(), [], "all of them are at the same entries");
+  Object.assign(scene, { lagMs: 9_000, stalledMs: 8_900 });
+  scene.tell("c", 9);
+  t.strictSame(scene.next(), [], "it is running one long statement that the others have just finished");
+  Object.assign(scene, { lagMs: Number.POSITIVE_INFINITY, stalledMs: 300 });
+  scene.tell("c", 7);
+  t.equal(scene.refusal(), null, "writes wait for them");
+  scene.tell("c", 9);
+  t.strictSame(scene.next(), ["c"]);
+  t.match(scene.refusal(), { code: "not-leader" });
+  scene.lagMs = 0;
+  t.strictSame(scene.next(), []);
+  t.strictSame(scene.lines, [], "it is not stuck");
 });

@@ -100,7 +100,7 @@ t.test("stopping the owner rejects all waiting writes", async (t) => {
 });
 
 t.test("releasing one write takes constant time, however many are waiting", async (t) => {
-  const looksWith = async (count: number): Promise<number> => {
+  const checksWith = async (count: number): Promise<number> => {
     const scene = brakeScene();
     const writes = Array.from({ length: count }, (_, nth) => scene.write(`${nth}`));
     await scene.settle();
@@ -111,5 +111,5 @@ t.test("releasing one write takes constant time, however many are waiting", asyn
     await Promise.all(writes);
     return looks;
   };
-  t.equal(await looksWith(400), await looksWith(4));
+  t.equal(await checksWith(400), await checksWith(4));
 });

@@ -18,7 +18,7 @@ const [OLD, NEW] = [
   { number: 2, secret: Buffer.alloc(32, 8) },
 ];
 const GUEST = nodeIdOf("f");
-const QUESTION = Buffer.from([UNAUTHENTICATED_REQUEST, 1]);
+const REQUEST = Buffer.from([UNAUTHENTICATED_REQUEST, 1]);
 const answer = unauthenticatedResponse(Buffer.from("yes"));
 
 /** An MQTT client over TLS. It has no certificate unless `shown` contains one. */
@@ -83,16 +83,16 @@ t.test("a client without a cluster certificate", async (t) => {
     t.equal(await fateOf(clientOf(a, { clientId: `${two.nodeId}-01234567` })), "cut off", "as a node's link");
     t.equal(await fateOf(clientOf(a, { clientId: newId(), will })), "cut off", "with a will");
     for (const [topic, payload] of [
-      [inboxTopic(CLUSTER, two.nodeId), QUESTION],
+      [inboxTopic(CLUSTER, two.nodeId), REQUEST],
       [inboxTopic(CLUSTER, one.nodeId), Buffer.from([1, 2, 3])],
-      [presenceTopic(CLUSTER, GUEST), QUESTION],
+      [presenceTopic(CLUSTER, GUEST), REQUEST],
     ] as const) {
       const guest = await guestOf(a);
       guest.publish(topic, payload);
       await isCutOff(guest);
     }
     const twice = await guestOf(a);
-    for (let times = 0; times < 2; times++) twice.publish(inboxTopic(CLUSTER, one.nodeId), QUESTION);
+    for (let times = 0; times < 2; times++) twice.publish(inboxTopic(CLUSTER, one.nodeId), REQUEST);
     await isCutOff(twice);
     t.equal(asked.length, 2, "only the first was accepted");
   });

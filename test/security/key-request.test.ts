@@ -55,7 +55,7 @@ t.test(
     const directory = new MemoryDirectory();
     const { identity } = requester;
     const known = await ClusterKeys.open({ directory, identity, fileKey: SECRET });
-    const told: string[] = [];
+    const logged: string[] = [];
     const [port = 0] = await freePorts(1);
     const asked = fetchKeysWithToken({
       token: { cluster: CLUSTER, key: newTokenKey(), members: [member.nodeId], brokers: [] },
@@ -63,7 +63,7 @@ t.test(
       tls: new TlsClient({ certificate: null, siteAuthorities: null }),
       ...{ identity, directory, known, clock, signal: new AbortController().signal },
       isOther: () => true,
-      logger: { log: (level, message) => told.push(`${level}: ${message}`) },
+      logger: { log: (level, message) => logged.push(`${level}: ${message}`) },
     });
     let isOver = false;
     void asked.then(() => {
@@ -79,7 +79,7 @@ t.test(
     }
     t.equal(await asked, known);
     t.equal(pauses, 8);
-    t.match(told, [/^warn: No node accepted the join token/]);
+    t.match(logged, [/^warn: No node accepted the join token/]);
   },
 );
 

@@ -258,15 +258,15 @@ t.test("ClusterKeys at startup", async (t) => {
   });
 
   await t.test("uses a changed key file, and the cluster follows", async (t) => {
-    const word = Buffer.alloc(32, 99);
-    a.keys = await start(word);
-    t.strictSame([a.keys.origin, a.keys.ring.keys[0]?.secret], ["operator", word]);
+    const secret = Buffer.alloc(32, 99);
+    a.keys = await start(secret);
+    t.strictSame([a.keys.origin, a.keys.ring.keys[0]?.secret], ["operator", secret]);
     await cluster.read(a);
     t.equal(a.keys.origin, "operator", "regardless of the record");
     await cluster.settle([a]);
-    t.strictSame([a.keys.origin, a.keys.ring.inUse, a.keys.ring.keys[0]?.secret], ["record", 5, word]);
+    t.strictSame([a.keys.origin, a.keys.ring.inUse, a.keys.ring.keys[0]?.secret], ["record", 5, secret]);
     await cluster.rotate([a]);
-    a.keys = await start(word);
+    a.keys = await start(secret);
     t.strictSame(numbersOf(a.keys.ring), [6], "and only once");
     const present = a.keys.ring.keys[0]?.secret ?? null;
     a.keys = await start(present);

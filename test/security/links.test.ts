@@ -181,9 +181,9 @@ t.test("a site broker that claims to be a node's own does not displace any link"
   const b = await openBus("b", two);
   // This broker tells every client that it belongs to the given node.
   const posing = ({ nodeId }: Member): Promise<TestBus> => openBus("e", { nodeId });
-  const hubs = [await posing(one), await posing(two)] as const;
-  const a = await openBus("a", { ...one, seeds: [...hubs.map(urlOf), urlOf(b)] });
-  t.teardown(() => Promise.all([a, b, ...hubs].map((bus) => bus.close())));
+  const brokers = [await posing(one), await posing(two)] as const;
+  const a = await openBus("a", { ...one, seeds: [...brokers.map(urlOf), urlOf(b)] });
+  t.teardown(() => Promise.all([a, b, ...brokers].map((bus) => bus.close())));
   await eventually("all serve", () => a.links().every(({ up }) => up));
   t.same(
     a.links().map(({ nodeId }) => nodeId),

@@ -8,18 +8,18 @@ const SAID_MS = 1_700_000_000_000;
 const now = { wallMs: SAID_MS + 10, upMs: 1_000_000 };
 
 t.test("operatorToken() is valid for one request to one agent, for a limited time", async (t) => {
-  const word = operatorToken(key, order, SAID_MS);
-  t.ok(isOperatorToken(word, key, order, now));
+  const token = operatorToken(key, order, SAID_MS);
+  t.ok(isOperatorToken(token, key, order, now));
   for (const changed of [{ port: 4002 }, { method: "GET" }, { path: "/x" }])
-    t.notOk(isOperatorToken(word, key, { ...order, ...changed }, now), JSON.stringify(changed));
-  t.notOk(isOperatorToken(word, other, order, now), "for another agent");
-  t.notOk(isOperatorToken(word, key, order, { ...now, wallMs: SAID_MS + 61_000 }), "too old");
-  t.notOk(isOperatorToken(word, key, order, { ...now, upMs: 5 }), "issued before the agent started");
+    t.notOk(isOperatorToken(token, key, { ...order, ...changed }, now), JSON.stringify(changed));
+  t.notOk(isOperatorToken(token, other, order, now), "for another agent");
+  t.notOk(isOperatorToken(token, key, order, { ...now, wallMs: SAID_MS + 61_000 }), "too old");
+  t.notOk(isOperatorToken(token, key, order, { ...now, upMs: 5 }), "issued before the agent started");
   for (const text of [
     "",
     "operator",
     `operator.${SAID_MS}.`,
-    `operator.x.${word.split(".").at(-1)}`,
+    `operator.x.${token.split(".").at(-1)}`,
     "a.b.c",
   ])
     t.notOk(isOperatorToken(text, key, order, now), text);

@@ -7,8 +7,8 @@ import { listObjects, objectHistory } from "./read-objects.ts";
 import {
   configurationEntry,
   entry,
+  LONG_TIMEOUT_MS,
   objectsEntry,
-  PATIENT_MS,
   StoreNode,
   sessionEntry,
 } from "./store-node.ts";
@@ -130,6 +130,6 @@ t.test("apply() gives the same results for any commands, regardless of batches a
 });
 
 async function objectsOf({ store }: StoreNode): Promise<unknown> {
-  const options = { limit: 100, bytesMax: Number.MAX_SAFE_INTEGER, timeoutMs: PATIENT_MS };
+  const options = { limit: 100, bytesMax: Number.MAX_SAFE_INTEGER, timeoutMs: LONG_TIMEOUT_MS };
   return [await listObjects(store, { kind: "kind", ...options }), await objectHistory(store, 0, options)];
 }

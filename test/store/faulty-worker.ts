@@ -12,7 +12,7 @@ const directory: string = workerData.directory;
 const { readlinkSync, existsSync, readFileSync, appendFileSync, openSync, closeSync } = fs;
 const { writeSync, fsyncSync, readSync } = fs;
 
-function failIfTold(call: string): void {
+function injectFault(call: string): void {
   const path = join(directory, "faults");
   if (!existsSync(path)) return;
   const [told, code] = readFileSync(path, "utf8").split(" ");
@@ -30,15 +30,15 @@ function waitForWriter(pipe: string): void {
 
 Object.assign(fs, {
   writeSync: (...parameters: Parameters<typeof writeSync>) => {
-    failIfTold("writeSync");
+    injectFault("writeSync");
     return writeSync(...parameters);
   },
   readSync: (...parameters: Parameters<typeof readSync>) => {
-    failIfTold("readSync");
+    injectFault("readSync");
     return readSync(...parameters);
   },
   fsyncSync: (fd: number) => {
-    failIfTold("fsyncSync");
+    injectFault("fsyncSync");
     fsyncSync(fd);
     appendFileSync(join(directory, "syncs"), `${readlinkSync(`/proc/self/fd/${fd}`)}\n`);
   },

@@ -11,7 +11,7 @@ import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
 t.setTimeout(120_000);
 
 const ROWS = 60;
-const MADE_ANEW = /app\.db: .* opened the database, so the page checksums are being rebuilt/;
+const REBUILT = /app\.db: .* opened the database, so the page checksums are being rebuilt/;
 const WRONG_PAGE = /app\.db: checksum mismatch on page \d+ of \d+/;
 const SCHEMA = ["CREATE TABLE IF NOT EXISTS t (a INTEGER PRIMARY KEY, b BLOB)"];
 const wasm = await loadSqliteWasm();
@@ -92,23 +92,23 @@ function findings(file: DatabaseFile): readonly string[] {
   return file.pages.takeFindings().map(({ isDamage, text }) => `${isDamage ? "damage: " : ""}${text}`);
 }
 
-const LOOK =
+const OPEN_SCRIPT =
   "import sqlite3, sys; c = sqlite3.connect(sys.argv[1]); c.execute('SELECT count(*) FROM t').fetchone()";
 
 /** Opens the database with another program, as a technician might. */
-function look(path: string): void {
-  execFileSync("python3", ["-c", `${LOOK}; c.close()`, path]);
+function openWithPython(path: string): void {
+  execFileSync("python3", ["-c", `${OPEN_SCRIPT}; c.close()`, path]);
 }
 
-function lookAndBeKilled(path: string): void {
-  const { signal } = spawnSync("python3", ["-c", `${LOOK}; import os; os.kill(os.getpid(), 9)`, path]);
+function openAndGetKilled(path: string): void {
+  const { signal } = spawnSync("python3", ["-c", `${OPEN_SCRIPT}; import os; os.kill(os.getpid(), 9)`, path]);
   if (signal !== "SIGKILL") throw new Error("python3 did not reach the point where it is killed");
 }
 
 /** Checks that the database is accepted as intact but written by another program, and that later corruption is still detected. */
 function isTakenAsForeign(t: Test, path: string): void {
   const file = open(path);
-  t.match(findings(file), [MADE_ANEW], "one line says so");
+  t.match(findings(file), [REBUILT], "one line says so");
   t.equal(file.connection.readValue("SELECT count(*) FROM t"), ROWS);
   file.close();
   const again = open(path);
@@ -132,7 +132,7 @@ t.test("another program opens a database whose agent crashed", async (t) => {
   const box = Box.create(t);
   box.put("second");
   const path = box.leftByKill(t);
-  look(path);
+  openWithPython(path);
   t.notOk(fs.existsSync(`${path}-wal`), "it has checkpointed the write-ahead log");
   isTakenAsForeign(t, path);
 });
@@ -143,7 +143,7 @@ t.test(
     const box = Box.create(t);
     box.restart();
     const path = box.leftByKill(t);
-    look(path);
+    openWithPython(path);
     isTakenAsForeign(t, path);
   },
 );
@@ -152,7 +152,7 @@ t.test("the other program crashes too", async (t) => {
   const box = Box.create(t);
   box.put("second");
   const path = box.leftByKill(t);
-  lookAndBeKilled(path);
+  openAndGetKilled(path);
   // Its checkpoint had only written half a page.
   const wal = fs.readFileSync(`${path}-wal`);
   const page = wal.readUInt32BE(32);
@@ -165,7 +165,7 @@ t.test("the other program crashes too", async (t) => {
 t.test("another program opens a database whose agent stopped cleanly: nothing is reported", async (t) => {
   const box = Box.create(t);
   box.stop();
-  look(box.path);
+  openWithPython(box.path);
   box.file = open(box.path);
   t.strictSame(findings(box.file), []);
 });
@@ -173,9 +173,9 @@ t.test("another program opens a database whose agent stopped cleanly: nothing is
 t.test("another program opens a database that an agent has open", async (t) => {
   const box = Box.create(t);
   box.put("second");
-  look(box.path);
+  openWithPython(box.path);
   box.put("third");
-  t.match(findings(box.file), [MADE_ANEW]);
+  t.match(findings(box.file), [REBUILT]);
   box.put("fourth");
   t.strictSame(findings(box.file), [], "it is reported once");
   box.stop();
@@ -199,7 +199,7 @@ t.test("data written by another program is checked before it is served", async (
   const box = Box.create(t);
   box.put("second");
   const path = box.leftByKill(t);
-  look(path);
+  openWithPython(path);
   const bytes = fs.readFileSync(path);
   bytes.fill(0xff, bytes.length - PAGE_BYTES);
   fs.writeFileSync(path, bytes);

@@ -2,7 +2,7 @@ import { t } from "tap";
 import { HOLD_UP_MS_MIN, HOLD_UP_SHARE, WRITE_WAIT_MS_MAX } from "../../agent/store/data/limits.ts";
 import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { HoldUpAllowance } from "../../agent/store/worker/call-timeouts.ts";
-import { entry, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
+import { entry, LONG_TIMEOUT_MS, StoreNode, statement } from "./store-node.ts";
 
 t.test(
   "queries may block writes for one second at a time, and for a limited share of the time",
@@ -25,7 +25,7 @@ t.test("a series of endless queries blocks writes for less time with each query"
   t.teardown(() => node.remove());
   const { store } = node;
   const ask = (sql: string): Promise<unknown> =>
-    store.query(planQuery([statement(sql)]), { timeoutMs: PATIENT_MS });
+    store.query(planQuery([statement(sql)]), { timeoutMs: LONG_TIMEOUT_MS });
   await store.apply([entry(1, ["CREATE TABLE t (a)"])]);
   let index = 2;
   let isOver = false;

@@ -37,11 +37,11 @@ import {
 } from "./kv-model.ts";
 import { askKv, kvViewOf } from "./kv-model-answers.ts";
 import { drawKeyRange, KvRequests, NO_OPERATION } from "./kv-requests.ts";
-import { commandEntry, PATIENT_MS, StoreNode, timeOf } from "./store-node.ts";
+import { commandEntry, LONG_TIMEOUT_MS, StoreNode, timeOf } from "./store-node.ts";
 
 t.setTimeout(300_000);
 
-const PATIENT = { timeoutMs: PATIENT_MS } as const;
+const LONG_TIMEOUT = { timeoutMs: LONG_TIMEOUT_MS } as const;
 const textOf = (found: Uint8Array): string => Buffer.from(found).toString("latin1");
 const ALL = { key: bytesOf("\0"), rangeEnd: bytesOf("\0") };
 
@@ -65,7 +65,10 @@ const remove = (node: StoreNode, key: string, rangeEnd = "") =>
   );
 
 async function range(node: StoreNode, request: Partial<RangeRequest>) {
-  const found = await node.store.ask({ kind: "kv-range", request: RANGE_REQUEST.encode(request) }, PATIENT);
+  const found = await node.store.ask(
+    { kind: "kv-range", request: RANGE_REQUEST.encode(request) },
+    LONG_TIMEOUT,
+  );
   if (found.kind !== "kv-range") throw new Error("answered as asked");
   return { ...RANGE_RESPONSE.decode(found.answer), revision: found.revision };
 }
@@ -80,8 +83,8 @@ t.test("the store returns the same responses and changes as the model", async (t
   t.teardown(() => node.remove());
   const random = new SimRandom(7);
   const requests = new KvRequests(random, 60);
-  const told: KvChange[] = [];
-  node.store.onApplied((changes) => told.push(...(changes?.kv ?? [])));
+  const reported: KvChange[] = [];
+  node.store.onApplied((changes) => reported.push(...(changes?.kv ?? [])));
   const outcomes = new Set<string>();
   let model = EMPTY_KV;
   for (let step = 1; step <= (IS_LONG ? 30_000 : 2_000); step++) {
@@ -90,7 +93,7 @@ t.test("the store returns the same responses and changes as the model", async (t
       : requests.draw();
     const { state, output, events } = stepKv(model, input, timeOf(node.store.applied.index + 1));
     equal(describeOperation(input, await send(node, input)), describeOperation(input, output));
-    equal(describeChanges(told.splice(0)), describeEvents(events));
+    equal(describeChanges(reported.splice(0)), describeEvents(events));
     equal(node.store.kv.leaseEndMs, kvViewOf(state).leaseEndMs);
     model = state;
     requests.answered(input, output);
@@ -100,7 +103,7 @@ t.test("the store returns the same responses and changes as the model", async (t
     if (step % 900 === 0) await killWorker(node);
     if (step % 10 !== 0) continue;
     const revision = model.compactedRevision + random.below(model.revision + 2 - model.compactedRevision);
-    for (const question of [
+    for (const request of [
       {
         kind: "history",
         space: "kv",
@@ -110,7 +113,7 @@ t.test("the store returns the same responses and changes as the model", async (t
       },
       { kind: "kv-leases", id: random.pick([0, ...model.leases.map(({ id }) => id)]) },
     ] as const)
-      deepEqual(comparable(await node.store.ask(question, PATIENT)), comparable(askKv(model, question)));
+      deepEqual(comparable(await node.store.ask(request, LONG_TIMEOUT)), comparable(askKv(model, request)));
   }
   for (const method of ["txn", "delete-range", "lease-revoke", "lease-expire"])
     t.ok(outcomes.has(`${method} of several keys`), method);
@@ -120,7 +123,7 @@ t.test("the store returns the same responses and changes as the model", async (t
 
 async function send(node: StoreNode, { method, request }: KvInput): Promise<KvOutput> {
   if (method === "range")
-    return node.store.ask({ kind: "kv-range", request }, PATIENT).catch((error: KvError) => error.code);
+    return node.store.ask({ kind: "kv-range", request }, LONG_TIMEOUT).catch((error: KvError) => error.code);
   checkKvRequest(method, request);
   const result = await write(node, method, request);
   if (result?.kind === "kv") return result;

@@ -211,7 +211,7 @@ t.test("PageGuard", async (t) => {
       t.strictSame(subject.findings(), [], `seed ${seed}: nothing is wrong yet`);
       const page = random.below(subject.pageCount);
       subject.disk.flip(subject.path, page * PAGE_BYTES + random.below(PAGE_BYTES), random.below(8));
-      const [found, foundAtLast] = lookAfter(subject, random);
+      const [found, foundAtLast] = findingsAfter(subject, random);
       if (found.length === 0)
         t.fail(`seed ${seed}: page ${page + 1} has a flipped bit that was not detected`);
       // The page may have been overwritten from SQLite's cache.
@@ -223,7 +223,7 @@ t.test("PageGuard", async (t) => {
 });
 
 /** Returns the findings during further activity, and those of a final full scrub. */
-function lookAfter(subject: Subject, random: SimRandom): readonly [readonly string[], readonly string[]] {
+function findingsAfter(subject: Subject, random: SimRandom): readonly [readonly string[], readonly string[]] {
   const found: string[] = [];
   try {
     for (let nth = random.below(8); nth > 0; nth -= 1) step(subject, random, () => undefined);

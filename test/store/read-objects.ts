@@ -6,12 +6,12 @@ import {
   type ObjectRange,
 } from "../../agent/store/data/objects.ts";
 import type { Store } from "../../agent/store/store.ts";
-import { PATIENT_MS } from "./store-node.ts";
+import { LONG_TIMEOUT_MS } from "./store-node.ts";
 
-const PATIENT = { timeoutMs: PATIENT_MS } as const;
+const LONG_TIMEOUT = { timeoutMs: LONG_TIMEOUT_MS } as const;
 
 export function getObject(store: Store, key: ObjectKey) {
-  return store.ask({ kind: "get-object", key }, PATIENT);
+  return store.ask({ kind: "get-object", key }, LONG_TIMEOUT);
 }
 
 export function listObjects(
@@ -19,19 +19,19 @@ export function listObjects(
   wanted: Partial<ObjectRange> & { readonly kind: string; readonly limit: number },
 ) {
   const { kind, namespace = null, after = null, limit } = wanted;
-  return store.ask({ kind: "list-objects", range: { kind, namespace, after }, limit }, PATIENT);
+  return store.ask({ kind: "list-objects", range: { kind, namespace, after }, limit }, LONG_TIMEOUT);
 }
 
 /** A page of the events after a revision. Here, `compactedRevision` is the last one that is gone. */
 export async function objectHistory(store: Store, after: number, limits: PageLimits) {
-  const question = {
+  const request = {
     kind: "history",
     space: "objects",
     range: ALL_KEYS,
     revision: after + 1,
     limits,
   } as const;
-  const { changes, revision, compactedRevision } = await store.ask(question, PATIENT);
+  const { changes, revision, compactedRevision } = await store.ask(request, LONG_TIMEOUT);
   return {
     revision,
     events: changes.map(decodeObjectEvent),

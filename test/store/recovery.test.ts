@@ -13,7 +13,7 @@ import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { addsRow, crashEntry } from "./crash-log.ts";
 import { listObjects } from "./read-objects.ts";
-import { ENDLESS, ENDLESS_WRITE, entry, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
+import { ENDLESS, ENDLESS_WRITE, entry, LONG_TIMEOUT_MS, StoreNode, statement } from "./store-node.ts";
 
 // Every restart starts a thread, and the last test starts processes.
 t.setTimeout(300_000);
@@ -76,14 +76,16 @@ t.test("query deadlines", async (t) => {
   t.test("query() rejects with store-busy when too many wait", async (t) => {
     const statements = [statement("SELECT 1")];
     const waiting = Array.from({ length: QUERIES_MAX }, () =>
-      node.store.query(planQuery(statements), { timeoutMs: PATIENT_MS }),
+      node.store.query(planQuery(statements), { timeoutMs: LONG_TIMEOUT_MS }),
     );
-    await t.rejects(node.store.query(planQuery(statements), { timeoutMs: PATIENT_MS }), {
+    await t.rejects(node.store.query(planQuery(statements), { timeoutMs: LONG_TIMEOUT_MS }), {
       code: "store-busy",
       message: /queries \(limit: 1024/,
     });
     t.equal((await Promise.all(waiting)).length, QUERIES_MAX);
-    t.match(await node.store.query(planQuery(statements), { timeoutMs: PATIENT_MS }), [{ values: [[1]] }]);
+    t.match(await node.store.query(planQuery(statements), { timeoutMs: LONG_TIMEOUT_MS }), [
+      { values: [[1]] },
+    ]);
   });
 
   t.test("query() cancelled ten times in a row loses nothing", async (t) => {
@@ -173,9 +175,10 @@ t.test("a failing disk", async (t) => {
           entry(store.applied.index + 1 + nth, ["INSERT INTO t VALUES (2)"]),
         );
         await store.apply(again);
-        t.match(await store.query(planQuery([statement("SELECT a FROM t")]), { timeoutMs: PATIENT_MS }), [
-          { values: [[1], [2]] },
-        ]);
+        t.match(
+          await store.query(planQuery([statement("SELECT a FROM t")]), { timeoutMs: LONG_TIMEOUT_MS }),
+          [{ values: [[1], [2]] }],
+        );
         await store.close();
       },
     );
@@ -353,8 +356,8 @@ t.test("after a kill at any point, every entry is applied exactly once", async (
   await store.apply(missing);
   const last = store.applied.index;
   const rows = "SELECT * FROM log ORDER BY rowid";
-  const objects = { kind: "crash", limit: 10, timeoutMs: PATIENT_MS };
-  const after = await store.query(planQuery([statement(rows)]), { timeoutMs: PATIENT_MS });
+  const objects = { kind: "crash", limit: 10, timeoutMs: LONG_TIMEOUT_MS };
+  const after = await store.query(planQuery([statement(rows)]), { timeoutMs: LONG_TIMEOUT_MS });
   const { digest, configuration } = store;
   const objectsAfter = await listObjects(store, objects);
   await store.close();

@@ -15,11 +15,11 @@ import { loadSqliteWasm } from "../../agent/store/engine/sqlite-wasm.ts";
 import type { BackupPart } from "../../agent/store/store.ts";
 import { cleanUpLoad, prepareLoad, readParts } from "../../agent/store/worker/load-pieces.ts";
 import { transfer } from "./copy-snapshot.ts";
-import { commandEntry, PATIENT_MS, StoreNode, sessionEntry, timeOf } from "./store-node.ts";
+import { commandEntry, LONG_TIMEOUT_MS, StoreNode, sessionEntry, timeOf } from "./store-node.ts";
 
 t.setTimeout(300_000);
 
-const PATIENT = { timeoutMs: PATIENT_MS } as const;
+const LONG_TIMEOUT = { timeoutMs: LONG_TIMEOUT_MS } as const;
 const DATABASE = { format: "database", leaveBytes: 0 } as const;
 const STEP = 1_000_000_000;
 const LEASE = 2n ** 62n + 1n;
@@ -52,9 +52,9 @@ async function stray(node: StoreNode): Promise<void> {
 async function contentOf(node: StoreNode) {
   const { answer } = await node.store.ask(
     { kind: "kv-range", request: RANGE_REQUEST.encode(ALL_KEYS) },
-    PATIENT,
+    LONG_TIMEOUT,
   );
-  const { leases } = await node.store.ask({ kind: "kv-leases", id: 0 }, PATIENT);
+  const { leases } = await node.store.ask({ kind: "kv-leases", id: 0 }, LONG_TIMEOUT);
   const etcd = { keys: RANGE_RESPONSE.decode(answer).kvs, leases: leases.map(({ id, ttl }) => [id, ttl]) };
   // The schema has page numbers, which may differ.
   const sql = Object.entries(await node.dump()).filter(([table]) => table !== "sqlite_schema");

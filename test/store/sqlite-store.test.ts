@@ -11,7 +11,7 @@ import {
 } from "../../agent/store/data/limits.ts";
 import { planQuery } from "../../agent/store/sql/request-check.ts";
 import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
-import { entry, logOf, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
+import { entry, LONG_TIMEOUT_MS, logOf, StoreNode, statement } from "./store-node.ts";
 
 t.test("values", async (t) => {
   const node = await StoreNode.create();
@@ -259,7 +259,7 @@ t.test("queries", async (t) => {
   t.test("query() returns one result per statement, in order", async (t) => {
     const sql = ["SELECT 1", "DELETE FROM t", "SELECT 2", "ATTACH 'x' AS y", "SELECT nope", "SELECT 3"];
     const results = await node.store.query(planQuery(sql.map((each) => statement(each))), {
-      timeoutMs: PATIENT_MS,
+      timeoutMs: LONG_TIMEOUT_MS,
     });
     t.match(results, [
       { values: [[1]] },

@@ -9,7 +9,7 @@ import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import { StallTimer } from "../../agent/store/worker/stall-timer.ts";
 import { until } from "../cluster/until.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
-import { ENDLESS, entry, logOf, PATIENT_MS, StoreNode, statement } from "./store-node.ts";
+import { ENDLESS, entry, LONG_TIMEOUT_MS, logOf, StoreNode, statement } from "./store-node.ts";
 
 const faultyWorker = new URL("./faulty-worker.js", import.meta.url);
 
@@ -48,17 +48,17 @@ t.test("a store with a hung disk counts as silent until it resumes, even if call
   const query = (): Promise<unknown> =>
     store.query(planQuery([statement("SELECT a FROM t")]), { timeoutMs: 50 });
   const isSilentFor = (ms: number): Promise<true> =>
-    until(`silent for ${ms} ms`, PATIENT_MS, async () => (store.silentMs > ms ? true : null));
+    until(`silent for ${ms} ms`, LONG_TIMEOUT_MS, async () => (store.silentMs > ms ? true : null));
   await isSilentFor(100);
   await t.rejects(query());
   const silentMs = store.silentMs;
   t.ok(silentMs > 100, "a caller that gives up does not count as a response");
-  await until("it counts as hung", PATIENT_MS, async () => (store.hungMs > 300 ? true : null));
+  await until("it counts as hung", LONG_TIMEOUT_MS, async () => (store.hungMs > 300 ? true : null));
   await rm(faults);
   await writeFile(pipe, "");
   await hanging;
-  await store.query(planQuery([statement("SELECT a FROM t")]), { timeoutMs: PATIENT_MS });
-  await until("everything is answered", PATIENT_MS, async () => (store.silentMs === 0 ? true : null));
+  await store.query(planQuery([statement("SELECT a FROM t")]), { timeoutMs: LONG_TIMEOUT_MS });
+  await until("everything is answered", LONG_TIMEOUT_MS, async () => (store.silentMs === 0 ? true : null));
 });
 
 t.test("opening a store has no timeout", async (t) => {
@@ -89,7 +89,7 @@ t.test("a store does not count as silent during a slow query", async (t) => {
   const endless = t.rejects(store.query(planQuery([ENDLESS]), { timeoutMs: 2_000 }), {
     code: "query-timeout",
   });
-  const watched = until("the end of the query", PATIENT_MS, async () => {
+  const watched = until("the end of the query", LONG_TIMEOUT_MS, async () => {
     if (isOver) return true;
     silentMsMax = Math.max(silentMsMax, store.silentMs);
     return null;
@@ -100,7 +100,7 @@ t.test("a store does not count as silent during a slow query", async (t) => {
   t.ok(silentMsMax < 1_000, `${silentMsMax} ms`);
   const atEndMs = store.silentMs;
   t.ok(atEndMs < 1_000, `the query's duration does not count against the next thread: ${atEndMs} ms`);
-  await until("the next thread", PATIENT_MS, async () => (store.silentMs === 0 ? true : null));
+  await until("the next thread", LONG_TIMEOUT_MS, async () => (store.silentMs === 0 ? true : null));
 });
 
 t.test(
@@ -112,7 +112,7 @@ t.test(
     const { store } = node;
     // Closing the store ends it.
     store.apply([entry(1, [ENDLESS.sql])]).catch(() => undefined);
-    await until("it has worked for long", PATIENT_MS, async () =>
+    await until("it has worked for long", LONG_TIMEOUT_MS, async () =>
       store.hungMs === 0 && store.silentMs > 1_500 ? true : null,
     );
     t.pass();

@@ -23,7 +23,7 @@ import { openSqliteStore } from "../../agent/store/worker/sqlite-store.ts";
 import "./keep-sqlite.ts";
 
 /** A timeout that is long enough for a loaded machine. No test waits for it to expire. */
-export const PATIENT_MS = 20_000;
+export const LONG_TIMEOUT_MS = 20_000;
 
 /** A query that does not end by itself. */
 export const ENDLESS = statement(
@@ -95,7 +95,7 @@ export function logOf(...commands: readonly (string | readonly string[])[]): Sto
 }
 
 type DryRunSettings = DryRunLimit & Pick<DryRunOptions, "timeoutMs" | "blockedMs">;
-type Tried = DryRunSettings & Pick<SqlCommand, "transaction" | "timeMs">;
+type DryRunOverrides = DryRunSettings & Pick<SqlCommand, "transaction" | "timeMs">;
 const DEFAULT_LIMIT = { bytesMax: WRITTEN_BYTES_MAX, mayGrow: true, memoryBytesMax: QUERY_MEMORY_MAX };
 
 /** A store on real files, that can be closed and opened again. */
@@ -158,14 +158,17 @@ export class StoreNode {
   }
 
   /** The dry run of one command. Rejects if it does not pass. */
-  async dryRun(statements: readonly (string | SqlStatement)[], options: Partial<Tried> = {}): Promise<void> {
+  async dryRun(
+    statements: readonly (string | SqlStatement)[],
+    options: Partial<DryRunOverrides> = {},
+  ): Promise<void> {
     const { transaction = false, timeMs = 0, ...limits } = options;
     const { error } = await this.dryRunBatch([{ ...sqlCommand(0, statements, transaction), timeMs }], limits);
     if (error !== null) throw error;
   }
 
   dryRunBatch(commands: readonly SqlCommand[], options: Partial<DryRunSettings> = {}): Promise<DryRunResult> {
-    const { timeoutMs = PATIENT_MS, blockedMs = () => 0, ...limit } = options;
+    const { timeoutMs = LONG_TIMEOUT_MS, blockedMs = () => 0, ...limit } = options;
     return this.store.dryRun(commands, { timeoutMs, blockedMs, limit: { ...DEFAULT_LIMIT, ...limit } });
   }
 
@@ -182,7 +185,9 @@ export class StoreNode {
   }
 
   async queryOne(sql: string, parameters: SqlStatement["parameters"] = []): Promise<StatementResult> {
-    return only(await this.store.query(planQuery([statement(sql, parameters)]), { timeoutMs: PATIENT_MS }));
+    return only(
+      await this.store.query(planQuery([statement(sql, parameters)]), { timeoutMs: LONG_TIMEOUT_MS }),
+    );
   }
 
   /** Returns the rows of one SELECT, or throws its error. */

@@ -2,7 +2,7 @@ import type { Peer } from "../../agent/bus/mesh/peer-table.ts";
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 
 /** The properties of a peer that a test overrides. */
-export interface ToldPeer {
+export interface PeerOverrides {
   readonly up?: boolean;
   readonly clusterId?: string | null;
   readonly memberId?: string;
@@ -13,8 +13,8 @@ export interface ToldPeer {
 }
 
 /** Peers by ID, as the bus sees them. By default they are up, belong to the cluster "one", and follow node "aaa...". */
-export function peersOf(told: Readonly<Record<string, ToldPeer>>): ReadonlyMap<string, Peer> {
-  const peers = Object.entries(told).map(([nodeId, each]): [string, Peer] => {
+export function peersOf(overrides: Readonly<Record<string, PeerOverrides>>): ReadonlyMap<string, Peer> {
+  const peers = Object.entries(overrides).map(([nodeId, each]): [string, Peer] => {
     const { up = true, leader = "a".repeat(32), term = 5, extra, ...body } = each;
     const known = { name: "", version: "1", clusterId: "one", api: null, broker: null, role: "voter" };
     const raft = { term, commit: 1, leader };
