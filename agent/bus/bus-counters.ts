@@ -1,53 +1,36 @@
-export interface BusCounters {
-  /** Datagrams and fragments handed to a broker. */
-  sent: number;
-  /** Datagrams and fragments sent while the shortest route was silent. */
-  detoured: number;
-  /** Datagrams handed to a handler. */
-  received: number;
-  /** Packets that are neither a valid envelope nor a valid presence message. */
-  droppedMalformed: number;
-  /** These three count packets that failed to decrypt, by reason; see `DECRYPT_FAILURES`. */
-  droppedSenderKeyless: number;
-  droppedReceiverKeyless: number;
-  droppedWrongKey: number;
-  /** Packets encrypted for another process, such as this node's previous one. */
-  droppedMisdirected: number;
-  /** Datagrams for another cluster or node. */
-  droppedForeign: number;
-  /** Datagrams that are duplicates, or too old for the replay window. */
-  droppedReplayed: number;
-  /** Datagrams from an earlier process of the sender. */
-  droppedOldSession: number;
-  /** Fragments that were invalid or over a limit, or whose message was never completed. */
-  droppedFragments: number;
-  /** Datagrams of a kind that has no handler. */
-  droppedUnhandled: number;
-  /** Datagrams not sent because there was no route. */
-  droppedNoRoute: number;
-  /** Datagrams not sent because the route was congested. */
-  droppedCongested: number;
-  /** Presence messages that were invalid or did not fit in the peer table. Other counters may include them too. */
-  droppedPresence: number;
-}
-
-export function newBusCounters(): BusCounters {
+export function newBusCounters() {
   return {
+    /** Datagrams and fragments handed to a broker. */
     sent: 0,
+    /** Datagrams and fragments sent while the shortest route was silent. */
     detoured: 0,
+    /** Datagrams handed to a handler. */
     received: 0,
+    /** Packets that are neither a valid envelope nor a valid presence message. */
     droppedMalformed: 0,
+    /** These three count packets that failed to decrypt, by reason; see `DECRYPT_FAILURES`. */
     droppedSenderKeyless: 0,
     droppedReceiverKeyless: 0,
     droppedWrongKey: 0,
+    /** Packets encrypted for another process, such as this node's previous one. */
     droppedMisdirected: 0,
+    /** Datagrams for another cluster or node. */
     droppedForeign: 0,
+    /** Datagrams that are duplicates, or too old for the replay window. */
     droppedReplayed: 0,
+    /** Datagrams from an earlier process of the sender. */
     droppedOldSession: 0,
+    /** Fragments that were invalid or over a limit, or whose message was never completed. */
     droppedFragments: 0,
+    /** Datagrams of a kind that has no handler. */
     droppedUnhandled: 0,
+    /** Datagrams not sent because there was no route. */
     droppedNoRoute: 0,
+    /** Datagrams not sent because the route was congested. */
     droppedCongested: 0,
+    /** Presence messages that were invalid or did not fit in the peer table. Other counters may include them too. */
     droppedPresence: 0,
   };
 }
+
+export type BusCounters = ReturnType<typeof newBusCounters>;

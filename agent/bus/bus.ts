@@ -1,18 +1,16 @@
 import type { KeyObject } from "node:crypto";
 import { writeToStream } from "mqtt-packet";
-import type { Scope } from "../platform/async/scope.ts";
-import type { Clock } from "../platform/clock.ts";
+import type { Context } from "../platform/async/context.ts";
 import { invariant } from "../platform/invariant.ts";
-import type { Logger } from "../platform/logger.ts";
-import type { Random } from "../platform/random.ts";
+import type { ListenAddress } from "../platform/listen.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
 import { TlsClient } from "../tls/tls-client.ts";
 import { EmbeddedBroker } from "./broker/embedded-broker.ts";
 import { type BusCounters, newBusCounters } from "./bus-counters.ts";
 import { type BusLimits, DEFAULT_BUS_LIMITS } from "./bus-limits.ts";
 import { type DatagramHandler, Datagrams, type SendOptions } from "./datagrams/datagrams.ts";
-import { type LinkStatus, PathHealth } from "./datagrams/paths.ts";
-import { ClusterCipher, type DecryptFailure, SealFaults, type TlsPeer } from "./encryption/cluster-cipher.ts";
+import { PathHealth } from "./datagrams/paths.ts";
+import { ClusterCipher, type DecryptFailure, type TlsPeer } from "./encryption/cluster-cipher.ts";
 import { KEYLESS_RING, type KeyRing } from "./encryption/keys.ts";
 import { Announcer } from "./mesh/announcer.ts";
 import { BrokerMesh } from "./mesh/broker-mesh.ts";
@@ -20,10 +18,10 @@ import { type DuplicateIdentity, Epoch } from "./mesh/epoch.ts";
 import type { KeyMismatch } from "./mesh/heard-presence.ts";
 import { type Peer, type PeerEvent, PeerTable } from "./mesh/peer-table.ts";
 import { PresenceProbes } from "./mesh/presence-probes.ts";
-import type { BrokerLogin } from "./open-broker-client.ts";
+import type { BrokerLogin, LinkStatus } from "./open-broker-client.ts";
 import type { PresenceBody } from "./presence.ts";
-import { MessageBatches, messagesIn } from "./requests/messages.ts";
-import { REPLY_KIND, REQUEST_KIND, RequestClient, type RequestOptions } from "./requests/request-client.ts";
+import { MessageBatches, messagesIn, REPLY_KIND, REQUEST_KIND } from "./requests/messages.ts";
+import { RequestClient, type RequestOptions } from "./requests/request-client.ts";
 import { type RequestHandler, RequestServer } from "./requests/request-server.ts";
 import { isClusterName, isNodeId } from "./topics.ts";
 import {
@@ -33,9 +31,32 @@ import {
 } from "./unauthenticated-request.ts";
 
 /** The number of possible `requester` IDs. */
-const ASKERS = 2 ** 32;
+const REQUESTERS = 2 ** 32;
+const ADVICE_INTERVAL_MS = 60_000;
 
-export interface BusOptions {
+const FAILURE_COUNTERS = {
+  "sender-keyless": "droppedSenderKeyless",
+  "receiver-keyless": "droppedReceiverKeyless",
+  "wrong-key": "droppedWrongKey",
+  misdirected: "droppedMisdirected",
+  malformed: "droppedMalformed",
+} as const satisfies Readonly<Record<DecryptFailure, keyof BusCounters>>;
+
+/** Advice for the operator; null if no action is needed. */
+const ADVICE: Readonly<Record<DecryptFailure, string | null>> = {
+  "sender-keyless":
+    "Ignoring an agent that uses this cluster's name but has no cluster key. Start it with this cluster's key (--key), or stop it.",
+  "receiver-keyless":
+    "This node has no cluster key, but other nodes with the same cluster name do. Start this node with their key (--key).",
+  "wrong-key":
+    "Cannot decrypt a message: it is forged or uses another cluster key. To join, a node needs a join token or the current key (trivet key show, then --key).",
+  // This is normal after a restart, until the others see the new process.
+  misdirected: null,
+  malformed: null,
+};
+
+/** When the scope closes, the bus announces that this node is down, and closes its links and broker. Requests reject with `bus-closed`. */
+export interface BusOptions extends Context {
   /** The cluster's name; see `isClusterName`. */
   readonly cluster: string;
   /** 32 lower-case hexadecimal digits. */
@@ -45,7 +66,7 @@ export interface BusOptions {
   /** Persists a newer session. The bus takes one when another process has used this node's session or a later one. */
   readonly keepSession: (session: number) => Promise<void>;
   /** The address of the embedded broker. Port 0 picks a free port, and null disables the broker. */
-  readonly listen: { readonly host: string; readonly port: number } | null;
+  readonly listen: ListenAddress | null;
   /** With a certificate, the embedded broker uses TLS and accepts only this cluster's nodes. Otherwise it accepts any plain MQTT client. */
   readonly certificate?: NodeCertificate | null;
   /** The URLs of brokers on which to meet other nodes: `mqtt://HOST:PORT` or `mqtts://HOST:PORT`. */
@@ -54,11 +75,6 @@ export interface BusOptions {
   readonly members?: () => readonly string[];
   /** Credentials by URL, for the seeds that require them. */
   readonly logins?: ReadonlyMap<string, BrokerLogin>;
-  /** On close, the bus announces that this node is down, and closes its links and broker. Pending requests reject with `bus-closed`. */
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
   readonly limits?: Partial<BusLimits>;
   /** The Ed25519 key from which `nodeId` is derived. */
   readonly identity: KeyObject;
@@ -78,10 +94,8 @@ export interface BusOptions {
  * - `RequestClient`, `RequestServer`: requests and responses, batched by `MessageBatches`
  */
 export class Bus {
-  readonly #scope: Scope;
-  readonly #clock: Clock;
+  readonly #options: BusOptions;
   readonly #broker: EmbeddedBroker | null;
-  readonly #tls: TlsClient;
   readonly #cipher: ClusterCipher;
   readonly #session: Epoch;
   readonly #announcer: Announcer;
@@ -90,26 +104,25 @@ export class Bus {
   readonly #probes: PresenceProbes;
   readonly #health: PathHealth;
   readonly #datagrams: Datagrams;
-  readonly #batches: MessageBatches;
   readonly #client: RequestClient;
   readonly #server: RequestServer;
   readonly #counters = newBusCounters();
   readonly #listeners = new Set<(event: PeerEvent) => void>();
   /** The number of the cluster key that last encrypted this node's presence. */
-  #spokenWith: number;
+  #announcedKey: number;
+  /** When advice was last logged for each kind of failure. */
+  readonly #advisedMs = new Map<DecryptFailure, number>();
   #onUnauthenticatedRequest: ((request: Buffer) => void) | null = null;
 
   /** Starts the broker and the links. Rejects with `port-in-use` or `listen-failed`. */
   static async open(options: BusOptions): Promise<Bus> {
-    const { nodeId, listen, certificate = null, scope, clock, logger } = options;
+    const { nodeId, listen, scope } = options;
     invariant(isNodeId(nodeId), `node id "${nodeId}" is not 32 hexadecimal digits`);
     invariant(isClusterName(options.cluster), `cluster name "${options.cluster}" cannot be a topic level`);
-    keepNoNumbers();
+    // The codec of `mqtt` and `aedes` would cache a buffer for each two-byte number. That takes 7 MB and saves almost no work.
+    writeToStream.cacheNumbers = false;
     const limits = { ...DEFAULT_BUS_LIMITS, ...options.limits };
-    const broker =
-      listen === null
-        ? null
-        : await EmbeddedBroker.open({ nodeId, listen, certificate, limits, clock, logger });
+    const broker = listen && (await EmbeddedBroker.open({ ...options, listen, limits }));
     scope.defer(() => broker?.close());
     const bus = new Bus(options, limits, broker);
     bus.#mesh.start();
@@ -117,86 +130,70 @@ export class Bus {
   }
 
   private constructor(options: BusOptions, limits: BusLimits, broker: EmbeddedBroker | null) {
-    const { scope, clock, logger } = options;
-    const counters = this.#counters;
-    this.#scope = scope;
-    this.#clock = clock;
+    const { scope, clock, random, ring = KEYLESS_RING } = options;
+    this.#options = options;
     this.#broker = broker;
-    const session = new Epoch({
+    this.#session = new Epoch({
       ...options,
       limits,
       isMember: () => this.#announcer.isMember,
-      onTaken: () => this.#mesh.speakAnew(),
+      onTaken: () => this.#mesh.renewLinks(),
     });
-    this.#session = session;
-    const identity = { nodeId: options.nodeId, session };
-    this.#announcer = new Announcer(identity, limits, scope, () => this.#mesh.publishPresence());
+    this.#cipher = new ClusterCipher({ ...options, ring, peersMax: limits.sendersMax });
+    this.#announcedKey = this.#cipher.inUse;
     this.#peers = new PeerTable(limits, (event) => this.#emitEvent(event));
     this.#health = new PathHealth(limits);
-    const { cluster, ring = KEYLESS_RING } = options;
-    const { tls = new TlsClient({ certificate: null, siteAuthorities: null }) } = options;
-    this.#tls = tls;
-    const cipher = new ClusterCipher({
-      cluster,
-      identity: options.identity,
-      ring,
-      peersMax: limits.sendersMax,
-    });
-    this.#cipher = cipher;
-    this.#spokenWith = cipher.inUse;
-    const faults = new SealFaults({ counters, clock, logger });
-    const onDecryptFailed = (fault: DecryptFailure, from: string | null = null): void =>
-      faults.note(fault, from);
-    this.#mesh = new BrokerMesh({
+    const shared = {
       ...options,
-      logins: options.logins ?? new Map(),
-      members: options.members ?? (() => []),
-      session,
-      tls,
       limits,
+      session: this.#session,
+      cipher: this.#cipher,
+      peers: this.#peers,
+      health: this.#health,
+      counters: this.#counters,
+      onDecryptFailed: (fault: DecryptFailure, from?: string) => this.#decryptFailed(fault, from),
+    };
+    this.#announcer = new Announcer({ ...shared, publish: () => this.#mesh.publishPresence() });
+    this.#mesh = new BrokerMesh({
+      ...shared,
+      members: options.members ?? (() => []),
+      tls: options.tls ?? new TlsClient({ certificate: null, siteAuthorities: null }),
       broker,
       announcer: this.#announcer,
-      peers: this.#peers,
-      pathLost: (path) => this.#health.forgetPath(path),
       onClaims: () => this.#probes.begin(),
       receive: (payload, tlsPeer) => this.#receive(payload, tlsPeer),
-      cipher,
-      met: () => this.#met(),
-      onDecryptFailed,
-      presenceDropped: () => {
-        counters.droppedPresence += 1;
+      onPresence: () => {
+        this.#datagrams.retryEarly();
+        if (this.#cipher.inUse !== this.#announcedKey) this.#republish();
       },
     });
-    const routesTo = (to: string) => this.#mesh.routesTo(to);
     this.#datagrams = new Datagrams({
-      ...options,
-      ...{ session, limits, counters, routesTo, health: this.#health, cipher, onDecryptFailed },
+      ...shared,
+      routesTo: (to) => this.#mesh.routesTo(to),
       onConfirmed: (from, session, paths) => {
         this.#peers.heardFrom(from, session, clock.nowMs());
         this.#probes.confirmed(from, session, paths);
       },
     });
     this.#probes = new PresenceProbes({
-      scope,
-      random: options.random,
+      ...shared,
       claims: () => this.#peers.claims(),
-      ask: ({ nodeId, broker }) => {
+      probe: ({ nodeId, broker }) => {
         const route = this.#mesh.routeOver(broker);
-        return route !== null && this.#datagrams.ask(nodeId, route) ? route.path : null;
+        return route !== null && this.#datagrams.probe(nodeId, route) ? route.path : null;
       },
-      onAnswer: (claim, session) => this.#peers.answered(claim, session, clock.nowMs()),
+      onResponse: (claim, session) => this.#peers.answered(claim, session, clock.nowMs()),
     });
-    this.#batches = new MessageBatches({
-      ...{ limits, clock },
-      send: (to, kind, body) => this.#datagrams.send(to, kind, body),
-    });
-    scope.defer(() => this.#batches.flush());
-    const send = (to: string, kind: string, message: Uint8Array) => this.#batches.send(to, kind, message);
+    const batches = new MessageBatches({ ...shared, send: this.#datagrams.send.bind(this.#datagrams) });
+    scope.defer(() => batches.flush());
+    const send = batches.send.bind(batches);
     this.#client = new RequestClient({
-      ...{ requester: Math.floor(options.random.float() * ASKERS), limits, scope, clock, send },
+      ...shared,
+      send,
+      requester: Math.floor(random.float() * REQUESTERS),
       sessionOf: (nodeId) => this.#peers.peers.get(nodeId)?.session ?? null,
     });
-    this.#server = new RequestServer({ limits, scope, clock, logger, send });
+    this.#server = new RequestServer({ ...shared, send });
     this.#datagrams.handle(REQUEST_KIND, (from, body) =>
       this.#takeEach(body, (message) => this.#server.receive(from, message)),
     );
@@ -218,7 +215,7 @@ export class Bus {
 
   /** Sets this node's presence. It is safe to call often, because only changes are sent, at a limited rate. */
   announce(presence: PresenceBody): void {
-    if (this.#scope.isClosed) return;
+    if (this.#options.scope.isClosed) return;
     const isFirst = !this.#announcer.announced;
     this.#announcer.announce(presence);
     // Peers could not respond to probes before this node's first presence.
@@ -230,7 +227,7 @@ export class Bus {
    * of the links is reserved for them.
    */
   setFoundSeeds(urls: readonly string[]): void {
-    if (!this.#scope.isClosed) this.#mesh.setFoundSeeds(urls);
+    if (!this.#options.scope.isClosed) this.#mesh.setFoundSeeds(urls);
   }
 
   /** Returns a live view of all other known nodes, by node ID. */
@@ -241,7 +238,7 @@ export class Bus {
   /** Returns how long a node has been down, or null if it is up or unknown. */
   awayMs(nodeId: string): number | null {
     const sinceMs = this.#peers.downSinceMs(nodeId);
-    return sinceMs === null ? null : this.#clock.nowMs() - sinceMs;
+    return sinceMs === null ? null : this.#options.clock.nowMs() - sinceMs;
   }
 
   /** Calls `listener` when a node comes up, changes, is suspected dead, or goes down. Returns a function that unsubscribes. */
@@ -255,7 +252,7 @@ export class Bus {
    * `to` is this node. `body` must not be modified afterwards. Throws `too-large`.
    */
   send(to: string, kind: string, body: Uint8Array, options?: SendOptions): boolean {
-    return !this.#scope.isClosed && this.#datagrams.send(to, kind, body, options) === "sent";
+    return !this.#options.scope.isClosed && this.#datagrams.send(to, kind, body, options) === "sent";
   }
 
   /** Calls `handler` synchronously for each datagram of `kind`. Returns a function that removes the handler. */
@@ -284,12 +281,14 @@ export class Bus {
 
   /** Returns the nodes with this cluster's name that seem to be online, but use a different cluster key or none. */
   keyMismatches(): readonly KeyMismatch[] {
-    return this.#mesh.unheard;
+    return this.#mesh.heard.mismatches.filter(({ nodeId }) => this.peers().get(nodeId)?.up !== true);
   }
 
   /** Returns the nodes whose presence no key of this node decrypts. The messages may use a newer key or an older one, or be forged. */
   nodesWithOtherKey(): readonly string[] {
-    return this.#mesh.unopened;
+    return this.#mesh.heard.mismatches.flatMap(({ nodeId, fault }) =>
+      fault === "wrong-key" ? [nodeId] : [],
+    );
   }
 
   /** The public key that a node has proved its identity with; null until its presence has arrived. */
@@ -300,12 +299,9 @@ export class Bus {
   /** Replaces the valid cluster keys. Revoked nodes go down immediately. `members` are the node IDs of the cluster. */
   setRing(ring: KeyRing, members: readonly string[]): void {
     this.#cipher.setRing(ring);
-    this.#tls.certificate?.useRing(ring);
-    this.#broker?.endConnectionsOfOthers(members);
-    this.#mesh.breakLinksToOthers(members);
-    this.#mesh.forgetNodes(ring.revoked);
-    this.#mesh.listenAgain();
-    this.#speak();
+    this.#options.tls?.certificate?.useRing(ring);
+    this.#mesh.keysChanged(members, ring.revoked);
+    this.#republish();
   }
 
   /** Sends an unauthenticated request to the nodes that use an unknown cluster key. Resolves with null if none responds. */
@@ -330,14 +326,20 @@ export class Bus {
     return { ...this.#counters, droppedFragments: this.#datagrams.droppedFragments };
   }
 
-  #met(): void {
-    this.#datagrams.met();
-    if (this.#cipher.inUse !== this.#spokenWith) this.#speak();
+  /** Counts the failure, and logs advice at most once a minute for each kind. `from` is the claimed sender. */
+  #decryptFailed(fault: DecryptFailure, from?: string): void {
+    const { clock, logger } = this.#options;
+    this.#counters[FAILURE_COUNTERS[fault]] += 1;
+    const advice = ADVICE[fault];
+    const advisedMs = this.#advisedMs.get(fault) ?? Number.NEGATIVE_INFINITY;
+    if (advice === null || clock.nowMs() - advisedMs < ADVICE_INTERVAL_MS) return;
+    this.#advisedMs.set(fault, clock.nowMs());
+    logger.log("warn", advice, from === undefined ? {} : { from });
   }
 
   /** Republishes this node's presence, because the retained one may use a key that the others no longer have. */
-  #speak(): void {
-    this.#spokenWith = this.#cipher.inUse;
+  #republish(): void {
+    this.#announcedKey = this.#cipher.inUse;
     this.#mesh.publishPresence();
   }
 
@@ -354,7 +356,7 @@ export class Bus {
       this.#client.peerDown(event.nodeId);
     }
     if (event.kind !== "suspect") this.#mesh.refresh();
-    if (event.kind === "up") this.#mesh.hurryTo(event.peer.presence?.broker ?? null);
+    if (event.kind === "up") this.#mesh.reconnectNow(event.peer.presence?.broker ?? null);
     for (const listener of this.#listeners) listener(event);
   }
 
@@ -364,12 +366,4 @@ export class Bus {
     const unused = messages.filter((message) => !take(message)).length;
     this.#counters.droppedUnhandled += messages.length === 0 ? 1 : unused;
   }
-}
-
-/**
- * The codec used by `mqtt` and `aedes` caches a buffer for each of the 65,536 two-byte numbers. That takes 7 MB and saves almost no work,
- * so this turns the cache off for the whole process.
- */
-function keepNoNumbers(): void {
-  writeToStream.cacheNumbers = false;
 }

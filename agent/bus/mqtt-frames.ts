@@ -50,12 +50,12 @@ export class FrameFilter {
   /** The bytes remaining in the current packet. */
   #bytesLeft = 0;
   #isKept = true;
-  readonly #onLeftOut: () => void;
+  readonly #onDropped: () => void;
 
-  /** `onLeftOut` is called for each removed packet. */
-  constructor(remainingLengthMax: number, onLeftOut: () => void = () => undefined) {
+  /** `onDropped` is called for each removed packet. */
+  constructor(remainingLengthMax: number, onDropped: () => void = () => undefined) {
     this.#remainingLengthMax = remainingLengthMax;
-    this.#onLeftOut = onLeftOut;
+    this.#onDropped = onDropped;
   }
 
   /** Filters the next chunk of the stream. The result shares memory with `chunk` unless bytes were removed or carried over. */
@@ -72,7 +72,7 @@ export class FrameFilter {
           break;
         }
         const isKept = frame.remainingLength <= this.#remainingLengthMax;
-        if (!isKept) this.#onLeftOut();
+        if (!isKept) this.#onDropped();
         if (isKept !== this.#isKept) {
           if (this.#isKept) kept.push(bytes.subarray(keptFrom, at));
           keptFrom = at;
@@ -90,9 +90,9 @@ export class FrameFilter {
   }
 }
 
-/** Hides oversized packets from the reader of `socket`. Call this before reading starts. For `onLeftOut`, see `FrameFilter`. */
-export function dropLargePackets(socket: Readable, remainingLengthMax: number, onLeftOut?: () => void): void {
-  const filter = new FrameFilter(remainingLengthMax, onLeftOut);
+/** Hides oversized packets from the reader of `socket`. Call this before reading starts. For `onDropped`, see `FrameFilter`. */
+export function dropLargePackets(socket: Readable, remainingLengthMax: number, onDropped?: () => void): void {
+  const filter = new FrameFilter(remainingLengthMax, onDropped);
   const push = socket.push.bind(socket);
   // All incoming data passes through `push`, with or without TLS. A separate transform stream would add overhead to every message.
   socket.push = (chunk: Buffer | null, encoding) => {

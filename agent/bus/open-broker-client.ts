@@ -2,6 +2,7 @@ import { createHash } from "node:crypto";
 import { connect, type Socket } from "node:net";
 import { type IClientOptions, MqttClient } from "mqtt";
 import type { Clock } from "../platform/clock.ts";
+import { systemErrorCode } from "../platform/files/directory.ts";
 import type { TlsClient } from "../tls/tls-client.ts";
 import { type BusLimits, tcpKeepaliveMs } from "./bus-limits.ts";
 import { dropLargePackets } from "./mqtt-frames.ts";
@@ -19,37 +20,37 @@ export interface BrokerLogin {
   readonly password: string;
 }
 
-/** Opens one connection to a broker, without automatic reconnection. */
-export function openBrokerClient(options: {
+export interface BrokerClientOptions {
   readonly url: string;
-  readonly address: BrokerAddress;
+  /** Null if the broker needs no credentials. */
   readonly login: BrokerLogin | null;
   readonly nodeId: string;
   readonly session: Session;
-  /** A secret of this process; see `clientIdOf`. */
+  /** A secret of this process; see `linkClientId`. */
   readonly clientSecret: string;
   readonly tls: TlsClient;
   readonly limits: BusLimits;
   readonly clock: Clock;
-  readonly will: NonNullable<IClientOptions["will"]>;
-}): { readonly socket: Socket; readonly client: MqttClient } {
-  const { address, login, nodeId, tls, limits, clock, will } = options;
+}
+
+/** Opens one connection to a broker, without automatic reconnection. */
+export function openBrokerClient(
+  options: BrokerClientOptions,
+  address: BrokerAddress,
+  will: NonNullable<IClientOptions["will"]>,
+): { readonly socket: Socket; readonly client: MqttClient } {
+  const { login, nodeId, tls, limits, clock } = options;
   const socket = address.isSecure ? tls.connect(address) : connect({ ...address, noDelay: true });
   socket.once("connect", () => socket.setKeepAlive(true, tcpKeepaliveMs(limits)));
   dropLargePackets(socket, limits.packetBytesMax);
   const client = new MqttClient(() => socket, {
-    protocolVersion: 4,
-    clean: true,
-    clientId: clientIdOf(options),
-    ...credentialsOf(login, nodeId),
+    ...singleUseOptions(login, nodeId),
+    clientId: linkClientId(options),
     keepalive: limits.keepaliveS,
     // Ping on schedule even if there is other traffic; see `DeliveryProbe`.
     reschedulePings: false,
-    reconnectPeriod: 0,
     connectTimeout: limits.connectTimeoutMs,
     queueQoSZero: false,
-    resubscribe: false,
-    timerVariant: "native",
     will,
   });
   let messages = 0;
@@ -62,18 +63,23 @@ export function openBrokerClient(options: {
   return { socket, client };
 }
 
-export function credentialsOf(
-  login: BrokerLogin | null,
-  nodeId: string,
-): { readonly username?: string; readonly password?: string } {
-  return login === null ? {} : { username: login.user || nodeId, password: login.password };
+/** The options of an MQTT 3.1.1 client that lives for one connection. */
+export function singleUseOptions(login: BrokerLogin | null, nodeId: string): IClientOptions {
+  return {
+    protocolVersion: 4,
+    clean: true,
+    reconnectPeriod: 0,
+    resubscribe: false,
+    timerVariant: "native",
+    ...(login && { username: login.user || nodeId, password: login.password }),
+  };
 }
 
 /**
  * Formats one end of a connection identically on both sides, although an IPv6 socket prefixes IPv4 addresses (RFC 4291, 2.5.5.2). Returns
  * an empty string if the connection is closed.
  */
-export function endOf(address: string | undefined, port: number | undefined): string {
+export function formatEndpoint(address: string | undefined, port: number | undefined): string {
   return address === undefined ? "" : `${address.replace("::ffff:", "")} ${port}`;
 }
 
@@ -81,17 +87,7 @@ export function endOf(address: string | undefined, port: number | undefined): st
  * The client ID is unique per broker URL and session. A connection therefore replaces only its own predecessor, and two agents with one
  * identity do not keep disconnecting each other. An attacker would have to guess the secret to take over the connection.
  */
-function clientIdOf({
-  nodeId,
-  url,
-  session,
-  clientSecret,
-}: {
-  readonly nodeId: string;
-  readonly url: string;
-  readonly session: Session;
-  readonly clientSecret: string;
-}): string {
+function linkClientId({ nodeId, url, session, clientSecret }: BrokerClientOptions): string {
   const digest = createHash("sha256").update(`${clientSecret} ${session.current} ${url}`).digest("hex");
   return `${nodeId}-${digest.slice(0, CLIENT_DIGITS)}`;
 }
@@ -115,4 +111,30 @@ export function parseBrokerUrl(url: string): BrokerAddress | null {
   const host = hostname.replace(/^\[(.*)\]$/, "$1");
   if (host === "0.0.0.0" || host === "::") return null;
   return { host, port: port === "" ? defaultPort : Number(port), isSecure: protocol === "mqtts:" };
+}
+
+/** A connection from this agent to a broker of the bus. */
+export interface LinkStatus {
+  readonly url: string;
+  /** The node that runs the embedded broker; null for a site broker, or while unknown. */
+  readonly nodeId: string | null;
+  readonly up: boolean;
+  /** Why the link is down, for people. Empty if it is up. */
+  readonly reason: string;
+  /** Why the link is down, for programs. Null if it is up. `unresponsive` means that the broker did not respond in time. */
+  readonly code: "unresponsive" | "disconnected" | null;
+}
+
+export type LinkFault = Pick<LinkStatus, "code" | "reason">;
+
+export function disconnected(reason: string): LinkFault {
+  return { code: "disconnected", reason };
+}
+
+export function toLinkFault(error: Error): LinkFault {
+  const reason = error.message || String(error);
+  // The package `mqtt` gives its two timeouts no code.
+  const isTimeout =
+    reason === "connack timeout" || reason === "Keepalive timeout" || systemErrorCode(error) === "ETIMEDOUT";
+  return { code: isTimeout ? "unresponsive" : "disconnected", reason };
 }

@@ -1,10 +1,8 @@
 import { randomBytes } from "node:crypto";
 import { connect } from "node:net";
 import { MqttClient } from "mqtt";
-import type { Clock } from "../platform/clock.ts";
-import type { TlsClient } from "../tls/tls-client.ts";
 import { dropLargePackets } from "./mqtt-frames.ts";
-import { type BrokerLogin, credentialsOf, parseBrokerUrl } from "./open-broker-client.ts";
+import { type BrokerClientOptions, parseBrokerUrl, singleUseOptions } from "./open-broker-client.ts";
 import { BROKER_ID_TOPIC, inboxTopic, isNodeId, parseNodeTopic, presenceFilter } from "./topics.ts";
 
 /**
@@ -15,20 +13,14 @@ export const UNAUTHENTICATED_REQUEST = 4;
 export const UNAUTHENTICATED_RESPONSE = 5;
 
 /** The maximum number of nodes to ask per broker. */
-const ASKED_MAX = 16;
+const RECEIVERS_MAX = 16;
 /** Lower than the limit of `Bus`, because no large packets are expected. */
 const PACKET_BYTES_MAX = 64 * 1024;
 /** A broker may refuse clients that have no keep-alive. */
 const KEEPALIVE_S = 10;
 
-/** The requesting node, and its means of connecting to the broker. */
-export interface UnauthenticatedClient {
+export interface Requester extends Pick<BrokerClientOptions, "nodeId" | "login" | "tls" | "clock"> {
   readonly cluster: string;
-  readonly nodeId: string;
-  readonly tls: TlsClient;
-  /** Null if the broker needs no credentials. */
-  readonly login: BrokerLogin | null;
-  readonly clock: Clock;
 }
 
 export interface UnauthenticatedRequest<Result> {
@@ -42,12 +34,12 @@ export interface UnauthenticatedRequest<Result> {
 }
 
 /**
- * Sends the request to the broker's own node, and to each node whose presence the broker delivers. A guest (see `BrokerGuests`) receives no
+ * Sends the request to the broker's own node, and to each node whose presence the broker delivers. A guest (see `BrokerAccess`) receives no
  * presence. Resolves with the first response, or with null on a timeout or if the broker is unreachable.
  */
 export function requestUnauthenticated<Result>(
   url: string,
-  { cluster, nodeId, tls, login, clock }: UnauthenticatedClient,
+  { cluster, nodeId, tls, login, clock }: Requester,
   { ask, read, timeoutMs, signal }: UnauthenticatedRequest<Result>,
 ): Promise<Result | null> {
   const address = parseBrokerUrl(url);
@@ -59,9 +51,10 @@ export function requestUnauthenticated<Result>(
       : connect({ ...address, noDelay: true });
     dropLargePackets(socket, PACKET_BYTES_MAX);
     const client = new MqttClient(() => socket, {
-      ...{ protocolVersion: 4, clean: true, clientId: newRequesterId(nodeId), keepalive: KEEPALIVE_S },
-      ...{ reconnectPeriod: 0, connectTimeout: timeoutMs, resubscribe: false, timerVariant: "native" },
-      ...credentialsOf(login, nodeId),
+      ...singleUseOptions(login, nodeId),
+      clientId: newRequesterId(nodeId),
+      keepalive: KEEPALIVE_S,
+      connectTimeout: timeoutMs,
     });
     const end = (response: Result | null): void => {
       timer.cancel();
@@ -83,7 +76,7 @@ export function requestUnauthenticated<Result>(
       }
       const to =
         topic === BROKER_ID_TOPIC ? payload.toString("latin1") : (parseNodeTopic(topic)?.nodeId ?? "");
-      if (!isNodeId(to) || asked.has(to) || asked.size > ASKED_MAX) return;
+      if (!isNodeId(to) || asked.has(to) || asked.size > RECEIVERS_MAX) return;
       const request = ask(to);
       if (request === null) return;
       asked.add(to);

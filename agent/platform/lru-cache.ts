@@ -49,3 +49,10 @@ export class LruCache<Value> {
     for (const key of this.#entries.keys()) this.delete(key);
   }
 }
+
+/** Bounds a map or set by deleting the entry that was added first. Call it after each addition. */
+export function dropOldest<Key>(entries: Map<Key, unknown> | Set<Key>, countMax: number): void {
+  if (entries.size <= countMax) return;
+  const [oldest] = entries.keys();
+  if (oldest !== undefined) entries.delete(oldest);
+}

@@ -1,8 +1,9 @@
 import fc from "fast-check";
 import t from "tap";
-import { RetainedPresence } from "../../agent/bus/broker/broker-access.ts";
-import { ClientPace, ConnectionQuota } from "../../agent/bus/broker/client-limiter.ts";
+import { BrokerAccess } from "../../agent/bus/broker/broker-access.ts";
+import { ClientLimiter, ConnectionQuota } from "../../agent/bus/broker/client-limiter.ts";
 import { matchesFilter, TopicFanout } from "../../agent/bus/broker/topic-fanout.ts";
+import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 
 t.test("ConnectionQuota", async (t) => {
@@ -38,9 +39,9 @@ t.test("ConnectionQuota", async (t) => {
   });
 });
 
-t.test("ClientPace", async (t) => {
+t.test("ClientLimiter", async (t) => {
   const clock = new ManualClock();
-  const pace = new ClientPace({ brokerPacketsPerSecondMax: 1_000 }, clock);
+  const pace = new ClientLimiter({ ...DEFAULT_BUS_LIMITS, brokerPacketsPerSecondMax: 1_000 }, clock);
   clock.advance(1_000);
 
   await t.test("spend() allows a burst, then returns the delay that keeps to the rate", async (t) => {
@@ -70,20 +71,21 @@ t.test("ClientPace", async (t) => {
   });
 });
 
-t.test("RetainedPresence has capacity for every address", async (t) => {
-  const held = new RetainedPresence({ brokerRetainedMax: 3, brokerRetainedPerAddressMax: 2 });
+t.test("BrokerAccess limits the retained presence of each address", async (t) => {
+  const limits = { ...DEFAULT_BUS_LIMITS, brokerRetainedMax: 3, brokerRetainedPerAddressMax: 2 };
+  const held = new BrokerAccess({ nodeId: "", limits, clock: new ManualClock() });
   for (const topic of ["1", "2"]) {
-    t.ok(held.hasCapacity(topic, "a"));
-    held.note(topic, "a", 1);
+    t.ok(held.mayRetain(topic, "a"));
+    held.noteRetained(topic, "a", 1);
   }
-  t.notOk(held.hasCapacity("3", "a"));
-  t.ok(held.hasCapacity("2", "a"), "a retained message can be updated");
-  t.ok(held.hasCapacity("3", "b"));
-  held.note("3", "b", 1);
-  t.notOk(held.hasCapacity("4", "c"));
-  held.note("1", "c", 0);
-  t.equal(held.size, 2);
-  t.ok(held.hasCapacity("4", "a"));
+  t.notOk(held.mayRetain("3", "a"));
+  t.ok(held.mayRetain("2", "a"), "a retained message can be updated");
+  t.ok(held.mayRetain("3", "b"));
+  held.noteRetained("3", "b", 1);
+  t.notOk(held.mayRetain("4", "c"));
+  held.noteRetained("1", "c", 0);
+  t.ok(held.mayRetain("4", "c"), "an empty message frees its place");
+  t.ok(held.mayRetain("4", "a"));
 });
 
 t.test("TopicFanout delivers to every filter that matches, once", async () => {

@@ -299,10 +299,10 @@ t.test("Datagrams keep an early one until its own sender's presence arrives", as
   const peer = new EnvelopeCodec({ cluster: CLUSTER, nodeId: B, session: { current: 1 } });
   datagrams.receive(encrypted(sender, A, encodePlain(peer, A, 0, "y", Buffer.alloc(0), null)));
   cipher.decryptPresence(nodeIdOf("c"), cipherOf("c").encryptPresence(presenceMessageOf("c")));
-  datagrams.met();
+  datagrams.retryEarly();
   t.equal(counters.received, 0);
   cipher.decryptPresence(B, sender.encryptPresence(presenceMessageOf("b")));
-  datagrams.met();
+  datagrams.retryEarly();
   t.equal(counters.received, 1);
 });
 

@@ -1,16 +1,21 @@
 import fc from "fast-check";
 import t from "tap";
+import { newBusCounters } from "../../agent/bus/bus-counters.ts";
+import { DEFAULT_BUS_LIMITS } from "../../agent/bus/bus-limits.ts";
 import { FragmentAssembler, FragmentSender } from "../../agent/bus/datagrams/fragments.ts";
+import { ringOf } from "../../agent/bus/encryption/keys.ts";
 import type { Envelope } from "../../agent/bus/envelope.ts";
 import { Announcer } from "../../agent/bus/mesh/announcer.ts";
 import { wantedBrokers } from "../../agent/bus/mesh/broker-mesh.ts";
-import { UnheardNodes } from "../../agent/bus/mesh/heard-presence.ts";
+import { HeardPresence } from "../../agent/bus/mesh/heard-presence.ts";
 import { OWN_BROKER, type PeerEvent, PeerTable } from "../../agent/bus/mesh/peer-table.ts";
 import { OWN_CONNECTION, type PresenceMessage } from "../../agent/bus/presence.ts";
+import { presenceTopic } from "../../agent/bus/topics.ts";
 import { Backoff } from "../../agent/platform/async/retry.ts";
+import { TlsClient } from "../../agent/tls/tls-client.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
-import { testScope } from "../platform/test-scope.ts";
-import { nodeIdOf, presenceOf } from "./bus-fixture.ts";
+import { testContext, testScope } from "../platform/test-scope.ts";
+import { cipherOf, nodeIdOf, presenceMessageOf, presenceOf } from "./bus-fixture.ts";
 
 const A = nodeIdOf("a");
 
@@ -267,49 +272,47 @@ t.test(
   },
 );
 
-t.test(
-  "Announcer publishes a change immediately, then rate-limits, and rarely publishes a moving commit index",
-  async (t) => {
-    const clock = new ManualClock();
-    const sent: { readonly atMs: number; readonly name: string; readonly commit: number }[] = [];
-    const limits = { presenceIntervalMs: 100, presenceCommitIntervalMs: 5_000 };
-    const scope = testScope(clock);
-    const announcer: Announcer = new Announcer({ nodeId: A, session: { current: 1 } }, limits, scope, () => {
-      const message = announcer.message("up", 1, null);
-      sent.push({
-        atMs: clock.nowMs(),
-        name: message.body?.name ?? "",
-        commit: message.body?.raft.commit ?? -1,
-      });
+t.test("Announcer publishes a change at once, then rate-limits, and a new commit index rarely", async (t) => {
+  const clock = new ManualClock();
+  const sent: { readonly atMs: number; readonly name: string; readonly commit: number }[] = [];
+  const limits = { presenceIntervalMs: 100, presenceCommitIntervalMs: 5_000 };
+  const scope = testScope(clock);
+  const publish = (): void => {
+    const message = announcer.message("up", 1, null);
+    sent.push({
+      atMs: clock.nowMs(),
+      name: message.body?.name ?? "",
+      commit: message.body?.raft.commit ?? -1,
     });
-    announcer.announce(presenceOf("one", null, 1));
-    for (let commit = 2; commit < 1_002; commit++) {
-      clock.advance(10);
-      announcer.announce(presenceOf(commit < 300 ? "one" : "two", null, commit));
-    }
-    const times = sent.map(({ atMs, name }) => `${atMs} ${name}`);
-    t.strictSame(
-      times,
-      ["0 one", "2980 one", "2990 two"].filter((line) => line !== "2980 one").concat(["7990 two"]),
-    );
-    announcer.announce(presenceOf("three", null, 0));
-    announcer.announce(presenceOf("four", null, 0));
-    t.equal(sent.length, 4, "the second of two changes waits");
-    clock.advance(100);
-    t.equal(sent.length, 5);
-    t.equal(sent.at(-1)?.name, "four");
-    clock.advance(100);
-    const news = announcer.message("up", 1, null).revision;
-    announcer.repeat();
-    t.equal(sent.length, 6, "repeat() publishes again");
-    t.equal(announcer.message("up", 1, null).revision, news, "with the same revision");
-    announcer.announce(presenceOf("five", null, 0));
-    void scope.close();
-    clock.advance(10_000);
-    t.equal(sent.length, 6);
-    t.equal(clock.timers, 0);
-  },
-);
+  };
+  const announcer = new Announcer({ nodeId: A, session: { current: 1 }, limits, scope, clock, publish });
+  announcer.announce(presenceOf("one", null, 1));
+  for (let commit = 2; commit < 1_002; commit++) {
+    clock.advance(10);
+    announcer.announce(presenceOf(commit < 300 ? "one" : "two", null, commit));
+  }
+  const times = sent.map(({ atMs, name }) => `${atMs} ${name}`);
+  t.strictSame(
+    times,
+    ["0 one", "2980 one", "2990 two"].filter((line) => line !== "2980 one").concat(["7990 two"]),
+  );
+  announcer.announce(presenceOf("three", null, 0));
+  announcer.announce(presenceOf("four", null, 0));
+  t.equal(sent.length, 4, "the second of two changes waits");
+  clock.advance(100);
+  t.equal(sent.length, 5);
+  t.equal(sent.at(-1)?.name, "four");
+  clock.advance(100);
+  const news = announcer.message("up", 1, null).revision;
+  announcer.repeat();
+  t.equal(sent.length, 6, "repeat() publishes again");
+  t.equal(announcer.message("up", 1, null).revision, news, "with the same revision");
+  announcer.announce(presenceOf("five", null, 0));
+  void scope.close();
+  clock.advance(10_000);
+  t.equal(sent.length, 6);
+  t.equal(clock.timers, 0);
+});
 
 t.test("Backoff doubles up to its limit, with jitter, and starts over after reset()", async (t) => {
   const backoff = new Backoff(100, 1_000, { float: () => 0.5, bytes: (length) => new Uint8Array(length) });
@@ -421,19 +424,34 @@ t.test("FragmentSender", async (t) => {
   });
 });
 
-t.test("UnheardNodes keeps each broker's reports, however many another broker fabricates", async (t) => {
-  const unheard = new UnheardNodes();
+t.test("HeardPresence lists each broker's key mismatches, however many another invents", async (t) => {
+  const idOf = (nth: number): string => nth.toString(16).padStart(32, "0");
   const MEMBER = 7_000;
-  const note = (broker: string, nth: number): void => {
-    const nodeId = nth.toString(16).padStart(32, "0");
-    unheard.note({ broker, nodeId, fault: "wrong-key", payload: Buffer.alloc(9) }, nth === MEMBER);
-  };
-  for (let nth = 0; nth < 1_000; nth++) note("hostile", nth);
-  t.equal(unheard.words.length, 32);
-  note("honest", 5_000);
-  t.equal(unheard.words.at(-1)?.broker, "honest");
-  note("hostile", MEMBER);
-  t.equal(unheard.words.at(-1)?.broker, "hostile", "nor does it hide the nodes of the cluster");
-  unheard.forgetBroker("hostile");
-  t.equal(unheard.all.length, 1);
+  const ignore = () => undefined;
+  const heard = new HeardPresence({
+    ...testContext(testScope(new ManualClock())),
+    nodeId: A,
+    members: () => [idOf(MEMBER)],
+    tls: new TlsClient({ certificate: null, siteAuthorities: null }),
+    limits: DEFAULT_BUS_LIMITS,
+    counters: newBusCounters(),
+    peers: new PeerTable(DEFAULT_BUS_LIMITS, ignore),
+    cipher: cipherOf("a", { ring: ringOf(Buffer.alloc(32, 1)) }),
+    onClaims: ignore,
+    onPresence: ignore,
+    onDecryptFailed: ignore,
+    ownerOf: ignore,
+    onOwnPresence: ignore,
+  });
+  const packet = cipherOf("b", { ring: ringOf(Buffer.alloc(32, 2)) }).encryptPresence(presenceMessageOf("b"));
+  const hear = (broker: string, nth: number) =>
+    heard.hear(broker, presenceTopic("test", idOf(nth)), packet, true);
+  for (let nth = 0; nth < 1_000; nth++) hear("hostile", nth);
+  t.equal(heard.mismatches.length, 32);
+  hear("honest", 5_000);
+  t.equal(heard.mismatches.at(-1)?.nodeId, idOf(5_000));
+  hear("hostile", MEMBER);
+  t.equal(heard.mismatches.at(-1)?.nodeId, idOf(MEMBER), "a member is never crowded out");
+  heard.forgetBroker("hostile");
+  t.strictSame(heard.mismatches, [{ nodeId: idOf(5_000), fault: "wrong-key" }]);
 });

@@ -110,11 +110,11 @@ t.test(
     const probes = new PresenceProbes({
       scope,
       claims: () => claims,
-      ask: ({ nodeId, broker }) => {
+      probe: ({ nodeId, broker }) => {
         asked.push(`${nodeId[0]} ${broker}`);
         return Number(broker[1]);
       },
-      onAnswer: (claim) => claims.delete(claim),
+      onResponse: (claim) => claims.delete(claim),
 
       random: systemRandom,
     });

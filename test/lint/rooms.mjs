@@ -19,7 +19,7 @@ const FOLDERS = {
   bus: {
     rooms: [".", "encryption", "datagrams", "broker", "mesh", "requests", "bus.ts"],
     folders: ["tls", "platform"],
-    packages: ["node:crypto", "node:net", "node:stream", "mqtt", "mqtt-packet", "aedes"],
+    packages: ["node:crypto", "node:events", "node:net", "node:stream", "mqtt", "mqtt-packet", "aedes"],
   },
   discovery: {
     folders: ["platform"],

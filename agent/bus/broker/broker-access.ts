@@ -1,7 +1,9 @@
 import type { Socket } from "node:net";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Clock } from "../../platform/clock.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import type { ShownCertificate } from "../../tls/node-certificate.ts";
 import type { BusLimits } from "../bus-limits.ts";
+import { DIRECT_DATAGRAM } from "../encryption/cluster-cipher.ts";
 import { BROKER_ID_TOPIC, isPresenceFilter, parseNodeTopic } from "../topics.ts";
 import {
   isRequesterId,
@@ -10,209 +12,175 @@ import {
 } from "../unauthenticated-request.ts";
 import { addressOf } from "./client-limiter.ts";
 
-/**
- * A PUBLISH as the access rules of the embedded broker see it. The broker serves only the bus, so it refuses anything that could
- * accumulate: persistent sessions, QoS 2, retained messages other than presence, and foreign topics. MQTT 3.1.1 cannot deny a PUBLISH, so
- * the connection is closed instead [MQTT-3.3.5-2].
- *
- * A client ID starts with the client's node ID. With TLS, the certificate proves that ID. Without TLS, the check only prevents accidents.
- */
-export interface PublishAttempt {
+/** A PUBLISH or a last will. */
+export interface Message {
   readonly topic: string;
-  readonly qos: number;
-  readonly retain: boolean;
-  readonly payloadBytes: number;
+  readonly payload: Buffer | string;
+  readonly qos?: number | undefined;
+  readonly retain?: boolean | undefined;
 }
 
-interface Publisher {
-  readonly clientId: string;
-  /** The IP address; empty if the connection is closed. */
-  readonly address: string;
+interface BrokerAccessOptions {
+  readonly nodeId: string;
+  readonly limits: BusLimits;
+  readonly clock: Clock;
 }
 
 const CLIENT_ID_LENGTH_MAX = 128;
 
-/** Returns the reason to refuse this client, or null to accept it. */
-export function refuseConnect(connect: {
-  readonly clean: boolean;
-  readonly clientId: string;
-  /** The node ID in the client's certificate, if the broker requires certificates. */
-  readonly member: string | undefined;
-}): TrivetError | null {
-  if (connect.clientId.length > CLIENT_ID_LENGTH_MAX)
-    return denied(`The client id exceeds the limit of ${CLIENT_ID_LENGTH_MAX} characters.`);
-  if (!connect.clean) {
+/**
+ * The access rules of the embedded broker. It serves only the bus, so it refuses anything that could accumulate: persistent sessions,
+ * QoS 2, retained messages other than presence, and foreign topics. MQTT 3.1.1 cannot deny a PUBLISH, so the connection is closed instead
+ * [MQTT-3.3.5-2]. Each `refuse` method returns the reason to refuse, or null to accept.
+ *
+ * A client ID starts with the client's node ID. With TLS, the certificate proves that ID. Without TLS, the check only prevents accidents.
+ *
+ * Guests are clients without a certificate from this cluster, such as a new node or one that missed a key rotation. A guest may only read
+ * the broker's identity, send one request to the broker's node, and receive responses (see `requestUnauthenticated`).
+ */
+export class BrokerAccess {
+  readonly #options: BrokerAccessOptions;
+  /** The certificate that each connection has shown, or null for a guest. A packet may be processed after its connection has closed. */
+  readonly #certificates = new WeakMap<object, ShownCertificate | null>();
+  /** The connected guests, oldest first. */
+  readonly #guests = new Map<
+    object,
+    { readonly socket: Socket; readonly address: string; hasSent: boolean }
+  >();
+  /** The address that first published each retained presence, by topic, so that one address cannot fill the broker. */
+  readonly #retained = new Map<string, string>();
+  /** Counts each connection's subscriptions, because each one makes the broker send all matching retained messages. */
+  readonly #subscriptions = new WeakMap<object, number>();
+
+  constructor(options: BrokerAccessOptions) {
+    this.#options = options;
+  }
+
+  /** Records the result of a TLS handshake. Without a certificate from this cluster, the client is a guest. */
+  identify(socket: Socket, shown: ShownCertificate | null): void {
+    this.#certificates.set(socket, shown);
+    if (shown === null) this.#addGuest(socket);
+  }
+
+  /** Returns null for a guest, and without TLS. */
+  member(connection: object): ShownCertificate | null {
+    return this.#certificates.get(connection) ?? null;
+  }
+
+  isGuest(connection: object): boolean {
+    return this.#certificates.get(connection) === null;
+  }
+
+  refuseConnect(
+    connection: object,
+    {
+      clientId,
+      clean,
+      will,
+    }: { readonly clientId: string; readonly clean?: boolean; readonly will?: Message },
+  ): TrivetError | null {
+    const member = this.member(connection)?.nodeId;
+    if (clientId.length > CLIENT_ID_LENGTH_MAX)
+      return denied(`The client id exceeds the limit of ${CLIENT_ID_LENGTH_MAX} characters.`);
+    if (clean !== true)
+      return denied(
+        `Client "${clientId}" requested a persistent session. Only clean sessions are supported.`,
+      );
+    if (member !== undefined && !clientId.startsWith(member))
+      return denied(`Client id "${clientId}" does not match its certificate, which is for node ${member}.`);
+    // A last will would outlive the guest, and another client's ID would disconnect that client.
+    if (this.isGuest(connection) && (will !== undefined || !isRequesterId(clientId)))
+      return denied(`Client "${clientId}" has no certificate from this cluster.`);
+    return will === undefined ? null : this.refusePublish(connection, clientId, will);
+  }
+
+  refusePublish(connection: object, clientId: string, message: Message): TrivetError | null {
+    if (this.isGuest(connection)) return this.#refuseGuestPublish(connection, message);
+    const { topic, qos = 0, retain = false, payload } = message;
+    const { presenceBytesMax } = this.#options.limits;
+    const target = parseNodeTopic(topic);
+    if (target === null) return denied(`Clients may not publish to topic "${topic}".`);
+    if (target.kind === "inbox") {
+      if (qos > 0) return denied("Datagrams must use QoS 0.");
+      return retain ? denied(`Datagrams to "${topic}" cannot be retained.`) : null;
+    }
+    if (qos > 1) return denied("QoS 2 is not supported. Use QoS 0 or 1.");
+    if (!clientId.startsWith(target.nodeId))
+      return denied(`Client "${clientId}" may not publish presence messages for node ${target.nodeId}.`);
+    if (payload.length > presenceBytesMax)
+      return denied(
+        `A presence message of ${payload.length} bytes exceeds the limit of ${presenceBytesMax}.`,
+      );
+    const address = addressOf(connection);
+    if (!retain || this.mayRetain(topic, address)) return null;
     return denied(
-      `Client "${connect.clientId}" requested a persistent session. Only clean sessions are supported.`,
+      `Rejected a presence message from ${address}: the broker is at its limit (${this.#retained.size} nodes stored).`,
     );
   }
-  if (connect.member !== undefined && !connect.clientId.startsWith(connect.member)) {
-    return denied(
-      `Client id "${connect.clientId}" does not match its certificate, which is for node ${connect.member}.`,
-    );
-  }
-  return null;
-}
 
-/** Returns the reason to refuse a message, or null to accept it. */
-export function refusePublish(
-  { clientId, address }: Publisher,
-  attempt: PublishAttempt,
-  retained: RetainedPresence,
-  presenceBytesMax: number,
-): TrivetError | null {
-  const topic = parseNodeTopic(attempt.topic);
-  if (topic === null) return denied(`Clients may not publish to topic "${attempt.topic}".`);
-  if (topic.kind === "inbox") {
-    if (attempt.qos > 0) return denied("Datagrams must use QoS 0.");
-    return attempt.retain ? denied(`Datagrams to "${attempt.topic}" cannot be retained.`) : null;
-  }
-  if (attempt.qos > 1) return denied("QoS 2 is not supported. Use QoS 0 or 1.");
-  if (!clientId.startsWith(topic.nodeId)) {
-    return denied(`Client "${clientId}" may not publish presence messages for node ${topic.nodeId}.`);
-  }
-  if (attempt.payloadBytes > presenceBytesMax) {
-    return denied(
-      `A presence message of ${attempt.payloadBytes} bytes exceeds the limit of ${presenceBytesMax}.`,
-    );
-  }
-  if (attempt.retain && !retained.hasCapacity(attempt.topic, address)) {
-    return denied(
-      `Rejected a presence message from ${address}: the broker is at its limit (${retained.size} nodes stored).`,
-    );
-  }
-  return null;
-}
-
-/** A client may subscribe only to the broker's identity, to presence, and to its own inbox. */
-export function maySubscribe(clientId: string, filter: string): boolean {
-  if (filter === BROKER_ID_TOPIC || isPresenceFilter(filter)) return true;
-  const topic = parseNodeTopic(filter);
-  return topic !== null && (topic.kind === "presence" || clientId.startsWith(topic.nodeId));
-}
-
-export function denied(message: string): TrivetError {
-  return new TrivetError("mqtt-denied", message);
-}
-
-/** Tracks the retained presence messages by source address, so that one address cannot fill the broker. */
-export class RetainedPresence {
-  readonly #limits: {
-    readonly brokerRetainedMax: number;
-    readonly brokerRetainedPerAddressMax: number;
-  };
-  /** The address that first published on each topic. */
-  readonly #addresses = new Map<string, string>();
-
-  constructor(limits: {
-    readonly brokerRetainedMax: number;
-    readonly brokerRetainedPerAddressMax: number;
-  }) {
-    this.#limits = limits;
-  }
-
-  get size(): number {
-    return this.#addresses.size;
-  }
-
-  hasCapacity(topic: string, address: string): boolean {
-    if (this.#addresses.has(topic)) return true;
-    const { brokerRetainedMax, brokerRetainedPerAddressMax } = this.#limits;
-    if (this.#addresses.size >= brokerRetainedMax) return false;
-    let own = 0;
-    for (const other of this.#addresses.values()) if (other === address) own += 1;
-    return own < brokerRetainedPerAddressMax;
+  mayRetain(topic: string, address: string): boolean {
+    if (this.#retained.has(topic)) return true;
+    const { brokerRetainedMax, brokerRetainedPerAddressMax } = this.#options.limits;
+    const own = [...this.#retained.values()].filter((other) => other === address);
+    return this.#retained.size < brokerRetainedMax && own.length < brokerRetainedPerAddressMax;
   }
 
   /** Records an accepted retained message. An empty payload clears the topic [MQTT-3.3.1-10]. */
-  note(topic: string, address: string, payloadBytes: number): void {
-    if (payloadBytes === 0) this.#addresses.delete(topic);
-    else if (!this.#addresses.has(topic)) this.#addresses.set(topic, address);
-  }
-}
-
-interface Guest {
-  readonly connection: Socket;
-  readonly address: string;
-  readonly timer: Timer;
-  hasAsked: boolean;
-}
-
-/**
- * Guests are clients without a certificate from this cluster, such as a new node or one that missed a key rotation. A guest may only read
- * the broker's identity, send one request to the broker's node, and receive responses (see `requestUnauthenticated`).
- *
- * Guests are limited in number and in time. At the limit, the oldest guest of the address with the most guests is disconnected, so an
- * attacker cannot lock others out by staying connected or by reconnecting.
- */
-export class BrokerGuests {
-  readonly #nodeId: string;
-  readonly #limits: Pick<BusLimits, "brokerGuestsMax" | "brokerGuestMs">;
-  readonly #clock: Clock;
-  /** The current guests by connection, oldest first. */
-  readonly #guests = new Map<unknown, Guest>();
-  /** Also includes former guests, because a guest's packets may be processed after its connection has closed. */
-  readonly #connections = new WeakSet<object>();
-
-  constructor(nodeId: string, limits: Pick<BusLimits, "brokerGuestsMax" | "brokerGuestMs">, clock: Clock) {
-    this.#nodeId = nodeId;
-    this.#limits = limits;
-    this.#clock = clock;
+  noteRetained(topic: string, address: string, payloadBytes: number): void {
+    if (payloadBytes === 0) this.#retained.delete(topic);
+    else if (!this.#retained.has(topic)) this.#retained.set(topic, address);
   }
 
-  add(connection: Socket): void {
-    const timer = this.#clock.setTimer(this.#limits.brokerGuestMs, () => connection.destroy());
-    this.#connections.add(connection);
-    this.#guests.set(connection, { connection, address: addressOf(connection), timer, hasAsked: false });
-    connection.on("close", () => {
-      timer.cancel();
-      this.#guests.delete(connection);
-    });
-    if (this.#guests.size > this.#limits.brokerGuestsMax) this.#mostNumerous()?.connection.destroy();
+  /** Counts the attempt. A client may subscribe to the broker's identity, to its own inbox and, unless it is a guest, to presence. */
+  maySubscribe(connection: object, clientId: string, filter: string): boolean {
+    const count = (this.#subscriptions.get(connection) ?? 0) + 1;
+    this.#subscriptions.set(connection, count);
+    if (count > this.#options.limits.brokerSubscriptionsMax) return false;
+    const topic = parseNodeTopic(filter);
+    if (topic?.kind === "inbox") return clientId.startsWith(topic.nodeId);
+    const isPresence = topic?.kind === "presence" || isPresenceFilter(filter);
+    return filter === BROKER_ID_TOPIC || (isPresence && !this.isGuest(connection));
   }
 
-  has(connection: unknown): boolean {
-    return typeof connection === "object" && connection !== null && this.#connections.has(connection);
+  /** True if the client may receive this message, regardless of its subscriptions. */
+  mayReceive(connection: object, { topic, payload }: Message): boolean {
+    // A direct datagram is not encrypted, and is meant only for this process.
+    if (payload[0] === DIRECT_DATAGRAM) return false;
+    return !this.isGuest(connection) || topic === BROKER_ID_TOPIC || payload[0] === UNAUTHENTICATED_RESPONSE;
   }
 
   /**
-   * Returns the reason to refuse a guest, or null. A last will would outlive the guest, and another client's ID would disconnect that
-   * client.
+   * Guests are limited in number and in time. At the limit, the oldest guest of the address with the most guests is disconnected, so an
+   * attacker cannot lock others out by staying connected or by reconnecting.
    */
-  refuseConnect(connect: { readonly clientId: string; readonly hasWill: boolean }): TrivetError | null {
-    if (isRequesterId(connect.clientId) && !connect.hasWill) return null;
-    return denied(`Client "${connect.clientId}" has no certificate from this cluster.`);
+  #addGuest(socket: Socket): void {
+    const { clock, limits } = this.#options;
+    const timer = clock.setTimer(limits.brokerGuestMs, () => socket.destroy());
+    this.#guests.set(socket, { socket, address: addressOf(socket), hasSent: false });
+    socket.on("close", () => {
+      timer.cancel();
+      this.#guests.delete(socket);
+    });
+    if (this.#guests.size <= limits.brokerGuestsMax) return;
+    const guests = [...this.#guests.values()];
+    const counts = guests.map(({ address }) => guests.filter((other) => other.address === address).length);
+    guests[counts.indexOf(Math.max(...counts))]?.socket.destroy();
   }
 
-  /** Returns the reason to refuse a guest's message, or null to accept it. */
-  refusePublish(connection: unknown, attempt: PublishAttempt, payload: Uint8Array): TrivetError | null {
+  #refuseGuestPublish(connection: object, { topic, payload, qos = 0, retain }: Message): TrivetError | null {
     const guest = this.#guests.get(connection);
-    const topic = parseNodeTopic(attempt.topic);
-    const isQuestion =
-      topic?.kind === "inbox" && topic.nodeId === this.#nodeId && payload[0] === UNAUTHENTICATED_REQUEST;
-    if (guest === undefined || guest.hasAsked || !isQuestion || attempt.qos > 0 || attempt.retain)
+    const target = parseNodeTopic(topic);
+    const isForUs = target?.kind === "inbox" && target.nodeId === this.#options.nodeId;
+    const isRequest = isForUs && payload[0] === UNAUTHENTICATED_REQUEST && qos === 0 && !retain;
+    if (guest === undefined || guest.hasSent || !isRequest)
       return denied(
         "A client without a certificate may send only one request, and only to this broker's node.",
       );
-    guest.hasAsked = true;
+    guest.hasSent = true;
     return null;
   }
+}
 
-  maySubscribe(clientId: string, filter: string): boolean {
-    const topic = parseNodeTopic(filter);
-    return filter === BROKER_ID_TOPIC || (topic?.kind === "inbox" && clientId.startsWith(topic.nodeId));
-  }
-
-  /** True if guests may receive this message, regardless of their subscriptions. */
-  mayHear(topic: string, payload: Uint8Array): boolean {
-    return topic === BROKER_ID_TOPIC || payload[0] === UNAUTHENTICATED_RESPONSE;
-  }
-
-  /** Returns the oldest guest of the address with the most guests. */
-  #mostNumerous(): Guest | undefined {
-    const byAddress = new Map<string, Guest[]>();
-    for (const guest of this.#guests.values())
-      byAddress.set(guest.address, [...(byAddress.get(guest.address) ?? []), guest]);
-    return [...byAddress.values()].reduce((one, other) => (other.length > one.length ? other : one))[0];
-  }
+function denied(message: string): TrivetError {
+  return new TrivetError("mqtt-denied", message);
 }

@@ -1,19 +1,29 @@
 import { Socket } from "node:net";
 import type { Clock, Timer } from "../../platform/clock.ts";
+import { dropOldest } from "../../platform/lru-cache.ts";
 import type { BusLimits } from "../bus-limits.ts";
-import { endOf } from "../open-broker-client.ts";
+import { formatEndpoint } from "../open-broker-client.ts";
 
 /** The number of packets that a connection may process before it yields to other work, including Raft. */
 const PACKETS_AT_ONCE = 128;
 /** The costs of accepting a connection and of a datagram that fails to decrypt, measured in packets. */
 const CONNECTION_COST = 50;
-const USELESS_COST = 10;
+export const WASTED_COST = 10;
 /** The number of member addresses to remember. */
 const FAMILIAR_MAX = 512;
+/** An idle address can save up this much of its rate for a burst. */
+const BURST_MS = 100;
+/** An address that is further over its rate than this may not open new connections. */
+const DEBT_MS_MAX = 1_000;
+/** The number of addresses whose usage is remembered. */
+const ADDRESSES_MAX = 1_024;
 
 /**
  * Sits between the broker's port and aedes, which would otherwise read and process all available data at once. It limits connections and
  * packets per address, and lets connections take turns.
+ *
+ * The broker shares its thread with Raft, so a flood must leave time for Raft and for other clients. An address that exceeds its packet
+ * rate has to wait, which holds its average to the limit.
  *
  * If certificates are required, connections that have not shown one have a separate quota. They can neither use up the members' quota nor
  * lock out a member that connects from an address where a member was seen before.
@@ -26,24 +36,26 @@ export class ClientLimiter {
   readonly #familiar = new Set<string>();
   /** All admitted connections, by remote address and port. */
   readonly #sockets = new Map<string, Socket>();
-  readonly #pace: ClientPace;
+  readonly #packetsPerMs: number;
+  /** The time until which each address has used up its rate, most recently charged last. */
+  readonly #usedUntilMs = new Map<string, number>();
 
   constructor(limits: BusLimits, clock: Clock, asksForCertificates = false) {
     this.#clock = clock;
     this.#quota = new ConnectionQuota(limits);
     this.#strangers = asksForCertificates ? new ConnectionQuota(limits, true) : null;
-    this.#pace = new ClientPace(limits, clock);
+    this.#packetsPerMs = limits.brokerPacketsPerSecondMax / 1_000;
   }
 
   /** Admits a connection before anything is read from it. Returns false and closes it if it exceeds a limit. Call `watch` next. */
   admit(socket: Socket): boolean {
     const address = addressOf(socket);
     const quota = this.#familiar.has(address) ? this.#quota : (this.#strangers ?? this.#quota);
-    const loser = this.#pace.mayConnect(address) ? quota.add(address, socket) : socket;
+    const loser = this.mayConnect(address) ? quota.add(address, socket) : socket;
     loser?.destroy();
     if (loser === socket) return false;
-    this.#pace.spend(address, CONNECTION_COST);
-    const end = endOf(address, socket.remotePort);
+    this.spend(address, CONNECTION_COST);
+    const end = formatEndpoint(address, socket.remotePort);
     this.#sockets.set(end, socket);
     socket.once("close", () => {
       if (this.#sockets.get(end) === socket) this.#sockets.delete(end);
@@ -54,34 +66,38 @@ export class ClientLimiter {
   }
 
   /** Call this when a client has shown a member's certificate. `tls` wraps a connection that was admitted. */
-  welcome(tls: Socket): void {
+  promote(tls: Socket): void {
     const address = addressOf(tls);
-    const socket = this.#sockets.get(endOf(address, tls.remotePort));
+    const socket = this.#sockets.get(formatEndpoint(address, tls.remotePort));
     // The connection may have closed in the meantime.
     if (socket === undefined) return;
     this.#familiar.delete(address);
     this.#familiar.add(address);
-    const [oldest] = this.#familiar;
-    if (this.#familiar.size > FAMILIAR_MAX && oldest !== undefined) this.#familiar.delete(oldest);
+    dropOldest(this.#familiar, FAMILIAR_MAX);
     if (this.#strangers?.delete(address, socket) === true) this.#quota.add(address, socket)?.destroy();
   }
 
   /** Applies fair reading and the packet size limit to an admitted connection, or to a TLS socket that wraps one. */
   watch(socket: Socket, packetBytesMax: number, shortcut: Shortcut = () => 0): void {
     const address = addressOf(socket);
-    const spend = (packets: number): number => this.#pace.spend(address, packets);
-    const turns = new Turns(socket, new FrameGuard(packetBytesMax), this.#clock, spend, shortcut);
-    socket.once("close", () => turns.end());
+    const spend = (packets: number): number => this.spend(address, packets);
+    const reader = new FairReader({ socket, packetBytesMax, clock: this.#clock, spend, shortcut });
+    socket.once("close", () => reader.end());
   }
 
-  /** Charges an address one packet for each subscriber that its message is forwarded to. */
-  copied(address: string, copies: number): void {
-    this.#pace.spend(address, copies);
+  /** Charges an address for `packets` packets. Returns the milliseconds for which reading from it should pause. */
+  spend(address: string, packets: number): number {
+    const nowMs = this.#clock.nowMs();
+    const usedMs =
+      Math.max(this.#usedUntilMs.get(address) ?? 0, nowMs - BURST_MS) + packets / this.#packetsPerMs;
+    this.#usedUntilMs.delete(address);
+    dropOldest(this.#usedUntilMs.set(address, usedMs), ADDRESSES_MAX);
+    return Math.max(0, usedMs - nowMs);
   }
 
-  /** Charges an address for a message that failed to decrypt. */
-  wasted(address: string): void {
-    this.#pace.spend(address, USELESS_COST);
+  /** False while an address is so far over its rate that its connections are not worth accepting. */
+  mayConnect(address: string): boolean {
+    return (this.#usedUntilMs.get(address) ?? 0) - this.#clock.nowMs() < DEBT_MS_MAX;
   }
 }
 
@@ -93,35 +109,31 @@ export function addressOf(connection: unknown): string {
 /** May handle the first packet in `bytes` instead of aedes. Returns the packet's length if it did, and 0 otherwise. */
 type Shortcut = (bytes: Buffer) => number;
 
+interface FairReaderOptions {
+  readonly socket: Socket;
+  readonly packetBytesMax: number;
+  readonly clock: Clock;
+  /** Charges for packets, and returns the milliseconds for which reading should pause. */
+  readonly spend: (packets: number) => number;
+  readonly shortcut: Shortcut;
+}
+
 /** Passes a socket's data to its reader in batches of a limited number of packets. */
-class Turns {
-  readonly #socket: Socket;
+class FairReader {
+  readonly #options: FairReaderOptions;
   readonly #guard: FrameGuard;
-  readonly #clock: Clock;
-  readonly #spend: (packets: number) => number;
-  readonly #shortcut: Shortcut;
-  readonly #readAll: () => Buffer | null;
+  readonly #readAll: Socket["read"];
   #rest: Buffer | null = null;
   #isPaused = false;
   #timer: Timer | null = null;
 
-  /** `spend` charges for packets, and returns the milliseconds for which reading should pause. */
-  constructor(
-    socket: Socket,
-    guard: FrameGuard,
-    clock: Clock,
-    spend: (packets: number) => number,
-    shortcut: Shortcut,
-  ) {
-    this.#shortcut = shortcut;
-    this.#socket = socket;
-    this.#guard = guard;
-    this.#clock = clock;
-    this.#spend = spend;
-    const readAll = socket.read.bind(socket);
-    this.#readAll = readAll;
+  constructor(options: FairReaderOptions) {
+    const { socket, packetBytesMax } = options;
+    this.#options = options;
+    this.#guard = new FrameGuard(packetBytesMax);
+    this.#readAll = socket.read.bind(socket);
     // Node itself calls `read(0)` to refill the buffer.
-    socket.read = (bytes) => (bytes === 0 ? readAll(0) : this.#read());
+    socket.read = (bytes) => (bytes === 0 ? this.#readAll(0) : this.#read());
   }
 
   end(): void {
@@ -131,105 +143,58 @@ class Turns {
 
   #read(): Buffer | null {
     if (this.#isPaused) return null;
-    let bytes = this.#rest ?? this.#readAll();
+    const { socket, spend, shortcut } = this.#options;
+    let bytes: Buffer | null = this.#rest ?? this.#readAll();
     if (bytes === null) return null;
     let handled = 0;
     for (; handled < PACKETS_AT_ONCE && this.#guard.isBetweenPackets; handled++) {
-      const length = this.#shortcut(bytes);
+      const length = shortcut(bytes);
       if (length === 0) break;
       bytes = bytes.subarray(length);
     }
     const known = this.#guard.packets;
     const taken = this.#guard.take(bytes, PACKETS_AT_ONCE - handled);
     if (taken === null) {
-      this.#socket.destroy(new Error("MQTT packet exceeds the size limit"));
+      socket.destroy(new Error("MQTT packet exceeds the size limit"));
       return null;
     }
     this.#rest = taken < bytes.length ? bytes.subarray(taken) : null;
-    const waitMs = this.#spend(handled + this.#guard.packets - known);
+    const waitMs = spend(handled + this.#guard.packets - known);
     // aedes reads again while it processes a batch, and must get nothing until the next turn.
-    if (this.#rest !== null || this.#socket.readableLength > 0 || waitMs > 0) this.#pause(waitMs);
+    if (this.#rest !== null || socket.readableLength > 0 || waitMs > 0) this.#pause(waitMs);
     return taken === 0 ? null : bytes.subarray(0, taken);
   }
 
   #pause(waitMs: number): void {
     this.#isPaused = true;
-    if (waitMs > 0) this.#timer = this.#clock.setTimer(waitMs, () => this.#resume());
-    else this.#clock.defer(() => this.#resume());
+    if (waitMs > 0) this.#timer = this.#options.clock.setTimer(waitMs, () => this.#resume());
+    else this.#options.clock.defer(() => this.#resume());
   }
 
   #resume(): void {
     this.#isPaused = false;
     // This tells the reader that more data is available.
-    this.#socket.emit("readable");
+    this.#options.socket.emit("readable");
   }
 }
 
-/** An idle address can save up this much of its rate for a burst. */
-const BURST_MS = 100;
-/** An address that is further over its rate than this may not open new connections. */
-const DEBT_MS_MAX = 1_000;
-/** The number of addresses whose usage is remembered. */
-const ADDRESSES_MAX = 1_024;
-
-/**
- * Limits the packet rate of each address. The embedded broker shares its thread with Raft, so a flood must leave time for Raft and for
- * other clients. An address that exceeds its rate has to wait, which holds its average to the limit.
- */
-export class ClientPace {
-  readonly #packetsPerMs: number;
-  readonly #clock: Clock;
-  /** The time until which each address has used up its rate, most recently charged last. */
-  readonly #usedUntilMs = new Map<string, number>();
-
-  constructor(limits: { readonly brokerPacketsPerSecondMax: number }, clock: Clock) {
-    this.#packetsPerMs = limits.brokerPacketsPerSecondMax / 1_000;
-    this.#clock = clock;
-  }
-
-  /** Charges an address for `packets` packets. Returns the milliseconds for which reading from it should pause. */
-  spend(address: string, packets: number): number {
-    const nowMs = this.#clock.nowMs();
-    const usedMs =
-      Math.max(this.#usedUntilMs.get(address) ?? 0, nowMs - BURST_MS) + packets / this.#packetsPerMs;
-    this.#usedUntilMs.delete(address);
-    this.#usedUntilMs.set(address, usedMs);
-    if (this.#usedUntilMs.size > ADDRESSES_MAX) this.#forgetOldest();
-    return Math.max(0, usedMs - nowMs);
-  }
-
-  /** False while an address is so far over its rate that its connections are not worth accepting. */
-  mayConnect(address: string): boolean {
-    return (this.#usedUntilMs.get(address) ?? 0) - this.#clock.nowMs() < DEBT_MS_MAX;
-  }
-
-  #forgetOldest(): void {
-    const [oldest] = this.#usedUntilMs.keys();
-    if (oldest !== undefined) this.#usedUntilMs.delete(oldest);
-  }
-}
+type QuotaLimits = Pick<BusLimits, "brokerConnectionsMax" | "brokerConnectionsPerAddressMax">;
 
 /**
  * Decides which connections the embedded broker keeps at its limit. Anyone who can reach the port can open connections, so each address has
  * its own quota, and the address with the most connections loses one first. If all have equally many, the new connection is refused. With
- * `takesTurns`, the oldest address loses one instead, so that idle connections cannot lock others out.
+ * `evictsOldest`, the oldest address loses one instead, so that idle connections cannot lock others out.
  */
 export class ConnectionQuota<Connection> {
-  readonly #limits: {
-    readonly brokerConnectionsMax: number;
-    readonly brokerConnectionsPerAddressMax: number;
-  };
+  readonly #limits: QuotaLimits;
   /** The connections by address, newest last. */
   readonly #held = new Map<string, Set<Connection>>();
-  readonly #takesTurns: boolean;
+  readonly #evictsOldest: boolean;
   #count = 0;
 
-  constructor(
-    limits: { readonly brokerConnectionsMax: number; readonly brokerConnectionsPerAddressMax: number },
-    takesTurns = false,
-  ) {
+  constructor(limits: QuotaLimits, evictsOldest = false) {
     this.#limits = limits;
-    this.#takesTurns = takesTurns;
+    this.#evictsOldest = evictsOldest;
   }
 
   /** Returns the connection that must be closed, which may be the new one and is no longer counted. Returns null if all fit. */
@@ -237,7 +202,7 @@ export class ConnectionQuota<Connection> {
     const { brokerConnectionsMax, brokerConnectionsPerAddressMax } = this.#limits;
     const own = this.#held.get(address)?.size ?? 0;
     if (own >= brokerConnectionsPerAddressMax) return connection;
-    const share = this.#takesTurns ? 0 : own + 1;
+    const share = this.#evictsOldest ? 0 : own + 1;
     const loser = this.#count < brokerConnectionsMax ? null : this.#takeFromLargest(share);
     if (loser === undefined) return connection;
     const held = this.#held.get(address) ?? new Set();

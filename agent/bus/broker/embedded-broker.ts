@@ -1,39 +1,38 @@
-import { createServer, type Server, type Socket } from "node:net";
+import { once } from "node:events";
+import { type AddressInfo, createServer, type Server, type Socket } from "node:net";
 import { Aedes, type AedesOptions } from "aedes";
-import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { systemErrorCode } from "../../platform/files/directory.ts";
+import type { ListenAddress } from "../../platform/listen.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import {
-  createMemberServer,
-  type NodeCertificate,
-  type ShownCertificate,
-} from "../../tls/node-certificate.ts";
+import { createMemberServer, type NodeCertificate } from "../../tls/node-certificate.ts";
 import { type BusLimits, tcpKeepaliveMs } from "../bus-limits.ts";
 import { OWN_BROKER_PATH, type Route } from "../datagrams/paths.ts";
-import { DIRECT_DATAGRAM, type TlsPeer } from "../encryption/cluster-cipher.ts";
+import type { TlsPeer } from "../encryption/cluster-cipher.ts";
 import { decodePublish } from "../mqtt-frames.ts";
-import { endOf } from "../open-broker-client.ts";
+import { formatEndpoint } from "../open-broker-client.ts";
 import { BROKER_ID_TOPIC, parseNodeTopic } from "../topics.ts";
 import { isRequesterId } from "../unauthenticated-request.ts";
-import {
-  BrokerGuests,
-  maySubscribe,
-  RetainedPresence,
-  refuseConnect,
-  refusePublish,
-} from "./broker-access.ts";
-import { addressOf, ClientLimiter } from "./client-limiter.ts";
-import { InboxClients, TopicFanout } from "./topic-fanout.ts";
+import { BrokerAccess, type Message } from "./broker-access.ts";
+import { addressOf, ClientLimiter, WASTED_COST } from "./client-limiter.ts";
+import { TopicFanout } from "./topic-fanout.ts";
 
 type AedesClient = ReturnType<Aedes["handle"]>;
-type ForwardedPacket = Parameters<NonNullable<AedesOptions["authorizeForward"]>>[1];
-type ConnectPacket = Parameters<NonNullable<AedesOptions["preConnect"]>>[1];
-type Message = Pick<ForwardedPacket, "topic" | "payload"> & Partial<Pick<ForwardedPacket, "qos" | "retain">>;
 /** `payload` may be a view, so copy it to keep it. Returns false if the message wasted work, which is charged to its publisher. */
 type Receiver = (topic: string, payload: Buffer, tlsPeer: TlsPeer) => boolean;
 
+interface EmbeddedBrokerOptions extends Pick<Context, "clock" | "logger"> {
+  readonly nodeId: string;
+  readonly listen: ListenAddress;
+  /** Without a certificate, the broker accepts any client over plain MQTT. */
+  readonly certificate?: NodeCertificate | null;
+  readonly limits: BusLimits;
+}
+
 /** A client with a smaller backlog than this gets messages without a check of the total backlog. */
 const FORWARD_FREELY_BYTES = 64 * 1024;
+/** The return code of a SUBACK, in place of the granted QoS (MQTT 3.1.1, 3.9.3). */
+const SUBSCRIPTION_REFUSED = 0x80;
 
 /**
  * After aedes has accepted a datagram for this node, further ones on that connection bypass aedes for this long. The next one then goes
@@ -51,34 +50,26 @@ const AEDES_HEARTBEAT_MS = 2 ** 29 - 1;
 /**
  * This node's own broker: aedes on a TCP server. The node itself uses it in process, without a socket.
  *
- * Memory use is bounded regardless of what clients do; see `BusLimits` and broker-access.ts. A client that does not read first loses
+ * Memory use is bounded regardless of what clients do; see `BusLimits` and `BrokerAccess`. A client that does not read first loses
  * datagrams, and then its connection.
  */
 export class EmbeddedBroker implements Route {
   readonly path = OWN_BROKER_PATH;
-  readonly #limits: BusLimits;
-  readonly #clock: Clock;
-  readonly #logger: Logger;
+  readonly #options: EmbeddedBrokerOptions;
   readonly #aedes: Aedes;
   readonly #server: Server;
-  readonly #fanout: TopicFanout;
-  readonly #scheme: "mqtt" | "mqtts";
+  readonly #fanout = new TopicFanout();
+  readonly #access: BrokerAccess;
   readonly #limiter: ClientLimiter;
   readonly #sockets = new Set<Socket>();
   /** The underlying TCP connections, including those that have not finished the TLS handshake. */
   readonly #connections = new Set<Socket>();
-  /** The certificate that each connection has shown. */
-  readonly #members = new WeakMap<object, ShownCertificate>();
-  readonly #guests: BrokerGuests;
-  readonly #certificate: NodeCertificate | null;
-  readonly #inboxes = new InboxClients<AedesClient>();
-  readonly #retained: RetainedPresence;
-  /** Counts each client's subscriptions, because each one makes the broker send all matching retained messages. */
-  readonly #subscribed = new WeakMap<AedesClient, number>();
+  /** The subscribers of each inbox, newest last. Older ones are stale connections, or belong to a clone of the node. */
+  readonly #inboxes = new Map<string, readonly AedesClient[]>();
   /** The address of the client whose message is being forwarded. */
   #publisher: string | null = null;
   /** Bytes that aedes will write to a client's socket at the end of this turn of the event loop. */
-  readonly #promisedBytes = new Map<AedesClient, number>();
+  readonly #pendingBytes = new Map<AedesClient, number>();
   /** The in-process receivers of inbox topics. */
   readonly #ownInboxes = new Map<string, Receiver>();
   /** Tracks which member published a payload while it passes through aedes. */
@@ -89,19 +80,11 @@ export class EmbeddedBroker implements Route {
   #url = "";
 
   /** Starts listening. Rejects with `port-in-use` or `listen-failed`, naming host and port. */
-  static async open(options: {
-    readonly nodeId: string;
-    readonly listen: { readonly host: string; readonly port: number };
-    /** Without a certificate, the broker accepts any client over plain MQTT. */
-    readonly certificate?: NodeCertificate | null;
-    readonly limits: BusLimits;
-    readonly clock: Clock;
-    readonly logger: Logger;
-  }): Promise<EmbeddedBroker> {
+  static async open(options: EmbeddedBrokerOptions): Promise<EmbeddedBroker> {
     const broker = new EmbeddedBroker(options);
     await broker.#aedes.listen();
     try {
-      await broker.#listen(options.listen);
+      await broker.#listen();
     } catch (error) {
       await broker.close();
       throw error;
@@ -110,22 +93,11 @@ export class EmbeddedBroker implements Route {
     return broker;
   }
 
-  private constructor(options: {
-    readonly nodeId: string;
-    readonly certificate?: NodeCertificate | null;
-    readonly limits: BusLimits;
-    readonly clock: Clock;
-    readonly logger: Logger;
-  }) {
-    const { nodeId, certificate = null, limits, logger } = options;
-    this.#limits = limits;
-    this.#clock = options.clock;
-    this.#logger = options.logger;
-    this.#fanout = new TopicFanout();
-    this.#limiter = new ClientLimiter(limits, options.clock, certificate !== null);
-    this.#retained = new RetainedPresence(limits);
-    this.#guests = new BrokerGuests(nodeId, limits, options.clock);
-    this.#certificate = certificate;
+  private constructor(options: EmbeddedBrokerOptions) {
+    const { nodeId, certificate = null, limits, clock, logger } = options;
+    this.#options = options;
+    this.#access = new BrokerAccess(options);
+    this.#limiter = new ClientLimiter(limits, clock, certificate !== null);
     this.#aedes = new Aedes({
       id: nodeId,
       mq: this.#fanout,
@@ -138,16 +110,12 @@ export class EmbeddedBroker implements Route {
     });
     const sockets = { noDelay: true, keepAlive: true, keepAliveInitialDelay: tcpKeepaliveMs(limits) };
     const handshake = { handshakeTimeout: limits.brokerConnectTimeoutMs, logger };
-    this.#scheme = certificate === null ? "mqtt" : "mqtts";
     this.#server =
       certificate === null
         ? createServer(sockets, (socket) => this.#accept(socket))
         : createMemberServer(certificate, { ...sockets, ...handshake }, (socket, shown) => {
-            if (shown === null) this.#guests.add(socket);
-            else {
-              this.#members.set(socket, shown);
-              this.#limiter.welcome(socket);
-            }
+            this.#access.identify(socket, shown);
+            if (shown !== null) this.#limiter.promote(socket);
             this.#accept(socket);
           });
     // Admit connections before reading from them, and before the expensive certificate check.
@@ -180,7 +148,7 @@ export class EmbeddedBroker implements Route {
     this.#fanout.on(filter, ({ topic, payload }, done) => {
       const bytes = typeof payload === "string" ? Buffer.from(payload) : payload;
       const isUseful = receive(topic, bytes, this.#authors.get(bytes) ?? null);
-      if (!isUseful && this.#publisher !== null) this.#limiter.wasted(this.#publisher);
+      if (!isUseful && this.#publisher !== null) this.#limiter.spend(this.#publisher, WASTED_COST);
       done();
     });
     if (parseNodeTopic(filter)?.kind === "inbox") this.#ownInboxes.set(filter, receive);
@@ -188,36 +156,35 @@ export class EmbeddedBroker implements Route {
 
   /** True if a client is connected from this address and port. */
   hasClientAt(end: string): boolean {
-    const ends = [...this.#sockets].map(({ remoteAddress, remotePort }) => endOf(remoteAddress, remotePort));
+    const ends = [...this.#sockets].map(({ remoteAddress, remotePort }) =>
+      formatEndpoint(remoteAddress, remotePort),
+    );
     return end !== "" && ends.includes(end);
   }
 
   /** True if the owner of this inbox is connected here. */
   serves(inbox: string): boolean {
-    return this.#inboxes.clientOf(inbox) !== undefined;
+    return this.#inboxes.has(inbox);
   }
 
   /** Returns the number of bytes queued for the owner of this inbox. */
   backlogBytes(inbox: string): number {
-    const client = this.#inboxes.clientOf(inbox);
+    const client = this.#inboxes.get(inbox)?.at(-1);
     return client === undefined ? 0 : this.#waitingFor(client);
   }
 
   /** Sends a datagram to the owner of this inbox. Returns false if the owner is not connected here or is not reading. */
   send(inbox: string, payload: Buffer): boolean {
-    const client = this.#inboxes.clientOf(inbox);
+    const client = this.#inboxes.get(inbox)?.at(-1);
     if (client === undefined || !this.#hasCapacity(client)) return false;
-    client.publish(
-      { cmd: "publish", topic: inbox, payload, qos: 0, retain: false, dup: false },
-      this.#ignoreLost,
-    );
+    client.publish(publishPacket(inbox, payload), this.#ignoreLost);
     return true;
   }
 
   /** Publishes to all current and future subscribers. */
   publishRetained(topic: string, payload: Buffer): Promise<void> {
     return new Promise((resolve, reject) => {
-      this.#aedes.publish({ cmd: "publish", topic, payload, qos: 1, retain: true, dup: false }, (error) => {
+      this.#aedes.publish({ ...publishPacket(topic, payload), qos: 1, retain: true }, (error) => {
         if (error === undefined || error === null) resolve();
         else reject(error);
       });
@@ -226,19 +193,18 @@ export class EmbeddedBroker implements Route {
 
   /** Publishes to the current subscribers, at most once. */
   publish(topic: string, payload: Buffer): void {
-    const packet = { cmd: "publish", topic, payload, qos: 0, retain: false, dup: false } as const;
-    this.#aedes.publish(packet, this.#ignoreLost);
+    this.#aedes.publish(publishPacket(topic, payload), this.#ignoreLost);
   }
 
   /**
    * Disconnects nodes whose certificate comes from a retired cluster key. Connections of `members` stay open: each has proved its identity
    * with its own key, and closing all of them at once would partition the cluster.
    */
-  endConnectionsOfOthers(members: readonly string[]): void {
+  disconnectOutdated(members: readonly string[]): void {
     for (const socket of this.#sockets) {
-      const shown = this.#members.get(socket);
-      if (shown === undefined || members.includes(shown.nodeId)) continue;
-      if (this.#certificate?.nodeOf(shown.certificate) === null) socket.destroy();
+      const shown = this.#access.member(socket);
+      if (shown === null || members.includes(shown.nodeId)) continue;
+      if (this.#options.certificate?.nodeOf(shown.certificate) === null) socket.destroy();
     }
   }
 
@@ -255,23 +221,22 @@ export class EmbeddedBroker implements Route {
 
   readonly #ignoreLost = (error?: Error | null): void => {
     if (error)
-      this.#logger.log("debug", "An MQTT client disconnected before a message was delivered.", { error });
+      this.#options.logger.log("debug", "An MQTT client disconnected before a message was delivered.", {
+        error,
+      });
   };
 
-  #listen(listen: { readonly host: string; readonly port: number }): Promise<void> {
-    return new Promise((resolve, reject) => {
-      this.#server.once("error", (error) => reject(listenError(error, listen)));
-      this.#server.listen(listen.port, listen.host, () => {
-        this.#server.removeAllListeners("error");
-        this.#server.on("error", (error) =>
-          this.#logger.log("error", "The MQTT broker cannot accept connections.", { error }),
-        );
-        const address = this.#server.address();
-        const port = typeof address === "object" && address !== null ? address.port : listen.port;
-        this.#url = `${this.#scheme}://${listen.host.includes(":") ? `[${listen.host}]` : listen.host}:${port}`;
-        resolve();
-      });
+  async #listen(): Promise<void> {
+    const { listen, certificate, logger } = this.#options;
+    await once(this.#server.listen(listen.port, listen.host), "listening").catch((error: Error) => {
+      throw listenError(error, listen);
     });
+    this.#server.on("error", (error) =>
+      logger.log("error", "The MQTT broker cannot accept connections.", { error }),
+    );
+    const { port } = this.#server.address() as AddressInfo;
+    const host = listen.host.includes(":") ? `[${listen.host}]` : listen.host;
+    this.#url = `${certificate ? "mqtts" : "mqtt"}://${host}:${port}`;
   }
 
   #admit(socket: Socket): void {
@@ -283,8 +248,8 @@ export class EmbeddedBroker implements Route {
   #accept(socket: Socket): void {
     // `admit` has closed the socket because it exceeded a limit.
     if (socket.destroyed) return;
-    const { packetBytesMax, brokerGuestPacketBytesMax } = this.#limits;
-    if (this.#guests.has(socket)) this.#limiter.watch(socket, brokerGuestPacketBytesMax);
+    const { packetBytesMax, brokerGuestPacketBytesMax } = this.#options.limits;
+    if (this.#access.isGuest(socket)) this.#limiter.watch(socket, brokerGuestPacketBytesMax);
     else this.#limiter.watch(socket, packetBytesMax, (bytes) => this.#takeDatagram(socket, bytes));
     this.#sockets.add(socket);
     socket.on("close", () => this.#sockets.delete(socket));
@@ -294,139 +259,120 @@ export class EmbeddedBroker implements Route {
   /** Implements `Shortcut` for `ClientLimiter`. */
   #takeDatagram(socket: Socket, bytes: Buffer): number {
     const shortcut = this.#shortcuts.get(socket);
-    if (shortcut === undefined || this.#clock.nowMs() >= shortcut.untilMs || socket.destroyed) return 0;
-    const packet = decodePublish(bytes, this.#limits.packetBytesMax);
+    if (shortcut === undefined || this.#options.clock.nowMs() >= shortcut.untilMs || socket.destroyed)
+      return 0;
+    const packet = decodePublish(bytes, this.#options.limits.packetBytesMax);
     // Other subscribers need aedes.
-    if (packet?.topic !== shortcut.topic || this.#fanout.countOf(shortcut.topic) > 1) return 0;
-    const tlsPeer = this.#members.get(socket)?.nodeId ?? null;
+    if (packet?.topic !== shortcut.topic || this.#fanout.subscriberCount(shortcut.topic) > 1) return 0;
+    const tlsPeer = this.#access.member(socket)?.nodeId ?? null;
     const isUseful = this.#ownInboxes.get(packet.topic)?.(packet.topic, packet.payload, tlsPeer);
-    if (!isUseful) this.#limiter.wasted(addressOf(socket));
+    if (!isUseful) this.#limiter.spend(addressOf(socket), WASTED_COST);
     return packet.packetBytes;
   }
 
   /** Called when aedes is about to accept a datagram for this node. */
   #noteDatagram(connection: object, { topic, payload }: Message): void {
-    this.#shortcuts.set(connection, { topic, untilMs: this.#clock.nowMs() + SHORTCUT_MS });
-    const member = this.#members.get(connection);
-    if (member !== undefined && typeof payload !== "string") this.#authors.set(payload, member.nodeId);
+    this.#shortcuts.set(connection, { topic, untilMs: this.#options.clock.nowMs() + SHORTCUT_MS });
+    const member = this.#access.member(connection);
+    if (member !== null && typeof payload !== "string") this.#authors.set(payload, member.nodeId);
   }
 
   #accessHooks(): AedesOptions {
     return {
       preConnect: (client, connect, done) => {
-        const refusal = this.#refuseConnect(client.conn, connect);
+        const refusal = this.#access.refuseConnect(client.conn, connect);
         done(refusal, refusal === null);
       },
       authorizePublish: (client, packet, done) => {
-        const address = client === null ? "" : addressOf(client.conn);
-        const refusal = this.#refusePublish(client?.conn, client?.id ?? "", packet);
+        // aedes passes no client for the will of a client that is gone.
+        const { conn, id } = client ?? { conn: {}, id: "" };
+        const address = addressOf(conn);
+        const refusal = this.#access.refusePublish(conn, id, packet);
         if (refusal === null) {
           const { topic, retain, payload } = packet;
-          if (retain) this.#retained.note(topic, address, payload.length);
-          if (client !== null && this.#ownInboxes.has(topic)) this.#noteDatagram(client.conn, packet);
+          if (retain) this.#access.noteRetained(topic, address, payload.length);
+          if (this.#ownInboxes.has(topic)) this.#noteDatagram(conn, packet);
           // Charge for the fan-out, because every client may have subscribed to presence.
-          if (topic.includes("/presence/")) this.#limiter.copied(address, this.#sockets.size);
+          if (topic.includes("/presence/")) this.#limiter.spend(address, this.#sockets.size);
         }
         this.#publisher = address;
         done(refusal);
         this.#publisher = null;
       },
       authorizeSubscribe: (client, subscription, done) => {
-        const known = this.#subscribed.get(client) ?? 0;
-        this.#subscribed.set(client, known + 1);
-        const isOpenTo = this.#guests.has(client.conn) ? this.#guests.maySubscribe : maySubscribe;
-        const allowed =
-          known < this.#limits.brokerSubscriptionsMax && isOpenTo(client.id, subscription.topic);
+        const allowed = this.#access.maySubscribe(client.conn, client.id, subscription.topic);
         done(null, allowed ? subscription : null);
       },
       authorizeForward: (client, packet) => (this.#mayForward(client, packet) ? packet : null),
     };
   }
 
-  #refuseConnect(connection: object, { clientId, clean, will }: ConnectPacket): TrivetError | null {
-    const member = this.#members.get(connection)?.nodeId;
-    const refusal = refuseConnect({ clean: clean === true, clientId, member });
-    if (refusal !== null) return refusal;
-    if (this.#guests.has(connection))
-      return this.#guests.refuseConnect({ clientId, hasWill: will !== undefined });
-    return will === undefined ? null : this.#refusePublish(connection, clientId, will);
-  }
-
-  #refusePublish(connection: unknown, clientId: string, message: Message): TrivetError | null {
-    const { topic, qos = 0, retain = false, payload } = message;
-    const attempt = { topic, qos, retain, payloadBytes: payload.length };
-    if (this.#guests.has(connection))
-      return this.#guests.refusePublish(connection, attempt, Buffer.from(payload));
-    const publisher = { clientId, address: addressOf(connection) };
-    return refusePublish(publisher, attempt, this.#retained, this.#limits.presenceBytesMax);
-  }
-
   /** Presence must never be skipped, so a slow client is disconnected instead. It gets all retained presence when it reconnects. */
-  #mayForward(client: AedesClient, packet: ForwardedPacket): boolean {
-    // A direct datagram is not encrypted, and is meant only for this process.
-    if (packet.payload[0] === DIRECT_DATAGRAM) return false;
-    const isForGuests = (): boolean => this.#guests.mayHear(packet.topic, Buffer.from(packet.payload));
-    if (this.#guests.has(client.conn) && !isForGuests()) return false;
+  #mayForward(client: AedesClient, packet: Message): boolean {
+    if (!this.#access.mayReceive(client.conn, packet)) return false;
     if (!this.#hasCapacity(client)) {
       this.#droppedSlow += 1;
-      if (packet.qos > 0) client.conn.destroy(new Error("the client is not reading its messages"));
+      if (packet.qos !== 0) client.conn.destroy(new Error("the client is not reading its messages"));
       return false;
     }
     // aedes writes after this turn of the event loop, in which one busy socket can bring 2 MiB. So count the pending writes.
-    if (this.#promisedBytes.size === 0) this.#clock.defer(this.#forgetPromised);
-    this.#promisedBytes.set(client, (this.#promisedBytes.get(client) ?? 0) + packet.payload.length);
+    if (this.#pendingBytes.size === 0) this.#options.clock.defer(() => this.#pendingBytes.clear());
+    this.#pendingBytes.set(client, (this.#pendingBytes.get(client) ?? 0) + packet.payload.length);
     return true;
   }
-
-  readonly #forgetPromised = (): void => this.#promisedBytes.clear();
 
   #hasCapacity(client: AedesClient): boolean {
     const waiting = this.#waitingFor(client);
     if (waiting < FORWARD_FREELY_BYTES) return true;
-    if (waiting >= this.#limits.brokerClientQueueBytesMax) return false;
+    if (waiting >= this.#options.limits.brokerClientQueueBytesMax) return false;
     let sum = 0;
     for (const socket of this.#sockets) sum += socket.writableLength;
-    return sum < this.#limits.brokerQueueBytesMax;
+    return sum < this.#options.limits.brokerQueueBytesMax;
   }
 
   #waitingFor(client: AedesClient): number {
-    return client.conn.writableLength + (this.#promisedBytes.get(client) ?? 0);
+    return client.conn.writableLength + (this.#pendingBytes.get(client) ?? 0);
   }
 
   #listenToClients(): void {
     this.#aedes.on("subscribe", (subscriptions, client) => {
       // A client of `requestUnauthenticated` receives only responses, not datagrams.
       if (isRequesterId(client.id)) return;
-      const granted = subscriptions.filter(({ qos }) => qos < 128);
-      this.#inboxes.add(
-        client,
-        granted.map(({ topic }) => topic),
-      );
+      for (const { topic, qos } of subscriptions) {
+        if (qos >= SUBSCRIPTION_REFUSED || parseNodeTopic(topic)?.kind !== "inbox") continue;
+        this.#leaveInboxes(client, [topic]);
+        this.#inboxes.set(topic, [...(this.#inboxes.get(topic) ?? []), client]);
+      }
     });
-    this.#aedes.on("unsubscribe", (topics, client) => this.#inboxes.delete(client, topics));
-    this.#aedes.on("clientDisconnect", (client) => this.#inboxes.delete(client));
+    this.#aedes.on("unsubscribe", (topics, client) => this.#leaveInboxes(client, topics));
+    this.#aedes.on("clientDisconnect", (client) => this.#leaveInboxes(client, [...this.#inboxes.keys()]));
     this.#aedes.on("clientError", (client, error) => this.#logLost(client, error));
     this.#aedes.on("connectionError", (client, error) => this.#logLost(client, error));
   }
 
+  #leaveInboxes(client: AedesClient, topics: readonly string[]): void {
+    for (const topic of topics) {
+      const others = this.#inboxes.get(topic)?.filter((other) => other !== client) ?? [];
+      if (others.length > 0) this.#inboxes.set(topic, others);
+      else this.#inboxes.delete(topic);
+    }
+  }
+
   #logLost(client: AedesClient, error: Error): void {
     const fields = { client: client.id ?? "", reason: messageOf(error) };
-    this.#logger.log("debug", "Disconnected an MQTT client.", fields);
+    this.#options.logger.log("debug", "Disconnected an MQTT client.", fields);
   }
 }
 
-function listenError(error: Error, listen: { readonly host: string; readonly port: number }): TrivetError {
-  const where = `${listen.host}:${listen.port}`;
-  if ("code" in error && error.code === "EADDRINUSE") {
-    return new TrivetError(
-      "port-in-use",
-      `The MQTT broker cannot listen on ${where}: the port is in use. Stop the other program (see ss -ltnp), or choose another address with --mqtt HOST:PORT.`,
-      { cause: error },
-    );
-  }
-  return new TrivetError(
-    "listen-failed",
-    `The MQTT broker cannot listen on ${where}: ${error.message}. Choose a local address with --mqtt HOST:PORT.`,
-    { cause: error },
-  );
+function publishPacket(topic: string, payload: Buffer) {
+  return { cmd: "publish", topic, payload, qos: 0, retain: false, dup: false } as const;
+}
+
+function listenError(cause: Error, { host, port }: ListenAddress): TrivetError {
+  const isInUse = systemErrorCode(cause) === "EADDRINUSE";
+  const advice = isInUse
+    ? "the port is in use. Stop the other program (see ss -ltnp), or choose another"
+    : `${cause.message}. Choose a local`;
+  const message = `The MQTT broker cannot listen on ${host}:${port}: ${advice} address with --mqtt HOST:PORT.`;
+  return new TrivetError(isInUse ? "port-in-use" : "listen-failed", message, { cause });
 }

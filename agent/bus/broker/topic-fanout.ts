@@ -1,5 +1,3 @@
-import { parseNodeTopic } from "../topics.ts";
-
 /** The fields of an aedes packet that the fan-out reads. */
 interface FanoutPacket {
   readonly topic: string;
@@ -59,7 +57,7 @@ export class TopicFanout {
   }
 
   /** Returns the number of subscribers to exactly this topic. */
-  countOf(topic: string): number {
+  subscriberCount(topic: string): number {
     return this.#exact.get(topic)?.delivers.size ?? 0;
   }
 
@@ -93,33 +91,4 @@ export function matchesFilter(filter: string, topic: string): boolean {
     if (level !== "+" && level !== levels[at]) return false;
   }
   return wanted.length === levels.length;
-}
-
-/** Tracks which client of the embedded broker reads each inbox. */
-export class InboxClients<Client> {
-  /** The clients by topic, newest last. Older ones are stale connections, or belong to a clone of the node. */
-  readonly #clients = new Map<string, readonly Client[]>();
-
-  /** Returns the newest subscriber of this inbox, if any. */
-  clientOf(inbox: string): Client | undefined {
-    return this.#clients.get(inbox)?.at(-1);
-  }
-
-  /** Records a client's subscriptions. Topics other than inboxes are ignored. */
-  add(client: Client, topics: readonly string[]): void {
-    for (const topic of topics) {
-      if (parseNodeTopic(topic)?.kind !== "inbox") continue;
-      this.delete(client, [topic]);
-      this.#clients.set(topic, [...(this.#clients.get(topic) ?? []), client]);
-    }
-  }
-
-  /** Removes a client's subscriptions to `topics`, or to all inboxes by default. */
-  delete(client: Client, topics: Iterable<string> = [...this.#clients.keys()]): void {
-    for (const topic of topics) {
-      const others = this.#clients.get(topic)?.filter((other) => other !== client) ?? [];
-      if (others.length > 0) this.#clients.set(topic, others);
-      else this.#clients.delete(topic);
-    }
-  }
 }

@@ -1,5 +1,4 @@
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { invariant } from "../../platform/invariant.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { BusCounters } from "../bus-counters.ts";
@@ -20,13 +19,11 @@ import { ReplayGuard } from "./replay-window.ts";
 /** `body` may be a view of the receive buffer, so copy it to keep it. `session` is the sender's session. */
 export type DatagramHandler = (from: string, body: Uint8Array, session: number) => void;
 
-interface DatagramsOptions {
+interface DatagramsOptions extends Pick<Context, "scope" | "clock"> {
   readonly cluster: string;
   readonly nodeId: string;
   readonly session: Session;
   readonly limits: BusLimits;
-  readonly scope: Scope;
-  readonly clock: Clock;
   readonly counters: BusCounters;
   /** Returns all routes to a node, shortest first. */
   readonly routesTo: (nodeId: string) => Iterable<Route>;
@@ -45,6 +42,18 @@ const ECHO_KIND = "$echo";
 const NOTHING = new Uint8Array();
 /** This path number means that the sender wants no confirmation. */
 const UNCONFIRMED_PATH = 0xffff_ffff;
+
+/** Limits on early datagrams. A flood only displaces older ones. They are kept longer than the delays of two brokers differ. */
+const EARLY_COUNT_MAX = 64;
+const EARLY_BYTES_MAX = 256 * 1024;
+const EARLY_MS_MAX = 1_000;
+
+/** A datagram that cannot be decrypted yet. It may have overtaken its sender's presence through another broker. */
+interface EarlyDatagram {
+  readonly packet: Buffer;
+  readonly tlsPeer: TlsPeer;
+  readonly sinceMs: number;
+}
 
 export interface SendOptions {
   /**
@@ -67,23 +76,21 @@ export class Datagrams {
   readonly #options: DatagramsOptions;
   readonly #codec: EnvelopeCodec;
   readonly #replayGuard: ReplayGuard;
-  readonly #heard: PathConfirmations;
+  readonly #confirmations: PathConfirmations;
   readonly #assembler: FragmentAssembler;
-  readonly #early: EarlyDatagrams;
   readonly #sender: FragmentSender;
   readonly #handlers = new Map<string, DatagramHandler>();
+  readonly #early: EarlyDatagram[] = [];
   #seq = 0;
 
   constructor(options: DatagramsOptions) {
     this.#options = options;
     this.#codec = new EnvelopeCodec(options);
     this.#replayGuard = new ReplayGuard(options.limits);
-    this.#heard = new PathConfirmations({ ...options, confirm: (to) => this.#confirm(to) });
+    this.#confirmations = new PathConfirmations({ ...options, confirm: (to) => this.#confirm(to) });
     this.#assembler = new FragmentAssembler(options.limits, options.scope);
-    this.#early = new EarlyDatagrams(options.clock);
     this.#sender = new FragmentSender({
-      limits: options.limits,
-      scope: options.scope,
+      ...options,
       backlogBytes: (to) => this.#backlogBytes(to),
       sendFragment: (to, kind, part, fragment) => this.#sendOne(to, kind, part, fragment) === "sent",
     });
@@ -113,7 +120,7 @@ export class Datagrams {
   }
 
   /** Probes a node over this route, even if the node is not known to be on it. Returns false if the route is closed or congested. */
-  ask(to: string, route: Route): boolean {
+  probe(to: string, route: Route): boolean {
     const { path } = route;
     const echo = { to, seq: this.#seq++, path, heard: [], kind: ECHO_KIND, body: NOTHING, fragment: null };
     const packet = this.#options.cipher.encryptDatagram(to, this.#codec.encode(echo));
@@ -122,22 +129,25 @@ export class Datagrams {
 
   /** Handles a packet from the inbox, and never throws on bad input. Returns false if work was wasted on a failed decryption. */
   receive(payload: Buffer, tlsPeer: TlsPeer = null): boolean {
-    const opened = this.#options.cipher.decryptDatagram(payload, tlsPeer);
-    if (typeof opened === "string") {
-      if (opened === "misdirected") this.#early.keep(payload, tlsPeer);
-      this.#options.onDecryptFailed(opened);
-      return opened !== "wrong-key";
+    const { cipher, clock, onDecryptFailed } = this.#options;
+    const result = cipher.decryptDatagram(payload, tlsPeer);
+    if (typeof result === "string") {
+      if (result === "misdirected") this.#keepEarly({ packet: payload, tlsPeer, sinceMs: clock.nowMs() });
+      onDecryptFailed(result);
+      return result !== "wrong-key";
     }
-    this.#take(opened);
+    this.#deliver(result);
     return true;
   }
 
   /** Call this when a presence has arrived. Delivers that sender's early datagrams, and keeps those of other senders. */
-  met(): void {
-    for (const { packet, tlsPeer, sinceMs } of this.#early.take()) {
-      const opened = this.#options.cipher.decryptDatagram(packet, tlsPeer);
-      if (opened === "misdirected") this.#early.keep(packet, tlsPeer, sinceMs);
-      else if (typeof opened !== "string") this.#take(opened);
+  retryEarly(): void {
+    const { cipher, clock } = this.#options;
+    const oldestMs = clock.nowMs() - EARLY_MS_MAX;
+    for (const early of this.#early.splice(0).filter(({ sinceMs }) => sinceMs >= oldestMs)) {
+      const result = cipher.decryptDatagram(early.packet, early.tlsPeer);
+      if (result === "misdirected") this.#keepEarly(early);
+      else if (typeof result !== "string") this.#deliver(result);
     }
   }
 
@@ -146,27 +156,36 @@ export class Datagrams {
     return this.#assembler.dropped;
   }
 
-  #take({ plain, from }: DecryptedDatagram): void {
+  #keepEarly(early: EarlyDatagram): void {
+    if (early.packet.length > EARLY_BYTES_MAX) return;
+    // Copy the bytes, because a view would keep the whole receive buffer alive.
+    this.#early.push({ ...early, packet: Buffer.from(early.packet) });
+    let bytes = this.#early.reduce((sum, { packet }) => sum + packet.length, 0);
+    while (this.#early.length > EARLY_COUNT_MAX || bytes > EARLY_BYTES_MAX)
+      bytes -= this.#early.shift()?.packet.length ?? 0;
+  }
+
+  #deliver({ plain, from }: DecryptedDatagram): void {
+    const { counters, health, clock, onConfirmed } = this.#options;
     const envelope = this.#codec.decode(plain);
     if (envelope === null) {
-      this.#options.counters.droppedMalformed += 1;
+      counters.droppedMalformed += 1;
       return;
     }
     if (!this.#isForUs(envelope, from) || !this.#admit(envelope)) return;
-    const { from: sender, session, heard } = envelope;
-    this.#options.health.confirmed(sender, heard, this.#options.clock.nowMs());
-    this.#options.onConfirmed(sender, session, heard);
-    if (envelope.kind === ECHO_KIND) this.#confirm(sender);
-    if (envelope.kind === CONFIRM_KIND || envelope.kind === ECHO_KIND) return;
-    const body = this.#wholeBody(envelope);
+    const { session, heard, kind, fragment } = envelope;
+    health.confirmed(from, heard, clock.nowMs());
+    onConfirmed(from, session, heard);
+    if (kind === ECHO_KIND) this.#confirm(from);
+    if (kind === CONFIRM_KIND || kind === ECHO_KIND) return;
+    const body = fragment === null ? envelope.body : this.#assembler.add(envelope, fragment);
     if (body === null) return;
-    const handler = this.#handlers.get(envelope.kind);
-    if (handler === undefined) {
-      this.#options.counters.droppedUnhandled += 1;
-      return;
+    const handler = this.#handlers.get(kind);
+    if (handler === undefined) counters.droppedUnhandled += 1;
+    else {
+      counters.received += 1;
+      handler(from, body, session);
     }
-    this.#options.counters.received += 1;
-    handler(envelope.from, body, envelope.session);
   }
 
   #sendOne(
@@ -185,7 +204,7 @@ export class Datagrams {
       return "no-route";
     }
     const seq = this.#seq++;
-    const heard = this.#heard.take(to);
+    const heard = this.#confirmations.take(to);
     const isUnconfirmed = isLast && !isDetour;
     let result: SendResult = "congested";
     for (const route of routes) {
@@ -241,15 +260,10 @@ export class Datagrams {
     const verdict = this.#replayGuard.check(envelope.from, envelope.session, envelope.seq);
     // A duplicate still proves that its path works, even though another copy arrived first.
     if (verdict !== "old-session" && envelope.kind !== CONFIRM_KIND && envelope.path !== UNCONFIRMED_PATH)
-      this.#heard.note(envelope.from, envelope.path);
+      this.#confirmations.note(envelope.from, envelope.path);
     if (verdict === "duplicate") this.#options.counters.droppedReplayed += 1;
     if (verdict === "old-session") this.#options.counters.droppedOldSession += 1;
     return verdict === "fresh";
-  }
-
-  #wholeBody(envelope: Envelope): Uint8Array | null {
-    if (envelope.fragment === null) return envelope.body;
-    return this.#assembler.add(envelope, envelope.fragment);
   }
 }
 
@@ -258,47 +272,4 @@ function tooLarge(bytes: number, bytesMax: number): TrivetError {
     "too-large",
     `A message of ${bytes} bytes exceeds the limit of ${bytesMax}. Send or request less data at once.`,
   );
-}
-
-const COUNT_MAX = 64;
-const BYTES_MAX = 256 * 1024;
-/** Longer than the difference in delay between two brokers. */
-const KEPT_MS = 1_000;
-
-interface EarlyDatagram {
-  readonly packet: Buffer;
-  readonly tlsPeer: TlsPeer;
-  readonly sinceMs: number;
-}
-
-/**
- * Holds datagrams that cannot be decrypted yet, because they may have overtaken their sender's presence through another broker. The buffer
- * is bounded, so a flood only displaces older entries.
- */
-class EarlyDatagrams {
-  readonly #clock: Clock;
-  #kept: EarlyDatagram[] = [];
-  #bytes = 0;
-
-  constructor(clock: Clock) {
-    this.#clock = clock;
-  }
-
-  keep(packet: Buffer, tlsPeer: TlsPeer, sinceMs = this.#clock.nowMs()): void {
-    if (packet.length > BYTES_MAX) return;
-    // Copy the bytes, because a view would keep the whole receive buffer alive.
-    this.#kept.push({ packet: Buffer.from(packet), tlsPeer, sinceMs });
-    this.#bytes += packet.length;
-    while (this.#kept.length > COUNT_MAX || this.#bytes > BYTES_MAX)
-      this.#bytes -= this.#kept.shift()?.packet.length ?? 0;
-  }
-
-  /** Empties the buffer, and returns the unexpired datagrams in order of arrival. */
-  take(): readonly EarlyDatagram[] {
-    const sinceMs = this.#clock.nowMs() - KEPT_MS;
-    const kept = this.#kept.filter((each) => each.sinceMs >= sinceMs);
-    this.#kept = [];
-    this.#bytes = 0;
-    return kept;
-  }
 }

@@ -1,22 +1,20 @@
 import type { Scope, Timeout } from "../../platform/async/scope.ts";
 import type { Clock } from "../../platform/clock.ts";
+import type { BusLimits } from "../bus-limits.ts";
 import type { Envelope, Fragment } from "../envelope.ts";
 
 interface Assembly {
   readonly from: string;
-  readonly session: number;
   readonly body: Buffer;
   readonly received: Uint8Array;
   missing: number;
   deadlineMs: number;
 }
 
-interface AssemblyLimits {
-  readonly bodyBytesMax: number;
-  readonly assemblyBytesPerSenderMax: number;
-  readonly assemblyBytesMax: number;
-  readonly assemblyTimeoutMs: number;
-}
+type AssemblyLimits = Pick<
+  BusLimits,
+  "bodyBytesMax" | "assemblyBytesPerSenderMax" | "assemblyBytesMax" | "assemblyTimeoutMs"
+>;
 
 /** With smaller fragments, the bookkeeping would be larger than the body. */
 const PART_BYTES_MIN = 1024;
@@ -67,31 +65,30 @@ export class FragmentAssembler {
 
   #begin(key: string, envelope: Envelope, fragment: Fragment): Assembly | null {
     const { totalBytes, count } = fragment;
-    const ofSender = (this.#bytesBySender.get(envelope.from) ?? 0) + totalBytes;
+    const senderBytes = (this.#bytesBySender.get(envelope.from) ?? 0) + totalBytes;
     if (totalBytes > this.#limits.bodyBytesMax || count < 2 || count > totalBytes / PART_BYTES_MIN)
       return null;
-    if (ofSender > this.#limits.assemblyBytesPerSenderMax) return null;
+    if (senderBytes > this.#limits.assemblyBytesPerSenderMax) return null;
     if (this.#bytes + totalBytes > this.#limits.assemblyBytesMax) return null;
     const assembly: Assembly = {
       from: envelope.from,
-      session: envelope.session,
       body: Buffer.allocUnsafeSlow(totalBytes),
       received: new Uint8Array(count),
       missing: count,
       deadlineMs: 0,
     };
     this.#assemblies.set(key, assembly);
-    this.#watch();
-    this.#bytesBySender.set(envelope.from, ofSender);
+    this.#scheduleExpiry();
+    this.#bytesBySender.set(envelope.from, senderBytes);
     this.#bytes += totalBytes;
     return assembly;
   }
 
-  #watch(): void {
+  #scheduleExpiry(): void {
     if (this.#expiry.isSet || this.#assemblies.size === 0) return;
     this.#expiry.set(this.#limits.assemblyTimeoutMs, () => {
       this.#expire(this.#clock.nowMs());
-      this.#watch();
+      this.#scheduleExpiry();
     });
   }
 
@@ -129,12 +126,10 @@ function place(assembly: Assembly, fragment: Fragment, part: Uint8Array): boolea
 }
 
 interface FragmentSenderOptions {
-  readonly limits: {
-    readonly fragmentBytes: number;
-    readonly fragmentBacklogBytes: number;
-    readonly fragmentQueueBytesMax: number;
-    readonly assemblyTimeoutMs: number;
-  };
+  readonly limits: Pick<
+    BusLimits,
+    "fragmentBytes" | "fragmentBacklogBytes" | "fragmentQueueBytesMax" | "assemblyTimeoutMs"
+  >;
   readonly scope: Scope;
   /** Returns the backlog of the route to a node, or null if there is no route. */
   readonly backlogBytes: (to: string) => number | null;

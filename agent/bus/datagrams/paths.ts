@@ -1,45 +1,7 @@
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
+import type { Timeout } from "../../platform/async/scope.ts";
+import type { BusLimits } from "../bus-limits.ts";
 import type { TlsPeer } from "../encryption/cluster-cipher.ts";
-
-export interface Choice {
-  /** The routes that each get a copy of the datagram. If one is proven, it comes last. Empty if there is no route. */
-  readonly routes: readonly Route[];
-  /** True if the shortest route is silent. */
-  readonly isDetour: boolean;
-}
-
-/**
- * Chooses the routes for a datagram from `ways`, which is sorted shortest first. Normally that is just the first route. If it is silent,
- * copies go over the following routes up to the first proven one, and silent routes are retried occasionally. The receiver keeps whichever
- * copy arrives first.
- *
- * If all routes are silent, they are tried in turn, because the node may come back on any of them.
- */
-export function chooseRoutes(
-  ways: Iterable<Route>,
-  health: {
-    readonly state: (route: Route) => PathState;
-    /** Returns when this route was last used. */
-    readonly sentMs: (route: Route) => number;
-  },
-): Choice {
-  const routes: Route[] = [];
-  let longestUnused: Route | null = null;
-  for (const route of ways) {
-    const state = health.state(route);
-    if (state === "silent" || state === "due") {
-      if (longestUnused === null || health.sentMs(route) < health.sentMs(longestUnused))
-        longestUnused = route;
-      if (state === "due") routes.push(route);
-      continue;
-    }
-    routes.push(route);
-    if (state === "proven" || longestUnused === null) break;
-  }
-  if (routes.length === 0 && longestUnused !== null) routes.push(longestUnused);
-  return { routes, isDetour: longestUnused !== null };
-}
 
 /** The path number of this node's own broker. Links to other brokers get higher numbers. */
 export const OWN_BROKER_PATH = 0;
@@ -56,16 +18,43 @@ export interface Route {
   backlogBytes(inbox: string): number;
 }
 
-/** A connection from this agent to a broker of the bus. */
-export interface LinkStatus {
-  readonly url: string;
-  /** The node that runs the embedded broker; null for a site broker, or while unknown. */
-  readonly nodeId: string | null;
-  readonly up: boolean;
-  /** Why the link is down, for people. Empty if it is up. */
-  readonly reason: string;
-  /** Why the link is down, for programs. Null if it is up. `unresponsive` means that the broker did not respond in time. */
-  readonly code: "unresponsive" | "disconnected" | null;
+export interface Choice {
+  /** The routes that each get a copy of the datagram. If one is proven, it comes last. Empty if there is no route. */
+  readonly routes: readonly Route[];
+  /** True if the shortest route is silent. */
+  readonly isDetour: boolean;
+}
+
+/**
+ * Chooses the routes for a datagram from `candidates`, which is sorted shortest first. Normally that is just the first route. If it is silent,
+ * copies go over the following routes up to the first proven one, and silent routes are retried occasionally. The receiver keeps whichever
+ * copy arrives first.
+ *
+ * If all routes are silent, they are tried in turn, because the node may come back on any of them.
+ */
+export function chooseRoutes(
+  candidates: Iterable<Route>,
+  health: {
+    readonly state: (route: Route) => PathState;
+    /** Returns when this route was last used. */
+    readonly sentMs: (route: Route) => number;
+  },
+): Choice {
+  const routes: Route[] = [];
+  let longestUnused: Route | null = null;
+  for (const route of candidates) {
+    const state = health.state(route);
+    if (state === "silent" || state === "due") {
+      if (longestUnused === null || health.sentMs(route) < health.sentMs(longestUnused))
+        longestUnused = route;
+      if (state === "due") routes.push(route);
+      continue;
+    }
+    routes.push(route);
+    if (state === "proven" || longestUnused === null) break;
+  }
+  if (routes.length === 0 && longestUnused !== null) routes.push(longestUnused);
+  return { routes, isDetour: longestUnused !== null };
 }
 
 export type PathState =
@@ -87,8 +76,10 @@ interface PathRecord {
   slowestMs: number;
 }
 
+type PathLimits = Pick<BusLimits, "silenceMs" | "silenceMsMax" | "probeMs">;
+
 /** Each confirmation decays `slowestMs` by this fraction. */
-const FORGET = 0.1;
+const DECAY = 0.1;
 /** A confirmation is overdue after this multiple of `slowestMs`. */
 const TIMEOUT_FACTOR = 2;
 
@@ -99,18 +90,10 @@ const TIMEOUT_FACTOR = 2;
  * Receivers confirm paths, not individual datagrams. So a busy path that makes progress is never silent, however long its queue is.
  */
 export class PathHealth {
-  readonly #limits: {
-    readonly silenceMs: number;
-    readonly silenceMsMax: number;
-    readonly probeMs: number;
-  };
+  readonly #limits: PathLimits;
   readonly #nodes = new Map<string, Map<number, PathRecord>>();
 
-  constructor(limits: {
-    readonly silenceMs: number;
-    readonly silenceMsMax: number;
-    readonly probeMs: number;
-  }) {
+  constructor(limits: PathLimits) {
     this.#limits = limits;
   }
 
@@ -131,14 +114,13 @@ export class PathHealth {
   sent(nodeId: string, path: number, nowMs: number): void {
     const paths = this.#nodes.get(nodeId) ?? new Map<number, PathRecord>();
     this.#nodes.set(nodeId, paths);
-    const record = paths.get(path);
+    let record = paths.get(path);
     if (record === undefined) {
-      const confirmedMs = Number.NEGATIVE_INFINITY;
-      paths.set(path, { unconfirmedMs: nowMs, sentMs: nowMs, confirmedMs, slowestMs: 0 });
-    } else {
-      record.unconfirmedMs ??= nowMs;
-      record.sentMs = nowMs;
+      record = { unconfirmedMs: null, sentMs: nowMs, confirmedMs: Number.NEGATIVE_INFINITY, slowestMs: 0 };
+      paths.set(path, record);
     }
+    record.unconfirmedMs ??= nowMs;
+    record.sentMs = nowMs;
   }
 
   /** Records the paths that the node has confirmed. */
@@ -148,7 +130,7 @@ export class PathHealth {
       if (record === undefined || record.unconfirmedMs === null) continue;
       // After an outage, measure from the last attempt, so that the outage does not count as latency.
       const tookMs = nowMs - (this.#isSilent(record, nowMs) ? record.sentMs : record.unconfirmedMs);
-      record.slowestMs = Math.max(tookMs, record.slowestMs * (1 - FORGET));
+      record.slowestMs = Math.max(tookMs, record.slowestMs * (1 - DECAY));
       record.unconfirmedMs = null;
       record.confirmedMs = nowMs;
     }
@@ -170,19 +152,8 @@ export class PathHealth {
   }
 }
 
-interface Heard {
-  readonly paths: Set<number>;
-  readonly sinceMs: number;
-}
-
-interface PathConfirmationsOptions {
-  readonly limits: {
-    readonly confirmDelayMs: number;
-    readonly sendersMax: number;
-    readonly linksMax: number;
-  };
-  readonly scope: Scope;
-  readonly clock: Clock;
+interface PathConfirmationsOptions extends Pick<Context, "scope" | "clock"> {
+  readonly limits: Pick<BusLimits, "confirmDelayMs" | "sendersMax" | "linksMax">;
   /** Sends an explicit confirmation, because no other datagram to the node has carried it in time. */
   readonly confirm: (nodeId: string) => void;
 }
@@ -193,7 +164,7 @@ interface PathConfirmationsOptions {
  */
 export class PathConfirmations {
   readonly #options: PathConfirmationsOptions;
-  readonly #heard = new Map<string, Heard>();
+  readonly #heard = new Map<string, { readonly paths: Set<number>; readonly sinceMs: number }>();
   readonly #overdue: Timeout;
 
   constructor(options: PathConfirmationsOptions) {

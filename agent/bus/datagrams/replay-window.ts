@@ -1,3 +1,4 @@
+import type { BusLimits } from "../bus-limits.ts";
 import { isNewerSession } from "../presence.ts";
 
 /**
@@ -40,8 +41,7 @@ export class ReplayWindow {
   }
 }
 
-const REPLAY_VERDICTS = ["fresh", "duplicate", "old-session"] as const;
-type ReplayVerdict = (typeof REPLAY_VERDICTS)[number];
+type ReplayLimits = Pick<BusLimits, "replayWindow" | "sendersMax">;
 
 interface SenderWindow {
   readonly session: number;
@@ -51,21 +51,19 @@ interface SenderWindow {
 
 /** Keeps one window per sender, for its newest session. At the limit, the least recently active sender is evicted. */
 export class ReplayGuard {
-  readonly #windowSize: number;
-  readonly #sendersMax: number;
+  readonly #limits: ReplayLimits;
   readonly #senders = new Map<string, SenderWindow>();
   #uses = 0;
 
-  constructor(limits: { readonly replayWindow: number; readonly sendersMax: number }) {
-    this.#windowSize = limits.replayWindow;
-    this.#sendersMax = limits.sendersMax;
+  constructor(limits: ReplayLimits) {
+    this.#limits = limits;
   }
 
-  check(from: string, session: number, seq: number): ReplayVerdict {
+  check(from: string, session: number, seq: number): "fresh" | "duplicate" | "old-session" {
     let sender = this.#senders.get(from);
     if (sender === undefined || isNewerSession(session, sender.session)) {
-      if (sender === undefined && this.#senders.size >= this.#sendersMax) this.#evict();
-      sender = { session, window: new ReplayWindow(this.#windowSize), lastUse: 0 };
+      if (sender === undefined && this.#senders.size >= this.#limits.sendersMax) this.#evict();
+      sender = { session, window: new ReplayWindow(this.#limits.replayWindow), lastUse: 0 };
       this.#senders.set(from, sender);
     }
     if (session !== sender.session) return "old-session";
@@ -74,13 +72,9 @@ export class ReplayGuard {
   }
 
   #evict(): void {
-    let oldest: string | null = null;
-    let oldestUse = Number.POSITIVE_INFINITY;
-    for (const [from, sender] of this.#senders) {
-      if (sender.lastUse >= oldestUse) continue;
-      oldest = from;
-      oldestUse = sender.lastUse;
-    }
-    if (oldest !== null) this.#senders.delete(oldest);
+    const [from] = [...this.#senders].reduce((one, other) =>
+      other[1].lastUse < one[1].lastUse ? other : one,
+    );
+    this.#senders.delete(from);
   }
 }

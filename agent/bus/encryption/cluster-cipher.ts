@@ -1,5 +1,4 @@
 import { createSecretKey, type KeyObject } from "node:crypto";
-import type { Clock } from "../../platform/clock.ts";
 import {
   derive,
   isSignedBy,
@@ -10,8 +9,6 @@ import {
   signAs,
 } from "../../platform/identity-key.ts";
 import { invariant } from "../../platform/invariant.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { BusCounters } from "../bus-counters.ts";
 import { isNewerSession, PRESENCE, type PresenceMessage } from "../presence.ts";
 import {
   agree,
@@ -86,15 +83,15 @@ interface Peer {
   readonly shared: Buffer;
   session: number;
   /** The channels by cluster key number. */
-  channels: ReadonlyMap<
-    number,
-    {
-      readonly sending: Channel;
-      readonly header: Buffer;
-      readonly directHeader: Buffer;
-      readonly receiving: Channel;
-    }
-  >;
+  channels: ReadonlyMap<number, Channels>;
+}
+
+/** The two directions between this process and a peer, with the prepared headers of outgoing packets. */
+interface Channels {
+  readonly sending: Channel;
+  readonly header: Buffer;
+  readonly directHeader: Buffer;
+  readonly receiving: Channel;
 }
 
 export interface ClusterCipherOptions {
@@ -123,11 +120,9 @@ export interface ClusterCipherOptions {
 export class ClusterCipher {
   readonly #encryptor = new Encryptor();
   readonly #agreement = newAgreementKey();
-  readonly #cluster: string;
-  readonly #identity: KeyObject;
+  readonly #options: ClusterCipherOptions;
   readonly #publicKey: Buffer;
   readonly #nodeId: string;
-  readonly #peersMax: number;
   readonly #peers = new Map<string, Peer>();
   /** The receiving channels by ID. */
   readonly #receiving = new Map<string, { readonly from: string; readonly key: KeyObject }>();
@@ -135,13 +130,11 @@ export class ClusterCipher {
   #inUse: RingKey;
   #revoked: ReadonlySet<string> = new Set();
 
-  constructor({ cluster, identity, ring, peersMax }: ClusterCipherOptions) {
-    this.#cluster = cluster;
-    this.#identity = identity;
-    this.#publicKey = publicKeyOf(identity);
+  constructor(options: ClusterCipherOptions) {
+    this.#options = options;
+    this.#publicKey = publicKeyOf(options.identity);
     this.#nodeId = nodeIdOfKey(this.#publicKey);
-    this.#peersMax = peersMax;
-    this.#inUse = this.#take(ring);
+    this.#inUse = this.#install(options.ring);
   }
 
   /** Encrypts for the current process of the node `to`. Null until that node's presence has arrived. */
@@ -156,7 +149,7 @@ export class ClusterCipher {
     const isDirect = packet[0] === DIRECT_DATAGRAM;
     if (packet[0] !== ENCRYPTED_DATAGRAM && !isDirect) return "malformed";
     if (packet.length < DATAGRAM_HEADER_BYTES) return "malformed";
-    const channel = this.#receiving.get(nameOf(packet.subarray(1, DATAGRAM_HEADER_BYTES)));
+    const channel = this.#receiving.get(mapKey(packet.subarray(1, DATAGRAM_HEADER_BYTES)));
     if (channel === undefined) return "misdirected";
     if (isDirect && tlsPeer !== channel.from) return "wrong-key";
     const plain = isDirect
@@ -181,11 +174,11 @@ export class ClusterCipher {
 
   /** Accepts only a message that the node `nodeId` has signed. Opens the channels to that node's process. */
   decryptPresence(nodeId: string, packet: Buffer): PresenceMessage | DecryptFailure {
-    if (packet[0] === SIGNED_WILL) return this.#openWill(nodeId, packet);
+    if (packet[0] === SIGNED_WILL) return this.#verifyWill(nodeId, packet);
     if (packet[0] !== ENCRYPTED_PRESENCE || packet.length < PRESENCE_HEADER_BYTES) return "malformed";
     const keyId = packet.subarray(1, PROCESS_AT);
     const ringKey = this.#ring.find(({ shortId }) => shortId.equals(keyId));
-    if (ringKey === undefined) return mismatchOf(this.#inUse.shortId, keyId);
+    if (ringKey === undefined) return classifyMismatch(this.#inUse.shortId, keyId);
     if (this.#revoked.has(nodeId)) return "wrong-key";
     const process = packet.subarray(PROCESS_AT, PRESENCE_HEADER_BYTES);
     const plain = decrypt(this.#presenceKey(ringKey, nodeId, process), PRESENCE_HEADER_BYTES, packet);
@@ -195,7 +188,7 @@ export class ClusterCipher {
     // The others have completed a key rotation that this node missed while stopped, and may no longer accept the old key.
     if (ringKey.number > this.#inUse.number) this.#inUse = ringKey;
     const publicKey = plain.subarray(0, PUBLIC_KEY_BYTES);
-    if (nodeId !== this.#nodeId) this.#meet({ nodeId, publicKey, process, session: message.session });
+    if (nodeId !== this.#nodeId) this.#addPeer({ nodeId, publicKey, process, session: message.session });
     return message;
   }
 
@@ -210,7 +203,7 @@ export class ClusterCipher {
   }
 
   setRing(ring: KeyRing): void {
-    this.#inUse = this.#take(ring);
+    this.#inUse = this.#install(ring);
     for (const peer of this.#peers.values()) {
       this.#forgetChannels(peer);
       if (this.#revoked.has(peer.nodeId)) this.#peers.delete(peer.nodeId);
@@ -218,8 +211,8 @@ export class ClusterCipher {
     }
   }
 
-  /** Installs the ring, and returns the key in use. */
-  #take({ keys, inUse, revoked }: KeyRing): RingKey {
+  /** Returns the key in use. */
+  #install({ keys, inUse, revoked }: KeyRing): RingKey {
     this.#revoked = new Set(revoked);
     this.#ring = keys.map((key) => ({ ...key, shortId: shortIdOf(key) }));
     const found = this.#ring.find(({ number }) => number === inUse);
@@ -228,17 +221,18 @@ export class ClusterCipher {
   }
 
   /** Anyone with an identity key can sign a will without the cluster key, so a will may only say that a connection has ended. */
-  #openWill(nodeId: string, packet: Buffer): PresenceMessage | DecryptFailure {
+  #verifyWill(nodeId: string, packet: Buffer): PresenceMessage | DecryptFailure {
     const message = this.#verify(nodeId, "last will", [], packet.subarray(1));
     return typeof message !== "string" && (message.up || message.body !== null) ? "malformed" : message;
   }
 
   #presenceKey({ secret }: RingKey, nodeId: string, process: Uint8Array): KeyObject {
-    return deriveKey(secret, [process], ["presence", this.#cluster, nodeId]);
+    return deriveKey(secret, [process], ["presence", this.#options.cluster, nodeId]);
   }
 
   #sign(what: "presence" | "last will", parts: readonly Uint8Array[]): Buffer {
-    return Buffer.concat([this.#publicKey, signAs(this.#identity, `${what} ${this.#cluster}`, parts)]);
+    const { cluster, identity } = this.#options;
+    return Buffer.concat([this.#publicKey, signAs(identity, `${what} ${cluster}`, parts)]);
   }
 
   /** `signed` consists of a public key, a signature and the message. The signature covers `before` and the message. */
@@ -253,33 +247,28 @@ export class ClusterCipher {
     const plain = signed.subarray(PROOF_BYTES);
     const isProved =
       nodeIdOfKey(publicKey) === nodeId &&
-      isSignedBy(publicKey, signature, `${what} ${this.#cluster}`, [...before, plain]);
+      isSignedBy(publicKey, signature, `${what} ${this.#options.cluster}`, [...before, plain]);
     return isProved ? (PRESENCE.tryDecode(plain) ?? "malformed") : "wrong-key";
   }
 
-  #meet(said: {
-    readonly nodeId: string;
-    readonly publicKey: Buffer;
-    readonly process: Buffer;
-    readonly session: number;
-  }): void {
-    const { nodeId, session } = said;
+  #addPeer(announced: Pick<Peer, "nodeId" | "publicKey" | "process" | "session">): void {
+    const { nodeId, session } = announced;
     const known = this.#peers.get(nodeId);
     if (known !== undefined) {
       if (isNewerSession(known.session, session)) return;
       known.session = session;
-      if (known.process.equals(said.process)) return;
+      if (known.process.equals(announced.process)) return;
       this.#forgetChannels(known);
     }
-    const shared = agree(this.#agreement, said.process);
+    const shared = agree(this.#agreement, announced.process);
     if (shared === null) return;
-    const oldest = this.#peers.size < this.#peersMax ? undefined : this.#peers.values().next().value;
+    const oldest = this.#peers.size < this.#options.peersMax ? undefined : this.#peers.values().next().value;
     if (known === undefined && oldest !== undefined) {
       this.#forgetChannels(oldest);
       this.#peers.delete(oldest.nodeId);
     }
     // Copy the keys, because they are views of a packet.
-    const [publicKey, process] = [Buffer.from(said.publicKey), Buffer.from(said.process)];
+    const [publicKey, process] = [Buffer.from(announced.publicKey), Buffer.from(announced.process)];
     const peer = { nodeId, publicKey, process, shared, session, channels: new Map() };
     this.#peers.set(nodeId, peer);
     this.#openChannels(peer);
@@ -289,10 +278,10 @@ export class ClusterCipher {
     const own = { nodeId: this.#nodeId, process: this.#agreement.publicKey };
     const { nodeId: from, shared } = peer;
     const open = ({ number, secret: clusterKey }: RingKey) => {
-      const secrets = { cluster: this.#cluster, clusterKey, shared };
+      const secrets = { cluster: this.#options.cluster, clusterKey, shared };
       const sending = channelBetween(own, peer, secrets);
       const receiving = channelBetween(peer, own, secrets);
-      this.#receiving.set(nameOf(receiving.id), { from, key: receiving.key });
+      this.#receiving.set(mapKey(receiving.id), { from, key: receiving.key });
       const header = Buffer.concat([Buffer.from([ENCRYPTED_DATAGRAM]), sending.id]);
       const directHeader = Buffer.concat([Buffer.from([DIRECT_DATAGRAM]), sending.id]);
       return [number, { sending, header, directHeader, receiving }] as const;
@@ -301,7 +290,7 @@ export class ClusterCipher {
   }
 
   #forgetChannels({ channels }: Peer): void {
-    for (const { receiving } of channels.values()) this.#receiving.delete(nameOf(receiving.id));
+    for (const { receiving } of channels.values()) this.#receiving.delete(mapKey(receiving.id));
   }
 }
 
@@ -310,22 +299,18 @@ function shortIdOf({ secret }: ClusterKey): Buffer {
 }
 
 /** Classifies two different keys, given by their short IDs. */
-function mismatchOf(own: Buffer, other: Buffer): DecryptFailure {
+function classifyMismatch(own: Buffer, other: Buffer): DecryptFailure {
   if (KEYLESS_IDS.some((id) => id.equals(other))) return "sender-keyless";
   return KEYLESS_IDS.some((id) => id.equals(own)) ? "receiver-keyless" : "wrong-key";
 }
 
 /** Turns an ID into a map key, with one character for each byte. */
-function nameOf(id: Buffer): string {
+function mapKey(id: Buffer): string {
   return id.toString("latin1");
 }
 
-/** One end of a channel: a process of a node. */
-interface ChannelEnd {
-  readonly nodeId: string;
-  /** The public half of the process's `AgreementKey`, which is unique to that process. */
-  readonly process: Uint8Array;
-}
+/** One end of a channel. `process` is the public half of an `AgreementKey`, which is unique to one process of the node. */
+type ChannelEnd = Pick<Peer, "nodeId" | "process">;
 
 /** A one-way channel for datagrams from one process to another, under one cluster key. */
 interface Channel {
@@ -351,56 +336,4 @@ function channelBetween(
     id: derived.subarray(0, CHANNEL_ID_BYTES),
     key: createSecretKey(derived.subarray(CHANNEL_ID_BYTES)),
   };
-}
-
-const LOG_INTERVAL_MS = 60_000;
-
-const COUNTERS = {
-  "sender-keyless": "droppedSenderKeyless",
-  "receiver-keyless": "droppedReceiverKeyless",
-  "wrong-key": "droppedWrongKey",
-  misdirected: "droppedMisdirected",
-  malformed: "droppedMalformed",
-} as const satisfies Readonly<Record<DecryptFailure, keyof BusCounters>>;
-
-/** Advice for the operator; null if no action is needed. */
-const ADVICE: Readonly<Record<DecryptFailure, string | null>> = {
-  "sender-keyless":
-    "Ignoring an agent that uses this cluster's name but has no cluster key. Start it with this cluster's key (--key), or stop it.",
-  "receiver-keyless":
-    "This node has no cluster key, but other nodes with the same cluster name do. Start this node with their key (--key).",
-  "wrong-key":
-    "Cannot decrypt a message: it is forged or uses another cluster key. To join, a node needs a join token or the current key (trivet key show, then --key).",
-  // This is normal after a restart, until the others see the new process.
-  misdirected: null,
-  malformed: null,
-};
-
-/** Counts decryption failures by reason, and logs advice at most once a minute for each. */
-export class SealFaults {
-  readonly #counters: BusCounters;
-  readonly #clock: Clock;
-  readonly #logger: Logger;
-  readonly #loggedMs = new Map<DecryptFailure, number>();
-
-  constructor(options: {
-    readonly counters: BusCounters;
-    readonly clock: Clock;
-    readonly logger: Logger;
-  }) {
-    this.#counters = options.counters;
-    this.#clock = options.clock;
-    this.#logger = options.logger;
-  }
-
-  /** `from` is the claimed sender, or null if it is unknown. */
-  note(fault: DecryptFailure, from: string | null): void {
-    this.#counters[COUNTERS[fault]] += 1;
-    const advice = ADVICE[fault];
-    const nowMs = this.#clock.nowMs();
-    const loggedMs = this.#loggedMs.get(fault) ?? Number.NEGATIVE_INFINITY;
-    if (advice === null || nowMs - loggedMs < LOG_INTERVAL_MS) return;
-    this.#loggedMs.set(fault, nowMs);
-    this.#logger.log("warn", advice, from === null ? {} : { from });
-  }
 }

@@ -1,33 +1,30 @@
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
+import type { Timeout } from "../../platform/async/scope.ts";
+import type { BusLimits } from "../bus-limits.ts";
 import { type PresenceBody, type PresenceMessage, type Session, withSeenAddress } from "../presence.ts";
+
+interface AnnouncerOptions extends Pick<Context, "scope" | "clock"> {
+  readonly nodeId: string;
+  readonly session: Session;
+  readonly limits: Pick<BusLimits, "presenceIntervalMs" | "presenceCommitIntervalMs">;
+  /** Must send `message("up")` to every broker. */
+  readonly publish: () => void;
+}
 
 /**
  * Holds this node's presence, numbers its revisions, and decides when to publish it. Changes are published promptly, at most once per
  * `presenceIntervalMs`. The commit index changes constantly, so it alone triggers only an occasional update.
  */
 export class Announcer {
-  readonly #identity: { readonly nodeId: string; readonly session: Session };
-  readonly #limits: { readonly presenceIntervalMs: number; readonly presenceCommitIntervalMs: number };
-  readonly #clock: Clock;
+  readonly #options: AnnouncerOptions;
   readonly #nextPublication: Timeout;
-  readonly #publish: () => void;
   #body: PresenceBody | null = null;
   #published = { key: "", commit: -1, atMs: Number.NEGATIVE_INFINITY };
   #revision = 0;
 
-  /** `publish` must send `message("up")` to every broker. */
-  constructor(
-    identity: { readonly nodeId: string; readonly session: Session },
-    limits: { readonly presenceIntervalMs: number; readonly presenceCommitIntervalMs: number },
-    scope: Scope,
-    publish: () => void,
-  ) {
-    this.#identity = identity;
-    this.#limits = limits;
-    this.#clock = scope.clock;
-    this.#nextPublication = scope.timeout();
-    this.#publish = publish;
+  constructor(options: AnnouncerOptions) {
+    this.#options = options;
+    this.#nextPublication = options.scope.timeout();
   }
 
   get announced(): boolean {
@@ -42,32 +39,30 @@ export class Announcer {
 
   announce(body: PresenceBody): void {
     this.#body = body;
-    const key = keyOf(body);
-    if (key !== this.#published.key) this.#schedule(this.#limits.presenceIntervalMs);
-    else if (body.raft.commit !== this.#published.commit)
-      this.#schedule(this.#limits.presenceCommitIntervalMs);
+    if (withoutCommit(body) !== this.#published.key) this.repeat();
+    else if (body.raft.commit !== this.#published.commit) this.repeatSlowly();
   }
 
-  /** Republishes, within the rate limit, because a broker has lost or contradicted this node's presence. */
+  /** Republishes, within the rate limit: the presence has changed, or a broker has lost or contradicted it. */
   repeat(): void {
-    if (this.#body !== null) this.#schedule(this.#limits.presenceIntervalMs);
+    if (this.#body !== null) this.#schedule(this.#options.limits.presenceIntervalMs);
   }
 
-  /** Like `repeat`, but at the slower rate, for a trigger that an attacker could repeat endlessly. */
+  /** Like `repeat`, but at the slower rate, for triggers that never stop or that an attacker could repeat. */
   repeatSlowly(): void {
-    if (this.#body !== null) this.#schedule(this.#limits.presenceCommitIntervalMs);
+    if (this.#body !== null) this.#schedule(this.#options.limits.presenceCommitIntervalMs);
   }
 
   /** Builds the message for one connection, on which the broker sees this node at `localAddress`. */
   message(state: "up" | "down", connection: number, localAddress: string | null): PresenceMessage {
     const body = this.#body === null ? null : withSeenAddress(this.#body, localAddress);
-    const { nodeId, session } = this.#identity;
+    const { nodeId, session } = this.#options;
     const { current } = session;
     return { nodeId, session: current, revision: this.#revision, connection, up: state === "up", body };
   }
 
   #schedule(intervalMs: number): void {
-    const delayMs = this.#published.atMs + intervalMs - this.#clock.nowMs();
+    const delayMs = this.#published.atMs + intervalMs - this.#options.clock.nowMs();
     if (delayMs > 0) this.#nextPublication.setIfSooner(delayMs, () => this.#run());
     else this.#run();
   }
@@ -75,16 +70,16 @@ export class Announcer {
   #run(): void {
     this.#nextPublication.cancel();
     if (this.#body === null) return;
-    const key = keyOf(this.#body);
+    const key = withoutCommit(this.#body);
     const { commit } = this.#body.raft;
     // A repeated presence keeps its revision.
     if (key !== this.#published.key || commit !== this.#published.commit) this.#revision += 1;
-    this.#published = { key, commit, atMs: this.#clock.nowMs() };
-    this.#publish();
+    this.#published = { key, commit, atMs: this.#options.clock.nowMs() };
+    this.#options.publish();
   }
 }
 
 /** Returns a comparison key that ignores the commit index. */
-function keyOf(body: PresenceBody): string {
+function withoutCommit(body: PresenceBody): string {
   return JSON.stringify({ ...body, raft: { ...body.raft, commit: 0 } });
 }

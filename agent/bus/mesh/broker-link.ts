@@ -1,25 +1,25 @@
 import type { Socket } from "node:net";
 import type { ISubscriptionMap, MqttClient } from "mqtt";
+import type { Context } from "../../platform/async/context.ts";
 import { Backoff } from "../../platform/async/retry.ts";
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
-import { systemErrorCode } from "../../platform/files/directory.ts";
-import type { Random } from "../../platform/random.ts";
-import { ForeignNodeError, type TlsClient } from "../../tls/tls-client.ts";
-import type { BusLimits } from "../bus-limits.ts";
-import type { LinkStatus, Route } from "../datagrams/paths.ts";
+import type { Timeout } from "../../platform/async/scope.ts";
+import { ForeignNodeError } from "../../tls/tls-client.ts";
+import { type BusLimits, limitsAfterFailure, withLinkTimeout } from "../bus-limits.ts";
+import type { Route } from "../datagrams/paths.ts";
 import type { TlsPeer } from "../encryption/cluster-cipher.ts";
 import { encodePublish } from "../mqtt-frames.ts";
 import {
   type BrokerAddress,
-  type BrokerLogin,
-  endOf,
+  type BrokerClientOptions,
+  disconnected,
+  formatEndpoint,
+  type LinkFault,
+  type LinkStatus,
   openBrokerClient,
   parseBrokerUrl,
+  toLinkFault,
 } from "../open-broker-client.ts";
-import type { Session } from "../presence.ts";
 import { BROKER_ID_TOPIC, inboxTopic, isNodeId, presenceFilter, presenceTopic } from "../topics.ts";
-import { LinkTimeouts } from "./link-timeouts.ts";
 import { DeliveryProbe, isEcho } from "./presence-probes.ts";
 
 /** The callbacks that a link needs from its owner. */
@@ -34,7 +34,7 @@ export interface BrokerLinkOwner {
   readonly isAlone: boolean;
   /** Called once the link is connected and subscribed, and the broker has delivered a test message. */
   linkUp(link: BrokerLink): void;
-  /** Called as soon as the socket closes. `wasUp` is false for a failed attempt. */
+  /** Called as soon as the socket closes. `wasUp` is false for a failed  */
   linkDown(link: BrokerLink, wasUp: boolean): void;
   /** Called when the link learns which node runs the broker. */
   linkOwner(link: BrokerLink): void;
@@ -43,45 +43,17 @@ export interface BrokerLinkOwner {
   linkDatagram(payload: Buffer): void;
 }
 
-interface BrokerLinkOptions {
-  readonly url: string;
-  /** Null if the broker needs no credentials. */
-  readonly login: BrokerLogin | null;
+interface BrokerLinkOptions extends Context, BrokerClientOptions {
   /** This node's path number for the link. */
   readonly path: number;
   readonly cluster: string;
-  readonly nodeId: string;
-  readonly session: Session;
-  /** See `openBrokerClient`. */
-  readonly clientSecret: string;
-  readonly tls: TlsClient;
-  readonly limits: BusLimits;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
   readonly owner: BrokerLinkOwner;
 }
 
 /** After this long on one connection, raised timeouts are halved. */
 const RELAX_MS = 10 * 60_000;
-
-/** Why a link is down. */
-type LinkFault = Pick<LinkStatus, "code" | "reason">;
-
 const NO_FAULT: LinkFault = { code: null, reason: "" };
 const NOT_TRIED = disconnected("not connected yet");
-
-function disconnected(reason: string): LinkFault {
-  return { code: "disconnected", reason };
-}
-
-function faultOf(error: Error): LinkFault {
-  const reason = error.message || String(error);
-  // The package `mqtt` gives its two timeouts no code.
-  const isTimeout =
-    reason === "connack timeout" || reason === "Keepalive timeout" || systemErrorCode(error) === "ETIMEDOUT";
-  return { code: isTimeout ? "unresponsive" : "disconnected", reason };
-}
 
 /**
  * A connection to one broker that reconnects whenever it ends. Each attempt has its own `MqttClient`, so messages queued on one connection
@@ -98,7 +70,8 @@ export class BrokerLink implements Route {
   readonly #backoff: Backoff;
   /** Ends the present state: the wait, the handshake, or the time with raised timeouts. */
   readonly #stateTimeout: Timeout;
-  readonly #timeouts: LinkTimeouts;
+  /** The configured limits, or a copy with raised timeouts. */
+  #limits: BusLimits;
   #state: "waiting" | "connecting" | "up" | "parked" | "closed" = "waiting";
   #client: MqttClient | null = null;
   #socket: Socket | null = null;
@@ -120,7 +93,7 @@ export class BrokerLink implements Route {
     const late = { afterMs: limits.reconnectLateAfterMs, maxMs: limits.reconnectLateMs };
     this.#backoff = new Backoff(limits.reconnectMinMs, limits.reconnectMaxMs, random, late);
     this.#stateTimeout = options.scope.timeout();
-    this.#timeouts = new LinkTimeouts(limits);
+    this.#limits = limits;
     if (this.#address === null) this.#fault = disconnected("not a valid mqtt:// or mqtts:// URL");
   }
 
@@ -156,8 +129,8 @@ export class BrokerLink implements Route {
   }
 
   /** The local address and port of the connection; empty if there is none. */
-  get localEnd(): string {
-    return this.#socket === null ? "" : endOf(this.#socket.localAddress, this.#socket.localPort);
+  get localEndpoint(): string {
+    return this.#socket === null ? "" : formatEndpoint(this.#socket.localAddress, this.#socket.localPort);
   }
 
   /** Returns the number of bytes queued in the socket. */
@@ -188,8 +161,7 @@ export class BrokerLink implements Route {
     if (client === null || this.#state !== "up") return;
     const { cluster, nodeId, owner, limits } = this.#options;
     if (this.#unacked >= limits.presenceUnackedMax) {
-      this.#noteFault(client, { code: "unresponsive", reason: "the broker is not acknowledging messages" });
-      void this.#end(false);
+      this.#abort(client, { code: "unresponsive", reason: "the broker is not acknowledging messages" });
       return;
     }
     this.#unacked += 1;
@@ -222,9 +194,7 @@ export class BrokerLink implements Route {
 
   /** Drops the connection abruptly, so that the broker publishes the last will. The link then reconnects. */
   break(reason: string): void {
-    if (this.#client === null) return;
-    this.#noteFault(this.#client, disconnected(reason));
-    void this.#end(false);
+    if (this.#client !== null) this.#abort(this.#client, disconnected(reason));
   }
 
   /** Ends a parked state early. */
@@ -266,24 +236,20 @@ export class BrokerLink implements Route {
     this.#state = "connecting";
     this.#connection = this.#options.owner.nextConnection();
     const { cluster, nodeId, owner, clock } = this.#options;
-    const attempt = { startMs: clock.nowMs(), wasAccepted: false };
-    const { socket, client } = openBrokerClient({
-      ...{ ...this.#options, address, limits: this.#timeouts.limits },
-      will: {
-        topic: presenceTopic(cluster, nodeId),
-        payload: owner.presence("down", this.#connection, null),
-        ...{ qos: 1, retain: true },
-      },
-    });
+    const startMs = clock.nowMs();
+    let wasAccepted = false;
+    const payload = owner.presence("down", this.#connection, null);
+    const will = { topic: presenceTopic(cluster, nodeId), payload, qos: 1, retain: true } as const;
+    const { socket, client } = openBrokerClient({ ...this.#options, limits: this.#limits }, address, will);
     this.#socket = socket;
     this.#client = client;
     this.#probe = null;
     this.#unacked = 0;
     this.#foreignNode = null;
     socket.once("connect", () => {
-      attempt.wasAccepted = true;
+      wasAccepted = true;
     });
-    client.on("connect", () => this.#begin(client));
+    client.on("connect", () => this.#handshake(client));
     client.on("message", (topic, payload, { retain }) => this.#receive(client, topic, payload, !retain));
     client.on("packetreceive", ({ cmd }) => {
       if (cmd === "pingresp" && this.#client === client && this.#probe?.pinged() === false)
@@ -291,34 +257,34 @@ export class BrokerLink implements Route {
     });
     client.on("error", (error) => {
       if (error instanceof ForeignNodeError) this.#foreignNode = error.nodeId;
-      this.#noteFault(client, faultOf(error));
+      this.#noteFault(client, toLinkFault(error));
     });
-    client.on("close", () => this.#ended(client, attempt.wasAccepted, clock.nowMs() - attempt.startMs));
+    client.on("close", () => this.#ended(client, wasAccepted, clock.nowMs() - startMs));
   }
 
   /**
    * Asks which node runs the broker, and tests delivery. Presence is neither read nor published before that, so a link that turns out to be
    * redundant leaves no trace.
    */
-  #begin(client: MqttClient): void {
+  #handshake(client: MqttClient): void {
     if (this.#client !== client || this.#state !== "connecting") return;
     this.#nodeId = this.tlsPeer;
-    this.#stateTimeout.set(this.#timeouts.limits.connectTimeoutMs, () => this.#giveUp(client));
+    this.#stateTimeout.set(this.#limits.connectTimeoutMs, () => this.#giveUp(client));
     this.#subscribe(client, { [BROKER_ID_TOPIC]: { qos: 1 }, [this.#inbox]: { qos: 0 } }, () => {
       this.#probe = new DeliveryProbe((payload) => client.publish(this.#inbox, payload));
     });
   }
 
   #becomeUp(client: MqttClient): void {
-    const { clock, owner, cluster } = this.#options;
+    const { clock, owner, cluster, limits } = this.#options;
     this.#stateTimeout.cancel();
     this.#state = "up";
     this.#fault = NO_FAULT;
     this.#upSinceMs = clock.nowMs();
     // The keepalive is fixed for the life of a connection [MQTT-3.1.2-23], so shortening it requires a reconnect.
-    if (this.#timeouts.isRaised)
+    if (this.#limits !== limits)
       this.#stateTimeout.set(RELAX_MS, () => {
-        this.#timeouts.relax();
+        this.#limits = withLinkTimeout(limits, this.#limits.connectTimeoutMs / 2);
         this.renew();
       });
     owner.linkUp(this);
@@ -334,26 +300,22 @@ export class BrokerLink implements Route {
       // If this node is closing the connection, the real reason is already recorded.
       if (this.#client !== client || client.disconnecting) return;
       const refused = grants?.find(({ qos }) => qos > 2);
-      if (error === null && refused === undefined) {
-        granted?.();
-        return;
-      }
-      this.#noteFault(
-        client,
-        disconnected(error?.message ?? `the broker rejected the subscription to ${refused?.topic}`),
-      );
-      void this.#end(false);
+      const reason = error?.message ?? `the broker rejected the subscription to ${refused?.topic}`;
+      if (error === null && refused === undefined) granted?.();
+      else this.#abort(client, disconnected(reason));
     });
   }
 
   /** Ends a connection on which the broker delivers nothing. */
   #giveUp(client: MqttClient): void {
     const { login, nodeId } = this.#options;
-    const known = login === null ? "" : `, and whether its ACL allows the user ${login.user || nodeId}`;
-    this.#noteFault(
-      client,
-      disconnected(`the broker accepts messages but delivers none: check whether it is overloaded${known}`),
-    );
+    const acl = login === null ? "" : `, and whether its ACL allows the user ${login.user || nodeId}`;
+    const reason = `the broker accepts messages but delivers none: check whether it is overloaded${acl}`;
+    this.#abort(client, disconnected(reason));
+  }
+
+  #abort(client: MqttClient, fault: LinkFault): void {
+    this.#noteFault(client, fault);
     void this.#end(false);
   }
 
@@ -387,13 +349,13 @@ export class BrokerLink implements Route {
     this.#socket = null;
     if (this.#state === "closed" || this.#state === "parked") return;
     this.#state = "waiting";
-    this.#timeouts.failed({ wasAccepted, lastedMs });
+    const { clock, limits, owner } = this.#options;
+    this.#limits = limitsAfterFailure(limits, this.#limits, { wasAccepted, lastedMs });
     if (this.#fault === NO_FAULT) this.#fault = disconnected("the broker closed the connection");
     if (this.#fault === NOT_TRIED)
       this.#fault = disconnected(
         "the broker closed the connection without responding (use mqtts:// if it requires TLS)",
       );
-    const { clock, limits, owner } = this.#options;
     // Keep backing off if the broker accepts connections and drops them at once, rather than retrying ten times a second.
     if (wasUp && clock.nowMs() - this.#upSinceMs > limits.reconnectMaxMs) this.#backoff.reset();
     // A node with another cluster key is of no use, and each attempt costs both sides a handshake.

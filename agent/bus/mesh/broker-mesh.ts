@@ -1,16 +1,15 @@
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
+import type { Context } from "../../platform/async/context.ts";
 import type { EmbeddedBroker } from "../broker/embedded-broker.ts";
-import { type LinkStatus, OWN_BROKER_PATH, type Route } from "../datagrams/paths.ts";
+import { OWN_BROKER_PATH, type PathHealth, type Route } from "../datagrams/paths.ts";
 import type { TlsPeer } from "../encryption/cluster-cipher.ts";
-import { type BrokerLogin, parseBrokerUrl } from "../open-broker-client.ts";
+import { type BrokerLogin, type LinkStatus, parseBrokerUrl } from "../open-broker-client.ts";
 import { OWN_CONNECTION, type PresenceMessage } from "../presence.ts";
 import { inboxTopic, presenceFilter, presenceTopic } from "../topics.ts";
 import { requestUnauthenticated, type UnauthenticatedRequest } from "../unauthenticated-request.ts";
 import type { Announcer } from "./announcer.ts";
 import { BrokerLink, type BrokerLinkOwner } from "./broker-link.ts";
 import type { Epoch } from "./epoch.ts";
-import { HeardPresence, type HeardPresenceOptions, type KeyMismatch } from "./heard-presence.ts";
+import { HeardPresence, type HeardPresenceOptions } from "./heard-presence.ts";
 import { OWN_BROKER, type PeerTable } from "./peer-table.ts";
 import { isEcho } from "./presence-probes.ts";
 
@@ -18,18 +17,15 @@ const HOUSEKEEPING_MS = 5_000;
 
 const CLIENT_SECRET_BYTES = 32;
 
-interface BrokerMeshOptions extends HeardPresenceOptions {
+interface BrokerMeshOptions extends Context, Omit<HeardPresenceOptions, "ownerOf" | "onOwnPresence"> {
   readonly cluster: string;
   readonly session: Epoch;
   readonly seeds: readonly string[];
   /** Credentials by URL. */
-  readonly logins: ReadonlyMap<string, BrokerLogin>;
-  readonly random: Random;
-  readonly logger: Logger;
+  readonly logins?: ReadonlyMap<string, BrokerLogin>;
   readonly broker: EmbeddedBroker | null;
   readonly announcer: Announcer;
-  /** Called when a broker disconnects. */
-  readonly pathLost: (path: number) => void;
+  readonly health: PathHealth;
   /** Handles a packet that arrived in this node's inbox on any broker. */
   readonly receive: (payload: Buffer, tlsPeer: TlsPeer) => boolean;
 }
@@ -39,9 +35,9 @@ interface BrokerMeshOptions extends HeardPresenceOptions {
  * node's broker (one hop), this node's broker (also one hop), and any other broker on which the node is present.
  */
 export class BrokerMesh implements BrokerLinkOwner {
+  readonly heard: HeardPresence;
   readonly #options: BrokerMeshOptions;
   readonly #links = new Map<string, BrokerLink>();
-  readonly #heard: HeardPresence;
   /** See `openBrokerClient`. */
   readonly #clientSecret: string;
   #found: readonly string[] = [];
@@ -50,9 +46,10 @@ export class BrokerMesh implements BrokerLinkOwner {
 
   constructor(options: BrokerMeshOptions) {
     this.#options = options;
-    this.#heard = new HeardPresence(options, {
+    this.heard = new HeardPresence({
+      ...options,
       ownerOf: (name) => this.#links.get(name)?.nodeId,
-      saidOfSelf: (message, isLive) => this.#saidOfSelf(message, isLive),
+      onOwnPresence: (message, isLive) => this.#checkOwnPresence(message, isLive),
     });
     this.#clientSecret = Buffer.from(options.random.bytes(CLIENT_SECRET_BYTES)).toString("hex");
     options.scope.defer(() => {
@@ -69,10 +66,10 @@ export class BrokerMesh implements BrokerLinkOwner {
       (_topic, payload, tlsPeer) => isEcho(payload) || receive(payload, tlsPeer),
     );
     broker?.subscribe(presenceFilter(cluster), (topic, payload) => {
-      this.#heard.hear(OWN_BROKER, topic, payload, true);
+      this.heard.hear(OWN_BROKER, topic, payload, true);
       return true;
     });
-    scope.every(HOUSEKEEPING_MS, () => this.#keepHouse(), "now");
+    scope.every(HOUSEKEEPING_MS, () => this.#housekeep(), "now");
   }
 
   get announced(): boolean {
@@ -80,7 +77,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   get isAlone(): boolean {
-    return ![...this.#links.values()].some(({ up }) => up);
+    return this.#findUp(() => true) === undefined;
   }
 
   /** Yields the connected routes to a node, shortest first. */
@@ -112,7 +109,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   /** Call this after a session change. Reconnects all links, so that their presence and last wills carry the new session. */
-  speakAnew(): void {
+  renewLinks(): void {
     for (const link of this.#links.values()) link.renew();
     this.#publishOwn("up");
   }
@@ -145,18 +142,16 @@ export class BrokerMesh implements BrokerLinkOwner {
     }
     for (const url of wanted) {
       if (this.#links.has(url)) continue;
-      const login = this.#options.logins.get(url) ?? null;
-      const link = new BrokerLink({
-        ...{ ...this.#options, url, login, path: this.#nextPath++, owner: this },
-        clientSecret: this.#clientSecret,
-      });
+      const login = this.#options.logins?.get(url) ?? null;
+      const [path, clientSecret] = [this.#nextPath++, this.#clientSecret];
+      const link = new BrokerLink({ ...this.#options, url, login, path, clientSecret, owner: this });
       this.#links.set(url, link);
       link.start();
     }
   }
 
   /** Reconnects to this broker immediately, because its node has just come up. */
-  hurryTo(brokerUrl: string | null): void {
+  reconnectNow(brokerUrl: string | null): void {
     if (brokerUrl !== null) this.#links.get(brokerUrl)?.start();
   }
 
@@ -170,47 +165,26 @@ export class BrokerMesh implements BrokerLinkOwner {
   /** Tries each broker that holds undecryptable presence. Resolves with the first response, or null if there is none. */
   async requestUnauthenticated<Result>(request: UnauthenticatedRequest<Result>): Promise<Result | null> {
     const { logins, broker } = this.#options;
-    for (const name of this.#heard.unopenedBrokers) {
+    for (const name of this.heard.brokersWithOtherKey) {
       const url = name === OWN_BROKER ? (broker?.localUrl ?? "") : name;
-      const response = await requestUnauthenticated(
-        url,
-        { ...this.#options, login: logins.get(name) ?? null },
-        request,
-      );
+      const login = logins?.get(name) ?? null;
+      const response = await requestUnauthenticated(url, { ...this.#options, login }, request);
       if (response !== null) return response;
     }
     return null;
   }
 
-  /** Retries undecryptable presence and refused links after the cluster keys have changed. */
-  listenAgain(): void {
-    for (const name of this.#heard.readAgain()) this.#links.get(name)?.start();
-  }
-
-  /** Discards the presence of these nodes on all brokers, because they have been revoked. */
-  forgetNodes(nodeIds: readonly string[]): void {
-    const { peers, clock } = this.#options;
-    for (const nodeId of nodeIds)
-      for (const name of peers.brokersOf(nodeId)) peers.forgetStatement(name, nodeId, clock.nowMs());
-  }
-
-  /**
-   * Reconnects the links to brokers of nodes outside `members`, which may no longer have a valid cluster key. Otherwise a removed node
-   * would keep receiving presence.
-   */
-  breakLinksToOthers(members: readonly string[]): void {
+  /** Call this after the cluster keys have changed. `members` are the node IDs of the cluster. */
+  keysChanged(members: readonly string[], revoked: readonly string[]): void {
+    const { broker, peers, clock } = this.#options;
+    broker?.disconnectOutdated(members);
+    // Other nodes may no longer have a valid key. Without a new handshake, a removed node would keep receiving presence.
     for (const link of this.#links.values())
       if (link.nodeId !== null && !members.includes(link.nodeId)) link.break("the cluster key was rotated");
-  }
-
-  /** See `HeardPresence`. */
-  get unheard(): readonly KeyMismatch[] {
-    return this.#heard.unheard;
-  }
-
-  /** See `HeardPresence`. */
-  get unopened(): readonly string[] {
-    return this.#heard.unopened;
+    for (const nodeId of revoked)
+      for (const name of peers.brokersOf(nodeId)) peers.forgetStatement(name, nodeId, clock.nowMs());
+    // The new keys may decrypt presence, and open links, that the old ones did not.
+    for (const name of this.heard.readAgain()) this.#links.get(name)?.start();
   }
 
   presence(state: "up" | "down", connection: number, localAddress: string | null): Buffer {
@@ -219,8 +193,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   nextConnection(): number {
-    this.#connections += 1;
-    return this.#connections;
+    return ++this.#connections;
   }
 
   linkUp(link: BrokerLink): void {
@@ -233,7 +206,7 @@ export class BrokerMesh implements BrokerLinkOwner {
     const { nodeId, limits, broker } = this.#options;
     // The broker may retain a presence from the parked link, and no will replaces it. So republish over the remaining link.
     const first = this.#findUp((other) => other !== link && other.nodeId === link.nodeId);
-    if (link.nodeId === nodeId || broker?.hasClientAt(link.localEnd) === true) {
+    if (link.nodeId === nodeId || broker?.hasClientAt(link.localEndpoint) === true) {
       link.park("this is the node's own broker", limits.redundantRetryMs);
       this.#publishOwn("up");
     } else if (link.nodeId !== null && first !== undefined) {
@@ -243,13 +216,13 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   linkDown(link: BrokerLink, wasUp: boolean): void {
-    const { logger, pathLost } = this.#options;
+    const { logger, health } = this.#options;
     if (wasUp && !link.parked) {
       logger.log("info", "Lost the connection to a broker.", { url: link.url, reason: link.status.reason });
     }
-    pathLost(link.path);
-    this.#heard.forgetBroker(link.url);
-    if (link.foreignNode !== null) this.#heard.refusedBy(link.url, link.foreignNode);
+    health.forgetPath(link.path);
+    this.heard.forgetBroker(link.url);
+    if (link.foreignNode !== null) this.heard.refusedBy(link.url, link.foreignNode);
     // With no link left, the other links should not wait out their long backoff.
     if (wasUp && this.isAlone) for (const other of this.#links.values()) if (other !== link) other.start();
     if (link.nodeId === null || link.parked || this.#findUp(({ nodeId }) => nodeId === link.nodeId)) return;
@@ -257,7 +230,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   linkPresence(link: BrokerLink, topic: string, payload: Buffer, isLive: boolean): void {
-    this.#heard.hear(link.url, topic, payload, isLive);
+    this.heard.hear(link.url, topic, payload, isLive);
   }
 
   linkDatagram(payload: Buffer): void {
@@ -278,7 +251,7 @@ export class BrokerMesh implements BrokerLinkOwner {
   }
 
   /** Republishes this node's presence if a broker holds a wrong one, such as the will of a replaced connection or a replayed message. */
-  #saidOfSelf(message: PresenceMessage | null, isLive: boolean): void {
+  #checkOwnPresence(message: PresenceMessage | null, isLive: boolean): void {
     const { session, announcer } = this.#options;
     if (this.#options.scope.isClosed) return;
     if (message === null) {
@@ -294,8 +267,9 @@ export class BrokerMesh implements BrokerLinkOwner {
 
   #isOpen(connection: number): boolean {
     // If two URLs lead to the same broker, it retains the latest message from either link.
-    const links = [...this.#links.values()];
-    return connection === OWN_CONNECTION || links.some((link) => link.up && link.connection === connection);
+    return (
+      connection === OWN_CONNECTION || this.#findUp((link) => link.connection === connection) !== undefined
+    );
   }
 
   #publishOwn(state: "up" | "down"): void {
@@ -308,7 +282,7 @@ export class BrokerMesh implements BrokerLinkOwner {
       });
   }
 
-  #keepHouse(): void {
+  #housekeep(): void {
     const { clock, peers, limits } = this.#options;
     peers.forgetPeers(clock.nowMs() - limits.forgetPeerMs);
     this.refresh();

@@ -1,7 +1,5 @@
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
+import type { Context } from "../../platform/async/context.ts";
+import type { Timeout } from "../../platform/async/scope.ts";
 import { isNewerSession, type PresenceMessage, type Session, sessionAfter } from "../presence.ts";
 
 /** Another agent that has a copy of this node's identity key. */
@@ -11,16 +9,12 @@ export interface DuplicateIdentity {
   readonly address: string | null;
 }
 
-interface EpochOptions {
+interface EpochOptions extends Context {
   /** The initial session. */
   readonly session: number;
   /** Persists a newer session, so that the next start does not fall behind it. */
   readonly keepSession: (session: number) => Promise<void>;
   readonly limits: { readonly retakeMs: number; readonly retakeAfterEndMs: number };
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
   /** True while this node is an active member of a cluster. */
   readonly isMember: () => boolean;
   /** Called after `current` has changed, which makes messages from the previous session stale. */
@@ -76,22 +70,22 @@ export class Epoch implements Session {
   /** Handles a presence message for this node's own ID. `isLive` is false if the broker had only retained it. */
   hear(message: PresenceMessage, isLive: boolean): void {
     const { session, up, body } = message;
-    const isOfAnother = isNewerSession(session, this.#current);
+    const isFromOther = isNewerSession(session, this.#current);
     // The other agent's will may carry a session that it never announced as up.
-    if (!up && (isOfAnother || session === this.#duplicate?.session)) this.#duplicate = null;
-    if (this.#options.scope.isClosed || !isOfAnother || isNewerSession(this.#newest, session)) return;
+    if (!up && (isFromOther || session === this.#duplicate?.session)) this.#duplicate = null;
+    if (this.#options.scope.isClosed || !isFromOther || isNewerSession(this.#newest, session)) return;
     this.#newest = session;
     const { clock, limits, isMember } = this.#options;
     const nowMs = clock.nowMs();
     // Only a running agent can publish a live message.
     const isDuplicate = up && isLive;
-    if (isDuplicate) this.#meet(message);
+    if (isDuplicate) this.#noteDuplicate(message);
     if (!up) this.#takeAt(this.#takenMs + limits.retakeAfterEndMs);
     else if (isDuplicate && body?.clusterId != null && !isMember()) this.#takeAt(nowMs + limits.retakeMs);
     else this.#takeAt(this.#takenMs + limits.retakeMs);
   }
 
-  #meet({ session, body }: PresenceMessage): void {
+  #noteDuplicate({ session, body }: PresenceMessage): void {
     const { clock, logger } = this.#options;
     const duplicate = { name: body?.name ?? "", address: body?.broker ?? body?.api ?? null };
     if (this.duplicate === null)
@@ -123,13 +117,8 @@ export class Epoch implements Session {
       logger.log("info", "Started a new session because another process has used this node's identity.");
       onTaken();
     } catch (error) {
-      logger.log(
-        "warn",
-        "Cannot save a new bus session. Until a retry succeeds, other nodes ignore this node.",
-        {
-          error,
-        },
-      );
+      const message = "Cannot save a new bus session. Until a retry succeeds, other nodes ignore this node.";
+      logger.log("warn", message, { error });
     } finally {
       this.#isTaking = false;
       if (this.isOvertaken) this.#takeAt(this.#takenMs + limits.retakeMs);

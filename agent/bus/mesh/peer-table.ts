@@ -1,3 +1,4 @@
+import { dropOldest } from "../../platform/lru-cache.ts";
 import { isNewerSession, OWN_CONNECTION, type PresenceBody, type PresenceMessage } from "../presence.ts";
 
 /**
@@ -65,8 +66,6 @@ interface PeerRecord {
   up: boolean;
   suspect: boolean;
   downSinceMs: number;
-  /** An immutable snapshot for readers, which is replaced after each change. */
-  view: Peer;
 }
 
 const ENDED_MAX = 64;
@@ -125,13 +124,13 @@ export class PeerTable {
   heardFrom(nodeId: string, session: number, nowMs: number): void {
     const record = this.#records.get(nodeId);
     if (record?.session !== session) return;
-    let isNews = false;
+    let hadClaims = false;
     for (const [broker, statement] of record.statements) {
       if (!statement.isClaim) continue;
       record.statements.set(broker, { ...statement, isClaim: false });
-      isNews = true;
+      hadClaims = true;
     }
-    if (isNews) this.#settle(record, nowMs, false);
+    if (hadClaims) this.#settle(record, nowMs, false);
   }
 
   /**
@@ -150,10 +149,10 @@ export class PeerTable {
     if (message.session !== record.session) this.#beginSession(record, message.session, nowMs);
     if (message.up && record.ended.has(message.connection)) return true;
     const changed = takeBody(record, message);
-    const wasInTouch = isInTouch(record);
+    const wasDirect = isDirect(record);
     if (message.up) takePresence(record, broker, message.connection, isClaim);
     else endConnection(record, broker, message.connection);
-    if (wasInTouch && !isInTouch(record)) this.#suspect(record, "will");
+    if (wasDirect && !isDirect(record)) this.#suspect(record, "will");
     this.#settle(record, nowMs, changed);
     return true;
   }
@@ -161,9 +160,9 @@ export class PeerTable {
   /** Discards the statements of a broker that has become unreachable. */
   forgetBroker(broker: string, nowMs: number): void {
     for (const record of this.#records.values()) {
-      const wasInTouch = isInTouch(record);
+      const wasDirect = isDirect(record);
       if (!record.statements.delete(broker)) continue;
-      if (wasInTouch && !isInTouch(record)) this.#suspect(record, "link");
+      if (wasDirect && !isDirect(record)) this.#suspect(record, "link");
       this.#settle(record, nowMs, false);
     }
   }
@@ -201,26 +200,23 @@ export class PeerTable {
     record.up = [...record.statements.values()].some(isPresence);
     if (wasUp !== record.up) record.suspect = false;
     if (wasUp && !record.up) record.downSinceMs = nowMs;
-    this.#refresh(record);
-    if (wasUp !== record.up) this.#emitEvent(record, record.up ? "up" : "down");
-    else if (changed && record.up) this.#emitEvent(record, "changed");
+    const { nodeId } = record;
+    const peer = this.#publish(record);
+    if (wasUp !== record.up) this.#emit({ kind: record.up ? "up" : "down", nodeId, peer });
+    else if (changed && record.up) this.#emit({ kind: "changed", nodeId, peer });
   }
 
   #suspect(record: PeerRecord, sign: "link" | "will"): void {
     if (!record.up || record.suspect) return;
     record.suspect = true;
-    this.#refresh(record);
-    this.#emit({ kind: "suspect", nodeId: record.nodeId, peer: record.view, sign });
+    this.#emit({ kind: "suspect", nodeId: record.nodeId, peer: this.#publish(record), sign });
   }
 
-  #emitEvent(record: PeerRecord, kind: "up" | "changed" | "down"): void {
-    this.#emit({ kind, nodeId: record.nodeId, peer: record.view });
-  }
-
-  #refresh(record: PeerRecord): void {
-    const { nodeId, session, presence, up, suspect } = record;
-    record.view = { nodeId, session, presence, up, suspect };
-    this.#views.set(nodeId, record.view);
+  /** Replaces the immutable snapshot that readers get. */
+  #publish({ nodeId, session, presence, up, suspect }: PeerRecord): Peer {
+    const peer = { nodeId, session, presence, up, suspect };
+    this.#views.set(nodeId, peer);
+    return peer;
   }
 
   /** Evicts the node that has been down longest. Returns false if none is down. */
@@ -239,8 +235,7 @@ export class PeerTable {
   }
 }
 
-function newRecord(message: PresenceMessage, nowMs: number): PeerRecord {
-  const { nodeId, session } = message;
+function newRecord({ nodeId, session }: PresenceMessage, nowMs: number): PeerRecord {
   return {
     nodeId,
     session,
@@ -251,12 +246,11 @@ function newRecord(message: PresenceMessage, nowMs: number): PeerRecord {
     up: false,
     suspect: false,
     downSinceMs: nowMs,
-    view: { nodeId, session, presence: null, up: false, suspect: false },
   };
 }
 
 /** True if there is a direct connection: the node is present on this node's broker, or is seen on its own. */
-function isInTouch({ statements }: PeerRecord): boolean {
+function isDirect({ statements }: PeerRecord): boolean {
   return [...statements].some(
     ([broker, statement]) =>
       isPresence(statement) && (broker === OWN_BROKER || statement.connection === OWN_CONNECTION),
@@ -279,8 +273,7 @@ function takePresence(record: PeerRecord, broker: string, connection: number, is
 
 function endConnection({ statements, ended }: PeerRecord, broker: string, connection: number): void {
   ended.add(connection);
-  const [earliest] = ended;
-  if (ended.size > ENDED_MAX && earliest !== undefined) ended.delete(earliest);
+  dropOldest(ended, ENDED_MAX);
   for (const [name, present] of statements) if (present.connection === connection) statements.set(name, GONE);
   if (!statements.has(broker)) statements.set(broker, GONE);
 }

@@ -1,22 +1,20 @@
+import type { Context } from "../../platform/async/context.ts";
 import { Backoff } from "../../platform/async/retry.ts";
-import type { Scope, Timeout } from "../../platform/async/scope.ts";
-import type { Random } from "../../platform/random.ts";
+import type { Timeout } from "../../platform/async/scope.ts";
 import type { Claim } from "./peer-table.ts";
 
 /** The first retry comes quickly, because a probe may be lost or arrive before the node knows this one. */
-const ASK_MS_MIN = 50;
+const PROBE_MS_MIN = 50;
 /** A dead node costs one datagram per interval until it is forgotten. A returning node announces itself. */
-const ASK_MS_MAX = 60_000;
+const PROBE_MS_MAX = 60_000;
 
-interface PresenceProbesOptions {
+interface PresenceProbesOptions extends Pick<Context, "scope" | "random"> {
   /** Returns the unconfirmed claims. */
   readonly claims: () => Iterable<Claim>;
   /** Probes the node through the claim's broker. Returns the path used, or null if there is none right now. */
-  readonly ask: (claim: Claim) => number | null;
+  readonly probe: (claim: Claim) => number | null;
   /** Called when the node has responded in this session. */
-  readonly onAnswer: (claim: Claim, session: number) => void;
-  readonly scope: Scope;
-  readonly random: Random;
+  readonly onResponse: (claim: Claim, session: number) => void;
 }
 
 /**
@@ -29,12 +27,12 @@ export class PresenceProbes {
   /** Not set while there is no node to probe. */
   readonly #nextRound: Timeout;
   /** The outstanding probes by node ID, then by path. */
-  #asked: ReadonlyMap<string, ReadonlyMap<number, Claim>> = new Map();
+  #pending: ReadonlyMap<string, ReadonlyMap<number, Claim>> = new Map();
   #isDue = false;
 
   constructor(options: PresenceProbesOptions) {
     this.#options = options;
-    this.#backoff = new Backoff(ASK_MS_MIN, ASK_MS_MAX, options.random);
+    this.#backoff = new Backoff(PROBE_MS_MIN, PROBE_MS_MAX, options.random);
     this.#nextRound = options.scope.timeout();
   }
 
@@ -45,35 +43,35 @@ export class PresenceProbes {
     this.#isDue = true;
     this.#options.scope.clock.defer(() => {
       this.#isDue = false;
-      this.#ask();
+      this.#probe();
     });
   }
 
   /** Handles the paths that a node has confirmed. */
   confirmed(nodeId: string, session: number, paths: readonly number[]): void {
-    const asked = this.#asked.get(nodeId);
-    if (asked === undefined) return;
+    const pending = this.#pending.get(nodeId);
+    if (pending === undefined) return;
     for (const path of paths) {
-      const claim = asked.get(path);
-      if (claim !== undefined) this.#options.onAnswer(claim, session);
+      const claim = pending.get(path);
+      if (claim !== undefined) this.#options.onResponse(claim, session);
     }
   }
 
-  #ask(): void {
-    const { claims, ask, scope } = this.#options;
+  #probe(): void {
+    const { claims, probe, scope } = this.#options;
     this.#nextRound.cancel();
     if (scope.isClosed) return;
-    const asked = new Map<string, Map<number, Claim>>();
+    const pending = new Map<string, Map<number, Claim>>();
     let isAnyLeft = false;
     for (const claim of claims()) {
       isAnyLeft = true;
-      const path = ask(claim);
+      const path = probe(claim);
       if (path === null) continue;
-      const paths = asked.get(claim.nodeId) ?? new Map<number, Claim>();
-      asked.set(claim.nodeId, paths.set(path, claim));
+      const paths = pending.get(claim.nodeId) ?? new Map<number, Claim>();
+      pending.set(claim.nodeId, paths.set(path, claim));
     }
-    this.#asked = asked;
-    if (isAnyLeft) this.#nextRound.set(this.#backoff.nextMs(), () => this.#ask());
+    this.#pending = pending;
+    if (isAnyLeft) this.#nextRound.set(this.#backoff.nextMs(), () => this.#probe());
   }
 }
 

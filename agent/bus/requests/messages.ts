@@ -3,6 +3,12 @@ import { bytes, convert, struct, text, uint, union, where } from "../../platform
 import { CBOR_HEAD_BYTES_MAX, CborReader, CborWriter } from "../cbor-fields.ts";
 import type { SendResult } from "../datagrams/datagrams.ts";
 
+export const REQUEST_KIND = "$request";
+export const REPLY_KIND = "$reply";
+
+/** Sends a datagram, or a message that may share one. */
+export type Send = (to: string, kind: string, body: Uint8Array) => SendResult;
+
 /** Identifies a request. A response to an earlier process of the same node must not reach the current one. */
 interface RequestKey {
   /** A random number that identifies the requesting process. Its session cannot do that, because a session may change. */
@@ -56,8 +62,7 @@ export const REPLY = union<ReplyMessage>({
 interface MessageBatchesOptions {
   readonly clock: Clock;
   readonly limits: { readonly fragmentBytes: number };
-  /** Sends a datagram. */
-  readonly send: (to: string, kind: string, body: Uint8Array) => SendResult;
+  readonly send: Send;
 }
 
 interface Batch {

@@ -1,12 +1,7 @@
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import type { SendResult } from "../datagrams/datagrams.ts";
-import { REPLY, REQUEST } from "./messages.ts";
-
-export const REQUEST_KIND = "$request";
-export const REPLY_KIND = "$reply";
+import { REPLY, REQUEST, REQUEST_KIND, type Send } from "./messages.ts";
 
 export interface RequestOptions {
   /** The time allowed for the response. It is also passed to the handler as its deadline. */
@@ -28,23 +23,19 @@ interface Pending {
   readonly session: number | null;
   readonly resolve: (body: Uint8Array) => void;
   readonly reject: (error: Error) => void;
-  readonly timer: Timer;
-  /** The timer for `silenceMs`; null if the request has none. */
-  silence: Timer | null;
   /** Handles a `working` reply by restarting the silence timer. */
-  readonly isWorking: () => void;
-  readonly stopListening: () => void;
+  readonly onWorking: () => void;
+  /** Forgets the request, and releases its timers and its abort listener. */
+  readonly end: () => void;
 }
 
-interface RequestClientOptions {
+interface RequestClientOptions extends Pick<Context, "scope" | "clock"> {
   /** A random ID that distinguishes this process's requests from those of the node's other processes. */
   readonly requester: number;
   readonly limits: { readonly requestsMax: number };
-  readonly scope: Scope;
-  readonly clock: Clock;
   /** Returns a node's newest known session. */
   readonly sessionOf: (nodeId: string) => number | null;
-  readonly send: (to: string, kind: string, body: Uint8Array) => SendResult;
+  readonly send: Send;
 }
 
 /** Tracks outgoing requests. Each settles exactly once: by its response, its deadline, or the loss of the peer. */
@@ -65,10 +56,10 @@ export class RequestClient {
       const refusal = this.#refusal(options.signal);
       if (refusal !== null) return reject(refusal);
       const id = this.#nextId++;
-      const { timeoutMs, signal, silenceMs, onWorking } = options;
+      const { timeoutMs, signal, silenceMs } = options;
       const { requester, clock, sessionOf, send } = this.#options;
       const remainingMs = timeoutMs;
-      const question = REQUEST.encode({
+      const message = REQUEST.encode({
         requester,
         id,
         method,
@@ -76,24 +67,28 @@ export class RequestClient {
         silenceMs: silenceMs ?? 0,
         body,
       });
-      const sent = send(to, REQUEST_KIND, question);
+      const sent = send(to, REQUEST_KIND, message);
       if (sent !== "sent") return reject(notSent(to, method, sent));
       const abort = () => this.#fail(id, aborted(method));
       signal?.addEventListener("abort", abort, { once: true });
       const timer = clock.setTimer(timeoutMs, () => this.#fail(id, timedOut(to, method, timeoutMs)));
-      const stopListening = () => signal?.removeEventListener("abort", abort);
       const watchSilence = () =>
         silenceMs === undefined
           ? null
           : clock.setTimer(silenceMs, () => this.#fail(id, timedOut(to, method, silenceMs)));
-      const isWorking = () => {
-        pending.silence?.cancel();
-        pending.silence = watchSilence();
-        onWorking?.();
+      let silence = watchSilence();
+      const onWorking = () => {
+        silence?.cancel();
+        silence = watchSilence();
+        options.onWorking?.();
       };
-      const settling = { resolve, reject, timer, stopListening };
-      const pending = { to, session: sessionOf(to), ...settling, silence: watchSilence(), isWorking };
-      this.#pending.set(id, pending);
+      const end = () => {
+        this.#pending.delete(id);
+        timer.cancel();
+        silence?.cancel();
+        signal?.removeEventListener("abort", abort);
+      };
+      this.#pending.set(id, { to, session: sessionOf(to), resolve, reject, onWorking, end });
     });
   }
 
@@ -108,15 +103,14 @@ export class RequestClient {
     if (reply === null || reply.requester !== this.#options.requester) return false;
     const pending = this.#pending.get(reply.id);
     if (pending === undefined || pending.to !== from) return false;
-    const { session } = pending;
-    const isOfAnother = session !== null && session !== sender;
+    const hasRestarted = pending.session !== null && pending.session !== sender;
     if (reply.kind === "working") {
-      if (!isOfAnother) pending.isWorking();
+      if (!hasRestarted) pending.onWorking();
       return true;
     }
-    this.#settle(reply.id, pending);
+    pending.end();
     if (reply.kind === "result") pending.resolve(reply.body);
-    else if (isOfAnother) pending.reject(peerDown(from));
+    else if (hasRestarted) pending.reject(peerDown(from));
     else pending.reject(new RemoteError(from, reply.code, reply.message));
     return true;
   }
@@ -141,16 +135,8 @@ export class RequestClient {
 
   #fail(id: number, error: TrivetError): void {
     const pending = this.#pending.get(id);
-    if (pending === undefined) return;
-    this.#settle(id, pending);
-    pending.reject(error);
-  }
-
-  #settle(id: number, pending: Pending): void {
-    this.#pending.delete(id);
-    pending.timer.cancel();
-    pending.silence?.cancel();
-    pending.stopListening();
+    pending?.end();
+    pending?.reject(error);
   }
 }
 

@@ -1,11 +1,9 @@
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Clock, Timer } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
+import type { Timer } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
-import type { SendResult } from "../datagrams/datagrams.ts";
-import { REPLY, REQUEST, type ReplyMessage, type RequestMessage } from "./messages.ts";
-import { REPLY_KIND } from "./request-client.ts";
+import type { BusLimits } from "../bus-limits.ts";
+import { REPLY, REPLY_KIND, REQUEST, type ReplyMessage, type RequestMessage, type Send } from "./messages.ts";
 
 interface RequestContext {
   /** Aborts when the sender's deadline passes or the bus closes. */
@@ -29,12 +27,11 @@ const KEEPALIVE_MS_MIN = 50;
 /** Caps the timeout that a sender can request, which also keeps timers within Node's range. */
 const REMAINING_MS_MAX = 3_600_000;
 
-interface RequestServerOptions {
-  readonly limits: { readonly handlersMax: number; readonly handlersPerPeerMax: number };
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly logger: Logger;
-  readonly send: (to: string, kind: string, body: Uint8Array) => SendResult;
+const BUSY = { code: "busy", message: "The node is handling too many requests. Try again later." } as const;
+
+interface RequestServerOptions extends Omit<Context, "random"> {
+  readonly limits: Pick<BusLimits, "handlersMax" | "handlersPerPeerMax">;
+  readonly send: Send;
 }
 
 /**
@@ -70,21 +67,15 @@ export class RequestServer {
     const request = REQUEST.tryDecode(body);
     if (request === null) return false;
     const handler = this.#handlers.get(request.method);
-    const refusal = handler === undefined ? unknownMethod(request.method) : this.#refusal(from);
-    if (handler === undefined || refusal !== null) {
-      const error = refusal ?? unknownMethod(request.method);
-      this.#reply(from, errorReply(request, error));
-    } else {
-      void this.#run(from, request, handler);
-    }
+    if (handler === undefined) this.#reply(from, errorReply(request, unknownMethod(request.method)));
+    else if (this.#hasCapacity(from)) void this.#run(from, request, handler);
+    else this.#reply(from, errorReply(request, BUSY));
     return true;
   }
 
-  #refusal(from: string): TrivetError | null {
+  #hasCapacity(from: string): boolean {
     const { handlersMax, handlersPerPeerMax } = this.#options.limits;
-    if (this.#running.size < handlersMax && (this.#runningByPeer.get(from) ?? 0) < handlersPerPeerMax)
-      return null;
-    return new TrivetError("busy", "The node is handling too many requests. Try again later.");
+    return this.#running.size < handlersMax && (this.#runningByPeer.get(from) ?? 0) < handlersPerPeerMax;
   }
 
   async #run(from: string, request: RequestMessage, handler: RequestHandler): Promise<void> {
@@ -101,7 +92,13 @@ export class RequestServer {
     this.#running.add(end);
     this.#runningByPeer.set(from, (this.#runningByPeer.get(from) ?? 0) + 1);
     const context = { signal: controller.signal, deadlineMs: clock.nowMs() + remainingMs };
-    const reply = await this.#answer(from, request, handler, context);
+    let reply: ReplyMessage;
+    try {
+      const { requester, id } = request;
+      reply = { kind: "result", requester, id, body: await handler(from, request.body, context) };
+    } catch (error) {
+      reply = errorReply(request, isTrivetError(error) ? error : this.#internalError(from, request, error));
+    }
     timer.cancel();
     stopKeepalives();
     this.#running.delete(end);
@@ -125,29 +122,14 @@ export class RequestServer {
     return () => timer.cancel();
   }
 
-  async #answer(
-    from: string,
-    request: RequestMessage,
-    handler: RequestHandler,
-    context: RequestContext,
-  ): Promise<ReplyMessage> {
-    const { requester, id } = request;
-    try {
-      return { kind: "result", requester, id, body: await handler(from, request.body, context) };
-    } catch (error) {
-      return this.#errorReply(from, request, error);
-    }
-  }
-
-  #errorReply(from: string, request: RequestMessage, error: unknown): ReplyMessage {
-    if (isTrivetError(error)) return errorReply(request, error);
-    const { method } = request;
-    this.#options.logger.log("error", "Internal error while handling a request from another node.", {
+  #internalError(from: string, { method }: RequestMessage, error: unknown): TrivetError {
+    const { logger } = this.#options;
+    logger.log("error", "Internal error while handling a request from another node.", {
       method,
       from,
       error,
     });
-    return errorReply(request, { code: "internal", message: `"${method}" failed: ${messageOf(error)}` });
+    return new TrivetError("internal", `"${method}" failed: ${messageOf(error)}`);
   }
 
   #reply(to: string, reply: ReplyMessage): void {

@@ -1,7 +1,7 @@
 import type { KeyObject } from "node:crypto";
 import type { Bus } from "../../bus/bus.ts";
 import type { BrokerLogin } from "../../bus/open-broker-client.ts";
-import { requestUnauthenticated, type UnauthenticatedClient } from "../../bus/unauthenticated-request.ts";
+import { type Requester, requestUnauthenticated } from "../../bus/unauthenticated-request.ts";
 import type { Scope } from "../../platform/async/scope.ts";
 import { type Clock, pause } from "../../platform/clock.ts";
 import type { Directory } from "../../platform/files/directory.ts";
@@ -180,7 +180,7 @@ interface TokenFetchOptions {
   readonly token: JoinToken;
   /** The brokers through which the cluster may be reachable. */
   readonly brokers: readonly { readonly url: string; readonly login: BrokerLogin | null }[];
-  readonly tls: UnauthenticatedClient["tls"];
+  readonly tls: Requester["tls"];
   readonly identity: KeyObject;
   /** The directory in which to store the keys. */
   readonly directory: Directory;
