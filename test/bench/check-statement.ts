@@ -28,7 +28,7 @@ console.log(`texts of ${TOKENS_MAX} tokens, or of ${REQUEST_BYTES_MAX} bytes if 
 for (const [name, part] of Object.entries(PARTS)) {
   const sql = longestOf(part);
   const checkMs = leastMs((round) => checkStatement(`${sql}${round}`));
-  const passMs = leastMs(() => lookAtAll(sql));
+  const passMs = leastMs(() => scan(sql));
   const sizeMib = sql.length / MIB;
   const figures = [
     `${sizeMib.toFixed(2)} MiB`.padStart(9),
@@ -49,7 +49,7 @@ function longestOf(part: (nth: number) => string): string {
   return sql;
 }
 
-function lookAtAll(sql: string): number {
+function scan(sql: string): number {
   let sum = 0;
   for (let at = 0; at < sql.length; at++) sum += sql.charCodeAt(at);
   return sum;

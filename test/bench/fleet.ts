@@ -51,7 +51,7 @@ function enter(site: string, url: string): void {
     ...{ fleet: "shop", site, broker: url, password: PASSWORD, authorities: certificate },
     ...{ certificate: null, proxy: null, operators: [operator.publicKey], identity },
   };
-  const tell = (): void => {
+  const sendReport = (): void => {
     const version = versions.get(site) ?? null;
     const report: FleetReport = {
       ...{ site, at: Math.floor(Date.now() / 1_000), state: "applied", etag: String(version), notes: [] },
@@ -77,10 +77,10 @@ function enter(site: string, url: string): void {
     logger,
     onDocuments: ({ fleet }) => {
       if (fleet !== undefined) versions.set(site, openDocument(fleet, enrolment.operators).content.version);
-      tell();
+      sendReport();
     },
     onTooLarge: () => undefined,
-    onReportRequested: (withinMs) => clock.setTimer(random.float() * withinMs, tell),
+    onReportRequested: (withinMs) => clock.setTimer(random.float() * withinMs, sendReport),
   });
   uplinks.set(site, uplink);
 }
@@ -157,12 +157,12 @@ for (const [how, address] of [
     await untilEverywhere(version);
   });
   say(`a new document reaches all sites, ${how}`, took);
-  let told = 0;
+  let reported = 0;
   const asked = await timed(async () => {
     const reports = await boss.reports();
-    told = [...reports.values()].filter(({ report }) => report?.seen.fleet === version).length;
+    reported = [...reports.values()].filter(({ report }) => report?.seen.fleet === version).length;
   });
-  say(`all sites report (one poll of \`rollout\`, or \`status\`), ${how}`, `${asked}; ${told} reported`);
+  say(`all sites report (one poll of \`rollout\`, or \`status\`), ${how}`, `${asked}; ${reported} reported`);
   await boss.close();
   await broker.kill();
   await until("all sites have disconnected", WAIT_MS, async () => (connected() === 0 ? true : null));

@@ -45,7 +45,7 @@ try {
   await cluster.agents[0]?.execute([
     "CREATE TABLE sale (id INTEGER PRIMARY KEY, till INTEGER NOT NULL, cents INTEGER NOT NULL, what TEXT NOT NULL)",
   ]);
-  const load = [...cluster.agents.map(sell), lookOn()];
+  const load = [...cluster.agents.map(sell), monitor()];
   for (let minute = 1; minute <= MINUTES; minute++) await observe(minute);
   isOver = true;
   await Promise.all(load);
@@ -75,7 +75,7 @@ async function sell(agent: AgentProcess, nth: number): Promise<void> {
 }
 
 /** Sends the requests of the people and programs that monitor a cluster. */
-async function lookOn(): Promise<void> {
+async function monitor(): Promise<void> {
   while (!isOver) {
     for (const agent of cluster.agents) {
       for (const path of [

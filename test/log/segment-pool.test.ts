@@ -53,26 +53,26 @@ t.test("prepare() logs a failure once, and logs the recovery", async (t) => {
       await pool.settle();
     }
   };
-  const told = (): readonly string[] =>
+  const logged = (): readonly string[] =>
     logger.lines.splice(0).map(({ level, message }) => `${level} ${message.replace(/\..*/, "")}`);
 
   // This is how a disk without free inodes behaves.
   await prepareOften("open", "ENOSPC");
-  t.same(told(), ["warn Raft log: failed to preallocate a segment"], "there was no file to remove");
+  t.same(logged(), ["warn Raft log: failed to preallocate a segment"], "there was no file to remove");
   await prepareOften("write", "ENOSPC");
-  t.same(told(), []);
+  t.same(logged(), []);
   await prepareOften("open", "EACCES");
-  t.same(told(), ["warn Raft log: failed to preallocate a segment"], "a different error is logged again");
+  t.same(logged(), ["warn Raft log: failed to preallocate a segment"], "a different error is logged again");
   directory.onCall = ({ operation }) =>
     operation === "write" ? "ENOSPC" : operation === "remove" ? "EACCES" : undefined;
   pool.prepare();
   await pool.settle();
-  t.same(told(), [
+  t.same(logged(), [
     "warn Raft log: failed to remove an unfinished segment",
     "warn Raft log: failed to preallocate a segment",
   ]);
   directory.onCall = undefined;
   pool.prepare();
   await pool.settle();
-  t.same(told(), ["info The Raft log can preallocate a segment again"]);
+  t.same(logged(), ["info The Raft log can preallocate a segment again"]);
 });

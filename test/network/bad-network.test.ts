@@ -24,7 +24,7 @@ const DETOUR_MS_GOAL = 2 * ELECTION_MS;
 const CREATE_PULSE = "CREATE TABLE pulse (beat INTEGER)";
 const BEAT = "INSERT INTO pulse VALUES (1)";
 
-interface Trouble {
+interface Scenario {
   readonly name: string;
   /** Hosts are identified by their numbers. */
   readonly faults: (leader: number, followers: readonly [number, number]) => Faults;
@@ -34,7 +34,7 @@ interface Trouble {
   readonly isLong?: true;
 }
 
-const TROUBLES: readonly Trouble[] = [
+const SCENARIOS: readonly Scenario[] = [
   { name: "20 % of all packets lost", faults: () => ({ lossPercent: 20 }), isLeaderOut: false },
   {
     name: "packets from the leader to one follower are lost",
@@ -91,14 +91,14 @@ t.test(
     await agents[0]?.execute([CREATE_PULSE]);
     const cutOffMs: number[] = [];
     const detourMs: number[] = [];
-    const plan = Array.from({ length: LONG_ROUNDS }, () => TROUBLES).flat();
-    for (const trouble of plan.length > 0 ? plan : TROUBLES.filter(({ isLong }) => isLong !== true)) {
+    const plan = Array.from({ length: LONG_ROUNDS }, () => SCENARIOS).flat();
+    for (const scenario of plan.length > 0 ? plan : SCENARIOS.filter(({ isLong }) => isLong !== true)) {
       const leader = agents.indexOf(await cluster.untilLed());
       const [one = 0, other = 0] = agents.map((_, nth) => nth).filter((nth) => nth !== leader);
-      const reached = trouble.isLeaderOut ? agents.filter((_, nth) => nth !== leader) : agents;
+      const reached = scenario.isLeaderOut ? agents.filter((_, nth) => nth !== leader) : agents;
       const statuses = await Promise.all(reached.map((agent) => agent.status()));
       const electionMs = Math.max(...statuses.map(({ raft }) => raft.electionTimeoutMs));
-      const faults = trouble.faults(leader, [one, other]);
+      const faults = scenario.faults(leader, [one, other]);
       await network.setFaults(faults);
       const startMs = performance.now();
       const served = await Promise.all(reached.map((agent) => untilServed(agent, BEAT)));
@@ -112,10 +112,10 @@ t.test(
       const ledMs = performance.now() - healedMs;
       await Promise.all(agents.map((agent) => agent.untilStatus("all links up", isLinked)));
       const linkedMs = performance.now() - healedMs;
-      if (trouble.isLeaderOut) cutOffMs.push((nextMs * ELECTION_MS) / electionMs);
+      if (scenario.isLeaderOut) cutOffMs.push((nextMs * ELECTION_MS) / electionMs);
       else if (faults.cuts !== undefined) detourMs.push((servedMs * ELECTION_MS) / electionMs);
       t.comment(
-        `${trouble.name}: next write acknowledged after ${ms(nextMs)}, one through each after ${ms(servedMs)} (election timeout ${ms(electionMs)}), ${WRITES_PER_FAULT} through each of ${reached.length} nodes after ${ms(heldMs)}; ` +
+        `${scenario.name}: next write acknowledged after ${ms(nextMs)}, one through each after ${ms(servedMs)} (election timeout ${ms(electionMs)}), ${WRITES_PER_FAULT} through each of ${reached.length} nodes after ${ms(heldMs)}; ` +
           `healed, one leader for all after ${ms(ledMs)}, all links up after ${ms(linkedMs)}`,
       );
     }

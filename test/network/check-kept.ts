@@ -17,7 +17,7 @@ export async function checkKept(t: Test, cluster: TestCluster, workload: Recorde
     t.ok(isLinearizable, summary);
     if (!isLinearizable) t.comment(report);
   }
-  const copies = await Promise.all(cluster.agents.map((agent) => agent.rows(CONTENT)));
-  for (const copy of copies.slice(1)) t.strictSame(copy, copies[0], "the nodes hold the same data");
+  const replicas = await Promise.all(cluster.agents.map((agent) => agent.rows(CONTENT)));
+  for (const replica of replicas.slice(1)) t.strictSame(replica, replicas[0], "the nodes hold the same data");
   t.strictSame([...cluster.termsWithSeveralLeaders()], [], "no term had two leaders");
 }

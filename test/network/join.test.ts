@@ -7,14 +7,14 @@ import { AgentProcess } from "../cluster/agent-process.ts";
 import { freePorts } from "../cluster/free-ports.ts";
 import { until } from "../cluster/until.ts";
 import { IS_LONG } from "../platform/long-form.ts";
-import { type Mischief, MqttProxy } from "./mqtt-proxy.ts";
+import { type DatagramFaults, MqttProxy } from "./mqtt-proxy.ts";
 import { SiteBroker } from "./site-broker.ts";
 
 t.setTimeout(600_000);
 
 const DEADLINE_MS = 180_000;
 /** Each datagram passes the proxy twice, so a fifth of them are lost, and a round trip takes 300 ms. */
-const FAR_AWAY: Mischief = { loss: 0.106, doubling: 0.05, delay: 0, passMs: 75 };
+const FAR_AWAY: DatagramFaults = { loss: 0.106, doubling: 0.05, delay: 0, passMs: 75 };
 /** The joining node is killed one step later each time, so that every stage of joining is hit. */
 const KILLS = IS_LONG ? 10 : 3;
 const KILL_STEP_MS = 3_500 / KILLS;
@@ -35,7 +35,7 @@ t.test("nodes join over a slow and lossy link, even if they are killed at every 
   t.teardown(() => broker.close());
   const proxy = await MqttProxy.open({ brokerPort: broker.port, seed: 1 });
   t.teardown(() => proxy.close());
-  proxy.setMischief(FAR_AWAY);
+  proxy.setFaults(FAR_AWAY);
   const directory = await mkdtemp(join(tmpdir(), "trivet-test-"));
   const agents = (await freePorts(3)).map((http, nth) => {
     const name = `n${nth + 1}`;

@@ -4,7 +4,7 @@ import type { AgentProcess } from "../cluster/agent-process.ts";
 import { TestCluster } from "../cluster/test-cluster.ts";
 import { checkKept } from "./check-kept.ts";
 import { MqttPackets, publishedTopic } from "./mqtt-packets.ts";
-import { type Mischief, MqttProxy } from "./mqtt-proxy.ts";
+import { type DatagramFaults, MqttProxy } from "./mqtt-proxy.ts";
 import { RecordedClients } from "./recorded-clients.ts";
 import { SiteBroker } from "./site-broker.ts";
 
@@ -14,7 +14,7 @@ const ROUNDS = Number(process.env["TRIVET_NETWORK_ROUNDS"] ?? 1);
 const SEED = Number(process.env["TRIVET_NETWORK_SEED"] ?? 1);
 const WRITES_PER_STEP = 15;
 
-const MISCHIEF: Mischief = { loss: 0.01, doubling: 0.1, delay: 0.2 };
+const FAULTS: DatagramFaults = { loss: 0.01, doubling: 0.1, delay: 0.2 };
 
 t.test("MqttPackets finds the packets regardless of chunk boundaries", async (t) => {
   const publish = (topic: string, payload: number): Buffer => {
@@ -59,7 +59,7 @@ t.test(
     const workload = await RecordedClients.start(cluster, { perAgent: 3, seed: SEED });
     t.teardown(() => workload.stop());
 
-    proxy.setMischief(MISCHIEF);
+    proxy.setFaults(FAULTS);
     const others = (than: AgentProcess) => agents.filter((agent) => agent !== than);
     const step = async (what: string, through: readonly AgentProcess[]): Promise<void> => {
       const startMs = performance.now();
@@ -71,7 +71,7 @@ t.test(
       );
     };
     for (let round = 0; round < ROUNDS; round++) {
-      await step("mischief", agents);
+      await step("datagram faults", agents);
       const killed = await cluster.untilLed();
       await killed.kill();
       await step("and the leader killed", others(killed));

@@ -1,10 +1,10 @@
 import { once } from "node:events";
 import { connect, createServer, type Server, type Socket } from "node:net";
-import { type Chance, chanceFrom } from "../raft/chance.ts";
+import { type Rng, seededRng } from "../raft/rng.ts";
 import { MqttPackets, publishedTopic } from "./mqtt-packets.ts";
 
 /** The probability of each fault, for each time that a datagram passes the proxy. */
-export interface Mischief {
+export interface DatagramFaults {
   readonly loss: number;
   /** A duplicate arrives with its own delay, of up to `DOUBLED_MS_MAX`. */
   readonly doubling: number;
@@ -13,7 +13,7 @@ export interface Mischief {
   readonly passMs?: number;
 }
 
-const NONE: Mischief = { loss: 0, doubling: 0, delay: 0 };
+const NONE: DatagramFaults = { loss: 0, doubling: 0, delay: 0 };
 
 /** Delays follow a Pareto distribution: half of them are under 4 ms, and one in a hundred is over 200 ms. */
 const DELAY_MS_MIN = 2;
@@ -37,7 +37,7 @@ export class MqttProxy {
   readonly #sockets = new Set<Socket>();
   readonly #timers = new Set<NodeJS.Timeout>();
   #connections = 0;
-  #mischief = NONE;
+  #faults = NONE;
 
   static async open(options: { readonly brokerPort: number; readonly seed: number }): Promise<MqttProxy> {
     const proxy = new MqttProxy(options.brokerPort, options.seed);
@@ -58,8 +58,8 @@ export class MqttProxy {
     return `mqtt://127.0.0.1:${address.port}`;
   }
 
-  setMischief(mischief: Mischief): void {
-    this.#mischief = mischief;
+  setFaults(faults: DatagramFaults): void {
+    this.#faults = faults;
   }
 
   async close(): Promise<void> {
@@ -71,17 +71,17 @@ export class MqttProxy {
   #accept(agent: Socket): void {
     const broker = connect({ host: "127.0.0.1", port: this.#brokerPort, noDelay: true });
     const seed = this.#seed * 1_000 + 2 * this.#connections++;
-    this.#pipe(agent, broker, chanceFrom(seed));
-    this.#pipe(broker, agent, chanceFrom(seed + 1));
+    this.#pipe(agent, broker, seededRng(seed));
+    this.#pipe(broker, agent, seededRng(seed + 1));
   }
 
-  #pipe(from: Socket, to: Socket, chance: Chance): void {
+  #pipe(from: Socket, to: Socket, rng: Rng): void {
     const packets = new MqttPackets();
-    const way = new Way(to);
+    const direction = new Direction(to);
     this.#sockets.add(from);
     from.on("data", (chunk: Buffer) => {
       for (const packet of packets.push(chunk)) {
-        if (publishedTopic(packet)?.includes("/inbox/") === true) this.#passDatagram(packet, way, chance);
+        if (publishedTopic(packet)?.includes("/inbox/") === true) this.#passDatagram(packet, direction, rng);
         else to.write(packet);
       }
     });
@@ -92,27 +92,27 @@ export class MqttProxy {
     });
   }
 
-  #passDatagram(packet: Buffer, way: Way, chance: Chance): void {
-    const { loss, doubling, delay, passMs = 0 } = this.#mischief;
-    if (chance.float() < loss) {
+  #passDatagram(packet: Buffer, direction: Direction, rng: Rng): void {
+    const { loss, doubling, delay, passMs = 0 } = this.#faults;
+    if (rng.float() < loss) {
       this.counts.lost++;
       return;
     }
-    const isDelayed = chance.float() < delay;
+    const isDelayed = rng.float() < delay;
     if (isDelayed) this.counts.delayed++;
-    this.#deliver(packet, way, passMs + (isDelayed ? drawDelayMs(chance) : 0));
-    if (chance.float() >= doubling) return;
+    this.#deliver(packet, direction, passMs + (isDelayed ? drawDelayMs(rng) : 0));
+    if (rng.float() >= doubling) return;
     this.counts.doubled++;
-    this.#deliver(packet, way, passMs + (chance.float() < 0.5 ? 0 : chance.float() * DOUBLED_MS_MAX));
+    this.#deliver(packet, direction, passMs + (rng.float() < 0.5 ? 0 : rng.float() * DOUBLED_MS_MAX));
   }
 
-  #deliver(packet: Buffer, way: Way, delayMs: number): void {
-    const number = way.nextNumber++;
+  #deliver(packet: Buffer, direction: Direction, delayMs: number): void {
+    const number = direction.nextNumber++;
     const arrive = (): void => {
       this.counts.passed++;
-      if (number < way.newest) this.counts.overtaken++;
-      way.newest = Math.max(way.newest, number);
-      if (way.to.writable) way.to.write(packet);
+      if (number < direction.newest) this.counts.overtaken++;
+      direction.newest = Math.max(direction.newest, number);
+      if (direction.to.writable) direction.to.write(packet);
     };
     if (delayMs === 0) {
       arrive();
@@ -127,7 +127,7 @@ export class MqttProxy {
 }
 
 /** One direction of one connection. */
-class Way {
+class Direction {
   readonly to: Socket;
   nextNumber = 0;
   /** The highest number that has arrived. */
@@ -138,6 +138,6 @@ class Way {
   }
 }
 
-function drawDelayMs(chance: Chance): number {
-  return Math.min(DELAY_MS_MAX, DELAY_MS_MIN / (1 - chance.float()) ** (1 / DELAY_TAIL));
+function drawDelayMs(rng: Rng): number {
+  return Math.min(DELAY_MS_MAX, DELAY_MS_MIN / (1 - rng.float()) ** (1 / DELAY_TAIL));
 }

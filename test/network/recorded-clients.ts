@@ -7,7 +7,7 @@ import type { History, Model } from "../linearizability/history.ts";
 import { HistoryRecorder } from "../linearizability/history-recorder.ts";
 import { KEY_VALUE, type KeyValueInput, type KeyValueOutput } from "../linearizability/key-value.ts";
 import type { Value } from "../linearizability/register.ts";
-import { type Chance, chanceFrom } from "../raft/chance.ts";
+import { type Rng, seededRng } from "../raft/rng.ts";
 import * as sql from "./kept-tables.ts";
 import { SessionSender } from "./session-sender.ts";
 import { type Outcome, type Request, send } from "./sql-client.ts";
@@ -24,7 +24,7 @@ interface Acknowledged {
 interface Client {
   readonly agent: AgentProcess;
   readonly name: string;
-  readonly chance: Chance;
+  readonly rng: Rng;
   /** The session for its writes. Null if the client abandons writes whose response is lost. */
   readonly session: SessionSender | null;
 }
@@ -79,7 +79,7 @@ export class RecordedClients {
       Array.from({ length: perAgent }, (_, other) => {
         const name = `${agent.name}.${other + 1}`;
         const session = other === 0 ? (sessions[nth] ?? null) : null;
-        return this.#run({ agent, name, session, chance: chanceFrom(seed * 1_000 + nth * perAgent + other) });
+        return this.#run({ agent, name, session, rng: seededRng(seed * 1_000 + nth * perAgent + other) });
       }),
     );
   }
@@ -121,11 +121,11 @@ export class RecordedClients {
   }
 
   async #run(client: Client): Promise<void> {
-    const { agent, name, chance } = client;
+    const { agent, name, rng } = client;
     for (let nth = 0; !this.#isStopped; nth++) {
       const value = `${name}-${nth}`;
       if (!agent.isRunning) await this.#untilThere(agent);
-      if (chance.float() < 0.3) await this.#useList(client, value);
+      if (rng.float() < 0.3) await this.#useList(client, value);
       else await this.#useKeys(client, value);
     }
   }
@@ -143,9 +143,9 @@ export class RecordedClients {
   }
 
   async #useList(client: Client, value: string): Promise<void> {
-    const { name, chance } = client;
-    const key = chance.pick(sql.LISTS);
-    if (chance.float() < 0.5) {
+    const { name, rng } = client;
+    const key = rng.pick(sql.LISTS);
+    if (rng.float() < 0.5) {
       const open = this.#lists.call(name, { kind: "append", key, value });
       const outcome = await this.#send(client, sql.append(key, value));
       if (outcome.kind === "done") open.answered(null);
@@ -159,21 +159,21 @@ export class RecordedClients {
   }
 
   async #useKeys(client: Client, value: string): Promise<void> {
-    const { chance } = client;
-    const group = chance.pick(sql.GROUPS);
-    const kind = chance.float();
+    const { rng } = client;
+    const group = rng.pick(sql.GROUPS);
+    const kind = rng.float();
     if (kind < 0.5) {
-      await this.#readKeys(client, kind < 0.4 ? [chance.pick(group)] : group);
+      await this.#readKeys(client, kind < 0.4 ? [rng.pick(group)] : group);
       return;
     }
-    const keys = kind < 0.65 ? [chance.pick(group)] : group;
+    const keys = kind < 0.65 ? [rng.pick(group)] : group;
     const values = Object.fromEntries(keys.map((key) => [key, value]));
     if (kind < 0.85) {
       await this.#updateKeys(client, { kind: "update", values, expected: {} });
       return;
     }
     // Make the update conditional on a value that was just read, and may have changed since.
-    const key = chance.pick(group);
+    const key = rng.pick(group);
     const seen = await this.#readKeys(client, [key]);
     if (seen !== null)
       await this.#updateKeys(client, { kind: "update", values, expected: { [key]: seen[0] ?? null } });

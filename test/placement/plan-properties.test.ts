@@ -99,17 +99,17 @@ function checkRest(world: PlanWorld): void {
   const most = world.policy.voters === "auto" ? 5 : world.policy.voters;
   const count = Math.min(most, able.length);
   const wanted = count % 2 === 1 ? count : count - 1;
-  const told = `${world.roles} of ${able.map(({ name }) => name).join(" ")}`;
-  if (world.voters.length !== wanted) throw new Error(`${wanted} voters wanted: ${told}`);
+  const state = `${world.roles} of ${able.map(({ name }) => name).join(" ")}`;
+  if (world.voters.length !== wanted) throw new Error(`${wanted} voters wanted: ${state}`);
   const standing = world.learners.filter((member) => able.some(({ name }) => name === nameOf(member)));
   const standbys = Math.min(able.length - wanted, (wanted - 1) / 2 + 1);
-  if (standing.length < standbys) throw new Error(`${standbys} standbys wanted: ${told}`);
+  if (standing.length < standbys) throw new Error(`${standbys} standbys wanted: ${state}`);
   if (world.voters.some((member) => !able.some(({ name }) => name === nameOf(member))))
-    throw new Error(`a voter is dead or not eligible: ${told}`);
+    throw new Error(`a voter is dead or not eligible: ${state}`);
   const leaving = [...world.voters, ...world.learners].filter(
     (member) => world.box(nameOf(member)).isLeaving,
   );
-  if (leaving.length > 0) throw new Error(`${leaving.map(nameOf)} should have left: ${told}`);
+  if (leaving.length > 0) throw new Error(`${leaving.map(nameOf)} should have left: ${state}`);
   checkNoMajorityDomain(
     world,
     able.map(({ name }) => world.memberOf(name)),
@@ -188,7 +188,7 @@ t.test("plan() on clusters with flapping nodes", async (t) => {
       });
       fc.assert(
         fc.property(flapping, ({ steady, restless, periodMs, seed }) => {
-          const random = chance(seed);
+          const random = seededRandom(seed);
           const world = new PlanWorld();
           world.onStep = checkStep;
           for (let nth = 0; nth < steady; nth++) world.add(`s${nth}`);
@@ -222,7 +222,7 @@ t.test("plan() on clusters with flapping nodes", async (t) => {
     const world = new PlanWorld();
     for (let nth = 0; nth < 12; nth++) world.add(`n${nth}`, { ageMs: 3_600_000 });
     world.found(["n0"]);
-    const random = chance(7);
+    const random = seededRandom(7);
     const waver = () => {
       for (const [nth, box] of [...world.boxes.values()].entries())
         box.score = (60 + (nth % 9) * 0.75) * (0.98 + 0.04 * random());
@@ -243,7 +243,7 @@ function checkCalm({ steps, policy }: PlanWorld): void {
 }
 
 /** A seeded generator of numbers from 0 to 1 (mulberry32). */
-function chance(seed: number): () => number {
+function seededRandom(seed: number): () => number {
   let state = seed;
   return () => {
     state = (state + 0x6d2b79f5) | 0;

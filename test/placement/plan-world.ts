@@ -134,8 +134,8 @@ export class PlanWorld {
 
   /** Lists the steps after `fromMs` of simulated time, with their times. */
   story(fromMs = 0): readonly string[] {
-    const told = this.steps.filter(({ atMs }) => atMs - START_MS > fromMs);
-    return told.map(({ atMs, step }) => `${(atMs - START_MS) / 1_000} s: ${step.why}`);
+    const steps = this.steps.filter(({ atMs }) => atMs - START_MS > fromMs);
+    return steps.map(({ atMs, step }) => `${(atMs - START_MS) / 1_000} s: ${step.why}`);
   }
 
   /** The sorted names of the voters and of the standbys. */

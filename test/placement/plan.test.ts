@@ -39,7 +39,7 @@ interface Story {
   readonly world: PlanWorld;
   readonly happens: (world: PlanWorld) => void;
   /** The expected steps, with their times. */
-  readonly told: readonly string[];
+  readonly steps: readonly string[];
   /** Voters and standbys at the end. */
   readonly roles: string;
 }
@@ -56,7 +56,7 @@ const STORIES: readonly Story[] = [
       world.start("c");
       world.run(60_000);
     },
-    told: [],
+    steps: [],
     roles: "a b c | ",
   },
   {
@@ -68,7 +68,7 @@ const STORIES: readonly Story[] = [
       world.start("c");
       world.run(600_000);
     },
-    told: ["5 s: d (score 50) replaces c, which has been unreachable for 5 s (voters now: a, b and d)"],
+    steps: ["5 s: d (score 50) replaces c, which has been unreachable for 5 s (voters now: a, b and d)"],
     roles: "a b d | c",
   },
   {
@@ -78,7 +78,7 @@ const STORIES: readonly Story[] = [
       world.box("c").isForked = true;
       world.run(1_200_000);
     },
-    told: [
+    steps: [
       "5 s: f (score 50) replaces c, which has had a diverged log for 5 s (voters now: a, b, d, e and f)",
     ],
     roles: "a b d e f | c g h i",
@@ -94,7 +94,7 @@ const STORIES: readonly Story[] = [
       for (const name of "edcb") world.start(name);
       world.run(60_000);
     },
-    told: [
+    steps: [
       "60 s: e, which has been unreachable for 1 min, loses its vote without a replacement; d becomes a standby to keep the number of voters odd (voters now: a, b and c)",
       "165 s: c, which has been unreachable for 45 s, loses its vote without a replacement; b becomes a standby to keep the number of voters odd (voters now: a)",
       "271 s: b, c, d and e become voters (voters now: a, b, c, d and e)",
@@ -109,7 +109,7 @@ const STORIES: readonly Story[] = [
       world.stop("e");
       world.run(60_000);
     },
-    told: [
+    steps: [
       "45 s: d, which has been unreachable for 45 s, loses its vote without a replacement; e, which has been unreachable for 45 s, loses its vote without a replacement (voters now: a, b and c)",
     ],
     roles: "a b c | d e",
@@ -121,7 +121,7 @@ const STORIES: readonly Story[] = [
       world.replaceDisk("c");
       world.run(60_000);
     },
-    told: [
+    steps: [
       "1 s: c becomes a standby",
       "30 s: c (score 50) replaces c, whose data is lost (voters now: a, b and c)",
     ],
@@ -135,7 +135,7 @@ const STORIES: readonly Story[] = [
       world.remove("e");
       world.run(60_000);
     },
-    told: ["1 s: d (score 50) replaces c.1, which has left the cluster (voters now: a, b and d)"],
+    steps: ["1 s: d (score 50) replaces c.1, which has left the cluster (voters now: a, b and d)"],
     roles: "a b d | ",
   },
   {
@@ -147,7 +147,7 @@ const STORIES: readonly Story[] = [
       d: { score: 88 },
     }),
     happens: (world) => world.run(3_600_000),
-    told: [
+    steps: [
       "301 s: d replaces b as a voter (score 88 vs 64)",
       "602 s: d replaces a as the leader (score 88 vs 70)",
     ],
@@ -157,7 +157,7 @@ const STORIES: readonly Story[] = [
     title: "skips a better leader that would hand leadership back, and makes the other changes",
     world: clusterOf(["abc", "d"], { b: { score: 90, mayLead: false }, d: { score: 70 } }),
     happens: (world) => world.run(3_600_000),
-    told: [
+    steps: [
       "301 s: d replaces c as a voter (score 70 vs 50)",
       "602 s: d replaces a as the leader (score 70 vs 50)",
     ],
@@ -167,7 +167,7 @@ const STORIES: readonly Story[] = [
     title: "makes only one improvement per five minutes, however many are possible",
     world: clusterOf(["abc", "de"], { d: { score: 90 }, e: { score: 90 } }, { voters: 3 }),
     happens: (world) => world.run(1_000_000),
-    told: [
+    steps: [
       "301 s: d replaces b as a voter (score 90 vs 50)",
       "601 s: e replaces c as a voter (score 90 vs 50)",
       "901 s: d replaces a as the leader (score 90 vs 50)",
@@ -178,7 +178,7 @@ const STORIES: readonly Story[] = [
     title: "gives a better spare a replica first, and replaces the leader last",
     world: clusterOf(["abcde", "fgh", "ij"], { j: { score: 95 } }),
     happens: (world) => world.run(900_000),
-    told: [
+    steps: [
       "301 s: j replaces f as a standby (score 95 vs 50)",
       "602 s: h becomes a spare (there are enough replicas)",
       "604 s: j replaces b as a voter (score 95 vs 50)",
@@ -199,14 +199,14 @@ const STORIES: readonly Story[] = [
       { voters: 3 },
     ),
     happens: (world) => world.run(3_600_000),
-    told: ["301 s: e replaces b as a voter (too many voters are in domain r1)"],
+    steps: ["301 s: e replaces b as a voter (too many voters are in domain r1)"],
     roles: "a c e | b d",
   },
   {
     title: "replaces an ineligible leader with an eligible standby",
     world: clusterOf(["abc", "de"], { a: NEVER, d: NEVER }, { voters: 3 }),
     happens: (world) => world.run(120_000),
-    told: [
+    steps: [
       "61 s: e (score 50) replaces a, which cannot vote (its operator said voter: never) (voters now: b, c and e)",
     ],
     roles: "b c e | a d",
@@ -215,14 +215,14 @@ const STORIES: readonly Story[] = [
     title: "keeps the last replica, even if its operator says that it must never vote",
     world: clusterOf(["a"], { a: NEVER }),
     happens: (world) => world.run(3_600_000),
-    told: [],
+    steps: [],
     roles: "a | ",
   },
   {
     title: "keeps ineligible voters rather than rely on one without data",
     world: clusterOf(["abc", "d"], { a: NEVER, b: NEVER, c: { isStuck: true } }),
     happens: (world) => world.run(600_000),
-    told: [],
+    steps: [],
     roles: "a b c | d",
   },
   {
@@ -232,7 +232,7 @@ const STORIES: readonly Story[] = [
       world.box("a").isLeaving = true;
       world.run(60_000);
     },
-    told: ["1 s: d (score 50) replaces a, which is leaving the cluster (voters now: b, c and d)"],
+    steps: ["1 s: d (score 50) replaces a, which is leaving the cluster (voters now: b, c and d)"],
     roles: "b c d | e",
   },
   {
@@ -244,23 +244,23 @@ const STORIES: readonly Story[] = [
       world.box("a").isLeaving = true;
       world.run(60_000);
     },
-    told: ["1 s: b, which is leaving the cluster, is no longer a standby"],
+    steps: ["1 s: b, which is leaving the cluster, is no longer a standby"],
     roles: "a | ",
   },
   {
     title: "changes nothing if all scores are equal",
     world: clusterOf(["abcde", "fgh", "ijklm"]),
     happens: (world) => world.run(4 * 3_600_000),
-    told: [],
+    steps: [],
     roles: "a b c d e | f g h",
   },
 ];
 
 t.test("plan()", async (t) => {
-  for (const { title, world, happens, told, roles } of STORIES) {
+  for (const { title, world, happens, steps, roles } of STORIES) {
     await t.test(title, async (t) => {
       happens(world);
-      t.strictSame(world.story(), told);
+      t.strictSame(world.story(), steps);
       t.equal(world.roles, roles);
     });
   }

@@ -13,7 +13,7 @@ export interface ConversationOptions {
    * Where in [T, 2T) each member's election timeouts fall, as a float in [0, 1). By default they follow the order of the members, so that
    * the first one campaigns first.
    */
-  readonly chance?: Readonly<Record<MemberId, number>>;
+  readonly jitter?: Readonly<Record<MemberId, number>>;
   /** See `RaftOptions`. By default, terms increase by one. */
   readonly termLeapMax?: number;
   readonly limits?: RaftLimits;
@@ -63,7 +63,7 @@ export class Conversation {
     this.#rest = options.rest;
     const disks = disksOf(options.members);
     for (const [at, [id, disk]] of disks.entries()) {
-      this.#add(id, disk, options.chance?.[id] ?? at / disks.length);
+      this.#add(id, disk, options.jitter?.[id] ?? at / disks.length);
     }
     this.takeTranscript();
   }
@@ -252,8 +252,8 @@ export class Conversation {
   }
 
   /** Adds a new member with an empty log. */
-  join(id: MemberId, chance = 0.9): void {
-    this.#add(id, { entries: [], hardState: { term: 0, vote: null, commit: 0 } }, chance);
+  join(id: MemberId, jitter = 0.9): void {
+    this.#add(id, { entries: [], hardState: { term: 0, vote: null, commit: 0 } }, jitter);
   }
 
   read(id: MemberId, read: number): boolean {
@@ -277,14 +277,14 @@ export class Conversation {
     return text;
   }
 
-  #add(id: MemberId, disk: Disk, chance: number): void {
+  #add(id: MemberId, disk: Disk, jitter: number): void {
     const timing = {
       heartbeatMs: HEARTBEAT_MS,
       electionMs: ELECTION_MS,
       electionMaxMs: ELECTION_MAX_MS,
       ...(this.#rest && { rest: this.#rest }),
     };
-    const member = new Member({ ...this.#ofMembers, id, disk, timing, random: () => chance });
+    const member = new Member({ ...this.#ofMembers, id, disk, timing, random: () => jitter });
     this.#members.set(id, member);
     member.start(this.#nowMs);
     this.#observe(member);

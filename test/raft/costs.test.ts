@@ -63,7 +63,7 @@ t.test("a member whose disk hangs queues one response per peer, not one per requ
 });
 
 t.test("a candidate whose disk hangs queues one vote request per peer", async (t) => {
-  const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0, b: 0.95, c: 0.95 } });
+  const conversation = new Conversation({ members: ["a", "b", "c"], jitter: { a: 0, b: 0.95, c: 0.95 } });
   conversation.holdDisk("a");
   conversation.run(1900);
   t.equal(conversation.raft("a").role, "candidate");

@@ -1,13 +1,13 @@
 import type { MemberId } from "../../agent/raft/types.ts";
-import type { Chance } from "./chance.ts";
+import type { Rng } from "./rng.ts";
 
 /** The network links that are cut. A link may be cut in one direction only. */
 export class Cuts {
-  readonly #chance: Chance;
+  readonly #rng: Rng;
   #links = new Set<string>();
 
-  constructor(chance: Chance) {
-    this.#chance = chance;
+  constructor(rng: Rng) {
+    this.#rng = rng;
   }
 
   isCut(from: MemberId, to: MemberId): boolean {
@@ -28,9 +28,9 @@ export class Cuts {
 
   /** Cuts off a random group, sometimes only in the outgoing direction, and heals all other links. */
   draw(ids: readonly MemberId[]): void {
-    const inside = new Set(ids.filter(() => this.#chance.float() < 0.4));
+    const inside = new Set(ids.filter(() => this.#rng.float() < 0.4));
     this.separate(ids, inside);
-    if (this.#chance.float() >= 0.3) return;
+    if (this.#rng.float() >= 0.3) return;
     for (const link of this.#links) if (!inside.has(link.split(">")[0] ?? "")) this.#links.delete(link);
   }
 

@@ -324,8 +324,8 @@ t.test("a member that has lost acknowledged entries finds out from the leader, a
  */
 function forked({ isCompacted = false }: { readonly isCompacted?: boolean } = {}): Conversation {
   // These fractions add up exactly, whenever a member starts.
-  const chance = { a: 0, b: 0.25, c: 0.5 };
-  const conversation = new Conversation({ members: ["a", "b", "c"], chance });
+  const jitter = { a: 0, b: 0.25, c: 0.5 };
+  const conversation = new Conversation({ members: ["a", "b", "c"], jitter });
   conversation.elect("a");
   conversation.cutOff("b");
   for (const command of ["1", "2", "3", "4", "5"]) conversation.propose("a", command);
@@ -424,8 +424,8 @@ for (const isCompacted of [false, true]) {
 }
 
 t.test("a member is no longer forked once others have followed it", async (t) => {
-  const chance = { a: 0, b: 0.25, c: 0.5 };
-  const conversation = new Conversation({ members: ["a", "b", "c"], chance });
+  const jitter = { a: 0, b: 0.25, c: 0.5 };
+  const conversation = new Conversation({ members: ["a", "b", "c"], jitter });
   conversation.elect("a");
   conversation.cutOff("b");
   for (const command of ["1", "2", "3"]) conversation.propose("a", command);
@@ -454,7 +454,7 @@ t.test("a member is no longer forked once others have followed it", async (t) =>
 t.test("a term that a voter has forgotten is not reused", async (t) => {
   const conversation = new Conversation({
     members: ["a", "b", "c"],
-    chance: { a: 0, b: 0.25, c: 0.5 },
+    jitter: { a: 0, b: 0.25, c: 0.5 },
     termLeapMax: 1_000,
   });
   conversation.cutOff("b");
@@ -475,7 +475,7 @@ t.test("a term that a voter has forgotten is not reused", async (t) => {
 t.test(
   "the sole voter of a forked history cannot override the others' history by electing itself",
   async (t) => {
-    const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0, b: 0.25, c: 0.5 } });
+    const conversation = new Conversation({ members: ["a", "b", "c"], jitter: { a: 0, b: 0.25, c: 0.5 } });
     conversation.elect("c");
     conversation.cutOff("b");
     t.equal(conversation.change("c", ["c"], ["a", "b"]), "proposed");

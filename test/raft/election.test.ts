@@ -197,7 +197,7 @@ t.test("counts a duplicated vote once", async (t) => {
 });
 
 t.test("ignores a vote from an earlier term", async (t) => {
-  const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0, b: 0.9, c: 0.9 } });
+  const conversation = new Conversation({ members: ["a", "b", "c"], jitter: { a: 0, b: 0.9, c: 0.9 } });
   const says = listen(t, conversation);
   conversation.hold({ kind: "vote-response" });
   conversation.run(1000);
@@ -272,7 +272,7 @@ t.test("grants one vote per term, even across a crash", async (t) => {
 });
 
 t.test("settles a split vote in the next term, even if the candidates cannot reach each other", async (t) => {
-  const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0.2, b: 0.25, c: 0 } });
+  const conversation = new Conversation({ members: ["a", "b", "c"], jitter: { a: 0.2, b: 0.25, c: 0 } });
   const says = listen(t, conversation);
   conversation.crash("c");
   // Both win their pre-vote. Then each votes for itself before it hears from the other.
@@ -302,7 +302,7 @@ t.test("settles a split vote in the next term, even if the candidates cannot rea
 });
 
 t.test("candidates that can reach each other settle a split vote without an election timeout", async (t) => {
-  const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0.25, b: 0.2, c: 0 } });
+  const conversation = new Conversation({ members: ["a", "b", "c"], jitter: { a: 0.25, b: 0.2, c: 0 } });
   const roles = (): readonly string[] => ["a", "b"].map((id) => conversation.raft(id).role);
   conversation.crash("c");
   conversation.hold({ kind: "pre-vote-response" });

@@ -4,7 +4,7 @@ import { Conversation, ledByFirst } from "./conversation.ts";
 import { listen } from "./listen.ts";
 
 t.test("pre-vote: a member that was cut off does not disrupt the cluster when it returns", async (t) => {
-  const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0, b: 0.1, c: 0.2 } });
+  const conversation = new Conversation({ members: ["a", "b", "c"], jitter: { a: 0, b: 0.1, c: 0.2 } });
   const says = listen(t, conversation);
   conversation.elect("a");
   conversation.cutOff("c");
@@ -123,7 +123,7 @@ t.test("a returning leader follows its successor, and its unreplicated entry is 
 });
 
 t.test("a member with a higher term deposes the leader, because it could never follow it", async (t) => {
-  const conversation = new Conversation({ members: ["a", "b", "c"], chance: { a: 0.5, b: 0, c: 0.9 } });
+  const conversation = new Conversation({ members: ["a", "b", "c"], jitter: { a: 0.5, b: 0, c: 0.9 } });
   const says = listen(t, conversation);
   conversation.elect("a");
   // c campaigns in a term that no other member has seen.

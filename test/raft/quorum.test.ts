@@ -10,9 +10,9 @@ import {
   type Entry,
   NO_CONFIGURATION,
 } from "../../agent/raft/types.ts";
-import { chanceFrom } from "./chance.ts";
 import { Conversation, ledByFirst } from "./conversation.ts";
 import { bootstrapDisk, diskOfTerms, votersOnly } from "./disk.ts";
+import { seededRng } from "./rng.ts";
 
 const JOINT: Configuration = { voters: ["a", "b", "c"], outgoing: ["c", "d", "e"], learners: ["x"] };
 
@@ -45,7 +45,7 @@ t.test("a configuration without voters decides nothing", async (t) => {
 });
 
 t.test("quorumWatermark() is the highest value that a quorum has reached, for random values", async (t) => {
-  const chance = chanceFrom(1);
+  const rng = seededRng(1);
   for (const configuration of [
     JOINT,
     votersOnly(["a"]),
@@ -53,7 +53,7 @@ t.test("quorumWatermark() is the highest value that a quorum has reached, for ra
     votersOnly(["a", "b", "c"]),
   ]) {
     for (let round = 0; round < 200; round++) {
-      const values = new Map([..."abcdex"].map((member) => [member, chance.below(6)]));
+      const values = new Map([..."abcdex"].map((member) => [member, rng.below(6)]));
       const valueAt = (member: string) => values.get(member) ?? 0;
       const reached = [0, 1, 2, 3, 4, 5, 6].filter((value) =>
         hasQuorum(configuration, (id) => valueAt(id) >= value),

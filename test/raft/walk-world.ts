@@ -1,10 +1,10 @@
 import type { Message } from "../../agent/raft/messages.ts";
 import type { MemberId } from "../../agent/raft/types.ts";
-import type { Chance } from "./chance.ts";
 import { Cuts } from "./cuts.ts";
 import { describeMessage, describeWrite } from "./describe.ts";
 import { baseOf, type Disk, storeOf } from "./disk.ts";
 import { Member } from "./member.ts";
+import type { Rng } from "./rng.ts";
 import { Safety } from "./safety.ts";
 
 export const TIMING = {
@@ -15,7 +15,7 @@ export const TIMING = {
 };
 
 export interface WalkWorldOptions {
-  readonly chance: Chance;
+  readonly rng: Rng;
   /** Receives one line for each event. */
   readonly trace?: (line: string) => void;
   /** Called when `member` was told to fetch a snapshot, or lacks a state machine. */
@@ -24,14 +24,14 @@ export interface WalkWorldOptions {
 
 /** The members, their network and their disks, in virtual time. Every delay, loss and stall is random, and `Safety` checks every step. */
 export class WalkWorld {
-  readonly chance: Chance;
+  readonly rng: Rng;
   readonly safety = new Safety();
   readonly cuts: Cuts;
   readonly members = new Map<MemberId, Member>();
   /** True if the walk includes membership changes, compactions and snapshots. */
-  readonly isUpset: boolean;
+  readonly hasChurn: boolean;
   /** False once the recovery has started. */
-  isTrouble = true;
+  isFaultPhase = true;
   nowMs = 0;
   crashes = 0;
   readonly #options: WalkWorldOptions;
@@ -45,21 +45,21 @@ export class WalkWorld {
   #writeMsMax: number;
 
   constructor(options: WalkWorldOptions) {
-    const { chance } = options;
+    const { rng } = options;
     this.#options = options;
-    this.chance = chance;
-    this.cuts = new Cuts(chance);
+    this.rng = rng;
+    this.cuts = new Cuts(rng);
     // Some runs have almost no faults, and some have many.
-    this.#loss = chance.pick([0, 0.02, 0.2]);
-    this.#doubling = chance.pick([0, 0.05, 0.3]);
-    this.#delayMsMax = chance.pick([2, 20, 200]);
-    this.#writeMsMax = chance.pick([1, 10, 100]);
-    this.isUpset = chance.float() < 0.7;
+    this.#loss = rng.pick([0, 0.02, 0.2]);
+    this.#doubling = rng.pick([0, 0.05, 0.3]);
+    this.#delayMsMax = rng.pick([2, 20, 200]);
+    this.#writeMsMax = rng.pick([1, 10, 100]);
+    this.hasChurn = rng.float() < 0.7;
   }
 
   /** Ends all faults, and restarts all members that are down. */
   calm(): void {
-    this.isTrouble = false;
+    this.isFaultPhase = false;
     this.heal();
     [this.#loss, this.#doubling, this.#delayMsMax, this.#writeMsMax] = [0, 0, 2, 2];
     for (const id of this.#diskFreeMs.keys()) this.#diskFreeMs.set(id, this.nowMs);
@@ -97,7 +97,7 @@ export class WalkWorld {
   }
 
   add(id: MemberId, disk: Disk): Member {
-    const member = new Member({ id, disk, timing: TIMING, random: () => this.chance.float() });
+    const member = new Member({ id, disk, timing: TIMING, random: () => this.rng.float() });
     this.members.set(id, member);
     this.safety.join(member);
     return member;
@@ -122,7 +122,7 @@ export class WalkWorld {
     const result = act();
     this.safety.observeCommit(member);
     // Sometimes several inputs are batched.
-    if (this.isTrouble && this.chance.float() < 0.2) return result;
+    if (this.isFaultPhase && this.rng.float() < 0.2) return result;
     const writes = member.writes.length;
     const messages = member.collect(this.nowMs);
     this.safety.observe(member);
@@ -137,13 +137,13 @@ export class WalkWorld {
   #send(member: Member, message: Message): void {
     this.safety.checkSent(member, message);
     const { from, to } = message;
-    const isLost = this.cuts.isCut(from, to) || this.chance.float() < this.#loss;
+    const isLost = this.cuts.isCut(from, to) || this.rng.float() < this.#loss;
     this.trace(() => `${from} ${isLost ? "-x" : "->"} ${to}  ${describeMessage(message)}`);
     if (isLost) return;
-    const copies = this.chance.float() < this.#doubling ? 2 : 1;
+    const copies = this.rng.float() < this.#doubling ? 2 : 1;
     for (let copy = 0; copy < copies; copy++) {
       // Most messages are quick, but some are very late.
-      const delayMs = this.chance.float() ** 4 * this.#delayMsMax * (this.chance.float() < 0.01 ? 10 : 1);
+      const delayMs = this.rng.float() ** 4 * this.#delayMsMax * (this.rng.float() < 0.01 ? 10 : 1);
       this.at(this.nowMs + delayMs, () => this.#deliver(message));
     }
   }
@@ -160,11 +160,11 @@ export class WalkWorld {
   #write(member: Member): void {
     const write = member.writes.at(-1);
     const startMs = Math.max(this.nowMs, this.#diskFreeMs.get(member.id) ?? 0);
-    const stuckMs = this.isTrouble && this.chance.float() < 0.005 ? 2000 : 0;
-    const endMs = startMs + this.chance.float() * this.#writeMsMax + stuckMs;
+    const stuckMs = this.isFaultPhase && this.rng.float() < 0.005 ? 2000 : 0;
+    const endMs = startMs + this.rng.float() * this.#writeMsMax + stuckMs;
     this.#diskFreeMs.set(member.id, endMs);
     this.at(endMs, () => {
-      if (this.chance.float() < 0.5) member.forgetVoidWrites();
+      if (this.rng.float() < 0.5) member.forgetVoidWrites();
       // The write was lost in a crash, superseded, or covered by the completion of a later one.
       if (write === undefined || !member.writes.includes(write)) return;
       let last = member.writeOldest();
@@ -185,14 +185,14 @@ export class WalkWorld {
     if (member === undefined) return;
     this.crashes++;
     // Any prefix of the pending writes may have reached the disk without being reported.
-    const reached = this.chance.below(member.writes.length + 1);
+    const reached = this.rng.below(member.writes.length + 1);
     for (let write = 0; write < reached; write++) member.writeOldest();
     this.trace(() => `${member.id}: crashes, ${reached} of its open writes reached the disk`);
     member.crash();
     // The databases return at their last checkpoint or later. Rarely, they are lost.
-    const draw = this.chance.float();
+    const draw = this.rng.float();
     if (draw < 0.7) member.disk.store = member.store;
-    else if (draw > 0.97 && this.isUpset && this.#isCopied(member)) member.loseStore();
+    else if (draw > 0.97 && this.hasChurn && this.#isCopied(member)) member.loseStore();
     this.safety.crashed(member.id);
     this.#diskFreeMs.set(member.id, this.nowMs);
     this.#pausedToMs.delete(member.id);
@@ -201,7 +201,7 @@ export class WalkWorld {
   /** Pauses the process. Its messages wait, and its clock jumps when it resumes. */
   pause(member: Member | undefined): void {
     if (member === undefined) return;
-    this.#pausedToMs.set(member.id, onGrid(this.nowMs + this.chance.float() ** 2 * 3000));
+    this.#pausedToMs.set(member.id, onGrid(this.nowMs + this.rng.float() ** 2 * 3000));
     this.trace(() => `${member.id}: pauses to ${this.#pausedToMs.get(member.id)}`);
   }
 
@@ -210,7 +210,7 @@ export class WalkWorld {
     const found = [...this.members.values()].filter(
       (member) => member.isUp && (this.#pausedToMs.get(member.id) ?? 0) <= this.nowMs && isWanted(member),
     );
-    return found.length === 0 ? undefined : this.chance.pick(found);
+    return found.length === 0 ? undefined : this.rng.pick(found);
   }
 
   #memberOf(id: MemberId): Member {

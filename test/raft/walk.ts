@@ -1,14 +1,14 @@
 import { membersOf } from "../../agent/raft/quorum.ts";
 import type { Configuration } from "../../agent/raft/types.ts";
-import { chanceFrom } from "./chance.ts";
+import { Churn } from "./churn.ts";
 import { bootstrapDisk, EMPTY_DISK } from "./disk.ts";
 import { drawConfiguration } from "./draw-configuration.ts";
-import { Trouble } from "./trouble.ts";
-import { Upheaval } from "./upheaval.ts";
+import { FaultInjector } from "./fault-injector.ts";
+import { seededRng } from "./rng.ts";
 import { TIMING, WalkWorld } from "./walk-world.ts";
 
 /** The virtual durations of the fault phase and of the recovery that follows. */
-const TROUBLE_MS = 10_000;
+const FAULT_PHASE_MS = 10_000;
 const RECOVERY_MS = 20_000;
 
 export interface WalkResult {
@@ -24,41 +24,41 @@ export interface WalkResult {
 
 /** Runs a cluster through faults and recovery. The same seed gives the same run. Throws if a rule is broken. */
 export function walk(seed: number, trace?: (line: string) => void): WalkResult {
-  const chance = chanceFrom(seed);
-  const configuration = drawConfiguration(chance);
+  const rng = seededRng(seed);
+  const configuration = drawConfiguration(rng);
   const world: WalkWorld = new WalkWorld({
-    chance,
+    rng,
     ...(trace && { trace }),
-    onSnapshotNeeded: (member) => upheaval.fetch(member, member.snapshotFrom),
+    onSnapshotNeeded: (member) => churn.fetch(member, member.snapshotFrom),
   });
-  const upheaval = new Upheaval(world);
+  const churn = new Churn(world);
   found(world, configuration);
-  const trouble = new Trouble(world, upheaval);
-  world.at(0, () => trouble.begin());
-  world.runTo(TROUBLE_MS, () => false);
-  const recoveryMs = recover(world, trouble);
+  const faults = new FaultInjector(world, churn);
+  world.at(0, () => faults.begin());
+  world.runTo(FAULT_PHASE_MS, () => false);
+  const recoveryMs = recover(world, faults);
   const { elections, committed, confirmedReads } = world.safety;
   return {
     elections,
     committed: committed.length,
     confirmedReads,
     crashes: world.crashes,
-    changes: upheaval.changes,
-    restores: upheaval.restores,
+    changes: churn.changes,
+    restores: churn.restores,
     recoveryMs,
   };
 }
 
 /** Starts all members with the configuration in their logs. Sometimes only the first has it, and the others are empty. */
 function found(world: WalkWorld, configuration: Configuration): void {
-  const isFresh = world.chance.float() < 0.5;
+  const isFresh = world.rng.float() < 0.5;
   const genesis = bootstrapDisk(configuration);
   for (const id of membersOf(configuration)) world.add(id, isFresh && id !== "a" ? EMPTY_DISK : genesis);
   for (const member of world.members.values()) world.start(member);
 }
 
 /** Ends all faults, and waits for the members to agree. Returns how long that took, and throws if it took too long. */
-function recover(world: WalkWorld, trouble: Trouble): number {
+function recover(world: WalkWorld, faults: FaultInjector): number {
   world.calm();
   const { safety } = world;
   const startMs = world.nowMs;
@@ -67,7 +67,7 @@ function recover(world: WalkWorld, trouble: Trouble): number {
   world.runTo(startMs + RECOVERY_MS, () => {
     if (world.nowMs >= retryMs && safety.committed.length < proposed) {
       // The entry of a deposed leader may never commit, so retry with the next leader.
-      const index = trouble.propose();
+      const index = faults.propose();
       if (index !== null) [proposed, retryMs] = [index, world.nowMs + TIMING.electionMs];
     }
     const { configuration } = safety;

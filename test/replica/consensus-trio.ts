@@ -11,7 +11,7 @@ import type { ReplicaFault } from "../../agent/replica/snapshot-request.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
 import { MemoryDirectory } from "../platform/memory-directory.ts";
 import { testScope } from "../platform/test-scope.ts";
-import { chanceFrom } from "../raft/chance.ts";
+import { seededRng } from "../raft/rng.ts";
 import { MemoryNetwork } from "./memory-network.ts";
 
 export const ELECTION_MS = 900;
@@ -48,7 +48,7 @@ export class Trio {
       const logger = { log: () => undefined };
       const { log, recovered } = await DurableLog.open({ directory: new MemoryDirectory(), logger });
       const isFounder = nth === 0;
-      const random = { float: chanceFrom(nth).float, bytes: (length: number) => new Uint8Array(length) };
+      const random = { float: seededRng(nth).float, bytes: (length: number) => new Uint8Array(length) };
       const { clock } = this;
       const waiters = new Waiters(clock);
       const scope = this.scope.child();

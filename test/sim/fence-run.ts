@@ -23,7 +23,7 @@ import { NOBODY, World } from "./model/world.ts";
 /** The bounds that `lease.ts` states. */
 const RATES = [0.85, 1, 1.15];
 const FENCE_MS_MAX = 1_000;
-const BAD_TIME_MS = 100_000;
+const FAULT_PHASE_MS = 100_000;
 const FAULT_MS_MAX = 30_000;
 const SETTLED_MS = 90_000;
 const ROUND_MS = 900;
@@ -50,13 +50,13 @@ class Site {
     this.#slowRate = this.random.pick([0.02, 0.1, 0.25]);
   }
 
-  get isBad(): boolean {
-    return this.world.nowMs < BAD_TIME_MS;
+  get isFaultPhase(): boolean {
+    return this.world.nowMs < FAULT_PHASE_MS;
   }
 
   /** The one-way delay of a request. */
   delayMs(): number {
-    const isSlow = this.isBad && this.random.isTrue(this.#slowRate);
+    const isSlow = this.isFaultPhase && this.random.isTrue(this.#slowRate);
     return isSlow ? this.random.between(1_000, 12_000) : this.random.magnitude(1, 50);
   }
 
@@ -225,7 +225,7 @@ class FenceBox {
             const result = act();
             // Strike at the worst moment: while a slow response is in flight.
             if (answerMs > 6_000 && this.writes && site.random.isTrue(0.1)) this.strike();
-            if (site.isBad && site.random.isTrue(0.02)) fail();
+            if (site.isFaultPhase && site.random.isTrue(0.02)) fail();
             else answer(() => resolve(result));
           } catch (error) {
             fail(error);
@@ -300,7 +300,7 @@ class FenceBox {
         const list = () =>
           ask(() => (site.pod?.box === number ? [{ namespace: "", name: "", uid: `${site.pod.uid}` }] : []));
         const taken = (await takeovers.take(`${number}`, list)) ?? [];
-        if (taken.length > 0 && site.pod?.box === number && site.isBad && site.random.isTrue(0.3)) {
+        if (taken.length > 0 && site.pod?.box === number && site.isFaultPhase && site.random.isTrue(0.3)) {
           // The box returns at this very moment, and this agent pauses.
           (site.boxes[number] as FenceBox).#cutUntilMs = 0;
           await new Promise<void>((resolve) => clock.setTimer(15_000, resolve));
@@ -354,7 +354,7 @@ export async function runFence(seed: number, log: ((line: string) => void) | nul
   for (const box of boxes) world.at(0, box.number, () => box.boot());
   const withPod = (): FenceBox => boxes[site.pod?.box ?? 0] as FenceBox;
   const strike = (): void => {
-    if (!site.isBad) return;
+    if (!site.isFaultPhase) return;
     (random.isTrue(0.7) ? withPod() : random.pick(boxes)).strike();
     world.at(random.magnitude(1_000, 25_000), NOBODY, strike);
   };
@@ -367,8 +367,8 @@ export async function runFence(seed: number, log: ((line: string) => void) | nul
     else if (world.nowMs > endMs) throw new Stuck(`the exclusive pod runs nowhere at ${world.nowMs} ms`);
     else world.at(ROUND_MS, NOBODY, () => untilItRuns(endMs, then));
   };
-  world.at(BAD_TIME_MS + FAULT_MS_MAX, NOBODY, () =>
-    untilItRuns(BAD_TIME_MS + SETTLED_MS, () => {
+  world.at(FAULT_PHASE_MS + FAULT_MS_MAX, NOBODY, () =>
+    untilItRuns(FAULT_PHASE_MS + SETTLED_MS, () => {
       withPod().cutPower();
       untilItRuns(world.nowMs + SETTLED_MS, () => world.end({ kind: "done", error: null }));
     }),

@@ -4,11 +4,11 @@ import { SimNetwork } from "./model/sim-network.ts";
 import { SimRandom } from "./model/sim-random.ts";
 import { NOBODY, World } from "./model/world.ts";
 
-const BAD_TIME_MS_MIN = 2_000;
-const BAD_TIME_MS_MAX = 60_000;
+const FAULT_PHASE_MS_MIN = 2_000;
+const FAULT_PHASE_MS_MAX = 60_000;
 /** Counted from the time when the last box returns. */
 const SETTLED_MS_MAX = 60_000;
-const LOOK_MS = 500;
+const POLL_MS = 500;
 const LONG_MS = 5_000;
 
 /**
@@ -30,7 +30,7 @@ export async function runFounding(seed: number, log: ((line: string) => void) | 
     },
   );
   const count = random.pick([2, 3, 3, 3, 4, 5]);
-  const badTimeMs = random.magnitude(BAD_TIME_MS_MIN, BAD_TIME_MS_MAX);
+  const faultPhaseMs = random.magnitude(FAULT_PHASE_MS_MIN, FAULT_PHASE_MS_MAX);
   const boxes: FoundingBox[] = [];
   const site: FoundingSite = {
     ...{ world, network, boxes, random: random.fork() },
@@ -39,7 +39,7 @@ export async function runFounding(seed: number, log: ((line: string) => void) | 
       ...{ failedSyncRate: 0, failedWriteRate: 0, diesInCallRate: maybe(0.8, 0.005, 0.3) },
     },
     nodeIds: Array.from({ length: count }, () => Buffer.from(random.bytes(16)).toString("hex")),
-    isBad: () => world.nowMs < badTimeMs,
+    isFaultPhase: () => world.nowMs < faultPhaseMs,
     log: (box, text) => log?.(`${world.nowMs.toFixed(0).padStart(8)} box ${box} ${text}`),
   };
   const expect = random.pick([1, Math.min(3, count), count]);
@@ -51,18 +51,18 @@ export async function runFounding(seed: number, log: ((line: string) => void) | 
 
   if (random.isTrue(0.7)) strikeFounder(site);
 
-  let returnedMs = badTimeMs;
-  const look = (): void => {
+  let returnedMs = faultPhaseMs;
+  const poll = (): void => {
     const isWhole = boxes.every(({ process, clock }) => process !== null && !clock.isPaused);
     if (!isWhole) returnedMs = world.nowMs;
     if (isWhole && isOneCluster(boxes)) world.end({ kind: "done", error: null });
     else if (world.nowMs - returnedMs > SETTLED_MS_MAX)
       world.end({ kind: "violation", error: new Stuck(describe(boxes)) });
-    else world.at(LOOK_MS, NOBODY, look);
+    else world.at(POLL_MS, NOBODY, poll);
   };
-  world.at(badTimeMs, NOBODY, () => {
+  world.at(faultPhaseMs, NOBODY, () => {
     network.becomeGood();
-    look();
+    poll();
   });
   const end = await world.run();
   for (const { process } of boxes) process?.died();

@@ -1,11 +1,11 @@
 import { memberIdOf } from "../../agent/replica/member-id.ts";
 import { ClusterWatch, isMajorityLeft } from "./checks/cluster-watch.ts";
-import { CopyWatch } from "./checks/copy-watch.ts";
 import { historyFault } from "./checks/history-fault.ts";
 import { KvWatch } from "./checks/kv-watch.ts";
 import { LeaseWatch } from "./checks/lease-watch.ts";
 import { ObjectWatch } from "./checks/object-watch.ts";
 import { Recovery } from "./checks/recovery.ts";
+import { ReplicaWatch } from "./checks/replica-watch.ts";
 import { type Counts, Tally } from "./checks/tally.ts";
 import { ValueWatch } from "./checks/value-watch.ts";
 import { type FailureKind, failureKindOf, Violation } from "./checks/violation.ts";
@@ -19,7 +19,7 @@ import { runFence } from "./fence-run.ts";
 import { runFounding } from "./founding-run.ts";
 import { Client, type KvHistory } from "./model/client.ts";
 import { KvClients } from "./model/kv-clients.ts";
-import type { Surroundings } from "./model/machine.ts";
+import type { SimEnvironment } from "./model/machine.ts";
 import { ObjectClient } from "./model/object-client.ts";
 import { ObjectWatcher } from "./model/object-watcher.ts";
 import { Operator } from "./model/operator.ts";
@@ -46,8 +46,8 @@ export interface SeedResult {
 /** Called with each line of a run's log. */
 export type RunLog = (line: string) => void;
 
-const BAD_TIME_MS_MIN = 8_000;
-const BAD_TIME_MS_MAX = 60_000;
+const FAULT_PHASE_MS_MIN = 8_000;
+const FAULT_PHASE_MS_MAX = 60_000;
 
 /**
  * Runs one seed: the founding scenario, the fence scenario, and then a cluster with a fault phase and a recovery phase. The result depends
@@ -65,7 +65,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
   const mix = drawFaultMix(random, streamOf);
   const world = new World();
   const watch = new ClusterWatch();
-  const copies = new CopyWatch(() => world.nowMs);
+  const replicas = new ReplicaWatch(() => world.nowMs);
   const objects = new ObjectWatch();
   const values = new ValueWatch();
   const network = new SimNetwork(
@@ -82,22 +82,22 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
   // With a planner, the other nodes join by themselves.
   const isAlone = mix.placement.policy !== null && streamOf("founders").isTrue(0.5);
   const founderCount = isAlone ? 1 : nodeCount;
-  const badTimeMs = random.magnitude(BAD_TIME_MS_MIN, BAD_TIME_MS_MAX);
-  const isBad = () => world.nowMs < badTimeMs;
+  const faultPhaseMs = random.magnitude(FAULT_PHASE_MS_MIN, FAULT_PHASE_MS_MAX);
+  const isFaultPhase = () => world.nowMs < faultPhaseMs;
   const nodes: SimNode[] = [];
   const write = (who: string, text: string) => log?.(`${world.nowMs.toFixed(3).padStart(11)} ${who} ${text}`);
   log?.(
-    `seed ${seed}: ${founderCount} of ${nodeIds.length} nodes are founders, fault phase ${Math.round(badTimeMs)} ms, ${JSON.stringify(mix)}`,
+    `seed ${seed}: ${founderCount} of ${nodeIds.length} nodes are founders, fault phase ${Math.round(faultPhaseMs)} ms, ${JSON.stringify(mix)}`,
   );
 
-  const around: Surroundings = {
+  const env: SimEnvironment = {
     world,
     random: random.fork(),
     streamOf,
     mix,
     network,
     watch,
-    copies,
+    replicas,
     objects,
     kv: new KvWatch(new LeaseWatch(() => world.nowMs, mix.clock)),
     values,
@@ -105,7 +105,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     lost: new Set(),
     founders: nodeIds.slice(0, founderCount).map((nodeId) => memberIdOf(nodeId, "00000001")),
     peersOf: (node) => peersSeenFrom(node, nodes, network),
-    isBad,
+    isFaultPhase,
     log: (node, text) => {
       if (log !== null) write(`node ${node}`, text);
     },
@@ -118,14 +118,14 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
       }
     },
   };
-  for (const number of nodeIds.keys()) nodes.push(new SimNode(number, around));
+  for (const number of nodeIds.keys()) nodes.push(new SimNode(number, env));
   world.onStep = (actor) => {
     const node = actor === NOBODY ? undefined : nodes[actor];
     const replica = node?.process?.replica;
     if (replica == null) return;
     watch.observe(replica.raft, replica.state.fault);
-    if (replica.raft.role === "leader") around.kv.leases.leads(replica.raft.term);
-    if (!watch.hasForked) copies.observe(replica.raft.id, replica.state.fault);
+    if (replica.raft.role === "leader") env.kv.leases.leads(replica.raft.term);
+    if (!watch.hasForked) replicas.observe(replica.raft.id, replica.state.fault);
   };
 
   const tally = new Tally();
@@ -136,7 +136,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     mix: mix.clients,
     nodes,
     watch,
-    copies,
+    replicas,
     values,
     history,
     tally,
@@ -162,12 +162,12 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     (_, nth) =>
       new ObjectWatcher({
         ...objectOptions,
-        wayRandom: streamOf("ways of watchers"),
+        roamRandom: streamOf("ways of watchers"),
         name: `w${nth}`,
         watch: objects,
       }),
   );
-  const kvClients = new KvClients(around, nodes, tally);
+  const kvClients = new KvClients(env, nodes, tally);
   const chaos = new Chaos({
     world,
     random: random.fork(),
@@ -176,7 +176,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     hintRandom: streamOf("hints of cuts"),
     damage: new DamageChaos(streamOf("damage"), streamOf("silent damage"), mix),
     nodes,
-    isBad,
+    isFaultPhase,
     log: (text) => write("world ", text),
   });
   const recovery = new Recovery({
@@ -190,7 +190,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     kvClients,
     clientOptions,
     objects,
-    copies,
+    replicas,
     drillRandom: mix.results.hasDrill ? streamOf("divergence drill") : null,
     damageRandom: mix.damage.hasDrill ? streamOf("damage drill") : null,
     leaderRandom: streamOf("ailing leader"),
@@ -207,7 +207,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     random: streamOf("space"),
     mix: mix.space,
     nodes,
-    isBad,
+    isFaultPhase,
     log: (text) => write("world ", text),
   }).start();
   new HangChaos({
@@ -215,11 +215,11 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     random: streamOf("hangs"),
     everyMs: mix.storeFaults.hangEveryMs,
     nodes,
-    isBad,
+    isFaultPhase,
     log: (text) => write("world ", text),
   }).start();
   new LeadershipSwing({
-    ...{ world, mix, network, nodes, isBad },
+    ...{ world, mix, network, nodes, isFaultPhase },
     random: streamOf("leadership swing"),
     clientOptions,
     log: (text) => write("world ", text),
@@ -229,15 +229,15 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
     random: random.fork(),
     mix: mix.operator,
     nodes,
-    canRely: (voters) => isMajorityLeft(voters, around.lost),
+    canRely: (voters) => isMajorityLeft(voters, env.lost),
     wants: (voters) => watch.wanted(voters),
-    isBad,
+    isFaultPhase,
     partRandom: streamOf("parts of a change"),
     cutOff: (part) => chaos.cutOff(part),
     tally,
     log: (text) => write("world ", text),
   }).start();
-  world.at(badTimeMs, NOBODY, () => recovery.begin());
+  world.at(faultPhaseMs, NOBODY, () => recovery.begin());
 
   const end = await world.run();
   for (const client of [...clients, ...objectClients]) client.finish();

@@ -56,7 +56,7 @@ export class KvWatch {
   }
 
   /** Checks the response to a watcher that asked for the changes from revision `from` on. */
-  told(
+  received(
     watcher: string,
     range: KeyRange,
     from: number,
@@ -71,14 +71,14 @@ export class KvWatch {
     }
     check(
       revision <= this.#state.revision,
-      () => `${watcher} was told of revision ${revision}, which is in the future`,
+      () => `${watcher} received revision ${revision}, which is in the future`,
     );
     const happened = this.events.filter((event) => event.revision >= from && event.revision <= revision);
     const wanted = describeEvents(within(range, happened));
-    const told = describeEvents(changes.map(({ event }) => modelEventOf(KV_EVENT.decode(event))));
+    const received = describeEvents(changes.map(({ event }) => modelEventOf(KV_EVENT.decode(event))));
     check(
-      told === wanted,
-      () => `${watcher} got wrong events from ${from} to ${revision}\n${told}\ninstead of\n${wanted}`,
+      received === wanted,
+      () => `${watcher} got wrong events from ${from} to ${revision}\n${received}\ninstead of\n${wanted}`,
     );
   }
 

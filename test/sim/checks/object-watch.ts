@@ -34,7 +34,7 @@ export class ObjectWatch {
   }
 
   /** Checks a change delivered to a watcher that has seen everything up to `place`. */
-  told(watcher: string, place: number, { revision, events }: ObjectChange): void {
+  received(watcher: string, place: number, { revision, events }: ObjectChange): void {
     check(
       revision > place || (revision === place && events.length === 0),
       () => `${watcher} received revision ${revision} after ${place}`,
@@ -43,7 +43,7 @@ export class ObjectWatch {
     check(
       describe(missed) === describe(events),
       () =>
-        `${watcher} was told ${describe(events)} between ${place} and ${revision}, it was ${describe(missed)}`,
+        `${watcher} received ${describe(events)} between ${place} and ${revision}, it was ${describe(missed)}`,
     );
   }
 

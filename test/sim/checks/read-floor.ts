@@ -2,13 +2,13 @@ import type { ReadLevel } from "../../../agent/replica/sql-service.ts";
 import type { SimNode } from "../model/sim-node.ts";
 import type { SimProcess } from "../model/sim-process.ts";
 import type { ClusterWatch } from "./cluster-watch.ts";
-import type { CopyWatch } from "./copy-watch.ts";
+import type { ReplicaWatch } from "./replica-watch.ts";
 import { check } from "./violation.ts";
 
 export interface ReadFloorOptions {
   readonly nodes: readonly SimNode[];
   readonly watch: ClusterWatch;
-  readonly copies: CopyWatch;
+  readonly replicas: ReplicaWatch;
 }
 
 const NOWHERE = { memberId: "", appliedIndex: 0, replicaFault: null };
@@ -27,17 +27,17 @@ export class ReadFloor {
 
   /** Call this when the read starts. Call the returned function when the read completes, to get the index. */
   at({ replica }: SimProcess, level: ReadLevel): () => number {
-    const { watch, copies } = this.#options;
+    const { watch, replicas } = this.#options;
     const { memberId, appliedIndex, replicaFault } = replica?.status() ?? NOWHERE;
     const leader = level === "none" ? null : this.#onlyLeader();
     const commitIndex = leader?.replica?.raft.commitIndex ?? 0;
     const isLinearizable = level === "linearizable" || level === "strong";
     const promised = Math.max(appliedIndex, isLinearizable ? watch.countedIndex : 0);
     const { elections } = watch;
-    const { changes } = copies;
+    const { changes } = replicas;
     return () => {
       const isStillOut =
-        replicaFault !== null && replica?.state.fault === replicaFault && copies.changes === changes;
+        replicaFault !== null && replica?.state.fault === replicaFault && replicas.changes === changes;
       check(!isStillOut, () => `${memberId} served a read from a quarantined replica: ${replicaFault}`);
       const isCertain = leader !== null && this.#onlyLeader() === leader && watch.elections === elections;
       return isCertain ? Math.max(promised, commitIndex) : promised;

@@ -1,9 +1,9 @@
 import { membersOf } from "../../../agent/raft/quorum.ts";
-import { type Ailment, drawAilment } from "../faults/ailment.ts";
 import { drillDamage } from "../faults/damage-drill.ts";
 import { drillDivergence } from "../faults/divergence-drill.ts";
 import { drillFailover } from "../faults/failover-drill.ts";
 import type { FaultMix } from "../faults/fault-mix.ts";
+import { drawLingeringFault, type LingeringFault } from "../faults/lingering-fault.ts";
 import { drillLostWrites } from "../faults/lost-writes-drill.ts";
 import { Client, type ClientOptions } from "../model/client.ts";
 import type { KvClients } from "../model/kv-clients.ts";
@@ -13,13 +13,13 @@ import type { SimNode } from "../model/sim-node.ts";
 import type { SimRandom } from "../model/sim-random.ts";
 import { NOBODY, type World } from "../model/world.ts";
 import { ClosingRequests } from "./closing-requests.ts";
-import type { CopyWatch } from "./copy-watch.ts";
 import type { ObjectWatch } from "./object-watch.ts";
+import type { ReplicaWatch } from "./replica-watch.ts";
 import { Stuck } from "./violation.ts";
 
 /** Once a quorum is healthy, elections, catching up and requests in flight take less time than this. */
 const RECOVERY_MS_MAX = 60_000;
-const LOOK_MS = 100;
+const POLL_MS = 100;
 /** The probability that only a bare quorum is healed, while the other nodes stay down. */
 const BARE_QUORUM_RATE = 0.4;
 
@@ -33,7 +33,7 @@ export interface RecoveryOptions {
   readonly watchers: readonly ObjectWatcher[];
   readonly kvClients: KvClients;
   readonly clientOptions: Omit<ClientOptions, "name">;
-  readonly copies: CopyWatch;
+  readonly replicas: ReplicaWatch;
   readonly objects: ObjectWatch;
   /** Null if the run has no divergence drill. */
   readonly drillRandom: SimRandom | null;
@@ -51,7 +51,7 @@ export interface RecoveryOptions {
 export class Recovery {
   readonly #options: RecoveryOptions;
   #healed: readonly SimNode[] = [];
-  #ailment: Ailment | null = null;
+  #fault: LingeringFault | null = null;
   /** The condition that is being waited for. */
   #wanted = "anything";
 
@@ -63,25 +63,25 @@ export class Recovery {
     const { world, network, nodes, random, log, clients, lostWritesRandom } = this.#options;
     const able = nodes.filter(({ isOut }) => !isOut);
     const away = new Set<string>();
-    for (const { memberId, around } of random.isTrue(BARE_QUORUM_RATE) && lostWritesRandom === null
+    for (const { memberId, env } of random.isTrue(BARE_QUORUM_RATE) && lostWritesRandom === null
       ? able
       : []) {
-      if (around.watch.hasQuorumWithout(new Set([...around.lost, ...away, memberId]))) away.add(memberId);
+      if (env.watch.hasQuorumWithout(new Set([...env.lost, ...away, memberId]))) away.add(memberId);
     }
     this.#healed = able.filter(({ memberId }) => !away.has(memberId));
     log(`healed: ${this.#healed.map(({ number }) => number)}`);
     for (const client of clients) client.stop();
     network.becomeGood();
     for (const node of nodes) {
-      node.space.become("roomy");
+      node.space.become("ample");
       node.hang.end();
       node.clock.wake();
       if (this.#healed.includes(node)) node.start();
       else if (!node.isOut) node.lose("it is not in the healed quorum");
     }
     const { leaderRandom, hangRandom } = this.#options;
-    const ails = { random, leaderRandom, hangRandom, network, nodes, log };
-    this.#ailment = drawAilment({ ...ails, healed: this.#healed, leader: this.#leader() });
+    const faultOptions = { random, leaderRandom, hangRandom, network, nodes, log };
+    this.#fault = drawLingeringFault({ ...faultOptions, healed: this.#healed, leader: this.#leader() });
     // The deadline also covers awaited requests, so that one that never settles cannot keep the run from ending.
     const maxMs = RECOVERY_MS_MAX * (this.#options.lostWritesRandom === null ? 1 : 2);
     world.at(maxMs, NOBODY, () => world.end({ kind: "violation", error: this.#stuck() }));
@@ -113,14 +113,14 @@ export class Recovery {
     await this.#until("all logs are within their size limit", async () =>
       this.#members().every(isLogBounded),
     );
-    const { world, mix, copies, objects, watchers, drillRandom, log } = this.#options;
+    const { world, mix, replicas, objects, watchers, drillRandom, log } = this.#options;
     for (const watcher of watchers) watcher.stayWith(() => this.#members());
     const isUpToDate = async () => watchers.every(({ place }) => place >= objects.newest);
     await this.#until("watchers have seen all changes", isUpToDate);
     if (drillRandom !== null) {
       await drillDivergence({
         random: drillRandom,
-        copies,
+        replicas,
         members: () => this.#members(),
         leader: () => this.#leader(),
         write,
@@ -194,16 +194,16 @@ export class Recovery {
   }
 
   async #cure(): Promise<void> {
-    const ailment = this.#ailment;
-    if (ailment === null) return;
-    await this.#until(ailment.wanted, async () => ailment.isMet(this.#leader()));
-    ailment.cure();
-    this.#ailment = null;
+    const fault = this.#fault;
+    if (fault === null) return;
+    await this.#until(fault.wanted, async () => fault.isMet(this.#leader()));
+    fault.cure();
+    this.#fault = null;
   }
 
   /** The members that requests can reach. */
   #answering(): readonly SimNode[] {
-    const deaf = this.#ailment?.answers === false ? this.#ailment.node : null;
+    const deaf = this.#fault?.answers === false ? this.#fault.node : null;
     return this.#members().filter((node) => node !== deaf);
   }
 
@@ -226,7 +226,7 @@ export class Recovery {
     const isApplied = states.every(
       (status) => status?.appliedIndex === status?.commitIndex && status?.replicaFault === null,
     );
-    const taints = new Set(this.#members().map(({ memberId }) => this.#options.copies.taintOf(memberId)));
+    const taints = new Set(this.#members().map(({ memberId }) => this.#options.replicas.taintOf(memberId)));
     if (taints.size > 1) return false;
     return isApplied && commits.size === 1 && leaders.size === 1 && !leaders.has(null);
   }
@@ -235,7 +235,7 @@ export class Recovery {
     const { world } = this.#options;
     this.#wanted = what;
     while (!(await isMet())) {
-      await new Promise<void>((resolve) => world.at(LOOK_MS, NOBODY, resolve));
+      await new Promise<void>((resolve) => world.at(POLL_MS, NOBODY, resolve));
     }
   }
 }
@@ -244,7 +244,7 @@ export class Recovery {
  * When a snapshot transfer or a quarantined replica holds back compaction, a log grows to four times its retention size. It is then
  * compacted each time it has grown by an eighth.
  */
-function isLogBounded({ process, around }: SimNode): boolean {
+function isLogBounded({ process, env }: SimNode): boolean {
   const { logBytes } = process?.replica?.status() ?? {};
-  return logBytes !== undefined && logBytes <= around.mix.logRetainBytes * (4 + 1 / 8);
+  return logBytes !== undefined && logBytes <= env.mix.logRetainBytes * (4 + 1 / 8);
 }

@@ -19,12 +19,12 @@ export function drawBusMix(random: SimRandom): BusMix {
 export class BusRefusals {
   readonly #random: SimRandom;
   readonly #mix: BusMix;
-  readonly #isBad: () => boolean;
+  readonly #isFaultPhase: () => boolean;
 
-  constructor(random: SimRandom, mix: BusMix, isBad: () => boolean) {
+  constructor(random: SimRandom, mix: BusMix, isFaultPhase: () => boolean) {
     this.#random = random;
     this.#mix = mix;
-    this.#isBad = isBad;
+    this.#isFaultPhase = isFaultPhase;
   }
 
   get hasRoute(): boolean {
@@ -42,6 +42,6 @@ export class BusRefusals {
   }
 
   #isDrawn(rate: number): boolean {
-    return rate > 0 && this.#random.isTrue(rate) && this.#isBad();
+    return rate > 0 && this.#random.isTrue(rate) && this.#isFaultPhase();
   }
 }

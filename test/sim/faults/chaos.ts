@@ -6,7 +6,7 @@ import type { DamageChaos } from "./damage-chaos.ts";
 import type { FaultMix } from "./fault-mix.ts";
 
 /** The probability that the other nodes are notified of a cut-off, as they would be by a broker. */
-const TOLD_OF_CUT_RATE = 0.5;
+const CUT_NOTIFIED_RATE = 0.5;
 
 /** The delay until the other nodes are notified that a node is gone. */
 export const HINT_MS_MIN = 0.5;
@@ -21,7 +21,7 @@ export interface ChaosOptions {
   readonly network: SimNetwork;
   readonly damage: DamageChaos;
   readonly nodes: readonly SimNode[];
-  readonly isBad: () => boolean;
+  readonly isFaultPhase: () => boolean;
   readonly log: (text: string) => void;
 }
 
@@ -50,19 +50,19 @@ export class Chaos {
   }
 
   #every(meanMs: number, act: () => void): void {
-    const { world, random, isBad } = this.#options;
+    const { world, random, isFaultPhase } = this.#options;
     if (!Number.isFinite(meanMs)) return;
     world.at(meanMs * random.between(0.2, 1.8), NOBODY, () => {
-      if (!isBad()) return;
+      if (!isFaultPhase()) return;
       act();
       this.#every(meanMs, act);
     });
   }
 
   #after(ms: number, act: () => void): void {
-    const { world, isBad } = this.#options;
+    const { world, isFaultPhase } = this.#options;
     world.at(ms, NOBODY, () => {
-      if (isBad()) act();
+      if (isFaultPhase()) act();
     });
   }
 
@@ -87,7 +87,7 @@ export class Chaos {
   /** Isolates these nodes in both directions. The others may be notified that the connections are lost. */
   cutOff(part: readonly SimNode[]): void {
     const { random, hintRandom, nodes, log } = this.#options;
-    const areTold = hintRandom.isTrue(TOLD_OF_CUT_RATE);
+    const areNotified = hintRandom.isTrue(CUT_NOTIFIED_RATE);
     const lastingMs = random.magnitude(1_000, 10_000);
     log(`nodes ${part.map(({ number }) => number)} are cut off for ${Math.round(lastingMs)} ms`);
     for (const other of nodes) {
@@ -95,7 +95,7 @@ export class Chaos {
       for (const { number, nodeId } of part) {
         this.#cut(number, other.number, lastingMs);
         this.#cut(other.number, number, lastingMs);
-        if (!areTold) continue;
+        if (!areNotified) continue;
         this.#after(hintRandom.magnitude(HINT_MS_MIN, HINT_MS_MAX), () => {
           other.process?.replica?.leadership.nodeLost(nodeId);
         });

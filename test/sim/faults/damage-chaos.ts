@@ -18,15 +18,15 @@ export class DamageChaos {
   /** Call this before the node crashes. */
   crashing(node: SimNode): void {
     const { process, damage } = this.#mix;
-    const { data, around } = node;
+    const { data, env } = node;
     if (this.#random.isTrue(process.rotRate) && this.#canLose(node)) {
       data.mediumFault = this.#random.pick(MEDIUM_FAULTS);
-      around.lost.add(node.memberId);
+      env.lost.add(node.memberId);
     }
     // If the databases are the only evidence that the log is damaged, damaging them too would be undetectable.
     if (this.#random.isTrue(damage.databaseRate) && this.#canLose(node) && !data.hasLostEnd) {
       data.files.isDamaged = true;
-      around.lost.add(node.memberId);
+      env.lost.add(node.memberId);
     }
   }
 
@@ -35,13 +35,13 @@ export class DamageChaos {
     const leaders = nodes.filter(({ process }) => process?.replica?.leadership.isLeader);
     const isOfThem = leaders.length > 0 && this.#silentRandom.isTrue(0.5);
     const node = this.#silentRandom.pick(isOfThem ? leaders : nodes);
-    const { data, around } = node;
+    const { data, env } = node;
     // A flip in an incoming snapshot is a matter for the snapshot's checksum.
     if (!this.#canLose(node) || data.hasLostEnd || data.files.isSwapping) return;
     const file = this.#silentRandom.pick([data.files.app, data.files.state]);
     file.flip(`${this.#silentRandom.below(1e9)}`);
-    around.lost.add(node.memberId);
-    around.log(node.number, `a bit flips in the ${file.kind} database`);
+    env.lost.add(node.memberId);
+    env.log(node.number, `a bit flips in the ${file.kind} database`);
   }
 
   wipe(node: SimNode): void {
@@ -51,7 +51,7 @@ export class DamageChaos {
   }
 
   /** In every configuration that may be in force, a majority of the voters must keep their data. */
-  #canLose({ memberId, isOut, around }: SimNode): boolean {
-    return !isOut && around.watch.hasQuorumWithout(new Set([...around.lost, memberId]));
+  #canLose({ memberId, isOut, env }: SimNode): boolean {
+    return !isOut && env.watch.hasQuorumWithout(new Set([...env.lost, memberId]));
   }
 }

@@ -7,7 +7,7 @@ export interface DiskFaultsOptions {
   readonly mix: FaultMix["disk"];
   readonly random: SimRandom;
   /** False once the fault phase is over. */
-  readonly isBad: () => boolean;
+  readonly isFaultPhase: () => boolean;
   readonly isFull: () => boolean;
   /** Resolves after a delay. Never resolves if the process dies first. */
   readonly wait: (ms: number) => Promise<void>;
@@ -21,11 +21,11 @@ export interface DiskFaultsOptions {
 export function diskFaults(
   options: DiskFaultsOptions,
 ): (call: DiskCall) => DiskVerdict | Promise<DiskVerdict> {
-  const { mix, random, isBad, isFull, wait, onDeath, onFault } = options;
+  const { mix, random, isFaultPhase, isFull, wait, onDeath, onFault } = options;
 
   const verdictOf = (call: DiskCall): DiskVerdict => {
     if (isFull() && call.operation === "write" && call.name === UNFINISHED_SEGMENT_NAME) return "ENOSPC";
-    if (!isBad()) return undefined;
+    if (!isFaultPhase()) return undefined;
     if (mix.diesInCallRate > 0 && random.isTrue(mix.diesInCallRate)) {
       onDeath(call);
       return "halt";
@@ -43,7 +43,7 @@ export function diskFaults(
     if (verdict !== undefined && verdict !== "halt") onFault();
     if (verdict === "halt" || (call.operation !== "sync" && call.operation !== "sync-directory"))
       return verdict;
-    const isSlow = isBad() && random.isTrue(mix.slowRate);
+    const isSlow = isFaultPhase() && random.isTrue(mix.slowRate);
     const ms = isSlow ? mix.slowMs * random.between(0.5, 1.5) : mix.syncMs * random.between(0.5, 1.5);
     return wait(ms).then(() => verdict);
   };

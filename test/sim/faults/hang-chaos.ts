@@ -12,7 +12,7 @@ export interface HangChaosOptions {
   /** Infinite if there are no hangs. */
   readonly everyMs: number;
   readonly nodes: readonly SimNode[];
-  readonly isBad: () => boolean;
+  readonly isFaultPhase: () => boolean;
   readonly log: (text: string) => void;
 }
 
@@ -25,23 +25,23 @@ export class HangChaos {
   }
 
   start(): void {
-    const { world, random, everyMs, nodes, isBad } = this.#options;
+    const { world, random, everyMs, nodes, isFaultPhase } = this.#options;
     if (!Number.isFinite(everyMs)) return;
     world.at(everyMs * random.between(0.2, 1.8), NOBODY, () => {
-      if (!isBad()) return;
+      if (!isFaultPhase()) return;
       this.#hang(random.pick(nodes));
       this.start();
     });
   }
 
   #hang(node: SimNode): void {
-    const { world, random, isBad, log } = this.#options;
+    const { world, random, isFaultPhase, log } = this.#options;
     const ms = random.magnitude(HANG_MS_MIN, HANG_MS_MAX);
     log(`the database of node ${node.number} hangs for ${Math.round(ms)} ms`);
     node.hang.begin();
     world.at(ms, NOBODY, () => {
       // The recovery phase may have started a hang of its own.
-      if (isBad()) node.hang.end();
+      if (isFaultPhase()) node.hang.end();
     });
   }
 }

@@ -11,9 +11,9 @@ export interface KvMix {
   /** The share of requests and watches that a node forwards like a spare, even if it has a replica. */
   readonly spareRate: number;
   /** The longest that a watcher stays with one node. */
-  readonly patienceMs: number;
+  readonly stayMs: number;
   /** The longest pause of a watcher between two pages. */
-  readonly digestMs: number;
+  readonly pageDelayMs: number;
 }
 
 export function drawKvMix(random: SimRandom): KvMix {
@@ -25,7 +25,7 @@ export function drawKvMix(random: SimRandom): KvMix {
     timeoutMs: random.magnitude(200, 8_000),
     ttlMax: random.pick([1, 3, 8]),
     spareRate: random.pick([0, 0.2, 0.6]),
-    patienceMs: random.magnitude(1_000, 30_000),
-    digestMs: random.isTrue(0.6) ? random.magnitude(10, 5_000) : 0,
+    stayMs: random.magnitude(1_000, 30_000),
+    pageDelayMs: random.isTrue(0.6) ? random.magnitude(10, 5_000) : 0,
   };
 }

@@ -14,7 +14,7 @@ const LATE_MS_MIN = 50;
 const LATE_MS_MAX = 1_500;
 /** Longer than an election takes when all nodes know that the leader is gone. */
 const ELECTION_MS_MAX = 600;
-const LOOK_MS = 10;
+const POLL_MS = 10;
 /** How long the second leader is cut off. */
 const CUT_MS_MIN = 300;
 const CUT_MS_MAX = 5_000;
@@ -25,7 +25,7 @@ export interface LeadershipSwingOptions {
   readonly mix: FaultMix;
   readonly network: SimNetwork;
   readonly nodes: readonly SimNode[];
-  readonly isBad: () => boolean;
+  readonly isFaultPhase: () => boolean;
   /** For the clients that read from both leaders. */
   readonly clientOptions: Omit<ClientOptions, "name" | "random">;
   readonly log: (text: string) => void;
@@ -101,20 +101,20 @@ export class LeadershipSwing {
   }
 
   #awaitSecond(first: SimNode, lateMs: number, leftMs: number): void {
-    this.#after(LOOK_MS, () => {
+    this.#after(POLL_MS, () => {
       const second = this.#options.nodes.find((node) => node !== first && isLeading(node));
       if (second !== undefined) this.#askBoth({ first, second, lateMs });
-      else if (leftMs > 0) this.#awaitSecond(first, lateMs, leftMs - LOOK_MS);
+      else if (leftMs > 0) this.#awaitSecond(first, lateMs, leftMs - POLL_MS);
       else this.#mend(first);
     });
   }
 
   /** The first leader must return whatever the second has returned. It is asked before it learns of the new leader. */
   #askBoth(swing: Swing): void {
-    const { random, isBad } = this.#options;
+    const { random, isFaultPhase } = this.#options;
     let isAsked = false;
     const askFirst = (): void => {
-      if (isAsked || !isBad()) return;
+      if (isAsked || !isFaultPhase()) return;
       isAsked = true;
       void this.#read(swing.first);
       this.#swingBack(swing);
@@ -165,9 +165,9 @@ export class LeadershipSwing {
   }
 
   #after(ms: number, act: () => void): void {
-    const { world, isBad } = this.#options;
+    const { world, isFaultPhase } = this.#options;
     world.at(ms, NOBODY, () => {
-      if (isBad()) act();
+      if (isFaultPhase()) act();
     });
   }
 }

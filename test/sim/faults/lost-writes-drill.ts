@@ -53,7 +53,7 @@ export async function drillLostWrites(options: LostWritesDrillOptions): Promise<
   const behind = random.pick(nodes.filter((node) => node !== loser));
   const holder = nodes.find((node) => node !== loser && node !== behind);
   if (holder === undefined) return;
-  const { watch } = loser.around;
+  const { watch } = loser.env;
   let writes = 0;
   /** These writes may take effect at any time, even after later ones that were acknowledged. */
   const unanswered = new Set<string | null>();

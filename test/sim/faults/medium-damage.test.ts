@@ -52,7 +52,7 @@ async function findAfter(
 }
 
 /** Checks that every fault is detectable: the log either recovers all of its entries or reports corruption. */
-async function checkTells(t: Test, disk: MemoryDirectory, memory: WriteMemory, entries: number) {
+async function checkDetectable(t: Test, disk: MemoryDirectory, memory: WriteMemory, entries: number) {
   for (const fault of MEDIUM_FAULTS) {
     const found = await findAfter(fault, disk, memory);
     t.same(
@@ -72,7 +72,7 @@ t.test("damageMedium() spares the last batch while the next segment is being ext
   const lengthened = untilHangs(disk, "sync");
   void log.append({ entries: [command(7, 1, 16_000)] });
   await lengthened;
-  await checkTells(t, disk.kill(), memory, 6);
+  await checkDetectable(t, disk.kill(), memory, 6);
 });
 
 t.test("damageMedium() spares a batch whose successor no start has made durable", async (t) => {
@@ -89,7 +89,7 @@ t.test("damageMedium() spares a batch whose successor no start has made durable"
     void openLog(rememberWrites(disk, memory));
     await writtenAgain;
   }
-  await checkTells(t, disk.crash(LOSES_ALL), memory, 6);
+  await checkDetectable(t, disk.crash(LOSES_ALL), memory, 6);
 });
 
 t.test("damageMedium() damages the last batch only where the databases hold its entry", async (t) => {
@@ -99,12 +99,12 @@ t.test("damageMedium() damages the last batch only where the databases hold its 
   await append(log, 100, 100, 100, 100, 100, 100);
   const disk = directory.kill();
   for (const fault of MEDIUM_FAULTS) {
-    const told = await findAfter(fault, disk, memory, 6);
-    t.ok(told.includes(5), `${fault}: the log silently loses its last entry`);
-    const unnoticed = told.filter((found) => found !== "damaged" && found < 5);
+    const detectable = await findAfter(fault, disk, memory, 6);
+    t.ok(detectable.includes(5), `${fault}: the log silently loses its last entry`);
+    const unnoticed = detectable.filter((found) => found !== "damaged" && found < 5);
     if (fault === "lost") t.ok(unnoticed.includes(3), "the log also silently loses its last three entries");
     else t.same(unnoticed, [], "the log detects damage to an entry that another one follows");
-    const untold = await findAfter(fault, disk, memory, 5);
-    t.notOk(untold.includes(5), `${fault}: undetectable damage is not injected`);
+    const undetectable = await findAfter(fault, disk, memory, 5);
+    t.notOk(undetectable.includes(5), `${fault}: undetectable damage is not injected`);
   }
 });

@@ -37,9 +37,9 @@ export async function damageMedium(damage: MediumDamage): Promise<boolean> {
   const { disk, writes, fault, random } = damage;
   const present = await disk.list();
   const late = writes.latePlaces(present);
-  const told = await toldPlaces(damage, late);
-  const isLate = told.length > 0;
-  const places = isLate ? told : writes.oldPlaces(present);
+  const detectable = await detectablePlaces(damage, late);
+  const isLate = detectable.length > 0;
+  const places = isLate ? detectable : writes.oldPlaces(present);
   if (places.length === 0) return false;
   const place = random.pick(places);
   switch (fault) {
@@ -63,18 +63,18 @@ export async function damageMedium(damage: MediumDamage): Promise<boolean> {
 }
 
 /** Returns those of the recent writes in `late` whose loss would make the log end before the databases do. */
-async function toldPlaces(
+async function detectablePlaces(
   { disk, databases }: MediumDamage,
   late: readonly WrittenPlace[],
 ): Promise<readonly WrittenPlace[]> {
-  const told: WrittenPlace[] = [];
+  const detectable: WrittenPlace[] = [];
   const shortened = disk.copy();
   for (const place of databases === null ? [] : late.toReversed()) {
     await overwrite(shortened, place, Buffer.alloc(place.length));
     const content = await contentOf(shortened);
-    if (databases !== null && content !== null && isMissing(databases, content)) told.push(place);
+    if (databases !== null && content !== null && isMissing(databases, content)) detectable.push(place);
   }
-  return told;
+  return detectable;
 }
 
 /** Returns null if the log is already corrupt. */
@@ -115,8 +115,8 @@ async function overwrite(
   bytes: Uint8Array,
 ): Promise<void> {
   const file = await disk.open(name);
-  const room = (await file.size()) - offset;
-  await file.write(offset, bytes.subarray(0, room));
+  const bytesLeft = (await file.size()) - offset;
+  await file.write(offset, bytes.subarray(0, bytesLeft));
   await file.sync();
   await file.close();
 }

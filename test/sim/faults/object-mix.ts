@@ -10,9 +10,9 @@ export interface ObjectMix {
   readonly timeoutMs: number;
   readonly names: number;
   /** The longest that a watcher stays with one node. */
-  readonly patienceMs: number;
+  readonly stayMs: number;
   /** The longest that a watcher takes to process a page. */
-  readonly digestMs: number;
+  readonly pageDelayMs: number;
   /** The longest that a watcher is disconnected between two nodes. */
   readonly awayMs: number;
   /** The probability that a client uses a session, and retries its writes until they are answered. */
@@ -31,9 +31,9 @@ export function drawObjectMix(random: SimRandom, absences: SimRandom): ObjectMix
     thinkMs: random.magnitude(5, 500),
     timeoutMs: random.magnitude(200, 8_000),
     names: 1 + random.below(3),
-    patienceMs: random.magnitude(200, 30_000),
+    stayMs: random.magnitude(200, 30_000),
     sessionRate: random.pick([0, 0.5, 1]),
-    digestMs: random.isTrue(0.6) ? random.magnitude(1, 1_000) : 0,
+    pageDelayMs: random.isTrue(0.6) ? random.magnitude(1, 1_000) : 0,
     awayMs: absences.isTrue(0.7) ? absences.magnitude(100, 10_000) : 0,
     history: drawHistory(random),
     limits: {

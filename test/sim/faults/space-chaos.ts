@@ -11,7 +11,7 @@ export interface SpaceChaosOptions {
   readonly random: SimRandom;
   readonly mix: SpaceMix;
   readonly nodes: readonly SimNode[];
-  readonly isBad: () => boolean;
+  readonly isFaultPhase: () => boolean;
   readonly log: (text: string) => void;
 }
 
@@ -24,10 +24,10 @@ export class SpaceChaos {
   }
 
   start(): void {
-    const { world, random, mix, nodes, isBad } = this.#options;
+    const { world, random, mix, nodes, isFaultPhase } = this.#options;
     if (!Number.isFinite(mix.fillEveryMs)) return;
     world.at(mix.fillEveryMs * random.between(0.2, 1.8), NOBODY, () => {
-      if (!isBad()) return;
+      if (!isFaultPhase()) return;
       const victims = random.isTrue(mix.allRate) ? nodes : [random.pick(nodes)];
       for (const victim of victims) this.#fill(victim, 1 + random.below(LEVELS_MAX));
       this.start();
@@ -36,9 +36,9 @@ export class SpaceChaos {
 
   /** Goes through this many levels of free space, and then frees the disk. */
   #fill(node: SimNode, levels: number): void {
-    const { world, random, isBad, log } = this.#options;
-    if (!isBad()) return;
-    const level = levels === 0 ? "roomy" : random.pick(LEVEL_NAMES);
+    const { world, random, isFaultPhase, log } = this.#options;
+    if (!isFaultPhase()) return;
+    const level = levels === 0 ? "ample" : random.pick(LEVEL_NAMES);
     log(`the disk of node ${node.number}: ${level}`);
     node.space.become(level);
     if (levels === 0) return;

@@ -21,7 +21,7 @@ export function drawStoreFaultMix(random: SimRandom): StoreFaultMix {
   return {
     rates: {
       change: maybe(0.2, 0.0002, 0.005),
-      question: maybe(0.3, 0.005, 0.2),
+      read: maybe(0.3, 0.005, 0.2),
       transfer: maybe(0.3, 0.005, 0.2),
     },
     transferMs: maybe(0.4, 5, 500),

@@ -9,21 +9,28 @@ export class BoxScore {
   readonly #world: World;
   readonly #random: SimRandom;
   readonly #mix: PlacementMix;
-  readonly #isBad: () => boolean;
+  readonly #isFaultPhase: () => boolean;
   readonly #space: SimDiskSpace;
   #note: ScoreNote = NO_NOTE;
   #measuredMs = Number.NEGATIVE_INFINITY;
 
-  constructor(world: World, random: SimRandom, mix: PlacementMix, isBad: () => boolean, space: SimDiskSpace) {
+  constructor(
+    world: World,
+    random: SimRandom,
+    mix: PlacementMix,
+    isFaultPhase: () => boolean,
+    space: SimDiskSpace,
+  ) {
     this.#space = space;
     this.#world = world;
     this.#random = random;
     this.#mix = mix;
-    this.#isBad = isBad;
+    this.#isFaultPhase = isFaultPhase;
   }
 
   get note(): ScoreNote {
-    if (!this.#isBad()) return { ...NO_NOTE, score: 50, ineligible: this.#space.isLow ? ["disk-full"] : [] };
+    if (!this.#isFaultPhase())
+      return { ...NO_NOTE, score: 50, ineligible: this.#space.isLow ? ["disk-full"] : [] };
     const { measureEveryMs, ineligibleRate } = this.#mix;
     if (this.#world.nowMs - this.#measuredMs < measureEveryMs) return this.#note;
     this.#measuredMs = this.#world.nowMs;

@@ -3,8 +3,8 @@ import type { CommandResult, SessionGuard } from "../../../agent/store/data/type
 import type { Operation } from "../../linearizability/history.ts";
 import type { RegisterInput, RegisterOutput, Value } from "../../linearizability/register.ts";
 import type { ClusterWatch } from "../checks/cluster-watch.ts";
-import type { CopyWatch } from "../checks/copy-watch.ts";
 import { ReadFloor } from "../checks/read-floor.ts";
+import type { ReplicaWatch } from "../checks/replica-watch.ts";
 import { endOfRead, endOfWrite, type RequestEnd } from "../checks/request-end.ts";
 import type { RequestKind, Tally } from "../checks/tally.ts";
 import type { ValueWatch } from "../checks/value-watch.ts";
@@ -34,7 +34,7 @@ export interface ClientOptions {
   readonly mix: FaultMix["clients"];
   readonly nodes: readonly SimNode[];
   readonly watch: ClusterWatch;
-  readonly copies: CopyWatch;
+  readonly replicas: ReplicaWatch;
   readonly values: ValueWatch;
   readonly history: KvHistory;
   readonly tally: Tally;
@@ -110,14 +110,14 @@ export class Client {
   }
 
   async #read(node: SimNode, key: string): Promise<boolean> {
-    const { random, world, nodes, watch, copies, values, name } = this.#options;
+    const { random, world, nodes, watch, replicas, values, name } = this.#options;
     const level = this.#drawLevel();
     const { process } = node;
     if (process?.sql == null) return false;
     const called = world.nowMs;
     const operation = { kind: "get", key } as const;
     const options = { timeoutMs: this.#drawTimeoutMs(), level };
-    const floor = new ReadFloor({ nodes, watch, copies }).at(process, level);
+    const floor = new ReadFloor({ nodes, watch, replicas }).at(process, level);
     const outcome = await this.#outcome(operation, `${level} read`, () =>
       process.whileAlive(
         process.sql?.query([statementOf(operation)], options) ?? Promise.reject(new ProcessDied()),

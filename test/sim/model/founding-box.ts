@@ -44,7 +44,7 @@ export interface FoundingSite {
   readonly disk: FaultMix["disk"];
   readonly boxes: readonly FoundingBox[];
   readonly nodeIds: readonly string[];
-  readonly isBad: () => boolean;
+  readonly isFaultPhase: () => boolean;
   readonly log: (box: number, text: string) => void;
 }
 
@@ -82,9 +82,9 @@ export class FoundingBox {
   }
 
   /** The presence that other boxes see. Null once they know that this box is gone. */
-  get told(): PresenceBody | null {
+  get announced(): PresenceBody | null {
     const hangsMs = this.clock.isPaused ? this.#site.world.nowMs - this.#hangsSinceMs : 0;
-    return hangsMs > KEEPALIVE_MS ? null : (this.#process?.told ?? null);
+    return hangsMs > KEEPALIVE_MS ? null : (this.#process?.announced ?? null);
   }
 
   start(): void {
@@ -120,8 +120,8 @@ export class FoundingBox {
 
   /** Called just before and just after a write becomes durable, where a fault may strike. */
   step(): void {
-    const { random, disk, isBad, world } = this.#site;
-    if (!isBad() || !random.isTrue(disk.diesInCallRate)) return;
+    const { random, disk, isFaultPhase, world } = this.#site;
+    if (!isFaultPhase() || !random.isTrue(disk.diesInCallRate)) return;
     const process = this.#process;
     world.at(0, this.number, () => {
       if (this.#process === process) this.strike();
@@ -150,11 +150,11 @@ class FoundingBus
   extends SimTransport
   implements Pick<Bus, "duplicate" | "announce" | "awayMs" | "links" | "keyMismatches">
 {
-  told: PresenceBody | null = null;
+  announced: PresenceBody | null = null;
 
   announce(presence: PresenceBody): void {
     // Keep the same object while its content is unchanged.
-    if (JSON.stringify(presence) !== JSON.stringify(this.told)) this.told = presence;
+    if (JSON.stringify(presence) !== JSON.stringify(this.announced)) this.announced = presence;
   }
 
   awayMs(): null {
@@ -202,7 +202,7 @@ class FoundingProcess implements MemberStorage {
       send: (to, packet) => network.send(number, to, packet),
       sessionOf: (other) => boxes[other]?.starts ?? 0,
       peers: () => this.#heard,
-      refusals: new BusRefusals(random, bad, site.isBad),
+      refusals: new BusRefusals(random, bad, site.isFaultPhase),
       onProgramError: (error) => world.end({ kind: "violation", error }),
     });
     network.attach(number, (from, packet) => {
@@ -237,8 +237,8 @@ class FoundingProcess implements MemberStorage {
     });
   }
 
-  get told(): PresenceBody | null {
-    return this.#bus.told;
+  get announced(): PresenceBody | null {
+    return this.#bus.announced;
   }
 
   get status(): AgentStatus {
@@ -256,9 +256,9 @@ class FoundingProcess implements MemberStorage {
 
   async open({ onFailed = () => undefined }: StoreOwner): Promise<Storage> {
     const { data } = this.#disk;
-    const { random, isBad, disk: mix } = this.#site;
+    const { random, isFaultPhase, disk: mix } = this.#site;
     data.disk.onCall = diskFaults({
-      ...{ random, isBad, isFull: () => false, wait: (ms) => this.#wait(ms) },
+      ...{ random, isFaultPhase, isFull: () => false, wait: (ms) => this.#wait(ms) },
       mix: { ...mix, failedSyncRate: 0, failedWriteRate: 0, diesInCallRate: 0 },
       onDeath: () => undefined,
       onFault: () => undefined,
@@ -294,13 +294,13 @@ class FoundingProcess implements MemberStorage {
   /** Updates the peers and their presence. A peer that goes down keeps its last presence. */
   #hear(): void {
     const { boxes, network, nodeIds } = this.#site;
-    for (const { number, starts: session, told } of boxes) {
+    for (const { number, starts: session, announced } of boxes) {
       if (number === this.#box.number) continue;
       const nodeId = nodeIds[number] ?? "";
       const known = this.#heard.get(nodeId);
-      const isHere = told !== null && !network.isCut(number, this.#box.number);
+      const isHere = announced !== null && !network.isCut(number, this.#box.number);
       if (!isHere && known?.up !== true) continue;
-      const presence = isHere ? told : (known?.presence ?? null);
+      const presence = isHere ? announced : (known?.presence ?? null);
       if (known?.up === isHere && known.presence === presence) continue;
       const peer = { nodeId, session, presence, up: isHere, suspect: false };
       this.#heard.set(nodeId, peer);

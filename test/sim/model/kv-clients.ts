@@ -10,7 +10,7 @@ import { drawKeyRange, KvRequests } from "../../store/kv-requests.ts";
 import { endOfRead, endOfWrite, type RequestEnd } from "../checks/request-end.ts";
 import type { Tally } from "../checks/tally.ts";
 import { check, Undecided, Violation } from "../checks/violation.ts";
-import type { Surroundings } from "./machine.ts";
+import type { SimEnvironment } from "./machine.ts";
 import type { SimNode } from "./sim-node.ts";
 import type { SimProcess } from "./sim-process.ts";
 import type { SimRandom } from "./sim-random.ts";
@@ -38,7 +38,7 @@ interface Connection {
 
 /** The clients and watchers of the key space. Each moves from node to node, members and spares alike. */
 export class KvClients {
-  readonly #around: Surroundings;
+  readonly #env: SimEnvironment;
   readonly #tally: Tally;
   readonly #random: SimRandom;
   readonly #requests: KvRequests;
@@ -50,14 +50,14 @@ export class KvClients {
   #isClosed = false;
   #pendingCount = 0;
 
-  constructor(around: Surroundings, nodes: readonly SimNode[], tally: Tally) {
-    this.#around = around;
+  constructor(env: SimEnvironment, nodes: readonly SimNode[], tally: Tally) {
+    this.#env = env;
     this.#tally = tally;
     this.#nodes = () => nodes;
-    this.#random = around.streamOf("key space");
-    this.#requests = new KvRequests(this.#random, around.mix.kv.ttlMax);
-    this.#recorder = new HistoryRecorder(() => around.world.nowMs);
-    this.#watchers = Array.from({ length: around.mix.kv.watchers }, (_, nth) => ({
+    this.#random = env.streamOf("key space");
+    this.#requests = new KvRequests(this.#random, env.mix.kv.ttlMax);
+    this.#recorder = new HistoryRecorder(() => env.world.nowMs);
+    this.#watchers = Array.from({ length: env.mix.kv.watchers }, (_, nth) => ({
       name: `kv watcher ${nth}`,
       range: nth === 0 ? ALL_KEYS : drawKeyRange(this.#random),
       next: 1,
@@ -71,7 +71,7 @@ export class KvClients {
 
   /** Clients stop when the fault phase ends, and watchers at the end of `settle`. */
   start(): void {
-    const { world, mix } = this.#around;
+    const { world, mix } = this.#env;
     Promise.all([
       ...Array.from({ length: mix.kv.clients }, (_, nth) => this.#runClient(`e${nth}`)),
       ...this.#watchers.map((watcher) => this.#runWatcher(watcher)),
@@ -83,7 +83,7 @@ export class KvClients {
     members: () => readonly SimNode[],
     until: (what: string, isMet: () => boolean) => Promise<void>,
   ): Promise<void> {
-    const { kv } = this.#around;
+    const { kv } = this.#env;
     this.#nodes = members;
     for (const { visit } of this.#watchers) visit.abort();
     // A request that is still being retried could take effect in a later drill, when events are no longer recorded.
@@ -98,7 +98,7 @@ export class KvClients {
 
   /** Checks the history of the whole run. Returns null if it is correct. */
   historyFault(): Violation | null {
-    const { kv, world, mix } = this.#around;
+    const { kv, world, mix } = this.#env;
     // Leases expire by the leader's wall clock, so they may be short by the skew between two clocks.
     const skewMs = Number.isFinite(mix.clock.jumpEveryMs)
       ? Infinity
@@ -114,8 +114,8 @@ export class KvClients {
   }
 
   async #runClient(name: string): Promise<void> {
-    const { mix, isBad } = this.#around;
-    while (isBad()) {
+    const { mix, isFaultPhase } = this.#env;
+    while (isFaultPhase()) {
       const connection = this.#connect();
       if (connection !== null) await this.#ask(name, connection, this.#requests.draw());
       await this.#pause(mix.kv.thinkMs * this.#random.between(0, 2));
@@ -123,7 +123,7 @@ export class KvClients {
   }
 
   async #ask(name: string, connection: Connection, input: KvInput): Promise<void> {
-    const sentMs = this.#around.world.nowMs;
+    const sentMs = this.#env.world.nowMs;
     const operation = this.#recorder.call(name, input);
     this.#pendingCount += 1;
     const output = await this.#send(connection, input, "linearizable").catch((error: unknown) =>
@@ -138,7 +138,7 @@ export class KvClients {
     this.#acknowledged = Math.max(this.#acknowledged, output.revision);
     if (input.method !== "lease-keep-alive") return;
     const { id, ttl } = LEASE_GRANT_RESPONSE.decode(output.answer);
-    if (ttl > 0) this.#around.kv.leases.keptAlive(Number(id), sentMs);
+    if (ttl > 0) this.#env.kv.leases.keptAlive(Number(id), sentMs);
   }
 
   async #send(
@@ -146,7 +146,7 @@ export class KvClients {
     { method, request }: KvInput,
     level: ReadLevel,
   ): Promise<Exclude<KvOutput, string>> {
-    const { timeoutMs } = this.#around.mix.kv;
+    const { timeoutMs } = this.#env.mix.kv;
     if (method !== "range")
       return this.#tally.count("kv write", process.whileAlive(service.write(method, request, { timeoutMs })));
     const reading = service.read({ kind: "kv-range", request }, { level, timeoutMs });
@@ -156,14 +156,14 @@ export class KvClients {
   }
 
   async #runWatcher(watcher: Watcher): Promise<void> {
-    const { world, mix } = this.#around;
+    const { world, mix } = this.#env;
     while (!this.#isClosed) {
       const connection = this.#connect();
       if (connection !== null) {
         const visit = new AbortController();
         watcher.visit = visit;
-        const patienceMs = this.#around.isBad() ? mix.kv.patienceMs * this.#random.float() : 4 * PROGRESS_MS;
-        world.at(patienceMs, NOBODY, () => visit.abort());
+        const stayMs = this.#env.isFaultPhase() ? mix.kv.stayMs * this.#random.float() : 4 * PROGRESS_MS;
+        world.at(stayMs, NOBODY, () => visit.abort());
         await this.#follow(watcher, connection).catch(endOfRead);
       }
       await this.#pause(RETRY_MS);
@@ -171,30 +171,30 @@ export class KvClients {
   }
 
   async #follow(watcher: Watcher, connection: Connection): Promise<void> {
-    const { kv, mix, isBad } = this.#around;
+    const { kv, mix, isFaultPhase } = this.#env;
     const {
       name,
       range,
       visit: { signal },
     } = watcher;
-    if (isBad() && this.#random.isTrue(NEW_WATCH_RATE))
+    if (isFaultPhase() && this.#random.isTrue(NEW_WATCH_RATE))
       watcher.next = await this.#newStart(watcher, connection);
     while (!signal.aborted) {
-      const waitMs = isBad() ? this.#random.pick([0, 1_000, 10_000, 10_000]) : PROGRESS_MS;
+      const waitMs = isFaultPhase() ? this.#random.pick([0, 1_000, 10_000, 10_000]) : PROGRESS_MS;
       const asked = connection.service.changes({ range, revision: watcher.next, waitMs, signal });
       const page = await this.#tally.count("page of kv changes", connection.process.whileAlive(asked));
       if (this.#isClosed) return;
-      kv.told(name, range, watcher.next, page);
+      kv.received(name, range, watcher.next, page);
       const seen = page.compactedRevision === null ? page.revision : await this.#list(watcher, connection);
       watcher.next = Math.max(watcher.next, seen + 1);
-      if (isBad()) await this.#pause(mix.kv.digestMs * this.#random.float());
+      if (isFaultPhase()) await this.#pause(mix.kv.pageDelayMs * this.#random.float());
     }
   }
 
   async #newStart({ name, next }: Watcher, { process, service }: Connection): Promise<number> {
     if (this.#random.isTrue(0.5)) return Math.max(1, next - this.#random.below(20));
     const least = this.#acknowledged;
-    const { timeoutMs } = this.#around.mix.kv;
+    const { timeoutMs } = this.#env.mix.kv;
     const present = await process.whileAlive(service.present({ level: "linearizable", timeoutMs }));
     check(
       present >= least,
@@ -208,21 +208,21 @@ export class KvClients {
     // mark: kv clients: a watcher lists again after a compaction
     const input = { method: "range", request: RANGE_REQUEST.encode(range) } as const;
     const output = await this.#send(connection, input, "none");
-    this.#around.kv.listed(name, input, output);
+    this.#env.kv.listed(name, input, output);
     return output.revision;
   }
 
   /** Returns null if the randomly chosen node is down. */
   #connect(): Connection | null {
-    const { mix, isBad } = this.#around;
+    const { mix, isFaultPhase } = this.#env;
     const nodes = this.#nodes();
     const process = nodes.length > 0 ? this.#random.pick(nodes).process : null;
-    const service = process?.kv({ asSpare: isBad() && this.#random.isTrue(mix.kv.spareRate) });
+    const service = process?.kv({ asSpare: isFaultPhase() && this.#random.isTrue(mix.kv.spareRate) });
     return process && service ? { process, service } : null;
   }
 
   #pause(ms: number): Promise<void> {
-    return new Promise((resolve) => this.#around.world.at(ms, NOBODY, resolve));
+    return new Promise((resolve) => this.#env.world.at(ms, NOBODY, resolve));
   }
 }
 

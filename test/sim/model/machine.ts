@@ -1,8 +1,8 @@
 import type { Peer } from "../../../agent/bus/mesh/peer-table.ts";
 import type { ClusterWatch } from "../checks/cluster-watch.ts";
-import type { CopyWatch } from "../checks/copy-watch.ts";
 import type { KvWatch } from "../checks/kv-watch.ts";
 import type { ObjectWatch } from "../checks/object-watch.ts";
+import type { ReplicaWatch } from "../checks/replica-watch.ts";
 import type { ValueWatch } from "../checks/value-watch.ts";
 import type { FaultMix } from "../faults/fault-mix.ts";
 import type { StoreHang } from "../faults/store-hang.ts";
@@ -16,7 +16,7 @@ import type { SimRandom } from "./sim-random.ts";
 import type { World } from "./world.ts";
 
 /** What all nodes of a run share. */
-export interface Surroundings {
+export interface SimEnvironment {
   readonly world: World;
   readonly random: SimRandom;
   /** Returns the random stream for a purpose, which is the same one throughout the run. */
@@ -24,7 +24,7 @@ export interface Surroundings {
   readonly mix: FaultMix;
   readonly network: SimNetwork;
   readonly watch: ClusterWatch;
-  readonly copies: CopyWatch;
+  readonly replicas: ReplicaWatch;
   readonly objects: ObjectWatch;
   readonly kv: KvWatch;
   readonly values: ValueWatch;
@@ -38,7 +38,7 @@ export interface Surroundings {
   /** A node's view of the other nodes. */
   readonly peersOf: (node: number) => ReadonlyMap<string, Peer>;
   /** True during the fault phase. */
-  readonly isBad: () => boolean;
+  readonly isFaultPhase: () => boolean;
   /** Called when a node's process ends. The other nodes are sometimes notified. */
   readonly onDown: (node: number) => void;
   readonly log: (node: number, text: string) => void;
@@ -47,7 +47,7 @@ export interface Surroundings {
 /** A process's view of the node that it runs on. */
 export interface Machine {
   readonly number: number;
-  readonly around: Surroundings;
+  readonly env: SimEnvironment;
   readonly clock: SimClock;
   readonly data: NodeData;
   readonly space: SimDiskSpace;

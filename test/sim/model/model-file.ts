@@ -22,7 +22,7 @@ import { type HistoryLimits, ModelObjects, type PackedObjects } from "./model-ob
 import { ModelSessions } from "./model-sessions.ts";
 
 /** The state of one database file of a replica. */
-export interface CopyState {
+export interface FileState {
   /** The hash of everything that was applied. */
   readonly hash: number;
   /** Lists the wrong results in the file, by member and entry, or is "". Members cannot see this. */
@@ -58,7 +58,7 @@ interface Content {
   terms: readonly LogPosition[];
   /** The hash of everything that was applied, including the results. */
   hash: number;
-  /** See `CopyState`. */
+  /** See `FileState`. */
   taint: string;
   isFlipped: boolean;
   timeMs: number;
@@ -131,7 +131,7 @@ export class ModelFile {
     return this.#current.configuration;
   }
 
-  get state(): CopyState {
+  get state(): FileState {
     return this.#current;
   }
 

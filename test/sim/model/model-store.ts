@@ -74,7 +74,7 @@ export class ModelStore implements Store {
     this.#options = options;
     this.#files = options.files;
     this.#work = options.work;
-    this.#views = this.#look();
+    this.#views = this.#currentViews();
     const plainTables = new Map(options.plainTables.map((name) => [name, { copies: 1, defaultBytes: 0 }]));
     this.schema = { plainTables, actingOnDelete: [], hasSequences: false, hasVirtualTable: false };
     this.#applied = earlier(options.files.app.position, options.files.state.position);
@@ -95,7 +95,7 @@ export class ModelStore implements Store {
     return this.#work.do("change", () => {
       const changes: Record<Space, KvChange[]> = { objects: [], kv: [] };
       const results = entries.map((entry) => this.#apply(entry, changes));
-      this.#tell(changes);
+      this.#notify(changes);
       return results;
     });
   }
@@ -134,7 +134,7 @@ export class ModelStore implements Store {
   ): Promise<CommandResult> {
     const read = () =>
       complete(asked.map((statement) => rowsOf(this.#files.app.read(operationOf(statement).key))));
-    return this.#work.do("question", read, timeoutMs);
+    return this.#work.do("read", read, timeoutMs);
   }
 
   /** The seeds of the commands decide where a batch ends early, and where it fails. */
@@ -149,11 +149,11 @@ export class ModelStore implements Store {
         error: fails ? new TrivetError("store-busy", "The model has failed a dry run.") : null,
       };
     };
-    return this.#work.do("question", dryRun, timeoutMs).catch((error: unknown) => ({ passed: 0, error }));
+    return this.#work.do("read", dryRun, timeoutMs).catch((error: unknown) => ({ passed: 0, error }));
   }
 
   hasAnswer(session: SessionGuard, timeMs: number, { timeoutMs }: StoreQueryOptions): Promise<boolean> {
-    return this.#work.do("question", () => this.#files.app.hasAnswer(session, timeMs), timeoutMs);
+    return this.#work.do("read", () => this.#files.app.hasAnswer(session, timeMs), timeoutMs);
   }
 
   async checkpoint(): Promise<LogPosition> {
@@ -198,31 +198,31 @@ export class ModelStore implements Store {
     return this.#views.kv;
   }
 
-  ask<Question extends StateRequest>(
-    question: Question,
+  ask<Request extends StateRequest>(
+    request: Request,
     options: { readonly timeoutMs: number },
-  ): Promise<ResponseTo<Question>>;
-  ask(question: StateRequest, { timeoutMs }: { readonly timeoutMs: number }): Promise<StateResponse> {
-    return this.#work.do("question", () => this.#answer(question), timeoutMs);
+  ): Promise<ResponseTo<Request>>;
+  ask(request: StateRequest, { timeoutMs }: { readonly timeoutMs: number }): Promise<StateResponse> {
+    return this.#work.do("read", () => this.#answer(request), timeoutMs);
   }
 
-  #answer(question: StateRequest): StateResponse {
+  #answer(request: StateRequest): StateResponse {
     const {
       objects,
       position: { index: revision },
     } = this.#files.state;
-    const { kind } = question;
-    if (kind === "get-object") return { kind, revision, object: objects.get(question.key) };
-    if (kind === "list-objects") return { kind, revision, ...objects.list(question.range.kind) };
-    if (kind === "history" && question.space === "objects")
-      return { kind, ...objects.history(question, revision) };
+    const { kind } = request;
+    if (kind === "get-object") return { kind, revision, object: objects.get(request.key) };
+    if (kind === "list-objects") return { kind, revision, ...objects.list(request.range.kind) };
+    if (kind === "history" && request.space === "objects")
+      return { kind, ...objects.history(request, revision) };
     if (kind === "history") {
       // mark: model of the store: a watcher of the key space reads the history
     }
-    return askKv(this.#files.state.kv, question);
+    return askKv(this.#files.state.kv, request);
   }
 
-  #look(): Pick<Store, "objects" | "kv"> {
+  #currentViews(): Pick<Store, "objects" | "kv"> {
     const { position, objects, kv } = this.#files.state;
     return {
       objects: { revision: position.index, compactedRevision: objects.compactedRevision },
@@ -230,8 +230,8 @@ export class ModelStore implements Store {
     };
   }
 
-  #tell(changes: Changes | null): void {
-    this.#views = this.#look();
+  #notify(changes: Changes | null): void {
+    this.#views = this.#currentViews();
     for (const listener of this.#listeners) listener(changes);
   }
 
@@ -317,7 +317,7 @@ export class ModelStore implements Store {
       if (this.#files.state.kv.revision > this.kv.revision) {
         // mark: model of the store: a snapshot brings revisions of the key space
       }
-      this.#tell(null);
+      this.#notify(null);
       this.#options.onInstalled(position);
     };
     return this.#work.doExclusively(this.#files.installSteps(position, images, installed));

@@ -6,7 +6,7 @@ import type { StallTimer } from "../../../agent/store/worker/stall-timer.ts";
 export type WorkKind =
   /** Modifies files. If this fails, the store has failed for good. */
   | "change"
-  | "question"
+  | "read"
   /** Reads or writes a chunk of a snapshot. */
   | "transfer";
 
@@ -26,7 +26,7 @@ export interface ModelWorkOptions {
 
 const FAILURES: Readonly<Record<WorkKind, ErrorCode>> = {
   change: "store-failed",
-  question: "store-busy",
+  read: "store-busy",
   transfer: "snapshot-failed",
 };
 

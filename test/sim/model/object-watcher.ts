@@ -16,7 +16,7 @@ const PROGRESS_MS = 10_000;
 /** The probability that a watcher long-polls a new node right away, without first asking for the existing changes. */
 const TRUSTING_RATE = 0.5;
 /** In the recovery phase, a watcher stays with each node long enough to make progress. */
-const HASTY_PATIENCE_MS = 20_000;
+const RECOVERY_STAY_MS = 20_000;
 /** More than the number of objects. */
 const LIST_MAX = 1_000;
 
@@ -25,7 +25,7 @@ export interface ObjectWatcherOptions {
   readonly world: World;
   readonly random: SimRandom;
   /** Decides how the watcher moves from node to node. */
-  readonly wayRandom: SimRandom;
+  readonly roamRandom: SimRandom;
   readonly mix: ObjectMix;
   readonly nodes: readonly SimNode[];
   readonly watch: ObjectWatch;
@@ -39,7 +39,7 @@ export class ObjectWatcher {
   #place = 0;
   #nodes: () => readonly SimNode[];
   #ending = new AbortController();
-  #isInHaste = false;
+  #isRecovering = false;
 
   constructor(options: ObjectWatcherOptions) {
     this.#options = options;
@@ -53,7 +53,7 @@ export class ObjectWatcher {
   /** Restricts the watcher to these nodes, because the others may never learn of new changes. */
   stayWith(nodes: () => readonly SimNode[]): void {
     this.#nodes = nodes;
-    this.#isInHaste = true;
+    this.#isRecovering = true;
     this.#ending.abort();
   }
 
@@ -73,8 +73,8 @@ export class ObjectWatcher {
 
   /** During the fault phase, sometimes stays away long enough for a node to restart or to drop the changes that were missed. */
   async #goAway(): Promise<void> {
-    const { world, wayRandom, mix } = this.#options;
-    const ms = this.#isInHaste ? RETRY_MS : RETRY_MS + mix.awayMs * wayRandom.float();
+    const { world, roamRandom, mix } = this.#options;
+    const ms = this.#isRecovering ? RETRY_MS : RETRY_MS + mix.awayMs * roamRandom.float();
     await new Promise<void>((resolve) => world.at(ms, NOBODY, resolve));
   }
 
@@ -83,12 +83,12 @@ export class ObjectWatcher {
     const { world, random, mix, name, watch, tally } = this.#options;
     const ending = new AbortController();
     this.#ending = ending;
-    const patienceMs = this.#isInHaste ? HASTY_PATIENCE_MS : mix.patienceMs;
-    world.at(patienceMs * random.between(0.1, 1), NOBODY, () => ending.abort());
+    const stayMs = this.#isRecovering ? RECOVERY_STAY_MS : mix.stayMs;
+    world.at(stayMs * random.between(0.1, 1), NOBODY, () => ending.abort());
     const { signal } = ending;
     const filter = { kind: OBJECT_KIND };
-    const tell = (change: ObjectChange): void => {
-      watch.told(name, this.#place, change);
+    const deliver = (change: ObjectChange): void => {
+      watch.received(name, this.#place, change);
       this.#place = change.revision;
     };
     try {
@@ -99,8 +99,8 @@ export class ObjectWatcher {
         const wanted = { after: this.#place, filter, waitMs, signal };
         const page = process.whileAlive(objects.changes(wanted));
         const { changes, revision } = await tally.count("page of object changes", page);
-        for (const change of changes) tell(change);
-        tell({ revision, events: [] });
+        for (const change of changes) deliver(change);
+        deliver({ revision, events: [] });
       }
     } catch (error) {
       // The revision came from the cluster itself, so it cannot be unknown.
@@ -112,15 +112,15 @@ export class ObjectWatcher {
 
   /** The API's first request does not wait. Other callers may wait, and must not miss anything either. */
   #firstWaitMs(): number {
-    const { wayRandom } = this.#options;
-    return !this.#isInHaste && wayRandom.isTrue(TRUSTING_RATE) ? PROGRESS_MS : 0;
+    const { roamRandom } = this.#options;
+    return !this.#isRecovering && roamRandom.isTrue(TRUSTING_RATE) ? PROGRESS_MS : 0;
   }
 
   /** During the fault phase, is sometimes slow enough to fall behind the agent's buffer. */
   async #digest(): Promise<void> {
     const { world, random, mix } = this.#options;
-    if (mix.digestMs === 0 || this.#isInHaste) return;
-    await new Promise<void>((resolve) => world.at(mix.digestMs * random.float(), NOBODY, resolve));
+    if (mix.pageDelayMs === 0 || this.#isRecovering) return;
+    await new Promise<void>((resolve) => world.at(mix.pageDelayMs * random.float(), NOBODY, resolve));
   }
 
   /** The missed changes have been compacted, so the watcher starts over with a full list. */

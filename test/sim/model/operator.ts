@@ -30,7 +30,7 @@ export interface OperatorOptions {
   readonly canRely: (voters: readonly string[]) => boolean;
   /** Registers a requested set of voters. Call the returned function when the request has ended. */
   readonly wants: (voters: readonly string[]) => () => void;
-  readonly isBad: () => boolean;
+  readonly isFaultPhase: () => boolean;
   /** Decides which nodes are cut off together with the leader. */
   readonly partRandom: SimRandom;
   readonly cutOff: (part: readonly SimNode[]) => void;
@@ -47,10 +47,10 @@ export class Operator {
   }
 
   start(): void {
-    const { world, random, mix, isBad } = this.#options;
+    const { world, random, mix, isFaultPhase } = this.#options;
     if (!Number.isFinite(mix.changeEveryMs)) return;
     world.at(mix.changeEveryMs * random.between(0.2, 1.8), NOBODY, () => {
-      if (!isBad()) return;
+      if (!isFaultPhase()) return;
       this.#act().catch((error: unknown) => world.end({ kind: "violation", error }));
       this.start();
     });
@@ -88,9 +88,9 @@ export class Operator {
 
   /** Lets the others elect a leader that lacks the change, while the old leader keeps the nodes that it may mistake for a quorum. */
   #cutOff(leader: SimNode, isWithIt: (member: string) => boolean): void {
-    const { world, random, nodes, isBad, cutOff } = this.#options;
+    const { world, random, nodes, isFaultPhase, cutOff } = this.#options;
     world.at(random.magnitude(CUT_OFF_MS_MIN, CUT_OFF_MS_MAX), NOBODY, () => {
-      if (isBad()) cutOff(nodes.filter((node) => node === leader || isWithIt(node.memberId)));
+      if (isFaultPhase()) cutOff(nodes.filter((node) => node === leader || isWithIt(node.memberId)));
     });
   }
 

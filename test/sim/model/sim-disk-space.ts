@@ -8,7 +8,7 @@ export const WATERMARK_BYTES = 1024 * 1024;
 /** The ranges of free space, as multiples of the watermark. */
 const LEVELS = {
   // Enough for the longest log and the largest snapshot at once, and for writes without a dry run.
-  roomy: [160, 1000],
+  ample: [160, 1000],
   low: [0.26, 0.99],
   critical: [0.001, 0.24],
   none: [0, 0],
@@ -24,7 +24,7 @@ export class SimDiskSpace implements DiskSpace {
   readonly #random: SimRandom;
   readonly #isUnreadable: () => boolean;
   /** Does not include the staged bytes. */
-  #freeBytes = LEVELS.roomy[0] * WATERMARK_BYTES;
+  #freeBytes = LEVELS.ample[0] * WATERMARK_BYTES;
   #stagedBytes = 0;
 
   /** `isUnreadable` is called for each query of the free space. */

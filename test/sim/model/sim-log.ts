@@ -19,20 +19,20 @@ export interface SimLogOptions {
 /** Reads the log from a node's disk, with that disk's faults and with any damage done while the node was down. */
 export async function readSimLog(options: SimLogOptions): Promise<UnopenedLog> {
   const { machine, isAlive, logger, onFault } = options;
-  const { data, around, number, clock, space } = machine;
+  const { data, env, number, clock, space } = machine;
   const { disk, writes } = data;
-  const { random, mix, isBad } = around;
+  const { random, mix, isFaultPhase } = env;
   disk.onCall = undefined;
-  if (isBad()) await damage(machine);
+  if (isFaultPhase()) await damage(machine);
   disk.onCall = diskFaults({
     mix: mix.disk,
     random,
-    isBad,
+    isFaultPhase,
     isFull: () => space.isFull,
     wait: (ms) => new Promise((resolve) => clock.after(ms, number, isAlive, resolve)),
     onDeath: () => {
       const isPowerCut = random.isTrue(mix.process.powerCutRate);
-      around.world.at(0, number, () => {
+      env.world.at(0, number, () => {
         if (isAlive()) machine.crash({ isPowerCut });
       });
     },
@@ -42,12 +42,12 @@ export async function readSimLog(options: SimLogOptions): Promise<UnopenedLog> {
   return DurableLog.read({ directory, logger, segmentBytes: mix.segmentBytes });
 }
 
-async function damage({ data, around, number }: Machine): Promise<void> {
+async function damage({ data, env, number }: Machine): Promise<void> {
   const { disk, writes, files, mediumFault: fault } = data;
   // The fault was drawn earlier. Since then the planner, which cannot know of it, may have made a majority of such nodes voters.
-  if (fault === null || !around.watch.hasQuorumWithout(around.lost)) return;
+  if (fault === null || !env.watch.hasQuorumWithout(env.lost)) return;
   const databases = files.isDamaged ? null : files.positions;
-  const random = around.streamOf(`medium ${number}`);
+  const random = env.streamOf(`medium ${number}`);
   if (!(await damageMedium({ disk, writes, fault, random, databases }))) return;
   // The databases are the only evidence of the loss. If a power cut rolled them back first, it would be undetectable.
   files.makeDurable();
@@ -56,7 +56,7 @@ async function damage({ data, around, number }: Machine): Promise<void> {
 
 /** Wraps the log for the replica, so that `LogWatch` sees every write. */
 export function watchLog(log: DurableLog, machine: Machine, isAlive: () => boolean): ReplicaLog {
-  const watch = machine.around.watch.logOf(machine.data.memberId);
+  const watch = machine.env.watch.logOf(machine.data.memberId);
   return {
     append: async (batch: LogBatch) => {
       watch.write(batch);

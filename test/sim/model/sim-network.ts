@@ -51,12 +51,12 @@ export class SimNetwork {
 
   constructor(
     world: World,
-    chance: { readonly random: SimRandom; readonly copyRandom: SimRandom },
+    streams: { readonly random: SimRandom; readonly copyRandom: SimRandom },
     mix: FaultMix["network"],
   ) {
     this.#world = world;
-    this.#random = chance.random;
-    this.#copyRandom = chance.copyRandom;
+    this.#random = streams.random;
+    this.#copyRandom = streams.copyRandom;
     this.#mix = mix;
   }
 

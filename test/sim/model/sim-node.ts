@@ -2,7 +2,7 @@ import { Violation } from "../checks/violation.ts";
 import { StoreHang } from "../faults/store-hang.ts";
 import { WrongResults } from "../faults/wrong-results.ts";
 import { BoxScore } from "./box-score.ts";
-import type { Machine, Surroundings } from "./machine.ts";
+import type { Machine, SimEnvironment } from "./machine.ts";
 import { NodeData } from "./node-data.ts";
 import { SimClock } from "./sim-clock.ts";
 import { SimDiskSpace } from "./sim-disk-space.ts";
@@ -19,7 +19,7 @@ export class SimNode implements Machine {
   readonly number: number;
   readonly nodeId: string;
   readonly clock: SimClock;
-  readonly around: Surroundings;
+  readonly env: SimEnvironment;
   readonly data: NodeData;
   /** True if the disk is lost or damaged, so that this member never returns. */
   isOut = false;
@@ -30,22 +30,22 @@ export class SimNode implements Machine {
   #process: SimProcess | null = null;
   #starts = 0;
 
-  constructor(number: number, around: Surroundings) {
+  constructor(number: number, env: SimEnvironment) {
     this.number = number;
-    this.around = around;
-    this.nodeId = around.nodeIds[number] ?? "";
-    this.data = new NodeData(this.nodeId, around.mix.objects.history);
-    const { world, random, mix, streamOf, isBad } = around;
+    this.env = env;
+    this.nodeId = env.nodeIds[number] ?? "";
+    this.data = new NodeData(this.nodeId, env.mix.objects.history);
+    const { world, random, mix, streamOf, isFaultPhase } = env;
     const space = streamOf(`space ${number}`);
-    this.space = new SimDiskSpace(space, () => isBad() && space.isTrue(mix.space.unreadableRate));
+    this.space = new SimDiskSpace(space, () => isFaultPhase() && space.isTrue(mix.space.unreadableRate));
     this.results = new WrongResults({
       number,
       random: streamOf(`results ${number}`),
       rate: mix.results.wrongRate,
       // If two members computed different wrong results at once, the correct one could not be determined.
-      mayErr: () => isBad() && around.copies.areAlike,
+      mayErr: () => isFaultPhase() && env.replicas.areAlike,
     });
-    this.score = new BoxScore(world, streamOf(`score ${number}`), mix.placement, isBad, this.space);
+    this.score = new BoxScore(world, streamOf(`score ${number}`), mix.placement, isFaultPhase, this.space);
     this.clock = new SimClock(world, {
       rate: 1 + random.between(-1, 1) * mix.clock.driftMax,
       offsetMs: random.between(0, 1e6),
@@ -72,28 +72,28 @@ export class SimNode implements Machine {
 
   /** True if there is a quorum without this node. */
   get isSpare(): boolean {
-    const { watch, lost } = this.around;
+    const { watch, lost } = this.env;
     return watch.hasQuorumWithout(new Set([...lost, this.memberId]));
   }
 
   /** True if the node is a voter, and its log and its databases are good enough for a leader. */
   get couldLead(): boolean {
-    const { watch, copies } = this.around;
+    const { watch, replicas } = this.env;
     const status = this.#process?.replica?.status();
-    if (status === undefined || !status.voters.includes(this.memberId) || !copies.areAlike) return false;
+    if (status === undefined || !status.voters.includes(this.memberId) || !replicas.areAlike) return false;
     return status.replicaFault === null && status.lastIndex >= watch.commitIndex;
   }
 
   start(): void {
     if (this.#process !== null || this.isOut) return;
     this.#starts += 1;
-    this.around.log(this.number, "starts");
+    this.env.log(this.number, "starts");
     const process = new SimProcess(this, this.#starts);
     this.#process = process;
-    const { world, random, mix, isBad } = this.around;
-    if (isBad() && random.isTrue(mix.process.crashLoopRate)) {
+    const { world, random, mix, isFaultPhase } = this.env;
+    if (isFaultPhase() && random.isTrue(mix.process.crashLoopRate)) {
       world.at(random.magnitude(0.1, 200), this.number, () => {
-        if (this.#process === process && isBad())
+        if (this.#process === process && isFaultPhase())
           this.crash({ isPowerCut: random.isTrue(mix.process.powerCutRate) });
       });
     }
@@ -104,9 +104,9 @@ export class SimNode implements Machine {
   processFailed(session: string, error: unknown): void {
     const process = this.#process;
     if (error instanceof ProcessDied || process?.session !== session) return;
-    const { world, streamOf } = this.around;
+    const { world, streamOf } = this.env;
     const reason = error instanceof Error ? error.message : String(error);
-    this.around.log(this.number, `fails: ${reason}`);
+    this.env.log(this.number, `fails: ${reason}`);
     if (!process.hasReasonToFail(error)) {
       const violation = new Violation(`node ${this.number} failed without a fault: ${reason}`, {
         cause: error,
@@ -126,10 +126,10 @@ export class SimNode implements Machine {
   /** The agent continues as a new member without data (`NodeLifecycle`). */
   memberRetired(session: string): void {
     if (this.#process?.session !== session) return;
-    this.around.log(this.number, "was removed, and rejoins as a new member");
-    this.around.lost.add(this.memberId);
+    this.env.log(this.number, "was removed, and rejoins as a new member");
+    this.env.lost.add(this.memberId);
     this.#end(false);
-    this.around.copies.gone(this.memberId);
+    this.env.replicas.gone(this.memberId);
     this.#becomeNew();
     this.#restartLater();
   }
@@ -137,7 +137,7 @@ export class SimNode implements Machine {
   /** Simulates kill -9 or a power cut. The node restarts by itself. */
   crash({ isPowerCut }: { readonly isPowerCut: boolean }): void {
     if (this.#process === null) return;
-    this.around.log(this.number, isPowerCut ? "loses power" : "is killed");
+    this.env.log(this.number, isPowerCut ? "loses power" : "is killed");
     this.#end(isPowerCut);
     this.#restartLater();
   }
@@ -146,7 +146,7 @@ export class SimNode implements Machine {
   async restart(): Promise<void> {
     const process = this.#process;
     if (process === null) return;
-    this.around.log(this.number, "stops");
+    this.env.log(this.number, "stops");
     await process.stop();
     if (this.#process !== process) return;
     this.#end(false);
@@ -155,18 +155,18 @@ export class SimNode implements Machine {
 
   /** Simulates a power cut after which the log is gone. The node keeps its identity. */
   loseLog(): void {
-    this.around.log(this.number, "loses its log");
-    this.around.lost.add(this.memberId);
+    this.env.log(this.number, "loses its log");
+    this.env.lost.add(this.memberId);
     this.crash({ isPowerCut: true });
     this.data.loseLog();
   }
 
   /** Loses the disk for good, and this member with it. */
   lose(why: string): void {
-    this.around.log(this.number, `is lost: ${why}`);
-    this.around.lost.add(this.memberId);
+    this.env.log(this.number, `is lost: ${why}`);
+    this.env.lost.add(this.memberId);
     this.#end(true);
-    this.around.copies.gone(this.memberId);
+    this.env.replicas.gone(this.memberId);
     this.isOut = true;
   }
 
@@ -186,7 +186,7 @@ export class SimNode implements Machine {
   }
 
   #end(isPowerCut: boolean): void {
-    const { network, random, onDown } = this.around;
+    const { network, random, onDown } = this.env;
     const process = this.#process;
     this.#process = null;
     network.attach(this.number, null);
@@ -197,7 +197,7 @@ export class SimNode implements Machine {
   }
 
   #restartLater(): void {
-    const { world, random } = this.around;
+    const { world, random } = this.env;
     world.at(random.magnitude(RESTART_MS_MIN, RESTART_MS_MAX), this.number, () => this.start());
   }
 }

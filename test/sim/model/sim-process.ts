@@ -31,7 +31,7 @@ const SCRUB_MS_MIN = 1_000;
 const SCRUB_MS_MAX = 30_000;
 const SCRUB_MS_GOOD = 5_000;
 /** How often a rejoining node checks whether it has replaced its former member. */
-const LOOK_MS = 500;
+const POLL_MS = 500;
 /** How often a node receives the presence of the others. */
 const PRESENCE_MS = 400;
 
@@ -63,12 +63,12 @@ export class SimProcess {
 
   /** `start` is the number of this process on its node. */
   constructor(machine: Machine, start: number) {
-    const { around, number } = machine;
+    const { env, number } = machine;
     const session = `${number}.${start}`;
     this.#machine = machine;
     this.#start = start;
     this.session = session;
-    const deferMs = () => around.random.float() * DEFER_MS_MAX;
+    const deferMs = () => env.random.float() * DEFER_MS_MAX;
     this.#clock = machine.clock.forProcess(number, this.#alive, deferMs);
     this.#scope = new Scope(this.#clock, (error) => machine.processFailed(session, error));
     this.#startedMs = this.#clock.nowMs();
@@ -127,8 +127,8 @@ export class SimProcess {
   }
 
   async #run(): Promise<void> {
-    const { around, data, number } = this.#machine;
-    around.network.attach(number, (from, packet) => {
+    const { env, data, number } = this.#machine;
+    env.network.attach(number, (from, packet) => {
       this.#machine.clock.after(0, number, this.#alive, () => this.#transport.receive(from, packet));
     });
     const storage = await openSoundStorage({
@@ -136,18 +136,18 @@ export class SimProcess {
       data: this.#storage,
       bus: this.#transport,
       clock: this.#clock,
-      random: around.random,
+      random: env.random,
       logger: this.#logger,
       signal: this.#stopping.signal,
       onDamage: (damage) => this.#note("waits", damage?.waitsFor),
     });
     const { memberId } = data;
-    const isFounder = memberId === around.founders[0] && !data.hasJoined;
+    const isFounder = memberId === env.founders[0] && !data.hasJoined;
     const recovered = await this.#begin(storage, isFounder);
     data.hasJoined = true;
     if (data.rejoin === "empty") data.rejoin = "begun";
-    around.copies.started(memberId, data.files.app.state.taint);
-    around.watch.started(memberId, Math.max(recovered.hardState.commit, storage.store.newest.index));
+    env.replicas.started(memberId, data.files.app.state.taint);
+    env.watch.started(memberId, Math.max(recovered.hardState.commit, storage.store.newest.index));
     await this.#takePart({ ...storage, recovered }, isFounder);
     this.#keepMembershipCheck(memberId);
   }
@@ -181,7 +181,7 @@ export class SimProcess {
 
   died(): void {
     this.#isAlive = false;
-    for (const tell of this.#deaths) tell();
+    for (const notify of this.#deaths) notify();
     this.#deaths.clear();
   }
 
@@ -198,13 +198,13 @@ export class SimProcess {
   /** Returns the log content that the replica starts from. */
   #begin({ log, store, recovered }: Storage, isFounder: boolean): Promise<Storage["recovered"]> {
     if (!isBlank(recovered)) return alignLog({ log, store, recovered });
-    return isFounder ? foundCluster(log, this.#machine.around.founders) : beginLog(log);
+    return isFounder ? foundCluster(log, this.#machine.env.founders) : beginLog(log);
   }
 
   async #takePart(storage: Storage, isFounder: boolean): Promise<void> {
-    const { around, data, space } = this.#machine;
+    const { env, data, space } = this.#machine;
     const onFailed = (error: unknown) => this.#machine.processFailed(this.session, error);
-    const { policy } = around.mix.placement;
+    const { policy } = env.mix.placement;
     const parts = { scope: this.#scope, clock: this.#clock, logger: this.#logger, onFailed };
     const diskWatch = new DiskWatch({ ...parts, space, watermarkBytes: WATERMARK_BYTES });
     await diskWatch.start();
@@ -216,18 +216,18 @@ export class SimProcess {
       clusterId: CLUSTER_ID,
       memberId: data.memberId,
       session: this.#start,
-      timing: { ...TIMING, rest: drawRest(around.streamOf("rest")) },
-      raftLimits: around.mix.raftLimits,
+      timing: { ...TIMING, rest: drawRest(env.streamOf("rest")) },
+      raftLimits: env.mix.raftLimits,
       isFounder,
-      logRetainBytes: around.mix.logRetainBytes,
+      logRetainBytes: env.mix.logRetainBytes,
       upgradeDelayMs: 5_000,
-      feedLimits: around.mix.objects.limits,
+      feedLimits: env.mix.objects.limits,
       diskWatch,
       placement: policy && { self: () => this.#self(), policy },
       keys: null,
       onEnded: () => undefined,
       bus: this.#transport,
-      random: around.random,
+      random: env.random,
     });
     if (policy !== null) this.#watchPlanner(this.#member.replica);
     this.#watchReads(this.#member.replica);
@@ -236,16 +236,16 @@ export class SimProcess {
   }
 
   #self() {
-    const { around, number, score } = this.#machine;
+    const { env, number, score } = this.#machine;
     const upMs = this.#clock.nowMs() - this.#startedMs;
-    return { name: around.nodeIds[number] ?? "", note: score.note, upMs };
+    return { name: env.nodeIds[number] ?? "", note: score.note, upMs };
   }
 
   /** A requested configuration may come into force at any time, so the faults must leave a majority of it, too. */
   #watchPlanner({ members }: Replica): void {
     const change = members.change.bind(members);
     members.change = async (target, timeoutMs) => {
-      const isOver = this.#machine.around.watch.wanted(target.voters);
+      const isOver = this.#machine.env.watch.wanted(target.voters);
       try {
         await change(target, timeoutMs);
       } finally {
@@ -255,7 +255,7 @@ export class SimProcess {
   }
 
   #watchReads({ reads, raft }: Replica): void {
-    const { watch, world } = this.#machine.around;
+    const { watch, world } = this.#machine.env;
     const readIndex = reads.readIndex.bind(reads);
     reads.readIndex = () => {
       const confirmed = watch.readAsked(raft);
@@ -270,7 +270,7 @@ export class SimProcess {
   #keepMembershipCheck(memberId: string): void {
     const { replica } = this;
     if (replica === null) return;
-    const { around, data, number } = this.#machine;
+    const { env, data, number } = this.#machine;
     const nodeId = this.#storage.identity.nodeId;
     new MembershipCheck({
       scope: this.#scope,
@@ -284,29 +284,29 @@ export class SimProcess {
       },
       onRetired: () => this.#machine.memberRetired(this.session),
     });
-    const look = () => {
-      const ours = incarnationsOf(replica.status(), around.nodeIds[number] ?? "");
+    const poll = () => {
+      const ours = incarnationsOf(replica.status(), env.nodeIds[number] ?? "");
       if (ours.length === 1 && ours[0] === memberId) data.rejoin = null;
-      if (data.rejoin !== null) this.#clock.setTimer(LOOK_MS, look);
+      if (data.rejoin !== null) this.#clock.setTimer(POLL_MS, poll);
     };
-    look();
+    poll();
   }
 
   #openTransport(start: number): SimTransport {
-    const { around, number } = this.#machine;
-    const { mix, streamOf, isBad } = around;
+    const { env, number } = this.#machine;
+    const { mix, streamOf, isFaultPhase } = env;
     return new SimTransport({
       session: start,
-      nodeIds: around.nodeIds,
+      nodeIds: env.nodeIds,
       send: (to, packet) => {
         this.#watchSent(to, packet.message);
-        around.network.send(number, to, packet);
+        env.network.send(number, to, packet);
       },
-      sessionOf: around.sessionOf,
-      peers: () => around.peersOf(number),
+      sessionOf: env.sessionOf,
+      peers: () => env.peersOf(number),
       clock: this.#clock,
-      refusals: new BusRefusals(streamOf(`bus ${number}`), mix.bus, isBad),
-      onProgramError: (error) => around.world.end({ kind: "violation", error }),
+      refusals: new BusRefusals(streamOf(`bus ${number}`), mix.bus, isFaultPhase),
+      onProgramError: (error) => env.world.end({ kind: "violation", error }),
       isAlive: this.#alive,
     });
   }
@@ -335,7 +335,7 @@ export class SimProcess {
 
   #watchSent(to: number, sent: BusMessage): void {
     if (sent.kind !== "datagram" || sent.body.length > WATCHED_BYTES_MAX) return;
-    const { nodeIds, watch } = this.#machine.around;
+    const { nodeIds, watch } = this.#machine.env;
     const message = decodeMessage(sent.body, nodeIds[this.#machine.number] ?? "", nodeIds[to] ?? "");
     const { kind, from, term } = message;
     if (kind === "vote-response" && message.granted) watch.voted(from, term, message.to);
@@ -345,8 +345,8 @@ export class SimProcess {
   }
 
   #checkpointAgain(): void {
-    const { around, clock, number } = this.#machine;
-    const ms = around.mix.store.checkpointEveryMs * around.random.between(0.5, 1.5);
+    const { env, clock, number } = this.#machine;
+    const ms = env.mix.store.checkpointEveryMs * env.random.between(0.5, 1.5);
     clock.after(ms, number, this.#alive, () => {
       void this.#storage.store?.checkpoint().then(
         () => this.#checkpointAgain(),
@@ -356,9 +356,9 @@ export class SimProcess {
   }
 
   #scrubAgain(): void {
-    const { around, clock, number } = this.#machine;
-    const ms = around.streamOf(`scrub ${number}`).magnitude(SCRUB_MS_MIN, SCRUB_MS_MAX);
-    clock.after(around.isBad() ? ms : SCRUB_MS_GOOD, number, this.#alive, () => {
+    const { env, clock, number } = this.#machine;
+    const ms = env.streamOf(`scrub ${number}`).magnitude(SCRUB_MS_MIN, SCRUB_MS_MAX);
+    clock.after(env.isFaultPhase() ? ms : SCRUB_MS_GOOD, number, this.#alive, () => {
       this.#storage.store?.scrub();
       this.#scrubAgain();
     });
@@ -366,6 +366,6 @@ export class SimProcess {
 
   #note(message: string, fields: unknown): void {
     if (this.#isAlive)
-      this.#machine.around.log(this.#machine.number, `${message} ${JSON.stringify(fields ?? {})}`);
+      this.#machine.env.log(this.#machine.number, `${message} ${JSON.stringify(fields ?? {})}`);
   }
 }

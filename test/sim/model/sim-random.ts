@@ -1,13 +1,13 @@
 import { crc32 } from "node:zlib";
 import type { Random } from "../../../agent/platform/random.ts";
-import { type Chance, chanceFrom } from "../../raft/chance.ts";
+import { type Rng, seededRng } from "../../raft/rng.ts";
 
 /** Seeded randomness for the agent and for the simulated world. */
-export class SimRandom implements Random, Chance {
-  readonly #chance: Chance;
+export class SimRandom implements Random, Rng {
+  readonly #rng: Rng;
 
   constructor(seed: number) {
-    this.#chance = chanceFrom(seed);
+    this.#rng = seededRng(seed);
   }
 
   /** Returns a stream for one purpose of a run. It is independent of all other draws, including any that are added later. */
@@ -16,15 +16,15 @@ export class SimRandom implements Random, Chance {
   }
 
   float(): number {
-    return this.#chance.float();
+    return this.#rng.float();
   }
 
   below(bound: number): number {
-    return this.#chance.below(bound);
+    return this.#rng.below(bound);
   }
 
   pick<Item>(items: readonly Item[]): Item {
-    return this.#chance.pick(items);
+    return this.#rng.pick(items);
   }
 
   bytes(length: number): Uint8Array {

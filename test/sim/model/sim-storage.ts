@@ -57,8 +57,8 @@ export class SimStorage implements DamagedData {
   }
 
   get identity(): { readonly nodeId: string } {
-    const { around, number } = this.#options.machine;
-    return { nodeId: around.nodeIds[number] ?? "" };
+    const { env, number } = this.#options.machine;
+    return { nodeId: env.nodeIds[number] ?? "" };
   }
 
   get store(): ModelStore | null {
@@ -86,7 +86,7 @@ export class SimStorage implements DamagedData {
     try {
       this.#assertOneHistory(store, content);
       const { log, recovered } = await open();
-      machine.around.watch.logOf(data.memberId).opened(recovered);
+      machine.env.watch.logOf(data.memberId).opened(recovered);
       this.#log = log;
       this.#store = store;
       return { log: watchLog(log, machine, isAlive), recovered, store };
@@ -163,16 +163,16 @@ export class SimStorage implements DamagedData {
 
   /** Rebuilds the databases from the local log, without help from other nodes. */
   #renewFiles(): void {
-    const { around } = this.#options.machine;
+    const { env } = this.#options.machine;
     this.#data.renewFiles();
-    if (this.#data.mediumFault === null) around.lost.delete(this.#data.memberId);
+    if (this.#data.mediumFault === null) env.lost.delete(this.#data.memberId);
   }
 
   /** The old member's data may be discarded only if a quorum of others holds everything that it might hold. */
   #checkExpendable(): void {
     const { machine } = this.#options;
-    machine.around.watch.givenUp(this.#data.memberId);
-    machine.around.log(machine.number, "discards its data");
+    machine.env.watch.givenUp(this.#data.memberId);
+    machine.env.log(machine.number, "discards its data");
   }
 
   #recordWritten(): Promise<void> {
@@ -182,15 +182,15 @@ export class SimStorage implements DamagedData {
 
   #openStore(): ModelStore {
     const { machine } = this.#options;
-    const { around, data, space } = machine;
-    const { mix, watch, copies, objects, values } = around;
+    const { env, data, space } = machine;
+    const { mix, watch, replicas, objects, values } = env;
     const { memberId, files } = data;
     const installed = ({ index, term }: LogPosition) => {
       if (watch.hasForked) return;
       watch.installed(memberId, { index, term });
       check(!files.isFlipped, () => `${memberId} installed a snapshot with a flipped bit`);
-      for (const file of [files.app, files.state]) copies.installed(memberId, file.kind, index, file.state);
-      if (data.mediumFault === null) around.lost.delete(memberId);
+      for (const file of [files.app, files.state]) replicas.installed(memberId, file.kind, index, file.state);
+      if (data.mediumFault === null) env.lost.delete(memberId);
     };
     const recovered = files.recoverInstall();
     if (recovered !== null) installed(recovered);
@@ -207,18 +207,18 @@ export class SimStorage implements DamagedData {
       onApplied: (entry, file, effect) => {
         if (watch.hasForked) return;
         watch.applied(memberId, entry, effect);
-        copies.applied(memberId, file.kind, entry.index, file.state);
+        replicas.applied(memberId, file.kind, entry.index, file.state);
         objects.happened(effect.events);
-        if (file.kind === "state") around.kv.applied(memberId, entry, file.kv, effect);
+        if (file.kind === "state") env.kv.applied(memberId, entry, file.kv, effect);
         values.happened(entry.index, effect.written);
       },
     });
   }
 
   async #readOver(onProgress: () => void): Promise<void> {
-    const { around, clock, number } = this.#options.machine;
-    const stepMs = around.mix.storeFaults.openMs / OPENING_STEPS;
-    for (let step = 0; step < OPENING_STEPS && stepMs > 0 && around.isBad(); step += 1) {
+    const { env, clock, number } = this.#options.machine;
+    const stepMs = env.mix.storeFaults.openMs / OPENING_STEPS;
+    for (let step = 0; step < OPENING_STEPS && stepMs > 0 && env.isFaultPhase(); step += 1) {
       await new Promise<void>((resolve) => clock.after(stepMs, number, this.#options.isAlive, resolve));
       onProgress();
     }
@@ -226,15 +226,15 @@ export class SimStorage implements DamagedData {
 
   #openWork(): ModelWork {
     const { machine, isAlive } = this.#options;
-    const { around, clock, number, hang } = machine;
-    const { world, random, mix, isBad } = around;
-    const faults = around.streamOf(`store ${number}`);
+    const { env, clock, number, hang } = machine;
+    const { world, random, mix, isFaultPhase } = env;
+    const faults = env.streamOf(`store ${number}`);
     const { slowestFactor } = mix.storeFaults;
     const slowness = slowestFactor > 0 && faults.isTrue(SLOW_RATE) ? faults.magnitude(1, slowestFactor) : 1;
     let freeMs = 0;
     return new ModelWork({
       later: (act) => {
-        const ms = mix.store.applyMs * random.between(0.5, 1.5) * (isBad() ? slowness : 1);
+        const ms = mix.store.applyMs * random.between(0.5, 1.5) * (isFaultPhase() ? slowness : 1);
         freeMs = Math.max(freeMs, world.nowMs) + ms;
         clock.after(freeMs - world.nowMs, number, isAlive, () => {
           // Queue after the tasks that are already waiting.
@@ -246,12 +246,12 @@ export class SimStorage implements DamagedData {
       silence: new StallTimer(clock),
       transferred: async () => {
         const ms = mix.storeFaults.transferMs * faults.between(0.5, 1.5);
-        if (ms > 0 && isBad())
+        if (ms > 0 && isFaultPhase())
           await new Promise<void>((resolve) => clock.after(ms, number, isAlive, resolve));
       },
       goesWrong: (kind) => {
         const rate = mix.storeFaults.rates[kind];
-        const isWrong = rate > 0 && faults.isTrue(rate) && isBad();
+        const isWrong = rate > 0 && faults.isTrue(rate) && isFaultPhase();
         if (isWrong && kind === "change") this.#hadStoreFault = true;
         return isWrong;
       },

@@ -194,7 +194,7 @@ export class SimTransport implements MemberBus {
   async #answer(from: number, fromNode: string, request: Request): Promise<void> {
     const { id, method, timeoutMs, body } = request;
     const deadlineMs = this.#options.clock.nowMs() + timeoutMs;
-    const stopTelling = this.#tellThatItWorks(from, request, deadlineMs);
+    const stopKeepalives = this.#sendKeepalives(from, request, deadlineMs);
     try {
       if (this.#options.refusals.isBusy) throw new TrivetError("busy", `${method} was not begun.`);
       const handler = this.#requestHandlers.get(method);
@@ -205,12 +205,12 @@ export class SimTransport implements MemberBus {
         this.#send(from, { kind: "refusal", id, code: error.code, message: error.message });
       else this.#options.onProgramError(error);
     } finally {
-      stopTelling();
+      stopKeepalives();
     }
   }
 
   /** Sends keepalives while a request is handled, as the real bus does (`RequestServer`). */
-  #tellThatItWorks(from: number, { id, silenceMs }: Request, deadlineMs: number): () => void {
+  #sendKeepalives(from: number, { id, silenceMs }: Request, deadlineMs: number): () => void {
     if (silenceMs === 0) return () => undefined;
     const { clock } = this.#options;
     const wait = (): Timer =>

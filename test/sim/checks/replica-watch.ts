@@ -1,5 +1,5 @@
 import type { ReplicaFault } from "../../../agent/replica/snapshot-request.ts";
-import { type CopyState, type FileKind, FLIP } from "../model/model-file.ts";
+import { type FileKind, type FileState, FLIP } from "../model/model-file.ts";
 import { check } from "./violation.ts";
 
 interface Known {
@@ -19,7 +19,7 @@ const VERDICT_MS_MAX = 5_000;
  * Checks the replicas. They must be identical at each entry unless one has computed a wrong result, and a replica may be quarantined as
  * diverged only if it really differs from another.
  */
-export class CopyWatch {
+export class ReplicaWatch {
   readonly #nowMs: () => number;
   /** By file and taint, then by index. */
   readonly #hashes = new Map<string, Map<number, number>>();
@@ -39,7 +39,7 @@ export class CopyWatch {
   }
 
   /** Records that a member has applied the next entry to a file. */
-  applied(memberId: string, kind: FileKind, index: number, { hash, taint }: CopyState): void {
+  applied(memberId: string, kind: FileKind, index: number, { hash, taint }: FileState): void {
     if (kind === "app") this.#became(memberId, taint);
     const hashes = this.#hashesOf(kind + taint);
     const known = hashes.get(index);
@@ -51,7 +51,7 @@ export class CopyWatch {
   }
 
   /** Records that a snapshot has replaced a file. */
-  installed(memberId: string, kind: FileKind, index: number, { hash, taint }: CopyState): void {
+  installed(memberId: string, kind: FileKind, index: number, { hash, taint }: FileState): void {
     if (kind === "app") this.#became(memberId, taint);
     const hashes = this.#hashesOf(kind + taint);
     // A snapshot may contain bits that flipped after its last entry. No member has applied an entry to that exact state.

@@ -1,5 +1,5 @@
 /** A seeded random number generator. */
-export interface Chance {
+export interface Rng {
   /** Returns a number in [0, 1). */
   float(): number;
   /** Returns an integer in [0, bound). */
@@ -8,7 +8,7 @@ export interface Chance {
 }
 
 /** Mulberry32: small, fast, and good enough for random walks. */
-export function chanceFrom(seed: number): Chance {
+export function seededRng(seed: number): Rng {
   let state = Math.imul(seed + 1, 0x9e3779b1) >>> 0;
   const float = () => {
     state = (state + 0x6d2b79f5) >>> 0;

@@ -1,18 +1,18 @@
-import type { Upheaval } from "./upheaval.ts";
+import type { Churn } from "./churn.ts";
 import type { WalkWorld } from "./walk-world.ts";
 
 /** The maximum interval between two events. */
-const TROUBLE_EVERY_MS = 50;
+const EVENT_INTERVAL_MS_MAX = 50;
 
 /** Injects random events into a walk, one at a time: client requests, crashes and network faults. */
-export class Trouble {
+export class FaultInjector {
   readonly #world: WalkWorld;
   /** One of these is picked at random. An event that is listed more often happens more often. */
   readonly #kinds: readonly (() => void)[];
   #reads = 0;
   #commands = 0;
 
-  constructor(world: WalkWorld, upheaval: Upheaval) {
+  constructor(world: WalkWorld, churn: Churn) {
     this.#world = world;
     const often = (times: number, act: () => void) => Array.from({ length: times }, () => act);
     this.#kinds = [
@@ -28,20 +28,20 @@ export class Trouble {
       () => this.#learn(),
       () => world.pause(world.any(() => true)),
     ];
-    if (!world.isUpset) return;
+    if (!world.hasChurn) return;
     this.#kinds = [
       ...this.#kinds,
-      ...often(3, () => upheaval.compact()),
-      ...often(4, () => upheaval.change()),
-      () => upheaval.refetch(),
+      ...often(3, () => churn.compact()),
+      ...often(4, () => churn.change()),
+      () => churn.refetch(),
     ];
   }
 
   /** Injects the next event, and continues until the recovery starts. */
   begin(): void {
-    if (!this.#world.isTrouble) return;
-    this.#world.chance.pick(this.#kinds)();
-    this.#world.at(this.#world.nowMs + this.#world.chance.float() * TROUBLE_EVERY_MS, () => this.begin());
+    if (!this.#world.isFaultPhase) return;
+    this.#world.rng.pick(this.#kinds)();
+    this.#world.at(this.#world.nowMs + this.#world.rng.float() * EVENT_INTERVAL_MS_MAX, () => this.begin());
   }
 
   /** Returns the index of the entry, or null if no leader accepted it. */
@@ -64,7 +64,7 @@ export class Trouble {
 
   #restart(): void {
     const down = [...this.#world.members.values()].filter((member) => !member.isUp);
-    if (down.length > 0) this.#world.start(this.#world.chance.pick(down));
+    if (down.length > 0) this.#world.start(this.#world.rng.pick(down));
   }
 
   #cut(): void {
@@ -76,7 +76,7 @@ export class Trouble {
     const member = this.#world.any(({ raft }) => raft.leader !== null);
     const leader = member?.raft.leader ?? null;
     if (member === undefined || leader === null) return;
-    const delayMs = this.#world.chance.below(50);
+    const delayMs = this.#world.rng.below(50);
     this.#world.trace(() => `${member.id}: hears that ${leader} is lost`);
     this.#world.input(member, () => member.raft.leaderLost(leader, delayMs));
   }
@@ -88,13 +88,13 @@ export class Trouble {
     const others = [...this.#world.members.values()].filter((member) => member !== leader && member.isUp);
     const inside = new Set([
       leader.id,
-      ...others.filter(() => this.#world.chance.float() < 0.2).map(({ id }) => id),
+      ...others.filter(() => this.#world.rng.float() < 0.2).map(({ id }) => id),
     ]);
     this.#world.cuts.separate([...this.#world.members.keys()], inside);
     this.#world.trace(() => `cut off: ${[...inside].join(" ")}`);
     for (const member of others) {
       const isAware = !inside.has(member.id) && this.#world.find(member.id) !== undefined;
-      const delayMs = this.#world.chance.below(50);
+      const delayMs = this.#world.rng.below(50);
       if (isAware) this.#world.input(member, () => member.raft.leaderLost(leader.id, delayMs));
     }
   }
@@ -102,8 +102,7 @@ export class Trouble {
   #transfer(): void {
     const leader = this.#world.any((member) => member.raft.role === "leader");
     if (leader === undefined) return;
-    const to =
-      this.#world.chance.float() < 0.5 ? null : this.#world.chance.pick([...this.#world.members.keys()]);
+    const to = this.#world.rng.float() < 0.5 ? null : this.#world.rng.pick([...this.#world.members.keys()]);
     this.#world.trace(() => `${leader.id}: hands over to ${to ?? "anyone"}`);
     this.#world.input(leader, () => leader.raft.transferLeadership(to));
   }
@@ -112,7 +111,7 @@ export class Trouble {
   #learn(): void {
     const { committed } = this.#world.safety;
     const member = this.#world.any(() => true);
-    const position = committed[committed.length - 1 - this.#world.chance.below(3)];
+    const position = committed[committed.length - 1 - this.#world.rng.below(3)];
     if (member !== undefined && position !== undefined) {
       this.#world.input(member, () => member.raft.learnCommitted(position));
     }

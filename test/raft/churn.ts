@@ -1,7 +1,7 @@
 import type { Configuration, MemberId } from "../../agent/raft/types.ts";
-import type { Chance } from "./chance.ts";
 import { EMPTY_DISK, type Store } from "./disk.ts";
 import type { Member } from "./member.ts";
+import type { Rng } from "./rng.ts";
 import type { WalkWorld } from "./walk-world.ts";
 
 /** The maximum number of new members in one walk. */
@@ -11,8 +11,8 @@ const NEWCOMERS_MAX = 6;
 const FETCH_MS_MAX = 1500;
 
 /** Injects log compactions, snapshot installs and membership changes. */
-export class Upheaval {
-  readonly #chance: Chance;
+export class Churn {
+  readonly #rng: Rng;
   readonly #world: WalkWorld;
   readonly #fetching = new Set<MemberId>();
   #newcomers = 0;
@@ -21,13 +21,13 @@ export class Upheaval {
 
   constructor(world: WalkWorld) {
     this.#world = world;
-    this.#chance = world.chance;
+    this.#rng = world.rng;
   }
 
   compact(): void {
     const member = this.#world.any(() => true);
     if (member === undefined) return;
-    this.#world.input(member, () => member.compact(this.#chance.below(4)));
+    this.#world.input(member, () => member.compact(this.#rng.below(4)));
     this.#world.trace(() => `${member.id}: log begins after ${member.raft.base.index}`);
   }
 
@@ -38,7 +38,7 @@ export class Upheaval {
     if (source === undefined || source === member || source.isIncomplete) return;
     this.#fetching.add(member.id);
     const snapshot = source.store;
-    const delayMs = this.#chance.float() ** 3 * FETCH_MS_MAX;
+    const delayMs = this.#rng.float() ** 3 * FETCH_MS_MAX;
     this.#world.at(this.#world.nowMs + delayMs, () => this.#arrived(member.id, snapshot));
   }
 
@@ -66,7 +66,7 @@ export class Upheaval {
     member.install(snapshot);
     this.restores++;
     this.#world.trace(() => `${id}: installs the snapshot ${snapshot.index}/${snapshot.term}`);
-    if (this.#chance.float() < 0.1 && this.#world.isTrouble) this.#world.crash(member);
+    if (this.#rng.float() < 0.1 && this.#world.isFaultPhase) this.#world.crash(member);
     else this.#world.input(member, () => member.raft.restore(snapshot));
   }
 
@@ -74,15 +74,15 @@ export class Upheaval {
   #drawTarget({ voters, learners }: Configuration): { voters: MemberId[]; learners: MemberId[] } {
     const target: { voters: MemberId[]; learners: MemberId[] } = { voters: [], learners: [] };
     for (const id of [...voters, ...learners]) {
-      const draw = this.#chance.float();
+      const draw = this.#rng.float();
       const wasVoter = voters.includes(id);
       if (draw < (wasVoter ? 0.75 : 0.4)) target.voters.push(id);
       else if (draw < 0.85) target.learners.push(id);
     }
-    if (this.#newcomers < NEWCOMERS_MAX && this.#chance.float() < 0.5) {
+    if (this.#newcomers < NEWCOMERS_MAX && this.#rng.float() < 0.5) {
       const id = `n${++this.#newcomers}`;
       this.#world.start(this.#world.add(id, EMPTY_DISK));
-      target[this.#chance.float() < 0.5 ? "voters" : "learners"].push(id);
+      target[this.#rng.float() < 0.5 ? "voters" : "learners"].push(id);
     }
     return target;
   }

@@ -7,7 +7,7 @@ import type { SimRandom } from "../model/sim-random.ts";
 const TIGHT_RATE = 0.3;
 /** The probability that this node is the leader, if the quorum does not need the leader. */
 const TIGHT_LEADER_RATE = 0.7;
-const TIGHT_LEVELS = LEVEL_NAMES.filter((level) => level !== "roomy");
+const TIGHT_LEVELS = LEVEL_NAMES.filter((level) => level !== "ample");
 /** Otherwise, the probability that a database hangs until the others are serving. The next constant picks the leader's. */
 const HANG_RATE = 0.2;
 const HANG_LEADER_RATE = 0.7;
@@ -15,7 +15,7 @@ const HANG_LEADER_RATE = 0.7;
 const DEAF_RATE = 0.6;
 
 /** A fault that persists on one healed node that the quorum does not need. The others must make progress meanwhile. */
-export interface Ailment {
+export interface LingeringFault {
   readonly node: SimNode;
   /** True if the node still receives and answers requests. */
   readonly answers: boolean;
@@ -25,7 +25,7 @@ export interface Ailment {
   cure(): void;
 }
 
-export interface AilmentOptions {
+export interface LingeringFaultOptions {
   readonly random: SimRandom;
   /** Decides on faults of the leader. */
   readonly leaderRandom: SimRandom;
@@ -38,7 +38,7 @@ export interface AilmentOptions {
 }
 
 /** Returns null if all nodes are healthy. */
-export function drawAilment(options: AilmentOptions): Ailment | null {
+export function drawLingeringFault(options: LingeringFaultOptions): LingeringFault | null {
   const { random, leaderRandom, hangRandom, healed, leader } = options;
   const spare = (): readonly SimNode[] => healed.filter((node) => node.isSpare);
   if (random.isTrue(TIGHT_RATE)) return tighten(spare(), options);
@@ -48,7 +48,7 @@ export function drawAilment(options: AilmentOptions): Ailment | null {
 }
 
 /** Leaves a node short of disk space. It may follow, but must not lead if another node can. */
-function tighten(spare: readonly SimNode[], options: AilmentOptions): Ailment | null {
+function tighten(spare: readonly SimNode[], options: LingeringFaultOptions): LingeringFault | null {
   const { random, leaderRandom, leader, log } = options;
   if (spare.length === 0) return null;
   const drawn = random.pick(spare);
@@ -61,12 +61,12 @@ function tighten(spare: readonly SimNode[], options: AilmentOptions): Ailment | 
     answers: true,
     wanted: "the node that is short of disk space is not the leader",
     isMet: (leader) => leader !== undefined && leader !== node,
-    cure: () => node.space.become("roomy"),
+    cure: () => node.space.become("ample"),
   };
 }
 
 /** Hangs a node's database. The node still answers heartbeats and may follow, but must not lead if another node can. */
-function hang(spare: readonly SimNode[], options: AilmentOptions): Ailment | null {
+function hang(spare: readonly SimNode[], options: LingeringFaultOptions): LingeringFault | null {
   const { hangRandom, leader, healed, log } = options;
   // Another node must be able to lead, because a hung database cannot serve snapshots either.
   const able = spare.filter((node) => healed.some((other) => other !== node && other.couldLead));
@@ -85,7 +85,7 @@ function hang(spare: readonly SimNode[], options: AilmentOptions): Ailment | nul
 }
 
 /** Drops everything sent to the leader. Its own messages still arrive and look healthy, so it must step down by itself. */
-function deafen(node: SimNode, { network, nodes, log }: AilmentOptions): Ailment {
+function deafen(node: SimNode, { network, nodes, log }: LingeringFaultOptions): LingeringFault {
   log(`node ${node.number} hears nobody`);
   for (const { number } of nodes) if (number !== node.number) network.cut(number, node.number);
   return {
