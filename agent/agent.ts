@@ -1,7 +1,7 @@
+import { once } from "node:events";
 import { Services } from "./membership/view/service.ts";
 import type { AgentContext, AgentOptions } from "./parts/agent-context.ts";
 import { measureBox, openData, openMembership, openNetwork } from "./parts/core.ts";
-import { Failure } from "./parts/failure.ts";
 import { ServiceReport } from "./parts/service-report.ts";
 import { startServices } from "./parts/services.ts";
 import { Scope } from "./platform/async/scope.ts";
@@ -27,8 +27,9 @@ async function openParts(agent: AgentContext) {
  */
 export async function runAgent(options: AgentOptions): Promise<void> {
   const { settings, manager, logger, signal } = options;
-  const failure = new Failure();
-  const onFailed = (error: unknown): void => failure.fail(failedRunning(error));
+  // The signal keeps only the first error, which is right because later ones may be its consequences.
+  const failed = new AbortController();
+  const onFailed = (error: unknown): void => failed.abort(failedRunning(error));
   const scope: Scope = new Scope(clock, (error) => {
     if (scope.isClosed) logger.log("error", "A part of the agent failed during shutdown.", { reason: error });
     onFailed(error);
@@ -49,7 +50,7 @@ export async function runAgent(options: AgentOptions): Promise<void> {
       services,
       onFailed,
       onLeft: () => left.abort("the node has left its cluster"),
-      hasCrashed: () => isServing && failure.hasHappened,
+      hasCrashed: () => isServing && failed.signal.aborted,
     });
     isServing = true;
     const { nodeId } = data.identity;
@@ -64,20 +65,20 @@ export async function runAgent(options: AgentOptions): Promise<void> {
     options.nodeNames.set(nodeId, settings.name);
     membership.start().catch((error: unknown) => {
       // A stop ends the wait for a cluster, which is not a failure.
-      if (!signal.aborted) failure.fail(error);
+      if (!signal.aborted) failed.abort(error);
     });
-    const ends = AbortSignal.any([signal, left.signal]);
-    await Promise.race([failure.happened, aborted(ends)]);
-    logger.log("info", "Stopping.", { reason: ends.reason });
+    const reason = await Promise.race([signal, left.signal, failed.signal].map(aborted));
+    failed.signal.throwIfAborted();
+    logger.log("info", "Stopping.", { reason });
     report?.stopping();
     await membership.handOver();
   } catch (error) {
     // A stop that interrupts the start is not a failure either.
     const isStop = signal.aborted && (error === signal.reason || isTrivetError(error, "stopping"));
-    if (!isStop) failure.fail(error);
+    if (!isStop) failed.abort(error);
   }
   await scope.close();
-  failure.throwIfAny();
+  failed.signal.throwIfAborted();
 }
 
 /**
@@ -88,9 +89,8 @@ function failedRunning(error: unknown): TrivetError {
   return new TrivetError("agent-failed", messageOf(error), { cause: error });
 }
 
-function aborted(signal: AbortSignal): Promise<void> {
-  return new Promise((resolve) => {
-    if (signal.aborted) resolve();
-    else signal.addEventListener("abort", () => resolve(), { once: true });
-  });
+/** Resolves with the signal's reason. */
+async function aborted(signal: AbortSignal): Promise<unknown> {
+  if (!signal.aborted) await once(signal, "abort");
+  return signal.reason;
 }

@@ -40,13 +40,13 @@ export interface OwnData {
 
 /** Opens this node's identity, its databases and the cluster's keys. With a join token, it may wait for another node to send the keys. */
 export async function openData(agent: AgentContext): Promise<OwnData> {
-  const { settings, clusterKey, siteAuthorities, token, scope, clock, random, logger, signal } = agent;
+  const { settings, clusterKey, siteAuthorities, token, scope, clock, random } = agent;
   const data = await DataDirectory.open(settings.data, random, clock);
   scope.defer(() => data.close());
   const syncTimes = new SyncTimes(clock);
-  const storage = new NodeStorage({ data, logger, clock, syncTimes });
+  const storage = new NodeStorage({ ...agent, data, syncTimes });
   scope.defer(() => storage.close());
-  if (token !== null) await maybeFollowToken({ token, data, storage, random, logger });
+  if (token !== null) await maybeFollowToken({ ...agent, token, data, storage });
   await data.bindTo(settings.cluster);
   const { privateKey: identity } = data.identity;
   const directory = await NodeDirectory.open(data.path);
@@ -57,15 +57,13 @@ export async function openData(agent: AgentContext): Promise<OwnData> {
   if (!hasToken || (known !== null && data.hasOtherMembers)) return { ...own, keys: known };
   const tls = new TlsClient({ certificate: null, siteAuthorities });
   const keys = await fetchKeysWithToken({
+    ...agent,
     identity,
     directory,
     tls,
     token,
     known,
     brokers: settings.peers,
-    clock,
-    logger,
-    signal,
     isOther: (clusterId) => data.clusterId === null || isOtherThan(data.clusterId, clusterId),
   });
   return { ...own, keys };
@@ -202,10 +200,12 @@ export function openMembership(
   agent: AgentContext,
   { data, storage, keys }: OwnData,
   { bus, discovery }: Network,
-  { diskWatch, scoreCard }: MeasuredBox,
+  box: MeasuredBox,
 ): Membership {
-  const { settings, token, services, nodeNames, scope, clock, random, logger, onFailed, onLeft } = agent;
+  const { settings, nodeNames, scope, logger } = agent;
   const membership = new Membership({
+    ...agent,
+    ...box,
     node: { version: VERSION, name: settings.name, broker: bus.brokerUrl },
     clusterName: settings.cluster,
     expect: settings.bootstrapExpect,
@@ -223,20 +223,11 @@ export function openMembership(
     etcdQuotaBytes: () => settings.etcdQuotaBytes,
     upgradeDelayMs: 1_000 * settings.upgradeDelayS,
     brokers: () => (settings.mqtt === null ? [] : reachableUrls(settings.mqtt.host, bus.brokerUrl)),
-    token,
     data,
     storage,
     keys,
     bus,
-    diskWatch,
-    scoreCard,
-    services,
     scope: scope.child(),
-    clock,
-    random,
-    logger,
-    onFailed,
-    onLeft,
   });
 
   const nodes = new ClusterNodes(membership.objects);

@@ -1,10 +1,9 @@
 import { generateKeyPairSync } from "node:crypto";
-import { readdir, readFile, stat } from "node:fs/promises";
+import { readFile } from "node:fs/promises";
 import { hostname, networkInterfaces } from "node:os";
 import { join } from "node:path";
 import { Observer } from "../api/observer.ts";
 import { type ApiServer, startApiServer } from "../api/start-api-server.ts";
-import type { Bus } from "../bus/bus.ts";
 import type { KubernetesMode } from "../config/kubernetes-mode.ts";
 import { isLoopbackHost } from "../config/setting-kind.ts";
 import type { Settings } from "../config/settings.ts";
@@ -15,13 +14,11 @@ import type { Membership } from "../membership/lifecycle/membership.ts";
 import type { AgentStatus } from "../membership/view/agent-status.ts";
 import { Journal } from "../membership/view/journal.ts";
 import { answerLags, findLags, nodeSummaries } from "../membership/view/node-summaries.ts";
-import type { Service, Services } from "../membership/view/service.ts";
-import type { ScoreCard } from "../placement/score-note.ts";
-import type { Scope } from "../platform/async/scope.ts";
-import type { Clock } from "../platform/clock.ts";
+import type { Service } from "../membership/view/service.ts";
+import { sizeOnDisk } from "../platform/files/directory.ts";
 import { ScratchDirectory } from "../platform/files/scratch-directory.ts";
 import { invariant } from "../platform/invariant.ts";
-import { type DiskWatch, reserveBytes } from "../replica/disk-state.ts";
+import { reserveBytes } from "../replica/disk-state.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
 import { AccessTokens } from "../security/access-tokens.ts";
 import type { NodeCertificate } from "../tls/node-certificate.ts";
@@ -203,30 +200,19 @@ async function makeBackups(node: ServiceContext): Promise<Service | null> {
 /** The entries of the data directory that grow. */
 const FILES = ["app.db", "app.db-wal", "state.db", "state.db-wal", "raft"] as const;
 
-interface NodeObserverOptions {
-  readonly membership: Pick<Membership, "status" | "score" | "names">;
-  readonly scoreCard: Pick<ScoreCard, "note">;
-  readonly data: { readonly path: string };
-  readonly bus: Bus;
-  readonly diskWatch: DiskWatch;
-  readonly services: Services;
-  readonly scope: Scope;
-  readonly clock: Clock;
-}
-
 /** Collects the data for `/metrics` and the dashboard. */
-function observeNode(options: NodeObserverOptions): Observer {
-  const { membership, scoreCard, data, bus, diskWatch, services, scope, clock } = options;
+function observeNode(node: ServiceContext): Observer {
+  const { membership, scoreCard, data, bus, diskWatch, services, scope, clock, status } = node;
   const journal = new Journal(clock);
   services.add("journal", journal);
-  answerLags(bus, () => membership.status());
+  answerLags(bus, status);
   return new Observer({
-    status: () => membership.status(),
+    status,
     score: () => membership.score(),
     nodes: async () => {
-      const lags = await findLags(bus, membership.status());
+      const lags = await findLags(bus, status());
       const recorded = membership.names.size > 0 ? new Set(membership.names.keys()) : null;
-      return nodeSummaries(membership.status(), bus.peers(), scoreCard.note, lags, recorded);
+      return nodeSummaries(status(), bus.peers(), scoreCard.note, lags, recorded);
     },
     journal,
     bus: () => ({ ...bus.counters() }),
@@ -244,22 +230,8 @@ function observeNode(options: NodeObserverOptions): Observer {
 }
 
 async function sizesIn(dataPath: string): Promise<Readonly<Record<string, number>>> {
-  const sizes = await Promise.all(FILES.map((file) => sizeOf(join(dataPath, file))));
-  return Object.fromEntries(FILES.map((file, nth) => [file, sizes[nth] ?? 0]));
-}
-
-/** The bytes in a file, or in the files directly inside a directory; 0 if the path does not exist. */
-async function sizeOf(path: string): Promise<number> {
-  const names = await readdir(path).catch(() => null);
-  if (names === null) return fileSize(path);
-  const sizes = await Promise.all(names.map((name) => fileSize(join(path, name))));
-  return sizes.reduce((sum, size) => sum + size, 0);
-}
-
-/** A file may be deleted after its directory was read. */
-async function fileSize(path: string): Promise<number> {
-  const found = await stat(path).catch(() => null);
-  return found?.isFile() ? found.size : 0;
+  const sizes = FILES.map(async (file) => [file, await sizeOnDisk(join(dataPath, file)).catch(() => 0)]);
+  return Object.fromEntries(await Promise.all(sizes));
 }
 
 /**
@@ -267,12 +239,7 @@ async function fileSize(path: string): Promise<number> {
  * cluster's CA for this machine's names and addresses.
  */
 function apiCertificate(
-  {
-    httpsCert,
-    httpsKey,
-    name,
-    siteAddress,
-  }: Pick<Settings, "httpsCert" | "httpsKey" | "name" | "siteAddress">,
+  { httpsCert, httpsKey, name, siteAddress }: Settings,
   node: NodeCertificate | null,
 ): () => Promise<CertificatePair> {
   if (httpsCert !== null && httpsKey !== null)
@@ -280,7 +247,7 @@ function apiCertificate(
       cert: await readFile(httpsCert, "latin1"),
       key: await readFile(httpsKey, "latin1"),
     });
-  invariant(node !== null, "the settings let nobody have https without a certificate");
+  invariant(node !== null, "the settings reject https without a certificate");
   // Use a separate key, because browsers do not support the node's Ed25519 key.
   const { privateKey, publicKey } = generateKeyPairSync("ec", { namedCurve: "prime256v1" });
   const key = privateKey.export({ type: "pkcs8", format: "pem" }).toString();

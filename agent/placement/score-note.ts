@@ -130,23 +130,21 @@ export interface ScoreReport extends Score {
   readonly labels: ScoreNote["labels"];
 }
 
+interface ScoreCardOptions {
+  readonly measures: () => Measures;
+  /** Read on every use, because the settings can change at runtime. */
+  readonly policy: VoterPolicy & Pick<ScoreNote, "labels">;
+  readonly clock: Clock;
+}
+
 /** Computes this node's score and the note that announces it to other nodes. */
 export class ScoreCard {
-  readonly #options: {
-    readonly measures: () => Measures;
-    /** Read on every use, because the settings can change at runtime. */
-    readonly policy: VoterPolicy & Pick<ScoreNote, "labels">;
-    readonly clock: Clock;
-  };
+  readonly #options: ScoreCardOptions;
   #obstacles: readonly Obstacle[] = [];
   #note: ScoreNote;
   #notedMs = Number.NEGATIVE_INFINITY;
 
-  constructor(options: {
-    readonly measures: () => Measures;
-    readonly policy: VoterPolicy & Pick<ScoreNote, "labels">;
-    readonly clock: Clock;
-  }) {
+  constructor(options: ScoreCardOptions) {
     this.#options = options;
     this.#note = { ...NO_NOTE, labels: options.policy.labels };
   }

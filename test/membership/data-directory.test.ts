@@ -7,7 +7,7 @@ import { text } from "node:stream/consumers";
 import { type Test, t } from "tap";
 import { DataDirectory } from "../../agent/membership/data/data-directory.ts";
 import { openIdentity } from "../../agent/membership/data/identity.ts";
-import { InstanceLock } from "../../agent/membership/data/instance-lock.ts";
+import { lockDirectory } from "../../agent/membership/data/instance-lock.ts";
 import { type NodeRecord, readNodeRecord, writeNodeRecord } from "../../agent/membership/data/node-record.ts";
 import { moveToQuarantine, pruneQuarantine } from "../../agent/membership/data/quarantine.ts";
 import { systemClock } from "../../agent/platform/clock.ts";
@@ -294,10 +294,10 @@ t.test("open() reports a directory that cannot be created", async (t) => {
   });
 });
 
-t.test("InstanceLock.take() names the caller's flag in its error", async (t) => {
+t.test("lockDirectory() names the caller's flag in its error", async (t) => {
   const user = { program: "installer", flag: "--state" };
   // The kernel does not allow creating files in /proc.
-  await t.rejects(InstanceLock.take("/proc", user), { code: "data-unreadable", message: /with --state\.$/ });
+  await t.rejects(lockDirectory("/proc", user), { code: "data-unreadable", message: /with --state\.$/ });
 });
 
 t.test("a path that is too long for a socket can still be locked", async (t) => {

@@ -62,7 +62,7 @@ t.test("ServiceRecord counts the running time, and writes six times a day", asyn
   const writesBefore = disk.count("write");
   for (let minute = 0; minute < 1_440; minute += 1) {
     clock.jump(60_000);
-    await first.keep();
+    await first.saveIfDue();
   }
   t.equal(disk.count("write") - writesBefore, 6);
   t.match(first.summary, { runningMs: DAY_MS });
@@ -135,23 +135,19 @@ t.test("LostLinks counts when this node was cut off, but not when others went do
 
 t.test("AttendanceList distinguishes steady nodes from flapping ones", async (t) => {
   const list = new AttendanceList();
-  t.strictSame(list.of("a", 5), { presentMs: 0, awayMs: Number.POSITIVE_INFINITY, returns: 0 });
+  t.strictSame(list.of("a", 5), { presentMs: 0, returns: 0 });
   list.note("a", true, 0);
   for (let nowMs = 0; nowMs < 600_000; nowMs += 20_000) {
     list.note("a", true, nowMs);
     list.note("b", (nowMs / 20_000) % 2 === 0, nowMs);
   }
-  t.strictSame(list.of("a", 600_000), { presentMs: 600_000, awayMs: 0, returns: 0 });
-  t.strictSame(list.of("b", 600_000), { presentMs: 0, awayMs: 20_000, returns: 14 });
+  t.strictSame(list.of("a", 600_000), { presentMs: 600_000, returns: 0 });
+  t.strictSame(list.of("b", 600_000), { presentMs: 0, returns: 14 });
   list.note("b", true, 600_000);
-  t.strictSame(list.of("b", 8 * 3_600_000), { presentMs: 28_200_000, awayMs: 0, returns: 0 });
+  t.strictSame(list.of("b", 8 * 3_600_000), { presentMs: 28_200_000, returns: 0 });
   list.note("c", false, 0);
   list.note("c", true, 1_000);
-  t.strictSame(
-    list.of("c", 3_000),
-    { presentMs: 2_000, awayMs: 0, returns: 0 },
-    "a first arrival is not a return",
-  );
+  t.strictSame(list.of("c", 3_000), { presentMs: 2_000, returns: 0 }, "a first arrival is not a return");
   list.forget((nodeId) => nodeId === "a");
-  t.equal(list.of("b", 600_000).awayMs, Number.POSITIVE_INFINITY);
+  t.strictSame(list.of("b", 600_000), { presentMs: 0, returns: 0 });
 });

@@ -7,7 +7,7 @@ import { promisify } from "node:util";
 import { UNIT_MS } from "../../config/duration.ts";
 import { type Box, Installer } from "../../fleet/firmware/installer.ts";
 import { createInstallerServer } from "../../fleet/firmware/installer-server.ts";
-import { InstanceLock } from "../../membership/data/instance-lock.ts";
+import { lockDirectory } from "../../membership/data/instance-lock.ts";
 import { systemClock as clock, pauseAtMost } from "../../platform/clock.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
 import { systemFilesAt } from "../../platform/files/system-files.ts";
@@ -84,7 +84,7 @@ export const installerCommand: Command = {
       write: (line) => io.stderr.write(`${line}\n`),
     });
     const directory = await NodeDirectory.open(given.text("state") ?? "/var/lib/trivet-firmware");
-    const lock = await InstanceLock.take(directory.path, { program: "installer", flag: "--state" });
+    const lock = await lockDirectory(directory.path, { program: "installer", flag: "--state" });
     const hooks = given.list("hooks").map((path) => resolve(path));
     const state = (await NodeDirectory.open(join(directory.path, "hooks"))).path;
     const failed = new AbortController();

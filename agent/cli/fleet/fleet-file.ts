@@ -2,7 +2,7 @@ import { existsSync, readFileSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { didYouMean } from "../../config/config-error.ts";
 import { idOfKey, parseTrustedKey } from "../../fleet/signature.ts";
-import { InstanceLock } from "../../membership/data/instance-lock.ts";
+import { lockDirectory } from "../../membership/data/instance-lock.ts";
 import { replaceFileAt } from "../../platform/files/atomic-file.ts";
 import { isTrivetError, messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import { UsageError } from "../command.ts";
@@ -76,7 +76,7 @@ export async function exclusively<T>(command: () => Promise<T>): Promise<T> {
     performance.now() < endMs;
     await delay(LOCK_RETRY_MS)
   ) {
-    const lock = await InstanceLock.take(".", { program: "command", flag: "cd" }, LOCK_FILE).catch(
+    const lock = await lockDirectory(".", { program: "command", flag: "cd" }, LOCK_FILE).catch(
       (error: unknown) => {
         if (!isTrivetError(error, "data-locked")) throw error;
       },

@@ -1,6 +1,5 @@
-import type { Scope } from "../../platform/async/scope.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { bool, int, json, lenientObject, text } from "../../platform/codec.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import { type ObjectListOptions, type ObjectsService, retryConflict } from "../../replica/objects-service.ts";
 import { revocationWrite, revokeNode } from "../../security/keys/join-tokens.ts";
@@ -9,8 +8,14 @@ import type { MemberStatus } from "../view/agent-status.ts";
 /** Objects of this kind record the cluster's nodes, including those without a replica. */
 const NODE_KIND = "node";
 const NAMESPACE = "";
-const PAGE = 500;
 const TIMEOUT_MS = 5_000;
+const LISTING = {
+  kind: NODE_KIND,
+  namespace: NAMESPACE,
+  level: "applied",
+  limit: 500,
+  timeoutMs: TIMEOUT_MS,
+} as const;
 const DAY_MS = 86_400_000;
 
 /** The cluster's record of one node, stored as JSON in the object `node//<node id>`. */
@@ -48,10 +53,7 @@ export class ClusterNodes {
   async list(): Promise<readonly ClusterNode[]> {
     const nodes: ClusterNode[] = [];
     for (let after: ObjectListOptions["after"]; ; ) {
-      const page = await this.#objects.list({
-        ...{ kind: NODE_KIND, namespace: NAMESPACE, level: "applied", limit: PAGE, timeoutMs: TIMEOUT_MS },
-        ...(after && { after }),
-      });
+      const page = await this.#objects.list(after ? { ...LISTING, after } : LISTING);
       nodes.push(...page.objects.map(nodeOf));
       after = page.objects.at(-1);
       if (page.isComplete || after === undefined) return nodes;
@@ -123,12 +125,10 @@ const READ_MS = 60_000;
 /** The interval until this node has joined a cluster and has read its node list. */
 const RETRY_MS = 5_000;
 
-interface WatchClusterNodesOptions {
+interface WatchClusterNodesOptions extends Pick<Context, "scope" | "logger"> {
   readonly nodes: Pick<ClusterNodes, "list">;
   /** The members with a replica. With manual placement they are the only source, because the cluster keeps no node records. */
   readonly members: () => readonly Pick<MemberStatus, "nodeId">[];
-  readonly scope: Scope;
-  readonly logger: Logger;
 }
 
 /**
@@ -185,16 +185,8 @@ type RecordChange =
   | { readonly kind: "remove" | "expel"; readonly node: ClusterNode; readonly why: string };
 
 /** Returns the next change that brings the node records up to date, or null. Pure. */
-export function nextRecordChange({
-  nodes,
-  holders,
-  voters,
-  isSettled,
-  isHere,
-  isPresent,
-  nameOf,
-  wallMs,
-}: RecordsInput): RecordChange | null {
+export function nextRecordChange(input: RecordsInput): RecordChange | null {
+  const { nodes, holders, voters, isSettled, isHere, isPresent, nameOf, wallMs } = input;
   const today = dayOf(wallMs);
   const known = new Set(nodes.map(({ nodeId }) => nodeId));
   // Founders never send a join request, so they are recorded here. So is a live node with a replica whose record was removed.

@@ -3,28 +3,26 @@ import { plan } from "../../placement/plan/plan.ts";
 import type { PlacementPolicy, PlannerMemory, PlanStep } from "../../placement/plan/plan-types.ts";
 import { AttendanceList } from "../../placement/plan/roster.ts";
 import { describeObstacle, parseScoreNote } from "../../placement/score-note.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
 import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { Replica } from "../../replica/member/replica.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
-import { allMembers } from "../member-sets.ts";
+import { allMembers, incarnationsOf } from "../member-sets.ts";
 import { type ClusterNode, type ClusterNodes, dayOf, nextRecordChange } from "./cluster-nodes.ts";
 import { isAlive, isForked, type LeaderView, type PlannerViewInput, plannedNodes } from "./planner-view.ts";
 
-export interface ClusterPlannerOptions {
+export interface ClusterPlannerOptions extends Context {
   readonly replica: Pick<Replica, "status" | "leadership" | "members" | "hasIntactReplica">;
   /** See `MemberReports`. */
   readonly reports: () => LeaderView["reports"];
   readonly nodes: ClusterNodes;
   /** Returns this node's own name, score and uptime. */
   readonly self: () => PlannerViewInput["self"];
-  readonly format: () => number;
+  readonly store: { readonly format: number };
   readonly clusterId: string;
   readonly bus: Pick<Bus, "peers">;
   readonly policy: PlacementPolicy;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /** After a site-wide outage, boxes may take this long to come back. */
@@ -80,20 +78,9 @@ export class ClusterPlanner {
     // The node list is stale until this leader has applied all entries that were committed before its term.
     if (!this.#options.replica.hasIntactReplica) return null;
     const nodes = await this.#list();
-    return (await this.#hasKeptRecords(nodes)) ? null : this.#plan(nodes);
-  }
-
-  /** True if a record was written, which makes `nodes` stale. A failed write, such as on a full disk, must not block planning. */
-  async #hasKeptRecords(nodes: readonly ClusterNode[]): Promise<boolean> {
-    try {
-      return await this.#keepRecords(nodes);
-    } catch (error) {
-      if (!isTrivetError(error)) throw error;
-      this.#options.logger.log("debug", "Failed to write a node record.", {
-        reason: error.message,
-      });
-      return false;
-    }
+    // A write makes `nodes` stale. A failed write, such as on a full disk, must not block planning.
+    const onError = logFailure(this.#options.logger, "Failed to write a node record.");
+    return (await this.#updateRecords(nodes).catch(onError)) ? null : this.#plan(nodes);
   }
 
   /** Resolves with the IDs of the cluster's nodes. Rejects like `ObjectsService`. */
@@ -108,7 +95,7 @@ export class ClusterPlanner {
     const { nodes, clock, logger } = this.#options;
     const all = await this.#list();
     // Record the founders first: once any record exists, a node without one does not belong to the cluster.
-    if (all.length === 0) await this.#keepRecords(all);
+    if (all.length === 0) await this.#updateRecords(all);
     const known = await nodes.get(nodeId);
     if (known?.isLeaving === true) await nodes.change(known, { isLeaving: false });
     if (known !== null) return;
@@ -125,7 +112,8 @@ export class ClusterPlanner {
     const { nodes, clusterId, bus, replica, logger } = this.#options;
     const known = await nodes.get(nodeId);
     const status = replica.status();
-    if (known === null) return !allMembers(status).some((member) => nodeIdOf(member) === nodeId);
+    const isReleased = incarnationsOf(status, nodeId).length === 0;
+    if (known === null) return isReleased;
     const seen = { replica: status, clusterId, peers: bus.peers() };
     const others = (await this.#list()).filter(
       (node) => node.nodeId !== nodeId && !node.isLeaving && isAlive(node.nodeId, seen),
@@ -136,7 +124,7 @@ export class ClusterPlanner {
       if (known.isLeaving) await nodes.change(known, { isLeaving: false });
       throw others.length === 0 ? lastNode() : lastVoter(others.map((other) => this.#describeBarred(other)));
     }
-    if (known.isLeaving) return !allMembers(status).some((member) => nodeIdOf(member) === nodeId);
+    if (known.isLeaving) return isReleased;
     await nodes.change(known, { isLeaving: true });
     logger.log("info", "A node is leaving the cluster.", { node: nodeId, name: known.name });
     return false;
@@ -151,12 +139,12 @@ export class ClusterPlanner {
   }
 
   /** Makes the next due change to the node records. Resolves with true if there was one. */
-  async #keepRecords(nodes: readonly ClusterNode[]): Promise<boolean> {
+  async #updateRecords(nodes: readonly ClusterNode[]): Promise<boolean> {
     const { replica, clusterId, bus, clock, logger, nodes: records } = this.#options;
     const status = replica.status();
     const seen = { replica: status, clusterId, peers: bus.peers() };
     this.#leadsSinceMs ??= clock.nowMs();
-    const upkeep = nextRecordChange({
+    const change = nextRecordChange({
       nodes,
       voters: new Set([...status.voters, ...status.outgoing].map(nodeIdOf)),
       isSettled: clock.nowMs() - this.#leadsSinceMs >= SETTLED_MS,
@@ -166,18 +154,14 @@ export class ClusterPlanner {
       nameOf: (nodeId) => this.#nameOf(nodeId),
       wallMs: clock.wallMs(),
     });
-    if (upkeep?.kind === "add") await records.add(upkeep.nodes);
-    if (upkeep?.kind === "change") await records.change(upkeep.node, upkeep.change);
-    if (upkeep?.kind === "remove" || upkeep?.kind === "expel") {
-      const { kind, node, why } = upkeep;
-      logger.log("info", "Removed a node from the cluster.", {
-        node: node.nodeId,
-        name: node.name,
-        why,
-      });
+    if (change?.kind === "add") await records.add(change.nodes);
+    if (change?.kind === "change") await records.change(change.node, change.change);
+    if (change?.kind === "remove" || change?.kind === "expel") {
+      const { kind, node, why } = change;
+      logger.log("info", "Removed a node from the cluster.", { node: node.nodeId, name: node.name, why });
       await records[kind](node);
     }
-    return upkeep !== null;
+    return change !== null;
   }
 
   #nameOf(nodeId: string): string {
@@ -216,7 +200,7 @@ export class ClusterPlanner {
         isRetired: (memberId) => replica.members.isRetired(memberId),
         isAvoided: (memberId) => replica.leadership.isAvoided(memberId),
         self: self(),
-        format: this.#options.format(),
+        format: this.#options.store.format,
         attendance: this.#attendance,
         heardMs: this.#heardMs,
       }),
@@ -235,6 +219,14 @@ export class ClusterPlanner {
     }
     return step;
   }
+}
+
+/** Returns an error handler for a step that the next tick retries. It rethrows bugs. */
+export function logFailure(logger: Logger, message: string): (error: unknown) => void {
+  return (error) => {
+    if (!isTrivetError(error)) throw error;
+    logger.log("debug", message, { reason: error.message });
+  };
 }
 
 /** Returns the planner, or throws `members-fixed` if there is none. */

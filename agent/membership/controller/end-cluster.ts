@@ -1,7 +1,6 @@
 import type { Bus } from "../../bus/bus.ts";
+import type { Context } from "../../platform/async/context.ts";
 import type { Clock } from "../../platform/clock.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
 import { Deadline } from "../../replica/deadline.ts";
 import { ClientWrites, type ReadLog } from "../../replica/member/client-writes.ts";
 import type { Replica, ReplicaOptions } from "../../replica/member/replica.ts";
@@ -69,20 +68,15 @@ export async function hasEnded({
   return object !== null && isClusterEnd(object, logOf(recovered));
 }
 
-/** Runs at startup. If this node is alone in a blank cluster and has a join token for another cluster name, it leaves its cluster. */
-export async function maybeFollowToken({
-  token,
-  data,
-  storage,
-  random,
-  logger,
-}: {
+interface FollowTokenOptions extends Context {
   readonly token: Pick<JoinToken, "cluster">;
   readonly data: DataDirectory;
   readonly storage: MemberStorage;
-  readonly random: Random;
-  readonly logger: Logger;
-}): Promise<void> {
+}
+
+/** Runs at startup. If this node is alone in a blank cluster and has a join token for another cluster name, it leaves its cluster. */
+export async function maybeFollowToken(options: FollowTokenOptions): Promise<void> {
+  const { token, data, storage, random, logger } = options;
   const { clusterId, clusterName, hasOtherMembers } = data;
   if (clusterId === null || clusterName === null || clusterName === token.cluster || hasOtherMembers) return;
   const { recovered } = await storage.open({});

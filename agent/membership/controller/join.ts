@@ -1,7 +1,6 @@
+import type { Context } from "../../platform/async/context.ts";
 import type { Scope } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
 import { oneOf } from "../../platform/codec.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
 import { type AskedLeader, type Asker, askLeaders, leadersOf, readAsked } from "../ask-leaders.ts";
@@ -95,11 +94,8 @@ const UNLED_MS = 3_000;
 /** The interval at which a spare confirms that it still belongs to the cluster. */
 const ASSURANCE_MS = 30_000;
 
-interface MembershipCheckOptions extends Omit<Asker, "signal"> {
+interface MembershipCheckOptions extends Omit<Asker, "signal">, Omit<Context, "random"> {
   readonly memberId: string;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly logger: Logger;
   /** True while this incarnation is waiting to replace an earlier one. */
   readonly isReturning: () => boolean;
   /** True while the node is leaving, when it must not send join requests. */
@@ -123,7 +119,7 @@ export class MembershipCheck {
   /** The time at which this member lost contact with a leader; null while it has one. */
   #unledSinceMs: number | null = null;
   #assuredMs = Number.NEGATIVE_INFINITY;
-  #isTaken = false;
+  #isAccepted = false;
 
   constructor(options: MembershipCheckOptions) {
     this.#options = options;
@@ -137,31 +133,20 @@ export class MembershipCheck {
   }
 
   async #maybeAsk(): Promise<void> {
-    const { bus, clusterId, memberId, clock, logger, isLeaving } = this.#options;
+    const { bus, clusterId, memberId, clock, logger, isLeaving, onJoined, onRetired } = this.#options;
     if (!this.#isInDoubt() || isLeaving() || leadersOf(bus.peers(), clusterId).length === 0) return;
     const answer = await askToJoin({ ...this.#options, signal: this.#scope.signal }, memberId);
     if (this.#scope.isClosed) return;
-    if (answer.kind === "refused") logger.log("debug", "Not a member yet.", { reason: answer.reason });
-    else this.#assuredMs = clock.nowMs();
-    await this.#take(answer);
-  }
-
-  async #take({ kind }: Joining): Promise<void> {
-    const { memberId: member, logger, onJoined, onRetired } = this.#options;
-    switch (kind) {
-      case "refused":
-        return;
-      case "returned":
-        if (!this.#isTaken) logger.log("info", "Rejoined the cluster as a new member.", { member });
-        this.#isTaken = true;
-        return;
-      case "joined":
-        return onJoined();
-      case "retired":
-        // mark: membership: a member hears that it was put out
-        void this.#scope.close();
-        onRetired();
+    if (answer.kind === "refused") return logger.log("debug", "Not a member yet.", { reason: answer.reason });
+    this.#assuredMs = clock.nowMs();
+    if (answer.kind === "joined") return onJoined();
+    if (answer.kind === "retired") {
+      // mark: membership: a member hears that it was put out
+      void this.#scope.close();
+      return onRetired();
     }
+    if (!this.#isAccepted) logger.log("info", "Rejoined the cluster as a new member.", { member: memberId });
+    this.#isAccepted = true;
   }
 
   #isInDoubt(): boolean {
@@ -174,7 +159,7 @@ export class MembershipCheck {
     }
     this.#unledSinceMs ??= nowMs;
     // A confirmation stays valid for a while, but a rejoining member must keep asking until the leader accepts it.
-    if (isReturning() && !this.#isTaken) return true;
+    if (isReturning() && !this.#isAccepted) return true;
     return nowMs - this.#unledSinceMs >= UNLED_MS && nowMs - this.#assuredMs >= ASSURANCE_MS;
   }
 }

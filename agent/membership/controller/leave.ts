@@ -22,16 +22,15 @@ const LEAVE = "cluster/leave";
 
 const RETRY_MS = 500;
 
-interface LeaveTarget extends AskedLeader {
-  /** Resolves with true once the cluster no longer relies on the node. Rejects if no other node can take over. */
-  readonly release: (nodeId: string) => Promise<boolean>;
-}
-
 /** Handles leave requests. Returns a function that removes the handler. */
-export function answerLeavers(bus: Pick<Transport, "handle">, target: LeaveTarget): () => void {
+export function answerLeavers(
+  bus: Pick<Transport, "handle">,
+  leader: AskedLeader,
+  planner: ClusterPlanner | null,
+): () => void {
   return bus.handle(LEAVE, async (from, body) => {
-    readAsked(from, body, target);
-    return bool.encode(await target.release(from));
+    readAsked(from, body, leader);
+    return bool.encode(await requirePlanner(planner).release(from));
   });
 }
 

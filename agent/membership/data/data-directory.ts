@@ -1,5 +1,6 @@
 import { join } from "node:path";
 import { isNewerSession, SESSIONS, sessionAfter } from "../../bus/presence.ts";
+import { Semaphore } from "../../platform/async/semaphore.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import type { Random } from "../../platform/random.ts";
@@ -13,7 +14,7 @@ import {
   toReadable,
 } from "./data-directory-errors.ts";
 import { type Identity, openIdentity } from "./identity.ts";
-import { InstanceLock } from "./instance-lock.ts";
+import { type InstanceLock, lockDirectory } from "./instance-lock.ts";
 import {
   DATABASES_DAMAGED,
   LOG_LOST,
@@ -76,7 +77,7 @@ export class DataDirectory {
   readonly #directory: Directory;
   readonly #lock: InstanceLock;
   #record: NodeRecord;
-  #lastWrite: Promise<void> = Promise.resolve();
+  readonly #writes = new Semaphore(1);
   /** True if the quarantine has been pruned since the last slot was added. */
   #isQuarantinePruned = false;
 
@@ -105,19 +106,18 @@ export class DataDirectory {
    */
   static async open(path: string, random: Random, clock: Clock): Promise<DataDirectory> {
     const directory = await openReadable(path);
-    const lock = await InstanceLock.take(directory.path);
+    const lock = await lockDirectory(directory.path);
     try {
       await requireOwnFiles(directory.path);
       const found = await readNodeRecord(directory);
       const identity = await openIdentity(directory, found?.nodeId);
       const known = await finishEmptying(directory.path, found);
       const raft = await openReadable(join(directory.path, "raft"));
-      const { nodeId } = identity;
-      const wallMs = clock.wallMs();
       const lostLog =
         (await checkLogFiles(directory, raft, known)) ?? (await readDamageNote(directory, LOG_LOST));
       const damagedDatabases = await readDamageNote(directory, DATABASES_DAMAGED);
-      const record = await beginSession({ directory, known, nodeId, random, wallMs });
+      const record = beginSession(known, identity.nodeId, random, clock.wallMs());
+      await writeNodeRecord(directory, record);
       return new DataDirectory({ directory, raft, identity, lock, record, lostLog, damagedDatabases });
     } catch (error) {
       await lock.release();
@@ -206,9 +206,7 @@ export class DataDirectory {
   async beginAnew(random: Random, renewal: Renewal = {}): Promise<string> {
     const { leavesCluster = false, follows = null, isWorthless = false } = renewal;
     const { isKept = follows !== null && !isWorthless } = renewal;
-    this.#isQuarantinePruned = false;
-    // The databases may already have been quarantined once in this session.
-    const slot = await freeSlot(this.path, this.#record.session);
+    const slot = await this.#newSlot();
     const rejoin = { slot, stage: "emptying", isKept } as const;
     const left = leavesCluster && { clusterId: null, hasOtherMembers: false, isRecovering: false, follows };
     // Any founding promise applied to the old member. No founder knows the new one yet.
@@ -246,9 +244,7 @@ export class DataDirectory {
    * `no-backup-space` if they are larger than `freeBytes`.
    */
   async backUp(freeBytes: number): Promise<string> {
-    this.#isQuarantinePruned = false;
-    const slot = await freeSlot(this.path, this.#record.session);
-    return copyToQuarantine(this.path, slot, [...LOG_DATA, ...DATABASE_DATA], freeBytes);
+    return copyToQuarantine(this.path, await this.#newSlot(), [...LOG_DATA, ...DATABASE_DATA], freeBytes);
   }
 
   /** Call this once the new incarnation has a durable log, before it sends any message. */
@@ -267,10 +263,7 @@ export class DataDirectory {
    * other nodes has confirmed that it holds the data. Resolves with the quarantine path.
    */
   async quarantineDatabases(): Promise<string> {
-    this.#isQuarantinePruned = false;
-    // This may happen more than once per session.
-    const slot = await freeSlot(this.path, this.#record.session);
-    const path = await moveToQuarantine(this.path, slot, DATABASE_DATA);
+    const path = await moveToQuarantine(this.path, await this.#newSlot(), DATABASE_DATA);
     this.#damagedDatabases = null;
     return path;
   }
@@ -300,20 +293,23 @@ export class DataDirectory {
     return this.#write({ promisedTo: founder });
   }
 
-  /** Releases the lock. */
   close(): Promise<void> {
     return this.#lock.release();
   }
 
+  /** A quarantine slot is named after the session, unless this session has already used that name. */
+  #newSlot(): Promise<number> {
+    this.#isQuarantinePruned = false;
+    return freeSlot(this.path, this.#record.session);
+  }
+
   /** Serializes writes, so that writing a promise cannot overwrite a concurrent `joinCluster`. */
   #write(change: Partial<NodeRecord>): Promise<void> {
-    const write = async (): Promise<void> => {
+    return this.#writes.run(async () => {
       const record = { ...this.#record, ...change };
       await writeNodeRecord(this.#directory, record);
       this.#record = record;
-    };
-    this.#lastWrite = this.#lastWrite.then(write, write);
-    return this.#lastWrite;
+    });
   }
 }
 
@@ -343,19 +339,12 @@ async function finishEmptying(path: string, found: NodeRecord | null): Promise<N
   return { ...found, rejoin: found.clusterId === null ? null : { ...found.rejoin, stage: "empty" } };
 }
 
-async function beginSession(options: {
-  readonly directory: Directory;
-  readonly known: NodeRecord | null;
-  readonly nodeId: string;
-  readonly random: Random;
-  readonly wallMs: number;
-}): Promise<NodeRecord> {
-  const { directory, known, nodeId, random, wallMs } = options;
+function beginSession(known: NodeRecord | null, nodeId: string, random: Random, wallMs: number): NodeRecord {
   // Peers reject a session below one they have seen, and the counter may have been lost with node.json. So use the clock if it is ahead.
   const wall = Math.floor(wallMs) % SESSIONS;
   const last = known?.session ?? wall;
   const session = sessionAfter(isNewerSession(wall, last) ? wall : last, random);
-  const record: NodeRecord = {
+  return {
     nodeId,
     incarnation: newIncarnation(random),
     clusterId: null,
@@ -368,8 +357,6 @@ async function beginSession(options: {
     ...known,
     session,
   };
-  await writeNodeRecord(directory, record);
-  return record;
 }
 
 function emptyInto(path: string, { slot, isKept }: RejoinRecord): Promise<string> {

@@ -12,6 +12,10 @@ const isLinux = process.platform === "linux";
 /** libuv's flag for an exclusive open on Windows (uv/win.h). Node passes it on, but has no constant for it. */
 const UV_FS_O_EXLOCK = 0x1000_0000;
 
+export interface InstanceLock {
+  release(): Promise<void>;
+}
+
 /**
  * Ensures that only one process uses a data directory. The lock is two listening sockets, which the kernel closes when the process dies:
  * - A name in Linux's abstract socket namespace (unix(7)), derived from the directory's device and inode. Taking it is atomic and leaves no
@@ -19,45 +23,37 @@ const UV_FS_O_EXLOCK = 0x1000_0000;
  * - The socket `lock` in the directory. It is visible everywhere. After a kill the file remains, and refuses connections.
  *
  * macOS has only the second socket. On Windows, the lock is the file `lock`, opened without sharing.
+ *
+ * Rejects with `data-locked` if another process holds the lock, and with `data-unreadable` if the lock file belongs to another user.
+ * `user` names the program and its directory flag for error messages. `file` is the name of the socket in the directory.
  */
-export class InstanceLock {
-  readonly release: () => Promise<void>;
-
-  private constructor(release: () => Promise<void>) {
-    this.release = release;
+export async function lockDirectory(
+  directory: string,
+  user = { program: "agent", flag: "--data" },
+  file = LOCK_FILE,
+): Promise<InstanceLock> {
+  const path = join(directory, file);
+  if (process.platform === "win32") {
+    const handle = await open(path, constants.O_CREAT | UV_FS_O_EXLOCK).catch((error: unknown) => {
+      throw systemErrorCode(error) === "EBUSY" ? dataLocked(directory, user) : error;
+    });
+    return { release: () => handle.close() };
   }
-
-  /**
-   * Rejects with `data-locked` if another process holds the lock, and with `data-unreadable` if the lock file belongs to another user.
-   * `user` names the program and its directory flag for error messages. `file` is the name of the socket in the directory.
-   */
-  static async take(
-    directory: string,
-    user = { program: "agent", flag: "--data" },
-    file = LOCK_FILE,
-  ): Promise<InstanceLock> {
-    const path = join(directory, file);
-    if (process.platform === "win32") {
-      const handle = await open(path, constants.O_CREAT | UV_FS_O_EXLOCK).catch((error: unknown) => {
-        throw systemErrorCode(error) === "EBUSY" ? dataLocked(directory, user) : error;
-      });
-      return new InstanceLock(() => handle.close());
-    }
-    const { dev, ino } = await stat(directory, { bigint: true });
-    const name = isLinux ? await listen(`\0trivet/${dev}/${ino}`) : undefined;
-    if (name === null) throw dataLocked(directory, user);
-    try {
-      const socket = await listenInDirectory(directory, path);
-      if (socket === null) throw dataLocked(directory, user);
-      return new InstanceLock(async () => {
-        await rm(path, { force: true });
-        await close(socket);
-        if (name !== undefined) await close(name);
-      });
-    } catch (error) {
+  const { dev, ino } = await stat(directory, { bigint: true });
+  const name = isLinux ? await listen(`\0trivet/${dev}/${ino}`) : undefined;
+  if (name === null) throw dataLocked(directory, user);
+  try {
+    const socket = await listenInDirectory(directory, path);
+    if (socket === null) throw dataLocked(directory, user);
+    const release = async (): Promise<void> => {
+      await rm(path, { force: true });
+      await close(socket);
       if (name !== undefined) await close(name);
-      throw await toReadable(error, directory, path, user.flag);
-    }
+    };
+    return { release };
+  } catch (error) {
+    if (name !== undefined) await close(name);
+    throw await toReadable(error, directory, path, user.flag);
   }
 }
 

@@ -25,7 +25,7 @@ export interface NodeRecord {
   readonly clusterName: string | null;
   /** The cluster for which this node has left its own, until that cluster admits it; otherwise null. */
   readonly follows: string | null;
-  /** The node ID of the last founder that was allowed to include this node; see `FoundingPromise`. */
+  /** The node ID of the last founder that was allowed to include this node; see `foundOrJoin`. */
   readonly promisedTo: string | null;
   /** Advances with each start, so that peers recognize messages of earlier processes; see `Session`. */
   readonly session: number;

@@ -1,7 +1,7 @@
+import type { Context } from "../../platform/async/context.ts";
 import { AGAIN, retry } from "../../platform/async/retry.ts";
 import type { Clock } from "../../platform/clock.ts";
 import type { ErrorCode } from "../../platform/errors.ts";
-import type { Logger } from "../../platform/logger.ts";
 import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import { Deadline } from "../../replica/deadline.ts";
@@ -16,11 +16,7 @@ import type { DataDirectory } from "./data-directory.ts";
 import type { Identity } from "./identity.ts";
 
 export type Storage = Pick<ReplicaOptions, "log" | "recovered" | "store">;
-/**
- * Opens the log and the databases, and checks that they match (`assertOneHistory`). A failed call does not change the log, and may be
- * retried.
- */
-type OpenStorage = () => Promise<Storage>;
+
 export interface StoreOwner {
   /** Called once when the databases fail permanently. */
   readonly onFailed?: (error: TrivetError) => void;
@@ -28,7 +24,8 @@ export interface StoreOwner {
 
 /** Opens and closes the node's log and databases. */
 export interface MemberStorage {
-  open(owner: StoreOwner): ReturnType<OpenStorage>;
+  /** Checks that the log and the databases match (`assertOneHistory`). A failed call does not change the log, and may be retried. */
+  open(owner: StoreOwner): Promise<Storage>;
   /** The storage may be opened again afterwards. */
   close(): Promise<void>;
 }
@@ -83,6 +80,13 @@ const REMEDIES: ReadonlyMap<ErrorCode, Remedy> = new Map([
   ["store-damaged", ANOTHER_REPLICA],
 ]);
 
+interface OpenOptions extends Omit<Context, "scope">, Pick<Asker, "bus" | "signal"> {
+  readonly open: () => Promise<Storage>;
+  readonly data: DamagedData;
+  /** Called with null once the damage is resolved. */
+  readonly onDamage: (damage: Damage | null) => void;
+}
+
 /**
  * Opens the storage. If it is damaged and the cluster has other members, waits until a quorum of them confirms that it holds the data,
  * quarantines the damaged part, and tries again. The node then has either an empty log as a new member, or empty databases that the replica
@@ -90,17 +94,7 @@ const REMEDIES: ReadonlyMap<ErrorCode, Remedy> = new Map([
  *
  * Rejects like `open`, and with the reason of `signal` if it aborts the wait.
  */
-export async function openSoundStorage(options: {
-  readonly open: OpenStorage;
-  readonly data: DamagedData;
-  readonly bus: Asker["bus"];
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
-  readonly signal: AbortSignal;
-  /** Called with null once the damage is resolved. */
-  readonly onDamage: (damage: Damage | null) => void;
-}): Promise<Storage> {
+export async function openSoundStorage(options: OpenOptions): Promise<Storage> {
   const { open, data, bus, clock, random, logger, signal, onDamage } = options;
   // Each error code gets one attempt: if it comes back after its remedy, repeating the remedy would not help.
   for (const untried = new Map(REMEDIES); ; ) {

@@ -1,6 +1,6 @@
-import { access, constants, cp, mkdir, open, readdir, rename, rm, rmdir, stat } from "node:fs/promises";
+import { constants, cp, mkdir, open, readdir, rename, rm, rmdir, stat } from "node:fs/promises";
 import { join } from "node:path";
-import { syncDirectory, systemErrorCode } from "../../platform/files/directory.ts";
+import { sizeOnDisk, syncDirectory, systemErrorCode, unlessMissing } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
 import { describeShortfall } from "../../replica/disk-state.ts";
 import { DATABASES_DAMAGED, LOG_LOST } from "./node-record.ts";
@@ -37,7 +37,7 @@ export const DATABASE_DATA = [
 
 /** Returns `slot` if it is unused, and otherwise a number above all existing slots. */
 export async function freeSlot(dataPath: string, slot: number): Promise<number> {
-  const slots = (await namesOf(dataPath)).map((name) => Number.parseInt(name, 10));
+  const slots = (await listSlots(dataPath)).map((name) => Number.parseInt(name, 10));
   return slots.includes(slot) ? Math.max(...slots) + 1 : slot;
 }
 
@@ -58,7 +58,7 @@ export async function moveToQuarantine(
   await syncDirectory(dataPath);
   await syncDirectory(parent);
   for (const name of names) {
-    if (await isThere(join(dataPath, name))) await move(join(dataPath, name), join(path, name));
+    if (await exists(join(dataPath, name))) await move(join(dataPath, name), join(path, name));
   }
   // Sync the destination first: after a power cut the files may then appear twice, but are never lost.
   await syncDirectory(path);
@@ -90,14 +90,14 @@ export async function copyToQuarantine(
   const path = join(parent, String(slot));
   // A partial copy must never be mistaken for a complete one.
   const partial = join(parent, PARTIAL);
-  const sizes = await Promise.all(names.map((name) => sizeOf(join(dataPath, name))));
+  const sizes = await Promise.all(names.map((name) => sizeOnDisk(join(dataPath, name))));
   const bytes = sizes.reduce((sum, size) => sum + size, 0);
   if (bytes > freeBytes) throw noBackupSpace(bytes - freeBytes);
   await rm(partial, { recursive: true, force: true });
   await mkdir(partial, { recursive: true, mode: DIRECTORY_MODE });
   try {
     for (const name of names) {
-      if (!(await isThere(join(dataPath, name)))) continue;
+      if (!(await exists(join(dataPath, name)))) continue;
       const options = { recursive: true, mode: constants.COPYFILE_FICLONE };
       await cp(join(dataPath, name), join(partial, name), options);
     }
@@ -110,18 +110,6 @@ export async function copyToQuarantine(
   await syncDirectory(parent);
   await syncDirectory(dataPath);
   return path;
-}
-
-/** Returns the size in bytes of a file or a directory tree, or 0 if it does not exist. */
-async function sizeOf(path: string): Promise<number> {
-  if (!(await isThere(path))) return 0;
-  const { size, isDirectory } = await stat(path).then((found) => ({
-    size: found.size,
-    isDirectory: found.isDirectory(),
-  }));
-  if (!isDirectory) return size;
-  const sizes = await Promise.all((await readdir(path)).map((name) => sizeOf(join(path, name))));
-  return sizes.reduce((sum, each) => sum + each, 0);
 }
 
 function noBackupSpace(lackBytes: number): TrivetError {
@@ -156,8 +144,8 @@ async function syncFile(path: string): Promise<void> {
  */
 export async function pruneQuarantine(dataPath: string): Promise<void> {
   await rm(join(dataPath, QUARANTINE, PARTIAL), { recursive: true, force: true });
-  const old = (await slotsOf(dataPath)).toSorted((a, b) => b - a).slice(KEPT_MAX);
-  for (const each of old) await removeSlot(dataPath, each);
+  const removable = (await listSlots(dataPath)).filter((name) => !name.endsWith(LEFT)).map(Number);
+  for (const slot of removable.sort((a, b) => b - a).slice(KEPT_MAX)) await removeSlot(dataPath, slot);
 }
 
 /** Call this only if the slot's data will never be needed. */
@@ -165,23 +153,11 @@ export async function removeSlot(dataPath: string, slot: number): Promise<void> 
   await rm(join(dataPath, QUARANTINE, String(slot)), { recursive: true });
 }
 
-/** Lists the slots that may be removed. */
-async function slotsOf(dataPath: string): Promise<readonly number[]> {
-  return (await namesOf(dataPath)).filter((name) => !name.endsWith(LEFT)).map(Number);
+async function listSlots(dataPath: string): Promise<readonly string[]> {
+  const names = await unlessMissing(readdir(join(dataPath, QUARANTINE)));
+  return names?.filter((name) => /^\d+(-left)?$/.test(name)) ?? [];
 }
 
-async function namesOf(dataPath: string): Promise<readonly string[]> {
-  const parent = join(dataPath, QUARANTINE);
-  if (!(await isThere(parent))) return [];
-  return (await readdir(parent)).filter((name) => /^\d+(-left)?$/.test(name));
-}
-
-async function isThere(path: string): Promise<boolean> {
-  try {
-    await access(path);
-    return true;
-  } catch (error) {
-    if (error instanceof Error && "code" in error && error.code === "ENOENT") return false;
-    throw error;
-  }
+async function exists(path: string): Promise<boolean> {
+  return (await unlessMissing(stat(path))) !== null;
 }

@@ -1,7 +1,5 @@
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { uint } from "../../platform/codec.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { isTrivetError } from "../../platform/trivet-error.ts";
 import type { Transport } from "../../replica/ports.ts";
 
@@ -15,14 +13,11 @@ const LEAP_MS_MIN = 1_000;
 /** Synchronized clocks differ by far less than this. */
 const OFF_MS_MIN = 60_000;
 
-interface ClockWatchOptions {
+interface ClockWatchOptions extends Omit<Context, "random"> {
   readonly bus: Pick<Transport, "request" | "handle">;
   readonly nodeId: string;
   /** Returns the other reachable nodes of the cluster. */
   readonly others: () => readonly string[];
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 interface Asked {

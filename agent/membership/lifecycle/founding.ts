@@ -1,10 +1,7 @@
 import type { Bus } from "../../bus/bus.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { list, nullable, struct, text, where } from "../../platform/codec.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { ConsensusOptions } from "../../replica/consensus/consensus.ts";
 import { foundCluster } from "../../replica/consensus/log-startup.ts";
@@ -30,6 +27,15 @@ const MAY_NAME = "cluster/may-name";
 const RETRY_MS = 500;
 const ASK_TIMEOUT_MS = 2_000;
 
+/**
+ * A newcomer lets only one founder at a time include it in a cluster. The promise expires, so that a dead founder cannot block the others
+ * forever, and the founder must finish long before then. A promise is durable before it is given, and its full duration starts over after a
+ * restart.
+ */
+const PROMISE_MS = 30_000;
+/** The time limit from a founder's first request until its cluster is durable. */
+const FOUNDING_MS_MAX = 10_000;
+
 /** The result of `foundOrJoin`. */
 export type Founded =
   /** `endMs` is the monotonic time until which the other nodes' promises can be relied on. It is null if this node is alone. */
@@ -39,19 +45,16 @@ export type Founded =
   /** This incarnation was removed from the cluster, but the node may join as a new one. */
   | { readonly kind: "retired" };
 
-interface FoundingOptions {
+interface FoundingOptions extends Omit<Context, "random"> {
   /** Returns the current intent, which this node also announces to the others. */
   readonly intent: () => FoundingIntent;
   readonly bus: Bus;
   readonly nodeId: string;
   readonly memberId: string;
-  readonly promises: PromiseRecord;
+  /** Stores the promise across restarts. */
+  readonly promises: Pick<DataDirectory, "promisedTo" | "promiseTo">;
   /** Returns how long to search for an existing cluster before founding one. The value may decrease over time. */
   readonly discoveryMs: () => number;
-  readonly clock: Clock;
-  readonly logger: Logger;
-  /** `foundOrJoin` rejects with `stopping` if this scope closes first. */
-  readonly scope: Scope;
 }
 
 /**
@@ -61,6 +64,8 @@ interface FoundingOptions {
  * voter must first promise not to join another founder. The founder then writes the configuration as the first entry of its log. The others
  * learn that they are included from the founder or from each other, and begin their logs with the same entry. From then on any majority of
  * them can run the cluster, even without the founder.
+ *
+ * Rejects with `stopping` if the scope closes first.
  */
 export function foundOrJoin(options: FoundingOptions): Promise<Founded> {
   const scope = options.scope.child();
@@ -77,14 +82,15 @@ export function foundOrJoin(options: FoundingOptions): Promise<Founded> {
 
 class Founding {
   readonly #options: FoundingOptions;
-  readonly #promise: FoundingPromise;
   readonly #startedMs: number;
+  /** The founder that last got this node's promise, and when that promise expires. */
+  #promise: { readonly founder: string | null; readonly endMs: number };
   #lastLogged = "";
 
   constructor(options: FoundingOptions) {
     this.#options = options;
-    this.#promise = new FoundingPromise(options.clock, options.promises);
     this.#startedMs = options.clock.nowMs();
+    this.#promise = { founder: options.promises.promisedTo, endMs: this.#startedMs + PROMISE_MS };
     options.scope.defer(options.bus.handle(MAY_NAME, (from, body) => this.#promiseTo(from, body)));
   }
 
@@ -126,7 +132,7 @@ class Founding {
   /** Collects the promises of the chosen voters. Resolves with null if one of them refuses or is too slow. */
   async #found(named: readonly Newcomer[]): Promise<Founded | null> {
     const { nodeId, clock } = this.#options;
-    if (!(await this.#promise.give(nodeId))) {
+    if (!(await this.#givePromise(nodeId))) {
       this.#logOnce("info", "Another node is creating the cluster.", { founder: this.#promise.founder });
       return null;
     }
@@ -136,7 +142,7 @@ class Founding {
       (refusal) => refusal !== null,
     );
     if (refusals.length > 0) {
-      const level = refusals.every(({ isPassing }) => isPassing) ? "info" : "warn";
+      const level = refusals.every(({ isTransient }) => isTransient) ? "info" : "warn";
       this.#logOnce(level, "Cannot create the cluster yet.", {
         reasons: refusals.map(({ reason }) => reason),
       });
@@ -149,19 +155,28 @@ class Founding {
 
   /** Resolves with null if the newcomer gives its promise. */
   async #mayName({ nodeId, memberId }: Newcomer): Promise<Refusal | null> {
-    const { bus, scope } = this.#options;
     try {
-      await bus.request(nodeId, MAY_NAME, text.encode(memberId), {
-        timeoutMs: ASK_TIMEOUT_MS,
-        signal: scope.signal,
-      });
+      await this.#request(nodeId, MAY_NAME, memberId);
       return null;
     } catch (error) {
       if (!isTrivetError(error)) throw error;
       // A node announces its presence before it has opened its storage and registered the handler.
-      if (error.code !== "unknown-method") return { reason: `${nodeId}: ${error.message}`, isPassing: false };
-      return { reason: `${nodeId}: The node is not ready yet.`, isPassing: true };
+      if (error.code !== "unknown-method")
+        return { reason: `${nodeId}: ${error.message}`, isTransient: false };
+      return { reason: `${nodeId}: The node is not ready yet.`, isTransient: true };
     }
+  }
+
+  /** Gives the promise to `founder`, or renews it. Resolves with false if another founder holds it. */
+  async #givePromise(founder: string): Promise<boolean> {
+    const { promises, clock } = this.#options;
+    const holder = clock.nowMs() < this.#promise.endMs ? this.#promise.founder : null;
+    if (holder !== null && holder !== founder) return false;
+    // Set this before the write, so that no other founder gets the promise in the meantime.
+    this.#promise = { founder, endMs: clock.nowMs() + PROMISE_MS };
+    // Renewing a promise needs no write.
+    if (promises.promisedTo !== founder) await promises.promiseTo(founder);
+    return true;
   }
 
   async #promiseTo(founder: string, body: Uint8Array): Promise<Uint8Array> {
@@ -169,7 +184,7 @@ class Founding {
     if (named !== this.#options.memberId) {
       throw new TrivetError("not-this-member", "This node's member id has changed. Try again.");
     }
-    if (!(await this.#promise.give(founder))) {
+    if (!(await this.#givePromise(founder))) {
       throw new TrivetError(
         "promised",
         `This node has already agreed to create a cluster with ${this.#promise.founder}. Try again later.`,
@@ -181,16 +196,18 @@ class Founding {
   async #askMembers(members: readonly Peer[]): Promise<Founded | null> {
     const reasons: string[] = [];
     for (const { nodeId } of members) {
-      const answer = await this.#askMember(nodeId);
-      if (!("refusal" in answer)) return { kind: "invited", ...answer };
-      reasons.push(`${nodeId}: ${answer.refusal}`);
+      try {
+        const response = await this.#request(nodeId, WHICH_CLUSTER, this.#options.memberId);
+        return { kind: "invited", ...INVITATION.decode(response) };
+      } catch (error) {
+        if (!isTrivetError(error)) throw error;
+        reasons.push(`${nodeId}: ${error.message}`);
+      }
     }
     const joined = await this.#join(reasons);
-    if (joined !== null) return joined;
-    this.#logOnce("warn", "Found a cluster, but cannot join it yet.", {
-      reasons: reasons.sort(),
-    });
-    return null;
+    if (joined === null)
+      this.#logOnce("warn", "Found a cluster, but cannot join it yet.", { reasons: reasons.sort() });
+    return joined;
   }
 
   /**
@@ -208,21 +225,12 @@ class Founding {
     return null;
   }
 
-  async #askMember(
-    nodeId: string,
-  ): Promise<Omit<Founded & { kind: "invited" }, "kind"> | { readonly refusal: string }> {
-    const { bus, memberId, scope } = this.#options;
-    try {
-      const body = text.encode(memberId);
-      const answer = await bus.request(nodeId, WHICH_CLUSTER, body, {
-        timeoutMs: ASK_TIMEOUT_MS,
-        signal: scope.signal,
-      });
-      return INVITATION.decode(answer);
-    } catch (error) {
-      if (!isTrivetError(error)) throw error;
-      return { refusal: error.message };
-    }
+  #request(nodeId: string, method: string, memberId: string): Promise<Uint8Array> {
+    const { bus, scope } = this.#options;
+    return bus.request(nodeId, method, text.encode(memberId), {
+      timeoutMs: ASK_TIMEOUT_MS,
+      signal: scope.signal,
+    });
   }
 
   /** Logs the message unless it is the same as the previous one. */
@@ -264,65 +272,16 @@ export function answerNewcomers(bus: Pick<Transport, "handle">, cluster: NamingC
 interface Refusal {
   readonly reason: string;
   /** True if the refusal is expected and temporary. */
-  readonly isPassing: boolean;
+  readonly isTransient: boolean;
 }
 
-/**
- * A newcomer lets only one founder at a time include it in a cluster. The promise expires, so that a dead founder cannot block the others
- * forever, and the founder must finish long before then. A promise is durable before it is given, and its full duration starts over after a
- * restart.
- */
-const PROMISE_MS = 30_000;
-/** The time limit from a founder's first request until its cluster is durable. */
-const FOUNDING_MS_MAX = 10_000;
-
-/** Stores the promise across restarts. */
-interface PromiseRecord {
-  /** The node ID of the founder that last got the promise, or null. */
-  readonly promisedTo: string | null;
-  /** Resolves when the promise is durable. */
-  promiseTo(founder: string): Promise<void>;
-}
-
-class FoundingPromise {
-  readonly #clock: Clock;
-  readonly #record: PromiseRecord;
-  #founder: string | null;
-  #endMs: number;
-
-  constructor(clock: Clock, record: PromiseRecord) {
-    this.#clock = clock;
-    this.#record = record;
-    this.#founder = record.promisedTo;
-    this.#endMs = clock.nowMs() + PROMISE_MS;
-  }
-
-  /** The founder that currently holds the promise, or null if none does. */
-  get founder(): string | null {
-    return this.#clock.nowMs() < this.#endMs ? this.#founder : null;
-  }
-
-  /** Gives the promise to `founder`, or renews it. Resolves with false if another founder holds it. */
-  async give(founder: string): Promise<boolean> {
-    if (this.founder !== null && this.founder !== founder) return false;
-    // Set this before the write, so that no other founder gets the promise in the meantime.
-    this.#founder = founder;
-    this.#endMs = this.#clock.nowMs() + PROMISE_MS;
-    // Renewing a promise needs no write.
-    if (this.#record.promisedTo !== founder) await this.#record.promiseTo(founder);
-    return true;
-  }
-}
-
-export interface EstablishOptions {
+export interface EstablishOptions extends Pick<Context, "clock" | "random"> {
   /** The member IDs of this node and of the nodes that gave it their founding promise. */
   readonly voters: readonly string[];
   /** The monotonic deadline after which the other nodes may join another founder. Null if this node founds the cluster alone. */
   readonly endMs: number | null;
   readonly log: ReplicaLog;
   readonly data: Pick<DataDirectory, "joinCluster" | "leaveCluster">;
-  readonly clock: Clock;
-  readonly random: Random;
 }
 
 /**

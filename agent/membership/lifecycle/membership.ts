@@ -17,7 +17,7 @@ import { ClusterNodes } from "../controller/cluster-nodes.ts";
 import { requirePlanner } from "../controller/cluster-planner.ts";
 import { removeNode, untilReleased } from "../controller/leave.ts";
 import { takeLead } from "../controller/membership-controller.ts";
-import { type Damage, isExpendable } from "../data/open-storage.ts";
+import type { Damage } from "../data/open-storage.ts";
 import { allMembers, incarnationsOf } from "../member-sets.ts";
 import type { AgentScore, AgentStatus } from "../view/agent-status.ts";
 import { type Condition, findConditions } from "../view/conditions.ts";
@@ -39,7 +39,7 @@ const DISCOVERY_MS = 10_000;
 const SILENCE_MS_MAX = 5_000;
 const SILENCE_POLL_MS = 50;
 
-interface MembershipOptions extends Omit<NodeLifecycleOptions, "nodeName" | "scoreCard"> {
+interface MembershipOptions extends NodeLifecycleOptions {
   readonly node: Pick<AgentStatus["node"], "name" | "broker"> & { readonly version: string };
   readonly clusterName: string;
   /** The join token that this node was started with, if any. */
@@ -82,7 +82,7 @@ export class Membership {
     const others = () => resourcesOf(options.bus.peers().values(), options.data.clusterId);
     this.database = clusterDatabase({ datastore, clock, disk: diskWatch, others });
     this.#otherClusters = new OtherClusters(options.logger);
-    this.#lifecycle = new NodeLifecycle({ ...options, nodeName: options.node.name }, () => {
+    this.#lifecycle = new NodeLifecycle(options, () => {
       this.#waiters.changed();
       this.#announce();
     });
@@ -91,7 +91,10 @@ export class Membership {
     this.keys =
       keys &&
       new KeyManager({
-        ...{ ...options, keys, cluster, objects: this.objects },
+        ...options,
+        keys,
+        cluster,
+        objects: this.objects,
         clusterId: () => data.clusterId,
         onChange: () => this.#announce(),
       });
@@ -170,13 +173,7 @@ export class Membership {
 
   /** Makes this node the leader. Rejects with `not-elected` or `no-cluster`. */
   async lead(): Promise<void> {
-    const { data, bus } = this.#options;
-    const { nodeId } = data.identity;
-    const { clusterId, memberId } = data;
-    const member = this.#present;
-    if (clusterId === null || member === null) throw noCluster();
-    const { leadership } = member.replica;
-    await takeLead({ bus, nodeId, clusterId, memberId, leadership, signal: this.#options.scope.signal });
+    await takeLead(this.#asRequester());
   }
 
   /** See `removeNode`. Rejects with `busy` shortly after startup, when this node may not have discovered all others. */
@@ -218,30 +215,30 @@ export class Membership {
   }
 
   async #leave(): Promise<void> {
-    const { data, bus, clock, random, logger, services, onLeft } = this.#options;
-    const { nodeId } = data.identity;
-    const { clusterId, memberId } = data;
-    const member = this.#present;
-    if (clusterId === null || member === null) throw noCluster();
+    const { data, clock, random, logger, services, onLeft } = this.#options;
+    const requester = this.#asRequester();
+    const { member, clusterId } = requester;
     // Fail with `members-fixed` before any pod is moved.
     const planner = requirePlanner(member.planner);
-    const { replica } = member;
-    const asker = { bus, nodeId, clusterId, memberId, clock, signal: this.#options.scope.signal };
-    const leave = (): Promise<void> =>
-      this.#lifecycle.leave(
-        () =>
-          untilReleased({
-            ...{ ...asker, planner, leadership: replica.leadership },
-            isPresent: () => this.#present === member,
-          }),
-        async () => {
-          const quarantine = await data.beginAnew(random, { leavesCluster: true });
-          const message = "This node has left its cluster. Stopping the agent.";
-          logger.log("info", message, { cluster: clusterId, quarantine });
-        },
-      );
-    await services.leaveWith(leave);
+    const isPresent = (): boolean => this.#present === member;
+    const release = () => untilReleased({ ...requester, planner, isPresent, clock });
+    const quarantineData = async (): Promise<void> => {
+      const quarantine = await data.beginAnew(random, { leavesCluster: true });
+      const message = "This node has left its cluster. Stopping the agent.";
+      logger.log("info", message, { cluster: clusterId, quarantine });
+    };
+    await services.leaveWith(() => this.#lifecycle.leave(release, quarantineData));
     onLeft();
+  }
+
+  /** Describes this member for a request to its leader. Throws `no-cluster` if no member is running. */
+  #asRequester() {
+    const { data, bus, scope } = this.#options;
+    const { clusterId, memberId, identity } = data;
+    const member = this.#present;
+    if (clusterId === null || member === null) throw noCluster();
+    const { leadership } = member.replica;
+    return { bus, nodeId: identity.nodeId, clusterId, memberId, member, leadership, signal: scope.signal };
   }
 
   /** Moves this node to the cluster that issued its join token, and quarantines the node's old data. */
@@ -262,28 +259,18 @@ export class Membership {
     if (data.clusterId === null || this.#isAskingSuccessor) return;
     const successor = reachableSuccessor(bus.peers(), data.clusterId);
     if (successor !== null) {
-      if (!(await this.#hasQuorum(successor))) return;
+      // Presence may be stale, so a quorum of the successor must respond before this node quarantines its data.
+      this.#isAskingSuccessor = true;
+      const hasQuorum = await this.#lifecycle.isExpendable(successor).finally(() => {
+        this.#isAskingSuccessor = false;
+      });
+      if (!hasQuorum) return;
       const why = "The cluster was recovered on another node. Joining the recovered cluster.";
       await this.#lifecycle.change(why, async () => {
         const quarantine = await data.beginAnew(random, { leavesCluster: true, follows: successor });
         logger.log("warn", "Quarantined this node's old data.", { successor, quarantine });
       });
     } else if (this.#lifecycle.isOrphan) await this.#lifecycle.clusterEnded();
-  }
-
-  /** Presence may be stale, so a quorum of the successor must respond before this node quarantines its data. */
-  async #hasQuorum(clusterId: string): Promise<boolean> {
-    const { data, bus } = this.#options;
-    const { nodeId } = data.identity;
-    this.#isAskingSuccessor = true;
-    try {
-      return await isExpendable(
-        { bus, nodeId, clusterId, signal: this.#options.scope.signal },
-        data.memberId,
-      );
-    } finally {
-      this.#isAskingSuccessor = false;
-    }
   }
 
   /** Null while this node cannot serve requests. */

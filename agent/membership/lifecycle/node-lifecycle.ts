@@ -1,11 +1,9 @@
 import type { Bus } from "../../bus/bus.ts";
 import { DEFAULT_PLACEMENT_POLICY } from "../../placement/plan/plan-types.ts";
 import type { ScoreCard } from "../../placement/score-note.ts";
+import type { Context } from "../../platform/async/context.ts";
 import type { Scope } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
-import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
 import { isTrivetError, type TrivetError } from "../../platform/trivet-error.ts";
 import {
   alignLog,
@@ -15,9 +13,6 @@ import {
   recoverCluster,
 } from "../../replica/consensus/log-startup.ts";
 import type { Servers } from "../../replica/datastore.ts";
-import type { DiskWatch } from "../../replica/disk-state.ts";
-import type { ReplicaOptions } from "../../replica/member/replica.ts";
-import type { ClusterKeys } from "../../security/keys/cluster-keys.ts";
 import { leadersOf } from "../ask-leaders.ts";
 import {
   clusterToFollow,
@@ -40,7 +35,7 @@ import type { FoundingIntent } from "../founders.ts";
 import { allMembers, type PresentMembers } from "../member-sets.ts";
 import { replicaHolders } from "../view/presence.ts";
 import { establishCluster, foundOrJoin } from "./founding.ts";
-import { Member } from "./member.ts";
+import { Member, type MemberOptions } from "./member.ts";
 import { chooseServers, OtherNodes } from "./other-nodes.ts";
 
 /** Longest wait for another voter to take over when this one stops. */
@@ -56,34 +51,34 @@ const DISCOVERY_MS = 3_000;
 /** The search time of a node that is waiting for a specific cluster, which may be restarting or temporarily unreachable. */
 const PATIENT_DISCOVERY_MS = 600_000;
 
-export interface NodeLifecycleOptions {
-  readonly nodeName: string;
+/** These options are passed on to each member unchanged. */
+type SharedOptions = Pick<
+  MemberOptions,
+  "timing" | "logRetainBytes" | "upgradeDelayMs" | "etcdQuotaBytes" | "diskWatch" | "keys"
+>;
+
+export interface NodeLifecycleOptions extends SharedOptions, Context {
+  readonly node: { readonly name: string };
   readonly expect: number;
   /** With `manual`, the founders remain the only members. */
   readonly placement: "manual" | "auto";
   /** True if brokers for meeting other nodes are configured or can be discovered. */
   readonly hasSeeds: boolean;
-  readonly timing: ReplicaOptions["timing"];
-  readonly logRetainBytes: ReplicaOptions["logRetainBytes"];
-  /** See `ClusterFormat`. */
-  readonly upgradeDelayMs: number;
-  /** See `Member`. */
-  readonly etcdQuotaBytes?: () => number;
   readonly data: DataDirectory;
   readonly storage: MemberStorage;
-  /** Watches the file system of the data directory. */
-  readonly diskWatch: DiskWatch;
   /** Rates how suitable this box is for holding a replica. */
   readonly scoreCard: Pick<ScoreCard, "note">;
   readonly bus: Bus;
-  /** The keys that `bus` encrypts with; null without a cluster key. */
-  readonly keys: ClusterKeys | null;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
   /** Called on a fatal error. The agent must then stop. */
   readonly onFailed: (error: unknown) => void;
+}
+
+/** A member, and the parts that share its scope. */
+interface Running {
+  readonly scope: Scope;
+  readonly member: Member;
+  readonly others: OtherNodes;
+  readonly check: MembershipCheck;
 }
 
 /**
@@ -97,12 +92,8 @@ export class NodeLifecycle {
   readonly #startedMs: number;
   /** The scope of the latest attempt to start a member. */
   #attempt: Scope | null = null;
-  /** The lifetime of `#member`, `#others` and `#membershipCheck`. */
-  #memberScope: Scope | null = null;
   #begun: Promise<void> = Promise.resolve();
-  #member: Member | null = null;
-  #others: OtherNodes | null = null;
-  #membershipCheck: MembershipCheck | null = null;
+  #running: Running | null = null;
   #damage: Damage | null = null;
   /** The change in progress, if any. */
   #changing: Promise<void> | null = null;
@@ -124,12 +115,12 @@ export class NodeLifecycle {
 
   /** Null while no member is running. */
   get member(): Member | null {
-    return this.#member;
+    return this.#running?.member ?? null;
   }
 
   /** See `chooseServers`. Null while no member is running. */
   get servers(): Servers | null {
-    return this.#member && this.#others && chooseServers(this.#member, this.#others);
+    return this.#running && chooseServers(this.#running.member, this.#running.others);
   }
 
   /** While this is set, a running member only remains to hand over leadership. */
@@ -169,7 +160,7 @@ export class NodeLifecycle {
       await change();
     } finally {
       this.#changing = null;
-      if (!this.#options.scope.isClosed) this.#spawn(() => this.begin());
+      if (!this.#options.scope.isClosed) this.#spawn(this.begin());
     }
   }
 
@@ -207,13 +198,12 @@ export class NodeLifecycle {
   get isOrphan(): boolean {
     const { bus, data } = this.#options;
     const { clusterId } = data;
-    if (clusterId === null || this.#member === null || !this.#member.isBlank) return false;
-    const isUnled = (this.#membershipCheck?.unledMs ?? 0) >= ORPHAN_MS;
-    if (!isUnled || leadersOf(bus.peers(), clusterId).length > 0) return false;
+    if (clusterId === null || !this.#running?.member.isBlank) return false;
+    const { member, check } = this.#running;
+    if (check.unledMs < ORPHAN_MS || leadersOf(bus.peers(), clusterId).length > 0) return false;
     if (isOpenClusterReachable(bus.peers())) return true;
-    if (this.#member.isUnborn)
-      return replicaHolders(bus.peers(), clusterId, data.identity.nodeId).length === 0;
-    const { leadership } = this.#member.replica;
+    if (member.isUnborn) return replicaHolders(bus.peers(), clusterId, data.identity.nodeId).length === 0;
+    const { leadership } = member.replica;
     const couldElect = leadership.couldElect.bind(leadership);
     return isOutnumbered(bus.peers(), { id: clusterId, ...this.#memberIds, couldElect });
   }
@@ -221,26 +211,26 @@ export class NodeLifecycle {
   /** This member's ID, and all member IDs in its latest configuration. */
   get #memberIds(): { readonly memberId: string; readonly members: readonly string[] } {
     const { memberId } = this.#options.data;
-    return { memberId, members: allMembers(this.#member?.replica.raft.configuration ?? NOBODY) };
+    return { memberId, members: allMembers(this.member?.replica.raft.configuration ?? NOBODY) };
   }
 
   /** Transfers leadership before the API closes, so that no write has to wait for an election. */
   async handOver(): Promise<void> {
-    await this.#member?.replica.leadership.handOver(HAND_OVER_MS);
+    await this.member?.replica.leadership.handOver(HAND_OVER_MS);
   }
 
   async #end(): Promise<void> {
     void this.#attempt?.close();
     await this.#begun.catch(() => undefined);
-    void this.#memberScope?.close();
-    this.#member = null;
+    void this.#running?.scope.close();
+    this.#running = null;
     this.#onChange();
     await this.#options.storage.close();
   }
 
   async #tryToBegin(attempt: Scope): Promise<void> {
     const { signal } = attempt;
-    const { storage, data, bus, clock, random, logger } = this.#options;
+    const { storage, data } = this.#options;
     let isOver = false;
     const open = async (): Promise<Storage> => {
       const opened = await storage.open({ onFailed: (error) => this.#failed(error) });
@@ -255,8 +245,8 @@ export class NodeLifecycle {
     const onDamage = (damage: Damage | null): void => {
       this.#damage = damage;
     };
-    const opened = await openSoundStorage({ open, data, bus, clock, random, logger, signal, onDamage });
-    if (isOver) this.#spawn(() => this.clusterEnded());
+    const opened = await openSoundStorage({ ...this.#options, open, signal, onDamage });
+    if (isOver) this.#spawn(this.clusterEnded());
     else if (data.clusterId === null) await this.#findCluster(opened, attempt);
     else await this.#resume(opened, data.clusterId, signal);
   }
@@ -298,18 +288,18 @@ export class NodeLifecycle {
 
   async #findCluster({ log, store }: Storage, attempt: Scope): Promise<void> {
     const { signal } = attempt;
-    const { data, bus, clock, logger, random } = this.#options;
-    const { memberId } = data;
+    const { data, clock, logger } = this.#options;
     this.#waitEndMs = clock.nowMs() + PATIENT_DISCOVERY_MS;
     const found = await foundOrJoin({
-      ...{ bus, nodeId: data.identity.nodeId, memberId, promises: data },
+      ...this.#options,
+      nodeId: data.identity.nodeId,
+      memberId: data.memberId,
+      promises: data,
       intent: () => this.#intent(),
       discoveryMs: () => this.#discoveryMs,
       scope: attempt,
-      clock,
-      logger,
     });
-    if (found.kind === "retired") return this.#spawn(() => this.#retired());
+    if (found.kind === "retired") return this.#spawn(this.#retired());
     if (found.kind === "invited") {
       const recovered = await (found.founders === null ? beginLog(log) : foundCluster(log, found.founders));
       await data.joinCluster(found.clusterId, true);
@@ -317,47 +307,41 @@ export class NodeLifecycle {
       this.#startMember(found.clusterId, { log, store, recovered }, false, signal);
       return;
     }
-    const { clusterId, recovered } = await establishCluster({ ...found, log, data, clock, random });
+    const { clusterId, recovered } = await establishCluster({ ...this.#options, ...found, log });
     logger.log("info", "Created a cluster.", { cluster: clusterId, voters: found.voters });
     this.#startMember(clusterId, { log, store, recovered }, true, signal);
   }
 
   #startMember(clusterId: string, storage: Storage, isFounder: boolean, signal: AbortSignal): void {
     if (signal.aborted) return;
-    const { nodeName, placement, scoreCard, data, ...parts } = this.#options;
-    const self = () => ({ name: nodeName, note: scoreCard.note, upMs: this.upMs });
+    const { node, placement, scoreCard, data } = this.#options;
+    const { memberId, session, identity } = data;
+    const self = () => ({ name: node.name, note: scoreCard.note, upMs: this.upMs });
     const onFailed = (error: unknown): void => this.#failed(error);
-    const scope = parts.scope.child(onFailed);
-    this.#memberScope = scope;
-    this.#member = new Member({
-      ...parts,
+    const scope = this.#options.scope.child(onFailed);
+    const context = { ...this.#options, scope, onFailed, clusterId, memberId, nodeId: identity.nodeId };
+    const member = new Member({
+      ...context,
       ...storage,
-      scope,
-      ...{ clusterId, memberId: data.memberId, session: data.session, isFounder },
+      session,
+      isFounder,
       placement: placement === "manual" ? null : { self, policy: DEFAULT_PLACEMENT_POLICY },
-      onFailed,
-      onEnded: () => this.#spawn(() => this.clusterEnded()),
+      onEnded: () => this.#spawn(this.clusterEnded()),
     });
-    const { bus, clock } = parts;
-    this.#others = new OtherNodes({ bus, clusterId, nodeId: data.identity.nodeId, scope, clock });
+    const others = new OtherNodes(context);
     // Announce a new leader immediately, because spares learn it from the members' presence.
-    this.#member.replica.leadership.onChange(this.#onChange);
-    this.#membershipCheck = this.#startMembershipCheck(this.#member, clusterId, scope);
-    this.#damage = null;
-    this.#onChange();
-  }
-
-  #startMembershipCheck({ replica }: Member, clusterId: string, scope: Scope): MembershipCheck {
-    const { data, bus, clock, logger } = this.#options;
-    const { memberId } = data;
-    return new MembershipCheck({
-      ...{ bus, nodeId: data.identity.nodeId, clusterId, memberId, scope, clock, logger },
+    member.replica.leadership.onChange(this.#onChange);
+    const check = new MembershipCheck({
+      ...context,
       isReturning: () => data.isRejoining,
       isLeaving: () => this.#isLeaving,
-      isLed: () => replica.status().leader !== null,
+      isLed: () => member.replica.status().leader !== null,
       onJoined: () => this.#finishRejoin(),
-      onRetired: () => this.#spawn(() => this.#retired()),
+      onRetired: () => this.#spawn(this.#retired()),
     });
+    this.#running = { scope, member, others, check };
+    this.#damage = null;
+    this.#onChange();
   }
 
   /** A failure, such as a full disk, is only logged. The next join response retries the write. */
@@ -369,27 +353,30 @@ export class NodeLifecycle {
   }
 
   /** Starts a change that no caller waits for. */
-  #spawn(change: () => Promise<void>): void {
-    this.#options.scope.spawn(change());
+  #spawn(change: Promise<void>): void {
+    this.#options.scope.spawn(change);
   }
 
   async #retired(): Promise<void> {
-    const { data, random, bus } = this.#options;
-    const { clusterId, memberId, identity } = data;
-    const asker = {
-      bus,
-      nodeId: identity.nodeId,
-      clusterId: clusterId ?? "",
-      signal: this.#options.scope.signal,
-    };
+    const { data, random } = this.#options;
+    const { clusterId } = data;
     // Keep the data unless that is provably safe: this may be the last complete replica, or hold entries that another disk has lost.
     const isWorthless =
-      clusterId !== null && (await isExpendable(asker, memberId)) && (await this.#isHeldByLeader(clusterId));
+      clusterId !== null && (await this.isExpendable(clusterId)) && (await this.#isHeldByLeader(clusterId));
     const why =
       "This member was removed from the cluster. The node will rejoin as a new member, without data.";
     await this.change(why, async () => {
       await data.beginAnew(random, { isWorthless });
     });
+  }
+
+  /** Asks the leader of `clusterId` once whether its cluster can do without this node's data. */
+  isExpendable(clusterId: string): Promise<boolean> {
+    const { bus, data, scope } = this.#options;
+    return isExpendable(
+      { bus, nodeId: data.identity.nodeId, clusterId, signal: scope.signal },
+      data.memberId,
+    );
   }
 
   /** True if the leader confirms that it holds this member's whole log. */
@@ -398,7 +385,7 @@ export class NodeLifecycle {
     const [led] = leadersOf(peers, clusterId);
     const leader = led && peers.get(led.leader)?.presence?.memberId;
     if (leader === undefined) return false;
-    return (await this.#member?.isHeldBy(leader)) ?? false;
+    return (await this.member?.isHeldBy(leader)) ?? false;
   }
 
   /** Leaves a cluster that is blank as far as this node knows, in order to join or found another with the same name. */
@@ -412,7 +399,7 @@ export class NodeLifecycle {
     const follows = (clusterId && clusterToFollow(peers, clusterId)) ?? (this.isOrphan ? absent : null);
     this.#left = follows !== null && follows === clusterId ? this.#memberIds : null;
     // Unless this member's own log proves that the cluster was empty, its data is quarantined.
-    const isWorthless = this.#member?.isBlank === true;
+    const isWorthless = this.member?.isBlank === true;
     const why = "Leaving an empty cluster to join another cluster with the same name.";
     return this.change(why, async () => {
       await data.beginAnew(random, { leavesCluster: true, follows, isWorthless, isKept: !isWorthless });
@@ -421,15 +408,14 @@ export class NodeLifecycle {
 
   /** Handles a failure of the member or its storage. Several components may report the same failure. */
   #failed(error: unknown): void {
-    const { onFailed } = this.#options;
-    if (this.#member === null || !isTrivetError(error) || !this.#isRepairable(error, this.#member)) {
-      onFailed(error);
+    const { member } = this;
+    if (member === null || !isTrivetError(error) || !this.#isRepairable(error, member)) {
+      this.#options.onFailed(error);
       return;
     }
     if (this.#damage !== null) return;
     this.#damage = { error, waitsFor: "closing the corrupt data" };
-    const member = this.#member;
-    this.#spawn(() => this.#repair(member, error));
+    this.#spawn(this.#repair(member, error));
   }
 
   /** True for damage that a restart would detect and repair without an operator. */

@@ -1,7 +1,6 @@
 import type { Bus } from "../../bus/bus.ts";
-import type { Scope } from "../../platform/async/scope.ts";
+import type { Context } from "../../platform/async/context.ts";
 import { Waiters } from "../../platform/async/waiters.ts";
-import type { Clock } from "../../platform/clock.ts";
 import { LeaderClient, type LeaderTracker } from "../../replica/client/leader-client.ts";
 import { RemoteDatastore, type ReplicaHolder } from "../../replica/client/remote-datastore.ts";
 import type { Servers } from "../../replica/datastore.ts";
@@ -18,25 +17,30 @@ import {
 } from "../view/presence.ts";
 import type { Member } from "./member.ts";
 
-interface OtherNodesOptions {
+interface OtherNodesOptions extends Pick<Context, "scope" | "clock"> {
   readonly bus: Pick<Bus, "peers" | "onPeer"> & Pick<Transport, "request">;
   readonly clusterId: string;
   /** This node's ID. */
   readonly nodeId: string;
-  readonly scope: Scope;
-  readonly clock: Clock;
 }
 
-/** Forwards requests to the other nodes of the cluster while this node has no usable replica. */
-export class OtherNodes {
+/** Forwards requests to the other nodes while this node has no usable replica. It learns the leader from their presence. */
+export class OtherNodes implements LeaderTracker {
+  readonly isLeader = false;
   readonly datastore: RemoteDatastore;
   readonly #options: OtherNodesOptions;
+  readonly #waiters: Waiters;
+  readonly #listeners = new Set<(leader: string) => void>();
+  #present: Leader | null;
 
   constructor(options: OtherNodesOptions) {
-    const { bus, scope, clock } = options;
+    const { bus, clusterId, scope, clock } = options;
     this.#options = options;
-    const leaders = new HeardLeaders(options);
-    const leader = new LeaderClient({ leaders, proposer: null, transport: bus, scope, clock });
+    this.#present = heardLeader(bus.peers(), clusterId);
+    this.#waiters = new Waiters(clock);
+    scope.defer(() => this.#waiters.fail(stopping()));
+    scope.defer(bus.onPeer(() => this.#refresh()));
+    const leader = new LeaderClient({ leaders: this, proposer: null, transport: bus, scope, clock });
     this.datastore = new RemoteDatastore({ leader, holders: () => this.#holders, transport: bus, clock });
   }
 
@@ -55,24 +59,6 @@ export class OtherNodes {
     const { bus, clusterId, nodeId } = this.#options;
     return replicaHolders(bus.peers(), clusterId, nodeId);
   }
-}
-
-/** Tracks the leader through the other nodes' presence, for a node that does not receive the log. */
-class HeardLeaders implements LeaderTracker {
-  readonly isLeader = false;
-  readonly #findLeader: () => Leader | null;
-  readonly #waiters: Waiters;
-  readonly #listeners = new Set<(leader: string) => void>();
-  #present: Leader | null;
-
-  constructor(options: OtherNodesOptions) {
-    const { bus, clusterId, scope, clock } = options;
-    this.#findLeader = () => heardLeader(bus.peers(), clusterId);
-    this.#present = this.#findLeader();
-    this.#waiters = new Waiters(clock);
-    scope.defer(() => this.#waiters.fail(stopping()));
-    scope.defer(bus.onPeer(() => this.#refresh()));
-  }
 
   get present(): Leader | null {
     return this.#present;
@@ -89,7 +75,7 @@ class HeardLeaders implements LeaderTracker {
 
   #refresh(): void {
     const before = this.#present;
-    const present = this.#findLeader();
+    const present = heardLeader(this.#options.bus.peers(), this.#options.clusterId);
     this.#present = present;
     if (present?.member === before?.member && present?.term === before?.term) return;
     this.#waiters.changed();

@@ -1,9 +1,8 @@
 import type { Bus } from "../../bus/bus.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
-import type { Scope } from "../../platform/async/scope.ts";
-import { type Clock, timeStampOf } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { timeStampOf } from "../../platform/clock.ts";
 import { bool, struct, text, uint } from "../../platform/codec.ts";
-import type { Random } from "../../platform/random.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
 import type { DiskWatch } from "../../replica/disk-state.ts";
 import { nodeIdOf } from "../../replica/member-id.ts";
@@ -12,8 +11,8 @@ import { leadersOf } from "../ask-leaders.ts";
 import { reachableSuccessor, successorOf } from "../cluster-merge.ts";
 import { requirePlanner } from "../controller/cluster-planner.ts";
 import type { DataDirectory } from "../data/data-directory.ts";
-import { isExpendable } from "../data/open-storage.ts";
 import { allMembers } from "../member-sets.ts";
+import { peersIn } from "../view/presence.ts";
 import type { LocalData } from "./member.ts";
 import type { NodeLifecycle } from "./node-lifecycle.ts";
 
@@ -42,14 +41,11 @@ export interface Recovered {
   readonly backup: string;
 }
 
-interface RecoveryOptions {
+interface RecoveryOptions extends Context {
   readonly bus: Pick<Bus, "peers" | "duplicate" | "keyMismatches"> & Pick<Transport, "request" | "handle">;
   readonly data: DataDirectory;
   readonly lifecycle: NodeLifecycle;
   readonly diskWatch: Pick<DiskWatch, "freeBytes" | "watermarkBytes">;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
 }
 
 export class Recovery {
@@ -74,14 +70,14 @@ export class Recovery {
     const { member } = lifecycle;
     // Without a planner, returning nodes could not join.
     requirePlanner(member?.planner ?? null);
-    const copy = member?.localData;
-    if (copy === undefined || !copy.isUsable || data.isRejoining)
+    const own = member?.localData;
+    if (own === undefined || !own.isUsable || data.isRejoining)
       throw unusableReplica(member?.isBlank === true);
     if (this.#isRunning || clock.nowMs() < this.#promiseEndMs) throw recovering();
     if (lifecycle.upMs < STARTUP_MS && !isChosen) throw justStarted();
     this.#isRunning = true;
     try {
-      if (!isChosen) await this.#assertNoAlternative(clusterId, copy);
+      if (!isChosen) await this.#assertNoAlternative(clusterId, own);
       const next = successorOf(clusterId, random);
       let backup: string | null = null;
       await lifecycle.change("Recovering the cluster with this node as its only voter.", async () => {
@@ -89,7 +85,7 @@ export class Recovery {
           (diskWatch.freeBytes ?? Number.POSITIVE_INFINITY) - diskWatch.watermarkBytes,
         );
         // Check again: the backup may have taken so long that the other nodes have continued without this one.
-        if (!isChosen) await this.#assertNoAlternative(clusterId, copy);
+        if (!isChosen) await this.#assertNoAlternative(clusterId, own);
         await data.succeed(next);
       });
       if (backup === null) throw busyChanging();
@@ -101,9 +97,8 @@ export class Recovery {
 
   /** Quarantines this node's data and rejoins as a new member. Rejects with `no-quorum` or `busy` without changing anything. */
   async giveWay(clusterId: string): Promise<Recovered> {
-    const { bus, lifecycle, data, random } = this.#options;
-    const asker = { bus, nodeId: data.identity.nodeId, clusterId, signal: this.#options.scope.signal };
-    if (!(await isExpendable(asker, data.memberId))) throw noOthers();
+    const { lifecycle, data, random } = this.#options;
+    if (!(await lifecycle.isExpendable(clusterId))) throw noOthers();
     let backup: string | null = null;
     await lifecycle.change("Replacing this node's diverged data with the other nodes' data.", async () => {
       backup = await data.beginAnew(random, { isKept: true });
@@ -153,10 +148,8 @@ export class Recovery {
     const members = member === null ? [] : allMembers(member.replica.raft.configuration).map(nodeIdOf);
     const unheard = bus.keyMismatches().find(({ nodeId }) => members.includes(nodeId));
     if (unheard !== undefined) throw cannotHear(unheard.nodeId);
-    const peers = [...bus.peers().values()];
-    const others = peers.filter(({ up, presence }) => up && presence?.clusterId === clusterId);
     const body = REQUEST.encode({ clusterId, term: own.term, index: own.index });
-    await Promise.all(others.map((peer) => this.#assertNoBetter(peer, body)));
+    await Promise.all(peersIn(bus.peers(), clusterId).map((peer) => this.#assertNoBetter(peer, body)));
   }
 
   async #assertNoBetter({ nodeId, presence }: Peer, body: Uint8Array): Promise<void> {

@@ -1,10 +1,9 @@
 import { readdir, rename, rm, stat, writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import type { Scope } from "../../platform/async/scope.ts";
-import { type Clock, parseTimeStamp, timeStampOf } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { parseTimeStamp, timeStampOf } from "../../platform/clock.ts";
 import { syncDirectory, systemErrorCode } from "../../platform/files/directory.ts";
 import { NodeDirectory } from "../../platform/files/node-directory.ts";
-import type { Logger } from "../../platform/logger.ts";
 import type { MetricsText } from "../../platform/metrics-text.ts";
 import { isTrivetError, messageOf } from "../../platform/trivet-error.ts";
 import type { DatabaseService } from "../../replica/sql-service.ts";
@@ -35,7 +34,7 @@ interface BackupReport {
   readonly fault: string | null;
 }
 
-interface ScheduledBackupsOptions {
+interface ScheduledBackupsOptions extends Omit<Context, "random"> {
   readonly database: Pick<DatabaseService, "backUp">;
   /** Other nodes and clusters may share the directory, because each manages only its own files. */
   readonly directory: string;
@@ -47,9 +46,6 @@ interface ScheduledBackupsOptions {
     /** The number of newest backups to keep. */
     readonly backupKeep: number;
   };
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly logger: Logger;
 }
 
 /**

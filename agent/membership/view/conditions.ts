@@ -78,13 +78,15 @@ const FAULT_CONDITIONS: Readonly<Record<ReplicaFault, Condition>> = {
 
 const FREE_SPACE = "Free some space. Look for old data in quarantine/ in the data directory.";
 
+type DiskFigures = Pick<DiskWatch, "state" | "freeBytes" | "watermarkBytes">;
+
 /** Returns this node's conditions, worst first. */
 export function findConditions(state: {
   /** Another agent that uses this node's identity. */
   readonly duplicate: DuplicateIdentity | null;
   readonly damage: Damage | null;
   readonly isRejoining: boolean;
-  readonly disk: Pick<DiskWatch, "state" | "freeBytes" | "watermarkBytes">;
+  readonly disk: DiskFigures;
   readonly replica: ReplicaStatus | null;
   readonly time?: ClockState | null;
   readonly exceededQuota?: ExceededQuota | null;
@@ -201,9 +203,6 @@ function describeDuplicate({ name, address }: DuplicateIdentity): string {
   return address === null ? who : `${who} at ${address}`;
 }
 
-function describeFreeSpace({
-  freeBytes,
-  watermarkBytes,
-}: Pick<DiskWatch, "freeBytes" | "watermarkBytes">): string {
+function describeFreeSpace({ freeBytes, watermarkBytes }: DiskFigures): string {
   return `${describeSpace(freeBytes)} free, disk-watermark is ${describeSpace(watermarkBytes)}`;
 }

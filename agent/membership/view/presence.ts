@@ -1,4 +1,3 @@
-import type { Bus } from "../../bus/bus.ts";
 import type { Peer } from "../../bus/mesh/peer-table.ts";
 import type { PresenceBody } from "../../bus/presence.ts";
 import { parseScoreNote, type ScoreNote } from "../../placement/score-note.ts";
@@ -108,15 +107,20 @@ function roleOf(role: MemberStatus["role"] | undefined): string {
   return role === "learner" ? "standby" : "voter";
 }
 
-/** The presence of the other nodes. For a node without a replica, this is the only source of information about its cluster. */
+/** For a node without a replica, the presence of its peers is the only source of information about its cluster. */
+type Peers = ReadonlyMap<string, Peer>;
+type AnnouncedPeer = Peer & { readonly presence: PresenceBody };
 
-type Peers = ReturnType<Bus["peers"]>;
+/** Returns the other nodes of the cluster that are up. */
+export function peersIn(peers: Peers, clusterId: string): readonly AnnouncedPeer[] {
+  return [...peers.values()].filter((peer) => isUpIn(peer, clusterId));
+}
 
 /** Returns the announced leader, or null if there is none or it is unreachable. */
 export function heardLeader(peers: Peers, clusterId: string): Leader | null {
   const [newest] = leadersOf(peers, clusterId);
   const peer = newest && peers.get(newest.leader);
-  if (newest === undefined || !isOf(peer, clusterId)) return null;
+  if (newest === undefined || !isUpIn(peer, clusterId)) return null;
   const { memberId } = peer.presence;
   if (!isMemberId(memberId) || nodeIdOf(memberId) !== newest.leader) return null;
   return { member: memberId, term: newest.term };
@@ -157,22 +161,19 @@ function membersAnnouncedBy(peer: Peer | undefined): PresentMembers | null {
 
 /** Returns the other nodes that have a replica. The order starts after `nodeId`, so each node prefers a different holder. */
 export function replicaHolders(peers: Peers, clusterId: string, nodeId: string): readonly ReplicaHolder[] {
-  const holders = [...peers.values()].filter(
-    (peer) => isOf(peer, clusterId) && ["voter", "standby"].includes(peer.presence.role),
+  const holders = peersIn(peers, clusterId).filter(({ presence }) =>
+    ["voter", "standby"].includes(presence.role),
   );
   const rankOf = (peer: Peer): string => `${peer.nodeId > nodeId ? 0 : 1}${peer.nodeId}`;
   return holders
     .sort((one, other) => (rankOf(one) < rankOf(other) ? -1 : 1))
     .map((peer) => ({
       nodeId: peer.nodeId,
-      isSound: peer.presence?.raft.leader != null && mayStandIn(announcedConditions(peer)),
+      isSound: peer.presence.raft.leader != null && mayStandIn(announcedConditions(peer)),
     }));
 }
 
-function isOf(
-  peer: Peer | undefined,
-  clusterId: string,
-): peer is Peer & { readonly presence: NonNullable<Peer["presence"]> } {
+function isUpIn(peer: Peer | undefined, clusterId: string): peer is AnnouncedPeer {
   return peer?.up === true && peer.presence?.clusterId === clusterId;
 }
 

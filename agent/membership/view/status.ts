@@ -29,13 +29,8 @@ import { hostOf } from "./node-summaries.ts";
 import { heardMembers, isMember, lastHeardMembers, replicaHolders, routeReads } from "./presence.ts";
 
 export interface StatusInput {
-  readonly node: {
+  readonly node: Pick<AgentStatus["node"], "name" | "api" | "https" | "etcd" | "broker"> & {
     readonly version: string;
-    readonly name: string;
-    readonly api: string | null;
-    readonly https: string | null;
-    readonly etcd: string | null;
-    readonly broker: string | null;
   };
   readonly identity: { readonly id: string; readonly memberId: string };
   readonly uptimeMs: number;

@@ -1,4 +1,4 @@
-import type { Scope } from "../../platform/async/scope.ts";
+import type { Context } from "../../platform/async/context.ts";
 import type { Clock } from "../../platform/clock.ts";
 import {
   type Directory,
@@ -199,28 +199,6 @@ export class RunningP95 {
 /** The lower bound of a sample. Clocks are no more precise than this, and zero has no logarithm. */
 const VALUE_MIN = 0.001;
 
-/** An exponentially weighted moving average. */
-export class RunningMean {
-  readonly #share: number;
-  #mean: number | null = null;
-
-  /** `share` is the weight of each new sample, above 0 and at most 1. */
-  constructor(share: number) {
-    this.#share = share;
-  }
-
-  /** Null before the first sample. */
-  get value(): number | null {
-    return this.#mean;
-  }
-
-  /** Ignores null. */
-  add(value: number | null): void {
-    if (value === null) return;
-    this.#mean = this.#mean === null ? value : this.#mean + this.#share * (value - this.#mean);
-  }
-}
-
 const FILE = "probe";
 const BLOCK_BYTES = 4096;
 /** The probe interval while the log is idle. It amounts to 240 KiB of writes an hour. */
@@ -234,12 +212,10 @@ const BUSY_MS = 1_000;
 /** The first probe is delayed so that it does not compete with the agent's startup. */
 const FIRST_MS = 2_000;
 
-interface DiskProbeOptions {
+interface DiskProbeOptions extends Pick<Context, "scope" | "clock"> {
   /** Opens a separate directory on the data disk. It is retried until it succeeds. */
   readonly directory: () => Promise<Directory>;
   readonly times: SyncTimes;
-  readonly scope: Scope;
-  readonly clock: Clock;
 }
 
 /**

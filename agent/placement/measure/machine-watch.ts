@@ -1,29 +1,24 @@
 import { cpus } from "node:os";
 import { deflateRawSync } from "node:zlib";
-import type { Clock } from "../../platform/clock.ts";
+import { type Clock, nextTurn } from "../../platform/clock.ts";
 import type { SystemFiles } from "../../platform/files/system-files.ts";
-import { RunningMean } from "./disk-latency.ts";
-import type { FileSystemState, Measures } from "./measures.ts";
+import { type FileSystemState, type Measures, movingAverage, NOTHING_MEASURED } from "./measures.ts";
 
 /** CPU speed is measured rarely. It changes only with throttling, which is detected separately. */
 const SPEED_MS = 600_000;
 /** The weight of the newest sample in the moving averages. At one sample a minute, the last three make up half of the average. */
 const SHARE = 0.2;
+const SPEED_SHARE = 0.5;
 /** How many consecutive samples must show battery power. This filters out brief drops of the mains. */
 const BATTERY_SAMPLES = 2;
 
-type MachineMeasures = Pick<
-  Measures,
-  | "fileSystem"
-  | "lifeLeftPercent"
-  | "cpuSpeed"
-  | "cores"
-  | "cpuLeft"
-  | "unthrottled"
-  | "celsius"
-  | "memoryBytes"
-  | "isOnBattery"
->;
+export interface MachineWatchOptions {
+  /** The kernel's /proc and /sys files. */
+  readonly files: SystemFiles;
+  /** The path of the data directory. It must be absolute and free of symbolic links. */
+  readonly dataPath: string;
+  readonly clock: Clock;
+}
 
 interface Sample {
   readonly atMs: number;
@@ -33,33 +28,19 @@ interface Sample {
 
 /** Samples the kernel's statistics about the machine. Counters are turned into rates, and noisy values are averaged. */
 export class MachineWatch {
-  readonly #options: { readonly files: SystemFiles; readonly dataPath: string; readonly clock: Clock };
-  readonly #speed = new RunningMean(0.5);
-  readonly #cpuLeft = new RunningMean(SHARE);
-  readonly #unthrottled = new RunningMean(SHARE);
+  readonly #options: MachineWatchOptions;
+  #measures = NOTHING_MEASURED;
   #speedMs = Number.NEGATIVE_INFINITY;
   #last: Sample | null = null;
   #batterySamples = 0;
-  #direct: Pick<Measures, "fileSystem" | "lifeLeftPercent" | "memoryBytes" | "isOnBattery"> = {
-    fileSystem: null,
-    lifeLeftPercent: null,
-    memoryBytes: null,
-    isOnBattery: null,
-  };
 
-  constructor(options: { readonly files: SystemFiles; readonly dataPath: string; readonly clock: Clock }) {
+  constructor(options: MachineWatchOptions) {
     this.#options = options;
   }
 
-  get measures(): MachineMeasures {
-    return {
-      ...this.#direct,
-      cpuSpeed: this.#speed.value,
-      cores: this.#last?.cpu?.cores ?? null,
-      cpuLeft: this.#cpuLeft.value,
-      unthrottled: this.#unthrottled.value,
-      celsius: this.#last?.throttling.celsius ?? null,
-    };
+  /** The measures that do not come from the kernel are null. */
+  get measures(): Measures {
+    return this.#measures;
   }
 
   /** Takes one sample, which lasts a few milliseconds, mostly in I/O. Calls must not overlap. */
@@ -67,7 +48,8 @@ export class MachineWatch {
     const { files, dataPath, clock } = this.#options;
     if (clock.nowMs() - this.#speedMs >= SPEED_MS) {
       this.#speedMs = clock.nowMs();
-      this.#speed.add(await measureCpuSpeed(clock));
+      const cpuSpeed = movingAverage(this.#measures.cpuSpeed, await measureCpuSpeed(clock), SPEED_SHARE);
+      this.#measures = { ...this.#measures, cpuSpeed };
     }
     const before = this.#last;
     const sample = {
@@ -76,12 +58,19 @@ export class MachineWatch {
       throttling: await readThrottling(files),
     };
     this.#last = sample;
-    this.#unthrottled.add(unthrottledBetween(before, sample));
-    if (before?.cpu && sample.cpu) this.#cpuLeft.add(cpuLeftBetween(before.cpu, sample.cpu));
+    const cpuLeft = before?.cpu && sample.cpu ? cpuLeftBetween(before.cpu, sample.cpu) : null;
+    this.#measures = {
+      ...this.#measures,
+      cores: sample.cpu?.cores ?? null,
+      cpuLeft: movingAverage(this.#measures.cpuLeft, cpuLeft, SHARE),
+      unthrottled: movingAverage(this.#measures.unthrottled, unthrottledBetween(before, sample), SHARE),
+      celsius: sample.throttling.celsius,
+    };
 
     const isOnBattery = await readIsOnBattery(files);
     this.#batterySamples = isOnBattery === true ? this.#batterySamples + 1 : 0;
-    this.#direct = {
+    this.#measures = {
+      ...this.#measures,
       ...(await readMedium(files, dataPath)),
       memoryBytes: await readMemory(files),
       isOnBattery: isOnBattery === null ? null : this.#batterySamples >= BATTERY_SAMPLES,
@@ -110,8 +99,7 @@ export async function measureCpuSpeed(clock: Clock): Promise<number> {
   const text = fixedText();
   let bestMs = Number.POSITIVE_INFINITY;
   for (let run = 0; run < RUNS; run += 1) {
-    // Yield to the event loop between runs.
-    await new Promise<void>((resolve) => clock.defer(resolve));
+    await nextTurn(clock);
     const sinceMs = clock.nowMs();
     deflateRawSync(text, { level: 1 });
     bestMs = Math.min(bestMs, clock.nowMs() - sinceMs);

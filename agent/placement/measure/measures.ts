@@ -53,6 +53,11 @@ export const NOTHING_MEASURED: Measures = {
   isOnBattery: null,
 };
 
+/** Adds a sample to an exponentially weighted moving average. `weight` is above 0 and at most 1. A null sample is ignored. */
+export function movingAverage(average: number | null, sample: number | null, weight: number): number | null {
+  return average === null || sample === null ? (sample ?? average) : average + weight * (sample - average);
+}
+
 export interface Neighbour {
   readonly nodeId: string;
   /** Changes each time the node starts. */

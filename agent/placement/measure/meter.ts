@@ -1,13 +1,11 @@
 import { execFile } from "node:child_process";
-import type { Scope } from "../../platform/async/scope.ts";
-import type { Clock } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import type { SystemFiles } from "../../platform/files/system-files.ts";
 import type { Logger } from "../../platform/logger.ts";
-import type { Random } from "../../platform/random.ts";
-import { DiskProbe, RunningMean, type SyncTimes } from "./disk-latency.ts";
-import { MachineWatch } from "./machine-watch.ts";
-import { type Measures, type Neighbours, NOTHING_MEASURED } from "./measures.ts";
+import { DiskProbe, type SyncTimes } from "./disk-latency.ts";
+import { MachineWatch, type MachineWatchOptions } from "./machine-watch.ts";
+import { type Measures, movingAverage, type Neighbours } from "./measures.ts";
 import { LostLinks, measureRoundTrip } from "./probe-network.ts";
 import { ServiceRecord } from "./service-record.ts";
 
@@ -22,20 +20,12 @@ const ROUND_TRIP_ROUNDS = 5;
 /** The weight of the newest round trip in the moving average. */
 const ROUND_TRIP_SHARE = 0.3;
 
-interface MeterOptions {
-  /** The kernel's /proc and /sys files. */
-  readonly files: SystemFiles;
-  /** The path of the data directory. It must be absolute and free of symbolic links. */
-  readonly dataPath: string;
+interface MeterOptions extends MachineWatchOptions, Context {
   /** Opens a directory on the data disk for the meter's own files. It is retried until it succeeds. */
   readonly directory: () => Promise<Directory>;
   /** Returns the last known free space, or null if it is unknown. */
   readonly freeBytes: () => number | null;
   readonly neighbours: Neighbours;
-  readonly scope: Scope;
-  readonly clock: Clock;
-  readonly random: Random;
-  readonly logger: Logger;
   /** The sync latencies that the log records. */
   readonly syncTimes: SyncTimes;
   /** True if the agent is stopping for an error, which counts against the box. A failed start, such as on a port that is taken, does not. */
@@ -53,11 +43,11 @@ export class Meter {
   readonly #options: MeterOptions;
   readonly #machine: MachineWatch;
   readonly #probe: DiskProbe;
-  readonly #roundTrip = new RunningMean(ROUND_TRIP_SHARE);
   readonly #lostLinks = new LostLinks();
   #record: ServiceRecord | null = null;
   #machineName: string | null = null;
   #naming: Promise<void> = Promise.resolve();
+  #roundTripMs: number | null = null;
   #rounds = 0;
 
   constructor(options: MeterOptions) {
@@ -85,14 +75,13 @@ export class Meter {
   get measures(): Measures {
     const { syncTimes, freeBytes } = this.#options;
     return {
-      ...NOTHING_MEASURED,
-      machine: this.#machineName,
       ...this.#machine.measures,
+      machine: this.#machineName,
       ...(this.#probe.fault !== null && { fileSystem: this.#probe.fault }),
       ...this.#record?.summary,
       syncMs: syncTimes.p95Ms,
       freeBytes: freeBytes(),
-      roundTripMs: this.#roundTrip.value,
+      roundTripMs: this.#roundTripMs,
     };
   }
 
@@ -116,11 +105,12 @@ export class Meter {
     }
     await this.#machine.sample();
     const isDue =
-      this.#rounds <= EARLY_ROUNDS ||
-      this.#rounds % ROUND_TRIP_ROUNDS === 0 ||
-      this.#roundTrip.value === null;
-    if (isDue && !signal.aborted) this.#roundTrip.add(await measureRoundTrip({ ...this.#options, signal }));
-    await this.#record?.keep();
+      this.#rounds <= EARLY_ROUNDS || this.#rounds % ROUND_TRIP_ROUNDS === 0 || this.#roundTripMs === null;
+    if (isDue && !signal.aborted) {
+      const sample = await measureRoundTrip({ ...this.#options, signal });
+      this.#roundTripMs = movingAverage(this.#roundTripMs, sample, ROUND_TRIP_SHARE);
+    }
+    await this.#record?.saveIfDue();
     this.#rounds += 1;
     return this.#rounds <= EARLY_ROUNDS ? EARLY_ROUND_MS : ROUND_MS;
   }

@@ -1,7 +1,7 @@
 import type { Clock } from "../../platform/clock.ts";
 import { bool, float, json, lenientList, object, uint, where } from "../../platform/codec.ts";
 import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
-import { type Directory, systemErrorCode } from "../../platform/files/directory.ts";
+import { type Directory, unlessSystemError } from "../../platform/files/directory.ts";
 
 const FILE = "service.json";
 /** Six small writes a day. A crash loses at most four hours of a 30-day history. */
@@ -27,14 +27,14 @@ export class ServiceRecord {
   }
 
   static async open(directory: () => Promise<Directory>, clock: Clock): Promise<ServiceRecord> {
-    const found = await unlessDiskFails(async () => readWholeFile(await directory(), FILE));
+    const found = await unlessSystemError(directory().then((opened) => readWholeFile(opened, FILE)));
     const history = (found && SERVICE_HISTORY.tryDecode(found)) ?? NEW_SERVICE;
     const record = new ServiceRecord(directory, clock, beginService(history));
     await record.#write();
     return record;
   }
 
-  get summary(): ReturnType<typeof summaryOf> {
+  get summary(): ServiceSummary {
     this.#count();
     return summaryOf(this.#history);
   }
@@ -45,7 +45,7 @@ export class ServiceRecord {
   }
 
   /** Saves the history if a write is due. Call this periodically. */
-  async keep(): Promise<void> {
+  async saveIfDue(): Promise<void> {
     if (this.#clock.nowMs() - this.#writtenMs >= WRITE_MS) await this.#write();
   }
 
@@ -65,17 +65,7 @@ export class ServiceRecord {
     this.#count();
     this.#writtenMs = this.#clock.nowMs();
     const bytes = SERVICE_HISTORY.encode(this.#history);
-    await unlessDiskFails(async () => replaceWholeFile(await this.#directory(), FILE, bytes));
-  }
-}
-
-/** Returns the result of `use`, or null after a system error. */
-async function unlessDiskFails<T>(use: () => Promise<T>): Promise<T | null> {
-  try {
-    return await use();
-  } catch (error) {
-    if (systemErrorCode(error) === undefined) throw error;
-    return null;
+    await unlessSystemError(this.#directory().then((opened) => replaceWholeFile(opened, FILE, bytes)));
   }
 }
 
@@ -133,12 +123,10 @@ export function addIncident(
   return { ...history, days: [...before, changed] };
 }
 
+type ServiceSummary = Readonly<Record<"runningMs" | "uncleanRestarts" | "lostLinks", number>>;
+
 /** Summarizes the last 30 days of running time. */
-export function summaryOf(history: ServiceHistory): {
-  readonly runningMs: number;
-  readonly uncleanRestarts: number;
-  readonly lostLinks: number;
-} {
+export function summaryOf(history: ServiceHistory): ServiceSummary {
   const recent = history.days.filter(({ day }) => isRecent(day, dayOf(history)));
   return {
     runningMs: Math.min(history.runMs, DAYS_MAX * DAY_MS),

@@ -6,9 +6,9 @@ import { type Candidate, isStandby, mayJoin, mayVote, type Roster } from "./rost
 /**
  * An optional change that improves a placement that already works.
  *
- *     vote    a standby replaces a voter
- *     standby a spare becomes a standby; if that makes too many, the worst is dropped (see `chooseStandbys`)
- *     lead    another voter becomes the leader
+ *     vote     a standby replaces a voter
+ *     standby  a spare becomes a standby; if that makes too many, the worst is dropped (see `chooseStandbys`)
+ *     lead     another voter becomes the leader
  *
  * Each change either improves the spread over failure domains, or keeps it and clearly improves the scores. Changes therefore
  * never undo each other or form a cycle.
@@ -47,7 +47,8 @@ export function findImprovements(
   const leads = pairs(
     voters.filter(({ memberId }) => memberId === leader),
     eligible.filter(({ isCaughtUp, mayLead }) => isCaughtUp && mayLead),
-    (present, next) => (isClearlyBetter(present, next, policy) ? improvement("lead", present, next) : null),
+    (present, next) =>
+      isClearlyBetter(present, next, policy) ? { kind: "lead", present, next, relief: 0 } : null,
   );
   if (!hasNoSurplus) return [...swaps, ...leads];
 
@@ -70,14 +71,9 @@ function pairs(
   nexts: readonly Candidate[],
   evaluate: (present: Candidate, next: Candidate) => Improvement | null,
 ): readonly Improvement[] {
-  const found: Improvement[] = [];
-  for (const present of presents) {
-    for (const next of nexts) {
-      const better = evaluate(present, next);
-      if (better !== null) found.push(better);
-    }
-  }
-  return found;
+  return presents.flatMap((present) =>
+    nexts.map((next) => evaluate(present, next)).filter((found) => found !== null),
+  );
 }
 
 function findImprovement(
@@ -89,18 +85,8 @@ function findImprovement(
   policy: PlacementPolicy,
 ): Improvement | null {
   const relief = reliefOf(counts, voters, present, next);
-  if (relief > 0) return improvement(kind, present, next, relief);
   const isBetter = isClearlyBetter(present, next, policy) && keepsSpread(counts, present, next);
-  return isBetter ? improvement(kind, present, next) : null;
-}
-
-function improvement(
-  kind: Improvement["kind"],
-  present: Candidate,
-  next: Candidate,
-  relief = 0,
-): Improvement {
-  return { kind, present, next, relief };
+  return relief > 0 || isBetter ? { kind, present, next, relief } : null;
 }
 
 /** False if either score is unknown. */

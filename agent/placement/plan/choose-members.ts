@@ -45,7 +45,7 @@ export function chooseVoters(roster: Roster, leader: string, policy: PlacementPo
   const count = Math.max(oddUpTo(Math.min(most, able.length + entitled.length)), oddUpTo(seatsKept));
 
   const kept = present.length <= count ? present : keepBest(present, count, leader);
-  const joined = pickSpread(entitled, count - kept.length, kept, compareScores);
+  const joined = pickSpread(entitled, count - kept.length, kept);
   const next = [...kept, ...joined, ...leastSilent(awaited, count - kept.length - joined.length)];
   // The change is committed by joint consensus, so the new voters need a healthy majority too.
   return hasHealthyMajority(next) ? next : voters;
@@ -77,7 +77,7 @@ function keepBest(present: readonly Candidate[], count: number, leader: string):
   const isGood = (each: Candidate) => isHealthy(each) && each.ineligible === null;
   for (const group of [present.filter(isGood), present.filter((each) => !isGood(each))]) {
     const others = group.filter((each) => !kept.includes(each));
-    kept.push(...pickSpread(others, count - kept.length, kept, compareScores));
+    kept.push(...pickSpread(others, count - kept.length, kept));
   }
   return kept;
 }
@@ -106,14 +106,14 @@ export function chooseStandbys(roster: Roster, policy: PlacementPolicy): Standby
 
   const wanted = replicasWanted(voters.length + useful.length + able.length, policy) - voters.length;
   const beside = [...voters, ...useful];
-  const lacking = pickSpread(able, wanted - useful.length, beside, compareScores);
+  const lacking = pickSpread(able, wanted - useful.length, beside);
   const joining = lacking.length > 0 || hasSecondReplica(roster, policy) ? lacking : anySpare(roster);
   const freeSlots = Math.max(0, STANDBYS_MAX - useful.length - joining.length);
   const standbys = [...useful, ...useless.slice(0, freeSlots), ...joining];
 
   // An offline standby stays until another node needs its place, because it can catch up quickly when it returns.
   const kept = Math.max(0, wanted, replicasWanted(countEligible(roster), policy) - roster.voters.length);
-  const best = pickSpread(useful, kept, voters, compareScores);
+  const best = pickSpread(useful, kept, voters);
   const forked = useless.filter(({ isForked }) => isForked);
   const isSpread = beside.length > 1;
   const others = useless
@@ -143,7 +143,7 @@ function hasSecondReplica({ voters, standbys }: Roster, { shrinkMs }: PlacementP
 function anySpare({ spares }: Roster): readonly Candidate[] {
   const there = spares.filter(({ memberId, lostMs, isOver }) => memberId !== null && lostMs === 0 && !isOver);
   const eligible = there.filter(({ ineligible }) => ineligible === null);
-  return pickSpread(eligible.length > 0 ? eligible : there, 1, [], compareScores);
+  return pickSpread(eligible.length > 0 ? eligible : there, 1, []);
 }
 
 /** Sorts forked nodes first, since they may hold unique data, and unfit nodes last. Otherwise the shorter absence comes first. */
@@ -164,27 +164,24 @@ export function countDomains(candidates: readonly Candidate[]): DomainCounts {
 
 /**
  * Picks `count` candidates from `from` to add to `beside`, spread as evenly as possible over failure domains. Each pick comes
- * from the domain with the fewest members so far, and `compare` breaks ties.
+ * from the domain with the fewest members so far, and the better score breaks a tie.
  */
 function pickSpread(
   from: readonly Candidate[],
   count: number,
   beside: readonly Candidate[],
-  compare: (one: Candidate, other: Candidate) => number,
 ): readonly Candidate[] {
   const counts = new Map(countDomains(beside));
-  const left = new Set(from);
+  const crowding = ({ domain }: Candidate): number => counts.get(domain) ?? 0;
+  const better = (best: Candidate, each: Candidate): Candidate =>
+    (crowding(each) - crowding(best) || compareScores(each, best)) < 0 ? each : best;
+  const left = [...from];
   const picked: Candidate[] = [];
-  while (picked.length < count && left.size > 0) {
-    let best: Candidate | null = null;
-    for (const each of left) {
-      const crowding = best === null ? -1 : (counts.get(each.domain) ?? 0) - (counts.get(best.domain) ?? 0);
-      if (best === null || crowding < 0 || (crowding === 0 && compare(each, best) < 0)) best = each;
-    }
-    if (best === null) break;
-    left.delete(best);
+  while (picked.length < count && left.length > 0) {
+    const best = left.reduce(better);
+    left.splice(left.indexOf(best), 1);
     picked.push(best);
-    counts.set(best.domain, (counts.get(best.domain) ?? 0) + 1);
+    counts.set(best.domain, crowding(best) + 1);
   }
   return picked;
 }

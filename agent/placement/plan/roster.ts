@@ -187,8 +187,6 @@ function probationLeftMs(
 interface Attendance {
   /** How long the node has been online without interruption. 0 while it is offline. */
   readonly presentMs: number;
-  /** How long the node has been offline. 0 while it is online. */
-  readonly awayMs: number;
   /** How often the node came back online in the last hour, at most 32. A flapping node should not vote, whatever its score. */
   readonly returns: number;
 }
@@ -219,13 +217,11 @@ export class AttendanceList {
     this.#entries.set(nodeId, { isUp, sinceMs: nowMs, returnsMs });
   }
 
-  /** A node that has never been seen counts as offline forever. */
   of(nodeId: string, nowMs: number): Attendance {
     const entry = this.#entries.get(nodeId);
-    if (entry === undefined) return { presentMs: 0, awayMs: Number.POSITIVE_INFINITY, returns: 0 };
-    const ms = nowMs - entry.sinceMs;
+    if (entry === undefined) return { presentMs: 0, returns: 0 };
     const returns = entry.returnsMs.filter((atMs) => nowMs - atMs < REMEMBERED_MS).length;
-    return { presentMs: entry.isUp ? ms : 0, awayMs: entry.isUp ? 0 : ms, returns };
+    return { presentMs: entry.isUp ? nowMs - entry.sinceMs : 0, returns };
   }
 
   /** Drops the nodes for which `isKnown` returns false. */

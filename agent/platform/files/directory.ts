@@ -1,5 +1,6 @@
 import fs from "node:fs";
-import { constants, open } from "node:fs/promises";
+import { constants, open, readdir, stat } from "node:fs/promises";
+import { join } from "node:path";
 
 /**
  * The disk interface for the agent's durable state: one flat directory of files. Nothing else may touch these files while the
@@ -79,6 +80,22 @@ export function unlessMissing<T>(reading: Promise<T>): Promise<T | null> {
     if (systemErrorCode(error) !== "ENOENT") throw error;
     return null;
   });
+}
+
+/** Resolves with null if `work` fails with any system error. */
+export function unlessSystemError<T>(work: Promise<T>): Promise<T | null> {
+  return work.catch((error: unknown) => {
+    if (systemErrorCode(error) === undefined) throw error;
+    return null;
+  });
+}
+
+/** Resolves with the bytes in a file or a directory tree. A path that does not exist, or is deleted meanwhile, counts as 0. */
+export async function sizeOnDisk(path: string): Promise<number> {
+  const found = await unlessMissing(stat(path));
+  if (!found?.isDirectory()) return found?.size ?? 0;
+  const sizes = await Promise.all((await readdir(path)).map((name) => sizeOnDisk(join(path, name))));
+  return sizes.reduce((sum, size) => sum + size, 0);
 }
 
 /** Windows has neither permission bits (Node reports 0666) nor a way to sync a directory. */

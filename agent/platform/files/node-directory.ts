@@ -2,7 +2,7 @@ import { constants, fdatasync, write } from "node:fs";
 import { type FileHandle, mkdir, open, readdir, rename, stat, unlink } from "node:fs/promises";
 import { basename, dirname, join, resolve } from "node:path";
 import { invariant } from "../invariant.ts";
-import { type Directory, type DiskFile, syncDirectory, systemErrorCode } from "./directory.ts";
+import { type Directory, type DiskFile, syncDirectory, systemErrorCode, unlessMissing } from "./directory.ts";
 
 /** Only the agent's user may access the files. */
 const FILE_MODE = 0o600;
@@ -73,12 +73,7 @@ async function makeDurably(path: string): Promise<void> {
 }
 
 async function isDirectory(path: string): Promise<boolean> {
-  try {
-    return (await stat(path)).isDirectory();
-  } catch (error) {
-    if (systemErrorCode(error) === "ENOENT") return false;
-    throw error;
-  }
+  return (await unlessMissing(stat(path)))?.isDirectory() ?? false;
 }
 
 /** The hot path uses the raw descriptor, because `FileHandle`'s promises cost a tenth of the time of an append. */

@@ -1,5 +1,5 @@
 import { readdir, readFile } from "node:fs/promises";
-import { systemErrorCode } from "./directory.ts";
+import { unlessSystemError } from "./directory.ts";
 
 /** Reads the kernel's status files (proc(5), sysfs(5)). Paths have no leading slash, as in `proc/meminfo`. */
 export interface SystemFiles {
@@ -13,19 +13,10 @@ export interface SystemFiles {
 export function systemFilesAt(root: string): SystemFiles {
   // node:path is not used, because it collapses `link/..`, which must resolve to the parent of the link's target.
   return {
-    read: (path) => unlessRefused(async () => (await readFile(`${root}/${path}`, "utf8")).trim(), null),
-    list: (path) => unlessRefused(async () => (await readdir(`${root}/${path}`)).sort(), []),
+    // Drivers fail with many different errors (EINVAL, ENODATA, EAGAIN). All of them just mean that the value is unknown.
+    read: async (path) => (await unlessSystemError(readFile(`${root}/${path}`, "utf8")))?.trim() ?? null,
+    list: async (path) => (await unlessSystemError(readdir(`${root}/${path}`)))?.sort() ?? [],
   };
-}
-
-/** Drivers fail with many different errors (EINVAL, ENODATA, EAGAIN). All of them just mean that the value is unknown. */
-async function unlessRefused<T>(ask: () => Promise<T>, otherwise: T): Promise<T> {
-  try {
-    return await ask();
-  } catch (error) {
-    if (systemErrorCode(error) === undefined) throw error;
-    return otherwise;
-  }
 }
 
 /** The resource usage of this process. A field is null if the system does not report it. */
