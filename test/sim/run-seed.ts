@@ -87,7 +87,7 @@ export async function runSeed(seed: number, log: RunLog | null): Promise<SeedRes
   const nodes: SimNode[] = [];
   const write = (who: string, text: string) => log?.(`${world.nowMs.toFixed(3).padStart(11)} ${who} ${text}`);
   log?.(
-    `seed ${seed}: ${founderCount} of ${nodeIds.length} nodes are founders, fault phase ${Math.round(faultPhaseMs)} ms, ${JSON.stringify(mix)}`,
+    `seed ${seed}: ${founderCount} of ${nodeIds.length} are founders, faults for ${Math.round(faultPhaseMs)} ms, ${JSON.stringify(mix)}`,
   );
 
   const env: SimEnvironment = {

@@ -5,13 +5,13 @@ const file = "failover/lease.ts";
 /** Each mutation breaks one of the rules at the top of that file. */
 export const FENCE_MUTATIONS: readonly Mutation[] = [
   {
-    name: "count a lease from its answer",
+    name: "count a lease from its response",
     ...{ file, seeds: 1_500 },
     find: "const endMs = fence.uptimeMs() + leaseMs; const stored = await readRecord(store, nodeId);",
     replace: "const stored = await readRecord(store, nodeId); const endMs = fence.uptimeMs() + leaseMs;",
   },
   {
-    name: "ask the own copy for the mark",
+    name: "read the mark from the local replica",
     ...{ file: "failover/records.ts", seeds: 50 },
     find: 'level: "linearizable"',
     replace: 'level: "none"',

@@ -3,14 +3,14 @@ import type { Mutation } from "./mutation.ts";
 /** Bugs that only the clients of the key space can find. Bugs in the change feed, which objects share, are in `REPLICA_MUTATIONS`. */
 export const KV_MUTATIONS: readonly Mutation[] = [
   {
-    name: "a range is read from a stale copy",
+    name: "a range is read from a stale replica",
     file: "replica/services/services.ts",
     find: "datastore.read(request, { level,",
     replace: 'datastore.read(request, { level: "none",',
     seeds: 100,
   },
   {
-    name: "a spare reads from a stale copy",
+    name: "a spare reads from a stale replica",
     file: "replica/client/remote-datastore.ts",
     find: 'level === "applied" ? "none" : level',
     replace: '"none"',

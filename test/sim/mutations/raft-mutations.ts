@@ -46,14 +46,14 @@ export const RAFT_MUTATIONS: readonly Mutation[] = [
     seeds: 50,
   },
   {
-    name: "take entries without looking at the one before",
+    name: "append entries without checking the previous one",
     file: "raft/follower.ts",
     find: "if (core.log.term(previousIndex) !== previousTerm) {",
     replace: "if (core.log.term(previousIndex) === undefined) {",
     seeds: 100,
   },
   {
-    name: "an overtaken request cuts the log",
+    name: "a reordered append truncates the log",
     file: "raft/follower.ts",
     find: "return start === -1 ? [] : entries.slice(start);",
     replace: "return entries;",
@@ -178,7 +178,7 @@ export const RAFT_MUTATIONS: readonly Mutation[] = [
     seeds: 300,
   },
   {
-    name: "what replaces other entries counts as durable at once",
+    name: "replacement entries count as durable at once",
     file: "raft/durability.ts",
     find: "this.#persisted = Math.min(this.#persisted, from - 1);",
     replace: ";",
@@ -216,7 +216,7 @@ export const RAFT_MUTATIONS: readonly Mutation[] = [
   },
   {
     // This needs an empty append, because one with entries first truncates whatever conflicts with them.
-    name: "commit behind what a request vouches for, which carries no entries",
+    name: "commit past the position of an empty append",
     file: "raft/follower.ts",
     find: "core.commitTo(Math.min(request.commit, agreedIndex));",
     replace: "core.commitTo(Math.min(request.commit, core.log.lastIndex));",
@@ -230,7 +230,7 @@ export const RAFT_MUTATIONS: readonly Mutation[] = [
     seeds: 50,
   },
   {
-    name: "what is committed counts as uncommitted for ever",
+    name: "committed bytes count as uncommitted forever",
     stops: true,
     file: "raft/leader.ts",
     find: "this.#uncommittedBytes -= entryBytes(entry);",

@@ -70,14 +70,14 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     seeds: 500,
   },
   {
-    name: "give damaged data up without asking",
+    name: "discard damaged data without asking the other members",
     file: "membership/data/open-storage.ts",
     find: "await untilExpendable({ bus, nodeId, clusterId, clock, signal, onWait }, memberId);",
     replace: ";",
     seeds: 200,
   },
   {
-    name: "give a snapshot without a look at the sums of its pages",
+    name: "serve a snapshot without verifying its page checksums",
     file: "../test/sim/model/model-store.ts",
     find: "if (this.#files.isFlipped) {",
     replace: "if (false) {",
@@ -136,7 +136,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     seeds: 5,
   },
   {
-    name: "a weak read asks nobody",
+    name: "a weak read does not ask the leader",
     file: "replica/client/local-datastore.ts",
     find: 'else if (level !== "applied")',
     replace: 'else if (level !== "applied" && level !== "weak")',
@@ -151,28 +151,28 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     seeds: 100,
   },
   {
-    name: "what is kept for watchers seems to reach back to what was dropped",
+    name: "the change feed claims to cover dropped changes",
     file: "replica/client/change-feed.ts",
     find: "this.#since = change.revision;",
     replace: ";",
     seeds: 200,
   },
   {
-    name: "what is kept for watchers seems to reach back over a snapshot",
+    name: "the change feed claims to cover changes before a snapshot",
     file: "replica/client/change-feed.ts",
     find: "this.#since = revision;",
     replace: ";",
     seeds: 300,
   },
   {
-    name: "a page of the history passes for all of it",
+    name: "one page of the history is treated as all of it",
     file: "replica/client/change-feed.ts",
     find: "return { changes, revision, compactedRevision: null };",
     replace: "return { changes, revision: this.#newest, compactedRevision: null };",
     seeds: 300,
   },
   {
-    name: "never cut the log",
+    name: "never compact the log",
     stops: true,
     file: "replica/consensus/log-retention.ts",
     find: "if (base === null) return;",
@@ -187,7 +187,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     seeds: 40,
   },
   {
-    name: "a member whose results differ from the leader's keeps its copy",
+    name: "a diverged member keeps its replica",
     stops: true,
     file: "replica/health/member-reports.ts",
     find: 'replica.snapshots.quarantine("diverged", leader);',
@@ -195,7 +195,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     seeds: 100,
   },
   {
-    name: "a copy that is put out of use goes on serving",
+    name: "a quarantined replica keeps serving",
     file: "replica/snapshot/replica-state.ts",
     find: 'if (fault === null) return; throw new TrivetError("not-serving",',
     replace: 'return; throw new TrivetError("not-serving",',
@@ -217,7 +217,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
     seeds: 200,
   },
   {
-    name: "a watcher that is woken passes over the change that woke it",
+    name: "a watcher skips the change that woke it",
     file: "replica/client/change-feed.ts",
     find: "watcher.wake(change.revision)",
     replace: "watcher.wake(change.revision + 1)",
@@ -233,7 +233,7 @@ export const REPLICA_MUTATIONS: readonly Mutation[] = [
   },
   {
     // A disk that is known to be full accepts no entries, so only writes that were already in flight run out of space.
-    name: "a write that found no room counts as durable",
+    name: "a write that ran out of space counts as durable",
     file: "replica/consensus/log-writes.ts",
     find: "if (isOutOfSpace(error)) this.#onOutOfSpace(error.message);",
     replace: "if (isOutOfSpace(error)) this.#durable(pending);",

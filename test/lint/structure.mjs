@@ -2,22 +2,22 @@ import { readdirSync, readFileSync } from "node:fs";
 import { dirname, join, normalize } from "node:path";
 
 /**
- * What may import what: a file takes from its own room, from the rooms that stand before it in its folder, and from the folders that are named.
- * `.` is the folder itself. A file that is named stands for itself.
+ * The allowed imports. A file may import from its own layer, from earlier layers of its folder, and from the listed folders and packages.
+ * A layer is a subfolder, a single file, or `.` for the folder itself.
  */
 const FOLDERS = {
-  platform: { rooms: [".", "async", "files"], packages: ["node:*"] },
+  platform: { layers: [".", "async", "files"], packages: ["node:*"] },
   config: { packages: ["node:net", "node:path", "js-yaml"] },
   raft: { folders: ["platform/invariant.ts"] },
   log: { folders: ["raft/types.ts", "platform"], packages: ["node:zlib"] },
   store: {
-    rooms: ["data", "sql", "engine", ".", "keyvalue", "backup", "apply", "files", "worker"],
+    layers: ["data", "sql", "engine", ".", "keyvalue", "backup", "apply", "files", "worker"],
     folders: ["platform"],
     packages: ["node:*", "node-sqlite3-wasm"],
   },
   tls: { folders: ["platform"], packages: ["node:crypto", "node:net", "node:tls"] },
   bus: {
-    rooms: [".", "encryption", "datagrams", "broker", "mesh", "requests", "bus.ts"],
+    layers: [".", "encryption", "datagrams", "broker", "mesh", "requests", "bus.ts"],
     folders: ["tls", "platform"],
     packages: ["node:crypto", "node:events", "node:net", "node:stream", "mqtt", "mqtt-packet", "aedes"],
   },
@@ -26,24 +26,24 @@ const FOLDERS = {
     packages: ["node:dgram", "node:dns/promises", "node:net", "node:os", "dns-packet"],
   },
   replica: {
-    rooms: [".", "consensus", "snapshot", "member", "health", "services", "client"],
+    layers: [".", "consensus", "snapshot", "member", "health", "services", "client"],
     folders: ["raft", "log", "store", "bus", "platform"],
     packages: ["node:zlib"],
   },
   "security/keys": { folders: ["replica", "bus", "platform"], packages: ["node:crypto"] },
   security: { folders: ["replica", "platform"], packages: ["node:crypto"] },
   placement: {
-    rooms: ["measure", "plan", "."],
+    layers: ["measure", "plan", "."],
     folders: ["platform"],
     packages: ["node:child_process", "node:os", "node:zlib"],
   },
   membership: {
-    rooms: [".", "data", "view", "controller", "lifecycle"],
+    layers: [".", "data", "view", "controller", "lifecycle"],
     folders: ["security/keys", "security/access-tokens.ts", "replica", "placement", "bus", "platform"],
     packages: ["node:crypto", "node:net", "node:path", "node:fs/promises"],
   },
   api: {
-    rooms: ["http", "routes", "."],
+    layers: ["http", "routes", "."],
     folders: [
       ...["security/access-tokens.ts", "security/keys/operator-token.ts"],
       ...["config/duration.ts", "tls/sign-certificate.ts", "replica", "membership", "platform"],
@@ -59,7 +59,7 @@ const FOLDERS = {
     packages: ["node:*"],
   },
   kubernetes: {
-    rooms: [".", "host", "node"],
+    layers: [".", "host", "node"],
     folders: [
       ...["discovery/served-networks.ts", "config"],
       ...["tls", "security/keys", "failover", "placement/measure/machine-watch.ts"],
@@ -68,7 +68,7 @@ const FOLDERS = {
     packages: ["node:*", "modern-tar"],
   },
   fleet: {
-    rooms: [".", "firmware", "document", "broker-stream.ts", "site"],
+    layers: [".", "firmware", "document", "broker-stream.ts", "site"],
     folders: [
       ...["config", "replica", "bus/mqtt-frames.ts", "tls", "security/keys/wrapped-key.ts"],
       ...["bus/bus.ts", "membership", "platform"],
@@ -77,7 +77,7 @@ const FOLDERS = {
   },
   parts: { folders: ["*"], packages: ["node:*"] },
   cli: {
-    rooms: [".", "sql", "fleet", "commands", "dev", "doctor", "commands.ts", "main.ts"],
+    layers: [".", "sql", "fleet", "commands", "dev", "doctor", "commands.ts", "main.ts"],
     folders: ["*"],
     packages: ["*"],
   },
@@ -122,22 +122,24 @@ for (const file of files) {
   const ownLifetime = OWN_LIFETIME.exec(source)?.[0].trim();
   if (ownLifetime && !Object.keys(WITHOUT_SCOPE).some((path) => file.startsWith(path)))
     faults.push(`agent/${file} has \`${ownLifetime}\`: take a Scope, see platform/async/scope.ts.`);
-  // It puts all of them together.
+  // This file wires all folders together.
   if (file === "agent.ts") continue;
   const home = folderOf(file);
   if (home === undefined) {
-    faults.push(`agent/${file} is in no folder that test/lint/rooms.mjs knows.`);
+    faults.push(`agent/${file} is in no folder that test/lint/structure.mjs knows.`);
     continue;
   }
   for (const [, stated, loaded] of source.matchAll(IMPORT)) {
     const name = stated ?? loaded;
     const target = name.startsWith(".") ? normalize(join(dirname(file), name)).replaceAll("\\", "/") : null;
     const isAllowed = target === null ? mayUse(home, file, name) : mayImport(home, file, target);
-    if (!isAllowed) faults.push(`agent/${file} may not import ${target ?? name}: see test/lint/rooms.mjs.`);
+    if (!isAllowed)
+      faults.push(`agent/${file} may not import ${target ?? name}: see test/lint/structure.mjs.`);
   }
 }
 for (const [folder, count] of counts)
-  if (count > SIDE_BY_SIDE_MAX) faults.push(`agent/${folder} has ${count} files side by side: make rooms.`);
+  if (count > SIDE_BY_SIDE_MAX)
+    faults.push(`agent/${folder} has ${count} files side by side: use subfolders.`);
 for (const fault of faults) console.error(fault);
 process.exitCode = faults.length > 0 ? 1 : 0;
 
@@ -146,7 +148,7 @@ function errorListsIn(source) {
   return lists.filter((words) => words.every((word) => ERROR_CODES.has(word)));
 }
 
-/** The longest that fits: `security/keys` goes before `security`. */
+/** The longest matching folder: `security/keys` wins over `security`. */
 function folderOf(file) {
   const names = Object.keys(FOLDERS).filter((folder) => file.startsWith(`${folder}/`));
   return names.sort((a, b) => b.length - a.length)[0];
@@ -161,13 +163,13 @@ function mayUse(home, file, name) {
 }
 
 function mayImport(home, file, target) {
-  const { folders = [], rooms = ["."] } = FOLDERS[home];
+  const { folders = [], layers = ["."] } = FOLDERS[home];
   if (folderOf(target) !== home)
     return folders.some((one) => one === "*" || one === target || one === folderOf(target));
   const place = (path) => {
     const inside = path.slice(home.length + 1);
-    if (rooms.includes(inside)) return rooms.indexOf(inside);
-    return rooms.indexOf(inside.includes("/") ? inside.slice(0, inside.indexOf("/")) : ".");
+    if (layers.includes(inside)) return layers.indexOf(inside);
+    return layers.indexOf(inside.includes("/") ? inside.slice(0, inside.indexOf("/")) : ".");
   };
   return place(target) >= 0 && place(target) <= place(file);
 }
