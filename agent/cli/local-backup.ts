@@ -5,8 +5,7 @@ import { dirname, join } from "node:path";
 import type { Readable } from "node:stream";
 import { systemClock } from "../platform/clock.ts";
 import { writeBackup } from "../store/backup/write-backup.ts";
-import { runFileThread } from "../store/files/file-thread.ts";
-import { storeWorkerUrl } from "../store/worker/worker-thread.ts";
+import { runFileThread, storeWorkerUrl } from "../store/worker/worker-thread.ts";
 import { removeAtEnd } from "./remove-at-end.ts";
 
 export interface Downloaded {

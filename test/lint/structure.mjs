@@ -104,7 +104,6 @@ const WITHOUT_SCOPE = {
   "bus/broker/client-limiter.ts": "its timer belongs to one connection",
   "kubernetes/node/kube-client.ts": "it is a connection pool, which closes like a socket",
   "replica/member/proposer.ts": "not converted yet",
-  "store/worker/": "not converted yet",
 };
 
 const faults = [];

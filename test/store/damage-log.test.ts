@@ -1,12 +1,16 @@
 import t from "tap";
 import { DAMAGE_LOG_MS } from "../../agent/store/data/limits.ts";
-import { DamageLog } from "../../agent/store/worker/damage-alarm.ts";
+import { DamageAlarm } from "../../agent/store/worker/damage.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 function logScene() {
   const clock = new ManualClock();
   const counts: unknown[] = [];
-  const log = new DamageLog(clock, { log: (_level, _message, fields) => counts.push(fields?.["findings"]) });
+  const log = new DamageAlarm({
+    scope: testScope(clock),
+    logger: { log: (_level, _message, fields) => counts.push(fields?.["findings"]) },
+  });
   return { clock, counts, log };
 }
 

@@ -1,13 +1,16 @@
-import type { Test } from "tap";
-import t from "tap";
+import t, { type Test } from "tap";
 import {
   SNAPSHOT_FILES,
   type SnapshotManifest,
   type SnapshotReceiver,
 } from "../../agent/store/data/snapshot.ts";
 import { SnapshotInstaller } from "../../agent/store/files/snapshot-installer.ts";
-import { stagedName } from "../../agent/store/files/snapshot-staging.ts";
-import { INSTALL_MARKER, installStaged, recoverInstall } from "../../agent/store/files/swap-databases.ts";
+import {
+  INSTALL_MARKER,
+  installStaged,
+  recoverInstall,
+  stagedName,
+} from "../../agent/store/files/swap-databases.ts";
 import { seededRandom } from "../log/log-fixture.ts";
 import { type DiskCall, type DiskVerdict, MemoryDirectory } from "../platform/memory-directory.ts";
 import { sha256 } from "./copy-snapshot.ts";
@@ -64,7 +67,7 @@ async function stateOf(directory: MemoryDirectory): Promise<"old" | "new" | "mix
 function createInstaller(directory: MemoryDirectory): SnapshotInstaller {
   return new SnapshotInstaller({
     directory,
-    check: async () => ({ kind: "sound", position: POSITION }),
+    check: async () => ({ kind: "intact", position: POSITION }),
     replaceFiles: (swap) => swap(),
     pendingInstall: null,
   });

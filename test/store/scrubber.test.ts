@@ -6,26 +6,27 @@ import {
   SCRUB_SLICE_PAGES,
 } from "../../agent/store/data/limits.ts";
 import type { SnapshotFileName } from "../../agent/store/data/snapshot.ts";
-import { Scrubber } from "../../agent/store/worker/scrubber.ts";
+import { scrubForever } from "../../agent/store/worker/damage.ts";
 import { ManualClock } from "../platform/manual-clock.ts";
+import { testScope } from "../platform/test-scope.ts";
 
 /** Databases with the given number of slices. The second file is tiny. */
 function scrubScene(slices: number) {
   const clock = new ManualClock();
   const size = { slices };
   let passes = 0;
-  let looks = 0;
-  const scrubber = new Scrubber({
-    clock,
-    scrub: async (name: SnapshotFileName, page: number) => {
-      looks += 1;
+  let scrubbed = 0;
+  const scope = testScope(clock);
+  scope.spawn(
+    scrubForever(scope, async (name: SnapshotFileName, page: number) => {
+      scrubbed += 1;
       const pages = (name === "app.db" ? size.slices : 1) * SCRUB_SLICE_PAGES;
       const next = page + SCRUB_SLICE_PAGES;
       if (next <= pages) return { next, pages };
       if (name === "state.db") passes += 1;
       return { next: null, pages };
-    },
-  });
+    }),
+  );
   /** Advances the time from timer to timer, and lets each slice finish before the next. */
   const pass = async (ms: number): Promise<void> => {
     for (let leftMs = ms; leftMs > 0; ) {
@@ -35,7 +36,7 @@ function scrubScene(slices: number) {
       for (let turn = 0; turn < 3; turn += 1) await null;
     }
   };
-  return { size, scrubber, pass, clock, counts: () => ({ passes, looks }) };
+  return { size, scope, pass, clock, counts: () => ({ passes, scrubbed }) };
 }
 
 t.test("everything is scrubbed soon after startup, and then once per period", async (t) => {
@@ -56,12 +57,12 @@ t.test("a growing database is scrubbed as often as before", async (t) => {
   t.ok(passes - before >= 9, `${passes - before} passes in ten periods`);
 });
 
-t.test("nothing is scrubbed after stop()", async (t) => {
-  const { scrubber, pass, counts, clock } = scrubScene(20);
+t.test("nothing is scrubbed after the scope has closed", async (t) => {
+  const { scope, pass, counts, clock } = scrubScene(20);
   await pass(SCRUB_DELAY_MS);
-  scrubber.stop();
-  const { looks } = counts();
+  await scope.close();
+  const { scrubbed } = counts();
   await pass(SCRUB_PERIOD_MS);
-  t.equal(counts().looks, looks);
+  t.equal(counts().scrubbed, scrubbed);
   t.equal(clock.timers, 0);
 });

@@ -152,7 +152,7 @@ export class ScheduledBackups implements Service {
     await NodeDirectory.open(directory);
     for (const stamp of await this.#stamps(PARTIAL)) {
       const path = `${this.#pathOf(stamp)}.part`;
-      for (const left of [path, `${path}-draft`].flatMap((file) => [file, `${file}.lock`, `${file}-journal`]))
+      for (const left of [path, `${path}-temp`].flatMap((file) => [file, `${file}.lock`, `${file}-journal`]))
         await rm(left, { recursive: true, force: true });
     }
     const wallMs = clock.wallMs();

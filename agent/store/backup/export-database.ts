@@ -18,7 +18,7 @@ export interface ExportOptions {
   readonly keysPath: string | null;
   readonly path: string;
   /** A temporary file, which may remain if the job fails. */
-  readonly draftPath: string;
+  readonly tempPath: string;
   readonly format: BackupFormat;
 }
 
@@ -27,22 +27,22 @@ export type ExportResult = string | null;
 
 /** Writes one file that any SQLite can open, without deleted rows or Trivet's own tables. The file is verified but not synced. */
 export function exportDatabase(wasm: SqliteWasm, options: ExportOptions): ExportResult {
-  const { sqlPath, keysPath, path, draftPath, format } = options;
+  const { sqlPath, keysPath, path, tempPath, format } = options;
   try {
     if (sqlPath === null) createEmpty(path);
     else withReadOnly(wasm, sqlPath, (source) => copyUserData(source, path));
     if (format === "database" && withUnjournaled(wasm, path, mergeFullText)) {
       // Copy again, because merging leaves bytes of the old segments between the cells of a page.
-      withReadOnly(wasm, path, (merged) => copyUserData(merged, draftPath));
-      renameSync(draftPath, path);
+      withReadOnly(wasm, path, (merged) => copyUserData(merged, tempPath));
+      renameSync(tempPath, path);
     }
     withUnjournaled(wasm, path, (backup) => {
       if (keysPath !== null)
         withReadOnly(wasm, keysPath, (keys) => saveKeySpace(backup, keys, sqlPath !== null));
       requireIntact(backup);
-      if (format === "sql") dumpDatabase(backup, draftPath);
+      if (format === "sql") dumpDatabase(backup, tempPath);
     });
-    if (format === "sql") renameSync(draftPath, path);
+    if (format === "sql") renameSync(tempPath, path);
     return null;
   } catch (error) {
     if (!(error instanceof SqliteError)) throw error;

@@ -23,7 +23,7 @@ export interface TryLoadOptions {
   /** The database. The job replaces it with a compacted copy that holds only the user's data. */
   readonly path: string;
   /** A temporary file, which may remain if the job fails. */
-  readonly draftPath: string;
+  readonly tempPath: string;
   /** The file that receives the key space, as a separate database. */
   readonly keysPath: string;
   /** The part to load. Undefined loads all parts that the database has. */
@@ -32,7 +32,7 @@ export interface TryLoadOptions {
 
 /** The statements that create the database's schema, or the reason why it cannot be loaded. */
 export type TryLoadResult =
-  | { readonly kind: "made"; readonly schema: readonly string[]; readonly parts: readonly BackupPart[] }
+  | { readonly kind: "loadable"; readonly schema: readonly string[]; readonly parts: readonly BackupPart[] }
   | { readonly kind: "error"; readonly code: string; readonly message: string };
 
 /**
@@ -44,16 +44,13 @@ const SCHEMA = `SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND NOT (typ
 /**
  * Validates an uploaded database and rewrites it in the layout of `app.db`. Every node will use the file, so the checks must be complete.
  */
-export function tryLoad(
-  wasm: SqliteWasm,
-  { path, draftPath, keysPath, only }: TryLoadOptions,
-): TryLoadResult {
+export function tryLoad(wasm: SqliteWasm, { path, tempPath, keysPath, only }: TryLoadOptions): TryLoadResult {
   wasm.setMemoryLimit(QUERY_MEMORY_MAX);
   try {
     refuseUtf16(path);
-    const made = withReadOnly(wasm, path, (source) => {
+    const found = withReadOnly(wasm, path, (source) => {
       requireDatabase(source);
-      const parts = partsOf(source).filter((part) => part === (only ?? part));
+      const parts = listParts(source).filter((part) => part === (only ?? part));
       if (parts.includes("etcd"))
         withUnjournaled(wasm, keysPath, (keys) => new SavedKeySpace(source).copyTo(keys));
       if (!parts.includes("sql")) return { schema: [], parts };
@@ -63,21 +60,21 @@ export function tryLoad(
       withUnjournaled(wasm, path, (writable) => {
         for (const pragma of [`page_size = ${PAGE_BYTES}`, "auto_vacuum = INCREMENTAL"])
           writable.run(`PRAGMA ${pragma}`);
-        copyUserData(writable, draftPath);
+        copyUserData(writable, tempPath);
       });
-      withUnjournaled(wasm, draftPath, requireUsable);
+      withUnjournaled(wasm, tempPath, requireUsable);
       return { schema: source.readRows(SCHEMA).map(([sql = ""]) => sql), parts };
     });
     // Windows cannot replace a file that is still open.
-    if (made.parts.includes("sql")) renameSync(draftPath, path);
-    return { kind: "made", ...made };
+    if (found.parts.includes("sql")) renameSync(tempPath, path);
+    return { kind: "loadable", ...found };
   } catch (error) {
     if (!(error instanceof SqliteError) || error.primaryCode !== SQLITE_NOMEM) return toErrorResult(error);
     return errorResult("too-expensive", "This node does not have enough memory to validate the file.");
   }
 }
 
-function partsOf(source: SqliteConnection): readonly BackupPart[] {
+function listParts(source: SqliteConnection): readonly BackupPart[] {
   if (!hasSavedKeySpace(source)) return ["sql"];
   return new SavedKeySpace(source).hasSql ? ["sql", "etcd"] : ["etcd"];
 }
@@ -101,26 +98,26 @@ function refuseUtf16(path: string): void {
   );
 }
 
-function requireUsable(draft: SqliteConnection): void {
-  draft.run("PRAGMA ignore_check_constraints = ON");
+function requireUsable(database: SqliteConnection): void {
+  database.run("PRAGMA ignore_check_constraints = ON");
   // An index that does not match its table would stop every node at the first write that touches it.
-  for (const table of storedTablesOf(draft)) {
-    const problem = draft.readValue(`PRAGMA integrity_check(${quoteText(table)})`);
+  for (const table of storedTablesOf(database)) {
+    const problem = database.readValue(`PRAGMA integrity_check(${quoteText(table)})`);
     if (problem !== "ok")
       throw new StatementError(
         "not-loadable",
         `Table ${table} is inconsistent: ${problem}. If an index is at fault, run: sqlite3 FILE REINDEX`,
       );
   }
-  const oversized = draft.readValue(`SELECT name FROM dbstat WHERE mx_payload > ${VALUE_BYTES_MAX}`);
+  const oversized = database.readValue(`SELECT name FROM dbstat WHERE mx_payload > ${VALUE_BYTES_MAX}`);
   if (oversized !== undefined)
     throw new StatementError(
       "not-loadable",
       `A row in ${oversized} exceeds the limit of ${VALUE_BYTES_MAX / 2 ** 20} MiB.`,
     );
   // CREATE TABLE accepts a foreign key that cannot be checked, so even Trivet's own backups can contain one.
-  requireParents(draft, { skipsUncheckable: true });
+  requireParents(database, { skipsUncheckable: true });
   // The next check needs a journal to roll back its changes.
-  draft.run("PRAGMA journal_mode = MEMORY");
-  refuseDoubleQuotedText(draft);
+  database.run("PRAGMA journal_mode = MEMORY");
+  refuseDoubleQuotedText(database);
 }

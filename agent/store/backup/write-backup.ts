@@ -5,7 +5,7 @@ import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import type { ExportOptions, ExportResult } from "./export-database.ts";
 
-interface WriteBackupOptions extends Omit<ExportOptions, "kind" | "draftPath"> {
+interface WriteBackupOptions extends Omit<ExportOptions, "kind" | "tempPath"> {
   /** The approximate disk space that the job needs. */
   readonly bytes: number;
   /** The space that must remain free on the backup's disk. */
@@ -21,15 +21,15 @@ export async function writeBackup(
   run: (job: ExportOptions) => Promise<ExportResult>,
 ): Promise<void> {
   const { path } = job;
-  const draftPath = `${path}-draft`;
+  const tempPath = `${path}-temp`;
   try {
     await requireFreeSpace(dirname(path), bytes + leaveBytes);
-    const problem = await run({ kind: "export", draftPath, ...job });
+    const problem = await run({ kind: "export", tempPath, ...job });
     if (problem !== null) throw backupFailed(problem);
     const file = await open(path, "r+");
     await file.sync().finally(() => file.close());
   } catch (error) {
-    for (const left of [path, draftPath]) await rm(left, { force: true });
+    for (const left of [path, tempPath]) await rm(left, { force: true });
     if (error instanceof TrivetError) throw error;
     throw backupFailed(systemErrorCode(error) ?? messageOf(error), error);
   }

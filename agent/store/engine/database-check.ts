@@ -3,7 +3,7 @@ import { CHECKED_AT_OPEN_BYTES_MAX } from "../data/limits.ts";
 import { SQLITE_CORRUPT, SqliteError, StatementError } from "../data/statement-error.ts";
 import type { LogPosition } from "../data/types.ts";
 import { quoteName, quoteText } from "../sql/sql-tokens.ts";
-import { SqliteConnection } from "./sqlite-connection.ts";
+import { type SqliteConnection, withReadOnly } from "./sqlite-connection.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
 
 /** Matches the messages of FTS5, which report an inconsistent index rather than a damaged file. See `SqliteError.isBrokenIndex`. */
@@ -24,7 +24,8 @@ export function requireIntact(connection: SqliteConnection): void {
   // A row that violates a user's CHECK constraint is not corruption.
   connection.run("PRAGMA ignore_check_constraints = ON");
   try {
-    for (const problem of quickCheck(connection)) {
+    for (const row of connection.eachRow("PRAGMA quick_check")) {
+      const problem = String(row.readColumn(0));
       if (problem === "ok" || FULL_TEXT_ERROR.test(problem)) continue;
       throw new SqliteError(SQLITE_CORRUPT, `database disk image is malformed: ${problem}`);
     }
@@ -37,31 +38,40 @@ export function requireIntact(connection: SqliteConnection): void {
   }
 }
 
-function* quickCheck(connection: SqliteConnection): Generator<string, void, undefined> {
-  const check = connection.prepare("PRAGMA quick_check");
-  try {
-    while (check?.step() === true) yield String(check.readColumn(0));
-  } finally {
-    check?.finalize();
+/** The common position of all files, or the first problem found. */
+export type FileCheckResult =
+  | { readonly kind: "intact"; readonly position: LogPosition }
+  | { readonly kind: "corrupt"; readonly problem: string };
+
+/** Checks databases that are not in use. It reads them completely, so it runs in a thread of its own. */
+export function checkFiles(wasm: SqliteWasm, paths: readonly string[]): FileCheckResult {
+  const corrupt = (problem: string) => ({ kind: "corrupt", problem }) as const;
+  let common: LogPosition | undefined;
+  for (const path of paths) {
+    try {
+      const position = withReadOnly(wasm, path, readCheckedPosition);
+      if (position === null) return corrupt(`${path} is not a Trivet database`);
+      common ??= position;
+      if (position.index !== common.index)
+        return corrupt(`${path} is at log entry ${position.index}, expected ${common.index}`);
+    } catch (error) {
+      if (!(error instanceof SqliteError)) throw error;
+      return corrupt(`${path}: ${error.message}`);
+    }
   }
+  return common === undefined
+    ? corrupt("no database files were found")
+    : { kind: "intact", position: common };
 }
 
-/**
- * Checks a whole database that is not in use, and returns its applied position. Returns null if the database is intact but is not a Trivet
- * database. Throws `SqliteError`.
- */
-export function readCheckedPosition(wasm: SqliteWasm, path: string): LogPosition | null {
-  const connection = new SqliteConnection(wasm, path, "read-only");
-  try {
-    requireIntact(connection);
-    const hasMeta = "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name = '_trivet_meta'";
-    if (connection.readValue(hasMeta) !== 1) return null;
-    const index = connection.readValue("SELECT value FROM _trivet_meta WHERE key = 'applied_index'");
-    const term = connection.readValue("SELECT value FROM _trivet_meta WHERE key = 'applied_term'");
-    return typeof index === "number" && typeof term === "number" ? { index, term } : null;
-  } finally {
-    connection.close();
-  }
+/** Returns null if the database is intact but is not a Trivet database. */
+function readCheckedPosition(connection: SqliteConnection): LogPosition | null {
+  requireIntact(connection);
+  const hasMeta = "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name = '_trivet_meta'";
+  if (connection.readValue(hasMeta) !== 1) return null;
+  const index = connection.readValue("SELECT value FROM _trivet_meta WHERE key = 'applied_index'");
+  const term = connection.readValue("SELECT value FROM _trivet_meta WHERE key = 'applied_term'");
+  return typeof index === "number" && typeof term === "number" ? { index, term } : null;
 }
 
 /**

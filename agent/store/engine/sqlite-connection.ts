@@ -185,12 +185,16 @@ export class SqliteConnection {
 }
 
 /** Opens a database without a journal. If `use` fails or is interrupted, the file must be discarded. */
-export function withUnjournaled<T>(wasm: SqliteWasm, path: string, use: (draft: SqliteConnection) => T): T {
-  return closeAfter(new SqliteConnection(wasm, path), (draft) => {
+export function withUnjournaled<T>(
+  wasm: SqliteWasm,
+  path: string,
+  use: (database: SqliteConnection) => T,
+): T {
+  return closeAfter(new SqliteConnection(wasm, path), (database) => {
     // Exclusive mode must come first, because this build cannot otherwise open a database in WAL mode.
     for (const pragma of ["locking_mode = EXCLUSIVE", "journal_mode = OFF", "synchronous = OFF"])
-      draft.run(`PRAGMA ${pragma}`);
-    return use(draft);
+      database.run(`PRAGMA ${pragma}`);
+    return use(database);
   });
 }
 

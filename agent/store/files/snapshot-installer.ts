@@ -1,22 +1,27 @@
 import { join } from "node:path";
-import type { Directory } from "../../platform/files/directory.ts";
+import type { Directory, DiskFile } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
+import { PAGE_BYTES } from "../data/limits.ts";
 import {
   SNAPSHOT_FILES,
+  type SnapshotFileName,
   type SnapshotManifest,
   type SnapshotReceiver,
   snapshotCorrupt,
   snapshotFailed,
   snapshotGone,
+  sumsName,
 } from "../data/snapshot.ts";
 import type { LogPosition } from "../data/types.ts";
-import type { FileChecker } from "./file-thread.ts";
-import { SnapshotStaging, stagedName } from "./snapshot-staging.ts";
-import { installStaged, removeInstallMarker } from "./swap-databases.ts";
+import type { FileCheckResult } from "../engine/database-check.ts";
+import { encodeSums } from "../engine/page-sums-codec.ts";
+import { hashFile } from "./snapshot-source.ts";
+import { installStaged, removeInstallMarker, removeStaged, stagedName } from "./swap-databases.ts";
 
 interface SnapshotInstallerOptions {
   readonly directory: Directory;
-  readonly check: FileChecker;
+  /** Runs `checkFiles` in another thread. */
+  readonly check: (paths: readonly string[]) => Promise<FileCheckResult>;
   /** Runs `swap` while the databases are closed. If `swap` rejects, the store fails permanently. */
   readonly replaceFiles: (swap: () => Promise<void>) => Promise<void>;
   /** The result of `recoverInstall`. */
@@ -24,7 +29,7 @@ interface SnapshotInstallerOptions {
 }
 
 /**
- * Installs snapshots from other nodes, one at a time. A snapshot is staged, sealed (synced and checked against its hash) and verified by
+ * Installs snapshots from other nodes, one at a time. A snapshot is staged, synced, checked against its hash and verified by
  * SQLite before it replaces this node's databases. A failure before the replacement changes nothing.
  */
 export class SnapshotInstaller {
@@ -55,7 +60,8 @@ export class SnapshotInstaller {
     }
     this.#isReceiving = true;
     try {
-      const staging = await SnapshotStaging.begin(this.#options.directory, manifest);
+      const staging = new StagedFiles(this.#options.directory);
+      await staging.create(manifest);
       const receiver = this.#createReceiver(manifest, staging);
       this.#receiver = receiver;
       if (this.#isClosed) {
@@ -87,7 +93,7 @@ export class SnapshotInstaller {
     this.#pendingInstall = null;
   }
 
-  #createReceiver(manifest: SnapshotManifest, staging: SnapshotStaging): SnapshotReceiver {
+  #createReceiver(manifest: SnapshotManifest, staging: StagedFiles): SnapshotReceiver {
     let state: "open" | "installing" | "closed" = "open";
     const discard = async (): Promise<void> => {
       state = "closed";
@@ -99,13 +105,7 @@ export class SnapshotInstaller {
       }
     };
     return {
-      write: async (name, offset, bytes) => {
-        try {
-          await staging.write(name, offset, bytes);
-        } catch (error) {
-          throw snapshotFailed("written", error);
-        }
-      },
+      write: (name, offset, bytes) => staging.write(name, offset, bytes),
       discard: async () => {
         if (state === "open") await discard();
       },
@@ -125,13 +125,13 @@ export class SnapshotInstaller {
     };
   }
 
-  async #verify({ position }: SnapshotManifest, staging: SnapshotStaging): Promise<void> {
-    await staging.seal();
-    const answer = await this.#options.check(
+  async #verify({ position }: SnapshotManifest, staging: StagedFiles): Promise<void> {
+    await staging.finish();
+    const checked = await this.#options.check(
       SNAPSHOT_FILES.map((name) => join(this.#options.directory.path, stagedName(name))),
     );
-    if (answer.kind === "unsound") throw snapshotCorrupt(answer.problem);
-    const { index, term } = answer.position;
+    if (checked.kind === "corrupt") throw snapshotCorrupt(checked.problem);
+    const { index, term } = checked.position;
     if (index === position.index && term === position.term) return;
     throw snapshotCorrupt(
       `the data is at log entry ${index} of term ${term}, but the manifest says entry ${position.index} of term ${position.term}`,
@@ -147,5 +147,117 @@ export class SnapshotInstaller {
     this.#pendingInstall = position;
     this.#isReplacing = false;
     this.#isReceiving = false;
+  }
+}
+
+interface StagedFile {
+  readonly file: DiskFile;
+  readonly bytes: number;
+  readonly sha256: string;
+}
+
+/** The files of an incoming snapshot. `finish` and `discard` close them permanently. */
+class StagedFiles {
+  readonly #directory: Directory;
+  readonly #files = new Map<SnapshotFileName, StagedFile>();
+  readonly #writes = new Set<Promise<void>>();
+  #isOpen = true;
+
+  constructor(directory: Directory) {
+    this.#directory = directory;
+  }
+
+  /** Removes any previously staged files. Rejects with `snapshot-corrupt` if the manifest is invalid. */
+  async create({ files }: SnapshotManifest): Promise<void> {
+    const hasAll = SNAPSHOT_FILES.every((name) => files.some((file) => file.name === name));
+    if (!hasAll || files.length !== SNAPSHOT_FILES.length)
+      throw snapshotCorrupt("the manifest must list each database exactly once");
+    await removeStaged(this.#directory);
+    try {
+      for (const { name, bytes, sha256 } of files)
+        this.#files.set(name, { file: await this.#directory.open(stagedName(name)), bytes, sha256 });
+    } catch (error) {
+      await this.#close();
+      throw error;
+    }
+  }
+
+  /** See `SnapshotReceiver.write`. */
+  async write(name: SnapshotFileName, offset: number, bytes: Uint8Array): Promise<void> {
+    if (!this.#isOpen) throw snapshotGone("the download has ended");
+    const staged = this.#files.get(name);
+    if (staged === undefined) throw snapshotCorrupt(`the manifest does not list ${name}`);
+    if (!Number.isSafeInteger(offset) || offset < 0 || offset + bytes.byteLength > staged.bytes)
+      throw snapshotCorrupt(`the chunk at offset ${offset} is outside ${name} (${staged.bytes} bytes)`);
+    const write = staged.file.write(offset, bytes);
+    this.#writes.add(write);
+    try {
+      await write;
+    } catch (error) {
+      throw snapshotFailed("written", error);
+    } finally {
+      this.#writes.delete(write);
+    }
+  }
+
+  /** Syncs the files, reads them back and saves their page checksums. Rejects with `snapshot-corrupt` if they do not match the manifest. */
+  async finish(): Promise<void> {
+    this.#isOpen = false;
+    try {
+      await Promise.allSettled(this.#writes);
+      for (const [name, staged] of this.#files) {
+        const sums = await requireSame(name, staged);
+        await writeDurably(this.#directory, sumsName(stagedName(name)), encodeSums(sums));
+      }
+      await this.#directory.sync();
+    } finally {
+      await this.#close();
+    }
+  }
+
+  /** May also be called after `finish`, unless the files have been installed. */
+  async discard(): Promise<void> {
+    if (this.#isOpen) {
+      this.#isOpen = false;
+      await Promise.allSettled(this.#writes);
+      await this.#close();
+    }
+    await removeStaged(this.#directory);
+  }
+
+  async #close(): Promise<void> {
+    for (const { file } of this.#files.values()) await file.close();
+  }
+}
+
+/** Verifies a staged file against the manifest, and returns its page checksums. */
+async function requireSame(
+  name: SnapshotFileName,
+  { file, bytes, sha256 }: StagedFile,
+): Promise<Uint32Array> {
+  const size = await file.size();
+  if (size !== bytes) throw snapshotCorrupt(`${name} has ${size} bytes instead of ${bytes}`);
+  await file.sync();
+  const sums = new Uint32Array(Math.ceil(bytes / PAGE_BYTES));
+  const onPage = (page: number, sum: number): void => {
+    sums[page - 1] = sum;
+  };
+  if ((await hashFile(file, bytes, { onPage })) === sha256) return sums;
+  // mark: store: a received snapshot has another hash
+  throw snapshotCorrupt(`the SHA-256 of ${name} does not match the manifest`);
+}
+
+/** Syncs the file's contents, but not its directory entry. */
+async function writeDurably(directory: Directory, name: string, pieces: Iterable<Uint8Array>): Promise<void> {
+  const file = await directory.open(name);
+  let offset = 0;
+  try {
+    for (const piece of pieces) {
+      await file.write(offset, piece);
+      offset += piece.byteLength;
+    }
+    await file.sync();
+  } finally {
+    await file.close();
   }
 }

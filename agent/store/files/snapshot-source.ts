@@ -1,19 +1,39 @@
+import { createHash } from "node:crypto";
 import type { Clock } from "../../platform/clock.ts";
-import type { Directory } from "../../platform/files/directory.ts";
-import { SNAPSHOT_REFUSAL_MS } from "../data/limits.ts";
-import { type StoreSnapshot, snapshotFailed, snapshotGone } from "../data/snapshot.ts";
-import { type DatabasePin, SharedSnapshot } from "./shared-snapshot.ts";
+import type { Directory, DiskFile } from "../../platform/files/directory.ts";
+import { PAGE_BYTES, SNAPSHOT_REFUSAL_MS } from "../data/limits.ts";
+import {
+  type PinnedState,
+  SNAPSHOT_FILES,
+  type SnapshotFileName,
+  type SnapshotManifest,
+  type StoreSnapshot,
+  snapshotFailed,
+  snapshotGone,
+  snapshotNotLevel,
+} from "../data/snapshot.ts";
+import { sumOf } from "../engine/page-sums-codec.ts";
 
 interface SnapshotSourceOptions {
   readonly directory: Directory;
-  readonly pin: DatabasePin;
   readonly clock: Clock;
+  /** Checkpoints the database files and then keeps them unchanged. New writes stay in the WALs until `unpin`. */
+  readonly pin: () => Promise<PinnedState>;
+  readonly unpin: () => void;
   /** Called if a database file is corrupt. */
   readonly reportDamage: (found: string) => void;
 }
 
+type ManifestFile = SnapshotManifest["files"][number];
+
+interface PinnedFiles {
+  readonly manifest: SnapshotManifest;
+  readonly files: ReadonlyMap<SnapshotFileName, DiskFile>;
+}
+
 interface Sharing {
-  readonly snapshot: Promise<SharedSnapshot>;
+  readonly snapshot: Promise<PinnedFiles>;
+  /** Aborts the opening, or ends the snapshot once it is open. */
   readonly ending: AbortController;
   /** The progress callbacks of the callers that are waiting for the snapshot to open. */
   readonly listeners: Set<() => void>;
@@ -27,6 +47,7 @@ interface Sharing {
 export class SnapshotSource {
   readonly #options: SnapshotSourceOptions;
   #sharing: Sharing | undefined;
+  #pins = 0;
   /** Remembers corruption that a snapshot found, so that each new request does not reread the files. */
   #refusal: { readonly found: string; readonly untilMs: number } | undefined;
 
@@ -36,8 +57,7 @@ export class SnapshotSource {
 
   /**
    * Rejects with `snapshot-gone` if the snapshot ends while it is opening, and with `snapshot-failed` if the files are unreadable or
-   * corrupt.
-   * Calls `onProgress` while the files are read.
+   * corrupt. Calls `onProgress` while the files are read.
    */
   async open(onProgress: () => void): Promise<StoreSnapshot> {
     this.#requireIntact();
@@ -46,7 +66,7 @@ export class SnapshotSource {
     sharing.readers += 1;
     sharing.listeners.add(onProgress);
     try {
-      return createReader(await sharing.snapshot, () => this.#leave(sharing));
+      return createReader(await sharing.snapshot, sharing.ending.signal, () => this.#leave(sharing));
     } catch (error) {
       this.#end(sharing, "the files could not be opened");
       throw snapshotFailed("opened", error);
@@ -77,16 +97,68 @@ export class SnapshotSource {
     const onProgress = (): void => {
       for (const listener of listeners) listener();
     };
-    const { directory, pin } = this.#options;
-    const watch = { signal: ending.signal, onProgress, onDamage: (found: string) => this.#refuse(found) };
-    const snapshot = SharedSnapshot.open(directory, pin, watch);
-    return { snapshot, ending, listeners, readers: 0 };
+    return { snapshot: this.#openFiles(ending.signal, onProgress), ending, listeners, readers: 0 };
   }
 
-  #refuse(found: string): void {
+  /** Pins and opens the files until `signal` aborts. Rejects with its reason, with `snapshot-not-level`, or with the disk's error. */
+  async #openFiles(signal: AbortSignal, onProgress: () => void): Promise<PinnedFiles> {
+    this.#pins += 1;
+    const { position, newest, configuration, terms, sums } = await this.#options.pin();
+    onProgress();
+    if (signal.aborted) this.#unpin();
+    signal.throwIfAborted();
+    signal.addEventListener("abort", () => this.#unpin(), { once: true });
+    // mark: store: a snapshot was requested while one database was ahead of the other
+    if (newest.index !== position.index) throw snapshotNotLevel(newest);
+    const files = new Map<SnapshotFileName, DiskFile>();
+    try {
+      const described: ManifestFile[] = [];
+      for (const name of SNAPSHOT_FILES) {
+        const file = await this.#options.directory.open(name);
+        files.set(name, file);
+        described.push(await this.#describe(name, file, sums[name], { signal, onProgress }));
+      }
+      signal.throwIfAborted();
+      signal.addEventListener("abort", () => void closeAll(files.values()), { once: true });
+      return { manifest: { position, configuration, terms, files: described }, files };
+    } catch (error) {
+      await closeAll(files.values());
+      throw error;
+    }
+  }
+
+  #unpin(): void {
+    this.#pins -= 1;
+    // A snapshot that was cancelled while opening unpins late, possibly after the next snapshot has pinned.
+    if (this.#pins === 0) this.#options.unpin();
+  }
+
+  /** Hashes a file and verifies its page checksums. Reports corruption and rejects, so that a corrupt file is never sent. */
+  async #describe(
+    name: SnapshotFileName,
+    file: DiskFile,
+    sums: Uint32Array,
+    watch: HashWatch,
+  ): Promise<ManifestFile> {
+    const onPage = (page: number, sum: number): void => {
+      const known = sums[page - 1] ?? 0;
+      if (known !== 0 && known !== sum) this.#refuse(name, page);
+    };
+    const bytes = await file.size();
+    const sha256 = await hashFile(file, bytes, { ...watch, onPage });
+    if (sha256 === null) throw snapshotGone(`${name} was truncated while being read`);
+    const pages = bytes / PAGE_BYTES;
+    if (pages < sums.length) this.#refuse(name, Math.floor(pages) + 1);
+    return { name, bytes, sha256 };
+  }
+
+  #refuse(name: SnapshotFileName, page: number): never {
     const { clock, reportDamage } = this.#options;
+    // mark: store: a snapshot was refused because a page is corrupt
+    const found = `${name}: checksum mismatch on page ${page}`;
     this.#refusal = { found, untilMs: clock.nowMs() + SNAPSHOT_REFUSAL_MS };
     reportDamage(found);
+    throw snapshotFailed("opened", found);
   }
 
   #requireIntact(): void {
@@ -98,13 +170,25 @@ export class SnapshotSource {
   }
 }
 
-function createReader(snapshot: SharedSnapshot, leave: () => void): StoreSnapshot {
+function createReader(
+  { manifest, files }: PinnedFiles,
+  signal: AbortSignal,
+  leave: () => void,
+): StoreSnapshot {
   let isOpen = true;
   return {
-    ...snapshot.manifest,
+    ...manifest,
     async read(name, offset, length) {
       if (!isOpen) throw snapshotGone("closed by the reader");
-      return await snapshot.read(name, offset, length);
+      signal.throwIfAborted();
+      const file = files.get(name);
+      if (file === undefined) throw snapshotFailed("read", `there is no file ${name}`);
+      const bytes = await file.read(offset, length).catch((error: unknown) => {
+        throw snapshotFailed("read", error);
+      });
+      // If the snapshot ended during the read, the file may have changed.
+      signal.throwIfAborted();
+      return bytes;
     },
     async close() {
       if (!isOpen) return;
@@ -112,4 +196,43 @@ function createReader(snapshot: SharedSnapshot, leave: () => void): StoreSnapsho
       leave();
     },
   };
+}
+
+/** Ignores errors, because the files were only read. */
+async function closeAll(files: Iterable<DiskFile>): Promise<void> {
+  await Promise.allSettled([...files].map((file) => file.close()));
+}
+
+/** Hashing one chunk blocks the event loop for a few milliseconds on a small device. */
+const CHUNK_PAGES = 32;
+const CHUNK_BYTES = CHUNK_PAGES * PAGE_BYTES;
+
+interface HashWatch {
+  readonly signal?: AbortSignal;
+  readonly onProgress?: () => void;
+  /** Called with each page's number (from 1) and checksum. Throwing stops the hashing. */
+  readonly onPage?: (page: number, sum: number) => void;
+}
+
+/**
+ * Returns the hex SHA-256 of the first `bytes` bytes, or null if the file is shorter. Calls `onProgress` after each chunk, and rejects with
+ * the reason of `signal` if it aborts.
+ */
+export async function hashFile(
+  file: DiskFile,
+  bytes: number,
+  { signal, onProgress, onPage }: HashWatch,
+): Promise<string | null> {
+  const hash = createHash("sha256");
+  for (let offset = 0; offset < bytes; offset += CHUNK_BYTES) {
+    const length = Math.min(CHUNK_BYTES, bytes - offset);
+    const chunk = await file.read(offset, length);
+    signal?.throwIfAborted();
+    if (chunk.byteLength < length) return null;
+    hash.update(chunk);
+    for (let at = 0; at < length; at += PAGE_BYTES)
+      onPage?.((offset + at) / PAGE_BYTES + 1, sumOf(chunk.subarray(at, at + PAGE_BYTES)));
+    onProgress?.();
+  }
+  return hash.digest("hex");
 }

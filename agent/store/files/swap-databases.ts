@@ -2,12 +2,27 @@ import { json, literal, object, uint, withFormat } from "../../platform/codec.ts
 import { readWholeFile, replaceWholeFile } from "../../platform/files/atomic-file.ts";
 import type { Directory } from "../../platform/files/directory.ts";
 import { TrivetError } from "../../platform/trivet-error.ts";
-import { SNAPSHOT_FILES, sumsName } from "../data/snapshot.ts";
+import { SNAPSHOT_FILES, type SnapshotFileName, sumsName } from "../data/snapshot.ts";
 import type { LogPosition } from "../data/types.ts";
-import { removeStaged, stagedName } from "./snapshot-staging.ts";
 
 /** SQLite's auxiliary files. They would corrupt a replacement database, because a WAL does not identify the database that it belongs to. */
 const COMPANIONS = ["-wal", "-shm", "-journal"] as const;
+
+/**
+ * Returns the name under which a database is staged. It is in the same directory as the file that it replaces, because `Directory`
+ * guarantees an atomic rename only there.
+ */
+export function stagedName(name: SnapshotFileName): string {
+  return `snapshot-${name}`;
+}
+
+/** The removal need not be durable, because staged files are ignored without the install marker. */
+export async function removeStaged(directory: Directory): Promise<void> {
+  const names = await directory.list();
+  for (const name of SNAPSHOT_FILES.map(stagedName)) {
+    for (const each of [name, sumsName(name)]) if (names.includes(each)) await directory.remove(each);
+  }
+}
 
 /**
  * Durably replaces the closed databases with the staged snapshot. After a crash, `recoverInstall` yields the old state if the marker was

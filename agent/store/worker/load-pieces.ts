@@ -9,13 +9,11 @@ import type { Clock } from "../../platform/clock.ts";
 import { parseErrorCode } from "../../platform/errors.ts";
 import { diskSpaceAt } from "../../platform/files/disk-space.ts";
 import { isTrivetError, TrivetError } from "../../platform/trivet-error.ts";
-import type { TryLoadResult } from "../backup/try-load.ts";
 import { LOAD_PIECE_BYTES_MAX } from "../data/limits.ts";
 import type { LoadCommand } from "../data/types.ts";
-import { runFileThread } from "../files/file-thread.ts";
 import { checkStatement } from "../sql/sql-check.ts";
 import type { BackupPart } from "../store.ts";
-import { storeWorkerUrl } from "./worker-thread.ts";
+import { runFileThread, storeWorkerUrl } from "./worker-thread.ts";
 
 /** The space a load needs, as a multiple of the file size: the pieces plus the whole file. Copied rows also pass through the WAL. */
 const COPIES = { swapped: 2, copied: 4 } as const;
@@ -44,10 +42,10 @@ export async function prepareLoad(
 ): Promise<readonly BackupPart[]> {
   await verifyChecksum(path);
   requireFreeSpace(await ownFreeSpace(path), (await stat(path)).size + leaveBytes);
-  const draftPath = `${path}-draft`;
-  const job = { kind: "try-load", path, draftPath, keysPath: keysPathOf(path), only } as const;
-  const tried = await runFileThread<TryLoadResult>(storeWorkerUrl(), clock, job).finally(() =>
-    rm(draftPath, { force: true }),
+  const tempPath = `${path}-temp`;
+  const job = { kind: "try-load", path, tempPath, keysPath: keysFilePath(path), only } as const;
+  const tried = await runFileThread(storeWorkerUrl(), clock, job).finally(() =>
+    rm(tempPath, { force: true }),
   );
   if (tried.kind === "error") throw loadRefused(tried);
   await requireWritable(tried.schema, clock);
@@ -65,7 +63,7 @@ export async function bytesToLoad(
 ): Promise<number> {
   let bytes = 0;
   for (const part of parts) {
-    const { size } = await stat(part === "sql" ? path : keysPathOf(path));
+    const { size } = await stat(part === "sql" ? path : keysFilePath(path));
     bytes += size * (part === "sql" && !isAdded ? COPIES.swapped : COPIES.copied);
   }
   return bytes;
@@ -104,7 +102,7 @@ async function verifyChecksum(path: string): Promise<void> {
   });
 }
 
-const HOW_TO_MEND =
+const ORPHAN_HINT =
   " List these rows with: sqlite3 FILE 'PRAGMA foreign_key_check'. Delete them or add the missing rows, then load the file again.";
 
 /** Turns the error result of a load into the error that its client gets. */
@@ -115,7 +113,7 @@ export function loadRefused({
   readonly code: string;
   readonly message: string;
 }): TrivetError {
-  const hint = code === "constraint" && message.includes(" references a missing row ") ? HOW_TO_MEND : "";
+  const hint = code === "constraint" && message.includes(" references a missing row ") ? ORPHAN_HINT : "";
   const text = `The database was not loaded, and nothing was changed. ${message}${hint}`;
   const error = new TrivetError(parseErrorCode(code), text);
   // Any other code is about one statement or row of the file.
@@ -160,15 +158,16 @@ export async function* readParts(
   yield { piece: EMPTY, ...(hasKeys && { keysPiece: EMPTY }) };
   if (parts.includes("sql"))
     for await (const piece of readPieces(path)) yield { piece, ...(hasKeys && { keysPiece: EMPTY }) };
-  if (hasKeys) for await (const keysPiece of readPieces(keysPathOf(path))) yield { piece: EMPTY, keysPiece };
+  if (hasKeys)
+    for await (const keysPiece of readPieces(keysFilePath(path))) yield { piece: EMPTY, keysPiece };
   yield { piece: null, ...(hasKeys && { keysPiece: null }) };
 }
 
 /** Removes the extra file that `prepareLoad` created next to `path`. */
 export function cleanUpLoad(path: string): Promise<void> {
-  return rm(keysPathOf(path), { force: true });
+  return rm(keysFilePath(path), { force: true });
 }
 
-function keysPathOf(path: string): string {
+function keysFilePath(path: string): string {
   return `${path}-keys`;
 }

@@ -29,13 +29,12 @@ export class StallTimer {
     return Math.min(ms, nowMs - this.#activity.sinceMs);
   }
 
-  /** Records that there is work. */
-  asked(): void {
+  addWork(): void {
     this.#sinceMs ??= this.#clock.nowMs();
   }
 
   /** Records progress. `isIdle` is true if no work is left. */
-  answered(isIdle: boolean): void {
+  progress(isIdle: boolean): void {
     this.#sinceMs = isIdle ? null : this.#clock.nowMs();
   }
 }

@@ -10,6 +10,7 @@ const RUNNING_SINCE = 1;
 const UNTAKEN_BYTES = 2;
 const THREAD_ID = 3;
 const FIRST_FLAG = 4;
+const THREAD_SELF = "/proc/thread-self";
 
 /**
  * Memory that both threads share, so that they can communicate while the worker is busy.
@@ -27,13 +28,27 @@ export class WorkerControl {
     this.#cells = new Int32Array(buffer);
   }
 
-  /** See `currentThreadId`. */
-  get threadId(): number {
-    return Atomics.load(this.#cells, THREAD_ID);
+  /** Called by the worker. Records the kernel's ID of its thread, unless the system has no /proc. */
+  registerThread(): void {
+    if (process.platform === "linux" && existsSync(THREAD_SELF))
+      Atomics.store(this.#cells, THREAD_ID, Number(basename(readlinkSync(THREAD_SELF))));
   }
 
-  setThreadId(id: number): void {
-    Atomics.store(this.#cells, THREAD_ID, id);
+  /**
+   * Returns a string that changes whenever the worker runs, made of its CPU time and context switches (proc(5)). A slow disk wakes the
+   * thread occasionally, even within one system call, but a hung disk does not. Empty if there is no such thread.
+   */
+  readActivity(): string {
+    const id = Atomics.load(this.#cells, THREAD_ID);
+    const read = (name: string): string => readFileSync(`/proc/self/task/${id}/${name}`, "latin1");
+    try {
+      // Fields 14 and 15, counted from the end of field 2, which may contain spaces.
+      const ticks = read("stat").split(") ").at(-1)?.split(" ").slice(11, 13);
+      return `${id} ${ticks} ${read("status").match(/ctxt_switches.*/g)}`;
+    } catch (error) {
+      if (systemErrorCode(error) === undefined) throw error;
+      return "";
+    }
   }
 
   get runningCall(): number {
@@ -81,29 +96,6 @@ export class WorkerControl {
   }
 }
 
-const SELF = "/proc/thread-self";
-
-/** The kernel's id of the calling thread; 0 on a system without /proc. */
-export function currentThreadId(): number {
-  return process.platform === "linux" && existsSync(SELF) ? Number(basename(readlinkSync(SELF))) : 0;
-}
-
-/**
- * Returns a string that changes whenever the thread runs, made of its CPU time and context switches (proc(5)). A slow disk wakes the thread
- * occasionally, even within one system call, but a hung disk does not. Empty if there is no such thread.
- */
-export function threadActivity(id: number): string {
-  const read = (name: string): string => readFileSync(`/proc/self/task/${id}/${name}`, "latin1");
-  try {
-    // Fields 14 and 15, counted from the end of field 2, which may contain spaces.
-    const ticks = read("stat").split(") ").at(-1)?.split(" ").slice(11, 13);
-    return `${id} ${ticks} ${read("status").match(/ctxt_switches.*/g)}`;
-  } catch (error) {
-    if (systemErrorCode(error) === undefined) throw error;
-    return "";
-  }
-}
-
 /** The IDs of calls in flight are consecutive, so each has its own cell. */
 function cellOf(id: number): number {
   return FIRST_FLAG + (id % CALLS_IN_FLIGHT_MAX);
@@ -122,19 +114,19 @@ export function resultBytes(results: CommandResult): number {
   );
 }
 
-/** The bytes of the bodies, keys and events in an answer. */
-export function responseBytes(answer: StateResponse): number {
-  switch (answer.kind) {
+/** The bytes of the bodies, keys and events in a response. */
+export function responseBytes(response: StateResponse): number {
+  switch (response.kind) {
     case "get-object":
-      return answer.object?.body.byteLength ?? 0;
+      return response.object?.body.byteLength ?? 0;
     case "list-objects":
-      return sum(answer.objects, ({ body }) => body.byteLength);
+      return sum(response.objects, ({ body }) => body.byteLength);
     case "kv-range":
-      return answer.answer.byteLength;
+      return response.answer.byteLength;
     case "history":
-      return sum(answer.changes, ({ event }) => event.byteLength);
+      return sum(response.changes, ({ event }) => event.byteLength);
     case "kv-leases":
-      return sum(answer.leases, ({ keys }) => sum(keys, (key) => key.byteLength));
+      return sum(response.leases, ({ keys }) => sum(keys, (key) => key.byteLength));
     case "kv-hash":
       return 0;
   }

@@ -1,6 +1,6 @@
-import { type Clock, pauseAtMost } from "../../platform/clock.ts";
+import type { Context } from "../../platform/async/context.ts";
+import { pauseAtMost } from "../../platform/clock.ts";
 import { invariant } from "../../platform/invariant.ts";
-import type { Logger } from "../../platform/logger.ts";
 import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
 import {
   CALLS_IN_FLIGHT_MAX,
@@ -23,14 +23,11 @@ import {
   type WorkerResponse,
 } from "../worker-protocol.ts";
 import { StallTimer } from "./stall-timer.ts";
-import { threadActivity } from "./worker-control.ts";
 import { startWorker, type WorkerThread } from "./worker-thread.ts";
 
-interface WorkerSupervisorOptions {
+interface WorkerSupervisorOptions extends Pick<Context, "clock" | "logger"> {
   readonly directory: string;
   readonly workerUrl: URL;
-  readonly logger: Logger;
-  readonly clock: Clock;
   /** Called for each new thread. */
   readonly recovery: () => Recovery;
   readonly onEvent: (event: WorkerEvent) => void;
@@ -110,7 +107,7 @@ export class WorkerSupervisor {
 
   /** See `Store.hungMs`. */
   get hungMs(): number {
-    const activity = (): string => threadActivity(this.#thread?.control.threadId ?? 0);
+    const activity = (): string => this.#thread?.control.readActivity() ?? "";
     return this.running === null ? this.#stall.hungMs(activity) : 0;
   }
 
@@ -128,14 +125,14 @@ export class WorkerSupervisor {
       call.reject(this.#end.signal.reason);
     } else {
       this.#waiting.push(call);
-      this.#stall.asked();
+      this.#stall.addWork();
       this.#send();
     }
     return call as Call<ReturnType<WorkerMethods[Name]>>;
   }
 
   /** Rejects a cancellable call, and terminates the thread if the call is running. Does nothing if the call has been answered. */
-  cancel(call: Call, errorOf: (wasRunning: boolean) => TrivetError): void {
+  cancel(call: Call, createError: (wasRunning: boolean) => TrivetError): void {
     const [id = 0, pending = this.#waiting.find((each) => each === call)] =
       [...this.#sent].find(([, each]) => each === call) ?? [];
     if (pending === undefined) return;
@@ -144,10 +141,10 @@ export class WorkerSupervisor {
     if (id > 0) this.#thread?.control.cancel(id);
     const wasRunning = this.running?.call === call;
     pending.isCancelled = true;
-    pending.reject(errorOf(wasRunning));
+    pending.reject(createError(wasRunning));
     if (!wasRunning) return;
     // The time that the call was allowed to run does not count as a stall.
-    this.#stall.answered(false);
+    this.#stall.progress(false);
     this.#restart();
   }
 
@@ -242,7 +239,7 @@ export class WorkerSupervisor {
     this.#send();
     const isIdle = this.#sent.size + this.#waiting.length === 0;
     // Starting a thread does not count as progress, because it may fail like the previous thread.
-    if (report.kind !== "failed" && (report.kind !== "opened" || isIdle)) this.#stall.answered(isIdle);
+    if (report.kind !== "failed" && (report.kind !== "opened" || isIdle)) this.#stall.progress(isIdle);
     if (isIdle && this.#isReady && this.#bloatBytes > 0) this.#maybeRenew();
   }
 

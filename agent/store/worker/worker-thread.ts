@@ -1,7 +1,13 @@
+import { stat } from "node:fs/promises";
 import { extname } from "node:path";
 import { fileURLToPath } from "node:url";
 import { Worker } from "node:worker_threads";
-import { messageOf } from "../../platform/trivet-error.ts";
+import type { Clock } from "../../platform/clock.ts";
+import { messageOf, TrivetError } from "../../platform/trivet-error.ts";
+import type { ExportOptions, ExportResult } from "../backup/export-database.ts";
+import type { TryLoadOptions, TryLoadResult } from "../backup/try-load.ts";
+import { fileTimeoutMs } from "../data/limits.ts";
+import type { FileCheckResult } from "../engine/database-check.ts";
 import type { WorkerOptions, WorkerReport, WorkerRequest } from "../worker-protocol.ts";
 import { WorkerControl } from "./worker-control.ts";
 
@@ -53,4 +59,49 @@ export function startWorker(
 /** The entry point of the store's threads. It is next to this module, in the sources and in the bundle. */
 export function storeWorkerUrl(): URL {
   return new URL(`./store-worker${extname(fileURLToPath(import.meta.url))}`, import.meta.url);
+}
+
+/** A job on database files that are not in use. */
+export type FileJob =
+  | { readonly kind: "check"; readonly paths: readonly string[] }
+  | ExportOptions
+  | TryLoadOptions;
+
+export interface FileJobResults {
+  readonly check: FileCheckResult;
+  readonly export: ExportResult;
+  readonly "try-load": TryLoadResult;
+}
+
+/**
+ * Runs `job` in a new thread, so that the store keeps running. `url` is the store worker's entry point, which also handles these jobs.
+ * Rejects with `snapshot-failed` if the thread exits without a response.
+ */
+export async function runFileThread<Job extends FileJob>(
+  url: URL,
+  clock: Clock,
+  job: Job,
+): Promise<FileJobResults[Job["kind"]]> {
+  let bytes = 0;
+  for (const path of inputPaths(job)) bytes += (await stat(path)).size;
+  return new Promise((resolve, reject) => {
+    const worker = new Worker(url, { workerData: job, execArgv: [], resourceLimits: { stackSizeMb: 8 } });
+    const timer = clock.setTimer(fileTimeoutMs(bytes), () => void worker.terminate());
+    let cause: unknown;
+    worker.on("message", resolve);
+    worker.on("error", (error) => {
+      cause = error;
+    });
+    // "exit" comes after all messages, so this rejection has no effect if the thread has responded.
+    worker.on("exit", () => {
+      timer.cancel();
+      const message = "The database file worker exited unexpectedly.";
+      reject(new TrivetError("snapshot-failed", message, { cause }));
+    });
+  });
+}
+
+function inputPaths(job: FileJob): readonly string[] {
+  if (job.kind === "export") return [job.sqlPath, job.keysPath].filter((path) => path !== null);
+  return job.kind === "check" ? job.paths : [job.path];
 }

@@ -90,7 +90,7 @@ export class ModelWork {
     const { later, after, silence } = this.#options;
     return new Promise((resolve, reject) => {
       this.#waiting += 1;
-      silence.asked();
+      silence.addWork();
       let isGivenUp = false;
       const giveUp = () => {
         isGivenUp = true;
@@ -100,7 +100,7 @@ export class ModelWork {
       later(() => {
         deadline?.cancel();
         this.#waiting -= 1;
-        silence.answered(this.#waiting === 0);
+        silence.progress(this.#waiting === 0);
         if (isGivenUp) return;
         try {
           if (this.#end !== null) throw this.#end;
