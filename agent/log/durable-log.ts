@@ -3,12 +3,12 @@ import { invariant } from "../platform/invariant.ts";
 import type { Logger } from "../platform/logger.ts";
 import { isTrivetError, TrivetError } from "../platform/trivet-error.ts";
 import { type HardState, INITIAL_HARD_STATE, type LogPosition } from "../raft/types.ts";
-import { type EncodedRecord, encodeRecord } from "./batch-encoder.ts";
 import { GroupCommit } from "./group-commit.ts";
+import { type EncodedRecord, encodeRecord } from "./log-record.ts";
 import { type FoundLog, findLog, repairLog } from "./log-recovery.ts";
 import { hardStateViolation, LogState } from "./log-state.ts";
 import { diskError, LOG_START, type LogBatch, type LogContent, type RecoveredLog } from "./log-types.ts";
-import { type LogItem, LogWriter } from "./log-writer.ts";
+import { type LogItem, LogWriter, type LogWriterOptions, recordBytes } from "./log-writer.ts";
 import { SegmentPool } from "./segment-pool.ts";
 import { SEGMENT_BYTES_MIN, type SegmentSet } from "./segment-set.ts";
 
@@ -66,13 +66,8 @@ export class DurableLog {
   #hardState: HardState;
   #closing: Promise<void> | undefined;
 
-  private constructor(parts: {
-    readonly writer: LogWriter;
-    readonly segments: SegmentSet;
-    readonly pool: SegmentPool;
-    readonly state: LogState;
-  }) {
-    this.#writer = parts.writer;
+  private constructor(parts: LogWriterOptions) {
+    this.#writer = new LogWriter(parts);
     this.#segments = parts.segments;
     this.#pool = parts.pool;
     this.#state = parts.state;
@@ -132,24 +127,17 @@ export class DurableLog {
     const { directory, logger, segmentBytes } = options;
     try {
       const { tail, tornBytes } = await repairLog(directory, logger, found);
-      const { segments, entries } = found;
-      const newest = found.prepared.at(-1) ?? found.tail?.segment;
-      const pool = new SegmentPool({
-        directory,
-        logger,
-        segmentBytes,
-        prepared: found.prepared,
-        nextNumber: (newest?.number ?? 0) + 1,
-      });
+      const { segments, entries, prepared } = found;
+      const newest = prepared.at(-1) ?? found.tail?.segment;
+      const pool = new SegmentPool({ ...options, prepared, nextNumber: (newest?.number ?? 0) + 1 });
       const reservedBytes = Math.min(RESERVED_BYTES, segmentBytes / 8);
       const sequence = found.tail?.sequence ?? 0;
       const bufferBytes = 2 * GROUP_BYTES_MAX;
-      const writer = new LogWriter({ state, segments, pool, reservedBytes, bufferBytes, tail, sequence });
-      const log = new DurableLog({ writer, segments, pool, state });
+      const log = new DurableLog({ state, segments, pool, reservedBytes, bufferBytes, tail, sequence });
       try {
         if (tail === undefined) await log.#submit([], undefined);
       } catch (error) {
-        await writer.close();
+        await log.#writer.close();
         throw error;
       }
       log.#reclaim();
@@ -186,7 +174,7 @@ export class DurableLog {
     const isHint =
       base === null && entries.length === 0 && hardState.term === now.term && hardState.vote === now.vote;
     const records = entries.map(encodeRecord);
-    if (!isHint) this.#group.checkCapacity(bytesOf(records) + ITEM_BYTES);
+    if (!isHint) this.#group.checkCapacity(recordBytes(records) + ITEM_BYTES);
     this.#hardState = hardState;
     await (isHint ? this.#group.afterLast() : this.#submit(records, base ?? undefined));
     // Reclaim in the background, because waiting here would delay later calls that are already durable.
@@ -223,7 +211,7 @@ export class DurableLog {
   }
 
   #submit(records: readonly EncodedRecord[], base: LogPosition | undefined): Promise<void> {
-    const bytes = bytesOf(records);
+    const bytes = recordBytes(records);
     return this.#group.submit({ records, bytes, base, hardState: this.#hardState }, bytes + ITEM_BYTES);
   }
 
@@ -237,8 +225,4 @@ export class DurableLog {
     if (this.#closing !== undefined)
       throw new TrivetError("log-closed", "The Raft log is closed. Open it again.");
   }
-}
-
-function bytesOf(records: readonly EncodedRecord[]): number {
-  return records.reduce((sum, record) => sum + record.bytes, 0);
 }

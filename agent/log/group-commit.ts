@@ -7,15 +7,22 @@ interface Waiting<T> {
   readonly reject: (error: unknown) => void;
 }
 
+interface GroupCommitOptions<T> {
+  /** Calls never overlap. */
+  readonly commit: (items: readonly T[]) => Promise<void>;
+  /** The maximum size of a group. A larger item forms a group of its own. */
+  readonly groupBytesMax: number;
+  readonly queueBytesMax: number;
+  /** Called after a group has failed and the queue has been dropped, but before the promises are rejected. */
+  readonly onFailed: () => void;
+}
+
 /**
  * Batches items for a slow operation whose cost barely depends on their number. Items that arrive during a commit form the next group, in
  * order. If a group fails, all queued items fail too, because they depend on it.
  */
 export class GroupCommit<T> {
-  readonly #commit: (items: readonly T[]) => Promise<void>;
-  readonly #groupBytesMax: number;
-  readonly #queueBytesMax: number;
-  readonly #onFailed: () => void;
+  readonly #options: GroupCommitOptions<T>;
   #queue: Waiting<T>[] = [];
   #queuedBytes = 0;
   /** Set once an item is rejected. All later items are then rejected too, until the queue has drained. */
@@ -23,27 +30,16 @@ export class GroupCommit<T> {
   #last: Promise<void> | undefined;
   #running: Promise<void> | undefined;
 
-  /** Calls to `commit` never overlap. */
-  constructor(options: {
-    readonly commit: (items: readonly T[]) => Promise<void>;
-    /** The maximum size of a group. A larger item forms a group of its own. */
-    readonly groupBytesMax: number;
-    readonly queueBytesMax: number;
-    /** Called after a group has failed and the queue has been dropped, but before the promises are rejected. */
-    readonly onFailed: () => void;
-  }) {
-    this.#commit = options.commit;
-    this.#groupBytesMax = options.groupBytesMax;
-    this.#queueBytesMax = options.queueBytesMax;
-    this.#onFailed = options.onFailed;
+  constructor(options: GroupCommitOptions<T>) {
+    this.#options = options;
   }
 
   /** Throws `log-busy` if `bytes` do not fit in the queue. It keeps throwing until the queue drains, so that no later item overtakes. */
   checkCapacity(bytes: number): void {
     if (this.#queue.length === 0) this.#isFull = false;
-    else this.#isFull ||= this.#queuedBytes + bytes > this.#queueBytesMax;
+    else this.#isFull ||= this.#queuedBytes + bytes > this.#options.queueBytesMax;
     if (!this.#isFull) return;
-    const state = `${this.#queuedBytes} bytes are queued, and the limit is ${this.#queueBytesMax}`;
+    const state = `${this.#queuedBytes} bytes are queued, and the limit is ${this.#options.queueBytesMax}`;
     throw new TrivetError("log-busy", `The Raft log's write queue is full: ${state}. Try again later.`);
   }
 
@@ -68,14 +64,14 @@ export class GroupCommit<T> {
     while (this.#queue.length > 0) {
       const group = this.#takeGroup();
       try {
-        await this.#commit(group.map(({ item }) => item));
+        await this.#options.commit(group.map(({ item }) => item));
         for (const { resolve } of group) resolve();
       } catch (error) {
-        const behind = this.#queue;
+        const queued = this.#queue;
         this.#queue = [];
         this.#queuedBytes = 0;
-        this.#onFailed();
-        for (const { reject } of [...group, ...behind]) reject(error);
+        this.#options.onFailed();
+        for (const { reject } of [...group, ...queued]) reject(error);
       }
     }
     this.#running = undefined;
@@ -86,7 +82,7 @@ export class GroupCommit<T> {
     let bytes = 0;
     let count = 0;
     for (const waiting of this.#queue) {
-      if (count > 0 && bytes + waiting.bytes > this.#groupBytesMax) break;
+      if (count > 0 && bytes + waiting.bytes > this.#options.groupBytesMax) break;
       bytes += waiting.bytes;
       count += 1;
     }

@@ -1,7 +1,7 @@
 import { list, struct, text } from "../platform/codec.ts";
 import { invariant } from "../platform/invariant.ts";
 import type { Configuration, Entry, HardState, LogPosition } from "../raft/types.ts";
-import { type FrameContent, readUint53, writeUint53 } from "./record-frame.ts";
+import { type FrameContent, frameBytes, readUint53, writeUint53 } from "./record-frame.ts";
 
 /** The version of the log's on-disk format. */
 export const LOG_FORMAT = 2;
@@ -69,8 +69,21 @@ export const SEGMENT_FIXED_BYTES = 48;
 /** The longest member id that a vote can hold, in UTF-8 bytes. */
 export const VOTE_BYTES_MAX = 256;
 
-/** Converts a record to a frame. A command's payload is not copied. */
-export function frameOfRecord(record: LogRecord): FrameContent {
+/** A record with its payload already encoded, so that its size is known. */
+export interface EncodedRecord {
+  readonly record: LogRecord;
+  readonly frame: FrameContent;
+  /** The size on disk, including the header and padding. */
+  readonly bytes: number;
+}
+
+export function encodeRecord(record: LogRecord): EncodedRecord {
+  const frame = frameOfRecord(record);
+  return { record, frame, bytes: frameBytes(frame.payload.length) };
+}
+
+/** A command's payload is not copied. */
+function frameOfRecord(record: LogRecord): FrameContent {
   const type = TYPES[record.kind];
   switch (record.kind) {
     case "noop":

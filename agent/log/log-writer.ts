@@ -2,11 +2,10 @@ import { writeDurably } from "../platform/files/directory.ts";
 import { InvariantError } from "../platform/invariant.ts";
 import { isTrivetError } from "../platform/trivet-error.ts";
 import type { HardState, LogPosition } from "../raft/types.ts";
-import { BatchEncoder, type EncodedRecord, encodeRecord } from "./batch-encoder.ts";
-import { SEGMENT_FIXED_BYTES, VOTE_BYTES_MAX } from "./log-record.ts";
+import { type EncodedRecord, encodeRecord, SEGMENT_FIXED_BYTES, VOTE_BYTES_MAX } from "./log-record.ts";
 import { isSameHardState, type LogState } from "./log-state.ts";
 import { logFailed } from "./log-types.ts";
-import { frameBytes } from "./record-frame.ts";
+import { frameBytes, writeFrame } from "./record-frame.ts";
 import type { OpenSegment, SegmentPool } from "./segment-pool.ts";
 import type { SegmentSet } from "./segment-set.ts";
 
@@ -21,39 +20,35 @@ export interface LogItem {
   readonly hardState: HardState;
 }
 
+export interface LogWriterOptions {
+  readonly state: LogState;
+  readonly segments: SegmentSet;
+  readonly pool: SegmentPool;
+  readonly reservedBytes: number;
+  /** The largest buffer that is retained between batches. A larger batch gets a temporary one. */
+  readonly bufferBytes: number;
+  /** The position of the next batch, or undefined if it starts a new segment. */
+  readonly tail: { readonly segment: OpenSegment; readonly offset: number } | undefined;
+  /** The sequence number of the last batch, or 0 if there is none. */
+  readonly sequence: number;
+}
+
 /**
  * Appends to the log, with one write and one sync per group of items.
  * The end of each segment is reserved for the small records that a node needs on a full disk. Entries never use this reserve, and start a
  * new segment instead. Only a base may use its last part, so that compaction can free segments after any number of elections.
  */
 export class LogWriter {
-  readonly #state: LogState;
-  readonly #segments: SegmentSet;
-  readonly #pool: SegmentPool;
-  readonly #encoder: BatchEncoder;
-  readonly #reservedBytes: number;
+  readonly #options: LogWriterOptions;
+  /** Reused for every batch that fits. */
+  #buffer = Buffer.allocUnsafeSlow(16 * 1024);
   #segment: OpenSegment | undefined;
   #offset: number;
   #sequence: number;
   #failure: Error | undefined;
 
-  constructor(options: {
-    readonly state: LogState;
-    readonly segments: SegmentSet;
-    readonly pool: SegmentPool;
-    readonly reservedBytes: number;
-    /** The size of the buffer that is retained between batches. */
-    readonly bufferBytes: number;
-    /** The position of the next batch, or undefined if it starts a new segment. */
-    readonly tail: { readonly segment: OpenSegment; readonly offset: number } | undefined;
-    /** The sequence number of the last batch, or 0 if there is none. */
-    readonly sequence: number;
-  }) {
-    this.#state = options.state;
-    this.#segments = options.segments;
-    this.#pool = options.pool;
-    this.#encoder = new BatchEncoder(options.bufferBytes);
-    this.#reservedBytes = options.reservedBytes;
+  constructor(options: LogWriterOptions) {
+    this.#options = options;
     this.#segment = options.tail?.segment;
     this.#offset = options.tail?.offset ?? 0;
     this.#sequence = options.sequence;
@@ -72,13 +67,13 @@ export class LogWriter {
     if (this.#failure !== undefined) throw this.#failure;
     try {
       const segment = await this.#segmentFor(items);
-      const records = this.#recordsOf(items, segment);
+      const records = this.#applyItems(items, segment);
       if (records.length === 0) return;
-      const batch = this.#encoder.encode(records, { segment: segment.number, sequence: this.#sequence + 1 });
+      const batch = this.#writeFrames(records, segment.number, this.#sequence + 1);
       await writeDurably(segment.file, this.#offset, batch);
       this.#sequence += 1;
       this.#offset += batch.length;
-      if (this.#offset > segment.bytes / 2) this.#pool.prepare();
+      if (this.#offset > segment.bytes / 2) this.#options.pool.prepare();
     } catch (error) {
       if (isTrivetError(error, "log-full")) throw error;
       // mark: log: a write failed, the log is at its end
@@ -101,11 +96,12 @@ export class LogWriter {
 
   /** Changes nothing if it rejects with `log-full`. */
   async #segmentFor(items: readonly LogItem[]): Promise<OpenSegment> {
-    const bytes = bytesMaxOf(items);
+    const { pool, reservedBytes } = this.#options;
+    const bytes = maxBatchBytes(items);
     const current = this.#segment;
     if (current !== undefined && this.#offset + bytes + this.#reserveFor(items) <= current.bytes)
       return current;
-    const next = await this.#pool.take(HEAD_BYTES_MAX + bytes + this.#reservedBytes);
+    const next = await pool.take(HEAD_BYTES_MAX + bytes + reservedBytes);
     this.#segment = next;
     this.#offset = 0;
     await current?.file.close();
@@ -114,34 +110,53 @@ export class LogWriter {
 
   /** Returns the number of bytes that must stay free in the segment after these items. */
   #reserveFor(items: readonly LogItem[]): number {
-    if (items.some(hasEntries)) return this.#reservedBytes;
+    const { reservedBytes } = this.#options;
+    if (items.some(hasEntries)) return reservedBytes;
     if (items.some(({ base }) => base !== undefined)) return 0;
-    return Math.min(BASE_BATCH_BYTES_MAX, this.#reservedBytes / 2);
+    return Math.min(BASE_BATCH_BYTES_MAX, reservedBytes / 2);
   }
 
   /** Returns the records in stream order, and applies them to the state. */
-  #recordsOf(items: readonly LogItem[], segment: OpenSegment): readonly EncodedRecord[] {
+  #applyItems(items: readonly LogItem[], segment: OpenSegment): readonly EncodedRecord[] {
+    const { state, segments } = this.#options;
     const written: EncodedRecord[] = [];
     const add = (encoded: EncodedRecord): void => {
-      this.#state.apply(encoded.record);
-      this.#segments.note(encoded.record);
+      state.apply(encoded.record);
+      segments.note(encoded.record);
       written.push(encoded);
     };
     if (this.#offset === 0) {
-      this.#segments.add(segment);
-      add(encodeRecord(this.#state.segmentRecord(segment)));
+      segments.add(segment);
+      add(encodeRecord(state.segmentRecord(segment)));
     }
     for (const { base, records } of items) {
-      if (base !== undefined && base.index > this.#state.base.index) {
-        const isKept = this.#state.termAt(base.index) === base.term;
+      if (base !== undefined && base.index > state.base.index) {
+        const isKept = state.termAt(base.index) === base.term;
         add(encodeRecord({ kind: isKept ? "base" : "reset", base }));
       }
       for (const record of records) add(record);
     }
-    const hardState = items.at(-1)?.hardState ?? this.#state.hardState;
-    if (!isSameHardState(hardState, this.#state.hardState))
-      add(encodeRecord({ kind: "hard-state", hardState }));
+    const hardState = items.at(-1)?.hardState ?? state.hardState;
+    if (!isSameHardState(hardState, state.hardState)) add(encodeRecord({ kind: "hard-state", hardState }));
     return written;
+  }
+
+  /** The returned bytes are valid until the next call. */
+  #writeFrames(records: readonly EncodedRecord[], segment: number, sequence: number): Buffer {
+    const { bufferBytes } = this.#options;
+    const bytes = recordBytes(records);
+    if (bytes > this.#buffer.length && bytes <= bufferBytes)
+      this.#buffer = Buffer.allocUnsafeSlow(Math.min(bufferBytes, bytes * 2));
+    const buffer = bytes <= this.#buffer.length ? this.#buffer : Buffer.allocUnsafeSlow(bytes);
+    let end = 0;
+    for (const [position, { frame }] of records.entries())
+      end = writeFrame(buffer, end, frame, {
+        segment,
+        sequence,
+        position,
+        isLast: position === records.length - 1,
+      });
+    return buffer.subarray(0, end);
   }
 }
 
@@ -149,7 +164,7 @@ const HEAD_BYTES_MAX = frameBytes(SEGMENT_FIXED_BYTES + VOTE_BYTES_MAX);
 const BASE_BYTES = frameBytes(0);
 const BASE_BATCH_BYTES_MAX = BASE_BYTES + frameBytes(VOTE_BYTES_MAX);
 
-function bytesMaxOf(items: readonly LogItem[]): number {
+function maxBatchBytes(items: readonly LogItem[]): number {
   const vote = items.at(-1)?.hardState.vote ?? "";
   const hardStateBytes = frameBytes(Buffer.byteLength(vote, "utf8"));
   return items.reduce(
@@ -160,4 +175,8 @@ function bytesMaxOf(items: readonly LogItem[]): number {
 
 function hasEntries(item: LogItem): boolean {
   return item.records.some(({ record }) => record.kind !== "closed");
+}
+
+export function recordBytes(records: readonly EncodedRecord[]): number {
+  return records.reduce((sum, record) => sum + record.bytes, 0);
 }

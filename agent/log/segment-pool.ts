@@ -26,11 +26,13 @@ export interface OpenSegment extends Segment {
  */
 export class SegmentPool {
   readonly #directory: Directory;
-  readonly #failures: FailureLogger;
+  readonly #logger: Logger;
   readonly #segmentBytes: number;
   readonly #prepared: Segment[];
   /** Obsolete segments that have not been renamed or removed yet, for example because of a disk error. Oldest first. */
   readonly #unneeded: Segment[] = [];
+  /** Maps each failing task to the last logged cause. */
+  readonly #failures = new Map<string, string>();
   #nextNumber: number;
   #isPreparing = false;
   #work: Promise<void> = Promise.resolve();
@@ -44,7 +46,7 @@ export class SegmentPool {
     readonly nextNumber: number;
   }) {
     this.#directory = options.directory;
-    this.#failures = new FailureLogger(options.logger);
+    this.#logger = options.logger;
     this.#segmentBytes = options.segmentBytes;
     this.#prepared = [...options.prepared];
     this.#nextNumber = options.nextNumber;
@@ -130,7 +132,25 @@ export class SegmentPool {
 
   #inBackground(what: string, work: () => Promise<void>): void {
     const next = "The log still works. Old segments are kept until the next compaction or restart.";
-    this.#work = this.#work.then(() => this.#failures.note(what, next, work));
+    this.#work = this.#work.then(() => this.#attempt(what, next, work));
+  }
+
+  /**
+   * Runs `work` and never rejects. Logs a failure once per cause, however often the work is retried, and logs again when it succeeds.
+   * `what` names the task ("remove a file"), and `next` describes the consequence of a failure.
+   */
+  async #attempt(what: string, next: string, work: () => Promise<void>): Promise<void> {
+    try {
+      await work();
+    } catch (error) {
+      // Compare codes where possible, so that the same failure on another file is not logged again.
+      const reason = systemErrorCode(error) ?? messageOf(error);
+      if (this.#failures.get(what) === reason) return;
+      this.#failures.set(what, reason);
+      this.#logger.log("warn", `Raft log: failed to ${what}. ${next}`, { error });
+      return;
+    }
+    if (this.#failures.delete(what)) this.#logger.log("info", `The Raft log can ${what} again.`);
   }
 
   async #reclaim(segment: Segment): Promise<void> {
@@ -153,7 +173,7 @@ export class SegmentPool {
       // mark: log: a segment could not be made
       // Remove the partial segment, because its disk space may be needed elsewhere.
       const next = "The next segment will overwrite the unfinished one.";
-      await this.#failures.note("remove an unfinished segment", next, () => this.#removeUnfinished());
+      await this.#attempt("remove an unfinished segment", next, () => this.#removeUnfinished());
       throw error;
     }
     await this.#assignNumber(UNFINISHED_SEGMENT_NAME, this.#segmentBytes);
@@ -189,30 +209,4 @@ async function fillWithZeros(file: DiskFile, size: number, wanted: number): Prom
     await file.sync();
   }
   return wanted;
-}
-
-/** Logs failures of background work once per cause, however often the work is retried. Logs again when the work succeeds. */
-class FailureLogger {
-  readonly #logger: Logger;
-  /** Maps each failing task to the last logged cause. */
-  readonly #logged = new Map<string, string>();
-
-  constructor(logger: Logger) {
-    this.#logger = logger;
-  }
-
-  /** Runs `work` and never rejects. `what` names the task ("remove a file"), and `next` describes the consequence of a failure. */
-  async note(what: string, next: string, work: () => Promise<void>): Promise<void> {
-    try {
-      await work();
-    } catch (error) {
-      // Compare codes where possible, so that the same failure on another file is not logged again.
-      const reason = systemErrorCode(error) ?? messageOf(error);
-      if (this.#logged.get(what) === reason) return;
-      this.#logged.set(what, reason);
-      this.#logger.log("warn", `Raft log: failed to ${what}. ${next}`, { error });
-      return;
-    }
-    if (this.#logged.delete(what)) this.#logger.log("info", `The Raft log can ${what} again.`);
-  }
 }

@@ -3,7 +3,7 @@ import type { AgentStatus } from "../membership/view/agent-status.ts";
 import type { Service } from "../membership/view/service.ts";
 import type { Logger } from "../platform/logger.ts";
 import type { ObjectsService } from "../replica/objects-service.ts";
-import { decodeTimeZone, lookUpTimeZone, TIME_ZONE_KEY, UTC } from "../store/data/time-zone.ts";
+import { lookUpTimeZone, TIME_ZONE, TIME_ZONE_KEY, UTC } from "../store/data/time-zone.ts";
 import type { LiveSettings } from "./live-settings.ts";
 
 const TIMEOUT_MS = 10_000;
@@ -42,7 +42,7 @@ export class ClusterTimeZone implements Service {
   async #maybeWrite(): Promise<void> {
     const { objects, live, logger } = this.#options;
     const { object } = await objects.get(TIME_ZONE_KEY, { level: "linearizable", timeoutMs: TIMEOUT_MS });
-    const stored = object && decodeTimeZone(object.body);
+    const stored = object && TIME_ZONE.decode(object.body);
     const { timeZone } = live.settings;
     const isFromFleet = ORIGINS.some((origin) => origin === live.sources.get("timeZone"));
     const ownName = (isFromFleet ? null : timeZone) ?? stored?.ownName ?? systemTimeZone();
@@ -51,7 +51,7 @@ export class ClusterTimeZone implements Service {
     const hasNewerTzdata = name !== UTC.name && (process.versions["tz"] ?? "") > (stored?.tzdata ?? "");
     if (name === stored?.name && ownName === stored.ownName && !hasNewerTzdata) return;
     const zone = { ...lookUpTimeZone(name), ownName };
-    const body = Buffer.from(JSON.stringify(zone));
+    const body = TIME_ZONE.encode(zone);
     const revision = stored === null && timeZone === null ? 0 : null;
     await objects.write([{ kind: "put", key: TIME_ZONE_KEY, body, revision }], { timeoutMs: TIMEOUT_MS });
     const fields = { zone: name, tzdata: zone.tzdata, before: stored?.name };

@@ -3,8 +3,7 @@ import { copyFile, cp, mkdir, readdir, readFile, rm, stat, writeFile } from "nod
 import { basename, join } from "node:path";
 import sqlite from "node-sqlite3-wasm";
 import { t } from "tap";
-import { PageSums } from "../../agent/store/engine/page-sums.ts";
-import { sumOf } from "../../agent/store/engine/page-sums-codec.ts";
+import { PageSums, pageSum } from "../../agent/store/engine/page-sums.ts";
 import { loseLastBatches } from "../log/lose-batches.ts";
 import type { AgentProcess } from "./agent-process.ts";
 import { TestCluster } from "./test-cluster.ts";
@@ -406,10 +405,10 @@ async function spoilTable(path: string, table: string): Promise<void> {
 /** Recomputes all page checksums, as if the damage had happened before the pages were written. */
 async function acceptPages(path: string): Promise<void> {
   const bytes = await readFile(path);
-  const sums = PageSums.open(`${path}-sums`);
+  const sums = new PageSums(`${path}-sums`);
   const pageBytes = bytes.length / sums.pageCount;
   for (let page = 1; page <= sums.pageCount; page += 1)
-    sums.learn(page, sumOf(bytes.subarray((page - 1) * pageBytes, page * pageBytes)));
+    sums.learn(page, pageSum(bytes.subarray((page - 1) * pageBytes, page * pageBytes)));
   sums.save();
 }
 

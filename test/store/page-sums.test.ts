@@ -2,10 +2,8 @@ import { mkdtemp, readFile, rm, stat, truncate, writeFile } from "node:fs/promis
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { isDeepStrictEqual } from "node:util";
-import type { Test } from "tap";
-import t from "tap";
-import { PageSums } from "../../agent/store/engine/page-sums.ts";
-import { encodeSums, type SumsRecord, SumTable } from "../../agent/store/engine/page-sums-codec.ts";
+import t, { type Test } from "tap";
+import { encodeSums, PageSums, type SumsRecord, SumTable } from "../../agent/store/engine/page-sums.ts";
 import { SimRandom } from "../sim/model/sim-random.ts";
 
 t.setTimeout(60_000);
@@ -34,7 +32,7 @@ t.test("the checksums of a 32 GiB database take 4 bytes per page, on disk and in
   const atMost = 4 * MANY_PAGES + MIB;
   t.ok((await stat(path)).size < atMost);
   const before = process.memoryUsage();
-  const opened = PageSums.open(path);
+  const opened = new PageSums(path);
   const after = process.memoryUsage();
   t.ok(after.arrayBuffers - before.arrayBuffers < atMost, "the table is read in place");
   t.ok(after.heapUsed - before.heapUsed < 8 * MIB, "no object is allocated per page");
@@ -91,14 +89,14 @@ t.test("PageSums keeps what is recorded, however often its file is rewritten", a
     const path = await pathOf(t);
     const random = new SimRandom(seed);
     const model = new Model();
-    let sums = PageSums.open(path);
+    let sums = new PageSums(path);
     const wrong: string[] = [];
     for (let step = 0; step < RECORDS_PER_SEED; step += 1) {
       const record = drawRecord(random);
       sums.record(record);
       model.take(record);
       sums.maybeCompact();
-      if (random.isTrue(0.3)) sums = PageSums.open(path);
+      if (random.isTrue(0.3)) sums = new PageSums(path);
       const isSame = isDeepStrictEqual([...sums.toTable()], model.sums);
       if (!isSame || !isDeepStrictEqual(sums.mark, record.mark)) wrong.push(`after record ${step}`);
     }
@@ -108,14 +106,14 @@ t.test("PageSums keeps what is recorded, however often its file is rewritten", a
 
 t.test("PageSums reads back an empty table", async (t) => {
   const path = await pathOf(t);
-  PageSums.open(path).forget();
-  const sums = PageSums.open(path);
+  new PageSums(path).forget();
+  const sums = new PageSums(path);
   t.strictSame([sums.origin, sums.pageCount], ["read", 0]);
 });
 
 t.test("a last record that a crash has truncated is ignored", async (t) => {
   const path = await pathOf(t);
-  const sums = PageSums.open(path);
+  const sums = new PageSums(path);
   const mark = { restart: 1, salts: 2n, frames: 3, checksum: 4n };
   sums.record({ mark: null, pageCount: 2, sums: new Map([[1, 11]]) });
   const { size } = await stat(path);
@@ -124,24 +122,24 @@ t.test("a last record that a crash has truncated is ignored", async (t) => {
   const found = new Set<string>();
   for (let length = whole.length - 1; length >= size; length -= 1) {
     await truncate(path, length);
-    const cut = PageSums.open(path);
+    const cut = new PageSums(path);
     found.add(`${cut.mark} ${cut.toTable()}`);
   }
   t.strictSame([...found], ["null 11,0"]);
   await truncate(path, size - 1);
-  t.equal(PageSums.open(path).origin, "damaged", "the table was written whole or not at all");
+  t.equal(new PageSums(path).origin, "damaged", "the table was written whole or not at all");
 });
 
 t.test("any changed byte in the table counts as damage, and causes no huge allocation", async (t) => {
   const path = await pathOf(t);
-  PageSums.open(path).record({ mark: null, pageCount: 2, sums: new Map([[1, 11]]) });
+  new PageSums(path).record({ mark: null, pageCount: 2, sums: new Map([[1, 11]]) });
   const whole = await readFile(path);
   const origins = new Set<string>();
   for (let at = 0; at < whole.length; at += 1) {
     const changed = Buffer.from(whole);
     changed[at] = (changed[at] ?? 0) ^ 0x80;
     await writeFile(path, changed);
-    origins.add(PageSums.open(path).origin);
+    origins.add(new PageSums(path).origin);
   }
   t.strictSame([...origins], ["damaged"]);
 });

@@ -1,4 +1,4 @@
-import { decodeTimeZone, TIME_ZONE_KEY, type TimeZone, UTC } from "../../store/data/time-zone.ts";
+import { TIME_ZONE, TIME_ZONE_KEY, type TimeZone, UTC } from "../../store/data/time-zone.ts";
 import { errorFromResponse, requestApi } from "../api-client.ts";
 import type { ApiAddress } from "../api-flags.ts";
 
@@ -10,5 +10,5 @@ export async function fetchTimeZone(apis: readonly ApiAddress[]): Promise<TimeZo
   const answer = await requestApi(apis, { path, timeoutMs: TIMEOUT_MS, repetition: "harmless" });
   if (answer.status === 404) return UTC;
   if (answer.status !== 200) throw errorFromResponse(answer);
-  return decodeTimeZone(Buffer.from(answer.text));
+  return TIME_ZONE.decode(Buffer.from(answer.text));
 }

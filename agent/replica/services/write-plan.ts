@@ -1,5 +1,4 @@
 import { errorTraits, parseErrorCode } from "../../platform/errors.ts";
-import { widenTypes } from "../../store/data/column-types.ts";
 import { STATEMENTS_MAX } from "../../store/data/limits.ts";
 import { errorResult } from "../../store/data/statement-error.ts";
 import {
@@ -57,7 +56,7 @@ export function planWrite(
       transaction: false,
       accepted: given,
       checks: givenChecks,
-      complete: (results) => results.slice(0, given.length).map(widenTypes),
+      complete: (results) => results.slice(0, given.length),
     };
   const isWhole = isAsked || hasWholeFrames(givenChecks);
   const { statements, checks, added, hint } = relaxKeys(given, givenChecks, isWhole, actsOnDelete);
@@ -100,8 +99,7 @@ export function planWrite(
         const result = isHelped ? { ...answered, message: `${answered.message}${hint}` } : answered;
         // The client expects no result for an added statement. Its error replaces the result of the previous statement, which caused it.
         if (added.includes(nth) && result?.kind === "error") all.pop();
-        if (result !== undefined && (!added.includes(nth) || result.kind === "error"))
-          all.push(widenTypes(result));
+        if (result !== undefined && (!added.includes(nth) || result.kind === "error")) all.push(result);
         if (result === undefined || (transaction && result.kind === "error") || mayEnd(answer)) break;
       }
       return isAsked || !(transaction || end >= 0) ? all : markUndone(all, given.length);

@@ -65,7 +65,7 @@ export class ReplicatedDatabase {
     { results, changes = NO_CHANGES }: Outcome,
   ): { readonly ran: RanCommand; readonly encoded: Uint8Array } {
     const encoded = RESULTS.encode(results);
-    this.file.digest.fold(index, "results", encoded);
+    this.file.addToDigest(index, "results", encoded);
     const bytes = [...changes.objects, ...changes.kv].reduce(
       (sum, each) => sum + changeBytes(each),
       encoded.byteLength,

@@ -1,4 +1,3 @@
-import { isNumeric, widen } from "../data/column-types.ts";
 import type { ResultBudget } from "../data/result-budget.ts";
 import { StatementError } from "../data/statement-error.ts";
 import type { SqlStatement, SqlValue, StatementResult } from "../data/types.ts";
@@ -61,7 +60,7 @@ function readRows(prepared: PreparedStatement, hasRow: boolean, budget: ResultBu
     for (const [column, type] of types.entries()) {
       const value = prepared.readColumn(column);
       if (type === "" && value !== null) types[column] = prepared.readColumnType(column);
-      else if (isNumeric(type)) {
+      else if (NUMERIC_TYPES.has(type)) {
         const isIntegral = type === "real" && Number.isInteger(value);
         const isInteger = isIntegral && prepared.readColumnType(column) === "integer";
         types[column] = isInteger ? "numeric" : widen(type, value);
@@ -73,4 +72,16 @@ function readRows(prepared: PreparedStatement, hasRow: boolean, budget: ResultBu
     values.push(row);
   }
   return { kind: "rows", columns, types, values };
+}
+
+const NUMERIC_TYPES: ReadonlySet<string> = new Set(["integer", "real", "numeric"]);
+
+/**
+ * Widens a numeric column type so that it also covers `value`, because clients convert every value to the column's type. For example, a
+ * DECIMAL column stores 5 as an integer and 2.5 as a real, and rqlite's client would truncate the 2.5 to 2.
+ */
+function widen(type: string, value: SqlValue): string {
+  if (typeof value === "string") return "text";
+  if (value instanceof Uint8Array) return "blob";
+  return type === "integer" && typeof value === "number" && !Number.isInteger(value) ? "numeric" : type;
 }

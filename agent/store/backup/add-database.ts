@@ -39,22 +39,22 @@ export function addDatabase(target: SqliteConnection, source: SqliteConnection):
 
 /** Creates the tables and indexes of `source` in `target`, without rows. Throws a `StatementError` that quotes the failed statement. */
 export function createTables(target: SqliteConnection, source: SqliteConnection): void {
-  for (const [, type, , sql = ""] of source.readRows(TABLES)) if (type !== "shadow") make(target, sql);
+  for (const [, type, , sql = ""] of source.readRows(TABLES)) if (type !== "shadow") create(target, sql);
   createAll(target, source, "index");
 }
 
 /** Returns the names of the user's tables, except for virtual tables, which store no rows. */
-export function storedTablesOf(database: SqliteConnection): readonly string[] {
+export function listStoredTables(database: SqliteConnection): readonly string[] {
   return database.readRows(TABLES).flatMap(([name = "", type]) => (type === "virtual" ? [] : name));
 }
 
 function createAll(target: SqliteConnection, source: SqliteConnection, type: string): void {
   const statements = `SELECT sql FROM sqlite_schema WHERE type = '${type}' AND sql IS NOT NULL
     AND tbl_name NOT GLOB '_trivet_*' ORDER BY rowid`;
-  for (const [sql = ""] of source.readRows(statements)) make(target, sql);
+  for (const [sql = ""] of source.readRows(statements)) create(target, sql);
 }
 
-function make(target: SqliteConnection, sql: string): void {
+function create(target: SqliteConnection, sql: string): void {
   try {
     target.run(sql);
   } catch (error) {
@@ -81,19 +81,8 @@ function copyRows(
   // Use an alias for the rowid that no column shadows.
   const rowid = ROWIDS.find((each) => !names.some((column) => column.toLowerCase() === each));
   const columns = [...(hasRowid && rowid !== undefined ? [rowid] : []), ...names.map(quoteName)];
-  const parameters = columns.map(() => "?");
-  const read = source.prepare(`SELECT ${columns} FROM ${table} NOT INDEXED`);
-  const write = target.prepare(`INSERT INTO ${table} (${columns}) VALUES (${parameters})`);
-  let rows = 0;
-  try {
-    while (read?.step() === true) {
-      write?.bindRowOf(read);
-      write?.runToEnd();
-      rows += 1;
-    }
-    return rows;
-  } finally {
-    write?.finalize();
-    read?.finalize();
-  }
+  return target.insertRows(
+    `${table} (${columns})`,
+    source.eachRow(`SELECT ${columns} FROM ${table} NOT INDEXED`),
+  );
 }

@@ -1,4 +1,4 @@
-import fs, { closeSync, fstatSync, openSync, rmSync } from "node:fs";
+import { rmSync } from "node:fs";
 import { inflateRawSync } from "node:zlib";
 import { invariant } from "../../platform/invariant.ts";
 import { LOAD_PIECE_BYTES_MAX } from "../data/limits.ts";
@@ -7,6 +7,7 @@ import { type LoadCommand, NOTHING_CHANGED, type StatementResult } from "../data
 import { requireIntact } from "../engine/database-check.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { type SqliteConnection, withReadOnly } from "../engine/sqlite-connection.ts";
+import { withFile, writeWhole } from "../engine/sync-files.ts";
 
 /** The chunks of unfinished loads, in log order. They are stored in the database so that snapshots include them. */
 export const LOAD_SCHEMA = [
@@ -97,30 +98,22 @@ export class DatabaseLoader {
   }
 
   #hasBegun(session: number): boolean {
-    let hasBegun = false;
-    this.#file.read("SELECT 1 FROM _trivet_load WHERE session = ? LIMIT 1", [session], () => {
-      hasBegun = true;
-      return false;
-    });
-    return hasBegun;
+    return this.#file.readNumber("SELECT 1 FROM _trivet_load WHERE session = ? LIMIT 1", [session]) !== null;
   }
 
   /** Writes the chunks to the temporary file. Returns false if all of them are empty. */
   #assemble(session: number): boolean {
-    const output = openSync(this.#path, "w", 0o600);
-    try {
-      const pieces = "SELECT piece FROM _trivet_load WHERE session = ? AND length(piece) > 0 ORDER BY id";
+    const pieces = "SELECT piece FROM _trivet_load WHERE session = ? AND length(piece) > 0 ORDER BY id";
+    let end = 0;
+    withFile(this.#path, "w", (output) =>
       this.#file.read(pieces, [session], (row) => {
         const piece = row.readColumn(0);
         invariant(piece instanceof Uint8Array, "a piece of a database is a blob");
-        const bytes = unpack(piece);
-        for (let done = 0; done < bytes.byteLength; ) done += fs.writeSync(output, bytes, done);
+        end = writeWhole(output, unpack(piece), end);
         return true;
-      });
-      return fstatSync(output).size > 0;
-    } finally {
-      closeSync(output);
-    }
+      }),
+    );
+    return end > 0;
   }
 
   #load(command: LoadCommand): number {
@@ -131,14 +124,10 @@ export class DatabaseLoader {
   }
 }
 
+/** Reports corruption as a `StatementError`. A corrupt upload does not mean that this node's databases are corrupt. */
 export function requireDatabase(source: SqliteConnection): void {
-  withUntrustedFile(() => requireIntact(source));
-}
-
-/** Converts corruption that `use` finds to a `StatementError`. A corrupt upload does not mean that this node's databases are corrupt. */
-export function withUntrustedFile(use: () => void): void {
   try {
-    use();
+    requireIntact(source);
   } catch (error) {
     if (!(error instanceof SqliteError) || !error.isDamage) throw error;
     throw new StatementError("not-a-database", `The file is not a valid SQLite database: ${error.message}.`);

@@ -1,10 +1,11 @@
 import { isUtf8 } from "node:buffer";
-import fs, { closeSync, openSync, renameSync, writeFileSync } from "node:fs";
+import { renameSync, writeFileSync } from "node:fs";
 import { SqliteError, toErrorResult } from "../data/statement-error.ts";
 import type { SqlValue } from "../data/types.ts";
 import { requireIntact } from "../engine/database-check.ts";
 import { type SqliteConnection, withReadOnly, withUnjournaled } from "../engine/sqlite-connection.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
+import { withFile, writeWhole } from "../engine/sync-files.ts";
 import { saveKeySpace } from "../keyvalue/saved-key-space.ts";
 import { quoteName, quoteText } from "../sql/sql-tokens.ts";
 import type { BackupFormat } from "../store.ts";
@@ -88,7 +89,7 @@ function createEmpty(path: string): void {
 }
 
 /** The number of characters to buffer before writing. */
-const GATHERED_MAX = 64 * 1024;
+const BUFFERED_MAX = 64 * 1024;
 
 const CARRIAGE_RETURN = 0x0d;
 
@@ -101,25 +102,19 @@ const REST = `SELECT sql FROM sqlite_schema
 
 /** Writes the SQL that recreates the database, like `sqlite3 .dump`. Throws `SqliteError` or a system error. */
 function dumpDatabase(connection: SqliteConnection, path: string): void {
-  const file = openSync(path, "w", 0o600);
-  let gathered = "";
-  const flush = (): void => {
-    const bytes = Buffer.from(gathered);
-    for (let done = 0; done < bytes.byteLength; ) done += fs.writeSync(file, bytes, done);
-    gathered = "";
-  };
-  try {
-    for (const statement of statementsOf(connection)) {
-      gathered += `${statement};\n`;
-      if (gathered.length >= GATHERED_MAX) flush();
+  withFile(path, "w", (file) => {
+    let [buffered, end] = ["", 0];
+    for (const statement of dumpStatements(connection)) {
+      buffered += `${statement};\n`;
+      if (buffered.length < BUFFERED_MAX) continue;
+      end = writeWhole(file, Buffer.from(buffered), end);
+      buffered = "";
     }
-    flush();
-  } finally {
-    closeSync(file);
-  }
+    writeWhole(file, Buffer.from(buffered), end);
+  });
 }
 
-function* statementsOf(connection: SqliteConnection): Generator<string, void, undefined> {
+function* dumpStatements(connection: SqliteConnection): Generator<string, void, undefined> {
   yield "PRAGMA foreign_keys=OFF";
   yield "BEGIN TRANSACTION";
   // Migration tools keep their state in these values, which `sqlite3 .dump` omits.
@@ -130,22 +125,22 @@ function* statementsOf(connection: SqliteConnection): Generator<string, void, un
   for (const [name = "", type, sql = ""] of connection.readRows(TABLES)) {
     yield sql;
     const isIndex = type === "virtual";
-    const refill = isIndex ? refillOf(sql) : "rows";
-    if (refill === "rows") yield* rowsOf(connection, name, isIndex);
+    const refill = isIndex ? chooseRefill(sql) : "rows";
+    if (refill === "rows") yield* dumpRows(connection, name, isIndex);
     if (refill === "rebuild") yield `INSERT INTO ${quoteName(name)}(${quoteName(name)}) VALUES('rebuild')`;
   }
   // `sqlite_sequence` outlives the last AUTOINCREMENT table, but would then not exist in the restored database.
   const hasCounted = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND sql LIKE '%AUTOINCREMENT%'";
   if (connection.readValue(hasCounted) !== undefined) {
     yield "DELETE FROM sqlite_sequence";
-    yield* rowsOf(connection, "sqlite_sequence", false);
+    yield* dumpRows(connection, "sqlite_sequence", false);
   }
   for (const [sql = ""] of connection.readRows(REST)) yield sql;
   yield "COMMIT";
 }
 
 /** `isIndex` is true for a full-text index, whose rowids must be preserved. */
-function* rowsOf(
+function* dumpRows(
   connection: SqliteConnection,
   table: string,
   isIndex: boolean,
@@ -160,20 +155,15 @@ function* rowsOf(
   const values = columns.map(
     (name) => `iif(typeof(${name}) = 'text', CAST(${name} AS BLOB), quote(${name}))`,
   );
-  const rows = connection.prepare(`SELECT ${values} FROM ${quoteName(table)}`);
-  try {
-    while (rows?.step() === true)
-      yield `${into}${values.map((_, nth) => literalOf(rows.readColumn(nth))).join(",")})`;
-  } finally {
-    rows?.finalize();
-  }
+  for (const row of connection.eachRow(`SELECT ${values} FROM ${quoteName(table)}`))
+    yield `${into}${values.map((_, nth) => toLiteral(row.readColumn(nth))).join(",")})`;
 }
 
 /**
  * Writes a text as a hex literal if quoting would not preserve it. SQL ends at a NUL, most tools alter invalid UTF-8, and the sqlite3 shell
  * strips a carriage return at the end of a line.
  */
-function literalOf(value: SqlValue): string {
+function toLiteral(value: SqlValue): string {
   if (!(value instanceof Uint8Array)) return String(value);
   const bytes = Buffer.from(value.buffer, value.byteOffset, value.byteLength);
   const isPlain = isUtf8(bytes) && !bytes.includes(0) && !bytes.includes(CARRIAGE_RETURN);
@@ -184,7 +174,7 @@ function literalOf(value: SqlValue): string {
  * Returns how to refill the virtual table that `sql` creates: by inserting its rows, or with the FTS5 command `rebuild`. Returns null if
  * neither works, as for a contentless index or a table that only exposes another table's rows.
  */
-function refillOf(sql: string): "rows" | "rebuild" | null {
+function chooseRefill(sql: string): "rows" | "rebuild" | null {
   if (!/\bfts5\s*\(/i.test(sql)) return null;
   // FTS5 accepts any prefix of the option `content`.
   const content = sql.split(/[(,]\s*c\w*\s*=\s*/i)[1];

@@ -7,7 +7,7 @@ import { StatementError } from "../data/statement-error.ts";
 import type { DatabaseFile } from "../engine/database-file.ts";
 import { type SqliteConnection, withUnjournaled } from "../engine/sqlite-connection.ts";
 import { quoteName } from "../sql/sql-tokens.ts";
-import { storedTablesOf } from "./add-database.ts";
+import { listStoredTables } from "./add-database.ts";
 
 /**
  * A restore replaces `app.db` as a file, so it needs no memory for sorting and writes each page once. It has three steps:
@@ -28,7 +28,7 @@ const RESERVED_TABLES = "SELECT name, sql FROM sqlite_schema WHERE name GLOB '_t
 export function stageRestored(source: SqliteConnection, path: string, directory: string): number {
   if (source.readValue("PRAGMA page_size") !== PAGE_BYTES || source.readRows(RESERVED_TABLES).length > 0)
     throw new StatementError("not-a-database", "The database was not prepared for a restore.");
-  const counts = storedTablesOf(source).map((name) =>
+  const counts = listStoredTables(source).map((name) =>
     source.readValue(`SELECT count(*) FROM ${quoteName(name)}`),
   );
   renameSync(path, join(directory, RESTORED_NAME));
@@ -38,7 +38,7 @@ export function stageRestored(source: SqliteConnection, path: string, directory:
 /** Copies the reserved tables of `app`, including uncommitted changes, into `restored.db`. */
 export function copyReservedTables(app: DatabaseFile, directory: string): void {
   const { connection } = app;
-  app.writeMeta("digest", app.digest.hash);
+  app.writeMeta("digest", app.digest);
   withUnjournaled(connection.wasm, join(directory, RESTORED_NAME), (restored) => {
     for (const [name, sql = ""] of connection.readRows(RESERVED_TABLES)) {
       restored.run(sql);

@@ -1,4 +1,4 @@
-import { closeSync, openSync, readSync, renameSync } from "node:fs";
+import { readSync, renameSync } from "node:fs";
 import { PAGE_BYTES, QUERY_MEMORY_MAX, VALUE_BYTES_MAX } from "../data/limits.ts";
 import {
   errorResult,
@@ -10,10 +10,11 @@ import {
 import { refuseDoubleQuotedText, requireParents } from "../engine/database-check.ts";
 import { type SqliteConnection, withReadOnly, withUnjournaled } from "../engine/sqlite-connection.ts";
 import type { SqliteWasm } from "../engine/sqlite-wasm.ts";
-import { hasSavedKeySpace, IS_SAVED_TABLE, SavedKeySpace } from "../keyvalue/saved-key-space.ts";
+import { withFile } from "../engine/sync-files.ts";
+import { extractKeySpace, IS_SAVED_TABLE, listParts } from "../keyvalue/saved-key-space.ts";
 import { quoteText } from "../sql/sql-tokens.ts";
 import type { BackupPart } from "../store.ts";
-import { createTables, storedTablesOf } from "./add-database.ts";
+import { createTables, listStoredTables } from "./add-database.ts";
 import { requireDatabase } from "./database-loader.ts";
 import { copyUserData } from "./export-database.ts";
 
@@ -51,8 +52,7 @@ export function tryLoad(wasm: SqliteWasm, { path, tempPath, keysPath, only }: Tr
     const found = withReadOnly(wasm, path, (source) => {
       requireDatabase(source);
       const parts = listParts(source).filter((part) => part === (only ?? part));
-      if (parts.includes("etcd"))
-        withUnjournaled(wasm, keysPath, (keys) => new SavedKeySpace(source).copyTo(keys));
+      if (parts.includes("etcd")) withUnjournaled(wasm, keysPath, (keys) => extractKeySpace(keys, source));
       if (!parts.includes("sql")) return { schema: [], parts };
       // VACUUM would fail on the same statements, but its error would not name them.
       withUnjournaled(wasm, ":memory:", (empty) => createTables(empty, source));
@@ -74,23 +74,13 @@ export function tryLoad(wasm: SqliteWasm, { path, tempPath, keysPath, only }: Tr
   }
 }
 
-function listParts(source: SqliteConnection): readonly BackupPart[] {
-  if (!hasSavedKeySpace(source)) return ["sql"];
-  return new SavedKeySpace(source).hasSql ? ["sql", "etcd"] : ["etcd"];
-}
-
 /** The header offset of the 4-byte text encoding, which is 2 or 3 for UTF-16 (SQLite's file format, section 1.3.13). */
 const ENCODING_AT = 56;
 
 /** This build of SQLite would misread UTF-16 text as UTF-8. */
 function refuseUtf16(path: string): void {
   const found = Buffer.alloc(4);
-  const file = openSync(path, "r");
-  try {
-    readSync(file, found, { position: ENCODING_AT });
-  } finally {
-    closeSync(file);
-  }
+  withFile(path, "r", (file) => readSync(file, found, { position: ENCODING_AT }));
   if (![2, 3].includes(found.readUInt32BE())) return;
   throw new StatementError(
     "not-loadable",
@@ -101,7 +91,7 @@ function refuseUtf16(path: string): void {
 function requireUsable(database: SqliteConnection): void {
   database.run("PRAGMA ignore_check_constraints = ON");
   // An index that does not match its table would stop every node at the first write that touches it.
-  for (const table of storedTablesOf(database)) {
+  for (const table of listStoredTables(database)) {
     const problem = database.readValue(`PRAGMA integrity_check(${quoteText(table)})`);
     if (problem !== "ok")
       throw new StatementError(

@@ -16,7 +16,7 @@ export function sumsName(database: string): string {
 export interface SnapshotManifest {
   readonly position: LogPosition;
   readonly configuration: StoredConfiguration | null;
-  /** The first log position of each recent term (see `TermRecord`). */
+  /** The first log position of each recent term (see `Store.terms`). */
   readonly terms: readonly LogPosition[];
   readonly files: readonly {
     readonly name: SnapshotFileName;

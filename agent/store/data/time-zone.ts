@@ -1,3 +1,4 @@
+import { checked, json, list, object, optional, text } from "../../platform/codec.ts";
 import type { ObjectKey } from "./objects.ts";
 
 /**
@@ -17,6 +18,16 @@ export interface TimeZone {
 
 export const TIME_ZONE_KEY: ObjectKey = { kind: "time-zone", namespace: "", name: "cluster" };
 
+const transition = checked<TimeZone["offsets"][number]>(
+  "a time and an offset",
+  (value) => Array.isArray(value) && value.length === 2 && value.every(Number.isSafeInteger),
+);
+
+/** The body of the object `TIME_ZONE_KEY`. Only agents write it. */
+export const TIME_ZONE = json(
+  object<TimeZone>({ name: text, ownName: optional(text), tzdata: text, offsets: list(transition) }),
+);
+
 export const UTC: TimeZone = { name: "UTC", tzdata: "", offsets: [] };
 
 /** SQLite only asks for 1970 to January 2038. It maps every other year into that range. */
@@ -29,22 +40,22 @@ export function lookUpTimeZone(name: string): TimeZone {
   // Avoid Intl if possible, because it maps 8 MB of locale data into the process.
   if (name === UTC.name) return UTC;
   const format = new Intl.DateTimeFormat("en", { timeZone: name, timeZoneName: "longOffset" });
-  const offsetOf = (timeS: number): number => {
+  const readOffset = (timeS: number): number => {
     const [, sign, hours = 0, minutes = 0, seconds = 0] =
       /GMT([+-])(\d+):(\d+)(?::(\d+))?/.exec(format.format(1_000 * timeS)) ?? [];
     return (sign === "-" ? -1 : 1) * (3_600 * Number(hours) + 60 * Number(minutes) + Number(seconds));
   };
-  let offset = offsetOf(0);
+  let offset = readOffset(0);
   const offsets: [number, number][] = [[0, offset]];
   for (let timeS = 0; timeS < END_S; timeS += STEP_S) {
-    if (offsetOf(timeS + STEP_S) === offset) continue;
+    if (readOffset(timeS + STEP_S) === offset) continue;
     let [before, after] = [timeS, timeS + STEP_S];
     while (after - before > 1) {
       const middle = Math.floor((before + after) / 2);
-      if (offsetOf(middle) === offset) before = middle;
+      if (readOffset(middle) === offset) before = middle;
       else after = middle;
     }
-    offset = offsetOf(after);
+    offset = readOffset(after);
     offsets.push([after, offset]);
   }
   return { name, tzdata: process.versions["tz"] ?? "", offsets };
@@ -53,9 +64,4 @@ export function lookUpTimeZone(name: string): TimeZone {
 /** Returns the offset east of UTC at a Unix time, both in seconds. */
 export function offsetAt({ offsets }: TimeZone, timeS: number): number {
   return offsets.findLast(([sinceS]) => sinceS <= timeS)?.[1] ?? 0;
-}
-
-/** Reads the body of the object `TIME_ZONE_KEY`. Only agents write it. */
-export function decodeTimeZone(body: Uint8Array): TimeZone {
-  return JSON.parse(Buffer.from(body).toString());
 }

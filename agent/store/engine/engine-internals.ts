@@ -103,36 +103,33 @@ export function findEngineInternals(wasm: SqliteWasm): EngineInternals {
     const flagsOffset = findFlags(connection);
     const journal = findJournal(connection);
     const resetCounters = findCounters(connection);
+    /** Replaces the flags in `mask`, and returns their previous values. */
+    const setFlags = ({ pointer }: SqliteConnection, mask: number, flags: number): number => {
+      const before = wasm.memory().readInt32LE(pointer + flagsOffset);
+      wasm.memory().writeInt32LE((before & ~mask) | flags, pointer + flagsOffset);
+      return before & mask;
+    };
     const internals: EngineInternals = {
       drawnBytes,
       resetCounters,
-      deferredViolations({ pointer }) {
-        const at = pointer + deferredOffset;
-        return Number(wasm.memory().readBigInt64LE(at) + wasm.memory().readBigInt64LE(at + IMMEDIATE_OFFSET));
+      deferredViolations: (target) =>
+        readCounter(target, deferredOffset) + readCounter(target, deferredOffset + IMMEDIATE_OFFSET),
+      switchForeignKeys(target, areChecked) {
+        setFlags(target, FLAG_FOREIGN_KEYS, areChecked ? FLAG_FOREIGN_KEYS : 0);
       },
-      switchForeignKeys({ pointer }, areChecked) {
-        const flags = wasm.memory().readInt32LE(pointer + flagsOffset) & ~FLAG_FOREIGN_KEYS;
-        wasm.memory().writeInt32LE(flags | (areChecked ? FLAG_FOREIGN_KEYS : 0), pointer + flagsOffset);
-      },
-      unguarded({ pointer }, run) {
-        const at = pointer + flagsOffset;
-        const guards = wasm.memory().readInt32LE(at) & GUARDS;
-        const guardBy = (flags: number): void => {
-          wasm.memory().writeInt32LE((wasm.memory().readInt32LE(at) & ~GUARDS) | flags, at);
-        };
-        guardBy(FLAG_IGNORE_CHECKS);
+      unguarded(target, run) {
+        const guards = setFlags(target, GUARDS, FLAG_IGNORE_CHECKS);
         try {
           return run();
         } finally {
-          guardBy(guards);
+          setFlags(target, GUARDS, guards);
         }
       },
-      setLimits({ pointer }) {
-        const limits = pointer + limitsOffset;
+      setLimits(target) {
+        const limits = target.pointer + limitsOffset;
         wasm.memory().writeInt32LE(VALUE_BYTES_MAX, limits + 4 * LIMIT_LENGTH);
         wasm.memory().writeInt32LE(0, limits + 4 * LIMIT_ATTACHED);
-        const flags = wasm.memory().readInt32LE(pointer + flagsOffset);
-        wasm.memory().writeInt32LE(flags | FLAG_DEFENSIVE, pointer + flagsOffset);
+        setFlags(target, FLAG_DEFENSIVE, FLAG_DEFENSIVE);
       },
       journal,
     };
@@ -166,105 +163,107 @@ function findDrawnBytes(connection: SqliteConnection): () => number {
     connection.run("SELECT random(), randomblob(100)");
     return readAt(state) - before === 108;
   });
-  invariant(found !== undefined, "SQLite's random generator is not where this build of it should have it");
+  invariant(found !== undefined, notFound("random generator"));
   return () => readAt(found);
 }
 
 function findLimits({ wasm, pointer }: SqliteConnection): number {
   const memory = wasm.memory();
-  for (let offset = 0; offset < CONNECTION_BYTES_MAX; offset += 4) {
-    const isHere = DEFAULT_LIMITS.every(
-      (limit, id) => memory.readInt32LE(pointer + offset + 4 * id) === limit,
-    );
-    if (isHere) return offset;
-  }
-  invariant(false, "SQLite's run-time limits are not where this build of it should have them");
+  const found = connectionOffsets(4).find((offset) =>
+    DEFAULT_LIMITS.every((limit, id) => memory.readInt32LE(pointer + offset + 4 * id) === limit),
+  );
+  invariant(found !== undefined, notFound("run-time limits"));
+  return found;
 }
 
 /** Finds the only counter that reads 3, 5 and 2 as violations are added and removed. */
 function findDeferredViolations(connection: SqliteConnection): number {
-  const { wasm, pointer } = connection;
   connection.run("CREATE TABLE parent (id INTEGER PRIMARY KEY)");
   connection.run("CREATE TABLE child (parent REFERENCES parent DEFERRABLE INITIALLY DEFERRED)");
   connection.run("BEGIN");
-  const steps = [
-    ["INSERT INTO child VALUES (1), (2), (3)", 3n],
-    ["INSERT INTO child VALUES (4), (5)", 5n],
-    ["DELETE FROM child WHERE parent > 2", 2n],
-  ] as const;
-  const candidates = new Set(Array.from({ length: CONNECTION_BYTES_MAX / 8 }, (_, slot) => slot * 8));
-  for (const [sql, violations] of steps) {
-    connection.run(sql);
-    const memory = wasm.memory();
-    for (const offset of candidates) {
-      if (memory.readBigInt64LE(pointer + offset) !== violations) candidates.delete(offset);
-    }
-  }
-  const [found, ...others] = candidates;
+  const found = findCounter(connection, "count of deferred violations", [
+    ["INSERT INTO child VALUES (1), (2), (3)", 3],
+    ["INSERT INTO child VALUES (4), (5)", 5],
+    ["DELETE FROM child WHERE parent > 2", 2],
+  ]);
   connection.run("CREATE TABLE strict_child (parent REFERENCES parent)");
   connection.run("PRAGMA defer_foreign_keys = ON");
   connection.run("INSERT INTO strict_child VALUES (1), (2), (3), (4)");
-  const immediate = wasm.memory().readBigInt64LE(pointer + (found ?? 0) + IMMEDIATE_OFFSET);
+  const immediate = readCounter(connection, found + IMMEDIATE_OFFSET);
   connection.run("ROLLBACK");
   invariant(
-    found !== undefined &&
-      others.length === 0 &&
-      immediate === 4n &&
-      wasm.memory().readBigInt64LE(pointer + found) === 0n,
-    "SQLite's count of deferred violations is not where this build of it should have it",
+    immediate === 4 && readCounter(connection, found) === 0,
+    notFound("count of deferred violations"),
   );
   return found;
 }
 
-/** Finds the two fields that track the last rowid and the row count across three INSERTs. */
+/** Finds the two fields that track the last rowid and the row count. */
 function findCounters(connection: SqliteConnection): EngineInternals["resetCounters"] {
-  const { wasm, pointer } = connection;
   connection.run("CREATE TABLE counted (id INTEGER PRIMARY KEY)");
-  const slots = Array.from({ length: CONNECTION_BYTES_MAX / 8 }, (_, slot) => slot * 8);
-  const holding = (value: number) => (offset: number) =>
-    wasm.memory().readBigInt64LE(pointer + offset) === BigInt(value);
-  let [ofRowid, ofChanges] = [slots, slots];
-  for (const rowids of [
-    [101, 102, 103],
-    [201, 202, 203, 204, 205],
-    [301, 302],
-  ]) {
-    connection.run(`INSERT INTO counted VALUES (${rowids.join("), (")})`);
-    ofRowid = ofRowid.filter(holding(Math.max(...rowids)));
-    ofChanges = ofChanges.filter(holding(rowids.length));
-  }
-  const [[rowidOffset = 0], [changesOffset = 0]] = [ofRowid, ofChanges];
-  const reset: EngineInternals["resetCounters"] = ({ pointer }, rowid) => {
+  const rowidOffset = findCounter(connection, "last rowid", [
+    ["INSERT INTO counted VALUES (101), (102), (103)", 103],
+    ["INSERT INTO counted VALUES (201), (202)", 202],
+  ]);
+  const changesOffset = findCounter(connection, "count of changes", [
+    ["INSERT INTO counted VALUES (301), (302), (303)", 3],
+    ["INSERT INTO counted VALUES (401), (402), (403), (404), (405)", 5],
+    ["INSERT INTO counted VALUES (501), (502)", 2],
+  ]);
+  const reset: EngineInternals["resetCounters"] = ({ wasm, pointer }, rowid) => {
     wasm.memory().writeBigInt64LE(rowid, pointer + rowidOffset);
     wasm.memory().writeBigInt64LE(0n, pointer + changesOffset);
   };
-  if (ofRowid.length === 1 && ofChanges.length === 1) reset(connection, -7n);
-  invariant(
-    connection.readValue("SELECT last_insert_rowid() || ' ' || changes()") === "-7 0",
-    "SQLite's last rowid and count of changes are not where this build of it should have them",
-  );
+  reset(connection, -7n);
+  const seen = connection.readValue("SELECT last_insert_rowid() || ' ' || changes()");
+  invariant(seen === "-7 0", notFound("last rowid and count of changes"));
   return reset;
+}
+
+/** Runs the statements, and returns the offset of the only 64-bit field that has the given value after each. */
+function findCounter(
+  connection: SqliteConnection,
+  what: string,
+  steps: readonly (readonly [sql: string, value: number])[],
+): number {
+  let candidates = connectionOffsets(8);
+  for (const [sql, value] of steps) {
+    connection.run(sql);
+    candidates = candidates.filter((offset) => readCounter(connection, offset) === value);
+  }
+  return requireOne(candidates, what);
+}
+
+function readCounter({ wasm, pointer }: SqliteConnection, offset: number): number {
+  return Number(wasm.memory().readBigInt64LE(pointer + offset));
 }
 
 /** Finds the only word whose bits track each of `PRAGMA_FLAGS` as it is turned on and off. */
 function findFlags(connection: SqliteConnection): number {
   const { wasm, pointer } = connection;
-  const candidates = new Set(Array.from({ length: CONNECTION_BYTES_MAX / 4 }, (_, word) => word * 4));
+  let candidates = connectionOffsets(4);
   for (const [pragma, flag] of PRAGMA_FLAGS) {
     for (const isOn of [true, false]) {
       connection.run(`PRAGMA ${pragma} = ${isOn ? "ON" : "OFF"}`);
       const memory = wasm.memory();
-      for (const offset of candidates) {
-        if ((memory.readInt32LE(pointer + offset) & flag) !== (isOn ? flag : 0)) candidates.delete(offset);
-      }
+      candidates = candidates.filter((at) => (memory.readInt32LE(pointer + at) & flag) === (isOn ? flag : 0));
     }
   }
-  const [found, ...others] = candidates;
-  invariant(
-    found !== undefined && others.length === 0,
-    "SQLite's flags are not where this build of it should have them",
-  );
+  return requireOne(candidates, "connection flags");
+}
+
+/** Returns all offsets at which a connection may have a field of this size. */
+function connectionOffsets(fieldBytes: number): readonly number[] {
+  return Array.from({ length: CONNECTION_BYTES_MAX / fieldBytes }, (_, nth) => nth * fieldBytes);
+}
+
+function requireOne([found, ...others]: readonly number[], what: string): number {
+  invariant(found !== undefined && others.length === 0, notFound(what));
   return found;
+}
+
+function notFound(what: string): string {
+  return `this build of SQLite does not have its ${what} in the expected place`;
 }
 
 /** Finds the only bit that is set in exactly those statements that SQLite journals. */
@@ -277,17 +276,14 @@ function findJournal(connection: SqliteConnection): (statement: PreparedStatemen
     .map(([sql, isJournaled]) => ({ prepared: requireStatement(connection, sql), isJournaled }));
   const memory = wasm.memory();
   const bits = Array.from({ length: STATEMENT_BYTES_MAX * 8 }, (_, bit) => bit);
-  const [found, ...others] = bits.filter((bit) =>
+  const candidates = bits.filter((bit) =>
     statements.every(({ prepared, isJournaled }) => {
       const byte = memory[prepared.pointer + (bit >> 3)] ?? 0;
       return ((byte >> (bit & 7)) & 1) === (isJournaled ? 1 : 0);
     }),
   );
   for (const { prepared } of statements) prepared.finalize();
-  invariant(
-    found !== undefined && others.length === 0,
-    "SQLite's flags of a statement are not where this build of it should have them",
-  );
+  const found = requireOne(candidates, "statement flags");
   const journal = ({ pointer }: PreparedStatement): void => {
     const at = pointer + (found >> 3);
     wasm.memory()[at] = (wasm.memory()[at] ?? 0) | (1 << (found & 7));
@@ -326,5 +322,5 @@ function requireFailureOf(run: () => void, sql: string, primaryCode: number): vo
     if (!(error instanceof SqliteError)) throw error;
     code = error.primaryCode;
   }
-  invariant(code === primaryCode, `SQLite does not keep the limit that ${sql} breaks`);
+  invariant(code === primaryCode, `SQLite did not reject ${sql}`);
 }

@@ -1,23 +1,67 @@
 import fs from "node:fs";
 import { dirname } from "node:path";
+import { crc32 } from "node:zlib";
 import { isMediumError, syncDirectoryNow, systemErrorCode } from "../../platform/files/directory.ts";
-import { invariant } from "../../platform/invariant.ts";
-import {
-  type DecodedSums,
-  decodeSums,
-  encodeChanges,
-  encodeIsOpen,
-  encodeSums,
-  IS_OPEN_AT,
-  type SumsRecord,
-  SumTable,
-  type WalMark,
-} from "./page-sums-codec.ts";
+import { readWhole, withFile, writeWhole } from "./sync-files.ts";
 
+/**
+ * The format of the checksum file that `PageSums` keeps next to a database. Sizes are in bytes.
+ *
+ *     header   magic (8), format (4), CRC of both (4), open flag (1)
+ *     table    state (28), checksum of each page (4, or 0 if unknown), CRC of the table (4)
+ *     changes  count (4), state (28), page (4) and checksum (4) of each change, CRC of the record (4)
+ *     changes  ...
+ *     state    page count (4), then the mark: frames (4), restart (4), salts (8), checksum (8), or all zeros
+ *
+ * The open flag is overwritten in place, because a one-byte write cannot be torn and works on a full disk.
+ * Integers are little-endian, like all supported processors, so the table is copied to and from memory directly. Pages are numbered from 1,
+ * as in SQLite. Later changes override earlier ones. The table is written atomically, so a crash can truncate only the last changes.
+ */
+
+/** Identifies the contents of a WAL up to one frame, by that frame's cumulative checksum. */
+export interface WalMark {
+  /** The number of times the WAL has restarted. The salts alone are not unique, because SQLite reuses them if a new header is torn. */
+  readonly restart: number;
+  readonly salts: bigint;
+  /** At least 1. */
+  readonly frames: number;
+  readonly checksum: bigint;
+}
+
+interface SumsState {
+  /** The end of the WAL in the current or most recent checkpoint. Null before the first checkpoint. */
+  readonly mark: WalMark | null;
+  /** The number of pages in the database after that checkpoint. */
+  readonly pageCount: number;
+}
+
+export interface SumsRecord extends SumsState {
+  /** The checksums after the checkpoint, by page number. */
+  readonly sums: ReadonlyMap<number, number>;
+}
+
+const MAGIC = "trivetps";
+const FORMAT = 3;
+const IS_OPEN_AT = 16;
+const HEADER_BYTES = IS_OPEN_AT + 1;
+/** A flipped bit cannot turn one value into the other. */
+const [CLOSED, OPEN] = [0x00, 0xff];
+const STATE_BYTES = 28;
+const CRC_BYTES = 4;
+const SUM_BYTES = 4;
+const CHANGES_BYTES = 4 + STATE_BYTES;
+const CHANGE_BYTES = 8;
+/** The number of checksums that are read or written at a time. */
+const PIECE_SUMS = 64 * 1024;
 /** The file is compacted once the appended changes exceed both this size and the size of the table. */
 const APPENDED_BYTES_MIN = 64 * 1024;
 
-/** The result of reading the checksum file. "missing" and "foreign" can also result from a change of version. */
+/** Never returns 0, which means "unknown". Detects every single-bit error, and all but one in 2^32 of other changes. */
+export function pageSum(page: Uint8Array): number {
+  return crc32(page) || 1;
+}
+
+/** The result of reading the checksum file. "foreign" means that it has another format. */
 type SumsOrigin = "read" | "missing" | "foreign" | "damaged";
 
 /** The page checksums of a database, kept in memory (0.1% of its size) and in an append-only file next to it. */
@@ -31,30 +75,23 @@ export class PageSums {
   #end = 0;
   #tableEnd = 0;
 
-  private constructor(path: string, origin: SumsOrigin) {
-    this.#path = path;
-    this.origin = origin;
-  }
-
   /** Starts with no checksums if the file is missing or unusable. `origin` gives the reason. */
-  static open(path: string): PageSums {
-    const decoded = readSums(path);
-    if (decoded.kind !== "sums") return new PageSums(path, decoded.kind);
-    const sums = new PageSums(path, "read");
-    sums.#table = decoded.table;
-    sums.#mark = decoded.mark;
-    sums.#isOpen = decoded.isOpen;
-    sums.#end = decoded.end;
-    sums.#tableEnd = decoded.tableEnd;
-    return sums;
+  constructor(path: string) {
+    this.#path = path;
+    try {
+      this.origin = withFile(path, "r", (file) => this.#read(file));
+    } catch (error) {
+      if (systemErrorCode(error) !== "ENOENT" && !isMediumError(error)) throw error;
+      this.origin = isMediumError(error) ? "damaged" : "missing";
+    }
   }
 
-  /** See `SumsRecord`. */
+  /** See `SumsState`. */
   get mark(): WalMark | null {
     return this.#mark;
   }
 
-  /** See `DecodedSums`. */
+  /** True if an agent has the database open or crashed with it open. A WAL must then exist, though it may be empty. */
   get isOpen(): boolean {
     return this.#isOpen;
   }
@@ -83,7 +120,10 @@ export class PageSums {
   setOpen(isOpen: boolean): void {
     this.#isOpen = isOpen;
     if (this.#end === 0) this.save();
-    else this.#write((file) => writeWhole(file, encodeIsOpen(isOpen), IS_OPEN_AT));
+    else
+      writeAndSync(this.#path, "r+", (file) =>
+        writeWhole(file, Buffer.of(isOpen ? OPEN : CLOSED), IS_OPEN_AT),
+      );
   }
 
   /** Durably discards all checksums. */
@@ -95,18 +135,17 @@ export class PageSums {
 
   /** Durably and atomically appends a record. */
   record(record: SumsRecord): void {
-    this.#take(record);
+    this.#mark = record.mark;
+    this.#table.apply(record);
     if (this.#end === 0) {
       this.save();
       return;
     }
-    const bytes = encodeChanges(record);
-    this.#write((file) => {
+    this.#end = writeAndSync(this.#path, "r+", (file) => {
       // A crash may have left a partial record that is longer than the new one.
       fs.ftruncateSync(file, this.#end);
-      writeWhole(file, bytes, this.#end);
+      return writeWhole(file, encodeChanges(record), this.#end);
     });
-    this.#end += bytes.length;
   }
 
   /** Keeps the file at about twice the size that it needs. */
@@ -118,66 +157,188 @@ export class PageSums {
   /** Durably and atomically rewrites the whole file. */
   save(): void {
     const temporary = `${this.#path}.new`;
-    const file = fs.openSync(temporary, "w", 0o600);
-    let end = 0;
-    try {
-      for (const piece of encodeSums(this.#table.sums, { isOpen: this.#isOpen, mark: this.#mark })) {
-        writeWhole(file, piece, end);
-        end += piece.byteLength;
-      }
-      fs.fdatasyncSync(file);
-    } finally {
-      fs.closeSync(file);
-    }
+    const pieces = [...encodeSums(this.#table.sums, this.#isOpen, this.#mark)];
+    const end = writeAndSync(temporary, "w", (file) =>
+      pieces.reduce((at, piece) => writeWhole(file, piece, at), 0),
+    );
     fs.renameSync(temporary, this.#path);
     syncDirectoryNow(dirname(this.#path));
     this.#end = end;
     this.#tableEnd = end;
   }
 
-  /** Calls `write` on the existing file, and then syncs the file. */
-  #write(write: (file: number) => void): void {
-    const file = fs.openSync(this.#path, "r+");
-    try {
-      write(file);
-      fs.fdatasyncSync(file);
-    } finally {
-      fs.closeSync(file);
+  /** Changes nothing unless the whole file can be read. */
+  #read(file: number): SumsOrigin {
+    const { size } = fs.fstatSync(file);
+    if (size < HEADER_BYTES) return "damaged";
+    const header = readWhole(file, Buffer.alloc(HEADER_BYTES), 0);
+    if (crc32(header.subarray(0, 12)) !== header.readUInt32LE(12)) return "damaged";
+    if (header.toString("latin1", 0, 8) !== MAGIC || header.readUInt32LE(8) !== FORMAT) return "foreign";
+    const isOpen = header[IS_OPEN_AT] === OPEN;
+    const first = isOpen || header[IS_OPEN_AT] === CLOSED ? readTable(file, size) : null;
+    if (first === null) return "damaged";
+    let { mark, end } = first;
+    for (let next = readChanges(file, size, end); next !== null; next = readChanges(file, size, end)) {
+      first.table.apply(next);
+      ({ mark, end } = next);
     }
-  }
-
-  #take({ mark, pageCount, sums }: SumsRecord): void {
+    this.#table = first.table;
     this.#mark = mark;
-    this.#table.resize(pageCount);
-    for (const [page, sum] of sums) this.#table.set(page, sum);
+    this.#isOpen = isOpen;
+    this.#end = end;
+    this.#tableEnd = first.end;
+    return "read";
   }
 }
 
-/** An unreadable file counts as damaged. */
-function readSums(path: string): DecodedSums | { readonly kind: "missing" } {
-  try {
-    const file = fs.openSync(path, "r");
-    try {
-      const { size: bytes } = fs.fstatSync(file);
-      return decodeSums({ bytes, read: (into, offset) => readWhole(file, into, offset) });
-    } finally {
-      fs.closeSync(file);
+function writeAndSync(path: string, flags: "r+" | "w", write: (file: number) => number): number {
+  return withFile(path, flags, (file) => {
+    const end = write(file);
+    fs.fdatasyncSync(file);
+    return end;
+  });
+}
+
+/** Yields a whole checksum file in chunks. They share memory with `sums`, which must not change until the last chunk is written. */
+export function* encodeSums(
+  sums: Uint32Array,
+  isOpen = false,
+  mark: WalMark | null = null,
+): Generator<Uint8Array, void, undefined> {
+  const header = Buffer.alloc(HEADER_BYTES);
+  header.write(MAGIC, "latin1");
+  header.writeUInt32LE(FORMAT, 8);
+  header.writeUInt32LE(crc32(header.subarray(0, 12)), 12);
+  header[IS_OPEN_AT] = isOpen ? OPEN : CLOSED;
+  const state = encodeState({ mark, pageCount: sums.length });
+  yield* [header, state];
+  let crc = crc32(state);
+  for (const piece of splitSums(sums)) {
+    yield piece;
+    crc = crc32(piece, crc);
+  }
+  yield new Uint8Array(Uint32Array.of(crc).buffer);
+}
+
+/** Returns null unless an intact table follows the header. */
+function readTable(file: number, size: number) {
+  let at = HEADER_BYTES + STATE_BYTES;
+  if (at > size) return null;
+  const state = readWhole(file, Buffer.alloc(STATE_BYTES), HEADER_BYTES);
+  const { mark, pageCount } = decodeState(state);
+  const end = at + SUM_BYTES * pageCount + CRC_BYTES;
+  if (end > size) return null;
+  const sums = new Uint32Array(pageCount);
+  let crc = crc32(state);
+  for (const piece of splitSums(sums)) {
+    crc = crc32(readWhole(file, piece, at), crc);
+    at += piece.byteLength;
+  }
+  if (crc !== readWhole(file, Buffer.alloc(CRC_BYTES), at).readUInt32LE()) return null;
+  return { table: new SumTable(sums), mark, end };
+}
+
+function encodeChanges(record: SumsRecord): Buffer {
+  const { sums } = record;
+  const bytes = Buffer.alloc(CHANGES_BYTES + CHANGE_BYTES * sums.size + CRC_BYTES);
+  bytes.writeUInt32LE(sums.size, 0);
+  encodeState(record).copy(bytes, 4);
+  let at = CHANGES_BYTES;
+  for (const [page, sum] of sums) at = bytes.writeUInt32LE(sum, bytes.writeUInt32LE(page, at));
+  bytes.writeUInt32LE(crc32(bytes.subarray(0, at)), at);
+  return bytes;
+}
+
+/** Returns null unless an intact change record starts at `from`. */
+function readChanges(
+  file: number,
+  size: number,
+  from: number,
+): (SumsRecord & { readonly end: number }) | null {
+  if (from + CHANGES_BYTES > size) return null;
+  const crcAt = CHANGES_BYTES + CHANGE_BYTES * readWhole(file, Buffer.alloc(4), from).readUInt32LE();
+  const end = from + crcAt + CRC_BYTES;
+  if (end > size) return null;
+  const bytes = readWhole(file, Buffer.alloc(end - from), from);
+  if (crc32(bytes.subarray(0, crcAt)) !== bytes.readUInt32LE(crcAt)) return null;
+  const sums = new Map<number, number>();
+  for (let at = CHANGES_BYTES; at < crcAt; at += CHANGE_BYTES)
+    sums.set(bytes.readUInt32LE(at), bytes.readUInt32LE(at + 4));
+  return { ...decodeState(bytes.subarray(4)), sums, end };
+}
+
+function encodeState({ mark, pageCount }: SumsState): Buffer {
+  const bytes = Buffer.alloc(STATE_BYTES);
+  bytes.writeUInt32LE(pageCount, 0);
+  bytes.writeUInt32LE(mark?.frames ?? 0, 4);
+  bytes.writeUInt32LE(mark?.restart ?? 0, 8);
+  bytes.writeBigUInt64LE(mark?.salts ?? 0n, 12);
+  bytes.writeBigUInt64LE(mark?.checksum ?? 0n, 20);
+  return bytes;
+}
+
+function decodeState(bytes: Buffer): SumsState {
+  const mark: WalMark = {
+    frames: bytes.readUInt32LE(4),
+    restart: bytes.readUInt32LE(8),
+    salts: bytes.readBigUInt64LE(12),
+    checksum: bytes.readBigUInt64LE(20),
+  };
+  return { mark: mark.frames === 0 ? null : mark, pageCount: bytes.readUInt32LE(0) };
+}
+
+/** Yields views of `sums`. No view is empty, because zlib may reset the running CRC when its input is empty. */
+function* splitSums(sums: Uint32Array): Generator<Uint8Array, void, undefined> {
+  for (let from = 0; from < sums.length; from += PIECE_SUMS) {
+    const piece = sums.subarray(from, from + PIECE_SUMS);
+    yield new Uint8Array(piece.buffer, piece.byteOffset, piece.byteLength);
+  }
+}
+
+/** The page checksums of a database, in one typed array because a 32 GiB database has 8 million pages. */
+export class SumTable {
+  /** May be longer than `pageCount`. The spare capacity is all zeros. */
+  #buffer: Uint32Array;
+  #pageCount: number;
+
+  /** Takes ownership of `sums`. Page 1 is at index 0, and a sum of 0 means "unknown". */
+  constructor(sums: Uint32Array = new Uint32Array(0)) {
+    this.#buffer = sums;
+    this.#pageCount = sums.length;
+  }
+
+  get pageCount(): number {
+    return this.#pageCount;
+  }
+
+  /** A view that is valid until the table changes. */
+  get sums(): Uint32Array {
+    return this.#buffer.subarray(0, this.#pageCount);
+  }
+
+  /** Returns 0 if the checksum is unknown. */
+  at(page: number): number {
+    return this.#buffer[page - 1] ?? 0;
+  }
+
+  /** Ignores a page beyond `pageCount`. */
+  set(page: number, sum: number): void {
+    if (page <= this.#pageCount) this.#buffer[page - 1] = sum;
+  }
+
+  apply({ pageCount, sums }: SumsRecord): void {
+    this.resize(pageCount);
+    for (const [page, sum] of sums) this.set(page, sum);
+  }
+
+  /** Grows the capacity geometrically, because a database grows a little at each checkpoint. */
+  resize(pageCount: number): void {
+    if (pageCount > this.#buffer.length) {
+      const buffer = new Uint32Array(Math.max(pageCount, Math.ceil(this.#buffer.length * 1.5)));
+      buffer.set(this.#buffer);
+      this.#buffer = buffer;
     }
-  } catch (error) {
-    if (systemErrorCode(error) === "ENOENT") return { kind: "missing" };
-    if (isMediumError(error)) return { kind: "damaged" };
-    throw error;
+    if (pageCount < this.#pageCount) this.#buffer.fill(0, pageCount, this.#pageCount);
+    this.#pageCount = pageCount;
   }
-}
-
-function readWhole(file: number, into: Uint8Array, offset: number): void {
-  for (let at = 0; at < into.length; ) {
-    const read = fs.readSync(file, into, at, into.length - at, offset + at);
-    invariant(read > 0, "the sums of a database became shorter while they were read");
-    at += read;
-  }
-}
-
-function writeWhole(file: number, bytes: Uint8Array, offset: number): void {
-  for (let at = 0; at < bytes.length; ) at += fs.writeSync(file, bytes, at, bytes.length - at, offset + at);
 }

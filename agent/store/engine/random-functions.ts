@@ -7,14 +7,14 @@ import type { SqliteConnection } from "./sqlite-connection.ts";
 const TRANSIENT = -1;
 
 /**
- * Replaces random() and randomblob() on a connection with versions that draw from `entropy()`, also in defaults, triggers and ORDER BY.
+ * Replaces random() and randomblob() on a connection with versions that draw from `entropy`, also in defaults, triggers and ORDER BY.
  * As in SQLite, random() returns any 64-bit integer except the smallest, whose absolute value would overflow, and randomblob(n) returns n
  * bytes but at least 1.
  */
-export function registerRandomFunctions(connection: SqliteConnection, entropy: () => Entropy): void {
+export function registerRandomFunctions(connection: SqliteConnection, entropy: Entropy): void {
   const { api, memory } = connection.wasm;
   connection.registerFunction("random", 0, (context) => {
-    const value = Buffer.from(entropy().draw(8)).readBigInt64LE();
+    const value = Buffer.from(entropy(8)).readBigInt64LE();
     api._sqlite3_result_int64(context, value === SMALLEST ? 0n : value);
   });
   connection.registerFunction("randomblob", 1, (context, argument) => {
@@ -23,7 +23,7 @@ export function registerRandomFunctions(connection: SqliteConnection, entropy: (
     const length = wanted < 1n ? 1 : Number(wanted);
     const pointer = api._malloc(length);
     if (pointer === 0) throw new SqliteError(SQLITE_NOMEM, "out of memory");
-    memory().set(entropy().draw(length), pointer);
+    memory().set(entropy(length), pointer);
     api._sqlite3_result_blob(context, pointer, length, TRANSIENT);
     api._free(pointer);
   });
@@ -32,13 +32,10 @@ export function registerRandomFunctions(connection: SqliteConnection, entropy: (
 const SMALLEST = -(2n ** 63n);
 
 /** The source of bytes for random() and randomblob(). */
-export interface Entropy {
-  /** Returns `length` bytes in a buffer that the caller owns. */
-  draw(length: number): Uint8Array;
-}
+export type Entropy = (length: number) => Uint8Array;
 
 /** The operating system's generator. Queries use it, because their results are not replicated. */
-export const systemEntropy: Entropy = { draw: (length) => randomBytes(length) };
+export const systemEntropy: Entropy = randomBytes;
 
 /** The minimum amount of key stream to generate at a time. Most statements need only 8 bytes. */
 const CHUNK_BYTES = 512;
@@ -50,20 +47,13 @@ const CHUNK_BYTES = 512;
 export function createSeededEntropy(seed: Uint8Array): Entropy {
   let cipher: ReturnType<typeof createCipheriv> | undefined;
   let rest: Uint8Array = new Uint8Array(0);
-  return {
-    draw(length) {
-      cipher ??= createCipheriv("aes-128-ctr", seed, new Uint8Array(16));
-      const drawn = new Uint8Array(length);
-      const head = rest.subarray(0, length);
-      drawn.set(head);
-      rest = rest.subarray(head.byteLength);
-      const missing = length - head.byteLength;
-      if (missing > 0) {
-        const stream = cipher.update(new Uint8Array(Math.max(missing, CHUNK_BYTES)));
-        drawn.set(stream.subarray(0, missing), head.byteLength);
-        rest = stream.subarray(missing);
-      }
-      return drawn;
-    },
+  return (length) => {
+    cipher ??= createCipheriv("aes-128-ctr", seed, new Uint8Array(16));
+    const missing = length - rest.byteLength;
+    if (missing > 0)
+      rest = Buffer.concat([rest, cipher.update(new Uint8Array(Math.max(missing, CHUNK_BYTES)))]);
+    const drawn = rest.subarray(0, length);
+    rest = rest.subarray(length);
+    return drawn;
   };
 }

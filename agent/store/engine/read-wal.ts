@@ -1,7 +1,7 @@
 import fs from "node:fs";
-import { systemErrorCode } from "../../platform/files/directory.ts";
 import { PAGE_BYTES } from "../data/limits.ts";
-import { sumOf, type WalMark } from "./page-sums-codec.ts";
+import { pageSum, type WalMark } from "./page-sums.ts";
+import { withFile } from "./sync-files.ts";
 
 /** A WAL is a header followed by frames, each of which is a frame header and a page (SQLite's file format document, section 4). */
 const HEADER_BYTES = 32;
@@ -25,7 +25,7 @@ export interface WalContent {
 
 /** True if the mark belongs to the WAL that is now in the file. Compares only the header, so the WAL may end before the mark. */
 export function belongsToWal(path: string, mark: WalMark): boolean {
-  const header = withFile(path, null, readHeader);
+  const header = withWal(path, readHeader);
   return header?.restart === mark.restart && header.salts === mark.salts;
 }
 
@@ -38,9 +38,9 @@ export function readWal(path: string, framesMax: number, mark: WalMark | null): 
   let end: WalMark | null = null;
   let pageCount = 0;
   let atMark: ReadonlyMap<number, number> | null = null;
-  withFile(path, undefined, (file) => {
+  withWal(path, (file) => {
     const uncommitted = new Map<number, number>();
-    for (const frame of framesOf(file, framesMax)) {
+    for (const frame of readFrames(file, framesMax)) {
       uncommitted.set(frame.page, frame.sum);
       if (frame.pageCount === 0) continue;
       for (const [page, sum] of uncommitted) sums.set(page, sum);
@@ -61,7 +61,7 @@ interface Frame {
   readonly end: WalMark;
 }
 
-function* framesOf(file: number, framesMax: number): Generator<Frame, void, undefined> {
+function* readFrames(file: number, framesMax: number): Generator<Frame, void, undefined> {
   const header = readHeader(file);
   if (header === null) return;
   const { restart, salts, checksum } = header;
@@ -76,7 +76,7 @@ function* framesOf(file: number, framesMax: number): Generator<Frame, void, unde
       frames += 1;
       yield {
         page: bytes.readUInt32BE(at),
-        sum: sumOf(bytes.subarray(at + FRAME_HEADER_BYTES, at + FRAME_BYTES)),
+        sum: pageSum(bytes.subarray(at + FRAME_HEADER_BYTES, at + FRAME_BYTES)),
         pageCount: bytes.readUInt32BE(at + 4),
         end: { restart, salts, frames, checksum: checksum.value },
       };
@@ -93,8 +93,8 @@ function readHeader(
   if (fs.readSync(file, header, 0, HEADER_BYTES, 0) < HEADER_BYTES) return null;
   const checksum = new WalChecksum();
   checksum.add(header, 0, 24);
-  const isSound = header.readUInt32BE(0) === MAGIC && header.readUInt32BE(8) === PAGE_BYTES;
-  if (!isSound || header.readBigUInt64BE(24) !== checksum.value) return null;
+  const isValid = header.readUInt32BE(0) === MAGIC && header.readUInt32BE(8) === PAGE_BYTES;
+  if (!isValid || header.readBigUInt64BE(24) !== checksum.value) return null;
   return { restart: header.readUInt32BE(12), salts: header.readBigUInt64BE(16), checksum };
 }
 
@@ -126,17 +126,6 @@ function isSameMark(one: WalMark, other: WalMark | null): boolean {
   return one.frames === other?.frames && one.checksum === other.checksum;
 }
 
-function withFile<Result>(path: string, absent: Result, use: (file: number) => Result): Result {
-  let file: number;
-  try {
-    file = fs.openSync(path, "r");
-  } catch (error) {
-    if (systemErrorCode(error) !== "ENOENT") throw error;
-    return absent;
-  }
-  try {
-    return use(file);
-  } finally {
-    fs.closeSync(file);
-  }
+function withWal<T>(path: string, use: (file: number) => T): T | null {
+  return fs.statSync(path, { throwIfNoEntry: false }) === undefined ? null : withFile(path, "r", use);
 }

@@ -1,4 +1,5 @@
 import { SQLITE_NOMEM, SQLITE_OK, SqliteError } from "../data/statement-error.ts";
+import type { SqlValue } from "../data/types.ts";
 import { PreparedStatement } from "./prepared-statement.ts";
 import type { SqliteWasm } from "./sqlite-wasm.ts";
 
@@ -70,22 +71,13 @@ export class SqliteConnection {
 
   /** Runs one statement without parameters and drops its rows. */
   run(sql: string): void {
-    const statement = this.prepare(sql);
-    try {
-      statement?.runToEnd();
-    } finally {
-      statement?.finalize();
-    }
+    for (const _row of this.eachRow(sql));
   }
 
   /** Returns the first column of the first row, or undefined if there are no rows. */
-  readValue(sql: string): ReturnType<PreparedStatement["readColumn"]> | undefined {
-    const statement = this.prepare(sql);
-    try {
-      return statement?.step() === true ? statement.readColumn(0) : undefined;
-    } finally {
-      statement?.finalize();
-    }
+  readValue(sql: string): SqlValue | undefined {
+    for (const row of this.eachRow(sql)) return row.readColumn(0);
+    return undefined;
   }
 
   /** Returns all rows of an internal schema query as text. NULL becomes "". */
@@ -105,15 +97,18 @@ export class SqliteConnection {
     }
   }
 
-  /** Inserts rows of another connection, unconverted, into a table with the same columns. */
-  insertRows(table: string, rows: Iterable<PreparedStatement>): void {
+  /** Inserts rows of another connection, unconverted, and returns their number. `table` may be followed by a list of columns. */
+  insertRows(table: string, rows: Iterable<PreparedStatement>): number {
     let insert: PreparedStatement | null = null;
+    let count = 0;
     try {
       for (const row of rows) {
         insert ??= this.prepare(`INSERT INTO ${table} VALUES (${Array(row.columnCount).fill("?")})`);
         insert?.bindRowOf(row);
         insert?.runToEnd();
+        count += 1;
       }
+      return count;
     } finally {
       insert?.finalize();
     }

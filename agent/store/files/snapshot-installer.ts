@@ -14,7 +14,7 @@ import {
 } from "../data/snapshot.ts";
 import type { LogPosition } from "../data/types.ts";
 import type { FileCheckResult } from "../engine/database-check.ts";
-import { encodeSums } from "../engine/page-sums-codec.ts";
+import { encodeSums } from "../engine/page-sums.ts";
 import { hashFile } from "./snapshot-source.ts";
 import { installStaged, removeInstallMarker, removeStaged, stagedName } from "./swap-databases.ts";
 

@@ -12,7 +12,7 @@ import {
   snapshotGone,
   snapshotNotLevel,
 } from "../data/snapshot.ts";
-import { sumOf } from "../engine/page-sums-codec.ts";
+import { pageSum } from "../engine/page-sums.ts";
 
 interface SnapshotSourceOptions {
   readonly directory: Directory;
@@ -231,7 +231,7 @@ export async function hashFile(
     if (chunk.byteLength < length) return null;
     hash.update(chunk);
     for (let at = 0; at < length; at += PAGE_BYTES)
-      onPage?.((offset + at) / PAGE_BYTES + 1, sumOf(chunk.subarray(at, at + PAGE_BYTES)));
+      onPage?.((offset + at) / PAGE_BYTES + 1, pageSum(chunk.subarray(at, at + PAGE_BYTES)));
     onProgress?.();
   }
   return hash.digest("hex");

@@ -45,12 +45,12 @@ export class LeaseTable {
   }
 
   /** Returns null if the lease does not exist, and 0 if it has expired. */
-  ttlOf(id: Integer): number | null {
+  readTtl(id: Integer): number | null {
     return this.#file.readNumber("SELECT ttl FROM _trivet_lease WHERE id = ?", [id]);
   }
 
   isAlive(id: Integer): boolean {
-    return (this.ttlOf(id) ?? 0) > 0;
+    return (this.readTtl(id) ?? 0) > 0;
   }
 
   /** Lists live leases. An `id` of 0 lists all of them. */
@@ -97,16 +97,13 @@ export class LeaseTable {
     this.#change("DELETE FROM _trivet_lease", []);
   }
 
-  /** Removes the expired leases that have no keys left. */
-  removeExpired(timeMs: number): void {
+  /** Removes the due leases that have no keys left, and marks the others as expired. */
+  expire(timeMs: number): void {
     this.#change(
       "DELETE FROM _trivet_lease WHERE expires_ms <= ? AND NOT EXISTS (SELECT 1 FROM _trivet_kv WHERE lease = _trivet_lease.id AND lease <> 0)",
       [timeMs],
     );
-  }
-
-  /** Marks due leases as expired. Otherwise a late keep-alive could revive a lease that has already lost some keys, such as a lock. */
-  endExpired(timeMs: number): void {
+    // Without the mark, a late keep-alive could revive a lease that has already lost some keys, such as a lock.
     this.#file.run("UPDATE _trivet_lease SET ttl = 0 WHERE expires_ms <= ? AND ttl > 0", [timeMs]);
   }
 

@@ -121,9 +121,9 @@ export class MvccStore {
   write<T>(revision: number, change: () => T): readonly [T, readonly KvChange[]] {
     this.#writing = revision;
     try {
-      const answer = change();
+      const result = change();
       this.#revision = this.revision;
-      return [answer, this.#changes];
+      return [result, this.#changes];
     } finally {
       this.#changes = [];
     }
@@ -147,13 +147,10 @@ export class MvccStore {
     this.#record(before.key, null, before);
   }
 
-  find(key: Uint8Array, options: ScanOptions = {}): KeyValue | null {
-    let found: KeyValue | null = null;
-    this.scan(["key = ?", [key]], options, (kv) => {
-      found = kv;
-      return false;
-    });
-    return found;
+  /** Returns the key's current state. See `ScanOptions` for `valueBytesMax`. */
+  find(key: Uint8Array, valueBytesMax?: number): KeyValue | null {
+    const sql = `SELECT key, ${columns("", valueBytesMax)} FROM ${this.#table} WHERE key = ?`;
+    return this.#file.readRow(sql, [key], (row) => readKv(row, 1));
   }
 
   /** Visits the matching keys in order, until `visit` returns false. */
@@ -172,14 +169,10 @@ export class MvccStore {
     const sql = `${present} AND revision <= ? UNION ALL ${undone} ORDER BY key`;
     const whole = `SELECT key, ${columns("prev_", valueBytesMax)} FROM ${this.#log} WHERE id = ?`;
     this.#file.read(sql, [...parameters, at, ...parameters, at + 1, at], (row) => {
-      let kv = readKv(row, 1);
       const id = row.readColumn(6);
-      if (id !== null && valueBytesMax !== 0)
-        this.#file.read(whole, [id], (logged) => {
-          kv = readKv(logged, 1);
-          return false;
-        });
-      return visit(kv);
+      const lacksValue = id !== null && valueBytesMax !== 0;
+      const logged = lacksValue ? this.#file.readRow(whole, [id], (found) => readKv(found, 1)) : null;
+      return visit(logged ?? readKv(row, 1));
     });
   }
 
@@ -227,14 +220,10 @@ export class MvccStore {
   }
 
   /** Counts the changes from revision `from` to `to` inclusive, and the bytes of the values that they wrote. */
-  weigh(from: number, to: number): { readonly changes: number; readonly bytes: number } {
-    let weight = { changes: 0, bytes: 0 };
+  weigh(from: number, to: number): readonly [changes: number, bytes: number] {
     const sql = `SELECT count(*), total(length(value)) FROM ${this.#log} WHERE id >= ${FIRST_ID} AND id < ${FIRST_ID}`;
-    this.#file.read(sql, [from, to + 1], (row) => {
-      weight = { changes: Number(row.readColumn(0)), bytes: Number(row.readColumn(1)) };
-      return false;
-    });
-    return weight;
+    const read = (row: PreparedStatement) => [Number(row.readColumn(0)), Number(row.readColumn(1))] as const;
+    return this.#file.readRow(sql, [from, to + 1], read) ?? [0, 0];
   }
 
   /** Discards the history before `revision`, which must be greater than `compactedRevision`. `sweep` frees the space later. */
@@ -288,7 +277,9 @@ export class MvccStore {
     const place = this.#changes.length;
     if (place >= 2 ** PLACE_BITS) throw new KvError("kv-too-many-operations");
     this.#file.run(`INSERT INTO ${this.#log} VALUES (${FIRST_ID} + ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`, [
-      ...[this.#writing, place, key],
+      this.#writing,
+      place,
+      key,
       ...(kv === null ? [0, 0, 0, null] : [kv.createRevision, kv.version, kv.lease, kv.value]),
       ...(before === null
         ? [null, null, null, null, null]

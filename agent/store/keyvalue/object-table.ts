@@ -48,7 +48,7 @@ export class ObjectTable {
   /** Applies all writes in the file's open transaction, or none if a precondition fails. */
   write({ writes, timeMs }: ObjectsCommand, index: number): KvOutcome {
     for (const write of writes) {
-      const conflict = this.#conflictOf(write);
+      const conflict = this.#findConflict(write);
       if (conflict !== null) return { result: errorResult("conflict", conflict), changes: [] };
     }
     const [uids, changes] = this.#store.write(index, () =>
@@ -56,7 +56,7 @@ export class ObjectTable {
     );
     this.#changes += changes.length;
     for (const write of writes) if (write.kind === "put") this.#bytes += UID_BYTES + write.body.byteLength;
-    this.#keepBounds(index);
+    this.#trimHistory(index);
     this.#store.sweep();
     return { result: { kind: "objects", revision: index, uids }, changes };
   }
@@ -96,17 +96,17 @@ export class ObjectTable {
   }
 
   #head(key: ObjectKey): KeyValue | null {
-    return this.#store.find(encodeObjectKey(key), { valueBytesMax: UID_BYTES });
+    return this.#store.find(encodeObjectKey(key), UID_BYTES);
   }
 
   /** Returns an error message if the precondition of `write` fails, and null otherwise. */
-  #conflictOf(write: ObjectWrite): string | null {
+  #findConflict(write: ObjectWrite): string | null {
     if (write.kind === "compact" || write.revision === null) return null;
     const found = Number(this.#head(write.key)?.modRevision ?? 0);
     if (write.revision === "any" ? found > 0 : found === write.revision) return null;
     // mark: store: a precondition of an object did not hold
     const { kind, namespace, name } = write.key;
-    const wanted = wantedBy(write.revision);
+    const wanted = describeExpected(write.revision);
     const state = found === 0 ? "does not exist" : `has revision ${found}`;
     return `Conflict: object ${JSON.stringify([kind, namespace, name])} ${state}, but ${wanted}. Nothing was written. Read the object again before you retry.`;
   }
@@ -136,7 +136,7 @@ export class ObjectTable {
   }
 
   /** Always keeps the newest revision, however large, because no watcher has seen it yet. */
-  #keepBounds(newest: number): void {
+  #trimHistory(newest: number): void {
     while (this.#changes > HISTORY_EVENTS_MAX || this.#bytes > HISTORY_BYTES_MAX) {
       const oldest = this.#store.nextRevision(this.compactedRevision) ?? newest;
       if (oldest === newest) return;
@@ -153,7 +153,7 @@ export class ObjectTable {
   }
 
   #count(from: number, to: number, sign: 1 | -1): void {
-    const { changes, bytes } = this.#store.weigh(from, to);
+    const [changes, bytes] = this.#store.weigh(from, to);
     this.#changes += sign * changes;
     this.#bytes += sign * bytes;
   }
@@ -166,7 +166,7 @@ interface EntryPosition {
   readonly timeMs: number;
 }
 
-function wantedBy(revision: Exclude<ObjectPrecondition, null>): string {
+function describeExpected(revision: Exclude<ObjectPrecondition, null>): string {
   if (revision === "any") return "the request expected it to exist";
   return revision === 0
     ? "the request expected it not to exist"

@@ -2,6 +2,7 @@ import type { Integer } from "../../platform/protobuf.ts";
 import type { KeyValue } from "../data/kv-messages.ts";
 import { StatementError } from "../data/statement-error.ts";
 import type { SqliteConnection } from "../engine/sqlite-connection.ts";
+import type { BackupPart } from "../store.ts";
 import { readKv, revisionQuery } from "./mvcc-store.ts";
 
 /** Half of the largest revision that the MVCC store supports. */
@@ -45,56 +46,49 @@ export function saveKeySpace(backup: SqliteConnection, source: SqliteConnection,
   backup.run(`UPDATE _trivet_etcd SET has_sql = ${Number(hasSql)}`);
 }
 
-export function hasSavedKeySpace(backup: SqliteConnection): boolean {
+function hasSavedKeySpace(backup: SqliteConnection): boolean {
   return backup.readValue(`SELECT 1 FROM sqlite_schema WHERE ${IS_SAVED_TABLE}`) !== undefined;
 }
 
-/** Reads the key space of a backup. Every method may throw `SqliteError`. */
-export class SavedKeySpace {
-  readonly #backup: SqliteConnection;
+/** Returns the parts that a backup contains. */
+export function listParts(backup: SqliteConnection): readonly BackupPart[] {
+  if (!hasSavedKeySpace(backup)) return ["sql"];
+  return backup.readValue("SELECT has_sql FROM _trivet_etcd") === 0 ? ["etcd"] : ["sql", "etcd"];
+}
 
-  constructor(backup: SqliteConnection) {
-    this.#backup = backup;
-  }
+/** Copies a backup's key space into an empty database. Validates every row, because the file may have been edited. Throws `StatementError`. */
+export function extractKeySpace(target: SqliteConnection, backup: SqliteConnection): void {
+  fill(target, backup, selectAll);
+  if (target.readValue(IS_CONSISTENT) === 1) return;
+  throw new StatementError(
+    "constraint",
+    "The backup's etcd keys are inconsistent with its revision or leases.",
+  );
+}
 
-  get revision(): number {
-    return Number(this.#backup.readValue("SELECT revision FROM _trivet_etcd"));
-  }
+export function readSavedRevision(backup: SqliteConnection): number {
+  return Number(backup.readValue("SELECT revision FROM _trivet_etcd"));
+}
 
-  get hasSql(): boolean {
-    return this.#backup.readValue("SELECT has_sql FROM _trivet_etcd") !== 0;
-  }
+export function* readSavedLeases(backup: SqliteConnection): Generator<readonly [id: Integer, ttl: number]> {
+  for (const row of backup.eachRow(selectAll("_trivet_etcd_leases")))
+    yield [row.readColumn(0) as Integer, Number(row.readColumn(1))];
+}
 
-  /** Copies the key space into an empty database. Validates every row, because the file may have been edited. Throws `StatementError`. */
-  copyTo(target: SqliteConnection): void {
-    fill(target, this.#backup, selectAll);
-    if (target.readValue(IS_CONSISTENT) === 1) return;
-    throw new StatementError(
-      "constraint",
-      "The backup's etcd keys are inconsistent with its revision or leases.",
-    );
-  }
-
-  *leases(): Generator<{ readonly id: Integer; readonly ttl: number }> {
-    for (const row of this.#backup.eachRow(selectAll("_trivet_etcd_leases")))
-      yield { id: row.readColumn(0) as Integer, ttl: Number(row.readColumn(1)) };
-  }
-
-  *keys(): Generator<KeyValue> {
-    for (const row of this.#backup.eachRow(selectAll("_trivet_etcd_keys"))) yield readKv(row, 1);
-  }
+export function* readSavedKeys(backup: SqliteConnection): Generator<KeyValue> {
+  for (const row of backup.eachRow(selectAll("_trivet_etcd_keys"))) yield readKv(row, 1);
 }
 
 function selectAll(table: Table): string {
   return `SELECT ${TABLES[table].map((column) => column.split(" ")[0])} FROM ${table}`;
 }
 
-function fill(target: SqliteConnection, source: SqliteConnection, queryOf: (table: Table) => string): void {
+function fill(target: SqliteConnection, source: SqliteConnection, query: (table: Table) => string): void {
   target.run("BEGIN");
   for (const table of NAMES) {
     const columns = TABLES[table].map((column) => `${column} NOT NULL`);
     target.run(`CREATE TABLE ${table} (${columns.join(", ")}) STRICT`);
-    target.insertRows(table, source.eachRow(queryOf(table)));
+    target.insertRows(table, source.eachRow(query(table)));
   }
   target.run("COMMIT");
 }

@@ -54,7 +54,7 @@ const NO_EFFECT: Effect = { result: [], written: [], events: [], kvEvents: [] };
 /** The content of one database file at a log position. */
 interface Content {
   position: LogPosition;
-  /** See `TermRecord`. */
+  /** See `Store.terms`. */
   terms: readonly LogPosition[];
   /** The hash of everything that was applied, including the results. */
   hash: number;
